@@ -2,6 +2,25 @@
 
 use std::{error::Error, fs, path::PathBuf};
 
+/// Members of `BatchCommands`.
+const TRANSACTIONAL: [&str; 15] = [
+    "Get",
+    "Scan",
+    "Prewrite",
+    "Commit",
+    "Cleanup",
+    "BatchGet",
+    "BatchRollback",
+    "ScanLock",
+    "ResolveLock",
+    "DeleteRange",
+    "PessimisticLock",
+    "PessimisticRollback",
+    "CheckTxnStatus",
+    "TxnHeartBeat",
+    "CheckSecondaryLocks",
+];
+
 fn main() -> Result<(), Box<dyn Error>> {
     let folder = PathBuf::from("proto");
     println!("cargo:rerun-if-changed=proto");
@@ -11,10 +30,19 @@ fn main() -> Result<(), Box<dyn Error>> {
         .collect();
     files.sort();
     let descriptors = protox::compile(&files, [&folder])?;
-    tonic_prost_build::configure()
+    let mut config = tonic_prost_build::configure();
+    // Or raw requests and their answers would take as much room as these.
+    for command in TRANSACTIONAL {
+        for way in ["Request", "Response"] {
+            config = config.boxed(format!(".tikvpb.BatchCommands{way}.{way}.cmd.{command}"));
+        }
+    }
+    config
         .bytes(".")
         // Rare and large: it would make every answer ten times the size.
         .boxed("region_error")
+        .boxed(".kvrpcpb.KvPair.error")
+        .boxed(".kvrpcpb.GetResponse.error")
         .codec_path("crate::codec::Messages")
         .emit_rerun_if_changed(false)
         .compile_fds(descriptors)?;

@@ -6,7 +6,7 @@ use quorate_store::StoreConfig;
 
 use crate::exit::{CliFailure, CliResult};
 use crate::settings::{self, Settings};
-use crate::{admin, bench, cluster, demo, kv, output, process};
+use crate::{admin, bench, cluster, demo, kv, output, process, txn};
 
 // Commands on a cluster; `placement`, `store` and `config` have flags made from the settings and
 // are added in `command`. (A doc comment would become the program's help.)
@@ -19,6 +19,9 @@ enum Remote {
     /// Read and write keys
     #[command(subcommand)]
     Kv(kv::Kv),
+    /// Transactions: a key's versions, and who holds which keys
+    #[command(subcommand)]
+    Txn(txn::Txn),
     /// One line of health, then who is there; exit code 0 healthy, 2 degraded or not known yet, 3 unavailable
     Status(admin::StatusArgs),
     /// Restart every process of the local cluster, one after the other, while it serves
@@ -71,7 +74,7 @@ enum PlacementCommand {
 pub(crate) fn command() -> Command {
     let root = Command::new("quorate")
         .version(env!("CARGO_PKG_VERSION"))
-        .about("A sharded, replicated key-value database that speaks TiKV's raw protocol")
+        .about("A sharded, replicated key-value database that speaks TiKV's protocol")
         .after_help(
             "Exit codes: 0 healthy or done, 1 error, 2 degraded or not known yet, 3 unavailable.\n\
              Keys and values are UTF-8 with \\xNN for other bytes.",
@@ -133,6 +136,7 @@ pub(crate) fn run(matches: &ArgMatches) -> CliResult {
             Remote::Up(args) => wait(cluster::up(args)),
             Remote::Down(args) => cluster::down(&args),
             Remote::Kv(command) => wait(kv::run(command)),
+            Remote::Txn(command) => wait(txn::run(command)),
             Remote::Status(args) => wait(admin::status(&args)),
             Remote::Region(command) => wait(admin::region(command)),
             Remote::RollingRestart(args) => wait(cluster::restart(&args)),

@@ -23,6 +23,7 @@ mod settings;
 #[path = "../../tests/src/tidy/mod.rs"]
 #[allow(dead_code, unreachable_pub)]
 mod tidy;
+mod txn;
 
 use std::process::ExitCode;
 

@@ -210,6 +210,22 @@ impl tikv_server::Tikv for Echo {
         raw_scan(kvrpcpb::RawScanRequest) -> kvrpcpb::RawScanResponse,
         raw_delete_range(kvrpcpb::RawDeleteRangeRequest) -> kvrpcpb::RawDeleteRangeResponse,
         raw_batch_scan(kvrpcpb::RawBatchScanRequest) -> kvrpcpb::RawBatchScanResponse,
+        kv_get(kvrpcpb::GetRequest) -> kvrpcpb::GetResponse,
+        kv_scan(kvrpcpb::ScanRequest) -> kvrpcpb::ScanResponse,
+        kv_prewrite(kvrpcpb::PrewriteRequest) -> kvrpcpb::PrewriteResponse,
+        kv_pessimistic_lock(kvrpcpb::PessimisticLockRequest) -> kvrpcpb::PessimisticLockResponse,
+        kv_pessimistic_rollback(kvrpcpb::PessimisticRollbackRequest) -> kvrpcpb::PessimisticRollbackResponse,
+        kv_txn_heart_beat(kvrpcpb::TxnHeartBeatRequest) -> kvrpcpb::TxnHeartBeatResponse,
+        kv_check_txn_status(kvrpcpb::CheckTxnStatusRequest) -> kvrpcpb::CheckTxnStatusResponse,
+        kv_check_secondary_locks(kvrpcpb::CheckSecondaryLocksRequest) -> kvrpcpb::CheckSecondaryLocksResponse,
+        kv_commit(kvrpcpb::CommitRequest) -> kvrpcpb::CommitResponse,
+        kv_cleanup(kvrpcpb::CleanupRequest) -> kvrpcpb::CleanupResponse,
+        kv_batch_get(kvrpcpb::BatchGetRequest) -> kvrpcpb::BatchGetResponse,
+        kv_batch_rollback(kvrpcpb::BatchRollbackRequest) -> kvrpcpb::BatchRollbackResponse,
+        kv_scan_lock(kvrpcpb::ScanLockRequest) -> kvrpcpb::ScanLockResponse,
+        kv_resolve_lock(kvrpcpb::ResolveLockRequest) -> kvrpcpb::ResolveLockResponse,
+        kv_delete_range(kvrpcpb::DeleteRangeRequest) -> kvrpcpb::DeleteRangeResponse,
+        unsafe_destroy_range(kvrpcpb::UnsafeDestroyRangeRequest) -> kvrpcpb::UnsafeDestroyRangeResponse,
     }
 }
 
@@ -265,5 +281,9 @@ impl pd_server::Pd for Echo {
         get_all_stores(pdpb::GetAllStoresRequest) -> pdpb::GetAllStoresResponse,
         update_gc_safe_point(pdpb::UpdateGcSafePointRequest) -> pdpb::UpdateGcSafePointResponse,
         get_gc_state(pdpb::GetGcStateRequest) -> pdpb::GetGcStateResponse,
+        update_service_gc_safe_point(pdpb::UpdateServiceGcSafePointRequest) -> pdpb::UpdateServiceGcSafePointResponse,
+        advance_txn_safe_point(pdpb::AdvanceTxnSafePointRequest) -> pdpb::AdvanceTxnSafePointResponse,
+        advance_gc_safe_point(pdpb::AdvanceGcSafePointRequest) -> pdpb::AdvanceGcSafePointResponse,
+        get_min_ts(pdpb::GetMinTsRequest) -> pdpb::GetMinTsResponse,
     }
 }

@@ -1,44 +1,24 @@
 //! Operations on many keys, in any number of regions.
 //!
-//! Keys are sorted, cut by region and into parts of bounded size; the parts run at the same time,
-//! up to [`crate::ClientOptions::batch_concurrency`]. **Not atomic**: each part is, the whole is
-//! not, and other clients may see some parts before others. A part that meets a split is cut anew.
+//! They run in parts ([`parts`](crate::parts)). **Not atomic**: each part is, the whole is not, and
+//! other clients may see some parts before others.
 
 use std::collections::HashMap;
 
 use bytes::Bytes;
-use futures::{StreamExt, stream};
 use quorate_proto::wire::{kvrpcpb, tikvpb::batch_commands_request::request::Cmd as Command};
 
 use crate::{
     Client, Error, KvPair, ReadOptions, Result,
     client::{Inner, check_key, check_pair, unexpected},
     command::StoreResponse,
-    execute::{Exchange, RegionLookup, RetryState},
+    parts::{PartShape, WRITE_ITEMS},
 };
 
-/// Most items of one part that writes.
-const WRITE_ITEMS: usize = 1_024;
-/// Most bytes of one part that writes; far below what a log entry may have.
-const WRITE_BYTES: usize = 512 * 1024;
 /// Most keys of one part that reads. Where the answer is still too large, the part is halved.
 const READ_ITEMS: usize = 256;
 /// Most items of one call.
 const MAX_ITEMS: usize = 10_000_000;
-
-/// How the items of one batch look.
-struct PartShape<T> {
-    key: fn(&T) -> &Bytes,
-    bytes: fn(&T) -> usize,
-    most_items: usize,
-    make: fn(&[T], kvrpcpb::Context) -> Command,
-}
-
-/// What became of one part.
-struct BatchPart<T> {
-    items: Vec<T>,
-    result: Result<StoreResponse>,
-}
 
 impl Client {
     /// The values of many keys, in the order of `keys`. Each is linearizable, all together are no
@@ -71,7 +51,7 @@ impl Client {
             key: |key| key,
             bytes: Bytes::len,
             most_items: READ_ITEMS,
-            make: |keys, context| {
+            make: |keys: &[Bytes], context| {
                 Command::RawBatchGet(kvrpcpb::RawBatchGetRequest {
                     context: Some(context),
                     keys: keys.to_vec(),
@@ -117,7 +97,7 @@ impl Client {
             key: |pair: &KvPair| &pair.0,
             bytes: |pair| pair.0.len() + pair.1.len() + 8,
             most_items: WRITE_ITEMS,
-            make: |pairs, context| {
+            make: |pairs: &[KvPair], context| {
                 let pair = |(key, value): &KvPair| kvrpcpb::KvPair {
                     error: None,
                     key: key.clone(),
@@ -149,7 +129,7 @@ impl Client {
             key: |key| key,
             bytes: |key: &Bytes| key.len() + 4,
             most_items: WRITE_ITEMS,
-            make: |keys, context| {
+            make: |keys: &[Bytes], context| {
                 Command::RawBatchDelete(kvrpcpb::RawBatchDeleteRequest {
                     context: Some(context),
                     keys: keys.to_vec(),
@@ -168,7 +148,7 @@ impl Inner {
         &self,
         operation: &'static str,
         items: Vec<T>,
-        shape: &PartShape<T>,
+        shape: &PartShape<T, impl Fn(&[T], kvrpcpb::Context) -> Command>,
     ) -> Result<()> {
         let attempt = self.write(operation);
         let total = items.len();
@@ -189,92 +169,6 @@ impl Inner {
             Some(error) if only || (done == 0 && !error.is_undetermined()) => Err(error),
             Some(error) => Err(Error::Partial { operation, done, total, first: Box::new(error) }),
         }
-    }
-
-    /// Cuts `items`, sorted by key, into parts and runs them.
-    async fn run_parts<T>(
-        &self,
-        attempt: &RetryState,
-        mut items: Vec<T>,
-        shape: &PartShape<T>,
-    ) -> Vec<BatchPart<T>> {
-        let mut parts = Vec::new();
-        let mut failed = None;
-        items.reverse();
-        while let Some(first) = items.last() {
-            let place = RegionLookup::At((shape.key)(first).clone());
-            let route = match self.route(&mut attempt.part(), &place).await {
-                Ok(route) => route,
-                Err(error) => {
-                    items.reverse();
-                    failed = Some(BatchPart { items, result: Err(error) });
-                    break;
-                }
-            };
-            let mut part = Vec::new();
-            let mut bytes = 0;
-            while let Some(next) = items.pop_if(|item| {
-                part.is_empty()
-                    || (part.len() < shape.most_items
-                        && bytes + (shape.bytes)(item) <= WRITE_BYTES
-                        && route.region.range.contains((shape.key)(item)))
-            }) {
-                bytes += (shape.bytes)(&next);
-                part.push(next);
-            }
-            parts.push(part);
-        }
-        let running = parts.into_iter().map(|part| self.run_part(attempt.part(), part, shape));
-        let concurrency = self.options.batch_concurrency.max(1);
-        let done = stream::iter(running).buffer_unordered(concurrency).collect::<Vec<_>>().await;
-        done.into_iter().flatten().chain(failed).collect()
-    }
-
-    /// Runs one part, cut anew wherever its region has changed.
-    async fn run_part<T>(
-        &self,
-        mut attempt: RetryState,
-        items: Vec<T>,
-        shape: &PartShape<T>,
-    ) -> Vec<BatchPart<T>> {
-        let mut open = vec![items];
-        let mut done = Vec::new();
-        while let Some(mut items) = open.pop() {
-            let (Some(first), Some(last)) = (items.first(), items.last()) else { continue };
-            let place = RegionLookup::At((shape.key)(first).clone());
-            let last = (shape.key)(last).clone();
-            let exchanged = self
-                .exchange(&mut attempt, &place, |region, context| {
-                    region.range.contains(&last).then(|| (shape.make)(&items, context))
-                })
-                .await;
-            let moved = match exchanged {
-                Ok(Exchange::Answered(answer, _)) => {
-                    done.push(BatchPart { items, result: Ok(answer) });
-                    continue;
-                }
-                Ok(Exchange::TooLarge(_)) if items.len() > 1 => {
-                    let beyond = items.split_off(items.len() / 2);
-                    open.extend([beyond, items]);
-                    continue;
-                }
-                Ok(Exchange::TooLarge(reason)) => {
-                    Err(Error::Refused { operation: attempt.operation, reason })
-                }
-                Ok(Exchange::Moved) => self.route(&mut attempt, &place).await,
-                Err(error) => Err(error),
-            };
-            match moved {
-                Ok(route) => {
-                    let inside = items
-                        .partition_point(|item| route.region.range.contains((shape.key)(item)));
-                    let beyond = items.split_off(inside.max(1));
-                    open.extend([beyond, items]);
-                }
-                Err(error) => done.push(BatchPart { items, result: Err(error) }),
-            }
-        }
-        done
     }
 }
 

@@ -10,7 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::Mutex;
 use quorate_proto::{
     Peer, Region, RegionId, key,
     limits::{self, OutOfBounds},
@@ -23,7 +23,7 @@ use crate::{
     command::StoreResponse,
     execute::{Exchange, OperationKind, RegionLookup, RetryState},
     nearby::Nearby,
-    router::Router,
+    routers::Routers,
     stores::{StoreDirectory, StoreLanes},
 };
 
@@ -64,7 +64,7 @@ pub struct RegionRoute {
 pub(crate) struct Inner {
     pub(crate) options: ClientOptions,
     pub(crate) placement: PlacementClient,
-    pub(crate) router: Arc<RwLock<Router>>,
+    pub(crate) routers: Arc<Routers>,
     pub(crate) stores: StoreLanes,
     pub(crate) learning: Semaphore,
     pub(crate) refreshing: Refreshing,
@@ -157,14 +157,14 @@ impl Client {
         let runtime = Handle::try_current().map_err(|_| {
             Error::InvalidArgument("a client has to be connected on a tokio runtime".to_owned())
         })?;
-        let router = Arc::new(RwLock::new(Router::default()));
+        let routers = Arc::new(Routers::default());
         let directory =
-            StoreDirectory::new(options.clone(), placement.clone(), Arc::clone(&router), runtime);
+            StoreDirectory::new(options.clone(), placement.clone(), Arc::clone(&routers), runtime);
         Ok(Self {
             inner: Arc::new(Inner {
                 options,
                 placement,
-                router,
+                routers,
                 stores: StoreLanes::new(Arc::new(directory)),
                 learning: Semaphore::new(LEARNING),
                 refreshing: Refreshing::default(),
@@ -315,7 +315,9 @@ pub(crate) fn unexpected(attempt: &RetryState, answer: &StoreResponse) -> Error 
     match attempt.kind {
         OperationKind::Read(_) => Error::Refused { operation, reason },
         // Whatever it did with it.
-        OperationKind::Write => Error::Undetermined { operation, cause: reason },
+        OperationKind::Write | OperationKind::Transactional => {
+            Error::Undetermined { operation, cause: reason }
+        }
     }
 }
 

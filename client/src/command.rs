@@ -1,6 +1,7 @@
 //! What the wire's commands and answers have in common.
 
 use bytes::Bytes;
+use prost::Message as _;
 use quorate_proto::{
     Peer,
     limits::PAIR_OVERHEAD,
@@ -53,6 +54,21 @@ pub(crate) fn size(command: &Command) -> usize {
             Command::RawBatchScan(m) => {
                 m.ranges.iter().map(|range| range.start_key.len() + range.end_key.len() + 8).sum()
             }
+            Command::Get(m) => m.encoded_len(),
+            Command::Scan(m) => m.encoded_len(),
+            Command::Prewrite(m) => m.encoded_len(),
+            Command::Commit(m) => m.encoded_len(),
+            Command::Cleanup(m) => m.encoded_len(),
+            Command::BatchGet(m) => m.encoded_len(),
+            Command::BatchRollback(m) => m.encoded_len(),
+            Command::ScanLock(m) => m.encoded_len(),
+            Command::ResolveLock(m) => m.encoded_len(),
+            Command::DeleteRange(m) => m.encoded_len(),
+            Command::PessimisticLock(m) => m.encoded_len(),
+            Command::PessimisticRollback(m) => m.encoded_len(),
+            Command::CheckTxnStatus(m) => m.encoded_len(),
+            Command::TxnHeartBeat(m) => m.encoded_len(),
+            Command::CheckSecondaryLocks(m) => m.encoded_len(),
             Command::Empty(_) => 0,
         }
 }
@@ -66,6 +82,8 @@ pub(crate) enum StoreResponse {
     Done,
     /// To a scan or a batch get.
     Pairs(Vec<kvrpcpb::KvPair>),
+    /// To a transactional request, whole: those who ask look at more than one field.
+    Transactional(Box<Wire>),
     /// To nothing that this client asks.
     Nothing,
     /// The region refused.
@@ -81,6 +99,7 @@ impl StoreResponse {
             Self::Value(_) => "get",
             Self::Done => "write",
             Self::Pairs(_) => "scan or batch get",
+            Self::Transactional(_) => "transactional request",
             Self::Nothing => "nothing",
             Self::Refused(_) | Self::Failed(_) => "refusal",
         }
@@ -100,6 +119,13 @@ impl From<Wire> for StoreResponse {
                 None => answer(),
             }
         }
+        /// The region's refusal has been taken out of `wire`.
+        fn transactional(region_error: Option<Box<errorpb::Error>>, wire: Wire) -> StoreResponse {
+            match region_error {
+                Some(error) => StoreResponse::Refused(Box::new((*error).into())),
+                None => StoreResponse::Transactional(Box::new(wire)),
+            }
+        }
         let done = || Self::Done;
         match wire {
             Wire::RawGet(m) => {
@@ -113,6 +139,33 @@ impl From<Wire> for StoreResponse {
             Wire::RawBatchGet(m) => parse(m.region_error, String::new(), || Self::Pairs(m.pairs)),
             Wire::RawScan(m) => parse(m.region_error, String::new(), || Self::Pairs(m.kvs)),
             Wire::RawBatchScan(m) => parse(m.region_error, String::new(), || Self::Pairs(m.kvs)),
+            Wire::Get(mut m) => transactional(m.region_error.take(), Wire::Get(m)),
+            Wire::Scan(mut m) => transactional(m.region_error.take(), Wire::Scan(m)),
+            Wire::Prewrite(mut m) => transactional(m.region_error.take(), Wire::Prewrite(m)),
+            Wire::Commit(mut m) => transactional(m.region_error.take(), Wire::Commit(m)),
+            Wire::Cleanup(mut m) => transactional(m.region_error.take(), Wire::Cleanup(m)),
+            Wire::BatchGet(mut m) => transactional(m.region_error.take(), Wire::BatchGet(m)),
+            Wire::BatchRollback(mut m) => {
+                transactional(m.region_error.take(), Wire::BatchRollback(m))
+            }
+            Wire::ScanLock(mut m) => transactional(m.region_error.take(), Wire::ScanLock(m)),
+            Wire::ResolveLock(mut m) => transactional(m.region_error.take(), Wire::ResolveLock(m)),
+            Wire::DeleteRange(mut m) => transactional(m.region_error.take(), Wire::DeleteRange(m)),
+            Wire::PessimisticLock(mut m) => {
+                transactional(m.region_error.take(), Wire::PessimisticLock(m))
+            }
+            Wire::PessimisticRollback(mut m) => {
+                transactional(m.region_error.take(), Wire::PessimisticRollback(m))
+            }
+            Wire::CheckTxnStatus(mut m) => {
+                transactional(m.region_error.take(), Wire::CheckTxnStatus(m))
+            }
+            Wire::TxnHeartBeat(mut m) => {
+                transactional(m.region_error.take(), Wire::TxnHeartBeat(m))
+            }
+            Wire::CheckSecondaryLocks(mut m) => {
+                transactional(m.region_error.take(), Wire::CheckSecondaryLocks(m))
+            }
             Wire::Empty(_) => Self::Nothing,
         }
     }

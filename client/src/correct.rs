@@ -19,6 +19,7 @@ use crate::{
     lane::Outcome,
     refusal::RegionRefusal,
     router::{Advice, Route},
+    routers::KeyMode,
 };
 
 /// How long placement may take to say who leads a region that has lost its quorum…
@@ -35,7 +36,7 @@ impl Inner {
         attempt: &mut RetryState,
         place: &RegionLookup,
     ) -> Result<Arc<Route>> {
-        match self.cached(place) {
+        match self.cached(attempt.keys(), place) {
             Some(route) => Ok(route),
             None => Box::pin(self.learn(attempt, place)).await,
         }
@@ -54,7 +55,7 @@ impl Inner {
                 return Ok((Region::clone(&route.region), leader));
             }
             attempt.last = format!("{} has no leader at the moment", route.region.id);
-            self.refresh(&route.region, attempt.deadline).await;
+            self.refresh(&route.region, attempt.keys(), attempt.deadline).await;
             attempt.pause(BackoffKind::Election, Duration::ZERO).await?;
         }
     }
@@ -69,7 +70,8 @@ impl Inner {
         refusal: RegionRefusal,
     ) -> Result<()> {
         attempt.last = format!("{} on {}: {}", route.region.id, peer.store, refusal.reason());
-        if !attempt.is_read() && !refusal.is_definite() {
+        attempt.open |= !refusal.is_definite();
+        if !attempt.may_repeat() && !refusal.is_definite() {
             return Err(attempt.undetermined(&attempt.last.clone()));
         }
         let id = route.region.id;
@@ -85,7 +87,7 @@ impl Inner {
                 attempt.replicas_tried += usize::from(hint.is_none());
                 // One that was down is dialled again, so that it is believed to lead once it is back.
                 hint.iter().for_each(|hint| drop(self.stores.lane(hint.store, 0)));
-                self.router.write().not_leader(id, peer, hint)
+                self.routers.of(attempt.keys()).write().not_leader(id, peer, hint)
             }
             RegionRefusal::TooOld => {
                 attempt.replicas_tried += 1;
@@ -93,12 +95,16 @@ impl Inner {
                 if tried == 0 { Advice::Pause } else { Advice::Now }
             }
             RegionRefusal::EpochNotMatch(current) => {
-                self.router.write().epoch_not_match(&route.region, peer.store, current)
+                let keys = attempt.keys();
+                let current = current.into_iter().filter_map(|region| keys.seen(region)).collect();
+                self.routers.of(keys).write().epoch_not_match(&route.region, peer.store, current)
             }
-            RegionRefusal::WrongRegion(_) => self.router.write().invalidate(&route.region),
+            RegionRefusal::WrongRegion(_) => {
+                self.routers.of(attempt.keys()).write().invalidate(&route.region)
+            }
             RegionRefusal::WrongStore => {
                 self.stores.drop_lanes(peer.store);
-                self.router.write().invalidate(&route.region)
+                self.routers.of(attempt.keys()).write().invalidate(&route.region)
             }
             RegionRefusal::Busy(floor) => return attempt.pause(BackoffKind::Ordinary, floor).await,
             RegionRefusal::NoQuorum { reason, silent } => {
@@ -141,9 +147,9 @@ impl Inner {
             return Err(Error::NoQuorum { operation: attempt.operation, reason });
         }
         let until = attempt.deadline.min(Instant::now() + QUORUM_LOOK);
-        self.refresh(&route.region, until).await;
+        self.refresh(&route.region, attempt.keys(), until).await;
         {
-            let mut router = self.router.write();
+            let mut router = self.routers.of(attempt.keys()).write();
             let leader = router.by_id(route.region.id).and_then(|route| route.known_leader());
             let elsewhere = |leader: &Peer| leader.id != peer.id && !silent.contains(&leader.store);
             if !leader.is_some_and(|leader| elsewhere(&leader)) {
@@ -172,9 +178,10 @@ impl Inner {
             }
             Outcome::Answer(_) => unreachable!("an answer is no request without one"),
         };
-        if sent && !attempt.is_read() {
+        attempt.open |= sent;
+        if sent && !attempt.may_repeat() {
             // Whoever writes next asks another one.
-            self.router.write().unreachable(route.region.id, peer);
+            self.routers.of(attempt.keys()).write().unreachable(route.region.id, peer);
             return Err(attempt.undetermined(&cause));
         }
         attempt.last = cause;
@@ -183,7 +190,7 @@ impl Inner {
                 return Err(attempt.timeout());
             }
             self.gone(attempt, route, peer, ask).await?;
-            self.refresh(&route.region, attempt.deadline).await;
+            self.refresh(&route.region, attempt.keys(), attempt.deadline).await;
             return Ok(());
         }
         self.gone(attempt, route, peer, ask).await
@@ -204,7 +211,7 @@ impl Inner {
                 _ => Advice::Now,
             }
         } else {
-            self.router.write().unreachable(route.region.id, peer)
+            self.routers.of(attempt.keys()).write().unreachable(route.region.id, peer)
         };
         self.follow(attempt, advice, &route.region).await
     }
@@ -228,7 +235,7 @@ impl Inner {
                 attempt.pause(BackoffKind::Election, Duration::ZERO).await
             }
             Advice::Ask => {
-                self.refresh(region, attempt.deadline).await;
+                self.refresh(region, attempt.keys(), attempt.deadline).await;
                 attempt.pause(BackoffKind::Election, Duration::ZERO).await
             }
         }
@@ -237,12 +244,14 @@ impl Inner {
     /// Asks placement who holds the start of `region` by now. Where somebody else is asking
     /// already, or placement is away, nothing happens: the caller pauses and goes on with what the
     /// stores say.
-    async fn refresh(&self, region: &Region, deadline: Instant) {
+    async fn refresh(&self, region: &Region, keys: KeyMode, deadline: Instant) {
         let Some(_asking) = self.refreshing.start(region.id) else { return };
         let deadline = deadline.min(Instant::now() + self.options.connect_timeout);
-        if let Ok(found) = self.placement.region_until(region.range.start.clone(), deadline).await {
+        if let Ok(found) = self.placement.region_until(keys.start(region), deadline).await {
             let leader = found.leader.map(|peer| peer.id);
-            self.router.write().insert(found.region, leader);
+            if let Some(region) = keys.seen(found.region) {
+                self.routers.of(keys).write().insert(region, leader);
+            }
         }
     }
 
@@ -257,7 +266,7 @@ impl Inner {
             let _permit = tokio::time::timeout_at(attempt.deadline.into(), self.learning.acquire())
                 .await
                 .map_err(|_| attempt.timeout())?;
-            if let Some(route) = self.cached(place) {
+            if let Some(route) = self.cached(attempt.keys(), place) {
                 return Ok(route);
             }
             let found = match place {
@@ -277,19 +286,22 @@ impl Inner {
                 }
             };
             {
-                let mut router = self.router.write();
+                let mut router = self.routers.of(attempt.keys()).write();
                 for info in found {
-                    router.insert(info.region, info.leader.map(|peer| peer.id));
+                    if let Some(region) = attempt.keys().seen(info.region) {
+                        router.insert(region, info.leader.map(|peer| peer.id));
+                    }
                 }
             }
-            if let Some(route) = self.cached(place) {
+            if let Some(route) = self.cached(attempt.keys(), place) {
                 return Ok(route);
             }
             // Placement answered with a region that does not hold the key, or that is older than
             // what is cached: it is about to learn of a split.
             attempt.last = match place {
                 RegionLookup::At(key) => {
-                    format!("placement knows no region for {}", key::display(key))
+                    let key = attempt.keys().plain(key);
+                    format!("placement knows no region for {}", key::display(&key))
                 }
                 RegionLookup::Below(end) => {
                     format!("placement knows no region below {}", key::display(end))

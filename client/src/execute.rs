@@ -4,7 +4,8 @@
 //! on a corrected route until the operation's deadline. A **read** is tried again whatever
 //! happened. A **write** that was sent and lost, timed out or was dropped by a leader is
 //! [`Error::Undetermined`] and goes back to the caller: sent again it might be applied twice,
-//! around somebody else's write.
+//! around somebody else's write. A **transactional** request is sent again like a read: stores tell
+//! repeats from first attempts by the transaction's start.
 
 use std::{
     sync::Arc,
@@ -25,6 +26,7 @@ use crate::{
     lane::Outcome,
     refusal::RegionRefusal,
     router::Route,
+    routers::KeyMode,
 };
 
 /// Whether a lost request may be sent again.
@@ -34,6 +36,8 @@ pub(crate) enum OperationKind {
     Read(ReadFrom),
     /// It must not be applied twice.
     Write,
+    /// A store tells a repeated one from the first: sent again until it is answered.
+    Transactional,
 }
 
 /// What a peer is asked as.
@@ -73,6 +77,8 @@ pub(crate) struct RetryState {
     pub(crate) hops: u32,
     /// Answers that the region has lost its quorum.
     pub(crate) without_quorum: usize,
+    /// An attempt was sent and not answered: it may have been carried out.
+    pub(crate) open: bool,
     /// Why the last attempt failed.
     pub(crate) last: String,
 }
@@ -91,6 +97,7 @@ impl RetryState {
             replicas_tried: 0,
             hops: 0,
             without_quorum: 0,
+            open: false,
             last: String::new(),
         }
     }
@@ -106,6 +113,7 @@ impl RetryState {
             replicas_tried: 0,
             hops: 0,
             without_quorum: 0,
+            open: false,
             last: String::new(),
         }
     }
@@ -138,13 +146,23 @@ impl RetryState {
         match self.kind {
             OperationKind::Read(ReadFrom::Stale(_)) => true,
             OperationKind::Read(ReadFrom::Leader | ReadFrom::Follower | ReadFrom::Learner)
-            | OperationKind::Write => false,
+            | OperationKind::Write
+            | OperationKind::Transactional => false,
         }
     }
 
-    pub(crate) fn is_read(&self) -> bool {
+    /// Which map it is routed by.
+    pub(crate) fn keys(&self) -> KeyMode {
         match self.kind {
-            OperationKind::Read(_) => true,
+            OperationKind::Read(_) | OperationKind::Write => KeyMode::Raw,
+            OperationKind::Transactional => KeyMode::Transactional,
+        }
+    }
+
+    /// Whether it is sent again after it was sent and not answered.
+    pub(crate) fn may_repeat(&self) -> bool {
+        match self.kind {
+            OperationKind::Read(_) | OperationKind::Transactional => true,
             OperationKind::Write => false,
         }
     }
@@ -170,13 +188,13 @@ impl Inner {
         make: impl Fn(&Region, kvrpcpb::Context) -> Option<Command>,
     ) -> Result<Exchange> {
         loop {
-            let route = match self.cached(place) {
+            let route = match self.cached(attempt.keys(), place) {
                 Some(route) => route,
                 None => Box::pin(self.learn(attempt, place)).await?,
             };
             let Some((peer, ask)) = self.choose(attempt, &route) else {
                 attempt.last = format!("{} has no peers", route.region.id);
-                self.router.write().invalidate(&route.region);
+                self.routers.of(attempt.keys()).write().invalidate(&route.region);
                 Box::pin(attempt.pause(BackoffKind::Ordinary, Duration::ZERO)).await?;
                 continue;
             };
@@ -188,7 +206,7 @@ impl Inner {
                 Ok(lane) => {
                     let deadline = match attempt.kind {
                         OperationKind::Write => attempt.deadline,
-                        OperationKind::Read(_) => {
+                        OperationKind::Read(_) | OperationKind::Transactional => {
                             attempt.deadline.min(Instant::now() + self.options.read_attempt)
                         }
                     };
@@ -204,7 +222,9 @@ impl Inner {
             }
             match outcome {
                 Outcome::Answer(StoreResponse::Refused(refusal)) => {
-                    if let (true, RegionRefusal::TooLarge(words)) = (attempt.is_read(), &*refusal) {
+                    if let (true, RegionRefusal::TooLarge(words)) =
+                        (attempt.may_repeat(), &*refusal)
+                    {
                         return Ok(Exchange::TooLarge(words.clone()));
                     }
                     Box::pin(self.refused(attempt, &route, peer, ask, *refusal)).await?;
@@ -215,7 +235,7 @@ impl Inner {
                 }
                 Outcome::Answer(answer) => {
                     if ask == RequestMode::Leader && route.known_leader() != Some(peer) {
-                        self.router.write().answered(route.region.id, peer);
+                        self.routers.of(attempt.keys()).write().answered(route.region.id, peer);
                     }
                     return Ok(Exchange::Answered(answer, route));
                 }
@@ -227,8 +247,8 @@ impl Inner {
     }
 
     /// The cached region at `place`.
-    pub(crate) fn cached(&self, place: &RegionLookup) -> Option<Arc<Route>> {
-        let router = self.router.read();
+    pub(crate) fn cached(&self, keys: KeyMode, place: &RegionLookup) -> Option<Arc<Route>> {
+        let router = self.routers.of(keys).read();
         match place {
             RegionLookup::At(key) => router.lookup(key).cloned(),
             RegionLookup::Below(end) => router.lookup_below(end).cloned(),
@@ -240,7 +260,9 @@ impl Inner {
         let leader = route.target();
         let as_leader = leader.map(|peer| (peer, RequestMode::Leader));
         match attempt.kind {
-            OperationKind::Write | OperationKind::Read(ReadFrom::Leader) => as_leader,
+            OperationKind::Write
+            | OperationKind::Transactional
+            | OperationKind::Read(ReadFrom::Leader) => as_leader,
             OperationKind::Read(ReadFrom::Follower) => self.replica(attempt, route, |_| true),
             OperationKind::Read(ReadFrom::Learner) => {
                 self.replica(attempt, route, |peer| peer.role == Role::Learner)

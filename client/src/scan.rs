@@ -297,7 +297,7 @@ impl ScanRequest {
 }
 
 /// The lower of two ends, of which an empty one has no bound.
-fn lower_end(a: &Bytes, b: &Bytes) -> Bytes {
+pub(crate) fn lower_end(a: &Bytes, b: &Bytes) -> Bytes {
     match (a.is_empty(), b.is_empty()) {
         (true, _) => b.clone(),
         (_, true) => a.clone(),
@@ -306,14 +306,14 @@ fn lower_end(a: &Bytes, b: &Bytes) -> Bytes {
 }
 
 /// The smallest key above `key`.
-fn after(key: &Bytes) -> Bytes {
+pub(crate) fn after(key: &Bytes) -> Bytes {
     let mut next = BytesMut::with_capacity(key.len() + 1);
     next.put_slice(key);
     next.put_u8(0);
     next.freeze()
 }
 
-fn check_range(start: &Bytes, end: &Bytes) -> Result<()> {
+pub(crate) fn check_range(start: &Bytes, end: &Bytes) -> Result<()> {
     check_end(start)?;
     check_end(end)?;
     if !end.is_empty() && start > end {

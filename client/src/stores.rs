@@ -16,13 +16,13 @@ use std::{
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use moka::sync::Cache;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::Mutex;
 use quorate_proto::{StoreId, wire::metapb};
 use tokio::runtime::Handle;
 use tonic::transport::{Channel, Endpoint};
 use tracing::debug;
 
-use crate::{ClientOptions, PlacementClient, lane::Lane, router::Router, watch::answers};
+use crate::{ClientOptions, PlacementClient, lane::Lane, routers::Routers, watch::answers};
 
 /// Waits before a store is dialled again after the first failure, and at most.
 const REDIAL_FIRST: Duration = Duration::from_millis(20);
@@ -38,7 +38,7 @@ const MAX_STORES: u64 = 10_000;
 pub(crate) struct StoreDirectory {
     options: ClientOptions,
     placement: PlacementClient,
-    router: Arc<RwLock<Router>>,
+    routers: Arc<Routers>,
     runtime: Handle,
     fresh: Cache<StoreId, Arc<str>>,
     last_known: Mutex<BTreeMap<StoreId, Arc<str>>>,
@@ -56,7 +56,7 @@ impl StoreDirectory {
     pub(crate) fn new(
         options: ClientOptions,
         placement: PlacementClient,
-        router: Arc<RwLock<Router>>,
+        routers: Arc<Routers>,
         runtime: Handle,
     ) -> Self {
         let fresh =
@@ -64,7 +64,7 @@ impl StoreDirectory {
         Self {
             options,
             placement,
-            router,
+            routers,
             runtime,
             fresh,
             last_known: Mutex::default(),
@@ -135,7 +135,7 @@ impl StoreDirectory {
     /// A stream to `store` is open.
     pub(crate) fn opened(&self, store: StoreId) {
         if self.resting.lock().remove(&store).is_some() {
-            self.router.write().store_up(store);
+            self.routers.store_up(store);
         }
     }
 
@@ -155,7 +155,7 @@ impl StoreDirectory {
         };
         if first {
             debug!(%store, "store is down");
-            self.router.write().store_down(store);
+            self.routers.store_down(store);
         }
     }
 
@@ -315,6 +315,7 @@ pub(crate) fn endpoint(
     keepalive: Duration,
 ) -> Result<Endpoint, tonic::transport::Error> {
     Ok(Endpoint::from_shared(format!("http://{}", bare(address)))?
+        .user_agent(quorate_proto::USER_AGENT)?
         .connect_timeout(connect_timeout)
         .tcp_nodelay(true)
         .initial_stream_window_size(8 * 1024 * 1024)

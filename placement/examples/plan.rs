@@ -1,8 +1,8 @@
 //! How long placement takes to see and to plan: 10,000 regions on three stores, a fourth one new.
 //!
 //! `cargo run -p quorate-placement --example plan [REGIONS [STORES]]` prints the time to take the
-//! picture of the cluster and to plan from it, each as the median and the maximum of many rounds,
-//! and what the regions, their rates and one picture take in memory.
+//! view of the cluster and to plan from it, each as the median and the maximum of many rounds,
+//! and what the regions, their rates and one view take in memory.
 #![allow(clippy::unwrap_used)]
 
 use std::alloc::{GlobalAlloc, Layout, System};
@@ -96,7 +96,7 @@ fn main() {
     };
     let before = in_use();
     let view = see(&BTreeMap::new());
-    println!("a picture {} KiB", (in_use() - before) / 1_024);
+    println!("a view {} KiB", (in_use() - before) / 1_024);
     drop(view);
 
     let (mut seeing, mut planning, mut drafted) = (Vec::new(), Vec::new(), 0);

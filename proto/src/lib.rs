@@ -12,8 +12,15 @@ pub mod codec;
 pub mod ids;
 pub mod key;
 pub mod limits;
+pub mod memcomparable;
 pub mod region;
+pub mod timestamp;
 pub mod wire;
 
 pub use ids::{LogIndex, NodeId, PeerId, RegionId, StoreId, Term};
 pub use region::{Epoch, InvalidRegion, KeyRange, Peer, Region, Role};
+pub use timestamp::Tso;
+
+/// How the SDK names itself. Placement gives it exact borders of regions: it has raw and transactional
+/// callers on one connection, and rounds borders itself.
+pub const USER_AGENT: &str = "quorate-client";

@@ -9,7 +9,10 @@ use thiserror::Error;
 
 /// The newest form of commands and records that this program knows (`cluster_version`): placement
 /// uses a form only once every member and every store knows it.
-pub const KNOWN_VERSION: u32 = 6;
+pub const KNOWN_VERSION: u32 = 7;
+/// Since when there are transactions and their safe points: older stores would take what
+/// transactions write for raw data.
+pub const TRANSACTIONS_SINCE: u32 = 7;
 /// Since when keys and values may be as large as [`SizeLimits::PRESENT`] says: older stores refuse
 /// to read such keys, and cannot scan over such values.
 pub const LARGE_SINCE: u32 = 6;

@@ -9,7 +9,7 @@ pub mod metapb {
 pub mod errorpb {
     tonic::include_proto!("errorpb");
 }
-/// TiKV's raw key-value requests.
+/// TiKV's raw and transactional key-value requests.
 pub mod kvrpcpb {
     tonic::include_proto!("kvrpcpb");
 }
@@ -21,9 +21,17 @@ pub mod tikvpb {
 pub mod pdpb {
     tonic::include_proto!("pdpb");
 }
+/// PD's keyspace service.
+pub mod keyspacepb {
+    tonic::include_proto!("keyspacepb");
+}
 /// The standard health service.
 pub mod health {
     tonic::include_proto!("grpc.health.v1");
+}
+/// etcd's service, as far as TiKV's clients ask placement for it.
+pub mod etcdserverpb {
+    tonic::include_proto!("etcdserverpb");
 }
 /// Our own packages, nested as protobuf nests them, so that the generated `super::super`
 /// finds [`metapb`]; use the names exported below.

@@ -40,7 +40,7 @@ use crate::metrics::StoreMetrics;
 use crate::pages::{Running, StorePages, StorePhase};
 use crate::placement::{AgentDriver, DrainRequest, Inputs, Joiner, Placement};
 use crate::raft::Raft;
-use crate::serve::{ApplyNotifier, Parts, RequestToken, Serving, TikvService};
+use crate::serve::{ApplyNotifier, ClusterServices, Parts, RequestToken, Serving, TikvService};
 
 /// What the health service knows by name.
 const SERVICES: [&str; 2] = ["tikvpb.Tikv", "quorate.peer.Peer"];
@@ -293,7 +293,9 @@ impl Store {
             Handle::current(),
         )
         .map_err(|error| StoreError::System { what: "start the raft workers", error })?;
+        let placement = Arc::new(placement);
         let serving = Serving::new(Parts {
+            cluster: Arc::clone(&placement) as Arc<dyn ClusterServices>,
             directory: Arc::clone(&directory),
             engine: Arc::clone(&self.engine),
             raft: Arc::clone(&node) as Arc<dyn Raft>,
@@ -304,7 +306,7 @@ impl Store {
             blocking: Handle::current(),
         });
         let driver = AgentDriver {
-            placement: Arc::new(placement),
+            placement,
             joiner: self.joiner.clone(),
             identity: self.identity.clone(),
             node: Arc::clone(&node),

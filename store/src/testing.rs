@@ -5,10 +5,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 use quorate_consensus::engine::{Engine, MemoryEngine};
@@ -18,23 +19,25 @@ use quorate_consensus::node::{Machine, clock};
 use quorate_consensus::view::Quiesced;
 use quorate_proto::limits::{INITIAL_INDEX, KNOWN_VERSION};
 use quorate_proto::wire::command::Command;
+use quorate_proto::wire::kvrpcpb::LockInfo;
 use quorate_proto::wire::tikvpb::BatchCommandsRequest;
 use quorate_proto::wire::tikvpb::batch_commands_request::Request;
 use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
 use quorate_proto::wire::{kvrpcpb, metapb};
 use quorate_proto::{
-    Epoch, KeyRange, LogIndex, Peer, PeerId, Region, RegionId, Role, StoreId, Term,
+    Epoch, KeyRange, LogIndex, Peer, PeerId, Region, RegionId, Role, StoreId, Term, Tso,
 };
 use tonic::Status;
 
 use crate::config::StoreLimitsConfig;
 use crate::core::command::Commands;
+use crate::core::txn::Wait;
 use crate::core::{Applier, RegionDirectory, StoreMachine};
 use crate::fatal::Fatal;
 use crate::metrics::StoreMetrics;
 use crate::placement_time::PlacementTime;
 use crate::raft::Raft;
-use crate::serve::{ApplyNotifier, BatchStream, Parts, RequestToken, Serving};
+use crate::serve::{ApplyNotifier, BatchStream, ClusterServices, Parts, RequestToken, Serving};
 
 /// The store under test.
 pub(crate) const HERE: StoreId = StoreId(1);
@@ -134,6 +137,30 @@ impl Raft for FakeRaft {
     }
 }
 
+/// Timestamps one after the other. Transactions without a client stay as they are.
+#[derive(Default)]
+struct Counting(AtomicU64);
+
+impl ClusterServices for Counting {
+    fn timestamp(&self) -> BoxFuture<'_, Option<Tso>> {
+        // Above those that tests make up.
+        let next = (1 << 40) + self.0.fetch_add(1, Ordering::Relaxed);
+        Box::pin(std::future::ready(Some(Tso(next))))
+    }
+
+    fn end_transactions(&self, _locks: Vec<LockInfo>) -> BoxFuture<'_, ()> {
+        Box::pin(std::future::ready(()))
+    }
+
+    fn destroy_range(&self, _: Bytes, _: Bytes) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(std::future::ready(Err("this store knows no others".to_owned())))
+    }
+
+    fn detect_deadlock(&self, _wait: Wait) -> BoxFuture<'_, Vec<Wait>> {
+        Box::pin(std::future::ready(Vec::new()))
+    }
+}
+
 /// A store with two regions, both led from here under a lease of an hour.
 pub(crate) struct TestStore {
     pub(crate) directory: Arc<RegionDirectory>,
@@ -171,6 +198,7 @@ impl TestStore {
             fatal: Fatal::default(),
             limits,
             blocking: tokio::runtime::Handle::current(),
+            cluster: Arc::new(Counting::default()),
         });
         let store = Self { directory, raft, metrics, serving };
         store.lead(LEFT);

@@ -3,4 +3,5 @@
 pub mod linearize;
 pub mod process;
 pub mod sim;
+pub mod snapshot_isolation;
 pub mod tidy;

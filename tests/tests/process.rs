@@ -63,6 +63,8 @@ mod stale;
 mod standstill;
 #[path = "process/steps.rs"]
 mod steps;
+#[path = "process/transactions.rs"]
+mod transactions;
 #[path = "process/trouble.rs"]
 mod trouble;
 #[path = "process/up.rs"]

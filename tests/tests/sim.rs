@@ -78,7 +78,9 @@ const REPLAY: &str = "cargo test -p quorate-tests --test sim -- --exact replay -
 fn seeds_keep_all_promises() {
     let first = from_environment("QUORATE_FIRST").unwrap_or(0);
     let count = from_environment("QUORATE_SEEDS").unwrap_or(50);
-    let seeds: Vec<u64> = (first..first + count).collect();
+    let only_transactions = from_environment("QUORATE_TRANSACTIONS").is_some();
+    let is_wanted = |seed: &u64| !only_transactions || Case::of(*seed).has_transactions();
+    let seeds: Vec<u64> = (first..).filter(is_wanted).take(count as usize).collect();
     let lived = for_all(&seeds, |seed| {
         live(Case::of(*seed)).map_err(|words| {
             let words = format!("seed {seed}: {words}");
@@ -98,6 +100,9 @@ fn seeds_keep_all_promises() {
         ("regions stopped for one", sum(|outcome| outcome.stops), count / 4),
         ("of them rolled back", sum(|outcome| outcome.rollbacks), count / 20),
         ("steps that were struck at", sum(|outcome| outcome.spoiled), count / 3),
+        ("transactions", sum(|outcome| outcome.transactions), count * 10),
+        ("deadlocks", sum(|outcome| outcome.deadlocks), count / 50),
+        ("collected versions", sum(|outcome| outcome.collected), count),
         ("elections", sum(|outcome| outcome.elections), count),
         ("resumed snapshots", sum(|outcome| outcome.transfers.resumed), count / 10),
         ("of them after a restart", sum(|outcome| outcome.transfers.restored), count / 50),
@@ -215,7 +220,7 @@ fn noticed(mutant: Mutant, seed: u64) -> Option<String> {
 }
 
 /// Bugs that need more seeds than a test may take, or that nothing notices yet. The score has them.
-const RARELY_NOTICED: [Mutant; 19] = [
+const RARELY_NOTICED: [Mutant; 16] = [
     // Only a loss of power within the milliseconds of a slow sync shows it.
     Mutant::PersistedBeforeSync,
     // A read that was admitted under the lease may see what was there when it was admitted; only
@@ -241,11 +246,6 @@ const RARELY_NOTICED: [Mutant; 19] = [
     Mutant::CommitBeforeEverywhere,
     // What a store still has of a region that is without it goes within milliseconds.
     Mutant::EmptyReported,
-    // Noticed within 250 seeds until production and simulator shared one driver; why not since then
-    // is not known yet.
-    Mutant::LeaseBeforeApplied,
-    Mutant::CommitAtAnyEpoch,
-    Mutant::RollbackWithoutProof,
 ];
 
 #[test]

@@ -1,6 +1,6 @@
 //! `quorate status`: one line of health, then who is there.
 
-use quorate_proto::wire::placement::{MemberStatus, StatusResponse};
+use quorate_proto::wire::placement::{CollectionStatus, MemberStatus, StatusResponse};
 use serde_json::{Value, json};
 
 use super::health::{self, Health, Level};
@@ -37,16 +37,20 @@ pub(crate) async fn status(args: &StatusArgs) -> CliResult {
 
 fn render(status: &StatusResponse, health: &Health, format: Format) -> String {
     let (members, stores) = (members(&status.members), stores(&status.stores));
+    let kept = status.collection.as_ref().and_then(kept);
     match format {
         Format::Table => {
             let health = output::folded(&health.to_string());
-            format!("{health}\n\n{}\n{}", members.render(format), stores.render(format))
+            let kept = kept.map(|words| output::folded(&words) + "\n").unwrap_or_default();
+            format!("{health}\n{kept}\n{}\n{}", members.render(format), stores.render(format))
         }
         Format::Plain => {
             let named = |name: &str, table: &Table| -> String {
                 table.render(format).lines().map(|line| format!("{name}\t{line}\n")).collect()
             };
-            format!("health\t{health}\n{}{}", named("placement", &members), named("store", &stores))
+            let kept = kept.map(|words| format!("collection\t{words}\n")).unwrap_or_default();
+            let (members, stores) = (named("placement", &members), named("store", &stores));
+            format!("health\t{health}\n{kept}{members}{stores}")
         }
         Format::Json => {
             let document = json!({
@@ -66,12 +70,49 @@ fn render(status: &StatusResponse, health: &Health, format: Format) -> String {
                 "moving": status.operators,
                 "fullest_store_percent": health.fullest_percent,
                 "operations_per_second": status.operations_per_second,
+                "collection": status.collection.as_ref().map(collection),
                 "placement": members.to_json(),
                 "stores": stores.to_json(),
             });
             format!("{document}\n")
         }
     }
+}
+
+/// Up to when old versions go, and what holds that back, for a person.
+fn kept(collection: &CollectionStatus) -> Option<String> {
+    let CollectionStatus { now_ms, gc_safe_point_ms, held_by, held_until_ms, .. } = collection;
+    let minutes = |later: &u64, earlier: &u64| later.saturating_sub(*earlier).div_ceil(60_000);
+    let until = match held_until_ms {
+        0 => "until it lets go".to_owned(),
+        end => format!("for {} more min at most", minutes(end, now_ms)),
+    };
+    let why = if !held_by.is_empty() {
+        // A service names itself, with whatever it likes.
+        format!(", held back by {held_by:?} {until}")
+    } else if collection.resolved_ms < *gc_safe_point_ms {
+        ", once every region has resolved older locks".to_owned()
+    } else {
+        String::new()
+    };
+    let (point, age) = (output::moment(*gc_safe_point_ms), minutes(now_ms, gc_safe_point_ms));
+    let words = format!("safe point {point}: versions older than {age} min are removed{why}");
+    (*gc_safe_point_ms != 0).then_some(words)
+}
+
+fn collection(collection: &CollectionStatus) -> Value {
+    let text = Some(collection.held_by.as_str()).filter(|name| !name.is_empty());
+    let until_ms = Some(collection.held_until_ms).filter(|end| *end != 0);
+    json!({
+        "now_ms": collection.now_ms,
+        "retention_ms": collection.retention_ms,
+        "txn_safe_point_ms": collection.txn_safe_point_ms,
+        "gc_safe_point_ms": collection.gc_safe_point_ms,
+        "resolved_ms": collection.resolved_ms,
+        "collected_ms": collection.collected_ms,
+        "held_by": text,
+        "held_until_ms": until_ms,
+    })
 }
 
 fn members(members: &[MemberStatus]) -> Table {
@@ -118,6 +159,42 @@ mod tests {
         let kinds: Vec<&str> = text.lines().filter_map(|line| line.split('\t').next()).collect();
         assert_eq!(kinds, ["health", "placement"]);
         assert!(text.contains("placement-1\t127.0.0.1:2379\tleader\tup"));
+    }
+
+    #[test]
+    fn the_safe_point_is_on_a_line_of_its_own_with_what_holds_it_back() {
+        let collection = |held_by: &str, held_until_ms, resolved_ms| CollectionStatus {
+            now_ms: 10_000_000,
+            gc_safe_point_ms: 2_800_000,
+            resolved_ms,
+            held_by: held_by.to_owned(),
+            held_until_ms,
+            ..CollectionStatus::default()
+        };
+        let shown = |collection, format| {
+            let status = StatusResponse { collection: Some(collection), ..example() };
+            render(&status, &health::judge(&status), format)
+        };
+        let line = |collection| shown(collection, Format::Plain).lines().nth(1).unwrap().to_owned();
+        let point =
+            "collection\tsafe point 1970-01-01T00:46:40Z: versions older than 120 min are removed";
+        assert_eq!(line(collection("", 0, 2_800_000)), point);
+        assert_eq!(
+            line(collection("back\nup", 10_060_001, 0)),
+            format!("{point}, held back by \"back\\nup\" for 2 more min at most")
+        );
+        assert_eq!(
+            line(collection("", 0, 0)),
+            format!("{point}, once every region has resolved older locks")
+        );
+        let text = shown(collection("cdc", 0, 0), Format::Table);
+        assert!(text.contains("by \"cdc\" until it lets go\n"), "{text}");
+        let never = shown(CollectionStatus::default(), Format::Table);
+        assert!(!never.contains("safe point"), "{never}");
+        let text = shown(collection("cdc", 0, 0), Format::Json);
+        let document: Value = serde_json::from_str(&text).unwrap();
+        assert_eq!(document["collection"]["held_by"], "cdc");
+        assert_eq!(document["collection"]["held_until_ms"], Value::Null);
     }
 
     #[test]

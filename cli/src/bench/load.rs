@@ -32,6 +32,15 @@ pub(super) enum Until {
     Operations(u64),
 }
 
+/// What clients do.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Mix {
+    /// Share of reads, in percent.
+    pub(super) reads_percent: u8,
+    /// Keys of one read: more than one are a scan.
+    pub(super) keys_per_read: usize,
+}
+
 /// What happened between the two moments.
 pub(super) struct BenchResult {
     /// Its length.
@@ -81,7 +90,7 @@ struct BenchShared {
     stop: AtomicBool,
     limit: AtomicU64,
     reached: Notify,
-    reads_percent: u8,
+    mix: Mix,
 }
 
 /// Runs all clients and measures.
@@ -91,7 +100,7 @@ struct BenchShared {
 pub(super) async fn run(
     targets: Vec<BenchTarget>,
     draw: &Draw,
-    reads_percent: u8,
+    mix: Mix,
     warm_up: Duration,
     until: Until,
     watched: &Watched,
@@ -102,7 +111,7 @@ pub(super) async fn run(
         stop: AtomicBool::new(false),
         limit: AtomicU64::new(u64::MAX),
         reached: Notify::new(),
-        reads_percent,
+        mix,
     });
     let mut clients = JoinSet::new();
     for (seed, target) in (1..).zip(targets) {
@@ -154,11 +163,14 @@ async fn wait(time: Duration, shared: &BenchShared) {
 
 async fn client(mut target: BenchTarget, mut draw: Draw, shared: Arc<BenchShared>) {
     while !shared.stop.load(Ordering::Relaxed) {
-        let reads = draw.percent(shared.reads_percent);
+        let reads = draw.percent(shared.mix.reads_percent);
         let key = draw.key();
         let sent = Instant::now();
         let answer = if reads {
-            target.get(key).await
+            match shared.mix.keys_per_read {
+                1 => target.get(key).await,
+                keys => target.scan(key, keys).await,
+            }
         } else {
             let value = draw.value();
             target.put(key, value).await.map(|()| true)

@@ -17,7 +17,7 @@ use quorate_proto::limits::MAX_VALUE_BYTES;
 use serde_json::json;
 
 use self::keys::{Distribution, Draw};
-use self::load::Until;
+use self::load::{Mix, Until};
 use self::report::BenchReport;
 use self::target::{BenchTarget, System};
 use self::usage::Watched;
@@ -31,6 +31,8 @@ const OWN_SYNCS: &str = "quorate_engine_syncs_total";
 const ETCD_SYNCS: &str = "etcd_disk_wal_fsync_duration_seconds_count";
 /// Pause between the load and the run, for what the load left to do.
 const SETTLE: Duration = Duration::from_secs(1);
+/// Keys of one scan.
+const SCANNED: usize = 100;
 
 /// What clients do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -39,6 +41,8 @@ enum Workload {
     Put,
     /// Only reads
     Get,
+    /// Only scans, of 100 keys each
+    Scan,
     /// Reads and writes, see --reads
     Mixed,
     /// YCSB A: half reads, zipfian
@@ -55,6 +59,7 @@ impl Workload {
         match self {
             Self::Put => ("put", 0, Distribution::Uniform),
             Self::Get => ("get", 100, Distribution::Uniform),
+            Self::Scan => ("scan", 100, Distribution::Uniform),
             Self::Mixed => ("mixed", reads, Distribution::Uniform),
             Self::A => ("a", 50, Distribution::Zipfian),
             Self::B => ("b", 95, Distribution::Zipfian),
@@ -97,6 +102,10 @@ pub(crate) struct BenchArgs {
     /// Write every key once first
     #[arg(long)]
     load: bool,
+    /// Write every key that often instead: transactions keep what was there before for a while
+    #[arg(long, value_name = "COUNT", default_value_t = 1, requires = "load",
+          value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    versions: u32,
     /// Wait until leaders are spread over the stores within a tenth
     #[arg(long)]
     balanced: bool,
@@ -124,7 +133,7 @@ pub(crate) struct BenchArgs {
         long,
         value_name = "HOST:PORT,…",
         value_delimiter = ',',
-        required_if_eq("target", "etcd")
+        required_if_eq_any([("target", "etcd"), ("target", "etcd-transactions")])
     )]
     endpoints: Vec<String>,
     /// Processes whose processor time counts [default: those of `quorate up`]
@@ -169,7 +178,9 @@ pub(crate) async fn bench(args: BenchArgs) -> CliResult {
         return Ok(());
     }
     let until = args.ops.map_or(Until::Elapsed(time), Until::Operations);
-    let measured = load::run(targets, &draw, reads, warm_up, until, &watched).await?;
+    let keys_per_read = if args.workload == Workload::Scan { SCANNED } else { 1 };
+    let mix = Mix { reads_percent: reads, keys_per_read };
+    let measured = load::run(targets, &draw, mix, warm_up, until, &watched).await?;
     let asked = vec![
         ("system", json!(args.target.name())),
         ("workload", json!(workload)),
@@ -206,11 +217,11 @@ fn judge(report: &BenchReport) -> CliResult {
 
 async fn prepare(args: &BenchArgs, targets: &[BenchTarget], draw: &Draw) -> CliResult {
     match args.target {
-        System::Etcd => {}
-        System::Quorate => {
+        System::Etcd | System::EtcdTransactions => {}
+        System::Quorate | System::Transactions | System::Snapshots => {
             let placement = args.connection.placement_client().await?;
             if let Some(regions) = args.regions {
-                prepare::split(&placement, args.keys, regions).await?;
+                prepare::split(&placement, args.target, args.keys, regions).await?;
             }
             if args.balanced {
                 prepare::balance(&placement).await?;
@@ -218,7 +229,7 @@ async fn prepare(args: &BenchArgs, targets: &[BenchTarget], draw: &Draw) -> CliR
         }
     }
     if args.load {
-        prepare::load(targets, draw, args.keys).await?;
+        prepare::load(targets, draw, args.keys, args.versions).await?;
         tokio::time::sleep(SETTLE).await;
     }
     Ok(())
@@ -228,11 +239,11 @@ async fn prepare(args: &BenchArgs, targets: &[BenchTarget], draw: &Draw) -> CliR
 fn watched(args: &BenchArgs) -> CliResult<Watched> {
     let mut watched = Watched { pids: args.pids.clone(), ..Watched::default() };
     match args.target {
-        System::Etcd => {
+        System::Etcd | System::EtcdTransactions => {
             watched.status = args.endpoints.clone();
             watched.sync_metric = ETCD_SYNCS.to_owned();
         }
-        System::Quorate => {
+        System::Quorate | System::Transactions | System::Snapshots => {
             watched.sync_metric = OWN_SYNCS.to_owned();
             if args.connection.placement.is_empty() {
                 let (_, cluster) = find::local()?;

@@ -6,10 +6,11 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use quorate_client::PlacementClient;
+use quorate_proto::memcomparable;
 use quorate_proto::wire::placement::{SplitRegionRequest, StatusResponse};
 
 use super::keys::{Draw, key};
-use super::target::BenchTarget;
+use super::target::{BenchTarget, System};
 use crate::exit::{CliFailure, CliResult};
 use crate::output;
 
@@ -25,14 +26,24 @@ const POLL: Duration = Duration::from_millis(200);
 ///
 /// # Errors
 /// Placement refuses, or does not answer.
-pub(super) async fn split(placement: &PlacementClient, keys: u64, regions: u64) -> CliResult {
+pub(super) async fn split(
+    placement: &PlacementClient,
+    system: System,
+    keys: u64,
+    regions: u64,
+) -> CliResult {
     let existing = placement.scan_regions(Bytes::new(), Bytes::new(), 0).await?;
     let starts: BTreeSet<Bytes> =
         existing.into_iter().map(|info| info.region.range.start).collect();
     let wanted: Vec<Bytes> = (1..regions)
         .map(|number| {
-            key(u64::try_from(u128::from(number) * u128::from(keys) / u128::from(regions))
-                .unwrap_or(0))
+            let number = u128::from(number) * u128::from(keys) / u128::from(regions);
+            let key = key(u64::try_from(number).unwrap_or(0));
+            match system {
+                // Those of transactions lie elsewhere.
+                System::Transactions | System::Snapshots => memcomparable::encode(&key).into(),
+                System::Quorate | System::Etcd | System::EtcdTransactions => key,
+            }
         })
         .filter(|key| !starts.contains(key))
         .collect();
@@ -44,27 +55,34 @@ pub(super) async fn split(placement: &PlacementClient, keys: u64, regions: u64) 
     Ok(())
 }
 
-/// Writes every key once.
+/// Writes every key so many times.
 ///
 /// # Errors
 /// A write failed.
-pub(super) async fn load(targets: &[BenchTarget], draw: &Draw, keys: u64) -> CliResult {
+pub(super) async fn load(
+    targets: &[BenchTarget],
+    draw: &Draw,
+    keys: u64,
+    versions: u32,
+) -> CliResult {
     let begun = Instant::now();
     let mut draw = draw.fork(0);
     let mut writing = FuturesUnordered::new();
-    for number in 0..keys {
+    let writes = keys * u64::from(versions);
+    for number in 0..writes {
         if writing.len() >= LOAD_CONCURRENCY {
             written(writing.next().await)?;
         }
         let at = usize::try_from(number).unwrap_or(0) % targets.len();
         let (mut target, value) = (targets[at].clone(), draw.value());
-        writing.push(async move { target.put(key(number), value).await });
+        writing.push(async move { target.put(key(number % keys), value).await });
     }
     while let Some(done) = writing.next().await {
         written(Some(done))?;
     }
-    let rate = keys as f64 / begun.elapsed().as_secs_f64();
-    output::note(&format!("{keys} keys written, {}/s", output::count(rate)));
+    let rate = writes as f64 / begun.elapsed().as_secs_f64();
+    let times = if versions == 1 { String::new() } else { format!(" {versions} times") };
+    output::note(&format!("{keys} keys written{times}, {}/s", output::count(rate)));
     Ok(())
 }
 

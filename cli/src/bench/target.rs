@@ -7,10 +7,12 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_client::{Client, ClientOptions};
+use quorate_client::{Client, ClientOptions, Transaction, TxnResult};
 use tonic::transport::{Channel, Endpoint};
 
 use self::wire::kv_client::KvClient;
+use self::wire::request_op::Request as Asked;
+use self::wire::response_op::Response as Given;
 use crate::cluster::find::ConnectArgs;
 use crate::exit::{CliFailure, CliResult};
 
@@ -25,8 +27,14 @@ mod wire {
 pub(crate) enum System {
     /// This cluster.
     Quorate,
+    /// This cluster, and each operation is a transaction.
+    Transactions,
+    /// The same, but a hundred reads share one transaction, and so its timestamp.
+    Snapshots,
     /// etcd, version 3, at `--endpoints`.
     Etcd,
+    /// The same, and each operation is one of its transactions.
+    EtcdTransactions,
 }
 
 impl System {
@@ -34,7 +42,10 @@ impl System {
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Quorate => "quorate",
+            Self::Transactions => "transactions",
+            Self::Snapshots => "snapshots",
             Self::Etcd => "etcd",
+            Self::EtcdTransactions => "etcd-transactions",
         }
     }
 }
@@ -44,8 +55,35 @@ impl System {
 pub(super) enum BenchTarget {
     /// Routed by the SDK.
     Quorate(Client),
+    /// The same, in transactions.
+    Transactions(TxnTarget),
     /// Any endpoint; etcd forwards to its leader.
     Etcd(KvClient<Channel>),
+    /// The same.
+    EtcdTransactions(KvClient<Channel>),
+}
+
+/// A client whose reads share a transaction.
+#[derive(Clone)]
+pub(super) struct TxnTarget {
+    client: Client,
+    reads_of_one: u32,
+    /// With the reads that it has had.
+    open: Option<(Transaction, u32)>,
+}
+
+impl TxnTarget {
+    fn new(client: Client, reads_of_one: u32) -> Self {
+        Self { client, reads_of_one, open: None }
+    }
+
+    async fn snapshot(&mut self) -> TxnResult<&Transaction> {
+        let next = match self.open.take() {
+            Some((open, reads)) if reads < self.reads_of_one => (open, reads + 1),
+            Some(_) | None => (self.client.begin().await?, 1),
+        };
+        Ok(&self.open.insert(next).0)
+    }
 }
 
 impl BenchTarget {
@@ -63,17 +101,24 @@ impl BenchTarget {
         let connections = connections.clamp(1, clients.max(1));
         let mut sets = Vec::new();
         match system {
-            System::Quorate => {
+            System::Quorate | System::Transactions | System::Snapshots => {
                 for _ in 0..connections {
-                    sets.push(Self::Quorate(
-                        connection.client_with(ClientOptions::default()).await?,
-                    ));
+                    let client = connection.client_with(ClientOptions::default()).await?;
+                    sets.push(match system {
+                        System::Transactions => Self::Transactions(TxnTarget::new(client, 1)),
+                        System::Snapshots => Self::Transactions(TxnTarget::new(client, 100)),
+                        _ => Self::Quorate(client),
+                    });
                 }
             }
-            System::Etcd => {
+            System::Etcd | System::EtcdTransactions => {
                 for _ in 0..connections {
                     for endpoint in endpoints {
-                        sets.push(Self::Etcd(etcd(endpoint, connection.timeout).await?));
+                        let client = etcd(endpoint, connection.timeout).await?;
+                        sets.push(match system {
+                            System::EtcdTransactions => Self::EtcdTransactions(client),
+                            _ => Self::Etcd(client),
+                        });
                     }
                 }
             }
@@ -87,29 +132,80 @@ impl BenchTarget {
             Self::Quorate(client) => {
                 client.put(key, value).await.map_err(|error| error.to_string())
             }
+            Self::Transactions(TxnTarget { client, .. }) => {
+                let (key, value) = (&key, &value);
+                let put = |txn: Transaction| async move { txn.put(key.clone(), value.clone()) };
+                client.transaction(put).await.map_err(|error| error.to_string())
+            }
             Self::Etcd(client) => {
                 let request = wire::PutRequest { key, value };
                 client.put(request).await.map(|_| ()).map_err(|status| status.to_string())
             }
+            Self::EtcdTransactions(client) => {
+                transact(client, Asked::Put(wire::PutRequest { key, value })).await.map(drop)
+            }
         }
     }
 
-    /// Reads a value, linearizably; false where there is none.
+    /// Reads a value, linearizably, or at a timestamp of that moment; false where there is none.
     pub(super) async fn get(&mut self, key: Bytes) -> Result<bool, String> {
         match self {
             Self::Quorate(client) => match client.get(key).await {
                 Ok(value) => Ok(value.is_some()),
                 Err(error) => Err(error.to_string()),
             },
+            Self::Transactions(target) => {
+                let read = async { target.snapshot().await?.get(key).await };
+                let read: TxnResult<_> = read.await;
+                read.map(|value| value.is_some()).map_err(|error| error.to_string())
+            }
             Self::Etcd(client) => {
-                let request = wire::RangeRequest { key, serializable: false };
-                match client.range(request).await {
-                    Ok(answer) => Ok(!answer.into_inner().kvs.is_empty()),
-                    Err(status) => Err(status.to_string()),
-                }
+                let request = wire::RangeRequest { key, ..wire::RangeRequest::default() };
+                range(client, request).await
+            }
+            Self::EtcdTransactions(client) => {
+                let request = wire::RangeRequest { key, ..wire::RangeRequest::default() };
+                let found = transact(client, Asked::Range(request)).await?;
+                Ok(matches!(found, Some(Given::Range(found)) if !found.kvs.is_empty()))
             }
         }
     }
+
+    /// Reads the first `limit` pairs from `key` on; false where there is none.
+    pub(super) async fn scan(&mut self, key: Bytes, limit: usize) -> Result<bool, String> {
+        match self {
+            Self::Quorate(client) => {
+                let pairs = client.scan(key, Bytes::new(), limit).await;
+                pairs.map(|pairs| !pairs.is_empty()).map_err(|error| error.to_string())
+            }
+            Self::Transactions(target) => {
+                let read = async { target.snapshot().await?.scan(key, Bytes::new(), limit).await };
+                let read: TxnResult<_> = read.await;
+                read.map(|pairs| !pairs.is_empty()).map_err(|error| error.to_string())
+            }
+            Self::Etcd(client) | Self::EtcdTransactions(client) => {
+                // A zero byte as its end: there is none.
+                let (range_end, limit) = (Bytes::from_static(&[0]), limit as i64);
+                range(client, wire::RangeRequest { key, range_end, limit, serializable: false })
+                    .await
+            }
+        }
+    }
+}
+
+async fn range(
+    client: &mut KvClient<Channel>,
+    request: wire::RangeRequest,
+) -> Result<bool, String> {
+    let answer = client.range(request).await.map_err(|status| status.to_string())?;
+    Ok(!answer.into_inner().kvs.is_empty())
+}
+
+/// One operation, as a transaction without a condition.
+async fn transact(client: &mut KvClient<Channel>, asked: Asked) -> Result<Option<Given>, String> {
+    let request = wire::TxnRequest { success: vec![wire::RequestOp { request: Some(asked) }] };
+    let answer = client.txn(request).await.map_err(|status| status.to_string())?;
+    Ok(answer.into_inner().responses.pop().and_then(|one| one.response))
 }
 
 async fn etcd(endpoint: &str, timeout: u64) -> CliResult<KvClient<Channel>> {

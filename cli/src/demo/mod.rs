@@ -8,6 +8,7 @@
 //! sees the end of them; each says which.
 
 mod analytics;
+mod bank;
 mod decommission;
 mod failover;
 mod impact;
@@ -44,6 +45,8 @@ pub(crate) enum Demo {
     Decommission(DemoArgs),
     /// Learners that stay learners serve scans
     Analytics(DemoArgs),
+    /// Transfers between accounts in many regions while stores are killed: the sum never differs
+    Bank(DemoArgs),
     /// Regions grow, shrink and move, a store arrives: p99 of writes during each, against before
     Impact(impact::ImpactArgs),
 }
@@ -185,6 +188,7 @@ pub(crate) async fn demo(demo: Demo) -> CliResult {
         Demo::Join(common) => ("join", common),
         Demo::Decommission(common) => ("decommission", common),
         Demo::Analytics(common) => ("analytics", common),
+        Demo::Bank(common) => ("bank", common),
         Demo::Impact(args) => ("impact", &args.common),
     };
     let limit = Duration::from_secs(common.limit);
@@ -197,6 +201,7 @@ pub(crate) async fn demo(demo: Demo) -> CliResult {
             Demo::Join(common) => join::run(&common).await,
             Demo::Decommission(common) => decommission::run(&common).await,
             Demo::Analytics(common) => analytics::run(&common).await,
+            Demo::Bank(common) => bank::run(&common).await,
             Demo::Impact(args) => impact::run(&args).await,
         }
     };

@@ -36,11 +36,11 @@ pub struct Figures {
 
 impl WriteTimeline {
     /// Of so many places.
-    pub(super) fn new(places: usize) -> Self {
+    pub(crate) fn new(places: usize) -> Self {
         Self { written: Vec::new(), places: u16::try_from(places).unwrap_or(u16::MAX) }
     }
     /// A write was acknowledged.
-    pub(super) fn record(&mut self, place: u16, at: Duration, took: Duration) {
+    pub(crate) fn record(&mut self, place: u16, at: Duration, took: Duration) {
         let took_micros = u32::try_from(took.as_micros()).unwrap_or(u32::MAX);
         self.written.push(AcknowledgedWrite { place, at, took_micros });
     }

@@ -83,6 +83,47 @@ async fn dispatch(
         Command::RawBatchScan(m) => {
             Wire::RawBatchScan(client.raw_batch_scan(timed(m, left)).await?.into_inner())
         }
+        Command::Get(m) => Wire::Get(client.kv_get(timed(*m, left)).await?.into_inner().into()),
+        Command::Scan(m) => Wire::Scan(client.kv_scan(timed(*m, left)).await?.into_inner().into()),
+        Command::Prewrite(m) => {
+            Wire::Prewrite(client.kv_prewrite(timed(*m, left)).await?.into_inner().into())
+        }
+        Command::Commit(m) => {
+            Wire::Commit(client.kv_commit(timed(*m, left)).await?.into_inner().into())
+        }
+        Command::Cleanup(m) => {
+            Wire::Cleanup(client.kv_cleanup(timed(*m, left)).await?.into_inner().into())
+        }
+        Command::BatchGet(m) => {
+            Wire::BatchGet(client.kv_batch_get(timed(*m, left)).await?.into_inner().into())
+        }
+        Command::BatchRollback(m) => Wire::BatchRollback(
+            client.kv_batch_rollback(timed(*m, left)).await?.into_inner().into(),
+        ),
+        Command::ScanLock(m) => {
+            Wire::ScanLock(client.kv_scan_lock(timed(*m, left)).await?.into_inner().into())
+        }
+        Command::ResolveLock(m) => {
+            Wire::ResolveLock(client.kv_resolve_lock(timed(*m, left)).await?.into_inner().into())
+        }
+        Command::DeleteRange(m) => {
+            Wire::DeleteRange(client.kv_delete_range(timed(*m, left)).await?.into_inner().into())
+        }
+        Command::PessimisticLock(m) => Wire::PessimisticLock(
+            client.kv_pessimistic_lock(timed(*m, left)).await?.into_inner().into(),
+        ),
+        Command::PessimisticRollback(m) => Wire::PessimisticRollback(
+            client.kv_pessimistic_rollback(timed(*m, left)).await?.into_inner().into(),
+        ),
+        Command::CheckTxnStatus(m) => Wire::CheckTxnStatus(
+            client.kv_check_txn_status(timed(*m, left)).await?.into_inner().into(),
+        ),
+        Command::TxnHeartBeat(m) => {
+            Wire::TxnHeartBeat(client.kv_txn_heart_beat(timed(*m, left)).await?.into_inner().into())
+        }
+        Command::CheckSecondaryLocks(m) => Wire::CheckSecondaryLocks(
+            client.kv_check_secondary_locks(timed(*m, left)).await?.into_inner().into(),
+        ),
         Command::Empty(_) => {
             return Err(Status::unimplemented("no unary form of an empty command"));
         }

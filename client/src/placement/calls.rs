@@ -58,6 +58,29 @@ impl PlacementClient {
         self.core.call("ask_split", self.deadline(), call).await
     }
 
+    /// How the transaction that holds a lock waits for the one that wants it; nothing where it does not, as far as
+    /// is known. Asked once: whoever still waits asks again.
+    ///
+    /// # Errors
+    /// As [`Self::join`].
+    pub async fn detect_deadlock(&self, wait: wire::LockWait) -> Result<Vec<wire::LockWait>> {
+        let request = wire::DetectDeadlockRequest { cluster_id: 0, wait: Some(wait) };
+        let call = |channel| async move { admin(channel).detect_deadlock(request).await };
+        Ok(self.core.once("detect_deadlock", call).await?.way)
+    }
+
+    /// Which transactions wait for a key that another one has locked, as far as they have waited for a moment.
+    ///
+    /// # Errors
+    /// As [`Self::join`].
+    pub async fn lock_waits(&self) -> Result<Vec<wire::LockWait>> {
+        let call = |channel| {
+            let request = wire::DetectDeadlockRequest { cluster_id: 0, wait: None };
+            async move { admin(channel).detect_deadlock(request).await }
+        };
+        Ok(self.core.call("lock_waits", self.deadline(), call).await?.way)
+    }
+
     /// The cluster in one look.
     ///
     /// # Errors

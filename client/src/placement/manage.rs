@@ -109,7 +109,7 @@ impl PlacementClient {
         Ok(self.core.call("change_replica", self.deadline(), call).await?.operator_id)
     }
 
-    /// Has a region taken in by a neighbour, or by the one that suits best; the operator that does
+    /// Has a region merged into a neighbour, or into the one that suits best; the operator that does
     /// it, and the neighbour.
     ///
     /// # Errors

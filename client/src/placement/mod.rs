@@ -73,6 +73,11 @@ impl Timestamp {
     pub const fn as_u64(self) -> u64 {
         (self.physical_ms << 18) | self.logical
     }
+
+    /// Back from [`Self::as_u64`].
+    pub const fn from_u64(number: u64) -> Self {
+        Self { physical_ms: number >> 18, logical: number & ((1 << 18) - 1) }
+    }
 }
 
 /// See the module. Cheap to clone; all clones share connections. It belongs to the tokio runtime

@@ -3,6 +3,7 @@
 //! The client against real gRPC servers on loopback whose answers are scripted.
 
 mod failures;
+mod mvcc;
 mod operations;
 mod placement;
 mod placement_calls;
@@ -11,4 +12,5 @@ mod quorum;
 mod stale;
 mod standstill;
 mod store;
+mod transactions;
 mod world;

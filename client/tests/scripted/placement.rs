@@ -101,8 +101,10 @@ impl Pd for Member {
             let header = member.header();
             let mut state = member.state.lock().unwrap();
             state.timestamp += u64::from(count);
-            let timestamp =
-                Some(pdpb::Timestamp { physical: 1_000, logical: state.timestamp as i64 });
+            let timestamp = Some(pdpb::Timestamp {
+                physical: 1_000 + state.clock_ms,
+                logical: state.timestamp as i64,
+            });
             Ok(pdpb::TsoResponse { header, count, timestamp })
         });
         Ok(Response::new(Box::pin(answers)))
@@ -223,6 +225,34 @@ impl Pd for Member {
     ) -> Answer<pdpb::GetGcStateResponse> {
         Err(Status::unimplemented("not in this script"))
     }
+
+    async fn update_service_gc_safe_point(
+        &self,
+        _: Request<pdpb::UpdateServiceGcSafePointRequest>,
+    ) -> Answer<pdpb::UpdateServiceGcSafePointResponse> {
+        Err(Status::unimplemented("not in this script"))
+    }
+
+    async fn advance_txn_safe_point(
+        &self,
+        _: Request<pdpb::AdvanceTxnSafePointRequest>,
+    ) -> Answer<pdpb::AdvanceTxnSafePointResponse> {
+        Err(Status::unimplemented("not in this script"))
+    }
+
+    async fn advance_gc_safe_point(
+        &self,
+        _: Request<pdpb::AdvanceGcSafePointRequest>,
+    ) -> Answer<pdpb::AdvanceGcSafePointResponse> {
+        Err(Status::unimplemented("not in this script"))
+    }
+
+    async fn get_min_ts(
+        &self,
+        _: Request<pdpb::GetMinTsRequest>,
+    ) -> Answer<pdpb::GetMinTsResponse> {
+        Err(Status::unimplemented("not in this script"))
+    }
 }
 
 #[tonic::async_trait]
@@ -262,6 +292,13 @@ impl Placement for Member {
         self.lead()?;
         let ids = vec![own::SplitIds { region_id: 900, peer_ids: vec![901, 902, 903] }];
         Ok(Response::new(own::AskSplitResponse { ids }))
+    }
+
+    async fn detect_deadlock(
+        &self,
+        _: Request<own::DetectDeadlockRequest>,
+    ) -> Answer<own::DetectDeadlockResponse> {
+        Ok(Response::new(own::DetectDeadlockResponse::default()))
     }
 
     async fn status(&self, _: Request<own::StatusRequest>) -> Answer<own::StatusResponse> {

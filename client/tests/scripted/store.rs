@@ -20,7 +20,10 @@ use tokio::{net::TcpListener, sync::mpsc};
 use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 use tonic::{Request, Response, Status, Streaming, transport};
 
-use crate::world::{Move, Shared, State};
+use crate::{
+    mvcc,
+    world::{Move, Shared, State},
+};
 
 #[derive(Clone)]
 struct Store {
@@ -97,11 +100,19 @@ impl Store {
             return Err(errorpb::Error { not_leader, ..Default::default() });
         }
         if context.region_epoch != Some(led.region.epoch.into()) {
-            let current_regions = state.regions.iter().map(|led| (&led.region).into()).collect();
+            let regions = state.regions.iter().map(|led| led.region.clone());
+            let current_regions = match mvcc::is_transactional(command) {
+                false => regions.map(|region| (&region).into()).collect(),
+                true => regions.filter_map(mvcc::round).map(|region| (&region).into()).collect(),
+            };
             let epoch_not_match = Some(errorpb::EpochNotMatch { current_regions });
             return Err(errorpb::Error { epoch_not_match, ..Default::default() });
         }
-        assert!(led.region.range.covers(&range), "{range} is not in {}", led.region.range);
+        let held = match mvcc::is_transactional(command) {
+            false => led.region.range.clone(),
+            true => mvcc::round(led.region.clone()).unwrap().range,
+        };
+        assert!(held.covers(&range), "{range} is not in {held}");
         if context.stale_read {
             *state.stale_reads.entry(self.id).or_default() += 1;
         }
@@ -147,7 +158,7 @@ fn shape(command: &Command) -> (kvrpcpb::Context, KeyRange) {
         Command::RawDeleteRange(m) => {
             (m.context, KeyRange::new(m.start_key.clone(), m.end_key.clone()))
         }
-        Command::RawBatchScan(_) | Command::Empty(_) => panic!("the client does not send these"),
+        other => return mvcc::shape(other),
     };
     (context.unwrap(), range)
 }
@@ -181,7 +192,7 @@ fn refuse(command: &Command, error: errorpb::Error) -> Answer {
             region_error,
             ..Default::default()
         }),
-        Command::RawBatchScan(_) | Command::Empty(_) => panic!("the client does not send these"),
+        other => mvcc::refuse(other, region_error),
     }
 }
 
@@ -273,7 +284,12 @@ fn apply(state: &mut State, command: Command) -> Answer {
             state.data.retain(|key, _| !range.contains(key));
             Answer::RawDeleteRange(kvrpcpb::RawDeleteRangeResponse::default())
         }
-        Command::RawBatchScan(_) | Command::Empty(_) => panic!("the client does not send these"),
+        other => {
+            state.applied += 1;
+            state.timestamp += 1;
+            let fresh = state.now();
+            state.mvcc.serve(other, fresh)
+        }
     }
 }
 
@@ -283,11 +299,19 @@ macro_rules! unary {
         #[tonic::async_trait]
         impl Tikv for Store {
             $(async fn $call(&self, request: Request<$request>) -> Result<Response<$response>, Status> {
-                match self.unary(Command::$kind(request.into_inner()))? {
-                    Answer::$kind(answer) => Ok(Response::new(answer)),
+                match self.unary(Command::$kind(request.into_inner().into()))? {
+                    // Some are boxed.
+                    Answer::$kind(answer) => Ok(Response::new(*Box::<$response>::from(answer))),
                     other => panic!("answered with {other:?}"),
                 }
             })*
+
+            async fn unsafe_destroy_range(
+                &self,
+                _: Request<kvrpcpb::UnsafeDestroyRangeRequest>,
+            ) -> Result<Response<kvrpcpb::UnsafeDestroyRangeResponse>, Status> {
+                Err(Status::unimplemented("the client does not send this"))
+            }
 
             type BatchCommandsStream =
                 Pin<Box<dyn Stream<Item = Result<BatchCommandsResponse, Status>> + Send>>;
@@ -335,6 +359,21 @@ async fn pump(
 }
 
 unary! {
+    kv_get: Get(kvrpcpb::GetRequest) -> kvrpcpb::GetResponse,
+    kv_scan: Scan(kvrpcpb::ScanRequest) -> kvrpcpb::ScanResponse,
+    kv_prewrite: Prewrite(kvrpcpb::PrewriteRequest) -> kvrpcpb::PrewriteResponse,
+    kv_commit: Commit(kvrpcpb::CommitRequest) -> kvrpcpb::CommitResponse,
+    kv_cleanup: Cleanup(kvrpcpb::CleanupRequest) -> kvrpcpb::CleanupResponse,
+    kv_batch_get: BatchGet(kvrpcpb::BatchGetRequest) -> kvrpcpb::BatchGetResponse,
+    kv_batch_rollback: BatchRollback(kvrpcpb::BatchRollbackRequest) -> kvrpcpb::BatchRollbackResponse,
+    kv_scan_lock: ScanLock(kvrpcpb::ScanLockRequest) -> kvrpcpb::ScanLockResponse,
+    kv_resolve_lock: ResolveLock(kvrpcpb::ResolveLockRequest) -> kvrpcpb::ResolveLockResponse,
+    kv_delete_range: DeleteRange(kvrpcpb::DeleteRangeRequest) -> kvrpcpb::DeleteRangeResponse,
+    kv_pessimistic_lock: PessimisticLock(kvrpcpb::PessimisticLockRequest) -> kvrpcpb::PessimisticLockResponse,
+    kv_pessimistic_rollback: PessimisticRollback(kvrpcpb::PessimisticRollbackRequest) -> kvrpcpb::PessimisticRollbackResponse,
+    kv_check_txn_status: CheckTxnStatus(kvrpcpb::CheckTxnStatusRequest) -> kvrpcpb::CheckTxnStatusResponse,
+    kv_txn_heart_beat: TxnHeartBeat(kvrpcpb::TxnHeartBeatRequest) -> kvrpcpb::TxnHeartBeatResponse,
+    kv_check_secondary_locks: CheckSecondaryLocks(kvrpcpb::CheckSecondaryLocksRequest) -> kvrpcpb::CheckSecondaryLocksResponse,
     raw_get: RawGet(kvrpcpb::RawGetRequest) -> kvrpcpb::RawGetResponse,
     raw_batch_get: RawBatchGet(kvrpcpb::RawBatchGetRequest) -> kvrpcpb::RawBatchGetResponse,
     raw_put: RawPut(kvrpcpb::RawPutRequest) -> kvrpcpb::RawPutResponse,

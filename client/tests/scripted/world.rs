@@ -14,7 +14,7 @@ use quorate_proto::{
 };
 use tokio::runtime::{Builder, Runtime};
 
-use crate::{placement, store};
+use crate::{mvcc::Mvcc, placement, store};
 
 /// The cluster id of every world, unless a test says otherwise.
 pub(crate) const CLUSTER: u64 = 77;
@@ -68,6 +68,10 @@ pub(crate) struct State {
     pub(crate) members: Vec<String>,
     pub(crate) member_leads: usize,
     pub(crate) timestamp: u64,
+    /// Milliseconds that placement's clock has gone on.
+    pub(crate) clock_ms: i64,
+    /// What transactions have left and hold.
+    pub(crate) mvcc: Mvcc,
     /// What placement knows is older than what the stores know.
     pub(crate) placement_is_behind: Option<Vec<(Region, Option<StoreId>)>>,
 }
@@ -217,6 +221,11 @@ impl State {
         target.range.start = source.range.start;
         let version = target.epoch.version.max(source.epoch.version) + 65_536;
         target.epoch.version = version + 1;
+    }
+
+    /// The last timestamp that was given out, as one number.
+    pub(crate) fn now(&self) -> u64 {
+        (1_000 + self.clock_ms as u64) << 18 | self.timestamp
     }
 
     /// What placement would answer.

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::memory_stage::{MemoryStage, Pair};
+use super::memory_stage::{MemoryStage, StagedRecord};
 use super::versions::{Entry, Versions};
 use super::{
     Cf, Direction, Engine, EngineError, EngineStats, Op, Reader, Resumed, Stage, Visit, WriteBatch,
@@ -37,16 +37,16 @@ pub struct MemoryEngine {
 
 #[derive(Debug, Default)]
 pub(super) struct MemoryState {
-    families: [Versions; 3],
+    families: [Versions; Cf::ALL.len()],
     /// Number of the last batch.
     number: u64,
     /// Open snapshots: number → how many.
     snapshots: BTreeMap<u64, usize>,
     /// Per unsynced batch, oldest first: what each change replaced.
     unsynced: Vec<Vec<(Cf, Entry)>>,
-    pub(super) staged: BTreeMap<String, Arc<Vec<Pair>>>,
+    pub(super) staged: BTreeMap<String, Arc<Vec<StagedRecord>>>,
     /// As of their last checkpoint, with its note.
-    pub(super) unfinished: BTreeMap<String, (Vec<Pair>, Bytes)>,
+    pub(super) unfinished: BTreeMap<String, (Vec<StagedRecord>, Bytes)>,
     /// Set by a crash or a failure: what every later write returns.
     dead: Option<EngineError>,
     /// Set by a crash: reads fail as well.
@@ -251,16 +251,21 @@ impl Engine for MemoryEngine {
         state.writable()?;
         let missing = || EngineError::NotStaged { name: name.to_owned() };
         let file = Arc::clone(state.staged.get(name).ok_or_else(missing)?);
-        let inside = |key: &Bytes| key >= start && (end.is_empty() || key < end);
-        if !file.iter().all(|(key, _)| inside(key)) {
+        let parts = Cf::region(start, end);
+        let inside = |(cf, key, _): &StagedRecord| {
+            parts.iter().any(|(part, range)| part == cf && range.contains(key))
+        };
+        if !file.iter().all(inside) {
             return Err(EngineError::Unordered { name: name.to_owned() });
         }
         state.sync()?;
         state.number += 1;
         let mut replaced = Vec::new();
-        state.clear_range(Cf::Data, start, end, &mut replaced);
-        for (key, value) in file.iter() {
-            state.set(Cf::Data, key.clone(), Some(value.clone()), &mut replaced);
+        for (cf, range) in parts {
+            state.clear_range(cf, &range.start, &range.end, &mut replaced);
+        }
+        for (cf, key, value) in file.iter() {
+            state.set(*cf, key.clone(), Some(value.clone()), &mut replaced);
         }
         Ok(())
     }

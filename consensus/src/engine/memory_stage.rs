@@ -6,33 +6,38 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::memory::MemoryState;
-use super::{EngineError, Stage, StagedFile};
+use super::{Cf, EngineError, Stage, StagedFile};
 
-/// A key with its value.
-pub(super) type Pair = (Bytes, Bytes);
+/// A key with its value, and where it belongs.
+pub(super) type StagedRecord = (Cf, Bytes, Bytes);
 
 /// A staged file being written.
 pub(super) struct MemoryStage {
     state: Arc<Mutex<MemoryState>>,
     name: String,
-    entries: Vec<Pair>,
+    entries: Vec<StagedRecord>,
     bytes: u64,
 }
 
 impl MemoryStage {
-    pub(super) fn new(state: Arc<Mutex<MemoryState>>, name: &str, entries: Vec<Pair>) -> Self {
-        let bytes = entries.iter().map(|(key, value)| (key.len() + value.len()) as u64).sum();
+    pub(super) fn new(
+        state: Arc<Mutex<MemoryState>>,
+        name: &str,
+        entries: Vec<StagedRecord>,
+    ) -> Self {
+        let bytes = entries.iter().map(|(_, key, value)| (key.len() + value.len()) as u64).sum();
         Self { state, name: name.to_owned(), entries, bytes }
     }
 }
 
 impl Stage for MemoryStage {
-    fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), EngineError> {
-        if self.entries.last().is_some_and(|(last, _)| last >= key) {
+    fn add(&mut self, cf: Cf, key: &[u8], value: &[u8]) -> Result<(), EngineError> {
+        assert!(cf.number().is_some(), "{cf:?} is no part of a region");
+        if self.entries.last().is_some_and(|(of, last, _)| (*of, last.as_ref()) >= (cf, key)) {
             return Err(EngineError::Unordered { name: self.name.clone() });
         }
         self.bytes += (key.len() + value.len()) as u64;
-        self.entries.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
+        self.entries.push((cf, Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
         Ok(())
     }
 

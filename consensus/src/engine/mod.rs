@@ -1,8 +1,8 @@
 //! The storage engine: reads, and batches that leave as data.
 //!
-//! One engine serves all regions of a store (or one placement member). It has three column
-//! families under **one write-ahead log**, so that a batch is atomic over all of them and one
-//! [`Engine::sync`] makes everything written before it durable.
+//! One engine serves all regions of a store (or one placement member). It has a few column
+//! families ([`Cf`]) under **one write-ahead log**, so that a batch is atomic over all of them and
+//! one [`Engine::sync`] makes everything written before it durable.
 //!
 //! Two implementations, held together by the same golden scripts (`tests/engine/`):
 //! [`RocksEngine`] for processes, [`MemoryEngine`] for the simulator, which can crash.
@@ -14,11 +14,13 @@
 //!   afterwards and lost, so nothing is retried and every later write returns the first error.
 //! * An ingested file is durable, and so is everything written before it.
 //!
-//! Absent on purpose: compaction filters (replicas would differ), transactions, merge operators,
-//! time to live, and writes without a write-ahead log.
+//! Absent on purpose: compaction filters (replicas would differ), RocksDB's transactions, merge
+//! operators, time to live, and writes without a write-ahead log.
 
 mod batch;
+mod brief;
 mod error;
+mod family;
 mod memory;
 mod memory_stage;
 mod options;
@@ -27,6 +29,7 @@ mod rocks_list;
 mod rocks_open;
 mod rocks_read;
 mod rocks_stage;
+mod row_cache;
 mod space;
 mod synced;
 mod versions;
@@ -36,45 +39,13 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 pub use self::batch::{Op, WriteBatch};
+pub use self::brief::Brief;
 pub use self::error::EngineError;
+pub use self::family::Cf;
 pub use self::memory::MemoryEngine;
 pub use self::options::RocksOptions;
 pub use self::rocks::RocksEngine;
 pub use self::space::{Space, space};
-
-/// Column family: a key space of its own under the common write-ahead log.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum Cf {
-    /// Log entries and hard states: written once, read rarely, soon deleted by range.
-    Raft,
-    /// Region states, applied indexes, the identity of the store. Small.
-    Meta,
-    /// What users wrote.
-    Data,
-}
-
-impl Cf {
-    /// All of them, in the order of [`Cf::index`].
-    pub const ALL: [Cf; 3] = [Cf::Raft, Cf::Meta, Cf::Data];
-
-    /// Its name on disk and in metrics.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Cf::Raft => "raft",
-            Cf::Meta => "meta",
-            Cf::Data => "data",
-        }
-    }
-
-    /// Its place in [`Cf::ALL`].
-    pub const fn index(self) -> usize {
-        match self {
-            Cf::Raft => 0,
-            Cf::Meta => 1,
-            Cf::Data => 2,
-        }
-    }
-}
 
 /// Which way a scan goes.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -198,8 +169,8 @@ pub trait Engine: Reader + Send + Sync + 'static {
         self.sync()
     }
 
-    /// Begins a staged file: sorted entries of [`Cf::Data`] outside of the column family, to be
-    /// ingested later. A finished file of the same name stays until this one is finished; an
+    /// Begins a staged file: sorted entries of [`Cf::REGIONAL`] outside of the column families, to
+    /// be ingested later. A finished file of the same name stays until this one is finished; an
     /// unfinished one is removed. One [`Stage`] of a name at a time.
     ///
     /// # Errors
@@ -238,11 +209,11 @@ pub trait Engine: Reader + Send + Sync + 'static {
     /// The file cannot be removed.
     fn discard_staged(&self, name: &str) -> Result<(), EngineError>;
 
-    /// Replaces what [`Cf::Data`] holds in `[start, end)` by the named staged file, whose keys
-    /// must lie inside. Durable when it returns, together with every earlier write. May be done
-    /// again, also after a crash in the middle, which can leave the range in its old state or
-    /// empty. The staged file stays until [`Engine::discard_staged`]. Nobody else may write to
-    /// the range meanwhile.
+    /// Replaces what a region of `[start, end)` holds ([`Cf::region`]) by the named staged file,
+    /// whose keys must lie inside. Durable when it returns, together with every earlier write. May
+    /// be done again, also after a crash in the middle, which can leave each family in its old state,
+    /// empty, or done. The staged file stays until [`Engine::discard_staged`]. Nobody else may write
+    /// to the range meanwhile.
     ///
     /// # Errors
     /// [`EngineError::NotStaged`], [`EngineError::BadStaged`]; otherwise as
@@ -264,6 +235,15 @@ pub trait Engine: Reader + Send + Sync + 'static {
     /// As [`Reader::get`].
     fn approximate_size(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<u64, EngineError>;
 
+    /// [`Engine::approximate_size`] of all that a region of that range holds.
+    ///
+    /// # Errors
+    /// As [`Reader::get`].
+    fn approximate_region_size(&self, start: &[u8], end: &[u8]) -> Result<u64, EngineError> {
+        let parts = Cf::region(start, end).into_iter();
+        parts.map(|(cf, range)| self.approximate_size(cf, &range.start, &range.end)).sum()
+    }
+
     /// Writers wait, and something that the engine does by itself (it flushes and compacts) has
     /// failed. Where that lasts they wait in vain, and the process must stop. To be asked about once
     /// a second, from a thread that does not write.
@@ -278,12 +258,20 @@ pub trait Engine: Reader + Send + Sync + 'static {
 /// A staged file being written. Dropped before it is finished, it leaves what its last checkpoint
 /// has, or nothing.
 pub trait Stage: Send {
-    /// Adds an entry.
+    /// Adds an entry of a family of [`Cf::REGIONAL`]. The families come in that order.
     ///
     /// # Errors
-    /// [`EngineError::Unordered`] for a key that is not above the one before;
+    /// [`EngineError::Unordered`] for a key that is not above the one before, or another family;
     /// [`EngineError::Full`] or [`EngineError::Fatal`] where the file cannot be written.
-    fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), EngineError>;
+    fn add(&mut self, cf: Cf, key: &[u8], value: &[u8]) -> Result<(), EngineError>;
+
+    /// [`Stage::add`] to [`Cf::Data`].
+    ///
+    /// # Errors
+    /// As [`Stage::add`].
+    fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), EngineError> {
+        self.add(Cf::Data, key, value)
+    }
 
     /// Makes everything put so far durable, with a note for [`Engine::resume_stage`]. Each one
     /// ends a file on disk: every few MiB, not for every entry.

@@ -24,20 +24,24 @@
 
 use rocksdb::{
     BlockBasedOptions, BlockBasedTablePinningTier, Cache, ColumnFamilyDescriptor,
-    DBCompressionType, DBRecoveryMode, Env, LogLevel, Options,
+    DBCompressionType, DBRecoveryMode, Env, LogLevel, Options, SliceTransform,
 };
 
 use super::Cf;
 
 /// Bytes of a sorted file, before compression.
 const FILE_BYTES: u64 = 8 << 20;
+/// Of so many entries in a row so many are deletions: the file is compacted soon, though nothing else asks for
+/// it. Old versions go in such runs, and every scan would pass what is left of them.
+const DELETED: (usize, usize) = (4_096, 2_048);
 /// The column family that RocksDB insists on. It holds the number of the last sync.
 pub(super) const DEFAULT_FAMILY: &str = "default";
 
 /// What can be tuned. The defaults suit a small machine that also runs other things.
 #[derive(Clone)]
 pub struct RocksOptions {
-    /// Bytes of uncompressed blocks, indexes and filters to keep in memory. Default 64 MiB.
+    /// Bytes of uncompressed blocks, indexes and filters to keep in memory. Default 64 MiB. Half as much
+    /// again is for the newest versions of transactional keys, once there are any.
     pub block_cache_bytes: usize,
     /// Bytes of memtables, all column families together; half of it for any one of them.
     /// Default 32 MiB.
@@ -89,8 +93,8 @@ pub(super) struct Prepared {
     pub(super) database: Options,
     pub(super) families: Vec<ColumnFamilyDescriptor>,
     pub(super) cache: Cache,
-    /// Options of files to be ingested into [`Cf::Data`].
-    pub(super) staged: Options,
+    /// Options of files to be ingested, for each family of [`Cf::REGIONAL`].
+    pub(super) staged: Vec<(Cf, Options)>,
 }
 
 impl RocksOptions {
@@ -98,18 +102,33 @@ impl RocksOptions {
         let cache = Cache::new_hyper_clock_cache(self.block_cache_bytes, 0);
         let mut families = vec![ColumnFamilyDescriptor::new(DEFAULT_FAMILY, self.small(&cache))];
         for cf in Cf::ALL {
-            let options = match cf {
-                Cf::Raft => self.raft(&cache),
-                Cf::Meta => self.small(&cache),
-                Cf::Data => self.data(&cache),
-            };
-            families.push(ColumnFamilyDescriptor::new(cf.name(), options));
+            families.push(ColumnFamilyDescriptor::new(cf.name(), self.family(cf, &cache)));
         }
-        let mut staged = self.data(&cache);
-        if let Some(env) = &self.env {
-            staged.set_env(env);
-        }
+        let staged = |cf| {
+            let mut options = self.family(cf, &cache);
+            if let Some(env) = &self.env {
+                options.set_env(env);
+            }
+            (cf, options)
+        };
+        let staged = Cf::REGIONAL.into_iter().map(staged).collect();
         Prepared { database: self.database(), families, cache, staged }
+    }
+
+    fn family(&self, cf: Cf, cache: &Cache) -> Options {
+        let mut options = match cf {
+            Cf::Raft => self.raft(cache),
+            Cf::Meta => self.small(cache),
+            // Their readers know, or may expect, that the key is there.
+            Cf::Data | Cf::Value => self.data(cache),
+            Cf::Lock | Cf::Rollback => self.absent(cache),
+            Cf::Write => self.versions(cache),
+        };
+        if matches!(cf, Cf::Write | Cf::Value | Cf::Rollback) {
+            let (of, deletions) = DELETED;
+            options.add_compact_on_deletion_collector_factory(of, deletions, 0.5);
+        }
+        options
     }
 
     fn database(&self) -> Options {
@@ -186,13 +205,39 @@ impl RocksOptions {
         options.set_write_buffer_size(self.memtable_bytes / 2);
         options.set_max_write_buffer_number(4);
         options.set_optimize_filters_for_hits(true);
-        let mut table = table(cache, 4 << 10);
-        table.set_bloom_filter(10.0, false);
-        table.set_whole_key_filtering(true);
-        table.set_optimize_filters_for_memory(true);
+        options.set_block_based_table_factory(&filtered(cache));
+        options
+    }
+
+    /// Asked again and again for keys that are not there: filters in every level.
+    fn absent(&self, cache: &Cache) -> Options {
+        let mut options = family();
+        options.set_write_buffer_size((self.memtable_bytes / 4).max(1 << 20));
+        options.set_max_write_buffer_number(4);
+        options.set_block_based_table_factory(&filtered(cache));
+        options
+    }
+
+    /// Looked through from some version of a key on: filters over keys without their version.
+    fn versions(&self, cache: &Cache) -> Options {
+        let mut options = family();
+        options.set_write_buffer_size(self.memtable_bytes / 2);
+        options.set_max_write_buffer_number(4);
+        options.set_prefix_extractor(SliceTransform::create(
+            "quorate.WithoutVersion",
+            |key| without_version(key).unwrap_or(key),
+            Some(|key| without_version(key).is_some()),
+        ));
+        let mut table = filtered(cache);
+        table.set_whole_key_filtering(false);
         options.set_block_based_table_factory(&table);
         options
     }
+}
+
+/// A key of [`Cf::Write`] without the eight bytes that tell its version.
+pub(super) fn without_version(key: &[u8]) -> Option<&[u8]> {
+    key.split_last_chunk::<8>().map(|(key, _)| key)
 }
 
 fn family() -> Options {
@@ -215,5 +260,14 @@ fn table(cache: &Cache, block_bytes: usize) -> BlockBasedOptions {
     // to look them up.
     table.set_cache_index_and_filter_blocks(true);
     table.set_unpartitioned_pinning_tier(BlockBasedTablePinningTier::All);
+    table
+}
+
+/// With a filter over whole keys.
+fn filtered(cache: &Cache) -> BlockBasedOptions {
+    let mut table = table(cache, 4 << 10);
+    table.set_bloom_filter(10.0, false);
+    table.set_whole_key_filtering(true);
+    table.set_optimize_filters_for_memory(true);
     table
 }

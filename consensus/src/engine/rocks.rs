@@ -18,6 +18,7 @@ use super::rocks_list;
 use super::rocks_open::{self, SYNC_KEY};
 use super::rocks_read::{self, RocksSnapshot};
 use super::rocks_stage::{self, RocksStage};
+use super::row_cache::RowCache;
 use super::synced::SyncedFile;
 use super::{
     Cf, Direction, Engine, EngineError, EngineStats, Op, Reader, Resumed, RocksOptions, Stage,
@@ -39,7 +40,7 @@ pub struct RocksEngine {
 /// What handles, snapshots and stages share.
 pub(super) struct RocksShared {
     /// Point into `database`; by [`Cf::index`].
-    families: [&'static ColumnFamily; 3],
+    families: [&'static ColumnFamily; Cf::ALL.len()],
     default: &'static ColumnFamily,
     database: Box<DB>,
     pub(super) reads: ReadOptions,
@@ -47,7 +48,9 @@ pub(super) struct RocksShared {
     pub(super) brief_reads: ReadOptions,
     writes: WriteOptions,
     cache: Cache,
-    staged_options: Options,
+    pub(super) rows: RowCache,
+    /// Of files to be ingested, for each family of [`Cf::REGIONAL`].
+    staged_options: Vec<(Cf, Options)>,
     staged_folder: PathBuf,
     can_link: bool,
     /// Number of the next segment of a staged file.
@@ -95,9 +98,11 @@ impl RocksEngine {
             // do not leave `RocksShared` for longer than a borrow of it.
             Ok(unsafe { &*std::ptr::from_ref(found) })
         };
-        let families =
-            [family(Cf::Raft.name())?, family(Cf::Meta.name())?, family(Cf::Data.name())?];
         let default = family(DEFAULT_FAMILY)?;
+        let mut families = [default; Cf::ALL.len()];
+        for cf in Cf::ALL {
+            families[cf.index()] = family(cf.name())?;
+        }
         let shared = RocksShared {
             families,
             default,
@@ -106,6 +111,7 @@ impl RocksEngine {
             brief_reads: rocks_read::from_memory(),
             writes: WriteOptions::default(),
             cache: opened.cache,
+            rows: RowCache::new(options.block_cache_bytes / 2),
             staged_options: opened.staged_options,
             staged_folder: opened.staged_folder,
             can_link: options.env.is_none(),
@@ -146,8 +152,9 @@ impl RocksShared {
         self.families[cf.index()]
     }
 
-    pub(super) fn staged_options(&self) -> &Options {
-        &self.staged_options
+    pub(super) fn staged_options(&self, cf: Cf) -> &Options {
+        let found = self.staged_options.iter().find(|(of, _)| *of == cf);
+        &found.expect("files are staged for what regions hold").1
     }
 
     pub(super) fn staged_folder(&self) -> &Path {
@@ -192,8 +199,8 @@ impl RocksShared {
         if let Some(number) = sync {
             converted.put_cf(&self.default, SYNC_KEY, number.to_le_bytes());
         }
-        self.database
-            .write_opt(converted, &self.writes)
+        self.rows
+            .write(batch.ops(), || self.database.write_opt(converted, &self.writes))
             .map_err(|error| self.poison(EngineError::from_rocks("writing a batch", &error)))?;
         self.batches.fetch_add(1, Ordering::Relaxed);
         self.written_bytes.fetch_add(batch.bytes() as u64, Ordering::Relaxed);
@@ -290,35 +297,36 @@ impl Engine for RocksEngine {
         let list = rocks_stage::finished(&self.shared, name)?;
         // What an ingest adds is durable at once; so is what was written before it.
         self.write_synced(WriteBatch::new())?;
-        // Up to what is there instead of up to the end, which may be unbounded; and nothing where
-        // nothing is, the usual case: then the file goes to the last level.
-        if let Some(mut last) =
-            rocks_read::last_key(&self.shared, Cf::Data, start, end, ReadTier::All)?
-        {
-            last.push(0);
-            rocks_stage::clear(&self.shared, name, start, &last)?;
-        }
-        if !list.segments.is_empty() {
-            rocks_stage::ingest(&self.shared, name, &list)?;
-        }
-        Ok(())
+        self.shared.rows.clear(|| {
+            for (cf, range) in Cf::region(start, end) {
+                // Up to what is there instead of up to the end, which may be unbounded; and nothing where
+                // nothing is, the usual case: then the file goes to the last level.
+                let (start, end) = (&range.start, &range.end);
+                if let Some(mut last) =
+                    rocks_read::last_key(&self.shared, cf, start, end, ReadTier::All)?
+                {
+                    last.push(0);
+                    rocks_stage::clear(&self.shared, name, cf, (start, &last))?;
+                }
+            }
+            list.parts.iter().try_for_each(|part| rocks_stage::ingest(&self.shared, name, part))
+        })
     }
 
     fn prepare_ingest(&self, name: &str) -> Result<(), EngineError> {
         check_staged_name(name);
         self.shared.writable()?;
-        let list = rocks_stage::finished(&self.shared, name)?;
-        let mut end = list.last;
-        end.push(0);
         let (shared, tier) = (&self.shared, ReadTier::Memtable);
-        if list.segments.is_empty()
-            || rocks_read::last_key(shared, Cf::Data, &list.first, &end, tier)?.is_none()
-        {
-            return Ok(());
+        for part in rocks_stage::finished(&self.shared, name)?.parts {
+            let mut end = part.last;
+            end.push(0);
+            if rocks_read::last_key(shared, part.cf, &part.first, &end, tier)?.is_some() {
+                let during = "flushing memtables before an ingest";
+                let flushed = shared.database.flush_cf(shared.family(part.cf));
+                flushed.map_err(|error| shared.poison(EngineError::from_rocks(during, &error)))?;
+            }
         }
-        let during = "flushing memtables before an ingest";
-        let flushed = self.shared.database.flush_cf(self.shared.family(Cf::Data));
-        flushed.map_err(|error| self.shared.poison(EngineError::from_rocks(during, &error)))
+        Ok(())
     }
 
     fn approximate_size(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<u64, EngineError> {

@@ -9,10 +9,13 @@ use std::path::{Path, PathBuf};
 
 use bytes::{Buf, BufMut, Bytes};
 
+use super::Cf;
 use super::rocks_open::write_durably;
 
 /// Tells a list from other files, with the version of its layout.
-const MAGIC: &[u8] = b"quorate staged 1\n";
+const MAGIC: &[u8] = b"quorate staged 2\n";
+/// Of a list that knows no families: all of it belongs to [`Cf::Data`].
+const MAGIC_OF_ONE: &[u8] = b"quorate staged 1\n";
 const READ_BYTES: usize = 1 << 20;
 
 /// What a list says.
@@ -22,11 +25,19 @@ pub(super) struct List {
     pub(super) entries: u64,
     /// Bytes of their keys and values.
     pub(super) bytes: u64,
-    /// Smallest and greatest key; empty where there are no entries.
-    pub(super) first: Vec<u8>,
-    pub(super) last: Vec<u8>,
     /// What the user wanted to remember with the last checkpoint.
     pub(super) note: Bytes,
+    /// In the order of [`Cf::REGIONAL`]; none is empty.
+    pub(super) parts: Vec<StagedFamily>,
+}
+
+/// What goes to one column family.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct StagedFamily {
+    pub(super) cf: Cf,
+    /// Smallest and greatest key.
+    pub(super) first: Vec<u8>,
+    pub(super) last: Vec<u8>,
     pub(super) segments: Vec<StagedSegment>,
 }
 
@@ -42,19 +53,27 @@ pub(super) struct StagedSegment {
 }
 
 impl List {
+    /// All files, in order.
+    pub(super) fn segments(&self) -> impl Iterator<Item = &StagedSegment> {
+        self.parts.iter().flat_map(|part| &part.segments)
+    }
+
     fn encode(&self) -> Vec<u8> {
         let mut out = MAGIC.to_vec();
         out.put_u64_le(self.entries);
         out.put_u64_le(self.bytes);
-        for text in [&self.first[..], &self.last[..], &self.note[..]] {
-            out.put_u32_le(text.len() as u32);
-            out.put_slice(text);
-        }
-        out.put_u32_le(self.segments.len() as u32);
-        for segment in &self.segments {
-            out.put_u64_le(segment.number);
-            out.put_u64_le(segment.length);
-            out.put_u32_le(segment.crc);
+        put_text(&mut out, &self.note);
+        out.put_u8(self.parts.len() as u8);
+        for part in &self.parts {
+            out.put_u8(part.cf.number().unwrap_or_default());
+            put_text(&mut out, &part.first);
+            put_text(&mut out, &part.last);
+            out.put_u32_le(part.segments.len() as u32);
+            for segment in &part.segments {
+                out.put_u64_le(segment.number);
+                out.put_u64_le(segment.length);
+                out.put_u32_le(segment.crc);
+            }
         }
         let crc = crc32fast::hash(&out);
         out.put_u32_le(crc);
@@ -66,24 +85,32 @@ impl List {
         if crc32fast::hash(body) != crc.get_u32_le() {
             return None;
         }
+        if let Some(body) = body.strip_prefix(MAGIC_OF_ONE) {
+            return Self::decode_one(Bytes::copy_from_slice(body));
+        }
         let mut body = Bytes::copy_from_slice(body.strip_prefix(MAGIC)?);
         let entries = body.try_get_u64_le().ok()?;
         let bytes = body.try_get_u64_le().ok()?;
-        let mut text = || {
-            let length = body.try_get_u32_le().ok()? as usize;
-            (length <= body.len()).then(|| body.split_to(length))
-        };
-        let (first, last, note) = (text()?.to_vec(), text()?.to_vec(), text()?);
-        let count = body.try_get_u32_le().ok()?;
-        let mut segments = Vec::new();
-        for _ in 0..count {
-            segments.push(StagedSegment {
-                number: body.try_get_u64_le().ok()?,
-                length: body.try_get_u64_le().ok()?,
-                crc: body.try_get_u32_le().ok()?,
-            });
+        let note = take_text(&mut body)?;
+        let mut parts = Vec::new();
+        for _ in 0..body.try_get_u8().ok()? {
+            let cf = Cf::of_number(body.try_get_u8().ok()?.into())?;
+            let (first, last) = (take_text(&mut body)?.to_vec(), take_text(&mut body)?.to_vec());
+            parts.push(StagedFamily { cf, first, last, segments: take_segments(&mut body)? });
         }
-        Some(Self { entries, bytes, first, last, note, segments })
+        Some(Self { entries, bytes, note, parts })
+    }
+
+    /// The layout without families.
+    fn decode_one(mut body: Bytes) -> Option<Self> {
+        let entries = body.try_get_u64_le().ok()?;
+        let bytes = body.try_get_u64_le().ok()?;
+        let (first, last) = (take_text(&mut body)?.to_vec(), take_text(&mut body)?.to_vec());
+        let note = take_text(&mut body)?;
+        let segments = take_segments(&mut body)?;
+        let part = StagedFamily { cf: Cf::Data, first, last, segments };
+        let parts = if entries == 0 { Vec::new() } else { vec![part] };
+        Some(Self { entries, bytes, note, parts })
     }
 
     /// Reads a list; `None` where there is none, `InvalidData` where it is damaged.
@@ -105,7 +132,7 @@ impl List {
 
     /// True where all segments are there and as they were written.
     pub(super) fn is_intact(&self, folder: &Path, name: &str) -> io::Result<bool> {
-        for segment in &self.segments {
+        for segment in self.segments() {
             match StagedSegment::of(&segment_path(folder, name, segment.number), segment.number) {
                 Ok(found) if found == *segment => {}
                 Ok(_) => return Ok(false),
@@ -133,6 +160,28 @@ impl StagedSegment {
             length += read as u64;
         }
     }
+}
+
+fn put_text(out: &mut Vec<u8>, text: &[u8]) {
+    out.put_u32_le(text.len() as u32);
+    out.put_slice(text);
+}
+
+fn take_text(body: &mut Bytes) -> Option<Bytes> {
+    let length = body.try_get_u32_le().ok()? as usize;
+    (length <= body.len()).then(|| body.split_to(length))
+}
+
+fn take_segments(body: &mut Bytes) -> Option<Vec<StagedSegment>> {
+    let mut segments = Vec::new();
+    for _ in 0..body.try_get_u32_le().ok()? {
+        segments.push(StagedSegment {
+            number: body.try_get_u64_le().ok()?,
+            length: body.try_get_u64_le().ok()?,
+            crc: body.try_get_u32_le().ok()?,
+        });
+    }
+    Some(segments)
 }
 
 /// The list of an unfinished staged file.
@@ -173,7 +222,7 @@ pub(super) fn sweep(folder: &Path, name: &str) -> io::Result<()> {
     for path in [open_path(folder, name), done_path(folder, name)] {
         // A damaged list keeps nothing: its segments are of no use to anybody.
         if let Ok(Some(list)) = List::read(&path) {
-            listed.extend(list.segments.iter().map(|segment| segment.number));
+            listed.extend(list.segments().map(|segment| segment.number));
         }
     }
     for entry in fs::read_dir(folder)? {
@@ -218,13 +267,14 @@ mod tests {
 
     #[test]
     fn a_list_survives_and_a_damaged_one_is_noticed() {
+        let segments = vec![StagedSegment { number: 7, length: 100, crc: 5 }];
+        let part =
+            |cf, segments| StagedFamily { cf, first: b"a".to_vec(), last: b"c".to_vec(), segments };
         let list = List {
             entries: 3,
             bytes: 12,
-            first: b"a".to_vec(),
-            last: b"c".to_vec(),
             note: Bytes::from_static(b"note"),
-            segments: vec![StagedSegment { number: 7, length: 100, crc: 5 }],
+            parts: vec![part(Cf::Data, segments), part(Cf::Write, Vec::new())],
         };
         let encoded = list.encode();
         assert_eq!(List::decode(&encoded), Some(list));
@@ -234,6 +284,28 @@ mod tests {
             assert_eq!(List::decode(&damaged), None);
             assert_eq!(List::decode(&encoded[..at]), None);
         }
+    }
+
+    #[test]
+    fn a_list_without_families_is_one_of_data() {
+        let mut text = MAGIC_OF_ONE.to_vec();
+        text.put_u64_le(3);
+        text.put_u64_le(12);
+        for part in [b"a", b"c", b"n"] {
+            put_text(&mut text, part);
+        }
+        text.put_u32_le(1);
+        text.put_u64_le(7);
+        text.put_u64_le(100);
+        text.put_u32_le(5);
+        let crc = crc32fast::hash(&text);
+        text.put_u32_le(crc);
+        let list = List::decode(&text).unwrap();
+        assert_eq!((list.entries, list.bytes, &list.note[..]), (3, 12, &b"n"[..]));
+        let segments = vec![StagedSegment { number: 7, length: 100, crc: 5 }];
+        let part =
+            StagedFamily { cf: Cf::Data, first: b"a".to_vec(), last: b"c".to_vec(), segments };
+        assert_eq!(list.parts, [part]);
     }
 
     #[test]

@@ -16,10 +16,11 @@ use rocksdb::{Cache, DB, Options};
 use super::rocks_list;
 use super::space::space;
 use super::synced::SyncedFile;
-use super::{EngineError, RocksOptions};
+use super::{Cf, EngineError, RocksOptions};
 
-/// Version of the layout and of the meaning of what RocksDB holds.
-pub(super) const FORMAT: u32 = 1;
+/// Version of the layout and of the meaning of what RocksDB holds. 2: the families of transactions,
+/// which a folder of format 1 gets when it is opened; an older program could not open it any more.
+pub(super) const FORMAT: u32 = 2;
 /// Key of the last sync's number in the default column family.
 pub(super) const SYNC_KEY: &[u8] = b"sync";
 
@@ -30,7 +31,7 @@ const SCARCE_BYTES: u64 = 64 << 20;
 pub(super) struct OpenedDatabase {
     pub(super) database: DB,
     pub(super) cache: Cache,
-    pub(super) staged_options: Options,
+    pub(super) staged_options: Vec<(Cf, Options)>,
     pub(super) staged_folder: PathBuf,
     /// Above the numbers of all segments of staged files.
     pub(super) next_segment: u64,
@@ -43,7 +44,7 @@ pub(super) fn open(path: &Path, options: &RocksOptions) -> Result<OpenedDatabase
     let io = |error: io::Error| refused(path, "opening the data folder", &error);
     create_folder(path).map_err(io)?;
     let database_folder = path.join("db");
-    check_format(path, &database_folder)?;
+    let found = check_format(path, &database_folder)?;
     let staged_folder = path.join("staged");
     create_folder(&staged_folder).map_err(io)?;
 
@@ -52,6 +53,9 @@ pub(super) fn open(path: &Path, options: &RocksOptions) -> Result<OpenedDatabase
         .map_err(|error| open_failed(path, &error))?;
     // Everything below holds RocksDB's lock on the folder.
     sync_folder(path).map_err(io)?;
+    if found < FORMAT {
+        write_format(path)?;
+    }
     let next_segment = rocks_list::tidy_up(&staged_folder).map_err(io)?;
     let (synced, acknowledged) = SyncedFile::open(&path.join("SYNCED")).map_err(io)?;
     let recovered = recovered_sync(&database)?;
@@ -97,7 +101,8 @@ fn create_folder(path: &Path) -> io::Result<()> {
     sync_folder(parent.unwrap_or(Path::new(".")))
 }
 
-fn check_format(path: &Path, database_folder: &Path) -> Result<(), EngineError> {
+/// The format of the folder, which is the latest where it is new.
+fn check_format(path: &Path, database_folder: &Path) -> Result<u32, EngineError> {
     let file = path.join("FORMAT");
     let corrupt = |reason: &str| EngineError::Corrupt {
         what: file.display().to_string(),
@@ -110,18 +115,22 @@ fn check_format(path: &Path, database_folder: &Path) -> Result<(), EngineError> 
                 let path = path.display().to_string();
                 return Err(EngineError::Newer { path, found, supported: FORMAT });
             }
-            Ok(())
+            Ok(found)
         }
         Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(corrupt("not a number")),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             if database_folder.join("CURRENT").exists() {
                 return Err(corrupt("missing beside a database"));
             }
-            write_durably(&file, format!("{FORMAT}\n").as_bytes())
-                .map_err(|error| refused(path, "writing the file FORMAT", &error))
+            write_format(path).map(|()| FORMAT)
         }
         Err(error) => Err(refused(path, "reading the file FORMAT", &error)),
     }
+}
+
+fn write_format(path: &Path) -> Result<(), EngineError> {
+    write_durably(&path.join("FORMAT"), format!("{FORMAT}\n").as_bytes())
+        .map_err(|error| refused(path, "writing the file FORMAT", &error))
 }
 
 /// Writes a whole file so that a crash leaves either all of it or nothing under its name.

@@ -6,8 +6,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use rocksdb::{ColumnFamily, DB, ReadOptions, ReadTier, SnapshotWithThreadMode};
 
+use super::options::without_version;
 use super::rocks::{RocksEngine, RocksShared};
-use super::{BRIEF_BYTES, Cf, Direction, EngineError, Reader, Visit};
+use super::{BRIEF_BYTES, Cf, Direction, EngineError, Reader, Visit, row_cache};
 
 /// Bytes that a long pass reads ahead.
 const SWEEP_READAHEAD: usize = 1 << 20;
@@ -34,6 +35,12 @@ impl RocksSnapshot {
         options.set_snapshot(&snapshot);
         Self { options, snapshot, shared }
     }
+
+    fn brief(&self) -> ReadOptions {
+        let mut options = from_memory();
+        options.set_snapshot(&self.snapshot);
+        options
+    }
 }
 
 impl Reader for RocksSnapshot {
@@ -43,6 +50,16 @@ impl Reader for RocksSnapshot {
 
     fn multi_get(&self, cf: Cf, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, EngineError> {
         multi_get(self.shared.database(), self.shared.family(cf), keys, &self.options)
+    }
+
+    fn get_briefly(&self, cf: Cf, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        get_brief(self.shared.database(), self.shared.family(cf), key, &self.brief(), &mut 0)
+    }
+
+    fn multi_get_briefly(&self, cf: Cf, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, EngineError> {
+        let (database, family) = (self.shared.database(), self.shared.family(cf));
+        let options = self.brief();
+        keys.iter().map(|key| get(database, family, key, &options)).collect()
     }
 
     fn scan(
@@ -55,8 +72,7 @@ impl Reader for RocksSnapshot {
     ) -> Result<(), EngineError> {
         let mut options = ReadOptions::default();
         options.set_snapshot(&self.snapshot);
-        let family = self.shared.family(cf);
-        scan(self.shared.database(), family, (start, end), direction, options, visit)
+        scan(&self.shared, cf, (start, end), direction, options, visit)
     }
 
     fn scan_briefly(
@@ -69,8 +85,7 @@ impl Reader for RocksSnapshot {
     ) -> Result<(), EngineError> {
         let mut options = brief();
         options.set_snapshot(&self.snapshot);
-        let family = self.shared.family(cf);
-        scan_brief(self.shared.database(), family, (start, end), direction, options, visit)
+        scan_brief(&self.shared, cf, (start, end), direction, options, visit)
     }
 
     fn sweep(&self, cf: Cf, start: &[u8], end: &[u8], visit: Visit<'_>) -> Result<(), EngineError> {
@@ -78,14 +93,55 @@ impl Reader for RocksSnapshot {
         options.set_snapshot(&self.snapshot);
         options.fill_cache(false);
         options.set_readahead_size(SWEEP_READAHEAD);
-        let family = self.shared.family(cf);
-        scan(self.shared.database(), family, (start, end), Direction::Forward, options, visit)
+        scan(&self.shared, cf, (start, end), Direction::Forward, options, visit)
+    }
+}
+
+impl RocksEngine {
+    /// `scan_from` the start; but among the versions of one key, the newest comes from the row cache.
+    fn scan_cached(
+        &self,
+        cf: Cf,
+        (start, end): (&[u8], &[u8]),
+        direction: Direction,
+        visit: Visit<'_>,
+        scan_from: impl Fn(&[u8], Visit<'_>) -> Result<(), EngineError>,
+    ) -> Result<(), EngineError> {
+        let is_cached =
+            cf == Cf::Write && direction == Direction::Forward && is_one_key(start, end);
+        let Some(key) = without_version(start).filter(|_| is_cached) else {
+            return scan_from(start, visit);
+        };
+        let newest = self.shared.rows.newest(key, || {
+            let mut newest = None;
+            scan_from(&[key, &[0; 8]].concat(), &mut |stored, value| {
+                newest = Some(row_cache::record(stored, value));
+                ControlFlow::Break(())
+            })?;
+            Ok(newest)
+        })?;
+        let Some((version, value)) =
+            newest.as_ref().and_then(|record| record.split_first_chunk::<8>())
+        else {
+            return Ok(());
+        };
+        let stored = [key, version].concat();
+        if !(start..end).contains(&stored.as_slice()) {
+            return scan_from(start, visit);
+        }
+        match visit(&stored, value) {
+            ControlFlow::Break(()) => Ok(()),
+            ControlFlow::Continue(()) => {
+                scan_from(&[key, &(u64::from_be_bytes(*version) + 1).to_be_bytes()].concat(), visit)
+            }
+        }
     }
 }
 
 impl Reader for RocksEngine {
     fn get(&self, cf: Cf, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        get(self.shared.database(), self.shared.family(cf), key, &self.shared.reads)
+        let read = || get(self.shared.database(), self.shared.family(cf), key, &self.shared.reads);
+        if cf == Cf::Lock { self.shared.rows.lock(key, read) } else { read() }
     }
 
     fn multi_get(&self, cf: Cf, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, EngineError> {
@@ -95,7 +151,8 @@ impl Reader for RocksEngine {
 
     fn get_briefly(&self, cf: Cf, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         let (database, family) = (self.shared.database(), self.shared.family(cf));
-        get_brief(database, family, key, &self.shared.brief_reads, &mut 0)
+        let read = || get_brief(database, family, key, &self.shared.brief_reads, &mut 0);
+        if cf == Cf::Lock { self.shared.rows.lock(key, read) } else { read() }
     }
 
     fn multi_get_briefly(&self, cf: Cf, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, EngineError> {
@@ -116,8 +173,9 @@ impl Reader for RocksEngine {
         direction: Direction,
         visit: Visit<'_>,
     ) -> Result<(), EngineError> {
-        let (family, options) = (self.shared.family(cf), ReadOptions::default());
-        scan(self.shared.database(), family, (start, end), direction, options, visit)
+        self.scan_cached(cf, (start, end), direction, visit, |start, visit| {
+            scan(&self.shared, cf, (start, end), direction, ReadOptions::default(), visit)
+        })
     }
 
     fn scan_briefly(
@@ -128,8 +186,9 @@ impl Reader for RocksEngine {
         direction: Direction,
         visit: Visit<'_>,
     ) -> Result<(), EngineError> {
-        let (family, options) = (self.shared.family(cf), brief());
-        scan_brief(self.shared.database(), family, (start, end), direction, options, visit)
+        self.scan_cached(cf, (start, end), direction, visit, |start, visit| {
+            scan_brief(&self.shared, cf, (start, end), direction, brief(), visit)
+        })
     }
 }
 
@@ -191,8 +250,8 @@ pub(super) fn multi_get(
 
 /// [`scan`], which gives up where there is more than [`BRIEF_BYTES`].
 fn scan_brief(
-    database: &DB,
-    family: &ColumnFamily,
+    shared: &RocksShared,
+    cf: Cf,
     range: (&[u8], &[u8]),
     direction: Direction,
     options: ReadOptions,
@@ -203,13 +262,13 @@ fn scan_brief(
         bytes += key.len() + value.len();
         if bytes > BRIEF_BYTES { ControlFlow::Break(()) } else { visit(key, value) }
     };
-    scan(database, family, range, direction, options, &mut bounded)?;
+    scan(shared, cf, range, direction, options, &mut bounded)?;
     if bytes > BRIEF_BYTES { Err(EngineError::TooMuch) } else { Ok(()) }
 }
 
-pub(super) fn scan(
-    database: &DB,
-    family: &ColumnFamily,
+fn scan(
+    shared: &RocksShared,
+    cf: Cf,
     (start, end): (&[u8], &[u8]),
     direction: Direction,
     mut options: ReadOptions,
@@ -224,7 +283,11 @@ pub(super) fn scan(
     if direction == Direction::Reverse {
         options.set_iterate_lower_bound(start);
     }
-    let mut cursor = database.raw_iterator_cf_opt(&family, options);
+    if cf == Cf::Write {
+        let is_one = direction == Direction::Forward && is_one_key(start, end);
+        options.set_total_order_seek(!is_one);
+    }
+    let mut cursor = shared.database().raw_iterator_cf_opt(&shared.family(cf), options);
     match direction {
         Direction::Forward => cursor.seek(start),
         Direction::Reverse => cursor.seek_to_last(),
@@ -240,6 +303,13 @@ pub(super) fn scan(
     }
     // The cursor also ends at what it cannot read.
     cursor.status().map_err(failed)
+}
+
+/// True for the versions of one key, up to the last possible one: then the filters, which know whole
+/// keys without their versions, may leave files out. Two keys that differ only in their last bytes
+/// have an equal beginning as well, and no filter knows that; but no key ends like a last version.
+fn is_one_key(start: &[u8], end: &[u8]) -> bool {
+    end.ends_with(&[0xff; 8]) && without_version(start) == without_version(end)
 }
 
 fn failed(error: rocksdb::Error) -> EngineError {
@@ -262,6 +332,6 @@ pub(super) fn last_key(
         last = Some(key.to_vec());
         ControlFlow::Break(())
     };
-    scan(shared.database(), shared.family(cf), (start, end), Direction::Reverse, options, visit)?;
+    scan(shared, cf, (start, end), Direction::Reverse, options, visit)?;
     Ok(last)
 }

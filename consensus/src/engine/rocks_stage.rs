@@ -7,7 +7,8 @@
 //! ```
 //!
 //! RocksDB cannot go on with a sorted file that another process began. So a staged file is a row
-//! of segments, each complete and durable; every checkpoint ends one, and the list names them.
+//! of segments, each complete and durable and of one column family; every checkpoint ends one, and the
+//! list names them.
 
 use std::fs::{self, File};
 use std::io;
@@ -19,24 +20,26 @@ use bytes::Bytes;
 use rocksdb::{IngestExternalFileOptions, Options, SstFileWriter};
 
 use super::rocks::RocksShared;
-use super::rocks_list::{self, List, StagedSegment, done_path, open_path, segment_path};
+use super::rocks_list::{
+    self, List, StagedFamily, StagedSegment, done_path, open_path, segment_path,
+};
 use super::rocks_open::sync_folder;
 use super::{Cf, EngineError, Stage, StagedFile};
 
 /// A staged file being written.
 pub(super) struct RocksStage {
     // Destroyed before the options and the database: fields drop in this order.
-    writer: SstFileWriter<'static>,
-    shared: Arc<RocksShared>,
-    name: String,
     /// The segment being written.
     current: Option<OpenSegment>,
+    shared: Arc<RocksShared>,
+    name: String,
     /// Everything written so far; its segments are those that are complete.
     list: List,
 }
 
 /// A segment being written.
 struct OpenSegment {
+    writer: SstFileWriter<'static>,
     number: u64,
     file: File,
     /// Bytes put since the kernel was last asked to write.
@@ -75,11 +78,7 @@ impl RocksStage {
     }
 
     fn with(shared: Arc<RocksShared>, name: &str, list: List) -> Self {
-        // SAFETY: the options live in the heap allocation of `shared`, which this struct holds
-        // for longer than the writer; the extended lifetime never leaves the struct.
-        let options: &'static Options = unsafe { &*std::ptr::from_ref(shared.staged_options()) };
-        let writer = SstFileWriter::create(options);
-        Self { writer, shared, name: name.to_owned(), current: None, list }
+        Self { current: None, shared, name: name.to_owned(), list }
     }
 
     pub(super) fn note(&self) -> Bytes {
@@ -87,25 +86,31 @@ impl RocksStage {
     }
 
     fn end_segment(&mut self) -> Result<(), EngineError> {
-        let Some(current) = &self.current else { return Ok(()) };
-        self.writer.finish().map_err(failed)?;
+        let Some(current) = &mut self.current else { return Ok(()) };
+        current.writer.finish().map_err(failed)?;
         let path = segment_path(self.shared.staged_folder(), &self.name, current.number);
         let segment = current
             .file
             .sync_all()
             .and_then(|()| StagedSegment::of(&path, current.number))
             .map_err(|error| EngineError::from_io(WRITING, &error))?;
-        self.list.segments.push(segment);
+        self.list.parts.last_mut().expect("a segment has entries").segments.push(segment);
         self.current = None;
         Ok(())
     }
 
-    fn begin_segment(&mut self) -> Result<&mut OpenSegment, EngineError> {
+    fn begin_segment(&mut self, cf: Cf) -> Result<(), EngineError> {
+        let options = self.shared.staged_options(cf);
+        // SAFETY: the options live in the heap allocation of `shared`, which this struct holds
+        // for longer than the writer; the extended lifetime never leaves the struct.
+        let options: &'static Options = unsafe { &*std::ptr::from_ref(options) };
+        let writer = SstFileWriter::create(options);
         let number = self.shared.segments().fetch_add(1, Ordering::Relaxed);
         let path = segment_path(self.shared.staged_folder(), &self.name, number);
-        open(&self.writer, &path)?;
+        open(&writer, &path)?;
         let file = File::open(&path).map_err(|error| EngineError::from_io(WRITING, &error))?;
-        Ok(self.current.insert(OpenSegment { number, file, unwritten: 0 }))
+        self.current = Some(OpenSegment { writer, number, file, unwritten: 0 });
+        Ok(())
     }
 }
 
@@ -115,26 +120,35 @@ fn open<'a>(writer: &'a SstFileWriter<'a>, path: &Path) -> Result<(), EngineErro
 }
 
 impl Stage for RocksStage {
-    fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), EngineError> {
-        if self.list.entries > 0 && self.list.last.as_slice() >= key {
+    fn add(&mut self, cf: Cf, key: &[u8], value: &[u8]) -> Result<(), EngineError> {
+        assert!(cf.number().is_some(), "{cf:?} is no part of a region");
+        let last = self.list.parts.last().map(|part| (part.cf, part.last.as_slice()));
+        if last.is_some_and(|last| last >= (cf, key)) {
             return Err(EngineError::Unordered { name: self.name.clone() });
         }
-        if self.current.is_none() {
-            self.begin_segment()?;
+        let is_new = last.is_none_or(|(of, _)| of != cf);
+        if is_new {
+            self.end_segment()?;
         }
-        self.writer.put(key, value).map_err(failed)?;
+        if self.current.is_none() {
+            self.begin_segment(cf)?;
+        }
         if let Some(current) = &mut self.current {
+            current.writer.put(key, value).map_err(failed)?;
             current.unwritten += (key.len() + value.len()) as u64;
             if current.unwritten >= WRITE_BEHIND {
                 current.unwritten = 0;
                 begin_writing(&current.file);
             }
         }
-        if self.list.entries == 0 {
-            self.list.first = key.to_vec();
+        if is_new {
+            let (first, segments) = (key.to_vec(), Vec::new());
+            self.list.parts.push(StagedFamily { cf, first, last: Vec::new(), segments });
         }
-        self.list.last.clear();
-        self.list.last.extend_from_slice(key);
+        if let Some(part) = self.list.parts.last_mut() {
+            part.last.clear();
+            part.last.extend_from_slice(key);
+        }
         self.list.entries += 1;
         self.list.bytes += (key.len() + value.len()) as u64;
         Ok(())
@@ -264,7 +278,7 @@ pub(super) fn finished(shared: &RocksShared, name: &str) -> Result<List, EngineE
     Ok(list)
 }
 
-/// Removes the keys from `start` up to `end` from [`Cf::Data`].
+/// Removes the keys from `start` up to `end` from a family.
 ///
 /// It is a file with nothing but that removal, and not a write: a write of it, in the memtable,
 /// would have to be flushed before the ingest, and the flushed file, which holds what was written
@@ -272,34 +286,38 @@ pub(super) fn finished(shared: &RocksShared, name: &str) -> Result<List, EngineE
 pub(super) fn clear(
     shared: &RocksShared,
     name: &str,
-    start: &[u8],
-    end: &[u8],
+    cf: Cf,
+    (start, end): (&[u8], &[u8]),
 ) -> Result<(), EngineError> {
     let number = shared.segments().fetch_add(1, Ordering::Relaxed);
     let path = segment_path(shared.staged_folder(), name, number);
-    let mut writer = SstFileWriter::create(shared.staged_options());
+    let mut writer = SstFileWriter::create(shared.staged_options(cf));
     let opened = open(&writer, &path);
     let added = opened
         .and_then(|()| writer.delete_range(start, end).map_err(failed))
         .and_then(|()| writer.finish().map_err(failed))
-        .and_then(|()| add(shared, name, std::slice::from_ref(&path), shared.can_link()));
+        .and_then(|()| add(shared, name, cf, std::slice::from_ref(&path), shared.can_link()));
     // It is still there where that failed, or where the file system has no second names.
     remove(&path).map_err(|error| EngineError::from_io(WRITING, &error))?;
     added
 }
 
-/// Adds the file to [`Cf::Data`], above everything written before, and keeps it.
-pub(super) fn ingest(shared: &RocksShared, name: &str, list: &List) -> Result<(), EngineError> {
+/// Adds a part of the file to its family, above everything written before, and keeps it.
+pub(super) fn ingest(
+    shared: &RocksShared,
+    name: &str,
+    part: &StagedFamily,
+) -> Result<(), EngineError> {
     let folder = shared.staged_folder();
     let segment = |segment: &StagedSegment| segment_path(folder, name, segment.number);
-    let paths: Vec<_> = list.segments.iter().map(segment).collect();
+    let paths: Vec<_> = part.segments.iter().map(segment).collect();
     let links: Vec<_> = paths.iter().map(|path| path.with_extension("link")).collect();
     // RocksDB takes over second names instead of copies, where the file system can.
     let linked = || paths.iter().zip(&links).all(|(path, link)| link_anew(path, link).is_ok());
     if shared.can_link() && linked() {
-        add(shared, name, &links, true)
+        add(shared, name, part.cf, &links, true)
     } else {
-        add(shared, name, &paths, false)
+        add(shared, name, part.cf, &paths, false)
     }
 }
 
@@ -310,15 +328,16 @@ pub(super) fn ingest(shared: &RocksShared, name: &str, list: &List) -> Result<()
 fn add(
     shared: &RocksShared,
     name: &str,
+    cf: Cf,
     paths: &[PathBuf],
     moved: bool,
 ) -> Result<(), EngineError> {
     let during = "ingesting a staged file";
-    let mut result = try_add(shared, paths, moved, false);
+    let mut result = try_add(shared, cf, paths, moved, false);
     if result.as_ref().is_err_and(|error| error.to_string().contains("requires flush")) {
-        let flushed = shared.database().flush_cf(&shared.family(Cf::Data));
+        let flushed = shared.database().flush_cf(&shared.family(cf));
         flushed.map_err(|error| shared.poison(EngineError::from_rocks(during, &error)))?;
-        result = try_add(shared, paths, moved, true);
+        result = try_add(shared, cf, paths, moved, true);
     }
     result.map_err(|error| match error.kind() {
         rocksdb::ErrorKind::Corruption | rocksdb::ErrorKind::InvalidArgument => {
@@ -330,6 +349,7 @@ fn add(
 
 fn try_add(
     shared: &RocksShared,
+    cf: Cf,
     paths: &[PathBuf],
     moved: bool,
     may_flush: bool,
@@ -337,7 +357,7 @@ fn try_add(
     let mut options = IngestExternalFileOptions::default();
     options.set_move_files(moved);
     options.set_allow_blocking_flush(may_flush);
-    let family = shared.family(Cf::Data);
+    let family = shared.family(cf);
     shared.database().ingest_external_file_cf_opts(&family, &options, paths.to_vec())
 }
 

@@ -52,13 +52,13 @@ impl<T> RaftGroup<T> {
     }
 
     /// The process of the leader that it sleeps under.
-    pub(crate) fn sleeps_under(&self) -> Option<NodeId> {
+    pub(crate) fn is_quiescent_under(&self) -> Option<NodeId> {
         self.leader_node().filter(|_| self.quiescence.is_quiescent() && !self.is_leader())
     }
 
     /// Says once more that it sleeps, where it does so under another process.
-    pub(crate) fn say_that_it_sleeps(&self, effects: &mut Effects<T>) {
-        if self.sleeps_under().is_some() {
+    pub(crate) fn announce_quiescence(&self, effects: &mut Effects<T>) {
+        if self.is_quiescent_under().is_some() {
             let (term, last) = (self.node.raft.term, self.node.raft.raft_log.last_index());
             let to = PeerId(self.last_leader);
             self.send(message::own(self.id, HIBERNATE_ACK, self.peer, to, term, last), effects);

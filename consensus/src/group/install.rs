@@ -60,6 +60,7 @@ impl<T> RaftGroup<T> {
         held: Vec<Message>,
         effects: &mut Effects<T>,
     ) {
+        assert!(self.installing.is_none(), "{} installs two snapshots at once", self.id);
         let meta = ready.snapshot().get_metadata();
         let (index, term, conf) = (meta.index, meta.term, meta.get_conf_state().clone());
         let hard = ready.hs().cloned().unwrap_or_else(|| {

@@ -57,6 +57,11 @@ impl LeaseClock {
 
     /// Entries up to `index` are about to be sent.
     pub(crate) fn proposed(&mut self, index: u64, now: Instant) {
+        // Out of order, an entry would extend the lease from a moment that nobody has confirmed.
+        assert!(
+            self.proposed.back().is_none_or(|(last, _)| *last <= index),
+            "the log of a leader only grows"
+        );
         self.proposed.push_back((index, now));
     }
 

@@ -84,14 +84,15 @@ impl<T> MultiRaft<T> {
             .retain(|node| self.nodes.last_beat(*node).is_some() && !self.nodes.is_silent(*node));
         let due = self.doubted.due(&at_odds, now);
         if !due.is_empty() {
-            let is_due =
-                |group: &&RaftGroup<T>| group.sleeps_under().is_some_and(|it| due.contains(&it));
+            let is_due = |group: &&RaftGroup<T>| {
+                group.is_quiescent_under().is_some_and(|it| due.contains(&it))
+            };
             self.doubted.groups.extend(self.groups.values().filter(is_due).map(RaftGroup::id));
         }
         for _ in 0..SAY_PER_TICK {
             let Some(id) = self.doubted.groups.pop_first() else { return };
             if let Some(group) = self.groups.get(&id) {
-                group.say_that_it_sleeps(&mut self.pending);
+                group.announce_quiescence(&mut self.pending);
             }
         }
     }

@@ -12,7 +12,6 @@ use tonic::{Code, Status, Streaming};
 use super::links::connect;
 use super::transmit::Transmitter;
 use super::{background, clock};
-use crate::engine::Cf;
 use crate::multi_raft::{MakeSnapshot, Plane};
 use crate::snapshot::{DeliveryOutcome, OutgoingSnapshot, SendTicket};
 
@@ -35,7 +34,7 @@ pub(super) async fn run(
     let sized = background::spawn("snapshot-size", move || {
         if snapshot.total_bytes == 0 {
             let source = &snapshot.source;
-            let size = engine.approximate_size(Cf::Data, &source.start, &source.end);
+            let size = engine.approximate_region_size(&source.start, &source.end);
             snapshot.total_bytes = size.unwrap_or(0).max(1);
         }
         snapshot

@@ -1,17 +1,24 @@
 //! The sender's chunks: the records of a snapshot, cut at the same places each time.
 
 use bytes::{BufMut, Bytes, BytesMut};
+use quorate_proto::KeyRange;
 use quorate_proto::wire::peer::SnapshotChunk;
 
 use super::fold;
+use crate::engine::Cf;
 
 /// A record that ends a chunk goes beyond its size; so much is set aside for it.
 const OVERHANG: usize = 4_096;
 
+/// Where, in the length of a record's key, the number of its family is: above what a length needs.
+pub(super) const FAMILY_SHIFT: u32 = 24;
+
 /// Where a chunk begins, and what lies before it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ChunkMark {
-    /// First key it may have.
+    /// The family where it begins.
+    pub(super) cf: Cf,
+    /// First key of that family it may have.
     pub(super) start: Bytes,
     /// Records before it.
     pub(super) records: u64,
@@ -29,7 +36,7 @@ pub(super) struct Marks(Vec<ChunkMark>);
 impl Marks {
     /// Nothing was read yet; the data begins at `start`.
     pub(super) fn new(start: Bytes) -> Self {
-        Self(vec![ChunkMark { start, records: 0, bytes: 0, digest: 0 }])
+        Self(vec![ChunkMark { cf: Cf::Data, start, records: 0, bytes: 0, digest: 0 }])
     }
 
     /// Where chunk `sequence` begins; `None` where nobody has read so far.
@@ -68,9 +75,16 @@ impl<'a> Cutter<'a> {
         Some(Self { marks, size, sequence, at, data, records })
     }
 
-    /// The first key to read.
-    pub(super) fn start(&self) -> Bytes {
-        self.at.start.clone()
+    /// What there is to read from here on, family by family, in a region that ends there.
+    pub(super) fn rest(&self, end: &[u8]) -> Vec<(Cf, KeyRange)> {
+        let mut rest = Cf::region(&self.marks.0[0].start, end);
+        rest.retain(|(cf, _)| *cf >= self.at.cf);
+        if let Some((cf, range)) = rest.first_mut()
+            && *cf == self.at.cf
+        {
+            range.start = self.at.start.clone();
+        }
+        rest
     }
 
     /// Bytes of all chunks cut so far, those of earlier attempts included.
@@ -79,8 +93,12 @@ impl<'a> Cutter<'a> {
     }
 
     /// The next record; returns the chunk that it ends.
-    pub(super) fn put(&mut self, key: &[u8], value: &[u8]) -> Option<SnapshotChunk> {
-        self.data.put_u32_le(key.len() as u32);
+    ///
+    /// # Panics
+    /// The family is no part of a region.
+    pub(super) fn add(&mut self, cf: Cf, key: &[u8], value: &[u8]) -> Option<SnapshotChunk> {
+        let family = cf.number().expect("only what regions hold is sent");
+        self.data.put_u32_le(key.len() as u32 | u32::from(family) << FAMILY_SHIFT);
         self.data.put_u32_le(value.len() as u32);
         self.data.put_slice(key);
         self.data.put_slice(value);
@@ -95,7 +113,7 @@ impl<'a> Cutter<'a> {
         let data = self.data.split().freeze();
         let crc = crc32fast::hash(&data);
         let (bytes, digest) = (self.at.bytes + data.len() as u64, fold(self.at.digest, crc));
-        self.at = ChunkMark { start: start.freeze(), records, bytes, digest };
+        self.at = ChunkMark { cf, start: start.freeze(), records, bytes, digest };
         self.marks.read(sequence, self.at.clone());
         self.sequence += 1;
         Some(SnapshotChunk { sequence, data, crc, ..SnapshotChunk::default() })

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use quorate_proto::wire::peer::SnapshotChunk;
 
 use super::{ChunkMark, Cutter, Marks};
+use crate::engine::Cf;
 
 /// Bytes of one of the records below as they travel.
 const RECORD: u64 = 8 + 2 + 5;
@@ -16,10 +17,10 @@ fn records() -> Vec<(String, String)> {
 /// Cuts all records from chunk `sequence` on, as a sender would read them.
 fn cut(marks: &mut Marks, sequence: u64, size: usize) -> Vec<SnapshotChunk> {
     let mut cutter = Cutter::new(marks, sequence, size).unwrap();
-    let start = cutter.start();
+    let start = cutter.rest(b"")[0].1.start.clone();
     let mut chunks = Vec::new();
     for (key, value) in records().iter().filter(|(key, _)| key.as_bytes() >= &start[..]) {
-        chunks.extend(cutter.put(key.as_bytes(), value.as_bytes()));
+        chunks.extend(cutter.add(Cf::Data, key.as_bytes(), value.as_bytes()));
     }
     chunks.push(cutter.finish());
     chunks
@@ -50,10 +51,13 @@ fn a_record_may_end_the_last_chunk() {
 fn what_was_never_read_is_not_gone_on_with() {
     let mut marks = Marks::new(Bytes::from_static(b"k"));
     let start = Bytes::from_static(b"k");
-    assert_eq!(marks.at(0), Some(&ChunkMark { start, records: 0, bytes: 0, digest: 0 }));
+    assert_eq!(
+        marks.at(0),
+        Some(&ChunkMark { cf: Cf::Data, start, records: 0, bytes: 0, digest: 0 })
+    );
     assert!(Cutter::new(&mut marks, 1, 100).is_none());
     let mut cutter = Cutter::new(&mut marks, 0, 1).unwrap();
-    assert!(cutter.put(b"k0", b"value").is_some());
+    assert!(cutter.add(Cf::Data, b"k0", b"value").is_some());
     assert_eq!(cutter.bytes(), RECORD);
     // The connection breaks. The receiver may have the chunk, and nothing behind it.
     let start = Bytes::from_static(b"k0\0");

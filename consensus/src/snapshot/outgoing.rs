@@ -15,7 +15,7 @@ use raft::eraftpb::MessageType;
 
 use super::DeliveryOutcome;
 use super::cutting::{Cutter, Marks};
-use crate::engine::{Cf, EngineError, Reader};
+use crate::engine::{EngineError, Reader};
 use crate::multi_raft::{GroupMember, MakeSnapshot, conf_of};
 
 /// A consistent snapshot of a group's state machine, ready to be sent.
@@ -126,20 +126,23 @@ impl OutgoingSnapshot {
     ) -> Result<(), EngineError> {
         // It was seen that somebody has read so far.
         let Some(mut cutter) = Cutter::new(&mut self.marks, from, size) else { return Ok(()) };
-        let (start, mut more) = (cutter.start(), true);
-        let visit = &mut |key: &[u8], value: &[u8]| {
-            if let Some(chunk) = cutter.put(key, value) {
-                more = take(chunk, cutter.bytes());
+        let mut more = true;
+        for (cf, range) in cutter.rest(&self.source.end) {
+            let visit = &mut |key: &[u8], value: &[u8]| {
+                if let Some(chunk) = cutter.add(cf, key, value) {
+                    more = take(chunk, cutter.bytes());
+                }
+                if more { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+            };
+            self.source.reader.sweep(cf, &range.start, &range.end, visit)?;
+            if !more {
+                return Ok(());
             }
-            if more { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-        };
-        self.source.reader.sweep(Cf::Data, &start, &self.source.end, visit)?;
-        if more {
-            let before = cutter.bytes();
-            let last = cutter.finish();
-            let bytes = before + last.data.len() as u64;
-            take(last, bytes);
         }
+        let before = cutter.bytes();
+        let last = cutter.finish();
+        let bytes = before + last.data.len() as u64;
+        take(last, bytes);
         Ok(())
     }
 }

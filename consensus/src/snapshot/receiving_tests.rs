@@ -58,7 +58,7 @@ fn who_was_refused_first_comes_in_first() {
 }
 
 #[test]
-fn who_comes_again_with_a_newer_picture_keeps_its_turn() {
+fn who_comes_again_with_a_newer_snapshot_keeps_its_turn() {
     let mut desk = desk(1);
     assert_eq!(desk.arrive(arrival("a", 1), at(0)), go_on(0));
     assert_eq!(desk.arrive(arrival("b1", 2), at(0)), busy());

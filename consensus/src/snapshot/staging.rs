@@ -7,8 +7,9 @@ use bytes::{Buf, Bytes};
 use prost::Message;
 use quorate_proto::wire::peer::{SnapshotChunk, StagedTransfer};
 
+use super::cutting::FAMILY_SHIFT;
 use super::{Arrival, Position, ReceiveEnd, fold};
-use crate::engine::{Engine, EngineError, Stage};
+use crate::engine::{Cf, Engine, EngineError, Stage};
 
 /// A staged file, and where it stands.
 pub struct Staging {
@@ -85,9 +86,9 @@ impl Staging {
         let (mut data, mut records) = (chunk.data, 0);
         while !data.is_empty() {
             let record = take_record(&mut data);
-            let (key, value) =
+            let (cf, key, value) =
                 record.ok_or_else(|| ReceiveEnd::Failed("a record is cut off".to_owned()))?;
-            self.stage.put(&key, &value).map_err(failed)?;
+            self.stage.add(cf, &key, &value).map_err(failed)?;
             records += 1;
         }
         self.position = Position {
@@ -146,16 +147,19 @@ impl Staging {
     }
 }
 
-/// Takes the next record off a chunk; `None` where it is cut off.
-fn take_record(data: &mut Bytes) -> Option<(Bytes, Bytes)> {
+/// Takes the next record off a chunk; `None` where it is cut off, or of a family that no older
+/// sender has.
+fn take_record(data: &mut Bytes) -> Option<(Cf, Bytes, Bytes)> {
     if data.len() < 8 {
         return None;
     }
-    let (key, value) = (data.get_u32_le() as usize, data.get_u32_le() as usize);
+    let (head, value) = (data.get_u32_le(), data.get_u32_le() as usize);
+    let cf = Cf::of_number(head >> FAMILY_SHIFT)?;
+    let key = (head & ((1 << FAMILY_SHIFT) - 1)) as usize;
     if data.len() < key.checked_add(value)? {
         return None;
     }
-    Some((data.split_to(key), data.split_to(value)))
+    Some((cf, data.split_to(key), data.split_to(value)))
 }
 
 #[cfg(test)]

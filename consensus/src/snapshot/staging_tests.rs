@@ -6,7 +6,7 @@ use quorate_proto::wire::peer::SnapshotChunk;
 use quorate_proto::{NodeId, PeerId, RegionId};
 
 use super::{ChunkTaken, Staging};
-use crate::engine::{Cf, Engine, MemoryEngine, Reader};
+use crate::engine::{Cf, Direction, Engine, MemoryEngine, Reader, WriteBatch};
 use crate::snapshot::cutting::{Cutter, Marks};
 use crate::snapshot::{Arrival, Position, ReceiveEnd};
 
@@ -25,8 +25,9 @@ fn chunks() -> Vec<SnapshotChunk> {
     let mut marks = Marks::new(Bytes::new());
     let mut cutter = Cutter::new(&mut marks, 0, 1).unwrap();
     let key = |number| format!("k{number}");
-    let mut chunks: Vec<_> =
-        (0..6).filter_map(|number| cutter.put(key(number).as_bytes(), b"value")).collect();
+    let mut chunks: Vec<_> = (0..6)
+        .filter_map(|number| cutter.add(Cf::Data, key(number).as_bytes(), b"value"))
+        .collect();
     chunks.push(cutter.finish());
     chunks
 }
@@ -122,4 +123,54 @@ fn what_is_not_what_was_sent_is_refused_as_a_whole() {
     };
     let ended = open(&engine, Position::default()).take(cut_off);
     assert_eq!(ended, Err(ReceiveEnd::Failed("a record is cut off".to_owned())));
+}
+
+/// All that a region holds travels, and is gone on with in the middle of any family.
+#[test]
+fn every_family_of_a_region_arrives() {
+    let sender = MemoryEngine::new();
+    let mut batch = WriteBatch::new();
+    let encoded = |key: &str| quorate_proto::memcomparable::encode(key.as_bytes());
+    for cf in Cf::REGIONAL {
+        for key in ["a", "b", "c"] {
+            let key = if cf == Cf::Data { key.as_bytes().to_vec() } else { encoded(key) };
+            batch.put(cf, key, cf.name());
+        }
+    }
+    sender.write(batch).unwrap();
+    let receiver = MemoryEngine::new();
+    let (mut marks, mut next) = (Marks::new(Bytes::from_static(b"b")), 0);
+    let mut staging = open(&receiver, Position::default());
+    loop {
+        // Each chunk by an attempt of its own.
+        let mut cutter = Cutter::new(&mut marks, next, 1).unwrap();
+        let mut chunk = None;
+        for (cf, range) in cutter.rest(b"d") {
+            let visit = &mut |key: &[u8], value: &[u8]| {
+                chunk = cutter.add(cf, key, value);
+                std::ops::ControlFlow::Break(())
+            };
+            sender.scan(cf, &range.start, &range.end, Direction::Forward, visit).unwrap();
+            if chunk.is_some() {
+                break;
+            }
+        }
+        let taken = staging.take(chunk.unwrap_or_else(|| cutter.finish())).unwrap();
+        next += 1;
+        if taken == ChunkTaken::Last {
+            break;
+        }
+    }
+    assert_eq!(staging.end(Ok(()), &receiver).1, ReceiveEnd::Finished);
+    receiver.ingest(&arrival().id, b"b", b"d").unwrap();
+    for (cf, range) in Cf::region(b"", b"") {
+        let mut found = 0;
+        let visit = &mut |_: &[u8], value: &[u8]| {
+            assert_eq!(value, cf.name().as_bytes());
+            found += 1;
+            std::ops::ControlFlow::Continue(())
+        };
+        receiver.scan(cf, &range.start, &range.end, Direction::Forward, visit).unwrap();
+        assert_eq!(found, 2, "{cf:?}");
+    }
 }

@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use quorate_consensus::engine::{
-    BRIEF_BYTES, Cf, Direction, Engine, EngineError, Reader, RocksEngine, WriteBatch,
+    BRIEF_BYTES, Brief, Cf, Direction, Engine, EngineError, Reader, RocksEngine, WriteBatch,
 };
 use tempfile::TempDir;
 
 use crate::subject::small_options;
 
-fn open(path: &Path) -> Result<RocksEngine, EngineError> {
+pub(crate) fn open(path: &Path) -> Result<RocksEngine, EngineError> {
     RocksEngine::open(path, &small_options())
 }
 
@@ -251,23 +251,6 @@ fn one_process_at_a_time() {
 }
 
 #[test]
-fn other_formats_are_refused() {
-    let folder = tempfile::tempdir().unwrap();
-    drop(open(folder.path()).unwrap());
-    let format = folder.path().join("FORMAT");
-    assert_eq!(fs::read_to_string(&format).unwrap(), "1\n");
-    fs::write(&format, "2\n").unwrap();
-    let error = open(folder.path()).err().expect("a newer format");
-    assert!(matches!(error, EngineError::Newer { found: 2, supported: 1, .. }), "{error}");
-    fs::write(&format, "?").unwrap();
-    assert!(matches!(open(folder.path()).err(), Some(EngineError::Corrupt { .. })));
-    fs::remove_file(&format).unwrap();
-    assert!(matches!(open(folder.path()).err(), Some(EngineError::Corrupt { .. })));
-    fs::write(&format, "1\n").unwrap();
-    open(folder.path()).unwrap();
-}
-
-#[test]
 fn unfinished_staged_files_are_removed_at_start() {
     let folder = tempfile::tempdir().unwrap();
     let engine = open(folder.path()).unwrap();
@@ -370,6 +353,12 @@ fn a_brief_look_does_not_ask_the_disk() {
     };
     let scanned = engine.scan_briefly(Cf::Data, b"a", b"c", Direction::Forward, &mut visit);
     assert_eq!((scanned, seen), (Err(EngineError::Incomplete), 0));
+    // So it is with a snapshot, and for whoever takes any reader.
+    let snapshot = engine.snapshot();
+    assert_eq!(snapshot.get_briefly(Cf::Data, b"a").err(), Some(EngineError::Incomplete));
+    assert_eq!(snapshot.multi_get_briefly(Cf::Data, &both).err(), Some(EngineError::Incomplete));
+    assert_eq!(Brief(&engine).get(Cf::Data, b"a").err(), Some(EngineError::Incomplete));
+    drop(snapshot);
 
     assert_eq!(engine.get(Cf::Data, b"a").map(value), Ok(Some(10_000)));
     assert_eq!(briefly("a"), Ok(Some(10_000)), "in the cache");

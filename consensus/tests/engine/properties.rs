@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use proptest::prelude::*;
 use quorate_consensus::engine::{Cf, Direction, Reader, WriteBatch};
+use quorate_proto::memcomparable::encode;
 
 use crate::subject::{Subject, collect};
 
@@ -28,11 +29,25 @@ enum Step {
 }
 
 fn family() -> impl Strategy<Value = Cf> {
-    prop_oneof![1 => Just(Cf::Raft), 1 => Just(Cf::Meta), 4 => Just(Cf::Data)]
+    prop_oneof![
+        2 => prop::sample::select(Cf::ALL.to_vec()),
+        2 => Just(Cf::Data),
+        2 => Just(Cf::Write),
+    ]
+}
+
+fn letters(length: std::ops::Range<usize>) -> impl Strategy<Value = Vec<u8>> {
+    prop::collection::vec(prop_oneof![Just(0), Just(b'a'), Just(b'b'), Just(0xff)], length)
+}
+
+/// A key of a transaction, with one of three versions.
+fn version() -> impl Strategy<Value = Vec<u8>> {
+    let version = prop::sample::select(vec![0, 0x7f, 0xff]);
+    (letters(0..2), version).prop_map(|(key, version)| [encode(&key), vec![version; 8]].concat())
 }
 
 fn key() -> impl Strategy<Value = Vec<u8>> {
-    prop::collection::vec(prop_oneof![Just(0), Just(b'a'), Just(b'b'), Just(0xff)], 0..4)
+    prop_oneof![4 => letters(0..4), 1 => letters(0..2).prop_map(|key| encode(&key)), 2 => version()]
 }
 
 fn value() -> impl Strategy<Value = Vec<u8>> {
@@ -57,6 +72,11 @@ fn step() -> impl Strategy<Value = Step> {
         4 => (family(), prop::collection::vec(key(), 0..5)).prop_map(|(cf, keys)| Step::Get(cf, keys)),
         6 => (family(), key(), key(), any::<bool>(), 1_usize..20)
             .prop_map(|(cf, start, end, reverse, limit)| Step::Scan(cf, start, end, reverse, limit)),
+        // What filters over keys without their version are for.
+        3 => version().prop_map(|start| {
+            let end = [&start[..start.len() - 8], &[0xff; 8]].concat();
+            Step::Scan(Cf::Write, start, end, false, usize::MAX)
+        }),
         2 => Just(Step::Snapshot),
         4 => (0_usize..4, family(), key(), key(), any::<bool>())
             .prop_map(|(slot, cf, start, end, reverse)| Step::ScanSnapshot(slot, cf, start, end, reverse)),
@@ -116,9 +136,10 @@ fn run(mut subject: Subject, steps: &[Step]) -> Vec<String> {
             Step::Release(_) => {}
             Step::Ingest(keys, start, end) => {
                 let mut stage = engine.stage("file").unwrap();
-                let inside = |key: &&Vec<u8>| *key >= start && (end.is_empty() || *key < end);
-                for key in keys.iter().filter(inside) {
-                    stage.put(key, b"ingested").unwrap();
+                for (cf, range) in Cf::region(start, end) {
+                    for key in keys.iter().filter(|key| range.contains(key)) {
+                        stage.add(cf, key, b"ingested").unwrap();
+                    }
                 }
                 answers.push(format!("{:?}", stage.finish().unwrap()));
                 if end.is_empty() || start < end {

@@ -8,7 +8,7 @@
 //! sync · restart · get CF KEY · multi-get CF KEY… · size CF START END
 //! scan CF START END [reverse] [LIMIT]
 //! snapshot NAME · release NAME · @NAME get … · @NAME multi-get … · @NAME scan …
-//! stage NAME KEY=VALUE… · abandon NAME KEY=VALUE… · staged · discard NAME · ingest NAME START END
+//! stage NAME [CF:]KEY=VALUE… · abandon NAME KEY=VALUE… · staged · discard NAME · ingest NAME START END
 //! begin NAME NOTE KEY=VALUE… · go-on NAME NOTE KEY=VALUE…       up to a checkpoint; what was noted
 //! complete NAME KEY=VALUE… · unfinished · prepare NAME
 //! ```
@@ -40,6 +40,7 @@ scripts!(
     staged_files_are_ingested,
     staged_files_are_gone_on_with,
     a_restart_keeps_everything,
+    a_region_is_more_than_its_data,
 );
 
 fn run(name: &str, script: &str, subject: Subject) {
@@ -132,7 +133,8 @@ impl Runner {
 fn put(stage: &mut dyn Stage, entries: &[&str]) -> Result<(), EngineError> {
     for entry in entries {
         let (key, value) = entry.split_once('=').unwrap();
-        stage.put(&bytes(key), value.as_bytes())?;
+        let (cf, key) = key.split_once(':').unwrap_or(("data", key));
+        stage.add(family(cf), &bytes(key), value.as_bytes())?;
     }
     Ok(())
 }

@@ -291,7 +291,9 @@ impl Cluster {
             let snapshot = Snapshot { from: node, ticket, make, has_turn: false, message: None };
             self.snapshots.push(snapshot);
         }
-        done.pictures.into_iter().for_each(|(ticket, source)| self.pictured(ticket, source));
+        done.snapshot_sources
+            .into_iter()
+            .for_each(|(ticket, source)| self.snapshot_taken(ticket, source));
         if !self.holds_snapshots {
             self.send_snapshots(true);
         }
@@ -311,7 +313,7 @@ impl Cluster {
     }
 
     /// Its data was read; `None`: there is nothing to send.
-    fn pictured(&mut self, ticket: SendTicket, source: Option<SnapshotSource>) {
+    fn snapshot_taken(&mut self, ticket: SendTicket, source: Option<SnapshotSource>) {
         let Some(at) = self.snapshots.iter().position(|snapshot| snapshot.ticket == ticket) else {
             return;
         };

@@ -58,7 +58,7 @@ impl Environment<u64> for Host {
         self.done.snapshots.push(make);
     }
     fn snapshot_taken(&mut self, ticket: SendTicket, source: Option<SnapshotSource>) {
-        self.done.pictures.push((ticket, source));
+        self.done.snapshot_sources.push((ticket, source));
     }
     fn write(&mut self, batch: WriteBatch, sync: bool) -> Result<(), EngineError> {
         if sync { self.engine.write_synced(batch) } else { self.engine.write(batch) }

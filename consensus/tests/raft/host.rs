@@ -65,7 +65,7 @@ pub(crate) struct Done {
     /// Peers that it was asked for.
     pub(crate) strangers: Vec<u64>,
     pub(crate) snapshots: Vec<MakeSnapshot>,
-    pub(crate) pictures: Vec<(SendTicket, Option<SnapshotSource>)>,
+    pub(crate) snapshot_sources: Vec<(SendTicket, Option<SnapshotSource>)>,
 }
 
 pub(crate) struct Hosted {

@@ -95,7 +95,7 @@ impl Location {
     }
 }
 
-/// Gives out [`Location`]s of one picture of the cluster; those of two cannot be compared.
+/// Gives out [`Location`]s of one view of the cluster; those of two cannot be compared.
 #[derive(Debug)]
 pub struct Map<'a> {
     levels: &'a Levels,

@@ -5,9 +5,9 @@
 //! * **Replicated**: [`state::ClusterState`] applies [`command::Command`]s in the order of the log
 //!   and returns an answer and a write batch ([`record`] says how it lies on disk). Equal commands
 //!   give equal states on every member. It keeps what must outlive a leader: [`stores`], ids,
-//!   [`settings`], [`operators`] and how they [`ended`], [`lifecycle`]s, [`events`].
+//!   [`settings`], [`safe_points`], [`operators`] and how they [`ended`], [`lifecycle`]s, [`events`].
 //! * **The leader's own**: [`leader::Leader`] holds the [`tree::RegionTree`], what stores report
-//!   ([`report`], [`load`]), and the [`operators::Operators`] under way, [`merge`]s among them; [`schedule::Schedulers`]
+//!   ([`report`], [`load`], [`deadlocks`]), and the [`operators::Operators`] under way, [`merge`]s among them; [`schedule::Schedulers`]
 //!   and [`checker`]s plan from an immutable [`view::ClusterView`], by the cluster's [`policy::Policy`] (placement
 //!   [`rule`]s, failure domains in [`labels`]), past the [`filter`]s and store [`limit`]s, with regard to what people want in the place of a store
 //!   ([`replacement`]);
@@ -20,10 +20,12 @@
 
 pub mod checker;
 pub mod command;
+pub mod deadlocks;
 pub mod driver;
 pub mod ended;
 pub mod events;
 pub mod filter;
+pub(crate) mod founding;
 pub mod history;
 pub mod ids;
 pub mod journal;
@@ -42,6 +44,7 @@ pub mod record;
 pub mod replacement;
 pub mod report;
 pub mod rule;
+pub mod safe_points;
 pub mod schedule;
 pub mod settings;
 pub mod split;

@@ -96,6 +96,7 @@ impl Oracle {
         if count == 0 || count >= LOGICAL_PER_MS {
             return Err(NoTimestamp::Count(count));
         }
+        let unused = (self.physical_ms, self.logical);
         self.advance(at);
         if self.logical + count > LOGICAL_PER_MS {
             self.physical_ms += 1;
@@ -104,7 +105,9 @@ impl Oracle {
         if self.physical_ms >= self.ceiling_ms {
             return Err(NoTimestamp::Ceiling);
         }
+        assert!((self.physical_ms, self.logical) >= unused, "a timestamp is given twice");
         self.logical += count;
+        assert!(self.logical <= LOGICAL_PER_MS, "timestamps run into the next millisecond");
         Ok(GrantedTimestamp { physical_ms: self.physical_ms, logical: self.logical - 1 })
     }
 

@@ -1,7 +1,7 @@
 //! How the replicated state lies in the engine's data column family.
 //!
 //! One record for each thing that changes on its own, so that a command writes little:
-//! `cluster`, `counters`, `initial`, `settings`, `member/ID`, `candidate/ID`, `store/ID`, `region/ID`,
+//! `cluster`, `counters`, `initial`, `settings`, `safe_points`, `member/ID`, `candidate/ID`, `store/ID`, `region/ID`,
 //! `operator/ID`, `ended/NUMBER`, `lifecycle/REGION`, `event/NUMBER` (ids big-endian). The whole column family is
 //! what a snapshot of the group carries. Every record is versioned as commands are: by the cluster
 //! version that introduced its form.
@@ -12,15 +12,17 @@ use bytes::Bytes;
 use prost::Message;
 use quorate_consensus::engine::{Cf, Direction, EngineError, Reader, WriteBatch};
 use quorate_proto::wire::placement_state::{self as wire, record::Kind};
-use quorate_proto::{NodeId, Region, RegionId, Role, StoreId};
+use quorate_proto::{NodeId, Region, RegionId, Role, StoreId, Tso};
 
 use super::command::{
     BadCommand, CLUSTER_VERSION, Candidate, MEMBERS_SINCE, NOTES_SINCE, PLANS_SINCE,
-    PlacementMember, SavedRegion, labels_from_wire, labels_to_wire, notes, plan,
+    PlacementMember, SAFE_POINTS_SINCE, SavedRegion, labels_from_wire, labels_to_wire, notes, plan,
+    safe_points,
 };
 use super::events::ClusterEvent;
 use super::lifecycle::MemberRecord;
 use super::operators::{EndedOperator, Operator};
+use super::safe_points::ServiceSafePoints;
 use super::settings::ClusterSettings;
 use super::state::{ClusterCounters, ClusterInfo, StoreInfo};
 
@@ -42,6 +44,8 @@ pub(crate) enum StoredRecord {
     Lifecycle(RegionId, Vec<MemberRecord>),
     Event(ClusterEvent),
     Settings(ClusterSettings),
+    /// That of transactions, and what services still read.
+    SafePoints(Tso, ServiceSafePoints),
 }
 
 impl StoredRecord {
@@ -61,6 +65,7 @@ impl StoredRecord {
             StoredRecord::Lifecycle(region, _) => lifecycle_key(*region),
             StoredRecord::Event(event) => event_key(event.sequence),
             StoredRecord::Settings(_) => Bytes::from_static(b"settings"),
+            StoredRecord::SafePoints(..) => Bytes::from_static(b"safe_points"),
         }
     }
 
@@ -85,6 +90,7 @@ impl StoredRecord {
             StoredRecord::Ended(..) => NOTES_SINCE,
             StoredRecord::Lifecycle(_, records) => notes::lifecycle_since(records),
             StoredRecord::Event(_) | StoredRecord::Settings(_) => PLANS_SINCE,
+            StoredRecord::SafePoints(..) => SAFE_POINTS_SINCE,
         }
     }
 
@@ -122,6 +128,9 @@ impl StoredRecord {
             StoredRecord::Settings(settings) => {
                 let settings = settings.changed().iter().map(plan::setting_to_wire).collect();
                 Kind::Settings(wire::ChangedSettings { settings })
+            }
+            StoredRecord::SafePoints(txn, services) => {
+                wire::record::Kind::SafePoints(safe_points::record_to_wire(*txn, services))
             }
         };
         let record = wire::Record { version: self.since(), kind: Some(kind) };
@@ -171,6 +180,10 @@ impl StoredRecord {
             Kind::Settings(wire) => {
                 let settings = wire.settings.into_iter().map(|set| (set.name, set.value));
                 StoredRecord::Settings(ClusterSettings::new(settings.collect()))
+            }
+            wire::record::Kind::SafePoints(wire) => {
+                let (txn, services) = safe_points::record_from_wire(wire);
+                StoredRecord::SafePoints(txn, services)
             }
         })
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_proto::wire::placement as wire;
-use quorate_proto::{Epoch, InvalidRegion, LogIndex, PeerId, Region, RegionId, StoreId, Term};
+use quorate_proto::{Epoch, InvalidRegion, LogIndex, PeerId, Region, RegionId, StoreId, Term, Tso};
 use thiserror::Error;
 
 use super::command::leader_from_wire;
@@ -214,6 +214,8 @@ fn region_from_wire(wire: wire::RegionReport) -> Result<RegionStatus, BadReport>
             written_keys: wire.written_keys,
             read_keys: wire.read_keys,
             commit: LogIndex(wire.commit_index),
+            collected: Tso(wire.collected_safe_point),
+            resolved: Tso(wire.resolved_safe_point),
         },
         led: true,
     })

@@ -22,7 +22,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_proto::limits::SENTINEL_START;
 use quorate_proto::{
-    Epoch, KeyRange, LogIndex, Peer, PeerId, Region, RegionId, Role, StoreId, Term,
+    Epoch, KeyRange, LogIndex, Peer, PeerId, Region, RegionId, Role, StoreId, Term, Tso,
 };
 use thiserror::Error;
 
@@ -46,6 +46,10 @@ pub struct RegionStats {
     pub read_keys: u64,
     /// Its commit index.
     pub commit: LogIndex,
+    /// No transaction that began at it or before has a lock there, nor will one get any.
+    pub resolved: Tso,
+    /// Up to where its old versions are removed.
+    pub collected: Tso,
 }
 
 /// What a leader knows of one of the other replicas.
@@ -355,6 +359,22 @@ impl RegionTree {
     /// The regions with ids beyond one, in order.
     pub fn after(&self, id: RegionId) -> impl Iterator<Item = &Arc<RegionStatus>> {
         self.by_id.range((Bound::Excluded(id), Bound::Unbounded)).map(|(_, info)| info)
+    }
+
+    /// Up to where every region has resolved its locks, if that is beyond `known`. Looks no further than to
+    /// the first region that is not, or that nobody knows.
+    pub fn resolved_beyond(&self, known: Tso) -> Option<Tso> {
+        let (all, mut least) = (KeyRange::default(), Tso::MAX);
+        let mut covered = Some(Bytes::new());
+        for info in self.overlapping(&all) {
+            let KeyRange { start, end } = &info.region.range;
+            least = least.min(info.stats.resolved);
+            if covered.as_ref() != Some(start) || least <= known {
+                return None;
+            }
+            covered = (!end.is_empty()).then(|| end.clone());
+        }
+        covered.is_none().then_some(least)
     }
 
     /// How many there are.

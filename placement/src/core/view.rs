@@ -1,11 +1,11 @@
-//! An immutable picture of the cluster, for planning.
+//! An immutable view of the cluster, for planning.
 //!
 //! Checkers and schedulers see nothing else. It is linear to build and copies no region: regions
 //! are shared with the tree, stores refer to them by their place in the list.
 //!
 //! [`StoreTally`] counts a store's leaders, replicas and bytes **as they will be once everything
 //! under way is done**, so that a plan made twice does not move twice. Whoever begins an operator
-//! adds it to the picture with [`ClusterView::begin`] before planning on.
+//! adds it to the view with [`ClusterView::begin`] before planning on.
 //!
 //! The sentinel region is in no list and no count.
 
@@ -178,7 +178,7 @@ impl Tallies {
     }
 }
 
-/// The picture.
+/// The view.
 #[derive(Clone, Debug)]
 pub struct ClusterView {
     /// All stores.
@@ -214,7 +214,7 @@ struct Has {
     bytes: u64,
 }
 
-/// What a picture is taken of.
+/// What a view is taken of.
 #[derive(Clone, Copy, Debug)]
 pub struct Sources<'a> {
     /// The regions.
@@ -232,7 +232,7 @@ pub struct Sources<'a> {
 }
 
 impl ClusterView {
-    /// Takes the picture. `under_way` is what was begun and has not ended, `busy` which regions
+    /// Takes the view. `under_way` is what was begun and has not ended, `busy` which regions
     /// must be left alone.
     pub fn of<'a>(
         sources: Sources<'_>,

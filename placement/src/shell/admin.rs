@@ -49,6 +49,13 @@ impl placement_server::Placement for PlacementService {
         self.0.answer(request).await
     }
 
+    async fn detect_deadlock(
+        &self,
+        request: Request<wire::DetectDeadlockRequest>,
+    ) -> GrpcResult<wire::DetectDeadlockResponse> {
+        self.0.answer(request).await
+    }
+
     async fn status(
         &self,
         request: Request<wire::StatusRequest>,

@@ -16,9 +16,9 @@ use quorate_consensus::engine::{Cf, Direction, Engine, EngineError, WriteBatch};
 use quorate_proto::NodeId;
 use quorate_proto::wire::placement_state as wire;
 
-use super::founding::Folders;
 use crate::core::command::PlacementMember;
 use crate::core::driver::applied::AppliedStatus;
+use crate::core::founding::Folders;
 use crate::core::state::ClusterState;
 use crate::error::PlacementError;
 

@@ -1,19 +1,6 @@
-//! The very first start of a group of several members: told from the start of a member whose disk
-//! was lost.
-//!
-//! A member with an empty folder must not vote before it knows that it never did. So it draws a
-//! number for its folder, writes that down, answers and asks the others, and begins only where
-//!
-//! * each of the others waits as well: then nobody has begun, and it keeps all their numbers; or
-//! * one that has begun counted on this very folder.
-//!
-//! One that has begun without this folder means that an earlier folder of this member may have
-//! voted: the member is refused. Whatever is not heard is waited for, and said.
+//! Asks and answers at the very first start of a group, until [`founding`](crate::core::founding) has a
+//! verdict.
 
-#[cfg(test)]
-mod tests;
-
-use std::collections::BTreeMap;
 use std::net::TcpListener;
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,13 +12,13 @@ use quorate_proto::NodeId;
 use quorate_proto::wire::placement::founding_client::FoundingClient;
 use quorate_proto::wire::placement::founding_server::Founding;
 use quorate_proto::wire::placement::{FoundingRequest, FoundingResponse};
-use quorate_proto::wire::placement_state::FoundingFolder;
 use tonic::transport::Endpoint;
 use tonic::{Code, Request, Response, Status};
 
 use super::{disk, server, start};
 use crate::config::PlacementConfig;
 use crate::core::command::PlacementMember;
+use crate::core::founding::{Asker, Folders, FoundingVerdict, Heard, response};
 use crate::error::PlacementError;
 
 /// How long another member may take to answer.
@@ -41,75 +28,6 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// How often it is said whom this member waits for.
 const SAY: Duration = Duration::from_secs(5);
 
-/// The folders of founding members, by member.
-pub(crate) type Folders = BTreeMap<NodeId, u64>;
-
-/// What one of the others said, or why it said nothing.
-pub(super) type Heard = Result<FoundingResponse, String>;
-
-/// What follows from a round of asking.
-#[derive(Debug, PartialEq)]
-enum FoundingVerdict {
-    /// The group is founded with these folders, this one among them.
-    Begin(Folders),
-    /// This member is one of a group that was founded with another folder of its own.
-    Refuse(PlacementMember),
-    /// Nobody knows yet.
-    Wait(String),
-}
-
-/// What a member of the group is while it asks.
-struct Asker {
-    me: NodeId,
-    folder: u64,
-    fingerprint: u64,
-}
-
-impl Asker {
-    fn judge(&self, others: &[(PlacementMember, Heard)]) -> FoundingVerdict {
-        let (mut counted_on, mut all) = (None, Folders::from([(self.me, self.folder)]));
-        let mut missing = Vec::new();
-        for (member, heard) in others {
-            let answer = match heard {
-                Ok(answer) => answer,
-                Err(why) => {
-                    missing.push(format!("{} ({}: {why})", member.name, member.address));
-                    continue;
-                }
-            };
-            let theirs = read(&answer.folders);
-            match answer.founded {
-                true if theirs.get(&self.me) == Some(&self.folder) => counted_on = Some(theirs),
-                true if answer.fingerprint != self.fingerprint => missing.push(format!(
-                    "{} ({}: a member of another group answers there)",
-                    member.name, member.address
-                )),
-                true => return FoundingVerdict::Refuse(member.clone()),
-                false if answer.fingerprint != self.fingerprint => missing.push(format!(
-                    "{} ({}: it was started with another list of members)",
-                    member.name, member.address
-                )),
-                false => match theirs.get(&member.id) {
-                    Some(folder) => _ = all.insert(member.id, *folder),
-                    None => missing.push(format!(
-                        "{} ({}: placement-{} answers there)",
-                        member.name, member.address, answer.member_id
-                    )),
-                },
-            }
-        }
-        match counted_on {
-            Some(folders) => FoundingVerdict::Begin(folders),
-            None if missing.is_empty() => FoundingVerdict::Begin(all),
-            None => FoundingVerdict::Wait(missing.join(", ")),
-        }
-    }
-}
-
-fn read(folders: &[FoundingFolder]) -> Folders {
-    folders.iter().map(|one| (NodeId(one.member_id), one.number)).collect()
-}
-
 /// Answers the others.
 pub(crate) struct FoundingService(FoundingResponse);
 
@@ -118,13 +36,6 @@ impl FoundingService {
     pub(crate) fn founded(me: NodeId, fingerprint: u64, folders: &Folders) -> Self {
         Self(response(me, fingerprint, true, folders))
     }
-}
-
-fn response(me: NodeId, fingerprint: u64, founded: bool, folders: &Folders) -> FoundingResponse {
-    let one =
-        |(member, number): (&NodeId, &u64)| FoundingFolder { member_id: member.0, number: *number };
-    let folders = folders.iter().map(one).collect();
-    FoundingResponse { member_id: me.0, fingerprint, founded, folders }
 }
 
 #[tonic::async_trait]

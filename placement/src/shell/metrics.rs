@@ -96,6 +96,11 @@ pub(super) fn write(cluster: &ServiceContext, engine: &dyn Engine, page: &mut Ex
                 without_quorum,
             ),
             ("last_event", "number of the last event", state.events().last()),
+            (
+                "gc_safe_point_ms",
+                "milliseconds since the Unix epoch up to which old versions may be removed",
+                state.safe_points().gc.physical_ms(),
+            ),
         ] {
             page.single(&format!("quorate_placement_{name}"), "gauge", help, value);
         }

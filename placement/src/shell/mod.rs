@@ -6,6 +6,7 @@
 //! let calls finish, stop the Raft node.
 
 mod admin;
+mod beside;
 mod cluster;
 mod control;
 mod disk;
@@ -20,6 +21,7 @@ mod pd;
 mod place;
 mod refusals;
 mod server;
+mod services;
 mod start;
 mod status;
 mod streams;

@@ -5,8 +5,10 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use futures::Stream;
+use quorate_consensus::node::listen::Caller;
 use quorate_proto::wire::pdpb::{self, pd_server::Pd};
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt as _;
@@ -17,6 +19,7 @@ use super::GrpcResult;
 use super::cluster::ServiceContext;
 use super::server::told_to_stop;
 use crate::core::driver::PlacementRefusal;
+use crate::core::driver::requests::borders::{ByKey, KeyForm, Lookup};
 use crate::core::driver::requests::routes::Previous;
 use crate::core::driver::requests::time::Timestamps;
 
@@ -61,7 +64,7 @@ impl Pd for PdService {
         request: Request<pdpb::GetRegionRequest>,
     ) -> GrpcResult<pdpb::GetRegionResponse> {
         self.0.metrics.lookups.add(1);
-        self.0.answer(request).await
+        self.0.answer(lookup(request)).await
     }
 
     async fn get_prev_region(
@@ -69,7 +72,7 @@ impl Pd for PdService {
         request: Request<pdpb::GetRegionRequest>,
     ) -> GrpcResult<pdpb::GetRegionResponse> {
         self.0.metrics.lookups.add(1);
-        self.0.answer(request.map(Previous)).await
+        self.0.answer(lookup(request.map(Previous))).await
     }
 
     async fn get_region_by_id(
@@ -77,7 +80,8 @@ impl Pd for PdService {
         request: Request<pdpb::GetRegionByIdRequest>,
     ) -> GrpcResult<pdpb::GetRegionResponse> {
         self.0.metrics.lookups.add(1);
-        self.0.answer(request).await
+        let form = known_form(&request);
+        self.0.answer(request.map(|request| Lookup { request, form })).await
     }
 
     async fn scan_regions(
@@ -85,7 +89,7 @@ impl Pd for PdService {
         request: Request<pdpb::ScanRegionsRequest>,
     ) -> GrpcResult<pdpb::ScanRegionsResponse> {
         self.0.metrics.lookups.add(1);
-        Ok(self.0.answer(request).await?.map(Into::into))
+        Ok(self.0.answer(lookup(request)).await?.map(Into::into))
     }
 
     async fn batch_scan_regions(
@@ -93,7 +97,7 @@ impl Pd for PdService {
         request: Request<pdpb::BatchScanRegionsRequest>,
     ) -> GrpcResult<pdpb::BatchScanRegionsResponse> {
         self.0.metrics.lookups.add(request.get_ref().ranges.len() as u64);
-        Ok(self.0.answer(request).await?.map(Into::into))
+        Ok(self.0.answer(lookup(request)).await?.map(Into::into))
     }
 
     async fn get_store(
@@ -123,6 +127,59 @@ impl Pd for PdService {
     ) -> GrpcResult<pdpb::GetGcStateResponse> {
         self.0.answer(request).await
     }
+
+    async fn update_service_gc_safe_point(
+        &self,
+        request: Request<pdpb::UpdateServiceGcSafePointRequest>,
+    ) -> GrpcResult<pdpb::UpdateServiceGcSafePointResponse> {
+        self.0.answer(request).await
+    }
+
+    async fn advance_txn_safe_point(
+        &self,
+        request: Request<pdpb::AdvanceTxnSafePointRequest>,
+    ) -> GrpcResult<pdpb::AdvanceTxnSafePointResponse> {
+        self.0.answer(request).await
+    }
+
+    async fn advance_gc_safe_point(
+        &self,
+        request: Request<pdpb::AdvanceGcSafePointRequest>,
+    ) -> GrpcResult<pdpb::AdvanceGcSafePointResponse> {
+        self.0.answer(request).await
+    }
+
+    async fn get_min_ts(
+        &self,
+        request: Request<pdpb::GetMinTsRequest>,
+    ) -> GrpcResult<pdpb::GetMinTsResponse> {
+        self.0.answer(request).await
+    }
+}
+
+/// In which form that connection has named keys so far.
+fn known_form<R>(request: &Request<R>) -> KeyForm {
+    let agent = request.metadata().get("user-agent");
+    if agent.is_some_and(|agent| agent.as_bytes().starts_with(quorate_proto::USER_AGENT.as_bytes()))
+    {
+        return KeyForm::Plain;
+    }
+    match request.extensions().get::<Caller>().map(|caller| caller.note.load(Ordering::Relaxed)) {
+        None | Some(0) => KeyForm::Unknown,
+        Some(1) => KeyForm::Memcomparable,
+        Some(_) => KeyForm::Plain,
+    }
+}
+
+/// In the form in which that connection names keys.
+fn lookup<R: ByKey>(request: Request<R>) -> Request<Lookup<R>> {
+    let before = known_form(&request);
+    let lookup = request.map(|request| Lookup::new(request, before));
+    if let Some(caller) = lookup.extensions().get::<Caller>() {
+        // Of two requests at once, the one with a plain key counts.
+        caller.note.fetch_max(lookup.get_ref().form as u8, Ordering::Relaxed);
+    }
+    lookup
 }
 
 /// Answers requests for timestamps, those that are there together at once.
@@ -151,14 +208,10 @@ async fn serve_tso(
             if theirs != 0 && theirs != cluster_id {
                 return Err(PlacementRefusal::wrong_cluster(theirs, cluster_id).into());
             }
-            let timestamp = pdpb::Timestamp {
-                physical: i64::try_from(timestamp.physical_ms).unwrap_or(i64::MAX),
-                logical: i64::try_from(timestamp.logical).unwrap_or(i64::MAX),
-            };
             let answer = pdpb::TsoResponse {
                 header: Some(pdpb::ResponseHeader { cluster_id, error: None }),
                 count: request.count,
-                timestamp: Some(timestamp),
+                timestamp: Some(timestamp.into()),
             };
             if sender.send(Ok(answer)).await.is_err() {
                 return Ok(());

@@ -7,18 +7,20 @@ use quorate_consensus::engine::Engine;
 use quorate_consensus::node::listen::{Incoming, ListenerLimits};
 use quorate_consensus::node::status::{HealthService, serve_pages};
 use quorate_proto::limits::MAX_FRAME_BYTES;
+use quorate_proto::wire::etcdserverpb::kv_server::KvServer;
 use quorate_proto::wire::health::health_server::HealthServer;
+use quorate_proto::wire::keyspacepb::keyspace_server::KeyspaceServer;
 use quorate_proto::wire::pdpb::pd_server::PdServer;
 use quorate_proto::wire::placement::admin_server::AdminServer;
 use quorate_proto::wire::placement::founding_server::FoundingServer;
 use quorate_proto::wire::placement::placement_server::PlacementServer;
 use tokio::sync::watch;
-use tonic::transport::server::Router;
 
 use super::cluster::ServiceContext;
 use super::founding::{FoundingService, Sockets};
 use super::pages::MemberPages;
-use super::{admin, control, pd};
+use super::services::Services;
+use super::{admin, beside, control, pd};
 use crate::config::PlacementConfig;
 use crate::error::PlacementError;
 
@@ -35,19 +37,22 @@ pub(crate) fn router(
     cluster: &Arc<ServiceContext>,
     founding: FoundingService,
     health: watch::Receiver<bool>,
-) -> Router {
+) -> Services {
     let pd = PdServer::new(pd::PdService(Arc::clone(cluster)));
     let placement = PlacementServer::new(admin::PlacementService(Arc::clone(cluster)))
         .max_decoding_message_size(MAX_FRAME_BYTES)
         .max_encoding_message_size(MAX_FRAME_BYTES);
     let admin = AdminServer::new(control::AdminService(Arc::clone(cluster)))
         .max_encoding_message_size(MAX_FRAME_BYTES);
-    tonic::transport::Server::builder()
+    let server = tonic::transport::Server::builder()
         .tcp_nodelay(true)
         .http2_keepalive_interval(Some(KEEPALIVE.0))
         .http2_keepalive_timeout(Some(KEEPALIVE.1))
-        .max_concurrent_streams(config.limits.streams_per_connection)
+        .max_concurrent_streams(config.limits.streams_per_connection);
+    Services::new(server, cluster)
         .add_service(pd)
+        .add_service(KvServer::new(beside::EtcdService(Arc::clone(cluster))))
+        .add_service(KeyspaceServer::new(beside::KeyspaceService(Arc::clone(cluster))))
         .add_service(placement)
         .add_service(admin)
         .add_service(FoundingServer::new(founding))

@@ -22,12 +22,13 @@ use tokio::task::JoinSet;
 
 use super::cluster::{ServiceContext, drive};
 use super::disk::{self, Identity, JoinedMember, OpenedFolder};
-use super::founding::{self, Folders, FoundingService, Sockets};
+use super::founding::{self, FoundingService, Sockets};
 use super::{joining, server};
 use crate::config::{DEFAULT_INITIAL_STORES, PlacementConfig};
 use crate::core::command::{CLUSTER_VERSION, PlacementMember};
 use crate::core::driver::applied::{AppliedStatus, GROUP};
 use crate::core::driver::{Certainty, DriverOptions, LocalMember, MemberEnding};
+use crate::core::founding::Folders;
 use crate::core::state::ClusterState;
 use crate::error::PlacementError;
 

@@ -4,9 +4,10 @@ use quorate_placement::core::command::{
     BadCommand, CLUSTER_VERSION, Command, CommandOutcome, JoinRefusal, Joining, SavedRegion,
 };
 use quorate_placement::core::ids::IdRange;
+use quorate_placement::core::safe_points::{SafePointChange, SafePoints, ServiceSafePoint};
 use quorate_placement::core::state::{ClusterState, StoreLife};
 use quorate_proto::limits::SENTINEL_START;
-use quorate_proto::{Epoch, RegionId, StoreId, Term};
+use quorate_proto::{Epoch, RegionId, StoreId, Term, Tso};
 
 use crate::support::{Machine, initialize, joining, led, region};
 
@@ -18,6 +19,7 @@ fn assert_same(left: &ClusterState, right: &ClusterState) {
     assert_eq!(left.counters(), right.counters());
     assert_eq!(left.initial_regions(), right.initial_regions());
     assert_eq!(left.saved_regions(), right.saved_regions());
+    assert_eq!((left.safe_points(), left.services()), (right.safe_points(), right.services()));
 }
 
 #[test]
@@ -240,6 +242,15 @@ mod random {
             (0u64..9_000).prop_map(|ceiling_ms| Command::ExtendTime { ceiling_ms }),
             proptest::collection::vec(route, 1..4).prop_map(Command::SaveRegions),
             (0u64..100).prop_map(Command::RaiseSafePoint),
+            (0u64..50, 0u64..200, 0u64..200, proptest::option::of((0u64..4, 0u64..200, 0u64..80)))
+                .prop_map(|(now_ms, txn, gc, service)| {
+                    let service = service.map(|(name, safe_point, until_ms)| {
+                        let safe_point = Tso(safe_point);
+                        (format!("s{name}"), ServiceSafePoint { safe_point, until_ms })
+                    });
+                    let to = SafePoints { txn: Tso(txn), gc: Tso(gc) };
+                    Command::ChangeSafePoints(SafePointChange { now_ms, to, service })
+                }),
         ]
     }
 

@@ -1,9 +1,12 @@
 //! What a client of TiKV asks, in the order in which it does.
 
 use quorate_proto::limits::SENTINEL_START;
+use quorate_proto::memcomparable;
+use quorate_proto::wire::etcdserverpb::{RangeRequest, kv_client::KvClient};
 use quorate_proto::wire::health::health_client::HealthClient;
 use quorate_proto::wire::health::{HealthCheckRequest, health_check_response::ServingStatus};
-use quorate_proto::wire::pdpb;
+use quorate_proto::wire::keyspacepb::{LoadKeyspaceRequest, keyspace_client::KeyspaceClient};
+use quorate_proto::wire::{pdpb, placement as wire};
 use tokio_stream::StreamExt as _;
 
 use crate::support::{
@@ -85,6 +88,80 @@ async fn a_client_starts_finds_its_regions_and_gets_timestamps() {
     let error = refused.header.unwrap().error.unwrap();
     assert!(error.message.contains(&format!("this is cluster {id}")), "{}", error.message);
     assert!(refused.region.is_none());
+    member.stop().await;
+}
+
+/// What a transactional client asks beside PD's own lookups.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_transactional_client_finds_what_it_looks_for() {
+    let folder = tempfile::tempdir().unwrap();
+    let member = Member::start(alone(folder.path()));
+    member.ready().await;
+    let _store = FakeStore::start(member.placement(), join_request(1), true).await;
+    let mut pd = member.pd();
+    let id = cluster_id(&mut pd).await;
+
+    let mut etcd = KvClient::new(channel(&member.address));
+    let key = "/tidb/store/gcworker/saved_safe_point".into();
+    let saved = etcd.range(RangeRequest { key, range_end: Default::default() }).await.unwrap();
+    assert_eq!(saved.into_inner().header.unwrap().cluster_id, id);
+    let mut keyspaces = KeyspaceClient::new(channel(&member.address));
+    let load = |name: &str| LoadKeyspaceRequest { header: header(id), name: name.to_owned() };
+    let known = keyspaces.load_keyspace(load("DEFAULT")).await.unwrap().into_inner();
+    assert_eq!(known.keyspace.map(|keyspace| (keyspace.id, keyspace.state)), Some((0, 0)));
+    let unknown = keyspaces.load_keyspace(load("mine")).await.unwrap().into_inner();
+    assert!(unknown.header.unwrap().error.unwrap().message.contains("only \"DEFAULT\""));
+
+    let least = pd.get_min_ts(pdpb::GetMinTsRequest { header: header(id) }).await.unwrap();
+    let least = least.into_inner().timestamp.unwrap();
+    let target = (least.physical as u64) << 18 | least.logical as u64;
+    let service = pdpb::UpdateServiceGcSafePointRequest {
+        header: header(id),
+        service_id: "backup".into(),
+        ttl: 600,
+        safe_point: target - 1,
+    };
+    let kept = pd.update_service_gc_safe_point(service).await.unwrap().into_inner();
+    assert!(kept.min_safe_point < target);
+    let (header, keyspace_scope) = (header(id), None);
+    let advance = pdpb::AdvanceTxnSafePointRequest { header, keyspace_scope, target };
+    let advanced = pd.advance_txn_safe_point(advance).await.unwrap().into_inner();
+    assert_eq!(advanced.new_txn_safe_point, target - 1);
+    let advance = pdpb::AdvanceGcSafePointRequest { header, keyspace_scope, target: target - 1 };
+    let advanced = pd.advance_gc_safe_point(advance).await.unwrap().into_inner();
+    assert_eq!(advanced.new_gc_safe_point, target - 1);
+
+    let (status, text) = page(&member.address, "/pd/api/v1/regions").await.unwrap();
+    assert_eq!((status, text.trim()), (200, r#"{"count":2}"#));
+    let (status, text) = page(&member.address, "/quorate.placement.Admin/Settings").await.unwrap();
+    assert_eq!(status, 404, "{text}");
+    member.stop().await;
+}
+
+/// The same key is asked for by a transactional client, and by a raw one on its way through all regions.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_connection_that_names_plain_keys_gets_exact_borders() {
+    let folder = tempfile::tempdir().unwrap();
+    let member = Member::start(alone(folder.path()));
+    member.ready().await;
+    let mut store = FakeStore::start(member.placement(), join_request(1), true).await;
+    let split = tokio::spawn(async move {
+        store.obey().await;
+        store
+    });
+    let request = wire::SplitRegionRequest { keys: vec!["m".into()], region_id: 0 };
+    member.placement().split_region(request).await.unwrap();
+    let _store = split.await.unwrap();
+    let (mut transactional, mut raw) = (member.pd(), member.pd());
+    let id = cluster_id(&mut raw).await;
+    let at =
+        |key: &[u8]| pdpb::GetRegionRequest { header: header(id), region_key: key.to_vec().into() };
+    let shared = memcomparable::encode(b"a");
+    raw.get_region(at(b"")).await.unwrap();
+    let exact = raw.get_region(at(&shared)).await.unwrap().into_inner().region.unwrap();
+    assert_eq!(exact.end_key, "m");
+    let seen = transactional.get_region(at(&shared)).await.unwrap().into_inner().region.unwrap();
+    assert_eq!((seen.id, seen.end_key), (exact.id, memcomparable::encode(b"m").into()));
     member.stop().await;
 }
 

@@ -37,7 +37,10 @@ pub const HELP: &[(&str, &str)] = &[
         "limits.concurrent_disk_reads",
         "reads of keys that may wait for the disk at once, outside of the network thread",
     ),
-    ("engine.block_cache_mib", "MiB of blocks, indexes and filters kept in memory"),
+    (
+        "engine.block_cache_mib",
+        "MiB of blocks, indexes and filters kept in memory; half as much again for the newest versions of transactional keys",
+    ),
     ("engine.memtable_mib", "MiB of memtables"),
     ("engine.wal_mib", "MiB of write-ahead log at which memtables are flushed"),
     ("engine.background_jobs", "threads that flush and compact"),

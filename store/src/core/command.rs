@@ -11,15 +11,16 @@
 use bytes::Bytes;
 use prost::Message;
 use prost::encoding::{encode_varint, encoded_len_varint};
+use quorate_consensus::engine::{Cf, Op, WriteBatch};
 use quorate_proto::limits::{
     LARGE_SINCE, MAX_BATCH_ITEMS, MAX_ENTRY_BYTES, OutOfBounds, SizeLimits, check_bound, check_key,
     check_value,
 };
 use quorate_proto::wire::command::{
     ChangePeers, Command, CommitMerge, DeleteRange, PrepareMerge, RefuseMerge, RollbackMerge,
-    Split, SplitTo,
+    Split, SplitTo, Write,
 };
-use quorate_proto::{Epoch, LogIndex, Peer, Region, RegionId};
+use quorate_proto::{Epoch, KeyRange, LogIndex, Peer, Region, RegionId, Term, Tso};
 use thiserror::Error;
 
 use super::keys::PLAIN;
@@ -150,7 +151,53 @@ pub fn delete_range(stamp: Stamp, start: &[u8], end: &[u8]) -> Result<Bytes, Com
         return Err(CommandError::EmptyRange);
     }
     let (start, end) = (Bytes::copy_from_slice(start), Bytes::copy_from_slice(end));
-    encode_admin(Command { delete_range: Some(DeleteRange { start, end }), ..stamped(stamp) })
+    let range = DeleteRange { start, end, transactional: false };
+    encode_admin(Command { delete_range: Some(range), ..stamped(stamp) })
+}
+
+/// The command that does what a transactional request came to. It was evaluated by the leader of `term`,
+/// and counts in no other one (zero: in any): who leads later may have decided otherwise. A collection of old versions brings its
+/// safe point along, others none. From `TRANSACTIONS_SINCE` on.
+///
+/// # Errors
+/// It is too large.
+///
+/// # Panics
+/// It changes something else than the families of transactions, or a range.
+pub fn transact(
+    stamp: Stamp,
+    term: Term,
+    writes: &WriteBatch,
+    safe_point: Tso,
+) -> Result<Bytes, CommandError> {
+    let write = |op: &Op| {
+        let (cf, key, value) = match op {
+            Op::Put { cf, key, value } => (cf, key, Some(value)),
+            Op::Delete { cf, key } => (cf, key, None),
+            Op::DeleteRange { .. } => panic!("transactions delete key by key"),
+        };
+        let family = cf.number().filter(|_| *cf != Cf::Data);
+        let family = u32::from(family.expect("transactions write to their own families"));
+        let (value, delete) = (value.cloned().unwrap_or_default(), value.is_none());
+        Write { key: key.clone(), value, delete, family }
+    };
+    let writes = writes.ops().iter().map(write).collect();
+    let (safe_point, term) = (safe_point.0, term.0);
+    encode_admin(Command { writes, safe_point, term, ..stamped(stamp) })
+}
+
+/// The command that removes everything that transactions stored in a memcomparable range, locks
+/// included; an empty end means the region's end. From `TRANSACTIONS_SINCE` on.
+///
+/// # Errors
+/// Nothing lies in the range.
+pub fn delete_versions(stamp: Stamp, term: Term, range: KeyRange) -> Result<Bytes, CommandError> {
+    let KeyRange { start, end } = range;
+    if !end.is_empty() && start >= end {
+        return Err(CommandError::EmptyRange);
+    }
+    let range = DeleteRange { start, end, transactional: true };
+    encode_admin(Command { delete_range: Some(range), term: term.0, ..stamped(stamp) })
 }
 
 /// The command that splits the region. Propose it with `suspends_lease`.

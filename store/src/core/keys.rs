@@ -6,7 +6,8 @@
 //!
 //! [`Cf::Data`] holds users' keys as they are. A stored value is the user's value followed by one
 //! byte of flags: zero for a plain one. Other flags are those of later versions, which may put
-//! more in front of that byte, so an unknown one is an error, never ignored.
+//! more in front of that byte, so an unknown one is an error, never ignored. What transactions store is
+//! described in [`super::txn`].
 
 use std::ops::ControlFlow;
 
@@ -14,6 +15,7 @@ use bytes::Bytes;
 use prost::Message;
 use quorate_consensus::engine::{Cf, Direction, EngineError, Reader, WriteBatch};
 use quorate_proto::limits::MAX_KEY_BYTES;
+use quorate_proto::memcomparable::encoded_len;
 use quorate_proto::wire::command::{ApplyState, RegionState, StoreIdent};
 use quorate_proto::{KeyRange, RegionId};
 
@@ -114,15 +116,23 @@ fn scan<M: Message + Default>(
     bad.map_or(Ok(found), Err)
 }
 
-/// Adds the removal of all data of a range to a batch.
+/// Adds the removal of all that a region of that range holds to a batch.
 pub fn delete_data(batch: &mut WriteBatch, range: &KeyRange) {
-    let end = if range.end.is_empty() { ceiling() } else { range.end.clone() };
-    batch.delete_range(Cf::Data, range.start.clone(), end);
+    for (cf, range) in Cf::region(&range.start, &range.end) {
+        delete_range(batch, cf, range);
+    }
 }
 
-/// Above every key that can be stored.
+/// Adds the removal of a range of one family to a batch.
+pub(super) fn delete_range(batch: &mut WriteBatch, cf: Cf, range: KeyRange) {
+    let end = if range.end.is_empty() { ceiling() } else { range.end };
+    batch.delete_range(cf, range.start, end);
+}
+
+/// Above every key that can be stored, also above the memcomparable ones with their versions.
 fn ceiling() -> Bytes {
-    static CEILING: [u8; MAX_KEY_BYTES + 1] = [0xff; MAX_KEY_BYTES + 1];
+    const LENGTH: usize = encoded_len(MAX_KEY_BYTES) + 9;
+    static CEILING: [u8; LENGTH] = [0xff; LENGTH];
     Bytes::from_static(&CEILING)
 }
 

@@ -12,6 +12,8 @@
 //! * [`recover`]: what a store finds at its start, and its first regions.
 //! * [`read`]: reads without the log, under a lease or at a read index.
 //! * [`serving`]: the steps of a client's request through the store.
+//! * [`txn`]: transactions, evaluated from what the engine has; [`transacting`]: the steps of a
+//!   transactional request, and whose turn it is.
 //! * [`peers`]: placement's steps about replicas, made into changes of the group's members.
 //! * [`merge`]: placement's steps of a merge, made into commands.
 //! * [`split`]: when and where a region is split, and the command for it.
@@ -42,6 +44,8 @@ pub mod report;
 pub mod serving;
 pub mod snapshot;
 pub mod split;
+pub mod transacting;
+pub mod txn;
 
 pub use applier::{AppliedRequest, Applier, ApplyAnswer};
 pub use directory::{Admitted, LocalRegion, PeerAdmission, RegionDirectory, ReplicaState};

@@ -133,6 +133,7 @@ impl Applier {
                     index: snapshot.index,
                     term: snapshot.term,
                     time_ms: snapshot.time_ms,
+                    safe_point: snapshot.safe_point,
                 };
                 tracing::info!(region = %id, snapshot = %snapshot.id, "finishing an installation");
                 let installed =
@@ -170,7 +171,8 @@ impl Applier {
     /// stop the process.
     pub fn bootstrap(&mut self, regions: Vec<Region>) -> Result<Vec<NewGroup>, BootstrapError> {
         let store = self.directory.store();
-        let applied = ApplyState { index: INITIAL_INDEX, term: INITIAL_INDEX, time_ms: 0 };
+        let (index, term) = (INITIAL_INDEX, INITIAL_INDEX);
+        let applied = ApplyState { index, term, ..ApplyState::default() };
         let mut batch = WriteBatch::new();
         let mut fresh: Vec<(Arc<Region>, PeerId)> = Vec::new();
         for region in regions {

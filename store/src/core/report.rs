@@ -19,7 +19,7 @@ use quorate_consensus::node::SnapshotProgress;
 use quorate_consensus::time::Instant;
 use quorate_consensus::view::{PeerProgress, Replication};
 use quorate_proto::wire::placement::{self as wire, HostedReplica, RegionReport, StoreReport};
-use quorate_proto::{Region, RegionId, Term};
+use quorate_proto::{Region, RegionId, Term, Tso};
 
 use super::directory::{LocalRegion, RegionDirectory};
 use super::hosted::ReplicaCycle;
@@ -55,6 +55,9 @@ struct ReportedRegion {
     replication: Option<Replication>,
     /// It was stopped for a merge.
     stopped: bool,
+    /// Up to when no older transaction has a lock.
+    resolved: Tso,
+    collected: Tso,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -162,7 +165,17 @@ fn look(
     };
     let replication = view.replication();
     let stopped = merging.is_some();
-    let now = ReportedRegion { region, term, bytes: stats.bytes(), counters, replication, stopped };
+    let (bytes, resolved) = (stats.bytes(), local.resolved(region.epoch.version));
+    let now = ReportedRegion {
+        region,
+        term,
+        bytes,
+        counters,
+        replication,
+        stopped,
+        resolved,
+        collected: local.collected(),
+    };
     // What was counted before this store led the region is not its leader's load.
     let last = before.as_ref().map_or(counters, |before| before.counters);
     let since = RegionCounters {
@@ -188,6 +201,8 @@ fn look(
         commit_index,
         last_index: commit_index,
         merging,
+        resolved_safe_point: resolved.0,
+        collected_safe_point: now.collected.0,
         ..RegionReport::default()
     };
     if let Some(replication) = &now.replication {
@@ -227,6 +242,7 @@ fn differs(before: &ReportedRegion, now: &ReportedRegion, since: RegionCounters)
         || before.term != now.term
         || before.stopped
         || now.stopped
+        || (before.resolved, before.collected) != (now.resolved, now.collected)
         || before.bytes.abs_diff(now.bytes) >= SIZE_STEP.max(before.bytes / 8)
         || since.written_bytes >= WRITTEN_BYTES
         || since.written_keys >= WRITTEN_KEYS

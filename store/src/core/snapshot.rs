@@ -83,6 +83,8 @@ pub struct Described {
     pub region: Region,
     /// Its time, in milliseconds since the Unix epoch.
     pub time_ms: u64,
+    /// Up to here, old versions may be gone.
+    pub safe_point: u64,
     /// What it waits for, where it is stopped for a merge.
     pub merging: Option<PendingMerge>,
     /// Regions that were merged into it: nowhere any more.
@@ -101,7 +103,8 @@ pub fn parse_state(state: Bytes) -> Result<Described, EngineError> {
     let merging = state.merging.map(PendingMerge::try_from).transpose();
     let merging = merging.map_err(|reason| corrupt(what, &reason))?;
     let merged_regions = state.taken_in.into_iter().map(RegionId).collect();
-    Ok(Described { region, time_ms: state.time_ms, merging, merged_regions })
+    let SnapshotState { time_ms, safe_point, .. } = state;
+    Ok(Described { region, time_ms, safe_point, merging, merged_regions })
 }
 
 impl Applier {
@@ -114,6 +117,7 @@ impl Applier {
         let state = SnapshotState {
             region: Some(slot.region.as_ref().into()),
             time_ms: slot.time_ms,
+            safe_point: slot.safe_point,
             merging: slot.merging.map(Into::into),
             taken_in: slot.merged_regions.iter().map(|region| region.0).collect(),
         };
@@ -148,7 +152,8 @@ impl Applier {
             tracing::warn!(region = %group, "dropped a snapshot of a region that was removed");
             return Ok(Installed::default());
         };
-        let Described { region, time_ms, merging, merged_regions } = parse_state(state)?;
+        let Described { region, time_ms, safe_point, merging, merged_regions } =
+            parse_state(state)?;
         let region = Arc::new(region);
         let refused = |reason: &dyn std::fmt::Display| EngineError::Fatal {
             during: format!("installing a snapshot of {group}"),
@@ -162,7 +167,8 @@ impl Applier {
         let replaced = begun.map_err(|conflict| refused(&conflict))?;
         self.slots.remove(&group);
 
-        let reference = SnapshotRef { id: id.clone(), index: index.0, term: term.0, time_ms };
+        let (at, term) = (index.0, term.0);
+        let reference = SnapshotRef { id: id.clone(), index: at, term, time_ms, safe_point };
         let installing = RegionState {
             state: PeerState::Installing.into(),
             installing: Some(reference),
@@ -182,7 +188,7 @@ impl Applier {
             merged.push((other.id(), other.peer()));
         }
         self.engine.write_synced(batch)?;
-        let applied = ApplyState { index: index.0, term: term.0, time_ms };
+        let applied = ApplyState { index: at, term, time_ms, safe_point };
         self.finish_install(&local, &region, (merging, merged_regions), &id, &applied)?;
         self.engine.discard_staged(&id)?;
         Ok(Installed { members: members(&region), merged })

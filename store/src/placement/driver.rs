@@ -24,7 +24,7 @@ use crate::core::{add_snapshots, split};
 use crate::fatal::Fatal;
 use crate::identity::StoreIdentity;
 use crate::metrics::StoreMetrics;
-use crate::serve::{RequestToken, Serving, WaitOutcome};
+use crate::serve::{ClusterServices, RequestToken, Serving, WaitOutcome};
 
 /// Messages that may wait for the network; with more, the stream counts as stuck.
 const OUTBOX: usize = 64;
@@ -127,6 +127,7 @@ impl AgentDriver {
             | AgentEvent::Measured(Ok(_))
             | AgentEvent::Halved(_, Ok(_))
             | AgentEvent::Ended(..)
+            | AgentEvent::Chore(..)
             | AgentEvent::Changed(_)
             | AgentEvent::Stranger(_)
             | AgentEvent::Stop(_) => {}
@@ -215,6 +216,18 @@ impl AgentDriver {
             AgentEffect::ChangeMembers { call, region, members, command } => {
                 let token = self.token(call, command.len(), work);
                 self.node.change_members(region, members, command, token);
+            }
+            AgentEffect::Chore(call, transaction) => {
+                let serving = Arc::clone(&self.serving);
+                let chore =
+                    async move { AgentEvent::Chore(call, serving.carry_out(transaction).await) };
+                work.tasks.spawn(chore);
+            }
+            AgentEffect::EndTransactions(locks) => {
+                work.tasks.spawn(async move {
+                    placement.end_transactions(locks).await;
+                    AgentEvent::Tick
+                });
             }
             AgentEffect::TransferLeader(region, to) => self.node.transfer_leader(region, to),
             AgentEffect::Create(group) => self.node.create(*group),

@@ -11,15 +11,21 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_client::{Error, PlacementClient, PlacementOptions};
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use quorate_client::{Client, ClientOptions, Error, PlacementClient, PlacementOptions};
 use quorate_consensus::node::clock;
+use quorate_proto::Tso;
+use quorate_proto::wire::kvrpcpb::LockInfo;
 use tokio::sync::OnceCell;
 
 use crate::addresses::AddressBook;
 use crate::core::patience::Patience;
+use crate::core::txn::Wait;
 use crate::error::StoreError;
 use crate::fatal::Fatal;
 use crate::identity::StoreIdentity;
+use crate::serve::ClusterServices;
 
 /// Shortest and longest pause between attempts to reach placement.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
@@ -56,6 +62,8 @@ pub(crate) struct Placement {
     folder: PathBuf,
     fatal: Fatal,
     client: OnceCell<PlacementClient>,
+    /// For what this store has to ask others.
+    stores: OnceCell<Client>,
 }
 
 impl Placement {
@@ -68,12 +76,29 @@ impl Placement {
     ) -> Self {
         let (addresses, folder) = (Arc::clone(&joiner.addresses), joiner.folder.clone());
         let cluster_id = identity.cluster_id;
-        Self { given, addresses, cluster_id, folder, fatal, client: OnceCell::new() }
+        Self {
+            given,
+            addresses,
+            cluster_id,
+            folder,
+            fatal,
+            client: OnceCell::new(),
+            stores: OnceCell::new(),
+        }
     }
 
     /// The client. Waits until any member answers.
     pub(crate) async fn client(&self) -> &PlacementClient {
         self.client.get_or_init(|| self.connect()).await
+    }
+
+    /// The way to the other stores.
+    async fn stores(&self) -> Result<&Client, Error> {
+        let connect = || async {
+            let placement = self.client().await.clone();
+            Client::with_placement(placement, ClientOptions::default()).await
+        };
+        self.stores.get_or_try_init(connect).await
     }
 
     /// A store that is given the members of another cluster ends now or never: later on it may be that
@@ -111,5 +136,44 @@ impl Placement {
             }
             error => StoreError::Refused(error.to_string()),
         }
+    }
+}
+
+impl ClusterServices for Placement {
+    fn timestamp(&self) -> BoxFuture<'_, Option<Tso>> {
+        Box::pin(async {
+            // Connecting has a large state, which no commit should have to copy.
+            let client = match self.client.get() {
+                Some(client) => client,
+                None => Box::pin(self.client()).await,
+            };
+            let timestamp = client.timestamp().await;
+            let timestamp = timestamp.inspect_err(|error| tracing::debug!(%error, "no timestamp"));
+            Some(Tso(timestamp.ok()?.as_u64()))
+        })
+    }
+
+    fn end_transactions(&self, locks: Vec<LockInfo>) -> BoxFuture<'_, ()> {
+        Box::pin(async {
+            let ended = async { self.stores().await?.end_transactions(locks).await };
+            if let Err(error) = ended.await {
+                tracing::debug!(%error, "transactions without a client are not ended");
+            }
+        })
+    }
+
+    fn destroy_range(&self, start: Bytes, end: Bytes) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(async {
+            let destroyed = async { self.stores().await?.destroy_txn_range(start, end).await };
+            destroyed.await.map_err(|error| error.to_string())
+        })
+    }
+
+    fn detect_deadlock(&self, wait: Wait) -> BoxFuture<'_, Vec<Wait>> {
+        Box::pin(async {
+            let way = self.client().await.detect_deadlock(wait.into()).await;
+            let way = way.inspect_err(|error| tracing::debug!(%error, "a wait is not known"));
+            way.unwrap_or_default().into_iter().map(Wait::from).collect()
+        })
     }
 }

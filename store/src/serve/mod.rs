@@ -3,6 +3,7 @@
 //! * [`service`]: the gRPC methods; [`stream`]: batched streams, the hot path.
 //! * [`steps`]: carries out what [`core::serving`](crate::core::serving) decides, as far as a request
 //!   gets in one thread.
+//! * [`transactions`]: carries out the steps of [`core::transacting`](crate::core::transacting).
 //! * [`elsewhere`]: reading outside of the network thread; [`disk`]: when that is a help.
 //! * [`token`]: how the answer of a request that had to wait finds its way back; [`slots`]: what
 //!   waits on one stream.
@@ -20,6 +21,7 @@ mod slots;
 mod steps;
 mod stream;
 mod token;
+mod transactions;
 
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Weak};
@@ -37,6 +39,7 @@ use tokio::sync::Semaphore;
 use crate::budget::{AnswerPlaces, Budget};
 use crate::config::StoreLimitsConfig;
 use crate::core::serving::to_wire;
+use crate::core::transacting::Transactions;
 use crate::core::{ReadPath, RegionDirectory, RegionError};
 use crate::fatal::Fatal;
 use crate::metrics::StoreMetrics;
@@ -47,14 +50,18 @@ pub(crate) use self::service::TikvService;
 #[cfg(test)]
 pub(crate) use self::stream::BatchStream;
 pub(crate) use self::token::{ApplyNotifier, RequestToken, WaitOutcome};
+pub(crate) use self::transactions::ClusterServices;
 
 use self::disk::Disk;
 use self::steps::RequestProgress;
 use self::token::Inbox;
+use self::transactions::Called;
 
 /// What serving a request needs.
 pub(crate) struct Serving {
     reads: ReadPath,
+    transactions: Transactions<Called>,
+    cluster: Arc<dyn ClusterServices>,
     directory: Arc<RegionDirectory>,
     raft: Arc<dyn Raft>,
     budget: Arc<Budget>,
@@ -101,6 +108,8 @@ pub(crate) struct Parts {
     pub(crate) fatal: Fatal,
     /// The bounds.
     pub(crate) limits: StoreLimitsConfig,
+    /// Whom transactions ask.
+    pub(crate) cluster: Arc<dyn ClusterServices>,
     /// Runs scans, and what waits for the disk, on its blocking threads.
     pub(crate) blocking: Handle,
 }
@@ -108,9 +117,13 @@ pub(crate) struct Parts {
 impl Serving {
     /// Puts it together.
     pub(crate) fn new(parts: Parts) -> Arc<Self> {
-        let Parts { directory, engine, raft, metrics, time, fatal, limits, blocking } = parts;
+        let Parts { directory, engine, raft, metrics, time, fatal, limits, blocking, .. } = parts;
+        let reads = ReadPath::new(Arc::clone(&directory), Arc::clone(&engine));
+        let published = Arc::clone(reads.published());
         Arc::new(Self {
-            reads: ReadPath::new(Arc::clone(&directory), engine),
+            reads,
+            transactions: Transactions::new(Arc::clone(&directory), engine, published),
+            cluster: parts.cluster,
             directory,
             raft,
             budget: Budget::new(limits.requests, limits.write_bytes, limits.answer_bytes),
@@ -214,5 +227,7 @@ mod brief_tests;
 mod disk_tests;
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod transactions_tests;
 #[cfg(test)]
 mod unread_tests;

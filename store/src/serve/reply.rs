@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use quorate_proto::limits::PAIR_OVERHEAD;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
 
 use super::Serving;
 use crate::budget::{AnswerPlaces, Room};
@@ -69,12 +70,24 @@ pub(super) fn hold(answer: &mut RequestResult, room: Room) {
     let first = match answer {
         Ok(RequestOutput::Value(value)) => value.as_mut(),
         Ok(RequestOutput::Pairs(pairs)) => pairs.first_mut().map(|pair| &mut pair.key),
+        Ok(RequestOutput::Wire(response)) => first_bytes(response),
         Ok(RequestOutput::Done) | Err(_) => None,
     };
     if let Some(bytes) = first {
         let data = std::mem::take(bytes);
         *bytes = Bytes::from_owner(HeldBytes { data, _room: room });
     }
+}
+
+/// Some bytes of a read's answer that its transport keeps to the end.
+fn first_bytes(response: &mut Response) -> Option<&mut Bytes> {
+    let pairs = match response {
+        Response::Get(answer) => return Some(&mut answer.value),
+        Response::BatchGet(answer) => &mut answer.pairs,
+        Response::Scan(answer) => &mut answer.pairs,
+        _ => return None,
+    };
+    pairs.first_mut().map(|pair| &mut pair.key)
 }
 
 /// Bytes of an answer, with the room for all of it.
@@ -101,6 +114,7 @@ pub(super) fn size(found: &RequestOutput) -> usize {
         RequestOutput::Pairs(pairs) => {
             pairs.iter().map(|pair| pair.key.len() + pair.value.len() + PAIR_OVERHEAD).sum()
         }
+        RequestOutput::Wire(response) => response.encoded_len(),
         RequestOutput::Done => 0,
     }
 }

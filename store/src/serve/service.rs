@@ -34,7 +34,10 @@ impl TikvService {
 
 /// The service. A call's own answer is taken out of the answer of any request.
 macro_rules! calls {
-    ($($name:ident $kind:ident $request:ident $response:ident,)*) => {
+    (
+        $($name:ident $kind:ident $request:ident $response:ident,)*
+        ; $($txn:ident $txn_kind:ident $txn_request:ident $txn_response:ident,)*
+    ) => {
         #[tonic::async_trait]
         impl Tikv for TikvService {
             $(
@@ -53,6 +56,33 @@ macro_rules! calls {
                     }
                 }
             )*
+
+            $(
+                async fn $txn(
+                    &self,
+                    request: Request<$txn_request>,
+                ) -> Result<Reply<$txn_response>, Status> {
+                    let lines = self.lines(&request);
+                    let asked = Asked::$txn_kind(Box::new(request.into_inner()));
+                    match self.serving.call_from(&lines, asked).await {
+                        Response::$txn_kind(answer) => Ok(Reply::new(*answer)),
+                        _ => Err(Status::internal(
+                            "a request was answered as another kind; report this",
+                        )),
+                    }
+                }
+            )*
+
+            async fn unsafe_destroy_range(
+                &self,
+                request: Request<UnsafeDestroyRangeRequest>,
+            ) -> Result<Reply<UnsafeDestroyRangeResponse>, Status> {
+                let request = request.into_inner();
+                let removed =
+                    self.serving.cluster.destroy_range(request.start_key, request.end_key).await;
+                let error = removed.err().unwrap_or_default();
+                Ok(Reply::new(UnsafeDestroyRangeResponse { region_error: None, error }))
+            }
 
             type BatchCommandsStream = BatchStream;
 
@@ -78,4 +108,20 @@ calls! {
     raw_delete_range RawDeleteRange RawDeleteRangeRequest RawDeleteRangeResponse,
     raw_scan RawScan RawScanRequest RawScanResponse,
     raw_batch_scan RawBatchScan RawBatchScanRequest RawBatchScanResponse,
+    ;
+    kv_get Get GetRequest GetResponse,
+    kv_scan Scan ScanRequest ScanResponse,
+    kv_prewrite Prewrite PrewriteRequest PrewriteResponse,
+    kv_pessimistic_lock PessimisticLock PessimisticLockRequest PessimisticLockResponse,
+    kv_pessimistic_rollback PessimisticRollback PessimisticRollbackRequest PessimisticRollbackResponse,
+    kv_txn_heart_beat TxnHeartBeat TxnHeartBeatRequest TxnHeartBeatResponse,
+    kv_check_txn_status CheckTxnStatus CheckTxnStatusRequest CheckTxnStatusResponse,
+    kv_check_secondary_locks CheckSecondaryLocks CheckSecondaryLocksRequest CheckSecondaryLocksResponse,
+    kv_commit Commit CommitRequest CommitResponse,
+    kv_cleanup Cleanup CleanupRequest CleanupResponse,
+    kv_batch_get BatchGet BatchGetRequest BatchGetResponse,
+    kv_batch_rollback BatchRollback BatchRollbackRequest BatchRollbackResponse,
+    kv_scan_lock ScanLock ScanLockRequest ScanLockResponse,
+    kv_resolve_lock ResolveLock ResolveLockRequest ResolveLockResponse,
+    kv_delete_range DeleteRange DeleteRangeRequest DeleteRangeResponse,
 }

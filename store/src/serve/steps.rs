@@ -22,6 +22,7 @@ use crate::core::serving::{
     self, ClientRequest, ReadRequest, ReadStep, RequestFailure, RequestKind, RequestOutput,
     RequestResult,
 };
+use crate::core::transacting::TxnTask;
 use crate::core::{AdmittedRead, Effort, ReadError, RegionError, StaleClock};
 
 /// How far a request came.
@@ -40,6 +41,12 @@ pub(super) enum Errand {
     Index(Box<ReadRequest>),
     /// To be read outside of the network thread.
     Elsewhere(Box<ReadRequest>),
+    /// A commit that is being applied, and may have to be seen.
+    Unsettled(Box<ReadRequest>),
+    /// Placement's word that its timestamp has come.
+    Ahead(Box<ReadRequest>),
+    /// Its part of a transaction.
+    Transaction(Box<TxnTask>),
 }
 
 impl Errand {
@@ -47,7 +54,8 @@ impl Errand {
     pub(super) fn bytes(&self) -> usize {
         match self {
             Errand::Propose(command) => command.len(),
-            Errand::Index(_) | Errand::Elsewhere(_) => 0,
+            Errand::Index(_) | Errand::Elsewhere(_) | Errand::Unsettled(_) | Errand::Ahead(_) => 0,
+            Errand::Transaction(transaction) => transaction.bytes(),
         }
     }
 }
@@ -61,7 +69,13 @@ impl Serving {
     ) -> Option<(RequestKind, RequestProgress)> {
         let (kind, request) = ClientRequest::parse(asked)?;
         let progress = match request {
+            Ok(ClientRequest::Read(read)) if read.is_ahead(|| self.time.latest(now)) => {
+                RequestProgress::Waits(read.region(), Errand::Ahead(Box::new(read)))
+            }
             Ok(ClientRequest::Read(read)) => self.read(read, now, Effort::Brief),
+            Ok(ClientRequest::Transaction(transaction)) => {
+                RequestProgress::Waits(transaction.region(), Errand::Transaction(transaction))
+            }
             Ok(ClientRequest::Write(write)) => match write
                 .propose(&self.directory, self.time.at(now))
             {
@@ -88,6 +102,9 @@ impl Serving {
                 self.raft.read(region, token.with_read(read));
             }
             Errand::Elsewhere(read) => self.read_elsewhere(read, token, lines),
+            Errand::Ahead(read) => self.read_ahead(read, token),
+            Errand::Unsettled(read) => self.read_settled(read, token),
+            Errand::Transaction(transaction) => self.transact(transaction, token),
         }
     }
 
@@ -129,6 +146,12 @@ impl Serving {
                         return RequestProgress::Waits(
                             read.region(),
                             Errand::Elsewhere(Box::new(read)),
+                        );
+                    }
+                    if matches!(found, Err(ReadError::Unsettled)) {
+                        return RequestProgress::Waits(
+                            read.region(),
+                            Errand::Unsettled(Box::new(read)),
                         );
                     }
                     let now = clock::now();

@@ -209,7 +209,7 @@ async fn bad_requests_get_a_sentence() {
         (with(&|put| put.value = vec![0; MAX_VALUE_BYTES + 1].into()), "over the limit"),
         (with(&|put| put.cf = "write".into()), "column family"),
         (with(&|put| put.ttl = 1), "ttl"),
-        (with(&|put| put.context.as_mut().unwrap().api_version = 2), "api_version"),
+        (with(&|put| put.context.as_mut().unwrap().api_version = 1), "api_version"),
     ] {
         let answer = ask!(store, RawPut(bad));
         assert_eq!(answer.region_error, None);

@@ -25,7 +25,7 @@ use crate::core::{AppliedRequest, ApplyAnswer, ApplyListener, RegionError};
 pub(crate) enum WaitOutcome {
     /// The write is applied.
     Done,
-    /// The state machine has reached the read index: read now.
+    /// The state machine has reached the read index, or nothing is in the way any more: read now.
     Ready(Box<ReadRequest>),
     /// Read outside of the network thread.
     Read(Box<serving::RequestResult>),

@@ -117,6 +117,8 @@ pub(crate) fn reports(effects: &[AgentEffect]) -> Vec<&StoreReport> {
 /// In a word each; reports with the regions they are about.
 pub(crate) fn words(effects: &[AgentEffect]) -> Vec<String> {
     let word = |effect: &AgentEffect| match effect {
+        AgentEffect::Chore(..) => "chore".to_owned(),
+        AgentEffect::EndTransactions(_) => "end transactions".to_owned(),
         AgentEffect::Connect => "connect".to_owned(),
         AgentEffect::Disconnect => "disconnect".to_owned(),
         AgentEffect::Report(report) => {

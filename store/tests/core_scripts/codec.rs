@@ -48,10 +48,10 @@ proptest! {
         let put = |(key, value): &(Vec<u8>, Vec<u8>)| Write {
             key: key.clone().into(),
             value: stored(value),
-            delete: false,
+            ..Write::default()
         };
         let delete =
-            |key: &Vec<u8>| Write { key: key.clone().into(), value: Bytes::new(), delete: true };
+            |key: &Vec<u8>| Write { key: key.clone().into(), delete: true, ..Write::default() };
         let expected = |writes| {
             let command = Command { version, conf_ver, time_ms, writes, ..Command::default() };
             Bytes::from(command.encode_length_delimited_to_vec())

@@ -48,6 +48,7 @@ fn refusal<T: std::fmt::Debug>(result: Result<T, ReadError>) -> RegionError {
     match result.unwrap_err() {
         ReadError::Region(error) => error,
         ReadError::Engine(error) => panic!("{error}"),
+        unsettled @ ReadError::Unsettled => panic!("{unsettled}"),
     }
 }
 
@@ -188,6 +189,7 @@ fn scan(world: &World, id: u64, scan: &RawScan) -> Result<Vec<String>, RegionErr
         Ok(pairs) => Ok(shown(&pairs)),
         Err(ReadError::Region(error)) => Err(error),
         Err(ReadError::Engine(error)) => panic!("{error}"),
+        Err(unsettled @ ReadError::Unsettled) => panic!("{unsettled}"),
     }
 }
 

@@ -186,6 +186,13 @@ impl Placement for Member {
         Ok(Response::new(AskSplitResponse { ids }))
     }
 
+    async fn detect_deadlock(
+        &self,
+        _: Request<DetectDeadlockRequest>,
+    ) -> Answer<DetectDeadlockResponse> {
+        Err(unused())
+    }
+
     async fn status(&self, _: Request<StatusRequest>) -> Answer<StatusResponse> {
         Err(unused())
     }
@@ -270,6 +277,27 @@ impl Pd for Member {
         Err(unused())
     }
     async fn get_gc_state(&self, _: Request<GetGcStateRequest>) -> Answer<GetGcStateResponse> {
+        Err(unused())
+    }
+    async fn update_service_gc_safe_point(
+        &self,
+        _: Request<UpdateServiceGcSafePointRequest>,
+    ) -> Answer<UpdateServiceGcSafePointResponse> {
+        Err(unused())
+    }
+    async fn advance_txn_safe_point(
+        &self,
+        _: Request<AdvanceTxnSafePointRequest>,
+    ) -> Answer<AdvanceTxnSafePointResponse> {
+        Err(unused())
+    }
+    async fn advance_gc_safe_point(
+        &self,
+        _: Request<AdvanceGcSafePointRequest>,
+    ) -> Answer<AdvanceGcSafePointResponse> {
+        Err(unused())
+    }
+    async fn get_min_ts(&self, _: Request<GetMinTsRequest>) -> Answer<GetMinTsResponse> {
         Err(unused())
     }
 }

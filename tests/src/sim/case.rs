@@ -29,6 +29,11 @@ pub struct Case {
 }
 
 impl Case {
+    /// True where it has transactional clients.
+    pub fn has_transactions(&self) -> bool {
+        self.settings.transactors > 0
+    }
+
     /// The world of a seed.
     pub fn of(seed: u64) -> Self {
         let settings = SimSettings::draw(seed);

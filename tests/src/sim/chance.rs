@@ -29,6 +29,7 @@ pub(crate) enum Concern {
     Link(NodeId, NodeId, LinkLane),
     Client(u64),
     Stamper(u64),
+    Transactor(u64),
     Nemesis,
     Mover,
     Merger,

@@ -15,7 +15,9 @@ use quorate_store::core::{RegionDirectory, ReplicaState, keys};
 
 use self::disks::Told;
 use self::lives::Lives;
+use super::promises::Promises;
 use super::trace::fnv;
+use crate::snapshot_isolation::Version;
 
 /// An entry as a replica applied it.
 type AppliedEntry = (Term, u64);
@@ -61,6 +63,9 @@ pub(crate) struct Checks {
     /// Configurations of regions.
     pub(crate) configurations: u64,
     pub(crate) lives: Lives,
+    /// All that transactions have committed, before it is collected.
+    pub(crate) versions: BTreeSet<Version>,
+    pub(crate) promises: Promises,
     told: Told,
     /// How far each replica has applied its log.
     reached: BTreeMap<(RegionId, NodeId), u64>,
@@ -345,10 +350,12 @@ pub(crate) fn data_hash(reader: &dyn Reader, range: &KeyRange) -> Result<u64, En
 
 fn add_data(before: u64, reader: &dyn Reader, range: &KeyRange) -> Result<u64, EngineError> {
     let mut hash = before;
-    reader.scan(Cf::Data, &range.start, &range.end, Direction::Forward, &mut |key, value| {
-        hash = fnv(&[&hash.to_le_bytes(), key, value]);
-        ControlFlow::Continue(())
-    })?;
+    for (cf, range) in Cf::region(&range.start, &range.end) {
+        reader.scan(cf, &range.start, &range.end, Direction::Forward, &mut |key, value| {
+            hash = fnv(&[&hash.to_le_bytes(), key, value]);
+            ControlFlow::Continue(())
+        })?;
+    }
     Ok(hash)
 }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use quorate_consensus::multi_raft::Plane;
+use quorate_proto::wire::kvrpcpb::LockInfo;
 use quorate_proto::wire::peer::Envelope;
 use quorate_proto::wire::placement::change_peers_step::Change;
 use quorate_proto::wire::placement::order::Step;
@@ -46,7 +47,7 @@ impl Campaigns {
 /// A step that does harm where it is taken by half.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Delicate {
-    /// A region stops, to be taken in by its neighbour.
+    /// A region stops, to be merged into its neighbour.
     Stop,
     /// The neighbour takes it in.
     TakeIn,
@@ -100,6 +101,8 @@ pub(crate) struct Cx {
     pub(crate) grown: BTreeMap<NodeId, u64>,
     /// Processes that were told to end for good, until the world has ended them.
     pub(crate) ended: Vec<NodeId>,
+    /// Locks of old transactions that stores want to be rid of, until somebody looks after them.
+    pub(crate) leftovers: Vec<LockInfo>,
 }
 
 impl Cx {
@@ -121,6 +124,7 @@ impl Cx {
             members,
             grown: BTreeMap::new(),
             ended: Vec::new(),
+            leftovers: Vec::new(),
         }
     }
 

@@ -8,7 +8,9 @@ use quorate_placement::core::command::{Joining, JoiningMember};
 use quorate_placement::core::driver::KnownGroup;
 use quorate_proto::wire::kvrpcpb::Context;
 use quorate_proto::wire::peer::{Beat, Envelope, SnapshotAnswer, SnapshotChunk, SnapshotHeader};
-use quorate_proto::wire::placement::{SplitIds, StoreOrders, StoreReport};
+use quorate_proto::wire::placement::{LockWait, SplitIds, StoreOrders, StoreReport};
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
 use quorate_proto::{KeyRange, NodeId, Peer, Region, RegionId, StoreId};
 use quorate_store::core::RegionError;
 
@@ -39,6 +41,8 @@ pub(crate) enum SimEvent {
     Start(NodeId),
     /// A client of timestamps goes on.
     Stamp { client: u64, call: u64 },
+    /// A transactional client goes on.
+    Transactor { client: u64, call: u64 },
     /// A client goes on.
     Client { client: u64, wake: ClientWake },
     /// Time for more trouble.
@@ -67,6 +71,7 @@ impl SimEvent {
             SimEvent::Packet(packet) => packet.concern(),
             SimEvent::Client { client, .. } => Concern::Client(*client),
             SimEvent::Stamp { client, .. } => Concern::Stamper(*client),
+            SimEvent::Transactor { client, .. } => Concern::Transactor(*client),
             SimEvent::Nemesis | SimEvent::Deed(_) => Concern::Nemesis,
             SimEvent::Move => Concern::Mover,
             SimEvent::Merge => Concern::Merger,
@@ -134,6 +139,16 @@ pub(crate) enum Body {
         call: u64,
         result: Result<OpOutput, OpFailure>,
     },
+    /// A transactional client asks a store.
+    Asked {
+        call: u64,
+        asked: Box<Asked>,
+    },
+    /// The store's answer. `None`: nobody listens there.
+    Answered {
+        call: u64,
+        answer: Option<Box<Response>>,
+    },
     /// Somebody asks placement.
     Ask {
         call: u64,
@@ -157,6 +172,8 @@ pub(crate) enum PdRequest {
         count: usize,
     },
     Timestamp,
+    /// One transaction waits for another.
+    Deadlock(LockWait),
     Region(Bytes),
     RegionById(RegionId),
     /// Split wherever these keys lie.
@@ -201,6 +218,7 @@ pub(crate) enum PdReply {
     Orders(StoreOrders),
     Ids(Vec<SplitIds>),
     Timestamp(u64),
+    Deadlock(Vec<LockWait>),
     Region(Option<(Region, Option<Peer>)>),
     /// The process with that data id is a member of placement, or waits to become one.
     MemberJoined {

@@ -13,6 +13,7 @@
 //! [`MemoryEngine`]: quorate_consensus::engine::MemoryEngine
 
 mod agenda;
+mod careless;
 mod case;
 mod chance;
 mod checks;
@@ -24,10 +25,12 @@ mod mutant;
 mod network;
 mod placement;
 mod process;
+mod promises;
 mod settings;
 mod stamper;
 mod store;
 mod trace;
+mod transactor;
 mod world;
 
 pub use case::Case;

@@ -78,11 +78,49 @@ pub enum Mutant {
     EmptyReported,
     /// A member of placement that starts counts learners of its group as voters.
     MemberVotesEarly,
+    /// Rollbacks of transactions are not remembered (tikv #1649, #7364).
+    RollbackForgotten,
+    /// A commit does not say whose it is (tikv #10600, #12369).
+    CommitUnsigned,
+    /// A transaction that needs a fresh timestamp gets one that was asked for before (tikv #8508, #8589).
+    TimestampAskedBefore,
+    /// Readers do not wait for what is about to be committed (tikv #8589, #18117).
+    ReadUnsettled,
+    /// A transaction that commits with its locks is rolled back once it is silent (tidb #33641, client-rust #209).
+    AsyncCommitRolledBack,
+    /// One of its locks is not in the list of those that commit it (tidb #69832).
+    SecondaryUnlisted,
+    /// A pessimistic lock is lost, and its transaction does not look (tikv #14311).
+    PessimisticLockLost,
+    /// What a leader of before has decided counts whenever it comes.
+    DecidedInAnyTerm,
+    /// Old versions go, and the region goes on answering who wants them.
+    SafePointUntold,
+    /// Old versions go before all regions have settled what is older.
+    CollectedUnsettled,
+    /// Locks for two phases are answered as if they committed the transaction (tikv #9884, tidb #24384).
+    FallbackAnsweredAsAsync,
+    /// A prewrite that meets its own rollback succeeds (tikv #10468, #10551).
+    RollbackTakenForCommit,
+    /// A read of the newest ignores the locks of an async commit (tikv #8589, #14715).
+    NewestPassesLocks,
+    /// Keys that were never locked are not checked for conflicts (tikv #11187, #11264).
+    ConflictUnchecked,
+    /// A read of many keys leaves out those that are locked (tikv #9069).
+    LockedRowsDropped,
+    /// A lock that is taken after a conflict comes without the newest value (tikv #10570).
+    StaleValueAfterConflict,
+    /// Whoever meets a lock asks a key that is not its primary (tidb #42937, #43243).
+    WrongPrimaryAsked,
+    /// Collection leaves the value behind a deletion that it removes (tikv #8439).
+    DeletionCollectedFirst,
+    /// A commit gets a timestamp that placement has not come to (tidb #25680, #57769).
+    CommittedInTheFuture,
 }
 
 impl Mutant {
     /// All of them.
-    pub const ALL: [Mutant; 35] = [
+    pub const ALL: [Mutant; 54] = [
         Mutant::PersistedBeforeSync,
         Mutant::SkippedSync,
         Mutant::AnsweredBeforeApplied,
@@ -118,5 +156,24 @@ impl Mutant {
         Mutant::LeftWhileListed,
         Mutant::EmptyReported,
         Mutant::MemberVotesEarly,
+        Mutant::RollbackForgotten,
+        Mutant::CommitUnsigned,
+        Mutant::TimestampAskedBefore,
+        Mutant::ReadUnsettled,
+        Mutant::AsyncCommitRolledBack,
+        Mutant::SecondaryUnlisted,
+        Mutant::PessimisticLockLost,
+        Mutant::DecidedInAnyTerm,
+        Mutant::SafePointUntold,
+        Mutant::CollectedUnsettled,
+        Mutant::FallbackAnsweredAsAsync,
+        Mutant::RollbackTakenForCommit,
+        Mutant::NewestPassesLocks,
+        Mutant::ConflictUnchecked,
+        Mutant::LockedRowsDropped,
+        Mutant::StaleValueAfterConflict,
+        Mutant::WrongPrimaryAsked,
+        Mutant::DeletionCollectedFirst,
+        Mutant::CommittedInTheFuture,
     ];
 }

@@ -80,6 +80,11 @@ pub(crate) struct SimSettings {
     pub(crate) snapshots: Snapshots,
     /// Each so manyth key lies behind all others, where the last region is; zero: none does.
     pub(crate) beyond: u64,
+    /// Clients of transactions, and their accounts.
+    pub(crate) transactors: u64,
+    pub(crate) accounts: u64,
+    /// How long old versions are kept; zero: for longer than a world lasts.
+    pub(crate) retention_ms: u64,
 }
 
 /// How snapshots travel.
@@ -206,6 +211,9 @@ impl SimSettings {
         let leaving = planned && moving && of("leaving").random_bool(0.7);
         let growth = planned && of("growth").random_bool(0.6);
         let merge = deed("merge", &[0, 2, 4, 8]);
+        let transactors = pick(&mut of("transactors"), &[0, 2, 3]);
+        // Versions make regions that much larger: a snapshot has about as many chunks as without.
+        let bulk = if transactors > 0 { 50 } else { 1 };
         let down_ms = pick(&mut of("down"), &[2_500, 4_000, 7_000]);
         Self {
             stores,
@@ -215,7 +223,7 @@ impl SimSettings {
             clients: of("clients").random_range(2..=6),
             keys: pick(&mut of("keys"), &[1, 2, 4, 12, 40, 80]),
             raft,
-            split_keys: pick(&mut of("split keys"), &[3, 8, 20, 1_000]),
+            split_keys: bulk.min(5) * pick(&mut of("split keys"), &[3, 8, 20, 1_000]),
             chaos: of("chaos").random_range(8_000..16_000) * MS,
             nemesis: (100 * MS, pick(&mut of("nemesis"), &[500, 1_500, 3_000]) * MS),
             deeds: Deeds {
@@ -276,9 +284,9 @@ impl SimSettings {
                 pick(&mut of("pause in read"), &[0.0, 0.000_5, 0.003])
             },
             snapshots: Snapshots {
-                chunk_bytes: pick(&mut of("chunk"), &[1, 1, 30, 100]),
+                chunk_bytes: pick(&mut of("chunk"), &[1, 1, 30, 100]) + 20 * (bulk as usize - 1),
                 checkpoint_bytes: pick(&mut of("checkpoint"), &[1, 60, 1 << 20]),
-                rate: pick(&mut of("rate"), &[0, 4_000, 40_000]),
+                rate: bulk * pick(&mut of("rate"), &[0, 4_000, 40_000]),
                 sending: pick(&mut of("sending"), &[1, 2, 2]),
                 receiving: pick(&mut of("receiving"), &[1, 2, 2]),
                 resume: pick(&mut of("resume"), &[1_500, 5_000, 60_000]) * MS,
@@ -289,6 +297,9 @@ impl SimSettings {
             down_ms: if leaving || growth { down_ms } else { 0 },
             growth,
             beyond: pick(&mut of("beyond"), &[0, 0, 2, 5]),
+            transactors,
+            accounts: pick(&mut of("accounts"), &[2, 5, 12]),
+            retention_ms: if planned { pick(&mut of("retention"), &[0, 1_000, 3_000]) } else { 0 },
         }
     }
 

@@ -84,6 +84,7 @@ impl Stamper {
             | PdReply::MemberJoined { .. }
             | PdReply::Orders(_)
             | PdReply::Ids(_)
+            | PdReply::Deadlock(_)
             | PdReply::Region(_)
             | PdReply::Done => {}
         }

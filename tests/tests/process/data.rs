@@ -113,6 +113,20 @@ async fn keys_of_any_bytes(cluster: &Cluster, client: &Client) {
 
 async fn ranges_without_bounds(client: &Client) {
     client.put("a", "1").await.unwrap();
+    let found = client.batch_get(["a", "absent", "a"].map(Bytes::from).to_vec()).await.unwrap();
+    let one = (Bytes::from("a"), Some(Bytes::from("1")));
+    assert_eq!(found, [one.clone(), ("absent".into(), None), one]);
+    // Thousands of range deletes, and a key between each two.
+    let key = |number: u32| Bytes::from(format!("ranges/{number:04}"));
+    client.batch_put((0..6_000).map(|number| (key(number), "v".into())).collect()).await.unwrap();
+    for first in (0..6_000).step_by(200) {
+        let deletes = (first..first + 200)
+            .step_by(2)
+            .map(|number| client.delete_range(key(number), key(number + 1)));
+        futures::future::try_join_all(deletes).await.unwrap();
+    }
+    let left = client.scan_keys("ranges/", "ranges0", usize::MAX).await.unwrap();
+    assert!(left.into_iter().eq((1..6_000).step_by(2).map(key)));
     client.put(Bytes::from(vec![0xff; MAX_KEY_BYTES]), "the last key").await.unwrap();
     let keys = client.scan_keys("", "", usize::MAX).await.unwrap();
     assert_eq!(keys.last().unwrap().len(), MAX_KEY_BYTES);

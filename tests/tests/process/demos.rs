@@ -94,6 +94,23 @@ fn analytics() {
 }
 
 #[test]
+fn bank() {
+    let ran = demo("bank", 4_000).with_code(0);
+    let last = ran.stdout.lines().last().unwrap_or_default();
+    let words = [
+        "PASS: bank: ",
+        "3 stores killed",
+        "0 of",
+        "transfers lost",
+        "sums wrong",
+        "transfers p50",
+    ];
+    for word in words {
+        assert!(last.contains(word), "{word:?} is not in {last}");
+    }
+}
+
+#[test]
 fn without_records_a_demo_says_what_to_give() {
     let home = tempfile::tempdir().unwrap();
     let ran = run_for(home.path(), &["demo", "split"], LIMIT).with_code(1);

@@ -9,7 +9,7 @@ use quorate_tests::process::{Up, until};
 
 use crate::RECOVERY;
 
-/// The folder as that program left it. Its processes listen from port 21370 on: where a placement group was
+/// The folder as that program left it. Its processes listen on ports of its own from 21370 on: where a placement group was
 /// founded, there it stays.
 fn unpack(commit: &str, up: &Up) {
     let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("released/{commit}.tar.gz"));
@@ -18,14 +18,17 @@ fn unpack(commit: &str, up: &Up) {
     assert!(tar.unwrap().success());
 }
 
-#[test]
-fn a_cluster_of_version_5_goes_on_and_is_raised() {
+/// Starts such a cluster, and finds all that it had.
+fn open(commit: &str) -> Up {
     let up = Up::new();
-    unpack("f1725df", &up);
+    unpack(commit, &up);
     up.up(&[]).with_code(0);
 
     // What was written, before and after regions were split and merged.
-    let pairs = up.run(&["kv", "scan", "--limit", "1000", "-o", "plain"]).with_code(0).stdout;
+    let pairs = up
+        .run(&["kv", "scan", "--prefix", "key/", "--limit", "1000", "-o", "plain"])
+        .with_code(0)
+        .stdout;
     let lines: Vec<String> = (0..600).map(|n| format!("key/{n:04}\tvalue {n}")).collect();
     assert_eq!(pairs.lines().collect::<Vec<_>>(), lines);
     let regions = up.run(&["region", "list", "-o", "plain"]).with_code(0).stdout;
@@ -33,12 +36,38 @@ fn a_cluster_of_version_5_goes_on_and_is_raised() {
     let settings = up.run(&["settings", "list", "-o", "plain"]).with_code(0).stdout;
     assert!(settings.contains("\nmerge.min_age_ms\t7200000\t"), "{settings}");
 
+    up
+}
+
+#[test]
+fn a_cluster_of_version_6_gets_transactions_once_it_is_raised() {
+    let up = open("b60c4ca");
+    let refused = up.run(&["txn", "locks"]);
+    assert!(
+        refused.code != 0 && refused.stderr.contains("cluster_version=7"),
+        "{}",
+        refused.stderr
+    );
+    up.run(&["settings", "set", "cluster_version=7"]).with_code(0);
+    until("transactions", RECOVERY, || {
+        let ran =
+            up.run(&["bench", "--target", "transactions", "--keys", "50", "--load", "--prepare"]);
+        if ran.code == 0 { Ok(()) } else { Err(ran.stderr) }
+    });
+    up.down().with_code(0);
+    up.up(&[]).with_code(0);
+    assert_eq!(up.run(&["kv", "get", "large", "--raw"]).with_code(0).stdout.len(), 2 << 20);
+}
+
+#[test]
+fn a_cluster_of_version_5_goes_on_and_is_raised() {
+    let up = open("f1725df");
     // As long as it has its old form it keeps to the limits of that.
     let large = up.home().join("large");
     std::fs::write(&large, vec![b'v'; 2 << 20]).unwrap();
     let put = ["kv", "put", "large", "--file", "large"];
     up.run(&put).refused(1, &["1048576"]);
-    up.run(&["settings", "set", "cluster_version=6"]).with_code(0);
+    up.run(&["settings", "set", "cluster_version=7"]).with_code(0);
     until("the stores know it", RECOVERY, || {
         let ran = up.run(&put);
         if ran.code == 0 { Ok(()) } else { Err(ran.stderr) }

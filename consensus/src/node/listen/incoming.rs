@@ -15,7 +15,7 @@ use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -115,7 +115,12 @@ impl Incoming {
             false => (Awaited::Bytes(PREFACE), FIRST_BYTES),
         };
         let place = Arc::new(Mutex::new(ConnectionClass::Client));
-        let caller = Caller { place, counts: self.counts.clone(), room: Arc::default() };
+        let caller = Caller {
+            place,
+            counts: self.counts.clone(),
+            room: Arc::default(),
+            note: Arc::default(),
+        };
         let deadline = Some(Box::pin(sleep(patience)));
         Some(Connection { stream, caller, awaited, deadline, silence })
     }
@@ -201,6 +206,8 @@ pub struct Caller {
     place: Arc<Mutex<ConnectionClass>>,
     counts: Arc<ConnectionCounts>,
     room: Arc<OnceLock<Arc<Semaphore>>>,
+    /// What its services want to remember of it; 0 at first.
+    pub note: Arc<AtomicU8>,
 }
 
 impl Caller {

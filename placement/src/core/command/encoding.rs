@@ -10,7 +10,8 @@ use quorate_proto::{InvalidRegion, Peer, PeerId, Region, RegionId, StoreId, Term
 
 use super::{
     BadCommand, CLUSTER_VERSION, Command, Joining, JoiningMember, MAX_IDS, MAX_SAVED_REGIONS,
-    MEMBERS_SINCE, PLANS_SINCE, PlacementMember, SavedRegion, member, notes, plan,
+    MEMBERS_SINCE, PLANS_SINCE, PlacementMember, SAFE_POINTS_SINCE, SavedRegion, member, notes,
+    plan,
 };
 use crate::core::settings;
 
@@ -30,6 +31,7 @@ impl Command {
             Command::ChangeStore { life, .. } => notes::life_since(*life).max(PLANS_SINCE),
             Command::ChangeSettings(_) => PLANS_SINCE,
             Command::JoinMember(_) | Command::ChangeMembers { .. } => MEMBERS_SINCE,
+            Command::ChangeSafePoints(_) => SAFE_POINTS_SINCE,
         }
     }
 
@@ -62,6 +64,9 @@ impl Command {
             }
             Command::RaiseSafePoint(safe_point) => {
                 Kind::RaiseSafePoint(wire::RaiseSafePoint { safe_point: *safe_point })
+            }
+            Command::ChangeSafePoints(change) => {
+                wire::command::Kind::ChangeSafePoints(change.into())
             }
             Command::ChangeStore { store, life } => {
                 let (life, to_store_id) = notes::life_to_wire(*life);
@@ -136,7 +141,8 @@ impl Command {
                 Command::SaveRegions(regions.collect::<Result<_, _>>()?)
             }
             Kind::RaiseSafePoint(wire) => Command::RaiseSafePoint(wire.safe_point),
-            Kind::ChangeStore(wire) => Command::ChangeStore {
+            Kind::ChangeSafePoints(wire) => Command::ChangeSafePoints(wire.into()),
+            wire::command::Kind::ChangeStore(wire) => Command::ChangeStore {
                 store: StoreId(wire.store_id),
                 life: notes::life_from_wire(wire.life, wire.to_store_id)?,
             },

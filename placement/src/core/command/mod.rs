@@ -16,6 +16,7 @@ pub use self::member::{
 use super::events::EventBatch;
 use super::lifecycle::MemberRecord;
 use super::operators::{EndedOperator, Operator};
+use super::safe_points::{SafePointChange, SafePoints};
 use super::settings::BadSetting;
 use super::state::StoreLife;
 
@@ -23,6 +24,7 @@ mod encoding;
 mod member;
 pub(crate) mod notes;
 pub(crate) mod plan;
+pub(crate) mod safe_points;
 
 /// The newest cluster version this program knows: the form of its commands and records. A running
 /// cluster uses an older form until somebody raises its setting `cluster_version`.
@@ -33,6 +35,8 @@ pub const PLANS_SINCE: u32 = 2;
 pub const MERGES_SINCE: u32 = 4;
 /// Since when it is replicated how operators ended, and how long a learner was ready.
 pub const NOTES_SINCE: u32 = 5;
+/// Since when transactions have a safe point of their own, and services hold it back.
+pub const SAFE_POINTS_SINCE: u32 = quorate_proto::limits::TRANSACTIONS_SINCE;
 /// Most ids one command allocates.
 pub const MAX_IDS: u64 = 1_000_000;
 /// Most regions one command saves.
@@ -110,6 +114,8 @@ pub enum Command {
     SaveRegions(Vec<SavedRegion>),
     /// Raise the point below which old versions may be collected.
     RaiseSafePoint(u64),
+    /// Raise the safe points, as far as services let them, or change what a service still reads.
+    ChangeSafePoints(SafePointChange),
     /// A store leaves, is taken back in, or has left.
     ChangeStore {
         /// Which one.
@@ -186,6 +192,13 @@ pub enum CommandOutcome {
     },
     /// The safe point now.
     SafePoint(u64),
+    /// The safe points.
+    SafePoints {
+        /// Before.
+        before: SafePoints,
+        /// Now.
+        now: SafePoints,
+    },
     /// The process is a member, or waits to become one, under that id.
     MemberJoined(NodeId),
     /// The process may not become a member.

@@ -129,7 +129,7 @@ impl AppliedStatus {
         Ok(changes)
     }
 
-    /// A picture of what is applied now, for a member that lags.
+    /// A snapshot of what is applied now, for a member that lags.
     pub fn snapshot(&self, state: &ClusterState, engine: &dyn Engine) -> SnapshotSource {
         let members = self.members.iter().map(Into::into).collect();
         let version = state.cluster().map_or(1, |cluster| cluster.version);

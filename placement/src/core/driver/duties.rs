@@ -1,5 +1,5 @@
 //! What a leader does without being asked: takes over, keeps the ceiling of timestamps ahead, makes
-//! the first regions, writes routes behind, plans, changes its own group.
+//! the first regions, writes routes behind, plans, changes its own group, lets old versions go.
 //!
 //! A new duty is a function, and its name in [`DUTIES`].
 
@@ -9,6 +9,7 @@ use quorate_consensus::time::Instant;
 use quorate_proto::wire::placement as wire;
 use quorate_proto::{RegionId, StoreId};
 
+use super::collect::collect_old_versions;
 use super::stalls::Stalls;
 use super::{DriverEffect, Leading, MemberEnding, Moment, PlacementDriver, RaftOutcome, Session};
 use crate::core::command::{
@@ -24,9 +25,17 @@ use crate::core::state::ClusterState;
 type Duty = fn(&mut Leading<'_>) -> Duration;
 
 /// All duties, in their order.
-const DUTIES: [Duty; COUNT] =
-    [keep_time, make_first_regions, plan, replicate, save_routes, tell_own_address, change_group];
-pub(super) const COUNT: usize = 7;
+const DUTIES: [Duty; COUNT] = [
+    keep_time,
+    make_first_regions,
+    plan,
+    replicate,
+    save_routes,
+    tell_own_address,
+    change_group,
+    collect_old_versions,
+];
+pub(super) const COUNT: usize = 8;
 
 /// How often time is let pass for operators and the ceiling.
 const BEAT: Duration = Duration::from_millis(50);
@@ -63,6 +72,8 @@ pub(super) enum LeaderProposal {
     Routes(Vec<SavedRegion>),
     Plans,
     Active(StoreId),
+    /// Higher safe points.
+    SafePoints,
     /// Where this member is.
     OwnAddress,
     /// A step of its own group, in words.
@@ -220,6 +231,7 @@ impl Leading<'_> {
                 | LeaderProposal::Plans
                 // A store's next report asks again.
                 | LeaderProposal::Active(_)
+                | LeaderProposal::SafePoints
                 | LeaderProposal::OwnAddress,
                 _,
             ) => {}

@@ -15,6 +15,7 @@
 pub mod applied;
 mod belonging;
 mod call;
+mod collect;
 mod duties;
 mod refusal;
 pub mod requests;

@@ -99,6 +99,7 @@ pub(super) fn refused_by(answer: &CommandOutcome) -> Option<PlacementRefusal> {
         | CommandOutcome::Ids { .. }
         | CommandOutcome::Time { .. }
         | CommandOutcome::SafePoint(_)
+        | CommandOutcome::SafePoints { .. }
         | CommandOutcome::MemberJoined(_)
         | CommandOutcome::MembersChanged => None,
     }

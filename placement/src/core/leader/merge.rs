@@ -108,7 +108,7 @@ impl Leader {
         self.touched.insert(region);
         let Some(target) = operator.goal.merges_with() else { return };
         // A roll-back that came too late is a merge, too.
-        let (at, kind, text) = if merge::is_taken_in(&self.tree, operator) {
+        let (at, kind, text) = if merge::is_merged(&self.tree, operator) {
             (target, "merged", format!("{target} took {region} in"))
         } else if end == End::Done {
             let text = format!("{region} goes on: {target} did not merge it");

@@ -48,10 +48,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_consensus::time::Instant;
-use quorate_proto::{Epoch, PeerId, RegionId, StoreId, Term};
+use quorate_proto::{Epoch, PeerId, RegionId, StoreId, Term, Tso};
 
 use super::checker::Checkers;
 use super::command::{Command, SavedRegion};
+use super::deadlocks::Deadlocks;
 use super::events::{News, Severity};
 use super::history::DecisionHistory;
 use super::journal::Journal;
@@ -116,6 +117,12 @@ pub struct Leader {
     let_go: BTreeMap<StoreId, Instant>,
     /// What the placement group itself waits for, in words.
     own_waits: String,
+    /// Up to where every region has resolved its locks, as of the last look.
+    pub(super) resolved: Tso,
+    /// Somebody has asked this leader for a timestamp.
+    pub(super) gave_timestamps: bool,
+    /// Transactions that wait for each other.
+    pub(super) deadlocks: Deadlocks,
     /// Where the checkers go on.
     patrolled: RegionId,
     next_plan: Instant,
@@ -162,6 +169,9 @@ impl Leader {
             destroyed: BTreeMap::new(),
             let_go: BTreeMap::new(),
             own_waits: String::new(),
+            resolved: Tso::ZERO,
+            gave_timestamps: false,
+            deadlocks: Deadlocks::default(),
             patrolled: RegionId(0),
             next_plan: now,
             next_watch: now,

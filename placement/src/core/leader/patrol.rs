@@ -32,7 +32,7 @@ impl Leader {
         }
     }
 
-    /// The picture that is planned from.
+    /// The view that is planned from.
     pub fn view(&self, state: &ClusterState, now: Instant) -> ClusterView {
         let sources = Sources {
             tree: &self.tree,

@@ -97,7 +97,7 @@ pub fn next(tree: &RegionTree, operator: &Operator, now_ms: u64) -> MergeStep {
 
 /// True where the operator's region is gone and its target has its keys. The version tells the
 /// target from what it was before the region was split from it.
-pub fn is_taken_in(tree: &RegionTree, operator: &Operator) -> bool {
+pub fn is_merged(tree: &RegionTree, operator: &Operator) -> bool {
     // The merge asks that question; its roll-back only where it came too late.
     let (Goal::MergeInto { target, start } | Goal::RollBackMerge { target, start }) =
         &operator.goal
@@ -221,7 +221,7 @@ pub fn story(tree: &RegionTree, operator: &Operator) -> Option<OperatorStory> {
     let id = operator.region;
     let source = tree.get(id);
     let merging = source.and_then(|source| source.merging);
-    let over = is_taken_in(tree, operator);
+    let over = is_merged(tree, operator);
     let steps = match &operator.goal {
         Goal::MergeInto { target, .. } => vec![
             (format!("{id} stops"), merging.is_some() || over),

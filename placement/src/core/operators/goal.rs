@@ -24,10 +24,10 @@ pub enum Goal {
     Members(MemberChange),
     /// A joint configuration that nobody is busy with is completed.
     LeaveJoint,
-    /// The region is taken in by its neighbour: it stops, and its keys become the neighbour's. Whoever
+    /// The region is merged into its neighbour: it stops, and its keys become the neighbour's. Whoever
     /// has its first key, `start`, afterwards has taken it in.
     MergeInto { target: RegionId, start: Bytes },
-    /// The region was stopped to be taken in, which shall not come about: it goes on.
+    /// The region was stopped to be merged, which shall not come about: it goes on.
     RollBackMerge { target: RegionId, start: Bytes },
 }
 

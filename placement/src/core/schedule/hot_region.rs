@@ -71,7 +71,7 @@ pub(super) struct HotRegion {
 }
 
 impl HotRegion {
-    /// Looks for hot regions in the picture. Those of the time before stay hot down to half of
+    /// Looks for hot regions in the view. Those of the time before stay hot down to half of
     /// what makes one.
     pub(super) fn look(&mut self, view: &ClusterView, now: Instant) {
         self.moved.retain(|_, at| now.since(*at) < REST);

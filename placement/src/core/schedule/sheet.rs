@@ -1,6 +1,6 @@
 //! What one plan has taken so far: the working copy that schedulers share.
 //!
-//! A plan starts from the picture and adds each draft to it at once, so that the next one, of
+//! A plan starts from the view and adds each draft to it at once, so that the next one, of
 //! whichever scheduler, counts with it: the tallies change, the region is taken, the room shrinks.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -51,6 +51,8 @@ pub const RULES: &str = "placement.rules";
 pub const LEVELS: &str = "placement.levels";
 /// What a switch is when it is not off.
 pub const ON: &str = "on";
+/// How long old versions are kept.
+pub const RETENTION: &str = "gc.retention_ms";
 /// Schedulers that are paused, by name.
 pub const PAUSED: &str = "schedule.paused";
 

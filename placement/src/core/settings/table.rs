@@ -1,8 +1,13 @@
 //! The settings that there are, with their defaults, bounds and what they are for.
 
 use super::{
-    CLUSTER_VERSION_NAME, LEVELS, ON, PAUSED, REPLICAS, RULES, SettingDefinition, SettingKind,
+    CLUSTER_VERSION_NAME, LEVELS, ON, PAUSED, REPLICAS, RETENTION, RULES, SettingDefinition,
+    SettingKind,
 };
+
+use crate::core::command::CLUSTER_VERSION;
+
+const _: () = assert!(CLUSTER_VERSION == 7, "the default below names the newest version");
 
 const fn known(
     name: &'static str,
@@ -23,8 +28,8 @@ pub const KNOWN: &[SettingDefinition] = &[
     known(REPLICAS, "3", SettingKind::Odd, "voters of each region: 1, 3, 5 or 7"),
     known(
         CLUSTER_VERSION_NAME,
-        "6",
-        SettingKind::Number(1, 6),
+        "7",
+        SettingKind::Number(1, CLUSTER_VERSION as u64),
         "form of what the cluster replicates; raise it once every member of placement and every \
          store runs the newer program",
     ),
@@ -192,6 +197,13 @@ pub const KNOWN: &[SettingDefinition] = &[
         "8",
         SettingKind::Number(0, 64),
         "merges under way, from which on no more are begun",
+    ),
+    known(
+        RETENTION,
+        "3600000",
+        SettingKind::Number(1_000, 365 * DAY),
+        "milliseconds for which old versions of transactional keys are kept: a transaction, or a read in \
+         the past, has at least that long",
     ),
     known(
         PAUSED,

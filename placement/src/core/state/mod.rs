@@ -14,16 +14,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorate_consensus::engine::{EngineError, Reader, WriteBatch};
-use quorate_proto::{NodeId, Region, RegionId, StoreId};
+use quorate_proto::{NodeId, Region, RegionId, StoreId, Tso};
 
-use super::command::{
-    Candidate, Command, CommandOutcome, NOTES_SINCE, PlacementMember, SavedRegion,
-};
+use super::command::{Candidate, Command, CommandOutcome, PlacementMember, SavedRegion};
 use super::ended::EndedOperators;
 use super::events::EventLog;
 use super::lifecycle::MemberRecord;
 use super::operators::Operator;
 use super::record::{self, StoredRecord};
+use super::safe_points::ServiceSafePoints;
 use super::settings::ClusterSettings;
 use super::tree::{RegionStatus, RegionTree};
 
@@ -31,6 +30,7 @@ mod founding;
 mod join;
 mod members;
 mod plans;
+mod retention;
 
 /// What a cluster is, once and for good.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -119,6 +119,8 @@ pub struct ClusterState {
     lifecycles: BTreeMap<RegionId, Vec<MemberRecord>>,
     events: EventLog,
     settings: ClusterSettings,
+    txn_safe_point: Tso,
+    services: ServiceSafePoints,
     stores_generation: u64,
     plans_generation: u64,
 }
@@ -158,6 +160,9 @@ impl ClusterState {
             }
             StoredRecord::Event(event) => state.events.load(event),
             StoredRecord::Settings(settings) => state.settings = settings,
+            StoredRecord::SafePoints(txn, services) => {
+                (state.txn_safe_point, state.services) = (txn, services);
+            }
         })?;
         Ok(state)
     }
@@ -200,11 +205,8 @@ impl ClusterState {
                 self.save_regions(regions, &mut batch);
                 CommandOutcome::Done
             }
-            Command::RaiseSafePoint(safe_point) => {
-                self.counters.safe_point = self.counters.safe_point.max(safe_point);
-                StoredRecord::Counters(self.counters).put(&mut batch);
-                CommandOutcome::SafePoint(self.counters.safe_point)
-            }
+            Command::RaiseSafePoint(to) => self.raise_safe_point(to, &mut batch),
+            Command::ChangeSafePoints(change) => self.change_safe_points(change, &mut batch),
             Command::ChangeStore { store, life } => {
                 match self.change_life(store, life, &mut batch) {
                     Ok(()) => CommandOutcome::Done,
@@ -303,10 +305,6 @@ impl ClusterState {
     /// Operators that ended last.
     pub fn ended(&self) -> &EndedOperators {
         &self.ended
-    }
-    /// True where the cluster's form has them in the log, and how long learners were ready.
-    pub fn takes_notes(&self) -> bool {
-        self.cluster.is_some_and(|cluster| cluster.version >= NOTES_SINCE)
     }
     /// Lifecycles of the groups that have any; `r0` is placement's own.
     pub fn lifecycles(&self) -> &BTreeMap<RegionId, Vec<MemberRecord>> {

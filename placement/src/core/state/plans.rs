@@ -4,11 +4,17 @@ use quorate_consensus::engine::WriteBatch;
 use quorate_proto::PeerId;
 
 use super::ClusterState;
-use crate::core::command::{CLUSTER_VERSION, Plan};
+use crate::core::command::{CLUSTER_VERSION, NOTES_SINCE, Plan};
 use crate::core::record::{self, StoredRecord};
 use crate::core::settings::{BadSetting, CLUSTER_VERSION_NAME, ClusterSettings, REPLICAS};
 
 impl ClusterState {
+    /// True where the cluster's form has it in the log how operators ended, and how long learners were
+    /// ready.
+    pub fn takes_notes(&self) -> bool {
+        self.cluster.is_some_and(|cluster| cluster.version >= NOTES_SINCE)
+    }
+
     pub(super) fn save_plan(&mut self, plan: Plan, batch: &mut WriteBatch) {
         let Plan { operators, ended, lifecycles, events, notes } = plan;
         for operator in operators {

@@ -3,6 +3,7 @@
 use quorate_consensus::time::Instant;
 use quorate_placement::core::command::CLUSTER_VERSION;
 use quorate_placement::core::command::Joining;
+use quorate_placement::core::driver::requests::borders::{self, KeyForm};
 use quorate_placement::core::driver::requests::group::TransferPlacementLeader;
 use quorate_placement::core::driver::requests::stores::Heartbeat;
 use quorate_placement::core::driver::requests::time::Timestamps;
@@ -46,7 +47,7 @@ fn a_leader_sets_the_cluster_up_and_serves_it() {
     let again: Joining = joining(1);
     assert_eq!(bench.ask(again).unwrap().store_id, 1);
     let find = pdpb::GetRegionRequest { header: None, region_key: "k".into() };
-    let found = bench.ask(find).unwrap();
+    let found = bench.ask(borders::Lookup::new(find, KeyForm::Plain)).unwrap();
     assert_eq!(found.region.unwrap().id, joined.initial_regions[0].id);
     let region = joined.initial_regions[0].clone();
     let ask = wire::AskSplitRequest { cluster_id: 9, region: Some(region), count: 2 };

@@ -1,7 +1,10 @@
 //! The whole member: what it does by itself, what it answers, and when it does neither.
 
 mod belonging;
+mod borders;
+mod collect;
 mod leading;
+mod safe_points;
 mod splits;
 mod whereabouts;
 

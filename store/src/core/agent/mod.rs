@@ -1,6 +1,6 @@
 //! What a store does beside serving: it tells placement what it has and carries out its orders,
-//! splits what has grown, looks after replicas that are missing here or left over, and hands its
-//! leaders over when it stops.
+//! splits what has grown, looks after replicas that are missing here or left over, lets old versions go, and
+//! hands its leaders over when it stops.
 //!
 //! [`Agent::step`] takes what happens and returns what is to be done, as data. It waits for nothing:
 //! an effect that asks something is answered by an event, at any time and in any order. Whoever runs
@@ -10,6 +10,7 @@
 //! has or because placement orders it again. Everything that waits is bounded; what does not fit is
 //! left out and found again in the same way.
 
+mod collecting;
 mod leaving;
 mod orders;
 pub mod placement_time;
@@ -25,9 +26,11 @@ use bytes::Bytes;
 use quorate_consensus::engine::EngineError;
 use quorate_consensus::multi_raft::{GroupMember, NewGroup, Stranger};
 use quorate_consensus::time::Instant;
+use quorate_proto::wire::kvrpcpb::LockInfo;
 use quorate_proto::wire::placement::{SplitIds, StoreOrders, StoreReport};
 use quorate_proto::{NodeId, PeerId, Region, RegionId};
 
+use self::collecting::Collecting;
 use self::leaving::LeaderDrain;
 use self::orders::AgentProposal;
 use self::placement_time::PlacementTime;
@@ -37,7 +40,9 @@ use self::reports::Reports;
 use self::splits::Splits;
 pub use self::splits::{Measurement, SplitCounts, SplitKeys};
 use super::directory::RegionDirectory;
+use super::serving::RequestResult;
 use super::split::SplitOptions;
+use super::transacting::TxnTask;
 
 /// What is said of a proposal whose outcome nobody knows.
 pub const UNKNOWN: &str = "nobody can say whether it was applied: see what is reported";
@@ -63,6 +68,8 @@ pub enum AgentEvent {
     Halved(RegionId, Result<SplitKeys, EngineError>),
     /// What became of a proposal of that number; otherwise why it was not applied.
     Ended(u64, Result<(), String>),
+    /// What came of [`AgentEffect::Chore`] of that number.
+    Chore(u64, RequestResult),
     /// A region was split, changed its replicas, or is led from here now.
     Changed(RegionId),
     /// Somebody speaks to a replica that is not here.
@@ -109,6 +116,11 @@ pub enum AgentEffect {
         /// What to apply.
         command: Bytes,
     },
+    /// Take a request of the store itself through its steps: [`AgentEvent::Chore`].
+    Chore(u64, Box<TxnTask>),
+    /// Find out what became of the transactions that have these locks, whose time is over, and release them.
+    /// Nobody waits for that: what is left is found again.
+    EndTransactions(Vec<LockInfo>),
     /// Hand leadership of a region over.
     TransferLeader(RegionId, NodeId),
     /// Host a group from now on.
@@ -136,6 +148,8 @@ pub struct AgentOptions {
     pub concurrent_splits: usize,
     /// How long a region is left alone after a split of it failed.
     pub split_pause: Duration,
+    /// Between two looks at which regions have old versions that can go.
+    pub collect_interval: Duration,
     /// How long a leader is silent until placement is asked whether the replica here still is one;
     /// and the time until it is asked again.
     pub leader_silence: Duration,
@@ -151,6 +165,7 @@ impl Default for AgentOptions {
             split_interval: Duration::from_secs(2),
             concurrent_splits: 4,
             split_pause: Duration::from_secs(3),
+            collect_interval: Duration::from_secs(1),
             leader_silence: Duration::from_secs(10),
         }
     }
@@ -168,6 +183,7 @@ pub struct Agent {
     call: u64,
     splits: Splits,
     replicas: Replicas,
+    collecting: Collecting,
     leaving: Option<LeaderDrain>,
     effects: Vec<AgentEffect>,
 }
@@ -188,6 +204,7 @@ impl Agent {
             call: 0,
             splits: Splits::default(),
             replicas: Replicas::default(),
+            collecting: Collecting::default(),
             leaving: None,
             effects: Vec::new(),
         }
@@ -205,6 +222,7 @@ impl Agent {
             AgentEvent::Measured(plans) => self.split_grown(plans, now),
             AgentEvent::Halved(region, keys) => self.cut(region, keys, now),
             AgentEvent::Ended(call, result) => self.ended(call, result, now),
+            AgentEvent::Chore(call, answer) => self.collected(call, answer, now),
             AgentEvent::Changed(region) => self.reports.nudge(region),
             AgentEvent::Stranger(stranger) => self.meet(&stranger),
             AgentEvent::Stop(deadline) => self.stop(deadline, now),
@@ -213,6 +231,7 @@ impl Agent {
         self.hand_over(now);
         self.split_what_is_due(now);
         self.ask_about_replicas(now);
+        self.collect(now);
         // Last: what came of the others goes along.
         self.tell(now);
         std::mem::take(&mut self.effects)
@@ -222,7 +241,7 @@ impl Agent {
     pub fn due(&self) -> Instant {
         let leaving = self.leaving.as_ref().map(LeaderDrain::due);
         let looks = [self.splits.due(), self.replicas.due(), self.reports.due(&self.options)];
-        looks.into_iter().chain(leaving).min().unwrap_or_default()
+        looks.into_iter().chain([self.collecting.due()]).chain(leaving).min().unwrap_or_default()
     }
 
     /// What became of splits since the start.

@@ -138,6 +138,9 @@ impl Agent {
         if orders.time_ms > 0 {
             self.time.learn(orders.sequence, orders.time_ms, now);
         }
+        if let Some(points) = orders.safe_points {
+            self.hear_safe_points(points);
+        }
         for order in orders.orders {
             self.order(order, now);
         }

@@ -5,14 +5,15 @@ use std::sync::Arc;
 use quorate_consensus::engine::{Cf, EngineError};
 use quorate_consensus::multi_raft::Committed;
 use quorate_consensus::node::ApplyOutcome;
-use quorate_proto::Region;
 use quorate_proto::wire::command::{Command, Write};
+use quorate_proto::{Region, Term};
 
 use super::{AppliedRegion, AppliedRequest, Applier, ApplyAnswer, ApplyBatch, undetermined};
 use crate::core::command::Commands;
 use crate::core::directory::{RegionWrites, outside};
 use crate::core::error::RegionError;
 use crate::core::keys::corrupt;
+use crate::core::txn::key_of;
 
 impl<T> ApplyBatch<T> {
     /// Adds what an entry does to the batch, its answers to those that wait for the write.
@@ -68,6 +69,9 @@ impl<T> ApplyBatch<T> {
             let directory = &applier.directory;
             return Ok(Err(directory.epoch_not_match(&slot.region, command.version)));
         }
+        if command.term != 0 && Term(command.term) != slot.term {
+            return Ok(Err(RegionError::StaleCommand));
+        }
         if let Some(rollback) = command.rollback_merge {
             return Ok(self.rollback_merge(slot, rollback));
         }
@@ -78,8 +82,9 @@ impl<T> ApplyBatch<T> {
             return Ok(Err(refused));
         }
         for write in command.writes {
-            self.write(write, written);
+            self.write(write, written)?;
         }
+        slot.raise_safe_point(command.safe_point);
         if let Some(range) = command.delete_range
             && let Err(refused) =
                 self.delete_range(&slot.region, applier.engine.as_ref(), range, written)?
@@ -104,22 +109,29 @@ impl<T> ApplyBatch<T> {
         }
     }
 
-    fn write(&mut self, write: Write, written: &mut RegionWrites) {
+    fn write(&mut self, write: Write, written: &mut RegionWrites) -> Result<(), EngineError> {
+        let cf = Cf::of_number(write.family)
+            .ok_or_else(|| corrupt("a write of the log", &"its column family is not known"))?;
         if write.delete {
             written.deletes += 1;
-            self.batch.delete(Cf::Data, write.key);
+            self.batch.delete(cf, write.key);
         } else {
             written.puts += 1;
             written.bytes += (write.key.len() + write.value.len()) as u64;
-            self.batch.put(Cf::Data, write.key, write.value);
+            self.batch.put(cf, write.key, write.value);
         }
+        Ok(())
     }
 }
 
 /// All keys inside, or none is written. The version says so already; a command that lies about it
 /// must not reach another region's data.
 fn check_writes(region: &Arc<Region>, writes: &[Write]) -> Result<(), RegionError> {
-    match writes.iter().find(|write| !region.range.contains(&write.key)) {
+    let place = |write: &Write| match Cf::of_number(write.family) {
+        Some(cf) => key_of(cf, &write.key).len(),
+        None => write.key.len(),
+    };
+    match writes.iter().find(|write| !region.range.contains(&write.key[..place(write)])) {
         Some(write) => Err(outside(region, &write.key)),
         None => Ok(()),
     }

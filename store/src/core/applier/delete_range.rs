@@ -1,5 +1,5 @@
 //! Deleting a range of keys: one by one where they are few, else with a range tombstone, which
-//! every later read of the range has to pass.
+//! every later read of the range has to pass. Either raw data goes, or what transactions stored.
 //!
 //! Which of the two is chosen depends on what the engine holds at the moment, and may differ
 //! between replicas: what remains is the same.
@@ -35,27 +35,42 @@ impl<T> ApplyBatch<T> {
         if let Err(refused) = check_range(region, &range.start, &end) {
             return Ok(Err(refused));
         }
-        let range = KeyRange::new(range.start, end);
-        match self.few_keys(engine, &range)? {
+        for (cf, part) in Cf::region(&range.start, &end) {
+            if (cf == Cf::Data) != range.transactional {
+                self.delete_part(engine, cf, part, written)?;
+            }
+        }
+        Ok(Ok(()))
+    }
+
+    fn delete_part(
+        &mut self,
+        engine: &dyn Engine,
+        cf: Cf,
+        range: KeyRange,
+        written: &mut RegionWrites,
+    ) -> Result<(), EngineError> {
+        match self.few_keys(engine, cf, &range)? {
             Some(few) => {
                 written.deletes += few.len() as u64;
                 for key in few {
-                    self.batch.delete(Cf::Data, key);
+                    self.batch.delete(cf, key);
                 }
             }
             None => {
                 written.deletes += POINT_DELETES as u64;
                 written.swept = true;
-                keys::delete_data(&mut self.batch, &range);
+                keys::delete_range(&mut self.batch, cf, range);
             }
         }
-        Ok(Ok(()))
+        Ok(())
     }
 
     /// The keys of a range, in the engine or on their way into it, where they are few.
     fn few_keys(
         &self,
         engine: &dyn Engine,
+        cf: Cf,
         range: &KeyRange,
     ) -> Result<Option<Vec<Bytes>>, EngineError> {
         if self.batch.ops().len() > CROWDED {
@@ -64,11 +79,13 @@ impl<T> ApplyBatch<T> {
         let mut found = Vec::new();
         for op in self.batch.ops() {
             match op {
-                Op::Put { cf: Cf::Data, key, .. } if range.contains(key) => found.push(key.clone()),
+                Op::Put { cf: of, key, .. } if *of == cf && range.contains(key) => {
+                    found.push(key.clone());
+                }
                 Op::Put { .. } | Op::Delete { .. } | Op::DeleteRange { .. } => {}
             }
         }
-        engine.scan(Cf::Data, &range.start, &range.end, Direction::Forward, &mut |key, _| {
+        engine.scan(cf, &range.start, &range.end, Direction::Forward, &mut |key, _| {
             found.push(Bytes::copy_from_slice(key));
             if found.len() > POINT_DELETES {
                 return ControlFlow::Break(());

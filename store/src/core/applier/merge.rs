@@ -152,6 +152,7 @@ impl<T> ApplyBatch<T> {
         let (above, below) = (after.epoch.version, source.epoch.version);
         assert!(above > below, "{} takes {} in and stays below it", after.id, source.id);
         slot.time_ms = slot.time_ms.max(taken.time_ms);
+        slot.raise_safe_point(taken.safe_point);
         slot.become_region(Arc::clone(&after));
         slot.merged_regions.extend(taken.merged_regions);
         slot.merged_regions.push(source.id);

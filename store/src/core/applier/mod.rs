@@ -90,6 +90,8 @@ pub(super) struct AppliedRegion {
     pub(super) term: Term,
     /// Time of the last command: never goes back.
     pub(super) time_ms: u64,
+    /// Up to here, old versions of transactional keys may be gone.
+    pub(super) safe_point: u64,
     /// Where its [`ApplyState`] lies.
     key: Bytes,
 }
@@ -103,10 +105,20 @@ impl AppliedRegion {
     ) -> Self {
         let key = keys::apply_state(region.id);
         let (index, term) = (LogIndex(applied.index), Term(applied.term));
-        Self { local, region, merging, merged_regions, index, term, time_ms: applied.time_ms, key }
+        let &ApplyState { time_ms, safe_point, .. } = applied;
+        local.raise_safe_point(safe_point);
+        Self { local, region, merging, merged_regions, index, term, time_ms, safe_point, key }
     }
     pub(super) fn apply_state(&self) -> ApplyState {
-        ApplyState { index: self.index.0, term: self.term.0, time_ms: self.time_ms }
+        let &Self { index, term, time_ms, safe_point, .. } = self;
+        ApplyState { index: index.0, term: term.0, time_ms, safe_point }
+    }
+    /// Older versions may go from now on. Readers hear of it before any does.
+    pub(super) fn raise_safe_point(&mut self, to: u64) {
+        if to > self.safe_point {
+            self.safe_point = to;
+            self.local.raise_safe_point(to);
+        }
     }
     /// The region's state as it is stored.
     pub(super) fn state(&self) -> RegionState {

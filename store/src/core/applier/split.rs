@@ -42,7 +42,7 @@ impl<T> ApplyBatch<T> {
             }
         };
         let applied =
-            ApplyState { index: INITIAL_INDEX, term: INITIAL_INDEX, time_ms: slot.time_ms };
+            ApplyState { index: INITIAL_INDEX, term: INITIAL_INDEX, ..slot.apply_state() };
         let mut hosted = Vec::with_capacity(children.len());
         for child in children {
             let peer = child.peer_on(directory.store()).map(|peer| peer.id);

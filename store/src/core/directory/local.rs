@@ -4,8 +4,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwap;
+use parking_lot::Mutex;
 use quorate_consensus::view::GroupView;
-use quorate_proto::{Epoch, Peer, PeerId, Region, RegionId};
+use quorate_proto::{Epoch, Peer, PeerId, Region, RegionId, Tso};
 
 use super::merging::{Gone, PendingMerge};
 
@@ -52,6 +53,10 @@ pub struct LocalRegion {
     view: Arc<GroupView>,
     state: ArcSwap<ReplicaState>,
     stats: LocalRegionStats,
+    safe_point: AtomicU64,
+    collected: AtomicU64,
+    /// The version of the region, and up to when it was resolved at that.
+    resolved: Mutex<(u64, Tso)>,
     pub(super) merged_into: OnceLock<Gone>,
 }
 
@@ -69,6 +74,9 @@ impl LocalRegion {
             view,
             state,
             stats: LocalRegionStats::default(),
+            safe_point: AtomicU64::new(0),
+            collected: AtomicU64::new(0),
+            resolved: Mutex::default(),
             merged_into: OnceLock::new(),
         })
     }
@@ -126,6 +134,32 @@ impl LocalRegion {
     pub fn leader(&self) -> Option<Peer> {
         let leader = self.view.leader()?;
         self.state.load().region()?.peer(leader).copied()
+    }
+    /// Reads below it are refused, and so are transactions that began at it or before: what they would have
+    /// to see may be gone. To be looked at behind a read: it rises before anything goes.
+    pub fn safe_point(&self) -> Tso {
+        Tso(self.safe_point.load(Ordering::Acquire))
+    }
+    pub(in crate::core) fn raise_safe_point(&self, to: u64) {
+        self.safe_point.fetch_max(to, Ordering::AcqRel);
+    }
+    /// No transaction that began at it or before has a lock in the region of that version, or ever will.
+    pub fn resolved(&self, version: u64) -> Tso {
+        let (known, resolved) = *self.resolved.lock();
+        if known == version { resolved } else { Tso::ZERO }
+    }
+    pub(in crate::core) fn resolve(&self, version: u64, up_to: Tso) {
+        let mut resolved = self.resolved.lock();
+        if *resolved < (version, up_to) {
+            *resolved = (version, up_to);
+        }
+    }
+    /// Up to where this store has had its old versions removed.
+    pub fn collected(&self) -> Tso {
+        Tso(self.collected.load(Ordering::Relaxed))
+    }
+    pub(in crate::core) fn set_collected(&self, up_to: Tso) {
+        self.collected.store(up_to.0, Ordering::Relaxed);
     }
     /// Sizes and counters.
     pub fn stats(&self) -> &LocalRegionStats {

@@ -22,6 +22,7 @@
 mod collect;
 mod scan;
 mod stale;
+mod transactional;
 
 use std::sync::Arc;
 
@@ -37,9 +38,11 @@ use thiserror::Error;
 use self::collect::Collector;
 pub use self::scan::RawScan;
 pub use self::stale::StaleClock;
+pub use self::transactional::TxnRead;
 use super::directory::{Admitted, RegionDirectory};
 use super::error::RegionError;
 use super::keys;
+use super::transacting::Published;
 
 /// Keys that are read together: an answer that becomes too large is noticed before much more of it is
 /// in memory.
@@ -50,6 +53,7 @@ const GET_AT_ONCE: usize = 16;
 pub struct ReadPath {
     directory: Arc<RegionDirectory>,
     engine: Arc<dyn Engine>,
+    published: Arc<Published>,
 }
 
 /// How much a read may take upon itself.
@@ -95,6 +99,10 @@ pub enum ReadError {
     /// The region refuses it: an answer for the client.
     #[error(transparent)]
     Region(#[from] RegionError),
+    /// Something is about to be committed that it may have to see: it waits for a change in the region,
+    /// and reads again.
+    #[error("a commit is being applied")]
+    Unsettled,
     /// The engine. Where it is fatal, stop the process.
     #[error(transparent)]
     Engine(#[from] EngineError),
@@ -110,6 +118,11 @@ pub enum Unconfirmed {
 }
 
 impl AdmittedRead {
+    /// The keys of its region.
+    pub(super) fn range(&self) -> &quorate_proto::KeyRange {
+        &self.admitted.region.range
+    }
+
     /// The region that is read.
     pub fn region(&self) -> RegionId {
         self.admitted.region.id
@@ -126,7 +139,12 @@ impl AdmittedRead {
 impl ReadPath {
     /// The reads of a store.
     pub fn new(directory: Arc<RegionDirectory>, engine: Arc<dyn Engine>) -> Self {
-        Self { directory, engine }
+        Self { directory, engine, published: Arc::default() }
+    }
+
+    /// What transactions are about to do, which reads at a timestamp must not miss.
+    pub fn published(&self) -> &Arc<Published> {
+        &self.published
     }
 
     /// Admits a read at `now`. Where a `stale_read` finds no lease here, which would be fresher

@@ -17,9 +17,10 @@ use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Respo
 
 use super::{
     ClientRequest, ReadRequest, RequestFailure, RequestOutput, RequestResult, WriteRequest,
+    keyspace, transactional,
 };
 use crate::core::command::{self, CommandError, Stamp};
-use crate::core::read::{AdmittedRead, Effort, RawScan, ReadError, ReadPath};
+use crate::core::read::{AdmittedRead, Effort, RawScan, ReadError, ReadPath, TxnRead};
 use crate::core::{Admitted, RegionError};
 
 macro_rules! kinds {
@@ -57,6 +58,21 @@ kinds! {
     DeleteRange "raw_delete_range" false,
     Scan "raw_scan" true,
     BatchScan "raw_batch_scan" true,
+    TxnGet "kv_get" true,
+    TxnBatchGet "kv_batch_get" true,
+    TxnScan "kv_scan" true,
+    Prewrite "kv_prewrite" false,
+    Commit "kv_commit" false,
+    BatchRollback "kv_batch_rollback" false,
+    Cleanup "kv_cleanup" false,
+    HeartBeat "kv_txn_heart_beat" false,
+    CheckTxnStatus "kv_check_txn_status" false,
+    CheckSecondaryLocks "kv_check_secondary_locks" false,
+    ScanLock "kv_scan_lock" false,
+    ResolveLock "kv_resolve_lock" false,
+    PessimisticLock "kv_pessimistic_lock" false,
+    PessimisticRollback "kv_pessimistic_rollback" false,
+    KvDeleteRange "kv_delete_range" false,
 }
 
 impl ClientRequest {
@@ -97,6 +113,7 @@ impl ClientRequest {
                 (RequestKind::DeleteRange, write(ask.context, &ask.cf, 0, range))
             }
             Asked::Empty(_) => return None,
+            asked => return Some(transactional::parse(asked)),
         })
     }
 }
@@ -104,7 +121,7 @@ impl ClientRequest {
 fn read(context: Option<Context>, cf: &str, what: What) -> Result<ClientRequest, RequestFailure> {
     let context = admissible(context, cf, 0)?;
     what.check().map_err(CommandError::from)?;
-    Ok(ClientRequest::Read(ReadRequest { context, what, indexed: false }))
+    Ok(ClientRequest::Read(ReadRequest::new(context, what)))
 }
 
 fn write(
@@ -121,10 +138,9 @@ fn write(
 /// with it.
 fn admissible(context: Option<Context>, cf: &str, ttl: u64) -> Result<Context, RequestFailure> {
     let context = context.unwrap_or_default();
+    keyspace::check_version(context.api_version)?;
     Err(RequestFailure::Invalid(if !matches!(cf, "" | "default") {
         format!("column family {cf:?} is not served: use \"default\", or leave it empty")
-    } else if context.api_version != 0 {
-        format!("api_version {} is not served: use API V1 (0)", context.api_version)
     } else if ttl != 0 {
         "time to live is not served: send ttl 0".to_owned()
     } else {
@@ -139,11 +155,12 @@ pub(super) enum What {
     BatchGet(Vec<Bytes>),
     Scan(RawScan),
     BatchScan(Vec<RawScan>),
+    Transactional(TxnRead),
 }
 
 impl What {
     /// Whether it can be read at all.
-    fn check(&self) -> Result<(), OutOfBounds> {
+    pub(super) fn check(&self) -> Result<(), OutOfBounds> {
         let check_scan = |scan: &RawScan| {
             limits::check_bound(&scan.start)?;
             limits::check_bound(&scan.end)
@@ -153,6 +170,7 @@ impl What {
             What::BatchGet(keys) => keys.iter().try_for_each(|key| limits::check_key(key)),
             What::Scan(scan) => check_scan(scan),
             What::BatchScan(scans) => scans.iter().try_for_each(check_scan),
+            What::Transactional(read) => read.check(),
         }
     }
 
@@ -169,6 +187,9 @@ impl What {
             What::BatchScan(scans) => {
                 reads.batch_scan(pass, scans, effort).map(RequestOutput::Pairs)
             }
+            What::Transactional(read) => {
+                reads.transactional(pass, read, effort).map(Box::new).map(RequestOutput::Wire)
+            }
         }
     }
 
@@ -178,6 +199,7 @@ impl What {
             What::BatchGet(keys) => keys.len() as u64,
             What::Scan(scan) => u64::from(scan.limit),
             What::BatchScan(scans) => scans.iter().map(|scan| u64::from(scan.limit.max(1))).sum(),
+            What::Transactional(read) => read.items(),
         }
     }
 
@@ -185,6 +207,7 @@ impl What {
         match self {
             What::Get(_) | What::BatchGet(_) => false,
             What::Scan(_) | What::BatchScan(_) => true,
+            What::Transactional(read) => read.scans(),
         }
     }
 }
@@ -234,6 +257,7 @@ pub fn to_wire(kind: RequestKind, answer: RequestResult) -> Response {
         Ok(RequestOutput::Value(Some(found))) => value = found,
         Ok(RequestOutput::Value(None)) => not_found = true,
         Ok(RequestOutput::Pairs(found)) => pairs = found,
+        Ok(RequestOutput::Wire(response)) => return *response,
         Err(RequestFailure::Region(refused)) => region_error = Some(Box::new(refused.to_wire())),
         Err(RequestFailure::Undetermined(region)) => {
             region_error = Some(Box::new(undetermined(region)))
@@ -243,8 +267,8 @@ pub fn to_wire(kind: RequestKind, answer: RequestResult) -> Response {
             region_error = Some(Box::new(busy.to_wire()));
         }
         Err(RequestFailure::Invalid(reason)) => {
-            let abort = Some(KeyError { abort: reason.clone() });
-            pairs.push(KvPair { error: abort, ..KvPair::default() });
+            let abort = KeyError { abort: reason.clone(), ..KeyError::default() };
+            pairs.push(KvPair { error: Some(Box::new(abort)), ..KvPair::default() });
             error = reason;
         }
     }
@@ -266,6 +290,7 @@ pub fn to_wire(kind: RequestKind, answer: RequestResult) -> Response {
         RequestKind::DeleteRange => {
             Response::RawDeleteRange(RawDeleteRangeResponse { region_error, error })
         }
+        kind => transactional::refusal(kind, region_error, error),
     }
 }
 

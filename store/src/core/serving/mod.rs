@@ -17,16 +17,20 @@
 //!
 //! [`kinds`] has all that differs from one kind of request to another.
 
+mod keyspace;
 mod kinds;
+mod transactional;
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_consensus::engine::EngineError;
 use quorate_consensus::multi_raft::RaftRefusal;
 use quorate_consensus::time::Instant;
-use quorate_proto::RegionId;
 use quorate_proto::wire::kvrpcpb::{Context, KvPair};
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_proto::{RegionId, Term, Tso};
 
 use self::kinds::{RawWrite, What};
 pub use self::kinds::{RequestKind, to_wire};
@@ -34,6 +38,7 @@ use super::command::{self, CommandError};
 use super::read::{
     AdmittedRead, Effort, ReadAdmission, ReadError, ReadPath, StaleClock, Unconfirmed,
 };
+use super::transacting::TxnTask;
 use super::{RegionDirectory, RegionError};
 
 /// What a client asks for, at its beginning.
@@ -43,6 +48,8 @@ pub enum ClientRequest {
     Read(ReadRequest),
     /// Something for the log.
     Write(WriteRequest),
+    /// Something of a transaction that may end in the log.
+    Transaction(Box<TxnTask>),
 }
 
 /// A read on its way.
@@ -52,6 +59,8 @@ pub struct ReadRequest {
     what: What,
     /// Its group has said that this replica has applied enough.
     indexed: bool,
+    /// Of a read at a timestamp: the term in which it was admitted, or asked for its index.
+    term: Cell<Term>,
 }
 
 /// A write on its way.
@@ -79,7 +88,7 @@ pub enum ReadStep {
 pub type RequestResult = Result<RequestOutput, RequestFailure>;
 
 /// What a request returns.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq)]
 pub enum RequestOutput {
     /// The write is applied.
     Done,
@@ -87,6 +96,8 @@ pub enum RequestOutput {
     Value(Option<Bytes>),
     /// Pairs that were found.
     Pairs(Vec<KvPair>),
+    /// What transactional requests return, as clients read it.
+    Wire(Box<Response>),
 }
 
 /// Why there is nothing to return.
@@ -114,7 +125,10 @@ impl WriteRequest {
     ) -> Result<(RegionId, Bytes), RequestFailure> {
         let region = directory.admit(&self.context)?;
         region.check_leader()?;
-        let command = self.change.encode(&region, region.stamp(time_ms))?;
+        let is_v2 = self.context.api_version == keyspace::API_V2;
+        let stored = is_v2.then(|| keyspace::stored(&self.change, &region.region.range));
+        let change = stored.as_ref().unwrap_or(&self.change);
+        let command = change.encode(&region, region.stamp(time_ms))?;
         let within = command::check_bounds(&command, directory.bounds());
         within.map_err(|error| match directory.version() {
             0 => {
@@ -127,13 +141,59 @@ impl WriteRequest {
 }
 
 impl ReadRequest {
+    fn new(context: Context, what: What) -> Self {
+        Self { context, what, indexed: false, term: Cell::default() }
+    }
+
+    /// The present term of its region, for a read that depends on it.
+    fn present_term(&self, reads: &ReadPath) -> Option<Term> {
+        matches!(self.what, What::Transactional(_)).then(|| reads.term(self.region()))
+    }
+
+    /// True while it would meet a commit that is being applied.
+    pub fn is_unsettled(&self, reads: &ReadPath) -> bool {
+        let What::Transactional(read) = &self.what else { return false };
+        reads.admit_at_index(&self.context).is_ok_and(|pass| reads.is_unsettled(&pass, read))
+    }
+
     /// The region that is asked.
     pub fn region(&self) -> RegionId {
         RegionId(self.context.region_id)
     }
 
+    /// True for a read at a timestamp beyond `latest_ms`, up to which placement's clock may be as far as
+    /// is known here. Ask placement for a timestamp then: [`Self::check_time`].
+    pub fn is_ahead(&self, latest_ms: impl FnOnce() -> u64) -> bool {
+        self.timestamp().is_some_and(|at| at.physical_ms() > latest_ms())
+    }
+
+    /// Refuses a read beyond a `fresh` timestamp: what is committed later could get a lower one, and
+    /// change what was read.
+    ///
+    /// # Errors
+    /// It is beyond, or placement gave none.
+    pub fn check_time(&self, fresh: Option<Tso>) -> Result<(), RequestFailure> {
+        let fresh = fresh.ok_or(RegionError::ReadNotReady(self.region()))?;
+        match self.timestamp().filter(|at| *at > fresh) {
+            None => Ok(()),
+            Some(at) => Err(RequestFailure::Invalid(format!(
+                "timestamp {at} lies in the future: ask placement for one"
+            ))),
+        }
+    }
+
+    fn timestamp(&self) -> Option<Tso> {
+        let What::Transactional(read) = &self.what else { return None };
+        Some(read.at()).filter(|at| !at.is_max())
+    }
+
     /// It arrives, or goes on after it had to wait: for its index, or for a thread to read in.
     pub fn next(&self, reads: &ReadPath, now: Instant) -> ReadStep {
+        if !self.indexed
+            && let Some(term) = self.present_term(reads)
+        {
+            self.term.set(term);
+        }
         let admitted = match self.indexed {
             true => reads.admit_at_index(&self.context).map(ReadStep::Look),
             false => reads.admit(&self.context, now).map(|admission| match admission {
@@ -171,6 +231,9 @@ impl ReadRequest {
         pass: &AdmittedRead,
         effort: Effort,
     ) -> Result<RequestOutput, ReadError> {
+        if self.context.api_version == keyspace::API_V2 {
+            return keyspace::look(&self.what, reads, pass, effort);
+        }
         self.what.look(reads, pass, effort)
     }
 
@@ -182,6 +245,11 @@ impl ReadRequest {
         found: Result<RequestOutput, ReadError>,
         now: Instant,
     ) -> ReadStep {
+        // An index covers what was acknowledged. What had its timestamp and was still on its way, only
+        // the memory locks of that term know.
+        if self.indexed && self.present_term(reads).is_some_and(|term| term != self.term.get()) {
+            return ReadStep::refuse(RegionError::StaleCommand);
+        }
         match reads.confirm(pass, now) {
             Ok(()) => ReadStep::Answer(found.map_err(RequestFailure::from)),
             Err(Unconfirmed::NeedsIndex(region)) => self.without_lease(region),
@@ -250,6 +318,10 @@ impl From<ReadError> for RequestFailure {
         match error {
             ReadError::Region(error) => RequestFailure::Region(error),
             ReadError::Engine(error) => RequestFailure::Engine(error),
+            // Whoever carries out the steps waits instead.
+            ReadError::Unsettled => {
+                RequestFailure::Region(RegionError::Busy("a commit is being applied"))
+            }
         }
     }
 }

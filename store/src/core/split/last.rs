@@ -22,10 +22,12 @@ pub(super) fn border_behind(
     range: &KeyRange,
 ) -> Result<Option<Bytes>, EngineError> {
     let mut last = None;
-    reader.scan(Cf::Data, &range.start, &range.end, Direction::Reverse, &mut |key, _| {
-        last = Some(key.iter().take_while(|byte| **byte == 0xff).count());
-        ControlFlow::Break(())
-    })?;
+    for (cf, range) in Cf::region(&range.start, &range.end) {
+        reader.scan(cf, &range.start, &range.end, Direction::Reverse, &mut |key, _| {
+            last = last.max(Some(key.iter().take_while(|byte| **byte == 0xff).count()));
+            ControlFlow::Break(())
+        })?;
+    }
     let border = last.map(|highest| border(highest + 1));
     Ok(border.filter(|border| border.len() <= MAX_KEY_BYTES))
 }

@@ -11,7 +11,7 @@ mod last;
 mod plan;
 
 use bytes::Bytes;
-use quorate_consensus::engine::{Cf, Engine, EngineError};
+use quorate_consensus::engine::{Engine, EngineError};
 use quorate_proto::wire::command::SplitTo;
 use quorate_proto::wire::placement::{AskSplitRequest, SplitIds};
 use quorate_proto::{Region, RegionId, key};
@@ -105,7 +105,7 @@ pub fn check(
     let is_last = region.is_sentinel();
     if !stats.is_measured() && !is_last {
         let range = &region.range;
-        let bytes = engine.approximate_size(Cf::Data, &range.start, &range.end)?;
+        let bytes = engine.approximate_region_size(&range.start, &range.end)?;
         // The engine may compress to a quarter.
         let (bytes, small) = (bytes.max(stats.bytes()), options.max_bytes / 4);
         if bytes < small && bytes / LEAST_PAIR_BYTES < options.max_keys {

@@ -1,12 +1,16 @@
 //! Where to cut a region: read it once, remember some of its keys, cut into equal parts.
+//!
+//! All column families count. Where transactions have stored something, a region is cut at memcomparable
+//! keys only, so that clients of both kinds know the same border.
 
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use quorate_consensus::engine::{Cf, Direction, EngineError, Reader};
-use quorate_proto::Region;
+use quorate_proto::{KeyRange, Region, memcomparable};
 
 use super::SplitOptions;
+use crate::core::txn::key_of;
 
 /// Most parts that one split makes.
 pub const MAX_PARTS: u64 = 64;
@@ -31,6 +35,7 @@ pub struct SplitPlan {
 }
 
 /// A key, and what lies before it.
+#[derive(Clone)]
 struct SizeMark {
     key: Bytes,
     bytes: u64,
@@ -86,11 +91,54 @@ fn read(
     max_keys: u64,
 ) -> Result<(SplitPlan, Vec<SizeMark>), EngineError> {
     let mut plan = SplitPlan { complete: true, ..SplitPlan::default() };
+    let mut all: Vec<(SizeMark, Cf)> = Vec::new();
+    for (cf, range) in Cf::region(&region.range.start, &region.range.end) {
+        let left = (max_bytes - plan.bytes.min(max_bytes), max_keys - plan.keys.min(max_keys));
+        let (part, marks) = read_part(reader, cf, &range, left.0, left.1)?;
+        plan.bytes += part.bytes;
+        plan.keys += part.keys;
+        plan.complete &= part.complete;
+        all.extend(marks.into_iter().map(|mark| (mark, cf)));
+    }
+    if all.iter().all(|(_, cf)| *cf == Cf::Data) {
+        return Ok((plan, all.into_iter().map(|(mark, _)| mark).collect()));
+    }
+    Ok((plan, merge(all)))
+}
+
+/// Puts the marks of several families into one order: before a key lies what lies before it in each.
+fn merge(mut all: Vec<(SizeMark, Cf)>) -> Vec<SizeMark> {
+    for (mark, cf) in &mut all {
+        mark.key = match cf {
+            Cf::Data => Bytes::from(memcomparable::up(&mark.key)),
+            cf => mark.key.slice(..key_of(*cf, &mark.key).len()),
+        };
+        // The form of the longest keys is too long for a border; any beginning of it is one.
+        mark.key.truncate(quorate_proto::limits::MAX_KEY_BYTES);
+    }
+    all.sort_by(|(left, _), (right, _)| left.key.cmp(&right.key));
+    let mut before = [(0, 0); Cf::ALL.len()];
+    let sum = |(mark, cf): (SizeMark, Cf)| {
+        before[cf.index()] = (mark.bytes, mark.keys);
+        let (bytes, keys) =
+            before.iter().fold((0, 0), |sum, part| (sum.0 + part.0, sum.1 + part.1));
+        SizeMark { key: mark.key, bytes, keys }
+    };
+    all.into_iter().map(sum).collect()
+}
+
+fn read_part(
+    reader: &dyn Reader,
+    cf: Cf,
+    range: &KeyRange,
+    max_bytes: u64,
+    max_keys: u64,
+) -> Result<(SplitPlan, Vec<SizeMark>), EngineError> {
+    let mut plan = SplitPlan { complete: true, ..SplitPlan::default() };
     let mut marks: Vec<SizeMark> = Vec::with_capacity(MARKS);
     // Remember a key once this many bytes lie behind the last remembered one.
     let mut step = 0;
-    let range = &region.range;
-    reader.scan(Cf::Data, &range.start, &range.end, Direction::Forward, &mut |key, value| {
+    reader.scan(cf, &range.start, &range.end, Direction::Forward, &mut |key, value| {
         if plan.bytes >= max_bytes || plan.keys >= max_keys {
             plan.complete = false;
             return ControlFlow::Break(());

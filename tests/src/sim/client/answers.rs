@@ -39,6 +39,7 @@ impl SimClient {
             | PdReply::Orders(_)
             | PdReply::Ids(_)
             | PdReply::Timestamp(_)
+            | PdReply::Deadlock(_)
             | PdReply::MemberJoined { .. }
             | PdReply::Done => {}
         }

@@ -69,6 +69,7 @@ impl MemberRole {
                 | Command::ExtendTime { .. }
                 | Command::SaveRegions(_)
                 | Command::RaiseSafePoint(_)
+                | Command::ChangeSafePoints(_)
                 | Command::ChangeSettings(_)
                 | Command::JoinMember(_) => {}
             }

@@ -1,6 +1,7 @@
 //! What placement is asked in the simulated world, as the requests that its driver answers.
 
 use quorate_placement::core::command::JoiningMember;
+use quorate_placement::core::driver::requests::borders::{KeyForm, Lookup};
 use quorate_placement::core::driver::requests::regions::{SplitRegions, TransferRegionLeader};
 use quorate_placement::core::driver::requests::stores::{Heartbeat, ReportOutcome};
 use quorate_placement::core::driver::requests::time::Timestamps;
@@ -113,11 +114,17 @@ impl PendingCall {
             PdRequest::Timestamp => {
                 telling(Timestamps(vec![1]), now, |given| PdReply::Timestamp(given[0].composed()))
             }
+            PdRequest::Deadlock(wait) => {
+                let request = wire::DetectDeadlockRequest { cluster_id: 0, wait: Some(wait) };
+                telling(request, now, |answer| PdReply::Deadlock(answer.way))
+            }
             PdRequest::Region(region_key) => {
-                telling(pdpb::GetRegionRequest { header: None, region_key }, now, found)
+                let request = pdpb::GetRegionRequest { header: None, region_key };
+                telling(Lookup { request, form: KeyForm::Plain }, now, found)
             }
             PdRequest::RegionById(id) => {
-                telling(pdpb::GetRegionByIdRequest { header: None, region_id: id.0 }, now, found)
+                let request = pdpb::GetRegionByIdRequest { header: None, region_id: id.0 };
+                telling(Lookup { request, form: KeyForm::Plain }, now, found)
             }
             PdRequest::Split(keys) => {
                 let keys = keys.into_iter().collect();
@@ -243,6 +250,7 @@ pub(super) fn told(told: &PdReply, me: &LocalMember, cx: &Cx) -> Option<driver::
         | PdReply::Orders(_)
         | PdReply::Ids(_)
         | PdReply::Timestamp(_)
+        | PdReply::Deadlock(_)
         | PdReply::Region(_)
         | PdReply::Done => return None,
     };

@@ -19,6 +19,7 @@ pub(crate) use quorate_placement::core::driver::applied::GROUP;
 use quorate_placement::core::driver::{
     CallStep, DriverEffect, DriverEvent, Moment, PlacementDriver, RaftOutcome,
 };
+use quorate_placement::core::settings::RETENTION;
 use quorate_placement::core::state::{ClusterState, StoreLife};
 use quorate_proto::wire::placement as wire;
 use quorate_proto::{NodeId, Role};
@@ -34,6 +35,8 @@ use crate::sim::process::role::Host;
 
 /// First node id of members: stores, which get theirs from placement, stay below.
 pub(crate) const MEMBERS: u64 = 100_000;
+/// How long old versions are kept where a world does not say: longer than it lasts.
+const KEPT_MS: u64 = 3_600_000;
 
 /// See the module.
 pub(crate) struct MemberRole {
@@ -121,6 +124,15 @@ impl MemberRole {
         if down_ms > 0 && self.state.settings().number("store.down_ms") != down_ms {
             let settings = Command::ChangeSettings(host.cx.settings.of_cluster());
             self.propose(settings.encode(), PlacementWaiter::Own(0), host);
+        }
+        let retention_ms = match host.cx.settings.retention_ms {
+            0 => KEPT_MS,
+            retention_ms => retention_ms,
+        };
+        let is_known = host.cx.settings.planned && host.cx.settings.transactors > 0;
+        if is_known && self.state.settings().number(RETENTION) != retention_ms {
+            let change = vec![(RETENTION.to_owned(), retention_ms.to_string())];
+            self.propose(Command::ChangeSettings(change).encode(), PlacementWaiter::Own(0), host);
         }
         if host.cx.is(Mutant::LeftWhileListed) {
             let leaves = |life| matches!(life, StoreLife::Leaving { .. });

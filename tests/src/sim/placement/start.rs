@@ -7,7 +7,7 @@ use std::time::Duration;
 use quorate_consensus::engine::{EngineError, MemoryEngine};
 use quorate_consensus::multi_raft::NewGroup;
 use quorate_consensus::view::GroupView;
-use quorate_placement::core::command::{self, CLUSTER_VERSION, PLANS_SINCE};
+use quorate_placement::core::command::{self, CLUSTER_VERSION, PLANS_SINCE, SAFE_POINTS_SINCE};
 use quorate_placement::core::driver::applied::{AppliedStatus, GROUP};
 use quorate_placement::core::driver::{Certainty, DriverOptions, LocalMember, PlacementDriver};
 use quorate_placement::core::state::ClusterState;
@@ -51,7 +51,11 @@ impl MemberRole {
             initial_stores: cx.settings.stores as u32,
             replicas: cx.settings.replicas,
             // Before that form of the cluster, nobody plans.
-            version: if cx.settings.planned { CLUSTER_VERSION } else { PLANS_SINCE - 1 },
+            version: match (cx.settings.planned, cx.settings.transactors) {
+                (false, _) => PLANS_SINCE - 1,
+                (true, 0) => SAFE_POINTS_SINCE - 1,
+                (true, _) => CLUSTER_VERSION,
+            },
             save_every: Duration::from_secs(1),
         };
         let local = LocalMember {

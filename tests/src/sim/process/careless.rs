@@ -1,12 +1,12 @@
 //! A staged file that is written carelessly: a bug that is put in.
 
 use bytes::Bytes;
-use quorate_consensus::engine::{EngineError, Stage, StagedFile};
+use quorate_consensus::engine::{Cf, EngineError, Stage, StagedFile};
 
 /// Notes how far the chunks have come, and writes them afterwards.
 pub(super) struct Careless {
     stage: Box<dyn Stage>,
-    unwritten: Vec<(Bytes, Bytes)>,
+    unwritten: Vec<(Cf, Bytes, Bytes)>,
 }
 
 impl Careless {
@@ -15,16 +15,16 @@ impl Careless {
     }
 
     fn flush(&mut self) -> Result<(), EngineError> {
-        for (key, value) in self.unwritten.drain(..) {
-            self.stage.put(&key, &value)?;
+        for (cf, key, value) in self.unwritten.drain(..) {
+            self.stage.add(cf, &key, &value)?;
         }
         Ok(())
     }
 }
 
 impl Stage for Careless {
-    fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), EngineError> {
-        self.unwritten.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
+    fn add(&mut self, cf: Cf, key: &[u8], value: &[u8]) -> Result<(), EngineError> {
+        self.unwritten.push((cf, Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
         Ok(())
     }
 

@@ -5,7 +5,9 @@
 
 mod careless;
 mod serving;
+mod transactions;
 mod upkeep;
+mod versions;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -14,14 +16,19 @@ use quorate_consensus::engine::{Cf, Engine, EngineError, MemoryEngine, WriteBatc
 use quorate_consensus::multi_raft::{ApplyTask, Install, LeaderChange, NewGroup};
 use quorate_consensus::node::{ApplyOutcome, Installed};
 use quorate_consensus::time::Instant;
+use quorate_proto::limits::KNOWN_VERSION;
 use quorate_proto::wire::peer::Envelope;
 use quorate_proto::wire::placement::StoreReport;
-use quorate_proto::{Epoch, NodeId, PeerId, RegionId, StoreId};
+use quorate_proto::{Epoch, NodeId, PeerId, RegionId, StoreId, Tso};
 use quorate_store::core::agent::placement_time::PlacementTime;
 use quorate_store::core::agent::{Agent, AgentEvent, UNKNOWN, admit_snapshot};
-use quorate_store::core::{Applier, ApplyAnswer, ReadPath, RegionDirectory, keys};
+use quorate_store::core::transacting::Transactions;
+use quorate_store::core::{
+    Applier, ApplyAnswer, ReadPath, RegionDirectory, keys, serving as requests,
+};
 
 use self::serving::{ServingJob, TokenWaiter};
+use self::transactions::Task;
 use self::upkeep::RequestPurpose;
 pub(crate) use self::upkeep::joining;
 use crate::sim::checks::region_hash;
@@ -39,6 +46,10 @@ pub(crate) struct StoreRole {
     reads: ReadPath,
     waiting: BTreeMap<u64, TokenWaiter>,
     jobs: BTreeMap<u64, ServingJob>,
+    transactions: Transactions<u64>,
+    tasks: BTreeMap<u64, Task>,
+    /// A mutant: the last timestamp of a transaction.
+    stamp_before: Option<Tso>,
     next: u64,
     /// Epochs of regions as last seen in this life.
     epochs: BTreeMap<RegionId, Epoch>,
@@ -81,13 +92,20 @@ impl StoreRole {
         let known = ident.is_some();
         let data_id = ident.map_or(id.0, |ident| ident.data_id);
         let directory = Arc::clone(applier.directory());
+        // Placement may be told to live in an older form of the cluster, in which it does not plan.
+        directory.learn_version(KNOWN_VERSION);
         let mut epochs = BTreeMap::new();
         cx.checks.directory(node, &directory, &mut epochs);
         let time = Arc::new(PlacementTime::default());
         let agent = Agent::new(Arc::clone(&directory), Arc::clone(&time), upkeep::options(cx));
+        let reads = ReadPath::new(Arc::clone(&directory), engine.clone());
+        let published = Arc::clone(reads.published());
         let role = Self {
             id,
-            reads: ReadPath::new(Arc::clone(&directory), engine),
+            reads,
+            transactions: Transactions::new(Arc::clone(&directory), engine, published),
+            tasks: BTreeMap::new(),
+            stamp_before: None,
             applier,
             directory,
             waiting: BTreeMap::new(),
@@ -128,7 +146,9 @@ impl StoreRole {
         host: &mut Host<'_>,
     ) -> Result<ApplyOutcome, EngineError> {
         let mut answers = Vec::new();
+        let committed = self::versions::committed(&tasks, host);
         let outcome = self.applier.apply(tasks, &mut answers);
+        self::versions::note(&committed, host)?;
         for answered in answers {
             if let Some(call) = self.proposed.remove(&answered.token.0) {
                 let result = match answered.answer {
@@ -144,6 +164,17 @@ impl StoreRole {
                 host.cx.checks.fail(|| format!("{node} answered {:?} twice", answered.token));
                 continue;
             };
+            if let TokenWaiter::Transaction(task, region) = waiting {
+                let result = match answered.answer {
+                    ApplyAnswer::Done => Ok(()),
+                    ApplyAnswer::Refused(refused) => Err(refused.into()),
+                    ApplyAnswer::Undetermined => {
+                        Err(requests::RequestFailure::Undetermined(region))
+                    }
+                };
+                self.replicated(task, result, host);
+                continue;
+            }
             let result = match answered.answer {
                 ApplyAnswer::Done => Ok(OpOutput::Done),
                 ApplyAnswer::Refused(refused) => Err(OpFailure::Region(refused)),
@@ -155,7 +186,7 @@ impl StoreRole {
                         self.respond(caller, result, host);
                     }
                 }
-                TokenWaiter::Read(_) => {
+                TokenWaiter::Read(_) | TokenWaiter::Transaction(..) => {
                     let node = host.node;
                     host.cx.checks.fail(|| format!("{node} applied a read"));
                 }

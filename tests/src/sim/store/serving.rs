@@ -31,14 +31,21 @@ const PAUSE: Span = (700 * MS, 2_500 * MS);
 /// Who asked.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SimCaller {
-    client: NodeId,
-    call: u64,
+    pub(super) client: NodeId,
+    pub(super) call: u64,
+    /// What a transactional client asks for; it is answered as such clients are.
+    pub(super) kind: Option<RequestKind>,
 }
 
 /// Whoever waits for a token.
 pub(crate) enum TokenWaiter {
-    Write { caller: SimCaller, region: RegionId },
+    Write {
+        caller: SimCaller,
+        region: RegionId,
+    },
     Read(Box<PendingRead>),
+    /// The command of a task.
+    Transaction(u64, RegionId),
 }
 
 /// A read under way.
@@ -48,7 +55,7 @@ pub(crate) struct PendingRead {
     read: serving::ReadRequest,
     /// What its region had when it looked; nothing where that did not serve here then.
     looked_at: Option<KeyRange>,
-    /// Its region was taken in by a neighbour, somewhere, before it came.
+    /// Its region was merged into a neighbour, somewhere, before it came.
     late: bool,
     /// Its group has named an index.
     indexed: bool,
@@ -64,7 +71,7 @@ impl PendingRead {
     fn may_be_answered(&self, host: &mut Host<'_>) {
         let (node, region, key) = (host.node, self.read.region(), self.asked.operation.key());
         if self.late {
-            host.cx.checks.fail(|| format!("{node} is read from {region}, which was taken in"));
+            host.cx.checks.fail(|| format!("{node} is read from {region}, which was merged"));
         }
         if self.looked_at.as_ref().is_none_or(|range| !range.contains(key)) {
             host.cx
@@ -85,6 +92,7 @@ impl PendingRead {
                     pairs.into_iter().map(|pair| (pair.key, pair.value)).collect(),
                 )
             }
+            serving::RequestOutput::Wire(answer) => panic!("a raw read returns {answer:?}"),
         }
     }
 }
@@ -94,10 +102,16 @@ pub(super) enum ServingJob {
     Next(Box<PendingRead>),
     Look(Box<PendingRead>, AdmittedRead),
     Looked(Box<PendingRead>, AdmittedRead, Result<serving::RequestOutput, ReadError>),
+    /// The next step of a task.
+    Transaction(u64),
+    /// A task has waited long enough.
+    Call(u64),
+    /// The command of a task gets to its group at last.
+    Propose(u64, RegionId, bytes::Bytes),
 }
 
 impl StoreRole {
-    fn go_on(&mut self, job: ServingJob, host: &mut Host<'_>) {
+    pub(super) fn go_on(&mut self, job: ServingJob, host: &mut Host<'_>) {
         let number = self.number();
         self.jobs.insert(number, job);
         let services = Concern::Services(host.node);
@@ -121,15 +135,13 @@ impl StoreRole {
 
     /// A client asks.
     pub(crate) fn request(&mut self, client: NodeId, asked: StoreRequest, host: &mut Host<'_>) {
-        let caller = SimCaller { client, call: asked.call };
+        let caller = SimCaller { client, call: asked.call, kind: None };
         let Some((_, request)) = serving::ClientRequest::parse(wire(&asked)) else { return };
         let proposal = match request {
             Ok(serving::ClientRequest::Read(read)) => {
-                let late = host.cx.checks.is_gone(read.region());
-                let (looked_at, indexed) = (None, false);
-                let read = Box::new(PendingRead { caller, asked, read, looked_at, late, indexed });
-                return self.go_on(ServingJob::Next(read), host);
+                return self.begin_read(caller, asked, read, host);
             }
+            Ok(serving::ClientRequest::Transaction(_)) => return,
             Ok(serving::ClientRequest::Write(write)) => {
                 write.propose(&self.directory, self.time_ms(host.now))
             }
@@ -153,7 +165,20 @@ impl StoreRole {
         }
     }
 
-    /// The next step of a read.
+    pub(super) fn begin_read(
+        &mut self,
+        caller: SimCaller,
+        asked: StoreRequest,
+        read: serving::ReadRequest,
+        host: &mut Host<'_>,
+    ) {
+        let late = host.cx.checks.is_gone(read.region());
+        let (looked_at, indexed) = (None, false);
+        let read = Box::new(PendingRead { caller, asked, read, looked_at, late, indexed });
+        self.go_on(ServingJob::Next(read), host);
+    }
+
+    /// The next step of something.
     pub(crate) fn job(&mut self, job: u64, host: &mut Host<'_>) {
         let Some(job) = self.jobs.remove(&job) else { return };
         let (mut read, next) = match job {
@@ -167,8 +192,19 @@ impl StoreRole {
             ServingJob::Look(mut read, pass) => {
                 let region = self.directory.get(pass.region()).and_then(|local| local.region());
                 read.looked_at = region.map(|region| region.range.clone());
-                let found = read.read.look(&self.reads, &pass, Effort::Whole);
+                let found = match host.cx.is(Mutant::ReadUnsettled) {
+                    true => read.read.look(&self.careless_reads(host), &pass, Effort::Whole),
+                    false => read.read.look(&self.reads, &pass, Effort::Whole),
+                };
+                if matches!(found, Err(ReadError::Unsettled)) {
+                    return self.again(pass.region(), ServingJob::Next(read), host);
+                }
                 return self.go_on(ServingJob::Looked(read, pass, found), host);
+            }
+            ServingJob::Transaction(task) => return self.task(task, host),
+            ServingJob::Call(task) => return self.call(task, host),
+            ServingJob::Propose(task, group, command) => {
+                return self.propose_for(task, group, command, host);
             }
             ServingJob::Looked(read, _, found) if host.cx.is(Mutant::UnconfirmedRead) => {
                 (read, ReadStep::Answer(found.map_err(serving::RequestFailure::from)))
@@ -196,6 +232,9 @@ impl StoreRole {
                 host.mail.push(multi_raft::RaftEvent::Read { group, token });
             }
             ReadStep::Stale => host.cx.checks.fail(|| "nobody here reads what is stale".to_owned()),
+            ReadStep::Answer(answer) if let Some(kind) = read.caller.kind => {
+                self.answer(read.caller, kind, answer, host);
+            }
             ReadStep::Answer(Err(serving::RequestFailure::Region(RegionError::Merging(_))))
                 if host.cx.is(Mutant::ServedWhileStopped) =>
             {
@@ -267,13 +306,21 @@ impl StoreRole {
             (TokenWaiter::Read(read), Reply::Refused(refusal)) => {
                 let region = read.read.region();
                 let failure = serving::refused(&self.directory, RequestKind::Get, region, refusal);
-                self.fail(read.caller, failure, host);
+                match read.caller.kind {
+                    Some(kind) => self.answer(read.caller, kind, Err(failure), host),
+                    None => self.fail(read.caller, failure, host),
+                }
             }
             (TokenWaiter::Write { caller, region }, Reply::Refused(refusal)) => {
                 let failure = serving::refused(&self.directory, RequestKind::Put, region, refusal);
                 self.fail(caller, failure, host);
             }
-            (TokenWaiter::Write { .. }, Reply::ReadAt(_)) => {
+            (TokenWaiter::Transaction(task, region), Reply::Refused(refusal)) => {
+                let failure =
+                    serving::refused(&self.directory, RequestKind::Prewrite, region, refusal);
+                self.replicated(task, Err(failure), host);
+            }
+            (TokenWaiter::Write { .. } | TokenWaiter::Transaction(..), Reply::ReadAt(_)) => {
                 let node = host.node;
                 host.cx.checks.fail(|| format!("{node} got a read index for a write"));
             }

@@ -38,6 +38,10 @@ pub(super) enum RequestPurpose {
     Report,
     Region(RegionId),
     SplitIds(RegionId),
+    /// For a task.
+    Timestamp(u64),
+    /// Of a task.
+    Deadlock(u64),
 }
 
 /// What takes seconds in production takes less here.
@@ -49,6 +53,7 @@ pub(super) fn options(cx: &Cx) -> AgentOptions {
         split: cx.settings.split(),
         split_interval: Duration::from_millis(150),
         split_pause: Duration::from_millis(500),
+        collect_interval: Duration::from_millis(200),
         leader_silence: if ignored { Duration::MAX } else { Duration::from_secs(2) },
         ..AgentOptions::default()
     }
@@ -127,6 +132,8 @@ impl StoreRole {
                     });
                 }
             }
+            AgentEffect::Chore(call, chore) => self.chore(call, chore, host),
+            AgentEffect::EndTransactions(locks) => host.cx.leftovers.extend(locks),
             AgentEffect::TransferLeader(group, to) => {
                 host.mail.push(multi_raft::RaftEvent::TransferLeader { group, to });
             }
@@ -163,7 +170,7 @@ impl StoreRole {
         true
     }
 
-    fn ask(&mut self, ask: PdRequest, purpose: RequestPurpose, host: &mut Host<'_>) {
+    pub(super) fn ask(&mut self, ask: PdRequest, purpose: RequestPurpose, host: &mut Host<'_>) {
         let call = self.number();
         self.asked.insert(call, (purpose, host.now));
         let body = Body::Ask { call, ask: Box::new(ask) };
@@ -186,7 +193,7 @@ impl StoreRole {
         for call in late.map(|(call, _)| *call).collect::<Vec<u64>>() {
             if let Some((purpose, _)) = self.asked.remove(&call) {
                 self.placement = host.cx.next_member(self.placement);
-                self.feed(failed(purpose, "no answer"), host);
+                self.fail_to_ask(purpose, "no answer", host);
             }
         }
         for region in std::mem::take(&mut self.changed) {
@@ -239,17 +246,46 @@ impl StoreRole {
                 host.cx.checks.fail(|| format!("{node} may not join: {words}"));
                 return Ok(());
             }
+            (Some(RequestPurpose::Timestamp(task)), PdReply::Timestamp(timestamp)) => {
+                self.stamped(task, Some(timestamp), host);
+                return Ok(());
+            }
+            (Some(RequestPurpose::Deadlock(task)), PdReply::Deadlock(way)) => {
+                self.judged(task, way, host);
+                return Ok(());
+            }
             (Some(purpose), PdReply::NotLeader(hint)) => {
                 self.placement = hint.unwrap_or_else(|| host.cx.next_member(self.placement));
-                failed(purpose, "another member leads")
+                self.fail_to_ask(purpose, "another member leads", host);
+                return Ok(());
             }
-            (Some(purpose), told) => failed(purpose, &format!("{told:?}")),
+            (Some(purpose), told) => {
+                self.fail_to_ask(purpose, &format!("{told:?}"), host);
+                return Ok(());
+            }
         };
         self.feed(event, host);
         Ok(())
     }
 
-    fn ordered(&mut self, orders: StoreOrders, host: &mut Host<'_>) -> AgentEvent {
+    /// A question to placement was not answered.
+    fn fail_to_ask(&mut self, purpose: RequestPurpose, why: &str, host: &mut Host<'_>) {
+        let why = why.to_owned();
+        let event = match purpose {
+            RequestPurpose::Join | RequestPurpose::Report => AgentEvent::Disconnected(why),
+            RequestPurpose::Region(region) => AgentEvent::Region(region, Err(why)),
+            RequestPurpose::SplitIds(region) => AgentEvent::SplitIds(region, Err(why)),
+            RequestPurpose::Timestamp(task) => return self.stamped(task, None, host),
+            // It asks again.
+            RequestPurpose::Deadlock(_) => return,
+        };
+        self.feed(event, host);
+    }
+
+    fn ordered(&mut self, mut orders: StoreOrders, host: &mut Host<'_>) -> AgentEvent {
+        crate::sim::careless::orders(&mut orders, host.cx);
+        let told = &mut host.cx.checks.promises.collected_up_to;
+        *told = orders.safe_points.map_or(0, |points| points.gc).max(*told);
         let steps = orders.orders.iter().filter_map(|order| order.step.as_ref());
         steps.for_each(|step| host.cx.ordered(host.node, step));
         AgentEvent::Orders(self.commit_carelessly(orders, host))
@@ -308,16 +344,6 @@ impl StoreRole {
             self.feed(AgentEvent::Stranger(stranger), host);
         }
         answer
-    }
-}
-
-/// A question to placement that was not answered.
-fn failed(purpose: RequestPurpose, why: &str) -> AgentEvent {
-    let why = why.to_owned();
-    match purpose {
-        RequestPurpose::Join | RequestPurpose::Report => AgentEvent::Disconnected(why),
-        RequestPurpose::Region(region) => AgentEvent::Region(region, Err(why)),
-        RequestPurpose::SplitIds(region) => AgentEvent::SplitIds(region, Err(why)),
     }
 }
 

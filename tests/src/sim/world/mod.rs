@@ -11,6 +11,7 @@ mod packets;
 mod settle;
 mod spoiler;
 mod story;
+mod transactions;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,6 +31,7 @@ use super::messages::SimEvent;
 use super::process::Process;
 use super::settings::SimSettings;
 use super::stamper::Stamper;
+use super::transactor::Transactor;
 
 /// Events after which a world counts as running in circles.
 const MOST_EVENTS: u64 = 20_000_000;
@@ -41,6 +43,7 @@ pub(crate) struct World {
     pub(crate) clients: Vec<SimClient>,
     pub(crate) history: ClientHistory,
     pub(crate) stampers: Vec<Stamper>,
+    pub(crate) transactors: Vec<Transactor>,
     /// Calls of the nemesis to placement.
     pub(crate) calls: u64,
     /// The data id of the store that joins, in the place of a lost one for the most part.
@@ -73,6 +76,12 @@ pub struct SeedOutcome {
     pub broken: Option<String>,
     /// Operations of clients that were answered.
     pub completed: u64,
+    /// Transactions that committed.
+    pub transactions: u64,
+    /// Transactions that gave up since they waited for each other.
+    pub deadlocks: u64,
+    /// Old versions that were removed, over all replicas.
+    pub collected: u64,
     /// Entries applied over all replicas.
     pub applied: u64,
     /// Elections won.
@@ -103,7 +112,7 @@ pub struct SeedOutcome {
 
 impl World {
     pub(crate) fn new(case: Case) -> Self {
-        let print = case.print;
+        let (print, seed) = (case.print, case.seed);
         let cx = Cx::new(case);
         if print {
             println!("{:#?}", cx.settings);
@@ -113,12 +122,18 @@ impl World {
         let clients = clients(&cx.settings);
         let history = ClientHistory::new(|| 0);
         let stampers = stampers(&cx.settings);
+        // The last one only looks after what others have left.
+        let janitor = u64::from(cx.settings.transactors > 0);
+        let transactors = (1..=cx.settings.transactors + janitor)
+            .map(|number| Transactor::new(number, seed, &cx.settings))
+            .collect();
         let mut world = Self {
             cx,
             processes: BTreeMap::new(),
             clients,
             history,
             stampers,
+            transactors,
             calls: 0,
             joining: None,
             arrivals: 0,
@@ -154,6 +169,7 @@ impl World {
         self.story();
         let grown = self.grown_voters();
         self.cx.checks.broken.is_none().then(|| self.check_history());
+        self.cx.checks.broken.is_none().then(|| self.check_transactions());
         // In the end everybody loses power: what was promised is on the disks.
         self.processes.values_mut().for_each(|process| process.crash(&mut self.cx));
         let completed = self.clients.iter().map(|client| client.completed).sum();
@@ -163,6 +179,9 @@ impl World {
             lines: self.cx.trace.lines(),
             broken: checks.broken.clone(),
             completed,
+            transactions: self.transactors.iter().map(Transactor::committed).sum(),
+            deadlocks: self.transactors.iter().map(Transactor::deadlocks).sum(),
+            collected: checks.promises.collected,
             applied: checks.applied,
             elections: checks.elections,
             regions: checks.regions().count() as u64,
@@ -190,6 +209,9 @@ impl World {
         self.compare_leases();
         while let Some(node) = self.cx.ended.pop() {
             self.end(node);
+        }
+        if !self.cx.leftovers.is_empty() {
+            self.end_old_transactions();
         }
         if let Err((node, error)) = happened {
             match error {
@@ -252,6 +274,10 @@ impl World {
                 self.stampers[*client as usize - 1].wake(*call, &mut self.cx);
                 return Ok(());
             }
+            SimEvent::Transactor { client, call } => {
+                self.transactors[*client as usize - 1].wake(*call, &mut self.cx);
+                return Ok(());
+            }
             SimEvent::Nemesis => {
                 self.nemesis();
                 return Ok(());
@@ -304,6 +330,7 @@ impl World {
             | SimEvent::Start(_)
             | SimEvent::Client { .. }
             | SimEvent::Stamp { .. }
+            | SimEvent::Transactor { .. }
             | SimEvent::Nemesis
             | SimEvent::Move
             | SimEvent::Merge

@@ -13,6 +13,7 @@ use crate::sim::client::CLIENTS;
 use crate::sim::messages::{Body, OpFailure, Packet, PdReply, SimEvent};
 use crate::sim::placement::Asked;
 use crate::sim::stamper::STAMPERS;
+use crate::sim::transactor::TRANSACTORS;
 
 impl World {
     pub(super) fn packet(&mut self, event: SimEvent) -> Result<(), (NodeId, EngineError)> {
@@ -32,6 +33,8 @@ impl World {
                 | Body::Piece(_)
                 | Body::Request(_)
                 | Body::Response { .. }
+                | Body::Asked { .. }
+                | Body::Answered { .. }
                 | Body::Ask { .. } => {}
             }
             return Ok(());
@@ -69,7 +72,12 @@ impl World {
                 let told = process.with_role(cx, |role, host| role.told(call, told, host));
                 told.map_err(|error| (to, error))?;
             }
-            Body::Response { .. } => {}
+            Body::Asked { call, asked } => process.with_role(cx, |role, host| {
+                if let Some(store) = role.store_mut() {
+                    store.asked(from, call, *asked, host);
+                }
+            }),
+            Body::Response { .. } | Body::Answered { .. } => {}
         }
         Ok(())
     }
@@ -92,6 +100,15 @@ impl World {
 
     fn deliver_to_client(&mut self, packet: Packet) {
         let Packet { from, to, body, .. } = packet;
+        if to.0 > TRANSACTORS {
+            let client = &mut self.transactors[(to.0 - TRANSACTORS) as usize - 1];
+            match body {
+                Body::Told { call, told } => client.told(call, told, &mut self.cx),
+                Body::Answered { call, answer } => client.answered(call, answer, &mut self.cx),
+                other => panic!("a transactional client gets {other:?}"),
+            }
+            return;
+        }
         if to.0 > STAMPERS {
             if let Body::Told { call, told } = body
                 && let Some(stamper) = self.stampers.get_mut((to.0 - STAMPERS) as usize - 1)
@@ -108,6 +125,8 @@ impl World {
             | Body::Beat(_)
             | Body::Piece(_)
             | Body::Request(_)
+            | Body::Asked { .. }
+            | Body::Answered { .. }
             | Body::Ask { .. } => {}
         }
     }
@@ -135,7 +154,11 @@ impl World {
                 let body = Body::Told { call, told: PdReply::NotLeader(None) };
                 self.cx.send(to, from, LinkLane::Services, body);
             }
-            Body::Response { .. } | Body::Told { .. } => {}
+            Body::Asked { call, .. } => {
+                let body = Body::Answered { call, answer: None };
+                self.cx.send(to, from, LinkLane::Services, body);
+            }
+            Body::Response { .. } | Body::Answered { .. } | Body::Told { .. } => {}
         }
     }
 }

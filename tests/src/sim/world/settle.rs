@@ -196,10 +196,12 @@ fn leftovers(process: &Process, store: &StoreRole) -> Option<String> {
 
 fn count_keys(disk: &MemoryEngine, range: &KeyRange) -> u64 {
     let mut count = 0;
-    let scanned = disk.scan(Cf::Data, &range.start, &range.end, Direction::Forward, &mut |_, _| {
-        count += 1;
-        ControlFlow::Continue(())
-    });
-    assert!(scanned.is_ok(), "the disk of a running process can be read");
+    for (cf, range) in Cf::region(&range.start, &range.end) {
+        let scanned = disk.scan(cf, &range.start, &range.end, Direction::Forward, &mut |_, _| {
+            count += 1;
+            ControlFlow::Continue(())
+        });
+        assert!(scanned.is_ok(), "the disk of a running process can be read");
+    }
     count
 }

@@ -134,13 +134,13 @@ impl World {
         }
     }
 
-    /// Orders what placement may have ordered before: that a region is taken in at the epoch that it was
+    /// Orders what placement may have ordered before: that a region is merged at the epoch that it was
     /// stopped for.
     pub(super) fn order_late(&mut self, source: RegionId) {
         let Some((_, local)) = self.local_at_leader(source) else { return };
         let Some((region, merging)) = local.merging() else { return };
         let Some(leader) = self.leader_of(merging.target) else { return };
-        // Nobody may be taken in before all have its log.
+        // Nobody may be merged before all have its log.
         if local.view().lowest_match() < merging.frozen {
             return;
         }

@@ -17,6 +17,9 @@ impl World {
         for stamper in &mut self.stampers {
             stamper.ask(&mut self.cx);
         }
+        for client in 1..=self.transactors.len() as u64 {
+            self.cx.after(1_000 * MS, SimEvent::Transactor { client, call: 0 });
+        }
         if !self.until(30_000 * MS, "a first write of each client", |world| {
             let mut roaming = world.clients.iter().filter(|client| client.roams());
             roaming.all(|client| client.written > 0 || client.completed > 20)
@@ -57,6 +60,7 @@ impl World {
         if !self.until(10_000 * MS, "the end of all operations", World::is_idle) {
             return;
         }
+        self.end_transactions();
         let settings = self.cx.settings.clone();
         let gets = (0..settings.keys).map(|number| ClientOp::Get { key: settings.key(number) });
         self.run_errands(gets);

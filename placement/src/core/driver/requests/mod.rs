@@ -4,12 +4,15 @@
 //! Most requests are the messages themselves. Each is a [`LeaderRequest`](super::LeaderRequest),
 //! and all that there is to it stands here; a service of the shell only hands it in.
 
+pub mod borders;
 mod convert;
+mod deadlocks;
 mod explain;
 pub mod group;
 mod people;
 pub mod regions;
 pub mod routes;
+mod safe_points;
 pub mod stores;
 pub mod time;
 
@@ -39,6 +42,11 @@ impl Leading<'_> {
     /// The cluster's id.
     fn cluster_id(&self) -> u64 {
         self.state.cluster().map_or(0, |cluster| cluster.id)
+    }
+
+    /// Placement's clock, which no timestamp that was given is ahead of.
+    pub(super) fn clock_ms(&mut self) -> u64 {
+        self.oracle.clock_ms(self.at)
     }
 
     /// Refuses a request for another cluster; 0 is for any.

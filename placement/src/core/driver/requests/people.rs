@@ -23,6 +23,7 @@ impl LeaderRequest for wire::StatusRequest {
     type Answer = wire::StatusResponse;
 
     fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
+        let collection = Some(led.collection());
         let (leader, state, now) = (&*led.leader, led.state, led.at.now);
         let millis = |span: Duration| u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
         let stores = state.stores().values().map(|store| wire::StoreStatus {
@@ -59,6 +60,7 @@ impl LeaderRequest for wire::StatusRequest {
             missing_stores: state.missing_stores(),
             operations_per_second: counts.operations_per_second,
             stopped: counts.stopped,
+            collection,
         }))
     }
 }

@@ -5,10 +5,11 @@ use std::sync::Arc;
 
 use prost::Message as _;
 use quorate_proto::limits::MAX_ANSWER_BYTES;
-use quorate_proto::wire::pdpb;
+use quorate_proto::wire::{keyspacepb, pdpb};
 use quorate_proto::{KeyRange, StoreId};
 
 use super::EvaluationResult;
+use super::borders::{ByKey, Lookup};
 use super::convert;
 use crate::core::driver::refusal::wrong_cluster;
 use crate::core::driver::{
@@ -21,8 +22,14 @@ use crate::core::tree::{RegionStatus, first_hole};
 const MAX_SCANNED: usize = 16_384;
 /// Most ranges of one batched scan.
 const MAX_RANGES: usize = 1_024;
+/// The keyspace that clients of API V2 use where they are told no other.
+const KEYSPACE: &str = "DEFAULT";
 
-fn error(state: &ClusterState, kind: pdpb::ErrorType, message: String) -> pdpb::ResponseHeader {
+pub(super) fn error(
+    state: &ClusterState,
+    kind: pdpb::ErrorType,
+    message: String,
+) -> pdpb::ResponseHeader {
     let error = Some(pdpb::Error { r#type: kind.into(), message });
     pdpb::ResponseHeader { error, ..header(state) }
 }
@@ -97,17 +104,14 @@ impl Leading<'_> {
         let found = found.filter(|_| refused.is_none()).map(Arc::as_ref);
         Ok(Evaluation::Answer(convert::found(refused.or_else(|| self.header()), found)))
     }
-
-    fn scan(&self, range: &KeyRange, limit: usize) -> Vec<Arc<RegionStatus>> {
-        self.leader.tree().overlapping(range).take(limit).map(Arc::clone).collect()
-    }
 }
 
-impl LeaderRequest for pdpb::GetRegionRequest {
+impl LeaderRequest for Lookup<pdpb::GetRegionRequest> {
     type Answer = pdpb::GetRegionResponse;
 
     fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
-        led.region(self.header.as_ref(), led.leader.tree().find(&self.region_key))
+        let found = self.find(led.leader.tree());
+        led.region(self.request.header.as_ref(), found.as_ref())
     }
 }
 
@@ -115,19 +119,31 @@ impl LeaderRequest for pdpb::GetRegionRequest {
 #[derive(Clone, Debug)]
 pub struct Previous(pub pdpb::GetRegionRequest);
 
-impl LeaderRequest for Previous {
-    type Answer = pdpb::GetRegionResponse;
-
-    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
-        led.region(self.0.header.as_ref(), led.leader.tree().before(&self.0.region_key))
+impl ByKey for Previous {
+    fn key(&self) -> &[u8] {
+        self.0.key()
     }
 }
 
-impl LeaderRequest for pdpb::GetRegionByIdRequest {
+impl LeaderRequest for Lookup<Previous> {
     type Answer = pdpb::GetRegionResponse;
 
     fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
-        led.region(self.header.as_ref(), led.leader.tree().get(self.region_id.into()))
+        let (tree, Previous(request)) = (led.leader.tree(), &self.request);
+        let before = |info: &&Arc<RegionStatus>| tree.before(&info.region.range.start);
+        let nearest = tree.before(&request.region_key);
+        // The caller knows nothing of those between that hold none of its keys.
+        let seen = std::iter::successors(nearest, before).find_map(|info| self.seen(info));
+        led.region(request.header.as_ref(), seen.as_ref())
+    }
+}
+
+impl LeaderRequest for Lookup<pdpb::GetRegionByIdRequest> {
+    type Answer = pdpb::GetRegionResponse;
+
+    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
+        let found = led.leader.tree().get(self.request.region_id.into());
+        led.region(self.request.header.as_ref(), found.and_then(|info| self.seen(info)).as_ref())
     }
 }
 
@@ -178,40 +194,42 @@ fn limit(asked: i32) -> usize {
     usize::try_from(asked).ok().filter(|limit| *limit > 0).unwrap_or(MAX_SCANNED).min(MAX_SCANNED)
 }
 
-impl LeaderRequest for pdpb::ScanRegionsRequest {
+impl LeaderRequest for Lookup<pdpb::ScanRegionsRequest> {
     type Answer = FoundRegions;
 
     fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
-        if let Some(header) = led.refuse_regions(self.header.as_ref()) {
+        let asked = &self.request;
+        if let Some(header) = led.refuse_regions(asked.header.as_ref()) {
             return Ok(Evaluation::Answer(FoundRegions {
                 header: Some(header),
                 regions: Vec::new(),
             }));
         }
-        let range = KeyRange::new(self.start_key.clone(), self.end_key.clone());
-        let regions = led.scan(&range, limit(self.limit));
+        let range = KeyRange::new(asked.start_key.clone(), asked.end_key.clone());
+        let regions = self.scan(led.leader.tree(), &range, limit(asked.limit));
         Ok(Evaluation::Answer(FoundRegions { header: led.header(), regions }))
     }
 }
 
-impl LeaderRequest for pdpb::BatchScanRegionsRequest {
+impl LeaderRequest for Lookup<pdpb::BatchScanRegionsRequest> {
     type Answer = FoundRegions;
 
     fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
-        let asked = self.ranges.len();
+        let request = &self.request;
+        let asked = request.ranges.len();
         if asked > MAX_RANGES {
             let words = format!("a scan names at most {MAX_RANGES} ranges, not {asked}");
             return Err(PlacementRefusal::new(RefusalKind::InvalidArgument, words));
         }
-        let (limit, mut hole) = (limit(self.limit), None);
+        let (limit, mut hole) = (limit(request.limit), None);
         let mut regions: Vec<Arc<RegionStatus>> = Vec::new();
-        for range in &self.ranges {
+        for range in &request.ranges {
             let left = limit - regions.len();
             if left == 0 {
                 break;
             }
             let range = KeyRange::new(range.start_key.clone(), range.end_key.clone());
-            let within = led.scan(&range, left);
+            let within = self.scan(led.leader.tree(), &range, left);
             if within.len() < left {
                 hole = hole.or_else(|| first_hole(&range, &within));
             }
@@ -222,8 +240,8 @@ impl LeaderRequest for pdpb::BatchScanRegionsRequest {
                 }
             }
         }
-        let mut refused = led.refuse_regions(self.header.as_ref());
-        if let (true, Some(key)) = (self.contain_all_key_range && refused.is_none(), hole) {
+        let mut refused = led.refuse_regions(request.header.as_ref());
+        if let (true, Some(key)) = (request.contain_all_key_range && refused.is_none(), hole) {
             let key = quorate_proto::key::display(&key);
             let words = format!("no region is known that holds the key {key}; try again");
             refused = Some(error(led.state, pdpb::ErrorType::RegionNotFound, words));
@@ -271,5 +289,34 @@ impl LeaderRequest for pdpb::GetAllStoresRequest {
         let stores = led.state.stores().values().filter(wanted);
         let stores = stores.map(|store| convert::store(store)).collect();
         Ok(Evaluation::Answer(Self::Answer { header: led.header(), stores }))
+    }
+}
+
+/// How many regions there are.
+#[derive(Clone, Copy, Debug)]
+pub struct CountRegions;
+
+impl LeaderRequest for CountRegions {
+    type Answer = usize;
+
+    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
+        Ok(Evaluation::Answer(led.leader.tree().len()))
+    }
+}
+
+/// There is one keyspace, which every cluster of TiKV has.
+impl LeaderRequest for keyspacepb::LoadKeyspaceRequest {
+    type Answer = keyspacepb::LoadKeyspaceResponse;
+
+    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
+        let is_known = self.name == KEYSPACE;
+        let refused = led.refuse(self.header.as_ref()).or_else(|| {
+            let words = format!("there is no keyspace {:?}, only {KEYSPACE:?}", self.name);
+            (!is_known).then(|| error(led.state, pdpb::ErrorType::Unknown, words))
+        });
+        let state = keyspacepb::KeyspaceState::Enabled.into();
+        let keyspace = keyspacepb::KeyspaceMeta { id: 0, name: KEYSPACE.to_owned(), state };
+        let keyspace = refused.is_none().then_some(keyspace);
+        Ok(Evaluation::Answer(Self::Answer { header: refused.or_else(|| led.header()), keyspace }))
     }
 }

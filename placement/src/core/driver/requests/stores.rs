@@ -167,7 +167,8 @@ impl LeaderRequest for Heartbeat {
             led.activate(store);
         }
         let time_ms = led.oracle.clock_ms(led.at);
-        let mut orders = wire::StoreOrders { sequence, time_ms, ..led.orders(store) };
+        let safe_points = led.told_safe_points();
+        let mut orders = wire::StoreOrders { sequence, time_ms, safe_points, ..led.orders(store) };
         let generation = led.state.stores_generation() + 1;
         if let Some(stream) = led.streams.get_mut(&store).filter(|it| it.stores != generation) {
             stream.stores = generation;

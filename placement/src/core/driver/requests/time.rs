@@ -1,10 +1,9 @@
-//! Timestamps, and the point below which old versions may be collected.
+//! Timestamps.
 
 use std::time::Duration;
 
 use quorate_proto::wire::pdpb;
 
-use crate::core::command::Command;
 use crate::core::driver::{Evaluation, LeaderRequest, Leading, PlacementRefusal, RefusalKind};
 use crate::core::oracle::{GrantedTimestamp, NoTimestamp};
 
@@ -22,6 +21,7 @@ impl LeaderRequest for Timestamps {
         &mut self,
         led: &mut Leading<'_>,
     ) -> Result<Evaluation<Self::Answer>, PlacementRefusal> {
+        led.leader.gave_timestamps = true;
         let given = self.0.iter().map(|count| led.oracle.allocate(*count, led.at));
         match given.collect::<Result<_, _>>() {
             Ok(timestamps) => Ok(Evaluation::Answer(timestamps)),
@@ -38,43 +38,29 @@ impl LeaderRequest for Timestamps {
     }
 }
 
-impl LeaderRequest for pdpb::UpdateGcSafePointRequest {
-    type Answer = pdpb::UpdateGcSafePointResponse;
-
-    fn answer(
-        &mut self,
-        led: &mut Leading<'_>,
-    ) -> Result<Evaluation<Self::Answer>, PlacementRefusal> {
-        let new_safe_point = led.state.counters().safe_point;
-        if let Some(header) = led.refuse(self.header.as_ref()) {
-            let (header, new_safe_point) = (Some(header), 0);
-            return Ok(Evaluation::Answer(Self::Answer { header, new_safe_point }));
+impl From<GrantedTimestamp> for pdpb::Timestamp {
+    fn from(timestamp: GrantedTimestamp) -> Self {
+        Self {
+            physical: i64::try_from(timestamp.physical_ms).unwrap_or(i64::MAX),
+            logical: i64::try_from(timestamp.logical).unwrap_or(i64::MAX),
         }
-        if self.safe_point > new_safe_point {
-            return Ok(Evaluation::Propose(Command::RaiseSafePoint(self.safe_point)));
-        }
-        Ok(Evaluation::Answer(Self::Answer { header: led.header(), new_safe_point }))
     }
 }
 
-impl LeaderRequest for pdpb::GetGcStateRequest {
-    type Answer = pdpb::GetGcStateResponse;
+/// One clock gives all timestamps, so the least of all clocks is its next one.
+impl LeaderRequest for pdpb::GetMinTsRequest {
+    type Answer = pdpb::GetMinTsResponse;
 
     fn answer(
         &mut self,
         led: &mut Leading<'_>,
     ) -> Result<Evaluation<Self::Answer>, PlacementRefusal> {
         if let Some(header) = led.refuse(self.header.as_ref()) {
-            let (header, gc_state) = (Some(header), None);
-            return Ok(Evaluation::Answer(Self::Answer { header, gc_state }));
+            return Ok(Evaluation::Answer(Self::Answer { header: Some(header), timestamp: None }));
         }
-        let safe_point = led.state.counters().safe_point;
-        let gc_state = Some(pdpb::GcState {
-            keyspace_scope: self.keyspace_scope,
-            is_keyspace_level_gc: false,
-            txn_safe_point: safe_point,
-            gc_safe_point: safe_point,
-        });
-        Ok(Evaluation::Answer(Self::Answer { header: led.header(), gc_state }))
+        let header = led.header();
+        let given = Timestamps(vec![1]).answer(led)?;
+        Ok(given
+            .map(|given| Self::Answer { header, timestamp: given.first().map(|it| (*it).into()) }))
     }
 }

@@ -1,0 +1,320 @@
+//! Tellers and auditors, on a thread and connections of their own: what the demo waits for does not slow
+//! them down.
+//!
+//! Each teller counts its transfers under a key of its own, in the same transaction. So a transfer that was
+//! acknowledged and is gone shows, although the sum would not.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use quorate_client::{Client, ClientOptions, Transaction, TxnError, TxnResult};
+use quorate_proto::key;
+use rand::rngs::SmallRng;
+use rand::{Rng as _, SeedableRng as _};
+use tokio::task::JoinSet;
+
+use crate::exit::{CliFailure, CliResult};
+use crate::load::{PAUSE, WriteTimeline};
+use crate::output;
+
+/// What every account begins with.
+pub(super) const DEPOSIT: u64 = 1_000;
+/// Tasks that transfer.
+pub(super) const TELLERS: usize = 12;
+/// Tasks that add up.
+pub(super) const AUDITORS: u64 = 2;
+/// The most that is transferred at once.
+const MOST: u64 = 100;
+/// Where accounts begin, and end.
+const ACCOUNTS: (&str, &str) = ("account/", "account0");
+
+/// What came of it.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Report {
+    /// Transfers that were acknowledged.
+    pub(super) transfers: u64,
+    /// Of those: gone in the end.
+    pub(super) lost: u64,
+    /// Sums that were taken.
+    pub(super) audits: u64,
+    /// Those that were not what they should be, in words.
+    pub(super) wrong: Vec<String>,
+    /// Transfers of which nobody can say whether they were made.
+    pub(super) undetermined: u64,
+    /// What else failed, and how often.
+    pub(super) failures: BTreeMap<String, u64>,
+    /// Median time of a transfer, with all its attempts.
+    pub(super) p50: Duration,
+    /// Time of 99 of 100.
+    pub(super) p99: Duration,
+}
+
+struct Shared {
+    stop: AtomicBool,
+    origin: Instant,
+    accounts: Vec<Bytes>,
+    /// Acknowledged transfers of each teller, and those that may have been made as well.
+    tellers: Vec<(AtomicU64, AtomicU64)>,
+    audits: AtomicU64,
+    wrong: Mutex<Vec<String>>,
+    failures: Mutex<BTreeMap<String, u64>>,
+    timeline: Mutex<WriteTimeline>,
+}
+
+/// A bank that works. Dropped without [`Office::close`], it ends without a judgement.
+pub(super) struct Office {
+    shared: Arc<Shared>,
+    thread: Option<JoinHandle<CliResult<Report>>>,
+}
+
+impl Office {
+    /// Opens accounts of these names, and begins.
+    ///
+    /// # Errors
+    /// The thread cannot be started.
+    pub(super) fn open(placement: Vec<String>, names: &[Bytes]) -> CliResult<Self> {
+        let account = |name: &Bytes| [ACCOUNTS.0.as_bytes(), name].concat().into();
+        let shared = Arc::new(Shared {
+            stop: AtomicBool::new(false),
+            origin: Instant::now(),
+            accounts: names.iter().map(account).collect(),
+            tellers: (0..TELLERS).map(|_| Default::default()).collect(),
+            audits: AtomicU64::new(0),
+            wrong: Mutex::default(),
+            failures: Mutex::default(),
+            timeline: Mutex::new(WriteTimeline::new(TELLERS)),
+        });
+        let work = Arc::clone(&shared);
+        let thread = std::thread::Builder::new()
+            .name("bank".to_owned())
+            .spawn(move || {
+                let runtime = tokio::runtime::Builder::new_current_thread()
+                    .enable_all()
+                    .build()
+                    .map_err(|error| CliFailure::error(format!("the bank cannot work: {error}")))?;
+                runtime.block_on(run(work, placement))
+            })
+            .map_err(|error| CliFailure::error(format!("the bank cannot be started: {error}")))?;
+        Ok(Self { shared, thread: Some(thread) })
+    }
+
+    /// Keys of all accounts, in order.
+    pub(super) fn accounts(&self) -> &[Bytes] {
+        &self.shared.accounts
+    }
+
+    /// Acknowledged transfers of each teller.
+    pub(super) fn transfers(&self) -> Vec<u64> {
+        self.shared.tellers.iter().map(|(made, _)| made.load(Ordering::Relaxed)).collect()
+    }
+
+    /// One line of how it goes.
+    pub(super) fn line(&self) -> String {
+        let now = self.shared.origin.elapsed();
+        let second = now.saturating_sub(Duration::from_secs(1));
+        let figures = self.shared.timeline.lock().figures(second, now);
+        format!(
+            "{} transfers/s, p99 {}, {} sums taken, {} wrong",
+            output::count(figures.rate),
+            output::time(figures.p99),
+            self.shared.audits.load(Ordering::Relaxed),
+            self.shared.wrong.lock().len()
+        )
+    }
+
+    /// Fails where the bank has ended on its own, with the reason.
+    ///
+    /// # Errors
+    /// It has.
+    pub(super) fn still_open(&self) -> CliResult {
+        if self.thread.as_ref().is_some_and(|thread| !thread.is_finished()) {
+            return Ok(());
+        }
+        let failures = self.shared.failures.lock();
+        let words: Vec<&str> = failures.keys().map(String::as_str).collect();
+        Err(CliFailure::error(format!("the bank has ended on its own: {}", words.join("; "))))
+    }
+
+    /// Ends it, and looks at what is left.
+    ///
+    /// # Errors
+    /// That is not known until `deadline`.
+    pub(super) async fn close(mut self, deadline: Instant) -> CliResult<Report> {
+        self.shared.stop.store(true, Ordering::Relaxed);
+        while self.thread.as_ref().is_some_and(|thread| !thread.is_finished()) {
+            if Instant::now() >= deadline {
+                return Err(CliFailure::error(
+                    "not done in time: the bank closes its books (allow more with --limit SECONDS)",
+                ));
+            }
+            tokio::time::sleep(PAUSE).await;
+        }
+        match self.thread.take().map(JoinHandle::join) {
+            Some(Ok(report)) => report,
+            Some(Err(_)) | None => Err(CliFailure::error("the bank ended on its own".to_owned())),
+        }
+    }
+}
+
+impl Drop for Office {
+    fn drop(&mut self) {
+        self.shared.stop.store(true, Ordering::Relaxed);
+    }
+}
+
+impl Shared {
+    fn stopped(&self) -> bool {
+        self.stop.load(Ordering::Relaxed)
+    }
+
+    fn failed(&self, error: &TxnError) {
+        let kind = match error {
+            TxnError::Conflict { .. } => "still a conflict after many attempts".to_owned(),
+            TxnError::Blocked { .. } => "blocked by a transaction that did not end".to_owned(),
+            TxnError::RolledBack { .. } => "rolled back by others again and again".to_owned(),
+            other => other.to_string(),
+        };
+        *self.failures.lock().entry(kind).or_default() += 1;
+    }
+}
+
+async fn run(shared: Arc<Shared>, placement: Vec<String>) -> CliResult<Report> {
+    let client = Client::connect(&placement, ClientOptions::default()).await?;
+    let accounts = &shared.accounts;
+    let opened = client.transaction(|txn| async move {
+        accounts.iter().try_for_each(|account| txn.put(account.clone(), DEPOSIT.to_string()))
+    });
+    if let Err(error) = opened.await {
+        shared.failed(&error);
+        return Err(error.into());
+    }
+    let mut tasks = JoinSet::new();
+    for teller in 0..TELLERS {
+        tasks.spawn(transfer(Arc::clone(&shared), client.clone(), teller));
+    }
+    for _ in 0..AUDITORS {
+        tasks.spawn(audit(Arc::clone(&shared), client.clone()));
+    }
+    while tasks.join_next().await.is_some() {}
+    judge(&shared, &client).await
+}
+
+/// Moves money for as long as the bank is open.
+async fn transfer(shared: Arc<Shared>, client: Client, teller: usize) {
+    let mut random = SmallRng::seed_from_u64(teller as u64);
+    let (made, maybe) = &shared.tellers[teller];
+    while !shared.stopped() {
+        let from = random.random_range(0..shared.accounts.len());
+        let to = (from + random.random_range(1..shared.accounts.len())) % shared.accounts.len();
+        let (from, to) = (&shared.accounts[from], &shared.accounts[to]);
+        let amount = random.random_range(1..=MOST);
+        let begun = Instant::now();
+        let done = client.transaction(|txn| async move {
+            let (had, has) = (number(&txn, from).await?, number(&txn, to).await?);
+            // Nobody is let overdraw.
+            let amount = amount.min(had);
+            txn.put(from.clone(), (had - amount).to_string())?;
+            txn.put(to.clone(), (has + amount).to_string())?;
+            let count = number(&txn, &counter(teller)).await?;
+            txn.put(counter(teller), (count + 1).to_string())
+        });
+        match done.await {
+            Ok(()) => {
+                made.fetch_add(1, Ordering::Relaxed);
+                let at = shared.origin.elapsed();
+                shared.timeline.lock().record(teller as u16, at, begun.elapsed());
+            }
+            Err(error) => {
+                if error.is_undetermined() {
+                    maybe.fetch_add(1, Ordering::Relaxed);
+                } else {
+                    shared.failed(&error);
+                }
+            }
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+}
+
+fn counter(teller: usize) -> Bytes {
+    format!("teller/{teller}").into()
+}
+
+/// What a key holds; 0 for nothing.
+async fn number(txn: &Transaction, at: &Bytes) -> TxnResult<u64> {
+    let Some(value) = txn.get(at.clone()).await? else { return Ok(0) };
+    let text = str::from_utf8(&value).ok().and_then(|text| text.parse().ok());
+    text.ok_or_else(|| {
+        let (at, value) = (key::display(at), key::display(&value));
+        TxnError::stop(format!("{at} holds {value}, which nobody wrote"))
+    })
+}
+
+/// Adds up for as long as the bank is open.
+async fn audit(shared: Arc<Shared>, client: Client) {
+    while !shared.stopped() {
+        sum(&shared, &client).await;
+        tokio::time::sleep(PAUSE).await;
+    }
+}
+
+/// Adds up once. True where that could be done.
+async fn sum(shared: &Shared, client: &Client) -> bool {
+    let read = async {
+        let txn = client.begin().await?;
+        let found = txn.scan(ACCOUNTS.0, ACCOUNTS.1, usize::MAX).await?;
+        Ok((txn.start(), found))
+    };
+    match read.await {
+        Ok((at, found)) => {
+            shared.audits.fetch_add(1, Ordering::Relaxed);
+            let value = |value: &Bytes| str::from_utf8(value).ok()?.parse::<u64>().ok();
+            let sum: Option<u64> = found.iter().map(|(_, held)| value(held)).sum();
+            let expected = shared.accounts.len() as u64 * DEPOSIT;
+            if sum != Some(expected) || found.len() != shared.accounts.len() {
+                let sum = sum.map_or("no number".to_owned(), |sum| sum.to_string());
+                shared.wrong.lock().push(format!(
+                    "at {} the {} accounts held {sum}, not {expected}",
+                    at.as_u64(),
+                    found.len()
+                ));
+            }
+            true
+        }
+        Err(error) => {
+            shared.failed(&error);
+            false
+        }
+    }
+}
+
+/// Compares the books with what was acknowledged.
+async fn judge(shared: &Shared, client: &Client) -> CliResult<Report> {
+    if !sum(shared, client).await {
+        return Err(CliFailure::error("the last sum cannot be taken".to_owned()));
+    }
+    let mut report = Report::default();
+    let txn = client.begin().await?;
+    for (teller, (made, maybe)) in shared.tellers.iter().enumerate() {
+        let (made, maybe) = (made.load(Ordering::Relaxed), maybe.load(Ordering::Relaxed));
+        let counted = number(&txn, &counter(teller)).await?;
+        report.transfers += made;
+        report.undetermined += maybe;
+        report.lost += made.saturating_sub(counted);
+        if counted > made + maybe {
+            let words = format!("teller {teller} made {made} transfers, and {counted} are counted");
+            shared.wrong.lock().push(words);
+        }
+    }
+    let figures = shared.timeline.lock().figures(Duration::ZERO, shared.origin.elapsed());
+    (report.p50, report.p99) = (figures.p50, figures.p99);
+    report.audits = shared.audits.load(Ordering::Relaxed);
+    report.wrong = shared.wrong.lock().clone();
+    report.failures = shared.failures.lock().clone();
+    Ok(report)
+}

@@ -1,0 +1,159 @@
+//! `quorate txn`: what transactions have committed under a key, and what they hold at the moment.
+
+use std::time::SystemTime;
+
+use quorate_client::{Client, KeyVersion, Timestamp, TxnError, TxnLock};
+use quorate_proto::wire::placement::LockWait;
+use serde_json::{Value, json};
+
+use crate::cluster::find::ConnectArgs;
+use crate::exit::{CliFailure, CliResult, Code};
+use crate::kv::written;
+use crate::output::{self, Table};
+
+/// Looks at transactions.
+#[derive(Clone, Debug, clap::Subcommand)]
+pub(crate) enum Txn {
+    /// A key's lock, who waits for it, and its values back to its last deletion or the safe point, the newest first; exit code 1 with neither lock nor value
+    Show {
+        /// UTF-8, with \xNN for other bytes
+        #[arg(allow_negative_numbers = true)]
+        key: String,
+        /// Most values
+        #[arg(long, value_name = "COUNT", default_value_t = 20, value_parser = clap::builder::RangedU64ValueParser::<usize>::new().range(1..))]
+        limit: usize,
+        #[command(flatten)]
+        options: Options,
+    },
+    /// Keys that transactions hold, for how long, and which other transactions wait for them
+    Locks {
+        /// First key; empty or absent: from the first key there is
+        #[arg(allow_negative_numbers = true)]
+        start: Option<String>,
+        /// First key beyond; empty or absent: to the last key there is
+        #[arg(allow_negative_numbers = true)]
+        end: Option<String>,
+        /// Most keys
+        #[arg(long, value_name = "COUNT", default_value_t = 100)]
+        limit: usize,
+        #[command(flatten)]
+        options: Options,
+    },
+}
+
+/// What both take.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct Options {
+    #[command(flatten)]
+    shape: output::OutputArgs,
+    #[command(flatten)]
+    connection: ConnectArgs,
+}
+
+impl From<TxnError> for CliFailure {
+    fn from(error: TxnError) -> Self {
+        match error {
+            TxnError::Failed(error) => error.into(),
+            other => Self::error(other.to_string()),
+        }
+    }
+}
+
+/// Runs the command.
+///
+/// # Errors
+/// Bad input, a key without anything, or nobody answers.
+pub(crate) async fn run(command: Txn) -> CliResult {
+    match command {
+        Txn::Show { key: text, limit, options } => {
+            let key = written(&text, "key")?;
+            let client = options.connection.client().await?;
+            let versions = client.key_versions(key.clone(), limit).await?;
+            let behind = [key.as_ref(), &[0]].concat();
+            let locks = client.txn_locks(key, behind, 1).await?;
+            let waits = waits(&client, &locks).await?;
+            if versions.is_empty() && locks.is_empty() {
+                let words = format!(
+                    "no transaction has left a value under {text}; `quorate kv get` reads what was \
+                     written without one"
+                );
+                return Err(CliFailure { code: Code::Error, words });
+            }
+            output::emit(&history(&locks, &waits, &versions).render(options.shape.format()))
+        }
+        Txn::Locks { start, end, limit, options } => {
+            let start = written(start.as_deref().unwrap_or(""), "start")?;
+            let end = written(end.as_deref().unwrap_or(""), "end")?;
+            let client = options.connection.client().await?;
+            let locks = client.txn_locks(start, end, limit).await?;
+            if locks.is_empty() {
+                output::note("no transaction holds a key");
+            }
+            let waits = waits(&client, &locks).await?;
+            output::emit(&held(&locks, &waits, SystemTime::now()).render(options.shape.format()))
+        }
+    }
+}
+
+/// Who waits for these locks.
+async fn waits(client: &Client, locks: &[TxnLock]) -> CliResult<Vec<LockWait>> {
+    if locks.is_empty() { Ok(Vec::new()) } else { Ok(client.placement().lock_waits().await?) }
+}
+
+/// Those of them that wait for `lock`.
+fn waiters<'a>(waits: &'a [LockWait], lock: &'a TxnLock) -> impl Iterator<Item = Timestamp> + 'a {
+    let theirs =
+        waits.iter().filter(|wait| wait.key == lock.key && wait.holder == lock.start.as_u64());
+    theirs.map(|wait| Timestamp::from_u64(wait.waiter))
+}
+
+/// Timestamps are shown as they are written everywhere else, and as a person reads them.
+fn moment(at: Timestamp) -> Value {
+    json!(output::moment(at.physical_ms))
+}
+
+fn history(locks: &[TxnLock], waits: &[LockWait], versions: &[KeyVersion]) -> Table {
+    let mut table = Table::new(&["state", "timestamp", "time", "value"]);
+    for lock in locks {
+        let state = format!("held ({})", lock.kind);
+        table.push(vec![json!(state), json!(lock.start.as_u64()), moment(lock.start), Value::Null]);
+        for waiter in waiters(waits, lock) {
+            table.push(vec![json!("waits"), json!(waiter.as_u64()), moment(waiter), Value::Null]);
+        }
+    }
+    for version in versions {
+        let at = version.committed;
+        let value = output::written(&version.value);
+        table.push(vec![json!("committed"), json!(at.as_u64()), moment(at), value]);
+    }
+    table
+}
+
+fn held(locks: &[TxnLock], waits: &[LockWait], now: SystemTime) -> Table {
+    let mut table = Table::new(&[
+        "key",
+        "held for",
+        "transaction",
+        "began",
+        "age",
+        "client",
+        "primary",
+        "waited for by",
+    ]);
+    for lock in locks {
+        let waiters: Vec<String> =
+            waiters(waits, lock).map(|waiter| waiter.as_u64().to_string()).collect();
+        let age = output::time(output::ago(lock.start.physical_ms, now));
+        table.push(vec![
+            output::written(&lock.key),
+            json!(lock.kind),
+            json!(lock.start.as_u64()),
+            moment(lock.start),
+            json!(age),
+            json!(if lock.expired { "silent" } else { "alive" }),
+            output::written(&lock.primary),
+            if waiters.is_empty() { Value::Null } else { json!(waiters.join(",")) },
+        ]);
+    }
+    table
+}

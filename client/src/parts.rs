@@ -1,0 +1,146 @@
+//! Many keys in one operation: cut by region and into parts of bounded size, which run at the same time,
+//! up to [`crate::ClientOptions::batch_concurrency`]. A part that meets a split is cut anew.
+
+use bytes::Bytes;
+use futures::{StreamExt, stream};
+use quorate_proto::wire::{kvrpcpb, tikvpb::batch_commands_request::request::Cmd as Command};
+
+use crate::{
+    Error, Result,
+    client::Inner,
+    command::StoreResponse,
+    execute::{Exchange, RegionLookup, RetryState},
+};
+
+/// Most items of one part that writes.
+pub(crate) const WRITE_ITEMS: usize = 1_024;
+/// Most bytes of one part; far below what a log entry may have.
+pub(crate) const PART_BYTES: usize = 512 * 1024;
+
+/// How the items of one operation look, and what is asked about them.
+pub(crate) struct PartShape<T, M> {
+    pub(crate) key: fn(&T) -> &Bytes,
+    pub(crate) bytes: fn(&T) -> usize,
+    pub(crate) most_items: usize,
+    pub(crate) make: M,
+}
+
+/// What became of one part.
+pub(crate) struct BatchPart<T> {
+    pub(crate) items: Vec<T>,
+    pub(crate) result: Result<StoreResponse>,
+    /// An attempt was not answered: it may have been carried out, whatever `result` says.
+    pub(crate) open: bool,
+}
+
+impl Inner {
+    /// Cuts `items`, sorted by key, into parts and runs them.
+    pub(crate) async fn run_parts<T, M>(
+        &self,
+        attempt: &RetryState,
+        items: Vec<T>,
+        shape: &PartShape<T, M>,
+    ) -> Vec<BatchPart<T>>
+    where
+        M: Fn(&[T], kvrpcpb::Context) -> Command,
+    {
+        // One item is one part.
+        if items.len() == 1 {
+            return self.run_part(attempt.part(), items, shape).await;
+        }
+        let (parts, failed) = self.cut(attempt, items, shape).await;
+        let running = parts.into_iter().map(|part| self.run_part(attempt.part(), part, shape));
+        let concurrency = self.options.batch_concurrency.max(1);
+        let done = stream::iter(running).buffer_unordered(concurrency).collect::<Vec<_>>().await;
+        done.into_iter().flatten().chain(failed).collect()
+    }
+
+    /// The parts as the regions are known now, and what no region is found for.
+    pub(crate) async fn cut<T, M>(
+        &self,
+        attempt: &RetryState,
+        mut items: Vec<T>,
+        shape: &PartShape<T, M>,
+    ) -> (Vec<Vec<T>>, Option<BatchPart<T>>) {
+        let keys = attempt.keys();
+        let mut parts = Vec::new();
+        items.reverse();
+        while let Some(first) = items.last() {
+            let place = RegionLookup::At(keys.place((shape.key)(first)));
+            let route = match self.route(&mut attempt.part(), &place).await {
+                Ok(route) => route,
+                Err(error) => {
+                    items.reverse();
+                    return (parts, Some(BatchPart { items, result: Err(error), open: false }));
+                }
+            };
+            let mut part = Vec::new();
+            let mut bytes = 0;
+            while let Some(next) = items.pop_if(|item| {
+                part.is_empty()
+                    || (part.len() < shape.most_items
+                        && bytes + (shape.bytes)(item) <= PART_BYTES
+                        && route.region.range.contains(&keys.place((shape.key)(item))))
+            }) {
+                bytes += (shape.bytes)(&next);
+                part.push(next);
+            }
+            parts.push(part);
+        }
+        (parts, None)
+    }
+
+    /// Runs one part, cut anew wherever its region has changed.
+    async fn run_part<T, M>(
+        &self,
+        mut attempt: RetryState,
+        items: Vec<T>,
+        shape: &PartShape<T, M>,
+    ) -> Vec<BatchPart<T>>
+    where
+        M: Fn(&[T], kvrpcpb::Context) -> Command,
+    {
+        let keys = attempt.keys();
+        let mut waiting = vec![items];
+        let mut done = Vec::new();
+        while let Some(mut items) = waiting.pop() {
+            let (Some(first), Some(last)) = (items.first(), items.last()) else { continue };
+            let place = RegionLookup::At(keys.place((shape.key)(first)));
+            let last = keys.place((shape.key)(last));
+            let exchanged = self
+                .exchange(&mut attempt, &place, |region, context| {
+                    region.range.contains(&last).then(|| (shape.make)(&items, context))
+                })
+                .await;
+            let moved = match exchanged {
+                Ok(Exchange::Answered(answer, _)) => {
+                    done.push(BatchPart { items, result: Ok(answer), open: attempt.open });
+                    continue;
+                }
+                Ok(Exchange::TooLarge(_)) if items.len() > 1 => {
+                    let beyond = items.split_off(items.len() / 2);
+                    waiting.extend([beyond, items]);
+                    continue;
+                }
+                Ok(Exchange::TooLarge(reason)) => {
+                    Err(Error::Refused { operation: attempt.operation, reason })
+                }
+                Ok(Exchange::Moved) => self.route(&mut attempt, &place).await,
+                Err(error) => Err(error),
+            };
+            match moved {
+                Ok(route) => {
+                    let range = &route.region.range;
+                    let inside = items
+                        .partition_point(|item| range.contains(&keys.place((shape.key)(item))));
+                    let beyond = items.split_off(inside.max(1));
+                    waiting.extend([beyond, items]);
+                }
+                Err(error) => {
+                    done.push(BatchPart { items, result: Err(error), open: attempt.open })
+                }
+            }
+        }
+        done
+    }
+}

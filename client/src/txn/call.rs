@@ -1,0 +1,136 @@
+//! Transactional requests and their answers, one type each, sent as any other request is.
+
+use bytes::Bytes;
+use quorate_proto::{
+    Region,
+    wire::{
+        kvrpcpb::{self, Context, TxnContext},
+        tikvpb::{
+            batch_commands_request::request::Cmd as Command,
+            batch_commands_response::response::Cmd as Wire,
+        },
+    },
+};
+
+use crate::{
+    Error, Result,
+    client::{Inner, unexpected},
+    command::StoreResponse,
+    execute::{Exchange, OperationKind, RegionLookup, RetryState},
+};
+
+/// A request of one kind.
+pub(super) trait TxnCall: Sized {
+    type Response;
+    /// As it is sent. What the request's own context says of locks stays.
+    fn command(self, context: Context) -> Command;
+    fn response(wire: Wire) -> Option<Self::Response>;
+
+    /// The answer to it.
+    fn answer(attempt: &RetryState, answer: StoreResponse) -> Result<Self::Response> {
+        match answer {
+            StoreResponse::Transactional(wire) => {
+                Self::response(*wire).ok_or_else(|| unexpected(attempt, &StoreResponse::Nothing))
+            }
+            other => Err(unexpected(attempt, &other)),
+        }
+    }
+}
+
+fn addressed(own: Option<TxnContext>, to: Context) -> TxnContext {
+    TxnContext {
+        region_id: to.region_id,
+        region_epoch: to.region_epoch,
+        peer: to.peer,
+        term: to.term,
+        ..own.unwrap_or_default()
+    }
+}
+
+macro_rules! calls {
+    ($($kind:ident: $request:ident -> $response:ident),* $(,)?) => {
+        $(impl TxnCall for kvrpcpb::$request {
+            type Response = kvrpcpb::$response;
+
+            fn command(mut self, context: Context) -> Command {
+                self.context = Some(addressed(self.context.take(), context));
+                Command::$kind(self.into())
+            }
+
+            fn response(wire: Wire) -> Option<Self::Response> {
+                if let Wire::$kind(response) = wire { Some(*response) } else { None }
+            }
+        })*
+    };
+}
+
+calls! {
+    Get: GetRequest -> GetResponse,
+    Scan: ScanRequest -> ScanResponse,
+    Prewrite: PrewriteRequest -> PrewriteResponse,
+    Commit: CommitRequest -> CommitResponse,
+    BatchRollback: BatchRollbackRequest -> BatchRollbackResponse,
+    PessimisticLock: PessimisticLockRequest -> PessimisticLockResponse,
+    PessimisticRollback: PessimisticRollbackRequest -> PessimisticRollbackResponse,
+    TxnHeartBeat: TxnHeartBeatRequest -> TxnHeartBeatResponse,
+    CheckTxnStatus: CheckTxnStatusRequest -> CheckTxnStatusResponse,
+    CheckSecondaryLocks: CheckSecondaryLocksRequest -> CheckSecondaryLocksResponse,
+    DeleteRange: DeleteRangeRequest -> DeleteRangeResponse,
+    ScanLock: ScanLockRequest -> ScanLockResponse,
+    ResolveLock: ResolveLockRequest -> ResolveLockResponse,
+}
+
+/// What a region had to say.
+pub(super) enum RegionAnswer<R> {
+    /// The answer, and the end of the region as a plain key; empty for the last one.
+    Answered(R, Bytes),
+    /// The answer would be too large, in the store's words.
+    TooLarge(String),
+}
+
+impl Inner {
+    /// An operation of a transaction that begins now.
+    pub(super) fn transactional(&self, operation: &'static str) -> RetryState {
+        RetryState::new(operation, OperationKind::Transactional, self.options.deadline)
+    }
+
+    /// Asks the region that holds `key`. `make` sees the region's end as a plain key.
+    pub(super) async fn call<C: TxnCall>(
+        &self,
+        attempt: &mut RetryState,
+        key: &Bytes,
+        make: impl Fn(&Bytes) -> C,
+    ) -> Result<RegionAnswer<C::Response>> {
+        let keys = attempt.keys();
+        let end = |region: &Region| match region.range.end.is_empty() {
+            true => Bytes::new(),
+            false => keys.plain(&region.range.end),
+        };
+        let place = RegionLookup::At(keys.place(key));
+        let exchanged = self
+            .exchange(attempt, &place, |region, context| Some(make(&end(region)).command(context)))
+            .await?;
+        match exchanged {
+            Exchange::Answered(answer, route) => {
+                Ok(RegionAnswer::Answered(C::answer(attempt, answer)?, end(&route.region)))
+            }
+            Exchange::TooLarge(reason) => Ok(RegionAnswer::TooLarge(reason)),
+            Exchange::Moved => unreachable!("the request is made to fit every region"),
+        }
+    }
+
+    /// Asks the region that holds `key` about that key alone.
+    pub(super) async fn call_one<C: TxnCall + Clone>(
+        &self,
+        attempt: &mut RetryState,
+        key: &Bytes,
+        request: C,
+    ) -> Result<C::Response> {
+        match self.call(attempt, key, |_| request.clone()).await? {
+            RegionAnswer::Answered(response, _) => Ok(response),
+            RegionAnswer::TooLarge(reason) => {
+                Err(Error::Refused { operation: attempt.operation, reason })
+            }
+        }
+    }
+}

@@ -1,0 +1,179 @@
+//! What transactions have left, or hold: for people who look for a reason.
+
+use std::collections::btree_map::{BTreeMap, Entry};
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_proto::{
+    Tso,
+    wire::kvrpcpb::{GetRequest, IsolationLevel, LockInfo, Op, ScanLockRequest, TxnContext},
+};
+
+use super::{TxnResult, call::RegionAnswer, error::refused, lock::is_expired};
+use crate::{
+    Client, Error, Timestamp,
+    client::check_key,
+    scan::{after, check_range, lower_end},
+};
+
+/// Locks asked for at once.
+const PAGE: usize = 1_024;
+
+/// A value that a key has, or had.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct KeyVersion {
+    /// Since when.
+    pub committed: Timestamp,
+    /// The value.
+    pub value: Bytes,
+}
+
+/// A key that a transaction holds.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct TxnLock {
+    /// The key.
+    pub key: Bytes,
+    /// What the transaction wants of it: `put`, `delete`, `lock` or `update` (locked ahead of the commit).
+    pub kind: &'static str,
+    /// The start of the transaction, which names it.
+    pub start: Timestamp,
+    /// The key that decides what becomes of the transaction.
+    pub primary: Bytes,
+    /// How long after its start the transaction is taken for alive.
+    pub life: Duration,
+    /// Its client has been silent for longer: whoever wants the key ends the transaction.
+    pub expired: bool,
+}
+
+impl Client {
+    /// The newest `limit` values of a transactional key, the newest first, as far back as versions are
+    /// kept. What lies behind a deletion is not seen: the protocol has no way to ask for it.
+    ///
+    /// # Errors
+    /// As [`Client::get`].
+    pub async fn key_versions(
+        &self,
+        key: impl Into<Bytes>,
+        limit: usize,
+    ) -> TxnResult<Vec<KeyVersion>> {
+        let key = key.into();
+        check_key(&key)?;
+        let mut attempt = self.inner.transactional("key_versions");
+        let mut found = Vec::new();
+        let mut at = Tso::MAX;
+        while found.len() < limit {
+            // What is locked is not committed, and is shown by `txn_locks`.
+            let isolation_level = IsolationLevel::Rc.into();
+            let context = Some(TxnContext { isolation_level, ..TxnContext::default() });
+            let request = GetRequest { context, key: key.clone(), version: at.0 };
+            let answer = self.inner.call_one(&mut attempt, &key, request).await?;
+            match answer.error {
+                // What is older has been collected.
+                Some(error) if !found.is_empty() && !error.abort.is_empty() => break,
+                Some(error) => return Err(refused("key_versions", *error)),
+                None if answer.not_found => break,
+                None => {}
+            }
+            let committed = Tso(answer.commit_ts);
+            found.push(KeyVersion {
+                committed: Timestamp::from_u64(committed.0),
+                value: answer.value,
+            });
+            // A store that does not say when cannot be asked for what was before.
+            if committed.is_zero() || committed >= at {
+                break;
+            }
+            at = committed.prev();
+        }
+        Ok(found)
+    }
+
+    /// The first `limit` keys of `[start, end)` that transactions hold at the moment, in order. An empty
+    /// `end` has no bound. Nothing is done about them.
+    ///
+    /// # Errors
+    /// As [`Client::get`].
+    pub async fn txn_locks(
+        &self,
+        start: impl Into<Bytes>,
+        end: impl Into<Bytes>,
+        limit: usize,
+    ) -> TxnResult<Vec<TxnLock>> {
+        let (start, end) = (start.into(), end.into());
+        check_range(&start, &end)?;
+        let now = Tso(self.placement().timestamp().await?.as_u64());
+        let mut locks = self.scan_locks(start, end, limit).await?;
+        // Heartbeats reach the primary alone.
+        let mut lives = BTreeMap::new();
+        for lock in locks.iter_mut().filter(|lock| lock.key != lock.primary_lock) {
+            if let Entry::Vacant(life) = lives.entry(lock.lock_version) {
+                let primary = self
+                    .scan_locks(lock.primary_lock.clone(), after(&lock.primary_lock), 1)
+                    .await?;
+                let own = primary.iter().find(|it| it.lock_version == lock.lock_version);
+                life.insert(own.map_or(0, |it| it.lock_ttl));
+            }
+            lock.lock_ttl = lock.lock_ttl.max(lives[&lock.lock_version]);
+        }
+        Ok(locks.into_iter().map(|lock| described(lock, now)).collect())
+    }
+
+    async fn scan_locks(
+        &self,
+        mut cursor: Bytes,
+        end: Bytes,
+        limit: usize,
+    ) -> TxnResult<Vec<LockInfo>> {
+        let mut attempt = self.inner.transactional("txn_locks");
+        let mut found = Vec::new();
+        while found.len() < limit {
+            let page = (limit - found.len()).min(PAGE);
+            let make = |region_end: &Bytes| ScanLockRequest {
+                max_version: Tso::MAX.0,
+                start_key: cursor.clone(),
+                end_key: lower_end(&end, region_end),
+                limit: page as u32,
+                ..ScanLockRequest::default()
+            };
+            let called = self.inner.call(&mut attempt, &cursor, make).await?;
+            let (answer, region_end) = match called {
+                RegionAnswer::Answered(answer, region_end) => (answer, region_end),
+                RegionAnswer::TooLarge(reason) => {
+                    return Err(Error::Refused { operation: "txn_locks", reason }.into());
+                }
+            };
+            if let Some(error) = answer.error {
+                return Err(refused("txn_locks", error));
+            }
+            let next = match answer.locks.last() {
+                Some(last) if answer.locks.len() >= page => after(&last.key),
+                Some(_) | None => lower_end(&end, &region_end),
+            };
+            found.extend(answer.locks);
+            if next.is_empty() || (!end.is_empty() && next >= end) {
+                break;
+            }
+            cursor = next;
+        }
+        Ok(found)
+    }
+}
+
+fn described(lock: LockInfo, now: Tso) -> TxnLock {
+    let kind = match lock.lock_type() {
+        Op::Put | Op::Insert => "put",
+        Op::Del => "delete",
+        Op::PessimisticLock => "update",
+        Op::Lock | Op::Rollback | Op::CheckNotExists => "lock",
+    };
+    TxnLock {
+        kind,
+        start: Timestamp::from_u64(lock.lock_version),
+        life: Duration::from_millis(lock.lock_ttl),
+        expired: is_expired(&lock, now),
+        key: lock.key,
+        primary: lock.primary_lock,
+    }
+}

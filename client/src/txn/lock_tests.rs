@@ -1,0 +1,84 @@
+//! What answers about the transaction of a lock mean.
+#![allow(clippy::unwrap_used)]
+
+use quorate_proto::wire::kvrpcpb::{KeyError, PrimaryMismatch, TxnNotFound};
+
+use super::*;
+
+/// A lock of the transaction that began in millisecond 100 and lives for 50.
+fn lock(min_commit_ts: u64, use_async_commit: bool) -> LockInfo {
+    let lock_version = Tso::of_ms(100).0;
+    LockInfo { lock_version, lock_ttl: 50, min_commit_ts, use_async_commit, ..LockInfo::default() }
+}
+
+fn alive(lock: LockInfo, action: Action) -> CheckTxnStatusResponse {
+    let (lock_ttl, action) = (lock.lock_ttl, action.into());
+    CheckTxnStatusResponse { lock_ttl, action, lock_info: Some(lock), ..Default::default() }
+}
+
+fn failed(error: KeyError) -> CheckTxnStatusResponse {
+    CheckTxnStatusResponse { error: Some(error), ..Default::default() }
+}
+
+const SOON: Tso = Tso::of_ms(150);
+const LATE: Tso = Tso::of_ms(151);
+
+#[test]
+fn the_primary_says_what_became_of_a_transaction() {
+    let judged = |now, answer| judge(&lock(0, false), now, answer).unwrap();
+    let known = StatusVerdict::Known;
+    let committed = CheckTxnStatusResponse { commit_version: 7, ..Default::default() };
+    assert_eq!(judged(SOON, committed), known(TxnOutcome::Committed(Tso(7))));
+    assert_eq!(judged(SOON, CheckTxnStatusResponse::default()), known(TxnOutcome::RolledBack));
+    let answer = alive(lock(0, false), Action::NoAction);
+    assert_eq!(judged(LATE, answer), known(TxnOutcome::Alive { pushed: false }));
+    let answer = alive(lock(0, false), Action::MinCommitTsPushed);
+    assert_eq!(judged(SOON, answer), known(TxnOutcome::Alive { pushed: true }));
+}
+
+#[test]
+fn secondaries_are_asked_only_once_the_client_is_gone() {
+    let judged = |now| judge(&lock(0, true), now, alive(lock(9, true), Action::NoAction)).unwrap();
+    assert_eq!(judged(SOON), StatusVerdict::Known(TxnOutcome::Alive { pushed: false }));
+    assert_eq!(judged(LATE), StatusVerdict::AskSecondaries(lock(9, true)));
+    assert_eq!(judged(Tso::MAX), StatusVerdict::AskSecondaries(lock(9, true)));
+}
+
+#[test]
+fn a_transaction_nobody_knows_is_forbidden_only_once_its_client_is_gone() {
+    let unknown =
+        || KeyError { txn_not_found: Some(TxnNotFound::default()), ..KeyError::default() };
+    let judged = |now| judge(&lock(0, false), now, failed(unknown())).unwrap();
+    assert_eq!(judged(SOON), StatusVerdict::Known(TxnOutcome::Alive { pushed: false }));
+    assert_eq!(judged(LATE), StatusVerdict::Forbid);
+}
+
+#[test]
+fn only_a_pessimistic_lock_may_name_a_primary_that_is_none() {
+    let mismatch = || {
+        let primary_mismatch = Some(PrimaryMismatch::default());
+        failed(KeyError { primary_mismatch, ..KeyError::default() })
+    };
+    assert!(judge(&lock(0, false), LATE, mismatch()).is_err());
+    let taken = LockInfo { lock_type: Op::PessimisticLock.into(), ..lock(0, false) };
+    assert_eq!(
+        judge(&taken, LATE, mismatch()).unwrap(),
+        StatusVerdict::Known(TxnOutcome::RolledBack)
+    );
+}
+
+#[test]
+fn a_transaction_with_all_its_locks_is_committed_at_the_latest_of_them() {
+    let part = |keys: usize, locks: &[u64], commit_ts| {
+        let locks = locks.iter().map(|min| lock(*min, *min > 0)).collect();
+        (keys, CheckSecondaryLocksResponse { locks, commit_ts, ..Default::default() })
+    };
+    let recovered = |parts: &[_]| recover(&lock(5, true), parts);
+    let committed = |ts| Some(TxnOutcome::Committed(Tso(ts)));
+    assert_eq!(recovered(&[]), committed(5), "the primary is its only key");
+    assert_eq!(recovered(&[part(2, &[4, 8], 0), part(1, &[6], 0)]), committed(8));
+    assert_eq!(recovered(&[part(2, &[4, 8], 0), part(1, &[], 0)]), Some(TxnOutcome::RolledBack));
+    // Somebody else has released some of them already.
+    assert_eq!(recovered(&[part(2, &[4, 8], 0), part(1, &[], 9)]), committed(9));
+    assert_eq!(recovered(&[part(2, &[4, 0], 0)]), None, "one of them fell back to two phases");
+}

@@ -1,0 +1,107 @@
+//! Reads at a timestamp.
+
+use bytes::Bytes;
+use quorate_proto::{
+    Tso, limits,
+    wire::kvrpcpb::{GetRequest, KeyError, LockInfo, ScanRequest},
+};
+
+use super::{
+    call::RegionAnswer,
+    error::{TxnResult, refused},
+    resolve::{LockResolver, ResolvedLocks},
+};
+use crate::{
+    Client, Error, KvPair,
+    execute::RetryState,
+    scan::{after, lower_end},
+};
+
+/// A moment at which is read.
+pub(super) struct TxnSnapshot<'a> {
+    pub(super) client: &'a Client,
+    pub(super) at: Tso,
+    pub(super) passed: &'a ResolvedLocks,
+}
+
+impl TxnSnapshot<'_> {
+    /// The value of a key.
+    pub(super) async fn get(&self, key: &Bytes) -> TxnResult<Option<Bytes>> {
+        let mut attempt = self.client.inner.transactional("get");
+        loop {
+            let context = Some(self.passed.context());
+            let request = GetRequest { context, key: key.clone(), version: self.at.0 };
+            let answer = self.client.inner.call_one(&mut attempt, key, request).await?;
+            match answer.error {
+                None => return Ok((!answer.not_found).then_some(answer.value)),
+                Some(error) => self.pass(&mut attempt, [*error]).await?,
+            }
+        }
+    }
+
+    /// Pairs of one region from `start` on, and where the next ones begin; none behind the last.
+    pub(super) async fn page(
+        &self,
+        start: &Bytes,
+        end: &Bytes,
+        limit: usize,
+    ) -> TxnResult<(Vec<KvPair>, Option<Bytes>)> {
+        let mut attempt = self.client.inner.transactional("scan");
+        let longest = self.client.inner.options.scan_page.clamp(1, limits::MAX_SCAN_LIMIT);
+        let mut limit = u32::try_from(limit).unwrap_or(longest).clamp(1, longest);
+        loop {
+            let context = self.passed.context();
+            let make = |region_end: &Bytes| ScanRequest {
+                context: Some(context.clone()),
+                start_key: start.clone(),
+                end_key: lower_end(end, region_end),
+                limit,
+                version: self.at.0,
+                ..ScanRequest::default()
+            };
+            let (answer, region_end) =
+                match self.client.inner.call(&mut attempt, start, make).await? {
+                    RegionAnswer::Answered(answer, region_end) => (answer, region_end),
+                    RegionAnswer::TooLarge(_) if limit > 1 => {
+                        limit = (limit / 8).max(1);
+                        continue;
+                    }
+                    RegionAnswer::TooLarge(reason) => {
+                        return Err(Error::Refused { operation: "scan", reason }.into());
+                    }
+                };
+            let errors = answer.pairs.iter().filter_map(|pair| pair.error.as_deref().cloned());
+            let errors: Vec<KeyError> = answer.error.into_iter().chain(errors).collect();
+            if !errors.is_empty() {
+                self.pass(&mut attempt, errors).await?;
+                continue;
+            }
+            let full = answer.pairs.len() >= limit as usize;
+            let next = match answer.pairs.last() {
+                Some(last) if full => after(&last.key),
+                Some(_) | None => lower_end(end, &region_end),
+            };
+            let pairs = answer.pairs.into_iter().map(|pair| (pair.key, pair.value)).collect();
+            let over = next.is_empty() || (!end.is_empty() && next >= *end);
+            return Ok((pairs, (!over).then_some(next)));
+        }
+    }
+
+    /// Gets locks out of the way. Other errors are ends.
+    async fn pass(
+        &self,
+        attempt: &mut RetryState,
+        errors: impl IntoIterator<Item = KeyError>,
+    ) -> TxnResult<()> {
+        let mut locks: Vec<LockInfo> = Vec::new();
+        for mut error in errors {
+            match error.locked.take() {
+                Some(lock) => locks.push(lock),
+                None => return Err(refused(attempt.operation, error)),
+            }
+        }
+        // Boxed: every read would copy its state.
+        Box::pin(self.client.clear(attempt, locks, LockResolver::Reader(self.at, self.passed)))
+            .await
+    }
+}

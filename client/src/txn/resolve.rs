@@ -1,0 +1,283 @@
+//! Locks of others that are in the way: asks what became of their transactions, and releases them.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use quorate_proto::{
+    Tso,
+    wire::{
+        kvrpcpb::{
+            CheckSecondaryLocksRequest, CheckTxnStatusRequest, Context, LockInfo,
+            PessimisticRollbackRequest, ResolveLockRequest, TxnContext,
+        },
+        tikvpb::batch_commands_request::request::Cmd as Command,
+    },
+};
+use tracing::debug;
+
+use super::{
+    call::TxnCall,
+    error::{TxnError, TxnResult, blocked},
+    lock::{StatusVerdict, TxnOutcome, is_expired, is_pessimistic, judge, recover},
+    read::TxnSnapshot,
+};
+use crate::{
+    Client,
+    backoff::BackoffKind,
+    execute::{OperationKind, RetryState},
+    parts::{PartShape, WRITE_ITEMS},
+};
+
+/// Transactions that a reader remembers to have passed, at the most: each request lists them.
+const MOST_PASSED: usize = 1_024;
+
+/// Transactions whose locks a reader passes, since it knows what became of them.
+#[derive(Debug, Default)]
+pub(super) struct ResolvedLocks(Mutex<TxnContext>);
+
+impl ResolvedLocks {
+    /// What a read says of locks.
+    pub(super) fn context(&self) -> TxnContext {
+        self.0.lock().clone()
+    }
+
+    /// Remembers one that a read at `reader` passes. False where it has to wait for it.
+    fn add(&self, start: u64, fate: TxnOutcome, reader: Tso) -> bool {
+        let mut context = self.0.lock();
+        if context.resolved_locks.len() + context.committed_locks.len() >= MOST_PASSED {
+            // Those that are met again are asked about again.
+            *context = TxnContext::default();
+        }
+        match fate {
+            TxnOutcome::Committed(at) if at <= reader => context.committed_locks.push(start),
+            TxnOutcome::Committed(_)
+            | TxnOutcome::RolledBack
+            | TxnOutcome::Alive { pushed: true } => {
+                context.resolved_locks.push(start);
+            }
+            TxnOutcome::Alive { pushed: false } => return false,
+        }
+        true
+    }
+}
+
+/// Who meets locks.
+#[derive(Clone, Copy)]
+pub(super) enum LockResolver<'a> {
+    /// A read at that time.
+    Reader(Tso, &'a ResolvedLocks),
+    /// Who wants the keys.
+    Writer,
+}
+
+impl Client {
+    /// Gets locks out of the way, or waits a little where one cannot be. Then the caller asks again.
+    ///
+    /// # Errors
+    /// [`TxnError::Blocked`] where that takes longer than the attempt may.
+    pub(super) async fn clear(
+        &self,
+        attempt: &mut RetryState,
+        locks: Vec<LockInfo>,
+        caller: LockResolver<'_>,
+    ) -> TxnResult<()> {
+        let now = Tso(self.placement().timestamp().await?.as_u64());
+        let mut waits_for = None;
+        for locks in by_transaction(locks) {
+            let start = locks[0].lock_version;
+            let reader = match caller {
+                LockResolver::Reader(at, _) => at,
+                LockResolver::Writer => Tso::ZERO,
+            };
+            let fate = self.fate(attempt, &locks[0], reader, now).await?;
+            let passes = match caller {
+                LockResolver::Reader(at, passed) => passed.add(start, fate, at),
+                LockResolver::Writer => false,
+            };
+            match fate {
+                TxnOutcome::Alive { .. } if passes => {}
+                TxnOutcome::Alive { .. } => waits_for = Some(locks[0].clone()),
+                TxnOutcome::Committed(_) | TxnOutcome::RolledBack if passes => {
+                    let (client, attempt) = (self.clone(), attempt.part());
+                    let release = async move { client.release(&attempt, locks, fate).await };
+                    self.inner.stores.directory().runtime().spawn(release);
+                }
+                TxnOutcome::Committed(_) | TxnOutcome::RolledBack => {
+                    self.release(attempt, locks, fate).await
+                }
+            }
+        }
+        match waits_for {
+            None => Ok(()),
+            Some(lock) => {
+                let pause = attempt.pause(BackoffKind::Ordinary, std::time::Duration::ZERO).await;
+                pause.map_err(|_| blocked(&lock))
+            }
+        }
+    }
+
+    /// What became of the transaction of a lock. One whose client is gone at `now` is brought to an end.
+    pub(super) async fn fate(
+        &self,
+        attempt: &mut RetryState,
+        lock: &LockInfo,
+        reader: Tso,
+        now: Tso,
+    ) -> TxnResult<TxnOutcome> {
+        let (mut rollback_if_not_exist, mut force_sync_commit) = (false, false);
+        if lock.use_async_commit && lock.key == lock.primary_lock && is_expired(lock, now) {
+            // What the primary would say is known: the others decide.
+            match self.recover(attempt, lock).await? {
+                Some(fate) => return Ok(fate),
+                None => force_sync_commit = true,
+            }
+        }
+        loop {
+            let request = CheckTxnStatusRequest {
+                primary_key: lock.primary_lock.clone(),
+                lock_ts: lock.lock_version,
+                caller_start_ts: reader.0,
+                current_ts: now.0,
+                rollback_if_not_exist,
+                force_sync_commit,
+                resolving_pessimistic_lock: is_pessimistic(lock),
+                verify_is_primary: true,
+                ..CheckTxnStatusRequest::default()
+            };
+            let answer = self.inner.call_one(attempt, &lock.primary_lock, request).await?;
+            match judge(lock, now, answer)? {
+                StatusVerdict::Known(fate) => return Ok(fate),
+                StatusVerdict::Forbid => rollback_if_not_exist = true,
+                StatusVerdict::AskSecondaries(primary) => {
+                    match self.recover(attempt, &primary).await? {
+                        Some(fate) => return Ok(fate),
+                        None => force_sync_commit = true,
+                    }
+                }
+            }
+        }
+    }
+
+    /// What became of a transaction that commits with its locks, which are released. None: it takes two
+    /// phases after all.
+    async fn recover(
+        &self,
+        attempt: &RetryState,
+        primary: &LockInfo,
+    ) -> TxnResult<Option<TxnOutcome>> {
+        let Some(fate) = self.ask_secondaries(attempt, primary).await? else { return Ok(None) };
+        let of = |key| LockInfo { key, lock_version: primary.lock_version, ..LockInfo::default() };
+        let keys = primary.secondaries.iter().chain([&primary.primary_lock]);
+        let all = keys.cloned().map(of).collect();
+        self.release(attempt, all, fate).await;
+        Ok(Some(fate))
+    }
+
+    async fn ask_secondaries(
+        &self,
+        attempt: &RetryState,
+        primary: &LockInfo,
+    ) -> TxnResult<Option<TxnOutcome>> {
+        let shape = PartShape {
+            key: |key: &Bytes| key,
+            bytes: Bytes::len,
+            most_items: WRITE_ITEMS,
+            make: |keys: &[Bytes], context| {
+                let request = CheckSecondaryLocksRequest {
+                    keys: keys.to_vec(),
+                    start_version: primary.lock_version,
+                    ..CheckSecondaryLocksRequest::default()
+                };
+                request.command(context)
+            },
+        };
+        let mut keys = primary.secondaries.clone();
+        keys.sort_unstable();
+        let mut answers = Vec::new();
+        for part in self.inner.run_parts(attempt, keys, &shape).await {
+            let answer = CheckSecondaryLocksRequest::answer(attempt, part.result?)?;
+            if let Some(error) = answer.error {
+                return Err(super::error::refused("check_secondary_locks", error));
+            }
+            answers.push((part.items.len(), answer));
+        }
+        Ok(recover(primary, &answers))
+    }
+
+    /// Releases locks of one transaction whose fate is known. What is left when that fails, whoever meets
+    /// it next releases.
+    pub(super) async fn release(
+        &self,
+        attempt: &RetryState,
+        mut locks: Vec<LockInfo>,
+        fate: TxnOutcome,
+    ) {
+        let commit_version = match fate {
+            TxnOutcome::Committed(at) => at.0,
+            TxnOutcome::RolledBack | TxnOutcome::Alive { .. } => 0,
+        };
+        locks.sort_unstable_by(|a, b| a.key.cmp(&b.key));
+        let shape = PartShape {
+            key: |lock: &LockInfo| &lock.key,
+            bytes: |lock| lock.key.len(),
+            most_items: WRITE_ITEMS,
+            make: |locks: &[LockInfo], context| unlock(locks, commit_version, context),
+        };
+        for part in self.inner.run_parts(attempt, locks, &shape).await {
+            if let Err(error) = part.result {
+                debug!(%error, "locks are left");
+            }
+        }
+    }
+
+    /// What became of a transaction that nobody commits any more, which ends it if nothing did.
+    pub(super) async fn settle(&self, start: Tso, primary: &Bytes) -> TxnResult<TxnOutcome> {
+        let gone = LockInfo {
+            primary_lock: primary.clone(),
+            lock_version: start.0,
+            key: primary.clone(),
+            ..LockInfo::default()
+        };
+        let within = self.inner.options.deadline.saturating_mul(super::PATIENCE);
+        let mut attempt = RetryState::new("commit", OperationKind::Transactional, within);
+        loop {
+            let last = match self.fate(&mut attempt, &gone, Tso::ZERO, Tso::MAX).await {
+                Ok(TxnOutcome::RolledBack) => {
+                    // A commit that was collected looks the same. Then its start cannot be read either.
+                    let passed = &ResolvedLocks::default();
+                    TxnSnapshot { client: self, at: start, passed }.get(primary).await?;
+                    return Ok(TxnOutcome::RolledBack);
+                }
+                Ok(fate) => return Ok(fate),
+                Err(error @ TxnError::Failed(_)) if error.is_retryable() => error,
+                Err(error) => return Err(error),
+            };
+            let pause = attempt.pause(BackoffKind::Ordinary, std::time::Duration::ZERO).await;
+            pause.map_err(|_| last)?;
+        }
+    }
+}
+
+/// Locks that are released in one way: those of one transaction, the pessimistic ones apart.
+pub(super) fn by_transaction(locks: Vec<LockInfo>) -> impl Iterator<Item = Vec<LockInfo>> {
+    let mut transactions: BTreeMap<(u64, bool), Vec<LockInfo>> = BTreeMap::new();
+    for lock in locks {
+        transactions.entry((lock.lock_version, is_pessimistic(&lock))).or_default().push(lock);
+    }
+    transactions.into_values()
+}
+
+fn unlock(locks: &[LockInfo], commit_version: u64, context: Context) -> Command {
+    let keys = locks.iter().map(|lock| lock.key.clone()).collect();
+    let start_version = locks[0].lock_version;
+    if commit_version == 0 && is_pessimistic(&locks[0]) {
+        let for_update_ts = locks.iter().map(|lock| lock.lock_for_update_ts).max();
+        let for_update_ts = for_update_ts.unwrap_or_default();
+        let request =
+            PessimisticRollbackRequest { start_version, for_update_ts, keys, context: None };
+        return request.command(context);
+    }
+    let request = ResolveLockRequest { start_version, commit_version, keys, ..Default::default() };
+    request.command(context)
+}

@@ -1,0 +1,183 @@
+//! What a transaction has written and nobody else sees yet. A plain value.
+
+use std::{collections::BTreeMap, ops::Bound};
+
+use bytes::Bytes;
+use quorate_proto::wire::kvrpcpb::{Assertion, Mutation, Op};
+
+use crate::KvPair;
+
+/// What it wants of one key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum BufferedWrite {
+    Put(Bytes),
+    /// There must be no value before.
+    Insert(Bytes),
+    Delete,
+    /// Inserted, and deleted again: there must have been no value all the same.
+    Absent,
+    /// Nothing, but nobody else may change it either.
+    Hold,
+}
+
+impl BufferedWrite {
+    /// What the transaction itself reads; none where that is what is committed.
+    fn seen(&self) -> Option<Option<&Bytes>> {
+        match self {
+            Self::Put(value) | Self::Insert(value) => Some(Some(value)),
+            Self::Delete | Self::Absent => Some(None),
+            Self::Hold => None,
+        }
+    }
+}
+
+/// The writes by key.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct WriteBuffer {
+    keys: BTreeMap<Bytes, BufferedWrite>,
+}
+
+impl WriteBuffer {
+    pub(super) fn put(&mut self, key: Bytes, value: Bytes) {
+        let write = match self.keys.get(&key) {
+            Some(BufferedWrite::Insert(_) | BufferedWrite::Absent) => BufferedWrite::Insert(value),
+            Some(BufferedWrite::Put(_) | BufferedWrite::Delete | BufferedWrite::Hold) | None => {
+                BufferedWrite::Put(value)
+            }
+        };
+        self.keys.insert(key, write);
+    }
+
+    /// False where the transaction itself has given the key a value.
+    pub(super) fn insert(&mut self, key: Bytes, value: Bytes) -> bool {
+        let write = match self.keys.get(&key) {
+            Some(BufferedWrite::Put(_) | BufferedWrite::Insert(_)) => return false,
+            // Whatever was there, the transaction removes it.
+            Some(BufferedWrite::Delete) => BufferedWrite::Put(value),
+            Some(BufferedWrite::Absent | BufferedWrite::Hold) | None => {
+                BufferedWrite::Insert(value)
+            }
+        };
+        self.keys.insert(key, write);
+        true
+    }
+
+    pub(super) fn delete(&mut self, key: Bytes) {
+        let write = match self.keys.get(&key) {
+            Some(BufferedWrite::Insert(_) | BufferedWrite::Absent) => BufferedWrite::Absent,
+            Some(BufferedWrite::Put(_) | BufferedWrite::Delete | BufferedWrite::Hold) | None => {
+                BufferedWrite::Delete
+            }
+        };
+        self.keys.insert(key, write);
+    }
+
+    pub(super) fn hold(&mut self, key: Bytes) {
+        self.keys.entry(key).or_insert(BufferedWrite::Hold);
+    }
+
+    /// What the transaction sees of its own; none where it has written nothing there.
+    pub(super) fn get(&self, key: &Bytes) -> Option<Option<Bytes>> {
+        self.keys.get(key)?.seen().map(|value| value.cloned())
+    }
+
+    /// What is committed in `[start, end)`, as the transaction sees it with its own writes. An empty
+    /// `end` has no bound.
+    pub(super) fn over(&self, committed: Vec<KvPair>, start: &Bytes, end: &Bytes) -> Vec<KvPair> {
+        let upper = if end.is_empty() { Bound::Unbounded } else { Bound::Excluded(end) };
+        if !end.is_empty() && start >= end {
+            return committed;
+        }
+        let own = self.keys.range::<Bytes, _>((Bound::Included(start), upper));
+        let mut own = own.filter_map(|(key, write)| Some((key, write.seen()?))).peekable();
+        if own.peek().is_none() {
+            return committed;
+        }
+        let mut pairs: BTreeMap<Bytes, Bytes> = committed.into_iter().collect();
+        for (key, value) in own {
+            match value {
+                Some(value) => drop(pairs.insert(key.clone(), value.clone())),
+                None => drop(pairs.remove(key)),
+            }
+        }
+        pairs.into_iter().collect()
+    }
+
+    /// As they are committed, in the order of their keys.
+    pub(super) fn into_mutations(self) -> Vec<Mutation> {
+        let mutation = |(key, write)| {
+            let (op, value, assertion) = match write {
+                BufferedWrite::Put(value) => (Op::Put, value, Assertion::None),
+                BufferedWrite::Insert(value) => (Op::Insert, value, Assertion::None),
+                BufferedWrite::Delete => (Op::Del, Bytes::new(), Assertion::None),
+                BufferedWrite::Absent => (Op::Lock, Bytes::new(), Assertion::NotExist),
+                BufferedWrite::Hold => (Op::Lock, Bytes::new(), Assertion::None),
+            };
+            Mutation { op: op.into(), key, value, assertion: assertion.into() }
+        };
+        self.keys.into_iter().map(mutation).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn script(steps: &str) -> WriteBuffer {
+        let mut writes = WriteBuffer::default();
+        for step in steps.split_whitespace() {
+            let (what, value) = step.split_once('=').unwrap_or((step, ""));
+            let (what, key) = what.split_at(1);
+            let (key, value) = (Bytes::from(key.to_owned()), Bytes::from(value.to_owned()));
+            match what {
+                "+" => writes.put(key, value),
+                "-" => writes.delete(key),
+                "!" => assert!(writes.insert(key, value), "{step}"),
+                "?" => assert!(!writes.insert(key, value), "{step}"),
+                "&" => writes.hold(key),
+                other => panic!("no step {other}"),
+            }
+        }
+        writes
+    }
+
+    /// `op key value assertion` of all mutations.
+    fn committed(steps: &str) -> String {
+        let mutations = script(steps).into_mutations();
+        let words = mutations.iter().map(|mutation| {
+            let text = |bytes: &Bytes| String::from_utf8_lossy(bytes).into_owned();
+            let absent = if mutation.assertion() == Assertion::NotExist { " absent" } else { "" };
+            let (key, value) = (text(&mutation.key), text(&mutation.value));
+            format!("{:?} {key}={value}{absent}", mutation.op())
+        });
+        words.collect::<Vec<_>>().join(", ")
+    }
+
+    #[test]
+    fn the_last_write_of_a_key_counts_and_what_an_insert_asked_for_stays() {
+        assert_eq!(committed("+b=1 +a=1 +b=2 -a"), "Del a=, Put b=2");
+        assert_eq!(committed("!a=1 +a=2"), "Insert a=2");
+        assert_eq!(committed("!a=1 -a"), "Lock a= absent");
+        assert_eq!(committed("!a=1 -a !a=3 ?a=4"), "Insert a=3");
+        assert_eq!(committed("!a=1 -a +a=3"), "Insert a=3");
+        assert_eq!(committed("-a !a=1"), "Put a=1");
+        assert_eq!(committed("+a=1 ?a=2"), "Put a=1");
+        assert_eq!(committed("&a &b +b=1 +c=1 &c"), "Lock a=, Put b=1, Put c=1");
+    }
+
+    #[test]
+    fn a_transaction_sees_its_own_writes() {
+        let writes = script("+a=1 -b !c=3 &d !e=5 -e");
+        let get = |key: &'static str| writes.get(&Bytes::from(key));
+        assert_eq!(get("a"), Some(Some(Bytes::from("1"))));
+        assert_eq!((get("b"), get("d"), get("e"), get("x")), (Some(None), None, Some(None), None));
+        let pair = |key: &'static str, value: &'static str| (Bytes::from(key), Bytes::from(value));
+        let seen = |start: &'static str, end: &'static str| {
+            let below = vec![pair("b", "old"), pair("c", "old"), pair("d", "old")];
+            writes.over(below, &Bytes::from(start), &Bytes::from(end))
+        };
+        assert_eq!(seen("", ""), vec![pair("a", "1"), pair("c", "3"), pair("d", "old")]);
+        assert_eq!(seen("b", "c"), vec![pair("c", "old"), pair("d", "old")], "only its own range");
+        assert_eq!(seen("z", ""), vec![pair("b", "old"), pair("c", "old"), pair("d", "old")]);
+    }
+}

@@ -1,0 +1,400 @@
+//! What a store does about transactions, as small as it can be: every version in memory, one request at a
+//! time. It is written after the protocol, not after the store, so that the two check each other.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use quorate_proto::{
+    KeyRange, Region, memcomparable,
+    wire::{
+        errorpb,
+        kvrpcpb::{self as kv, KeyError, LockInfo, Mutation, Op, TxnContext},
+        tikvpb::{
+            batch_commands_request::request::Cmd as Command,
+            batch_commands_response::response::Cmd as Answer,
+        },
+    },
+};
+
+#[derive(Default)]
+pub(crate) struct Mvcc {
+    keys: BTreeMap<Bytes, Key>,
+    /// Prewrites are answered as by a store that wants two phases.
+    pub(crate) falls_back: bool,
+}
+
+#[derive(Default)]
+struct Key {
+    lock: Option<(LockInfo, Bytes)>,
+    /// By commit: start, and the value, none for a deletion. What changes nothing has none of its own.
+    commits: BTreeMap<u64, (u64, Op, Bytes)>,
+    rollbacks: BTreeSet<u64>,
+}
+
+impl Key {
+    fn own_commit(&self, start: u64) -> Option<u64> {
+        self.commits.iter().find(|(_, (by, ..))| *by == start).map(|(at, _)| *at)
+    }
+
+    fn read(&self, at: u64) -> Option<(u64, &Bytes)> {
+        let mut changes = self.commits.range(..=at).rev().filter(|(_, (_, op, _))| *op != Op::Lock);
+        let (at, (_, op, value)) = changes.next()?;
+        (*op != Op::Del).then_some((*at, value))
+    }
+
+    fn blocks(&self, at: u64, context: &TxnContext) -> Option<&LockInfo> {
+        let (lock, _) = self.lock.as_ref()?;
+        let changes = matches!(lock.lock_type(), Op::Put | Op::Del);
+        let known = context.resolved_locks.contains(&lock.lock_version);
+        let read = context.isolation_level() == kv::IsolationLevel::Si;
+        (read && changes && !known && lock.lock_version <= at && lock.min_commit_ts <= at)
+            .then_some(lock)
+    }
+
+    /// At `at`, reading through locks that the client knows to be committed.
+    fn get(&self, at: u64, context: &TxnContext) -> Result<Option<(u64, Bytes)>, KeyError> {
+        let Some(lock) = self.blocks(at, context) else {
+            return Ok(self.read(at).map(|(at, value)| (at, value.clone())));
+        };
+        if context.committed_locks.contains(&lock.lock_version) {
+            let value = self.lock.as_ref().unwrap().1.clone();
+            return Ok((lock.lock_type() == Op::Put).then_some((0, value)));
+        }
+        Err(KeyError { locked: Some(lock.clone()), ..KeyError::default() })
+    }
+
+    fn end(&mut self, start: u64, commit: u64) {
+        let Some((lock, value)) = self.lock.take_if(|(lock, _)| lock.lock_version == start) else {
+            return;
+        };
+        match commit {
+            0 => drop(self.rollbacks.insert(start)),
+            at => drop(self.commits.insert(at, (start, lock.lock_type(), value))),
+        }
+    }
+
+    /// Whether a transaction may have it: a refusal, or what an earlier request has come to.
+    fn check(&self, m: &Mutation, request: &kv::PrewriteRequest) -> Result<Option<u64>, KeyError> {
+        let start = request.start_version;
+        if let Some(at) = self.own_commit(start) {
+            return Ok(Some(at));
+        }
+        match &self.lock {
+            Some((lock, _))
+                if lock.lock_version == start && lock.lock_type() == Op::PessimisticLock => {}
+            Some((lock, _)) if lock.lock_version == start => return Ok(Some(lock.min_commit_ts)),
+            Some((lock, _)) => {
+                return Err(KeyError { locked: Some(lock.clone()), ..KeyError::default() });
+            }
+            None => {}
+        }
+        let key = m.key.clone();
+        let newest = self.commits.last_key_value().map_or(0, |(at, _)| *at);
+        if self.rollbacks.contains(&start) || newest > start {
+            let conflict = Some(kv::WriteConflict { key, ..kv::WriteConflict::default() });
+            return Err(KeyError { conflict, ..KeyError::default() });
+        }
+        let exists = self.read(u64::MAX).is_some();
+        if exists && m.op() == Op::Insert {
+            let already_exist = Some(kv::AlreadyExist { key });
+            return Err(KeyError { already_exist, ..KeyError::default() });
+        }
+        if exists && m.assertion() == kv::Assertion::NotExist {
+            let assertion_failed = Some(kv::AssertionFailed { key, ..Default::default() });
+            return Err(KeyError { assertion_failed, ..KeyError::default() });
+        }
+        Ok(None)
+    }
+}
+
+impl Mvcc {
+    fn key(&mut self, key: &Bytes) -> &mut Key {
+        self.keys.entry(key.clone()).or_default()
+    }
+
+    /// Keys that are locked.
+    pub(crate) fn locked(&self) -> Vec<&Bytes> {
+        self.keys.iter().filter(|(_, key)| key.lock.is_some()).map(|(key, _)| key).collect()
+    }
+
+    pub(crate) fn serve(&mut self, command: Command, fresh: u64) -> Answer {
+        match command {
+            Command::Get(m) => {
+                let context = m.context.unwrap();
+                Answer::Get(Box::new(match self.key(&m.key).get(m.version, &context) {
+                    Ok(Some((commit_ts, value))) => {
+                        kv::GetResponse { commit_ts, value, ..Default::default() }
+                    }
+                    Ok(None) => kv::GetResponse { not_found: true, ..Default::default() },
+                    Err(error) => {
+                        kv::GetResponse { error: Some(error.into()), ..Default::default() }
+                    }
+                }))
+            }
+            Command::Scan(m) => {
+                let (context, range) = (m.context.unwrap(), KeyRange::new(m.start_key, m.end_key));
+                let inside = self.keys.iter().filter(|(key, _)| range.contains(key));
+                let found = inside.filter_map(|(key, held)| {
+                    let (error, value) = match held.get(m.version, &context) {
+                        Ok(found) => (None, found?.1),
+                        Err(error) => (Some(error), Bytes::new()),
+                    };
+                    Some(kv::KvPair { error: error.map(Box::new), key: key.clone(), value })
+                });
+                let pairs = found.take(m.limit as usize).collect();
+                Answer::Scan(Box::new(kv::ScanResponse { pairs, ..Default::default() }))
+            }
+            Command::Prewrite(m) => Answer::Prewrite(self.prewrite(*m, fresh).into()),
+            Command::Commit(m) => Answer::Commit(self.commit(&m).into()),
+            Command::BatchRollback(m) => {
+                for key in &m.keys {
+                    let key = self.key(key);
+                    assert_eq!(
+                        key.own_commit(m.start_version),
+                        None,
+                        "rolls back what is committed"
+                    );
+                    key.end(m.start_version, 0);
+                    key.rollbacks.insert(m.start_version);
+                }
+                Answer::BatchRollback(Box::default())
+            }
+            Command::PessimisticLock(m) => Answer::PessimisticLock(self.hold(&m).into()),
+            Command::PessimisticRollback(m) => {
+                for key in &m.keys {
+                    self.key(key).lock.take_if(|(lock, _)| {
+                        lock.lock_version == m.start_version
+                            && lock.lock_type() == Op::PessimisticLock
+                    });
+                }
+                Answer::PessimisticRollback(Box::default())
+            }
+            Command::TxnHeartBeat(m) => {
+                if let Some((lock, _)) = &mut self.key(&m.primary_lock).lock {
+                    lock.lock_ttl = lock.lock_ttl.max(m.advise_lock_ttl);
+                }
+                Answer::TxnHeartBeat(Box::default())
+            }
+            Command::CheckTxnStatus(m) => Answer::CheckTxnStatus(self.status(&m).into()),
+            Command::CheckSecondaryLocks(m) => {
+                let mut answer = kv::CheckSecondaryLocksResponse::default();
+                for key in &m.keys {
+                    let key = self.key(key);
+                    match &key.lock {
+                        Some((lock, _)) if lock.lock_version == m.start_version => {
+                            answer.locks.push(lock.clone());
+                        }
+                        _ => {
+                            answer.locks.clear();
+                            match key.own_commit(m.start_version) {
+                                Some(at) => answer.commit_ts = at,
+                                None => drop(key.rollbacks.insert(m.start_version)),
+                            }
+                            break;
+                        }
+                    }
+                }
+                Answer::CheckSecondaryLocks(answer.into())
+            }
+            Command::ResolveLock(m) => {
+                assert!(!m.keys.is_empty(), "would release all of the region");
+                m.keys.iter().for_each(|key| self.key(key).end(m.start_version, m.commit_version));
+                Answer::ResolveLock(Box::default())
+            }
+            Command::ScanLock(m) => {
+                let range = KeyRange::new(m.start_key, m.end_key);
+                let inside = self.keys.iter().filter(|(key, _)| range.contains(key));
+                let locks = inside.filter_map(|(_, key)| Some(key.lock.as_ref()?.0.clone()));
+                let locks = locks.take(m.limit as usize).collect();
+                Answer::ScanLock(Box::new(kv::ScanLockResponse { locks, ..Default::default() }))
+            }
+            other => panic!("the client does not send {other:?}"),
+        }
+    }
+
+    fn prewrite(&mut self, m: kv::PrewriteRequest, fresh: u64) -> kv::PrewriteResponse {
+        let checked = m.mutations.iter().map(|one| self.key(&one.key).check(one, &m));
+        let checked: Vec<_> = checked.collect();
+        let errors: Vec<_> = checked.iter().filter_map(|one| one.clone().err()).collect();
+        if !errors.is_empty() {
+            return kv::PrewriteResponse { errors, ..Default::default() };
+        }
+        let repeated = checked.iter().flatten().flatten().max().copied();
+        let asked = m.try_one_pc || m.use_async_commit;
+        let at = if asked && !self.falls_back { repeated.unwrap_or(fresh) } else { 0 };
+        for (one, _) in m.mutations.iter().zip(&checked).filter(|(_, done)| **done == Ok(None)) {
+            let lock = LockInfo {
+                primary_lock: m.primary_lock.clone(),
+                lock_version: m.start_version,
+                key: one.key.clone(),
+                lock_ttl: m.lock_ttl,
+                lock_type: if one.op() == Op::Insert { Op::Put.into() } else { one.op },
+                use_async_commit: m.use_async_commit && at > 0,
+                min_commit_ts: at.max(m.min_commit_ts),
+                secondaries: m.secondaries.clone(),
+                ..LockInfo::default()
+            };
+            let key = self.key(&one.key);
+            key.lock = Some((lock, one.value.clone()));
+            if m.try_one_pc && at > 0 {
+                key.end(m.start_version, at);
+            }
+        }
+        match m.try_one_pc {
+            true => kv::PrewriteResponse { one_pc_commit_ts: at, ..Default::default() },
+            false => kv::PrewriteResponse { min_commit_ts: at, ..Default::default() },
+        }
+    }
+
+    /// One key, and its value is wanted.
+    fn hold(&mut self, m: &kv::PessimisticLockRequest) -> kv::PessimisticLockResponse {
+        let key = &m.mutations[0].key;
+        let held = self.key(key);
+        let other = held.lock.as_ref().filter(|(lock, _)| lock.lock_version != m.start_version);
+        let locked = other.map(|(lock, _)| lock.clone());
+        let is_old = held.commits.last_key_value().is_some_and(|(at, _)| *at > m.for_update_ts);
+        let conflict = is_old.then(kv::WriteConflict::default);
+        if locked.is_some() || is_old {
+            let errors = vec![KeyError { locked, conflict, ..KeyError::default() }];
+            return kv::PessimisticLockResponse { errors, ..Default::default() };
+        }
+        let lock = LockInfo {
+            primary_lock: m.primary_lock.clone(),
+            lock_version: m.start_version,
+            key: key.clone(),
+            lock_ttl: m.lock_ttl,
+            lock_type: Op::PessimisticLock.into(),
+            ..LockInfo::default()
+        };
+        held.lock = Some((lock, Bytes::new()));
+        let value = held.read(u64::MAX).map(|(_, value)| value.clone());
+        let (not_founds, values) = (vec![value.is_none()], vec![value.unwrap_or_default()]);
+        kv::PessimisticLockResponse { values, not_founds, ..Default::default() }
+    }
+
+    fn commit(&mut self, m: &kv::CommitRequest) -> kv::CommitResponse {
+        let mut commit_version = m.commit_version;
+        for key in &m.keys {
+            let held = self.key(key);
+            let error = match &held.lock {
+                Some((lock, _)) if lock.lock_version == m.start_version => {
+                    (lock.min_commit_ts > m.commit_version).then(|| KeyError {
+                        commit_ts_expired: Some(kv::CommitTsExpired::default()),
+                        ..KeyError::default()
+                    })
+                }
+                _ => match held.own_commit(m.start_version) {
+                    Some(at) => {
+                        commit_version = at;
+                        None
+                    }
+                    None => Some(KeyError {
+                        txn_lock_not_found: Some(kv::TxnLockNotFound { key: key.clone() }),
+                        ..KeyError::default()
+                    }),
+                },
+            };
+            if error.is_some() {
+                return kv::CommitResponse { error, ..Default::default() };
+            }
+        }
+        m.keys.iter().for_each(|key| self.key(key).end(m.start_version, m.commit_version));
+        kv::CommitResponse { commit_version, ..Default::default() }
+    }
+
+    fn status(&mut self, m: &kv::CheckTxnStatusRequest) -> kv::CheckTxnStatusResponse {
+        let mut answer = kv::CheckTxnStatusResponse::default();
+        let key = self.key(&m.primary_key);
+        let Some((lock, _)) = key.lock.as_mut().filter(|(lock, _)| lock.lock_version == m.lock_ts)
+        else {
+            match key.own_commit(m.lock_ts) {
+                Some(at) => answer.commit_version = at,
+                None if key.rollbacks.contains(&m.lock_ts) => {}
+                None if m.rollback_if_not_exist => {
+                    key.rollbacks.insert(m.lock_ts);
+                    answer.action = kv::Action::LockNotExistRollback.into();
+                }
+                None => {
+                    let txn_not_found = Some(kv::TxnNotFound::default());
+                    answer.error = Some(KeyError { txn_not_found, ..KeyError::default() });
+                }
+            }
+            return answer;
+        };
+        let untouched = lock.use_async_commit && !m.force_sync_commit;
+        if !untouched && (lock.lock_version >> 18) + lock.lock_ttl < m.current_ts >> 18 {
+            key.end(m.lock_ts, 0);
+            answer.action = kv::Action::TtlExpireRollback.into();
+            return answer;
+        }
+        if !untouched && m.caller_start_ts > 0 {
+            lock.min_commit_ts = lock.min_commit_ts.max(m.caller_start_ts + 1);
+            answer.action = kv::Action::MinCommitTsPushed.into();
+        }
+        (answer.lock_ttl, answer.lock_info) = (lock.lock_ttl, Some(lock.clone()));
+        answer
+    }
+}
+
+/// A region as transactional clients are told of it.
+pub(crate) fn round(region: Region) -> Option<Region> {
+    let range = memcomparable::round(&region.range)?;
+    Some(Region { range, ..region })
+}
+
+macro_rules! kinds {
+    ($($kind:ident $response:ident |$m:ident| $keys:expr,)*) => {
+        pub(crate) fn is_transactional(command: &Command) -> bool {
+            matches!(command, $(Command::$kind(_))|*)
+        }
+
+        /// The context, and the keys that have to be in the region, in their memcomparable form.
+        pub(crate) fn shape(command: &Command) -> (kv::Context, KeyRange) {
+            let (context, (start, end)) = match command {
+                $(Command::$kind($m) => ($m.context.clone().unwrap(), $keys),)*
+                other => panic!("the client does not send {other:?}"),
+            };
+            let TxnContext { region_id, region_epoch, peer, .. } = context;
+            let context = kv::Context { region_id, region_epoch, peer, ..Default::default() };
+            (context, KeyRange::new(start, end))
+        }
+
+        pub(crate) fn refuse(command: &Command, error: Option<Box<errorpb::Error>>) -> Answer {
+            match command {
+                $(Command::$kind(_) => {
+                    let answer = kv::$response { region_error: error, ..Default::default() };
+                    Answer::$kind(answer.into())
+                })*
+                other => panic!("the client does not send {other:?}"),
+            }
+        }
+    };
+}
+
+fn points<'a>(keys: impl IntoIterator<Item = &'a Bytes>) -> (Vec<u8>, Vec<u8>) {
+    let mut keys: Vec<_> = keys.into_iter().map(|key| memcomparable::encode(key)).collect();
+    keys.sort();
+    let mut end = keys.last().unwrap().clone();
+    end.push(0);
+    (keys.swap_remove(0), end)
+}
+
+fn range(start: &Bytes, end: &Bytes) -> (Vec<u8>, Vec<u8>) {
+    let end = if end.is_empty() { Vec::new() } else { memcomparable::encode(end) };
+    (memcomparable::encode(start), end)
+}
+
+kinds! {
+    Get GetResponse |m| points([&m.key]),
+    Scan ScanResponse |m| range(&m.start_key, &m.end_key),
+    Prewrite PrewriteResponse |m| points(m.mutations.iter().map(|one| &one.key)),
+    Commit CommitResponse |m| points(&m.keys),
+    BatchRollback BatchRollbackResponse |m| points(&m.keys),
+    PessimisticLock PessimisticLockResponse |m| points(m.mutations.iter().map(|one| &one.key)),
+    PessimisticRollback PessimisticRollbackResponse |m| points(&m.keys),
+    TxnHeartBeat TxnHeartBeatResponse |m| points([&m.primary_lock]),
+    CheckTxnStatus CheckTxnStatusResponse |m| points([&m.primary_key]),
+    CheckSecondaryLocks CheckSecondaryLocksResponse |m| points(&m.keys),
+    ResolveLock ResolveLockResponse |m| points(&m.keys),
+    ScanLock ScanLockResponse |m| range(&m.start_key, &m.end_key),
+}

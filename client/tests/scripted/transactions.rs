@@ -1,0 +1,349 @@
+//! Transactions against stores that lose answers, move regions, and keep the locks of clients that are gone.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use quorate_client::{Client, ClientOptions, Error, Transaction, TxnError};
+use quorate_proto::wire::{
+    kvrpcpb::{Mutation, Op, PrewriteRequest},
+    tikvpb::batch_commands_request::request::Cmd as Command,
+};
+
+use crate::world::{Move, World};
+
+/// Regions end at `g` and `p`: these keys are in one each.
+const KEYS: [&str; 3] = ["a", "h", "q"];
+
+fn quick() -> ClientOptions {
+    let (deadline, read_attempt) = (Duration::from_millis(400), Duration::from_millis(100));
+    ClientOptions { deadline, read_attempt, ..ClientOptions::default() }
+}
+
+async fn write(client: &Client, keys: &[&'static str], value: &'static str) {
+    let txn = client.begin().await.unwrap();
+    keys.iter().for_each(|key| txn.put(*key, value).unwrap());
+    txn.commit().await.unwrap();
+}
+
+async fn read(client: &Client, key: &'static str) -> Option<Bytes> {
+    client.begin().await.unwrap().get(key).await.unwrap()
+}
+
+async fn all(client: &Client) -> String {
+    let pairs = client.begin().await.unwrap().scan("", "", 100).await.unwrap();
+    let word = |(key, value): &(Bytes, Bytes)| {
+        format!("{}={}", str::from_utf8(key).unwrap(), str::from_utf8(value).unwrap())
+    };
+    pairs.iter().map(word).collect::<Vec<_>>().join(" ")
+}
+
+/// Waits until locks that are released behind the callers' backs are gone.
+async fn unlocked(world: &World) {
+    let until = Instant::now() + Duration::from_secs(5);
+    while !world.state().mvcc.locked().is_empty() {
+        assert!(Instant::now() < until, "{:?} are left", world.state().mvcc.locked());
+        tokio::time::sleep(Duration::from_millis(2)).await;
+    }
+}
+
+/// Leaves the locks of a client that is gone: on `keys`, of which the first of `all` is the primary.
+fn abandon(world: &World, all: &[&'static str], keys: &[&'static str], with_locks: bool) -> u64 {
+    let mut state = world.state();
+    state.timestamp += 1;
+    let start = state.now();
+    let put = |key: &&'static str| Mutation {
+        op: Op::Put.into(),
+        key: Bytes::from(*key),
+        value: Bytes::from("left"),
+        ..Mutation::default()
+    };
+    let request = PrewriteRequest {
+        mutations: keys.iter().map(put).collect(),
+        primary_lock: Bytes::from(all[0]),
+        start_version: start,
+        lock_ttl: 3_000,
+        min_commit_ts: start + 1,
+        use_async_commit: with_locks,
+        secondaries: all[1..].iter().map(|key| Bytes::from(*key)).collect(),
+        ..PrewriteRequest::default()
+    };
+    state.timestamp += 1;
+    let fresh = state.now();
+    state.mvcc.serve(Command::Prewrite(request.into()), fresh);
+    start
+}
+
+#[tokio::test]
+async fn a_transaction_sees_one_moment_and_its_own_writes() {
+    let world = World::new(&["g", "p"]);
+    let client = world.client().await;
+    write(&client, &KEYS, "1").await;
+    let txn = client.begin().await.unwrap();
+    write(&client, &KEYS, "2").await;
+    txn.put("b", "own").unwrap();
+    txn.delete("q").unwrap();
+    assert_eq!(txn.get("a").await.unwrap().as_deref(), Some(&b"1"[..]));
+    assert_eq!(txn.get("q").await.unwrap(), None);
+    let seen = txn.scan("", "", 10).await.unwrap();
+    let keys: Vec<_> = seen.iter().map(|(key, _)| key.as_ref()).collect();
+    assert_eq!(keys, [b"a", b"b", b"h"]);
+    assert_eq!(txn.scan("a", "i", 2).await.unwrap().len(), 2);
+    txn.rollback().unwrap();
+    assert_eq!(all(&client).await, "a=2 h=2 q=2");
+}
+
+#[tokio::test]
+async fn one_region_takes_one_request_and_several_take_no_second_phase() {
+    let world = World::new(&["g", "p"]);
+    let client = world.client().await;
+    write(&client, &KEYS, "0").await;
+    unlocked(&world).await;
+    let before = world.state().requests;
+    write(&client, &["a", "b", "c"], "1").await;
+    assert_eq!(world.state().requests - before, 1);
+    write(&client, &KEYS, "2").await;
+    unlocked(&world).await;
+    assert_eq!(world.state().requests - before, 1 + 2 * KEYS.len());
+    assert_eq!(all(&client).await, "a=2 b=1 c=1 h=2 q=2");
+}
+
+#[tokio::test]
+async fn a_store_that_wants_two_phases_gets_them() {
+    let world = World::new(&["g", "p"]);
+    let client = world.client().await;
+    world.state().mvcc.falls_back = true;
+    write(&client, &["a", "b"], "1").await;
+    write(&client, &KEYS, "2").await;
+    unlocked(&world).await;
+    assert_eq!(all(&client).await, "a=2 b=1 h=2 q=2");
+}
+
+#[tokio::test]
+async fn of_two_that_change_one_key_one_fails_and_is_run_again() {
+    let world = World::new(&["g", "p"]);
+    let client = world.client().await;
+    let (first, second) = (client.begin().await.unwrap(), client.begin().await.unwrap());
+    assert_eq!(first.get("a").await.unwrap(), None);
+    first.put("a", "1").unwrap();
+    first.put("q", "1").unwrap();
+    second.put("a", "2").unwrap();
+    second.commit().await.unwrap();
+    let error = first.commit().await.unwrap_err();
+    assert!(matches!(&error, TxnError::Conflict { key } if key == "a"), "{error}");
+    assert!(error.is_retryable());
+    unlocked(&world).await;
+
+    let add = |client: Client| async move {
+        let added = client.transaction(|txn| async move {
+            let value = txn.get("h").await?.map_or(0, |value| value.len());
+            txn.put("h", vec![b'x'; value + 1])?;
+            txn.put("q", "x")
+        });
+        added.await.unwrap();
+    };
+    let tasks: Vec<_> = (0..8).map(|_| tokio::spawn(add(client.clone()))).collect();
+    for task in tasks {
+        task.await.unwrap();
+    }
+    assert_eq!(read(&client, "h").await.unwrap().len(), 8);
+}
+
+#[tokio::test]
+async fn a_key_that_is_read_for_update_is_locked_until_the_end() {
+    let world = World::new(&["g", "p"]);
+    let client = world.client().await;
+    write(&client, &["a", "h"], "1").await;
+    unlocked(&world).await;
+    let (first, second) = (client.begin().await.unwrap(), client.begin().await.unwrap());
+    assert_eq!(first.get_for_update("a").await.unwrap().as_deref(), Some(&b"1"[..]));
+    assert_eq!(world.state().mvcc.locked(), ["a"]);
+    first.put("a", "2").unwrap();
+    first.put("h", "2").unwrap();
+    assert_eq!(first.get_for_update("a").await.unwrap().as_deref(), Some(&b"2"[..]), "its own");
+    // Who has read nothing waits and goes on with what is there then.
+    let waits = async {
+        let seen = second.get_for_update("a").await.unwrap();
+        second.put("a", "3").unwrap();
+        second.commit().await.unwrap();
+        seen
+    };
+    let (_, seen) = tokio::join!(first.commit(), waits);
+    assert_eq!(seen.as_deref(), Some(&b"2"[..]));
+    unlocked(&world).await;
+    assert_eq!(all(&client).await, "a=3 h=2");
+
+    let late = client.begin().await.unwrap();
+    late.get("h").await.unwrap();
+    write(&client, &["a"], "4").await;
+    let error = late.get_for_update("a").await.unwrap_err();
+    assert!(matches!(&error, TxnError::Conflict { .. }) && error.is_retryable(), "{error}");
+    drop(late);
+    for ends in [Transaction::rollback, |_dropped| Ok(())] {
+        let txn = client.begin().await.unwrap();
+        txn.get_for_update("a").await.unwrap();
+        txn.get_for_update("q").await.unwrap();
+        ends(txn).unwrap();
+        unlocked(&world).await;
+    }
+    let txn = client.begin().await.unwrap();
+    txn.get_for_update("a").await.unwrap();
+    txn.insert("a", "5").unwrap();
+    let error = txn.commit().await.unwrap_err();
+    assert!(matches!(&error, TxnError::AlreadyExists { key } if key == "a"), "{error}");
+    unlocked(&world).await;
+    assert_eq!(all(&client).await, "a=4 h=2");
+}
+
+#[tokio::test]
+async fn an_insert_needs_a_key_without_a_value() {
+    let world = World::new(&["g", "p"]);
+    let client = world.client().await;
+    write(&client, &["a"], "1").await;
+    for deleted_again in [false, true] {
+        let txn = client.begin().await.unwrap();
+        txn.insert("a", "2").unwrap();
+        txn.put("h", "2").unwrap();
+        if deleted_again {
+            txn.delete("a").unwrap();
+        }
+        let error = txn.commit().await.unwrap_err();
+        assert!(matches!(&error, TxnError::AlreadyExists { key } if key == "a"), "{error}");
+    }
+    unlocked(&world).await;
+    assert_eq!(all(&client).await, "a=1");
+}
+
+#[tokio::test]
+async fn answers_that_are_lost_change_nothing() {
+    let world = World::new(&["g", "p"]);
+    let client = world.client_with(quick()).await;
+    write(&client, &KEYS, "0").await;
+    unlocked(&world).await;
+    for keys in [&["a", "b"][..], &KEYS] {
+        for lost in [Move::ApplyAndReset, Move::Reset, Move::Swallow] {
+            world.next(1, [lost]);
+            let txn = client.begin().await.unwrap();
+            keys.iter().for_each(|key| txn.put(*key, "1").unwrap());
+            let at = txn.commit().await.unwrap();
+            unlocked(&world).await;
+            let version = &client.key_versions("a", 1).await.unwrap()[0];
+            assert_eq!(version.committed, at, "it is told when it was committed");
+        }
+    }
+    assert_eq!(client.key_versions("a", 100).await.unwrap().len(), 7, "each of them once");
+}
+
+#[tokio::test]
+async fn a_region_that_splits_on_the_way_is_followed() {
+    let world = World::new(&["p"]);
+    let client = world.client().await;
+    write(&client, &["a", "h", "q"], "1").await;
+    world.state().split("g");
+    write(&client, &["a", "h"], "2").await;
+    unlocked(&world).await;
+    // A border that is the form of no key.
+    world.state().split("h\u{1}");
+    assert_eq!(all(&client).await, "a=2 h=2 q=1");
+    write(&client, &["h", "h\u{1}", "h\u{2}"], "3").await;
+    assert_eq!(all(&client).await, "a=2 h=3 h\u{1}=3 h\u{2}=3 q=1");
+}
+
+#[tokio::test]
+async fn what_a_dead_client_left_is_finished_by_whoever_meets_it() {
+    // Locks of two phases; all that commit by themselves; some of them.
+    let left: [(&[&str], bool, &str); 3] = [
+        (&KEYS, false, "a=1 h=1 q=1"),
+        (&KEYS, true, "a=left h=left q=left"),
+        (&["a", "h"], true, "a=1 h=1 q=1"),
+    ];
+    for (locked, with_locks, expected) in left {
+        let world = World::new(&["g", "p"]);
+        let client = world.client_with(quick()).await;
+        write(&client, &KEYS, "1").await;
+        unlocked(&world).await;
+        abandon(&world, &KEYS, locked, with_locks);
+        world.state().clock_ms += 3_001;
+        assert_eq!(all(&client).await, expected);
+        // Readers pass what they know of; writers have to release it.
+        write(&client, &KEYS, "2").await;
+        unlocked(&world).await;
+        assert_eq!(all(&client).await, "a=2 h=2 q=2");
+    }
+}
+
+#[tokio::test]
+async fn a_secondary_without_its_primary_is_rolled_back_once_it_has_expired() {
+    let world = World::new(&["g", "p"]);
+    let client = world.client_with(quick()).await;
+    abandon(&world, &KEYS, &["h"], false);
+    let txn = client.begin().await.unwrap();
+    let error = txn.get("h").await.unwrap_err();
+    assert!(matches!(error, TxnError::Blocked { .. }), "{error}");
+    world.state().clock_ms += 3_001;
+    assert_eq!(txn.get("h").await.unwrap(), None);
+    unlocked(&world).await;
+}
+
+#[tokio::test]
+async fn readers_pass_a_client_that_lives_and_writers_wait_for_it() {
+    let world = World::new(&["g", "p"]);
+    let client = world.client_with(quick()).await;
+    let start = abandon(&world, &KEYS, &KEYS, false);
+    assert_eq!(all(&client).await, "");
+    let txn = client.begin().await.unwrap();
+    txn.put("h", "2").unwrap();
+    let error = txn.commit().await.unwrap_err();
+    let by = |by: &quorate_client::Timestamp| by.as_u64() == start;
+    assert!(matches!(&error, TxnError::Blocked { by: one, .. } if by(one)), "{error}");
+    let locks = client.txn_locks("", "", 10).await.unwrap();
+    let keys: Vec<_> = locks.iter().map(|lock| (lock.key.as_ref(), lock.expired)).collect();
+    assert_eq!(keys, [(&b"a"[..], false), (b"h", false), (b"q", false)]);
+    assert_eq!(client.txn_locks("b", "", 1).await.unwrap(), locks[1..2]);
+}
+
+#[tokio::test]
+async fn only_an_outcome_that_nobody_knows_is_undetermined() {
+    let mut world = World::new(&["g", "p"]);
+    let client = world.client_with(quick()).await;
+    write(&client, &KEYS, "1").await;
+    unlocked(&world).await;
+    // Applied, and then there is nobody left who could say so.
+    let txn = client.begin().await.unwrap();
+    txn.put("a", "2").unwrap();
+    world.next(1, [Move::ApplyAndReset]);
+    world.next(1, std::iter::repeat_with(|| Move::Swallow).take(1_000));
+    let error = txn.commit().await.unwrap_err();
+    assert!(error.is_undetermined() && !error.is_retryable(), "{error}");
+    world.state().moves.clear();
+    assert_eq!(read(&client, "a").await.as_deref(), Some(&b"2"[..]));
+    // Never sent.
+    let txn = client.begin().await.unwrap();
+    txn.put("a", "3").unwrap();
+    [1, 2, 3].into_iter().for_each(|store| world.kill(store));
+    tokio::time::sleep(Duration::from_millis(50)).await;
+    let error = txn.commit().await.unwrap_err();
+    assert!(!error.is_undetermined() && error.is_retryable(), "{error}");
+}
+
+#[tokio::test]
+async fn a_transaction_ends_once_and_takes_what_stores_take() {
+    let world = World::new(&[]);
+    let client = world.client().await;
+    let txn = client.begin().await.unwrap();
+    for refused in [txn.put("", "1"), txn.put("k", vec![0; 64 << 20]), txn.delete("")] {
+        let error = refused.unwrap_err();
+        assert!(matches!(error, TxnError::Failed(Error::InvalidArgument(_))), "{error}");
+    }
+    assert!(txn.scan("b", "a", 1).await.is_err());
+    let other = txn.clone();
+    txn.commit().await.unwrap();
+    assert!(matches!(other.put("k", "1"), Err(TxnError::Ended)));
+    assert!(matches!(other.get("k").await, Err(TxnError::Ended)));
+    assert!(matches!(other.commit().await, Err(TxnError::Ended)));
+    let stopped = client.transaction(|txn| async move {
+        txn.put("k", "1")?;
+        Err::<(), _>(TxnError::stop("no more seats"))
+    });
+    assert_eq!(stopped.await.unwrap_err().to_string(), "no more seats");
+    assert_eq!(read(&client, "k").await, None);
+}

@@ -1,0 +1,228 @@
+//! A write-through cache of the first record of a transactional key: its lock, and its newest commit.
+//!
+//! Nearly every transactional request asks for just these two. RocksDB needs an iterator over all of
+//! its levels for the latter, which costs as much as the rest of a read, and its own row cache serves
+//! neither iterators nor absent keys. A general cache will not do either: what is read has to be
+//! ordered with what is written.
+//!
+//! So a shard answers nobody while a write to it is under way, and takes nothing that was read before
+//! the end of its last write. Snapshots do not use it.
+
+use std::collections::HashMap;
+use std::hash::{BuildHasher, RandomState};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use super::options::without_version;
+use super::{Cf, EngineError, Op};
+
+const SHARDS: usize = 256;
+/// Bytes that a row takes beside its key and value.
+const ROW_OVERHEAD: usize = 128;
+
+/// The first record of a key in [`Cf::Write`]: the eight bytes of its version, then its value.
+pub(super) type NewestRecord = Option<Bytes>;
+
+/// What is known of a key.
+#[derive(Default)]
+struct CachedRow {
+    is_unlocked: bool,
+    newest: Option<NewestRecord>,
+}
+
+#[derive(Default)]
+struct CacheShard {
+    /// Changes under way, and how many have ended.
+    writing: usize,
+    written: u64,
+    /// Once the young rows have half of the room they are the old ones; an old one that is used is young.
+    young: HashMap<Box<[u8]>, CachedRow>,
+    old: HashMap<Box<[u8]>, CachedRow>,
+    young_bytes: usize,
+}
+
+/// See the module.
+pub(super) struct RowCache {
+    shards: Vec<Mutex<CacheShard>>,
+    hasher: RandomState,
+    young_bytes: usize,
+}
+
+/// A [`NewestRecord`] of a stored key and its value.
+pub(super) fn record(stored: &[u8], value: &[u8]) -> Bytes {
+    [version(stored), value].concat().into()
+}
+
+/// The last eight bytes, of which the lowest are the newest.
+fn version(stored: &[u8]) -> &[u8] {
+    &stored[stored.len().saturating_sub(8)..]
+}
+
+impl RowCache {
+    pub(super) fn new(bytes: usize) -> Self {
+        let shards = (0..SHARDS).map(|_| Mutex::default()).collect();
+        Self { shards, hasher: RandomState::new(), young_bytes: bytes / SHARDS / 2 }
+    }
+
+    /// The lock of a key, by `read` unless it is known to have none.
+    pub(super) fn lock(
+        &self,
+        key: &[u8],
+        read: impl FnOnce() -> Result<Option<Bytes>, EngineError>,
+    ) -> Result<Option<Bytes>, EngineError> {
+        self.through(
+            key,
+            |row| row.is_unlocked.then_some(None),
+            read,
+            |row, lock| row.is_unlocked = lock.is_none(),
+        )
+    }
+
+    /// The newest record of a key, by `read` unless it is known.
+    pub(super) fn newest(
+        &self,
+        key: &[u8],
+        read: impl FnOnce() -> Result<NewestRecord, EngineError>,
+    ) -> Result<NewestRecord, EngineError> {
+        self.through(
+            key,
+            |row| row.newest.clone(),
+            read,
+            |row, found| row.newest = Some(found.clone()),
+        )
+    }
+
+    fn through<T>(
+        &self,
+        key: &[u8],
+        known: impl FnOnce(&CachedRow) -> Option<T>,
+        read: impl FnOnce() -> Result<T, EngineError>,
+        keep: impl FnOnce(&mut CachedRow, &T),
+    ) -> Result<T, EngineError> {
+        let shard = self.shard(key);
+        let written = {
+            let mut shard = shard.lock();
+            if shard.writing == 0
+                && let Some(Some(known)) = shard.with(key, self.young_bytes, |row| known(row))
+            {
+                return Ok(known);
+            }
+            shard.written
+        };
+        let found = read()?;
+        let mut shard = shard.lock();
+        if shard.writing == 0 && shard.written == written {
+            if !shard.young.contains_key(key) {
+                shard.old.entry(key.into()).or_default();
+            }
+            shard.with(key, self.young_bytes, |row| keep(row, &found));
+        }
+        Ok(found)
+    }
+
+    /// Lets `write` make these changes.
+    pub(super) fn write<E>(
+        &self,
+        ops: &[Op],
+        write: impl FnOnce() -> Result<(), E>,
+    ) -> Result<(), E> {
+        let mut changes = Vec::new();
+        for op in ops {
+            let (row, record) = match op {
+                Op::DeleteRange { cf: Cf::Lock | Cf::Write, .. } => return self.clear(write),
+                Op::Put { cf: Cf::Write, key, value } => (without_version(key), Some((key, value))),
+                Op::Delete { cf: Cf::Write, key } => (without_version(key), None),
+                Op::Put { cf: Cf::Lock, key, .. } | Op::Delete { cf: Cf::Lock, key } => {
+                    (Some(&key[..]), None)
+                }
+                Op::Put { .. } | Op::Delete { .. } | Op::DeleteRange { .. } => continue,
+            };
+            changes.extend(row.map(|key| (self.shard(key), key, record)));
+        }
+        let begin = |(shard, ..): &(&Mutex<CacheShard>, _, _)| {
+            let mut shard = shard.lock();
+            shard.writing += 1;
+            shard.written
+        };
+        let before: Vec<u64> = changes.iter().map(begin).collect();
+        let result = write();
+        for ((shard, key, put), written) in changes.into_iter().zip(before) {
+            let mut shard = shard.lock();
+            // Of changes at the same time nobody knows the order.
+            let is_alone = result.is_ok() && shard.writing == 1 && shard.written == written;
+            shard.with(key, self.young_bytes, |row| match (put, &mut row.newest) {
+                (Some((stored, value)), Some(newest)) if is_alone => {
+                    if newest.as_ref().is_none_or(|newest| version(stored) <= &newest[..8]) {
+                        *newest = Some(record(stored, value));
+                    }
+                }
+                _ => *row = CachedRow::default(),
+            });
+            shard.end_write();
+        }
+        result
+    }
+
+    /// Lets `write` change anything.
+    pub(super) fn clear<T>(&self, write: impl FnOnce() -> T) -> T {
+        for shard in &self.shards {
+            let mut shard = shard.lock();
+            *shard = CacheShard {
+                writing: shard.writing + 1,
+                written: shard.written,
+                ..CacheShard::default()
+            };
+        }
+        let result = write();
+        self.shards.iter().for_each(|shard| shard.lock().end_write());
+        result
+    }
+
+    fn shard(&self, key: &[u8]) -> &Mutex<CacheShard> {
+        &self.shards[self.hasher.hash_one(key) as usize % SHARDS]
+    }
+}
+
+impl CachedRow {
+    fn bytes(&self) -> usize {
+        self.newest.iter().flatten().map(Bytes::len).sum()
+    }
+}
+
+impl CacheShard {
+    /// Uses the row of a key, if there is one. The young ones may have `room` bytes.
+    fn with<T>(
+        &mut self,
+        key: &[u8],
+        room: usize,
+        act: impl FnOnce(&mut CachedRow) -> T,
+    ) -> Option<T> {
+        let row = match self.young.get_mut(key) {
+            Some(row) => {
+                self.young_bytes -= row.bytes();
+                row
+            }
+            None => {
+                let (key, row) = self.old.remove_entry(key)?;
+                self.young_bytes += ROW_OVERHEAD + key.len();
+                self.young.entry(key).or_insert(row)
+            }
+        };
+        let result = act(row);
+        self.young_bytes += row.bytes();
+        if self.young_bytes > room {
+            (self.old, self.young_bytes) = (std::mem::take(&mut self.young), 0);
+        }
+        Some(result)
+    }
+
+    fn end_write(&mut self) {
+        self.writing -= 1;
+        self.written += 1;
+    }
+}
+
+#[cfg(test)]
+#[path = "row_cache_tests.rs"]
+mod tests;

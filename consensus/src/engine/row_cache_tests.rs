@@ -1,0 +1,80 @@
+//! The cache never shows anything else than the engine has.
+#![allow(clippy::unwrap_used)]
+
+use std::ops::ControlFlow;
+
+use super::*;
+use crate::engine::{Direction, Engine, Reader, RocksEngine, RocksOptions, WriteBatch};
+use crate::hash::FixedState;
+
+fn stored(key: &[u8], version: u64) -> Vec<u8> {
+    [key, &version.to_be_bytes()].concat()
+}
+
+#[test]
+fn what_is_read_around_a_write_is_not_kept() {
+    let cache = RowCache::new(1 << 20);
+    let (old, new) =
+        (Some(record(&stored(b"k", 9), b"old")), Some(record(&stored(b"k", 8), b"new")));
+    let put = [Op::Put { cf: Cf::Write, key: stored(b"k", 8).into(), value: "new".into() }];
+    cache.newest(b"k", || cache.write(&put, || Ok(())).map(|()| old.clone())).unwrap();
+    assert_eq!(cache.newest(b"k", || Ok(None)).unwrap(), None, "the engine is asked");
+    cache
+        .write(&put, || cache.newest(b"k", || Ok(old.clone())).map(|found| assert_eq!(found, old)))
+        .unwrap();
+    assert_eq!(cache.newest(b"k", || panic!("it was written through")).unwrap(), new);
+}
+
+#[test]
+fn it_keeps_to_its_room() {
+    let cache = RowCache::new(4 << 20);
+    for key in 0..50_000u64 {
+        cache.newest(&key.to_be_bytes(), || Ok(Some(vec![0; 1_000].into()))).unwrap();
+    }
+    let rows =
+        cache.shards.iter().map(Mutex::lock).map(|shard| shard.young.len() + shard.old.len());
+    assert!((2_000..4_200).contains(&rows.sum::<usize>()));
+}
+
+#[test]
+fn reads_equal_those_of_a_snapshot_after_any_changes() {
+    let folder = tempfile::tempdir().unwrap();
+    let engine = RocksEngine::open(folder.path(), &RocksOptions::default()).unwrap();
+    let mut draws =
+        (0u64..).map(|number| FixedState.hash_one(FixedState.hash_one(number) >> 16) >> 24);
+    let mut below = |end: u64| draws.next().unwrap() % end;
+    let key = |number: u64| quorate_proto::memcomparable::encode(&[number as u8]);
+    for step in 0..4_000 {
+        let mut batch = WriteBatch::new();
+        for _ in 0..=below(2) {
+            let (key, version) = (key(below(3)), below(6));
+            match below(21) {
+                0..8 => batch.put(Cf::Write, stored(&key, version), step.to_string()),
+                8..14 => batch.delete(Cf::Write, stored(&key, version)),
+                14..17 => batch.put(Cf::Lock, key, step.to_string()),
+                17..20 => batch.delete(Cf::Lock, key),
+                _ => batch.delete_range(Cf::Write, key, vec![2]),
+            };
+        }
+        engine.write(batch).unwrap();
+        if step % 1_000 == 999 {
+            let mut stage = engine.stage("s").unwrap();
+            stage.add(Cf::Lock, &key(1), b"ingested").unwrap();
+            stage.finish().unwrap();
+            engine.ingest("s", b"", b"").unwrap();
+        }
+        for key in (0..3).map(key) {
+            let (start, end) = (stored(&key, below(6)), stored(&key, u64::MAX));
+            let read = |reader: &dyn Reader| {
+                let mut records = Vec::new();
+                let visit = &mut |key: &[u8], value: &[u8]| {
+                    records.push([key, value].concat());
+                    ControlFlow::Continue(())
+                };
+                reader.scan(Cf::Write, &start, &end, Direction::Forward, visit).unwrap();
+                (reader.get(Cf::Lock, &key).unwrap(), records)
+            };
+            assert_eq!(read(&engine), read(&*engine.snapshot()), "step {step}");
+        }
+    }
+}

@@ -1,0 +1,50 @@
+//! Folders of other versions.
+
+use std::fs;
+
+use quorate_consensus::engine::{Cf, Engine, EngineError, Reader, WriteBatch};
+
+use crate::disk::open;
+
+#[test]
+fn other_formats_are_refused() {
+    let folder = tempfile::tempdir().unwrap();
+    drop(open(folder.path()).unwrap());
+    let format = folder.path().join("FORMAT");
+    assert_eq!(fs::read_to_string(&format).unwrap(), "2\n");
+    fs::write(&format, "3\n").unwrap();
+    let error = open(folder.path()).err().expect("a newer format");
+    assert!(matches!(error, EngineError::Newer { found: 3, supported: 2, .. }), "{error}");
+    fs::write(&format, "?").unwrap();
+    assert!(matches!(open(folder.path()).err(), Some(EngineError::Corrupt { .. })));
+    fs::remove_file(&format).unwrap();
+    assert!(matches!(open(folder.path()).err(), Some(EngineError::Corrupt { .. })));
+    fs::write(&format, "1\n").unwrap();
+    open(folder.path()).unwrap();
+}
+
+/// Format 1 had three families. Whoever has a folder of it keeps everything.
+#[test]
+fn a_folder_without_transactions_gets_their_families() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut options = rocksdb::Options::default();
+    options.create_if_missing(true);
+    options.create_missing_column_families(true);
+    let families = ["default", "raft", "meta", "data"];
+    let old = rocksdb::DB::open_cf(&options, folder.path().join("db"), families).unwrap();
+    old.put_cf(&old.cf_handle("data").unwrap(), b"k", b"old").unwrap();
+    drop(old);
+    let format = folder.path().join("FORMAT");
+    fs::write(&format, "1\n").unwrap();
+
+    let engine = open(folder.path()).unwrap();
+    assert_eq!(engine.get(Cf::Data, b"k").unwrap().unwrap(), "old");
+    let mut batch = WriteBatch::new();
+    Cf::ALL.into_iter().for_each(|cf| batch.put(cf, "new", "1"));
+    engine.write_synced(batch).unwrap();
+    assert_eq!(fs::read_to_string(&format).unwrap(), "2\n");
+    drop(engine);
+    let engine = open(folder.path()).unwrap();
+    assert!(Cf::ALL.iter().all(|cf| engine.get(*cf, b"new").unwrap().is_some()));
+    assert_eq!(engine.get(Cf::Data, b"k").unwrap().unwrap(), "old");
+}

@@ -1,0 +1,82 @@
+//! Lets old versions go, whose time is over.
+//!
+//! The leader raises both safe points to as long ago as the retention says, as far as services let it, and
+//! tells stores with the answers to their reports. Removing begins for all regions at once, when each has
+//! resolved its locks: a lock may be all that is left of a commit, and whether it was one is written in
+//! another region.
+
+use std::time::Duration;
+
+use quorate_proto::wire::placement as wire;
+use quorate_proto::{KeyRange, Tso};
+
+use super::Leading;
+use super::duties::LeaderProposal;
+use crate::core::command::Command;
+use crate::core::safe_points::{SafePointChange, SafePoints};
+use crate::core::settings::RETENTION;
+
+/// Between two looks.
+const LOOK: Duration = Duration::from_secs(1);
+/// The safe points rise in steps of this part of the retention, since each is work for every region.
+const STEPS: u64 = 10;
+/// The longest step, in milliseconds.
+const LONGEST_STEP: u64 = 600_000;
+
+/// The duty.
+pub(super) fn collect_old_versions(led: &mut Leading<'_>) -> Duration {
+    let now = led.state.safe_points();
+    // Without timestamps there are no transactions: such a cluster's regions are not woken.
+    let is_used = led.leader.gave_timestamps || !now.txn.is_zero();
+    if !led.state.has_safe_points() || !is_used {
+        return LOOK;
+    }
+    if led.leader.resolved < now.gc
+        && let Some(resolved) = led.leader.tree().resolved_beyond(led.leader.resolved)
+    {
+        led.leader.resolved = resolved;
+    }
+    let (now_ms, retention_ms) = (led.clock_ms(), led.state.settings().number(RETENTION));
+    let due = Tso::of_ms(now_ms.saturating_sub(retention_ms));
+    let held = led.state.services().oldest(now_ms);
+    let to = held.map_or(due, |(_, service)| service.safe_point.min(due));
+    let step_ms = (retention_ms / STEPS).min(LONGEST_STEP);
+    if to.physical_ms() >= now.gc.physical_ms().saturating_add(step_ms) {
+        let to = SafePoints { txn: to, gc: to };
+        let change = SafePointChange { now_ms, to, service: None };
+        led.propose(LeaderProposal::SafePoints, &Command::ChangeSafePoints(change));
+    }
+    LOOK
+}
+
+impl Leading<'_> {
+    /// What stores are told, once all of them know what it means.
+    pub(super) fn told_safe_points(&mut self) -> Option<wire::SafePoints> {
+        let SafePoints { txn, gc } = self.state.safe_points();
+        // An older version took any number for its safe point; one in the future would refuse everybody.
+        let is_known = self.state.has_safe_points() && txn.physical_ms() <= self.clock_ms();
+        is_known.then(|| wire::SafePoints { txn: txn.0, gc: gc.min(self.leader.resolved).0 })
+    }
+
+    /// How it stands, for people.
+    pub(super) fn collection(&mut self) -> wire::CollectionStatus {
+        let (now_ms, retention_ms) = (self.clock_ms(), self.state.settings().number(RETENTION));
+        let SafePoints { txn, gc } = self.state.safe_points();
+        let due = Tso::of_ms(now_ms.saturating_sub(retention_ms));
+        let oldest = self.state.services().oldest(now_ms);
+        let holds = oldest.filter(|(_, service)| service.safe_point < due);
+        let until_ms = holds.map_or(0, |(_, service)| service.until_ms);
+        let all = KeyRange::default();
+        let collected = self.leader.tree().overlapping(&all).map(|info| info.stats.collected).min();
+        wire::CollectionStatus {
+            now_ms,
+            collected_ms: collected.unwrap_or_default().physical_ms(),
+            retention_ms,
+            txn_safe_point_ms: txn.physical_ms(),
+            gc_safe_point_ms: gc.physical_ms(),
+            resolved_ms: gc.min(self.leader.resolved).physical_ms(),
+            held_by: holds.map(|(name, _)| name.to_owned()).unwrap_or_default(),
+            held_until_ms: if until_ms == u64::MAX { 0 } else { until_ms },
+        }
+    }
+}

@@ -1,0 +1,27 @@
+//! Whether a transaction waits in vain.
+
+use quorate_proto::wire::placement as wire;
+
+use crate::core::driver::{Evaluation, LeaderRequest, Leading, PlacementRefusal};
+
+impl LeaderRequest for wire::DetectDeadlockRequest {
+    type Answer = wire::DetectDeadlockResponse;
+
+    fn answer(
+        &mut self,
+        led: &mut Leading<'_>,
+    ) -> Result<Evaluation<Self::Answer>, PlacementRefusal> {
+        led.check_cluster(self.cluster_id)?;
+        let (now, all) = (led.at.now, &mut led.leader.deadlocks);
+        let way = match &self.wait {
+            Some(wait) => all.wait(wait, now),
+            None => all.known(now),
+        };
+        Ok(Evaluation::Answer(Self::Answer { way }))
+    }
+
+    /// A leader of before knows of fewer waits, and finds fewer circles.
+    fn needs_proof(&self) -> bool {
+        false
+    }
+}

@@ -1,0 +1,220 @@
+//! How clients of different ages keep old versions, and say that some may go.
+//!
+//! The older ones resolve all locks themselves and then name one safe point; the newer ones raise that of
+//! transactions first. Placement does all of it without them, so what they say is taken as a wish to have it
+//! earlier. A safe point that lies ahead of the clock is refused: no transaction could begin.
+
+use quorate_proto::Tso;
+use quorate_proto::wire::pdpb;
+
+use super::EvaluationResult;
+use super::routes::error;
+use crate::core::command::{Command, CommandOutcome, SAFE_POINTS_SINCE};
+use crate::core::driver::{Evaluation, LeaderRequest, Leading, PlacementRefusal, RefusalKind};
+use crate::core::safe_points::{MAX_SERVICE_NAME, SafePointChange, SafePoints, ServiceSafePoint};
+
+/// By that name TiDB's collector tells how far it is.
+const COLLECTOR: &str = "gc_worker";
+
+impl Leading<'_> {
+    /// What stands in the way of a change, but for another cluster.
+    fn refuse_change(&mut self, to: u64) -> Option<pdpb::ResponseHeader> {
+        let ahead = Tso(to).physical_ms() > self.clock_ms();
+        let words = if ahead {
+            format!("{to} is ahead of placement's clock: take a timestamp that it has given")
+        } else if !self.state.has_safe_points() {
+            format!(
+                "the cluster keeps one safe point only; once every process runs this version: quorate \
+             settings set cluster_version={SAFE_POINTS_SINCE}"
+            )
+        } else {
+            return None;
+        };
+        Some(error(self.state, pdpb::ErrorType::Unknown, words))
+    }
+
+    fn raise(&mut self, txn: Tso, gc: Tso) -> Command {
+        let (now_ms, to) = (self.clock_ms(), SafePoints { txn, gc });
+        Command::ChangeSafePoints(SafePointChange { now_ms, to, service: None })
+    }
+}
+
+/// What an applied change of safe points has led to.
+fn changed(answer: &CommandOutcome) -> Result<(SafePoints, SafePoints), PlacementRefusal> {
+    match answer {
+        CommandOutcome::SafePoints { before, now } => Ok((*before, *now)),
+        other => Err(PlacementRefusal::new(
+            RefusalKind::Undetermined,
+            format!("{other:?} is no safe point"),
+        )),
+    }
+}
+
+impl LeaderRequest for pdpb::UpdateGcSafePointRequest {
+    type Answer = pdpb::UpdateGcSafePointResponse;
+
+    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
+        let new_safe_point = led.state.safe_points().gc.0;
+        let mut refused = led.refuse(self.header.as_ref());
+        if refused.is_none() && self.safe_point > new_safe_point {
+            if !led.state.has_safe_points() {
+                return Ok(Evaluation::Propose(Command::RaiseSafePoint(self.safe_point)));
+            }
+            refused = led.refuse_change(self.safe_point);
+            if refused.is_none() {
+                let to = Tso(self.safe_point);
+                return Ok(Evaluation::Propose(led.raise(to, to)));
+            }
+        }
+        let new_safe_point = if refused.is_some() { 0 } else { new_safe_point };
+        let header = refused.or_else(|| led.header());
+        Ok(Evaluation::Answer(Self::Answer { header, new_safe_point }))
+    }
+
+    fn applied(&mut self, _: &CommandOutcome, led: &mut Leading<'_>) -> EvaluationResult<Self> {
+        // Services may have held it back.
+        let new_safe_point = led.state.safe_points().gc.0;
+        Ok(Evaluation::Answer(Self::Answer { header: led.header(), new_safe_point }))
+    }
+}
+
+impl LeaderRequest for pdpb::GetGcStateRequest {
+    type Answer = pdpb::GetGcStateResponse;
+
+    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
+        if let Some(header) = led.refuse(self.header.as_ref()) {
+            let (header, gc_state) = (Some(header), None);
+            return Ok(Evaluation::Answer(Self::Answer { header, gc_state }));
+        }
+        let SafePoints { txn, gc } = led.state.safe_points();
+        let gc_state = Some(pdpb::GcState {
+            keyspace_scope: self.keyspace_scope,
+            is_keyspace_level_gc: false,
+            txn_safe_point: txn.0,
+            gc_safe_point: gc.0,
+        });
+        Ok(Evaluation::Answer(Self::Answer { header: led.header(), gc_state }))
+    }
+}
+
+impl LeaderRequest for pdpb::AdvanceTxnSafePointRequest {
+    type Answer = pdpb::AdvanceTxnSafePointResponse;
+
+    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
+        let txn = led.state.safe_points().txn;
+        let refused = led.refuse(self.header.as_ref()).or_else(|| led.refuse_change(self.target));
+        let refused = refused.or_else(|| falls(led, self.target, txn));
+        match refused {
+            None => Ok(Evaluation::Propose(led.raise(Tso(self.target), Tso::ZERO))),
+            Some(header) => {
+                let header = Some(header);
+                Ok(Evaluation::Answer(Self::Answer { header, ..Default::default() }))
+            }
+        }
+    }
+
+    fn applied(
+        &mut self,
+        answer: &CommandOutcome,
+        led: &mut Leading<'_>,
+    ) -> EvaluationResult<Self> {
+        let (before, now) = changed(answer)?;
+        let (old_txn_safe_point, new_txn_safe_point) = (before.txn.0, now.txn.0);
+        let header = led.header();
+        Ok(Evaluation::Answer(Self::Answer { header, old_txn_safe_point, new_txn_safe_point }))
+    }
+}
+
+impl LeaderRequest for pdpb::AdvanceGcSafePointRequest {
+    type Answer = pdpb::AdvanceGcSafePointResponse;
+
+    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
+        let SafePoints { txn, gc } = led.state.safe_points();
+        let refused = led.refuse(self.header.as_ref()).or_else(|| led.refuse_change(self.target));
+        let refused = refused.or_else(|| falls(led, self.target, gc)).or_else(|| {
+            let words = format!(
+                "{} is beyond the safe point of transactions, {txn}: advance that one first",
+                self.target
+            );
+            let is_beyond = self.target > txn.0;
+            is_beyond.then(|| error(led.state, pdpb::ErrorType::Unknown, words))
+        });
+        match refused {
+            None => Ok(Evaluation::Propose(led.raise(Tso::ZERO, Tso(self.target)))),
+            Some(header) => {
+                let header = Some(header);
+                Ok(Evaluation::Answer(Self::Answer { header, ..Default::default() }))
+            }
+        }
+    }
+
+    fn applied(
+        &mut self,
+        answer: &CommandOutcome,
+        led: &mut Leading<'_>,
+    ) -> EvaluationResult<Self> {
+        let (before, now) = changed(answer)?;
+        let (old_gc_safe_point, new_gc_safe_point) = (before.gc.0, now.gc.0);
+        let header = led.header();
+        Ok(Evaluation::Answer(Self::Answer { header, old_gc_safe_point, new_gc_safe_point }))
+    }
+}
+
+/// Newer clients want to hear that somebody else is further.
+fn falls(led: &Leading<'_>, to: u64, now: Tso) -> Option<pdpb::ResponseHeader> {
+    let words = format!("the safe point is {now} already, and never falls to {to}");
+    (to < now.0).then(|| error(led.state, pdpb::ErrorType::Unknown, words))
+}
+
+impl LeaderRequest for pdpb::UpdateServiceGcSafePointRequest {
+    type Answer = pdpb::UpdateServiceGcSafePointResponse;
+
+    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
+        let is_over = self.ttl <= 0;
+        let named = std::str::from_utf8(&self.service_id).ok();
+        let named = named.filter(|name| (1..=MAX_SERVICE_NAME).contains(&name.len()));
+        let refused = led
+            .refuse(self.header.as_ref())
+            .or_else(|| led.refuse_change(if is_over { 0 } else { self.safe_point }));
+        let refused = refused.or_else(|| {
+            let words = format!("service_id is a text of 1 to {MAX_SERVICE_NAME} bytes");
+            named.is_none().then(|| error(led.state, pdpb::ErrorType::Unknown, words))
+        });
+        let (None, Some(name)) = (&refused, named) else {
+            return Ok(Evaluation::Answer(Self::Answer { header: refused, ..Default::default() }));
+        };
+        let safe_point = Tso(self.safe_point);
+        if name == COLLECTOR {
+            let to = if is_over { Tso::ZERO } else { safe_point };
+            return Ok(Evaluation::Propose(led.raise(to, Tso::ZERO)));
+        }
+        let now_ms = led.clock_ms();
+        let ttl_ms = u64::try_from(self.ttl).unwrap_or(0).saturating_mul(1_000);
+        // Who asks for longer than numbers go wants it for good.
+        let until_ms = now_ms.saturating_add(ttl_ms);
+        let service = Some((name.to_owned(), ServiceSafePoint { safe_point, until_ms }));
+        let change = SafePointChange { now_ms, to: SafePoints::default(), service };
+        Ok(Evaluation::Propose(Command::ChangeSafePoints(change)))
+    }
+
+    /// The oldest that is kept for anybody is the transactions' safe point. Where it is above what the service
+    /// asked for, that is gone.
+    fn applied(
+        &mut self,
+        answer: &CommandOutcome,
+        led: &mut Leading<'_>,
+    ) -> EvaluationResult<Self> {
+        let (_, SafePoints { txn, .. }) = changed(answer)?;
+        let now_ms = led.clock_ms();
+        let is_held = self.service_id == COLLECTOR && txn.0 < self.safe_point;
+        let holder = led.state.services().oldest(now_ms).filter(|_| is_held);
+        let service_id = holder.map_or(COLLECTOR, |(name, _)| name).to_owned().into();
+        let header = led.header();
+        Ok(Evaluation::Answer(Self::Answer {
+            header,
+            service_id,
+            ttl: i64::MAX,
+            min_safe_point: txn.0,
+        }))
+    }
+}

@@ -1,0 +1,118 @@
+//! Safe points as clients of different ages raise them and hold them back.
+
+use quorate_placement::core::command::Command;
+use quorate_placement::core::safe_points::MAX_SERVICES;
+use quorate_proto::Tso;
+use quorate_proto::wire::pdpb;
+
+use super::{Bench, NOON};
+
+/// So many milliseconds after [`NOON`].
+fn at(ms: u64) -> u64 {
+    Tso::of_ms(NOON + ms).0
+}
+
+fn service(name: &str, safe_point: u64, ttl: i64) -> pdpb::UpdateServiceGcSafePointRequest {
+    let service_id = name.as_bytes().to_vec().into();
+    pdpb::UpdateServiceGcSafePointRequest { header: None, service_id, ttl, safe_point }
+}
+
+fn advance_txn(target: u64) -> pdpb::AdvanceTxnSafePointRequest {
+    pdpb::AdvanceTxnSafePointRequest { header: None, keyspace_scope: None, target }
+}
+
+fn advance_gc(target: u64) -> pdpb::AdvanceGcSafePointRequest {
+    pdpb::AdvanceGcSafePointRequest { header: None, keyspace_scope: None, target }
+}
+
+fn refusal(header: Option<pdpb::ResponseHeader>) -> String {
+    header.unwrap().error.unwrap().message
+}
+
+/// One that is ten seconds old, with the retention of an hour.
+fn bench() -> Bench {
+    let mut bench = Bench::leader(7);
+    bench.pass(10_000);
+    bench
+}
+
+#[test]
+fn newer_clients_advance_that_of_transactions_first() {
+    let mut bench = bench();
+    let old = bench.state.safe_points().txn.0;
+    let txn = bench.ask(advance_txn(at(2_000))).unwrap();
+    assert_eq!((txn.old_txn_safe_point, txn.new_txn_safe_point), (old, at(2_000)));
+    let state = bench.ask(pdpb::GetGcStateRequest::default()).unwrap().gc_state.unwrap();
+    assert_eq!((state.txn_safe_point, state.gc_safe_point), (at(2_000), old));
+    assert!(refusal(bench.ask(advance_gc(at(2_001))).unwrap().header).contains("advance that one"));
+    let gc = bench.ask(advance_gc(at(1_000))).unwrap();
+    assert_eq!((gc.old_gc_safe_point, gc.new_gc_safe_point), (old, at(1_000)));
+    assert!(refusal(bench.ask(advance_gc(at(999))).unwrap().header).contains("never falls"));
+    assert!(refusal(bench.ask(advance_txn(at(1_999))).unwrap().header).contains("never falls"));
+    // Nobody could begin a transaction.
+    let ahead = bench.ask(advance_txn(at(60_000))).unwrap();
+    assert!(refusal(ahead.header).contains("ahead of placement's clock"));
+    let safe_point = u64::MAX;
+    let ahead = pdpb::UpdateGcSafePointRequest { header: None, safe_point };
+    assert!(refusal(bench.ask(ahead).unwrap().header).contains("ahead of placement's clock"));
+    assert_eq!(bench.state.safe_points().txn.0, at(2_000));
+}
+
+#[test]
+fn services_hold_safe_points_back_until_their_time_is_over() {
+    let mut bench = bench();
+    let kept = bench.ask(service("backup", at(1_000), 5)).unwrap();
+    assert_eq!((kept.header.unwrap().error, &kept.service_id[..]), (None, &b"gc_worker"[..]));
+    assert!(kept.min_safe_point <= at(1_000), "what it reads is still there");
+    bench.ask(service("cdc", at(3_000), i64::MAX)).unwrap();
+
+    let update = |safe_point| pdpb::UpdateGcSafePointRequest { header: None, safe_point };
+    assert_eq!(bench.ask(update(at(4_000))).unwrap().new_safe_point, at(1_000));
+    assert_eq!(bench.ask(advance_txn(at(4_000))).unwrap().new_txn_safe_point, at(1_000));
+    let collector = bench.ask(service("gc_worker", at(4_000), i64::MAX)).unwrap();
+    assert_eq!((collector.min_safe_point, &collector.service_id[..]), (at(1_000), &b"backup"[..]));
+
+    bench.pass(5_000);
+    let collector = bench.ask(service("gc_worker", at(4_000), i64::MAX)).unwrap();
+    assert_eq!((collector.min_safe_point, &collector.service_id[..]), (at(3_000), &b"cdc"[..]));
+    // Too late for what is gone.
+    let late = bench.ask(service("backup", at(1_000), 5)).unwrap();
+    assert_eq!(late.min_safe_point, at(3_000));
+    assert_eq!(bench.state.services().0.len(), 1);
+    bench.ask(service("cdc", 0, 0)).unwrap();
+    assert_eq!(bench.ask(update(at(4_000))).unwrap().new_safe_point, at(4_000));
+    assert!(bench.state.services().0.is_empty());
+
+    for name in ["", &"x".repeat(257)] {
+        assert!(refusal(bench.ask(service(name, at(5_000), 5)).unwrap().header).contains("bytes"));
+    }
+    for number in 0..MAX_SERVICES {
+        bench.ask(service(&format!("s{number}"), at(5_000), 60)).unwrap();
+    }
+    let refused = bench.ask(service("one more", at(5_000), 60)).unwrap_err();
+    assert!(refused.words.contains("let one of them go"), "{refused}");
+    bench.ask(service("s7", at(6_000), 60)).unwrap();
+}
+
+#[test]
+fn a_cluster_of_an_older_form_keeps_its_one_safe_point() {
+    let mut bench = Bench::new(quorate_placement::core::driver::Certainty::Known, 0);
+    bench.state.apply(match crate::support::initialize(9, 1) {
+        Command::Initialize { cluster_id, members, initial_stores, replicas, .. } => {
+            Command::Initialize { cluster_id, members, initial_stores, replicas, version: 5 }
+        }
+        other => other,
+    });
+    bench.elect(6);
+    bench.pass(10_000);
+    assert_eq!(bench.state.safe_points().txn, Tso::ZERO);
+    let update = pdpb::UpdateGcSafePointRequest { header: None, safe_point: at(1_000) };
+    assert_eq!(bench.ask(update).unwrap().new_safe_point, at(1_000));
+    let state = bench.ask(pdpb::GetGcStateRequest::default()).unwrap().gc_state.unwrap();
+    assert_eq!((state.txn_safe_point, state.gc_safe_point), (at(1_000), at(1_000)));
+    let refused = bench.ask(service("backup", at(2_000), 5)).unwrap();
+    assert!(refusal(refused.header).contains("cluster_version=7"));
+    assert!(
+        refusal(bench.ask(advance_txn(at(2_000))).unwrap().header).contains("cluster_version=7")
+    );
+}

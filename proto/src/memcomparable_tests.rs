@@ -1,0 +1,141 @@
+//! Encoding and rounding against what the definition says, on keys that meet at group ends.
+#![allow(clippy::unwrap_used)]
+
+use proptest::prelude::*;
+
+use super::*;
+
+/// Bytes that matter to padding and markers, and a few others.
+fn byte() -> impl Strategy<Value = u8> {
+    prop_oneof![6 => Just(0), 2 => Just(1), 2 => Just(b'a'), 3 => Just(0xff), 3 => 0xf6_u8..=0xfe]
+}
+
+fn key() -> impl Strategy<Value = Vec<u8>> {
+    prop::collection::vec(byte(), 0..20)
+}
+
+/// Borders as they come: a raw key, a form, or a form that somebody cut, lengthened or changed.
+fn border() -> impl Strategy<Value = Vec<u8>> {
+    let mangled =
+        (key(), any::<prop::sample::Index>(), byte(), key()).prop_map(|(key, at, byte, behind)| {
+            let mut border = encode(&key);
+            let at = at.index(border.len());
+            border[at] = byte;
+            border.extend(behind);
+            border
+        });
+    let cut = (key(), any::<prop::sample::Index>()).prop_map(|(key, at)| {
+        let mut border = encode(&key);
+        border.truncate(at.index(border.len() + 1));
+        border
+    });
+    prop_oneof![key(), key().prop_map(|key| encode(&key)), mangled, cut]
+}
+
+/// Keys whose forms may lie right beside a border: what the border says in the place of data, cut and
+/// changed at the end.
+fn near(border: &[u8]) -> Vec<Vec<u8>> {
+    let data: Vec<u8> = border
+        .chunks(ENCODED)
+        .flat_map(|group| &group[..group.len().min(GROUP)])
+        .copied()
+        .collect();
+    let mut keys = Vec::new();
+    for length in 0..=data.len() {
+        let mut key = data[..length].to_vec();
+        for _ in 0..=GROUP {
+            keys.push(key.clone());
+            key.push(0);
+        }
+        if let Some(last) = data[..length].last() {
+            for other in [last.wrapping_sub(1), last.wrapping_add(1), 0xff] {
+                keys.push([&data[..length - 1], &[other]].concat());
+            }
+        }
+    }
+    keys
+}
+
+#[test]
+fn forms_are_those_of_tikv() {
+    let forms: [(&[u8], &[u8]); 5] = [
+        (b"", b"\0\0\0\0\0\0\0\0\xf7"),
+        (b"abc", b"abc\0\0\0\0\0\xfa"),
+        (b"abcdefgh", b"abcdefgh\xff\0\0\0\0\0\0\0\0\xf7"),
+        (b"abcdefghi", b"abcdefgh\xffi\0\0\0\0\0\0\0\xf8"),
+        (b"\xff", crate::limits::SENTINEL_START),
+    ];
+    for (key, form) in forms {
+        assert_eq!(encode(key), form);
+        assert_eq!(decode(form).unwrap(), key);
+    }
+}
+
+#[test]
+fn what_is_no_form_is_refused() {
+    let bad: [&[u8]; 7] = [
+        b"",
+        b"abc",
+        b"abc\0\0\0\0\0\xf9",
+        b"abc\0\0\0\0\0\xf6",
+        b"abcdefgh\xff",
+        b"abc\0\0\0\0\0\xfaabc\0\0\0\0\0\xfa",
+        b"abc\0\0\0\0\0\xfaa",
+    ];
+    for bytes in bad {
+        assert_eq!(decode(bytes), Err(NotMemcomparable), "{bytes:?}");
+    }
+}
+
+#[test]
+fn a_region_between_two_forms_has_no_transactional_key() {
+    let rounded = |start: &'static [u8], end: &'static [u8]| round(&KeyRange::new(start, end));
+    assert_eq!(rounded(b"", b""), Some(KeyRange::default()));
+    assert_eq!(rounded(b"", b"\0"), None, "only the empty raw key lies there");
+    assert_eq!(rounded(b"abc\0\0\0\0\0\xfab", b"abc\0\0\0\0\0\xfac"), None);
+    let all = KeyRange::new(encode(b"abc"), encode(b"abd"));
+    assert_eq!(rounded(b"abc", b"abd"), Some(all.clone()));
+    assert_eq!(round(&all), Some(all), "forms are their own borders");
+}
+
+proptest! {
+    #[test]
+    fn forms_sort_as_keys_do_and_come_back(left in key(), right in key()) {
+        let (one, other) = (encode(&left), encode(&right));
+        prop_assert_eq!(one.len(), encoded_len(left.len()));
+        prop_assert_eq!(one.cmp(&other), left.cmp(&right));
+        prop_assert!(left == right || !one.starts_with(&other), "nothing lies behind two keys");
+        prop_assert_eq!(decode(&one).unwrap(), left);
+    }
+
+    #[test]
+    fn only_forms_are_decoded(bytes in border()) {
+        if let Ok(key) = decode(&bytes) {
+            prop_assert_eq!(encode(&key), bytes);
+        }
+    }
+
+    #[test]
+    fn up_is_the_smallest_form_at_or_above(border in border(), any in prop::collection::vec(key(), 8)) {
+        let rounded = up(&border);
+        prop_assert!(rounded >= border);
+        prop_assert!(border.is_empty() == rounded.is_empty());
+        prop_assert!(border.is_empty() || decode(&rounded).is_ok(), "{rounded:?} is no form");
+        for key in near(&border).iter().chain(&any) {
+            let form = encode(key);
+            prop_assert_eq!(form >= border, form >= rounded, "{:?} lies in between", key);
+            // So do all versions of the key.
+            let version = [&form[..], &[0xff; 8]].concat();
+            prop_assert_eq!(form >= rounded, version >= rounded);
+        }
+    }
+
+    #[test]
+    fn every_key_is_in_the_region_that_its_form_is_in(one in border(), other in border(), key in key()) {
+        let range = KeyRange::new(one.clone().min(other.clone()), one.max(other));
+        prop_assume!(range.end.is_empty() || range.start < range.end);
+        let form = encode(&key);
+        let rounded = round(&range);
+        prop_assert_eq!(range.contains(&form), rounded.is_some_and(|range| range.contains(&form)));
+    }
+}

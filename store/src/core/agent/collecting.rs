@@ -1,0 +1,144 @@
+//! Old versions of transactional keys go, as placement's safe points say.
+//!
+//! Of each region that this store leads, and a few at a time:
+//!
+//! 1. It is *settled* up to the transaction safe point: it refuses what is older, whoever leads it, and what
+//!    older transactions have locked is brought to its end, until nothing of that is left.
+//! 2. Placement hears of it with the next report. Once all regions are so far, it raises the safe point of
+//!    collection.
+//! 3. Up to that the region is *collected*.
+//!
+//! What fails is done again after a while. Nothing is remembered beyond leadership: a new leader does all of it
+//! once more, and finds little to do.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use quorate_consensus::time::Instant;
+use quorate_proto::wire::placement::SafePoints;
+use quorate_proto::{RegionId, Term, Tso};
+
+use super::{Agent, AgentEffect};
+use crate::core::serving::RequestResult;
+use crate::core::transacting::{Chore, TxnTask, found};
+
+/// Regions that are looked after at once.
+const AT_ONCE: usize = 4;
+/// Until a region is looked at again that was not finished.
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// What is known, and under way.
+#[derive(Debug, Default)]
+pub(super) struct Collecting {
+    txn: Tso,
+    gc: Tso,
+    led: BTreeMap<RegionId, CollectedRegion>,
+    /// Regions that the present round has yet to look at.
+    round: VecDeque<RegionId>,
+    /// By their calls. With the version of the region.
+    under_way: BTreeMap<u64, (RegionId, u64, Chore)>,
+    paused: BTreeMap<RegionId, Instant>,
+    look: Instant,
+}
+
+/// What this leader knows of the old versions of a region.
+#[derive(Debug, Default)]
+struct CollectedRegion {
+    up_to: Tso,
+    /// Its version, term and written bytes as last seen, and since when they are so, by placement's clock.
+    seen: (u64, Term, u64),
+    seen_ms: u64,
+}
+
+impl CollectedRegion {
+    /// Once it is collected beyond its last write nothing more can go: data at rest is not read again.
+    fn may_have_garbage(&self, gc: Tso) -> bool {
+        self.up_to < gc && self.up_to.physical_ms() <= self.seen_ms
+    }
+}
+
+impl Collecting {
+    pub(super) fn due(&self) -> Instant {
+        if self.txn.is_zero() { Instant(u64::MAX) } else { self.look }
+    }
+}
+
+impl Agent {
+    /// Placement's safe points. They may fall for a moment where it has a new leader.
+    pub(super) fn hear_safe_points(&mut self, points: SafePoints) {
+        let all = &mut self.collecting;
+        all.txn = all.txn.max(Tso(points.txn));
+        all.gc = all.gc.max(Tso(points.gc).min(all.txn));
+    }
+
+    /// Looks after the regions whose turn it is.
+    pub(super) fn collect(&mut self, now: Instant) {
+        let all = &mut self.collecting;
+        if now >= all.due() {
+            all.look = now + self.options.collect_interval;
+            all.paused.retain(|_, until| *until > now);
+            if all.round.is_empty() {
+                all.round.extend(self.directory.all().iter().map(|local| local.id()));
+                all.led.retain(|id, _| self.directory.get(*id).is_some());
+            }
+        }
+        while all.under_way.len() < AT_ONCE
+            && let Some(id) = all.round.pop_front()
+        {
+            let local = self.directory.get(id).filter(|local| local.view().is_leader());
+            let Some((region, local)) = local.and_then(|local| Some((local.region()?, local)))
+            else {
+                all.led.remove(&id);
+                continue;
+            };
+            if all.under_way.values().any(|(busy, ..)| *busy == id) || all.paused.contains_key(&id)
+            {
+                continue;
+            }
+            let (version, led) = (region.epoch.version, all.led.entry(id).or_default());
+            let seen = (version, local.view().term(), local.stats().written_bytes());
+            if led.seen != seen {
+                (led.seen, led.seen_ms) = (seen, self.time.latest(now));
+            }
+            let chore = if local.resolved(version) < all.txn {
+                Chore::Settle(all.txn)
+            } else if led.may_have_garbage(all.gc) {
+                local.set_collected(led.up_to);
+                Chore::Collect(all.gc)
+            } else {
+                local.set_collected(all.gc);
+                continue;
+            };
+            self.call += 1;
+            all.under_way.insert(self.call, (id, version, chore.clone()));
+            let transaction = TxnTask::chore(&region, self.directory.store(), chore);
+            self.effects.push(AgentEffect::Chore(self.call, Box::new(transaction)));
+        }
+    }
+
+    /// What became of one.
+    pub(super) fn collected(&mut self, call: u64, answer: RequestResult, now: Instant) {
+        let all = &mut self.collecting;
+        let Some((id, version, chore)) = all.under_way.remove(&call) else { return };
+
+        let Some(locks) = found(answer) else {
+            all.paused.insert(id, now + PAUSE);
+            return;
+        };
+        match chore {
+            Chore::Settle(up_to) if locks.is_empty() => {
+                if let Some(local) = self.directory.get(id) {
+                    local.resolve(version, up_to);
+                }
+                // It may be collected as well.
+                all.round.push_back(id);
+            }
+            Chore::Settle(_) => {
+                all.paused.insert(id, now + PAUSE);
+                self.effects.push(AgentEffect::EndTransactions(locks));
+            }
+            Chore::Collect(up_to) => all.led.entry(id).or_default().up_to = up_to,
+            Chore::Open => {}
+        }
+    }
+}

@@ -1,0 +1,183 @@
+//! Reads at a timestamp.
+
+use bytes::Bytes;
+use quorate_consensus::engine::{Brief, EngineError, Reader};
+use quorate_proto::limits::{MAX_READ_BYTES, OutOfBounds, PAIR_OVERHEAD, check_bound};
+use quorate_proto::wire::kvrpcpb::ScanRequest;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_proto::{RegionId, Term, Tso};
+
+use super::{AdmittedRead, Effort, ReadError, ReadPath};
+
+use crate::core::directory::Admitted;
+use crate::core::error::RegionError;
+use crate::core::transacting::Leadership;
+use crate::core::txn::wire::{batch_got, got, scan_of, scanned};
+use crate::core::txn::{self, Key, MvccError, ReadAt, TxnFailure, View};
+
+/// What a transaction reads.
+#[derive(Debug, Clone)]
+pub enum TxnRead {
+    /// A key.
+    Get(ReadAt, Bytes),
+    /// Several keys.
+    BatchGet(ReadAt, Vec<Bytes>),
+    /// A range.
+    Scan(ReadAt, Box<ScanRequest>),
+}
+
+impl TxnRead {
+    pub(in crate::core) fn check(&self) -> Result<(), OutOfBounds> {
+        match self {
+            TxnRead::Get(_, key) => check_bound(key),
+            TxnRead::BatchGet(_, keys) => keys.iter().try_for_each(|key| check_bound(key)),
+            TxnRead::Scan(_, ask) => {
+                check_bound(&ask.start_key)?;
+                check_bound(&ask.end_key)
+            }
+        }
+    }
+
+    /// When it reads.
+    pub(in crate::core) fn at(&self) -> Tso {
+        match self {
+            TxnRead::Get(at, _) | TxnRead::BatchGet(at, _) | TxnRead::Scan(at, _) => at.ts,
+        }
+    }
+
+    pub(in crate::core) fn items(&self) -> u64 {
+        match self {
+            TxnRead::Get(..) => 1,
+            TxnRead::BatchGet(_, keys) => keys.len() as u64,
+            TxnRead::Scan(_, ask) => u64::from(ask.limit),
+        }
+    }
+
+    pub(in crate::core) fn scans(&self) -> bool {
+        match self {
+            TxnRead::Get(..) | TxnRead::BatchGet(..) => false,
+            TxnRead::Scan(..) => true,
+        }
+    }
+}
+
+impl ReadPath {
+    /// What a transaction reads, as an answer for its client: keys that are locked are told, not waited
+    /// for.
+    ///
+    /// # Errors
+    /// [`ReadError::Unsettled`]; the read is not for this region or too large; the engine.
+    pub fn transactional(
+        &self,
+        pass: &AdmittedRead,
+        read: &TxnRead,
+        effort: Effort,
+    ) -> Result<Response, ReadError> {
+        let (region, admitted) = (pass.region(), &pass.admitted);
+        // Memory locks before the engine: the other order would miss a commit that is applied in between.
+        if self.is_unsettled(pass, read) {
+            return Err(ReadError::Unsettled);
+        }
+        let response = match read {
+            TxnRead::Get(at, plain) => {
+                let key = Key::new(plain);
+                admitted.check_key(key.encoded())?;
+
+                // A commit that is applied between two looks comes after this read.
+                let get = |view: &View<'_>| txn::get(view, at, plain);
+                let found = match self.view(admitted, at, &*self.engine, effort, get) {
+                    // A range may have been deleted between the record and its value.
+                    Err(ReadError::Engine(EngineError::Corrupt { .. })) => {
+                        self.view(admitted, at, &*self.engine.snapshot(), effort, get)?
+                    }
+                    found => found?,
+                };
+                Response::Get(Box::new(got(found)))
+            }
+            TxnRead::BatchGet(at, plain) => {
+                let keys: Vec<Key> = plain.iter().map(|key| Key::new(key)).collect();
+                admitted.check_keys(keys.iter().map(|key| key.encoded().as_ref()))?;
+
+                let snapshot = self.engine.snapshot();
+                let found = self.view(admitted, at, &*snapshot, effort, |view| {
+                    let (mut rows, mut bytes) = (Vec::new(), 0);
+                    // Key by key: what is too large is noticed before all of it is in memory.
+                    for key in plain.chunks(1) {
+                        for (key, row) in txn::batch_get(view, at, key)? {
+                            bytes += PAIR_OVERHEAD
+                                + key.len()
+                                + row.as_ref().map_or(0, |it| it.value.len());
+                            rows.push((key, row));
+                        }
+                        if bytes > MAX_READ_BYTES {
+                            return Ok(None);
+                        }
+                    }
+                    Ok(Some(rows))
+                })?;
+                check_size(region, !matches!(found, Ok(None)))?;
+                Response::BatchGet(Box::new(batch_got(found.map(Option::unwrap_or_default))))
+            }
+            TxnRead::Scan(at, ask) => {
+                let scan = scan_of(ask, &admitted.region.range, MAX_READ_BYTES);
+
+                let snapshot = self.engine.snapshot();
+                let found =
+                    self.view(admitted, at, &*snapshot, effort, |view| txn::scan(view, at, &scan))?;
+                check_size(region, !matches!(found, Ok(None)))?;
+                Response::Scan(Box::new(scanned(found.map(Option::unwrap_or_default))))
+            }
+        };
+        admitted.local.stats().record_read(read.items().min(1));
+        Ok(response)
+    }
+
+    /// The term of a region, as its replica here knows it.
+    pub(in crate::core) fn term(&self, region: RegionId) -> Term {
+        self.directory.get(region).map(|local| local.view().term()).unwrap_or_default()
+    }
+
+    /// Whether the read meets a memory lock.
+    pub(in crate::core) fn is_unsettled(&self, pass: &AdmittedRead, read: &TxnRead) -> bool {
+        let Admitted { local, region, .. } = &pass.admitted;
+        let leadership = Leadership { term: local.view().term(), version: region.epoch.version };
+        self.published.is_in_the_way(region.id, leadership, |locks| match read {
+            TxnRead::Get(at, key) => locks.meet(at, [&Key::new(key)]),
+            TxnRead::BatchGet(at, keys) => keys.iter().any(|key| locks.meet(at, [&Key::new(key)])),
+            TxnRead::Scan(at, ask) => locks.meet_range(at, &scan_of(ask, &region.range, 0).range),
+        })
+    }
+
+    fn view<T>(
+        &self,
+        admitted: &Admitted,
+        at: &ReadAt,
+        reader: &dyn Reader,
+        effort: Effort,
+        read: impl FnOnce(&View<'_>) -> Result<T, TxnFailure>,
+    ) -> Result<Result<T, MvccError>, ReadError> {
+        let brief = Brief(reader);
+        let reader = match effort {
+            Effort::Brief => &brief,
+            Effort::Whole => reader,
+        };
+        let found = read(&View { reader, safe_point: admitted.local.safe_point() });
+        // What it needed may have gone meanwhile.
+        let (ts, safe_point) = (at.ts, admitted.local.safe_point());
+        if ts < safe_point {
+            return Ok(Err(MvccError::TooOld { ts, safe_point }));
+        }
+        match found {
+            Ok(found) => Ok(Ok(found)),
+            Err(TxnFailure::Txn(error)) => Ok(Err(error)),
+            Err(TxnFailure::Engine(error)) => Err(error.into()),
+        }
+    }
+}
+
+fn check_size(region: RegionId, fits: bool) -> Result<(), RegionError> {
+    match fits {
+        true => Ok(()),
+        false => Err(RegionError::AnswerTooLarge { region, limit: MAX_READ_BYTES }),
+    }
+}

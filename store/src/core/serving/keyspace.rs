@@ -1,0 +1,79 @@
+//! TiKV's API V2, in which a key begins with its mode (`r` or `x`) and its keyspace.
+//!
+//! To a store those bytes are part of the key. The one difference: clients look up raw keys by their
+//! memcomparable form, too, so that is the form in which they are stored.
+
+use bytes::Bytes;
+use quorate_proto::{KeyRange, memcomparable};
+
+use super::kinds::{RawWrite, What};
+use super::{RequestFailure, RequestOutput};
+use crate::core::read::{AdmittedRead, Effort, RawScan, ReadError, ReadPath};
+
+/// Its number in a request's context.
+pub(super) const API_V2: u32 = 2;
+
+/// Refuses what is neither V1 nor V2.
+pub(super) fn check_version(api_version: u32) -> Result<(), RequestFailure> {
+    match api_version {
+        0 | API_V2 => Ok(()),
+        other => Err(RequestFailure::Invalid(format!(
+            "api_version {other} is not served: use API V1 (0) or V2 (2)"
+        ))),
+    }
+}
+
+/// A write as it is stored in a region of that range.
+pub(super) fn stored(write: &RawWrite, region: &KeyRange) -> RawWrite {
+    match write {
+        RawWrite::Put(key, value) => RawWrite::Put(form(key), value.clone()),
+        RawWrite::BatchPut(pairs) => RawWrite::BatchPut(
+            pairs.iter().map(|(key, value)| (form(key), value.clone())).collect(),
+        ),
+        RawWrite::Delete(key) => RawWrite::Delete(form(key)),
+        RawWrite::BatchDelete(keys) => RawWrite::BatchDelete(keys.iter().map(form).collect()),
+        RawWrite::DeleteRange(start, end) => RawWrite::DeleteRange(form(start), bound(end, region)),
+    }
+}
+
+/// [`What::look`], with keys as the client has them.
+pub(super) fn look(
+    what: &What,
+    reads: &ReadPath,
+    pass: &AdmittedRead,
+    effort: Effort,
+) -> Result<RequestOutput, ReadError> {
+    let scan = |scan: &RawScan| RawScan {
+        start: bound(&scan.start, pass.range()),
+        end: bound(&scan.end, pass.range()),
+        ..*scan
+    };
+    let stored = match what {
+        What::Get(key) => What::Get(form(key)),
+        What::BatchGet(keys) => What::BatchGet(keys.iter().map(form).collect()),
+        What::Scan(one) => What::Scan(scan(one)),
+        What::BatchScan(scans) => What::BatchScan(scans.iter().map(scan).collect()),
+        What::Transactional(_) => return what.look(reads, pass, effort),
+    };
+    let mut found = stored.look(reads, pass, effort)?;
+    if let RequestOutput::Pairs(pairs) = &mut found {
+        for pair in pairs {
+            // What a client of V1 has put among them stays as it is.
+            if let Ok(plain) = memcomparable::decode(&pair.key) {
+                pair.key = plain.into();
+            }
+        }
+    }
+    Ok(found)
+}
+
+/// An empty key stays empty: it is refused, or stands for no bound.
+fn form(key: &Bytes) -> Bytes {
+    if key.is_empty() { Bytes::new() } else { memcomparable::encode(key).into() }
+}
+
+/// Clients know the end of a region rounded up, which lies outside of it.
+fn bound(key: &Bytes, region: &KeyRange) -> Bytes {
+    let form = form(key);
+    if form == memcomparable::up(&region.end) { region.end.clone() } else { form }
+}

@@ -1,0 +1,288 @@
+//! Requests of transactional clients, and how they are refused. What is done about them is in
+//! [`transacting`](crate::core::transacting) and in [`read`](crate::core::read).
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_proto::limits::check_bound;
+use quorate_proto::wire::kvrpcpb::{KeyError, KvPair, TxnContext};
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_proto::wire::{errorpb, metapb};
+use quorate_proto::{KeyRange, Tso, memcomparable};
+
+use super::kinds::What;
+use super::{ClientRequest, ReadRequest, RequestFailure, RequestKind, keyspace};
+use crate::core::command::CommandError;
+use crate::core::read::TxnRead;
+use crate::core::transacting::{Locked, TxnCommand, TxnTask};
+use crate::core::txn::wire::{
+    keys_of, outcomes_of, pessimistic_lock_of, prewrite_of, read_at, region_context, status_of,
+};
+use crate::core::txn::{Key, MvccError, encoded_range};
+
+/// Longest wait for somebody else's lock.
+const PATIENCE: Duration = Duration::from_secs(1);
+
+/// Takes apart what a transactional client has sent.
+///
+/// # Panics
+/// It is not transactional.
+pub(super) fn parse(asked: Asked) -> (RequestKind, Result<ClientRequest, RequestFailure>) {
+    match asked {
+        Asked::Get(ask) => {
+            let context = ask.context.unwrap_or_default();
+            let at = read_at(&context, ask.version);
+            (RequestKind::TxnGet, read(&context, TxnRead::Get(at, ask.key)))
+        }
+        Asked::BatchGet(ask) => {
+            let context = ask.context.unwrap_or_default();
+            let at = read_at(&context, ask.version);
+            (RequestKind::TxnBatchGet, read(&context, TxnRead::BatchGet(at, ask.keys)))
+        }
+        Asked::Scan(mut ask) => {
+            let context = ask.context.take().unwrap_or_default();
+            let at = read_at(&context, ask.version);
+            (RequestKind::TxnScan, read(&context, TxnRead::Scan(at, ask)))
+        }
+        Asked::Prewrite(ask) => {
+            // Whether it is a repetition is said there.
+            let context = ask.context.clone();
+
+            (RequestKind::Prewrite, write(context, prewrite_of(*ask).map(TxnCommand::Prewrite)))
+        }
+        Asked::Commit(ask) => {
+            let ask = *ask;
+            let commit = keys_of(ask.start_version, &ask.keys).map(|start_ts| {
+                let commit_ts = Tso(ask.commit_version);
+                TxnCommand::Commit { start_ts, keys: ask.keys, commit_ts }
+            });
+            (RequestKind::Commit, write(ask.context, commit))
+        }
+        Asked::BatchRollback(ask) => {
+            let ask = *ask;
+            let rollback = keys_of(ask.start_version, &ask.keys)
+                .map(|start_ts| TxnCommand::BatchRollback { start_ts, keys: ask.keys });
+            (RequestKind::BatchRollback, write(ask.context, rollback))
+        }
+        Asked::Cleanup(ask) => {
+            let ask = *ask;
+            let key = std::slice::from_ref(&ask.key);
+            let cleanup = keys_of(ask.start_version, key).map(|start_ts| {
+                let current_ts = Tso(ask.current_ts);
+                TxnCommand::Cleanup { start_ts, key: ask.key, current_ts }
+            });
+            (RequestKind::Cleanup, write(ask.context, cleanup))
+        }
+        Asked::TxnHeartBeat(ask) => {
+            let ask = *ask;
+            let key = std::slice::from_ref(&ask.primary_lock);
+            let heart_beat =
+                keys_of(ask.start_version, key).map(|start_ts| TxnCommand::HeartBeat {
+                    start_ts,
+                    primary: ask.primary_lock,
+                    ttl_ms: ask.advise_lock_ttl,
+                });
+            (RequestKind::HeartBeat, write(ask.context, heart_beat))
+        }
+        Asked::CheckTxnStatus(mut ask) => {
+            let context = ask.context.take();
+            (
+                RequestKind::CheckTxnStatus,
+                patient(context, status_of(*ask).map(TxnCommand::CheckStatus), PATIENCE / 2),
+            )
+        }
+        Asked::CheckSecondaryLocks(ask) => {
+            let ask = *ask;
+            let check = keys_of(ask.start_version, &ask.keys)
+                .map(|start_ts| TxnCommand::CheckSecondaries { start_ts, keys: ask.keys });
+            (RequestKind::CheckSecondaryLocks, write(ask.context, check))
+        }
+        Asked::ScanLock(ask) => {
+            let scan = range_of(&ask.start_key, &ask.end_key).map(|range| TxnCommand::ScanLocks {
+                max_ts: Tso(ask.max_version),
+                range,
+                limit: if ask.limit == 0 { usize::MAX } else { ask.limit as usize },
+            });
+            (RequestKind::ScanLock, write(ask.context, scan))
+        }
+        Asked::ResolveLock(mut ask) => {
+            let context = ask.context.take();
+            let resolve =
+                outcomes_of(&ask).map(|outcomes| TxnCommand::Resolve(outcomes, locked(&ask.keys)));
+            (RequestKind::ResolveLock, write(context, resolve))
+        }
+        Asked::PessimisticLock(mut ask) => {
+            let (context, wait_ms) = (ask.context.take(), ask.wait_timeout);
+            let lock = pessimistic_lock_of(*ask).map(TxnCommand::Lock);
+            let patience = match u64::try_from(wait_ms) {
+                Ok(0) => PATIENCE,
+                Ok(wait_ms) => PATIENCE.min(Duration::from_millis(wait_ms)),
+                Err(_) => Duration::ZERO,
+            };
+            (RequestKind::PessimisticLock, patient(context, lock, patience))
+        }
+        Asked::PessimisticRollback(ask) => {
+            let ask = *ask;
+            let unlock = keys_of(ask.start_version, &ask.keys).map(|start_ts| TxnCommand::Unlock {
+                start_ts,
+                for_update_ts: Tso(ask.for_update_ts),
+                locked: locked(&ask.keys),
+            });
+            (RequestKind::PessimisticRollback, write(ask.context, unlock))
+        }
+        Asked::DeleteRange(ask) => {
+            let range = match ask.notify_only {
+                true => Err(MvccError::Invalid("a range is deleted, not only told: notify_only")),
+                false => range_of(&ask.start_key, &ask.end_key),
+            };
+            (RequestKind::KvDeleteRange, write(ask.context, range.map(TxnCommand::DeleteRange)))
+        }
+        Asked::RawGet(_)
+        | Asked::RawBatchGet(_)
+        | Asked::RawPut(_)
+        | Asked::RawBatchPut(_)
+        | Asked::RawDelete(_)
+        | Asked::RawBatchDelete(_)
+        | Asked::RawScan(_)
+        | Asked::RawDeleteRange(_)
+        | Asked::RawBatchScan(_)
+        | Asked::Empty(_) => panic!("{asked:?} is not transactional"),
+    }
+}
+
+fn range_of(start: &[u8], end: &[u8]) -> Result<KeyRange, MvccError> {
+    check_bound(start)?;
+    check_bound(end)?;
+    Ok(encoded_range(start, end))
+}
+
+fn locked(keys: &[Bytes]) -> Locked {
+    match keys {
+        [] => Locked::all(),
+        keys => Locked::Keys(keys.iter().map(|key| Key::new(key)).collect()),
+    }
+}
+
+fn read(context: &TxnContext, read: TxnRead) -> Result<ClientRequest, RequestFailure> {
+    keyspace::check_version(context.api_version)?;
+    let what = What::Transactional(read);
+    what.check().map_err(CommandError::from)?;
+    let mut context = region_context(context);
+    // What is about to be committed, only the leader knows.
+    (context.replica_read, context.stale_read) = (false, false);
+    Ok(ClientRequest::Read(ReadRequest::new(context, what)))
+}
+
+fn write(
+    context: Option<TxnContext>,
+    ask: Result<TxnCommand, MvccError>,
+) -> Result<ClientRequest, RequestFailure> {
+    patient(context, ask, Duration::ZERO)
+}
+
+fn patient(
+    context: Option<TxnContext>,
+    ask: Result<TxnCommand, MvccError>,
+    patience: Duration,
+) -> Result<ClientRequest, RequestFailure> {
+    let context = context.unwrap_or_default();
+    keyspace::check_version(context.api_version)?;
+    let ask = ask.map_err(|error| RequestFailure::Invalid(error.to_string()))?;
+    let transaction = TxnTask::new(region_context(&context), ask, patience);
+    Ok(ClientRequest::Transaction(Box::new(transaction)))
+}
+
+/// The answer to a request that was refused: by its region, or else for good, in words.
+///
+/// # Panics
+/// The request is not transactional.
+pub(super) fn refusal(
+    kind: RequestKind,
+    region_error: Option<Box<errorpb::Error>>,
+    words: String,
+) -> Response {
+    let region_error = region_error.map(rounded);
+    let abort = || KeyError { abort: words.clone(), ..KeyError::default() };
+    let error = (!words.is_empty()).then(abort);
+    // The Rust client looks at pairs alone.
+    let pairs = error.iter().map(|error| {
+        let error = Some(Box::new(error.clone()));
+        KvPair { error, ..KvPair::default() }
+    });
+    macro_rules! answer {
+        ($kind:ident $($field:ident: $value:expr),*) => {{
+            let mut answer = Box::<quorate_proto::wire::kvrpcpb::$kind>::default();
+            answer.region_error = region_error;
+            $(answer.$field = $value;)*
+            answer
+        }};
+    }
+    match kind {
+        RequestKind::TxnGet => Response::Get(answer!(GetResponse error: error.map(Box::new))),
+        RequestKind::TxnBatchGet => {
+            Response::BatchGet(answer!(BatchGetResponse pairs: pairs.collect(), error: error))
+        }
+        RequestKind::TxnScan => {
+            Response::Scan(answer!(ScanResponse pairs: pairs.collect(), error: error))
+        }
+        RequestKind::Prewrite => {
+            Response::Prewrite(answer!(PrewriteResponse errors: error.into_iter().collect()))
+        }
+        RequestKind::Commit => Response::Commit(answer!(CommitResponse error: error)),
+        RequestKind::BatchRollback => {
+            Response::BatchRollback(answer!(BatchRollbackResponse error: error))
+        }
+        RequestKind::Cleanup => Response::Cleanup(answer!(CleanupResponse error: error)),
+        RequestKind::HeartBeat => {
+            Response::TxnHeartBeat(answer!(TxnHeartBeatResponse error: error))
+        }
+        RequestKind::CheckTxnStatus => {
+            Response::CheckTxnStatus(answer!(CheckTxnStatusResponse error: error))
+        }
+        RequestKind::CheckSecondaryLocks => {
+            Response::CheckSecondaryLocks(answer!(CheckSecondaryLocksResponse error: error))
+        }
+        RequestKind::ScanLock => Response::ScanLock(answer!(ScanLockResponse error: error)),
+        RequestKind::ResolveLock => {
+            Response::ResolveLock(answer!(ResolveLockResponse error: error))
+        }
+        RequestKind::PessimisticLock => Response::PessimisticLock(
+            answer!(PessimisticLockResponse errors: error.into_iter().collect()),
+        ),
+        RequestKind::PessimisticRollback => Response::PessimisticRollback(
+            answer!(PessimisticRollbackResponse errors: error.into_iter().collect()),
+        ),
+        RequestKind::KvDeleteRange => {
+            Response::DeleteRange(answer!(DeleteRangeResponse error: words))
+        }
+        RequestKind::Get
+        | RequestKind::BatchGet
+        | RequestKind::Put
+        | RequestKind::BatchPut
+        | RequestKind::Delete
+        | RequestKind::BatchDelete
+        | RequestKind::DeleteRange
+        | RequestKind::Scan
+        | RequestKind::BatchScan => panic!("{kind:?} is not transactional"),
+    }
+}
+
+/// Borders as transactional clients take them, who decode each. Regions without such keys are left out.
+fn rounded(mut error: Box<errorpb::Error>) -> Box<errorpb::Error> {
+    if let Some(changed) = &mut error.epoch_not_match {
+        changed.current_regions.retain_mut(|region: &mut metapb::Region| {
+            let range = KeyRange::new(region.start_key.clone(), region.end_key.clone());
+            let rounded = memcomparable::round(&range);
+            if let Some(range) = &rounded {
+                (region.start_key, region.end_key) = (range.start.clone(), range.end.clone());
+            }
+            rounded.is_some()
+        });
+    }
+    if let Some(outside) = &mut error.key_not_in_region {
+        outside.start_key = memcomparable::up(&outside.start_key).into();
+        outside.end_key = memcomparable::up(&outside.end_key).into();
+    }
+    error
+}

@@ -1,0 +1,346 @@
+//! What clients ask of transactions, each with its part of [`core::txn`](crate::core::txn) and its answer.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use quorate_consensus::engine::{EngineError, Reader, WriteBatch};
+use quorate_proto::wire::kvrpcpb::{
+    BatchRollbackResponse, CleanupResponse, DeleteRangeResponse, PessimisticRollbackResponse,
+    ResolveLockResponse, ScanLockResponse,
+};
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_proto::{KeyRange, Tso};
+
+use super::abandoned;
+use super::chores::{self, RunningChore};
+use super::lock_pages::{scan_locks, turn_page};
+use super::scheduler::LatchScope;
+use crate::core::txn::wire::{
+    checked_secondary_locks, checked_txn_status, cleaned, committed, heart_beaten, key_error,
+    pessimistic_locked, prewritten, scanned_locks,
+};
+use crate::core::txn::{
+    self, CheckTxnStatus, Key, LockInfo, MutationKind, MvccError, PessimisticLock, Prewrite,
+    PrewriteStep, TxnEffect, TxnFailure, Undated, View, Wait,
+};
+
+/// See the module.
+#[derive(Clone, Debug)]
+pub(in crate::core) enum TxnCommand {
+    Prewrite(Prewrite),
+    Commit {
+        start_ts: Tso,
+        keys: Vec<Bytes>,
+        commit_ts: Tso,
+    },
+    BatchRollback {
+        start_ts: Tso,
+        keys: Vec<Bytes>,
+    },
+    Cleanup {
+        start_ts: Tso,
+        key: Bytes,
+        current_ts: Tso,
+    },
+    HeartBeat {
+        start_ts: Tso,
+        primary: Bytes,
+        ttl_ms: u64,
+    },
+    CheckStatus(CheckTxnStatus),
+    CheckSecondaries {
+        start_ts: Tso,
+        keys: Vec<Bytes>,
+    },
+    ScanLocks {
+        max_ts: Tso,
+        range: KeyRange,
+        limit: usize,
+    },
+    Resolve(BTreeMap<Tso, Option<Tso>>, Locked),
+    Lock(PessimisticLock),
+    Unlock {
+        start_ts: Tso,
+        for_update_ts: Tso,
+        locked: Locked,
+    },
+    DeleteRange(KeyRange),
+    /// Of the store itself.
+    Chore(RunningChore),
+}
+
+/// Which locks are to be released.
+#[derive(Clone, Debug)]
+pub(in crate::core) enum Locked {
+    Keys(Vec<Key>),
+    /// All in a range, page by page.
+    Range {
+        rest: Option<KeyRange>,
+        page: Vec<Key>,
+    },
+}
+
+impl Locked {
+    /// All that the region has.
+    pub(in crate::core) fn all() -> Self {
+        Locked::Range { rest: Some(KeyRange::default()), page: Vec::new() }
+    }
+
+    fn keys(&self) -> &[Key] {
+        match self {
+            Locked::Keys(keys) | Locked::Range { page: keys, .. } => keys,
+        }
+    }
+}
+
+/// What an evaluated request comes to.
+#[derive(Debug)]
+pub(super) enum Evaluated {
+    /// To be replicated, unless it is empty; then the answer.
+    Done(WriteBatch, Response),
+    /// This range is to be removed; then the answer.
+    Delete(KeyRange, Response),
+    /// The region is to refuse what is older; then the answer.
+    Raise(Tso, Response),
+    /// A timestamp is missing.
+    Undated(Undated),
+    /// Somebody else has a key that it wants to lock.
+    Locked(Wait),
+    /// This plain key may be about to be locked.
+    Awaits(Bytes),
+}
+
+impl TxnCommand {
+    /// True where it may pass over a whole region: too long for a thread that others wait for.
+    pub(super) fn is_long(&self) -> bool {
+        matches!(self, TxnCommand::Chore(_) | TxnCommand::ScanLocks { .. })
+    }
+
+    /// About how much memory it takes.
+    pub(super) fn bytes(&self) -> usize {
+        let of_mutation = |one: &txn::Mutation| match &one.kind {
+            MutationKind::Put(value) | MutationKind::Insert(value) => one.key.len() + value.len(),
+            MutationKind::Delete | MutationKind::Lock | MutationKind::CheckNotExists => {
+                one.key.len()
+            }
+        };
+        if let TxnCommand::Prewrite(ask) = self {
+            return ask.mutations.iter().map(of_mutation).sum();
+        }
+        self.keys().iter().map(|key| key.encoded().len()).sum()
+    }
+
+    /// The keys that it is about, for a region to have.
+    pub(super) fn keys(&self) -> Vec<Key> {
+        let all = |keys: &[Bytes]| keys.iter().map(|key| Key::new(key)).collect();
+        match self {
+            TxnCommand::Prewrite(ask) => ask.mutations.iter().map(|it| Key::new(&it.key)).collect(),
+            TxnCommand::Commit { keys, .. }
+            | TxnCommand::BatchRollback { keys, .. }
+            | TxnCommand::CheckSecondaries { keys, .. } => all(keys),
+            TxnCommand::Cleanup { key, .. } | TxnCommand::HeartBeat { primary: key, .. } => {
+                vec![Key::new(key)]
+            }
+            TxnCommand::CheckStatus(ask) => vec![Key::new(&ask.primary)],
+            TxnCommand::Resolve(_, locked) | TxnCommand::Unlock { locked, .. } => {
+                locked.keys().to_vec()
+            }
+            TxnCommand::Lock(ask) => ask.keys.iter().map(|(key, _)| Key::new(key)).collect(),
+            TxnCommand::ScanLocks { .. } | TxnCommand::DeleteRange(_) | TxnCommand::Chore(_) => {
+                Vec::new()
+            }
+        }
+    }
+
+    /// What nobody else may change meanwhile; `region` are the memcomparable keys that it has. `None`:
+    /// nothing is left to be done.
+    pub(super) fn scope(
+        &mut self,
+        reader: &dyn Reader,
+        region: &KeyRange,
+        named: Vec<Key>,
+    ) -> Result<Option<LatchScope>, EngineError> {
+        let view = View { reader, safe_point: Tso::ZERO };
+        match self {
+            TxnCommand::ScanLocks { range, .. } | TxnCommand::DeleteRange(range) => {
+                *range = txn::wire::within(std::mem::take(range), region);
+                let is_empty = !range.end.is_empty() && range.start >= range.end;
+                return Ok((!is_empty).then(|| LatchScope::Range(range.clone())));
+            }
+            TxnCommand::Chore(doing) => return Ok(Some(doing.scope(region))),
+            TxnCommand::Resolve(outcomes, Locked::Range { rest, page }) => {
+                let outcomes = &*outcomes;
+                turn_page(&view, region, rest, page, |by| outcomes.contains_key(&by))?;
+            }
+            TxnCommand::Unlock { start_ts, locked: Locked::Range { rest, page }, .. } => {
+                let start_ts = *start_ts;
+                turn_page(&view, region, rest, page, |by| by == start_ts)?;
+            }
+            TxnCommand::Prewrite(_)
+            | TxnCommand::Commit { .. }
+            | TxnCommand::BatchRollback { .. }
+            | TxnCommand::Cleanup { .. }
+            | TxnCommand::HeartBeat { .. }
+            | TxnCommand::CheckStatus(_)
+            | TxnCommand::CheckSecondaries { .. }
+            | TxnCommand::Resolve(..)
+            | TxnCommand::Lock(_)
+            | TxnCommand::Unlock { .. } => {}
+        }
+        // Those of a page are found just now.
+        let keys = if named.is_empty() { self.keys() } else { named };
+        Ok((!keys.is_empty()).then_some(LatchScope::Keys(keys)))
+    }
+
+    /// That is the answer for the present page. True where it went well and there may be another one.
+    pub(super) fn turn_over(&mut self, answer: &Response) -> bool {
+        let (locked, is_done) = match (self, answer) {
+            (TxnCommand::Chore(doing), _) => return doing.turn_over(),
+            (TxnCommand::Resolve(_, locked), Response::ResolveLock(answer)) => {
+                (locked, answer.error.is_none())
+            }
+            (TxnCommand::Unlock { locked, .. }, Response::PessimisticRollback(answer)) => {
+                (locked, answer.errors.is_empty())
+            }
+            _ => return false,
+        };
+        match locked {
+            Locked::Range { rest, page } if is_done => {
+                page.clear();
+                rest.is_some()
+            }
+            Locked::Range { .. } | Locked::Keys(_) => false,
+        }
+    }
+
+    /// Decides, with the latches of all of its keys.
+    pub(super) fn evaluate(
+        &mut self,
+        view: &View<'_>,
+        may_wait: bool,
+    ) -> Result<Evaluated, EngineError> {
+        match self {
+            TxnCommand::Prewrite(ask) => match txn::prewrite(view, ask.clone()) {
+                Ok(PrewriteStep::Ready(effect)) => {
+                    let (writes, response) = dated(effect);
+                    Ok(Evaluated::Done(writes, response))
+                }
+                Ok(PrewriteStep::NeedsTimestamp(undated)) => Ok(Evaluated::Undated(undated)),
+                Err(failure) => done(Err(failure), prewritten, Response::Prewrite),
+            },
+            TxnCommand::Commit { start_ts, keys, commit_ts } => {
+                done(txn::commit(view, *start_ts, keys, *commit_ts), committed, Response::Commit)
+            }
+            TxnCommand::BatchRollback { start_ts, keys } => {
+                let answer = |it: Result<(), MvccError>| {
+                    let error = it.err().map(key_error);
+                    BatchRollbackResponse { error, ..Default::default() }
+                };
+                let effect = txn::batch_rollback(view, *start_ts, keys);
+                done(effect, answer, Response::BatchRollback)
+            }
+            TxnCommand::Cleanup { start_ts, key, current_ts } => {
+                done(txn::cleanup(view, *start_ts, key, *current_ts), cleaned, Response::Cleanup)
+            }
+            TxnCommand::HeartBeat { start_ts, primary, ttl_ms } => {
+                let effect = txn::heart_beat(view, *start_ts, primary, *ttl_ms);
+                done(effect, heart_beaten, Response::TxnHeartBeat)
+            }
+            TxnCommand::CheckStatus(ask) => {
+                let Some(effect) = abandoned::check_status(view, ask, may_wait) else {
+                    return Ok(Evaluated::Awaits(ask.primary.clone()));
+                };
+                done(effect, checked_txn_status, Response::CheckTxnStatus)
+            }
+            TxnCommand::CheckSecondaries { start_ts, keys } => {
+                let effect = txn::check_secondary_locks(view, *start_ts, keys);
+                done(effect, checked_secondary_locks, Response::CheckSecondaryLocks)
+            }
+            TxnCommand::ScanLocks { max_ts, range, limit } => {
+                let locks = scan_locks(view, *max_ts, range, *limit)?;
+                let response = Response::ScanLock(Box::new(scanned_locks(locks)));
+                Ok(Evaluated::Done(WriteBatch::new(), response))
+            }
+            TxnCommand::Resolve(outcomes, locked) => {
+                let answer = |it: Result<(), MvccError>| {
+                    let error = it.err().map(key_error);
+                    ResolveLockResponse { error, ..Default::default() }
+                };
+                let effect = txn::resolve_locks(view, outcomes, locked.keys());
+                done(effect, answer, Response::ResolveLock)
+            }
+            TxnCommand::Lock(ask) => {
+                let effect = txn::pessimistic_lock(view, ask);
+                if may_wait
+                    && let Err(TxnFailure::Txn(MvccError::Locked(LockInfo { key, lock }))) = &effect
+                {
+                    let (waiter, holder) = (ask.start_ts, lock.start_ts);
+                    return Ok(Evaluated::Locked(Wait { waiter, holder, key: key.clone() }));
+                }
+                done(effect, |it| pessimistic_locked(ask, it), Response::PessimisticLock)
+            }
+            TxnCommand::Unlock { start_ts, for_update_ts, locked } => {
+                let answer = |it: Result<(), MvccError>| {
+                    let errors = it.err().map(key_error).into_iter().collect();
+                    PessimisticRollbackResponse { errors, ..Default::default() }
+                };
+                let (keys, up_to) = (locked.keys(), *for_update_ts);
+                let effect = txn::pessimistic_rollback(view, *start_ts, keys, up_to);
+                done(effect, answer, Response::PessimisticRollback)
+            }
+            TxnCommand::DeleteRange(range) if txn::is_empty(view.reader, range)? => {
+                Ok(Evaluated::Done(WriteBatch::new(), self.nothing()))
+            }
+            TxnCommand::DeleteRange(range) => Ok(Evaluated::Delete(range.clone(), self.nothing())),
+            TxnCommand::Chore(doing) => doing.evaluate(view),
+        }
+    }
+
+    /// The answer to a request for locks that would wait for somebody who waits for it; `way` is how he does.
+    pub(super) fn deadlock(&self, wait: Wait, way: Vec<Wait>) -> Response {
+        let TxnCommand::Lock(ask) = self else { panic!("nobody waits for {self:?}") };
+        let Wait { waiter, holder, key } = wait;
+        let error = MvccError::Deadlock { start_ts: waiter, lock_ts: holder, key, way };
+        Response::PessimisticLock(Box::new(pessimistic_locked(ask, Err(error))))
+    }
+
+    /// The answer where there is nothing (left) to do.
+    pub(super) fn nothing(&self) -> Response {
+        match self {
+            TxnCommand::Prewrite(_) => Response::Prewrite(Box::default()),
+            TxnCommand::Commit { .. } => Response::Commit(Box::default()),
+            TxnCommand::BatchRollback { .. } => Response::BatchRollback(Box::default()),
+            TxnCommand::Cleanup { .. } => Response::Cleanup(Box::<CleanupResponse>::default()),
+            TxnCommand::HeartBeat { .. } => Response::TxnHeartBeat(Box::default()),
+            TxnCommand::CheckStatus(_) => Response::CheckTxnStatus(Box::default()),
+            TxnCommand::CheckSecondaries { .. } => Response::CheckSecondaryLocks(Box::default()),
+            TxnCommand::ScanLocks { .. } => Response::ScanLock(Box::<ScanLockResponse>::default()),
+            TxnCommand::Resolve(..) => Response::ResolveLock(Box::default()),
+            TxnCommand::Lock(_) => Response::PessimisticLock(Box::default()),
+            TxnCommand::Unlock { .. } => Response::PessimisticRollback(Box::default()),
+            TxnCommand::DeleteRange(_) => {
+                Response::DeleteRange(Box::<DeleteRangeResponse>::default())
+            }
+            TxnCommand::Chore(_) => chores::nothing(),
+        }
+    }
+}
+
+/// What a prewrite with all that it needs comes to.
+pub(super) fn dated(effect: TxnEffect<txn::Prewritten>) -> (WriteBatch, Response) {
+    let TxnEffect { writes, answer } = effect;
+    (writes, Response::Prewrite(Box::new(prewritten(Ok(answer)))))
+}
+
+fn done<A, R>(
+    effect: Result<TxnEffect<A>, TxnFailure>,
+    answer: impl FnOnce(Result<A, MvccError>) -> R,
+    wrap: impl FnOnce(Box<R>) -> Response,
+) -> Result<Evaluated, EngineError> {
+    let (writes, result) = match effect {
+        Ok(TxnEffect { writes, answer }) => (writes, Ok(answer)),
+        Err(TxnFailure::Txn(error)) => (WriteBatch::new(), Err(error)),
+        Err(TxnFailure::Engine(error)) => return Err(error),
+    };
+    Ok(Evaluated::Done(writes, wrap(Box::new(answer(result)))))
+}

@@ -1,0 +1,46 @@
+//! The locks of a whole region, page by page.
+
+use quorate_consensus::engine::EngineError;
+use quorate_proto::{KeyRange, Tso};
+
+use crate::core::txn::{self, Key, LockInfo, View};
+
+/// Locks that are released in one go.
+const PAGE: usize = 256;
+
+/// Locks of transactions that began at `max_ts` or before, `limit` of them at most.
+pub(super) fn scan_locks(
+    view: &View<'_>,
+    max_ts: Tso,
+    range: &KeyRange,
+    limit: usize,
+) -> Result<Vec<LockInfo>, EngineError> {
+    let (mut locks, mut rest) = (Vec::new(), Some(range.clone()));
+    while let Some(range) = rest.take()
+        && locks.len() < limit
+    {
+        let page = txn::scan_locks(view, &range, limit - locks.len(), |by| by <= max_ts)?;
+        rest = page.rest.clone();
+        locks.extend(page.infos());
+    }
+    Ok(locks)
+}
+
+/// Looks for the next locks that are wanted.
+pub(super) fn turn_page(
+    view: &View<'_>,
+    region: &KeyRange,
+    rest: &mut Option<KeyRange>,
+    page: &mut Vec<Key>,
+    wanted: impl Fn(Tso) -> bool,
+) -> Result<(), EngineError> {
+    while page.is_empty()
+        && let Some(range) = rest.clone()
+    {
+        let range = txn::wire::within(range, region);
+        let found = txn::scan_locks(view, &range, PAGE, &wanted)?;
+        page.extend(found.locks.into_iter().map(|(key, _)| key));
+        *rest = found.rest;
+    }
+    Ok(())
+}

@@ -1,0 +1,347 @@
+//! One request, from its arrival until it is evaluated. [`finish`] has the rest.
+
+mod finish;
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_consensus::engine::{Brief, EngineError, Reader, WriteBatch};
+use quorate_consensus::time::Instant;
+use quorate_consensus::view::Lease;
+use quorate_proto::limits::TRANSACTIONS_SINCE;
+use quorate_proto::wire::kvrpcpb::Context;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_proto::{Region, RegionId, StoreId, Term, Tso, memcomparable};
+
+use super::abandoned::abandoned;
+use super::ask::{Evaluated, TxnCommand};
+use super::chores::RunningChore;
+use super::scheduler::{Entered, LatchPlace, LatchTurn, Leadership, LockWaiter};
+use super::{Chore, Transactions, TxnStep};
+use crate::core::command::{self, CommandError};
+use crate::core::directory::Admitted;
+use crate::core::error::RegionError;
+use crate::core::read::Effort;
+use crate::core::serving::{RequestFailure, RequestOutput};
+use crate::core::txn::{Key, Publication, Undated, View, Wait};
+
+/// How long a lock of somebody else is waited for before placement hears of it.
+const MOMENT: Duration = Duration::from_millis(50);
+/// Until it hears of it again.
+const TOLD_AGAIN: Duration = Duration::from_millis(250);
+
+/// A transactional request on its way: see the [module](super).
+#[derive(Debug)]
+pub struct TxnTask {
+    context: Context,
+    ask: TxnCommand,
+    phase: TxnPhase,
+    /// How long it waits for the locks of others, and until when that is.
+    patience: Duration,
+    until: Option<Instant>,
+    /// For whose lock it waits, since when, and where it stands in line.
+    blocked: Option<(Tso, Instant)>,
+    waiter: Option<LockWaiter>,
+    /// It has asked for the end of another one, once.
+    has_ended_other: bool,
+}
+
+#[derive(Debug)]
+enum TxnPhase {
+    /// Nothing is decided.
+    Arriving,
+    /// It waits for its turn, or has it.
+    Entered(TxnAdmission, LatchPlace),
+    /// It opens the table of its region.
+    Opening(LatchPlace),
+    /// It waits for a timestamp.
+    Stamping(TxnAdmission, LatchPlace, Publication, Undated),
+    /// It has an answer, if this store has led all the time.
+    Confirming(TxnAdmission, LatchPlace, Lease, Response),
+    /// It has an answer, once its command is applied.
+    Proposed(LatchPlace, Option<Publication>, Response),
+    /// It is answered, or between two phases.
+    Over,
+}
+
+/// Under what it was admitted.
+#[derive(Debug, Clone)]
+struct TxnAdmission {
+    admitted: Admitted,
+    term: Term,
+}
+
+impl TxnAdmission {
+    fn holds(&self) -> bool {
+        self.admitted.unchanged() && self.admitted.local.view().term() == self.term
+    }
+
+    /// A command that counts only under it.
+    fn command(&self, time_ms: u64, writes: &WriteBatch) -> Result<Bytes, CommandError> {
+        self.raising(time_ms, writes, Tso::ZERO)
+    }
+
+    /// The same, and the region refuses what is older than `safe_point` from then on.
+    fn raising(
+        &self,
+        time_ms: u64,
+        writes: &WriteBatch,
+        safe_point: Tso,
+    ) -> Result<Bytes, CommandError> {
+        command::transact(self.admitted.stamp(time_ms), self.term, writes, safe_point)
+    }
+
+    fn empty_command(&self, time_ms: u64) -> Bytes {
+        self.command(time_ms, &WriteBatch::new()).expect("an empty command is small")
+    }
+}
+
+/// Now, by the local clock and by placement's.
+type TxnClock = (Instant, u64);
+
+impl TxnTask {
+    /// As it arrives. `patience` is for locks that it wants to take.
+    pub(in crate::core) fn new(context: Context, ask: TxnCommand, patience: Duration) -> Self {
+        Self {
+            context,
+            ask,
+            phase: TxnPhase::Arriving,
+            patience,
+            until: None,
+            blocked: None,
+            waiter: None,
+            has_ended_other: false,
+        }
+    }
+
+    /// What the store itself wants of a region that it leads.
+    pub fn chore(region: &Region, store: StoreId, chore: Chore) -> Self {
+        let context = Context {
+            region_id: region.id.0,
+            region_epoch: Some(region.epoch.into()),
+            peer: region.peer_on(store).map(|peer| (*peer).into()),
+            ..Context::default()
+        };
+        Self::new(context, TxnCommand::Chore(RunningChore::new(chore)), Duration::ZERO)
+    }
+
+    /// Bytes of keys and values that wait with it.
+    pub fn bytes(&self) -> usize {
+        self.ask.bytes()
+    }
+
+    /// The region that is asked.
+    pub fn region(&self) -> RegionId {
+        RegionId(self.context.region_id)
+    }
+
+    /// Goes on as far as it can. Where it has to wait, `called` is kept. Whoever is in `woken` afterwards,
+    /// here and below, is to be called.
+    ///
+    /// # Panics
+    /// It waits for something else.
+    pub fn advance<W: Clone>(
+        &mut self,
+        all: &Transactions<W>,
+        clock: TxnClock,
+        effort: Effort,
+        called: &W,
+        woken: &mut Vec<W>,
+    ) -> TxnStep {
+        if let Some(waiter) = &self.waiter {
+            all.scheduler.lock().stop_waiting(waiter);
+        }
+        if effort == Effort::Brief && self.ask.is_long() {
+            return TxnStep::Elsewhere;
+        }
+        let brief = Brief(&*all.engine);
+        let reader: &dyn Reader = match effort {
+            Effort::Brief => &brief,
+            Effort::Whole => &*all.engine,
+        };
+        let entered = match std::mem::replace(&mut self.phase, TxnPhase::Arriving) {
+            TxnPhase::Arriving => self.enter(all, reader, clock.1, called, woken),
+            TxnPhase::Entered(admission, place) => {
+                let turn = all.scheduler.lock().turn(place);
+                match turn {
+                    LatchTurn::Now => Ok((admission, place)),
+                    LatchTurn::Later => {
+                        self.phase = TxnPhase::Entered(admission, place);
+                        Err(TxnStep::Wait)
+                    }
+                    LatchTurn::Never => self.enter(all, reader, clock.1, called, woken),
+                }
+            }
+            phase => panic!("a request goes on while it is {phase:?}"),
+        };
+        match entered {
+            Ok((admission, place)) => {
+                self.evaluate(all, reader, clock, (admission, place), (called, woken))
+            }
+            Err(step) => step,
+        }
+    }
+
+    /// Takes a place for all of its keys. `Err`: it has no turn yet.
+    fn enter<W: Clone>(
+        &mut self,
+        all: &Transactions<W>,
+        reader: &dyn Reader,
+        time_ms: u64,
+        called: &W,
+        woken: &mut Vec<W>,
+    ) -> Result<(TxnAdmission, LatchPlace), TxnStep> {
+        let refused = |error: RegionError| TxnStep::Answer(Err(error.into()));
+        match all.directory.version() {
+            0 => return Err(refused(RegionError::Busy("this store is waiting for placement"))),
+            // Stores of before would take what transactions write for raw data.
+            version if version < TRANSACTIONS_SINCE => {
+                return Err(TxnStep::Answer(Err(RequestFailure::Invalid(format!(
+                    "transactions are served once the whole cluster runs this version: then \
+                     `quorate settings set cluster_version={TRANSACTIONS_SINCE}`"
+                )))));
+            }
+            _ => {}
+        }
+        let region = self.region();
+        // The term first: where it changes behind this, the command is refused.
+        let term = all.directory.get(region).map(|local| local.view().term()).unwrap_or_default();
+        let admitted = all.directory.admit(&self.context).map_err(refused)?;
+        admitted.check_leader().map_err(refused)?;
+        let keys = self.ask.keys();
+        admitted.check_keys(keys.iter().map(|key| key.encoded().as_ref())).map_err(refused)?;
+        let scope = match memcomparable::round(&admitted.region.range) {
+            Some(range) => self.ask.scope(reader, &range, keys),
+            None => Ok(None),
+        };
+        let scope = match scope {
+            Ok(Some(scope)) => scope,
+            Ok(None) => {
+                return Err(TxnStep::Answer(Ok(RequestOutput::Wire(Box::new(self.ask.nothing())))));
+            }
+            Err(EngineError::Incomplete | EngineError::TooMuch) => return Err(TxnStep::Elsewhere),
+            Err(error) => return Err(TxnStep::Answer(Err(RequestFailure::Engine(error)))),
+        };
+        let leadership = Leadership { term, version: admitted.region.epoch.version };
+        let admission = TxnAdmission { admitted, term };
+        let entered = all.scheduler.lock().enter(region, leadership, scope, called, woken);
+        match entered {
+            Entered::Turn(place) => Ok((admission, place)),
+            Entered::Waits(place) => {
+                self.phase = TxnPhase::Entered(admission, place);
+                Err(TxnStep::Wait)
+            }
+            Entered::Opens(place) => {
+                self.phase = TxnPhase::Opening(place);
+                Err(TxnStep::Propose(region, admission.empty_command(time_ms)))
+            }
+            Entered::Closed => Err(TxnStep::Wait),
+            Entered::Outdated => Err(refused(RegionError::StaleCommand)),
+        }
+    }
+
+    fn evaluate<W: Clone>(
+        &mut self,
+        all: &Transactions<W>,
+        reader: &dyn Reader,
+        clock: TxnClock,
+        (admission, place): (TxnAdmission, LatchPlace),
+        (called, woken): (&W, &mut Vec<W>),
+    ) -> TxnStep {
+        let (now, time_ms) = clock;
+        let lease = admission.admitted.local.view().lease(now);
+        let safe_point = admission.admitted.local.safe_point();
+        let until = *self.until.get_or_insert(now + self.patience);
+        let evaluated = self.ask.evaluate(&View { reader, safe_point }, now < until);
+        let mut stand_in_line = |key: &[u8]| {
+            let mut scheduler = all.scheduler.lock();
+            self.waiter = scheduler.wait(place, Key::new(key), self.waiter.take(), called.clone());
+            scheduler.leave(place, false, woken);
+        };
+        let (command, response) = match evaluated {
+            Err(EngineError::Incomplete | EngineError::TooMuch) => {
+                self.phase = TxnPhase::Entered(admission, place);
+                return TxnStep::Elsewhere;
+            }
+            // Latches keep neither a snapshot nor a later leader from changing what is being read.
+            Err(_) if !admission.holds() => {
+                return self.give_up(all, place, RegionError::StaleCommand.into(), woken);
+            }
+            Err(error) => return self.give_up(all, place, RequestFailure::Engine(error), woken),
+            Ok(Evaluated::Undated(undated)) => {
+                let published = all.scheduler.lock().publish(place, &undated);
+                // Where its table was closed just now, it begins anew.
+                let Some(publication) = published else {
+                    all.scheduler.lock().leave(place, false, woken);
+                    return TxnStep::Again;
+                };
+                self.phase = TxnPhase::Stamping(admission, place, publication, undated);
+                return TxnStep::Stamp;
+            }
+            Ok(Evaluated::Awaits(key)) => {
+                stand_in_line(&key);
+                return TxnStep::WaitUntil(until, None);
+            }
+            Ok(Evaluated::Locked(wait)) => {
+                stand_in_line(&wait.key);
+                return self.wait_for(wait, until, now);
+            }
+            Ok(Evaluated::Raise(safe_point, response)) => {
+                (admission.raising(time_ms, &WriteBatch::new(), safe_point), response)
+            }
+            Ok(Evaluated::Done(writes, response)) if writes.is_empty() => {
+                if !self.has_ended_other
+                    && let Some(primary) = abandoned(&self.ask, &response, time_ms)
+                {
+                    self.has_ended_other = true;
+                    all.scheduler.lock().leave(place, false, woken);
+                    return TxnStep::End(Box::new(primary.clone()));
+                }
+                return self.confirm(admission, place, lease, response, time_ms);
+            }
+            Ok(Evaluated::Done(writes, response)) => {
+                (admission.command(time_ms, &writes), response)
+            }
+            Ok(Evaluated::Delete(mut range, response)) => {
+                // The end of the region, rounded up, lies outside of it.
+                let own = &admission.admitted.region.range;
+                if !own.contains(&range.end) {
+                    range.end = own.end.clone();
+                }
+                let stamp = admission.admitted.stamp(time_ms);
+                (command::delete_versions(stamp, admission.term, range), response)
+            }
+        };
+        match command {
+            Ok(command) => {
+                self.phase = TxnPhase::Proposed(place, None, response);
+                TxnStep::Propose(self.region(), command)
+            }
+            Err(error) => self.give_up(all, place, error.into(), woken),
+        }
+    }
+
+    /// Waits for somebody's lock. Most are gone within a moment; of others placement's leader is told.
+    fn wait_for(&mut self, wait: Wait, until: Instant, now: Instant) -> TxnStep {
+        let same = self.blocked.filter(|(holder, _)| *holder == wait.holder);
+        let (_, since) = *self.blocked.insert(same.unwrap_or((wait.holder, now)));
+        match now.since(since) >= MOMENT {
+            true => TxnStep::WaitUntil(until.min(now + TOLD_AGAIN), Some(wait)),
+            false => TxnStep::WaitUntil(until.min(since + MOMENT), None),
+        }
+    }
+
+    /// Whoever has the lock that it waits for waits in turn, in that way: it gives up.
+    pub fn deadlocked<W: Clone>(
+        &mut self,
+        all: &Transactions<W>,
+        wait: Wait,
+        way: Vec<Wait>,
+    ) -> TxnStep {
+        if let Some(waiter) = self.waiter.take() {
+            all.scheduler.lock().stop_waiting(&waiter);
+        }
+        self.phase = TxnPhase::Over;
+        TxnStep::Answer(Ok(RequestOutput::Wire(Box::new(self.ask.deadlock(wait, way)))))
+    }
+}

@@ -1,0 +1,237 @@
+//! Whether a transaction may take a key at its prewrite.
+//!
+//! Late and repeated requests are told apart from new ones by what the key remembers: a lock of the
+//! same transaction, its commit, its rollback. A commit of its own is looked for before any refusal,
+//! since the client of a committed transaction must never hear that it failed.
+
+use bytes::Bytes;
+use quorate_proto::Tso;
+
+use super::error::{Assertion, ConflictReason, LockInfo, MvccError, TxnFailure};
+use super::key::Key;
+use super::prewrite::{
+    AssertionLevel, CommitMode, Mutation, MutationKind, PessimisticAction, Prewrite,
+};
+use super::record::{Lock, LockKind};
+use super::view::{Since, View};
+
+/// A key that the transaction gets.
+#[derive(Clone, Debug)]
+pub(super) struct KeyClaim {
+    pub(super) key: Key,
+    pub(super) is_primary: bool,
+    pub(super) kind: LockKind,
+    pub(super) value: Option<Bytes>,
+    pub(super) ttl_ms: u64,
+    pub(super) for_update_ts: Tso,
+    pub(super) min_commit_ts: Tso,
+    /// It has a pessimistic lock of the transaction already.
+    pub(super) is_held: bool,
+}
+
+/// What one key says.
+pub(super) enum Checked {
+    Free(KeyClaim),
+    /// It was only looked at.
+    Nothing,
+    /// An earlier attempt has locked it.
+    Repeated(Lock),
+    /// The transaction is committed.
+    Committed(Tso),
+    Locked(LockInfo),
+    /// What the client claims is not so.
+    Wrong(MvccError),
+}
+
+pub(super) fn check(
+    view: &View<'_>,
+    request: &Prewrite,
+    mutation: &Mutation,
+) -> Result<Checked, TxnFailure> {
+    let key = Key::new(&mutation.key);
+    let check = KeyCheck { view, request, mutation, key };
+    let lock = view.lock(&check.key)?;
+    let (own, other) = match lock {
+        Some(lock) if lock.start_ts == request.start_ts => (Some(lock), None),
+        other => (None, other),
+    };
+    match own {
+        Some(lock) if !lock.is_pessimistic() => Ok(Checked::Repeated(lock)),
+        own => check.take(own, other),
+    }
+}
+
+struct KeyCheck<'a> {
+    view: &'a View<'a>,
+    request: &'a Prewrite,
+    mutation: &'a Mutation,
+    key: Key,
+}
+
+impl KeyCheck<'_> {
+    /// `own` is the pessimistic lock of the transaction.
+    fn take(self, own: Option<Lock>, other: Option<Lock>) -> Result<Checked, TxnFailure> {
+        let is_locked = self.mutation.pessimistic == PessimisticAction::Locked;
+        if let Some(lock) = &own {
+            self.check_held(lock)?;
+            // Nobody has committed since it was taken.
+            if is_locked {
+                let strict = self.request.assertion_level == AssertionLevel::Strict;
+                return self.claim(own, strict);
+            }
+        }
+        let since = self.view.since(&self.key, self.request.start_ts)?;
+        if let Some(commit_ts) = since.own {
+            return Ok(Checked::Committed(commit_ts));
+        }
+        if let Some(lock) = other {
+            let key = self.mutation.key.clone();
+            return match is_locked {
+                true => Err(self.lost()),
+                false => Ok(Checked::Locked(LockInfo { key, lock: Box::new(lock) })),
+            };
+        }
+        self.check_history(since)?;
+        let checks = self.checks_constraints();
+        if checks && self.must_be_new() && self.view.version(&self.key, Tso::MAX)?.is_some() {
+            return Err(MvccError::AlreadyExists { key: self.mutation.key.clone() }.into());
+        }
+        let looks = match self.request.assertion_level {
+            AssertionLevel::Off => false,
+            AssertionLevel::Fast => checks || is_locked,
+            AssertionLevel::Strict => true,
+        };
+        self.claim(own, looks)
+    }
+
+    /// The lock that a pessimistic transaction holds must be the one it thinks it holds.
+    fn check_held(&self, lock: &Lock) -> Result<(), TxnFailure> {
+        if self.request.for_update_ts.is_none() {
+            let reason = "an optimistic transaction has a pessimistic lock: use one kind only";
+            return Err(MvccError::Invalid(reason).into());
+        }
+        match self.mutation.expected_for_update_ts {
+            Some(expected) if expected != lock.for_update_ts => Err(self.lost()),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// Whether rollbacks and commits of the key leave room for the transaction.
+    fn check_history(&self, since: Since) -> Result<(), TxnFailure> {
+        let Prewrite { start_ts, for_update_ts, is_retry, .. } = *self.request;
+        let action = self.mutation.pessimistic;
+        let is_locked = action == PessimisticAction::Locked;
+        if self.view.is_rolled_back(&self.key, start_ts)? {
+            return Err(match is_locked {
+                true => self.lost(),
+                false => self.conflict((start_ts, start_ts), ConflictReason::SelfRolledBack),
+            });
+        }
+        let Some((commit_ts, by)) = since.newest else { return Ok(()) };
+        let conflict = |reason| Err(self.conflict((by, commit_ts), reason));
+        match (for_update_ts, action) {
+            (None, _) if commit_ts > start_ts => conflict(ConflictReason::Optimistic),
+            // The lock is lost. That does no harm where nothing has happened since.
+            (Some(_), PessimisticAction::Locked) if commit_ts >= start_ts => Err(self.lost()),
+            (Some(_), PessimisticAction::CheckConstraints) if commit_ts > start_ts => {
+                conflict(ConflictReason::LazyUniquenessCheck)
+            }
+            (Some(seen), PessimisticAction::Skip) if is_retry && commit_ts > seen => {
+                Err(self.lost())
+            }
+            (None | Some(_), _) => Ok(()),
+        }
+    }
+
+    /// A first attempt of a pessimistic transaction relies on the locks that it has.
+    fn checks_constraints(&self) -> bool {
+        match (self.request.for_update_ts, self.mutation.pessimistic) {
+            (None, _) | (Some(_), PessimisticAction::CheckConstraints) => true,
+            (Some(_), PessimisticAction::Skip) => self.request.is_retry,
+            (Some(_), PessimisticAction::Locked) => false,
+        }
+    }
+
+    fn must_be_new(&self) -> bool {
+        match self.mutation.kind {
+            MutationKind::Insert(_) | MutationKind::CheckNotExists => true,
+            MutationKind::Put(_) | MutationKind::Delete | MutationKind::Lock => false,
+        }
+    }
+
+    /// Whether a key that is only checked decides about the commit all the same. The Rust client makes it
+    /// the primary, or lists it among the secondaries; Go's, which alone bounds its commit, does neither.
+    fn needs_lock(&self) -> bool {
+        self.mutation.key == self.request.primary
+            || matches!(self.request.mode, CommitMode::Async { max_commit_ts: Tso::ZERO, .. })
+    }
+
+    fn claim(self, held: Option<Lock>, check_assertion: bool) -> Result<Checked, TxnFailure> {
+        if check_assertion && let Some(error) = self.assertion_error()? {
+            return Ok(Checked::Wrong(error));
+        }
+        let request = self.request;
+        let (kind, value) = match &self.mutation.kind {
+            MutationKind::Put(value) | MutationKind::Insert(value) => {
+                (LockKind::Put, Some(value.clone()))
+            }
+            MutationKind::Delete => (LockKind::Delete, None),
+            MutationKind::Lock => (LockKind::Lock, None),
+            MutationKind::CheckNotExists if self.needs_lock() => (LockKind::Lock, None),
+            MutationKind::CheckNotExists => return Ok(Checked::Nothing),
+        };
+        let mut claim = KeyClaim {
+            is_primary: self.mutation.key == request.primary,
+            key: self.key,
+            kind,
+            value,
+            ttl_ms: request.ttl_ms,
+            for_update_ts: request.for_update_ts.unwrap_or_default(),
+            min_commit_ts: request.min_commit_ts,
+            is_held: held.is_some(),
+        };
+        if let Some(lock) = held {
+            // Heartbeats and readers may have moved them.
+            claim.ttl_ms = claim.ttl_ms.max(lock.ttl_ms);
+            claim.for_update_ts = claim.for_update_ts.max(lock.for_update_ts);
+            claim.min_commit_ts = claim.min_commit_ts.max(lock.min_commit_ts);
+        }
+        Ok(Checked::Free(claim))
+    }
+
+    fn assertion_error(&self) -> Result<Option<MvccError>, TxnFailure> {
+        let (key, assertion) = (self.mutation.key.clone(), self.mutation.assertion);
+        if assertion == Assertion::None {
+            return Ok(None);
+        }
+        let there = self.view.version(&self.key, Tso::MAX)?;
+        if there.is_some() == (assertion == Assertion::Exist) {
+            return Ok(None);
+        }
+        let existing = there.map(|there| (there.start_ts, there.commit_ts)).unwrap_or_default();
+        Ok(Some(MvccError::AssertionFailed {
+            start_ts: self.request.start_ts,
+            key,
+            assertion,
+            existing_start_ts: existing.0,
+            existing_commit_ts: existing.1,
+        }))
+    }
+
+    fn lost(&self) -> TxnFailure {
+        let (start_ts, key) = (self.request.start_ts, self.mutation.key.clone());
+        MvccError::PessimisticLockNotFound { start_ts, key }.into()
+    }
+
+    fn conflict(&self, with: (Tso, Tso), reason: ConflictReason) -> TxnFailure {
+        MvccError::WriteConflict {
+            start_ts: self.request.start_ts,
+            conflict_start_ts: with.0,
+            conflict_commit_ts: with.1,
+            key: self.mutation.key.clone(),
+            primary: self.request.primary.clone(),
+            reason,
+        }
+        .into()
+    }
+}

@@ -1,0 +1,88 @@
+//! Finding the locks of a range.
+
+use std::ops::ControlFlow;
+
+use quorate_consensus::engine::{Cf, Direction, EngineError};
+use quorate_proto::{KeyRange, Tso};
+
+use super::error::LockInfo;
+use super::key::Key;
+use super::record::Lock;
+use super::view::View;
+
+/// Locks that are looked at in one go, whether they are wanted or not.
+const LOOKED_AT: usize = 4_096;
+
+/// Locks of a range.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Locks {
+    pub(super) locks: Vec<(Key, Lock)>,
+    /// The last key that was looked at, where there may be more behind it.
+    pub(super) last: Option<Key>,
+}
+
+/// The first locks of a memcomparable range that are wanted.
+pub(super) fn find_locks(
+    view: &View<'_>,
+    range: &KeyRange,
+    reverse: bool,
+    limit: usize,
+    wanted: &dyn Fn(&Key, &Lock) -> bool,
+) -> Result<Locks, EngineError> {
+    let direction = if reverse { Direction::Reverse } else { Direction::Forward };
+    let (mut found, mut looked_at, mut failed) = (Locks::default(), 0, None);
+    view.reader.scan(Cf::Lock, &range.start, &range.end, direction, &mut |stored, value| {
+        let parsed = Key::parse(stored)
+            .and_then(|key| Ok((key, Lock::decode(bytes::Bytes::copy_from_slice(value))?)));
+        let (key, lock) = match parsed {
+            Ok(parsed) => parsed,
+            Err(error) => {
+                failed = Some(error);
+                return ControlFlow::Break(());
+            }
+        };
+        looked_at += 1;
+        let is_wanted = wanted(&key, &lock);
+        if looked_at == LOOKED_AT || (is_wanted && found.locks.len() + 1 == limit) {
+            found.last = Some(key.clone());
+        }
+        if is_wanted {
+            found.locks.push((key, lock));
+        }
+        if found.last.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    })?;
+    failed.map_or(Ok(found), Err)
+}
+
+/// Some of the locks of a range, and where to go on.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LockPage {
+    /// Their keys and what they say, in order.
+    pub locks: Vec<(Key, Lock)>,
+    /// What was not looked at yet.
+    pub rest: Option<KeyRange>,
+}
+
+impl LockPage {
+    /// As clients know locks.
+    pub fn infos(self) -> impl Iterator<Item = LockInfo> {
+        let info = |(key, lock): (Key, Lock)| LockInfo { key: key.plain(), lock: Box::new(lock) };
+        self.locks.into_iter().map(info)
+    }
+}
+
+/// The locks in a memcomparable range of transactions that are wanted, at most `limit` of them and
+/// not all in one go. Who is to change them has to look at each once more.
+///
+/// # Errors
+/// The engine.
+pub fn scan_locks(
+    view: &View<'_>,
+    range: &KeyRange,
+    limit: usize,
+    wanted: impl Fn(Tso) -> bool,
+) -> Result<LockPage, EngineError> {
+    let found = find_locks(view, range, false, limit, &|_, lock| wanted(lock.start_ts))?;
+    let rest = found.last.map(|last| KeyRange::new(last.oldest(), range.end.clone()));
+    Ok(LockPage { locks: found.locks, rest })
+}

@@ -1,0 +1,212 @@
+//! Locks that a transaction takes before it knows what to write.
+
+use bytes::Bytes;
+use quorate_consensus::engine::WriteBatch;
+use quorate_proto::Tso;
+use quorate_proto::limits::{MAX_READ_BYTES, PAIR_OVERHEAD};
+
+use super::changes::{TxnEffect, replace_lock};
+use super::error::{ConflictReason, LockInfo, MvccError, TxnFailure};
+use super::key::Key;
+use super::record::{Lock, LockKind};
+use super::view::{Version, View};
+
+/// A request for locks.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PessimisticLock {
+    /// Names the transaction.
+    pub start_ts: Tso,
+    /// The plain key that decides.
+    pub primary: Bytes,
+    /// The plain keys, and whether each must have no value.
+    pub keys: Vec<(Bytes, bool)>,
+    /// See [`Lock::ttl_ms`].
+    pub ttl_ms: u64,
+    /// The transaction has seen what was committed up to then.
+    pub for_update_ts: Tso,
+    /// See [`Lock::min_commit_ts`].
+    pub min_commit_ts: Tso,
+    /// The values are wanted, or only whether there are any.
+    pub wants: Wants,
+    /// Keys without a value are not locked.
+    pub only_if_exists: bool,
+    /// Lock (one key) also where somebody has committed later, and say so.
+    pub force: bool,
+}
+
+/// What a client wants to know of the keys that it locks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Wants {
+    /// Nothing.
+    #[default]
+    Nothing,
+    /// Whether they have a value.
+    Existence,
+    /// Their values.
+    Values,
+}
+
+/// A key that was locked, or need not be.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LockedKey {
+    /// It has a value. Only where that was asked for, or `conflict_ts` is set.
+    pub exists: bool,
+    /// The newest value, where wanted.
+    pub value: Option<Bytes>,
+    /// Somebody had committed then, after `for_update_ts`; the lock is as of then.
+    pub conflict_ts: Option<Tso>,
+}
+
+/// Locks all keys or none. Who meets [`MvccError::Locked`] may wait for that lock to go and ask again.
+///
+/// # Errors
+/// The first key that refuses.
+pub fn pessimistic_lock(
+    view: &View<'_>,
+    request: &PessimisticLock,
+) -> Result<TxnEffect<Vec<LockedKey>>, TxnFailure> {
+    view.check_start(request.start_ts)?;
+    if request.force && request.keys.len() != 1 {
+        return Err(MvccError::Invalid("a lock is forced for one key at a time").into());
+    }
+    if request.only_if_exists && request.wants != Wants::Values {
+        let reason = "who locks only keys that exist must ask for their values";
+        return Err(MvccError::Invalid(reason).into());
+    }
+    let (mut writes, mut answer) = (WriteBatch::with_capacity(request.keys.len()), Vec::new());
+    let mut bytes = 0;
+    for (plain, must_be_new) in &request.keys {
+        let one = KeyLocker { view, request, plain, key: Key::new(plain) };
+        let (locked, lock) = one.take(*must_be_new)?;
+        bytes += PAIR_OVERHEAD + locked.value.as_ref().map_or(0, Bytes::len);
+        if bytes > MAX_READ_BYTES {
+            return Err(MvccError::Invalid(
+                "the values are too large for one answer: lock fewer keys at once",
+            )
+            .into());
+        }
+        if let Some(lock) = lock {
+            replace_lock(&mut writes, &one.key, &lock);
+        }
+        answer.push(locked);
+    }
+    Ok(TxnEffect { writes, answer })
+}
+
+/// One key of a request.
+struct KeyLocker<'a> {
+    view: &'a View<'a>,
+    request: &'a PessimisticLock,
+    plain: &'a Bytes,
+    key: Key,
+}
+
+impl KeyLocker<'_> {
+    /// The answer, and the lock to be written.
+    fn take(&self, must_be_new: bool) -> Result<(LockedKey, Option<Lock>), TxnFailure> {
+        let PessimisticLock { start_ts, for_update_ts, .. } = *self.request;
+        let held = match self.view.lock(&self.key)? {
+            Some(lock) if lock.start_ts != start_ts => {
+                let (key, lock) = (self.plain.clone(), Box::new(lock));
+                return Err(MvccError::Locked(LockInfo { key, lock }).into());
+            }
+            Some(lock) if !lock.is_pessimistic() => {
+                let reason = "the key is prewritten already: lock keys before";
+                return Err(MvccError::Invalid(reason).into());
+            }
+            held => held,
+        };
+        let conflict = match &held {
+            // Taken by force, the lock may be of a later moment than the request.
+            Some(lock) => (lock.for_update_ts > for_update_ts && self.request.force)
+                .then_some((lock.start_ts, lock.for_update_ts)),
+            None => self.check_history()?,
+        };
+        let newest = self.view.version(&self.key, Tso::MAX)?;
+        if must_be_new && newest.is_some() {
+            // It may be new again by the time the client has read anew.
+            return Err(match conflict {
+                Some(with) => self.conflict(with),
+                None => MvccError::AlreadyExists { key: self.plain.clone() }.into(),
+            });
+        }
+        let exists = newest.is_some();
+        let conflict_ts = conflict.map(|(_, commit_ts)| commit_ts);
+        let locked = self.describe(newest, conflict_ts)?;
+        if self.request.only_if_exists && !exists {
+            return match conflict {
+                Some(with) if held.is_none() => Err(self.conflict(with)),
+                Some(_) | None => Ok((locked, None)),
+            };
+        }
+        Ok((locked, self.lock(held, conflict_ts)))
+    }
+
+    /// Refuses what is over or comes too late; returns whose later commit is ignored by force.
+    fn check_history(&self) -> Result<Option<(Tso, Tso)>, TxnFailure> {
+        let PessimisticLock { start_ts, for_update_ts, force, .. } = *self.request;
+        let since = self.view.since(&self.key, start_ts)?;
+        if let Some(commit_ts) = since.own {
+            // A late repeat: its lock would belong to nobody.
+            return Err(MvccError::Committed { start_ts, commit_ts }.into());
+        }
+        if self.view.is_rolled_back(&self.key, start_ts)? {
+            return Err(MvccError::RolledBack { start_ts, key: self.plain.clone() }.into());
+        }
+        let later = since.newest.filter(|(commit_ts, _)| *commit_ts > for_update_ts);
+        let later = later.map(|(commit_ts, by)| (by, commit_ts));
+        match later {
+            Some(with) if !force => Err(self.conflict(with)),
+            later => Ok(later),
+        }
+    }
+
+    fn describe(
+        &self,
+        newest: Option<Version>,
+        conflict_ts: Option<Tso>,
+    ) -> Result<LockedKey, TxnFailure> {
+        // Whoever was surprised has to read again: here it is.
+        let wants = if conflict_ts.is_some() { Wants::Values } else { self.request.wants };
+        let exists = wants != Wants::Nothing && newest.is_some();
+        let value = match (wants, newest) {
+            (Wants::Values, Some(newest)) => Some(self.view.value(&self.key, newest)?),
+            (Wants::Nothing | Wants::Existence | Wants::Values, _) => None,
+        };
+        Ok(LockedKey { exists, value, conflict_ts })
+    }
+
+    /// `None` where the lock is there as it should be.
+    fn lock(&self, held: Option<Lock>, conflict_ts: Option<Tso>) -> Option<Lock> {
+        let request = self.request;
+        let for_update_ts = conflict_ts.unwrap_or_default().max(request.for_update_ts);
+        if held.as_ref().is_some_and(|lock| lock.for_update_ts >= for_update_ts) {
+            return None;
+        }
+        let (ttl_ms, min_commit_ts) =
+            held.map(|lock| (lock.ttl_ms, lock.min_commit_ts)).unwrap_or_default();
+        Some(Lock {
+            kind: LockKind::Pessimistic,
+            primary: request.primary.clone(),
+            start_ts: request.start_ts,
+            ttl_ms: ttl_ms.max(request.ttl_ms),
+            for_update_ts,
+            min_commit_ts: min_commit_ts.max(request.min_commit_ts),
+            txn_size: 0,
+            value: None,
+            async_commit: None,
+        })
+    }
+
+    fn conflict(&self, (by, commit_ts): (Tso, Tso)) -> TxnFailure {
+        MvccError::WriteConflict {
+            start_ts: self.request.start_ts,
+            conflict_start_ts: by,
+            conflict_commit_ts: commit_ts,
+            key: self.plain.clone(),
+            primary: self.request.primary.clone(),
+            reason: ConflictReason::PessimisticRetry,
+        }
+        .into()
+    }
+}

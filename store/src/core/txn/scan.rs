@@ -1,0 +1,268 @@
+//! Reads of a range at a timestamp.
+//!
+//! To clients, fewer rows than asked for mean that the region has no more. So a scan goes on until it
+//! has them all, a locked key is a row like any other, and what would be too large is refused as a
+//! whole.
+
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use quorate_consensus::engine::{Cf, Direction, EngineError};
+use quorate_proto::limits::PAIR_OVERHEAD;
+use quorate_proto::{KeyRange, Tso};
+
+use super::error::{LockInfo, TxnFailure};
+use super::key::{Key, key_of};
+use super::locks::find_locks;
+use super::read::{Found, Obstacle, ReadAt, Row, held};
+use super::record::{Lock, WriteKind, WriteRecord};
+use super::view::{Stored, Version, View, parse_write};
+
+/// Records of one key that a scan passes before it asks for the key alone and goes on behind it.
+const CROWD: usize = 16;
+/// Rows that are looked for at a time: clients name limits of billions.
+const PAGE: usize = 1_024;
+
+/// What to scan.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TxnScan {
+    /// The memcomparable range, within the region: see [`encoded_range`].
+    ///
+    /// [`encoded_range`]: super::encoded_range
+    pub range: KeyRange,
+    /// From high keys to low ones.
+    pub reverse: bool,
+    /// Most rows.
+    pub limit: usize,
+    /// Most bytes of the rows on the wire.
+    pub max_bytes: usize,
+    /// Leave the values out.
+    pub key_only: bool,
+}
+
+/// The first rows of a range; `None` where they are too large together.
+///
+/// # Errors
+/// As [`get`], but for locks, which are rows.
+///
+/// [`get`]: super::get
+pub fn scan(view: &View<'_>, at: &ReadAt, scan: &TxnScan) -> Result<Option<Vec<Row>>, TxnFailure> {
+    at.check(view)?;
+    let mut rest = Some(scan.range.clone());
+    let (mut rows, mut bytes) = (Vec::new(), 0);
+    while let Some(range) = rest.take()
+        && rows.len() < scan.limit
+    {
+        let (page, last) = page(view, at, scan, &range, PAGE.min(scan.limit - rows.len()))?;
+        for (key, raw) in page {
+            if rows.len() == scan.limit {
+                break;
+            }
+            let Some(row) = read(view, scan.key_only, &key, raw)? else { continue };
+            let plain = key.plain();
+            bytes +=
+                PAIR_OVERHEAD + plain.len() + row.as_ref().map_or(0, |found| found.value.len());
+            if bytes > scan.max_bytes {
+                return Ok(None);
+            }
+            rows.push((plain, row));
+        }
+        rest = last.map(|last| beyond(&range, &last, scan.reverse));
+    }
+
+    Ok(Some(rows))
+}
+
+/// A row before its value is read.
+enum UnreadRow {
+    Version(Version),
+    /// Its lock is known to be committed.
+    Held(Lock),
+    Blocked(Lock),
+}
+
+/// Keys in the order of the scan, and the last one that the page covers unless that is the range.
+type ScanPage = (Vec<(Key, UnreadRow)>, Option<Key>);
+
+fn page(
+    view: &View<'_>,
+    at: &ReadAt,
+    scan: &TxnScan,
+    range: &KeyRange,
+    wanted: usize,
+) -> Result<ScanPage, TxnFailure> {
+    let versions = versions(view, at.ts, range, scan.reverse, wanted)?;
+    let last = versions.last().filter(|_| versions.len() >= wanted).map(|(key, _)| key.clone());
+    let mut page: Vec<_> =
+        versions.into_iter().map(|(key, version)| (key, UnreadRow::Version(version))).collect();
+    if at.ignores_locks {
+        return Ok((page, last));
+    }
+    let covered = last.as_ref().map_or(range.clone(), |key| up_to(range, key, scan.reverse));
+    let matters = |key: &Key, lock: &Lock| at.meets(&key.plain(), lock) != Obstacle::None;
+    let found = find_locks(view, &covered, scan.reverse, wanted, &matters)?;
+    if found.locks.is_empty() && found.last.is_none() {
+        return Ok((page, last));
+    }
+    let last = match found.last {
+        // There are so many that they cover less.
+        Some(key) => {
+            let covered = up_to(range, &key, scan.reverse);
+            page.retain(|(key, _)| covered.contains(key.encoded()));
+            Some(key)
+        }
+        None => last,
+    };
+    let locked: BTreeSet<&Key> = found.locks.iter().map(|(key, _)| key).collect();
+    page.retain(|(key, _)| !locked.contains(key));
+    page.extend(found.locks.into_iter().map(|(key, lock)| {
+        let raw = match at.meets(&key.plain(), &lock) {
+            Obstacle::Committed => UnreadRow::Held(lock),
+            Obstacle::None | Obstacle::Blocks => UnreadRow::Blocked(lock),
+        };
+        (key, raw)
+    }));
+    page.sort_by(|(left, _), (right, _)| left.cmp(right));
+    if scan.reverse {
+        page.reverse();
+    }
+    Ok((page, last))
+}
+
+/// The part of a range up to a key, and with it.
+fn up_to(range: &KeyRange, key: &Key, reverse: bool) -> KeyRange {
+    match reverse {
+        false => KeyRange::new(range.start.clone(), key.oldest()),
+        true => KeyRange::new(key.encoded().clone(), range.end.clone()),
+    }
+}
+
+/// The part of a range behind a key.
+fn beyond(range: &KeyRange, key: &Key, reverse: bool) -> KeyRange {
+    match reverse {
+        false => KeyRange::new(key.oldest(), range.end.clone()),
+        true => KeyRange::new(range.start.clone(), key.encoded().clone()),
+    }
+}
+
+fn read(
+    view: &View<'_>,
+    key_only: bool,
+    key: &Key,
+    raw: UnreadRow,
+) -> Result<Option<Result<Found, LockInfo>>, TxnFailure> {
+    let found = match raw {
+        UnreadRow::Blocked(lock) => {
+            return Ok(Some(Err(LockInfo { key: key.plain(), lock: Box::new(lock) })));
+        }
+        UnreadRow::Held(lock) => held(view, key, lock)?,
+        UnreadRow::Version(Version { commit_ts, .. }) if key_only => {
+            Some(Found { value: Bytes::new(), commit_ts })
+        }
+        UnreadRow::Version(version) => {
+            let commit_ts = version.commit_ts;
+            Some(Found { value: view.value(key, version)?, commit_ts })
+        }
+    };
+    Ok(found.map(|found| match key_only {
+        true => Ok(Found { value: Bytes::new(), ..found }),
+        false => Ok(found),
+    }))
+}
+
+/// The first keys of a range that had a value at a timestamp.
+fn versions(
+    view: &View<'_>,
+    at: Tso,
+    range: &KeyRange,
+    reverse: bool,
+    limit: usize,
+) -> Result<Vec<(Key, Version)>, EngineError> {
+    let direction = if reverse { Direction::Reverse } else { Direction::Forward };
+    let (mut found, mut range) = (Vec::new(), range.clone());
+    loop {
+        let mut run =
+            VersionRun { at, reverse, limit, found: &mut found, key: None, seen: 0, value: None };
+        let (mut failed, mut crowded) = (None, false);
+        let visit = &mut |stored: &[u8], value: &[u8]| match run.visit(stored, value) {
+            Ok(ScanNext::More) => ControlFlow::Continue(()),
+            Ok(ScanNext::Enough) => ControlFlow::Break(()),
+            Ok(ScanNext::Crowd) => {
+                crowded = true;
+                ControlFlow::Break(())
+            }
+            Err(error) => {
+                failed = Some(error);
+                ControlFlow::Break(())
+            }
+        };
+        view.reader.scan(Cf::Write, &range.start, &range.end, direction, visit)?;
+        failed.map_or(Ok(()), Err)?;
+        if !crowded {
+            run.end_key();
+            return Ok(found);
+        }
+        let Some(key) = run.key.take() else { return Ok(found) };
+        found.extend(view.version(&key, at)?.map(|version| (key.clone(), version)));
+        if found.len() == limit {
+            return Ok(found);
+        }
+        range = beyond(&range, &key, reverse);
+    }
+}
+
+/// One pass over write records, which come key by key: the newest first, or last in reverse.
+struct VersionRun<'a> {
+    at: Tso,
+    reverse: bool,
+    limit: usize,
+    found: &'a mut Vec<(Key, Version)>,
+    /// The key that is being read, how many of its records were, and what they say so far.
+    key: Option<Key>,
+    seen: usize,
+    value: Option<Option<Version>>,
+}
+
+enum ScanNext {
+    More,
+    Enough,
+    /// The key has too many records to pass them all.
+    Crowd,
+}
+
+impl VersionRun<'_> {
+    fn visit(&mut self, stored: &[u8], value: &[u8]) -> Result<ScanNext, EngineError> {
+        let is_same = self.key.as_ref().is_some_and(|key| key.is_of(Cf::Write, stored));
+        if !is_same {
+            self.end_key();
+            if self.found.len() == self.limit {
+                return Ok(ScanNext::Enough);
+            }
+            self.key = Some(Key::parse(key_of(Cf::Write, stored))?);
+        }
+        self.seen += 1;
+        if self.seen > CROWD {
+            return Ok(ScanNext::Crowd);
+        }
+        let (commit_ts, WriteRecord { start_ts, kind }) = parse_write(stored, value)?;
+        if commit_ts > self.at || (self.value.is_some() && !self.reverse) {
+            return Ok(ScanNext::More);
+        }
+        let value = match kind {
+            WriteKind::Lock => return Ok(ScanNext::More),
+            WriteKind::Delete => None,
+            WriteKind::Put(None) => Some(Stored::Apart),
+            WriteKind::Put(Some(value)) => Some(Stored::Here(Bytes::copy_from_slice(value))),
+        };
+        self.value = Some(value.map(|value| Version { commit_ts, start_ts, value }));
+        Ok(ScanNext::More)
+    }
+
+    fn end_key(&mut self) {
+        self.seen = 0;
+        if let (Some(key), Some(Some(version))) = (self.key.take(), self.value.take()) {
+            self.found.push((key, version));
+        }
+    }
+}

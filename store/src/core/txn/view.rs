@@ -1,0 +1,188 @@
+//! What is known of a key: its lock, its versions, its rollbacks.
+
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use quorate_consensus::engine::{Cf, Direction, EngineError, Reader};
+use quorate_proto::{KeyRange, Tso, key};
+
+use super::error::{MvccError, TxnFailure};
+use super::key::{Key, commit_ts_of};
+use super::record::{Lock, WriteKind, WriteRecord};
+use crate::core::keys::corrupt;
+
+/// What requests are evaluated against: the engine at one moment, or the engine itself where nothing
+/// of the keys can change meanwhile.
+#[derive(Clone, Copy)]
+pub struct View<'a> {
+    /// The engine.
+    pub reader: &'a dyn Reader,
+    /// Versions up to here may have been collected in this region, and rollbacks with them.
+    pub safe_point: Tso,
+}
+
+/// A committed value.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Version {
+    pub(super) commit_ts: Tso,
+    pub(super) start_ts: Tso,
+    pub(super) value: Stored,
+}
+
+/// Where a value is.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Stored {
+    Here(Bytes),
+    /// In a record of its own.
+    Apart,
+}
+
+/// A commit that changed the value: when, by whom, and where the value is; `None` for a deletion.
+pub(super) type StoredChange = (Tso, Tso, Option<Stored>);
+
+/// What others, and perhaps the transaction itself, have committed since it began.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Since {
+    /// The newest commit of the key, from whenever: when, and by whom.
+    pub(super) newest: Option<(Tso, Tso)>,
+    /// When the transaction itself committed.
+    pub(super) own: Option<Tso>,
+}
+
+impl View<'_> {
+    pub(super) fn lock(&self, key: &Key) -> Result<Option<Lock>, EngineError> {
+        self.reader.get(Cf::Lock, key.encoded())?.map(Lock::decode).transpose()
+    }
+
+    /// True where the transaction can never commit on this key.
+    pub(super) fn is_rolled_back(&self, key: &Key, start_ts: Tso) -> Result<bool, EngineError> {
+        Ok(self.reader.get(Cf::Rollback, &key.started(start_ts))?.is_some())
+    }
+
+    /// Refuses a transaction that is so old that nobody remembers whether it was rolled back.
+    pub(super) fn check_start(&self, start_ts: Tso) -> Result<(), MvccError> {
+        let safe_point = self.safe_point;
+        match start_ts > safe_point {
+            true => Ok(()),
+            false => Err(MvccError::TooOld { ts: start_ts, safe_point }),
+        }
+    }
+
+    /// Of a transaction that has neither a lock nor a commit on the key: refuses to say that it
+    /// failed where its commit may have been collected.
+    pub(super) fn check_remembered(&self, key: &Key, start_ts: Tso) -> Result<(), TxnFailure> {
+        match self.check_start(start_ts) {
+            Err(too_old) if !self.is_rolled_back(key, start_ts)? => Err(too_old.into()),
+            Ok(()) | Err(_) => Ok(()),
+        }
+    }
+
+    /// Visits what was committed to a key up to a timestamp, the newest first.
+    fn committed(
+        &self,
+        key: &Key,
+        up_to: Tso,
+        visit: &mut dyn FnMut(Tso, WriteRecord<'_>) -> ControlFlow<()>,
+    ) -> Result<(), EngineError> {
+        let (start, end) = (key.committed(up_to), key.oldest());
+        let mut failed = None;
+        self.reader.scan(Cf::Write, &start, &end, Direction::Forward, &mut |stored, value| {
+            match parse_write(stored, value) {
+                Ok((commit_ts, record)) => visit(commit_ts, record),
+                Err(error) => {
+                    failed = Some(error);
+                    ControlFlow::Break(())
+                }
+            }
+        })?;
+        failed.map_or(Ok(()), Err)
+    }
+
+    /// The value that was there at a timestamp.
+    pub(super) fn version(&self, key: &Key, at: Tso) -> Result<Option<Version>, EngineError> {
+        let mut found = None;
+        self.committed(key, at, &mut |commit_ts, WriteRecord { start_ts, kind }| {
+            let value = match kind {
+                WriteKind::Lock => return ControlFlow::Continue(()),
+                WriteKind::Delete => return ControlFlow::Break(()),
+                WriteKind::Put(Some(value)) => Stored::Here(Bytes::copy_from_slice(value)),
+                WriteKind::Put(None) => Stored::Apart,
+            };
+            found = Some(Version { commit_ts, start_ts, value });
+            ControlFlow::Break(())
+        })?;
+        Ok(found)
+    }
+
+    /// All changes of a key, the newest first.
+    pub(super) fn versions(&self, key: &Key) -> Result<Vec<StoredChange>, EngineError> {
+        let mut found = Vec::new();
+        self.committed(key, Tso::MAX, &mut |commit_ts, WriteRecord { start_ts, kind }| {
+            let value = match kind {
+                WriteKind::Lock => return ControlFlow::Continue(()),
+                WriteKind::Delete => None,
+                WriteKind::Put(Some(value)) => Some(Stored::Here(Bytes::copy_from_slice(value))),
+                WriteKind::Put(None) => Some(Stored::Apart),
+            };
+            found.push((commit_ts, start_ts, value));
+            ControlFlow::Continue(())
+        })?;
+        Ok(found)
+    }
+
+    pub(super) fn since(&self, key: &Key, start_ts: Tso) -> Result<Since, EngineError> {
+        let mut since = Since::default();
+        self.committed(key, Tso::MAX, &mut |commit_ts, record| {
+            since.newest.get_or_insert((commit_ts, record.start_ts));
+            if commit_ts > start_ts && record.start_ts == start_ts {
+                since.own = Some(commit_ts);
+            }
+            // A transaction commits after it began.
+            match commit_ts > start_ts && since.own.is_none() {
+                true => ControlFlow::Continue(()),
+                false => ControlFlow::Break(()),
+            }
+        })?;
+        Ok(since)
+    }
+
+    pub(super) fn value(&self, key: &Key, version: Version) -> Result<Bytes, EngineError> {
+        match version.value {
+            Stored::Here(value) => Ok(value),
+            Stored::Apart => self.long_value(key, version.start_ts),
+        }
+    }
+
+    pub(super) fn long_value(&self, key: &Key, start_ts: Tso) -> Result<Bytes, EngineError> {
+        let value = self.reader.get(Cf::Value, &key.started(start_ts))?;
+        value.ok_or_else(|| {
+            let what = format!("the value of {} of {start_ts}", key::display(&key.plain()));
+            corrupt(&what, &"it is missing")
+        })
+    }
+}
+
+/// True where transactions have left nothing in a memcomparable range.
+///
+/// # Errors
+/// The engine.
+pub fn is_empty(reader: &dyn Reader, range: &KeyRange) -> Result<bool, EngineError> {
+    let mut is_empty = true;
+    for cf in Cf::REGIONAL.into_iter().filter(|cf| *cf != Cf::Data) {
+        reader.scan(cf, &range.start, &range.end, Direction::Forward, &mut |_, _| {
+            is_empty = false;
+            ControlFlow::Break(())
+        })?;
+    }
+    Ok(is_empty)
+}
+
+/// A record of [`Cf::Write`] and its timestamp.
+pub(super) fn parse_write<'a>(
+    stored: &[u8],
+    value: &'a [u8],
+) -> Result<(Tso, WriteRecord<'a>), EngineError> {
+    let commit_ts = commit_ts_of(stored)
+        .ok_or_else(|| corrupt("the key of a write record", &"it has no timestamp"))?;
+    Ok((commit_ts, WriteRecord::decode(value)?))
+}

@@ -1,0 +1,340 @@
+//! Answers to clients. The comments say which of them crash, or lose data, where a rule is broken.
+
+use bytes::Bytes;
+use quorate_proto::Tso;
+use quorate_proto::wire::kvrpcpb::{
+    self, Action, BatchGetResponse, CheckSecondaryLocksResponse, CheckTxnStatusResponse,
+    CleanupResponse, CommitResponse, GetResponse, KeyError, KvPair, Op, PessimisticLockKeyResult,
+    PessimisticLockResponse, PrewriteResponse, ScanLockResponse, ScanResponse,
+    TxnHeartBeatResponse, pessimistic_lock_key_result, write_conflict,
+};
+
+use crate::core::txn::{
+    Assertion, Cleaned, ConflictReason, Found, LockInfo, LockKind, LockedKey, MvccError,
+    PessimisticLock, Prewritten, Row, SecondaryLocks, TxnStatus, Wait, Wants,
+};
+
+/// What a client is told of a lock.
+fn lock_info(info: LockInfo) -> kvrpcpb::LockInfo {
+    let LockInfo { key, lock } = info;
+    let kind = match lock.kind {
+        LockKind::Put => Op::Put,
+        LockKind::Delete => Op::Del,
+        LockKind::Lock => Op::Lock,
+        LockKind::Pessimistic => Op::PessimisticLock,
+    };
+    kvrpcpb::LockInfo {
+        primary_lock: lock.primary,
+        lock_version: lock.start_ts.0,
+        key,
+        lock_ttl: ttl(lock.ttl_ms),
+        txn_size: lock.txn_size,
+        lock_type: kind.into(),
+        lock_for_update_ts: lock.for_update_ts.0,
+        use_async_commit: lock.async_commit.is_some(),
+        min_commit_ts: lock.min_commit_ts.0,
+        secondaries: lock.async_commit.unwrap_or_default(),
+    }
+}
+
+/// To the Go client, a lock that lives for 0 ms is one to be rolled back whoever holds it; in the
+/// status of a transaction, 0 means that it is over.
+fn ttl(ttl_ms: u64) -> u64 {
+    ttl_ms.max(1)
+}
+
+/// An error in the form that clients act on.
+pub fn key_error(error: MvccError) -> KeyError {
+    let words = error.to_string();
+    match error {
+        MvccError::Locked(lock) => {
+            KeyError { locked: Some(lock_info(lock)), ..KeyError::default() }
+        }
+        MvccError::WriteConflict {
+            start_ts,
+            conflict_start_ts,
+            conflict_commit_ts,
+            key,
+            primary,
+            reason,
+        } => {
+            let reason = match reason {
+                ConflictReason::Optimistic => write_conflict::Reason::Optimistic,
+                ConflictReason::PessimisticRetry => write_conflict::Reason::PessimisticRetry,
+                ConflictReason::SelfRolledBack => write_conflict::Reason::SelfRolledBack,
+                ConflictReason::LazyUniquenessCheck => write_conflict::Reason::LazyUniquenessCheck,
+            };
+            let conflict = kvrpcpb::WriteConflict {
+                start_ts: start_ts.0,
+                conflict_ts: conflict_start_ts.0,
+                key,
+                primary,
+                conflict_commit_ts: conflict_commit_ts.0,
+                reason: reason.into(),
+            };
+            KeyError { conflict: Some(conflict), retryable: words, ..KeyError::default() }
+        }
+        MvccError::AlreadyExists { key } => {
+            KeyError { already_exist: Some(kvrpcpb::AlreadyExist { key }), ..KeyError::default() }
+        }
+        MvccError::CommitTsExpired { start_ts, commit_ts, key, min_commit_ts } => {
+            let expired = kvrpcpb::CommitTsExpired {
+                start_ts: start_ts.0,
+                attempted_commit_ts: commit_ts.0,
+                key,
+                min_commit_ts: min_commit_ts.0,
+            };
+            KeyError { commit_ts_expired: Some(expired), ..KeyError::default() }
+        }
+        MvccError::TxnNotFound { start_ts, primary } => {
+            let not_found = kvrpcpb::TxnNotFound { start_ts: start_ts.0, primary_key: primary };
+            KeyError { txn_not_found: Some(not_found), ..KeyError::default() }
+        }
+        // JuiceFS tries again where it finds the name in the words.
+        MvccError::TxnLockNotFound { key, .. } => KeyError {
+            txn_lock_not_found: Some(kvrpcpb::TxnLockNotFound { key }),
+            retryable: words,
+            ..KeyError::default()
+        },
+        MvccError::AssertionFailed {
+            start_ts,
+            key,
+            assertion,
+            existing_start_ts,
+            existing_commit_ts,
+        } => {
+            let assertion = match assertion {
+                Assertion::None => kvrpcpb::Assertion::None,
+                Assertion::Exist => kvrpcpb::Assertion::Exist,
+                Assertion::NotExist => kvrpcpb::Assertion::NotExist,
+            };
+            let failed = kvrpcpb::AssertionFailed {
+                start_ts: start_ts.0,
+                key,
+                assertion: assertion.into(),
+                existing_start_ts: existing_start_ts.0,
+                existing_commit_ts: existing_commit_ts.0,
+            };
+            KeyError { assertion_failed: Some(failed), ..KeyError::default() }
+        }
+        MvccError::PrimaryMismatch(lock) => {
+            let mismatch = kvrpcpb::PrimaryMismatch { lock_info: Some(lock_info(lock)) };
+            KeyError { primary_mismatch: Some(mismatch), ..KeyError::default() }
+        }
+        MvccError::Deadlock { start_ts, lock_ts, key, way } => {
+            // The key of the client's own that closes the circle is the last one on the way back to it.
+            let deadlock_key = way.last().map_or(key.clone(), |wait| wait.key.clone());
+            let own = Wait { waiter: start_ts, holder: lock_ts, key: key.clone() };
+            let entry = |wait: Wait| kvrpcpb::WaitForEntry {
+                txn: wait.waiter.0,
+                wait_for_txn: wait.holder.0,
+                key: wait.key,
+                ..kvrpcpb::WaitForEntry::default()
+            };
+            let deadlock = kvrpcpb::Deadlock {
+                lock_ts: lock_ts.0,
+                lock_key: key,
+                deadlock_key,
+                wait_chain: way.into_iter().chain([own]).map(entry).collect(),
+                ..kvrpcpb::Deadlock::default()
+            };
+            KeyError { deadlock: Some(deadlock), ..KeyError::default() }
+        }
+        MvccError::PessimisticLockNotFound { .. }
+        | MvccError::RolledBack { .. }
+        | MvccError::Committed { .. }
+        | MvccError::TooOld { .. }
+        | MvccError::Limit(_)
+        | MvccError::Invalid(_) => KeyError { abort: words, ..KeyError::default() },
+    }
+}
+
+/// The answer to a read of one key.
+pub fn got(found: Result<Option<Found>, MvccError>) -> GetResponse {
+    match found {
+        Ok(Some(Found { value, commit_ts })) => {
+            GetResponse { value, commit_ts: commit_ts.0, ..GetResponse::default() }
+        }
+        Ok(None) => GetResponse { not_found: true, ..GetResponse::default() },
+        Err(error) => {
+            GetResponse { error: Some(key_error(error).into()), ..GetResponse::default() }
+        }
+    }
+}
+
+/// The answer to a read of several keys.
+pub fn batch_got(rows: Result<Vec<Row>, MvccError>) -> BatchGetResponse {
+    let (pairs, error) = pairs(rows);
+    BatchGetResponse { pairs, error, ..BatchGetResponse::default() }
+}
+
+/// The answer to a scan.
+pub fn scanned(rows: Result<Vec<Row>, MvccError>) -> ScanResponse {
+    let (pairs, error) = pairs(rows);
+    ScanResponse { pairs, error, ..ScanResponse::default() }
+}
+
+fn pairs(rows: Result<Vec<Row>, MvccError>) -> (Vec<KvPair>, Option<KeyError>) {
+    let pair = |(key, row): Row| match row {
+        Ok(found) => KvPair { key, value: found.value, ..KvPair::default() },
+        Err(lock) => {
+            let error = Some(Box::new(key_error(MvccError::Locked(lock))));
+            KvPair { error, key, value: Bytes::new() }
+        }
+    };
+    match rows {
+        Ok(rows) => (rows.into_iter().map(pair).collect(), None),
+        Err(error) => {
+            // The Rust client does not look at the error of the whole, and would take the answer for an
+            // empty range.
+            let error = key_error(error);
+            (
+                vec![KvPair { error: Some(Box::new(error.clone())), ..KvPair::default() }],
+                Some(error),
+            )
+        }
+    }
+}
+
+/// The answer to a prewrite. A commit timestamp of one phase is there only where that was asked for: a
+/// client that did not ask ends its process.
+pub fn prewritten(answer: Result<Prewritten, MvccError>) -> PrewriteResponse {
+    let (mut errors, mut min_commit_ts, mut one_pc_commit_ts) = (Vec::new(), 0, 0);
+    match answer {
+        Ok(Prewritten::Locked(locks)) => {
+            errors = locks.into_iter().map(|lock| key_error(MvccError::Locked(lock))).collect();
+        }
+        // Both are 0: the client goes on in two phases.
+        Ok(Prewritten::TwoPhase) => {}
+        Ok(Prewritten::Async(commit_ts)) => min_commit_ts = commit_ts.0,
+        Ok(Prewritten::Committed(commit_ts)) => one_pc_commit_ts = commit_ts.0,
+        Err(error) => errors.push(key_error(error)),
+    }
+    PrewriteResponse { errors, min_commit_ts, one_pc_commit_ts, ..PrewriteResponse::default() }
+}
+
+/// The answer to a commit.
+pub fn committed(answer: Result<Tso, MvccError>) -> CommitResponse {
+    match answer {
+        Ok(commit_ts) => {
+            CommitResponse { commit_version: commit_ts.0, ..CommitResponse::default() }
+        }
+        Err(error) => CommitResponse { error: Some(key_error(error)), ..CommitResponse::default() },
+    }
+}
+
+/// The answer to a clean-up whose outcome is known.
+pub fn cleaned(answer: Result<Cleaned, MvccError>) -> CleanupResponse {
+    let (mut error, mut commit_version) = (None, 0);
+    match answer {
+        Ok(Cleaned::RolledBack) => {}
+        Ok(Cleaned::Committed(commit_ts)) => commit_version = commit_ts.0,
+        Ok(Cleaned::Unknown(lock)) => error = Some(key_error(MvccError::Locked(lock))),
+        Err(refused) => error = Some(key_error(refused)),
+    }
+    CleanupResponse { error, commit_version, ..CleanupResponse::default() }
+}
+
+/// The answer to a request for locks. How many values and flags there are depends on what was asked
+/// for, not on what was found.
+pub fn pessimistic_locked(
+    request: &PessimisticLock,
+    answer: Result<Vec<LockedKey>, MvccError>,
+) -> PessimisticLockResponse {
+    let mut response = PessimisticLockResponse::default();
+    match answer {
+        Ok(keys) if request.force => response.results = keys.into_iter().map(forced).collect(),
+        Ok(keys) => {
+            if request.wants != Wants::Nothing {
+                response.not_founds = keys.iter().map(|key| !key.exists).collect();
+            }
+            if request.wants == Wants::Values {
+                let values = keys.into_iter().map(|key| key.value.unwrap_or_default());
+                response.values = values.collect();
+            }
+        }
+        Err(error) => {
+            response.errors = vec![key_error(error)];
+            if request.force {
+                let failed = pessimistic_lock_key_result::Type::Failed.into();
+                let failed = PessimisticLockKeyResult { r#type: failed, ..Default::default() };
+                response.results = vec![failed];
+            }
+        }
+    }
+    response
+}
+
+fn forced(key: LockedKey) -> PessimisticLockKeyResult {
+    let kind = match key.conflict_ts {
+        Some(_) => pessimistic_lock_key_result::Type::LockedWithConflict,
+        None => pessimistic_lock_key_result::Type::Normal,
+    };
+    PessimisticLockKeyResult {
+        r#type: kind.into(),
+        value: key.value.unwrap_or_default(),
+        existence: key.exists,
+        locked_with_conflict_ts: key.conflict_ts.unwrap_or_default().0,
+    }
+}
+
+/// The answer to a heartbeat.
+pub fn heart_beaten(answer: Result<u64, MvccError>) -> TxnHeartBeatResponse {
+    match answer {
+        Ok(ttl_ms) => {
+            TxnHeartBeatResponse { lock_ttl: ttl(ttl_ms), ..TxnHeartBeatResponse::default() }
+        }
+        Err(error) => {
+            let error = Some(key_error(error));
+            TxnHeartBeatResponse { error, ..TxnHeartBeatResponse::default() }
+        }
+    }
+}
+
+/// The answer to a question about a transaction. The Rust client ends with a panic unless there is a
+/// lock exactly where `lock_ttl` is not 0.
+pub fn checked_txn_status(answer: Result<TxnStatus, MvccError>) -> CheckTxnStatusResponse {
+    let mut response = CheckTxnStatusResponse::default();
+    let action = match answer {
+        Ok(TxnStatus::Committed(commit_ts)) => {
+            response.commit_version = commit_ts.0;
+            Action::NoAction
+        }
+        Ok(TxnStatus::RolledBack) => Action::NoAction,
+        Ok(TxnStatus::TtlExpired) => Action::TtlExpireRollback,
+        Ok(TxnStatus::LockNotExistRolledBack) => Action::LockNotExistRollback,
+        Ok(TxnStatus::Alive { lock, min_commit_ts_pushed }) => {
+            response.lock_ttl = ttl(lock.lock.ttl_ms);
+            response.lock_info = Some(lock_info(lock));
+            if min_commit_ts_pushed { Action::MinCommitTsPushed } else { Action::NoAction }
+        }
+        Err(error) => {
+            response.error = Some(key_error(error));
+            Action::NoAction
+        }
+    };
+    response.action = action.into();
+    response
+}
+
+/// The answer to a look at secondary locks.
+pub fn checked_secondary_locks(
+    answer: Result<SecondaryLocks, MvccError>,
+) -> CheckSecondaryLocksResponse {
+    let mut response = CheckSecondaryLocksResponse::default();
+    match answer {
+        Ok(SecondaryLocks::Locked(locks)) => {
+            response.locks = locks.into_iter().map(lock_info).collect();
+        }
+        Ok(SecondaryLocks::Committed(commit_ts)) => response.commit_ts = commit_ts.0,
+        Ok(SecondaryLocks::RolledBack) => {}
+        Err(error) => response.error = Some(key_error(error)),
+    }
+    response
+}
+
+/// The answer to a search for locks.
+pub fn scanned_locks(locks: impl IntoIterator<Item = LockInfo>) -> ScanLockResponse {
+    let locks = locks.into_iter().map(lock_info).collect();
+    ScanLockResponse { locks, ..ScanLockResponse::default() }
+}

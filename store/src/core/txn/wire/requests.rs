@@ -1,0 +1,251 @@
+//! Requests of clients, with every limit checked.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use quorate_proto::limits::{
+    MAX_ENTRY_BYTES, MAX_KEY_BYTES, OutOfBounds, check_bound, check_value,
+};
+use quorate_proto::wire::kvrpcpb::{
+    self, CheckTxnStatusRequest, Context, IsolationLevel, Op, PessimisticLockRequest,
+    PrewriteRequest, ResolveLockRequest, ScanRequest, TxnContext, pessimistic_lock_request,
+    prewrite_request,
+};
+use quorate_proto::{KeyRange, Tso, memcomparable};
+
+use crate::core::txn::{
+    Assertion, AssertionLevel, CheckTxnStatus, CommitMode, Mutation, MutationKind, MvccError,
+    PessimisticAction, PessimisticLock, Prewrite, ReadAt, TxnScan, Wants, encoded_range,
+};
+
+/// What names the region, as of any request.
+pub fn region_context(context: &TxnContext) -> Context {
+    let &TxnContext { region_id, region_epoch, peer, term, .. } = context;
+    let &TxnContext { replica_read, stale_read, api_version, .. } = context;
+    let context = Context { region_id, region_epoch, peer, term, ..Context::default() };
+    Context { replica_read, stale_read, api_version, ..context }
+}
+
+/// When a request reads, and what it knows of locks.
+pub fn read_at(context: &TxnContext, version: u64) -> ReadAt {
+    let timestamps = |numbers: &[u64]| numbers.iter().copied().map(Tso).collect();
+    ReadAt {
+        ts: Tso(version),
+        ignores_locks: context.isolation_level() == IsolationLevel::Rc,
+        resolved_locks: timestamps(&context.resolved_locks),
+        committed_locks: timestamps(&context.committed_locks),
+        ..ReadAt::default()
+    }
+}
+
+/// A scan of what the region has of the range asked for.
+pub fn scan_of(request: &ScanRequest, region: &KeyRange, max_bytes: usize) -> TxnScan {
+    let (start, end) = match request.reverse {
+        false => (&request.start_key, &request.end_key),
+        true => (&request.end_key, &request.start_key),
+    };
+    TxnScan {
+        range: within(encoded_range(start, end), region),
+        reverse: request.reverse,
+        limit: request.limit as usize,
+        max_bytes,
+        key_only: request.key_only,
+    }
+}
+
+/// The part of a memcomparable range that lies in a region. Empty (start and end are equal, and not
+/// empty) where there is none.
+pub fn within(range: KeyRange, region: &KeyRange) -> KeyRange {
+    let nothing = KeyRange::new(memcomparable::encode(&[]), memcomparable::encode(&[]));
+    let Some(region) = memcomparable::round(region) else { return nothing };
+    if !range.overlaps(&region) {
+        return nothing;
+    }
+    let end = match (range.end.is_empty(), region.end.is_empty()) {
+        (true, _) => region.end,
+        (false, true) => range.end,
+        (false, false) => range.end.min(region.end),
+    };
+    KeyRange { start: range.start.max(region.start), end }
+}
+
+/// A prewrite.
+///
+/// # Errors
+/// It is out of bounds, or nothing that a client of the protocol sends.
+pub fn prewrite_of(request: PrewriteRequest) -> Result<Prewrite, MvccError> {
+    check_locks(request.mutations.len(), &request.primary_lock)?;
+    let is_retry = request.context.as_ref().is_some_and(|context| context.is_retry_request);
+    let assertion_level = match request.assertion_level() {
+        kvrpcpb::AssertionLevel::Off => AssertionLevel::Off,
+        kvrpcpb::AssertionLevel::Fast => AssertionLevel::Fast,
+        kvrpcpb::AssertionLevel::Strict => AssertionLevel::Strict,
+    };
+    let max_commit_ts = Tso(request.max_commit_ts);
+    let actions: Vec<_> = request.pessimistic_actions().collect();
+    let for_update_ts = Some(Tso(request.for_update_ts)).filter(|ts| !ts.is_zero());
+    let mut mutations = Vec::with_capacity(request.mutations.len());
+    for (at, mutation) in request.mutations.into_iter().enumerate() {
+        let pessimistic = match actions.get(at) {
+            Some(prewrite_request::PessimisticAction::DoPessimisticCheck) => {
+                PessimisticAction::Locked
+            }
+            Some(prewrite_request::PessimisticAction::DoConstraintCheck) => {
+                PessimisticAction::CheckConstraints
+            }
+            Some(prewrite_request::PessimisticAction::SkipPessimisticCheck) | None => {
+                PessimisticAction::Skip
+            }
+        };
+        mutations.push(Mutation { pessimistic, ..mutation_of(mutation)? });
+    }
+    for constraint in request.for_update_ts_constraints {
+        let mutation = mutations.get_mut(constraint.index as usize);
+        let reason = "a constraint of a for_update_ts names no mutation";
+        let mutation = mutation.ok_or(MvccError::Invalid(reason))?;
+        mutation.expected_for_update_ts = Some(Tso(constraint.expected_for_update_ts));
+    }
+
+    request.secondaries.iter().try_for_each(|key| check_bound(key))?;
+    let mode = match (request.try_one_pc, request.use_async_commit) {
+        (true, _) => CommitMode::OnePhase { max_commit_ts },
+        (false, true) => CommitMode::Async { secondaries: request.secondaries, max_commit_ts },
+        (false, false) => CommitMode::TwoPhase,
+    };
+    Ok(Prewrite {
+        start_ts: start(request.start_version)?,
+        primary: request.primary_lock,
+        ttl_ms: request.lock_ttl,
+        txn_size: request.txn_size,
+        min_commit_ts: Tso(request.min_commit_ts),
+        for_update_ts,
+        mutations,
+        mode,
+        assertion_level,
+        is_retry,
+    })
+}
+
+fn mutation_of(mutation: kvrpcpb::Mutation) -> Result<Mutation, MvccError> {
+    let assertion = match mutation.assertion() {
+        kvrpcpb::Assertion::None => Assertion::None,
+        kvrpcpb::Assertion::Exist => Assertion::Exist,
+        kvrpcpb::Assertion::NotExist => Assertion::NotExist,
+    };
+    check_stored(&mutation.key)?;
+    check_value(&mutation.value)?;
+    let kind = match Op::try_from(mutation.op) {
+        Ok(Op::Put) => MutationKind::Put(mutation.value),
+        Ok(Op::Insert) => MutationKind::Insert(mutation.value),
+        Ok(Op::Del) => MutationKind::Delete,
+        Ok(Op::Lock) => MutationKind::Lock,
+        Ok(Op::CheckNotExists) => MutationKind::CheckNotExists,
+        Ok(Op::Rollback | Op::PessimisticLock) | Err(_) => {
+            return Err(MvccError::Invalid("a mutation is of a kind that is not prewritten"));
+        }
+    };
+    Ok(Mutation {
+        key: mutation.key,
+        kind,
+        assertion,
+        pessimistic: PessimisticAction::Skip,
+        expected_for_update_ts: None,
+    })
+}
+
+/// Each lock has a copy of the primary: what no log entry holds is refused before it is made.
+fn check_locks(locks: usize, primary: &[u8]) -> Result<(), MvccError> {
+    check_stored(primary)?;
+    match locks * memcomparable::encoded_len(primary.len()) > MAX_ENTRY_BYTES {
+        true => Err(MvccError::Invalid(
+            "too many keys for one request: send fewer, or use a shorter primary",
+        )),
+        false => Ok(()),
+    }
+}
+
+/// Unlike a raw key, a transactional one may be empty, as in TiKV.
+fn check_stored(key: &[u8]) -> Result<(), OutOfBounds> {
+    if key.len() > MAX_KEY_BYTES { Err(OutOfBounds::LongKey(key.len())) } else { Ok(()) }
+}
+
+fn start(version: u64) -> Result<Tso, MvccError> {
+    match Tso(version) {
+        Tso::ZERO | Tso::MAX => {
+            Err(MvccError::Invalid("a transaction begins at a timestamp of placement"))
+        }
+        start_ts => Ok(start_ts),
+    }
+}
+
+/// A request for pessimistic locks.
+///
+/// # Errors
+/// It is out of bounds, or nothing that a client of the protocol sends.
+pub fn pessimistic_lock_of(request: PessimisticLockRequest) -> Result<PessimisticLock, MvccError> {
+    check_locks(request.mutations.len(), &request.primary_lock)?;
+    let force = request.wake_up_mode() == pessimistic_lock_request::WakeUpMode::ForceLock;
+    let mut keys = Vec::with_capacity(request.mutations.len());
+    for mutation in request.mutations {
+        check_stored(&mutation.key)?;
+        let must_be_new = mutation.assertion() == kvrpcpb::Assertion::NotExist;
+        keys.push((mutation.key, must_be_new));
+    }
+
+    let wants = match (request.return_values, request.check_existence) {
+        (true, _) => Wants::Values,
+        (false, true) => Wants::Existence,
+        (false, false) => Wants::Nothing,
+    };
+    Ok(PessimisticLock {
+        start_ts: start(request.start_version)?,
+        primary: request.primary_lock,
+        keys,
+        ttl_ms: request.lock_ttl,
+        for_update_ts: Tso(request.for_update_ts),
+        min_commit_ts: Tso(request.min_commit_ts),
+        wants,
+        only_if_exists: request.lock_only_if_exists,
+        force,
+    })
+}
+
+/// A question about a transaction.
+///
+/// # Errors
+/// It names no transaction, or a key that is out of bounds.
+pub fn status_of(request: CheckTxnStatusRequest) -> Result<CheckTxnStatus, MvccError> {
+    check_bound(&request.primary_key)?;
+    Ok(CheckTxnStatus {
+        primary: request.primary_key,
+        start_ts: start(request.lock_ts)?,
+        caller_start_ts: Tso(request.caller_start_ts),
+        current_ts: Tso(request.current_ts),
+        rollback_if_not_exist: request.rollback_if_not_exist,
+        force_sync_commit: request.force_sync_commit,
+        resolving_pessimistic_lock: request.resolving_pessimistic_lock,
+        verify_is_primary: request.verify_is_primary,
+    })
+}
+
+/// The keys of a request that names a transaction by its start.
+///
+/// # Errors
+/// As [`status_of`].
+pub fn keys_of(start_version: u64, keys: &[Bytes]) -> Result<Tso, MvccError> {
+    keys.iter().try_for_each(|key| check_bound(key))?;
+    start(start_version)
+}
+
+/// What became of the transactions whose locks are to be released: committed then, or rolled back.
+///
+/// # Errors
+/// A transaction is none.
+pub fn outcomes_of(request: &ResolveLockRequest) -> Result<BTreeMap<Tso, Option<Tso>>, MvccError> {
+    let committed = |version: u64| Some(Tso(version)).filter(|ts| !ts.is_zero());
+    if request.txn_infos.is_empty() {
+        let one = (start(request.start_version)?, committed(request.commit_version));
+        return Ok(BTreeMap::from([one]));
+    }
+    request.txn_infos.iter().map(|info| Ok((start(info.txn)?, committed(info.status)))).collect()
+}

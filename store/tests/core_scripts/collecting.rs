@@ -1,0 +1,188 @@
+//! Old versions go as placement says: regions are settled, told of, and collected.
+
+use std::sync::Arc;
+
+use quorate_consensus::engine::{Cf, WriteBatch};
+use quorate_consensus::time::Instant;
+use quorate_proto::wire::kvrpcpb::LockInfo;
+use quorate_proto::wire::placement::{SafePoints, StoreOrders};
+use quorate_proto::{Term, Tso};
+use quorate_store::core::agent::{AgentEffect, AgentEvent};
+use quorate_store::core::command::transact;
+use quorate_store::core::serving::RequestResult as Answered;
+use quorate_store::core::transacting::{Published, Transactions, TxnStep, TxnTask};
+use quorate_store::core::txn::{
+    Assertion, AssertionLevel, CommitMode, Mutation, MutationKind, PessimisticAction, Prewrite,
+    PrewriteStep, View, commit, prewrite,
+};
+use quorate_store::core::{ApplyAnswer, Effort};
+
+use super::agent::{Script, reports};
+use super::world::{dump, stamp};
+
+/// A store whose chores are done at once.
+struct Store {
+    script: Script,
+    all: Transactions<()>,
+    /// Entries that they cost.
+    entries: usize,
+    chores: usize,
+    /// Locks whose transactions are to end.
+    old: Vec<LockInfo>,
+}
+
+impl Store {
+    fn new() -> Self {
+        let script = Script::connected();
+        script.world.directory().learn_version(quorate_proto::limits::KNOWN_VERSION);
+        for id in [1, 2] {
+            let end = Instant::from_millis(3_600_000);
+            script.world.local(id).view().grant(end, end);
+        }
+        let engine = Arc::new(script.world.engine.clone());
+        let all = Transactions::new(script.world.directory(), engine, Arc::<Published>::default());
+        Self { script, all, entries: 0, chores: 0, old: Vec::new() }
+    }
+
+    /// Placement's safe points arrive, and what follows from them is done.
+    fn hear(&mut self, txn: u64, gc: u64) {
+        let orders = StoreOrders { safe_points: Some(SafePoints { txn, gc }), ..<_>::default() };
+        let mut effects = self.script.step(AgentEvent::Orders(orders));
+        effects.extend(self.script.after(1_000));
+        self.work(effects);
+    }
+
+    fn work(&mut self, mut effects: Vec<AgentEffect>) {
+        while let Some(effect) = effects.pop() {
+            match effect {
+                AgentEffect::Chore(call, chore) => {
+                    self.chores += 1;
+                    let answer = self.carry_out(*chore);
+                    effects.extend(self.script.step(AgentEvent::Chore(call, answer)));
+                }
+                AgentEffect::EndTransactions(locks) => self.old.extend(locks),
+                _ => {}
+            }
+        }
+    }
+
+    fn carry_out(&mut self, mut chore: TxnTask) -> Answered {
+        let (now, mut woken) = (self.script.now, Vec::new());
+        let mut step = TxnStep::Again;
+        loop {
+            step = match step {
+                TxnStep::Again => {
+                    chore.advance(&self.all, (now, 0), Effort::Whole, &(), &mut woken)
+                }
+                TxnStep::Confirm(_) => chore.confirmed(&self.all, (now, 0), &mut woken),
+                TxnStep::Propose(region, command) => {
+                    self.entries += 1;
+                    assert_eq!(self.script.world.apply(region.0, command).1, ApplyAnswer::Done);
+                    chore.ended(&self.all, Ok(()), &mut woken)
+                }
+                TxnStep::Answer(answer) => return answer,
+                other => panic!("{other:?}"),
+            }
+        }
+    }
+
+    /// Up to where a region says that it is settled.
+    fn told(&mut self, region: u64) -> u64 {
+        let effects = self.script.after(1_000);
+        let all = reports(&effects).into_iter().flat_map(|report| &report.regions);
+        let mut of = all.filter(|it| it.region.as_ref().is_some_and(|it| it.id == region));
+        let told = of.next().map_or(0, |report| report.resolved_safe_point);
+        self.work(effects);
+        told
+    }
+
+    /// Locks a key in the first region, and commits it where there is a timestamp.
+    fn write(&mut self, key: &'static str, start_ts: u64, commit_ts: Option<u64>) {
+        let mutation = Mutation {
+            key: key.into(),
+            kind: MutationKind::Put("v".into()),
+            assertion: Assertion::None,
+            pessimistic: PessimisticAction::Skip,
+            expected_for_update_ts: None,
+        };
+        let request = Prewrite {
+            start_ts: Tso(start_ts),
+            primary: key.into(),
+            ttl_ms: 1,
+            txn_size: 1,
+            min_commit_ts: Tso::ZERO,
+            for_update_ts: None,
+            mutations: vec![mutation],
+            mode: CommitMode::TwoPhase,
+            assertion_level: AssertionLevel::Off,
+            is_retry: false,
+        };
+        let engine = self.script.world.engine.clone();
+        let view = View { reader: &engine, safe_point: Tso::ZERO };
+        let PrewriteStep::Ready(locked) = prewrite(&view, request).unwrap() else { panic!() };
+        self.apply(&locked.writes);
+        if let Some(commit_ts) = commit_ts {
+            let keys = [key.into()];
+            let done = commit(&view, Tso(start_ts), &keys, Tso(commit_ts)).unwrap();
+            self.apply(&done.writes);
+        }
+    }
+
+    fn apply(&mut self, writes: &WriteBatch) {
+        let stamp = stamp(&self.script.world.region(1), 0);
+        let command = transact(stamp, Term(0), writes, Tso::ZERO).unwrap();
+        assert_eq!(self.script.world.apply(1, command).1, ApplyAnswer::Done);
+    }
+
+    fn versions(&self) -> usize {
+        dump(&self.script.world.engine, Cf::Write).len()
+    }
+}
+
+#[test]
+fn old_versions_go_once_every_region_is_settled() {
+    let mut store = Store::new();
+    for time in [10, 20, 30] {
+        store.write("a", time, Some(time + 5));
+    }
+    store.write("b", 12, None);
+    store.hear(28, 0);
+    assert_eq!(store.old.pop().map(|lock| lock.lock_version), Some(12), "it is to end");
+    assert_eq!((store.told(1), store.versions()), (0, 3), "until then the region is not settled");
+    assert_eq!(store.script.world.local(1).safe_point(), Tso(28), "and takes no more of them");
+
+    // It ends.
+    store.old.clear();
+    let engine = store.script.world.engine.clone();
+    let view = View { reader: &engine, safe_point: Tso::ZERO };
+    let end = quorate_store::core::txn::batch_rollback(&view, Tso(12), &["b".into()]);
+    store.apply(&end.unwrap().writes);
+    store.hear(28, 0);
+    assert_eq!((store.old.len(), store.told(1), store.versions()), (0, 28, 3));
+    store.hear(28, 28);
+    assert_eq!(store.versions(), 2, "the value of 25 may be read, and that of 35");
+    let rollbacks = dump(&store.script.world.engine, Cf::Rollback).len();
+    assert_eq!(rollbacks, 0);
+}
+
+#[test]
+fn a_region_that_seems_empty_is_settled_through_its_log() {
+    // Its leader may not have applied everything, or be none any more.
+    let mut store = Store::new();
+    store.hear(28, 28);
+    assert_eq!((store.script.world.local(1).safe_point(), store.told(1)), (Tso(28), 28));
+    let entries = store.entries;
+    store.hear(28, 28);
+    assert_eq!(store.entries, entries, "once for each safe point");
+}
+
+#[test]
+fn data_at_rest_is_not_read_again() {
+    let mut store = Store::new();
+    let at = |seconds: u64| Tso::of_ms(4_000_000_000_000 + 1_000 * seconds).0;
+    store.write("a", 10, Some(15));
+    store.hear(at(1), at(1));
+    assert_eq!(std::mem::take(&mut store.chores), 4, "two regions are settled and collected");
+    store.hear(at(2), at(2));
+    assert_eq!(store.chores, 2, "they are only settled");
+}

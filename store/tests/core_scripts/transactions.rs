@@ -1,0 +1,228 @@
+//! What transactions write, in regions that are split, merged, copied and removed.
+
+use bytes::Bytes;
+use quorate_consensus::engine::{Cf, Engine, WriteBatch};
+use quorate_consensus::multi_raft::Install;
+use quorate_proto::wire::command::Command;
+use quorate_proto::{KeyRange, Region, RegionId, Term, Tso, memcomparable};
+use quorate_store::core::command::{CommandError, delete_range, delete_versions, transact};
+use quorate_store::core::split::{SplitOptions, plan_half, plan_split};
+use quorate_store::core::txn::{
+    Assertion, CommitMode, Mutation, MutationKind, PessimisticAction, Prewrite, PrewriteStep,
+    ReadAt, View, encoded_range, get, prewrite,
+};
+use quorate_store::core::{ApplyAnswer, RegionError, keys};
+
+use super::merge;
+use super::world::{World, child, dump, region, stamp};
+
+const NOW: Tso = Tso(20);
+
+/// What a transaction of one phase, committed at [`NOW`] or later, writes to the log.
+fn writes(world: &World, start: u64, pairs: &[(&str, &str)]) -> WriteBatch {
+    let put = |(key, value): &(&str, &str)| Mutation {
+        key: Bytes::copy_from_slice(key.as_bytes()),
+        kind: MutationKind::Put(Bytes::copy_from_slice(value.as_bytes())),
+        assertion: Assertion::None,
+        pessimistic: PessimisticAction::Skip,
+        expected_for_update_ts: None,
+    };
+    let request = Prewrite {
+        start_ts: Tso(start),
+        primary: Bytes::copy_from_slice(pairs[0].0.as_bytes()),
+        ttl_ms: 3000,
+        txn_size: 1,
+        min_commit_ts: Tso::ZERO,
+        for_update_ts: None,
+        mutations: pairs.iter().map(put).collect(),
+        mode: CommitMode::OnePhase { max_commit_ts: Tso::ZERO },
+        assertion_level: Default::default(),
+        is_retry: false,
+    };
+    let view = View { reader: &world.engine, safe_point: Tso::ZERO };
+    match prewrite(&view, request).unwrap() {
+        PrewriteStep::NeedsTimestamp(undated) => undated.at(NOW).writes,
+        PrewriteStep::Ready(effect) => panic!("{effect:?}"),
+    }
+}
+
+fn write(world: &mut World, id: u64, pairs: &[(&str, &str)]) -> ApplyAnswer {
+    write_from(world, id, 10, pairs)
+}
+
+fn write_from(world: &mut World, id: u64, start: u64, pairs: &[(&str, &str)]) -> ApplyAnswer {
+    let writes = writes(world, start, pairs);
+    let command = transact(stamp(&world.region(id), 0), Term(0), &writes, Tso::ZERO).unwrap();
+    world.apply(id, command).1
+}
+
+fn read(world: &World, key: &str) -> Option<String> {
+    let view = View { reader: &world.engine, safe_point: Tso::ZERO };
+    let found = get(&view, &ReadAt::new(NOW), &Bytes::copy_from_slice(key.as_bytes())).unwrap();
+    found.map(|found| String::from_utf8(found.value.to_vec()).unwrap())
+}
+
+fn long() -> String {
+    "x".repeat(quorate_store::core::txn::SHORT_VALUE_BYTES + 1)
+}
+
+fn collect(world: &mut World, id: u64, safe_point: u64) {
+    let stamp = stamp(&world.region(id), 0);
+    let command = transact(stamp, Term(0), &WriteBatch::new(), Tso(safe_point)).unwrap();
+    assert_eq!(world.apply(id, command).1, ApplyAnswer::Done);
+}
+
+fn safe_points(world: &World) -> Vec<(u64, u64)> {
+    let states = keys::apply_states(&world.engine).unwrap();
+    states.into_iter().map(|(id, state)| (id.0, state.safe_point)).collect()
+}
+
+#[test]
+fn a_transaction_goes_through_the_log_of_its_region() {
+    let mut world = World::new(vec![region(1, "", "m"), region(2, "m", "")]);
+    assert_eq!(write(&mut world, 1, &[("a", "1"), ("b", &long())]), ApplyAnswer::Done);
+    assert_eq!((read(&world, "a"), read(&world, "b")), (Some("1".into()), Some(long())));
+    assert!(world.keys().is_empty(), "raw data is apart");
+    let refused = write_from(&mut world, 1, 30, &[("a", "2"), ("m", "2")]);
+    assert!(
+        matches!(refused, ApplyAnswer::Refused(RegionError::KeyNotInRegion { .. })),
+        "{refused:?}"
+    );
+    assert_eq!((dump(&world.engine, Cf::Write).len(), read(&world, "m")), (2, None));
+}
+
+/// A border may lie between a key and its versions. It parts them from other keys, not from each other.
+#[test]
+fn all_versions_of_a_key_are_in_one_region() {
+    let border = [&memcomparable::encode(b"k")[..], &[1]].concat();
+    let with = |id, range| Region { range, ..region(id, "", "") };
+    let (left, right) = (KeyRange::new("", border.clone()), KeyRange::new(border, ""));
+    let mut world = World::new(vec![with(1, left), with(2, right.clone())]);
+    assert_eq!(write(&mut world, 1, &[("k", &long())]), ApplyAnswer::Done);
+    assert_ne!(write_from(&mut world, 2, 30, &[("k", "2")]), ApplyAnswer::Done);
+    let mut gone = WriteBatch::new();
+    keys::delete_data(&mut gone, &right);
+    world.engine.write(gone).unwrap();
+    assert_eq!(read(&world, "k"), Some(long()));
+}
+
+#[test]
+fn a_range_loses_its_versions_or_its_raw_data() {
+    let mut world = World::new(vec![region(1, "", "")]);
+    let versions = |world: &World| dump(&world.engine, Cf::Write).len();
+    for many in [false, true] {
+        let names: Vec<String> =
+            (0..if many { 1500 } else { 3 }).map(|n| format!("b{n}")).collect();
+        let pairs: Vec<_> = names.iter().map(|name| (name.as_str(), "v")).collect();
+        assert_eq!(write(&mut world, 1, &pairs), ApplyAnswer::Done);
+        assert_eq!(write(&mut world, 1, &[("a", "1"), ("c", &long())]), ApplyAnswer::Done);
+        world.put(1, "b", "raw");
+        let stamp = stamp(&world.region(1), 0);
+        world.apply(1, delete_range(stamp, b"a", b"c").unwrap());
+        assert_eq!((world.keys().len(), versions(&world)), (0, pairs.len() + 2));
+        world.put(1, "b", "raw");
+        let range = encoded_range(b"b", b"c");
+        assert_eq!(
+            world.apply(1, delete_versions(stamp, Term(0), range).unwrap()).1,
+            ApplyAnswer::Done
+        );
+        assert_eq!((world.keys().len(), versions(&world)), (1, 2));
+        let all = delete_versions(stamp, Term(0), encoded_range(b"", b"")).unwrap();
+        assert_eq!(world.apply(1, all).1, ApplyAnswer::Done);
+        assert_eq!((versions(&world), dump(&world.engine, Cf::Value).len()), (0, 0));
+        let nothing = delete_versions(stamp, Term(0), encoded_range(b"b", b"b"));
+        assert_eq!(nothing, Err(CommandError::EmptyRange));
+    }
+}
+
+#[test]
+fn a_removed_region_takes_everything_along() {
+    let mut world = World::new(vec![region(1, "", "m"), region(2, "m", "")]);
+    write(&mut world, 1, &[("a", &long())]);
+    write(&mut world, 2, &[("z", &long())]);
+    world.applier.destroy(RegionId(1)).unwrap();
+    assert_eq!((read(&world, "a"), read(&world, "z")), (None, Some(long())));
+    assert_eq!(dump(&world.engine, Cf::Value).len(), 1);
+}
+
+#[test]
+fn the_safe_point_goes_with_the_region() {
+    let mut world = World::new(vec![region(1, "", "m"), region(2, "m", "")]);
+    collect(&mut world, 1, 50);
+    collect(&mut world, 1, 40);
+    assert_eq!(safe_points(&world), [(1, 50), (2, 0)], "it never falls");
+    world.restart();
+    world.split(1, vec![child(3, "g")]);
+    assert_eq!(safe_points(&world), [(1, 50), (2, 0), (3, 50)]);
+    let (source, frozen) = merge::prepare(&mut world, 1, 2);
+    let command = merge::commit_command(&world.region(2), &source, frozen);
+    assert_eq!(world.apply(2, command).1, ApplyAnswer::Done);
+    assert_eq!(safe_points(&world), [(2, 50), (3, 50)]);
+}
+
+#[test]
+fn a_snapshot_brings_all_families_and_the_safe_point() {
+    let mut sender = World::new(vec![region(1, "b", "m")]);
+    write(&mut sender, 1, &[("c", &long()), ("d", "new")]);
+    sender.put(1, "c", "raw");
+    collect(&mut sender, 1, 5);
+    let mut receiver = World::new(vec![region(8, "a", "b"), region(1, "b", "m")]);
+    write(&mut receiver, 8, &[("a", "other")]);
+    write(&mut receiver, 1, &[("c", "old"), ("k", &long())]);
+    receiver.engine.sync().unwrap();
+
+    let source = sender.applier.snapshot(RegionId(1)).unwrap().unwrap();
+    let mut stage = receiver.engine.stage("s").unwrap();
+    for (cf, range) in Cf::region(&source.start, &source.end) {
+        for (key, value) in dump(source.reader.as_ref(), cf) {
+            assert!(range.contains(&key));
+            stage.add(cf, &key, &value).unwrap();
+        }
+    }
+    stage.finish().unwrap();
+    let (index, term, state) = (source.index, source.term, source.state);
+    let (group, id, batch) = (RegionId(1), "s".to_owned(), WriteBatch::new());
+    receiver.applier.install(Install { group, id, index, term, state, batch }).unwrap();
+    let receiver = receiver.crash(0);
+    assert_eq!(safe_points(&receiver), [(1, 5), (8, 0)]);
+    assert_eq!((read(&receiver, "c"), read(&receiver, "d")), (Some(long()), Some("new".into())));
+    assert_eq!((read(&receiver, "k"), read(&receiver, "a")), (None, Some("other".into())));
+    assert_eq!((receiver.keys(), dump(&receiver.engine, Cf::Value).len()), (vec!["c".into()], 1));
+}
+
+#[test]
+fn a_region_with_transactions_is_cut_at_borders_that_their_clients_know() {
+    let mut world = World::new(vec![region(1, "", "")]);
+    let names: Vec<String> = (0..100).map(|number| format!("key{number:02}")).collect();
+    for name in &names {
+        world.put(1, name, &long());
+    }
+    let small = SplitOptions { max_bytes: 130 * long().len() as u64, max_keys: 1_000 };
+    let raw = plan_split(&world.engine, &world.region(1), &small).unwrap();
+    assert!(raw.split_keys.is_empty(), "{} bytes", raw.bytes);
+    let value = long();
+    let pairs: Vec<_> = names.iter().map(|name| (name.as_str(), value.as_str())).collect();
+    assert_eq!(write(&mut world, 1, &pairs), ApplyAnswer::Done);
+    let both = plan_split(&world.engine, &world.region(1), &small).unwrap();
+    assert!(both.bytes > 2 * raw.bytes && both.complete);
+    assert_eq!(both.split_keys.len(), 2, "{both:?}");
+    let half = plan_half(&world.engine, &world.region(1)).unwrap().split_keys;
+    for key in both.split_keys.iter().chain(&half) {
+        assert!(memcomparable::decode(key).is_ok(), "{key:?}");
+    }
+    let middle = memcomparable::decode(&half[0]).unwrap();
+    let middle = String::from_utf8(middle).unwrap();
+    assert!(("key45".."key55").contains(&middle.as_str()), "{middle}");
+}
+
+/// An older program would have taken it for raw data; this one knows that it does not know.
+#[test]
+fn a_write_to_an_unknown_family_stops_the_store() {
+    use prost::Message;
+    let mut world = World::new(vec![region(1, "", "")]);
+    let write = quorate_proto::wire::command::Write { family: 99, ..Default::default() };
+    let command = Command { version: 1, writes: vec![write], ..Command::default() };
+    let task = world.task(1, &[command.encode_length_delimited_to_vec().into()]);
+    let error = world.try_apply(vec![task]).0.err().unwrap();
+    assert!(error.to_string().contains("column family"), "{error}");
+}

@@ -1,0 +1,149 @@
+//! Commits and rollbacks, by the client or for it.
+
+use std::collections::BTreeMap;
+
+use quorate_proto::{KeyRange, Tso};
+use quorate_store::core::txn::*;
+
+use crate::pessimistic::request;
+use crate::world::{Txn, World, key, long, ts};
+
+#[test]
+fn a_commit_makes_values_visible_and_frees_the_keys() {
+    let world = World::default();
+    world.prewrite(&Txn::put(10, "a", "1").and_put("b", &long('x'))).unwrap();
+    assert_eq!(world.commit(10, "a b", 20), Ok(20));
+    assert_eq!((world.get(20, "a"), world.get(20, "b")), ("1".into(), long('x')));
+    assert_eq!(world.records(), [("write", 2), ("value", 1)].into());
+}
+
+#[test]
+fn a_commit_without_a_lock_is_refused_as_a_whole() {
+    let world = World::default();
+    world.prewrite(&Txn::put(10, "a", "1")).unwrap();
+    let missing = Err(MvccError::TxnLockNotFound { start_ts: ts(10), key: key("b") });
+    assert_eq!(world.commit(10, "a b", 20), missing);
+    assert!(world.lock("a").is_some());
+    world.rollback(10, "b").unwrap();
+    assert_eq!(world.commit(10, "a b", 20), missing);
+    world.prewrite(&Txn::put(15, "b", "1")).unwrap();
+    assert_eq!(world.commit(10, "a b", 20), missing, "that lock is another's");
+}
+
+#[test]
+fn a_transaction_commits_after_it_began() {
+    let world = World::default();
+    world.prewrite(&Txn::put(10, "a", "1")).unwrap();
+    for at in [9, 10] {
+        assert!(matches!(world.commit(10, "a", at), Err(MvccError::Invalid(_))));
+    }
+}
+
+#[test]
+fn a_commit_only_removes_a_pessimistic_lock() {
+    let world = World::default();
+    world.apply(pessimistic_lock(&world.view(), &request(10, "k", 10))).unwrap();
+    assert_eq!(world.commit(10, "k", 20), Ok(20));
+    assert_eq!(world.records(), BTreeMap::new());
+}
+
+#[test]
+fn a_rollback_removes_locks_and_their_values() {
+    let world = World::default();
+    world.prewrite(&Txn::put(10, "a", "1").and_put("b", &long('x'))).unwrap();
+    world.prewrite(&Txn::put(11, "c", "other")).unwrap();
+    assert_eq!(world.rollback(10, "a b c"), Ok(()));
+    assert_eq!(world.records(), [("lock", 1), ("rollback", 3)].into());
+    assert_eq!(world.rollback(10, "a b c"), Ok(()));
+}
+
+fn clean(world: &World, start: u64, at: &str, now: u64) -> Result<Cleaned, MvccError> {
+    let now = if now == 0 { Tso::ZERO } else { ts(now) };
+    world.apply(cleanup(&world.view(), ts(start), &key(at), now))
+}
+
+#[test]
+fn a_cleanup_waits_for_a_lock_to_expire_if_it_is_told_the_time() {
+    let world = World::default();
+    world.prewrite(&Txn::put(10, "k", "1")).unwrap();
+    assert!(
+        matches!(clean(&world, 10, "k", 110), Err(MvccError::Locked(_))),
+        "100 ms are not over"
+    );
+    assert_eq!(clean(&world, 10, "k", 111), Ok(Cleaned::RolledBack));
+    world.prewrite(&Txn::put(20, "k", "1")).unwrap();
+    assert_eq!(clean(&world, 20, "k", 0), Ok(Cleaned::RolledBack));
+    world.write(30, "k", "1", 40);
+    assert_eq!(clean(&world, 30, "k", 0), Ok(Cleaned::Committed(ts(40))));
+    assert_eq!(clean(&world, 35, "k", 0), Ok(Cleaned::RolledBack));
+    assert!(world.prewrite(&Txn::put(35, "k", "late")).is_err());
+}
+
+/// client-rust #209: transactions that had been reported as committed were rolled back.
+#[test]
+fn a_cleanup_does_not_roll_back_what_its_locks_may_have_committed() {
+    let world = World::default();
+    world.prewrite_at(&Txn::put(10, "p", "1").and_put("k", "2").async_commit(), 20).unwrap();
+    for now in [0, 999] {
+        let Ok(Cleaned::Unknown(info)) = clean(&world, 10, "p", now) else {
+            panic!("it is decided")
+        };
+        assert_eq!(info.lock.async_commit, Some(vec![key("k")]), "it says where to look");
+        assert!(world.lock("p").is_some());
+    }
+}
+
+fn resolve(world: &World, outcomes: &[(u64, Option<u64>)]) -> Result<usize, MvccError> {
+    let outcomes: BTreeMap<_, _> =
+        outcomes.iter().map(|(start, commit)| (ts(*start), commit.map(ts))).collect();
+    let (mut rest, mut pages) = (Some(KeyRange::default()), 0);
+    while let Some(range) = rest {
+        let page =
+            scan_locks(&world.view(), &range, 2, |start| outcomes.contains_key(&start)).unwrap();
+        let keys: Vec<Key> = page.locks.into_iter().map(|(key, _)| key).collect();
+        world.apply(resolve_locks(&world.view(), &outcomes, &keys))?;
+        (rest, pages) = (page.rest, pages + 1);
+    }
+    Ok(pages)
+}
+
+#[test]
+fn the_locks_of_finished_transactions_are_released_all_over_the_region() {
+    let world = World::default();
+    let committed = Txn::put(10, "a", "1").and_put("c", "1").and_put("e", "1").and_put("g", "1");
+    world.prewrite(&committed).unwrap();
+    world.prewrite(&Txn::put(11, "b", "2").and_put("f", &long('x'))).unwrap();
+    world.prewrite(&Txn::put(12, "d", "3")).unwrap();
+    world.apply(pessimistic_lock(&world.view(), &request(10, "h", 10))).unwrap();
+    assert_eq!(resolve(&world, &[(10, Some(20)), (11, None)]), Ok(4));
+    assert_eq!((world.get(30, "a"), world.get(30, "g")), ("1".into(), "1".into()));
+    assert_eq!((world.get(30, "b"), world.get(30, "d")), ("none".into(), "locked by 12".into()));
+    assert_eq!(world.records(), [("lock", 1), ("write", 4), ("rollback", 2)].into());
+    assert!(world.prewrite(&Txn::put(11, "b", "late")).is_err());
+}
+
+/// Between the search and the release, a key may have been taken by somebody else.
+#[test]
+fn only_the_locks_of_those_transactions_are_released() {
+    let world = World::default();
+    world.prewrite(&Txn::put(12, "a", "1")).unwrap();
+    let outcomes = BTreeMap::from([(ts(10), None)]);
+    let keys = [Key::new(b"a"), Key::new(b"b")];
+    world.apply(resolve_locks(&world.view(), &outcomes, &keys)).unwrap();
+    assert_eq!(world.records(), [("lock", 1)].into());
+}
+
+#[test]
+fn locks_are_found_by_their_age() {
+    let world = World::default();
+    world.prewrite(&Txn::put(10, "a", "1")).unwrap();
+    world.prewrite(&Txn::put(20, "b", "1")).unwrap();
+    world.apply(pessimistic_lock(&world.view(), &request(15, "c", 15))).unwrap();
+    let find = |range: &KeyRange, limit| {
+        let page = scan_locks(&world.view(), range, limit, |start| start <= ts(15)).unwrap();
+        page.infos().map(|info| info.key).collect::<Vec<_>>()
+    };
+    assert_eq!(find(&KeyRange::default(), 0), [key("a"), key("c")], "pessimistic ones too");
+    assert_eq!(find(&KeyRange::default(), 1), [key("a")]);
+    assert_eq!(find(&encoded_range(b"b", b"d"), 0), [key("c")]);
+}

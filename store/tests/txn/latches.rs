@@ -1,0 +1,107 @@
+//! Who may change a key next.
+
+use std::collections::BTreeSet;
+
+use proptest::prelude::*;
+use quorate_store::core::txn::*;
+
+fn keys(text: &str) -> Vec<Key> {
+    text.split_whitespace().map(|key| Key::new(key.as_bytes())).collect()
+}
+
+#[test]
+fn requests_for_a_key_go_one_after_the_other() {
+    let mut latches = Latches::default();
+    let (first, now) = latches.enter(keys("a b"));
+    assert!(now);
+    let (second, now) = latches.enter(keys("b c"));
+    assert!(!now);
+    let (third, now) = latches.enter(keys("c a"));
+    assert!(!now, "it waits for both");
+    let (other, now) = latches.enter(keys("d"));
+    assert!(now);
+    assert_eq!(latches.leave(other), []);
+    assert_eq!(latches.leave(first), [second]);
+    assert_eq!(latches.leave(second), [third]);
+    assert_eq!(latches.leave(third), []);
+    assert!(latches.is_empty());
+}
+
+#[test]
+fn a_range_waits_for_its_keys_and_they_for_it() {
+    let mut latches = Latches::default();
+    let (inside, _) = latches.enter(keys("b"));
+    let (outside, _) = latches.enter(keys("x"));
+    let (range, now) = latches.enter_range(encoded_range(b"a", b"d"));
+    assert!(!now);
+    let (later, now) = latches.enter(keys("c"));
+    assert!(!now);
+    assert!(latches.enter(keys("d")).1, "the end is not inside");
+    assert_eq!(latches.leave(outside), []);
+    assert_eq!(latches.leave(inside), [range]);
+    let (other, now) = latches.enter_range(encoded_range(b"c", b""));
+    assert!(!now);
+    assert_eq!(latches.leave(range), [later]);
+    assert_eq!((latches.leave(later), latches.len()), (vec![], 2));
+    let _ = other;
+}
+
+#[test]
+#[should_panic(expected = "has had its turn")]
+fn nobody_leaves_before_his_turn() {
+    let mut latches = Latches::default();
+    latches.enter(keys("a"));
+    let (waiting, _) = latches.enter(keys("a"));
+    latches.leave(waiting);
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 200, ..ProptestConfig::default() })]
+
+    /// Whatever comes and goes: no two who share a key have their turn at once, everybody has his turn
+    /// in the end, and those who share a key in the order of arrival.
+    #[test]
+    fn nobody_shares_a_key_or_waits_for_ever(
+        wanted in prop::collection::vec((prop::collection::btree_set(0_u8..6, 0..4), any::<bool>()), 1..40),
+        leaving in prop::collection::vec(any::<prop::sample::Index>(), 200),
+    ) {
+        let mut latches = Latches::default();
+        let mut active: Vec<(Ticket, BTreeSet<u8>)> = Vec::new();
+        let mut waiting: Vec<(Ticket, BTreeSet<u8>)> = Vec::new();
+        let mut served = 0;
+        let (total, mut wanted) = (wanted.len(), wanted.into_iter());
+        for index in leaving {
+            if let Some((set, is_range)) = wanted.next() {
+                let span = set.first().zip(set.last()).map(|(first, last)| (*first, *last));
+                let (set, (ticket, now)) = match (is_range, span) {
+                    (true, Some((first, last))) => {
+                        let range = encoded_range(&[first], &[last + 1]);
+                        ((first..=last).collect(), latches.enter_range(range))
+                    }
+                    _ => {
+                        let keys = set.iter().map(|key| Key::new(&[*key])).collect();
+                        (set, latches.enter(keys))
+                    }
+                };
+                let line = if now { &mut active } else { &mut waiting };
+                line.push((ticket, set));
+            } else if !active.is_empty() {
+                let (ticket, _) = active.remove(index.index(active.len()));
+                served += 1;
+                for next in latches.leave(ticket) {
+                    let at = waiting.iter().position(|(ticket, _)| *ticket == next).unwrap();
+                    let next = waiting.remove(at);
+                    let earlier = waiting.iter().filter(|(ticket, _)| *ticket < next.0);
+                    for (_, other) in earlier {
+                        prop_assert!(other.is_disjoint(&next.1), "it was overtaken");
+                    }
+                    active.push(next);
+                }
+            }
+            for (at, (_, one)) in active.iter().enumerate() {
+                prop_assert!(active[at + 1..].iter().all(|(_, other)| one.is_disjoint(other)));
+            }
+        }
+        prop_assert_eq!((served, latches.len()), (total, 0));
+    }
+}

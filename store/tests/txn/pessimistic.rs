@@ -1,0 +1,170 @@
+//! Locks that are taken ahead.
+
+use quorate_proto::Tso;
+use quorate_store::core::txn::*;
+
+use crate::world::{Txn, World, key, keys, long, text, ts};
+
+/// For keys of a transaction, the first of which is its primary.
+pub(crate) fn request(start: u64, at: &str, for_update: u64) -> PessimisticLock {
+    let keys: Vec<_> = keys(at).into_iter().map(|key| (key, false)).collect();
+    PessimisticLock {
+        start_ts: ts(start),
+        primary: keys[0].0.clone(),
+        keys,
+        ttl_ms: 100,
+        for_update_ts: ts(for_update),
+        min_commit_ts: Tso::ZERO,
+        wants: Wants::Nothing,
+        only_if_exists: false,
+        force: false,
+    }
+}
+
+fn lock(world: &World, request: &PessimisticLock) -> Result<Vec<LockedKey>, MvccError> {
+    world.apply(pessimistic_lock(&world.view(), request))
+}
+
+fn values(locked: Vec<LockedKey>) -> Vec<Option<String>> {
+    locked.into_iter().map(|key| key.value.map(|value| text(&value))).collect()
+}
+
+fn is_retry(result: &Result<Vec<LockedKey>, MvccError>, conflict_ms: u64) -> bool {
+    matches!(result, Err(MvccError::WriteConflict { reason: ConflictReason::PessimisticRetry, conflict_commit_ts, .. })
+        if conflict_commit_ts.physical_ms() == conflict_ms)
+}
+
+#[test]
+fn all_keys_are_locked_or_none() {
+    let world = World::default();
+    assert_eq!(lock(&world, &request(10, "a b", 10)), Ok(vec![LockedKey::default(); 2]));
+    assert!(world.lock("b").unwrap().is_pessimistic());
+    world.write(10, "d", "v", 20);
+    let met = lock(&world, &request(30, "c b", 30));
+    assert!(matches!(met, Err(MvccError::Locked(info)) if info.key == key("b")));
+    assert!(is_retry(&lock(&world, &request(12, "c d", 12)), 20));
+    assert!(world.lock("c").is_none());
+}
+
+#[test]
+fn the_newest_values_come_with_the_locks() {
+    let world = World::default();
+    world.write(10, "a", &long('x'), 20);
+    world.write(10, "b", "1", 20);
+    world.delete(30, "b", 40);
+    let wanted = PessimisticLock { wants: Wants::Values, ..request(15, "a b c", 50) };
+    assert_eq!(values(lock(&world, &wanted).unwrap()), [Some(long('x')), None, None]);
+    // And with a repeat.
+    assert_eq!(values(lock(&world, &wanted).unwrap()), [Some(long('x')), None, None]);
+    let wanted = PessimisticLock { wants: Wants::Existence, ..wanted };
+    let exist: Vec<_> =
+        lock(&world, &wanted).unwrap().into_iter().map(|key| (key.exists, key.value)).collect();
+    assert_eq!(exist, [(true, None), (false, None), (false, None)]);
+}
+
+#[test]
+fn a_lock_is_taken_again_at_a_later_timestamp() {
+    let world = World::default();
+    lock(&world, &request(10, "k", 20)).unwrap();
+    lock(&world, &request(10, "k", 30)).unwrap();
+    assert_eq!(world.lock("k").unwrap().for_update_ts, ts(30));
+    lock(&world, &request(10, "k", 25)).unwrap();
+    assert_eq!(world.lock("k").unwrap().for_update_ts, ts(30), "it does not fall");
+    world.prewrite(&Txn::put(10, "k", "v").locked(30)).unwrap();
+    assert!(matches!(lock(&world, &request(10, "k", 40)), Err(MvccError::Invalid(_))));
+}
+
+#[test]
+fn who_has_not_seen_the_newest_commit_reads_again() {
+    let world = World::default();
+    world.write(20, "k", "new", 30);
+    assert!(is_retry(&lock(&world, &request(10, "k", 29)), 30));
+    assert!(lock(&world, &request(10, "k", 30)).is_ok());
+}
+
+/// tikv #10570: the value was that of before.
+#[test]
+fn a_forced_lock_tells_of_the_conflict_and_the_newest_value() {
+    let world = World::default();
+    world.write(20, "k", "new", 30);
+    let forced = PessimisticLock { force: true, ..request(10, "k", 15) };
+    let expected = LockedKey { exists: true, value: Some(key("new")), conflict_ts: Some(ts(30)) };
+    assert_eq!(lock(&world, &forced), Ok(vec![expected.clone()]));
+    assert_eq!(world.lock("k").unwrap().for_update_ts, ts(30));
+    assert_eq!(lock(&world, &forced), Ok(vec![expected]), "a repeat is told the same");
+    let several = PessimisticLock { force: true, ..request(10, "k l", 15) };
+    assert!(matches!(lock(&world, &several), Err(MvccError::Invalid(_))));
+}
+
+#[test]
+fn a_key_that_must_be_new_has_no_value() {
+    let world = World::default();
+    world.write(20, "k", "v", 30);
+    let must_be_new = |for_update, force| {
+        let mut request = PessimisticLock { force, ..request(10, "k", for_update) };
+        request.keys[0].1 = true;
+        request
+    };
+    assert_eq!(
+        lock(&world, &must_be_new(40, false)),
+        Err(MvccError::AlreadyExists { key: key("k") })
+    );
+    // It may be gone again for whoever reads again.
+    assert!(is_retry(&lock(&world, &must_be_new(15, true)), 30));
+    world.delete(40, "k", 50);
+    assert!(lock(&world, &must_be_new(50, false)).is_ok());
+}
+
+#[test]
+fn keys_without_a_value_may_stay_unlocked() {
+    let world = World::default();
+    world.write(10, "a", "1", 20);
+    let only = PessimisticLock { only_if_exists: true, ..request(30, "a b", 30) };
+    assert!(
+        matches!(lock(&world, &only), Err(MvccError::Invalid(_))),
+        "who asks so wants the values"
+    );
+    let only = PessimisticLock { wants: Wants::Values, ..only };
+    assert_eq!(values(lock(&world, &only).unwrap()), [Some("1".to_owned()), None]);
+    assert!(world.lock("a").is_some() && world.lock("b").is_none());
+}
+
+#[test]
+fn who_was_rolled_back_gets_no_lock() {
+    let world = World::default();
+    world.rollback(10, "k").unwrap();
+    let refused = Err(MvccError::RolledBack { start_ts: ts(10), key: key("k") });
+    assert_eq!(lock(&world, &request(10, "k", 20)), refused);
+    world.write(30, "k", "v", 40);
+    assert_eq!(lock(&world, &request(10, "k", 50)), refused);
+}
+
+/// tidb #43540, #40114: a request came after the end of its transaction, and its lock stayed.
+#[test]
+fn a_late_request_locks_nothing_once_the_transaction_is_committed() {
+    let world = World::default();
+    let late = PessimisticLock { force: true, ..request(10, "k", 10) };
+    lock(&world, &late).unwrap();
+    world.prewrite(&Txn::put(10, "k", "v").locked(10)).unwrap();
+    world.commit(10, "k", 20).unwrap();
+    let refused = Err(MvccError::Committed { start_ts: ts(10), commit_ts: ts(20) });
+    assert_eq!(lock(&world, &late), refused);
+    world.write(30, "k", "v", 40);
+    assert_eq!(lock(&world, &late), refused);
+    assert!(world.lock("k").is_none());
+}
+
+#[test]
+fn a_pessimistic_rollback_leaves_no_trace_and_takes_no_other_lock() {
+    let world = World::default();
+    lock(&world, &request(10, "old new", 20)).unwrap();
+    lock(&world, &request(10, "new", 30)).unwrap();
+    lock(&world, &request(11, "other", 11)).unwrap();
+    world.prewrite(&Txn::put(10, "written", "v")).unwrap();
+    let keys: Vec<Key> =
+        ["old", "new", "other", "written", "none"].map(|at| Key::new(at.as_bytes())).into();
+    world.apply(pessimistic_rollback(&world.view(), ts(10), &keys, ts(20))).unwrap();
+    let left = ["old", "new", "other", "written"].map(|at| world.lock(at).is_some());
+    assert_eq!(left, [false, true, true, true]);
+    assert!(lock(&world, &request(10, "old", 40)).is_ok(), "it may come back");
+}

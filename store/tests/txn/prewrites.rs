@@ -1,0 +1,227 @@
+//! Whether a transaction gets its locks.
+
+use quorate_proto::Tso;
+use quorate_store::core::txn::*;
+
+use crate::pessimistic::request;
+use crate::world::{Txn, World, key, long, ts};
+
+pub(crate) fn conflict(result: Result<Prewritten, MvccError>) -> (ConflictReason, u64) {
+    match result {
+        Err(MvccError::WriteConflict { reason, conflict_commit_ts, .. }) => {
+            (reason, conflict_commit_ts.physical_ms())
+        }
+        other => panic!("no conflict: {other:?}"),
+    }
+}
+
+fn is_lost(result: &Result<Prewritten, MvccError>) -> bool {
+    matches!(result, Err(MvccError::PessimisticLockNotFound { .. }))
+}
+
+#[test]
+fn a_prewrite_locks_all_of_its_keys() {
+    let world = World::default();
+    let txn = Txn::put(10, "p", "v").and_put("k", &long('x')).with(|request| request.txn_size = 7);
+    assert_eq!(world.prewrite(&txn), Ok(Prewritten::TwoPhase));
+    let lock = world.lock("k").unwrap();
+    assert_eq!((lock.kind, lock.primary, lock.start_ts), (LockKind::Put, key("p"), ts(10)));
+    assert_eq!((lock.ttl_ms, lock.txn_size, lock.async_commit), (100, 7, None));
+    assert_eq!(world.records(), [("lock", 2), ("value", 1)].into());
+}
+
+#[test]
+fn nothing_is_written_where_one_key_refuses() {
+    let world = World::default();
+    world.write(10, "b", "old", 30);
+    let before = world.records();
+    let txn = Txn::put(20, "a", "v").and_put("b", "v").and_put("c", "v");
+    assert_eq!(conflict(world.prewrite(&txn)), (ConflictReason::Optimistic, 30));
+    assert_eq!(world.records(), before);
+}
+
+#[test]
+fn all_locks_in_the_way_are_told_together() {
+    let world = World::default();
+    world.prewrite(&Txn::put(10, "a", "v")).unwrap();
+    world.prewrite(&Txn::put(11, "c", "v")).unwrap();
+    let txn = Txn::put(20, "a", "v").and_put("b", "v").and_put("c", "v");
+    let Ok(Prewritten::Locked(locks)) = world.prewrite(&txn) else { panic!("it is locked") };
+    let locks: Vec<_> = locks.into_iter().map(|info| (info.key, info.lock.start_ts)).collect();
+    assert_eq!(locks, [(key("a"), ts(10)), (key("c"), ts(11))]);
+    assert!(world.lock("b").is_none());
+}
+
+#[test]
+fn who_read_before_a_commit_cannot_write_over_it() {
+    let world = World::default();
+    world.write(10, "k", "old", 30);
+    assert_eq!(conflict(world.prewrite(&Txn::put(29, "k", "v"))), (ConflictReason::Optimistic, 30));
+    assert_eq!(world.prewrite(&Txn::put(31, "k", "v")), Ok(Prewritten::TwoPhase));
+}
+
+/// It has changed nothing, and still others must not write over what it has read.
+#[test]
+fn a_committed_lock_conflicts_like_a_write() {
+    let world = World::default();
+    world.prewrite(&Txn::new(10).and("k", MutationKind::Lock)).unwrap();
+    world.commit(10, "k", 30).unwrap();
+    assert_eq!(conflict(world.prewrite(&Txn::put(20, "k", "v"))), (ConflictReason::Optimistic, 30));
+}
+
+#[test]
+fn an_insert_fails_on_a_live_value_only() {
+    let world = World::default();
+    let insert = |start| Txn::new(start).and("k", MutationKind::Insert(key("v")));
+    world.write(10, "k", "old", 20);
+    assert_eq!(world.prewrite(&insert(30)), Err(MvccError::AlreadyExists { key: key("k") }));
+    // Also where something that changed nothing came after it.
+    world.prewrite(&Txn::new(31).and("k", MutationKind::Lock)).unwrap();
+    world.commit(31, "k", 32).unwrap();
+    assert_eq!(world.prewrite(&insert(33)), Err(MvccError::AlreadyExists { key: key("k") }));
+    world.delete(40, "k", 50);
+    assert_eq!(world.prewrite(&insert(60)), Ok(Prewritten::TwoPhase));
+}
+
+#[test]
+fn a_mere_check_writes_nothing() {
+    let world = World::default();
+    world.write(10, "k", "old", 20);
+    let check = |at: &str| Txn::put(30, "p", "v").and(at, MutationKind::CheckNotExists);
+    assert_eq!(world.prewrite(&check("k")), Err(MvccError::AlreadyExists { key: key("k") }));
+    assert!(world.lock("p").is_none());
+    assert_eq!(world.prewrite(&check("new")), Ok(Prewritten::TwoPhase));
+    assert!(world.lock("p").is_some() && world.lock("new").is_none());
+}
+
+#[test]
+fn claims_are_checked_as_far_as_asked_and_told_last() {
+    let world = World::default();
+    world.write(10, "k", "old", 20);
+    world.write(31, "later", "v", 32);
+    let claim = |at: &str, assertion, assertion_level| {
+        Txn::put(30, at, "v").with(|request| {
+            request.assertion_level = assertion_level;
+            request.mutations[0].assertion = assertion;
+        })
+    };
+    for level in [AssertionLevel::Fast, AssertionLevel::Strict] {
+        let wrong = world.prewrite(&claim("k", Assertion::NotExist, level)).unwrap_err();
+        let existing = (ts(10), ts(20));
+        assert!(
+            matches!(wrong, MvccError::AssertionFailed { existing_start_ts, existing_commit_ts, .. }
+            if (existing_start_ts, existing_commit_ts) == existing)
+        );
+        let wrong = world.prewrite(&claim("new", Assertion::Exist, level)).unwrap_err();
+        assert!(matches!(wrong, MvccError::AssertionFailed { .. }));
+        // A conflict explains the wrong claim.
+        let txn = claim("k", Assertion::NotExist, level).and_put("later", "v");
+        assert_eq!(conflict(world.prewrite(&txn)), (ConflictReason::Optimistic, 32));
+    }
+    let off = claim("k", Assertion::NotExist, AssertionLevel::Off);
+    assert_eq!(world.prewrite(&off), Ok(Prewritten::TwoPhase));
+}
+
+#[test]
+fn a_fast_claim_costs_no_read_that_a_pessimistic_lock_saves() {
+    let world = World::default();
+    world.write(10, "k", "old", 20);
+    world.apply(pessimistic_lock(&world.view(), &request(30, "k", 30))).unwrap();
+    let wrong = |assertion_level| {
+        Txn::put(30, "k", "v").locked(30).with(|request| {
+            request.assertion_level = assertion_level;
+            request.mutations[0].assertion = Assertion::NotExist;
+        })
+    };
+    let strict = world.prewrite(&wrong(AssertionLevel::Strict));
+    assert!(matches!(strict, Err(MvccError::AssertionFailed { .. })));
+    assert_eq!(world.prewrite(&wrong(AssertionLevel::Fast)), Ok(Prewritten::TwoPhase));
+}
+
+#[test]
+fn a_pessimistic_lock_becomes_the_real_one_and_keeps_its_promises() {
+    let world = World::default();
+    let lock = PessimisticLock { ttl_ms: 5000, min_commit_ts: ts(45), ..request(30, "k", 40) };
+    world.apply(pessimistic_lock(&world.view(), &lock)).unwrap();
+    let txn = Txn::put(30, "k", "v").locked(35);
+    assert_eq!(world.prewrite(&txn), Ok(Prewritten::TwoPhase));
+    let lock = world.lock("k").unwrap();
+    assert_eq!((lock.kind, lock.ttl_ms), (LockKind::Put, 5000));
+    assert_eq!((lock.for_update_ts, lock.min_commit_ts), (ts(40), ts(45)));
+}
+
+#[test]
+fn who_lost_a_pessimistic_lock_goes_on_only_if_nothing_happened() {
+    let world = World::default();
+    world.write(10, "k", "old", 20);
+    let txn = |start| Txn::put(start, "k", "v").locked(start);
+    assert!(is_lost(&world.prewrite(&txn(19))));
+    assert_eq!(world.prewrite(&txn(21)), Ok(Prewritten::TwoPhase));
+    assert!(is_lost(&world.prewrite(&txn(30))), "somebody else has it");
+}
+
+/// tikv #14311: the lock was lost with its leader, somebody committed, and a late repeat of the
+/// request locked again.
+#[test]
+fn a_pessimistic_lock_must_be_the_one_that_the_client_knows() {
+    let world = World::default();
+    let forced = PessimisticLock { force: true, ..request(10, "k", 10) };
+    world.write(20, "k", "new", 30);
+    world.apply(pessimistic_lock(&world.view(), &forced)).unwrap();
+    let txn = |expected| {
+        Txn::put(10, "k", "v").locked(10).with(|request| {
+            request.mutations[0].expected_for_update_ts = Some(ts(expected));
+        })
+    };
+    assert!(is_lost(&world.prewrite(&txn(10))));
+    assert_eq!(world.prewrite(&txn(30)), Ok(Prewritten::TwoPhase));
+}
+
+/// tikv #11187, #11264.
+#[test]
+fn keys_that_were_never_locked_are_checked_again_on_a_repeat() {
+    let world = World::default();
+    world.write(20, "k", "new", 30);
+    let txn = |is_retry| {
+        Txn::put(10, "k", "v").with(|request| {
+            request.for_update_ts = Some(ts(15));
+            request.is_retry = is_retry;
+        })
+    };
+    assert!(is_lost(&world.prewrite(&txn(true))));
+    assert_eq!(world.prewrite(&txn(false)), Ok(Prewritten::TwoPhase));
+}
+
+#[test]
+fn a_pessimistic_transaction_may_have_keys_checked_late() {
+    let world = World::default();
+    world.write(20, "k", "new", 30);
+    let txn = |start: u64| {
+        Txn::new(start).and("k", MutationKind::Insert(key("v"))).with(|request| {
+            request.for_update_ts = Some(ts(40));
+            request.mutations[0].pessimistic = PessimisticAction::CheckConstraints;
+        })
+    };
+    assert_eq!(conflict(world.prewrite(&txn(25))), (ConflictReason::LazyUniquenessCheck, 30));
+    assert_eq!(world.prewrite(&txn(35)), Err(MvccError::AlreadyExists { key: key("k") }));
+}
+
+#[test]
+fn an_optimistic_transaction_has_no_pessimistic_lock() {
+    let world = World::default();
+    world.apply(pessimistic_lock(&world.view(), &request(10, "k", 10))).unwrap();
+    assert!(matches!(world.prewrite(&Txn::put(10, "k", "v")), Err(MvccError::Invalid(_))));
+}
+
+#[test]
+fn no_promise_is_forgotten_between_prewrite_and_commit() {
+    let world = World::default();
+    let txn = Txn::put(10, "k", "v").with(|request| request.min_commit_ts = ts(50));
+    world.prewrite(&txn).unwrap();
+    let expired = world.commit(10, "k", 49).unwrap_err();
+    assert!(
+        matches!(expired, MvccError::CommitTsExpired { min_commit_ts, .. } if min_commit_ts == ts(50))
+    );
+    assert_eq!(world.commit(10, "k", 50), Ok(50));
+    assert_eq!(world.view().safe_point, Tso::ZERO);
+}

@@ -1,0 +1,178 @@
+//! Reads of ranges.
+
+use proptest::prelude::*;
+use quorate_proto::{KeyRange, Tso};
+use quorate_store::core::txn::*;
+
+use crate::world::{Txn, World, key, long, text, ts};
+
+fn request(start: &str, end: &str, limit: usize) -> TxnScan {
+    let range = encoded_range(start.as_bytes(), end.as_bytes());
+    TxnScan { range, reverse: false, limit, max_bytes: usize::MAX, key_only: false }
+}
+
+/// The rows in few words: `a=1`, `b!` where it is locked.
+fn run(world: &World, at: &ReadAt, request: &TxnScan) -> String {
+    let rows = scan(&world.view(), at, request).unwrap().unwrap();
+    let show = |(key, row): Row| match row {
+        Ok(found) => format!("{}={}", text(&key), text(&found.value)),
+        Err(lock) => {
+            assert_eq!(lock.key, key);
+            format!("{}!", text(&key))
+        }
+    };
+    rows.into_iter().map(show).collect::<Vec<_>>().join(" ")
+}
+
+fn world() -> World {
+    let world = World::default();
+    for (at, value) in [("a", "1"), ("b", "2"), ("c", "3"), ("d", "4"), ("e", "5")] {
+        world.write(10, at, value, 20);
+    }
+    world.delete(30, "b", 40);
+    world.write(30, "d", "new", 40);
+    world
+}
+
+#[test]
+fn a_scan_sees_one_moment() {
+    let world = world();
+    let all = request("", "", 100);
+    assert_eq!(run(&world, &ReadAt::new(ts(20)), &all), "a=1 b=2 c=3 d=4 e=5");
+    assert_eq!(run(&world, &ReadAt::new(ts(40)), &all), "a=1 c=3 d=new e=5");
+    assert_eq!(run(&world, &ReadAt::new(ts(10)), &all), "");
+    let keys = TxnScan { key_only: true, ..all };
+    assert_eq!(run(&world, &ReadAt::new(Tso::MAX), &keys), "a= c= d= e=");
+}
+
+#[test]
+fn the_start_belongs_to_a_scan_and_the_end_does_not() {
+    let world = world();
+    let at = ReadAt::new(ts(50));
+    assert_eq!(run(&world, &at, &request("c", "e", 100)), "c=3 d=new");
+    assert_eq!(run(&world, &at, &request("b", "", 2)), "c=3 d=new");
+    let reverse = TxnScan { reverse: true, ..request("c", "e", 100) };
+    assert_eq!(run(&world, &at, &reverse), "d=new c=3");
+    let reverse = TxnScan { reverse: true, ..request("", "", 3) };
+    assert_eq!(run(&world, &at, &reverse), "e=5 d=new c=3");
+    assert_eq!(run(&world, &at, &request("x", "", 3)), "");
+}
+
+#[test]
+fn a_locked_key_is_a_row_in_its_place_and_the_scan_goes_on() {
+    let world = world();
+    world.prewrite(&Txn::put(45, "p", "v").and_put("b", "x").and_put("d", "x")).unwrap();
+    world.prewrite(&Txn::put(46, "q", "v").and("c", MutationKind::Delete)).unwrap();
+    let at = ReadAt::new(ts(50));
+    assert_eq!(run(&world, &at, &request("", "f", 100)), "a=1 b! c! d! e=5");
+    assert_eq!(run(&world, &at, &request("", "", 2)), "a=1 b!");
+    assert_eq!(run(&world, &at, &request("b", "", 1)), "b!");
+    let reverse = TxnScan { reverse: true, ..request("", "f", 3) };
+    assert_eq!(run(&world, &at, &reverse), "e=5 d! c!");
+    assert_eq!(run(&world, &ReadAt::new(ts(44)), &request("", "f", 100)), "a=1 c=3 d=new e=5");
+}
+
+/// Fewer rows than asked for mean that the region has no more.
+#[test]
+fn a_scan_goes_on_where_a_committed_lock_takes_rows_away() {
+    let world = world();
+    world
+        .prewrite(&Txn::new(45).and("a", MutationKind::Delete).and("c", MutationKind::Delete))
+        .unwrap();
+    let at = ReadAt { committed_locks: vec![ts(45)], ..ReadAt::new(ts(50)) };
+    assert_eq!(run(&world, &at, &request("", "", 2)), "d=new e=5");
+}
+
+#[test]
+fn an_answer_is_refused_as_a_whole_rather_than_cut() {
+    let world = World::default();
+    for at in ["a", "b", "c"] {
+        world.write(10, at, &long('x'), 20);
+    }
+    let enough = 3 * (long('x').len() + 1 + quorate_proto::limits::PAIR_OVERHEAD);
+    let request = |max_bytes| TxnScan { max_bytes, ..request("", "", 100) };
+    let at = ReadAt::new(ts(50));
+    assert_eq!(scan(&world.view(), &at, &request(enough)).unwrap().unwrap().len(), 3);
+    assert_eq!(scan(&world.view(), &at, &request(enough - 1)).unwrap(), None);
+}
+
+#[test]
+fn a_key_with_many_versions_does_not_hide_its_neighbours() {
+    let world = World::default();
+    world.write(1, "a", "1", 2);
+    for round in 0..200 {
+        world.write(10 + 2 * round, "b", &format!("{round}"), 11 + 2 * round);
+    }
+    world.write(1, "c", "3", 2);
+    for (at, value) in [(11, "0"), (210, "99"), (211, "100"), (999, "199")] {
+        let at = ReadAt::new(ts(at));
+        assert_eq!(run(&world, &at, &request("", "", 100)), format!("a=1 b={value} c=3"));
+        let reverse = TxnScan { reverse: true, ..request("", "", 100) };
+        assert_eq!(run(&world, &at, &reverse), format!("c=3 b={value} a=1"));
+    }
+    assert_eq!(run(&world, &ReadAt::new(ts(5)), &request("", "", 100)), "a=1 c=3");
+}
+
+/// What a transaction of the test below does to a key.
+fn change() -> impl Strategy<Value = (u8, Option<MutationKind>)> {
+    let kind = prop_oneof![
+        4 => (0_u8..9).prop_map(|value| Some(MutationKind::Put(key(&value.to_string())))),
+        2 => Just(Some(MutationKind::Delete)),
+        1 => Just(Some(MutationKind::Lock)),
+        1 => Just(None),
+    ];
+    (0_u8..12, kind)
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 200, ..ProptestConfig::default() })]
+
+    /// A scan returns what asking for each key returns, in both directions, page by page.
+    #[test]
+    fn a_scan_equals_its_gets(
+        changes in prop::collection::vec(change(), 0..60),
+        (start, end) in (0_u8..12, 0_u8..13),
+        limit in 1_usize..6,
+        at in 0_u64..130,
+        locked in prop::collection::vec((0_u8..12, any::<bool>()), 0..6),
+    ) {
+        let world = World::default();
+        let name = |number: u8| format!("k{number:02}");
+        for (round, (number, kind)) in changes.into_iter().enumerate() {
+            let start_ms = 10 + 2 * round as u64;
+            let Some(kind) = kind else { continue };
+            world.prewrite(&Txn::new(start_ms).and(&name(number), kind)).unwrap();
+            world.commit(start_ms, &name(number), start_ms + 1).unwrap();
+        }
+        for (number, deletes) in locked {
+            let kind = if deletes { MutationKind::Delete } else { MutationKind::Put(key("held")) };
+            let known = Txn::put(140 + u64::from(deletes), "p", "v").and(&name(number), kind);
+            world.prewrite(&known).unwrap();
+        }
+        let committed_locks = vec![ts(141)];
+        let at = ReadAt { committed_locks, ..ReadAt::new(if at < 125 { ts(at) } else { ts(200) }) };
+        let (start, end) = (name(start.min(end)), name(start.max(end)));
+        let all = (0..12).map(name).filter(|name| (&start..&end).contains(&name));
+        let mut expected: Vec<_> = batch_get(&world.view(), &at, &all.map(|name| key(&name)).collect::<Vec<_>>()).unwrap();
+        for reverse in [false, true] {
+            let mut rows = Vec::new();
+            let mut rest = encoded_range(start.as_bytes(), end.as_bytes());
+            loop {
+                let page = TxnScan { range: rest.clone(), reverse, ..request("", "", limit) };
+                let page = scan(&world.view(), &at, &page).unwrap().unwrap();
+                let is_last = page.len() < limit;
+                if let Some((last, _)) = page.last() {
+                    let last = encoded_range(last, b"").start;
+                    rest = match reverse {
+                        false => KeyRange::new([&last[..], &[0xff; 9]].concat(), rest.end),
+                        true => KeyRange::new(rest.start, last),
+                    };
+                }
+                rows.extend(page);
+                if is_last { break }
+            }
+            prop_assert_eq!(&rows, &expected);
+            expected.reverse();
+        }
+    }
+}

@@ -1,0 +1,161 @@
+//! What others do about a transaction that is in their way.
+
+use quorate_proto::Tso;
+use quorate_store::core::txn::*;
+
+use crate::pessimistic::request;
+use crate::world::{Txn, World, key, keys, ts};
+
+/// A question of somebody who does not read.
+pub(crate) fn ask(start: u64, primary: &str, now: u64) -> CheckTxnStatus {
+    CheckTxnStatus {
+        primary: key(primary),
+        start_ts: ts(start),
+        caller_start_ts: Tso::ZERO,
+        current_ts: ts(now),
+        rollback_if_not_exist: false,
+        force_sync_commit: false,
+        resolving_pessimistic_lock: false,
+        verify_is_primary: true,
+    }
+}
+
+fn check(world: &World, ask: &CheckTxnStatus) -> Result<TxnStatus, MvccError> {
+    world.apply(check_txn_status(&world.view(), ask))
+}
+
+fn pushed(status: Result<TxnStatus, MvccError>) -> (bool, Tso) {
+    match status {
+        Ok(TxnStatus::Alive { lock, min_commit_ts_pushed }) => {
+            (min_commit_ts_pushed, lock.lock.min_commit_ts)
+        }
+        other => panic!("it is not alive: {other:?}"),
+    }
+}
+
+#[test]
+fn a_heartbeat_keeps_a_transaction_alive() {
+    let world = World::default();
+    let beat = |start, ttl_ms| world.apply(heart_beat(&world.view(), ts(start), &key("p"), ttl_ms));
+    let not_found = Err(MvccError::TxnNotFound { start_ts: ts(10), primary: key("p") });
+    assert_eq!(beat(10, 500), not_found);
+    world.apply(pessimistic_lock(&world.view(), &request(10, "p", 10))).unwrap();
+    assert_eq!((beat(10, 500), beat(10, 50)), (Ok(500), Ok(500)));
+    assert!(matches!(check(&world, &ask(10, "p", 510)), Ok(TxnStatus::Alive { .. })));
+    world.prewrite(&Txn::put(10, "p", "v").locked(10)).unwrap();
+    assert_eq!((beat(10, 900), beat(11, 900).is_err()), (Ok(900), true));
+    world.commit(10, "p", 20).unwrap();
+    assert_eq!(beat(10, 999), not_found);
+}
+
+#[test]
+fn an_expired_transaction_is_rolled_back() {
+    let world = World::default();
+    world.prewrite(&Txn::put(10, "p", "v").and_put("k", "v")).unwrap();
+    assert!(matches!(check(&world, &ask(10, "p", 110)), Ok(TxnStatus::Alive { .. })));
+    assert_eq!(check(&world, &ask(10, "p", 111)), Ok(TxnStatus::TtlExpired));
+    assert_eq!(check(&world, &ask(10, "p", 111)), Ok(TxnStatus::RolledBack));
+    assert!(world.commit(10, "p", 200).is_err());
+}
+
+#[test]
+fn the_outcome_of_a_transaction_is_remembered() {
+    let world = World::default();
+    world.write(10, "p", "v", 20);
+    world.write(30, "p", "v", 40);
+    assert_eq!(check(&world, &ask(10, "p", 999)), Ok(TxnStatus::Committed(ts(20))));
+}
+
+#[test]
+fn nothing_known_is_an_error_or_a_rollback_for_good() {
+    let world = World::default();
+    let not_found = Err(MvccError::TxnNotFound { start_ts: ts(10), primary: key("p") });
+    assert_eq!(check(&world, &ask(10, "p", 20)), not_found);
+    let end = CheckTxnStatus { rollback_if_not_exist: true, ..ask(10, "p", 20) };
+    assert_eq!(check(&world, &end), Ok(TxnStatus::LockNotExistRolledBack));
+    assert!(world.prewrite(&Txn::put(10, "p", "late")).is_err());
+    // Whoever holds the key now has nothing to do with it.
+    world.prewrite(&Txn::put(30, "p", "v")).unwrap();
+    assert_eq!(check(&world, &ask(10, "p", 999)), Ok(TxnStatus::RolledBack));
+    assert!(world.lock("p").is_some());
+}
+
+#[test]
+fn readers_push_the_commit_behind_themselves() {
+    let world = World::default();
+    let reads = |ms| CheckTxnStatus { caller_start_ts: ts(ms), ..ask(10, "p", 60) };
+    world.prewrite(&Txn::put(10, "p", "v").with(|request| request.min_commit_ts = ts(20))).unwrap();
+    assert_eq!(pushed(check(&world, &reads(19))), (true, ts(20)), "it is later anyway");
+    assert_eq!(pushed(check(&world, &reads(50))), (true, ts(50).next()));
+    assert!(matches!(world.commit(10, "p", 50), Err(MvccError::CommitTsExpired { .. })));
+    let newest = CheckTxnStatus { caller_start_ts: Tso::MAX, ..ask(10, "p", 60) };
+    assert_eq!(pushed(check(&world, &newest)), (true, ts(50).next()), "reported, not pushed");
+    assert_eq!(pushed(check(&world, &ask(10, "p", 60))), (false, ts(50).next()));
+}
+
+/// An old client would commit earlier than readers were told.
+#[test]
+fn a_transaction_that_promised_nothing_is_not_pushed() {
+    let world = World::default();
+    world.prewrite(&Txn::put(10, "p", "v")).unwrap();
+    let reads = CheckTxnStatus { caller_start_ts: ts(50), ..ask(10, "p", 60) };
+    assert_eq!(pushed(check(&world, &reads)), (false, Tso::ZERO));
+}
+
+/// tidb #33641: it had been reported as committed.
+#[test]
+fn a_transaction_that_commits_with_its_locks_is_neither_rolled_back_nor_pushed() {
+    let world = World::default();
+    world.prewrite_at(&Txn::put(10, "p", "v").and_put("k", "v").async_commit(), 20).unwrap();
+    let reads = CheckTxnStatus { caller_start_ts: ts(50), ..ask(10, "p", 9999) };
+    assert_eq!(pushed(check(&world, &reads)), (false, ts(20)));
+    let forced = CheckTxnStatus { force_sync_commit: true, ..reads };
+    assert_eq!(check(&world, &forced), Ok(TxnStatus::TtlExpired));
+}
+
+/// client-rust #561: whoever met such a lock releases all that the region has of the transaction.
+#[test]
+fn a_transaction_that_was_silent_under_a_pessimistic_lock_is_over() {
+    let world = World::default();
+    let lock = |key| world.apply(pessimistic_lock(&world.view(), &request(10, key, 10)));
+    lock("p").unwrap();
+    let met = |key| CheckTxnStatus { resolving_pessimistic_lock: true, ..ask(10, key, 999) };
+    assert_eq!(check(&world, &met("p")), Ok(TxnStatus::TtlExpired));
+    assert!(lock("p").is_err() && world.prewrite(&Txn::put(10, "p", "late")).is_err());
+    // Nor does one begin that is known by another key alone.
+    let end = CheckTxnStatus { rollback_if_not_exist: true, ..met("q") };
+    assert_eq!(check(&world, &end), Ok(TxnStatus::LockNotExistRolledBack));
+    assert!(lock("q").is_err());
+}
+
+/// tidb #42937, #43243: the transaction had chosen another primary, and was judged by the old one.
+#[test]
+fn a_key_that_is_no_primary_decides_nothing() {
+    let world = World::default();
+    world.prewrite(&Txn::put(10, "p", "v").and_put("k", "v")).unwrap();
+    let mismatch = check(&world, &ask(10, "k", 999));
+    assert!(
+        matches!(mismatch, Err(MvccError::PrimaryMismatch(info)) if info.lock.primary == key("p"))
+    );
+    // A pessimistic lock with another primary is a leftover: whoever was prewritten names the right one.
+    let leftover = PessimisticLock { primary: key("p"), ..request(20, "l", 20) };
+    world.apply(pessimistic_lock(&world.view(), &leftover)).unwrap();
+    let pessimistic = CheckTxnStatus { resolving_pessimistic_lock: true, ..ask(20, "l", 999) };
+    assert!(matches!(check(&world, &pessimistic), Err(MvccError::PrimaryMismatch(_))));
+    let end = CheckTxnStatus { rollback_if_not_exist: true, ..ask(20, "l", 999) };
+    assert_eq!(check(&world, &end), Ok(TxnStatus::LockNotExistRolledBack));
+    assert!(world.lock("l").is_none());
+}
+
+#[test]
+fn a_look_at_secondaries_ends_what_is_not_locked() {
+    let world = World::default();
+    world.prewrite_at(&Txn::put(10, "p", "v").and_put("a", "v").async_commit(), 20).unwrap();
+    world.apply(pessimistic_lock(&world.view(), &request(10, "b", 10))).unwrap();
+    let look = |at| world.apply(check_secondary_locks(&world.view(), ts(10), &keys(at))).unwrap();
+    let SecondaryLocks::Locked(locks) = look("p a") else { panic!("both are locked") };
+    assert_eq!(locks.len(), 2);
+    assert_eq!(look("a b"), SecondaryLocks::RolledBack, "a pessimistic lock is not enough");
+    assert!(world.lock("b").is_none());
+    assert!(world.prewrite(&Txn::put(10, "b", "late")).is_err());
+}

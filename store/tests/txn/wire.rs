@@ -1,0 +1,195 @@
+//! What clients of TiKV rely on in the answers they get.
+
+use bytes::Bytes;
+use quorate_proto::wire::kvrpcpb::{self, Op, TxnContext};
+use quorate_proto::{KeyRange, Tso, memcomparable};
+use quorate_store::core::txn::wire::*;
+use quorate_store::core::txn::*;
+
+use crate::pessimistic::request;
+use crate::world::{Txn, World, key, ts};
+
+fn lock_info(start: u64) -> LockInfo {
+    let world = World::default();
+    world.prewrite(&Txn::put(start, "k", "v")).unwrap();
+    LockInfo { key: key("k"), lock: Box::new(world.lock("k").unwrap()) }
+}
+
+/// The Rust client looks at nothing else, and would see an empty range.
+#[test]
+fn an_error_of_a_whole_scan_is_in_its_first_pair_too() {
+    let too_old = MvccError::TooOld { ts: ts(1), safe_point: ts(2) };
+    let answer = scanned(Err(too_old.clone()));
+    assert!(answer.error.unwrap().abort.contains("is too old"));
+    assert!(answer.pairs[0].error.as_ref().unwrap().abort.contains("is too old"));
+    assert_eq!(batch_got(Err(too_old)).pairs.len(), 1);
+}
+
+#[test]
+fn a_locked_key_is_a_pair_with_its_lock() {
+    let found = Found { value: key("v"), commit_ts: ts(1) };
+    let rows = vec![(key("a"), Ok(found)), (key("k"), Err(lock_info(10)))];
+    let answer = scanned(Ok(rows));
+    assert_eq!((&answer.pairs[0].value, &answer.pairs[0].error), (&key("v"), &None));
+    let locked = answer.pairs[1].error.clone().unwrap().locked.unwrap();
+    assert_eq!((locked.key, locked.lock_version), (key("k"), ts(10).0));
+    assert_eq!(answer.error, None);
+}
+
+/// The Go client ends its process, the Rust one panics.
+#[test]
+fn a_one_phase_commit_is_told_only_where_it_was_asked_for() {
+    let world = World::default();
+    let txn = Txn::put(10, "k", "v");
+    let answer = |txn: &Txn| {
+        let answer = prewritten(world.prewrite_at(txn, 20));
+        (answer.one_pc_commit_ts, answer.min_commit_ts)
+    };
+    assert_eq!(answer(&txn.clone().one_phase()), (ts(20).0, 0));
+    assert_eq!(answer(&txn.clone().async_commit()), (0, ts(20).0));
+    assert_eq!(answer(&txn), (0, 0));
+    assert_eq!(
+        prewritten(Ok(Prewritten::Locked(vec![lock_info(1), lock_info(2)]))).errors.len(),
+        2
+    );
+}
+
+/// The Rust client panics otherwise.
+#[test]
+fn the_status_has_a_lock_exactly_where_it_has_a_ttl() {
+    let mut lock = lock_info(10);
+    lock.lock.ttl_ms = 0;
+    let alive = checked_txn_status(Ok(TxnStatus::Alive { lock, min_commit_ts_pushed: true }));
+    assert!(alive.lock_ttl > 0 && alive.lock_info.unwrap().lock_ttl > 0);
+    for over in [
+        TxnStatus::Committed(ts(1)),
+        TxnStatus::RolledBack,
+        TxnStatus::TtlExpired,
+        TxnStatus::LockNotExistRolledBack,
+    ] {
+        let answer = checked_txn_status(Ok(over));
+        assert_eq!((answer.lock_ttl, answer.lock_info), (0, None));
+    }
+}
+
+/// JuiceFS looks for these words.
+#[test]
+fn a_lost_lock_is_named_in_words_that_clients_look_for() {
+    let lost = MvccError::TxnLockNotFound { start_ts: ts(1), key: key("k") };
+    let error = committed(Err(lost)).error.unwrap();
+    assert!(error.retryable.contains("TxnLockNotFound"), "{}", error.retryable);
+    assert_eq!(error.txn_lock_not_found.unwrap().key, key("k"));
+}
+
+#[test]
+fn an_answer_to_a_lock_request_is_as_long_as_what_was_asked_for() {
+    let locked = || Ok(vec![LockedKey::default(), LockedKey::default()]);
+    let lengths = |wants, force| {
+        let request = PessimisticLock { wants, force, ..request(10, "a b", 10) };
+        let answer = pessimistic_locked(&request, locked());
+        (answer.values.len(), answer.not_founds.len(), answer.results.len())
+    };
+    assert_eq!(lengths(Wants::Values, false), (2, 2, 0));
+    assert_eq!(lengths(Wants::Existence, false), (0, 2, 0));
+    assert_eq!(lengths(Wants::Nothing, false), (0, 0, 0));
+    assert_eq!(lengths(Wants::Nothing, true), (0, 0, 2));
+}
+
+#[test]
+fn a_cleanup_tells_of_the_commit_it_met() {
+    assert_eq!(cleaned(Ok(Cleaned::Committed(ts(5)))).commit_version, ts(5).0);
+    let unknown = cleaned(Ok(Cleaned::Unknown(lock_info(10))));
+    assert!(unknown.error.unwrap().locked.is_some(), "the client comes back");
+}
+
+fn prewrite_request() -> kvrpcpb::PrewriteRequest {
+    let mutation =
+        kvrpcpb::Mutation { op: Op::Put.into(), key: key("k"), value: key("v"), assertion: 0 };
+    kvrpcpb::PrewriteRequest {
+        mutations: vec![mutation.clone(), kvrpcpb::Mutation { op: Op::Insert.into(), ..mutation }],
+        primary_lock: key("k"),
+        start_version: ts(10).0,
+        lock_ttl: 3000,
+        ..Default::default()
+    }
+}
+
+#[test]
+fn a_prewrite_is_parsed_with_all_that_belongs_to_its_keys() {
+    let request = kvrpcpb::PrewriteRequest {
+        for_update_ts: ts(20).0,
+        pessimistic_actions: vec![1],
+        for_update_ts_constraints: vec![kvrpcpb::prewrite_request::ForUpdateTsConstraint {
+            index: 1,
+            expected_for_update_ts: 7,
+        }],
+        use_async_commit: true,
+        secondaries: vec![key("l")],
+        context: Some(TxnContext { is_retry_request: true, ..Default::default() }),
+        ..prewrite_request()
+    };
+    let parsed = prewrite_of(request.clone()).unwrap();
+    let actions: Vec<_> = parsed.mutations.iter().map(|mutation| mutation.pessimistic).collect();
+    assert_eq!(actions, [PessimisticAction::Locked, PessimisticAction::Skip]);
+    assert_eq!(parsed.mutations[1].expected_for_update_ts, Some(Tso(7)));
+    assert_eq!((parsed.for_update_ts, parsed.is_retry), (Some(ts(20)), true));
+    let secondaries = vec![key("l")];
+    assert_eq!(parsed.mode, CommitMode::Async { secondaries, max_commit_ts: Tso::ZERO });
+    let one = prewrite_of(kvrpcpb::PrewriteRequest { try_one_pc: true, ..request }).unwrap();
+    assert_eq!(one.mode, CommitMode::OnePhase { max_commit_ts: Tso::ZERO });
+    assert_eq!(prewrite_of(prewrite_request()).unwrap().for_update_ts, None);
+}
+
+#[test]
+fn what_no_client_sends_is_refused_in_words() {
+    let changed = |change: &dyn Fn(&mut kvrpcpb::PrewriteRequest)| {
+        let mut request = prewrite_request();
+        change(&mut request);
+        prewrite_of(request).unwrap_err().to_string()
+    };
+    assert!(changed(&|request| request.start_version = 0).contains("timestamp of placement"));
+    assert!(
+        changed(&|request| request.mutations[0].op = 99).contains("kind that is not prewritten")
+    );
+    assert!(
+        changed(&|request| request.mutations[0].key = vec![0; 99_999].into())
+            .contains("over the limit")
+    );
+    assert!(
+        changed(&|request| request.mutations[0].value = vec![0; 9_999_999].into())
+            .contains("over the limit")
+    );
+    let constraint =
+        kvrpcpb::prewrite_request::ForUpdateTsConstraint { index: 9, expected_for_update_ts: 1 };
+    assert!(
+        changed(&|request| request.for_update_ts_constraints.push(constraint))
+            .contains("names no mutation")
+    );
+}
+
+#[test]
+fn a_scan_is_clipped_to_its_region() {
+    let scan = |start: &'static str, end: &'static str, reverse, region: KeyRange| {
+        let request = kvrpcpb::ScanRequest {
+            start_key: Bytes::from_static(start.as_bytes()),
+            end_key: Bytes::from_static(end.as_bytes()),
+            reverse,
+            ..Default::default()
+        };
+        scan_of(&request, &region, 9).range
+    };
+    let encoded = |text: &str| Bytes::from(memcomparable::encode(text.as_bytes()));
+    let region = || KeyRange::new(encoded("c"), encoded("m"));
+    assert_eq!(scan("a", "", false, region()), region());
+    assert_eq!(scan("d", "f", false, region()), KeyRange::new(encoded("d"), encoded("f")));
+    // In reverse, the start is the upper end.
+    assert_eq!(scan("f", "d", true, region()), KeyRange::new(encoded("d"), encoded("f")));
+    assert_eq!(scan("", "", true, region()), region());
+    assert_eq!(scan("", "", false, KeyRange::default()).end, Bytes::new());
+    for nothing in [
+        scan("x", "y", false, region()),
+        scan("a", "b", false, KeyRange::new(&b"\0\x01"[..], &b"\0\x02"[..])),
+    ] {
+        assert!(nothing.start == nothing.end && !nothing.end.is_empty());
+    }
+}

@@ -1,0 +1,205 @@
+//! One region's worth of keys, and transactions in few words.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use quorate_consensus::engine::{Cf, Direction, Engine, MemoryEngine, Reader};
+use quorate_proto::{KeyRange, Tso};
+use quorate_store::core::txn::*;
+
+/// Timestamps of tests count milliseconds: those of transactions have a logical part as well.
+pub(crate) const fn ts(ms: u64) -> Tso {
+    Tso::of_ms(ms)
+}
+
+pub(crate) fn key(text: &str) -> Bytes {
+    Bytes::copy_from_slice(text.as_bytes())
+}
+
+pub(crate) fn keys(text: &str) -> Vec<Bytes> {
+    text.split_whitespace().map(key).collect()
+}
+
+/// A value that lies in a record of its own.
+pub(crate) fn long(letter: char) -> String {
+    letter.to_string().repeat(SHORT_VALUE_BYTES + 1)
+}
+
+/// What a transaction prewrites. Its primary is the first key.
+#[derive(Clone)]
+pub(crate) struct Txn(pub(crate) Prewrite);
+
+impl Txn {
+    pub(crate) fn new(start_ms: u64) -> Self {
+        Self(Prewrite {
+            start_ts: ts(start_ms),
+            primary: Bytes::new(),
+            ttl_ms: 100,
+            txn_size: 1,
+            min_commit_ts: Tso::ZERO,
+            for_update_ts: None,
+            mutations: Vec::new(),
+            mode: CommitMode::TwoPhase,
+            assertion_level: AssertionLevel::Off,
+            is_retry: false,
+        })
+    }
+
+    pub(crate) fn put(start_ms: u64, at: &str, value: &str) -> Self {
+        Self::new(start_ms).and(at, MutationKind::Put(key(value)))
+    }
+
+    pub(crate) fn and(mut self, at: &str, kind: MutationKind) -> Self {
+        if self.0.mutations.is_empty() {
+            self.0.primary = key(at);
+        }
+        self.0.mutations.push(Mutation {
+            key: key(at),
+            kind,
+            assertion: Assertion::None,
+            pessimistic: PessimisticAction::Skip,
+            expected_for_update_ts: None,
+        });
+        self
+    }
+
+    pub(crate) fn and_put(self, at: &str, value: &str) -> Self {
+        self.and(at, MutationKind::Put(key(value)))
+    }
+
+    pub(crate) fn with(mut self, change: impl FnOnce(&mut Prewrite)) -> Self {
+        change(&mut self.0);
+        self
+    }
+
+    /// Commits with its locks; the secondaries are all keys but the first.
+    pub(crate) fn async_commit(self) -> Self {
+        self.with(|request| {
+            let secondaries =
+                request.mutations.iter().skip(1).map(|mutation| mutation.key.clone()).collect();
+            request.mode = CommitMode::Async { secondaries, max_commit_ts: Tso::ZERO };
+        })
+    }
+
+    pub(crate) fn one_phase(self) -> Self {
+        self.with(|request| {
+            request.mode = CommitMode::OnePhase { max_commit_ts: Tso::ZERO };
+        })
+    }
+
+    /// Of a pessimistic transaction that has locked all of its keys.
+    pub(crate) fn locked(self, for_update_ms: u64) -> Self {
+        self.with(|request| {
+            request.for_update_ts = Some(ts(for_update_ms));
+            for mutation in &mut request.mutations {
+                mutation.pessimistic = PessimisticAction::Locked;
+            }
+        })
+    }
+}
+
+/// See the module.
+#[derive(Default)]
+pub(crate) struct World {
+    pub(crate) engine: MemoryEngine,
+    pub(crate) safe_point: Tso,
+}
+
+impl World {
+    pub(crate) fn view(&self) -> View<'_> {
+        View { reader: &self.engine, safe_point: self.safe_point }
+    }
+
+    /// Applies what a request came to.
+    pub(crate) fn apply<A>(
+        &self,
+        effect: Result<TxnEffect<A>, TxnFailure>,
+    ) -> Result<A, MvccError> {
+        match effect {
+            Ok(TxnEffect { writes, answer }) => {
+                self.engine.write(writes).unwrap();
+                Ok(answer)
+            }
+            Err(TxnFailure::Txn(error)) => Err(error),
+            Err(TxnFailure::Engine(error)) => panic!("{error}"),
+        }
+    }
+
+    /// A prewrite that gets this timestamp if it needs one.
+    pub(crate) fn prewrite_at(&self, txn: &Txn, fresh_ms: u64) -> Result<Prewritten, MvccError> {
+        self.apply(prewrite(&self.view(), txn.0.clone()).map(|step| match step {
+            PrewriteStep::Ready(effect) => effect,
+            PrewriteStep::NeedsTimestamp(undated) => undated.at(ts(fresh_ms)),
+        }))
+    }
+
+    pub(crate) fn prewrite(&self, txn: &Txn) -> Result<Prewritten, MvccError> {
+        self.prewrite_at(txn, 0)
+    }
+
+    pub(crate) fn commit(&self, start_ms: u64, at: &str, commit_ms: u64) -> Result<u64, MvccError> {
+        let done = commit(&self.view(), ts(start_ms), &keys(at), ts(commit_ms));
+        self.apply(done).map(Tso::physical_ms)
+    }
+
+    /// A transaction that puts one value, from its start to its commit.
+    pub(crate) fn write(&self, start_ms: u64, at: &str, value: &str, commit_ms: u64) {
+        assert_eq!(self.prewrite(&Txn::put(start_ms, at, value)), Ok(Prewritten::TwoPhase));
+        assert_eq!(self.commit(start_ms, at, commit_ms), Ok(commit_ms));
+    }
+
+    pub(crate) fn delete(&self, start_ms: u64, at: &str, commit_ms: u64) {
+        let txn = Txn::new(start_ms).and(at, MutationKind::Delete);
+        assert_eq!(self.prewrite(&txn), Ok(Prewritten::TwoPhase));
+        assert_eq!(self.commit(start_ms, at, commit_ms), Ok(commit_ms));
+    }
+
+    pub(crate) fn rollback(&self, start_ms: u64, at: &str) -> Result<(), MvccError> {
+        self.apply(batch_rollback(&self.view(), ts(start_ms), &keys(at)))
+    }
+
+    pub(crate) fn get_at(&self, at: &ReadAt, of: &str) -> Result<Option<String>, MvccError> {
+        match get(&self.view(), at, &key(of)) {
+            Ok(found) => Ok(found.map(|found| text(&found.value))),
+            Err(TxnFailure::Txn(error)) => Err(error),
+            Err(TxnFailure::Engine(error)) => panic!("{error}"),
+        }
+    }
+
+    /// The value at that time, or who is in the way.
+    pub(crate) fn get(&self, ms: u64, of: &str) -> String {
+        match self.get_at(&ReadAt::new(ts(ms)), of) {
+            Ok(found) => found.unwrap_or_else(|| "none".to_owned()),
+            Err(MvccError::Locked(lock)) => {
+                format!("locked by {}", lock.lock.start_ts.physical_ms())
+            }
+            Err(error) => panic!("{error}"),
+        }
+    }
+
+    pub(crate) fn lock(&self, of: &str) -> Option<Lock> {
+        let page = scan_locks(&self.view(), &KeyRange::default(), 0, |_| true).unwrap();
+        page.locks.into_iter().find(|(at, _)| at.plain() == key(of)).map(|(_, lock)| lock)
+    }
+
+    /// How many records each family has, by name.
+    pub(crate) fn records(&self) -> BTreeMap<&'static str, usize> {
+        let mut records = BTreeMap::new();
+        for cf in Cf::REGIONAL {
+            let mut count = 0;
+            let visit = &mut |_: &[u8], _: &[u8]| {
+                count += 1;
+                std::ops::ControlFlow::Continue(())
+            };
+            self.engine.scan(cf, b"", b"", Direction::Forward, visit).unwrap();
+            if count > 0 {
+                records.insert(cf.name(), count);
+            }
+        }
+        records
+    }
+}
+
+pub(crate) fn text(bytes: &[u8]) -> String {
+    String::from_utf8(bytes.to_vec()).unwrap()
+}

@@ -1,0 +1,139 @@
+//! Mutants of transactions: requests, commands and orders that are changed on their way. Most are bugs that
+//! others had.
+
+use bytes::{Bytes, BytesMut};
+use prost::Message;
+use quorate_consensus::engine::Cf;
+use quorate_proto::wire::command::{Command, StoredLock, Write, stored_lock};
+use quorate_proto::wire::kvrpcpb::IsolationLevel;
+use quorate_proto::wire::placement::StoreOrders;
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_store::core::command::Commands;
+
+use super::cx::Cx;
+use super::mutant::Mutant;
+
+/// What a client asks of a store.
+pub(super) fn ask(asked: &mut Asked, cx: &Cx) {
+    match asked {
+        Asked::CheckTxnStatus(ask) if cx.is(Mutant::AsyncCommitRolledBack) => {
+            ask.force_sync_commit = true;
+        }
+        Asked::Prewrite(ask) if cx.is(Mutant::SecondaryUnlisted) => {
+            ask.secondaries.pop();
+        }
+        Asked::Prewrite(ask) if cx.is(Mutant::PessimisticLockLost) => {
+            ask.pessimistic_actions.clear();
+        }
+        Asked::Prewrite(ask) if cx.is(Mutant::ConflictUnchecked) => {
+            ask.for_update_ts = ask.for_update_ts.max(ask.start_version);
+        }
+        Asked::Get(ask) if cx.is(Mutant::NewestPassesLocks) && ask.version == u64::MAX => {
+            ask.context.get_or_insert_default().set_isolation_level(IsolationLevel::Rc);
+        }
+        Asked::PessimisticLock(ask) if cx.is(Mutant::StaleValueAfterConflict) => {
+            ask.return_values = ask.for_update_ts == ask.start_version;
+        }
+        Asked::CheckTxnStatus(ask) if cx.is(Mutant::WrongPrimaryAsked) => {
+            ask.primary_key = [&ask.primary_key[..], b"!"].concat().into();
+        }
+        _ => {}
+    }
+}
+
+/// What a store answers.
+pub(super) fn answer(mut answer: Response, cx: &Cx) -> Response {
+    match &mut answer {
+        Response::Prewrite(it) if cx.is(Mutant::FallbackAnsweredAsAsync) => {
+            it.min_commit_ts = it.min_commit_ts.max(1);
+        }
+        Response::Prewrite(it) if cx.is(Mutant::RollbackTakenForCommit) => {
+            let conflict = it.errors.first().and_then(|error| error.conflict.as_ref());
+            if let Some(own) = conflict.filter(|with| with.conflict_ts == with.start_ts) {
+                it.one_pc_commit_ts = own.start_ts;
+                it.errors.clear();
+            }
+        }
+        Response::Scan(it) if cx.is(Mutant::LockedRowsDropped) => {
+            it.pairs.retain(|pair| pair.error.is_none())
+        }
+        _ => {}
+    }
+    answer
+}
+
+/// What a transactional request wants in the log.
+pub(super) fn command(data: Bytes, cx: &Cx) -> Bytes {
+    let changes = [
+        Mutant::RollbackForgotten,
+        Mutant::CommitUnsigned,
+        Mutant::PessimisticLockLost,
+        Mutant::DecidedInAnyTerm,
+        Mutant::SafePointUntold,
+        Mutant::DeletionCollectedFirst,
+    ];
+    if !changes.into_iter().any(|mutant| cx.is(mutant)) {
+        return data;
+    }
+    let mut changed = BytesMut::new();
+    for mut command in Commands::new(data).flatten() {
+        change(&mut command, cx);
+        command.encode_length_delimited(&mut changed).expect("a buffer grows");
+    }
+    changed.freeze()
+}
+
+fn change(command: &mut Command, cx: &Cx) {
+    if cx.is(Mutant::RollbackForgotten) {
+        command.writes.retain(|write| !is_in(write, Cf::Rollback));
+    }
+    if cx.is(Mutant::PessimisticLockLost) {
+        command.writes.retain(|write| !is_pessimistic(write));
+    }
+    if cx.is(Mutant::CommitUnsigned) {
+        // One with a long value would not find that.
+        let signed = |write: &&mut Write| is_in(write, Cf::Write) && !write.value.starts_with(b"V");
+        for write in command.writes.iter_mut().filter(signed) {
+            let mut value = write.value.to_vec();
+            value.iter_mut().skip(1).take(8).for_each(|byte| *byte = 0);
+            write.value = value.into();
+        }
+    }
+    if cx.is(Mutant::DeletionCollectedFirst) {
+        // Of the records of a key, a deletion alone is removed after older ones.
+        let all = std::mem::take(&mut command.writes);
+        let is_collected = |write: &Write| is_in(write, Cf::Write) && write.delete;
+        let stays = |at: usize| {
+            is_collected(&all[at])
+                && all.get(at + 1).is_some_and(|next| is_collected(next) && next.key < all[at].key)
+        };
+        command.writes =
+            (0..all.len()).filter(|at| !stays(*at)).map(|at| all[at].clone()).collect();
+    }
+    if cx.is(Mutant::DecidedInAnyTerm) {
+        command.term = 0;
+    }
+    if cx.is(Mutant::SafePointUntold) {
+        command.safe_point = 0;
+    }
+}
+
+fn is_in(write: &Write, cf: Cf) -> bool {
+    Cf::of_number(write.family) == Some(cf)
+}
+
+fn is_pessimistic(write: &Write) -> bool {
+    let lock = StoredLock::decode(write.value.clone());
+    is_in(write, Cf::Lock)
+        && !write.delete
+        && lock.is_ok_and(|lock| lock.kind() == stored_lock::Kind::Pessimistic)
+}
+
+/// What placement wants of a store.
+pub(super) fn orders(orders: &mut StoreOrders, cx: &Cx) {
+    if let Some(points) = orders.safe_points.as_mut().filter(|_| cx.is(Mutant::CollectedUnsettled))
+    {
+        points.gc = points.txn;
+    }
+}

@@ -1,0 +1,309 @@
+//! Transactional requests on their way through a store, each step at its own time.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_consensus::multi_raft;
+use quorate_proto::wire::placement::LockWait;
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+use quorate_proto::{NodeId, RegionId, Term, Tso};
+use quorate_store::core::Effort;
+use quorate_store::core::agent::AgentEvent;
+use quorate_store::core::serving::{self, RequestFailure, RequestKind, to_wire};
+use quorate_store::core::transacting::{Chore, Transactions, TxnStep, TxnTask};
+use quorate_store::core::txn::Wait;
+
+use super::StoreRole;
+use super::serving::{ServingJob, SimCaller, TokenWaiter};
+use super::upkeep::RequestPurpose;
+use crate::sim::agenda::MS;
+use crate::sim::careless;
+use crate::sim::chance::{Concern, LinkLane};
+use crate::sim::messages::{Body, ClientOp, PdRequest, StoreRequest};
+use crate::sim::mutant::Mutant;
+use crate::sim::process::role::Host;
+use crate::sim::promises::Expected;
+
+/// A request under way.
+pub(super) struct Task {
+    asker: Asker,
+    transaction: Box<TxnTask>,
+    next: Next,
+    expected: Expected,
+    /// In which term it last decided something.
+    term: Term,
+    /// It was proposed in a later one.
+    is_outdated: bool,
+    /// What it waits for, where placement may know that it does so in vain.
+    wait: Option<Wait>,
+}
+
+/// How long the end of another transaction is waited for.
+const ENDING: Duration = Duration::from_millis(300);
+
+/// Who waits for a request to end.
+#[derive(Debug, Clone, Copy)]
+enum Asker {
+    Client(SimCaller, RequestKind),
+    /// The store's agent, under that number.
+    Agent(u64),
+    Nobody,
+}
+
+/// What a task waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Next {
+    /// To be called.
+    Call,
+    Advance,
+    Confirm,
+    /// Something that is on its way.
+    Word,
+}
+
+impl StoreRole {
+    /// A transactional client asks.
+    pub(crate) fn asked(&mut self, client: NodeId, call: u64, asked: Asked, host: &mut Host<'_>) {
+        let expected = host.cx.checks.promises.expect(&asked);
+        let Some((kind, request)) = serving::ClientRequest::parse(asked) else { return };
+        let caller = SimCaller { client, call, kind: Some(kind) };
+        match request {
+            Ok(serving::ClientRequest::Read(read)) => {
+                let operation = ClientOp::Get { key: Default::default() };
+                let asked = StoreRequest { call, context: Default::default(), operation };
+                self.begin_read(caller, asked, read, host);
+            }
+            Ok(serving::ClientRequest::Transaction(transaction)) => {
+                self.begin_task(Asker::Client(caller, kind), expected, transaction, host);
+            }
+            Ok(serving::ClientRequest::Write(_)) => {
+                host.cx.checks.fail(|| format!("{kind:?} is taken for a raw write"));
+            }
+            Err(failure) => self.answer(caller, kind, Err(failure), host),
+        }
+    }
+
+    fn begin_task(
+        &mut self,
+        asker: Asker,
+        expected: Expected,
+        transaction: Box<TxnTask>,
+        host: &mut Host<'_>,
+    ) {
+        let (task, next) = (self.number(), Next::Advance);
+        self.tasks.insert(
+            task,
+            Task {
+                asker,
+                transaction,
+                next,
+                expected,
+                term: Term::default(),
+                is_outdated: false,
+                wait: None,
+            },
+        );
+        self.go_on(ServingJob::Transaction(task), host);
+    }
+
+    /// The store itself wants something of its regions.
+    pub(super) fn chore(&mut self, call: u64, chore: Box<TxnTask>, host: &mut Host<'_>) {
+        let expected = Expected::LocksAfter(host.cx.checks.promises.collected_up_to);
+        self.begin_task(Asker::Agent(call), expected, chore, host);
+    }
+
+    pub(super) fn answer(
+        &self,
+        caller: SimCaller,
+        kind: RequestKind,
+        answer: serving::RequestResult,
+        host: &mut Host<'_>,
+    ) {
+        if let Err(failure @ (RequestFailure::Invalid(_) | RequestFailure::Engine(_))) = &answer {
+            host.cx.checks.fail(|| format!("{kind:?} fails: {failure:?}"));
+        }
+        let answer = Some(Box::new(careless::answer(to_wire(kind, answer), host.cx)));
+        let body = Body::Answered { call: caller.call, answer };
+        host.cx.send(host.node, caller.client, LinkLane::Services, body);
+    }
+
+    /// The next step of a task, unless it waits for something else.
+    pub(super) fn task(&mut self, number: u64, host: &mut Host<'_>) {
+        let Some(task) = self.tasks.get(&number) else { return };
+        let clock = (host.now, self.time_ms(host.now));
+        match task.next {
+            Next::Advance => self.step(number, host, |transaction, all, woken| {
+                transaction.advance(all, clock, Effort::Whole, &number, woken)
+            }),
+            Next::Confirm => self.step(number, host, |transaction, all, woken| {
+                transaction.confirmed(all, clock, woken)
+            }),
+            Next::Call | Next::Word => {}
+        }
+    }
+
+    pub(super) fn call(&mut self, number: u64, host: &mut Host<'_>) {
+        if self.jobs.contains_key(&number) {
+            return host.job(0, number);
+        }
+        if let Some(task) = self.tasks.get_mut(&number)
+            && task.next == Next::Call
+        {
+            task.next = Next::Advance;
+            self.go_on(ServingJob::Transaction(number), host);
+        }
+    }
+
+    /// Placement gave a timestamp, or none.
+    pub(super) fn stamped(&mut self, number: u64, timestamp: Option<u64>, host: &mut Host<'_>) {
+        let (time_ms, mut timestamp) = (self.time_ms(host.now), timestamp.map(Tso));
+        if host.cx.is(Mutant::CommittedInTheFuture) {
+            timestamp = timestamp.map(|at| Tso::of_ms(at.physical_ms() + 1_000));
+        }
+        if host.cx.is(Mutant::TimestampAskedBefore) && timestamp.is_some() {
+            timestamp = self.stamp_before.replace(timestamp.unwrap_or_default()).or(timestamp);
+        }
+        self.step(number, host, |transaction, all, woken| {
+            transaction.dated(all, timestamp, time_ms, woken)
+        });
+    }
+
+    /// Placement knows how others wait for it, if they do.
+    pub(super) fn judged(&mut self, number: u64, way: Vec<LockWait>, host: &mut Host<'_>) {
+        let task = self.tasks.get_mut(&number).filter(|task| task.next == Next::Call);
+        let Some(wait) = task.and_then(|task| task.wait.take()).filter(|_| !way.is_empty()) else {
+            return;
+        };
+        let way = way.into_iter().map(Wait::from).collect();
+        self.step(number, host, |transaction, all, _| transaction.deadlocked(all, wait, way));
+    }
+
+    pub(super) fn propose_for(
+        &mut self,
+        task: u64,
+        group: RegionId,
+        command: Bytes,
+        host: &mut Host<'_>,
+    ) {
+        let term = self.term(group);
+        if let Some(task) = self.tasks.get_mut(&task) {
+            task.is_outdated = task.term != term;
+        }
+        let (token, suspends_lease) = (self.token(TokenWaiter::Transaction(task, group)), false);
+        host.mail.push(multi_raft::RaftEvent::Propose { group, command, token, suspends_lease });
+    }
+
+    fn term(&self, region: RegionId) -> Term {
+        self.directory.get(region).map(|local| local.view().term()).unwrap_or_default()
+    }
+
+    /// That became of its command.
+    pub(super) fn replicated(
+        &mut self,
+        number: u64,
+        result: Result<(), RequestFailure>,
+        host: &mut Host<'_>,
+    ) {
+        if result.is_ok() && self.tasks.get(&number).is_some_and(|task| task.is_outdated) {
+            host.cx.checks.fail(|| "what was decided in one term is applied in another".to_owned());
+        }
+        self.step(number, host, |transaction, all, woken| transaction.ended(all, result, woken));
+    }
+
+    fn step(
+        &mut self,
+        number: u64,
+        host: &mut Host<'_>,
+        act: impl FnOnce(&mut TxnTask, &Transactions<u64>, &mut Vec<u64>) -> TxnStep,
+    ) {
+        let Some(mut task) = self.tasks.remove(&number) else { return };
+        task.wait = None;
+        task.term = self.term(task.transaction.region());
+        let mut woken = Vec::new();
+        let step = act(&mut task.transaction, &self.transactions, &mut woken);
+        let (mut goes_on, mut until) = (false, None);
+        task.next = match step {
+            TxnStep::Again => {
+                goes_on = true;
+                Next::Advance
+            }
+            TxnStep::Confirm(renew) => {
+                host.mail.extend(renew.map(|group| multi_raft::RaftEvent::RenewLease { group }));
+                goes_on = true;
+                Next::Confirm
+            }
+            TxnStep::Wait => Next::Call,
+            TxnStep::WaitUntil(at, wait) => {
+                if let Some(wait) = &wait {
+                    let ask = PdRequest::Deadlock(wait.clone().into());
+                    self.ask(ask, RequestPurpose::Deadlock(number), host);
+                }
+                (until, task.wait) = (Some(at), wait);
+                Next::Call
+            }
+            TxnStep::End(primary) => {
+                host.cx.leftovers.push(*primary);
+                until = Some(host.now + ENDING);
+                Next::Call
+            }
+            TxnStep::Stamp => {
+                self.ask(PdRequest::Timestamp, RequestPurpose::Timestamp(number), host);
+                Next::Word
+            }
+            TxnStep::Propose(group, command) => {
+                let command = careless::command(command, host.cx);
+                let thread = Concern::Services(host.node);
+                if host.cx.net.bad && host.cx.chance(thread, 0.02) {
+                    // Its thread stands still, while leadership may go and come back.
+                    let (job, pause) = (self.number(), host.cx.within(thread, (0, 3_000 * MS)));
+                    self.jobs.insert(job, ServingJob::Propose(number, group, command));
+                    host.job(pause, job);
+                } else {
+                    self.propose_for(number, group, command, host);
+                }
+                Next::Word
+            }
+            TxnStep::Elsewhere => {
+                return host.cx.checks.fail(|| "a patient reader is sent elsewhere".to_owned());
+            }
+            TxnStep::Answer(answer) => {
+                if let Ok(serving::RequestOutput::Wire(answer)) = &answer
+                    && let Err(words) = host.cx.checks.promises.answered(task.expected, answer)
+                {
+                    host.cx.checks.fail(|| words);
+                }
+                match task.asker {
+                    Asker::Client(caller, kind) => self.answer(caller, kind, answer, host),
+                    Asker::Agent(call) => self.feed(AgentEvent::Chore(call, answer), host),
+                    Asker::Nobody => {}
+                }
+                return woken.into_iter().for_each(|number| self.call(number, host));
+            }
+        };
+        self.tasks.insert(number, task);
+        if goes_on {
+            self.go_on(ServingJob::Transaction(number), host);
+        }
+        if let Some(until) = until {
+            let job = self.number();
+            self.jobs.insert(job, ServingJob::Call(number));
+            host.job(until.since(host.now).as_nanos() as u64, job);
+        }
+        woken.into_iter().for_each(|number| self.call(number, host));
+    }
+
+    /// A read has met what is about to be applied: it looks again once that is over.
+    pub(super) fn again(&mut self, region: RegionId, job: ServingJob, host: &mut Host<'_>) {
+        let number = self.number();
+        self.jobs.insert(number, job);
+        if self.transactions.watch(region, number) {
+            return;
+        }
+        let local = self.directory.get(region).and_then(|local| local.region());
+        if let Some(region) = local {
+            let chore = TxnTask::chore(&region, self.id, Chore::Open);
+            self.begin_task(Asker::Nobody, Expected::Anything, Box::new(chore), host);
+        }
+        host.job(3 * MS, number);
+    }
+}

@@ -1,0 +1,39 @@
+//! Notes what transactions commit, before it may be collected.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use quorate_consensus::engine::{Cf, EngineError};
+use quorate_consensus::multi_raft::ApplyTask;
+use quorate_proto::{Tso, memcomparable};
+use quorate_store::core::command::Commands;
+use quorate_store::core::txn::{View, key_of, versions_of};
+
+use crate::sim::process::role::Host;
+use crate::snapshot_isolation::Version;
+
+/// The plain keys that entries commit something to.
+pub(super) fn committed<T>(tasks: &[ApplyTask<T>], host: &mut Host<'_>) -> BTreeSet<Vec<u8>> {
+    let entries = tasks.iter().flat_map(|task| &task.entries);
+    let commands = entries.flat_map(|entry| Commands::new(entry.data.clone())).flatten();
+    let writes = commands.flat_map(|command| command.writes);
+    let records = writes.filter(|it| Cf::of_number(it.family) == Some(Cf::Write));
+    let (collected, records): (Vec<_>, Vec<_>) = records.partition(|it| it.delete);
+    host.cx.checks.promises.collected += collected.len() as u64;
+    let plain = |key: Bytes| memcomparable::decode(key_of(Cf::Write, &key));
+    records.into_iter().map(|write| plain(write.key).expect("a key is memcomparable")).collect()
+}
+
+/// Remembers all that these keys have.
+pub(super) fn note(keys: &BTreeSet<Vec<u8>>, host: &mut Host<'_>) -> Result<(), EngineError> {
+    let view = View { reader: host.disk, safe_point: Tso::ZERO };
+    for key in keys {
+        let found = versions_of(&view, key)?;
+        host.cx.checks.versions.extend(found.into_iter().map(|version| Version {
+            key: key.clone(),
+            commit_ts: version.commit_ts.0,
+            value: version.value.map(|value| value.to_vec()),
+        }));
+    }
+    Ok(())
+}

@@ -1,0 +1,291 @@
+//! What a client of transactions does, and what it saw.
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use quorate_proto::wire::kvrpcpb::{GetRequest, KeyError, LockInfo, Mutation, Op, ScanRequest};
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_store::core::txn::SHORT_VALUE_BYTES;
+
+use super::World;
+use super::lists::list;
+use super::routes::{Open, Routes};
+use crate::sim::agenda::MS;
+use crate::snapshot_isolation::{Outcome, Step, Transaction};
+
+/// In each account at first, when there is no record of it.
+const FIRST: i64 = 100;
+/// How long a transaction may be silent, in milliseconds.
+pub(super) const TTL_MS: u64 = 300;
+
+pub(super) struct Client {
+    number: u64,
+    pub(super) accounts: u64,
+    pub(super) world: World,
+    pub(super) routes: Routes,
+}
+
+/// One transaction.
+pub(super) struct Work {
+    pub(super) name: String,
+    pub(super) began: u64,
+    pub(super) start: u64,
+    /// Of one that locks keys before it writes: it has seen all that was committed up to then.
+    pub(super) for_update: u64,
+    pub(super) steps: Vec<Step>,
+    /// It names the earliest and the latest timestamp of its commit.
+    pub(super) sets_bounds: bool,
+}
+
+impl Client {
+    pub(super) fn new(number: u64, accounts: u64, world: World) -> Self {
+        Self { number, accounts, world, routes: Routes::default() }
+    }
+
+    /// Milliseconds from the start of a transaction for which its locks are to live.
+    pub(super) fn life(&self, work: &Work) -> u64 {
+        (self.world.now() - work.began) / MS + TTL_MS
+    }
+
+    fn key(&self, account: u64) -> Bytes {
+        format!("k{account:03}").into()
+    }
+
+    pub(super) fn fail(&self, words: String) {
+        self.world.0.borrow_mut().broken.get_or_insert(words);
+    }
+
+    pub(super) async fn run(self) {
+        // A reader that takes its time: what it needs may be collected meanwhile.
+        let mut slow: Option<Work> = None;
+        for number in 0.. {
+            if self.world.0.borrow().stopped {
+                return;
+            }
+            let name = format!("t{}.{number}", self.number);
+            match self.world.below(9) {
+                0 => drop(self.sum(self.begin(name).await).await),
+                8 => {
+                    if let Some(work) = slow.replace(self.begin(name).await) {
+                        self.sum(work).await;
+                    }
+                }
+                1 => self.look(name).await,
+                2 | 3 => self.edit_lists(name).await,
+                _ => self.transfer(name).await,
+            }
+            let pause = self.world.below(200);
+            self.world.sleep(pause).await;
+        }
+    }
+
+    /// Reads all accounts, so that nothing is left to be resolved.
+    pub(super) async fn sweep(self) {
+        while !self.sum(self.begin(format!("t{}.last", self.number)).await).await {}
+    }
+
+    pub(super) async fn begin(&self, name: String) -> Work {
+        let began = self.world.now();
+        let start = self.world.timestamp().await;
+        Work {
+            name,
+            began,
+            start,
+            for_update: 0,
+            steps: Vec::new(),
+            sets_bounds: self.world.once_in(2),
+        }
+    }
+
+    pub(super) fn end(&self, work: Work, outcome: Outcome) {
+        let ended = match outcome {
+            Outcome::Committed(_) | Outcome::Aborted => Some(self.world.now()),
+            Outcome::Unknown => None,
+        };
+        let Work { name, began, start: start_ts, steps, .. } = work;
+        let mut post = self.world.0.borrow_mut();
+        post.committed += u64::from(matches!(outcome, Outcome::Committed(_)));
+        post.history.push(Transaction { name, began, ended, start_ts, steps, outcome });
+    }
+
+    /// The newest value of one account, without a timestamp.
+    async fn look(&self, name: String) {
+        let (began, steps) = (self.world.now(), Vec::new());
+        let mut work =
+            Work { name, began, start: u64::MAX, for_update: 0, steps, sets_bounds: false };
+        let key = self.key(self.world.below(self.accounts));
+        let outcome = match self.read(&mut work, &key).await {
+            Ok(_) => Outcome::Committed(0),
+            Err(Open) => Outcome::Aborted,
+        };
+        self.end(work, outcome);
+    }
+
+    /// All accounts at one moment: the sum is what it was at first. False where they could not be read.
+    async fn sum(&self, mut work: Work) -> bool {
+        let read = match self.world.once_in(2) {
+            true => self.scan(&mut work).await,
+            false => self.read_all(&mut work).await,
+        };
+        let outcome = match read {
+            Ok(sum) if sum == FIRST * self.accounts as i64 => Outcome::Committed(0),
+            Ok(sum) => {
+                self.fail(format!("{} at {} finds {sum} in all accounts", work.name, work.start));
+                return true;
+            }
+            Err(Open) => Outcome::Aborted,
+        };
+        self.end(work, outcome);
+        outcome != Outcome::Aborted
+    }
+
+    async fn read_all(&self, work: &mut Work) -> Result<i64, Open> {
+        let mut sum = 0;
+        for account in 0..self.accounts {
+            sum += self.read(work, &self.key(account)).await?;
+            self.get(work, &list(account)).await?;
+        }
+        Ok(sum)
+    }
+
+    async fn read(&self, work: &mut Work, key: &Bytes) -> Result<i64, Open> {
+        Ok(balance(self.get(work, key).await?.as_deref()))
+    }
+
+    pub(super) async fn get(&self, work: &mut Work, key: &Bytes) -> Result<Option<Vec<u8>>, Open> {
+        let mut passed = Vec::new();
+        loop {
+            let asked = self.routes.call(&self.world, key, |_, mut context| {
+                context.resolved_locks.clone_from(&passed);
+                let (key, version) = (key.clone(), work.start);
+                Asked::Get(Box::new(GetRequest { context: Some(context), key, version }))
+            });
+            let Response::Get(answer) = asked.await? else { return Err(Open) };
+            let Some(error) = answer.error else {
+                let value = (!answer.not_found).then(|| answer.value.to_vec());
+                work.steps.push(Step::Read {
+                    key: key.to_vec(),
+                    at: work.start,
+                    value: value.clone(),
+                });
+                return Ok(value);
+            };
+            match error.locked {
+                Some(lock) => passed.extend(self.pass(&lock, work.start).await),
+                None if is_too_old(&error) => return Err(Open),
+                None => {
+                    self.fail(format!("{} cannot read: {error:?}", work.name));
+                    return Err(Open);
+                }
+            }
+        }
+    }
+
+    /// Region by region.
+    async fn scan(&self, work: &mut Work) -> Result<i64, Open> {
+        let (mut from, mut found) = (b"k".to_vec(), BTreeMap::new());
+        while !from.is_empty() && from.as_slice() < b"l".as_slice() {
+            let end = Cell::new(Vec::new());
+            let asked = self.routes.call(&self.world, &from, |route, context| {
+                end.set(route.end());
+                Asked::Scan(Box::new(ScanRequest {
+                    context: Some(context),
+                    start_key: from.clone().into(),
+                    end_key: "l".into(),
+                    limit: 1_000,
+                    version: work.start,
+                    ..ScanRequest::default()
+                }))
+            });
+            let Response::Scan(answer) = asked.await? else { return Err(Open) };
+            if answer.error.as_ref().is_some_and(is_too_old) {
+                return Err(Open);
+            }
+            let locked: Vec<LockInfo> = answer
+                .pairs
+                .iter()
+                .filter_map(|pair| pair.error.as_ref()?.locked.clone())
+                .collect();
+            if let Some(lock) = locked.first() {
+                self.resolve(lock).await;
+                continue;
+            }
+
+            found.extend(answer.pairs.into_iter().map(|pair| (pair.key, pair.value.to_vec())));
+            from = end.take();
+        }
+        let mut sum = 0;
+        for account in 0..self.accounts {
+            let (key, value) = (list(account).to_vec(), found.remove(&list(account)));
+            work.steps.push(Step::Read { key, at: work.start, value });
+            let key = self.key(account);
+            let value = found.remove(&key);
+            sum += balance(value.as_deref());
+            work.steps.push(Step::Read { key: key.to_vec(), at: work.start, value });
+        }
+        Ok(sum)
+    }
+
+    /// Moves something from one account to one or two others.
+    async fn transfer(&self, name: String) {
+        let mut work = self.begin(name).await;
+        let outcome = self.transferred(&mut work).await;
+        self.end(work, outcome);
+    }
+
+    async fn transferred(&self, work: &mut Work) -> Outcome {
+        let count = 2 + self.world.below(2);
+        let mut accounts: Vec<u64> = (0..count).map(|_| self.world.below(self.accounts)).collect();
+        accounts.sort_unstable();
+        accounts.dedup();
+        let locks = self.world.once_in(3);
+        if locks && self.world.once_in(2) {
+            // Who locks them the other way round waits for others, and they for him.
+            accounts.reverse();
+        }
+        let keys: Vec<Bytes> = accounts.iter().map(|account| self.key(*account)).collect();
+        let (mut puts, amount) = (Vec::new(), 1 + self.world.below(9) as i64);
+        let others = accounts.len() as i64 - 1;
+        for (place, key) in keys.iter().enumerate() {
+            let before = match locks {
+                true => self.lock(work, &keys[0], key).await,
+                false => self.read(work, key).await,
+            };
+            let Ok(before) = before else {
+                if locks {
+                    self.unlock(work, &keys[..=place]).await;
+                }
+                return Outcome::Aborted;
+            };
+            let after = if place == 0 { before - amount * others } else { before + amount };
+            // Now and then too long for the record of its commit.
+            let tail =
+                if self.world.once_in(6) { "-".repeat(SHORT_VALUE_BYTES) } else { String::new() };
+            let value = format!("{after}:{}{tail}", work.name).into();
+            puts.push(Mutation { key: key.clone(), value, ..Mutation::default() });
+        }
+        self.write(work, &puts).await
+    }
+
+    pub(super) async fn write(&self, work: &mut Work, mutations: &[Mutation]) -> Outcome {
+        let since = work.start.max(work.for_update);
+        for one in mutations {
+            let value = (one.op() != Op::Del).then(|| one.value.to_vec());
+            work.steps.push(Step::Write { key: one.key.to_vec(), since, value });
+        }
+        self.commit(work, mutations).await
+    }
+}
+
+/// Versions of that time may have been collected.
+fn is_too_old(error: &KeyError) -> bool {
+    error.abort.contains("is too old")
+}
+
+pub(super) fn balance(value: Option<&[u8]>) -> i64 {
+    let Some(value) = value else { return FIRST };
+    let text = std::str::from_utf8(value).ok().and_then(|text| text.split(':').next());
+    text.and_then(|text| text.parse().ok()).expect("a balance, then the name of who wrote it")
+}

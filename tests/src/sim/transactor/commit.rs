@@ -1,0 +1,183 @@
+//! How a transaction ends.
+
+use bytes::Bytes;
+use quorate_proto::wire::kvrpcpb::prewrite_request::PessimisticAction;
+use quorate_proto::wire::kvrpcpb::{
+    BatchRollbackRequest, CommitRequest, Mutation, PrewriteRequest, PrewriteResponse,
+};
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
+
+use super::client::{Client, Work};
+use super::routes::Open;
+use crate::snapshot_isolation::Outcome;
+
+/// How long after its start a transaction with bounds wants to commit at the latest.
+const BOUND_MS: u64 = 100;
+
+/// How a transaction commits.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Way {
+    TwoPhase,
+    Async,
+    OnePhase,
+}
+
+/// What came of a prewrite.
+enum Prewritten {
+    Locked,
+    /// It commits at that timestamp or later, as soon as all keys are locked.
+    Async(u64),
+    Committed(u64),
+    Refused,
+}
+
+impl Client {
+    pub(super) async fn commit(&self, work: &Work, puts: &[Mutation]) -> Outcome {
+        let route = self.routes.find(&self.world, &puts[0].key).await;
+        let is_one_region = puts.iter().all(|Mutation { key, .. }| route.has(key));
+        let way = match self.world.below(3) {
+            0 if is_one_region => Way::OnePhase,
+            1 => Way::Async,
+            _ => Way::TwoPhase,
+        };
+        let (mut least, mut is_async) = (0, way == Way::Async);
+        let mut rest: &[Mutation] = puts;
+        while let Some(Mutation { key: first, .. }) = rest.first() {
+            let route = self.routes.find(&self.world, first).await;
+            let part = rest.iter().take_while(|Mutation { key, .. }| route.has(key)).count();
+            match self.prewrite(work, puts, &rest[..part], way).await {
+                Ok(Prewritten::Locked) => is_async = false,
+                Ok(Prewritten::Async(at)) => least = least.max(at),
+                Ok(Prewritten::Committed(at)) => return Outcome::Committed(at),
+                Ok(Prewritten::Refused) => return self.rollback(work, puts).await,
+                Err(Open) => return Outcome::Unknown,
+            }
+            rest = &rest[part..];
+            if self.world.once_in(10) {
+                // It dies, with some of its locks or all.
+                return Outcome::Unknown;
+            }
+        }
+
+        if self.world.once_in(6) {
+            self.linger(work, &puts[0].key).await;
+        }
+        if is_async {
+            self.finish(work, puts, least).await;
+            return Outcome::Committed(least);
+        }
+        loop {
+            let at = self.world.timestamp().await;
+            let Ok(answer) = self.commit_key(work, &puts[0].key, at).await else {
+                return Outcome::Unknown;
+            };
+            match answer {
+                Ok(at) => {
+                    self.finish(work, &puts[1..], at).await;
+                    return Outcome::Committed(at);
+                }
+                Err(true) => {}
+                Err(false) => return self.rollback(work, puts).await,
+            }
+        }
+    }
+
+    /// `Err(true)`: later.
+    async fn commit_key(
+        &self,
+        work: &Work,
+        key: &Bytes,
+        commit_version: u64,
+    ) -> Result<Result<u64, bool>, Open> {
+        let asked = self.routes.call(&self.world, key, |_, context| {
+            let (start_version, keys) = (work.start, vec![key.clone()]);
+            let context = Some(context);
+            Asked::Commit(Box::new(CommitRequest { context, start_version, keys, commit_version }))
+        });
+        let Response::Commit(answer) = asked.await? else { return Err(Open) };
+        Ok(match answer.error {
+            None => Ok(answer.commit_version),
+            Some(error) => Err(error.commit_ts_expired.is_some()),
+        })
+    }
+
+    /// The keys that decide nothing; it may die before it has done them all.
+    async fn finish(&self, work: &Work, puts: &[Mutation], at: u64) {
+        for Mutation { key, .. } in puts {
+            if self.world.once_in(6) {
+                return;
+            }
+            let _ = self.commit_key(work, key, at).await;
+        }
+    }
+
+    async fn prewrite(
+        &self,
+        work: &Work,
+        all: &[Mutation],
+        part: &[Mutation],
+        way: Way,
+    ) -> Result<Prewritten, Open> {
+        // As Go's client: readers may push the commit, and one that would be late takes two phases.
+        let (min_commit_ts, max_commit_ts) = match work.sets_bounds {
+            true => (work.start + 1, work.start + (BOUND_MS << 18)),
+            false => (0, 0),
+        };
+        let (locked, checked) = (work.for_update > 0, PessimisticAction::DoPessimisticCheck.into());
+        loop {
+            let asked = self.routes.call(&self.world, &part[0].key, |_, context| {
+                let is_primary = part[0].key == all[0].key;
+                let secondaries = all[1..].iter().map(|Mutation { key, .. }| key.clone());
+                Asked::Prewrite(Box::new(PrewriteRequest {
+                    context: Some(context),
+                    mutations: part.to_vec(),
+                    primary_lock: all[0].key.clone(),
+                    start_version: work.start,
+                    lock_ttl: self.life(work),
+                    for_update_ts: work.for_update,
+                    pessimistic_actions: part.iter().filter(|_| locked).map(|_| checked).collect(),
+                    txn_size: all.len() as u64,
+                    use_async_commit: way == Way::Async,
+                    secondaries: secondaries.filter(|_| is_primary && way == Way::Async).collect(),
+                    try_one_pc: way == Way::OnePhase && part.len() == all.len(),
+                    min_commit_ts,
+                    max_commit_ts,
+                    ..PrewriteRequest::default()
+                }))
+            });
+            let Response::Prewrite(answer) = asked.await? else { return Err(Open) };
+            let PrewriteResponse { errors, min_commit_ts, one_pc_commit_ts, .. } = *answer;
+            match errors.first() {
+                None if one_pc_commit_ts > 0 => return Ok(Prewritten::Committed(one_pc_commit_ts)),
+                None if min_commit_ts > 0 => return Ok(Prewritten::Async(min_commit_ts)),
+                None => return Ok(Prewritten::Locked),
+                Some(error) => match &error.locked {
+                    Some(lock) => self.resolve(lock).await,
+                    None => return Ok(Prewritten::Refused),
+                },
+            }
+        }
+    }
+
+    /// Makes sure that nothing comes of it any more, unless somebody has finished it.
+    async fn rollback(&self, work: &Work, puts: &[Mutation]) -> Outcome {
+        for Mutation { key, .. } in puts {
+            let asked = self.routes.call(&self.world, key, |_, context| {
+                let (start_version, keys) = (work.start, vec![key.clone()]);
+                let context = Some(context);
+                Asked::BatchRollback(Box::new(BatchRollbackRequest {
+                    context,
+                    start_version,
+                    keys,
+                }))
+            });
+            match asked.await {
+                Ok(Response::BatchRollback(answer)) if answer.error.is_none() => {}
+                // Committed, perhaps.
+                Ok(_) | Err(Open) => return Outcome::Unknown,
+            }
+        }
+        Outcome::Aborted
+    }
+}

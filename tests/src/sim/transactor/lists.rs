@@ -1,0 +1,45 @@
+//! Lists beside the accounts: appended to, inserted once, deleted.
+//!
+//! Every read is compared with all commits, so these few steps show what the classic workloads do:
+//! a lost append, a counter that falls, a long fork, an element that vanishes, a second insert. A
+//! transaction reads one list and writes another, which is write skew, and allowed.
+
+use bytes::Bytes;
+use quorate_proto::wire::kvrpcpb::{Mutation, Op};
+
+use super::client::{Client, Work};
+use super::routes::Open;
+use crate::snapshot_isolation::Outcome;
+
+/// The key of a list: next to that of an account, and longer than one memcomparable group.
+pub(super) fn list(number: u64) -> Bytes {
+    format!("k{number:03}/list").into()
+}
+
+impl Client {
+    pub(super) async fn edit_lists(&self, name: String) {
+        let mut work = self.begin(name).await;
+        let outcome = self.edit(&mut work).await.unwrap_or(Outcome::Aborted);
+        self.end(work, outcome);
+    }
+
+    async fn edit(&self, work: &mut Work) -> Result<Outcome, Open> {
+        let [key, other] = [(); 2].map(|()| list(self.world.below(self.accounts)));
+        self.get(work, &other).await?;
+
+        let before = self.get(work, &key).await?;
+        let op = if self.world.once_in(3) { Op::Insert } else { Op::Put };
+        let value =
+            [before.as_deref().unwrap_or_default(), work.name.as_bytes()].join(&b' ').into();
+        let mut mutations =
+            vec![Mutation { op: op.into(), key: key.clone(), value, ..Mutation::default() }];
+        if other != key && self.world.once_in(2) {
+            mutations.push(Mutation { op: Op::Del.into(), key: other, ..Mutation::default() });
+        }
+        let outcome = self.write(work, &mutations).await;
+        if op == Op::Insert && before.is_some() && matches!(outcome, Outcome::Committed(_)) {
+            self.fail(format!("{} has inserted {key:?}, which was there", work.name));
+        }
+        Ok(outcome)
+    }
+}

@@ -1,0 +1,98 @@
+//! Transactions that lock keys before they read them, and tell that they are alive.
+
+use bytes::Bytes;
+use quorate_proto::wire::kvrpcpb::{
+    Mutation, Op, PessimisticLockRequest, PessimisticRollbackRequest, TxnHeartBeatRequest,
+};
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
+
+use super::client::{Client, TTL_MS, Work, balance};
+use super::routes::Open;
+use crate::snapshot_isolation::Step;
+
+impl Client {
+    /// Locks a key, and returns what is in that account. `Err`: the transaction has to be given up.
+    pub(super) async fn lock(
+        &self,
+        work: &mut Work,
+        primary: &Bytes,
+        key: &Bytes,
+    ) -> Result<i64, Open> {
+        work.for_update = work.for_update.max(work.start);
+        loop {
+            let asked = self.routes.call(&self.world, key, |_, context| {
+                let op = Op::PessimisticLock.into();
+                Asked::PessimisticLock(Box::new(PessimisticLockRequest {
+                    context: Some(context),
+                    mutations: vec![Mutation { op, key: key.clone(), ..Mutation::default() }],
+                    primary_lock: primary.clone(),
+                    start_version: work.start,
+                    lock_ttl: self.life(work),
+                    for_update_ts: work.for_update,
+                    return_values: true,
+                    ..PessimisticLockRequest::default()
+                }))
+            });
+            let Response::PessimisticLock(mut answer) = asked.await? else { return Err(Open) };
+            match answer.errors.pop() {
+                None => {
+                    let found = answer.not_founds.first() == Some(&false);
+                    let value = answer.values.pop().filter(|_| found).map(|value| value.to_vec());
+                    let (balance, key) = (balance(value.as_deref()), key.to_vec());
+                    work.steps.push(Step::Read { key, at: work.for_update, value });
+                    if self.world.once_in(6) {
+                        self.linger(work, primary).await;
+                    }
+                    return Ok(balance);
+                }
+                Some(error) if error.conflict.is_some() => {
+                    work.for_update = self.world.timestamp().await;
+                }
+                Some(error) => match &error.locked {
+                    Some(lock) => self.resolve(lock).await,
+                    None => {
+                        let mut post = self.world.0.borrow_mut();
+                        post.deadlocks += u64::from(error.deadlock.is_some());
+                        return Err(Open);
+                    }
+                },
+            }
+        }
+    }
+
+    /// Lets go of keys that are locked, or leaves that to others.
+    pub(super) async fn unlock(&self, work: &Work, keys: &[Bytes]) {
+        for key in keys {
+            if self.world.once_in(4) {
+                return;
+            }
+            let asked = self.routes.call(&self.world, key, |_, context| {
+                Asked::PessimisticRollback(Box::new(PessimisticRollbackRequest {
+                    context: Some(context),
+                    start_version: work.start,
+                    for_update_ts: work.for_update,
+                    keys: vec![key.clone()],
+                }))
+            });
+            let _ = asked.await;
+        }
+    }
+
+    /// Takes its time, and says so.
+    pub(super) async fn linger(&self, work: &Work, primary: &Bytes) {
+        for _ in 0..4 {
+            self.world.sleep(TTL_MS / 2).await;
+            let asked = self.routes.call(&self.world, primary, |_, context| {
+                Asked::TxnHeartBeat(Box::new(TxnHeartBeatRequest {
+                    context: Some(context),
+                    primary_lock: primary.clone(),
+                    start_version: work.start,
+                    advise_lock_ttl: self.life(work),
+                }))
+            });
+            // Somebody may have taken it for dead: the next step says so.
+            let _ = asked.await;
+        }
+    }
+}

@@ -1,0 +1,297 @@
+//! Transactional clients: accounts whose sum never changes, and whoever moves money between them;
+//! beside each account a list ([`lists`]).
+//!
+//! What such a client does takes many steps, each of which may fail, so it is written as a future
+//! ([`client`], [`lock`], [`commit`], [`resolve`]). It gets on when something that it wished for has come, and knows no clock and
+//! no chance but its own. It speaks the messages of TiKV's clients.
+
+mod client;
+mod commit;
+mod lists;
+mod lock;
+mod resolve;
+mod routes;
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll, Waker};
+
+use quorate_proto::wire::kvrpcpb::LockInfo;
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_proto::{NodeId, StoreId};
+use rand::rngs::SmallRng;
+
+use self::client::Client;
+use super::agenda::MS;
+use super::careless;
+use super::chance::{LinkLane, happens, stream, within};
+use super::cx::Cx;
+use super::messages::{Body, PdReply, PdRequest, SimEvent};
+use super::placement::MEMBERS;
+use super::settings::SimSettings;
+use crate::snapshot_isolation::Transaction;
+
+/// First node id of such clients.
+pub(crate) const TRANSACTORS: u64 = 350_000;
+
+/// How long an answer is waited for.
+const PATIENCE: u64 = 700 * MS;
+
+/// What a client wishes for.
+enum Wish {
+    Placement(Box<PdRequest>),
+    Store(StoreId, Box<Asked>),
+    Sleep(u64),
+}
+
+/// What came of a wish.
+enum Heard {
+    Told(PdReply),
+    Answer(Box<Response>),
+    /// Nobody has answered, or time has passed.
+    Nothing,
+}
+
+/// What a client and the world leave for each other.
+struct Post {
+    rng: SmallRng,
+    now: u64,
+    wishes: Vec<(u64, Wish)>,
+    waits: BTreeSet<u64>,
+    heard: BTreeMap<u64, Heard>,
+    next: u64,
+    /// It begins no further transaction.
+    stopped: bool,
+    history: Vec<Transaction>,
+    committed: u64,
+    /// Transactions that gave up since they waited for each other.
+    deadlocks: u64,
+    /// A sum that was wrong.
+    broken: Option<String>,
+}
+
+/// See the module.
+pub(crate) struct Transactor {
+    number: u64,
+    placement: NodeId,
+    /// The last call that went there.
+    asked_placement: u64,
+    post: Rc<RefCell<Post>>,
+    /// Requests that arrive late, or once more, when their time has come.
+    late: BTreeMap<u64, (NodeId, Body)>,
+    task: Option<Pin<Box<dyn Future<Output = ()>>>>,
+}
+
+/// The client's side of it.
+#[derive(Clone)]
+struct World(Rc<RefCell<Post>>);
+
+impl World {
+    async fn wish(&self, wish: Wish) -> Heard {
+        let number = {
+            let mut post = self.0.borrow_mut();
+            post.next += 1;
+            let number = post.next;
+            post.wishes.push((number, wish));
+            post.waits.insert(number);
+            number
+        };
+        std::future::poll_fn(|_| match self.0.borrow_mut().heard.remove(&number) {
+            Some(heard) => Poll::Ready(heard),
+            None => Poll::Pending,
+        })
+        .await
+    }
+
+    async fn sleep(&self, ms: u64) {
+        self.wish(Wish::Sleep(ms * MS)).await;
+    }
+
+    /// A timestamp of placement, however long it takes.
+    async fn timestamp(&self) -> u64 {
+        loop {
+            match self.wish(Wish::Placement(PdRequest::Timestamp.into())).await {
+                Heard::Told(PdReply::Timestamp(timestamp)) => return timestamp,
+                Heard::Told(_) | Heard::Answer(_) | Heard::Nothing => self.sleep(20).await,
+            }
+        }
+    }
+
+    fn now(&self) -> u64 {
+        self.0.borrow().now
+    }
+
+    fn below(&self, end: u64) -> u64 {
+        within(&mut self.0.borrow_mut().rng, (0, end - 1))
+    }
+
+    fn once_in(&self, times: u32) -> bool {
+        happens(&mut self.0.borrow_mut().rng, 1.0 / f64::from(times))
+    }
+}
+
+impl Transactor {
+    pub(crate) fn new(number: u64, seed: u64, settings: &SimSettings) -> Self {
+        let post = Post {
+            rng: stream(seed, &format!("transactor {number}")),
+            now: 0,
+            wishes: Vec::new(),
+            waits: BTreeSet::new(),
+            heard: BTreeMap::new(),
+            next: 0,
+            stopped: false,
+            history: Vec::new(),
+            committed: 0,
+            deadlocks: 0,
+            broken: None,
+        };
+        let post = Rc::new(RefCell::new(post));
+        let client = Client::new(number, settings.accounts, World(Rc::clone(&post)));
+        let run = || -> Pin<Box<dyn Future<Output = ()>>> { Box::pin(client.run()) };
+        let task = (number <= settings.transactors).then(run);
+        Self {
+            number,
+            placement: NodeId(MEMBERS + 1),
+            asked_placement: 0,
+            post,
+            task,
+            late: BTreeMap::new(),
+        }
+    }
+
+    fn node(&self) -> NodeId {
+        NodeId(TRANSACTORS + self.number)
+    }
+
+    /// It ends with the transaction that it is at.
+    pub(crate) fn stop(&self) {
+        self.post.borrow_mut().stopped = true;
+    }
+
+    pub(crate) fn is_idle(&self) -> bool {
+        self.task.is_none()
+    }
+
+    pub(crate) fn committed(&self) -> u64 {
+        self.post.borrow().committed
+    }
+
+    pub(crate) fn deadlocks(&self) -> u64 {
+        self.post.borrow().deadlocks
+    }
+
+    pub(crate) fn history(&self) -> Vec<Transaction> {
+        std::mem::take(&mut self.post.borrow_mut().history)
+    }
+
+    /// Looks at all accounts once more: whatever others have left there is finished.
+    pub(crate) fn sweep(&mut self, accounts: u64, cx: &mut Cx) {
+        let client = Client::new(self.number, accounts, World(Rc::clone(&self.post)));
+        self.task = Some(Box::pin(client.sweep()));
+        self.go_on(cx);
+    }
+
+    /// Brings transactions to their end, unless it is at others.
+    pub(crate) fn end_transactions(&mut self, locks: Vec<LockInfo>, cx: &mut Cx) {
+        if self.task.is_none() {
+            let client = Client::new(self.number, 0, World(Rc::clone(&self.post)));
+            self.task = Some(Box::pin(client.end_all(locks)));
+            self.go_on(cx);
+        }
+    }
+
+    /// Goes on as far as it gets.
+    pub(crate) fn go_on(&mut self, cx: &mut Cx) {
+        self.post.borrow_mut().now = cx.now();
+        if let Some(task) = &mut self.task
+            && task.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_ready()
+        {
+            self.task = None;
+        }
+        if let Some(words) = self.post.borrow_mut().broken.take() {
+            cx.checks.fail(|| words);
+        }
+        let wishes = std::mem::take(&mut self.post.borrow_mut().wishes);
+        for (call, wish) in wishes {
+            let (to, body, patience) = match wish {
+                Wish::Placement(ask) => {
+                    self.asked_placement = call;
+                    (self.placement, Body::Ask { call, ask }, PATIENCE)
+                }
+                Wish::Store(store, mut asked) => {
+                    careless::ask(&mut asked, cx);
+                    if self.hold_back(store, call, &asked, cx) {
+                        cx.after(PATIENCE, SimEvent::Transactor { client: self.number, call });
+                        continue;
+                    }
+                    (store.into(), Body::Asked { call, asked }, PATIENCE)
+                }
+                Wish::Sleep(time) => {
+                    cx.after(time, SimEvent::Transactor { client: self.number, call });
+                    continue;
+                }
+            };
+            cx.send(self.node(), to, LinkLane::Services, body);
+            cx.after(patience, SimEvent::Transactor { client: self.number, call });
+        }
+    }
+
+    /// Now and then a copy of a request arrives much later: after its transaction has committed, was
+    /// rolled back, or is collected. True where only the copy does.
+    fn hold_back(&mut self, store: StoreId, call: u64, asked: &Asked, cx: &mut Cx) -> bool {
+        let world = World(Rc::clone(&self.post));
+        if !cx.net.bad || !world.once_in(5) {
+            return false;
+        }
+        let latest_ms = if world.once_in(3) { 5_000 } else { 600 };
+        let copy = u64::MAX - call;
+        self.late
+            .insert(copy, (store.into(), Body::Asked { call, asked: Box::new(asked.clone()) }));
+        cx.after(
+            world.below(latest_ms) * MS,
+            SimEvent::Transactor { client: self.number, call: copy },
+        );
+        matches!(asked, Asked::Prewrite(_) | Asked::Commit(_)) && world.once_in(3)
+    }
+
+    fn hear(&mut self, call: u64, heard: Heard, cx: &mut Cx) {
+        let waits = self.post.borrow_mut().waits.remove(&call);
+        if waits {
+            self.post.borrow_mut().heard.insert(call, heard);
+            self.go_on(cx);
+        }
+    }
+
+    /// Time has passed; whoever was asked may have answered.
+    pub(crate) fn wake(&mut self, call: u64, cx: &mut Cx) {
+        if call == 0 {
+            return self.go_on(cx);
+        }
+        if let Some((to, body)) = self.late.remove(&call) {
+            if !self.post.borrow().stopped {
+                cx.send(self.node(), to, LinkLane::Services, body);
+            }
+            return;
+        }
+        // A pause or a silent store says nothing of placement.
+        if self.asked_placement == call && self.post.borrow().waits.contains(&call) {
+            self.placement = cx.next_member(self.placement);
+        }
+        self.hear(call, Heard::Nothing, cx);
+    }
+
+    pub(crate) fn told(&mut self, call: u64, told: PdReply, cx: &mut Cx) {
+        if let PdReply::NotLeader(hint) = &told {
+            self.placement = hint.unwrap_or_else(|| cx.next_member(self.placement));
+        }
+        self.hear(call, Heard::Told(told), cx);
+    }
+
+    /// `None`: nobody listens there.
+    pub(crate) fn answered(&mut self, call: u64, answer: Option<Box<Response>>, cx: &mut Cx) {
+        self.hear(call, answer.map_or(Heard::Nothing, Heard::Answer), cx);
+    }
+}

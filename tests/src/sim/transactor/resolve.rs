@@ -1,0 +1,162 @@
+//! Whoever meets a lock finds out what became of its transaction, and finishes it where its client is gone.
+
+use bytes::Bytes;
+use quorate_proto::wire::kvrpcpb::{
+    Action, CheckSecondaryLocksRequest, CheckTxnStatusRequest, CleanupRequest, LockInfo, Op,
+    ResolveLockRequest,
+};
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
+
+use super::client::Client;
+use super::routes::Open;
+
+/// What became of a transaction.
+enum Fate {
+    /// At that timestamp, or rolled back (0).
+    Ended(u64),
+    /// Its client is still at it.
+    Alive,
+    /// The same, and it commits later than the caller reads.
+    Pushed,
+}
+
+impl Client {
+    /// Makes way, or waits a little. What fails is tried again by whoever meets the lock again.
+    pub(super) async fn resolve(&self, lock: &LockInfo) {
+        self.pass(lock, 0).await;
+    }
+
+    /// The same for a read at that timestamp. Returns the transaction if its locks may be ignored.
+    pub(super) async fn pass(&self, lock: &LockInfo, reader: u64) -> Option<u64> {
+        let now = self.world.timestamp().await;
+        self.resolve_at(lock, reader, now).await
+    }
+
+    /// Brings transactions to their end, however long they want to live.
+    pub(super) async fn end_all(self, locks: Vec<LockInfo>) {
+        for lock in &locks {
+            self.resolve_at(lock, 0, u64::MAX).await;
+        }
+    }
+
+    async fn resolve_at(&self, lock: &LockInfo, reader: u64, now: u64) -> Option<u64> {
+        match self.fate(lock, reader, now).await {
+            Ok(Fate::Pushed) => return Some(lock.lock_version),
+            Ok(Fate::Ended(commit_version)) => {
+                let start_version = lock.lock_version;
+                // All that the region has, or this key alone.
+                let keys = if self.world.once_in(2) { vec![lock.key.clone()] } else { Vec::new() };
+                let asked = self.routes.call(&self.world, &lock.key, |_, context| {
+                    Asked::ResolveLock(Box::new(ResolveLockRequest {
+                        context: Some(context),
+                        start_version,
+                        commit_version,
+                        keys: keys.clone(),
+                        ..ResolveLockRequest::default()
+                    }))
+                });
+                if let Ok(Response::ResolveLock(answer)) = asked.await
+                    && let Some(error) = answer.error
+                {
+                    self.fail(format!("{start_version} is not resolved: {error:?}"));
+                }
+            }
+            Ok(Fate::Alive) | Err(Open) => self.world.sleep(20).await,
+        }
+        None
+    }
+
+    /// As SurrealDB's client does it: whoever is silent for too long is rolled back.
+    async fn clean_up(&self, lock: &LockInfo) -> Result<Fate, Open> {
+        let asked = self.routes.call(&self.world, &lock.primary_lock, |_, context| {
+            Asked::Cleanup(Box::new(CleanupRequest {
+                context: Some(context),
+                key: lock.primary_lock.clone(),
+                start_version: lock.lock_version,
+                current_ts: 0,
+            }))
+        });
+        let Response::Cleanup(answer) = asked.await? else { return Err(Open) };
+        match answer.error {
+            None => Ok(Fate::Ended(answer.commit_version)),
+            Some(error) if error.locked.is_some() => Ok(Fate::Alive),
+            Some(error) => {
+                self.fail(format!("{} is not cleaned up: {error:?}", lock.lock_version));
+                Err(Open)
+            }
+        }
+    }
+
+    async fn fate(
+        &self,
+        lock: &LockInfo,
+        caller_start_ts: u64,
+        current_ts: u64,
+    ) -> Result<Fate, Open> {
+        let mut force_sync_commit = false;
+        let is_old = (current_ts >> 18).saturating_sub(lock.lock_version >> 18) > lock.lock_ttl;
+        let is_last = current_ts == u64::MAX;
+        if is_old && !is_last && self.world.once_in(4) {
+            return self.clean_up(lock).await;
+        }
+        // Some clients leave it to the stores to find out more.
+        let asks_all = is_last || self.world.once_in(2);
+        loop {
+            let asked = self.routes.call(&self.world, &lock.primary_lock, |_, context| {
+                Asked::CheckTxnStatus(Box::new(CheckTxnStatusRequest {
+                    context: Some(context),
+                    primary_key: lock.primary_lock.clone(),
+                    lock_ts: lock.lock_version,
+                    caller_start_ts,
+                    current_ts,
+                    rollback_if_not_exist: is_old && asks_all,
+                    force_sync_commit,
+                    resolving_pessimistic_lock: lock.lock_type() == Op::PessimisticLock,
+                    ..CheckTxnStatusRequest::default()
+                }))
+            });
+            let Response::CheckTxnStatus(status) = asked.await? else { return Err(Open) };
+            if let Some(error) = status.error {
+                self.fail(format!("the status of {} is not known: {error:?}", lock.lock_version));
+                return Err(Open);
+            }
+            if status.action() == Action::MinCommitTsPushed {
+                return Ok(Fate::Pushed);
+            }
+            let Some(primary) = status.lock_info else {
+                return Ok(Fate::Ended(status.commit_version));
+            };
+            let age_ms = (current_ts >> 18).saturating_sub(lock.lock_version >> 18);
+            let is_young = age_ms <= primary.lock_ttl;
+            if !primary.use_async_commit || force_sync_commit || is_young || !asks_all {
+                return Ok(Fate::Alive);
+            }
+            match self.secondaries(&primary).await? {
+                Some(commit_ts) => return Ok(Fate::Ended(commit_ts)),
+                // It takes two phases after all.
+                None => force_sync_commit = true,
+            }
+        }
+    }
+
+    /// When a transaction that commits with its locks has committed; 0: never. `None`: not all of its locks
+    /// say so.
+    async fn secondaries(&self, primary: &LockInfo) -> Result<Option<u64>, Open> {
+        let (mut commit_ts, mut all_async) = (primary.min_commit_ts, true);
+        for key in &primary.secondaries {
+            let asked = self.routes.call(&self.world, key, |_, context| {
+                Asked::CheckSecondaryLocks(Box::new(CheckSecondaryLocksRequest {
+                    context: Some(context),
+                    keys: vec![Bytes::clone(key)],
+                    start_version: primary.lock_version,
+                }))
+            });
+            let Response::CheckSecondaryLocks(answer) = asked.await? else { return Err(Open) };
+            let Some(lock) = answer.locks.first() else { return Ok(Some(answer.commit_ts)) };
+            all_async &= lock.use_async_commit;
+            commit_ts = commit_ts.max(lock.min_commit_ts);
+        }
+        Ok(all_async.then_some(commit_ts))
+    }
+}

@@ -1,0 +1,133 @@
+//! From a key to whoever leads its region.
+
+use std::cell::RefCell;
+
+use quorate_proto::wire::errorpb;
+use quorate_proto::wire::kvrpcpb::TxnContext;
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_proto::{Peer, Region, memcomparable};
+
+use super::{Heard, Wish, World};
+use crate::sim::agenda::MS;
+use crate::sim::messages::{PdReply, PdRequest};
+
+/// How long a request is repeated.
+const PATIENCE: u64 = 5_000 * MS;
+
+/// A region and its leader, as the client knows them.
+#[derive(Clone)]
+pub(super) struct Route {
+    pub(super) region: Region,
+    leader: Option<Peer>,
+}
+
+impl Route {
+    pub(super) fn has(&self, plain: &[u8]) -> bool {
+        self.region.range.contains(&memcomparable::encode(plain))
+    }
+
+    /// The first plain key behind it; empty: there is none.
+    pub(super) fn end(&self) -> Vec<u8> {
+        let end = memcomparable::up(&self.region.range.end);
+        if end.is_empty() { end } else { memcomparable::decode(&end).expect("a rounded border") }
+    }
+}
+
+/// Nobody can say whether the request was carried out.
+#[derive(Debug)]
+pub(super) struct Open;
+
+/// The regions that a client knows.
+#[derive(Default)]
+pub(super) struct Routes(RefCell<Vec<Route>>);
+
+impl Routes {
+    pub(super) async fn find(&self, world: &World, plain: &[u8]) -> Route {
+        loop {
+            let known = self.0.borrow().iter().find(|route| route.has(plain)).cloned();
+            if let Some(route) = known {
+                return route;
+            }
+            let ask = PdRequest::Region(memcomparable::encode(plain).into());
+            match world.wish(Wish::Placement(ask.into())).await {
+                Heard::Told(PdReply::Region(Some((region, leader)))) => {
+                    self.forget(&region);
+                    self.0.borrow_mut().push(Route { region, leader });
+                }
+                Heard::Told(_) | Heard::Answer(_) | Heard::Nothing => world.sleep(20).await,
+            }
+        }
+    }
+
+    fn forget(&self, region: &Region) {
+        self.0.borrow_mut().retain(|known| !known.region.range.overlaps(&region.range));
+    }
+
+    /// Asks whoever leads the region of a key, until there is an answer that is no region error. `make`
+    /// gets the route, and whether the request was sent before.
+    pub(super) async fn call(
+        &self,
+        world: &World,
+        plain: &[u8],
+        make: impl Fn(&Route, TxnContext) -> Asked,
+    ) -> Result<Response, Open> {
+        let (until, mut is_retry_request) = (world.now() + PATIENCE, false);
+        while world.now() < until {
+            let route = self.find(world, plain).await;
+            let peers = &route.region.peers;
+            let some = peers[world.below(peers.len() as u64) as usize];
+            let peer = route.leader.unwrap_or(some);
+            let context = TxnContext {
+                region_id: route.region.id.0,
+                region_epoch: Some(route.region.epoch.into()),
+                peer: Some(peer.into()),
+                is_retry_request,
+                ..TxnContext::default()
+            };
+            let asked = make(&route, context);
+            let heard = world.wish(Wish::Store(peer.store, Box::new(asked))).await;
+            is_retry_request = true;
+            let Heard::Answer(mut answer) = heard else {
+                self.forget(&route.region);
+                world.sleep(10).await;
+                continue;
+            };
+            match region_error(&mut answer) {
+                None => return Ok(*answer),
+                // Its keys lie in two regions by now: the client dies of it.
+                Some(error) if error.key_not_in_region.is_some() => return Err(Open),
+                Some(error) => self.learn(&route, &error),
+            }
+            world.sleep(10).await;
+        }
+        Err(Open)
+    }
+
+    fn learn(&self, route: &Route, error: &errorpb::Error) {
+        self.forget(&route.region);
+        let leader = error.not_leader.as_ref().and_then(|told| told.leader);
+        if let Some(leader) = leader.and_then(|leader| Peer::try_from(leader).ok()) {
+            let region = route.region.clone();
+            self.0.borrow_mut().push(Route { region, leader: Some(leader) });
+        }
+    }
+}
+
+fn region_error(answer: &mut Response) -> Option<Box<errorpb::Error>> {
+    match answer {
+        Response::Get(answer) => answer.region_error.take(),
+        Response::Scan(answer) => answer.region_error.take(),
+        Response::Prewrite(answer) => answer.region_error.take(),
+        Response::Commit(answer) => answer.region_error.take(),
+        Response::BatchRollback(answer) => answer.region_error.take(),
+        Response::CheckTxnStatus(answer) => answer.region_error.take(),
+        Response::CheckSecondaryLocks(answer) => answer.region_error.take(),
+        Response::ResolveLock(answer) => answer.region_error.take(),
+        Response::Cleanup(answer) => answer.region_error.take(),
+        Response::PessimisticLock(answer) => answer.region_error.take(),
+        Response::PessimisticRollback(answer) => answer.region_error.take(),
+        Response::TxnHeartBeat(answer) => answer.region_error.take(),
+        other => panic!("no such client asks for {other:?}"),
+    }
+}

@@ -1,0 +1,51 @@
+//! The end of all transactions, and whether they are what snapshot isolation allows.
+
+use super::World;
+use crate::sim::agenda::MS;
+use crate::sim::transactor::Transactor;
+use crate::snapshot_isolation::{Transaction, check, settle};
+
+impl World {
+    /// Stores have found locks of transactions whose time is over.
+    pub(super) fn end_old_transactions(&mut self) {
+        let locks = std::mem::take(&mut self.cx.leftovers);
+        if let Some(janitor) = self.transactors.last_mut() {
+            janitor.end_transactions(locks, &mut self.cx);
+        }
+    }
+
+    /// Everybody ends what he is at; then one looks at all accounts, and finishes what the dead have left.
+    pub(super) fn end_transactions(&mut self) {
+        let newest = self.cx.checks.versions.iter().map(|version| version.commit_ts).max();
+        if let Some(newest) = newest.filter(|_| self.cx.settings.retention_ms > 0) {
+            // Placement's clock may have to catch up with one that was ahead.
+            let is_collected = |world: &World| world.cx.checks.promises.collected_up_to >= newest;
+            self.until(120_000 * MS, "the collection of what was written in trouble", is_collected);
+        }
+        self.transactors.iter().for_each(Transactor::stop);
+        // No further versions become old, or regions would never sleep.
+        self.cx.settings.retention_ms = 0;
+        let is_idle = |world: &World| world.transactors.iter().all(Transactor::is_idle);
+        if !self.until(60_000 * MS, "the end of all transactions", is_idle) {
+            return;
+        }
+        if let Some(first) = self.transactors.first_mut() {
+            first.sweep(self.cx.settings.accounts, &mut self.cx);
+            self.until(60_000 * MS, "a last look at all accounts", is_idle);
+        }
+    }
+
+    pub(super) fn check_transactions(&mut self) {
+        let mut history: Vec<Transaction> =
+            self.transactors.iter().flat_map(Transactor::history).collect();
+        if history.is_empty() {
+            return;
+        }
+        let versions = &self.cx.checks.versions;
+        let checked = settle(&mut history, versions).and_then(|()| check(&history));
+        if let Err(violations) = checked {
+            let words: Vec<String> = violations.iter().take(5).map(ToString::to_string).collect();
+            self.cx.checks.fail(|| words.join("; "));
+        }
+    }
+}

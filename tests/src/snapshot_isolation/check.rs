@@ -1,0 +1,179 @@
+//! The comparison with what must have been.
+
+use std::collections::BTreeMap;
+
+use super::{Key, Outcome, Step, Transaction, Value, Violation, ViolationKind, show, show_value};
+
+/// What was committed to one key.
+struct Commit<'a> {
+    by: usize,
+    /// See [`Step::Write`].
+    since: u64,
+    value: &'a Value,
+}
+
+/// Per key, by commit timestamp.
+type Commits<'a> = BTreeMap<&'a Key, BTreeMap<u64, Commit<'a>>>;
+
+/// Compares a history with what snapshot isolation allows. See the module above.
+///
+/// # Errors
+/// Everything that is wrong.
+///
+/// # Panics
+/// A transaction whose outcome is unknown: [`settle`] the history first.
+///
+/// [`settle`]: super::settle
+pub fn check(transactions: &[Transaction]) -> Result<(), Vec<Violation>> {
+    let mut wrong = Vec::new();
+    let commits = sort(transactions, &mut wrong);
+    for (key, commits) in &commits {
+        check_writers(transactions, key, commits, &mut wrong);
+    }
+    for transaction in transactions {
+        check_reads(transactions, transaction, &commits, &mut wrong);
+    }
+    check_real_time(transactions, &mut wrong);
+    if wrong.is_empty() { Ok(()) } else { Err(wrong) }
+}
+
+fn sort<'a>(transactions: &'a [Transaction], wrong: &mut Vec<Violation>) -> Commits<'a> {
+    let mut commits = Commits::new();
+    for (by, transaction) in transactions.iter().enumerate() {
+        let commit_ts = match transaction.outcome {
+            Outcome::Committed(commit_ts) => commit_ts,
+            Outcome::Aborted => continue,
+            Outcome::Unknown => panic!("{}: settle the history first", transaction.name),
+        };
+        let mut writes = false;
+        for step in &transaction.steps {
+            let Step::Write { key, since, value } = step else { continue };
+            writes = true;
+            let commit = Commit { by, since: *since, value };
+            let before = commits.entry(key).or_default().insert(commit_ts, commit);
+            if let Some(other) = before.filter(|other| other.by != by) {
+                let (name, other) = (&transaction.name, &transactions[other.by].name);
+                let explanation =
+                    format!("{other} and {name} both wrote {} at {commit_ts}", show(key));
+                wrong.push(Violation { kind: ViolationKind::LostUpdate, explanation });
+            }
+        }
+        if writes && commit_ts <= transaction.start_ts {
+            let Transaction { name, start_ts, .. } = transaction;
+            let explanation = format!("{name} began at {start_ts} and committed at {commit_ts}");
+            wrong.push(Violation { kind: ViolationKind::CommittedTooEarly, explanation });
+        }
+    }
+    commits
+}
+
+/// Each writer of a key has seen the one before.
+fn check_writers(
+    transactions: &[Transaction],
+    key: &Key,
+    commits: &BTreeMap<u64, Commit<'_>>,
+    wrong: &mut Vec<Violation>,
+) {
+    let later = commits.iter().skip(1);
+    for ((before_ts, before), (commit_ts, commit)) in commits.iter().zip(later) {
+        if *before_ts > commit.since {
+            let (name, other) = (&transactions[commit.by].name, &transactions[before.by].name);
+            let explanation = format!(
+                "{name} wrote {} at {commit_ts} as it was at {}, and {other} had written it at \
+                 {before_ts}",
+                show(key),
+                commit.since
+            );
+            wrong.push(Violation { kind: ViolationKind::LostUpdate, explanation });
+        }
+    }
+}
+
+fn check_reads(
+    transactions: &[Transaction],
+    transaction: &Transaction,
+    commits: &Commits<'_>,
+    wrong: &mut Vec<Violation>,
+) {
+    let mut own: BTreeMap<&Key, &Value> = BTreeMap::new();
+    for step in &transaction.steps {
+        let (key, at, value) = match step {
+            Step::Read { key, at, value } => (key, *at, value),
+            Step::Write { key, value, .. } => {
+                own.insert(key, value);
+                continue;
+            }
+        };
+        let newest = |at: u64| commits.get(key)?.range(..=at).next_back();
+        let expected: &Value = match own.get(key) {
+            Some(own) => own,
+            None if at == u64::MAX => {
+                match read_newest(transactions, transaction, commits.get(key), value) {
+                    Ok(()) => continue,
+                    Err(expected) => expected,
+                }
+            }
+            None => newest(at).map_or(&None, |(_, commit)| commit.value),
+        };
+        if expected != value {
+            let (name, key) = (&transaction.name, show(key));
+            let (value, expected) = (show_value(value), show_value(expected));
+            let explanation = format!("{name} read {value} in {key} at {at}, where {expected} was");
+            wrong.push(Violation { kind: ViolationKind::WrongRead, explanation });
+        }
+    }
+}
+
+/// A read of the newest may see any commit that was not acknowledged yet when it began, or the last one
+/// that was; but none that began after its end. Returns what it should have seen at least.
+fn read_newest<'a>(
+    transactions: &[Transaction],
+    reader: &Transaction,
+    commits: Option<&BTreeMap<u64, Commit<'a>>>,
+    value: &Value,
+) -> Result<(), &'a Value> {
+    let acknowledged = |by: usize| transactions[by].ended.is_some_and(|ended| ended < reader.began);
+    let too_late = |by: usize| reader.ended.is_some_and(|ended| transactions[by].began > ended);
+    for commit in commits.into_iter().flat_map(|commits| commits.values().rev()) {
+        if commit.value == value && !too_late(commit.by) {
+            return Ok(());
+        }
+        if acknowledged(commit.by) {
+            return Err(commit.value);
+        }
+    }
+    if value.is_none() { Ok(()) } else { Err(&None) }
+}
+
+/// Whoever begins sees what was acknowledged before.
+fn check_real_time(transactions: &[Transaction], wrong: &mut Vec<Violation>) {
+    let mut begun: Vec<&Transaction> = transactions.iter().collect();
+    begun.sort_by_key(|transaction| transaction.began);
+    let writes = |step: &Step| matches!(step, Step::Write { .. });
+    let ended = |transaction: &Transaction| match (transaction.outcome, transaction.ended) {
+        (Outcome::Committed(commit_ts), Some(ended)) => {
+            transaction.steps.iter().any(writes).then_some((ended, commit_ts))
+        }
+        (Outcome::Committed(_) | Outcome::Aborted | Outcome::Unknown, _) => None,
+    };
+    let mut committed: Vec<_> = transactions
+        .iter()
+        .filter_map(|transaction| ended(transaction).map(|(at, ts)| (at, ts, &transaction.name)))
+        .collect();
+    committed.sort();
+    let (mut committed, mut highest) = (committed.into_iter().peekable(), None);
+    for transaction in begun {
+        while let Some((_, ts, name)) =
+            committed.next_if(|(ended, _, _)| *ended < transaction.began)
+        {
+            highest = highest.max(Some((ts, name)));
+        }
+        let Transaction { name, start_ts, .. } = transaction;
+        if let Some((commit_ts, other)) = highest.filter(|(commit_ts, _)| commit_ts > start_ts) {
+            let explanation = format!(
+                "{name} began after {other} had committed at {commit_ts}, and reads at {start_ts}"
+            );
+            wrong.push(Violation { kind: ViolationKind::OutOfRealTime, explanation });
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! What became of transactions whose clients never heard.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{Key, Outcome, Step, Transaction, Version, Violation, ViolationKind, show};
+
+/// Gives every transaction that is [`Outcome::Unknown`] the outcome that the versions show, and
+/// compares the others with them. `versions` are all that were ever there: where old ones are
+/// collected, look before.
+///
+/// # Errors
+/// What the versions say cannot be.
+pub fn settle(
+    transactions: &mut [Transaction],
+    versions: &BTreeSet<Version>,
+) -> Result<(), Vec<Violation>> {
+    let mut found: BTreeMap<(&Key, &Vec<u8>), BTreeSet<u64>> = BTreeMap::new();
+    for version in versions {
+        if let Some(value) = &version.value {
+            found.entry((&version.key, value)).or_default().insert(version.commit_ts);
+        }
+    }
+    let mut wrong = Vec::new();
+    for transaction in transactions {
+        if let Err(violation) = settle_one(transaction, &found) {
+            wrong.push(violation);
+        }
+    }
+    if wrong.is_empty() { Ok(()) } else { Err(wrong) }
+}
+
+fn settle_one(
+    transaction: &mut Transaction,
+    found: &BTreeMap<(&Key, &Vec<u8>), BTreeSet<u64>>,
+) -> Result<(), Violation> {
+    let name = &transaction.name;
+    let wrong = |kind, explanation| Err(Violation { kind, explanation });
+    // The last value of a key counts.
+    let mut puts = BTreeMap::new();
+    for step in &transaction.steps {
+        if let Step::Write { key, value, .. } = step {
+            puts.insert(key, value);
+        }
+    }
+    let mut seen: BTreeMap<Option<u64>, &Key> = BTreeMap::new();
+    for (key, value) in puts {
+        let Some(value) = value else { continue };
+        match found.get(&(key, value)) {
+            None => drop(seen.insert(None, key)),
+            Some(times) => seen.extend(times.iter().map(|ts| (Some(*ts), key))),
+        }
+    }
+    let mut kinds = seen.iter();
+    let first = kinds.next();
+    if let (Some((one, here)), Some((other, there))) = (first, kinds.next()) {
+        let at = |ts: &Option<u64>| ts.map_or("never".to_owned(), |ts| format!("at {ts}"));
+        let (here, there) = (show(here), show(there));
+        let words = format!("{name} wrote {here} {}, and {there} {}", at(one), at(other));
+        return wrong(ViolationKind::Torn, words);
+    }
+    match (transaction.outcome, first.map(|(ts, _)| *ts)) {
+        (Outcome::Unknown, Some(Some(commit_ts))) => {
+            transaction.outcome = Outcome::Committed(commit_ts);
+        }
+        (Outcome::Unknown, Some(None)) => transaction.outcome = Outcome::Aborted,
+        (Outcome::Unknown, None) => {
+            return wrong(ViolationKind::Undecidable, format!("{name} put no value"));
+        }
+        (Outcome::Committed(told), Some(found)) if found != Some(told) => {
+            let found = found.map_or("it is not there".to_owned(), |ts| format!("it is, at {ts}"));
+            let words = format!("{name} was told that it committed at {told}, and {found}");
+            return wrong(ViolationKind::Torn, words);
+        }
+        (Outcome::Aborted, Some(Some(ts))) => {
+            let words = format!("{name} was told that it failed, and it is there at {ts}");
+            return wrong(ViolationKind::Undead, words);
+        }
+        (Outcome::Committed(_) | Outcome::Aborted, _) => {}
+    }
+    Ok(())
+}

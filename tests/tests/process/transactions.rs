@@ -1,0 +1,100 @@
+//! Transactions on real processes: by TiKV's own client for Rust, which is unmodified, and by the SDK.
+
+#[path = "transactions/bank.rs"]
+mod bank;
+#[path = "transactions/checked.rs"]
+mod checked;
+#[path = "transactions/dead.rs"]
+mod dead;
+#[path = "transactions/edges.rs"]
+mod edges;
+
+use bytes::Bytes;
+use quorate_proto::memcomparable;
+use quorate_tests::process::{Cluster, ClusterShape, eventually};
+use tikv_client::{KvPair, TransactionClient};
+
+use super::RECOVERY;
+
+/// So many keys that begin with `account`, in three regions at first.
+const ACCOUNTS: u32 = 12;
+
+fn account(number: u32) -> Vec<u8> {
+    format!("account{number:02}").into_bytes()
+}
+
+/// Where a region may begin so that transactional clients and all others know the same border.
+fn border(key: &[u8]) -> Bytes {
+    memcomparable::encode(key).into()
+}
+
+/// Three regions with keys of such clients in each.
+async fn start() -> (Cluster, TransactionClient) {
+    let cluster = Cluster::start(ClusterShape::default()).await;
+    let borders = [4, 8].map(|number| border(&account(number)));
+    cluster.split(&cluster.placement().await, borders.to_vec()).await;
+    let client = TransactionClient::new(cluster.placement_addresses()).await.unwrap();
+    (cluster, client)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_transactional_client_of_tikv_reads_writes_and_meets_others() {
+    let (cluster, client) = start().await;
+    let mut first = client.begin_optimistic().await.unwrap();
+    for number in 0..ACCOUNTS {
+        first.put(account(number), number.to_string()).await.unwrap();
+    }
+    first.put("long".to_owned(), vec![b'x'; 100_000]).await.unwrap();
+    first.commit().await.unwrap();
+
+    let mut old = client.begin_optimistic().await.unwrap();
+    let mut new = client.begin_optimistic().await.unwrap();
+    assert_eq!(old.get(account(1)).await.unwrap().unwrap(), b"1");
+    new.put(account(1), "new").await.unwrap();
+    new.delete(account(2)).await.unwrap();
+    new.commit().await.unwrap();
+    assert_eq!(old.get(account(2)).await.unwrap().unwrap(), b"2", "a snapshot does not move");
+    old.put(account(1), "lost").await.unwrap();
+    let conflict = old.commit().await.unwrap_err();
+    assert!(format!("{conflict:?}").contains("conflict"), "{conflict:?}");
+    old.rollback().await.unwrap();
+
+    let mut reader = client.begin_optimistic().await.unwrap();
+    assert_eq!(reader.get("long".to_owned()).await.unwrap().unwrap().len(), 100_000);
+    let rows: Vec<KvPair> =
+        reader.scan(account(0)..account(ACCOUNTS), 100).await.unwrap().collect();
+    assert_eq!(rows.len(), ACCOUNTS as usize - 1, "over all regions, without the deleted one");
+    assert_eq!(rows[1].value(), b"new");
+    let backwards = reader.scan_keys_reverse(account(0)..account(ACCOUNTS), 3).await.unwrap();
+    assert_eq!(Vec::<u8>::from(backwards.last().unwrap()), account(9));
+    let some = reader.batch_get([account(0), account(2), account(9)]).await.unwrap();
+    assert_eq!(some.count(), 2);
+    reader.commit().await.unwrap();
+
+    let mut careful = client.begin_pessimistic().await.unwrap();
+    assert_eq!(careful.get_for_update(account(3)).await.unwrap().unwrap(), b"3");
+    careful.put(account(3), "locked").await.unwrap();
+    careful.commit().await.unwrap();
+    let mut last = client.begin_optimistic().await.unwrap();
+    assert_eq!(last.get(account(3)).await.unwrap().unwrap(), b"locked");
+    assert!(last.insert(account(3), "again").await.is_err() || last.commit().await.is_err());
+    last.rollback().await.unwrap();
+    who_waits_is_seen(&cluster, &client).await;
+}
+
+/// `quorate txn locks` names who waits for a key, and gets it next.
+async fn who_waits_is_seen(cluster: &Cluster, client: &TransactionClient) {
+    let mut holder = client.begin_pessimistic().await.unwrap();
+    holder.put(account(5), "held").await.unwrap();
+    let waiter = cluster.client().await.begin().await.unwrap();
+    let name = waiter.start().as_u64().to_string();
+    let waits = tokio::spawn(async move { waiter.get_for_update(account(5)).await });
+    eventually("the wait is seen", RECOVERY, || async {
+        let locks = cluster.quorate(&["txn", "locks", "-o", "plain"]).with_code(0).stdout;
+        let is_seen = |line: &str| line.starts_with("account05\t") && line.ends_with(&name);
+        if locks.lines().any(is_seen) { Ok(()) } else { Err(locks) }
+    })
+    .await;
+    holder.rollback().await.unwrap();
+    assert_eq!(waits.await.unwrap().unwrap().unwrap(), "5");
+}

@@ -1,0 +1,158 @@
+//! The SDK's transactions before the checker of snapshot isolation, while stores and placement's leader
+//! are killed and regions split and merge.
+//!
+//! Each reads some lists and appends its name to others, so every value is unique and tells its past.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Instant;
+
+use quorate_client::{Client, TxnResult};
+use quorate_tests::process::eventually;
+use quorate_tests::snapshot_isolation::{Outcome, Step, Transaction, Version, check, settle};
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+
+use super::{ACCOUNTS, RECOVERY, account, start};
+
+/// Of a list, so many bytes are kept: enough for values of their own records.
+const KEPT: usize = 1_200;
+
+struct Load {
+    client: Client,
+    origin: Instant,
+    stopped: AtomicBool,
+    committed: AtomicU64,
+}
+
+impl Load {
+    fn now(&self) -> u64 {
+        self.origin.elapsed().as_micros() as u64
+    }
+
+    async fn run(self: Arc<Self>, seed: u64) -> Vec<Transaction> {
+        let (mut rng, mut history) = (SmallRng::seed_from_u64(seed), Vec::new());
+        while !self.stopped.load(Ordering::Relaxed) {
+            let (name, began) = (format!("t{seed}.{}", history.len()), self.now());
+            let Ok(txn) = self.client.begin().await else { continue };
+            let mut steps = Vec::new();
+            let worked = work(&txn, &name, &mut rng, &mut steps).await;
+            let start_ts = txn.start().as_u64();
+            let outcome = match async {
+                worked?;
+                txn.commit().await
+            }
+            .await
+            {
+                Ok(at) => {
+                    self.committed.fetch_add(1, Ordering::Relaxed);
+                    Outcome::Committed(at.as_u64())
+                }
+                Err(error) if error.is_undetermined() => Outcome::Unknown,
+                Err(error) if error.is_retryable() => Outcome::Aborted,
+                Err(error) => panic!("{name}: {error}"),
+            };
+            let ended = (outcome != Outcome::Unknown).then(|| self.now());
+            history.push(Transaction { name, began, ended, start_ts, steps, outcome });
+        }
+        history
+    }
+
+    async fn goes_on(&self, what: &str) {
+        let wanted = self.committed.load(Ordering::Relaxed) + 100;
+        eventually(what, 3 * RECOVERY, || async {
+            let done = self.committed.load(Ordering::Relaxed);
+            if done >= wanted { Ok(()) } else { Err(format!("{done} of {wanted}")) }
+        })
+        .await;
+    }
+}
+
+async fn work(
+    txn: &quorate_client::Transaction,
+    name: &str,
+    rng: &mut SmallRng,
+    steps: &mut Vec<Step>,
+) -> TxnResult<()> {
+    let locks = rng.random_bool(0.3);
+    for _ in 0..rng.random_range(0..=3) {
+        let key = account(rng.random_range(0..ACCOUNTS));
+        let found = if locks {
+            txn.get_for_update(key.clone()).await?
+        } else {
+            txn.get(key.clone()).await?
+        };
+        let (at, list) = (txn.start().as_u64(), found.clone().unwrap_or_default());
+        let value = [&list[list.len().saturating_sub(KEPT)..], name.as_bytes()].join(&b' ');
+        txn.put(key.clone(), value.clone())?;
+        steps.push(Step::Read { key: key.clone(), at, value: found.map(Vec::from) });
+        steps.push(Step::Write { key, since: at, value: Some(value) });
+    }
+    if steps.is_empty() || rng.random_bool(0.2) {
+        let pairs = txn.scan(account(0), account(ACCOUNTS), 100).await?;
+        for key in (0..ACCOUNTS).map(account) {
+            let value = pairs.iter().find(|pair| pair.0 == key).map(|pair| pair.1.to_vec());
+            steps.push(Step::Read { key, at: txn.start().as_u64(), value });
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn histories_are_those_of_snapshot_isolation() {
+    let (mut cluster, _) = start().await;
+    let client = cluster.client().await;
+    let load = Arc::new(Load {
+        client: client.clone(),
+        origin: Instant::now(),
+        stopped: AtomicBool::new(false),
+        committed: AtomicU64::new(0),
+    });
+    let clients: Vec<_> = (0..4).map(|seed| tokio::spawn(Arc::clone(&load).run(seed))).collect();
+    load.goes_on("at first").await;
+    for store in 0..3 {
+        cluster.stores[store].kill();
+        load.goes_on("without a store").await;
+        cluster.stores[store].start();
+        cluster.healthy().await;
+    }
+    // A border that is no memcomparable key, among the accounts.
+    let border = super::border(&account(6)).slice(..10);
+    cluster.split(client.placement(), vec![border.clone()]).await;
+    load.goes_on("after a split").await;
+    let source = cluster.client().await.locate(border).await.unwrap().region.id;
+    eventually("a merge", RECOVERY, || async {
+        let asked = cluster.quorate(&["region", "merge", &source.to_string()]);
+        let is_there = cluster.covering_regions().await.iter().any(|info| info.region.id == source);
+        if is_there { Err(asked.stderr) } else { Ok(()) }
+    })
+    .await;
+    load.goes_on("after a merge").await;
+    let leader = cluster.placement_leader().await;
+    cluster.placements[leader].kill();
+    load.goes_on("with another leader of placement").await;
+
+    load.stopped.store(true, Ordering::Relaxed);
+    let mut history = Vec::new();
+    for one in clients {
+        history.extend(one.await.unwrap());
+    }
+    eventually("the end of all locks", RECOVERY, || async {
+        // Whoever meets them releases them.
+        let _ = client.begin().await.unwrap().scan("", "", 100).await;
+        let mut locks = client.txn_locks("", "", 100).await.unwrap();
+        locks.retain(|lock| lock.kind == "put");
+        if locks.is_empty() { Ok(()) } else { Err(format!("{locks:?}")) }
+    })
+    .await;
+    let mut versions = BTreeSet::new();
+    for key in (0..ACCOUNTS).map(account) {
+        for version in client.key_versions(key.clone(), usize::MAX).await.unwrap() {
+            let (commit_ts, value) = (version.committed.as_u64(), Some(version.value.to_vec()));
+            versions.insert(Version { key: key.clone(), commit_ts, value });
+        }
+    }
+    assert!(versions.len() > 300, "{}", versions.len());
+    assert_eq!(settle(&mut history, &versions).and_then(|()| check(&history)), Ok(()));
+}

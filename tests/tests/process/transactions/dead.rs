@@ -1,0 +1,128 @@
+//! Clients that die in the middle of a transaction: what they leave is finished or removed by whoever meets
+//! it, and what they had committed is there.
+//!
+//! Each is a process of its own, this program once more, with TiKV's client in it. That has points at which
+//! it can be told to fail; there the process ends.
+
+use std::process::Command;
+use std::time::Duration;
+
+use quorate_tests::process::eventually;
+use tikv_client::{CheckLevel, Error, TransactionClient, TransactionOptions};
+
+use super::{ACCOUNTS, account, start};
+
+/// How it dies, and where placement is.
+const DEATH: &str = "TEST_DEATH";
+/// Locks that were taken ahead of a commit live for twenty seconds, others for three.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// In which region each has its keys: one in each, so they are not in each other's way.
+const DEATHS: [&str; 4] = ["locked", "async", "committed", "pessimistic"];
+
+/// Keys of a death: in the first, the second and the last region.
+fn keys(death: &str) -> [Vec<u8>; 3] {
+    let number = DEATHS.iter().position(|known| *known == death).unwrap() as u32;
+    [number, number + 4, number + 8].map(account)
+}
+
+#[test]
+#[ignore = "not a test: a process that the next one starts, and that dies"]
+fn a_client_that_dies() {
+    let Ok(given) = std::env::var(DEATH) else { return };
+    let (death, placement) = given.split_once('@').unwrap();
+    // One thread: what the client leaves for later never happens.
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(async {
+        let client = TransactionClient::new(vec![placement]).await.unwrap();
+        let optimistic = TransactionOptions::new_optimistic;
+        let options = match death {
+            "async" => optimistic().use_async_commit(),
+            "pessimistic" => TransactionOptions::new_pessimistic(),
+            _ => optimistic(),
+        };
+        let options = options.drop_check(CheckLevel::None);
+        let mut txn = client.begin_with_options(options).await.unwrap();
+        for key in keys(death) {
+            txn.put(key, "after").await.unwrap();
+        }
+        match death {
+            "pessimistic" => {}
+            "committed" => drop(txn.commit().await.unwrap()),
+            _ => {
+                fail::cfg("after-prewrite", "return").unwrap();
+                txn.commit().await.unwrap_err();
+            }
+        }
+        std::process::exit(0);
+    });
+}
+
+async fn read(client: &TransactionClient, death: &str) -> Result<Vec<String>, Error> {
+    let options = TransactionOptions::new_optimistic().read_only();
+    let mut txn = client.begin_with_options(options).await?;
+    let mut values = Vec::new();
+    for key in keys(death) {
+        values.push(String::from_utf8(txn.get(key).await?.unwrap()).unwrap());
+    }
+    Ok(values)
+}
+
+async fn write(client: &TransactionClient, death: &str) -> Result<(), Error> {
+    let options = TransactionOptions::new_optimistic().drop_check(CheckLevel::None);
+    let mut txn = client.begin_with_options(options).await?;
+    for key in keys(death) {
+        txn.put(key, "new").await?;
+    }
+    txn.commit().await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_dead_clients_leave_is_finished() {
+    let (cluster, client) = start().await;
+    let mut first = client.begin_optimistic().await.unwrap();
+    for number in 0..ACCOUNTS {
+        first.put(account(number), "before").await.unwrap();
+    }
+    first.commit().await.unwrap();
+    let placement = &cluster.placement_addresses()[0];
+    for death in DEATHS {
+        let died = Command::new(std::env::current_exe().unwrap())
+            .args(["transactions::dead::a_client_that_dies", "--exact", "--ignored", "--nocapture"])
+            .env(DEATH, format!("{death}@{placement}"))
+            .output()
+            .unwrap();
+        assert!(died.status.success(), "{death}: {}", String::from_utf8_lossy(&died.stderr));
+    }
+    let left = cluster.quorate(&["txn", "locks", "-o", "plain"]).with_code(0).stdout;
+    let held = |death: &str| {
+        let names = keys(death).map(|key| String::from_utf8(key).unwrap());
+        names.iter().filter(|name| left.lines().any(|line| line.starts_with(name.as_str()))).count()
+    };
+    assert_eq!(DEATHS.map(held), [3, 3, 2, 3], "{left}");
+
+    // Locks taken ahead of a commit are in no reader's way.
+    for (death, value) in [
+        ("pessimistic", "before"),
+        ("committed", "after"),
+        ("async", "after"),
+        ("locked", "before"),
+    ] {
+        let what = format!("reads of what a client left: {death}");
+        let found = eventually(&what, PATIENCE, || async {
+            read(&client, death).await.map_err(|error| error.to_string())
+        });
+        assert_eq!(found.await, [value; 3], "{death}");
+    }
+    for death in DEATHS {
+        let what = format!("writes of what a client left: {death}");
+        eventually(&what, PATIENCE, || async {
+            write(&client, death).await.map_err(|error| error.to_string())
+        })
+        .await;
+        assert_eq!(read(&client, death).await.unwrap(), ["new"; 3], "{death}");
+    }
+    let shown = cluster.quorate(&["txn", "show", "account00", "-o", "plain"]).with_code(0).stdout;
+    let values: Vec<_> = shown.lines().filter_map(|line| line.rsplit('\t').next()).collect();
+    assert_eq!(values, ["new", "before"], "{shown}");
+}
