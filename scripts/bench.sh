@@ -2,8 +2,11 @@
 # This cluster against etcd: 3 stores (and 3 placement members) against 3 etcd nodes, on this
 # machine, from this session, on the same disk, driven by one load generator. Every write is synced
 # on a majority in both. Rounds are interleaved, and the system that is not measured is stopped.
-# Prints, for each cell, the ratio of the rates (quorate / etcd): minimum, median, maximum.
-#   --against P   instead of etcd a cluster of this other program, such as an older quorate
+# Prints, for each cell, the ratio of the rates (quorate / etcd): minimum, median, maximum. Then the same
+# for transactions of one key, with 64 clients: against raw reads and writes, and against etcd's. At last,
+# scans of keys that have old versions, before and after those are collected.
+#   --against P   instead of etcd a cluster of this other program, such as an older quorate (raw only)
+#   --parts L     list of those parts (default "raw transactions versions")
 #   --rounds N    rounds (default 3)
 #   --seconds N   length of each measured run (default 10)
 #   --quick       one round of 3 seconds
@@ -15,7 +18,7 @@ set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
 rounds=3 seconds=10 clients="1 64 256" workloads="put get" csv="" against="" other=etcd
-keys=100000 value_size=256 regions=100
+parts="raw transactions versions" keys=100000 value_size=256 regions=100
 while [ $# -gt 0 ]; do
     needs_value "$1" $#
     case "$1" in
@@ -25,16 +28,23 @@ while [ $# -gt 0 ]; do
     --clients) clients="$2"; shift 2 ;;
     --workloads) workloads="$2"; shift 2 ;;
     --csv) csv="$2"; shift 2 ;;
-    --against) against="$(realpath -- "$2")" other=other; shift 2 ;;
-    -h | --help) sed -n '2,13s/^# \{0,1\}//p' "$0"; exit 0 ;;
+    --against) against="$(realpath -- "$2")" other=other parts=raw; shift 2 ;;
+    --parts) parts="$2"; shift 2 ;;
+    -h | --help) sed -n '2,15s/^# \{0,1\}//p' "$0"; exit 0 ;;
     *) fail "unknown argument $1: see --help" ;;
     esac
 done
+for part in $parts; do
+    case "$part/$other" in
+    raw/* | transactions/etcd | versions/etcd) ;;
+    *) fail "no part $part against $other: see --help" ;;
+    esac
+done
+wanted() { [[ " $parts " == *" $1 "* ]]; }
 
-# Debian's etcd, unpacked beside the build folder: installed, it would run as a service.
+# Debian's etcd, unpacked into the cache: installed, it would run as a service.
 fetch_etcd() {
-    local folder
-    folder="$(dirname "$CARGO_TARGET_DIR")/etcd"
+    local folder="$QUORATE_CACHE/etcd"
     if [ ! -x "$folder/usr/bin/etcd" ]; then
         command -v apt-get >/dev/null || fail "etcd is missing: put etcd 3.4 or newer into the PATH"
         say "fetching Debian's etcd-server into $folder"
@@ -120,9 +130,14 @@ start_etcd() {
 bench_quorate() { "$QUORATE" bench --keys "$keys" --value-size "$value_size" "$@"; }
 # The same load generator for both.
 bench_other() { QUORATE_CLUSTER="$work/other" bench_quorate "$@"; }
-bench_etcd() {
-    "$QUORATE" bench --target etcd --endpoints "$etcd_endpoints" \
-        --pids "$(IFS=,; echo "${other_pids[*]}")" --keys "$keys" --value-size "$value_size" "$@"
+bench_snapshots() { bench_quorate --target snapshots "$@"; }
+bench_raw() { bench_quorate "$@"; }
+bench_transactions() { bench_quorate --target transactions "$@"; }
+bench_etcd() { bench_etcd_as etcd "$@"; }
+bench_etcd-transactions() { bench_etcd_as etcd-transactions "$@"; }
+bench_etcd_as() {
+    "$QUORATE" bench --target "$1" --endpoints "$etcd_endpoints" \
+        --pids "$(IFS=,; echo "${other_pids[*]}")" --keys "$keys" --value-size "$value_size" "${@:2}"
 }
 
 # Until a system serves a write again (after a start or a pause), at most 60 s.
@@ -137,14 +152,17 @@ wait_for() {
 # One run: $1 system, $2 workload, $3 clients. The other system is stopped meanwhile.
 run_cell() {
     local system="$1" workload="$2" count="$3"
-    if [ "$system" = quorate ]; then
-        pause "${other_pids[@]}"
-        resume "${quorate_pids[@]}"
-    else
+    case "$system" in
+    etcd* | other)
         pause "${quorate_pids[@]}"
         resume "${other_pids[@]}"
-    fi
-    if [ "$system" != etcd ]; then
+        ;;
+    *)
+        pause "${other_pids[@]}"
+        resume "${quorate_pids[@]}"
+        ;;
+    esac
+    if [[ "$system" != etcd* ]]; then
         "bench_$system" --balanced --prepare >/dev/null 2>&1 || fail "leaders do not spread"
     fi
     wait_for "$system"
@@ -162,7 +180,7 @@ run_cell() {
         END { printf "%s\t%s\t%s\t%s\t%s\t%s\t%s\t%s\t%s\t%s\n", round, workload, clients, measured, rate, p50, p99, cpu, own, syncs }
     ' "$work/run" >>"$results"
     tail -n 1 "$results" | awk -F'\t' '{
-        printf "round %s  %-4s %4s clients  %-8s %9d op/s  p50 %6s µs  p99 %7s µs  CPU %6s µs/op (+ %s generator)  syncs/s %s\n",
+        printf "round %s  %-4s %4s clients  %-17s %9d op/s  p50 %6s µs  p99 %7s µs  CPU %6s µs/op (+ %s generator)  syncs/s %s\n",
             $1, $2, $3, $4, $5, $6, $7, $8, $9, $10 }' >&2
 }
 
@@ -182,15 +200,59 @@ else
     bench_etcd --load --prepare
 fi
 
-for round in $(seq "$rounds"); do
-    for workload in $workloads; do
-        for count in $clients; do
-            # Every second round in the other order.
-            if [ $((round % 2)) -eq 1 ]; then order="$other quorate"; else order="quorate $other"; fi
-            for system in $order; do run_cell "$system" "$workload" "$count"; done
+# Runs systems one after the other, every second round backwards. $1: workload, $2: clients, then systems.
+in_turns() {
+    local order=cat system
+    [ $((round % 2)) -eq 1 ] || order=tac
+    for system in $(printf '%s\n' "${@:3}" | "$order"); do run_cell "$system" "$1" "$2"; done
+}
+
+if wanted raw; then
+    for round in $(seq "$rounds"); do
+        for workload in $workloads; do
+            for count in $clients; do in_turns "$workload" "$count" "$other" quorate; done
         done
     done
-done
+fi
+
+ours_alone() {
+    pause "${other_pids[@]}"
+    resume "${quorate_pids[@]}"
+    wait_for transactions
+}
+
+if wanted transactions; then
+    ours_alone
+    say "loading the same by transactions, into as many regions of their own"
+    bench_transactions --regions "$regions" --load --balanced --prepare
+    for round in $(seq "$rounds"); do
+        in_turns put 64 raw transactions etcd-transactions
+        in_turns get 64 raw snapshots transactions etcd-transactions
+    done
+fi
+
+scans_per_second() {
+    bench_transactions --workload scan --clients 16 --seconds "$seconds" --warm-up 1 \
+        -o plain | awk -F'\t' '$1 == "operations_per_second" { print $2 }'
+}
+collected_ms() { "$QUORATE" status -o json | sed -n 's/.*"collected_ms": *\([0-9]*\).*/\1/p'; }
+
+if wanted versions; then
+    old_versions=100 keys=5000
+    ours_alone
+    say "writing $keys keys $old_versions times"
+    bench_transactions --load --versions "$old_versions" --prepare
+    written_ms="$(date +%s%3N)"
+    scans_before="$(scans_per_second)"
+    "$QUORATE" settings set gc.retention_ms=5000 >&2
+    deadline=$((SECONDS + 300))
+    until [ "$(collected_ms)" -gt "$written_ms" ]; do
+        [ "$SECONDS" -lt "$deadline" ] || fail "old versions are not collected: see 'quorate status'"
+        sleep 0.5
+    done
+    "$QUORATE" settings set gc.retention_ms=3600000 >&2
+    scans_after="$(scans_per_second)"
+fi
 
 if [ -n "$csv" ]; then
     {
@@ -198,27 +260,42 @@ if [ -n "$csv" ]; then
         tr '\t' ',' <"$results"
     } >"$csv"
 fi
-awk -F'\t' -v other="$other" '
-    { cell = $2 "\t" $3; if (!(cell in seen)) { seen[cell] = 1; cells[++count] = cell }
-      rate[cell, $4, $1] = $5; if ($1 > rounds) rounds = $1 }
-    function sorted(values, n,  i, j, held) {
-        for (i = 2; i <= n; i++) {
-            held = values[i]
-            for (j = i - 1; j >= 1 && values[j] > held; j--) values[j + 1] = values[j]
-            values[j + 1] = held
+# Rates of two systems, cell by cell. $1: ours, $2: theirs.
+ratios() {
+    awk -F'\t' -v one="$1" -v other="$2" '
+        $4 == one || $4 == other {
+            cell = $2 "\t" $3
+            if ($4 == one && !(cell in seen)) { seen[cell] = 1; cells[++count] = cell }
+            rate[cell, $4, $1] = $5; if ($1 > rounds) rounds = $1
         }
-    }
-    function median(values, n) { return n % 2 ? values[(n + 1) / 2] : (values[n / 2] + values[n / 2 + 1]) / 2 }
-    END {
-        printf "%-8s %7s %12s %12s   %s\n", "workload", "clients", "quorate op/s", other " op/s", "ratio: minimum median maximum"
-        for (c = 1; c <= count; c++) {
-            for (r = 1; r <= rounds; r++) {
-                ours[r] = rate[cells[c], "quorate", r]; theirs[r] = rate[cells[c], other, r]
-                ratio[r] = theirs[r] > 0 ? ours[r] / theirs[r] : 0
+        function sorted(values, n,  i, j, held) {
+            for (i = 2; i <= n; i++) {
+                held = values[i]
+                for (j = i - 1; j >= 1 && values[j] > held; j--) values[j + 1] = values[j]
+                values[j + 1] = held
             }
-            sorted(ours, rounds); sorted(theirs, rounds); sorted(ratio, rounds)
-            split(cells[c], name, "\t")
-            printf "%-8s %7s %12d %12d   %14.2f %6.2f %7.2f\n", name[1], name[2],
-                median(ours, rounds), median(theirs, rounds), ratio[1], median(ratio, rounds), ratio[rounds]
         }
-    }' "$results"
+        function median(values, n) { return n % 2 ? values[(n + 1) / 2] : (values[n / 2] + values[n / 2 + 1]) / 2 }
+        END {
+            printf "%-8s %7s %23s %23s   %s\n", "workload", "clients", one " op/s", other " op/s", "ratio: minimum median maximum"
+            for (c = 1; c <= count; c++) {
+                for (r = 1; r <= rounds; r++) {
+                    ours[r] = rate[cells[c], one, r]; theirs[r] = rate[cells[c], other, r]
+                    ratio[r] = theirs[r] > 0 ? ours[r] / theirs[r] : 0
+                }
+                sorted(ours, rounds); sorted(theirs, rounds); sorted(ratio, rounds)
+                split(cells[c], name, "\t")
+                printf "%-8s %7s %23d %23d   %14.2f %6.2f %7.2f\n", name[1], name[2],
+                    median(ours, rounds), median(theirs, rounds), ratio[1], median(ratio, rounds), ratio[rounds]
+            }
+        }' "$results"
+}
+if wanted raw; then ratios quorate "$other"; fi
+if wanted transactions; then
+    ratios snapshots raw
+    ratios transactions raw
+    ratios transactions etcd-transactions
+fi
+if wanted versions; then
+    echo "scans of 100 keys, with $old_versions versions each: $scans_before/s; once they are collected: $scans_after/s"
+fi

@@ -3,7 +3,9 @@
 # Sourced, not run.
 
 QUORATE_ROOT="$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)"
-export CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/quorate/target}"
+# What is built or fetched is kept for all checkouts.
+QUORATE_CACHE="${XDG_CACHE_HOME:-$HOME/.cache}/quorate"
+export CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-$QUORATE_CACHE/target}"
 # As cargo takes it, but wherever it is asked from.
 case "$CARGO_TARGET_DIR" in
 /*) ;;
@@ -133,7 +135,12 @@ end_own_cluster() {
 }
 
 # Builds the program and links it into the checkout. One profile for running and testing.
+# QUORATE_PROGRAM names one that is built already.
 build() {
-    (cd "$QUORATE_ROOT" && cargo build --locked -p quorate-cli --bin quorate)
+    if [ -n "${QUORATE_PROGRAM:-}" ]; then
+        QUORATE="$QUORATE_PROGRAM"
+        return
+    fi
+    (cd "$QUORATE_ROOT" && cargo build --locked --workspace --bin quorate)
     ln -sfn "$CARGO_TARGET_DIR/debug/quorate" "$QUORATE"
 }

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Sets up as up.sh does, then every check and every test: format, lints, unit and golden tests,
-# seeds of the simulator, processes on the real binary. Arguments go to `cargo test`.
+# seeds of the simulator, processes on the real binary, JuiceFS on a cluster. Arguments go to
+# `cargo test`, and JuiceFS is left out then.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
@@ -17,3 +18,4 @@ cargo clippy --locked --workspace --all-targets -- -D warnings
 cargo build --locked --workspace --all-targets
 export QUORATE_PROGRAM="$CARGO_TARGET_DIR/debug/quorate"
 cargo test --locked --workspace --no-fail-fast "$@"
+[ $# -gt 0 ] || scripts/compat.sh juicefs

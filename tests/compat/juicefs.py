@@ -1,0 +1,196 @@
+"""JuiceFS, unmodified, with its metadata in a cluster, each step checked. See compat.sh.
+
+A volume is formatted, a tree of files written and read back over WebDAV while the regions of its metadata
+split and a store is killed; then renamed, removed, checked, dumped and destroyed, by JuiceFS's own commands.
+
+Arguments: the program `juicefs`, addresses of placement, the program `quorate`, the pid of a store that may
+be killed, a folder for everything else. Everything listens and is called on 127.0.0.1 alone.
+"""
+
+import hashlib
+import http.client
+import json
+import os
+import signal
+import socket
+import subprocess
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+JUICEFS, ENDPOINTS, PROGRAM, VICTIM, WORK = sys.argv[1], sys.argv[2], sys.argv[3], int(sys.argv[4]), sys.argv[5]
+PREFIX, VOLUME = "juicefs", "compat"
+META = f"tikv://{ENDPOINTS}/{PREFIX}"
+FOLDERS = ["photos", "texts", "texts/drafts"]
+FILES = 40  # in each folder
+# How long the server may take to start.
+PATIENCE = 30.0
+
+
+def step(words):
+    print(f"✔ {words}", flush=True)
+
+
+def fail(words):
+    sys.exit(f"✘ {words}")
+
+
+def juicefs(*arguments):
+    command = [JUICEFS, "--no-agent", "--no-color", *arguments]
+    done = subprocess.run(command, capture_output=True, text=True, check=False, env=ENVIRONMENT)
+    if done.returncode != 0:
+        fail(f"juicefs {' '.join(arguments)}: {done.stderr.strip() or done.stdout.strip()}")
+    return done.stdout
+
+
+def quorate(*arguments):
+    done = subprocess.run([PROGRAM, *arguments], capture_output=True, text=True, check=False)
+    if done.returncode != 0:
+        fail(f"quorate {' '.join(arguments)}: {done.stderr.strip()}")
+    return done.stdout
+
+
+def ask(method, path, body=None, headers=None):
+    """One WebDAV request; what it answers. JuiceFS tries again by itself, so nothing may fail."""
+    connection = http.client.HTTPConnection("127.0.0.1", PORT, timeout=120)
+    connection.request(method, f"/{path}", body, headers or {})
+    answer = connection.getresponse()
+    data = answer.read()
+    connection.close()
+    return answer.status, data
+
+
+def complaints():
+    """The last warnings and errors of the server, without their stack traces."""
+    with open(LOG, encoding="utf-8") as log:
+        return "".join([line for line in log if "ERROR" in line or "WARN" in line][-10:])
+
+
+def undetermined():
+    with open(LOG, encoding="utf-8") as log:
+        return log.read().count("execution result undetermined")
+
+
+def expect(status, method, path, body=None, headers=None):
+    # Its client dials a dead store for five seconds, and calls a commit undetermined that fails after
+    # that (docs/protocol.md). Nothing else is tried again.
+    for _ in range(5):
+        known = undetermined()
+        got, data = ask(method, path, body, headers)
+        if got == status or undetermined() == known:
+            break
+    if got != status:
+        fail(f"{method} {path}: {got} instead of {status}: {data[:200]!r}\n{complaints()}")
+    return data
+
+
+def content(path):
+    """Different bytes and sizes for every file, the same each time."""
+    seed = hashlib.sha256(path.encode()).digest()
+    return seed * (1 + seed[0] * seed[1] // 16)
+
+
+def memcomparable(key):
+    """The form in which transactional keys lie in regions."""
+    groups = [key[at : at + 8] for at in range(0, len(key) + 1, 8)]
+    return b"".join(group.ljust(8, b"\0") + bytes([0xFF - (8 - len(group))]) for group in groups)
+
+
+def split(*keys):
+    """Regions, between keys of the volume's metadata."""
+    borders = (memcomparable(PREFIX.encode() + b"\xfd" + key) for key in keys)
+    quorate("region", "split", *("".join(f"\\x{byte:02x}" for byte in border) for border in borders))
+
+
+def free_port():
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        return probe.getsockname()[1]
+
+
+ENVIRONMENT = {**os.environ, "HOME": WORK}
+PORT, LOG = free_port(), os.path.join(WORK, "webdav.log")
+paths = [f"{folder}/{number:03}.dat" for folder in FOLDERS for number in range(FILES)]
+
+juicefs("format", "--storage", "file", "--bucket", os.path.join(WORK, "objects/"), "--trash-days", "0", META, VOLUME)
+uuid = json.loads(juicefs("--quiet", "status", META))["Setting"]["UUID"]
+step("formatted a volume")
+
+with open(LOG, "w", encoding="utf-8") as log:
+    server = subprocess.Popen(
+        [JUICEFS, "--no-agent", "--no-color", "webdav", "--no-usage-report", "--metrics", "127.0.0.1:0"]
+        + ["--cache-dir", os.path.join(WORK, "cache"), "--log", os.path.join(WORK, "juicefs.log")]
+        + [META, f"127.0.0.1:{PORT}"],
+        stdout=log, stderr=log, env=ENVIRONMENT,
+    )  # fmt: skip
+try:
+    deadline = time.monotonic() + PATIENCE
+    while True:
+        try:
+            expect(207, "PROPFIND", "", headers={"Depth": "0"})
+            break
+        except OSError as error:
+            if server.poll() is not None or time.monotonic() > deadline:
+                fail(f"the WebDAV server does not answer: {error}\n{open(LOG).read()}")
+            time.sleep(0.05)
+
+    with ThreadPoolExecutor(8) as pool:
+
+        def write(some):
+            list(pool.map(lambda path: expect(201, "PUT", path, content(path)), some))
+
+        def compare(some):
+            for path, data in zip(some, pool.map(lambda path: expect(200, "GET", path), some)):
+                if data != content(path):
+                    fail(f"{path} came back as {len(data)} other bytes")
+
+        for folder in FOLDERS:
+            expect(201, "MKCOL", folder)
+        third = len(paths) // 3
+        write(paths[:third])
+        step(f"{third} files written")
+        split(b"A\x10", b"A\x40", b"C")
+        write(paths[third : 2 * third])
+        compare(paths[: 2 * third])
+        step("as many more after regions split; all read back")
+        os.kill(VICTIM, signal.SIGKILL)
+        write(paths[2 * third :])
+        compare(paths)
+        step("as many more after a store was killed; all read back")
+
+        expect(201, "MOVE", "texts", headers={"Destination": f"http://127.0.0.1:{PORT}/letters"})
+        expect(204, "DELETE", "photos")
+        status, _ = ask("GET", paths[0])
+        if status != 404:
+            fail(f"a removed file is still there: {status}")
+        for path in (path for path in paths if path.startswith("texts/")):
+            if expect(200, "GET", path.replace("texts/", "letters/", 1)) != content(path):
+                fail(f"{path} is another one after its folder was renamed")
+        step("a folder renamed, another one removed")
+finally:
+    server.terminate()
+    server.wait()
+
+juicefs("fsck", META)
+juicefs("gc", "--delete", META)
+juicefs("fsck", META)
+step("fsck, gc --delete, fsck")
+
+
+def files(entry):
+    children = entry.get("entries", {}).values()
+    return sum(map(files, children)) + (entry["attr"]["type"] == "regular")
+
+
+juicefs("dump", META, os.path.join(WORK, "dump.json"))
+with open(os.path.join(WORK, "dump.json"), encoding="utf-8") as dump:
+    dumped = files(json.load(dump)["FSTree"])
+if dumped != 2 * FILES:
+    fail(f"the dump has {dumped} files, not {2 * FILES}")
+step(f"a dump of {dumped} files")
+
+juicefs("destroy", "--yes", "--force", META, uuid)
+done = subprocess.run([JUICEFS, "--no-agent", "status", META], capture_output=True, check=False, env=ENVIRONMENT)
+if done.returncode == 0:
+    fail("the volume is still there after it was destroyed")
+step("destroyed")
