@@ -48,6 +48,8 @@ pub(crate) struct StoreRole {
     jobs: BTreeMap<u64, ServingJob>,
     transactions: Transactions<u64>,
     tasks: BTreeMap<u64, Task>,
+    /// It was told to stop, and has not yet.
+    pub(crate) is_stopping: bool,
     /// A mutant: the last timestamp of a transaction.
     stamp_before: Option<Tso>,
     next: u64,
@@ -106,6 +108,7 @@ impl StoreRole {
             transactions: Transactions::new(Arc::clone(&directory), engine, published),
             tasks: BTreeMap::new(),
             stamp_before: None,
+            is_stopping: false,
             applier,
             directory,
             waiting: BTreeMap::new(),

@@ -207,6 +207,7 @@ impl StoreRole {
 
     /// The process will end soon.
     pub(crate) fn stop(&mut self, host: &mut Host<'_>) {
+        self.is_stopping = true;
         self.feed(AgentEvent::Stop(host.now + STOPPING), host);
     }
 

@@ -61,6 +61,11 @@ impl World {
             return;
         }
         self.end_transactions();
+        // A store that was told to stop just before the healing would take an errand with it.
+        self.until(20_000 * MS, "the end of stores that stop", |world| {
+            let mut stores = world.processes.values().filter_map(|it| it.up.as_ref()?.role.store());
+            stores.all(|store| !store.is_stopping)
+        });
         let settings = self.cx.settings.clone();
         let gets = (0..settings.keys).map(|number| ClientOp::Get { key: settings.key(number) });
         self.run_errands(gets);
