@@ -99,7 +99,7 @@ set_up() {
     if compgen -G "$CARGO_TARGET_DIR/debug/deps/*rocksdb_sys-*.rlib" >/dev/null; then
         say "RocksDB is compiled already; building what changed ($CARGO_TARGET_DIR)"
     else
-        say "RocksDB compiles once, which takes about 11 minutes on 2 cores; later builds reuse it ($CARGO_TARGET_DIR)"
+        say "RocksDB compiles once, which takes 11 to 30 minutes on 2 cores; later builds reuse it ($CARGO_TARGET_DIR)"
     fi
 }
 
