@@ -138,7 +138,7 @@ end_own_cluster() {
 # QUORATE_PROGRAM names one that is built already.
 build() {
     if [ -n "${QUORATE_PROGRAM:-}" ]; then
-        QUORATE="$QUORATE_PROGRAM"
+        ln -sfn "$(realpath -- "$QUORATE_PROGRAM")" "$QUORATE"
         return
     fi
     (cd "$QUORATE_ROOT" && cargo build --locked --workspace --bin quorate)
