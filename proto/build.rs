@@ -2,8 +2,10 @@
 
 use std::{error::Error, fs, path::PathBuf};
 
-/// Members of `BatchCommands`.
-const TRANSACTIONAL: [&str; 15] = [
+/// Members of `BatchCommands` that are large.
+const BOXED: [&str; 17] = [
+    "RawCas",
+    "Watch",
     "Get",
     "Scan",
     "Prewrite",
@@ -31,8 +33,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     files.sort();
     let descriptors = protox::compile(&files, [&folder])?;
     let mut config = tonic_prost_build::configure();
-    // Or raw requests and their answers would take as much room as these.
-    for command in TRANSACTIONAL {
+    // Or gets, puts and their answers would take as much room as these.
+    for command in BOXED {
         for way in ["Request", "Response"] {
             config = config.boxed(format!(".tikvpb.BatchCommands{way}.{way}.cmd.{command}"));
         }
@@ -41,8 +43,12 @@ fn main() -> Result<(), Box<dyn Error>> {
         .bytes(".")
         // Rare and large: it would make every answer ten times the size.
         .boxed("region_error")
+        .boxed(".quorate.placement.StoreReport.transport")
         .boxed(".kvrpcpb.KvPair.error")
         .boxed(".kvrpcpb.GetResponse.error")
+        .boxed(".quorate.command.Command.raw.subscribe")
+        .boxed(".quorate.command.Command.ingest")
+        .boxed(".quorate.ingest.IngestChunk.part.header")
         .codec_path("crate::codec::Messages")
         .emit_rerun_if_changed(false)
         .compile_fds(descriptors)?;

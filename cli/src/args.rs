@@ -6,7 +6,7 @@ use quorate_store::StoreConfig;
 
 use crate::exit::{CliFailure, CliResult};
 use crate::settings::{self, Settings};
-use crate::{admin, bench, cluster, demo, kv, output, process, txn};
+use crate::{admin, backup, bench, cert, cluster, demo, kv, manual, output, process, txn};
 
 // Commands on a cluster; `placement`, `store` and `config` have flags made from the settings and
 // are added in `command`. (A doc comment would become the program's help.)
@@ -17,13 +17,22 @@ enum Remote {
     /// Stop it; its data stays
     Down(cluster::DownArgs),
     /// Read and write keys
-    #[command(subcommand)]
-    Kv(kv::Kv),
+    Kv(kv::KvCommand),
+    /// Certificates for TLS: an authority, and those of nodes and clients
+    Cert(cert::CertArgs),
+    /// Who may read, write, monitor and administer
+    #[command(subcommand, after_help = admin::ROLE_HELP)]
+    Role(admin::RoleCommand),
     /// Transactions: a key's versions, and who holds which keys
     #[command(subcommand)]
     Txn(txn::Txn),
+    /// Backups in a folder or an S3 bucket: create, list, verify, restore
+    #[command(subcommand)]
+    Backup(backup::BackupCommand),
     /// One line of health, then who is there; exit code 0 healthy, 2 degraded or not known yet, 3 unavailable
     Status(admin::StatusArgs),
+    /// A live view of stores, regions and hot ranges
+    Top(admin::TopArgs),
     /// Restart every process of the local cluster, one after the other, while it serves
     RollingRestart(cluster::RestartArgs),
     /// Regions: where they are, why they are as they are, and requests about one
@@ -38,6 +47,9 @@ enum Remote {
     /// Members on their way: a region's replica (r7/s4) or a placement member (placement/4)
     #[command(subcommand)]
     Member(admin::MemberCommand),
+    /// After a lost majority: plan what can be saved, and carry it out
+    #[command(subcommand)]
+    Recover(admin::RecoverCommand),
     /// What happened, and with --follow what happens now
     Events(admin::EventsArgs),
     /// Settings of the whole cluster that can be changed while it runs
@@ -48,6 +60,21 @@ enum Remote {
     Demo(demo::Demo),
     /// Measure rate and latency of this cluster, or of etcd
     Bench(bench::BenchArgs),
+    /// Print the script that completes these commands in a shell
+    #[command(after_help = "\
+bash, in ~/.bashrc:               source <(quorate completions bash)
+zsh, in ~/.zshrc after compinit:  source <(quorate completions zsh)
+fish, in config.fish:             quorate completions fish | source")]
+    Completions {
+        /// Which shell
+        shell: clap_complete::Shell,
+    },
+    /// Write a man page for each command
+    Man {
+        /// Where to, such as ~/.local/share/man/man1
+        #[arg(value_hint = clap::ValueHint::DirPath)]
+        folder: std::path::PathBuf,
+    },
 }
 
 // What there is beside running a store.
@@ -76,7 +103,8 @@ pub(crate) fn command() -> Command {
         .version(env!("CARGO_PKG_VERSION"))
         .about("A sharded, replicated key-value database that speaks TiKV's protocol")
         .after_help(
-            "Exit codes: 0 healthy or done, 1 error, 2 degraded or not known yet, 3 unavailable.\n\
+            "Exit codes: 0 healthy or done, 1 error, 2 degraded or not known yet, 3 unavailable, \
+             4 mismatch (kv cas).\n\
              Keys and values are UTF-8 with \\xNN for other bytes.",
         )
         .subcommand_required(true)
@@ -90,13 +118,13 @@ pub(crate) fn command() -> Command {
             .args_conflicts_with_subcommands(true);
     let shown = |name, about| Command::new(name).about(about).args(settings::show::own_flags());
     let show = Command::new("show")
-        .about("Show every setting of a process as it stands")
+        .about("Show every setting that a process would start with")
         .subcommand_required(true)
         .subcommand(
             shown("placement", "Of a placement member").args(settings::flags::<PlacementConfig>()),
         )
         .subcommand(shown("store", "Of a store").args(settings::flags::<StoreConfig>()));
-    let config = Command::new("config")
+    let config = admin::ConfigCommand::augment_subcommands(Command::new("config"))
         .about("Settings of a process")
         .subcommand_required(true)
         .subcommand(show);
@@ -136,17 +164,24 @@ pub(crate) fn run(matches: &ArgMatches) -> CliResult {
             Remote::Up(args) => wait(cluster::up(args)),
             Remote::Down(args) => cluster::down(&args),
             Remote::Kv(command) => wait(kv::run(command)),
+            Remote::Cert(args) => cert::run(&args),
+            Remote::Role(command) => wait(admin::role(command)),
             Remote::Txn(command) => wait(txn::run(command)),
+            Remote::Backup(command) => wait(backup::run(command)),
             Remote::Status(args) => wait(admin::status(&args)),
             Remote::Region(command) => wait(admin::region(command)),
             Remote::RollingRestart(args) => wait(cluster::restart(&args)),
             Remote::Operator(command) => wait(admin::operator(command)),
             Remote::Scheduler(command) => wait(admin::scheduler(command)),
             Remote::Member(command) => wait(admin::member(command)),
+            Remote::Recover(command) => wait(admin::recover(command)),
             Remote::Events(args) => wait(admin::events(&args)),
             Remote::Settings(command) => wait(admin::settings(command)),
             Remote::Demo(demo) => wait(demo::demo(demo)),
             Remote::Bench(args) => wait(bench::bench(args)),
+            Remote::Top(args) => wait(admin::top(&args)),
+            Remote::Completions { shell } => manual::completions(shell),
+            Remote::Man { folder } => manual::man(&folder),
         },
     }
 }
@@ -169,7 +204,7 @@ fn config(matches: &ArgMatches) -> CliResult {
     match shown {
         Some(("placement", matches)) => settings::show::show::<PlacementConfig>(matches),
         Some((_, matches)) => settings::show::show::<StoreConfig>(matches),
-        None => Err(CliFailure::error("write `quorate config show store` or `… show placement`")),
+        None => wait(admin::config(parsed(admin::ConfigCommand::from_arg_matches(matches))?)),
     }
 }
 

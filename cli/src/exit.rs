@@ -1,7 +1,8 @@
 //! How a command ends: exit codes and the one sentence on stderr.
 //!
 //! 0 healthy or done, 1 error, 2 degraded (it works, with less than it should
-//! have) or not known yet (placement has a new leader), 3 unavailable (nobody answers). Usage errors are errors: 1.
+//! have) or not known yet (placement has a new leader), 3 unavailable (nobody answers),
+//! 4 a mismatch of `kv cas`. Usage errors are errors: 1.
 
 use std::io::Write as _;
 use std::process::ExitCode;
@@ -17,6 +18,8 @@ pub(crate) enum Code {
     Degraded,
     /// Nobody answers.
     Unavailable,
+    /// A compare-and-swap found something else than was expected, and wrote nothing.
+    Mismatch,
 }
 
 impl Code {
@@ -26,6 +29,7 @@ impl Code {
             Self::Error => 1,
             Self::Degraded => 2,
             Self::Unavailable => 3,
+            Self::Mismatch => 4,
         }
     }
 }

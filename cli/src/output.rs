@@ -14,7 +14,7 @@ use unicode_width::UnicodeWidthStr as _;
 use crate::exit::{CliFailure, CliResult, Code};
 
 /// Widest column of a table: a longer cell pushes the rest of its own line aside, not that of all others.
-const MAX_WIDTH: usize = 72;
+pub(crate) const MAX_WIDTH: usize = 72;
 
 /// The shape of the data on stdout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -97,6 +97,21 @@ impl Table {
         }
     }
 
+    /// Plain rows, each behind a word that tells it from those of other tables.
+    pub(crate) fn labelled(&self, label: &str) -> String {
+        self.render(Format::Plain).lines().map(|line| format!("{label}\t{line}\n")).collect()
+    }
+
+    /// The same table without these columns.
+    pub(crate) fn without(&self, names: &[&str]) -> Self {
+        let kept = |row: &Vec<Value>| {
+            let cells = self.columns.iter().zip(row).filter(|(name, _)| !names.contains(name));
+            cells.map(|(_, cell)| cell.clone()).collect()
+        };
+        let columns = self.columns.iter().copied().filter(|name| !names.contains(name)).collect();
+        Self { columns, rows: self.rows.iter().map(kept).collect() }
+    }
+
     /// Columns, or one line for each cell where a window of that width would break every row again and
     /// again.
     fn fitting(&self, columns: Option<usize>) -> String {
@@ -166,7 +181,8 @@ pub(crate) fn folded(line: &str) -> String {
     fold(line, columns().unwrap_or(usize::MAX))
 }
 
-fn fold(line: &str, columns: usize) -> String {
+/// [`folded`] for a window of that width.
+pub(crate) fn fold(line: &str, columns: usize) -> String {
     let mut lines: Vec<String> = Vec::new();
     for part in line.split(" · ") {
         match lines.last_mut() {
@@ -187,7 +203,7 @@ pub(crate) fn written(bytes: &[u8]) -> Value {
 }
 
 /// A cell as text.
-fn shown(cell: &Value) -> String {
+pub(crate) fn shown(cell: &Value) -> String {
     match cell {
         Value::Null => "-".to_owned(),
         Value::String(text) if text.is_empty() => "-".to_owned(),

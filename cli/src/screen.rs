@@ -110,9 +110,14 @@ impl Drawn {
 
 /// A bar for a share of a whole: `██████······`.
 pub(crate) fn bar(part: u64, whole: u64) -> String {
-    let full = if whole == 0 { 0 } else { (part.min(whole) * BAR as u64).div_ceil(whole) };
-    let full = usize::try_from(full).unwrap_or(BAR).min(BAR);
-    format!("{}{}", "█".repeat(full), "·".repeat(BAR - full))
+    bar_of(part, whole, BAR)
+}
+
+/// [`bar`] of so many characters.
+pub(crate) fn bar_of(part: u64, whole: u64, width: usize) -> String {
+    let full = if whole == 0 { 0 } else { (part.min(whole) * width as u64).div_ceil(whole) };
+    let full = usize::try_from(full).unwrap_or(width).min(width);
+    format!("{}{}", "█".repeat(full), "·".repeat(width - full))
 }
 
 #[cfg(test)]

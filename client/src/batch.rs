@@ -3,7 +3,7 @@
 //! They run in parts ([`parts`](crate::parts)). **Not atomic**: each part is, the whole is not, and
 //! other clients may see some parts before others.
 
-use std::collections::HashMap;
+use std::{collections::HashMap, time::Duration};
 
 use bytes::Bytes;
 use quorate_proto::wire::{kvrpcpb, tikvpb::batch_commands_request::request::Cmd as Command};
@@ -13,6 +13,7 @@ use crate::{
     client::{Inner, check_key, check_pair, unexpected},
     command::StoreResponse,
     parts::{PartShape, WRITE_ITEMS},
+    single::seconds,
 };
 
 /// Most keys of one part that reads. Where the answer is still too large, the part is halved.
@@ -27,7 +28,7 @@ impl Client {
     /// # Errors
     /// As [`Client::get`]; all or nothing.
     pub async fn batch_get(&self, keys: Vec<Bytes>) -> Result<Vec<(Bytes, Option<Bytes>)>> {
-        self.batch_get_with(keys, ReadOptions::default()).await
+        self.batch_get_with(keys, self.inner.reads).await
     }
 
     /// As [`Self::batch_get`], from the replicas that `options` names.
@@ -88,6 +89,18 @@ impl Client {
     /// # Errors
     /// As [`Client::put`], and [`Error::Partial`] where some parts were applied and others not.
     pub async fn batch_put(&self, pairs: Vec<KvPair>) -> Result<()> {
+        self.put_all(pairs, 0).await
+    }
+
+    /// As [`Self::batch_put`], for so long, rounded up to whole seconds.
+    ///
+    /// # Errors
+    /// As [`Self::batch_put`].
+    pub async fn batch_put_with_ttl(&self, pairs: Vec<KvPair>, ttl: Duration) -> Result<()> {
+        self.put_all(pairs, seconds(ttl)?).await
+    }
+
+    async fn put_all(&self, pairs: Vec<KvPair>, ttl: u64) -> Result<()> {
         check_count(pairs.len())?;
         for (key, value) in &pairs {
             check_pair(key, value)?;
@@ -107,7 +120,7 @@ impl Client {
                     context: Some(context),
                     pairs: pairs.iter().map(pair).collect(),
                     cf: String::new(),
-                    ttl: 0,
+                    ttl,
                     for_cas: false,
                     ttls: Vec::new(),
                 })
@@ -144,7 +157,7 @@ impl Client {
 }
 
 impl Inner {
-    async fn write_parts<T: Clone>(
+    pub(crate) async fn write_parts<T: Clone>(
         &self,
         operation: &'static str,
         items: Vec<T>,
@@ -173,7 +186,7 @@ impl Inner {
 }
 
 /// Sorted by key; of equal keys the last.
-fn last_of_each<T>(mut items: Vec<T>, key: fn(&T) -> &Bytes) -> Vec<T> {
+pub(crate) fn last_of_each<T>(mut items: Vec<T>, key: fn(&T) -> &Bytes) -> Vec<T> {
     // Stable, so that equal keys keep their order; then the last of each comes first.
     items.sort_by(|a, b| key(a).cmp(key(b)));
     items.reverse();
@@ -182,7 +195,7 @@ fn last_of_each<T>(mut items: Vec<T>, key: fn(&T) -> &Bytes) -> Vec<T> {
     items
 }
 
-fn check_count(count: usize) -> Result<()> {
+pub(crate) fn check_count(count: usize) -> Result<()> {
     if count > MAX_ITEMS {
         return Err(Error::InvalidArgument(format!(
             "{count} items in one batch, the limit is {MAX_ITEMS}; use several batches"

@@ -19,10 +19,11 @@ use quorate_proto::{
 use tokio::{runtime::Handle, sync::Semaphore};
 
 use crate::{
-    ClientOptions, Error, PlacementClient, PlacementOptions, ReadOptions, Result,
+    ClientOptions, Error, PlacementClient, PlacementOptions, ReadFrom, ReadOptions, Result,
     command::StoreResponse,
     execute::{Exchange, OperationKind, RegionLookup, RetryState},
     nearby::Nearby,
+    once::Tickets,
     routers::Routers,
     stores::{StoreDirectory, StoreLanes},
 };
@@ -32,18 +33,18 @@ pub type KvPair = (Bytes, Bytes);
 
 /// Questions to placement about regions that are not cached, at the same time.
 const LEARNING: usize = 4;
+/// Requests of watches that wait at the same time: half of what a store takes on one stream.
+const POLLING: usize = 2_048;
 
 /// A key-value client of one cluster. Cheap to clone; all clones share connections and caches.
 ///
 /// It runs its connections on the tokio runtime it was connected on and must not outlive that.
 ///
 /// # What a failure means
-/// Reads are repeated until their deadline. So are writes that were certainly not applied: refused
-/// by a store, or never sent. A write that was sent and whose answer was lost (connection broken,
-/// deadline passed, command dropped by a leader that was deposed) is returned as
-/// [`Error::Undetermined`] and **never repeated silently**: the first copy may have been applied,
-/// or may yet be, and if another client wrote the same key in between, a second copy would undo
-/// that write. The caller decides: read the key, or write again where writing twice is harmless.
+/// Calls are repeated until their deadline. Each write carries an id, so it is applied **once** however
+/// often it is sent. Where one was sent and the deadline passes without an answer, it ends as
+/// [`Error::Undetermined`]: it may have been applied, or may yet be. Below `cluster_version` 8 there are
+/// no ids, and a write ends so as soon as its answer is lost.
 #[derive(Clone)]
 pub struct Client {
     pub(crate) inner: Arc<Inner>,
@@ -60,16 +61,22 @@ pub struct RegionRoute {
     pub address: String,
 }
 
-/// What all clones share.
+/// How calls are made, and what all clones share.
+#[derive(Clone)]
 pub(crate) struct Inner {
     pub(crate) options: ClientOptions,
+    /// Of reads that name none.
+    pub(crate) reads: ReadOptions,
+    pub(crate) has_operation_ids: bool,
     pub(crate) placement: PlacementClient,
     pub(crate) routers: Arc<Routers>,
-    pub(crate) stores: StoreLanes,
-    pub(crate) learning: Semaphore,
-    pub(crate) refreshing: Refreshing,
-    pub(crate) nearby: Nearby,
-    turn: AtomicUsize,
+    pub(crate) stores: Arc<StoreLanes>,
+    pub(crate) learning: Arc<Semaphore>,
+    pub(crate) polling: Arc<Semaphore>,
+    pub(crate) refreshing: Arc<Refreshing>,
+    pub(crate) nearby: Arc<Nearby>,
+    pub(crate) tickets: Arc<Tickets>,
+    turn: Arc<AtomicUsize>,
 }
 
 /// Regions that placement is being asked about, so that each is asked about once at a time.
@@ -110,7 +117,7 @@ impl Inner {
     }
 
     /// One request that fits any region which holds `key`.
-    async fn single(
+    pub(crate) async fn single(
         &self,
         attempt: &mut RetryState,
         key: Bytes,
@@ -136,12 +143,25 @@ impl Client {
     /// [`Error::WrongCluster`] where members of different clusters do, and
     /// [`Error::InvalidArgument`] for an address that is none.
     pub async fn connect(placement: &[String], options: ClientOptions) -> Result<Client> {
+        Self::connect_with(crate::Dialer::default(), placement, options).await
+    }
+
+    /// [`Self::connect`] through a dialer, such as [`Dialer::tls`](crate::Dialer::tls).
+    ///
+    /// # Errors
+    /// As there; [`Error::Refused`], at once, where one side does not accept the other's certificate.
+    pub async fn connect_with(
+        dialer: crate::Dialer,
+        placement: &[String],
+        options: ClientOptions,
+    ) -> Result<Client> {
         let placement_options = PlacementOptions {
             deadline: options.deadline,
             connect_timeout: options.connect_timeout,
             keepalive: options.keepalive,
         };
-        let placement = PlacementClient::connect(placement, placement_options).await?;
+        let placement =
+            PlacementClient::connect_with(dialer, 0, placement, placement_options).await?;
         Self::with_placement(placement, options).await
     }
 
@@ -162,97 +182,45 @@ impl Client {
             StoreDirectory::new(options.clone(), placement.clone(), Arc::clone(&routers), runtime);
         Ok(Self {
             inner: Arc::new(Inner {
+                polling: Semaphore::new((options.max_in_flight / 2).clamp(1, POLLING)).into(),
                 options,
+                reads: ReadOptions::default(),
+                has_operation_ids: true,
                 placement,
                 routers,
-                stores: StoreLanes::new(Arc::new(directory)),
-                learning: Semaphore::new(LEARNING),
-                refreshing: Refreshing::default(),
-                nearby: Nearby::default(),
-                turn: AtomicUsize::new(0),
+                stores: StoreLanes::new(Arc::new(directory)).into(),
+                learning: Semaphore::new(LEARNING).into(),
+                refreshing: Arc::default(),
+                nearby: Arc::default(),
+                tickets: Tickets::new().into(),
+                turn: Arc::default(),
             }),
         })
     }
 
-    /// The value of `key`, none where there is none. Linearizable.
-    ///
-    /// # Errors
-    /// [`Error::Timeout`], [`Error::Unavailable`], [`Error::InvalidArgument`].
-    pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>> {
-        self.get_with(key, ReadOptions::default()).await
+    /// A clone whose calls may take so long, with their retries. Cheap enough for a single call.
+    #[must_use]
+    pub fn with_deadline(&self, deadline: Duration) -> Client {
+        self.with(|inner| inner.options.deadline = deadline)
     }
 
-    /// As [`Self::get`], from the replica that `options` names.
-    ///
-    /// # Errors
-    /// As [`Self::get`].
-    pub async fn get_with(
-        &self,
-        key: impl Into<Bytes>,
-        options: ReadOptions,
-    ) -> Result<Option<Bytes>> {
-        let key = key.into();
-        check_key(&key)?;
-        let mut attempt = self.inner.read("get", options);
-        let make = |context| {
-            let key = key.clone();
-            Command::RawGet(kvrpcpb::RawGetRequest {
-                context: Some(context),
-                key,
-                cf: String::new(),
-            })
-        };
-        match self.inner.single(&mut attempt, key.clone(), make).await? {
-            StoreResponse::Value(value) => Ok(value),
-            other => Err(unexpected(&attempt, &other)),
-        }
+    /// A clone whose raw reads are answered by those replicas, unless a call names others.
+    #[must_use]
+    pub fn with_consistency(&self, from: ReadFrom) -> Client {
+        self.with(|inner| inner.reads.from = from)
     }
 
-    /// Sets `key` to `value`.
-    ///
-    /// # Errors
-    /// [`Error::Undetermined`] (see [`Client`]), else as [`Self::get`]; [`Error::Refused`] where
-    /// the store has no room.
-    pub async fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<()> {
-        let (key, value) = (key.into(), value.into());
-        check_pair(&key, &value)?;
-        let mut attempt = self.inner.write("put");
-        let make = |context| {
-            Command::RawPut(kvrpcpb::RawPutRequest {
-                context: Some(context),
-                key: key.clone(),
-                value: value.clone(),
-                cf: String::new(),
-                ttl: 0,
-                for_cas: false,
-            })
-        };
-        match self.inner.single(&mut attempt, key.clone(), make).await? {
-            StoreResponse::Done => Ok(()),
-            other => Err(unexpected(&attempt, &other)),
-        }
+    /// A clone that sends each write at most once, as to an older cluster: a little cheaper, and
+    /// [`Error::Undetermined`] whenever an answer is lost.
+    #[must_use]
+    pub fn without_operation_ids(&self) -> Client {
+        self.with(|inner| inner.has_operation_ids = false)
     }
 
-    /// Removes `key`, whether it was there or not.
-    ///
-    /// # Errors
-    /// As [`Self::put`].
-    pub async fn delete(&self, key: impl Into<Bytes>) -> Result<()> {
-        let key = key.into();
-        check_key(&key)?;
-        let mut attempt = self.inner.write("delete");
-        let make = |context| {
-            Command::RawDelete(kvrpcpb::RawDeleteRequest {
-                context: Some(context),
-                key: key.clone(),
-                cf: String::new(),
-                for_cas: false,
-            })
-        };
-        match self.inner.single(&mut attempt, key.clone(), make).await? {
-            StoreResponse::Done => Ok(()),
-            other => Err(unexpected(&attempt, &other)),
-        }
+    pub(crate) fn with(&self, change: impl FnOnce(&mut Inner)) -> Client {
+        let mut inner = Inner::clone(&self.inner);
+        change(&mut inner);
+        Client { inner: Arc::new(inner) }
     }
 
     /// Where `key` lives, from the cache where it is there.

@@ -69,6 +69,13 @@ pub(crate) fn size(command: &Command) -> usize {
             Command::CheckTxnStatus(m) => m.encoded_len(),
             Command::TxnHeartBeat(m) => m.encoded_len(),
             Command::CheckSecondaryLocks(m) => m.encoded_len(),
+            Command::RawCas(m) => m.encoded_len(),
+            Command::RawGetKeyTtl(m) => m.encoded_len(),
+            Command::RawChecksum(m) => m.encoded_len(),
+            Command::Increment(m) => m.encoded_len(),
+            Command::Operation(m) => m.encoded_len(),
+            Command::Watch(m) => m.encoded_len(),
+            Command::Once(m) => m.write.as_ref().and_then(|it| it.cmd.as_ref()).map_or(0, size),
             Command::Empty(_) => 0,
         }
 }
@@ -84,7 +91,9 @@ pub(crate) enum StoreResponse {
     Pairs(Vec<kvrpcpb::KvPair>),
     /// To a transactional request, whole: those who ask look at more than one field.
     Transactional(Box<Wire>),
-    /// To nothing that this client asks.
+    /// To another raw request, whole.
+    Other(Box<Wire>),
+    /// The store does not know the request, and has done nothing.
     Nothing,
     /// The region refused.
     Refused(Box<RegionRefusal>),
@@ -93,6 +102,10 @@ pub(crate) enum StoreResponse {
 }
 
 impl StoreResponse {
+    pub(crate) fn other(&self) -> Option<&Wire> {
+        if let Self::Other(wire) = self { Some(wire) } else { None }
+    }
+
     /// What it is an answer to, in words.
     pub(crate) fn kind(&self) -> &'static str {
         match self {
@@ -100,10 +113,20 @@ impl StoreResponse {
             Self::Done => "write",
             Self::Pairs(_) => "scan or batch get",
             Self::Transactional(_) => "transactional request",
+            Self::Other(_) => "request of another kind",
             Self::Nothing => "nothing",
             Self::Refused(_) | Self::Failed(_) => "refusal",
         }
     }
+}
+
+/// An answer of many pairs has no text of its own: its first pair carries a refusal.
+fn refusal(pairs: &[kvrpcpb::KvPair]) -> String {
+    pairs
+        .first()
+        .and_then(|pair| pair.error.as_ref())
+        .map(|error| error.abort.clone())
+        .unwrap_or_default()
 }
 
 impl From<Wire> for StoreResponse {
@@ -126,6 +149,13 @@ impl From<Wire> for StoreResponse {
                 None => StoreResponse::Transactional(Box::new(wire)),
             }
         }
+        macro_rules! other {
+            ($kind:ident, $m:ident) => {
+                parse($m.region_error.take(), $m.error.clone(), || {
+                    Self::Other(Box::new(Wire::$kind($m)))
+                })
+            };
+        }
         let done = || Self::Done;
         match wire {
             Wire::RawGet(m) => {
@@ -136,9 +166,11 @@ impl From<Wire> for StoreResponse {
             Wire::RawDelete(m) => parse(m.region_error, m.error, done),
             Wire::RawBatchDelete(m) => parse(m.region_error, m.error, done),
             Wire::RawDeleteRange(m) => parse(m.region_error, m.error, done),
-            Wire::RawBatchGet(m) => parse(m.region_error, String::new(), || Self::Pairs(m.pairs)),
-            Wire::RawScan(m) => parse(m.region_error, String::new(), || Self::Pairs(m.kvs)),
-            Wire::RawBatchScan(m) => parse(m.region_error, String::new(), || Self::Pairs(m.kvs)),
+            Wire::RawBatchGet(m) => {
+                parse(m.region_error, refusal(&m.pairs), || Self::Pairs(m.pairs))
+            }
+            Wire::RawScan(m) => parse(m.region_error, refusal(&m.kvs), || Self::Pairs(m.kvs)),
+            Wire::RawBatchScan(m) => parse(m.region_error, refusal(&m.kvs), || Self::Pairs(m.kvs)),
             Wire::Get(mut m) => transactional(m.region_error.take(), Wire::Get(m)),
             Wire::Scan(mut m) => transactional(m.region_error.take(), Wire::Scan(m)),
             Wire::Prewrite(mut m) => transactional(m.region_error.take(), Wire::Prewrite(m)),
@@ -166,6 +198,12 @@ impl From<Wire> for StoreResponse {
             Wire::CheckSecondaryLocks(mut m) => {
                 transactional(m.region_error.take(), Wire::CheckSecondaryLocks(m))
             }
+            Wire::RawCas(mut m) => other!(RawCas, m),
+            Wire::RawGetKeyTtl(mut m) => other!(RawGetKeyTtl, m),
+            Wire::RawChecksum(mut m) => other!(RawChecksum, m),
+            Wire::Increment(mut m) => other!(Increment, m),
+            Wire::Operation(mut m) => other!(Operation, m),
+            Wire::Watch(mut m) => other!(Watch, m),
             Wire::Empty(_) => Self::Nothing,
         }
     }

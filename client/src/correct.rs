@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_proto::{Peer, Region, StoreId, key};
+use quorate_proto::{Peer, Region, StoreId, key, limits::WHOLE_RAW_SINCE};
 
 use crate::{
     Error, Result,
@@ -28,6 +28,17 @@ const QUORUM_LOOK: Duration = Duration::from_millis(500);
 const QUORUM_PAUSE: Duration = Duration::from_millis(300);
 /// Regions asked for at once where one is missing.
 const PREFETCH: usize = 64;
+
+impl RetryState {
+    /// The next attempt gets another id, or none: unless one under this id may have been applied.
+    fn give_up_id(&mut self) -> Result<Advice> {
+        if self.open {
+            return Err(self.undetermined(&self.last));
+        }
+        self.ticket = None;
+        Ok(Advice::Now)
+    }
+}
 
 impl Inner {
     /// The region at `place`, from the cache or from placement.
@@ -106,7 +117,24 @@ impl Inner {
                 self.stores.drop_lanes(peer.store);
                 self.routers.of(attempt.keys()).write().invalidate(&route.region)
             }
-            RegionRefusal::Busy(floor) => return attempt.pause(BackoffKind::Ordinary, floor).await,
+            RegionRefusal::OutOfTime(time_ms) => {
+                self.tickets.set_time(time_ms);
+                attempt.give_up_id()?
+            }
+            RegionRefusal::NoOperationIds if attempt.name.is_some() => {
+                let reason = format!(
+                    "a named operation is served once the whole cluster runs this version: then \
+                     `quorate settings set cluster_version={WHOLE_RAW_SINCE}`"
+                );
+                return Err(Error::Refused { operation: attempt.operation, reason });
+            }
+            RegionRefusal::NoOperationIds => {
+                self.tickets.suspend();
+                attempt.give_up_id()?
+            }
+            RegionRefusal::Busy(floor, _) => {
+                return attempt.pause(BackoffKind::Ordinary, floor).await;
+            }
             RegionRefusal::NoQuorum { reason, silent } => {
                 return self.without_quorum(attempt, route, (peer, ask), reason, &silent).await;
             }
@@ -186,6 +214,7 @@ impl Inner {
         }
         attempt.last = cause;
         if silent {
+            attempt.expired += 1;
             if Instant::now() >= attempt.deadline {
                 return Err(attempt.timeout());
             }

@@ -9,8 +9,8 @@ use thiserror::Error as ThisError;
 #[derive(Clone, Debug, ThisError, PartialEq, Eq)]
 pub enum Error {
     /// A write that was sent and never answered: it may have been applied, may still be, or never
-    /// will. The client does not send it again by itself, because between the two another writer
-    /// may have written the same key, and the second time would undo that.
+    /// will. The client has sent it again for as long as that was safe. A write that has a name
+    /// ([`Client::operation`](crate::Client::operation)) can be repeated, or asked about.
     #[error(
         "{operation}: nobody can say whether it was applied ({cause}); \
          read the key to find out, or write again if writing twice is harmless"
@@ -103,6 +103,12 @@ impl Error {
             | Self::NoQuorum { .. }
             | Self::Refused { .. } => false,
         }
+    }
+
+    /// False where nothing at all was applied, nor will be. Unlike [`Self::is_undetermined`], also true for a
+    /// batch of which some parts certainly were.
+    pub fn may_have_written(&self) -> bool {
+        self.is_undetermined() || matches!(self, Self::Partial { done: 1.., .. })
     }
 
     /// What kind of failure it is, in a word or two: for counting.

@@ -2,9 +2,9 @@
 //!
 //! The rule for trying again: a **definite** refusal, and whatever was never sent, is tried again
 //! on a corrected route until the operation's deadline. A **read** is tried again whatever
-//! happened. A **write** that was sent and lost, timed out or was dropped by a leader is
-//! [`Error::Undetermined`] and goes back to the caller: sent again it might be applied twice,
-//! around somebody else's write. A **transactional** request is sent again like a read: stores tell
+//! happened. So is a **write**, under its id ([`once`](crate::once)); one that was sent and is
+//! never answered ends as [`Error::Undetermined`], at once if it has no id.
+//! A **transactional** request is sent again like a read: stores tell
 //! repeats from first attempts by the transaction's start.
 
 use std::{
@@ -15,7 +15,7 @@ use std::{
 use bytes::Bytes;
 use quorate_proto::{
     Peer, Region, Role,
-    wire::{kvrpcpb, tikvpb::batch_commands_request::request::Cmd as Command},
+    wire::{kvrpcpb, raw::OperationId, tikvpb::batch_commands_request::request::Cmd as Command},
 };
 
 use crate::{
@@ -24,6 +24,7 @@ use crate::{
     client::Inner,
     command::{self, StoreResponse},
     lane::Outcome,
+    once::{self, WriteTicket},
     refusal::RegionRefusal,
     router::Route,
     routers::KeyMode,
@@ -60,6 +61,8 @@ pub(crate) enum RegionLookup {
     Below(Bytes),
 }
 
+/// What is left for the last look at a lock: three round trips.
+const LAST_LOOK: Duration = Duration::from_millis(200);
 /// As good as for ever: a clock cannot show a later time than it has numbers for.
 const LONGEST: Duration = Duration::from_secs(365 * 24 * 3_600);
 
@@ -79,6 +82,12 @@ pub(crate) struct RetryState {
     pub(crate) without_quorum: usize,
     /// An attempt was sent and not answered: it may have been carried out.
     pub(crate) open: bool,
+    /// Attempts that were not answered in time.
+    pub(crate) expired: u32,
+    /// The id of a write, from its first attempt on.
+    pub(crate) ticket: Option<WriteTicket>,
+    /// What the user calls the write.
+    pub(crate) name: Option<Box<OperationId>>,
     /// Why the last attempt failed.
     pub(crate) last: String,
 }
@@ -98,24 +107,16 @@ impl RetryState {
             hops: 0,
             without_quorum: 0,
             open: false,
+            expired: 0,
+            ticket: None,
+            name: None,
             last: String::new(),
         }
     }
 
     /// A part of this operation that goes its own way, under the same deadline.
     pub(crate) fn part(&self) -> Self {
-        Self {
-            operation: self.operation,
-            kind: self.kind,
-            deadline: self.deadline,
-            allowed: self.allowed,
-            backoff: None,
-            replicas_tried: 0,
-            hops: 0,
-            without_quorum: 0,
-            open: false,
-            last: String::new(),
-        }
+        Self { deadline: self.deadline, ..Self::new(self.operation, self.kind, self.allowed) }
     }
 
     pub(crate) fn timeout(&self) -> Error {
@@ -130,12 +131,36 @@ impl RetryState {
         Error::Undetermined { operation: self.operation, cause: cause.to_owned() }
     }
 
+    /// Whatever ends a write says nothing about an earlier attempt that was never answered.
+    pub(crate) fn conclude(&self, error: Error) -> Error {
+        match self.kind == OperationKind::Write && self.open && !error.is_undetermined() {
+            true => self.undetermined(&format!("an answer was lost, and then: {}", self.last)),
+            false => error,
+        }
+    }
+
     /// Waits before the next attempt.
     pub(crate) async fn pause(&mut self, pace: BackoffKind, floor: Duration) -> Result<()> {
+        self.pause_before(self.deadline, pace, floor).await
+    }
+
+    /// Waits for somebody's lock. Gives up where the next look at it might not end in time: that would be a
+    /// time-out that names no lock.
+    pub(crate) async fn pause_for_lock(&mut self) -> Result<()> {
+        let look = (self.allowed / 2).min(LAST_LOOK);
+        self.pause_before(self.deadline - look, BackoffKind::Ordinary, Duration::ZERO).await
+    }
+
+    async fn pause_before(
+        &mut self,
+        end: Instant,
+        pace: BackoffKind,
+        floor: Duration,
+    ) -> Result<()> {
         self.hops = 0;
         let backoff = self.backoff.get_or_insert_with(|| Box::new(Backoff::new(rand::random())));
         let wait = backoff.next(pace, floor);
-        if Instant::now() + wait >= self.deadline {
+        if Instant::now() + wait >= end {
             return Err(self.timeout());
         }
         tokio::time::sleep(wait).await;
@@ -163,7 +188,7 @@ impl RetryState {
     pub(crate) fn may_repeat(&self) -> bool {
         match self.kind {
             OperationKind::Read(_) | OperationKind::Transactional => true,
-            OperationKind::Write => false,
+            OperationKind::Write => self.ticket.is_some(),
         }
     }
 }
@@ -187,6 +212,22 @@ impl Inner {
         place: &RegionLookup,
         make: impl Fn(&Region, kvrpcpb::Context) -> Option<Command>,
     ) -> Result<Exchange> {
+        let error = match self.ask(attempt, place, make).await {
+            Ok(Exchange::Answered(StoreResponse::Failed(words), _)) => {
+                return Err(Error::Refused { operation: attempt.operation, reason: words.into() });
+            }
+            Ok(exchange) => return Ok(exchange),
+            Err(error) => error,
+        };
+        Err(attempt.conclude(error))
+    }
+
+    async fn ask(
+        &self,
+        attempt: &mut RetryState,
+        place: &RegionLookup,
+        make: impl Fn(&Region, kvrpcpb::Context) -> Option<Command>,
+    ) -> Result<Exchange> {
         loop {
             let route = match self.cached(attempt.keys(), place) {
                 Some(route) => route,
@@ -200,16 +241,21 @@ impl Inner {
             };
             let context = command::context(&route, peer, ask);
             let Some(request) = make(&route.region, context) else { return Ok(Exchange::Moved) };
+            if attempt.kind == OperationKind::Write
+                && attempt.ticket.is_none()
+                && (self.has_operation_ids || attempt.name.is_some())
+            {
+                attempt.ticket = self.tickets.issue(attempt.name.as_deref());
+            }
+            let request = match &attempt.ticket {
+                Some(ticket) => once::wrap(&ticket.id, request),
+                None => request,
+            };
             let timed = (ask != RequestMode::Leader).then(|| self.nearby.begin(peer.store));
             let bytes = command::size(&request);
             let outcome = match self.stores.lane(peer.store, bytes) {
                 Ok(lane) => {
-                    let deadline = match attempt.kind {
-                        OperationKind::Write => attempt.deadline,
-                        OperationKind::Read(_) | OperationKind::Transactional => {
-                            attempt.deadline.min(Instant::now() + self.options.read_attempt)
-                        }
-                    };
+                    let deadline = self.attempt_deadline(attempt, bytes);
                     match lane.send(request, bytes, deadline) {
                         Ok(outcome) => outcome.await.unwrap_or_else(|_| Outcome::runtime_ended()),
                         Err(held) => Box::pin(lane.send_later(held)).await,
@@ -223,15 +269,21 @@ impl Inner {
             match outcome {
                 Outcome::Answer(StoreResponse::Refused(refusal)) => {
                     if let (true, RegionRefusal::TooLarge(words)) =
-                        (attempt.may_repeat(), &*refusal)
+                        (attempt.kind != OperationKind::Write, &*refusal)
                     {
                         return Ok(Exchange::TooLarge(words.clone()));
                     }
                     Box::pin(self.refused(attempt, &route, peer, ask, *refusal)).await?;
                 }
-                Outcome::Answer(StoreResponse::Failed(words)) => {
-                    let (operation, reason) = (attempt.operation, words.into());
-                    return Err(Error::Refused { operation, reason });
+                Outcome::Answer(StoreResponse::Nothing) => {
+                    let refusal = match (&attempt.ticket, &attempt.name) {
+                        (Some(_), None) => RegionRefusal::NoOperationIds,
+                        _ => RegionRefusal::Hopeless(format!(
+                            "{} does not know this request: upgrade the cluster",
+                            peer.store
+                        )),
+                    };
+                    Box::pin(self.refused(attempt, &route, peer, ask, refusal)).await?;
                 }
                 Outcome::Answer(answer) => {
                     if ask == RequestMode::Leader && route.known_leader() != Some(peer) {
@@ -244,6 +296,17 @@ impl Inner {
                 }
             }
         }
+    }
+
+    /// Until when one attempt of so many bytes is waited for.
+    fn attempt_deadline(&self, attempt: &RetryState, bytes: usize) -> Instant {
+        let times = match attempt.kind {
+            OperationKind::Write if attempt.ticket.is_none() => return attempt.deadline,
+            // Copies of what is merely slow would make it slower.
+            OperationKind::Write => (1 + (bytes >> 20) as u32) << attempt.expired.min(8),
+            OperationKind::Read(_) | OperationKind::Transactional => 1,
+        };
+        attempt.deadline.min(Instant::now() + self.options.read_attempt.min(LONGEST) * times)
     }
 
     /// The cached region at `place`.

@@ -9,8 +9,8 @@ use crate::client::DEFAULT_DEADLINE;
 pub struct ClientOptions {
     /// How long one operation may take in all, with its retries. Default: 10 s.
     pub deadline: Duration,
-    /// How long one attempt of a **read** may stay unanswered before it is sent again on a fresh
-    /// route. Writes are never sent twice. Default: 2 s.
+    /// How long one attempt may stay unanswered before it is sent again on a fresh
+    /// route. A write waits longer for each MiB and each attempt before. Default: 2 s.
     pub read_attempt: Duration,
     /// Batched streams, and connections, to each store. One is best for a client that shares its
     /// machine with others; more help only when one stream's CPU core is full. 1 to 64. Default: 1.

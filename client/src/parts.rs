@@ -125,7 +125,9 @@ impl Inner {
                 Ok(Exchange::TooLarge(reason)) => {
                     Err(Error::Refused { operation: attempt.operation, reason })
                 }
-                Ok(Exchange::Moved) => self.route(&mut attempt, &place).await,
+                Ok(Exchange::Moved) => {
+                    self.route(&mut attempt, &place).await.map_err(|error| attempt.conclude(error))
+                }
                 Err(error) => Err(error),
             };
             match moved {

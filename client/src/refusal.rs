@@ -15,8 +15,8 @@ pub(crate) enum RegionRefusal {
     WrongRegion(&'static str),
     /// The store is the wrong one: its address belongs to another store by now.
     WrongStore,
-    /// Overloaded; come back after this long.
-    Busy(Duration),
+    /// Overloaded; come back after this long. With the store's words.
+    Busy(Duration, String),
     /// The region has lost its quorum: nothing is written until one of these stores is back.
     NoQuorum {
         /// In the store's words, which say what to do.
@@ -32,6 +32,10 @@ pub(crate) enum RegionRefusal {
     Stale,
     /// The command, or the answer to it, is larger than allowed.
     TooLarge(String),
+    /// The write's id does not fit the region's time, which is this.
+    OutOfTime(u64),
+    /// The cluster is too old for ids.
+    NoOperationIds,
     /// Never accepted, however often it is sent.
     Hopeless(String),
     /// An error this client does not know.
@@ -47,10 +51,12 @@ impl RegionRefusal {
             | Self::EpochNotMatch(_)
             | Self::WrongRegion(_)
             | Self::WrongStore
-            | Self::Busy(_)
+            | Self::Busy(..)
             | Self::NoQuorum { .. }
             | Self::NotReady(_)
             | Self::TooOld
+            | Self::OutOfTime(_)
+            | Self::NoOperationIds
             | Self::TooLarge(_)
             | Self::Hopeless(_) => true,
         }
@@ -67,7 +73,9 @@ impl RegionRefusal {
             Self::WrongRegion(why) | Self::NotReady(why) => (*why).to_owned(),
             Self::TooOld => "the replica is older than the read allows".to_owned(),
             Self::WrongStore => "another store answers at that address".to_owned(),
-            Self::Busy(_) => "the store is busy".to_owned(),
+            Self::OutOfTime(_) => "the operation id is too old, or this clock is wrong".to_owned(),
+            Self::NoOperationIds => "the cluster knows no operation ids yet".to_owned(),
+            Self::Busy(_, why) => format!("the store is busy: {why}"),
             Self::Stale => "the command was dropped after it was proposed".to_owned(),
             Self::NoQuorum { reason: why, .. }
             | Self::TooLarge(why)
@@ -105,7 +113,7 @@ impl From<errorpb::Error> for RegionRefusal {
             return Self::NoQuorum { reason: wire.message, silent };
         }
         if let Some(busy) = wire.server_is_busy {
-            return Self::Busy(Duration::from_millis(busy.backoff_ms));
+            return Self::Busy(Duration::from_millis(busy.backoff_ms), busy.reason);
         }
         if wire.stale_command.is_some() {
             return Self::Stale;
@@ -137,6 +145,12 @@ impl From<errorpb::Error> for RegionRefusal {
                 "disk full: {}; free space or add a store",
                 full.reason
             ));
+        }
+        if let Some(refused) = wire.operation_out_of_time {
+            return Self::OutOfTime(refused.time_ms);
+        }
+        if wire.no_operation_ids.is_some() {
+            return Self::NoOperationIds;
         }
         Self::Unknown(wire.message)
     }

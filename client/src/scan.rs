@@ -26,12 +26,24 @@ const PAGE_BYTES: usize = 1024 * 1024;
 const STEP: u32 = 8;
 
 /// What is scanned.
-struct ScanRequest {
-    start: Bytes,
-    end: Bytes,
-    limit: usize,
-    key_only: bool,
-    reverse: bool,
+#[derive(Clone)]
+pub(crate) struct ScanRequest {
+    pub(crate) start: Bytes,
+    pub(crate) end: Bytes,
+    pub(crate) limit: usize,
+    pub(crate) key_only: bool,
+    pub(crate) reverse: bool,
+    pub(crate) cf: &'static str,
+}
+
+/// A scan on its way.
+pub(crate) struct Paging {
+    /// Its limit is what is still wanted.
+    scan: ScanRequest,
+    /// Where the next page begins: its first key, or, in reverse, the first key above it. None at the end.
+    cursor: Option<Bytes>,
+    /// Pairs of the next page, at most.
+    most: u32,
 }
 
 impl Client {
@@ -45,7 +57,7 @@ impl Client {
         end: impl Into<Bytes>,
         limit: usize,
     ) -> Result<Vec<KvPair>> {
-        self.scan_with(start, end, limit, ReadOptions::default()).await
+        self.scan_with(start, end, limit, self.inner.reads).await
     }
 
     /// As [`Self::scan`], from the replicas that `options` names.
@@ -60,7 +72,7 @@ impl Client {
         options: ReadOptions,
     ) -> Result<Vec<KvPair>> {
         let (start, end) = (start.into(), end.into());
-        let scan = ScanRequest { start, end, limit, key_only: false, reverse: false };
+        let scan = ScanRequest { start, end, limit, key_only: false, reverse: false, cf: "" };
         self.inner.scan("scan", scan, options).await
     }
 
@@ -74,7 +86,7 @@ impl Client {
         end: impl Into<Bytes>,
         limit: usize,
     ) -> Result<Vec<KvPair>> {
-        self.reverse_scan_with(start, end, limit, ReadOptions::default()).await
+        self.reverse_scan_with(start, end, limit, self.inner.reads).await
     }
 
     /// As [`Self::reverse_scan`], from the replicas that `options` names.
@@ -89,7 +101,7 @@ impl Client {
         options: ReadOptions,
     ) -> Result<Vec<KvPair>> {
         let (start, end) = (start.into(), end.into());
-        let scan = ScanRequest { start, end, limit, key_only: false, reverse: true };
+        let scan = ScanRequest { start, end, limit, key_only: false, reverse: true, cf: "" };
         self.inner.scan("reverse_scan", scan, options).await
     }
 
@@ -104,8 +116,8 @@ impl Client {
         limit: usize,
     ) -> Result<Vec<Bytes>> {
         let (start, end) = (start.into(), end.into());
-        let scan = ScanRequest { start, end, limit, key_only: true, reverse: false };
-        let pairs = self.inner.scan("scan_keys", scan, ReadOptions::default()).await?;
+        let scan = ScanRequest { start, end, limit, key_only: true, reverse: false, cf: "" };
+        let pairs = self.inner.scan("scan_keys", scan, self.inner.reads).await?;
         Ok(pairs.into_iter().map(|(key, _)| key).collect())
     }
 
@@ -119,9 +131,15 @@ impl Client {
         each_limit: usize,
     ) -> Result<Vec<Vec<KvPair>>> {
         let scans = ranges.into_iter().map(|(start, end)| {
-            let scan =
-                ScanRequest { start, end, limit: each_limit, key_only: false, reverse: false };
-            self.inner.scan("batch_scan", scan, ReadOptions::default())
+            let scan = ScanRequest {
+                start,
+                end,
+                limit: each_limit,
+                key_only: false,
+                reverse: false,
+                cf: "",
+            };
+            self.inner.scan("batch_scan", scan, self.inner.reads)
         });
         let concurrency = self.inner.options.batch_concurrency.max(1);
         stream::iter(scans).buffered(concurrency).try_collect().await
@@ -176,19 +194,35 @@ impl Inner {
         scan: ScanRequest,
         options: ReadOptions,
     ) -> Result<Vec<KvPair>> {
-        check_range(&scan.start, &scan.end)?;
+        let mut paging = self.paging(scan)?;
         let mut attempt = self.read(operation, options);
         let mut found = Vec::new();
-        // Where the next page begins: its first key, or, in reverse, the first key above it.
-        let mut cursor = if scan.reverse { scan.end.clone() } else { scan.start.clone() };
-        let mut most = self.longest_page();
-        while found.len() < scan.limit && !scan.is_over(&cursor) {
-            match self.page(&mut attempt, &scan, &cursor, &mut most, &mut found).await? {
-                Some(next) => cursor = next,
-                None => break,
-            }
-        }
+        while self.turn_page(&mut attempt, &mut paging, &mut found).await? {}
         Ok(found)
+    }
+
+    pub(crate) fn paging(&self, scan: ScanRequest) -> Result<Paging> {
+        check_range(&scan.start, &scan.end)?;
+        let cursor = Some(if scan.reverse { scan.end.clone() } else { scan.start.clone() });
+        Ok(Paging { scan, cursor, most: self.longest_page() })
+    }
+
+    /// Adds the next page, which may be empty, to `found`; false where there is none.
+    pub(crate) async fn turn_page(
+        &self,
+        attempt: &mut RetryState,
+        Paging { scan, cursor, most }: &mut Paging,
+        found: &mut Vec<KvPair>,
+    ) -> Result<bool> {
+        let Some(from) = cursor.clone().filter(|at| scan.limit > 0 && !scan.is_over(at)) else {
+            return Ok(false);
+        };
+        let before = found.len();
+        while cursor.as_ref() == Some(&from) {
+            *cursor = self.page(attempt, scan, &from, most, found).await?;
+        }
+        scan.limit = scan.limit.saturating_sub(found.len() - before);
+        Ok(true)
     }
 
     fn longest_page(&self) -> u32 {
@@ -204,7 +238,7 @@ impl Inner {
         most: &mut u32,
         found: &mut Vec<KvPair>,
     ) -> Result<Option<Bytes>> {
-        let limit = u32::try_from(scan.limit - found.len()).map_or(*most, |left| left.min(*most));
+        let limit = u32::try_from(scan.limit).map_or(*most, |left| left.min(*most));
         let make = |region: &Region, context| {
             let (start_key, end_key) = scan.clip(cursor, region);
             Some(Command::RawScan(kvrpcpb::RawScanRequest {
@@ -212,7 +246,7 @@ impl Inner {
                 start_key,
                 limit,
                 key_only: scan.key_only,
-                cf: String::new(),
+                cf: scan.cf.to_owned(),
                 reverse: scan.reverse,
                 end_key,
             }))
@@ -248,7 +282,8 @@ impl Inner {
             let ordered = match found.last() {
                 Some((last, _)) if scan.reverse => pair.key < *last,
                 Some((last, _)) => pair.key > *last,
-                None => true,
+                None if scan.reverse => cursor.is_empty() || pair.key < *cursor,
+                None => pair.key >= *cursor,
             };
             if !ordered {
                 return Err(Error::Refused {
@@ -271,12 +306,20 @@ impl Inner {
 }
 
 /// How many pairs to ask for after a page of so many pairs and bytes.
-fn next_page(pairs: usize, bytes: usize) -> u32 {
+pub(crate) fn next_page(pairs: usize, bytes: usize) -> u32 {
     let fits = (PAGE_BYTES * pairs.max(1)) / bytes.max(1);
     u32::try_from(fits).unwrap_or(u32::MAX)
 }
 
 impl ScanRequest {
+    /// Leaves out `key`, and what comes before it in the scan's direction.
+    pub(crate) fn pass(&mut self, key: &Bytes) {
+        match self.reverse {
+            false => self.start = after(key),
+            true => self.end = key.clone(),
+        }
+    }
+
     fn is_over(&self, cursor: &Bytes) -> bool {
         match self.reverse {
             false => !self.end.is_empty() && *cursor >= self.end,
@@ -298,11 +341,7 @@ impl ScanRequest {
 
 /// The lower of two ends, of which an empty one has no bound.
 pub(crate) fn lower_end(a: &Bytes, b: &Bytes) -> Bytes {
-    match (a.is_empty(), b.is_empty()) {
-        (true, _) => b.clone(),
-        (_, true) => a.clone(),
-        (false, false) => a.min(b).clone(),
-    }
+    quorate_proto::region::lower_end(a, b).clone()
 }
 
 /// The smallest key above `key`.

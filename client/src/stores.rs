@@ -17,12 +17,12 @@ use std::{
 use arc_swap::{ArcSwap, ArcSwapOption};
 use moka::sync::Cache;
 use parking_lot::Mutex;
-use quorate_proto::{StoreId, wire::metapb};
+use quorate_proto::{StoreId, tls, wire::metapb};
 use tokio::runtime::Handle;
 use tonic::transport::{Channel, Endpoint};
 use tracing::debug;
 
-use crate::{ClientOptions, PlacementClient, lane::Lane, routers::Routers, watch::answers};
+use crate::{ClientOptions, PlacementClient, lane::Lane, routers::Routers, standstill::answers};
 
 /// Waits before a store is dialled again after the first failure, and at most.
 const REDIAL_FIRST: Duration = Duration::from_millis(20);
@@ -114,14 +114,10 @@ impl StoreDirectory {
         let within = self.options.connect_timeout;
         let endpoint = endpoint(&address, within, self.options.keepalive)
             .map_err(|why| format!("{store} has a bad address, {address}: {why}"))?;
-        let channel = match tokio::time::timeout(within, endpoint.connect()).await {
+        let connecting = self.placement.dialer().connect(&endpoint);
+        let channel = match tokio::time::timeout(within, connecting).await {
             Ok(Ok(channel)) => channel,
-            Ok(Err(error)) => {
-                return Err(format!(
-                    "{store} at {address}: {}",
-                    with_causes(error.to_string(), &error)
-                ));
-            }
+            Ok(Err(why)) => return Err(format!("{store} at {address}: {why}")),
             Err(_) => return Err(format!("{store} at {address}: no connection within {within:?}")),
         };
         match answers(&channel, within).await {
@@ -304,7 +300,8 @@ impl LaneSlot {
 
 /// An address without its scheme.
 pub(crate) fn bare(address: &str) -> &str {
-    address.strip_prefix("http://").unwrap_or(address).trim_end_matches('/')
+    let bare = address.strip_prefix("http://").or_else(|| address.strip_prefix("https://"));
+    bare.unwrap_or(address).trim_end_matches('/')
 }
 
 /// How every connection of this client is set up: no delay, windows that large answers fit into,
@@ -314,7 +311,7 @@ pub(crate) fn endpoint(
     connect_timeout: Duration,
     keepalive: Duration,
 ) -> Result<Endpoint, tonic::transport::Error> {
-    Ok(Endpoint::from_shared(format!("http://{}", bare(address)))?
+    Ok(tls::endpoint(bare(address))?
         .user_agent(quorate_proto::USER_AGENT)?
         .connect_timeout(connect_timeout)
         .tcp_nodelay(true)
@@ -324,17 +321,4 @@ pub(crate) fn endpoint(
         .http2_keep_alive_interval(keepalive)
         .keep_alive_timeout(keepalive)
         .keep_alive_while_idle(true))
-}
-
-/// What an error says, with its causes, in one line.
-pub(crate) fn with_causes(mut words: String, error: &dyn std::error::Error) -> String {
-    let mut source = error.source();
-    while let Some(cause) = source {
-        let cause_words = cause.to_string();
-        if !words.contains(&cause_words) {
-            words = format!("{words}: {cause_words}");
-        }
-        source = cause.source();
-    }
-    words
 }

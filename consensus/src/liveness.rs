@@ -118,6 +118,7 @@ impl StoreLiveness {
                 echo_incarnation,
                 echo_sequence,
                 vouches: vouches.clone(),
+                ..Beat::default()
             };
             (node, beat)
         };

@@ -204,6 +204,7 @@ fn report(store: StoreId, tree: &RegionTree) -> ReceivedReport {
         refusals: Vec::new(),
         unled: Vec::new(),
         hosted: Vec::new(),
+        traffic: Vec::new(),
         unheard: Vec::new(),
     }
 }

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 
 use quorate_consensus::engine::RocksOptions;
 use quorate_consensus::node::listen;
+use quorate_consensus::node::security::{TLS_HELP, TlsConfig};
 use quorate_proto::{NodeId, Role};
 use serde::{Deserialize, Serialize};
 
@@ -26,6 +27,8 @@ pub struct PlacementConfig {
     pub listen: String,
     /// `HOST:PORT` of `/health`, `/ready` and `/metrics`; empty: none.
     pub status_address: String,
+    /// Certificates, and what is required of those who connect.
+    pub tls: TlsConfig,
     /// The data folder; created where it is missing.
     pub data: PathBuf,
     /// The placement group as it is first started, as `ID=HOST:PORT`: 1, 3 or 5 members, this one
@@ -93,6 +96,7 @@ impl Default for PlacementConfig {
             name: String::new(),
             listen: "127.0.0.1:2379".to_owned(),
             status_address: "127.0.0.1:2380".to_owned(),
+            tls: TlsConfig::default(),
             data: PathBuf::from("data/placement"),
             members: Vec::new(),
             join: Vec::new(),
@@ -133,7 +137,13 @@ pub const HELP: &[(&str, &str)] = &[
     ("id", "which of the members this one is"),
     ("name", "a name for people (empty: placement-ID)"),
     ("listen", "HOST:PORT to listen on for clients, stores and the other members"),
-    ("status_address", "HOST:PORT of /health, /ready and /metrics (empty: none)"),
+    ("status_address", "HOST:PORT of the console, /health, /ready and /metrics (empty: none)"),
+    TLS_HELP[0],
+    TLS_HELP[1],
+    TLS_HELP[2],
+    TLS_HELP[3],
+    TLS_HELP[4],
+    TLS_HELP[5],
     ("data", "data folder, created where it is missing"),
     ("members", "the group as first started: 1, 3 or 5 of ID=HOST:PORT (empty: this one alone)"),
     ("join", "HOST:PORT of members of a running group to join, with an empty data folder"),
@@ -153,6 +163,9 @@ pub const HELP: &[(&str, &str)] = &[
     ("engine.wal_mib", "MiB of write-ahead log at which memtables are flushed"),
     ("raft.tick_ms", "milliseconds of one Raft tick"),
 ];
+
+/// The settings that can be changed while a member runs.
+pub const DYNAMIC: &[&str] = &["engine.block_cache_mib"];
 
 /// Sorted files that the engine keeps open.
 pub(crate) const OPEN_FILES: u32 = 128;

@@ -20,4 +20,5 @@ mod shell;
 
 pub use config::PlacementConfig;
 pub use error::PlacementError;
-pub use shell::run;
+pub use shell::recovery::MemberFolder;
+pub use shell::{ExtraPages, run, run_with};

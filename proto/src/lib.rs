@@ -8,13 +8,17 @@
 //! Wire messages are parsed once, at the edge, into the types of [`region`] and
 //! [`ids`]; inside, nothing is an `Option` that "cannot be None".
 
+pub mod access;
+pub mod checksum;
 pub mod codec;
 pub mod ids;
 pub mod key;
 pub mod limits;
 pub mod memcomparable;
+mod recovery;
 pub mod region;
 pub mod timestamp;
+pub mod tls;
 pub mod wire;
 
 pub use ids::{LogIndex, NodeId, PeerId, RegionId, StoreId, Term};

@@ -9,7 +9,15 @@ use thiserror::Error;
 
 /// The newest form of commands and records that this program knows (`cluster_version`): placement
 /// uses a form only once every member and every store knows it.
-pub const KNOWN_VERSION: u32 = 7;
+pub const KNOWN_VERSION: u32 = 9;
+/// Since when there are roles, restores and recovery: older stores would serve whoever asks, and older
+/// members of placement would drop the rules.
+pub const OPERATIONS_SINCE: u32 = 9;
+/// Since when there are compare-and-swap, times to live, operation ids and watches: older stores would
+/// apply such commands as plain writes.
+pub const WHOLE_RAW_SINCE: u32 = 8;
+/// Longest name of an operation, in bytes.
+pub const MAX_OPERATION_NAME_BYTES: usize = 255;
 /// Since when there are transactions and their safe points: older stores would take what
 /// transactions write for raw data.
 pub const TRANSACTIONS_SINCE: u32 = 7;
@@ -26,6 +34,9 @@ pub const MAX_ENTRY_BYTES: usize = MAX_VALUE_BYTES + 64 * 1024;
 pub const MAX_BATCH_ITEMS: usize = 10_240;
 /// Most pairs a scan returns (TiKV clients refuse to ask for more).
 pub const MAX_SCAN_LIMIT: u32 = 10_240;
+/// The column family of a raw scan in which each value is followed by its expiry: eight bytes, big-endian,
+/// placement's milliseconds, all ones for never. Older stores refuse it; a new field they would ignore.
+pub const EXPIRY_CF: &str = "default+expiry";
 /// Most bytes of keys and values that one read returns. `TiKV` has no such bound, and its clients
 /// decode as much as they are told to.
 pub const MAX_READ_BYTES: usize = MAX_FRAME_BYTES - 64 * 1024;
@@ -34,6 +45,8 @@ pub const MAX_READ_BYTES: usize = MAX_FRAME_BYTES - 64 * 1024;
 pub const MAX_ANSWER_BYTES: usize = 4 * 1024 * 1024 - 64 * 1024;
 /// Largest message of ours, in bytes, between our own processes and to clients.
 pub const MAX_FRAME_BYTES: usize = 16 * 1024 * 1024;
+/// Largest message of a recovery, which names all regions of a store or of the cluster.
+pub const MAX_RECOVERY_BYTES: usize = 256 << 20;
 /// Bytes that a pair takes on the wire beside its key and value, at most: two tags and lengths of up to
 /// four bytes each, and those of the pair itself.
 pub const PAIR_OVERHEAD: usize = 15;

@@ -57,7 +57,26 @@ pub struct KeyRange {
     pub end: Bytes,
 }
 
+/// The lower of two ends of ranges, of which an empty one has no bound.
+pub fn lower_end<'a, K: AsRef<[u8]> + ?Sized>(one: &'a K, other: &'a K) -> &'a K {
+    let (left, right) = (one.as_ref(), other.as_ref());
+    if right.is_empty() || (!left.is_empty() && left <= right) { one } else { other }
+}
+
 impl KeyRange {
+    /// All keys that begin so.
+    pub fn with_prefix(prefix: &[u8]) -> Self {
+        let mut end = prefix.to_vec();
+        while end.pop_if(|last| *last == u8::MAX).is_some() {}
+        if let Some(last) = end.last_mut() {
+            *last += 1;
+        }
+        Self::new(prefix.to_vec(), end)
+    }
+    /// From `first` up to and including `last`.
+    pub fn inclusive(first: impl Into<Bytes>, last: &[u8]) -> Self {
+        Self::new(first, [last, &[0]].concat())
+    }
     /// A range from its two ends.
     pub fn new(start: impl Into<Bytes>, end: impl Into<Bytes>) -> Self {
         Self { start: start.into(), end: end.into() }
@@ -74,6 +93,12 @@ impl KeyRange {
     pub fn overlaps(&self, other: &KeyRange) -> bool {
         (self.end.is_empty() || other.start < self.end)
             && (other.end.is_empty() || self.start < other.end)
+    }
+    /// The keys that both have, if any.
+    pub fn intersection(&self, other: &KeyRange) -> Option<KeyRange> {
+        let start = (&self.start).max(&other.start).clone();
+        let end = lower_end(&self.end, &other.end).clone();
+        (end.is_empty() || start < end).then_some(Self { start, end })
     }
     /// True where every key of `other` lies inside.
     pub fn covers(&self, other: &KeyRange) -> bool {

@@ -36,9 +36,25 @@ pub mod etcdserverpb {
 /// Our own packages, nested as protobuf nests them, so that the generated `super::super`
 /// finds [`metapb`]; use the names exported below.
 pub mod quorate {
+    /// Roles, and the state of TLS.
+    pub mod access {
+        tonic::include_proto!("quorate.access");
+    }
     /// Between our own processes: Raft messages and snapshots.
     pub mod peer {
         tonic::include_proto!("quorate.peer");
+    }
+    /// What we add to TiKV's raw API.
+    pub mod raw {
+        tonic::include_proto!("quorate.raw");
+    }
+    /// Records that go into a region as files.
+    pub mod ingest {
+        tonic::include_proto!("quorate.ingest");
+    }
+    /// Recovery after a lost majority.
+    pub mod recovery {
+        tonic::include_proto!("quorate.recovery");
     }
     /// What is in a region's log.
     pub mod command {
@@ -53,4 +69,4 @@ pub mod quorate {
         tonic::include_proto!("quorate.placement_state");
     }
 }
-pub use quorate::{command, peer, placement, placement_state};
+pub use quorate::{access, command, ingest, peer, placement, placement_state, raw, recovery};

@@ -164,6 +164,13 @@ pub(crate) struct RequestPermit {
     bytes: u64,
 }
 
+impl RequestPermit {
+    /// What it is counted in.
+    pub(crate) fn budget(&self) -> &Budget {
+        &self.budget
+    }
+}
+
 impl Drop for RequestPermit {
     fn drop(&mut self) {
         self.budget.requests.fetch_sub(1, Ordering::Relaxed);

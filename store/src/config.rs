@@ -3,6 +3,7 @@
 //! Each leaf is a number, a text, a switch or a list of texts, so that a flag, a variable of the
 //! environment and a line of a TOML file can all set it; [`HELP`] says what each one means.
 
+pub(crate) mod dynamic;
 mod help;
 
 use std::path::PathBuf;
@@ -10,12 +11,14 @@ use std::path::PathBuf;
 use quorate_consensus::engine::RocksOptions;
 use quorate_consensus::multi_raft::RaftOptions;
 use quorate_consensus::node::listen;
+use quorate_consensus::node::security::TlsConfig;
 use quorate_consensus::node::{MAILBOX_BYTES, SnapshotOptions};
 use serde::{Deserialize, Serialize};
 
 use crate::budget::LEAST_ANSWER_BYTES;
 use crate::core::SplitOptions;
 
+pub use dynamic::DYNAMIC;
 pub use help::HELP;
 
 /// Settings of a store node. Keys that nobody knows are refused.
@@ -30,6 +33,8 @@ pub struct StoreConfig {
     pub status_address: String,
     /// `HOST:PORT` of the placement members; any that answers is enough.
     pub placement: Vec<String>,
+    /// Certificates, and what is required of those who connect.
+    pub tls: TlsConfig,
     /// The data folder; created where it is missing.
     pub data: PathBuf,
     /// Where this store stands, as `KEY=VALUE`.
@@ -114,6 +119,8 @@ pub struct StoreEngineConfig {
     pub background_jobs: u32,
     /// Sorted files kept open.
     pub open_files: u32,
+    /// MiB of the disk that stay free, a quarter of it at most: with less, writes are refused.
+    pub reserve_mib: u64,
 }
 
 impl Default for StoreConfig {
@@ -123,6 +130,7 @@ impl Default for StoreConfig {
             advertise: String::new(),
             status_address: "127.0.0.1:20180".to_owned(),
             placement: vec!["127.0.0.1:2379".to_owned()],
+            tls: TlsConfig::default(),
             data: PathBuf::from("data/store"),
             labels: Vec::new(),
             network_threads: 0,
@@ -176,6 +184,7 @@ impl Default for StoreEngineConfig {
             wal_mib: 64,
             background_jobs: 2,
             open_files: 2_048,
+            reserve_mib: 1_024,
         }
     }
 }
@@ -226,7 +235,7 @@ impl StoreConfig {
             return Err(format!("{key} is 0; set it to 1 or more"));
         }
         let (hour, day, tebibyte) = (3_600, 24 * 3_600_000, 1 << 20);
-        let bounded: [(&str, u64, u64); 12] = [
+        let bounded: [(&str, u64, u64); 13] = [
             ("network_threads", self.network_threads as u64, MAX_THREADS),
             ("raft_workers", self.raft_workers as u64, MAX_THREADS),
             ("raft_mailbox_mib", self.raft_mailbox_mib, tebibyte),
@@ -239,6 +248,7 @@ impl StoreConfig {
             ("limits.request_timeout_ms", self.limits.request_timeout_ms, day),
             ("engine.block_cache_mib", self.engine.block_cache_mib, tebibyte),
             ("engine.memtable_mib", self.engine.memtable_mib, tebibyte),
+            ("engine.reserve_mib", self.engine.reserve_mib, tebibyte),
         ];
         if let Some((key, value, most)) = bounded.iter().find(|(_, value, most)| value > most) {
             return Err(format!("{key} is {value}; set it to {most} or less"));

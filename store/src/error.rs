@@ -5,6 +5,8 @@ use quorate_consensus::node::listen::ListenError;
 use quorate_proto::StoreId;
 use thiserror::Error;
 
+use crate::core::recover::BootstrapError;
+
 /// Why a store could not start, or had to stop. Nothing acknowledged is lost by any of them.
 #[derive(Debug, Error)]
 pub enum StoreError {
@@ -84,4 +86,15 @@ pub enum StoreError {
          report this line as a bug"
     )]
     Panicked(String),
+}
+
+impl From<BootstrapError> for StoreError {
+    fn from(error: BootstrapError) -> Self {
+        match error {
+            BootstrapError::Engine(error) => Self::Engine(error),
+            error @ (BootstrapError::Conflict(_) | BootstrapError::NotMember(..)) => {
+                Self::Refused(error.to_string())
+            }
+        }
+    }
 }

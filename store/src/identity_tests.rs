@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use quorate_consensus::engine::{Engine, MemoryEngine, WriteBatch};
 use quorate_proto::StoreId;
+use quorate_proto::limits::KNOWN_VERSION;
 use quorate_proto::wire::command::StoreIdent;
 use quorate_proto::wire::placement::JoinResponse;
 
@@ -49,12 +50,13 @@ fn an_identity_is_drawn_once_and_given_once() {
 #[test]
 fn a_newer_or_a_headless_folder_is_refused() {
     let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::new());
-    let ident = StoreIdent { cluster_id: 7, store_id: 1, format: 9, data_id: 3 };
+    let ident = StoreIdent { cluster_id: 7, store_id: 1, format: 1_000, data_id: 3 };
     let mut batch = WriteBatch::new();
     keys::put_ident(&mut batch, &ident);
     engine.write(batch).unwrap();
     let newer = open(&engine).unwrap_err();
-    assert!(newer.contains("data/s1 has format 9, this version reads up to 1"), "{newer}");
+    let words = format!("data/s1 has format 1000, this version reads up to {KNOWN_VERSION}");
+    assert!(newer.contains(&words), "{newer}");
 
     let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::new());
     let (mut applier, _) = Applier::recover(Arc::clone(&engine), HERE).unwrap();

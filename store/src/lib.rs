@@ -15,18 +15,21 @@
 pub mod config;
 pub mod core;
 pub mod error;
-pub mod run;
+pub mod roles;
+mod run;
 
 mod addresses;
 mod answering;
 mod budget;
 mod fatal;
 mod identity;
+mod ingest;
 mod leaving;
 mod metrics;
 mod pages;
 mod placement;
 mod raft;
+mod recovery;
 mod serve;
 #[cfg(test)]
 mod testing;
@@ -34,4 +37,4 @@ mod testing;
 use self::core::agent::placement_time;
 pub use config::StoreConfig;
 pub use error::StoreError;
-pub use run::run;
+pub use run::{run, run_with};

@@ -184,6 +184,10 @@ fn region(local: &LocalRegion) -> Value {
 }
 
 fn write_running(page: &mut Exposition, running: &Running) {
+    let expired =
+        running.serving.directory().expired_keys.load(std::sync::atomic::Ordering::Relaxed);
+    let help = "Keys removed from replicas here because their time to live was over.";
+    page.single("quorate_store_expired_keys_total", "counter", help, expired);
     let (regions, leaders, asleep) = count(running.serving.directory());
     let budget = running.serving.budget();
     let connections = running.connections.load(Ordering::Relaxed);

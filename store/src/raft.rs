@@ -5,7 +5,7 @@ use quorate_consensus::liveness::Vouched;
 use quorate_consensus::node::status::Exposition;
 use quorate_consensus::node::{Node, SnapshotProgress};
 use quorate_consensus::view::Quiesced;
-use quorate_proto::RegionId;
+use quorate_proto::{NodeId, RegionId};
 
 use crate::serve::RequestToken;
 
@@ -19,6 +19,14 @@ pub(crate) trait Raft: Send + Sync + 'static {
     fn renew_lease(&self, region: RegionId);
     /// What beats say of a group that slept here then (see [`Node::vouched`]).
     fn vouched(&self, quiesced: Quiesced) -> Option<Vouched>;
+    /// Stores whose disks are full, as far as they share a region with this one.
+    fn full_nodes(&self) -> Vec<NodeId> {
+        Vec::new()
+    }
+    /// True while the disk here does not answer.
+    fn is_stalled(&self) -> bool {
+        false
+    }
 }
 
 impl Raft for Node<RequestToken> {
@@ -34,6 +42,12 @@ impl Raft for Node<RequestToken> {
     fn vouched(&self, quiesced: Quiesced) -> Option<Vouched> {
         Node::vouched(self, quiesced)
     }
+    fn full_nodes(&self) -> Vec<NodeId> {
+        self.monitor().full_nodes()
+    }
+    fn is_stalled(&self) -> bool {
+        self.monitor().is_stalled()
+    }
 }
 
 /// Writes the counters of the node.
@@ -46,6 +60,7 @@ pub(crate) fn write(node: &Node<RequestToken>, page: &mut Exposition) {
     page.single("quorate_raft_groups_awake", "gauge", "Groups that are awake.", awake);
     let help = "Bytes of commands and messages that wait for a raft worker.";
     page.single("quorate_raft_mailbox_bytes", "gauge", help, node.mailbox_bytes());
+    node.monitor().write(page);
     write_snapshots(&node.snapshots(), page);
 }
 

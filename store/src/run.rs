@@ -5,6 +5,8 @@
 //! Then the store learns who it is, finds or creates its regions, and only then opens for service.
 //! A store that has its regions does not need placement to start.
 
+mod entry;
+
 use std::future::{Future, pending};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -13,33 +15,41 @@ use std::time::Duration;
 
 use quorate_consensus::engine::{Engine, RocksEngine};
 use quorate_consensus::multi_raft::NewGroup;
+use quorate_consensus::node::config::{ConfigService, ConfigSource};
 use quorate_consensus::node::listen::{self, Incoming, ListenerLimits};
-use quorate_consensus::node::status::{Exposition, HealthService, serve_pages};
+use quorate_consensus::node::security::{Authorized, Security};
+use quorate_consensus::node::status::{
+    Exposition, HealthService, StatusPages as _, serve_pages, supervisor,
+};
 use quorate_consensus::node::{Addresses, Node, NodeOptions};
-use quorate_proto::Region;
 use quorate_proto::limits::{MAX_FRAME_BYTES, MAX_REQUEST_BYTES};
 use quorate_proto::wire::health::health_server::HealthServer;
+use quorate_proto::wire::ingest::ingest_server::IngestServer;
 use quorate_proto::wire::tikvpb::tikv_server::TikvServer;
-use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tonic::transport::Server;
 
+use self::entry::runtime;
+pub use self::entry::{run, run_with};
 use crate::addresses::AddressBook;
 use crate::answering::{self, Answering, Nudge};
 use crate::config::StoreConfig;
+use crate::config::dynamic::StoreTuning;
 use crate::core::agent::placement_time::PlacementTime;
 use crate::core::agent::{Agent, AgentOptions};
-use crate::core::recover::BootstrapError;
 use crate::core::{Applier, StoreMachine};
 use crate::error::StoreError;
 use crate::fatal::Fatal;
 use crate::identity::{self, StoreIdentity};
+use crate::ingest::IngestService;
 use crate::leaving;
 use crate::metrics::StoreMetrics;
 use crate::pages::{Running, StorePages, StorePhase};
-use crate::placement::{AgentDriver, DrainRequest, Inputs, Joiner, Placement};
+use crate::placement::{AgentDriver, ConditionReporter, DrainRequest, Inputs, Joiner, Placement};
 use crate::raft::Raft;
+use crate::recovery::StoreRecoveryService;
 use crate::serve::{ApplyNotifier, ClusterServices, Parts, RequestToken, Serving, TikvService};
 
 /// What the health service knows by name.
@@ -53,24 +63,14 @@ const HEADERS: u32 = 16 << 10;
 /// Silence after which a connection is probed, and how long the probe may stay unanswered.
 const KEEPALIVE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(5));
 
-/// Runs a store until `shutdown` is ready, then stops it gracefully. Blocks; brings its own
-/// runtime, in which `shutdown` is polled, for the first time when the store has its addresses and
-/// its folder for itself.
-///
-/// # Errors
-/// Why the store could not start, or had to stop: one sentence that says what to do. The process
-/// should exit with 1.
-pub fn run(
-    config: StoreConfig,
-    shutdown: impl Future<Output = ()> + Send + 'static,
-) -> Result<(), StoreError> {
-    start(config, Box::pin(shutdown))
-}
-
 /// What ends a store, boxed: all of it is compiled here, not again in each caller.
 type Shutdown = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-fn start(config: StoreConfig, shutdown: Shutdown) -> Result<(), StoreError> {
+fn start(
+    config: StoreConfig,
+    source: Option<Arc<dyn ConfigSource<StoreConfig>>>,
+    shutdown: Shutdown,
+) -> Result<(), StoreError> {
     config.check().map_err(StoreError::Config)?;
     listen::reserve_descriptors(config.limits.connections, config.engine.open_files)
         .map_err(StoreError::Config)?;
@@ -80,9 +80,13 @@ fn start(config: StoreConfig, shutdown: Shutdown) -> Result<(), StoreError> {
         "" => None,
         address => Some(listen::bind("status_address", address)?),
     };
-    let engine: Arc<dyn Engine> =
-        Arc::new(RocksEngine::open(&config.data, &config.engine.options())?);
+    let listening = status_listener.iter().map(|(_, bound)| *bound).chain([bound]);
+    let security = Security::open(&config.tls, listening).map_err(StoreError::Config)?;
+    security.advertise(&address).map_err(StoreError::Config)?;
+    let rocks = RocksEngine::open(&config.data, &config.engine.options())?;
+    let engine: Arc<dyn Engine> = Arc::new(rocks.clone());
     let identity = StoreIdentity::open(&engine, &config.data)?;
+    crate::roles::recall(engine.as_ref(), &security)?;
     let runtime = runtime(&config)?;
     let metrics = Arc::new(StoreMetrics::default());
     let pages = StorePages::new(address.clone(), Arc::clone(&engine), Arc::clone(&metrics));
@@ -97,10 +101,13 @@ fn start(config: StoreConfig, shutdown: Shutdown) -> Result<(), StoreError> {
             labels: config.parsed_labels(),
             incarnation: identity::draw(),
             folder: config.data.clone(),
-            addresses: AddressBook::open(Arc::clone(&engine))?,
+            addresses: AddressBook::open(Arc::clone(&engine), security.dialer())?,
+            security: Arc::clone(&security),
             engine: Arc::clone(&engine),
         },
         config,
+        source,
+        rocks,
         engine,
         identity,
         metrics,
@@ -108,14 +115,17 @@ fn start(config: StoreConfig, shutdown: Shutdown) -> Result<(), StoreError> {
         fatal: Fatal::default(),
     };
     let result = runtime.block_on(async move {
+        security.watch_files();
         if let Some((listener, _)) = status_listener {
             let pages = Arc::clone(&store.pages);
             store.fatal.spawn(async move {
-                if let Err(error) = serve_pages(listener, pages, pending()).await {
+                if let Err(error) = serve_pages(listener, pages, &security, pending()).await {
                     tracing::error!(%error, "the status pages are gone");
                 }
             });
         }
+        let pages = Arc::clone(&store.pages);
+        tokio::spawn(supervisor::report(move || pages.ready()));
         store.run(listener, shutdown).await
     });
     // Blocking reads that still run only read; nobody waits for them.
@@ -123,29 +133,11 @@ fn start(config: StoreConfig, shutdown: Shutdown) -> Result<(), StoreError> {
     result
 }
 
-fn runtime(config: &StoreConfig) -> Result<Runtime, StoreError> {
-    let mut builder = match config.effective_network_threads() {
-        1 => Builder::new_current_thread(),
-        threads => {
-            let mut builder = Builder::new_multi_thread();
-            builder.worker_threads(threads);
-            builder
-        }
-    };
-    builder
-        .thread_name("network")
-        .enable_all()
-        // Beside scans and reads from disk: measuring for splits, and small writes of the shell.
-        .max_blocking_threads(
-            config.limits.concurrent_scans + config.limits.concurrent_disk_reads + 2,
-        )
-        .build()
-        .map_err(|error| StoreError::System { what: "start the network threads", error })
-}
-
 /// A store that knows its folder and its addresses.
 struct Store {
     config: StoreConfig,
+    source: Option<Arc<dyn ConfigSource<StoreConfig>>>,
+    rocks: RocksEngine,
     engine: Arc<dyn Engine>,
     identity: StoreIdentity,
     joiner: Joiner,
@@ -158,7 +150,11 @@ struct Store {
 struct Service {
     node: Arc<Node<RequestToken>>,
     serving: Arc<Serving>,
+    tuning: Arc<StoreTuning>,
     hand_over: mpsc::Sender<DrainRequest>,
+    conditions: ConditionReporter,
+    recovery: StoreRecoveryService,
+    ingest: IngestServer<IngestService>,
 }
 
 impl Store {
@@ -180,9 +176,9 @@ impl Store {
         let service = self.start(applier, groups, placement)?;
         self.watch(&service);
         let (healthy, health) = watch::channel(true);
-        let incoming =
-            Incoming::new(listener, ListenerLimits::serving(self.config.limits.connections))
-                .map_err(|error| StoreError::System { what: "watch the listen address", error })?;
+        let limits = ListenerLimits::serving(self.config.limits.connections);
+        let incoming = Incoming::new(listener, limits, &self.joiner.security)
+            .map_err(|error| StoreError::System { what: "watch the listen address", error })?;
         let connections = incoming.open();
         let (stop_accepting, server) = self.serve(&service, incoming, health);
         self.show(&service, connections);
@@ -204,8 +200,8 @@ impl Store {
         };
         healthy.send_replace(false);
         self.pages.set_phase(StorePhase::Stopping);
-        // After a failure nothing is worth waiting for: what was acknowledged is durable.
-        result?;
+        // After a failure nothing else is worth waiting for: what was acknowledged is durable.
+        service.conditions.conclude(result).await?;
         // One deadline for all of it: a quarter of the time is kept for the workers.
         let (all, now) = (Duration::from_secs(self.config.shutdown_secs), Instant::now());
         tokio::select! {
@@ -254,7 +250,7 @@ impl Store {
         self.pages.set_identity(self.identity.cluster_id, self.identity.store.0);
         let (mut applier, mut groups) =
             Applier::recover(Arc::clone(&self.engine), self.identity.store)?;
-        groups.extend(bootstrap(&mut applier, joined.initial_regions)?);
+        groups.extend(applier.bootstrap(joined.initial_regions)?);
         Ok((applier, groups))
     }
 
@@ -278,10 +274,12 @@ impl Store {
             raft: self.config.raft.clone(),
             snapshots: self.config.snapshot.clone(),
         };
+        let machine = StoreMachine::new(applier, ApplyNotifier::new(Handle::current()));
+        let applier = machine.applier();
         let node = Node::start(
             options,
             Arc::clone(&self.engine),
-            StoreMachine::new(applier, ApplyNotifier::default()),
+            machine,
             Arc::new(Answering {
                 nudge: Arc::clone(&nudge),
                 strangers: missing,
@@ -314,6 +312,9 @@ impl Store {
             metrics: Arc::clone(&self.metrics),
             fatal: self.fatal.clone(),
         };
+        let conditions = ConditionReporter::start(&driver, &self.config)?;
+        let recovery = StoreRecoveryService::new(&driver, applier, &time);
+        let ingest = IngestService::start(&driver, &time);
         let split = &self.config.split;
         let options = AgentOptions {
             report_interval: Duration::from_millis(self.config.report_interval_ms),
@@ -322,10 +323,11 @@ impl Store {
             concurrent_splits: split.concurrent,
             ..AgentOptions::default()
         };
+        let (tuning, split) = StoreTuning::new(&driver, &self.rocks, &self.config);
         let (hand_over, hand_overs) = mpsc::channel(1);
         let agent = Agent::new(directory, time, options);
-        self.fatal.spawn(driver.run(agent, Inputs { nudge, strangers, hand_overs }));
-        Ok(Service { node, serving, hand_over })
+        self.fatal.spawn(driver.run(agent, Inputs { nudge, strangers, hand_overs, split }));
+        Ok(Service { node, serving, tuning, hand_over, conditions, recovery, ingest })
     }
 
     /// Opens for clients and other stores. Returns what stops the accepting, and the server.
@@ -344,12 +346,16 @@ impl Store {
             .max_concurrent_streams(self.config.limits.streams_per_connection)
             .http2_keepalive_interval(Some(KEEPALIVE.0))
             .http2_keepalive_timeout(Some(KEEPALIVE.1))
+            .layer(Authorized::layer())
             .add_service(
                 TikvServer::new(TikvService::new(Arc::clone(&service.serving)))
                     .max_decoding_message_size(MAX_REQUEST_BYTES)
                     .max_encoding_message_size(MAX_FRAME_BYTES),
             )
+            .add_service(ConfigService::server(self.source.clone(), service.tuning.clone()))
             .add_service(HealthServer::new(HealthService::new(&SERVICES, health)))
+            .add_service(service.recovery.server())
+            .add_service(service.ingest.clone())
             .add_service(service.node.peer_service());
         let server = server.serve_with_incoming_shutdown(incoming, async move {
             // An error means that the sender has gone: stop as well.
@@ -375,14 +381,4 @@ impl Store {
             connections,
         });
     }
-}
-
-/// Creates the first regions of the cluster, where this store does not have them yet.
-fn bootstrap(applier: &mut Applier, regions: Vec<Region>) -> Result<Vec<NewGroup>, StoreError> {
-    applier.bootstrap(regions).map_err(|error| match error {
-        BootstrapError::Engine(error) => StoreError::Engine(error),
-        error @ (BootstrapError::Conflict(_) | BootstrapError::NotMember(..)) => {
-            StoreError::Refused(error.to_string())
-        }
-    })
 }

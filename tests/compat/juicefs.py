@@ -20,7 +20,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 JUICEFS, ENDPOINTS, PROGRAM, VICTIM, WORK = sys.argv[1], sys.argv[2], sys.argv[3], int(sys.argv[4]), sys.argv[5]
 PREFIX, VOLUME = "juicefs", "compat"
-META = f"tikv://{ENDPOINTS}/{PREFIX}"
+# A sixth argument has the options of the address, such as those of TLS.
+META = "?".join([f"tikv://{ENDPOINTS}/{PREFIX}", *sys.argv[6:]])
 FOLDERS = ["photos", "texts", "texts/drafts"]
 FILES = 40  # in each folder
 # How long the server may take to start.

@@ -74,12 +74,70 @@ fn live(case: Case) -> Result<SeedOutcome, String> {
 
 const REPLAY: &str = "cargo test -p quorate-tests --test sim -- --exact replay --nocapture";
 
+/// With `QUORATE_SEED`, that one alone, and all that happens in it.
+#[test]
+fn a_lost_majority_is_recovered_from() {
+    if let Some(seed) = from_environment("QUORATE_SEED") {
+        live(Case::of(seed).with_disaster().unwrap().printed()).unwrap();
+        return;
+    }
+    let first = from_environment("QUORATE_FIRST").unwrap_or(0);
+    let count = from_environment("QUORATE_SEEDS").unwrap_or(30) as usize;
+    let cases: Vec<Case> =
+        (first..).filter_map(|seed| Case::of(seed).with_disaster()).take(count).collect();
+    let lived = for_all(&cases, |case| {
+        live(case.clone()).map_err(|words| format!("QUORATE_SEED={}: {words}", case.seed))
+    });
+    let met: Vec<_> = lived.iter().flatten().map(|outcome| outcome.recovered).collect();
+    let whole = met.iter().filter(|it| it.ranges > 0 && !it.lossy).count();
+    let counts = met.iter().map(|it| [it.ranges, it.holes, it.merging, it.crashes]);
+    let [ranges, holes, merging, crashes] =
+        counts.fold([0; 4], |sum, one| std::array::from_fn(|at| sum[at] + one[at]));
+    println!(
+        "{ranges} ranges, {holes} holes, {merging} merging, {crashes} crashes; {whole} without loss"
+    );
+    let broken: Vec<String> = lived.into_iter().filter_map(Result::err).collect();
+    assert!(broken.is_empty(), "{}", broken.join("\n"));
+    assert!(
+        count < 30 || (whole > 0 && holes > 0 && crashes > 0),
+        "the seeds have shown too little"
+    );
+}
+
+/// With `QUORATE_SEED`, that one alone, and all that happens in it.
+#[test]
+fn files_go_in_like_puts() {
+    // A recovery applies what is in a log too, files included.
+    let case = |seed| {
+        let case = Case::of(seed).with_ingestion();
+        case.clone().with_disaster().filter(|_| seed % 2 == 0).unwrap_or(case)
+    };
+    if let Some(seed) = from_environment("QUORATE_SEED") {
+        live(case(seed).printed()).unwrap();
+        return;
+    }
+    let first = from_environment("QUORATE_FIRST").unwrap_or(0);
+    let count = from_environment("QUORATE_SEEDS").unwrap_or(30);
+    let lived = for_all(&Vec::from_iter(first..first + count), |seed| {
+        live(case(*seed)).map_err(|words| format!("QUORATE_SEED={seed}: {words}"))
+    });
+    let ingested: u64 = lived.iter().flatten().map(|outcome| outcome.ingested).sum();
+    println!("{ingested} ingestions in {count} seeds");
+    let broken: Vec<String> = lived.into_iter().filter_map(Result::err).collect();
+    assert!(broken.is_empty(), "{}", broken.join("\n"));
+    assert!(count < 30 || ingested > count, "the seeds have shown too little");
+}
+
 #[test]
 fn seeds_keep_all_promises() {
     let first = from_environment("QUORATE_FIRST").unwrap_or(0);
     let count = from_environment("QUORATE_SEEDS").unwrap_or(50);
     let only_transactions = from_environment("QUORATE_TRANSACTIONS").is_some();
-    let is_wanted = |seed: &u64| !only_transactions || Case::of(*seed).has_transactions();
+    let only_raw = from_environment("QUORATE_RAW").is_some();
+    let is_wanted = |seed: &u64| {
+        let case = Case::of(*seed);
+        (!only_transactions || case.has_transactions()) && (!only_raw || case.has_whole_raw_api())
+    };
     let seeds: Vec<u64> = (first..).filter(is_wanted).take(count as usize).collect();
     let lived = for_all(&seeds, |seed| {
         live(Case::of(*seed)).map_err(|words| {
@@ -113,7 +171,7 @@ fn seeds_keep_all_promises() {
         ("lost for good", sum(|outcome| outcome.lost), count / 20),
     ] {
         println!("{what}: {seen} in {count} seeds");
-        if count >= 50 && seen < least {
+        if count >= 50 && !only_raw && seen < least {
             rare.push(what);
         }
     }
@@ -220,26 +278,25 @@ fn noticed(mutant: Mutant, seed: u64) -> Option<String> {
 }
 
 /// Bugs that need more seeds than a test may take, or that nothing notices yet. The score has them.
-const RARELY_NOTICED: [Mutant; 16] = [
-    // Only a loss of power within the milliseconds of a slow sync shows it.
-    Mutant::PersistedBeforeSync,
+const RARELY_NOTICED: [Mutant; 15] = [
     // A read that was admitted under the lease may see what was there when it was admitted; only
     // the removal of the replica between its steps shows it.
     Mutant::UnconfirmedRead,
     // Who hears no leader misses its writes, and gets no vote for its shorter log.
     Mutant::ForgottenPromise,
-    Mutant::LeaseThroughTransfer,
-    Mutant::SnapshotWithoutJoint,
-    Mutant::ConfigurationUntold,
-    Mutant::LeaveByWhoEntered,
-    Mutant::DestroyedWithoutTombstone,
+    // Its store's reports name the replica as well.
     Mutant::LostIgnored,
     // Two losses have to meet. A pinned case shows each.
     Mutant::AskersIgnored,
     Mutant::HostedUntold,
     Mutant::UnknownUntold,
-    // Between the merge and its own stop a store must be asked for a key that was written meanwhile.
-    Mutant::ServedWhileStopped,
+    // They need worlds where many stores leave, or many leaders die. A pinned case shows each.
+    Mutant::UnknownRegionForgotten,
+    Mutant::RemovalUnawaited,
+    Mutant::RolledBackJoinForgotten,
+    Mutant::OldEmptinessBelieved,
+    Mutant::LeaversNeverLead,
+    Mutant::DemotedLeaderStays,
     // The target's log, or a snapshot of it that names the source, says so as well.
     Mutant::MergedUntold,
     // A replica has to lack the source's last entries for longer than a merge takes.
@@ -266,13 +323,17 @@ fn mutants_are_noticed() {
 fn mutation_score() {
     let count = from_environment("QUORATE_SEEDS").unwrap_or(100);
     let only = std::env::var("QUORATE_MUTANT").ok();
+    let like = std::env::var("QUORATE_CASE").ok().map(|path| read(Path::new(&path)));
     println!("| Bug | noticed | of seeds | first | in which words |\n|---|---|---|---|---|");
     for mutant in Mutant::ALL {
         if only.as_ref().is_some_and(|only| *only != format!("{mutant:?}")) {
             continue;
         }
         let seeds: Vec<u64> = (0..count).collect();
-        let words = for_all(&seeds, |seed| noticed(mutant, *seed));
+        let words = for_all(&seeds, |seed| match &like {
+            Some(case) => live(case.another(*seed).with(mutant)).err(),
+            None => noticed(mutant, *seed),
+        });
         let noticed = words.iter().flatten().count();
         let first = words.iter().position(Option::is_some);
         let (first, words) = match first {

@@ -116,8 +116,8 @@ fn scripts_can_be_run_and_stop_at_errors() {
     let mut wrong = Vec::new();
     for (path, full) in &scripts {
         let text = std::fs::read_to_string(full).unwrap();
-        // A library is sourced, not run.
-        if path.ends_with("lib.sh") {
+        // A library is sourced, not run; what is packaged is for dpkg, systemd and Docker.
+        if path.ends_with("lib.sh") || path.starts_with("scripts/packaging/") {
             continue;
         }
         let executable = std::fs::metadata(full).unwrap().permissions().mode() & 0o111 != 0;

@@ -46,17 +46,26 @@ pub(crate) async fn events(args: &EventsArgs) -> CliResult {
         let show = |event: &Event| output::emit(&line(event, format)).map(|()| true);
         return follow(&placement, request, show).await;
     }
-    let mut kept = Vec::new();
-    let mut stream = placement.events(request).await?;
-    while let Some(event) = stream.message().await.map_err(broken)? {
-        kept.push(event);
-    }
+    let kept = kept(&placement, request).await?;
     let mut table = Table::new(&["at", "severity", "event", "what"]);
     kept.iter().for_each(|event| table.push(row(event)));
     output::emit(&match format {
         Format::Json => format!("{}\n", Value::Array(kept.iter().map(object).collect())),
         Format::Table | Format::Plain => table.render(format),
     })
+}
+
+/// Events that placement has kept, oldest first.
+pub(super) async fn kept(
+    placement: &PlacementClient,
+    request: EventsRequest,
+) -> CliResult<Vec<Event>> {
+    let mut kept = Vec::new();
+    let mut stream = placement.events(request).await?;
+    while let Some(event) = stream.message().await.map_err(broken)? {
+        kept.push(event);
+    }
+    Ok(kept)
 }
 
 fn broken(status: impl std::fmt::Display) -> CliFailure {
@@ -127,7 +136,8 @@ fn row(event: &Event) -> Vec<Value> {
     ]
 }
 
-fn object(event: &Event) -> Value {
+/// One event for programs.
+pub(super) fn object(event: &Event) -> Value {
     json!({
         "sequence": event.sequence,
         "at": output::moment(event.at_ms),

@@ -109,6 +109,12 @@ pub(crate) fn judge(status: &StatusResponse) -> Health {
     if status.leaderless > 0 {
         grave.push(format!("{} regions without a leader", status.leaderless));
     }
+    if status.without_quorum > 0 && status.stores.iter().any(|store| store.state != "Up") {
+        let regions = output::plural(status.without_quorum, "region");
+        grave.push(format!(
+            "{regions} without a majority: start their stores, or see `quorate recover plan`"
+        ));
+    }
     if status.stopped > 0 {
         grave.push(format!("{} regions stopped by a merge for long", status.stopped));
     }
@@ -127,6 +133,9 @@ pub(crate) fn judge(status: &StatusResponse) -> Health {
     for member in status.members.iter().filter(|member| !member.healthy) {
         mild.push(format!("{} is away", member.name));
     }
+    for condition in &status.conditions {
+        mild.push(format!("{} {}", condition.process, condition.text));
+    }
     if status.under_replicated > 0 && away.is_empty() {
         mild.push("replicas are missing".to_owned());
     }
@@ -141,7 +150,10 @@ pub(crate) fn judge(status: &StatusResponse) -> Health {
     let tolerated = u64::from(status.replicas.saturating_sub(1) / 2);
     // One that has yet to report may be away.
     let unheard = status.reporting_stores.saturating_sub(status.reported_stores);
-    let missing = away.len() as u64 + u64::from(unheard);
+    // One whose disk hangs reports, and does not vote.
+    let stalled =
+        status.stores.iter().filter(|store| is_serving(store) && is_stalled(status, store));
+    let missing = (away.len() + stalled.count()) as u64 + u64::from(unheard);
     Health {
         level,
         troubles: grave,
@@ -157,6 +169,11 @@ pub(crate) fn judge(status: &StatusResponse) -> Health {
 /// True for a store that does its work.
 fn is_serving(store: &StoreStatus) -> bool {
     matches!(store.state.as_str(), "Up" | "Leaving")
+}
+
+fn is_stalled(status: &StatusResponse, store: &StoreStatus) -> bool {
+    let name = format!("s{}", store.store.as_ref().map_or(0, |store| store.id));
+    status.conditions.iter().any(|it| it.process == name && it.kind == "disk-stalled")
 }
 
 /// Share of its disk that is used, in percent.

@@ -1,5 +1,6 @@
 //! `quorate scheduler list|pause|resume`: who moves load and repairs regions, and what each did last.
 
+use quorate_proto::wire::placement::SchedulerStatus;
 use serde_json::json;
 
 use crate::cluster::find::ConnectArgs;
@@ -40,17 +41,7 @@ pub(crate) async fn scheduler(command: SchedulerCommand) -> CliResult {
     let (name, connection, paused) = match command {
         SchedulerCommand::List { shape, connection } => {
             let schedulers = connection.placement_client().await?.schedulers().await?;
-            let mut table = Table::new(&["scheduler", "state", "operators", "last"]);
-            for one in schedulers {
-                let state = if one.paused { "paused" } else { "running" };
-                table.push(vec![
-                    json!(one.name),
-                    json!(state),
-                    json!(one.operators_begun),
-                    json!(one.last),
-                ]);
-            }
-            return output::emit(&table.render(shape.format()));
+            return output::emit(&table(&schedulers).render(shape.format()));
         }
         SchedulerCommand::Pause { name, connection } => (name, connection, true),
         SchedulerCommand::Resume { name, connection } => (name, connection, false),
@@ -58,4 +49,19 @@ pub(crate) async fn scheduler(command: SchedulerCommand) -> CliResult {
     connection.placement_client().await?.set_scheduler(&name, paused).await?;
     output::note(&format!("{name} {}", if paused { "is paused" } else { "goes on" }));
     Ok(())
+}
+
+/// Schedulers as rows.
+pub(super) fn table(schedulers: &[SchedulerStatus]) -> Table {
+    let mut table = Table::new(&["scheduler", "state", "operators", "last"]);
+    for one in schedulers {
+        let state = if one.paused { "paused" } else { "running" };
+        table.push(vec![
+            json!(one.name),
+            json!(state),
+            json!(one.operators_begun),
+            json!(one.last),
+        ]);
+    }
+    table
 }

@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 
 use super::health::{self, Health, Level};
 use super::store::stores;
+use super::transport;
 use crate::cluster::find::ConnectArgs;
 use crate::exit::{CliFailure, CliResult};
 use crate::output::{self, Format, Table};
@@ -24,7 +25,8 @@ pub(crate) struct StatusArgs {
 /// # Errors
 /// Nobody answers, or the cluster is not healthy.
 pub(crate) async fn status(args: &StatusArgs) -> CliResult {
-    let status = args.connection.placement_client().await?.status().await?;
+    let placement = args.connection.placement_client().await;
+    let status = placement.map_err(super::recover::without_placement)?.status().await?;
     let health = health::judge(&status);
     output::emit(&render(&status, &health, args.shape.format()))?;
     match health.level {
@@ -38,45 +40,48 @@ pub(crate) async fn status(args: &StatusArgs) -> CliResult {
 fn render(status: &StatusResponse, health: &Health, format: Format) -> String {
     let (members, stores) = (members(&status.members), stores(&status.stores));
     let kept = status.collection.as_ref().and_then(kept);
+    let tls = transport::lines(&status.transports, crate::cert::now_ms());
     match format {
         Format::Table => {
             let health = output::folded(&health.to_string());
             let kept = kept.map(|words| output::folded(&words) + "\n").unwrap_or_default();
-            format!("{health}\n{kept}\n{}\n{}", members.render(format), stores.render(format))
+            let tls: String = tls.iter().map(|line| output::folded(line) + "\n").collect();
+            format!("{health}\n{tls}{kept}\n{}\n{}", members.render(format), stores.render(format))
         }
         Format::Plain => {
-            let named = |name: &str, table: &Table| -> String {
-                table.render(format).lines().map(|line| format!("{name}\t{line}\n")).collect()
-            };
             let kept = kept.map(|words| format!("collection\t{words}\n")).unwrap_or_default();
-            let (members, stores) = (named("placement", &members), named("store", &stores));
-            format!("health\t{health}\n{kept}{members}{stores}")
+            let (members, stores) = (members.labelled("placement"), stores.labelled("store"));
+            let tls: String = tls.iter().map(|line| format!("tls\t{line}\n")).collect();
+            format!("health\t{health}\n{tls}{kept}{members}{stores}")
         }
-        Format::Json => {
-            let document = json!({
-                "cluster_id": status.cluster_id.to_string(),
-                "cluster_version": status.cluster_version,
-                "health": health.level.to_string(),
-                "troubles": health.troubles,
-                "survives_store_failures": health.survives,
-                "regions": status.regions,
-                "replicas": status.replicas,
-                "under_replicated": status.under_replicated,
-                "leaderless": status.leaderless,
-                "stopped": status.stopped,
-                "unreported": status.unreported,
-                "reported_stores": status.reported_stores,
-                "reporting_stores": status.reporting_stores,
-                "moving": status.operators,
-                "fullest_store_percent": health.fullest_percent,
-                "operations_per_second": status.operations_per_second,
-                "collection": status.collection.as_ref().map(collection),
-                "placement": members.to_json(),
-                "stores": stores.to_json(),
-            });
-            format!("{document}\n")
-        }
+        Format::Json => format!("{}\n", document(status, health)),
     }
+}
+
+/// For programs, and for the console.
+pub(super) fn document(status: &StatusResponse, health: &Health) -> Value {
+    json!({
+        "cluster_id": status.cluster_id.to_string(),
+        "cluster_version": status.cluster_version,
+        "health": health.level.to_string(),
+        "troubles": health.troubles,
+        "survives_store_failures": health.survives,
+        "regions": status.regions,
+        "tls": transport::document(&status.transports),
+        "replicas": status.replicas,
+        "under_replicated": status.under_replicated,
+        "leaderless": status.leaderless,
+        "stopped": status.stopped,
+        "unreported": status.unreported,
+        "reported_stores": status.reported_stores,
+        "reporting_stores": status.reporting_stores,
+        "moving": status.operators,
+        "fullest_store_percent": health.fullest_percent,
+        "operations_per_second": status.operations_per_second,
+        "collection": status.collection.as_ref().map(collection),
+        "placement": members(&status.members).to_json(),
+        "stores": stores(&status.stores).to_json(),
+    })
 }
 
 /// Up to when old versions go, and what holds that back, for a person.

@@ -1,11 +1,21 @@
-//! Which key comes next: seeded, uniform or zipfian, the same for every system.
+//! Which key comes next: seeded, and the same for every system.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 
 /// Skew of YCSB's workloads.
 const THETA: f64 = 0.99;
+/// Riemann's zeta function at [`THETA`].
+const ZETA_OF_THETA: f64 = -99.423_512_977_7;
+/// YCSB draws among this many ranks however many keys there are, and hashes them onto the keys.
+const RANKS: u64 = 10_000_000_000;
+/// A prime above any number of keys: multiplying by it shuffles them.
+const SHUFFLE: u64 = 2_654_435_761;
 /// Random bytes that values are cut from, so that nothing compresses them away.
 const POOL_BYTES: usize = 1 << 20;
 
@@ -16,6 +26,8 @@ pub(crate) enum Distribution {
     Uniform,
     /// Few keys very often (theta 0.99, as in YCSB), spread over the key space.
     Zipfian,
+    /// As skewed, and the keys that were inserted last most often.
+    Latest,
 }
 
 impl Distribution {
@@ -24,54 +36,123 @@ impl Distribution {
         match self {
             Self::Uniform => "uniform",
             Self::Zipfian => "zipfian",
+            Self::Latest => "latest",
         }
     }
 }
 
-/// The key with that number: 16 bytes, in the order of the numbers.
-pub(super) fn key(number: u64) -> Bytes {
-    format!("key{number:013}").into()
+/// The keys of a run: those that are loaded, and those that its clients insert.
+#[derive(Debug)]
+pub(super) struct BenchKeys {
+    prefix: String,
+    pub(super) loaded: u64,
+    /// Ends the keys that are inserted, so that they are new in a second run too.
+    run: u32,
+    /// The next record to insert, and those on their way.
+    inserts: Mutex<(u64, BTreeSet<u64>)>,
+}
+
+impl BenchKeys {
+    pub(super) fn new(prefix: &str, loaded: u64, run: u32) -> Self {
+        Self {
+            prefix: prefix.to_owned(),
+            loaded,
+            run,
+            inserts: Mutex::new((loaded, BTreeSet::new())),
+        }
+    }
+
+    /// The loaded key with that number; keys have the order of their numbers.
+    pub(super) fn key(&self, number: u64) -> Bytes {
+        format!("{}{number:013}", self.prefix).into()
+    }
+
+    /// One of any number of further keys between that key and the next.
+    pub(super) fn behind(&self, number: u64, which: u64) -> Bytes {
+        format!("{}{number:013}.{which:x}.{:x}", self.prefix, self.run).into()
+    }
+
+    /// Where one of so many equal parts begins.
+    pub(super) fn edge(&self, part: u64, parts: u64) -> Bytes {
+        self.key(part * self.loaded / parts)
+    }
+
+    /// The key of a record, by age. As with YCSB's hashed order, new ones lie all over the keys.
+    pub(super) fn record(&self, record: u64) -> Bytes {
+        let number = record % self.loaded * SHUFFLE % self.loaded;
+        match record / self.loaded {
+            0 => self.key(number),
+            lap => self.behind(number, lap),
+        }
+    }
+
+    /// A new record; neither it nor a later one is drawn before [`Self::end_insert`].
+    pub(super) fn begin_insert(&self) -> u64 {
+        let (next, pending) = &mut *self.inserts.lock();
+        pending.insert(*next);
+        std::mem::replace(next, *next + 1)
+    }
+
+    pub(super) fn end_insert(&self, record: u64) {
+        self.inserts.lock().1.remove(&record);
+    }
+
+    fn records(&self) -> u64 {
+        let (next, pending) = &*self.inserts.lock();
+        *pending.first().unwrap_or(next)
+    }
 }
 
 /// Draws keys and values.
 #[derive(Clone, Debug)]
 pub(super) struct Draw {
     random: SmallRng,
-    keys: u64,
-    zipfian: Option<Zipfian>,
+    keys: Arc<BenchKeys>,
+    distribution: Distribution,
+    zipfian: Zipfian,
     pool: Bytes,
     value_bytes: usize,
 }
 
 impl Draw {
-    /// Draws among `keys` keys; the same seed draws the same.
+    /// Draws among `keys`; the same seed draws the same.
     pub(super) fn new(
         seed: u64,
-        keys: u64,
+        keys: BenchKeys,
         distribution: Distribution,
         value_bytes: usize,
     ) -> Self {
         let mut random = SmallRng::seed_from_u64(seed);
         let mut pool = vec![0; POOL_BYTES + value_bytes];
         random.fill(pool.as_mut_slice());
-        let zipfian = match distribution {
-            Distribution::Uniform => None,
-            Distribution::Zipfian => Some(Zipfian::new(keys, THETA)),
-        };
-        Self { random, keys, zipfian, pool: pool.into(), value_bytes }
+        let (keys, zipfian) = (Arc::new(keys), Zipfian::new(RANKS));
+        Self { random, keys, distribution, zipfian, pool: pool.into(), value_bytes }
     }
 
-    /// The same draws with a seed of its own.
-    pub(super) fn fork(&self, seed: u64) -> Self {
+    /// The draws of the client with that number.
+    pub(super) fn fork(&self, client: u64) -> Self {
+        let seed = self.random.clone().random::<u64>() ^ client;
         Self { random: SmallRng::seed_from_u64(seed), ..self.clone() }
+    }
+
+    /// What is drawn from.
+    pub(super) fn space(&self) -> &BenchKeys {
+        &self.keys
     }
 
     /// The next key.
     pub(super) fn key(&mut self) -> Bytes {
-        key(match &self.zipfian {
-            None => self.random.random_range(0..self.keys),
-            Some(zipfian) => scrambled(zipfian.rank(self.random.random())) % self.keys,
-        })
+        let Self { keys, random, zipfian, .. } = self;
+        match self.distribution {
+            Distribution::Uniform => keys.key(random.random_range(0..keys.loaded)),
+            Distribution::Zipfian => {
+                keys.key(scrambled(zipfian.rank(random.random())) % keys.loaded)
+            }
+            Distribution::Latest => {
+                let records = keys.records();
+                keys.record(records - 1 - Zipfian::new(records).rank(random.random()))
+            }
+        }
     }
 
     /// The next value.
@@ -80,9 +161,9 @@ impl Draw {
         self.pool.slice(at..at + self.value_bytes)
     }
 
-    /// True in that many of a hundred cases.
-    pub(super) fn percent(&mut self, share: u8) -> bool {
-        self.random.random_range(0..100) < share
+    /// Any number below `end`.
+    pub(super) fn below(&mut self, end: usize) -> usize {
+        self.random.random_range(0..end)
     }
 }
 
@@ -91,31 +172,28 @@ impl Draw {
 #[derive(Clone, Debug)]
 struct Zipfian {
     items: f64,
-    theta: f64,
-    alpha: f64,
     zeta: f64,
     eta: f64,
 }
 
 impl Zipfian {
-    fn new(items: u64, theta: f64) -> Self {
-        let zeta_of = |n: u64| (1..=n).map(|rank| (rank as f64).powf(-theta)).sum::<f64>();
-        let (zeta, zeta_two) = (zeta_of(items), zeta_of(2));
+    fn new(items: u64) -> Self {
         let items = items as f64;
-        let eta = (1.0 - (2.0 / items).powf(1.0 - theta)) / (1.0 - zeta_two / zeta);
-        Self { items, theta, alpha: 1.0 / (1.0 - theta), zeta, eta }
+        // The sum of rank^-theta by the midpoint rule, which is off by about 1 / (24 items²).
+        let zeta = ZETA_OF_THETA + (items + 0.5).powf(1.0 - THETA) / (1.0 - THETA);
+        let zeta_two = 1.0 + 0.5f64.powf(THETA);
+        let eta = (1.0 - (2.0 / items).powf(1.0 - THETA)) / (1.0 - zeta_two / zeta);
+        Self { items, zeta, eta }
     }
 
     /// The rank (0 is the most frequent) for a number between 0 and 1.
     fn rank(&self, uniform: f64) -> u64 {
         let scaled = uniform * self.zeta;
-        if scaled < 1.0 {
-            return 0;
-        }
-        if scaled < 1.0 + 0.5f64.powf(self.theta) {
-            return 1;
-        }
-        let rank = self.items * (self.eta * uniform - self.eta + 1.0).powf(self.alpha);
+        let rank = if scaled < 1.0 + 0.5f64.powf(THETA) {
+            scaled
+        } else {
+            self.items * (self.eta * uniform - self.eta + 1.0).powf(1.0 / (1.0 - THETA))
+        };
         rank.min(self.items - 1.0) as u64
     }
 }
@@ -133,8 +211,49 @@ mod tests {
 
     use super::*;
 
+    fn keys(loaded: u64) -> BenchKeys {
+        BenchKeys::new("key", loaded, 7)
+    }
+
+    fn counts(draw: &mut Draw) -> BTreeMap<Bytes, u32> {
+        let mut counts = BTreeMap::new();
+        (0..20_000).for_each(|_| *counts.entry(draw.key()).or_default() += 1);
+        counts
+    }
+
+    #[test]
+    fn the_hottest_key_is_as_hot_as_in_ycsb() {
+        // The sum that YCSB publishes for its ranks; the first has 1 / 26.47 of all draws.
+        assert!((Zipfian::new(RANKS).zeta - 26.469_028_2).abs() < 1e-6);
+        let counts = counts(&mut Draw::new(1, keys(100_000), Distribution::Zipfian, 1));
+        assert!(matches!(counts.values().max(), Some(680..830)));
+    }
+
+    #[test]
+    fn latest_prefers_the_newest_record_below_all_that_are_on_their_way() {
+        for loaded in [1, 2, 1_000] {
+            let mut draw = Draw::new(1, keys(loaded), Distribution::Latest, 1);
+            let keys = Arc::clone(&draw.keys);
+            let (slow, quick) = (keys.begin_insert(), keys.begin_insert());
+            keys.end_insert(quick);
+            assert!(counts(&mut draw).keys().all(|key| key.len() == 16));
+            keys.end_insert(slow);
+            let hottest = counts(&mut draw).into_iter().max_by_key(|(_, count)| *count);
+            assert_eq!(hottest.map(|(key, _)| key), Some(keys.record(quick)));
+        }
+    }
+
+    #[test]
+    fn inserts_are_new_and_lie_all_over_the_keys() {
+        let keys = keys(1_000);
+        assert_eq!((0..3_000).map(|n| keys.record(n)).collect::<BTreeSet<_>>().len(), 3_000);
+        let low = (1_000..1_100).filter(|n| keys.record(*n) < keys.edge(1, 2)).count();
+        assert!((40..60).contains(&low), "{low}");
+    }
+
     #[test]
     fn keys_have_sixteen_bytes_and_their_numbers_order() {
+        let key = |number| keys(1).key(number);
         assert_eq!(key(7).len(), 16);
         assert!(key(9) < key(10) && key(99_999) < key(100_000));
     }
@@ -142,7 +261,7 @@ mod tests {
     #[test]
     fn zipf_gives_each_rank_its_share() {
         let items = 1_000;
-        let zipfian = Zipfian::new(items, THETA);
+        let zipfian = Zipfian::new(items);
         let mut random = SmallRng::seed_from_u64(1);
         let mut counts = BTreeMap::<u64, u32>::new();
         let draws = 1_000_000;
@@ -161,20 +280,20 @@ mod tests {
 
     #[test]
     fn a_seed_draws_the_same_again_and_values_have_their_size() {
-        let draw = Draw::new(3, 1_000, Distribution::Zipfian, 256);
+        let [draw, reseeded] =
+            [3, 4].map(|seed| Draw::new(seed, keys(1_000), Distribution::Zipfian, 256));
         let (mut one, mut two, mut other) = (draw.fork(5), draw.fork(5), draw.fork(6));
         let keys = |draw: &mut Draw| (0..50).map(|_| draw.key()).collect::<Vec<_>>();
         let drawn = keys(&mut one);
         assert_eq!(drawn, keys(&mut two));
         assert_ne!(drawn, keys(&mut other));
+        assert_ne!(drawn, keys(&mut reseeded.fork(5)));
         assert_eq!(one.value(), two.value());
         assert_eq!(one.value().len(), 256);
     }
 
     #[test]
     fn uniform_reaches_every_key() {
-        let mut draw = Draw::new(1, 10, Distribution::Uniform, 1);
-        let seen: BTreeMap<Bytes, ()> = (0..1_000).map(|_| (draw.key(), ())).collect();
-        assert_eq!(seen.len(), 10);
+        assert_eq!(counts(&mut Draw::new(1, keys(10), Distribution::Uniform, 1)).len(), 10);
     }
 }

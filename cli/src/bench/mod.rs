@@ -1,26 +1,35 @@
 //! `quorate bench`: one load generator for this cluster and for etcd.
 //!
-//! Same keys, same values, same closed loop, same number of connections. The
+//! Same keys, same values, same loop, same number of connections. The
 //! generator runs on one thread: with many requests in flight on few connections
 //! that is the cheapest way, and what it costs is reported beside the rest.
 
+mod compare;
 mod keys;
 mod load;
+mod pace;
 mod prepare;
 mod report;
 mod target;
 mod usage;
+mod watchers;
+mod workload;
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::try_join_all;
 use quorate_proto::limits::MAX_VALUE_BYTES;
 use serde_json::json;
 
-use self::keys::{Distribution, Draw};
-use self::load::{Mix, Until};
+use self::keys::{BenchKeys, Distribution, Draw};
+use self::load::BenchResult;
+use self::pace::Until;
 use self::report::BenchReport;
 use self::target::{BenchTarget, System};
 use self::usage::Watched;
+use self::watchers::{Audience, WatchShape};
+use self::workload::{BenchClient, Workload};
 use crate::cluster::find::{self, ConnectArgs};
 use crate::exit::{CliFailure, CliResult};
 use crate::output;
@@ -31,46 +40,21 @@ const OWN_SYNCS: &str = "quorate_engine_syncs_total";
 const ETCD_SYNCS: &str = "etcd_disk_wal_fsync_duration_seconds_count";
 /// Pause between the load and the run, for what the load left to do.
 const SETTLE: Duration = Duration::from_secs(1);
-/// Keys of one scan.
-const SCANNED: usize = 100;
+/// Most memory for the pairs that clients remember in order to swap them.
+const MAX_REMEMBERED_BYTES: u64 = 1 << 30;
 
-/// What clients do.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-enum Workload {
-    /// Only writes
-    Put,
-    /// Only reads
-    Get,
-    /// Only scans, of 100 keys each
-    Scan,
-    /// Reads and writes, see --reads
-    Mixed,
-    /// YCSB A: half reads, zipfian
-    A,
-    /// YCSB B: 95 % reads, zipfian
-    B,
-    /// YCSB C: only reads, zipfian
-    C,
-}
-
-impl Workload {
-    /// Name, share of reads in percent, and the distribution where none is asked for.
-    fn shape(self, reads: u8) -> (&'static str, u8, Distribution) {
-        match self {
-            Self::Put => ("put", 0, Distribution::Uniform),
-            Self::Get => ("get", 100, Distribution::Uniform),
-            Self::Scan => ("scan", 100, Distribution::Uniform),
-            Self::Mixed => ("mixed", reads, Distribution::Uniform),
-            Self::A => ("a", 50, Distribution::Zipfian),
-            Self::B => ("b", 95, Distribution::Zipfian),
-            Self::C => ("c", 100, Distribution::Zipfian),
-        }
-    }
+#[derive(Clone, Debug, clap::Subcommand)]
+enum BenchCommand {
+    /// Show two results side by side, with the ratio of each figure (after / before)
+    Compare(compare::CompareArgs),
 }
 
 /// Measures rate and latency.
 #[derive(Clone, Debug, clap::Args)]
+#[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct BenchArgs {
+    #[command(subcommand)]
+    command: Option<BenchCommand>,
     /// What clients do
     #[arg(long, value_enum, default_value_t = Workload::Mixed)]
     workload: Workload,
@@ -78,13 +62,16 @@ pub(crate) struct BenchArgs {
     #[arg(long, value_name = "PERCENT", default_value_t = 50,
           value_parser = clap::value_parser!(u8).range(0..=100))]
     reads: u8,
-    /// How keys are drawn [default: uniform; zipfian for a, b, c]
+    /// How keys are drawn [default: uniform; for a to f as in YCSB]
     #[arg(long, value_enum)]
     distribution: Option<Distribution>,
-    /// Keys there are, of 16 bytes each
+    /// Keys there are
     #[arg(long, value_name = "COUNT", default_value_t = 100_000,
           value_parser = clap::value_parser!(u64).range(1..=1_000_000_000))]
     keys: u64,
+    /// What keys begin with; 13 digits follow
+    #[arg(long, value_name = "TEXT", default_value = "key")]
+    prefix: String,
     /// Bytes of a value
     #[arg(long, value_name = "BYTES", default_value_t = 256)]
     value_size: usize,
@@ -92,6 +79,18 @@ pub(crate) struct BenchArgs {
     #[arg(long, value_name = "COUNT", default_value_t = 64,
           value_parser = clap::value_parser!(u16).range(1..=10_000))]
     clients: u16,
+    /// Open loop: that many operations a second in all; latencies count from when each was due
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=100_000_000))]
+    rate: Option<u32>,
+    /// Write without operation ids, as TiKV's clients do
+    #[arg(long)]
+    no_operation_ids: bool,
+    /// Watchers of the keys, on a set of connections of their own
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=10_000))]
+    watchers: Option<u64>,
+    /// What each of them watches
+    #[arg(long, value_enum, default_value_t = WatchShape::Share, requires = "watchers")]
+    watch: WatchShape,
     /// Sets of connections that clients share in turn; as many as clients: each its own
     #[arg(long, value_name = "COUNT", default_value_t = 1,
           value_parser = clap::value_parser!(u16).range(1..=10_000))]
@@ -106,6 +105,9 @@ pub(crate) struct BenchArgs {
     #[arg(long, value_name = "COUNT", default_value_t = 1, requires = "load",
           value_parser = clap::value_parser!(u32).range(1..=10_000))]
     versions: u32,
+    /// Behind every key write that many more, which expire after five seconds
+    #[arg(long, value_name = "COUNT", default_value_t = 0, requires = "load")]
+    expiring: u16,
     /// Wait until leaders are spread over the stores within a tenth
     #[arg(long)]
     balanced: bool,
@@ -150,14 +152,12 @@ pub(crate) struct BenchArgs {
 /// # Errors
 /// Nobody answers, preparing failed, or operations failed.
 pub(crate) async fn bench(args: BenchArgs) -> CliResult {
+    if let Some(BenchCommand::Compare(files)) = &args.command {
+        return compare::compare(files);
+    }
+    check(&args).map_err(CliFailure::error)?;
     let (workload, reads, usual) = args.workload.shape(args.reads);
     let distribution = args.distribution.unwrap_or(usual);
-    if args.value_size > MAX_VALUE_BYTES {
-        return Err(CliFailure::error(format!(
-            "--value-size {} is over the limit of {MAX_VALUE_BYTES} bytes",
-            args.value_size
-        )));
-    }
     let length = |seconds: f64, flag: &str| {
         Duration::try_from_secs_f64(seconds)
             .map_err(|error| CliFailure::error(format!("--{flag} {seconds}: {error}")))
@@ -170,18 +170,18 @@ pub(crate) async fn bench(args: BenchArgs) -> CliResult {
         &args.endpoints,
         usize::from(args.clients),
         usize::from(args.connections),
+        !args.no_operation_ids,
     )
     .await?;
-    let draw = Draw::new(args.seed, args.keys, distribution, args.value_size);
+    let keys = BenchKeys::new(&args.prefix, args.keys, rand::random());
+    let draw = Draw::new(args.seed, keys, distribution, args.value_size);
     prepare(&args, &targets, &draw).await?;
     if args.prepare {
         return Ok(());
     }
     let until = args.ops.map_or(Until::Elapsed(time), Until::Operations);
-    let keys_per_read = if args.workload == Workload::Scan { SCANNED } else { 1 };
-    let mix = Mix { reads_percent: reads, keys_per_read };
-    let measured = load::run(targets, &draw, mix, warm_up, until, &watched).await?;
-    let asked = vec![
+    let measured = measure(&args, targets, &draw, warm_up, until, &watched).await?;
+    let mut asked = vec![
         ("system", json!(args.target.name())),
         ("workload", json!(workload)),
         ("reads_percent", json!(reads)),
@@ -191,13 +191,93 @@ pub(crate) async fn bench(args: BenchArgs) -> CliResult {
         ("keys", json!(args.keys)),
         ("value_bytes", json!(args.value_size)),
     ];
+    asked.extend(args.rate.map(|rate| ("rate", json!(rate))));
+    asked.extend(args.no_operation_ids.then_some(("operation_ids", json!(false))));
+    if let Some(watchers) = args.watchers {
+        asked.extend([("watchers", json!(watchers)), ("watch", json!(args.watch.name()))]);
+    }
     let report = BenchReport { asked, measured };
     output::emit(&report.render(args.shape.format()))?;
     output::note(&report.line());
     judge(&report)
 }
 
-/// A run in which operations failed is no measurement.
+/// What cannot be measured, before anybody is asked.
+fn check(args: &BenchArgs) -> Result<(), String> {
+    let BenchArgs { keys, clients, value_size, .. } = *args;
+    if value_size > MAX_VALUE_BYTES {
+        return Err(format!(
+            "--value-size {value_size} is over the limit of {MAX_VALUE_BYTES} bytes"
+        ));
+    }
+    let swaps = args.workload == Workload::Cas;
+    for (asked, flag) in [
+        (swaps, "--workload cas"),
+        (args.no_operation_ids, "--no-operation-ids"),
+        (args.watchers.is_some(), "--watchers"),
+        (args.expiring > 0, "--expiring"),
+    ] {
+        if asked && args.target != System::Quorate {
+            return Err(format!("{flag} needs --target quorate"));
+        }
+    }
+    if args.watchers > Some(keys) {
+        return Err(format!("each watcher needs a key of its own: raise --keys {keys}"));
+    }
+    // A pair takes about a hundred bytes more than its parts.
+    let most = MAX_REMEMBERED_BYTES / (args.prefix.len() + value_size + 100) as u64;
+    if swaps && !(u64::from(clients)..=most).contains(&keys) {
+        return Err(format!(
+            "clients that swap remember keys of their own: --keys must be at least --clients \
+             ({clients}), and with this --value-size at most {most}"
+        ));
+    }
+    if swaps && args.distribution.is_some_and(|asked| asked != Distribution::Uniform) {
+        return Err("--workload cas draws uniformly: leave --distribution out".to_owned());
+    }
+    Ok(())
+}
+
+/// Sets up clients and watchers, warms up, and runs.
+async fn measure(
+    args: &BenchArgs,
+    targets: Vec<BenchTarget>,
+    draw: &Draw,
+    warm_up: Duration,
+    until: Until,
+    watched: &Watched,
+) -> CliResult<BenchResult> {
+    let audience = Arc::new(Audience::new(draw.space(), args.watchers.unwrap_or(0), args.watch));
+    let _readers = match args.watchers {
+        Some(_) => Some(audience.listen(&args.connection.client().await?).await?),
+        None => None,
+    };
+    let client = |(number, target)| BenchClient {
+        target,
+        draw: draw.fork(number),
+        workload: args.workload,
+        reads_percent: args.workload.shape(args.reads).1,
+        audience: Arc::clone(&audience),
+        own: Vec::new(),
+    };
+    let mut clients: Vec<_> = (1..).zip(targets).map(client).collect();
+    if args.workload == Workload::Cas {
+        let own = |first| (first..args.keys).step_by(usize::from(args.clients));
+        let reads = (0..).zip(&mut clients).map(|(first, client)| client.adopt(own(first)));
+        try_join_all(reads).await.map_err(CliFailure::error)?;
+    }
+    let patience = Duration::from_secs(args.connection.timeout);
+    let (warm_up, nobody) = (Until::Elapsed(warm_up), Watched::default());
+    load::run(&mut clients, warm_up, args.rate, Duration::ZERO, &nobody).await?;
+    audience.deliveries(patience).await?;
+    let mut measured = load::run(&mut clients, until, args.rate, patience, watched).await?;
+    if args.watchers.is_some() && measured.errors == 0 {
+        measured.deliveries = Some(audience.deliveries(patience).await?);
+    }
+    Ok(measured)
+}
+
+/// A run in which operations failed, or were left out, is no measurement.
 fn judge(report: &BenchReport) -> CliResult {
     let measured = &report.measured;
     if measured.misses > 0 {
@@ -207,6 +287,11 @@ fn judge(report: &BenchReport) -> CliResult {
         ));
     }
     match &measured.first_error {
+        None if measured.unsent > 0 => Err(CliFailure::error(format!(
+            "{} operations were due and never sent, so the latencies are too low: \
+             lower --rate, or raise --clients",
+            measured.unsent
+        ))),
         None => Ok(()),
         Some(words) => Err(CliFailure::error(format!(
             "{} operations failed, the first one with: {words}",
@@ -221,7 +306,7 @@ async fn prepare(args: &BenchArgs, targets: &[BenchTarget], draw: &Draw) -> CliR
         System::Quorate | System::Transactions | System::Snapshots => {
             let placement = args.connection.placement_client().await?;
             if let Some(regions) = args.regions {
-                prepare::split(&placement, args.target, args.keys, regions).await?;
+                prepare::split(&placement, args.target, draw.space(), regions).await?;
             }
             if args.balanced {
                 prepare::balance(&placement).await?;
@@ -229,7 +314,7 @@ async fn prepare(args: &BenchArgs, targets: &[BenchTarget], draw: &Draw) -> CliR
         }
     }
     if args.load {
-        prepare::load(targets, draw, args.keys, args.versions).await?;
+        prepare::load(targets, draw, args.versions, args.expiring).await?;
         tokio::time::sleep(SETTLE).await;
     }
     Ok(())
@@ -245,6 +330,7 @@ fn watched(args: &BenchArgs) -> CliResult<Watched> {
         }
         System::Quorate | System::Transactions | System::Snapshots => {
             watched.sync_metric = OWN_SYNCS.to_owned();
+            watched.dialer = args.connection.dialer()?;
             if args.connection.placement.is_empty() {
                 let (_, cluster) = find::local()?;
                 for member in &cluster.members {

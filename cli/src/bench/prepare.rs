@@ -9,7 +9,7 @@ use quorate_client::PlacementClient;
 use quorate_proto::memcomparable;
 use quorate_proto::wire::placement::{SplitRegionRequest, StatusResponse};
 
-use super::keys::{Draw, key};
+use super::keys::{BenchKeys, Draw};
 use super::target::{BenchTarget, System};
 use crate::exit::{CliFailure, CliResult};
 use crate::output;
@@ -20,6 +20,8 @@ const SPLIT_KEYS: usize = 16;
 const LOAD_CONCURRENCY: usize = 256;
 /// How long leaders may take to spread.
 const BALANCE: Duration = Duration::from_secs(120);
+/// How long keys live that are loaded to expire.
+const TTL: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(200);
 
 /// Splits the key space of the benchmark evenly into that many regions.
@@ -29,7 +31,7 @@ const POLL: Duration = Duration::from_millis(200);
 pub(super) async fn split(
     placement: &PlacementClient,
     system: System,
-    keys: u64,
+    keys: &BenchKeys,
     regions: u64,
 ) -> CliResult {
     let existing = placement.scan_regions(Bytes::new(), Bytes::new(), 0).await?;
@@ -37,8 +39,7 @@ pub(super) async fn split(
         existing.into_iter().map(|info| info.region.range.start).collect();
     let wanted: Vec<Bytes> = (1..regions)
         .map(|number| {
-            let number = u128::from(number) * u128::from(keys) / u128::from(regions);
-            let key = key(u64::try_from(number).unwrap_or(0));
+            let key = keys.edge(number, regions);
             match system {
                 // Those of transactions lie elsewhere.
                 System::Transactions | System::Snapshots => memcomparable::encode(&key).into(),
@@ -55,19 +56,21 @@ pub(super) async fn split(
     Ok(())
 }
 
-/// Writes every key so many times.
+/// Writes every key so many times, and behind each so many that expire.
 ///
 /// # Errors
 /// A write failed.
 pub(super) async fn load(
     targets: &[BenchTarget],
     draw: &Draw,
-    keys: u64,
     versions: u32,
+    expiring: u16,
 ) -> CliResult {
     let begun = Instant::now();
     let mut draw = draw.fork(0);
     let mut writing = FuturesUnordered::new();
+    let group = 1 + u64::from(expiring);
+    let keys = draw.space().loaded * group;
     let writes = keys * u64::from(versions);
     for number in 0..writes {
         if writing.len() >= LOAD_CONCURRENCY {
@@ -75,7 +78,15 @@ pub(super) async fn load(
         }
         let at = usize::try_from(number).unwrap_or(0) % targets.len();
         let (mut target, value) = (targets[at].clone(), draw.value());
-        writing.push(async move { target.put(key(number % keys), value).await });
+        let (number, which) = (number % keys / group, number % group);
+        let key =
+            if which == 0 { draw.space().key(number) } else { draw.space().behind(number, which) };
+        writing.push(async move {
+            match which {
+                0 => target.put(key, value).await,
+                _ => target.raw()?.put_with_ttl(key, value, TTL).await.map_err(|e| e.to_string()),
+            }
+        });
     }
     while let Some(done) = writing.next().await {
         written(Some(done))?;

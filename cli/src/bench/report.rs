@@ -7,7 +7,7 @@ use super::load::BenchResult;
 use crate::output::{Format, Table, count};
 
 /// Parts of a figure, in the order in which a person reads them.
-const PARTS: [&str; 9] =
+pub(super) const PARTS: [&str; 9] =
     ["mean", "p50", "p90", "p99", "p999", "max", "system", "generator", "total"];
 
 /// A measured run with what was asked for.
@@ -79,8 +79,9 @@ impl BenchReport {
     }
 
     fn fields(&self) -> Vec<(&'static str, Value)> {
-        let BenchResult { elapsed, reads, writes, misses, errors, first_error, usage } =
-            &self.measured;
+        let BenchResult {
+            elapsed, reads, writes, service, misses, errors, first_error, usage, ..
+        } = &self.measured;
         let seconds = elapsed.as_secs_f64();
         let operations = self.operations().max(1) as f64;
         let each = |micros: u64| rounded(micros as f64 / operations);
@@ -93,6 +94,11 @@ impl BenchReport {
             fields.push(("read_latency_us", latencies(reads)));
             fields.push(("write_latency_us", latencies(writes)));
         }
+        if !service.is_empty() {
+            fields.push(("service_time_us", latencies(service)));
+            fields.push(("unsent", json!(self.measured.unsent)));
+        }
+        fields.extend(self.measured.deliveries.map(|count| ("deliveries", json!(count))));
         fields.push((
             "cpu_us_per_operation",
             json!({
@@ -112,7 +118,8 @@ impl BenchReport {
     }
 }
 
-fn rounded(number: f64) -> Value {
+/// To two decimals; null for what is no number.
+pub(super) fn rounded(number: f64) -> Value {
     json!((number * 100.0).round() / 100.0)
 }
 
@@ -136,19 +143,16 @@ mod tests {
     use super::*;
 
     fn report() -> BenchReport {
-        let histogram = || Histogram::<u64>::new_with_bounds(1, 60_000_000, 3).unwrap();
-        let mut writes = histogram();
+        let empty = BenchResult::empty().unwrap();
+        let mut writes = empty.writes.clone();
         (1..=1_000).for_each(|micros| writes.record(micros).unwrap());
         BenchReport {
             asked: vec![("system", json!("quorate"))],
             measured: BenchResult {
                 elapsed: Duration::from_secs(2),
-                reads: histogram(),
                 writes,
-                misses: 0,
-                errors: 0,
-                first_error: None,
                 usage: Usage { system_micros: 30_000, own_micros: 5_000, syncs: Some(100.0) },
+                ..empty
             },
         }
     }

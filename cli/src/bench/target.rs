@@ -97,6 +97,7 @@ impl BenchTarget {
         endpoints: &[String],
         clients: usize,
         connections: usize,
+        operation_ids: bool,
     ) -> CliResult<Vec<Self>> {
         let connections = connections.clamp(1, clients.max(1));
         let mut sets = Vec::new();
@@ -107,7 +108,8 @@ impl BenchTarget {
                     sets.push(match system {
                         System::Transactions => Self::Transactions(TxnTarget::new(client, 1)),
                         System::Snapshots => Self::Transactions(TxnTarget::new(client, 100)),
-                        _ => Self::Quorate(client),
+                        _ if operation_ids => Self::Quorate(client),
+                        _ => Self::Quorate(client.without_operation_ids()),
                     });
                 }
             }
@@ -124,6 +126,16 @@ impl BenchTarget {
             }
         }
         Ok((0..clients).map(|number| sets[number % sets.len()].clone()).collect())
+    }
+
+    /// The SDK, for what only its raw calls do.
+    pub(super) fn raw(&self) -> Result<&Client, String> {
+        match self {
+            Self::Quorate(client) => Ok(client),
+            Self::Transactions(_) | Self::Etcd(_) | Self::EtcdTransactions(_) => {
+                Err("that needs --target quorate".to_owned())
+            }
+        }
     }
 
     /// Writes a value, durably on a majority.

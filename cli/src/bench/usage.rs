@@ -12,6 +12,7 @@ pub(super) struct Watched {
     pub(super) pids: Vec<u32>,
     /// Where their metrics are.
     pub(super) status: Vec<String>,
+    pub(super) dialer: quorate_client::Dialer,
     /// The counter of syncs in them.
     pub(super) sync_metric: String,
 }
@@ -42,7 +43,7 @@ impl Watched {
     /// Reads all counters.
     pub(super) fn read(&self) -> Usage {
         let counted = self.status.iter().filter_map(|address| {
-            let page = probe::page(address, "/metrics").ok()?;
+            let page = probe::page(&self.dialer, address, "/metrics").ok()?;
             counter(&page.body, &self.sync_metric)
         });
         let syncs: Vec<f64> = counted.collect();

@@ -5,12 +5,12 @@ use std::fs;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
-use quorate_client::{PlacementClient, PlacementOptions};
+use quorate_client::{Dialer, PlacementClient, PlacementOptions};
 use serde::{Deserialize, Serialize};
 
-use super::members;
 use super::pid::ProcessIdentity;
 use super::whereabouts::Whereabouts;
+use super::{members, tls};
 use crate::exit::{CliFailure, CliResult};
 
 /// The file in the data folder.
@@ -101,6 +101,10 @@ pub(crate) struct ClusterDescription {
     /// that was written down.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     founders: Vec<String>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    tls: bool,
+    #[serde(skip)]
+    certificates: Option<PathBuf>,
     /// Placement members first.
     #[serde(rename = "member")]
     pub(crate) members: Vec<ProcessDescription>,
@@ -114,8 +118,17 @@ impl ClusterDescription {
     pub(crate) fn new(ephemeral: bool, members: Vec<ProcessDescription>) -> Self {
         let (founders, joined) = (Vec::new(), Vec::new());
         let (replicas, cluster_id) = (None, None);
-        let mut cluster =
-            Self { format: FORMAT, ephemeral, replicas, cluster_id, founders, members, joined };
+        let mut cluster = Self {
+            format: FORMAT,
+            ephemeral,
+            replicas,
+            cluster_id,
+            founders,
+            members,
+            joined,
+            tls: false,
+            certificates: None,
+        };
         cluster.complete();
         cluster
     }
@@ -170,6 +183,9 @@ impl ClusterDescription {
         }
         let mut cluster: Self = toml::from_str(&text).map_err(damaged)?;
         cluster.joined = members::load(folder);
+        if cluster.tls {
+            cluster.use_tls(folder);
+        }
         cluster.complete();
         for member in &mut cluster.members {
             // A copy of a folder names the processes of the original.
@@ -229,11 +245,34 @@ impl ClusterDescription {
     /// # Errors
     /// Nobody answers who belongs to this cluster.
     pub(crate) async fn connect(&self, options: PlacementOptions) -> CliResult<PlacementClient> {
-        let members = self.placement();
-        Ok(match self.cluster_id {
-            Some(id) => PlacementClient::connect_to(id, &members, options).await?,
-            None => PlacementClient::connect(&members, options).await?,
-        })
+        self.connect_with(self.dialer()?, options).await
+    }
+
+    pub(super) async fn connect_with(
+        &self,
+        dialer: Dialer,
+        options: PlacementOptions,
+    ) -> CliResult<PlacementClient> {
+        let id = self.cluster_id.unwrap_or(0);
+        Ok(PlacementClient::connect_with(dialer, id, &self.placement(), options).await?)
+    }
+
+    /// Dials as its administrator.
+    ///
+    /// # Errors
+    /// A certificate cannot be used.
+    pub(crate) fn dialer(&self) -> CliResult<Dialer> {
+        tls::TlsArgs::default().dialer(self.certificates())
+    }
+
+    /// The folder of its certificates, where it has TLS.
+    pub(super) fn certificates(&self) -> Option<&Path> {
+        self.certificates.as_deref()
+    }
+
+    /// From the next start of its processes on.
+    pub(super) fn use_tls(&mut self, folder: &Path) {
+        (self.tls, self.certificates) = (true, Some(folder.join(tls::FOLDER)));
     }
 
     /// The addresses of the placement members that are processes of this folder.

@@ -8,10 +8,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quorate_client::{Client, ClientOptions, PlacementClient, PlacementOptions};
+use quorate_client::{Client, ClientOptions, Dialer, PlacementClient, PlacementOptions};
 
 use super::description::{ClusterDescription, FILE};
 use super::members;
+use super::tls::TlsArgs;
 use crate::exit::{CliFailure, CliResult};
 
 /// The data folder of `quorate up`, unless `--data` names another.
@@ -30,6 +31,8 @@ pub(crate) struct ConnectArgs {
     #[arg(long, value_name = "SECONDS", default_value_t = 10,
           value_parser = clap::value_parser!(u64).range(1..=3600))]
     pub(crate) timeout: u64,
+    #[command(flatten)]
+    tls: TlsArgs,
 }
 
 /// The cluster that a command speaks to.
@@ -41,11 +44,17 @@ enum Meant {
 }
 
 impl Meant {
-    async fn connect(&self, options: PlacementOptions) -> CliResult<PlacementClient> {
+    async fn connect(
+        &self,
+        dialer: Dialer,
+        options: PlacementOptions,
+    ) -> CliResult<PlacementClient> {
         match self {
-            Self::Named(addresses) => Ok(PlacementClient::connect(addresses, options).await?),
+            Self::Named(addresses) => {
+                Ok(PlacementClient::connect_with(dialer, 0, addresses, options).await?)
+            }
             Self::Local(folder, cluster) => {
-                let placement = cluster.connect(options).await?;
+                let placement = cluster.connect_with(dialer, options).await?;
                 // What the next command needs to know.
                 members::keep(folder, cluster, &placement);
                 Ok(placement)
@@ -60,6 +69,17 @@ impl ConnectArgs {
             return Ok(Meant::Named(self.placement.clone()));
         }
         local().map(|(folder, cluster)| Meant::Local(folder, cluster))
+    }
+
+    /// How the cluster's processes are dialled.
+    ///
+    /// # Errors
+    /// A certificate cannot be used.
+    pub(crate) fn dialer(&self) -> CliResult<Dialer> {
+        match self.meant() {
+            Ok(Meant::Local(_, cluster)) => self.tls.dialer(cluster.certificates()),
+            Ok(Meant::Named(_)) | Err(_) => self.tls.dialer(None),
+        }
     }
 
     /// A client of the whole cluster.
@@ -78,7 +98,8 @@ impl ConnectArgs {
         let options = ClientOptions { deadline: Duration::from_secs(self.timeout), ..options };
         let ClientOptions { deadline, connect_timeout, keepalive, .. } = options;
         let placement = PlacementOptions { deadline, connect_timeout, keepalive };
-        Ok(Client::with_placement(self.meant()?.connect(placement).await?, options).await?)
+        Ok(Client::with_placement(self.meant()?.connect(self.dialer()?, placement).await?, options)
+            .await?)
     }
 
     /// A client of placement alone.
@@ -88,7 +109,7 @@ impl ConnectArgs {
     pub(crate) async fn placement_client(&self) -> CliResult<PlacementClient> {
         let deadline = Duration::from_secs(self.timeout);
         let options = PlacementOptions { deadline, ..PlacementOptions::default() };
-        self.meant()?.connect(options).await
+        self.meant()?.connect(self.dialer()?, options).await
     }
 }
 
@@ -189,7 +210,7 @@ fn pointer() -> Option<PathBuf> {
 }
 
 /// What is kept for all clusters of a user.
-pub(super) fn state() -> Option<PathBuf> {
+pub(crate) fn state() -> Option<PathBuf> {
     let set = |name| env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     let state = set("XDG_STATE_HOME").or_else(|| Some(set("HOME")?.join(".local/state")))?;
     Some(state.join("quorate"))

@@ -270,6 +270,7 @@ impl LocalCluster {
         counts: impl Fn(&ProcessDescription) -> bool,
         deadline: Instant,
     ) -> CliResult {
+        let dialer = self.cluster.dialer()?;
         let begun = Instant::now();
         let mut waiting: Vec<&ProcessDescription> =
             self.cluster.members.iter().filter(|member| counts(member)).collect();
@@ -279,7 +280,8 @@ impl LocalCluster {
                 return Err(self.launch().ended(ended));
             }
             waiting.retain(|member| {
-                !probe::page(&member.status_address, "/ready").is_ok_and(|page| page.status == 200)
+                !probe::page(&dialer, &member.status_address, "/ready")
+                    .is_ok_and(|page| page.status == 200)
             });
             if waiting.is_empty() {
                 return Ok(());

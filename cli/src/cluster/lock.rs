@@ -67,7 +67,7 @@ impl FolderLock {
 }
 
 /// Takes the lock of a file, or says at once that another one has it.
-fn lock(file: &File) -> io::Result<()> {
+pub(crate) fn lock(file: &File) -> io::Result<()> {
     // SAFETY: the descriptor is open for the whole call.
     match unsafe { libc::flock(file.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) } {
         0 => Ok(()),

@@ -14,13 +14,14 @@ mod down;
 pub(crate) mod end;
 pub(crate) mod find;
 pub(crate) mod local;
-mod lock;
+pub(crate) mod lock;
 mod members;
 pub(crate) mod pid;
 mod ports;
 pub(crate) mod probe;
 mod restart;
 pub(crate) mod spawn;
+pub(crate) mod tls;
 mod up;
 mod whereabouts;
 

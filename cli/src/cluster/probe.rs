@@ -1,8 +1,12 @@
-//! Asks a process for `/ready` over plain HTTP, in the few lines that takes.
+//! Asks a process for `/ready` over HTTP, in the few lines that takes.
 
-use std::io::{self, Read as _, Write as _};
+use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::sync::Arc;
 use std::time::Duration;
+
+use quorate_proto::tls::{Dialer, server_name};
+use rustls::{ClientConnection, StreamOwned};
 
 /// Longest wait for one answer, for each step of the exchange.
 const PATIENCE: Duration = Duration::from_millis(500);
@@ -22,15 +26,24 @@ pub(crate) struct StatusPage {
 ///
 /// # Errors
 /// Nobody answers in time, or not in HTTP.
-pub(crate) fn page(address: &str, path: &str) -> io::Result<StatusPage> {
+pub(crate) fn page(dialer: &Dialer, address: &str, path: &str) -> io::Result<StatusPage> {
     let address: SocketAddr = address.parse().map_err(|_| {
         io::Error::new(io::ErrorKind::InvalidInput, "no address of the form IP:PORT")
     })?;
-    let mut stream = TcpStream::connect_timeout(&address, PATIENCE)?;
+    let stream = TcpStream::connect_timeout(&address, PATIENCE)?;
     stream.set_read_timeout(Some(PATIENCE))?;
     stream.set_write_timeout(Some(PATIENCE))?;
     // In one piece: who answers before the rest is sent would break the connection.
     let ask = format!("GET {path} HTTP/1.0\r\nHost: {address}\r\nConnection: close\r\n\r\n");
+    let Some(own) = dialer.certificates() else { return exchange(stream, &ask) };
+    let tls = ClientConnection::new(
+        Arc::clone(&own.current().client),
+        server_name(&address.to_string())?,
+    );
+    exchange(StreamOwned::new(tls.map_err(io::Error::other)?, stream), &ask)
+}
+
+fn exchange(mut stream: impl Read + Write, ask: &str) -> io::Result<StatusPage> {
     stream.write_all(ask.as_bytes())?;
     let mut answer = Vec::new();
     stream.take(MAX_ANSWER).read_to_end(&mut answer)?;
@@ -63,7 +76,7 @@ mod tests {
             client.write_all(b"HTTP/1.1 503 Busy\r\nA: b\r\n\r\nnot yet").unwrap();
             String::from_utf8_lossy(&request[..size]).into_owned()
         });
-        let page = page(&address, "/ready").unwrap();
+        let page = page(&Dialer::default(), &address, "/ready").unwrap();
         assert_eq!(page, StatusPage { status: 503, body: "not yet".to_owned() });
         assert!(answering.join().unwrap().starts_with("GET /ready HTTP/1.0\r\n"));
     }
@@ -72,6 +85,6 @@ mod tests {
     fn what_is_not_http_is_no_page() {
         assert_eq!(parse("SSH-2.0"), None);
         assert_eq!(parse("HTTP/1.1 abc\r\n\r\n"), None);
-        assert!(page("nowhere", "/ready").is_err());
+        assert!(page(&Dialer::default(), "nowhere", "/ready").is_err());
     }
 }

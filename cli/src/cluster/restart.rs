@@ -157,7 +157,9 @@ async fn in_the_way(local: &LocalCluster, deadline: Instant) -> CliResult<Option
     if let Some(away) = members.iter().find(|member| member.running().is_none()) {
         return Ok(Some(format!("{} does not run", away.name())));
     }
-    let is_ready = |address: &str| probe::page(address, "/ready").is_ok_and(|p| p.status == 200);
+    let dialer = local.cluster().dialer()?;
+    let is_ready =
+        |address: &str| probe::page(&dialer, address, "/ready").is_ok_and(|p| p.status == 200);
     if let Some(busy) = members.iter().find(|member| !is_ready(&member.status_address)) {
         return Ok(Some(format!("{} is not ready", busy.name())));
     }

@@ -11,7 +11,7 @@ use super::pid::ProcessIdentity;
 use crate::exit::{CliFailure, CliResult};
 
 /// Variables that would give all processes the same address, folder or file.
-const NOT_INHERITED: [&str; 7] = [
+const NOT_INHERITED: [&str; 10] = [
     "QUORATE_CONFIG",
     "QUORATE_ADVERTISE",
     "QUORATE_JOIN",
@@ -19,6 +19,9 @@ const NOT_INHERITED: [&str; 7] = [
     "QUORATE_LOG_FILE",
     "QUORATE_MEMBERS",
     "QUORATE_NAME",
+    "QUORATE_TLS_CA",
+    "QUORATE_TLS_CERT",
+    "QUORATE_TLS_KEY",
 ];
 /// How much of the end of a log is read to say why a process ended.
 const TAIL_BYTES: u64 = 4096;
@@ -136,6 +139,7 @@ impl Launch<'_> {
                 arguments.push(format!("--placement={}", self.cluster.placement().join(",")));
             }
         }
+        arguments.extend(self.cluster.certificates().into_iter().flat_map(super::tls::node_flags));
         let config = self.folder.join(format!("{}.toml", member.role));
         if config.is_file() {
             arguments.push(format!("--config={}", config.display()));

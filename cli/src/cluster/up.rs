@@ -33,6 +33,9 @@ pub(crate) struct UpArgs {
     /// Discard the data at `quorate down`
     #[arg(long)]
     ephemeral: bool,
+    /// Require TLS from now on, with certificates made in FOLDER/certs; later commands find them
+    #[arg(long)]
+    tls: bool,
     /// First port of the placement members; every tenth is used [default: 2379, or free ones]
     #[arg(long, value_name = "PORT")]
     placement_port: Option<u16>,
@@ -71,7 +74,7 @@ pub(crate) async fn up(args: UpArgs) -> CliResult {
     let folder = absolute(&args.data)?;
     let lock = FolderLock::take(&folder)?;
     let mut choosing = None;
-    let cluster = match ClusterDescription::load(&folder)? {
+    let mut cluster = match ClusterDescription::load(&folder)? {
         Some(cluster) => again(cluster, &args, &folder, &shown)?,
         None => {
             choosing = FolderLock::ports().await;
@@ -79,6 +82,7 @@ pub(crate) async fn up(args: UpArgs) -> CliResult {
             plan(&args)?
         }
     };
+    super::tls::prepare(&mut cluster, &folder, args.tls)?;
     let placement = config::keep::<PlacementConfig>(&folder, args.placement_config.as_deref())?;
     let stores = config::keep::<StoreConfig>(&folder, args.store_config.as_deref())?;
     find::remember(&folder);
@@ -302,9 +306,14 @@ fn summary(cluster: &ClusterDescription, status: &StatusResponse, data: &str) ->
         "kept; --ephemeral discards"
     };
     let program = program();
+    let scheme = cluster.certificates().map_or("http", |_| "https");
+    let console = cluster.of(ProcessRole::Placement).next();
+    let console =
+        console.map(|member| format!("Console {scheme}://{}/console/\n", member.status_address));
     format!(
-        "{}{}Data    {data} ({kept})\nTry     {program} kv put hello world      Stop  {program} down\n",
+        "{}{}{}Data    {data} ({kept})\nTry     {program} kv put hello world      Stop  {program} down\n",
         line(ProcessRole::Placement, &leader),
         line(ProcessRole::Store, &regions),
+        console.unwrap_or_default() + &super::tls::summary(cluster, data),
     )
 }

@@ -137,7 +137,7 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoVerdict> {
 /// Scans that a store has answered with pairs, by its own count.
 fn scans_served(stage: &DemoStage, name: &str) -> CliResult<u64> {
     let member = stage.local.member(name)?;
-    let page = probe::page(&member.status_address, "/metrics")
+    let page = probe::page(&quorate_client::Dialer::default(), &member.status_address, "/metrics")
         .map_err(|error| CliFailure::error(format!("{name} does not show its metrics: {error}")))?;
     let wanted = r#"quorate_store_requests_total{kind="raw_scan",outcome="ok"} "#;
     let count = page.body.lines().find_map(|line| line.strip_prefix(wanted)?.trim().parse().ok());

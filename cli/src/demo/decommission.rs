@@ -7,7 +7,7 @@ use quorate_proto::wire::placement::RemoveStoreRequest;
 use super::spread::Spread;
 use super::stage::{DemoStage, StageShape};
 use super::{DemoArgs, DemoVerdict, Faults};
-use crate::admin::Watcher;
+use crate::admin::LeaveWatcher;
 use crate::cluster::end;
 use crate::exit::{CliFailure, CliResult};
 use crate::output;
@@ -38,7 +38,7 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoVerdict> {
         "{leaving} ({LEAVING}) is leaving: {} to move",
         output::plural(replicas, "replica")
     ));
-    let mut watcher = Watcher::new(leaving, replicas);
+    let mut watcher = LeaveWatcher::new(leaving, replicas);
     while let Some(mut rows) = watcher.look(&stage.placement).await? {
         rows.push(load.line());
         stage.screen.rows(rows);

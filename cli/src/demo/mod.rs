@@ -24,8 +24,6 @@ mod teller;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use tokio::signal::unix::{SignalKind, signal};
-
 use crate::exit::{CliFailure, CliResult, Code};
 use crate::load::{LoadError, LoadTally};
 use crate::output;
@@ -157,24 +155,6 @@ const UNDETERMINED: &str = "undetermined";
 /// Failures that a client may meet while processes are killed.
 const EXPECTED: [&str; 3] = ["timeout", "unavailable", "without quorum"];
 
-/// Resolves when the demo is told to end: by Ctrl-C, by a service manager, by a terminal that closes.
-/// Counts from the call, so that a signal finds somebody who cleans up whenever it comes.
-fn told_to_end() -> CliResult<impl Future<Output = ()>> {
-    let listen = |kind| {
-        signal(kind).map_err(|error| CliFailure::error(format!("signals cannot be heard: {error}")))
-    };
-    let mut interrupted = listen(SignalKind::interrupt())?;
-    let mut terminated = listen(SignalKind::terminate())?;
-    let mut hung_up = listen(SignalKind::hangup())?;
-    Ok(async move {
-        tokio::select! {
-            _ = interrupted.recv() => {}
-            _ = terminated.recv() => {}
-            _ = hung_up.recv() => {}
-        }
-    })
-}
-
 /// Runs a demo to its verdict.
 ///
 /// # Errors
@@ -192,7 +172,7 @@ pub(crate) async fn demo(demo: Demo) -> CliResult {
         Demo::Impact(args) => ("impact", &args.common),
     };
     let limit = Duration::from_secs(common.limit);
-    let told_to_end = told_to_end()?;
+    let told_to_end = crate::terminal::told_to_end()?;
     let story = async {
         match demo {
             Demo::Split(common) => split::run(&common).await,

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeSet, HashSet};
 use std::fs::File;
-use std::io::{self, BufReader, Read};
+use std::io::{self, BufRead, BufReader, Read};
 use std::path::Path;
 
 use bytes::Bytes;
@@ -10,7 +10,9 @@ use encoding_rs_io::DecodeReaderBytesBuilder;
 use quorate_client::KvPair;
 use tokio::sync::mpsc;
 
-use super::lines::{BadLine, LineReader, Oddity};
+use super::formats::FileFormat;
+use super::lines::{BadLine, Line, LineReader, LineSyntax, Oddity};
+use super::rows::{CsvColumns, rows};
 use crate::exit::{CliFailure, CliResult};
 
 /// Pairs of a batch.
@@ -19,6 +21,33 @@ const BATCH_PAIRS: usize = 256;
 const BATCH_BYTES: usize = 512 * 1024;
 /// Batches read ahead.
 const READ_AHEAD: usize = 4;
+/// Bytes that are looked at to tell the format: more than any key takes before its TAB.
+const HEAD_BYTES: u64 = 64 << 10;
+
+/// How a file is to be read.
+#[derive(Clone, Copy, Debug, Default, clap::Args)]
+pub(super) struct Dialect {
+    /// Format of the file [default: as its first line shows, else as its name ends]
+    #[arg(long, value_enum)]
+    format: Option<FileFormat>,
+    /// TSV: take the double quotes off that spreadsheets put around some keys and values
+    #[arg(long)]
+    unquote: bool,
+    /// CSV: there is no header, and every row is KEY,VALUE
+    #[arg(long)]
+    no_header: bool,
+}
+
+impl std::fmt::Display for Dialect {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let unquote = if self.unquote { " with --unquote" } else { "" };
+        let bare = if self.no_header { " with --no-header" } else { "" };
+        write!(f, "read as {}{unquote}{bare}", self.format.map_or("it looks", FileFormat::name))
+    }
+}
+
+/// Gives the next record of a file, and `None` at its end.
+type NextLine<'a> = Box<dyn FnMut() -> io::Result<Option<Line>> + 'a>;
 
 /// What the reader hands over.
 pub(super) enum ImportEvent {
@@ -59,18 +88,63 @@ fn decoded(source: Box<dyn Read + Send>) -> impl Read {
     DecodeReaderBytesBuilder::new().utf8_passthru(true).strip_bom(true).build(source)
 }
 
+/// The records of a file whose name suggests the format `named`.
+pub(super) fn records<'a>(
+    mut source: impl BufRead + 'a,
+    dialect: Dialect,
+    named: FileFormat,
+) -> io::Result<NextLine<'a>> {
+    let (mut head, mut start) = (Vec::new(), 0);
+    let mut limited = source.by_ref().take(HEAD_BYTES);
+    // Of empty rows, spreadsheets leave the delimiters.
+    while limited.read_until(b'\n', &mut head)? > 0
+        && (head[start..].trim_ascii().iter().all(|byte| b",;".contains(byte)))
+    {
+        start = head.len();
+    }
+    let first = &head[start..];
+    let columns = if dialect.no_header { Some(CsvColumns::BARE) } else { CsvColumns::of(first) };
+    let format = match dialect.format {
+        Some(format) => format,
+        None if dialect.no_header => FileFormat::Csv,
+        None if head.contains(&b'\t') => FileFormat::Tsv,
+        None if first.starts_with(b"{") => FileFormat::Jsonl,
+        None if columns.is_some() => FileFormat::Csv,
+        None => named,
+    };
+    let columns = columns.or(first.is_empty().then_some(CsvColumns::BARE));
+    let source = io::Cursor::new(head).chain(source);
+    let syntax = match format {
+        FileFormat::Tsv if dialect.unquote => LineSyntax::QuotedTsv,
+        FileFormat::Tsv => LineSyntax::Tsv,
+        FileFormat::Jsonl => LineSyntax::Json,
+        FileFormat::Csv => {
+            let words = "does not begin with a header in UTF-8 that names the columns key and value: \
+                         add one, or use --no-header if every row is KEY,VALUE";
+            let columns =
+                columns.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, words))?;
+            return Ok(Box::new(rows(source, columns)));
+        }
+    };
+    let mut lines = LineReader::new(source, syntax);
+    Ok(Box::new(move || lines.next()))
+}
+
 /// Parses a file in a thread of its own, a few batches ahead.
 pub(super) fn read_batches(
     source: Box<dyn Read + Send>,
-    unquote: bool,
+    path: &Path,
+    dialect: Dialect,
 ) -> mpsc::Receiver<ImportEvent> {
     let (sender, receiver) = mpsc::channel(READ_AHEAD);
+    let named = FileFormat::of(path);
     std::thread::spawn(move || {
-        let mut lines =
-            LineReader::new(BufReader::with_capacity(1 << 18, decoded(source)), unquote);
-        let mut batch = ImportBatch::default();
         // A receiver that is gone wants no more.
-        let _ = batch.read(&mut lines, &mut |event| sender.blocking_send(event).is_ok());
+        let mut send = |event| sender.blocking_send(event).is_ok();
+        match records(BufReader::with_capacity(1 << 18, decoded(source)), dialect, named) {
+            Ok(next) => ImportBatch::default().read(next, &mut send),
+            Err(error) => send(ImportEvent::Broken(error)).then_some(()),
+        }
     });
     receiver
 }
@@ -86,14 +160,14 @@ struct ImportBatch {
 
 impl ImportBatch {
     /// Reads to the end. `None` where nobody takes the events any more.
-    fn read<R: io::BufRead>(
+    fn read(
         &mut self,
-        lines: &mut LineReader<R>,
+        mut next: NextLine<'_>,
         send: &mut dyn FnMut(ImportEvent) -> bool,
     ) -> Option<()> {
         let mut told = BTreeSet::new();
         loop {
-            let line = match lines.next() {
+            let line = match next() {
                 Ok(Some(line)) => line,
                 Ok(None) => return self.flush(send),
                 Err(error) => {
@@ -139,7 +213,7 @@ mod tests {
 
     fn events(text: &str) -> Vec<String> {
         let mut seen = Vec::new();
-        let mut lines = LineReader::new(text.as_bytes(), false);
+        let mut lines = LineReader::new(text.as_bytes(), LineSyntax::Tsv);
         let mut show = |event| {
             seen.push(match event {
                 ImportEvent::Batch(pairs, position) => {
@@ -152,7 +226,7 @@ mod tests {
             });
             true
         };
-        ImportBatch::default().read(&mut lines, &mut show).unwrap();
+        ImportBatch::default().read(Box::new(|| lines.next()), &mut show).unwrap();
         seen
     }
 
@@ -180,8 +254,10 @@ mod tests {
         for text in
             [marked, utf16(b"\xff\xfe", u16::to_le_bytes), utf16(b"\xfe\xff", u16::to_be_bytes)]
         {
-            let mut lines =
-                LineReader::new(BufReader::new(decoded(Box::new(io::Cursor::new(text)))), false);
+            let mut lines = LineReader::new(
+                BufReader::new(decoded(Box::new(io::Cursor::new(text)))),
+                LineSyntax::Tsv,
+            );
             let mut next = || lines.next().unwrap().unwrap().pair.unwrap();
             assert_eq!(next(), (Bytes::from("é"), Bytes::from("1")));
             assert_eq!(next(), (Bytes::from("b"), Bytes::from("日本")));

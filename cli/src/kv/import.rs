@@ -1,12 +1,16 @@
-//! `quorate kv import`: a file of KEY TAB VALUE lines, as fast as the cluster takes it.
+//! `quorate kv import`: a file of records, as fast as the cluster takes it.
 //!
 //! A thread reads and parses; batches go out with bounded concurrency. Later
 //! lines win over earlier ones with the same key: no two batches in flight hold
 //! the same key, and no batch holds a key twice. Therefore a batch whose outcome
 //! is unknown may simply be written again: nobody of this import wrote its keys
 //! in between.
+//!
+//! The checkpoint is the byte before the oldest batch in flight. A resumed import parses the file from
+//! its top, for the header and the numbers of lines, and writes what comes behind that byte.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashSet};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -18,31 +22,32 @@ use quorate_client::{Client, Error, KvPair};
 use serde_json::json;
 use tokio::sync::mpsc;
 
-use super::batches::{ImportEvent, open, read_batches};
+use super::batches::{Dialect, ImportEvent, open, read_batches};
+use super::checkpoint::FileCheckpoint;
 use super::progress::FileProgress;
-use super::verify;
-use crate::cluster::find::ConnectArgs;
+use super::{LazyClient, verify};
 use crate::exit::{CliFailure, CliResult, Code};
 use crate::output::{self, Format};
 
 /// Between two attempts at a batch.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Loads KEY TAB VALUE lines.
+/// Loads records.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "\
-Of lines with the same key the last one counts; empty lines are passed over. Keys and values are UTF-8 \
-with \\xNN for other bytes (so are those that `kv scan -o plain` writes); UTF-16 with its mark is \
-understood, too.")]
+Of lines with the same key the last one counts; empty lines are passed over. Files are UTF-8, or \
+UTF-16 with its mark. `kv export` writes all three formats, and `kv scan -o plain` writes TSV.")]
 pub(crate) struct ImportArgs {
     /// The file, or - for stdin
-    file: PathBuf,
+    pub(super) file: PathBuf,
     /// Stop at the first bad line instead of skipping it
     #[arg(long)]
     strict: bool,
-    /// Take the double quotes off that spreadsheets put around some keys and values
+    #[command(flatten)]
+    dialect: Dialect,
+    /// Go on where an import of the same file was interrupted
     #[arg(long)]
-    unquote: bool,
+    resume: bool,
     /// Read every record back and compare
     #[arg(long)]
     verify: bool,
@@ -56,8 +61,6 @@ pub(crate) struct ImportArgs {
     retry: u64,
     #[command(flatten)]
     shape: output::OutputArgs,
-    #[command(flatten)]
-    connection: ConnectArgs,
 }
 
 /// How a file is loaded.
@@ -77,7 +80,7 @@ pub(crate) struct Loading {
 ///
 /// # Errors
 /// The file cannot be read, a batch was not taken in time, a record read back differs.
-pub(super) async fn import(args: ImportArgs) -> CliResult {
+pub(super) async fn import(args: ImportArgs, cluster: &LazyClient) -> CliResult {
     let loading = Loading {
         file: args.file.clone(),
         strict: args.strict,
@@ -85,22 +88,45 @@ pub(super) async fn import(args: ImportArgs) -> CliResult {
         retry: Duration::from_secs(args.retry),
     };
     let (source, size) = open(&args.file)?;
-    if size.is_none() && args.verify {
+    if size.is_none() && (args.verify || args.resume) {
         return Err(CliFailure::error(format!(
-            "{} cannot be read twice: give a file to use --verify",
+            "{} cannot be read twice: give a file to use --verify or --resume",
             named(&args.file)
         )));
     }
-    let client = args.connection.client().await?;
+    let client = cluster.client().await?;
+    let checkpoint = match args.file.metadata().ok().zip(size) {
+        Some((about, size)) => {
+            let job = format!(
+                "a file of {size} bytes changed at {}.{:09}, {}, for cluster {}",
+                about.mtime(),
+                about.mtime_nsec(),
+                args.dialect,
+                client.cluster_id()
+            );
+            FileCheckpoint::new("import", &about, job)
+        }
+        None => FileCheckpoint::default(),
+    };
+    let position = checkpoint.begin(args.resume)?.unwrap_or(0);
     let mut progress = FileProgress::new("import", size);
-    let bad = load(&client, read_batches(source, args.unquote), &loading, &mut progress).await?;
+    if position > 0 {
+        output::note(&format!("resuming after {}", output::bytes(position)));
+        progress.skip(position);
+    }
+    let in_flight = InFlight { position, checkpoint, ..InFlight::default() };
+    let events = read_batches(source, &args.file, args.dialect);
+    let bad = load(client, events, &loading, in_flight, &mut progress).await?;
     let (records, seconds, rate) = (progress.records(), progress.seconds(), progress.rate());
     drop(progress);
 
     let verified = if args.verify {
         let (source, size) = open(&args.file)?;
         let progress = FileProgress::new("verify", size);
-        Some(verify::verify(&client, read_batches(source, args.unquote), progress).await?)
+        Some(
+            verify::verify(client, read_batches(source, &args.file, args.dialect), progress)
+                .await?,
+        )
     } else {
         None
     };
@@ -135,7 +161,8 @@ pub(crate) async fn load_counted(
     counted: Arc<AtomicU64>,
 ) -> CliResult {
     let (source, _) = open(&loading.file)?;
-    load(client, read_batches(source, false), loading, &mut FileProgress::counted(counted))
+    let events = read_batches(source, &loading.file, Dialect::default());
+    load(client, events, loading, InFlight::default(), &mut FileProgress::counted(counted))
         .await
         .map(|_| ())
 }
@@ -150,7 +177,8 @@ pub(crate) async fn verify_counted(
     counted: Arc<AtomicU64>,
 ) -> CliResult<u64> {
     let (source, _) = open(file)?;
-    verify::verify(client, read_batches(source, false), FileProgress::counted(counted)).await
+    let events = read_batches(source, file, Dialect::default());
+    verify::verify(client, events, FileProgress::counted(counted)).await
 }
 
 /// What a person calls the file.
@@ -163,20 +191,22 @@ async fn load(
     client: &Client,
     mut events: mpsc::Receiver<ImportEvent>,
     loading: &Loading,
+    mut in_flight: InFlight,
     progress: &mut FileProgress,
 ) -> CliResult<u64> {
     let patience = loading.retry;
     let mut writing = FuturesUnordered::new();
-    let mut in_flight = InFlight::default();
     let mut bad = 0;
     while let Some(event) = events.recv().await {
         match event {
+            // An earlier run wrote it.
+            ImportEvent::Batch(_, position) if position <= in_flight.position => {}
             ImportEvent::Batch(pairs, position) => {
                 while writing.len() >= usize::from(loading.concurrency) || in_flight.holds(&pairs) {
                     let Some(done) = writing.next().await else { break };
                     finished(done, &mut in_flight, progress)?;
                 }
-                let id = in_flight.add(&pairs);
+                let id = in_flight.add(&pairs, position);
                 writing.push(write(client.clone(), pairs, position, id, patience));
             }
             ImportEvent::Bad(number, why) => {
@@ -197,6 +227,15 @@ async fn load(
             ImportEvent::Odd(number, what) => {
                 progress.remark(&format!("{} line {number}: {what}", named(&loading.file)));
             }
+            ImportEvent::Broken(error) if error.kind() == std::io::ErrorKind::InvalidData => {
+                while let Some(done) = writing.next().await {
+                    finished(done, &mut in_flight, progress)?;
+                }
+                let (file, records) = (named(&loading.file), progress.records());
+                return Err(CliFailure::error(format!(
+                    "{file} {error}; stopped, with {records} records written"
+                )));
+            }
             ImportEvent::Broken(error) => {
                 return Err(CliFailure::error(format!(
                     "{} cannot be read on: {error}; run the import again: writing a record twice \
@@ -209,6 +248,7 @@ async fn load(
     while let Some(done) = writing.next().await {
         finished(done, &mut in_flight, progress)?;
     }
+    in_flight.checkpoint.remove();
     Ok(bad)
 }
 
@@ -226,7 +266,8 @@ fn finished(
 ) -> CliResult {
     let done = done.map_err(|failure| CliFailure {
         words: format!(
-            "{}; {} records are written: run the import again, writing a record twice is harmless",
+            "{}; {} records are written: run the import again, writing a record twice is harmless \
+             (--resume skips what is written of a file)",
             failure.words,
             progress.records()
         ),
@@ -266,26 +307,36 @@ fn again(error: &Error) -> bool {
 /// The keys of all batches that are being written.
 #[derive(Default)]
 struct InFlight {
-    next: u64,
+    /// The byte of the file behind the newest batch.
+    position: u64,
     keys: HashSet<Bytes>,
-    batches: HashMap<u64, Vec<Bytes>>,
+    /// By the byte before them, which is their id.
+    batches: BTreeMap<u64, Vec<Bytes>>,
+    checkpoint: FileCheckpoint,
 }
 
 impl InFlight {
     fn holds(&self, pairs: &[KvPair]) -> bool {
         pairs.iter().any(|(key, _)| self.keys.contains(key))
     }
-    fn add(&mut self, pairs: &[KvPair]) -> u64 {
-        self.next += 1;
+    fn add(&mut self, pairs: &[KvPair], position: u64) -> u64 {
+        let id = std::mem::replace(&mut self.position, position);
         let keys: Vec<Bytes> = pairs.iter().map(|(key, _)| key.clone()).collect();
         self.keys.extend(keys.iter().cloned());
-        self.batches.insert(self.next, keys);
-        self.next
+        self.batches.insert(id, keys);
+        id
     }
     fn remove(&mut self, id: u64) {
         for key in self.batches.remove(&id).unwrap_or_default() {
             self.keys.remove(&key);
         }
+        if self.written() > id && self.checkpoint.is_due() {
+            self.checkpoint.save(&self.written());
+        }
+    }
+    /// The byte up to which all is written.
+    fn written(&self) -> u64 {
+        self.batches.keys().next().copied().unwrap_or(self.position)
     }
 }
 
@@ -295,10 +346,20 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_checkpoint_does_not_pass_a_batch_in_flight() {
+        let mut in_flight = InFlight::default();
+        let [first, second, third] = [10, 20, 30].map(|position| in_flight.add(&[], position));
+        for (done, written) in [(second, 0), (first, 20), (third, 30)] {
+            in_flight.remove(done);
+            assert_eq!(in_flight.written(), written);
+        }
+    }
+
+    #[test]
     fn a_key_in_flight_holds_back_the_next_batch_with_it() {
         let pair = |key: &'static str| (Bytes::from(key), Bytes::new());
         let mut in_flight = InFlight::default();
-        let id = in_flight.add(&[pair("a"), pair("b")]);
+        let id = in_flight.add(&[pair("a"), pair("b")], 8);
         assert!(in_flight.holds(&[pair("c"), pair("b")]));
         assert!(!in_flight.holds(&[pair("c")]));
         in_flight.remove(id);

@@ -1,4 +1,4 @@
-//! Lines of an import file: KEY TAB VALUE, both in the key syntax.
+//! Lines of an import file: KEY TAB VALUE, both in the key syntax, or JSON objects.
 //!
 //! What would be read as something else than was meant is refused: the marks of another encoding, and
 //! records that lost the ends of their lines.
@@ -10,8 +10,8 @@ use quorate_proto::key::{self, InvalidKey};
 use quorate_proto::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES, OutOfBounds, check_key, check_value};
 use thiserror::Error;
 
-/// Longest line in bytes: every byte of key and value may be written in four.
-const MAX_LINE_BYTES: usize = 4 * (MAX_KEY_BYTES + MAX_VALUE_BYTES) + 1;
+/// Longest line in bytes: JSON may write a byte of key or value in six, and names stand around them.
+pub(super) const MAX_LINE_BYTES: usize = 6 * (MAX_KEY_BYTES + MAX_VALUE_BYTES) + 1024;
 
 /// Why a line is none. The rest of the file is not affected.
 #[derive(Debug, Error, PartialEq, Eq)]
@@ -45,6 +45,25 @@ pub(crate) enum BadLine {
     /// More bytes than key and value can have.
     #[error("longer than any key and value, {MAX_LINE_BYTES} bytes")]
     LongLine,
+    /// A row of CSV does not fit its header.
+    #[error(
+        "{expected} fields expected, not {found}: a field with a delimiter needs double quotes"
+    )]
+    Fields {
+        /// In the row.
+        found: usize,
+        /// In the header.
+        expected: usize,
+    },
+    /// What the parser of JSON says.
+    #[error(r#"{0}: write one {{"key": "…", "value": "…"}} a line"#)]
+    Json(String),
+    /// An encoding that there is not.
+    #[error("the encoding is neither empty nor base64")]
+    Encoding,
+    /// It says base64 and is none.
+    #[error("key or value is not base64: the encoding counts for both")]
+    Base64,
 }
 
 /// What may have been meant otherwise than it is taken.
@@ -56,12 +75,24 @@ pub(crate) enum Oddity {
     /// There is a TAB behind the value.
     #[error("a second TAB is taken as part of the value, with all that stands behind it")]
     Tab,
+    /// A row of CSV holds more than a record.
+    #[error("columns other than key, value and encoding are left out")]
+    Columns,
+    /// A header of CSV has spaces beside its delimiters, and so will the rows.
+    #[error("spaces beside a delimiter are taken as part of the key or value")]
+    Spaces,
+    /// A line of TSV looks like the names of its columns.
+    #[error("this is taken as a record: if it is a header, use --format csv, which knows TABs too")]
+    Header,
 }
 
 impl Oddity {
     fn of(line: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(line).ok()?;
         let (key, value) = text.split_once('\t')?;
+        if text.eq_ignore_ascii_case("key\tvalue") {
+            return Some(Self::Header);
+        }
         if unquoted(key).or(unquoted(value)).is_some() {
             return Some(Self::Quoted);
         }
@@ -123,13 +154,24 @@ pub(super) struct LineReader<R> {
     number: u64,
     position: u64,
     buffer: Vec<u8>,
-    unquote: bool,
+    syntax: LineSyntax,
+}
+
+/// What a line holds.
+#[derive(Clone, Copy)]
+pub(super) enum LineSyntax {
+    /// KEY TAB VALUE.
+    Tsv,
+    /// The same, where quotes around keys and values are no part of them.
+    QuotedTsv,
+    /// An object.
+    Json,
 }
 
 impl<R: BufRead> LineReader<R> {
-    /// From the start of a file. `unquote`: quotes around keys and values are no part of them.
-    pub(super) fn new(source: R, unquote: bool) -> Self {
-        Self { source, number: 0, position: 0, buffer: Vec::new(), unquote }
+    /// From the start of a file.
+    pub(super) fn new(source: R, syntax: LineSyntax) -> Self {
+        Self { source, number: 0, position: 0, buffer: Vec::new(), syntax }
     }
 
     /// The next line that is not empty; `None` at the end.
@@ -145,13 +187,15 @@ impl<R: BufRead> LineReader<R> {
             if whole && line.iter().all(|byte| b" \t".contains(byte)) {
                 continue;
             }
-            let pair = match (whole, self.unquote) {
-                (false, _) => Err(BadLine::LongLine),
-                (true, false) => parse(line),
-                (true, true) => parse_unquoted(line),
+            let (pair, odd) = match self.syntax {
+                _ if !whole => (Err(BadLine::LongLine), None),
+                LineSyntax::Tsv => (parse(line), Oddity::of(line)),
+                LineSyntax::QuotedTsv => {
+                    (parse_unquoted(line), Oddity::of(line).filter(|odd| *odd != Oddity::Quoted))
+                }
+                LineSyntax::Json => (super::formats::parse_json(line), None),
             };
-            let odd = Oddity::of(line)
-                .filter(|odd| pair.is_ok() && !(self.unquote && *odd == Oddity::Quoted));
+            let odd = odd.filter(|_| pair.is_ok());
             let (number, position) = (self.number, self.position);
             return Ok(Some(Line { number, position, pair, odd }));
         }
@@ -198,7 +242,7 @@ mod tests {
 
     fn all(text: &[u8]) -> Vec<Line> {
         // A tiny buffer, so that lines span several reads.
-        let mut lines = LineReader::new(BufReader::with_capacity(3, text), false);
+        let mut lines = LineReader::new(BufReader::with_capacity(3, text), LineSyntax::Tsv);
         std::iter::from_fn(|| lines.next().unwrap()).collect()
     }
 
@@ -243,21 +287,21 @@ mod tests {
     #[test]
     fn quotes_of_spreadsheets_are_taken_off_on_request_and_told_of_otherwise() {
         let text = b"\"a, b\"\t\"{\"\"c\"\": 1}\"\n\"d\" e\t\"\nf\t\"\"\n";
-        let read = |unquote| {
-            let mut lines = LineReader::new(&text[..], unquote);
+        let read = |syntax| {
+            let mut lines = LineReader::new(&text[..], syntax);
             let lines = std::iter::from_fn(move || lines.next().unwrap());
             lines.map(|line| (line.pair.unwrap(), line.odd)).collect::<Vec<_>>()
         };
         let pair = |key: &'static str, value: &'static str| (Bytes::from(key), Bytes::from(value));
         assert_eq!(
-            read(true),
+            read(LineSyntax::QuotedTsv),
             [
                 (pair("a, b", r#"{"c": 1}"#), None),
                 (pair(r#""d" e"#, "\""), None),
                 (pair("f", ""), None)
             ]
         );
-        let plain = read(false);
+        let plain = read(LineSyntax::Tsv);
         assert_eq!(plain[0], (pair(r#""a, b""#, r#""{""c"": 1}""#), Some(Oddity::Quoted)));
         assert_eq!((plain[1].1, plain[2].1), (None, Some(Oddity::Quoted)));
         assert_eq!(Oddity::of(b"a\tb\t"), Some(Oddity::Tab));
@@ -275,7 +319,7 @@ mod tests {
     fn a_line_longer_than_anything_is_skipped_without_being_kept() {
         let long = vec![b'x'; MAX_LINE_BYTES + 1];
         let text = [b"k\t".to_vec(), long, b"\na\t1\n".to_vec()].concat();
-        let mut lines = LineReader::new(BufReader::new(text.as_slice()), false);
+        let mut lines = LineReader::new(BufReader::new(text.as_slice()), LineSyntax::Tsv);
         assert_eq!(lines.next().unwrap().unwrap().pair, Err(BadLine::LongLine));
         assert!(lines.buffer.capacity() <= 2 * (MAX_LINE_BYTES + 2));
         assert_eq!(lines.next().unwrap().unwrap().number, 2);

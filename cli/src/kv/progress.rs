@@ -15,12 +15,14 @@ const LINE_EVERY: Duration = Duration::from_secs(5);
 const MAX_REMARKS: u32 = 20;
 
 /// Progress through a file of known or unknown size.
-pub(super) struct FileProgress {
+pub(crate) struct FileProgress {
     what: &'static str,
     total: Option<u64>,
     begun: Instant,
     last_line: Instant,
     records: u64,
+    /// Bytes that an earlier run has done.
+    skipped: u64,
     shown: Shown,
     remarks: u32,
 }
@@ -37,23 +39,32 @@ enum Shown {
 
 impl FileProgress {
     /// Starts at nothing of `total` bytes.
-    pub(super) fn new(what: &'static str, total: Option<u64>) -> Self {
+    pub(crate) fn new(what: &'static str, total: Option<u64>) -> Self {
         let now = Instant::now();
         let shown =
             if io::stderr().is_terminal() { Shown::Bar(bar(what, total)) } else { Shown::Lines };
-        Self { what, total, begun: now, last_line: now, records: 0, shown, remarks: 0 }
+        Self { what, total, begun: now, last_line: now, records: 0, skipped: 0, shown, remarks: 0 }
     }
 
     /// Says nothing: the caller shows the count.
-    pub(super) fn counted(count: Arc<AtomicU64>) -> Self {
+    pub(crate) fn counted(count: Arc<AtomicU64>) -> Self {
         let now = Instant::now();
         let shown = Shown::Count(count);
         let (what, total) = ("", None);
-        Self { what, total, begun: now, last_line: now, records: 0, shown, remarks: 0 }
+        Self { what, total, begun: now, last_line: now, records: 0, skipped: 0, shown, remarks: 0 }
+    }
+
+    /// Starts at that byte instead.
+    pub(crate) fn skip(&mut self, position: u64) {
+        self.skipped = position;
+        if let Shown::Bar(bar) = &self.shown {
+            bar.set_position(position);
+            bar.reset_eta();
+        }
     }
 
     /// So many more records are done, up to that byte of the file.
-    pub(super) fn advance(&mut self, records: u64, position: u64) {
+    pub(crate) fn advance(&mut self, records: u64, position: u64) {
         self.records += records;
         match &self.shown {
             Shown::Bar(bar) => {
@@ -73,7 +84,8 @@ impl FileProgress {
         self.last_line = Instant::now();
         let share = self.total.filter(|total| *total > 0).map_or_else(String::new, |total| {
             let done = position as f64 / total as f64;
-            let left = self.begun.elapsed().as_secs_f64() * (1.0 - done) / done.max(1e-9);
+            let left = self.begun.elapsed().as_secs_f64() * total.saturating_sub(position) as f64
+                / position.saturating_sub(self.skipped).max(1) as f64;
             format!(", {:.0} %, {left:.0} s left", done * 100.0)
         });
         let rate = output::count(self.rate());
@@ -81,7 +93,7 @@ impl FileProgress {
     }
 
     /// A line about one record, above the bar. Beyond twenty, one line says that there are more.
-    pub(super) fn remark(&mut self, text: &str) {
+    pub(crate) fn remark(&mut self, text: &str) {
         self.remarks += 1;
         let text = match self.remarks {
             ..=MAX_REMARKS => text,
@@ -95,17 +107,17 @@ impl FileProgress {
     }
 
     /// Records done.
-    pub(super) fn records(&self) -> u64 {
+    pub(crate) fn records(&self) -> u64 {
         self.records
     }
 
     /// Seconds since the start.
-    pub(super) fn seconds(&self) -> f64 {
+    pub(crate) fn seconds(&self) -> f64 {
         self.begun.elapsed().as_secs_f64()
     }
 
     /// Records a second since the start.
-    pub(super) fn rate(&self) -> f64 {
+    pub(crate) fn rate(&self) -> f64 {
         self.records as f64 / self.seconds().max(1e-9)
     }
 }
@@ -121,9 +133,9 @@ impl Drop for FileProgress {
 fn bar(what: &'static str, total: Option<u64>) -> ProgressBar {
     let (bar, template) = match total {
         Some(total) => {
-            (ProgressBar::new(total), "{prefix} [{bar:30}] {percent:>3} %  {msg}  {left}")
+            (ProgressBar::new(total), "{prefix} [{wide_bar}] {percent:>3} %  {msg}  {left}")
         }
-        None => (ProgressBar::no_length(), "{prefix} {spinner} {msg}  {bytes} read"),
+        None => (ProgressBar::no_length(), "{prefix} {spinner} {msg}  {bytes}"),
     };
     bar.set_draw_target(ProgressDrawTarget::stderr_with_hz(10));
     let left = |state: &ProgressState, out: &mut dyn std::fmt::Write| {

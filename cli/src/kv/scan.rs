@@ -1,36 +1,22 @@
 //! `quorate kv scan`: pairs in the order of their keys, page by page.
 
-use bytes::Bytes;
-use quorate_client::{Client, KvPair};
+use quorate_client::KvPair;
 use quorate_proto::key;
 use serde_json::{Value, json};
 
-use super::written;
-use crate::cluster::find::ConnectArgs;
+use super::LazyClient;
+use super::range::{PAGE, PAGE_BYTES, RangeArgs, RangeReader, bytes};
 use crate::exit::CliResult;
 use crate::output::{self, Format, Table};
 
-/// Pairs read at once, at first: as many of the largest that there can be still fit into memory.
-const FIRST: usize = 16;
-/// Pairs shown at once, at most.
-const PAGE: usize = 1024;
-/// Bytes shown at once, about.
-const PAGE_BYTES: usize = 4 << 20;
 /// Characters of a value that a table shows.
 const SHOWN: usize = 1_000;
 
 /// Lists pairs.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct ScanArgs {
-    /// First key; empty or absent: from the first key there is
-    #[arg(allow_negative_numbers = true)]
-    start: Option<String>,
-    /// First key beyond; empty or absent: to the last key there is
-    #[arg(allow_negative_numbers = true)]
-    end: Option<String>,
-    /// Keys that begin with this, instead of START and END
-    #[arg(long, allow_negative_numbers = true, conflicts_with_all = ["start", "end"])]
-    prefix: Option<String>,
+    #[command(flatten)]
+    range: RangeArgs,
     /// Most pairs
     #[arg(long, value_name = "COUNT", default_value_t = 100)]
     limit: usize,
@@ -44,85 +30,23 @@ pub(crate) struct ScanArgs {
     from: super::from::From,
     #[command(flatten)]
     shape: output::OutputArgs,
-    #[command(flatten)]
-    connection: ConnectArgs,
 }
 
 /// Runs the command.
 ///
 /// # Errors
 /// Bad input, or a scan that failed.
-pub(super) async fn scan(args: ScanArgs) -> CliResult {
-    let (mut start, mut end) = match &args.prefix {
-        Some(prefix) => {
-            let prefix = written(prefix, "prefix")?;
-            let end = after_prefix(&prefix);
-            (prefix, end)
-        }
-        None => (
-            written(args.start.as_deref().unwrap_or(""), "start")?,
-            written(args.end.as_deref().unwrap_or(""), "end")?,
-        ),
-    };
-    let client = args.connection.client().await?;
+pub(super) async fn scan(args: ScanArgs, cluster: &LazyClient) -> CliResult {
+    let mut reader = RangeReader::new(args.range.parse()?, args.reverse, args.from.options());
+    let client = cluster.client().await?;
     let mut pages = ScanPages::new(args.shape.format());
     let mut left = if args.all { usize::MAX } else { args.limit };
-    let mut at_once = FIRST;
-    while left > 0 {
-        let wanted = left.min(at_once);
-        let part = read(&client, &start, &end, wanted, &args).await?;
-        // The next part begins right behind the last key of this one.
-        match part.last() {
-            Some((last, _)) if args.reverse => end = last.clone(),
-            Some((last, _)) => start = [last.as_ref(), &[0]].concat().into(),
-            None => {}
-        }
+    while left > 0 && reader.rest.is_some() {
+        let part = reader.next(client, left).await?;
         left -= part.len();
-        let complete = part.len() < wanted || (!end.is_empty() && start >= end);
-        at_once = fitting(&part);
-        output::emit(&pages.take(part, complete || left == 0))?;
-        if complete {
-            break;
-        }
+        output::emit(&pages.take(part, reader.rest.is_none() || left == 0))?;
     }
     output::emit(&pages.end())
-}
-
-/// How many pairs to read behind these.
-fn fitting(part: &[KvPair]) -> usize {
-    let most = (part.len() * 64).clamp(1, PAGE);
-    (PAGE_BYTES * part.len() / bytes(part).max(1)).clamp(1, most)
-}
-
-fn bytes(pairs: &[KvPair]) -> usize {
-    pairs.iter().map(|(key, value)| key.len() + value.len()).sum()
-}
-
-async fn read(
-    client: &Client,
-    start: &Bytes,
-    end: &Bytes,
-    limit: usize,
-    args: &ScanArgs,
-) -> CliResult<Vec<KvPair>> {
-    let (start, end, from) = (start.clone(), end.clone(), args.from.options());
-    Ok(if args.reverse {
-        client.reverse_scan_with(start, end, limit, from).await?
-    } else {
-        client.scan_with(start, end, limit, from).await?
-    })
-}
-
-/// The first key behind all keys with that prefix; empty where there is none.
-fn after_prefix(prefix: &[u8]) -> Bytes {
-    let mut end = prefix.to_vec();
-    while let Some(last) = end.pop() {
-        if last < u8::MAX {
-            end.push(last + 1);
-            break;
-        }
-    }
-    end.into()
 }
 
 /// Pages as they come: memory stays bounded however long the list is.
@@ -186,7 +110,7 @@ impl ScanPages {
 }
 
 /// As much of a value as people read.
-fn brief(value: &[u8]) -> Value {
+pub(super) fn brief(value: &[u8]) -> Value {
     let shown = key::display(&value[..value.len().min(4 * SHOWN)]);
     match shown.char_indices().nth(SHOWN) {
         Some((end, _)) => {
@@ -199,18 +123,13 @@ fn brief(value: &[u8]) -> Value {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use bytes::Bytes;
+
     use super::*;
+    use crate::kv::range::fitting;
 
     fn page(keys: &[&str]) -> Vec<KvPair> {
         keys.iter().map(|key| (Bytes::from((*key).to_owned()), Bytes::from("v\t"))).collect()
-    }
-
-    #[test]
-    fn a_prefix_ends_before_its_successor() {
-        assert_eq!(after_prefix(b"ab"), Bytes::from("ac"));
-        assert_eq!(after_prefix(b"a\xff\xff"), Bytes::from("b"));
-        assert_eq!(after_prefix(b"\xff"), Bytes::new());
-        assert_eq!(after_prefix(b""), Bytes::new());
     }
 
     #[test]

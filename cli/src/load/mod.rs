@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use parking_lot::Mutex;
-use quorate_client::Error;
+use quorate_client::{Dialer, Error};
 
 use self::account::{AccountViolation, KeyAccount};
 pub use self::timeline::{Figures, WriteTimeline};
@@ -150,6 +150,19 @@ impl CheckedLoad {
         places: &[Bytes],
         options: LoadOptions,
     ) -> Result<Self, LoadError> {
+        Self::start_with(Dialer::default(), placement, places, options)
+    }
+
+    /// [`Self::start`] through a dialer.
+    ///
+    /// # Errors
+    /// As there.
+    pub fn start_with(
+        dialer: Dialer,
+        placement: Vec<String>,
+        places: &[Bytes],
+        options: LoadOptions,
+    ) -> Result<Self, LoadError> {
         let keys = match options.keys {
             Keys::Same => KEYS,
             Keys::New => 0,
@@ -175,7 +188,7 @@ impl CheckedLoad {
         let work = Arc::clone(&shared);
         let thread = std::thread::Builder::new().name("load".to_owned()).spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-            runtime.block_on(tasks::run(work, placement))
+            runtime.block_on(tasks::run(work, dialer, placement))
         })?;
         Ok(Self { shared, thread: Some(thread) })
     }

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use quorate_client::{Client, ClientOptions, ReadOptions};
+use quorate_client::{Client, ClientOptions, Dialer, ReadOptions};
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 use tokio::task::JoinSet;
@@ -21,10 +21,11 @@ const PAGE: usize = 256;
 /// Works until the load is stopped, and judges.
 pub(super) async fn run(
     shared: Arc<LoadShared>,
+    dialer: Dialer,
     placement: Vec<String>,
 ) -> Result<LoadTally, LoadError> {
     let options = ClientOptions { deadline: DEADLINE, ..ClientOptions::default() };
-    let client = Client::connect(&placement, options).await?;
+    let client = Client::connect_with(dialer, &placement, options).await?;
     let mut tasks = JoinSet::new();
     for (number, place) in (0u16..).zip(&shared.places) {
         tasks.spawn(write(Arc::clone(&shared), client.clone(), number, place.clone()));

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use quorate_client::{PlacementClient, PlacementOptions};
+use quorate_client::{Dialer, PlacementClient, PlacementOptions};
 use quorate_consensus::node::listen;
+use quorate_consensus::node::security::Security;
 use quorate_proto::wire::placement::{StatusResponse, StoreStatus};
 use quorate_store::StoreConfig;
 
@@ -20,6 +21,7 @@ pub(super) fn announce(config: &StoreConfig) {
     if addresses.is_empty() {
         return;
     }
+    let Ok(dialer) = Security::open(&config.tls, []).map(|own| own.dialer()) else { return };
     let placement = config.placement.clone();
     let look = move || {
         let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else {
@@ -27,7 +29,7 @@ pub(super) fn announce(config: &StoreConfig) {
         };
         let words = runtime.block_on(async {
             loop {
-                if let Some(words) = look(&placement, &addresses).await {
+                if let Some(words) = look(&dialer, &placement, &addresses).await {
                     return words;
                 }
                 tokio::time::sleep(POLL).await;
@@ -50,8 +52,11 @@ fn addresses(config: &StoreConfig) -> Vec<String> {
     resolved.iter().filter(|one| one.port() != 0).map(ToString::to_string).collect()
 }
 
-async fn look(placement: &[String], addresses: &[String]) -> Option<String> {
-    let client = PlacementClient::connect(placement, PlacementOptions::default()).await.ok()?;
+async fn look(dialer: &Dialer, placement: &[String], addresses: &[String]) -> Option<String> {
+    let client =
+        PlacementClient::connect_with(dialer.clone(), 0, placement, PlacementOptions::default())
+            .await
+            .ok()?;
     told(&client.status().await.ok()?, addresses)
 }
 

@@ -6,17 +6,20 @@
 mod joined;
 pub(crate) mod panics;
 mod processor;
-mod telemetry;
+pub(crate) mod telemetry;
 
 use std::io;
+use std::sync::Arc;
 
 use clap::ArgMatches;
+use quorate_consensus::node::status::supervisor;
 use quorate_placement::PlacementConfig;
 use quorate_store::StoreConfig;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tracing::{error, info, warn};
 
 use crate::exit::{CliFailure, CliResult};
+use crate::settings::dynamic::RunningSettings;
 use crate::settings::{Layered, Layers, Settings};
 
 /// The exit code of a process that was told twice to end: 128 + SIGINT.
@@ -28,8 +31,8 @@ const ENDED_AT_ONCE: i32 = 130;
 /// The wrong processor, bad settings, or why the member cannot run.
 pub(crate) async fn placement(matches: &ArgMatches) -> CliResult {
     processor::check()?;
-    let node = settings::<PlacementConfig>(matches)?;
-    let ended = quorate_placement::run(node, shutdown()).await;
+    let (node, source) = settings::<PlacementConfig>(matches)?;
+    let ended = quorate_placement::run_with(node, crate::admin::console, source, shutdown()).await;
     conclude(ended.map_err(|error| error.to_string()))
 }
 
@@ -39,9 +42,9 @@ pub(crate) async fn placement(matches: &ArgMatches) -> CliResult {
 /// The wrong processor, bad settings, or why the store cannot run.
 pub(crate) fn store(matches: &ArgMatches) -> CliResult {
     processor::check()?;
-    let node = settings::<StoreConfig>(matches)?;
+    let (node, source) = settings::<StoreConfig>(matches)?;
     let announced = node.clone();
-    let ended = quorate_store::run(node, async move {
+    let ended = quorate_store::run_with(node, source, async move {
         joined::announce(&announced);
         shutdown().await;
     });
@@ -49,15 +52,18 @@ pub(crate) fn store(matches: &ArgMatches) -> CliResult {
 }
 
 /// The settings of this process. From here on it logs as they say.
-fn settings<S: Settings>(matches: &ArgMatches) -> CliResult<S> {
+fn settings<S: Settings>(matches: &ArgMatches) -> CliResult<(S, Arc<RunningSettings>)> {
     let layers = Layers::of_process::<S>(matches)?;
     let misspelt = layers.misspelt();
-    let Layered { node, log, .. } = layers.apply::<S>()?;
-    telemetry::start(&log)?;
+    let Layered { node, log, settings } = layers.clone().apply::<S>()?;
+    let filter = telemetry::start(&log)?;
     for (variable, meant) in misspelt {
         warn!(%variable, %meant, "the variable sets nothing");
     }
-    Ok(node)
+    for (key, value) in &layers.overrides {
+        info!(%key, %value, "set by `quorate config set`, which wins over flags, environment and file");
+    }
+    Ok((node, Arc::new(RunningSettings::new(layers, &settings, filter))))
 }
 
 fn conclude(ended: Result<(), String>) -> CliResult {
@@ -90,6 +96,7 @@ async fn shutdown() {
     // A terminal that closes does not end the process.
     tokio::spawn(async move { while hangup.recv().await.is_some() {} });
     let name = either(&mut terminate, &mut interrupt).await;
+    supervisor::stopping();
     info!(signal = name, "told to end, draining; a second signal ends at once");
     tokio::spawn(async move {
         either(&mut terminate, &mut interrupt).await;

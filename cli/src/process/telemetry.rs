@@ -4,24 +4,63 @@ use std::fs::OpenOptions;
 use std::io;
 use std::sync::Mutex;
 
-use tracing_subscriber::EnvFilter;
+use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::fmt::writer::BoxMakeWriter;
+use tracing_subscriber::prelude::*;
+use tracing_subscriber::{EnvFilter, Registry, reload};
 
 use crate::exit::{CliFailure, CliResult};
 use crate::settings::LogSettings;
+
+/// Decides what this process logs.
+pub(crate) struct LogFilter(reload::Handle<EnvFilter, Registry>);
+
+impl LogFilter {
+    /// From now on.
+    pub(crate) fn set(&self, filter: EnvFilter) {
+        // Fails only once the subscriber is gone, which lives as long as the process.
+        let _ = self.0.reload(filter);
+    }
+}
+
+/// What `log.level` says.
+///
+/// # Errors
+/// It is no filter.
+pub(crate) fn filter(level: &str) -> CliResult<EnvFilter> {
+    EnvFilter::try_new(level).map_err(|error| no_level(level, &error.to_string()))
+}
+
+/// Every part of a filter has to end in a level: a misspelt one passes for the name of a module, and
+/// silences all others.
+///
+/// # Errors
+/// One does not.
+pub(crate) fn check_levels(filter: &str) -> CliResult {
+    let is_level = |word: &str| !word.is_empty() && word.parse::<LevelFilter>().is_ok();
+    let is_good = |part: &str| {
+        !part.contains(char::is_control) && part.rsplit('=').next().is_some_and(is_level)
+    };
+    match filter.split(',').find(|part| !is_good(part)) {
+        Some(part) => Err(no_level(filter, &format!("{part:?} is unknown"))),
+        None => Ok(()),
+    }
+}
+
+fn no_level(level: &str, why: &str) -> CliFailure {
+    CliFailure::error(format!(
+        "log.level = {level:?} is no level: {why}; write error, warn, info, debug, trace, or a \
+         filter such as info,quorate_store=debug"
+    ))
+}
 
 /// Starts logging for the rest of the process's life.
 ///
 /// # Errors
 /// An unknown level or format, or a log file that cannot be opened.
-pub(crate) fn start(settings: &LogSettings) -> CliResult {
-    let filter = EnvFilter::try_new(&settings.level).map_err(|error| {
-        CliFailure::error(format!(
-            "log.level = {:?} is no level: {error}; write error, warn, info, debug, trace, or a \
-             filter such as info,quorate_store=debug",
-            settings.level
-        ))
-    })?;
+pub(crate) fn start(settings: &LogSettings) -> CliResult<LogFilter> {
+    let (filter, handle) = reload::Layer::new(filter(&settings.level)?);
+    let filtered = tracing_subscriber::registry().with(filter);
     let to_terminal = settings.file.is_empty();
     let writer = if to_terminal {
         BoxMakeWriter::new(io::stderr)
@@ -38,21 +77,19 @@ pub(crate) fn start(settings: &LogSettings) -> CliResult {
     };
     // A line that cannot be written (the disk is full, nobody reads stderr) is lost. To complain
     // about it on stderr would end the process: that is what a failed `eprintln!` does.
-    let logs = tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_writer(writer)
-        .log_internal_errors(false);
+    let logs = tracing_subscriber::fmt::layer().with_writer(writer).log_internal_errors(false);
     let plain = std::env::var_os("NO_COLOR").is_some_and(|set| !set.is_empty());
     let colours = to_terminal && !plain && io::IsTerminal::is_terminal(&io::stderr());
     let logs = logs.with_ansi(colours);
     let started = match settings.format.as_str() {
-        "text" => logs.try_init(),
-        "json" => logs.json().try_init(),
+        "text" => filtered.with(logs).try_init(),
+        "json" => filtered.with(logs.json()).try_init(),
         other => {
             return Err(CliFailure::error(format!(
                 "log.format = {other:?} is unknown: write text or json"
             )));
         }
     };
-    started.map_err(|error| CliFailure::error(format!("logging cannot start: {error}")))
+    started.map_err(|error| CliFailure::error(format!("logging cannot start: {error}")))?;
+    Ok(LogFilter(handle))
 }

@@ -9,6 +9,9 @@ use toml::{Spanned, Table, Value};
 use super::flatten;
 use crate::exit::{CliFailure, CliResult};
 
+/// Ends what is said of a file that is no TOML.
+pub(super) const ADVICE: &str = "; correct it, or start without --config";
+
 /// The text of the file, without the mark that some editors put before it.
 ///
 /// # Errors
@@ -123,7 +126,7 @@ fn syntax(path: &Path, text: &str, error: &toml::de::Error) -> CliFailure {
     let place =
         error.span().map_or_else(String::new, |span| format!(" line {}", line(text, span.start)));
     CliFailure::error(format!(
-        "{}{place}: {}; correct it, or start without --config",
+        "{}{place}: {}{ADVICE}",
         path.display(),
         error.message().replace('\n', ", ")
     ))

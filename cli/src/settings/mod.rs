@@ -1,12 +1,13 @@
 //! Settings of a process in layers: defaults, then a TOML file, then the
-//! environment (`QUORATE_…`), then flags. The last one that speaks wins, and
-//! every value remembers where it came from.
+//! environment (`QUORATE_…`), then flags, then `quorate config set`. The last one that speaks
+//! wins, and every value remembers where it came from.
 //!
 //! The one list of settings is the `Default` of a node's configuration, beside the
 //! `log` section that every process has; its key paths (`raft.tick_ms`) give the
 //! flag (`--raft-tick-ms`) and the variable (`QUORATE_RAFT_TICK_MS`). What the file
 //! says and nobody knows is refused with its line and the nearest key that exists.
 
+pub(crate) mod dynamic;
 mod file;
 #[cfg(test)]
 mod page_tests;
@@ -34,14 +35,34 @@ const OTHER_VARIABLES: [&str; 3] = ["QUORATE_CONFIG", "QUORATE_CLUSTER", "QUORAT
 pub(crate) trait Settings: Default + Serialize + DeserializeOwned {
     /// What each key means, with units and bounds. Covers every key (a test checks it).
     const HELP: &'static [(&'static str, &'static str)];
+    /// The keys that can be changed while the process runs.
+    const DYNAMIC: &'static [&'static str];
+    /// The data folder.
+    fn folder(&self) -> &Path;
+    /// Names the first value that is out of bounds.
+    fn validate(&self) -> Result<(), String>;
 }
 
 impl Settings for StoreConfig {
     const HELP: &'static [(&'static str, &'static str)] = quorate_store::config::HELP;
+    const DYNAMIC: &'static [&'static str] = quorate_store::config::DYNAMIC;
+    fn folder(&self) -> &Path {
+        &self.data
+    }
+    fn validate(&self) -> Result<(), String> {
+        self.check()
+    }
 }
 
 impl Settings for PlacementConfig {
     const HELP: &'static [(&'static str, &'static str)] = quorate_placement::config::HELP;
+    const DYNAMIC: &'static [&'static str] = quorate_placement::config::DYNAMIC;
+    fn folder(&self) -> &Path {
+        &self.data
+    }
+    fn validate(&self) -> Result<(), String> {
+        self.check()
+    }
 }
 
 /// How a process logs.
@@ -84,6 +105,8 @@ pub(crate) enum Origin {
     Environment(String),
     /// That flag.
     Flag(String),
+    /// `quorate config set`.
+    Override,
 }
 
 impl fmt::Display for Origin {
@@ -93,6 +116,7 @@ impl fmt::Display for Origin {
             Self::File(path) => write!(f, "file {}", path.display()),
             Self::Environment(name) => write!(f, "environment {name}"),
             Self::Flag(name) => write!(f, "flag {name}"),
+            Self::Override => f.write_str("config set"),
         }
     }
 }
@@ -120,7 +144,7 @@ pub(crate) struct Layered<S> {
 }
 
 /// The layers above the defaults.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Layers {
     /// Path and text of the configuration file, where there is one.
     pub(crate) file: Option<(PathBuf, String)>,
@@ -128,10 +152,12 @@ pub(crate) struct Layers {
     pub(crate) environment: BTreeMap<String, String>,
     /// Flags that were given: key path and text.
     pub(crate) flags: BTreeMap<String, String>,
+    /// What `quorate config set` has set, by key path.
+    pub(crate) overrides: BTreeMap<String, Value>,
 }
 
 impl Layers {
-    /// The layers of this process: `--config`, its environment, its flags.
+    /// The layers of this process: `--config`, its environment, its flags, its data folder.
     ///
     /// # Errors
     /// The configuration file cannot be read.
@@ -146,7 +172,10 @@ impl Layers {
         let flags = help::<S>().filter_map(|(key, _)| {
             matches.get_one::<String>(key).map(|text| ((*key).to_owned(), text.clone()))
         });
-        Ok(Self { file, environment: environment.collect(), flags: flags.collect() })
+        let (environment, flags) = (environment.collect(), flags.collect());
+        let given = Self { file, environment, flags, overrides: BTreeMap::new() };
+        let overrides = dynamic::load::<S>(given.clone().apply::<S>()?.node.folder())?;
+        Ok(Self { overrides, ..given })
     }
 
     /// A configuration file alone.
@@ -199,6 +228,10 @@ impl Layers {
             let name = format!("--{}", flag(key));
             assign(&mut table, key, text, &name)?;
             origins.insert(key.clone(), Origin::Flag(name));
+        }
+        for (key, value) in self.overrides {
+            set(&mut table, &key, value);
+            origins.insert(key, Origin::Override);
         }
         let settings: Vec<Setting> = flatten(&table)
             .into_iter()
@@ -284,6 +317,15 @@ fn get<'a>(table: &'a Table, key: &str) -> Option<&'a Value> {
     match key.split_once('.') {
         Some((section, rest)) => get(table.get(section)?.as_table()?, rest),
         None => table.get(key),
+    }
+}
+
+/// A value as it is written in a flag.
+fn written(value: &Value) -> String {
+    match value {
+        Value::String(text) => text.clone(),
+        Value::Array(items) => items.iter().map(written).collect::<Vec<_>>().join(","),
+        number => number.to_string(),
     }
 }
 

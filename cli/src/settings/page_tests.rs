@@ -47,13 +47,7 @@ fn of_process<S: Settings>() -> String {
     let mut table =
         "| Key | Default | Flag | Variable | Meaning |\n|---|---|---|---|---|\n".to_owned();
     for (key, help) in help::<S>() {
-        let default = match get(&defaults, key).unwrap() {
-            Value::String(text) => text.clone(),
-            Value::Array(items) => {
-                items.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(",")
-            }
-            number => number.to_string(),
-        };
+        let default = written(get(&defaults, key).unwrap());
         let names =
             [format!("`{key}`"), format!("`--{}`", flag(key)), format!("`{}`", variable(key))];
         let [name, flag, variable] = &names;
@@ -62,10 +56,20 @@ fn of_process<S: Settings>() -> String {
     table
 }
 
+fn of_dynamic() -> String {
+    fn keys<S: Settings>() -> String {
+        dynamic::keys::<S>().map(|key| format!("`{key}`")).collect::<Vec<_>>().join(", ")
+    }
+    "| Process | Dynamic settings |\n|---|---|\n".to_owned()
+        + &tables::row(["store", &keys::<StoreConfig>()])
+        + &tables::row(["placement member", &keys::<PlacementConfig>()])
+}
+
 #[test]
 fn the_page_of_settings_has_them_all() {
     let tables = [
         ("cluster", of_cluster()),
+        ("dynamic", of_dynamic()),
         ("store", of_process::<StoreConfig>()),
         ("placement", of_process::<PlacementConfig>()),
     ];

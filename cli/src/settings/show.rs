@@ -11,10 +11,9 @@ use crate::output::{self, Format, Table};
 /// The flags of the command itself.
 pub(crate) fn own_flags() -> [Arg; 2] {
     [
-        Arg::new("origin")
-            .long("origin")
-            .action(ArgAction::SetTrue)
-            .help("Say where each value comes from: default, file, environment or flag"),
+        Arg::new("origin").long("origin").action(ArgAction::SetTrue).help(
+            "Say where each value comes from: default, file, environment, flag or config set",
+        ),
         Arg::new("output")
             .short('o')
             .long("output")

@@ -30,6 +30,13 @@ impl Default for Raft {
     }
 }
 impl Settings for TestSettings {
+    const DYNAMIC: &'static [&'static str] = &[];
+    fn folder(&self) -> &Path {
+        Path::new("data")
+    }
+    fn validate(&self) -> Result<(), String> {
+        Ok(())
+    }
     const HELP: &'static [(&'static str, &'static str)] = &[
         ("listen", "address"),
         ("placement", "addresses"),
@@ -47,6 +54,7 @@ fn layers(file: &str, environment: &[(&str, &str)], flags: &[(&str, &str)]) -> L
         file: Some((PathBuf::from("q.toml"), file.to_owned())),
         environment: pairs(environment),
         flags: pairs(flags),
+        ..Layers::default()
     }
 }
 

@@ -25,6 +25,7 @@ use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 use quorate_proto::{
     StoreId,
+    tls::with_causes,
     wire::tikvpb::{
         BatchCommandsResponse,
         batch_commands_request::{Request, request::Cmd as Command},
@@ -38,12 +39,7 @@ use tokio::{
 use tonic::{Code, Status, Streaming, transport::Channel};
 use tracing::{debug, info};
 
-use crate::{
-    ClientOptions,
-    command::StoreResponse,
-    stores::{StoreDirectory, with_causes},
-    watch::watch,
-};
+use crate::{ClientOptions, command::StoreResponse, standstill::watch, stores::StoreDirectory};
 
 mod core;
 mod outbound;
@@ -254,10 +250,11 @@ impl Lane {
         let blocked = {
             let mut queue = self.queue.lock();
             for (response, id) in message.responses.into_iter().zip(message.request_ids) {
-                if let Some(reply) = queue.answer(id)
-                    && let Some(answer) = response.cmd
-                {
-                    ready.push((reply, StoreResponse::from(answer)));
+                if let Some(reply) = queue.answer(id) {
+                    ready.push((
+                        reply,
+                        response.cmd.map_or(StoreResponse::Nothing, StoreResponse::from),
+                    ));
                 }
             }
             queue.ready()

@@ -124,8 +124,19 @@ async fn dispatch(
         Command::CheckSecondaryLocks(m) => Wire::CheckSecondaryLocks(
             client.kv_check_secondary_locks(timed(*m, left)).await?.into_inner().into(),
         ),
-        Command::Empty(_) => {
-            return Err(Status::unimplemented("no unary form of an empty command"));
+        Command::RawCas(m) => {
+            Wire::RawCas(client.raw_compare_and_swap(timed(*m, left)).await?.into_inner().into())
         }
+        Command::RawGetKeyTtl(m) => {
+            Wire::RawGetKeyTtl(client.raw_get_key_ttl(timed(m, left)).await?.into_inner())
+        }
+        Command::RawChecksum(m) => {
+            Wire::RawChecksum(client.raw_checksum(timed(m, left)).await?.into_inner())
+        }
+        Command::Empty(_)
+        | Command::Increment(_)
+        | Command::Operation(_)
+        | Command::Watch(_)
+        | Command::Once(_) => return Ok(StoreResponse::Nothing),
     }))
 }

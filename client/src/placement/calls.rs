@@ -43,6 +43,17 @@ impl PlacementClient {
         self.core.once("heartbeat", call).await
     }
 
+    /// A store tells what is wrong with its machine. Asked once: it is repeated anyway.
+    ///
+    /// # Errors
+    /// As [`Self::join`].
+    pub async fn report_conditions(&self, report: wire::ConditionReport) -> Result<()> {
+        let call = |channel| async move {
+            wire::conditions_client::ConditionsClient::new(channel).report(report).await
+        };
+        self.core.once("report_conditions", call).await.map(drop)
+    }
+
     /// Ids for the children of a split.
     ///
     /// # Errors

@@ -6,8 +6,9 @@ use std::{
 };
 
 use futures::{StreamExt, stream::FuturesUnordered};
+use quorate_proto::tls::is_handshake_failure;
 use quorate_proto::wire::pdpb::{self, pd_client::PdClient};
-use tonic::transport::Channel;
+use tonic::{Code, Status, transport::Channel};
 use tracing::info;
 
 use super::leader::Core;
@@ -34,7 +35,9 @@ impl Core {
         loop {
             let last = match self.ask_all(deadline, AGREEING).await {
                 Ok(()) => return Ok(()),
-                Err(error @ Error::WrongCluster { .. }) => return Err(error),
+                Err(error @ (Error::WrongCluster { .. } | Error::Refused { .. })) => {
+                    return Err(error);
+                }
                 Err(error) => error,
             };
             let wait = backoff.next(BackoffKind::Ordinary, Duration::ZERO);
@@ -64,12 +67,15 @@ impl Core {
             .map(|(address, channel)| async move {
                 match who_leads(channel, deadline).await {
                     Ok(answer) => Ok((address, answer)),
-                    Err(why) => Err(format!("{address}: {why}")),
+                    Err(status) => {
+                        Err((format!("{address}: {}", words(&status)), is_rejection(&status)))
+                    }
                 }
             })
             .collect();
         let mut failures = Vec::new();
         let mut stranger = None;
+        let (asked, mut rejections) = (answers.len(), 0);
         let mut again = None;
         let mut found: Option<Instant> = None;
         loop {
@@ -78,7 +84,8 @@ impl Core {
             let Ok(Some(answer)) = next else { break };
             let (address, members) = match answer {
                 Ok(answer) => answer,
-                Err(failure) => {
+                Err((failure, is_rejected)) => {
+                    rejections += usize::from(is_rejected);
                     failures.push(failure);
                     continue;
                 }
@@ -103,6 +110,13 @@ impl Core {
                 Some(leader) => again = Some(leader),
                 None => failures.push(format!("{address} knows no leader")),
             }
+        }
+        // One alone may have a bad certificate, while the others are only slow.
+        if rejections == asked
+            && !agreeing.is_zero()
+            && let Some(reason) = failures.pop()
+        {
+            return Err(Error::Refused { operation: "connect", reason });
         }
         match (found, again) {
             (Some(_), _) => Ok(()),
@@ -171,17 +185,22 @@ impl Core {
     }
 }
 
-/// Asks one member. In words where it does not say.
+/// True where one side does not accept who the other is.
+fn is_rejection(status: &Status) -> bool {
+    status.code() == Code::Unauthenticated || is_handshake_failure(status)
+}
+
+/// Asks one member.
 pub(super) async fn who_leads(
     channel: Channel,
     deadline: Instant,
-) -> Result<pdpb::GetMembersResponse, String> {
+) -> Result<pdpb::GetMembersResponse, Status> {
     let mut client = PdClient::new(channel);
     // Without a header: that is how every client starts.
     let asked = client.get_members(pdpb::GetMembersRequest { header: None });
     match tokio::time::timeout_at(deadline.into(), asked).await {
         Ok(Ok(answer)) => Ok(answer.into_inner()),
-        Ok(Err(status)) => Err(words(&status)),
-        Err(_) => Err("no answer in time".to_owned()),
+        Ok(Err(status)) => Err(status),
+        Err(_) => Err(Status::deadline_exceeded("no answer in time")),
     }
 }

@@ -20,7 +20,7 @@ use super::PlacementOptions;
 use super::discovery::{GREETING, who_leads};
 use super::judge::{PlacementFailure, judge};
 use crate::{
-    Error, Result,
+    Dialer, Error, Result,
     backoff::{Backoff, BackoffKind},
     stores::{bare, endpoint},
 };
@@ -38,6 +38,7 @@ const MAX_ENDPOINTS: usize = 64;
 pub(super) struct Core {
     options: PlacementOptions,
     runtime: Handle,
+    pub(super) dialer: Dialer,
     pub(super) channels: Mutex<BTreeMap<Arc<str>, Channel>>,
     leader: Mutex<Option<Arc<str>>>,
     /// Those that the client was made with.
@@ -48,7 +49,11 @@ pub(super) struct Core {
 }
 
 impl Core {
-    pub(super) fn new(endpoints: &[String], options: PlacementOptions) -> Result<Self> {
+    pub(super) fn new(
+        endpoints: &[String],
+        options: PlacementOptions,
+        dialer: Dialer,
+    ) -> Result<Self> {
         let runtime = Handle::try_current().map_err(|_| {
             Error::InvalidArgument("a client has to be connected on a tokio runtime".to_owned())
         })?;
@@ -56,6 +61,7 @@ impl Core {
         let core = Self {
             options,
             runtime,
+            dialer,
             channels: Mutex::default(),
             leader: Mutex::default(),
             given,
@@ -251,7 +257,7 @@ impl Core {
                 Error::InvalidArgument(format!("{address} is no address; write HOST:PORT"))
             })?;
         let _runtime = self.runtime.enter();
-        let channel = endpoint.connect_lazy();
+        let channel = self.dialer.connect_lazy(&endpoint);
         channels.insert(Arc::from(address), channel.clone());
         Ok(channel)
     }

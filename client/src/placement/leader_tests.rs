@@ -8,7 +8,9 @@ use crate::PlacementOptions;
 
 #[tokio::test]
 async fn members_that_moved_away_make_room_for_those_that_are_there() {
-    let core = Core::new(&["given:1".to_owned()], PlacementOptions::default()).unwrap();
+    let core =
+        Core::new(&["given:1".to_owned()], PlacementOptions::default(), crate::Dialer::default())
+            .unwrap();
     let moves = 3 * MAX_ENDPOINTS;
     for number in 0..moves {
         let member =
@@ -20,6 +22,9 @@ async fn members_that_moved_away_make_room_for_those_that_are_there() {
     assert!(known.contains(&"given:1".to_owned()) && known.len() <= MAX_ENDPOINTS, "{known:?}");
 
     let many: Vec<String> = (0..=MAX_ENDPOINTS).map(|number| format!("given:{number}")).collect();
-    let refused = Core::new(&many, PlacementOptions::default()).err().unwrap().to_string();
+    let refused = Core::new(&many, PlacementOptions::default(), crate::Dialer::default())
+        .err()
+        .unwrap()
+        .to_string();
     assert!(refused.contains("name the members only"), "{refused}");
 }

@@ -23,6 +23,32 @@ impl PlacementClient {
         self.core.call("explain_region", self.deadline(), call).await
     }
 
+    /// One page of the regions, filtered and sorted, with their state and traffic.
+    ///
+    /// # Errors
+    /// As [`Self::join`].
+    pub async fn list_regions(
+        &self,
+        request: wire::ListRegionsRequest,
+    ) -> Result<wire::ListRegionsResponse> {
+        let call = |channel| {
+            let request = request.clone();
+            async move { admin(channel).list_regions(request).await }
+        };
+        self.core.call("list_regions", self.deadline(), call).await
+    }
+
+    /// Which keys were read and written in the last complete window of some seconds, where that
+    /// began after `after_ms`.
+    ///
+    /// # Errors
+    /// As [`Self::join`].
+    pub async fn traffic(&self, after_ms: u64) -> Result<Option<wire::TrafficSample>> {
+        let request = wire::TrafficRequest { after_ms };
+        let call = |channel| async move { admin(channel).traffic(request).await };
+        Ok(self.core.call("traffic", self.deadline(), call).await?.sample)
+    }
+
     /// Operators under way; with `ended` also those that ended lately. `operator`: only that one,
     /// 0 for all.
     ///

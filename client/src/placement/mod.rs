@@ -13,17 +13,21 @@ use std::{
 
 use quorate_proto::{Peer, Region};
 
-use crate::{Error, Result, client::DEFAULT_DEADLINE};
+use crate::{Dialer, Error, Result, client::DEFAULT_DEADLINE};
 
 mod calls;
+mod config;
 mod discovery;
 mod judge;
 mod leader;
 mod manage;
+mod recovery;
 mod regions;
+mod roles;
 mod tso;
 
 use leader::Core;
+pub use recovery::RecoveryLink;
 
 /// How often the leader is asked who the members are.
 pub const LEARN_EVERY: Duration = Duration::from_secs(3);
@@ -109,17 +113,41 @@ impl PlacementClient {
         endpoints: &[String],
         options: PlacementOptions,
     ) -> Result<Self> {
+        Self::connect_with(Dialer::default(), cluster_id, endpoints, options).await
+    }
+
+    /// [`Self::connect_to`] through a dialer, which a [`Client`](crate::Client) on top uses for the stores.
+    ///
+    /// # Errors
+    /// As there; [`Error::Refused`], at once, where one side does not accept the other's certificate.
+    pub async fn connect_with(
+        dialer: Dialer,
+        cluster_id: u64,
+        endpoints: &[String],
+        options: PlacementOptions,
+    ) -> Result<Self> {
+        let wants_tls = endpoints.iter().find(|address| address.trim().starts_with("https://"));
+        if let (Some(address), None) = (wants_tls, dialer.certificates()) {
+            return Err(Error::InvalidArgument(format!(
+                "{address} asks for TLS; give an authority as well, or write HOST:PORT"
+            )));
+        }
         if endpoints.is_empty() {
             return Err(Error::InvalidArgument(
                 "no placement address; give HOST:PORT of at least one placement member".to_owned(),
             ));
         }
         let deadline = Instant::now() + options.deadline;
-        let core = Arc::new(Core::new(endpoints, options)?.of_cluster(cluster_id));
+        let core = Arc::new(Core::new(endpoints, options, dialer)?.of_cluster(cluster_id));
         core.greet(deadline).await?;
         let tso = tso::TimestampQueue::start(Arc::downgrade(&core));
         core.runtime().spawn(learn(Arc::downgrade(&core)));
         Ok(Self { core, tso })
+    }
+
+    /// How it reaches the cluster's processes.
+    pub fn dialer(&self) -> &Dialer {
+        &self.core.dialer
     }
 
     /// The cluster's id; 0 until the cluster has one.

@@ -1,6 +1,6 @@
 //! What placement knows of regions and stores.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use quorate_proto::{
@@ -12,7 +12,7 @@ use quorate_proto::{
 };
 use tonic::{Response, Status, transport::Channel};
 
-use super::{PlacementClient, RegionInfo};
+use super::{PlacementClient, RegionInfo, Timestamp};
 use crate::{Error, Result};
 
 /// Regions in one answer.
@@ -117,6 +117,33 @@ impl PlacementClient {
             }
         };
         self.core.call("get_all_stores", self.deadline(), call).await
+    }
+
+    /// Keeps the versions that reads at `at` need, under the name `service`, for `ttl` in whole seconds;
+    /// zero lets go of them. Returns the safe point: where that is above `at`, it was too late.
+    ///
+    /// # Errors
+    /// As [`Self::get_region`].
+    pub async fn hold_safe_point(
+        &self,
+        service: &str,
+        at: Timestamp,
+        ttl: Duration,
+    ) -> Result<Timestamp> {
+        let call = |channel| {
+            let request = pdpb::UpdateServiceGcSafePointRequest {
+                header: self.core.header(),
+                service_id: service.to_owned().into(),
+                ttl: i64::try_from(ttl.as_secs()).unwrap_or(i64::MAX),
+                safe_point: at.as_u64(),
+            };
+            async move {
+                let answer = pd(channel).update_service_gc_safe_point(request).await?.into_inner();
+                checked(answer.header.as_ref())?;
+                Ok(Response::new(Timestamp::from_u64(answer.min_safe_point)))
+            }
+        };
+        self.core.call("hold_safe_point", self.deadline(), call).await
     }
 
     pub(crate) async fn region_until(&self, key: Bytes, deadline: Instant) -> Result<RegionInfo> {

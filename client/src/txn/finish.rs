@@ -144,7 +144,7 @@ impl Finish {
     async fn prewrite(&self) -> TxnResult<Committer> {
         let inner = &self.client.inner;
         // Each lock has a copy of the primary.
-        let most_items = WRITE_ITEMS.min(PART_BYTES / self.primary.len());
+        let most_items = WRITE_ITEMS.min(PART_BYTES / self.primary.len().max(1));
         let mut attempt = self.attempt();
         let shape = PartShape { key, bytes, most_items, make: () };
         let mut parts = 1;

@@ -17,6 +17,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_proto::Tso;
 
+pub(crate) mod bulk;
 mod call;
 mod commit;
 mod end;

@@ -110,10 +110,7 @@ impl Client {
         }
         match waits_for {
             None => Ok(()),
-            Some(lock) => {
-                let pause = attempt.pause(BackoffKind::Ordinary, std::time::Duration::ZERO).await;
-                pause.map_err(|_| blocked(&lock))
-            }
+            Some(lock) => attempt.pause_for_lock().await.map_err(|_| blocked(&lock)),
         }
     }
 

@@ -340,6 +340,12 @@ async fn pump(
         store.state.lock().unwrap().messages += 1;
         let mut answer = BatchCommandsResponse::default();
         for (request, id) in message.requests.into_iter().zip(message.request_ids) {
+            if let Some(Command::Once(_)) = request.cmd {
+                // As stores do that are older than operation ids.
+                answer.responses.push(Entry { cmd: None });
+                answer.request_ids.push(id);
+                continue;
+            }
             match store.handle(request.cmd.unwrap()) {
                 Done::Answer(cmd) => {
                     answer.responses.push(Entry { cmd: Some(cmd) });
@@ -374,6 +380,9 @@ unary! {
     kv_check_txn_status: CheckTxnStatus(kvrpcpb::CheckTxnStatusRequest) -> kvrpcpb::CheckTxnStatusResponse,
     kv_txn_heart_beat: TxnHeartBeat(kvrpcpb::TxnHeartBeatRequest) -> kvrpcpb::TxnHeartBeatResponse,
     kv_check_secondary_locks: CheckSecondaryLocks(kvrpcpb::CheckSecondaryLocksRequest) -> kvrpcpb::CheckSecondaryLocksResponse,
+    raw_get_key_ttl: RawGetKeyTtl(kvrpcpb::RawGetKeyTtlRequest) -> kvrpcpb::RawGetKeyTtlResponse,
+    raw_compare_and_swap: RawCas(kvrpcpb::RawCasRequest) -> kvrpcpb::RawCasResponse,
+    raw_checksum: RawChecksum(kvrpcpb::RawChecksumRequest) -> kvrpcpb::RawChecksumResponse,
     raw_get: RawGet(kvrpcpb::RawGetRequest) -> kvrpcpb::RawGetResponse,
     raw_batch_get: RawBatchGet(kvrpcpb::RawBatchGetRequest) -> kvrpcpb::RawBatchGetResponse,
     raw_put: RawPut(kvrpcpb::RawPutRequest) -> kvrpcpb::RawPutResponse,

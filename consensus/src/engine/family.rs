@@ -22,16 +22,20 @@ pub enum Cf {
     /// Of transactions: what was rolled back, under keys like those of values. Hardly ever there when
     /// it is looked for.
     Rollback,
+    /// What a region remembers for a while about raw writes, under the memcomparable form of one of its
+    /// raw keys and some bytes more. No part of its size.
+    Journal,
 }
 
 impl Cf {
     /// All of them, in the order of [`Cf::index`].
-    pub const ALL: [Cf; 7] =
-        [Cf::Raft, Cf::Meta, Cf::Data, Cf::Lock, Cf::Write, Cf::Value, Cf::Rollback];
+    pub const ALL: [Cf; 8] =
+        [Cf::Raft, Cf::Meta, Cf::Data, Cf::Lock, Cf::Write, Cf::Value, Cf::Rollback, Cf::Journal];
 
-    /// What regions hold: it moves with them, goes with them and counts towards their size. The order
+    /// What regions hold: it moves with them and goes with them. The order
     /// is that of snapshots; places in it are in logs and files for good.
-    pub const REGIONAL: [Cf; 5] = [Cf::Data, Cf::Lock, Cf::Write, Cf::Value, Cf::Rollback];
+    pub const REGIONAL: [Cf; 6] =
+        [Cf::Data, Cf::Lock, Cf::Write, Cf::Value, Cf::Rollback, Cf::Journal];
 
     /// Its name on disk and in metrics.
     pub const fn name(self) -> &'static str {
@@ -43,6 +47,7 @@ impl Cf {
             Cf::Write => "write",
             Cf::Value => "value",
             Cf::Rollback => "rollback",
+            Cf::Journal => "journal",
         }
     }
 
@@ -65,14 +70,21 @@ impl Cf {
     /// All that a region of `[start, end)` holds: the ranges of its families, in the order of
     /// [`Cf::REGIONAL`]. Those of transactions are missing where the region can have no such keys.
     pub fn region(start: &[u8], end: &[u8]) -> Vec<(Self, KeyRange)> {
+        let form =
+            |key: &[u8]| if key.is_empty() { Vec::new() } else { memcomparable::encode(key) };
+        let mut parts = Cf::contents(start, end);
+        parts.push((Cf::Journal, KeyRange::new(form(start), form(end))));
+        parts
+    }
+
+    /// [`Cf::region`] without the journal: what users have stored.
+    pub fn contents(start: &[u8], end: &[u8]) -> Vec<(Self, KeyRange)> {
         let range = KeyRange::new(start.to_vec(), end.to_vec());
         let rounded = memcomparable::round(&range);
         let mut parts = Vec::with_capacity(Cf::REGIONAL.len());
         parts.push((Cf::Data, range));
-        let transactional = Cf::REGIONAL.into_iter().filter(|cf| *cf != Cf::Data);
-        parts.extend(
-            rounded.iter().flat_map(|range| transactional.clone().map(|cf| (cf, range.clone()))),
-        );
+        let transactional = [Cf::Lock, Cf::Write, Cf::Value, Cf::Rollback];
+        parts.extend(rounded.iter().flat_map(|range| transactional.map(|cf| (cf, range.clone()))));
         parts
     }
 }

@@ -39,7 +39,7 @@ pub struct MemoryEngine {
 pub(super) struct MemoryState {
     families: [Versions; Cf::ALL.len()],
     /// Number of the last batch.
-    number: u64,
+    pub(super) number: u64,
     /// Open snapshots: number → how many.
     snapshots: BTreeMap<u64, usize>,
     /// Per unsynced batch, oldest first: what each change replaced.
@@ -166,13 +166,25 @@ impl MemoryState {
         Ok(())
     }
 
-    fn set(&mut self, cf: Cf, key: Bytes, value: Option<Bytes>, replaced: &mut Vec<(Cf, Entry)>) {
+    pub(super) fn set(
+        &mut self,
+        cf: Cf,
+        key: Bytes,
+        value: Option<Bytes>,
+        replaced: &mut Vec<(Cf, Entry)>,
+    ) {
         let keep = !self.snapshots.is_empty();
         let before = self.families[cf.index()].set(&key, value, self.number, keep);
         replaced.push((cf, (key, before)));
     }
 
-    fn clear_range(&mut self, cf: Cf, start: &[u8], end: &[u8], replaced: &mut Vec<(Cf, Entry)>) {
+    pub(super) fn clear_range(
+        &mut self,
+        cf: Cf,
+        start: &[u8],
+        end: &[u8],
+        replaced: &mut Vec<(Cf, Entry)>,
+    ) {
         let (start, end) = bounds(start, end);
         let family = &self.families[cf.index()];
         for (key, _) in family.page(start, end, Direction::Forward, u64::MAX, usize::MAX) {
@@ -180,7 +192,7 @@ impl MemoryState {
         }
     }
 
-    fn sync(&mut self) -> Result<(), EngineError> {
+    pub(super) fn sync(&mut self) -> Result<(), EngineError> {
         self.change()?;
         if std::mem::take(&mut self.sync_fault) {
             return Err(self.poison(fault("syncing")));
@@ -247,27 +259,11 @@ impl Engine for MemoryEngine {
     }
 
     fn ingest(&self, name: &str, start: &[u8], end: &[u8]) -> Result<(), EngineError> {
-        let mut state = self.state.lock();
-        state.writable()?;
-        let missing = || EngineError::NotStaged { name: name.to_owned() };
-        let file = Arc::clone(state.staged.get(name).ok_or_else(missing)?);
-        let parts = Cf::region(start, end);
-        let inside = |(cf, key, _): &StagedRecord| {
-            parts.iter().any(|(part, range)| part == cf && range.contains(key))
-        };
-        if !file.iter().all(inside) {
-            return Err(EngineError::Unordered { name: name.to_owned() });
-        }
-        state.sync()?;
-        state.number += 1;
-        let mut replaced = Vec::new();
-        for (cf, range) in parts {
-            state.clear_range(cf, &range.start, &range.end, &mut replaced);
-        }
-        for (cf, key, value) in file.iter() {
-            state.set(*cf, key.clone(), Some(value.clone()), &mut replaced);
-        }
-        Ok(())
+        self.state.lock().ingest(name, &Cf::region(start, end))
+    }
+
+    fn ingest_over(&self, name: &str) -> Result<(), EngineError> {
+        self.state.lock().ingest(name, &[])
     }
 
     fn prepare_ingest(&self, name: &str) -> Result<(), EngineError> {

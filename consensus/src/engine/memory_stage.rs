@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use quorate_proto::KeyRange;
 
 use super::memory::MemoryState;
 use super::{Cf, EngineError, Stage, StagedFile};
@@ -56,5 +57,34 @@ impl Stage for MemoryStage {
         let entries = self.entries.len() as u64;
         state.staged.insert(self.name.clone(), Arc::new(self.entries));
         Ok(StagedFile { name: self.name, entries, bytes: self.bytes })
+    }
+}
+
+impl MemoryState {
+    /// Empties the `parts` of a region, if any, and adds the file.
+    pub(super) fn ingest(
+        &mut self,
+        name: &str,
+        parts: &[(Cf, KeyRange)],
+    ) -> Result<(), EngineError> {
+        self.writable()?;
+        let missing = || EngineError::NotStaged { name: name.to_owned() };
+        let file = Arc::clone(self.staged.get(name).ok_or_else(missing)?);
+        let inside = |(cf, key, _): &StagedRecord| {
+            parts.iter().any(|(part, range)| part == cf && range.contains(key))
+        };
+        if !parts.is_empty() && !file.iter().all(inside) {
+            return Err(EngineError::Unordered { name: name.to_owned() });
+        }
+        self.sync()?;
+        self.number += 1;
+        let mut replaced = Vec::new();
+        for (cf, range) in parts {
+            self.clear_range(*cf, &range.start, &range.end, &mut replaced);
+        }
+        for (cf, key, value) in file.iter() {
+            self.set(*cf, key.clone(), Some(value.clone()), &mut replaced);
+        }
+        Ok(())
     }
 }

@@ -25,9 +25,11 @@ mod memory;
 mod memory_stage;
 mod options;
 mod rocks;
+mod rocks_ingest;
 mod rocks_list;
 mod rocks_open;
 mod rocks_read;
+mod rocks_reclaim;
 mod rocks_stage;
 mod row_cache;
 mod space;
@@ -46,6 +48,7 @@ pub use self::memory::MemoryEngine;
 pub use self::options::RocksOptions;
 pub use self::rocks::RocksEngine;
 pub use self::space::{Space, space};
+pub use rocks_open::write_durably;
 
 /// Which way a scan goes.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -220,6 +223,15 @@ pub trait Engine: Reader + Send + Sync + 'static {
     /// [`Engine::write`].
     fn ingest(&self, name: &str, start: &[u8], end: &[u8]) -> Result<(), EngineError>;
 
+    /// As [`Engine::ingest`], but only the file's own keys are replaced.
+    ///
+    /// # Errors
+    /// As [`Engine::ingest`].
+    fn ingest_over(&self, name: &str) -> Result<(), EngineError> {
+        let reason = "this engine takes files only for whole regions".to_owned();
+        Err(EngineError::BadStaged { name: name.to_owned(), reason })
+    }
+
     /// Does ahead what [`Engine::ingest`] of that file would have to do while writers wait. For a
     /// background thread, shortly before; never needed.
     ///
@@ -235,14 +247,22 @@ pub trait Engine: Reader + Send + Sync + 'static {
     /// As [`Reader::get`].
     fn approximate_size(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<u64, EngineError>;
 
-    /// [`Engine::approximate_size`] of all that a region of that range holds.
+    /// [`Engine::approximate_size`] of what users have stored in a region of that range.
     ///
     /// # Errors
     /// As [`Reader::get`].
     fn approximate_region_size(&self, start: &[u8], end: &[u8]) -> Result<u64, EngineError> {
-        let parts = Cf::region(start, end).into_iter();
+        let parts = Cf::contents(start, end).into_iter();
         parts.map(|(cf, range)| self.approximate_size(cf, &range.start, &range.end)).sum()
     }
+
+    /// Most keys of some range of that family were deleted: begins to get rid of the deletions, which
+    /// every scan has to pass. Returns at once; never needed.
+    fn purge_deletions(&self, _cf: Cf) {}
+
+    /// Gives the disk back what deleted keys take, a range at a time as far as `room` (free bytes; 0: stop)
+    /// allows. Blocks for as long as compactions take.
+    fn reclaim_space(&self, _room: &dyn Fn() -> u64) {}
 
     /// Writers wait, and something that the engine does by itself (it flushes and compacts) has
     /// failed. Where that lasts they wait in vain, and the process must stop. To be asked about once

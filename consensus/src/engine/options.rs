@@ -27,12 +27,12 @@ use rocksdb::{
     DBCompressionType, DBRecoveryMode, Env, LogLevel, Options, SliceTransform,
 };
 
-use super::Cf;
+use super::{Cf, RocksEngine};
 
 /// Bytes of a sorted file, before compression.
 const FILE_BYTES: u64 = 8 << 20;
 /// Of so many entries in a row so many are deletions: the file is compacted soon, though nothing else asks for
-/// it. Old versions go in such runs, and every scan would pass what is left of them.
+/// it. Old versions and expired keys go in such runs, and every scan would pass what is left of them.
 const DELETED: (usize, usize) = (4_096, 2_048);
 /// The column family that RocksDB insists on. It holds the number of the last sync.
 pub(super) const DEFAULT_FAMILY: &str = "default";
@@ -88,6 +88,18 @@ impl Default for RocksOptions {
     }
 }
 
+impl RocksEngine {
+    /// How many times its size at the opening the block cache can take. RocksDB reserves its table then,
+    /// for entries of 450 bytes; our blocks have 4 KiB.
+    pub const CACHE_GROWTH: u64 = 6;
+
+    /// Changes [`RocksOptions::block_cache_bytes`]. Blocks beyond that go as others come in.
+    pub fn resize_cache(&self, bytes: usize) {
+        self.shared.cache.clone().set_capacity(bytes);
+        self.shared.rows.resize(bytes / 2);
+    }
+}
+
 /// What an open database shares with the engine around it.
 pub(super) struct Prepared {
     pub(super) database: Options,
@@ -120,11 +132,11 @@ impl RocksOptions {
             Cf::Raft => self.raft(cache),
             Cf::Meta => self.small(cache),
             // Their readers know, or may expect, that the key is there.
-            Cf::Data | Cf::Value => self.data(cache),
+            Cf::Data | Cf::Value | Cf::Journal => self.data(cache),
             Cf::Lock | Cf::Rollback => self.absent(cache),
             Cf::Write => self.versions(cache),
         };
-        if matches!(cf, Cf::Write | Cf::Value | Cf::Rollback) {
+        if matches!(cf, Cf::Data | Cf::Write | Cf::Value | Cf::Rollback) {
             let (of, deletions) = DELETED;
             options.add_compact_on_deletion_collector_factory(of, deletions, 0.5);
         }

@@ -14,9 +14,11 @@ use parking_lot::Mutex;
 use rocksdb::{Cache, ColumnFamily, DB, Options, ReadOptions, ReadTier, WriteOptions, properties};
 
 use super::options::DEFAULT_FAMILY;
+use super::rocks_ingest;
 use super::rocks_list;
 use super::rocks_open::{self, SYNC_KEY};
 use super::rocks_read::{self, RocksSnapshot};
+use super::rocks_reclaim;
 use super::rocks_stage::{self, RocksStage};
 use super::row_cache::RowCache;
 use super::synced::SyncedFile;
@@ -47,7 +49,7 @@ pub(super) struct RocksShared {
     /// For reads of keys that must not wait for the disk.
     pub(super) brief_reads: ReadOptions,
     writes: WriteOptions,
-    cache: Cache,
+    pub(super) cache: Cache,
     pub(super) rows: RowCache,
     /// Of files to be ingested, for each family of [`Cf::REGIONAL`].
     staged_options: Vec<(Cf, Options)>,
@@ -178,7 +180,7 @@ impl RocksShared {
         self.poison.get_or_init(|| error).clone()
     }
 
-    fn writable(&self) -> Result<(), EngineError> {
+    pub(super) fn writable(&self) -> Result<(), EngineError> {
         self.poison.get().cloned().map_or(Ok(()), Err)
     }
 
@@ -292,25 +294,11 @@ impl Engine for RocksEngine {
     }
 
     fn ingest(&self, name: &str, start: &[u8], end: &[u8]) -> Result<(), EngineError> {
-        check_staged_name(name);
-        self.shared.writable()?;
-        let list = rocks_stage::finished(&self.shared, name)?;
-        // What an ingest adds is durable at once; so is what was written before it.
-        self.write_synced(WriteBatch::new())?;
-        self.shared.rows.clear(|| {
-            for (cf, range) in Cf::region(start, end) {
-                // Up to what is there instead of up to the end, which may be unbounded; and nothing where
-                // nothing is, the usual case: then the file goes to the last level.
-                let (start, end) = (&range.start, &range.end);
-                if let Some(mut last) =
-                    rocks_read::last_key(&self.shared, cf, start, end, ReadTier::All)?
-                {
-                    last.push(0);
-                    rocks_stage::clear(&self.shared, name, cf, (start, &last))?;
-                }
-            }
-            list.parts.iter().try_for_each(|part| rocks_stage::ingest(&self.shared, name, part))
-        })
+        rocks_ingest::ingest(self, name, &Cf::region(start, end))
+    }
+
+    fn ingest_over(&self, name: &str) -> Result<(), EngineError> {
+        rocks_ingest::ingest(self, name, &[])
     }
 
     fn prepare_ingest(&self, name: &str) -> Result<(), EngineError> {
@@ -327,6 +315,14 @@ impl Engine for RocksEngine {
             }
         }
         Ok(())
+    }
+
+    fn purge_deletions(&self, cf: Cf) {
+        rocks_reclaim::purge_deletions(&self.shared, cf);
+    }
+
+    fn reclaim_space(&self, room: &dyn Fn() -> u64) {
+        rocks_reclaim::reclaim_space(&self.shared, room);
     }
 
     fn approximate_size(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<u64, EngineError> {
@@ -372,6 +368,7 @@ impl Engine for RocksEngine {
 
     fn stats(&self) -> EngineStats {
         let shared = &self.shared;
+        let snapshots = shared.database.property_int_value(properties::NUM_SNAPSHOTS);
         EngineStats {
             syncs: shared.syncs.load(Ordering::Relaxed),
             batches: shared.batches.load(Ordering::Relaxed),
@@ -382,12 +379,7 @@ impl Engine for RocksEngine {
             sst_bytes: shared.gauge(properties::LIVE_SST_FILES_SIZE),
             wal_bytes: rocks_open::wal_bytes(shared.database.path()),
             pending_compaction_bytes: shared.gauge(properties::ESTIMATE_PENDING_COMPACTION_BYTES),
-            snapshots: shared
-                .database
-                .property_int_value(properties::NUM_SNAPSHOTS)
-                .ok()
-                .flatten()
-                .unwrap_or(0),
+            snapshots: snapshots.ok().flatten().unwrap_or(0),
         }
     }
 }

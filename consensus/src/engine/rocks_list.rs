@@ -232,7 +232,8 @@ pub(super) fn sweep(folder: &Path, name: &str) -> io::Result<()> {
             && owner == name
             && !listed.contains(&number)
         {
-            fs::remove_file(entry.path())?;
+            // Two may discard the same file.
+            super::rocks_stage::remove(&entry.path())?;
         }
     }
     Ok(())

@@ -3,6 +3,7 @@
 //! ```text
 //! FORMAT    version of this layout, written before anything else
 //! SYNCED    number of the last sync (see the module `synced`)
+//! FAILURE   why the last process ended, until the next one has read it
 //! db/       RocksDB, with its lock file
 //! staged/   files to be ingested (see the module `rocks_stage`)
 //! ```
@@ -19,8 +20,8 @@ use super::synced::SyncedFile;
 use super::{Cf, EngineError, RocksOptions};
 
 /// Version of the layout and of the meaning of what RocksDB holds. 2: the families of transactions,
-/// which a folder of format 1 gets when it is opened; an older program could not open it any more.
-pub(super) const FORMAT: u32 = 2;
+/// 3: the journal. An older folder gets them when it is opened; an older program could not open it any more.
+pub(super) const FORMAT: u32 = 3;
 /// Key of the last sync's number in the default column family.
 pub(super) const SYNC_KEY: &[u8] = b"sync";
 
@@ -134,7 +135,10 @@ fn write_format(path: &Path) -> Result<(), EngineError> {
 }
 
 /// Writes a whole file so that a crash leaves either all of it or nothing under its name.
-pub(super) fn write_durably(path: &Path, bytes: &[u8]) -> io::Result<()> {
+///
+/// # Errors
+/// The system's.
+pub fn write_durably(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let unfinished = path.with_extension("part");
     let mut file = File::create(&unfinished)?;
     file.write_all(bytes)?;

@@ -12,12 +12,12 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use rocksdb::{IngestExternalFileOptions, Options, SstFileWriter};
+use rocksdb::{Options, SstFileWriter};
 
 use super::rocks::RocksShared;
 use super::rocks_list::{
@@ -44,6 +44,8 @@ struct OpenSegment {
     file: File,
     /// Bytes put since the kernel was last asked to write.
     unwritten: u64,
+    /// Bytes of the staged file before this segment.
+    offset: u64,
 }
 
 impl RocksStage {
@@ -109,13 +111,14 @@ impl RocksStage {
         let path = segment_path(self.shared.staged_folder(), &self.name, number);
         open(&writer, &path)?;
         let file = File::open(&path).map_err(|error| EngineError::from_io(WRITING, &error))?;
-        self.current = Some(OpenSegment { writer, number, file, unwritten: 0 });
+        self.current =
+            Some(OpenSegment { writer, number, file, unwritten: 0, offset: self.list.bytes });
         Ok(())
     }
 }
 
 /// `SstFileWriter::open` ties the borrow to the writer's lifetime; here it is a short one.
-fn open<'a>(writer: &'a SstFileWriter<'a>, path: &Path) -> Result<(), EngineError> {
+pub(super) fn open<'a>(writer: &'a SstFileWriter<'a>, path: &Path) -> Result<(), EngineError> {
     writer.open(path).map_err(failed)
 }
 
@@ -127,7 +130,8 @@ impl Stage for RocksStage {
             return Err(EngineError::Unordered { name: self.name.clone() });
         }
         let is_new = last.is_none_or(|(of, _)| of != cf);
-        if is_new {
+        let is_full = |it: &OpenSegment| self.list.bytes - it.offset >= SEGMENT_BYTES;
+        if is_new || self.current.as_ref().is_some_and(is_full) {
             self.end_segment()?;
         }
         if self.current.is_none() {
@@ -205,9 +209,11 @@ fn begin_writing(file: &File) {
 
 /// Bytes after which the kernel is asked to begin writing them.
 const WRITE_BEHIND: u64 = 1 << 20;
-const WRITING: &str = "writing a staged file";
+/// Bytes after which a segment ends without a checkpoint: compactions rewrite whole files.
+const SEGMENT_BYTES: u64 = 32 << 20;
+pub(super) const WRITING: &str = "writing a staged file";
 
-fn failed(error: rocksdb::Error) -> EngineError {
+pub(super) fn failed(error: rocksdb::Error) -> EngineError {
     EngineError::from_rocks(WRITING, &error)
 }
 
@@ -215,7 +221,7 @@ fn reading(error: io::Error) -> EngineError {
     EngineError::from_io("reading a staged file", &error)
 }
 
-fn remove(path: &Path) -> io::Result<()> {
+pub(super) fn remove(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         result => result,
@@ -276,92 +282,4 @@ pub(super) fn finished(shared: &RocksShared, name: &str) -> Result<List, EngineE
         shared.verified().lock().insert(name.to_owned());
     }
     Ok(list)
-}
-
-/// Removes the keys from `start` up to `end` from a family.
-///
-/// It is a file with nothing but that removal, and not a write: a write of it, in the memtable,
-/// would have to be flushed before the ingest, and the flushed file, which holds what was written
-/// to all other regions as well, would be merged with all of the next level.
-pub(super) fn clear(
-    shared: &RocksShared,
-    name: &str,
-    cf: Cf,
-    (start, end): (&[u8], &[u8]),
-) -> Result<(), EngineError> {
-    let number = shared.segments().fetch_add(1, Ordering::Relaxed);
-    let path = segment_path(shared.staged_folder(), name, number);
-    let mut writer = SstFileWriter::create(shared.staged_options(cf));
-    let opened = open(&writer, &path);
-    let added = opened
-        .and_then(|()| writer.delete_range(start, end).map_err(failed))
-        .and_then(|()| writer.finish().map_err(failed))
-        .and_then(|()| add(shared, name, cf, std::slice::from_ref(&path), shared.can_link()));
-    // It is still there where that failed, or where the file system has no second names.
-    remove(&path).map_err(|error| EngineError::from_io(WRITING, &error))?;
-    added
-}
-
-/// Adds a part of the file to its family, above everything written before, and keeps it.
-pub(super) fn ingest(
-    shared: &RocksShared,
-    name: &str,
-    part: &StagedFamily,
-) -> Result<(), EngineError> {
-    let folder = shared.staged_folder();
-    let segment = |segment: &StagedSegment| segment_path(folder, name, segment.number);
-    let paths: Vec<_> = part.segments.iter().map(segment).collect();
-    let links: Vec<_> = paths.iter().map(|path| path.with_extension("link")).collect();
-    // RocksDB takes over second names instead of copies, where the file system can.
-    let linked = || paths.iter().zip(&links).all(|(path, link)| link_anew(path, link).is_ok());
-    if shared.can_link() && linked() {
-        add(shared, name, part.cf, &links, true)
-    } else {
-        add(shared, name, part.cf, &paths, false)
-    }
-}
-
-/// Adds sorted files to the database; `moved`: their names go.
-///
-/// Where a memtable holds keys of the files' range, RocksDB flushes it and stops all writers
-/// meanwhile. So the flush is done ahead, while they go on.
-fn add(
-    shared: &RocksShared,
-    name: &str,
-    cf: Cf,
-    paths: &[PathBuf],
-    moved: bool,
-) -> Result<(), EngineError> {
-    let during = "ingesting a staged file";
-    let mut result = try_add(shared, cf, paths, moved, false);
-    if result.as_ref().is_err_and(|error| error.to_string().contains("requires flush")) {
-        let flushed = shared.database().flush_cf(&shared.family(cf));
-        flushed.map_err(|error| shared.poison(EngineError::from_rocks(during, &error)))?;
-        result = try_add(shared, cf, paths, moved, true);
-    }
-    result.map_err(|error| match error.kind() {
-        rocksdb::ErrorKind::Corruption | rocksdb::ErrorKind::InvalidArgument => {
-            EngineError::BadStaged { name: name.to_owned(), reason: error.to_string() }
-        }
-        _ => shared.poison(EngineError::from_rocks(during, &error)),
-    })
-}
-
-fn try_add(
-    shared: &RocksShared,
-    cf: Cf,
-    paths: &[PathBuf],
-    moved: bool,
-    may_flush: bool,
-) -> Result<(), rocksdb::Error> {
-    let mut options = IngestExternalFileOptions::default();
-    options.set_move_files(moved);
-    options.set_allow_blocking_flush(may_flush);
-    let family = shared.family(cf);
-    shared.database().ingest_external_file_cf_opts(&family, &options, paths.to_vec())
-}
-
-fn link_anew(kept: &Path, link: &Path) -> io::Result<()> {
-    remove(link)?;
-    fs::hard_link(kept, link)
 }

@@ -10,6 +10,7 @@
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -46,7 +47,7 @@ struct CacheShard {
 pub(super) struct RowCache {
     shards: Vec<Mutex<CacheShard>>,
     hasher: RandomState,
-    young_bytes: usize,
+    bytes: AtomicUsize,
 }
 
 /// A [`NewestRecord`] of a stored key and its value.
@@ -62,7 +63,19 @@ fn version(stored: &[u8]) -> &[u8] {
 impl RowCache {
     pub(super) fn new(bytes: usize) -> Self {
         let shards = (0..SHARDS).map(|_| Mutex::default()).collect();
-        Self { shards, hasher: RandomState::new(), young_bytes: bytes / SHARDS / 2 }
+        Self { shards, hasher: RandomState::new(), bytes: bytes.into() }
+    }
+
+    /// Has that much room from now on. With less than before it begins empty.
+    pub(super) fn resize(&self, bytes: usize) {
+        if self.bytes.swap(bytes, Ordering::Relaxed) > bytes {
+            self.clear(|| ());
+        }
+    }
+
+    /// Room for the young rows of a shard.
+    fn room(&self) -> usize {
+        self.bytes.load(Ordering::Relaxed) / SHARDS / 2
     }
 
     /// The lock of a key, by `read` unless it is known to have none.
@@ -104,7 +117,7 @@ impl RowCache {
         let written = {
             let mut shard = shard.lock();
             if shard.writing == 0
-                && let Some(Some(known)) = shard.with(key, self.young_bytes, |row| known(row))
+                && let Some(Some(known)) = shard.with(key, self.room(), |row| known(row))
             {
                 return Ok(known);
             }
@@ -116,7 +129,7 @@ impl RowCache {
             if !shard.young.contains_key(key) {
                 shard.old.entry(key.into()).or_default();
             }
-            shard.with(key, self.young_bytes, |row| keep(row, &found));
+            shard.with(key, self.room(), |row| keep(row, &found));
         }
         Ok(found)
     }
@@ -151,7 +164,7 @@ impl RowCache {
             let mut shard = shard.lock();
             // Of changes at the same time nobody knows the order.
             let is_alone = result.is_ok() && shard.writing == 1 && shard.written == written;
-            shard.with(key, self.young_bytes, |row| match (put, &mut row.newest) {
+            shard.with(key, self.room(), |row| match (put, &mut row.newest) {
                 (Some((stored, value)), Some(newest)) if is_alone => {
                     if newest.as_ref().is_none_or(|newest| version(stored) <= &newest[..8]) {
                         *newest = Some(record(stored, value));

@@ -59,14 +59,17 @@ impl<T> RaftGroup<T> {
     /// vote. Where an election was lost, a voter waits for up to as many ticks more as there are
     /// others: not as many as the other, and in the next term not as many as in this one.
     fn apart(&self) -> usize {
-        // Voted for itself, and nobody was elected.
-        let raft = &self.node.raft;
-        if raft.vote != self.peer.0 || raft.leader_id != 0 {
+        if !self.has_campaigned_in_vain() {
             return 0;
         }
         let voters = self.members.iter().filter(|member| member.role != Role::Learner);
         let before = voters.clone().filter(|member| member.peer < self.peer).count();
-        (before + raft.term as usize) % voters.count().max(1)
+        (before + self.node.raft.term as usize) % voters.count().max(1)
+    }
+
+    /// It has voted for itself, and nobody was elected.
+    fn has_campaigned_in_vain(&self) -> bool {
+        self.node.raft.vote == self.peer.0 && self.node.raft.leader_id == 0
     }
 
     pub(super) fn may_vote(&self, context: &GroupContext<'_>) -> bool {
@@ -119,8 +122,9 @@ impl<T> RaftGroup<T> {
         if !self.may_vote(context) {
             return false;
         }
-        let raft = &mut self.node.raft;
-        if raft.state == StateRole::Follower {
+        // Those that split a vote keep their clocks: set alike, they would split the next one too.
+        if self.node.raft.state == StateRole::Follower && !self.has_campaigned_in_vain() {
+            let raft = &mut self.node.raft;
             raft.election_elapsed = raft.election_elapsed.max(self.election_ticks.0);
         }
         true

@@ -64,6 +64,20 @@ pub fn durable_entries<T>(
     }
 }
 
+/// The last entry that the engine has of a group, committed or not.
+///
+/// # Errors
+/// The engine.
+pub fn last_entry(reader: &dyn Reader, group: RegionId) -> Result<Option<LogIndex>, EngineError> {
+    let (low, high) = (records::entry_key(group, 0), records::entry_key(group, u64::MAX));
+    let mut last = None;
+    reader.scan(Cf::Raft, &low, &high, Direction::Reverse, &mut |key, _| {
+        last = records::entry_index(key).map(LogIndex);
+        ControlFlow::Break(())
+    })?;
+    Ok(last)
+}
+
 fn parse<T>(group: RegionId, index: u64, value: &[u8]) -> Result<Committed<T>, BadRecord> {
     let entry = records::parse_entry(group, index, Bytes::copy_from_slice(value))?;
     let (data, changes_members) = match entry.entry_type {

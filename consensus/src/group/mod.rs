@@ -45,7 +45,7 @@ use crate::view::GroupView;
 pub(crate) use asking::disowned;
 use closed_timestamp::ClosedTimestampTracker;
 use elections::RANKS;
-pub use history::{durable_entries, has_records};
+pub use history::{durable_entries, has_records, last_entry};
 use install::{Installing, Staged};
 use lease::LeaseClock;
 use log::GroupLog;

@@ -37,7 +37,7 @@ use raft::eraftpb::MessageType;
 
 use crate::engine::{Engine, EngineError, WriteBatch};
 use crate::group::{GroupContext, RaftGroup};
-pub use crate::group::{durable_entries, forget_group, has_records};
+pub use crate::group::{durable_entries, forget_group, has_records, last_entry};
 use crate::hash::FixedState;
 use crate::quiescence::QuiescentGroups;
 use crate::time::Instant;

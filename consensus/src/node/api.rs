@@ -1,5 +1,6 @@
 //! What a process plugs into the production shell beside its state machine: answers, and addresses.
 
+use quorate_proto::tls::Dialer;
 use quorate_proto::wire::peer::{Envelope, Whereabouts};
 use quorate_proto::{NodeId, RegionId};
 
@@ -39,6 +40,15 @@ pub trait Replies<T>: Send + Sync + 'static {
 pub trait Addresses: Send + Sync + 'static {
     /// `HOST:PORT` of a process, where known.
     fn address(&self, node: NodeId) -> Option<String>;
+    /// How they are dialled.
+    fn dialer(&self) -> Dialer {
+        Dialer::default()
+    }
+    /// True for a process that is out for good: nothing that it says is taken.
+    fn is_fenced(&self, _node: NodeId) -> bool {
+        false
+    }
+
     /// What others are told of this process's own address when it connects to them.
     fn own(&self) -> Option<Whereabouts> {
         None

@@ -94,7 +94,8 @@ async fn open(
     let address = transmitter.addresses.address(make.node);
     let address =
         address.ok_or_else(|| DeliveryOutcome::Broken("its address is not known".to_owned()))?;
-    let channel = connect(&address).await.map_err(DeliveryOutcome::Broken)?;
+    let dialer = transmitter.addresses.dialer();
+    let channel = connect(&dialer, &address).await.map_err(DeliveryOutcome::Broken)?;
     let (chunks, receiver) = mpsc::channel(QUEUE);
     let first = SnapshotChunk { header: Some(header), ..SnapshotChunk::default() };
     // There is room: it is the first.

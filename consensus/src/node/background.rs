@@ -1,4 +1,4 @@
-//! Threads for what can wait: reading and writing snapshots.
+//! Threads for what can wait: reading and writing snapshots, backups and restores.
 //!
 //! Such work is done on a thread of its own, below the priority of those that serve. On a machine
 //! whose cores are all busy it gets what is left over.
@@ -10,7 +10,7 @@ const NICENESS: libc::c_int = 10;
 
 /// Runs `work` on a thread of its own; its result comes through the channel, which is closed where
 /// the thread cannot be started or panics.
-pub(super) fn spawn<R: Send + 'static>(
+pub fn spawn<R: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> R + Send + 'static,
 ) -> oneshot::Receiver<R> {

@@ -8,9 +8,9 @@ use quorate_proto::NodeId;
 use quorate_proto::wire::peer::Beat;
 use tokio::sync::watch;
 
-use super::clock;
 use super::links::{Links, NodeIdentity};
 use super::worker::Pulse;
+use super::{Monitor, clock};
 use crate::engine::EngineError;
 use crate::liveness::{StoreLiveness, Vouched};
 use crate::quiescence::QuiescentGroups;
@@ -26,16 +26,22 @@ const BEAT: Duration = Duration::from_millis(100);
 pub(super) struct Beats {
     liveness: Mutex<StoreLiveness>,
     quiescent: Arc<QuiescentGroups>,
+    monitor: Arc<Monitor>,
 }
 
 impl Beats {
-    pub(super) fn new(identity: NodeIdentity, quiescent: Arc<QuiescentGroups>) -> Self {
+    pub(super) fn new(
+        identity: NodeIdentity,
+        quiescent: Arc<QuiescentGroups>,
+        monitor: Arc<Monitor>,
+    ) -> Self {
         let liveness = Mutex::new(StoreLiveness::new(identity.node, identity.incarnation));
-        Self { liveness, quiescent }
+        Self { liveness, quiescent, monitor }
     }
 
     /// A beat came.
     pub(super) fn heard(&self, from: NodeId, beat: &Beat) {
+        self.monitor.heard(from, beat.disk_full, clock::now());
         self.liveness.lock().heard(from, beat, clock::now(), &self.quiescent);
     }
 
@@ -73,8 +79,9 @@ pub(super) async fn send_beats(
         to.dedup();
         // The clock first: what sleeps afterwards slept then, or nothing had happened since.
         let time_ms = placement_ms(now);
+        let disk_full = beats.monitor.is_full();
         for (node, beat) in beats.make(&to, time_ms) {
-            links.beat(node, beat);
+            links.beat(node, Beat { disk_full, ..beat });
         }
     }
 }

@@ -1,5 +1,7 @@
 //! The production clock.
 
+use std::time::{Duration, UNIX_EPOCH};
+
 use crate::time::Instant;
 
 /// Now, on the clock that also runs while the machine sleeps: a lease must not outlive a
@@ -10,6 +12,16 @@ pub fn now() -> Instant {
     let failed = unsafe { libc::clock_gettime(CLOCK, &mut time) };
     assert_eq!(failed, 0, "every supported kernel has this clock");
     Instant((time.tv_sec as u64) * 1_000_000_000 + time.tv_nsec as u64 + 1)
+}
+
+/// The wall clock, since the Unix epoch. It may jump either way.
+pub fn wall_clock() -> Duration {
+    UNIX_EPOCH.elapsed().unwrap_or_default()
+}
+
+/// [`wall_clock`] in milliseconds.
+pub fn wall_ms() -> u64 {
+    u64::try_from(wall_clock().as_millis()).unwrap_or(u64::MAX)
 }
 
 #[cfg(target_os = "linux")]

@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use parking_lot::RwLock;
 use quorate_proto::NodeId;
+use quorate_proto::tls::{Dialer, endpoint};
 use quorate_proto::wire::peer::peer_client::PeerClient;
 use quorate_proto::wire::peer::{self, Beat, Frame, Hello};
 use tokio::runtime::Handle;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 
 use super::outbox::{Frames, MOST_BYTES, Outbox};
 use super::{Addresses, NodeCounters};
@@ -132,8 +133,8 @@ impl Links {
 }
 
 /// Opens a connection to a process.
-pub(super) async fn connect(address: &str) -> Result<Channel, String> {
-    Endpoint::from_shared(format!("http://{address}"))
+pub(super) async fn connect(dialer: &Dialer, address: &str) -> Result<Channel, String> {
+    let endpoint = endpoint(address)
         .map_err(|error| error.to_string())?
         .connect_timeout(CONNECT_TIMEOUT)
         .tcp_nodelay(true)
@@ -141,10 +142,8 @@ pub(super) async fn connect(address: &str) -> Result<Channel, String> {
         .keep_alive_timeout(Duration::from_secs(2))
         .keep_alive_while_idle(true)
         .initial_stream_window_size(WINDOW_BYTES)
-        .initial_connection_window_size(WINDOW_BYTES)
-        .connect()
-        .await
-        .map_err(|error| error.to_string())
+        .initial_connection_window_size(WINDOW_BYTES);
+    dialer.connect(&endpoint).await
 }
 
 async fn keep_link(
@@ -161,7 +160,7 @@ async fn keep_link(
     loop {
         let error = match addresses.address(to) {
             None => "its address is not known yet".to_owned(),
-            Some(address) => match connect(&address).await {
+            Some(address) => match connect(&addresses.dialer(), &address).await {
                 Err(error) => error,
                 Ok(channel) => {
                     outbox.set_up(true);

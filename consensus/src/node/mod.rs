@@ -5,17 +5,20 @@
 
 mod api;
 mod attempt;
-mod background;
+pub mod background;
 mod beats;
 pub mod clock;
+pub mod config;
 mod counters;
 mod guard;
 mod links;
 pub mod listen;
 mod logger;
 mod mailbox;
+mod monitor;
 mod outbox;
 mod receive;
+pub mod security;
 mod service;
 pub mod status;
 mod transmit;
@@ -38,6 +41,7 @@ use tokio::sync::watch;
 pub use api::{Addresses, Replies};
 pub use counters::{Counter, NodeCounters};
 pub use logger::raft_logger;
+pub use monitor::Monitor;
 pub use service::PeerService;
 pub use usage::processor_time;
 
@@ -90,6 +94,7 @@ pub struct Node<T> {
     receiver: Arc<Receiver>,
     transmitter: Arc<Transmitter>,
     beats: Arc<Beats>,
+    monitor: Arc<Monitor>,
     identity: NodeIdentity,
     counters: Arc<NodeCounters>,
     pulses: Vec<Arc<Pulse>>,
@@ -142,17 +147,19 @@ impl<T: Send + 'static> Node<T> {
             engine.clone(),
             mailboxes.clone(),
         );
+        let monitor = Arc::new(Monitor::new(identity));
         let (admits, delivers) = (replies.clone(), mailboxes.clone());
         let receiver = Arc::new(Receiver::new(
             &options.snapshots,
             engine.clone(),
             Box::new(move |message| admits.admit_snapshot(message)),
             Box::new(move |from, message| delivers.message(from, message)),
+            monitor.clone(),
             counters.clone(),
         ));
         runtime.spawn(receive::sweep(Arc::downgrade(&receiver)));
         let quiescent = Arc::new(QuiescentGroups::default());
-        let beats = Arc::new(Beats::new(identity, quiescent.clone()));
+        let beats = Arc::new(Beats::new(identity, quiescent.clone(), monitor.clone()));
         let machine = Arc::new(Mutex::new(machine));
         let (report, failed) = watch::channel(None);
         let report = Arc::new(report);
@@ -224,6 +231,7 @@ impl<T: Send + 'static> Node<T> {
             receiver,
             transmitter,
             beats,
+            monitor,
             identity,
             counters,
             pulses,

@@ -16,7 +16,7 @@ use quorate_proto::wire::peer::{
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tonic::{Status, Streaming};
 
-use super::{NodeCounters, SnapshotProgress, background, clock};
+use super::{Monitor, NodeCounters, SnapshotProgress, background, clock};
 use crate::engine::Engine;
 use crate::snapshot::{
     Arrival, ArrivalAnswer, ChunkTaken, Position, ReceiveDesk, ReceiveEnd, SnapshotOptions,
@@ -48,6 +48,7 @@ pub(super) struct Receiver {
     checkpoint_bytes: u64,
     admit: Admit,
     deliver: Deliver,
+    monitor: Arc<Monitor>,
     bucket: Mutex<TokenBucket>,
     state: Mutex<ReceiverState>,
     /// A call ended.
@@ -69,6 +70,7 @@ impl Receiver {
         engine: Arc<dyn Engine>,
         admit: Admit,
         deliver: Deliver,
+        monitor: Arc<Monitor>,
         counters: Arc<NodeCounters>,
     ) -> Self {
         let mut desk = ReceiveDesk::new(options.receiving, options.resume());
@@ -89,11 +91,17 @@ impl Receiver {
             checkpoint_bytes: options.checkpoint_bytes(),
             admit,
             deliver,
+            monitor,
             bucket: Mutex::new(TokenBucket::new(options.receive_mib_per_sec << 20)),
             state: Mutex::new(ReceiverState { desk, stops: HashMap::new(), closed: false }),
             ended: Notify::new(),
             closed: Condvar::new(),
         }
+    }
+
+    pub(super) fn set_limits(&self, options: &SnapshotOptions) {
+        *self.bucket.lock() = TokenBucket::new(options.receive_mib_per_sec << 20);
+        self.state.lock().desk.set_places(options.receiving);
     }
 
     /// Takes one call, to its end.
@@ -120,7 +128,12 @@ impl Receiver {
         chunks: Streaming<SnapshotChunk>,
         answers: &AnswerSender,
     ) -> Result<SnapshotAnswer, String> {
-        let arrived = Arrival::of(from, header);
+        // Those that are coming in have yet to take their room.
+        let coming = self.list().into_iter().filter(|it| it.running);
+        let bytes = coming
+            .map(|it| it.total_bytes.saturating_sub(it.bytes))
+            .fold(header.total_bytes, u64::saturating_add);
+        let arrived = self.monitor.admit(bytes).and_then(|()| Arrival::of(from, header));
         let admitted = arrived
             .and_then(|(arrival, message)| (self.admit)(&message).map(|()| (arrival, message)));
         let (arrival, message) = match admitted {

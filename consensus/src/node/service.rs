@@ -68,6 +68,17 @@ fn welcome(caller: Option<Caller>) {
     }
 }
 
+impl<T> PeerService<T> {
+    fn check_fence(&self, from: NodeId) -> Result<(), Status> {
+        match self.addresses.is_fenced(from) {
+            true => {
+                Err(Status::failed_precondition(format!("{from} was taken out of this cluster")))
+            }
+            false => Ok(()),
+        }
+    }
+}
+
 #[tonic::async_trait]
 impl<T: Send + 'static> Peer for PeerService<T> {
     async fn stream(&self, request: Request<Streaming<Frame>>) -> Result<Response<Closed>, Status> {
@@ -82,6 +93,7 @@ impl<T: Send + 'static> Peer for PeerService<T> {
             self.addresses.learn(from, at);
         }
         while let Some(mut frame) = frames.message().await? {
+            self.check_fence(from)?;
             // Snapshots come by their own way, once their data is here.
             frame.envelopes.retain(|envelope| envelope.snapshot.is_none());
             if let Some(beat) = frame.beat {
@@ -109,6 +121,7 @@ impl<T: Send + 'static> Peer for PeerService<T> {
         let header =
             first.header.ok_or_else(|| Status::invalid_argument("a snapshot without a header"))?;
         let from = check(&self.identity, header.hello)?;
+        self.check_fence(from)?;
         welcome(caller);
         let (answers, stream) = mpsc::channel(ANSWERS);
         // On a task of its own: this one is dropped when the connection breaks, and what came by

@@ -74,6 +74,12 @@ impl Transmitter {
         transmitter
     }
 
+    pub(super) fn set_limits(&self, options: &SnapshotOptions) {
+        *self.bucket.lock() = TokenBucket::new(options.send_mib_per_sec << 20);
+        self.state.lock().queue.set_places(options.sending);
+        self.changed.notify_one();
+    }
+
     /// Raft wants a snapshot sent; the client hears of the outcome.
     pub(super) fn ask(&self, make: MakeSnapshot) {
         self.state.lock().queue.ask(make);

@@ -7,7 +7,7 @@
 
 use std::ops::DerefMut;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -29,6 +29,8 @@ use crate::worker::{Environment, Mail, TurnStep, Worker};
 pub(super) struct Pulse {
     /// When it last went round its loop.
     pub(super) at: AtomicU64,
+    /// It has opened its groups, which may take long on a healthy disk.
+    pub(super) has_started: AtomicBool,
     /// Whom it shares groups with.
     pub(super) neighbours: Mutex<Vec<NodeId>>,
     /// Those among them that are silent.
@@ -59,6 +61,7 @@ pub(super) fn run<M: Machine>(
     mut node: WorkerContext<M>,
 ) -> Result<(), EngineError> {
     let mut mails = Vec::new();
+    node.pulse.has_started.store(true, Ordering::Relaxed);
     while !(worker.has_ended() && mailbox.is_empty()) {
         let wait = worker.sleeps_until().map(|until| until.since(clock::now()));
         mailbox.take(&mut mails, wait);

@@ -145,6 +145,11 @@ impl ReceiveDesk {
         Self { places, keep, arrivals: 0, transfers: BTreeMap::new() }
     }
 
+    /// So many at once from now on; those under way go on.
+    pub fn set_places(&mut self, places: usize) {
+        self.places = places;
+    }
+
     /// Found at the start of the process: an unfinished transfer.
     pub fn restore(&mut self, id: String, staged: &StagedTransfer, now: Instant) {
         self.arrivals += 1;

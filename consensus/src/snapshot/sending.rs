@@ -86,6 +86,11 @@ impl SendQueue {
         }
     }
 
+    /// So many at once from now on; those under way go on.
+    pub fn set_places(&mut self, places: usize) {
+        self.places = places;
+    }
+
     /// Raft wants a snapshot sent. It overtakes one for the same receiver.
     pub fn ask(&mut self, make: MakeSnapshot) {
         let before = self.jobs.len();

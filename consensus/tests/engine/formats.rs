@@ -11,10 +11,10 @@ fn other_formats_are_refused() {
     let folder = tempfile::tempdir().unwrap();
     drop(open(folder.path()).unwrap());
     let format = folder.path().join("FORMAT");
-    assert_eq!(fs::read_to_string(&format).unwrap(), "2\n");
-    fs::write(&format, "3\n").unwrap();
+    assert_eq!(fs::read_to_string(&format).unwrap(), "3\n");
+    fs::write(&format, "4\n").unwrap();
     let error = open(folder.path()).err().expect("a newer format");
-    assert!(matches!(error, EngineError::Newer { found: 3, supported: 2, .. }), "{error}");
+    assert!(matches!(error, EngineError::Newer { found: 4, supported: 3, .. }), "{error}");
     fs::write(&format, "?").unwrap();
     assert!(matches!(open(folder.path()).err(), Some(EngineError::Corrupt { .. })));
     fs::remove_file(&format).unwrap();
@@ -42,7 +42,7 @@ fn a_folder_without_transactions_gets_their_families() {
     let mut batch = WriteBatch::new();
     Cf::ALL.into_iter().for_each(|cf| batch.put(cf, "new", "1"));
     engine.write_synced(batch).unwrap();
-    assert_eq!(fs::read_to_string(&format).unwrap(), "2\n");
+    assert_eq!(fs::read_to_string(&format).unwrap(), "3\n");
     drop(engine);
     let engine = open(folder.path()).unwrap();
     assert!(Cf::ALL.iter().all(|cf| engine.get(*cf, b"new").unwrap().is_some()));

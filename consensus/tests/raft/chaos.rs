@@ -282,3 +282,16 @@ fn a_group_of_one_goes_from_process_to_process_under_failures() {
     assert!(changes > cases * 3, "only {changes} changes were applied");
     assert!(exchanges > cases / 8, "only {exchanges} only voters were exchanged in {cases} runs");
 }
+
+#[test]
+fn a_removed_peer_that_asks_for_votes_does_not_keep_two_candidates_in_step() {
+    use Step::{Leave, Remove, Stop, Tick, Turn};
+    let mut chaos = Chaos::new(3);
+    let first_two = || Turn(vec![true, true]);
+    for step in
+        [Tick(8), Stop(2, 0), Tick(6), first_two(), Leave, Remove(1), first_two(), Stop(3, 1)]
+    {
+        chaos.run(step);
+    }
+    chaos.heal();
+}

@@ -164,7 +164,7 @@ pub fn cannot_get(
     let (capacity, available) = (store.stats.capacity_bytes, store.stats.available_bytes);
     let reserve = (capacity as f64 * view.policy.min_free) as u64;
     // A store that does not tell its capacity is not full.
-    if capacity > 0 && available < reserve.saturating_add(bytes) {
+    if store.stats.disk_full || (capacity > 0 && available < reserve.saturating_add(bytes)) {
         return Some(Filtered::NearlyFull { available, capacity });
     }
     if store.stats.snapshots_receiving >= view.rates.snapshots {

@@ -97,7 +97,8 @@ pub(crate) fn response(
     let one =
         |(member, number): (&NodeId, &u64)| FoundingFolder { member_id: member.0, number: *number };
     let folders = folders.iter().map(one).collect();
-    FoundingResponse { member_id: me.0, fingerprint, founded, folders }
+    let known_version = super::command::CLUSTER_VERSION;
+    FoundingResponse { member_id: me.0, fingerprint, founded, folders, known_version }
 }
 
 #[cfg(test)]

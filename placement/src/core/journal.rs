@@ -49,6 +49,11 @@ impl Journal {
         self.news.push_back(news);
     }
 
+    /// The number of the last news in this term.
+    pub fn last(&self) -> u64 {
+        self.first + self.news.len() as u64 - 1
+    }
+
     /// What is to be proposed now, if there is anything and no batch is on its way.
     pub fn to_save(
         &mut self,

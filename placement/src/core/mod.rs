@@ -20,12 +20,14 @@
 
 pub mod checker;
 pub mod command;
+pub mod conditions;
 pub mod deadlocks;
 pub mod driver;
 pub mod ended;
 pub mod events;
 pub mod filter;
 pub(crate) mod founding;
+pub mod heat;
 pub mod history;
 pub mod ids;
 pub mod journal;
@@ -41,6 +43,7 @@ pub mod oracle;
 pub mod partition;
 pub mod policy;
 pub mod record;
+pub mod recovery;
 pub mod replacement;
 pub mod report;
 pub mod rule;

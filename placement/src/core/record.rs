@@ -1,7 +1,7 @@
 //! How the replicated state lies in the engine's data column family.
 //!
 //! One record for each thing that changes on its own, so that a command writes little:
-//! `cluster`, `counters`, `initial`, `settings`, `safe_points`, `member/ID`, `candidate/ID`, `store/ID`, `region/ID`,
+//! `cluster`, `counters`, `initial`, `settings`, `roles`, `safe_points`, `member/ID`, `candidate/ID`, `store/ID`, `region/ID`,
 //! `operator/ID`, `ended/NUMBER`, `lifecycle/REGION`, `event/NUMBER` (ids big-endian). The whole column family is
 //! what a snapshot of the group carries. Every record is versioned as commands are: by the cluster
 //! version that introduced its form.
@@ -11,6 +11,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use prost::Message;
 use quorate_consensus::engine::{Cf, Direction, EngineError, Reader, WriteBatch};
+use quorate_proto::access::AccessRules;
 use quorate_proto::wire::placement_state::{self as wire, record::Kind};
 use quorate_proto::{NodeId, Region, RegionId, Role, StoreId, Tso};
 
@@ -43,6 +44,7 @@ pub(crate) enum StoredRecord {
     Ended(u64, EndedOperator),
     Lifecycle(RegionId, Vec<MemberRecord>),
     Event(ClusterEvent),
+    Roles(AccessRules),
     Settings(ClusterSettings),
     /// That of transactions, and what services still read.
     SafePoints(Tso, ServiceSafePoints),
@@ -64,6 +66,7 @@ impl StoredRecord {
             StoredRecord::Ended(number, _) => ended_key(*number),
             StoredRecord::Lifecycle(region, _) => lifecycle_key(*region),
             StoredRecord::Event(event) => event_key(event.sequence),
+            StoredRecord::Roles(_) => Bytes::from_static(b"roles"),
             StoredRecord::Settings(_) => Bytes::from_static(b"settings"),
             StoredRecord::SafePoints(..) => Bytes::from_static(b"safe_points"),
         }
@@ -72,6 +75,12 @@ impl StoredRecord {
     /// The cluster version that introduced this form.
     fn since(&self) -> u32 {
         match self {
+            // A program that does not know the version refuses the folder, whatever else is in it.
+            StoredRecord::Cluster(cluster)
+                if cluster.version >= quorate_proto::limits::OPERATIONS_SINCE =>
+            {
+                cluster.version
+            }
             StoredRecord::Cluster(_)
             | StoredRecord::Initial(_)
             | StoredRecord::Region(_)
@@ -87,6 +96,7 @@ impl StoredRecord {
             StoredRecord::Candidate(_) => MEMBERS_SINCE,
             StoredRecord::Store(store) => notes::life_since(store.life),
             StoredRecord::Operator(operator) => operator.since(),
+            StoredRecord::Roles(_) => quorate_proto::limits::OPERATIONS_SINCE,
             StoredRecord::Ended(..) => NOTES_SINCE,
             StoredRecord::Lifecycle(_, records) => notes::lifecycle_since(records),
             StoredRecord::Event(_) | StoredRecord::Settings(_) => PLANS_SINCE,
@@ -125,6 +135,7 @@ impl StoredRecord {
                 Kind::Lifecycle(plan::lifecycle_to_wire(*region, records))
             }
             StoredRecord::Event(event) => Kind::Event(plan::event_to_wire(event)),
+            StoredRecord::Roles(rules) => Kind::Roles(rules.into()),
             StoredRecord::Settings(settings) => {
                 let settings = settings.changed().iter().map(plan::setting_to_wire).collect();
                 Kind::Settings(wire::ChangedSettings { settings })
@@ -177,6 +188,7 @@ impl StoredRecord {
                 StoredRecord::Lifecycle(region, records)
             }
             Kind::Event(wire) => StoredRecord::Event(plan::event_from_wire(wire)?),
+            Kind::Roles(wire) => StoredRecord::Roles(wire.try_into().map_err(BadCommand::Decode)?),
             Kind::Settings(wire) => {
                 let settings = wire.settings.into_iter().map(|set| (set.name, set.value));
                 StoredRecord::Settings(ClusterSettings::new(settings.collect()))

@@ -7,6 +7,7 @@ use quorate_proto::{Epoch, InvalidRegion, LogIndex, PeerId, Region, RegionId, St
 use thiserror::Error;
 
 use super::command::leader_from_wire;
+use super::heat::KeyTraffic;
 use super::tree::{RegionStats, RegionStatus, ReplicaProgress, ReportedMerge};
 
 /// Most regions one report may carry; a store with more sends several.
@@ -32,6 +33,8 @@ pub struct StoreStats {
     pub operations: u64,
     /// True while it stops: it gives its leaders away.
     pub stopping: bool,
+    /// True while no more than its reserve is free.
+    pub disk_full: bool,
     /// Processor time since its process started, in microseconds.
     pub cpu_us: u64,
     /// Snapshots on their way from it.
@@ -96,6 +99,8 @@ pub struct ReceivedReport {
     pub unled: Vec<RegionStatus>,
     /// Some of its replicas that others lead, in turn.
     pub hosted: Vec<HostedReplica>,
+    /// What its replicas have served since its last regular report.
+    pub traffic: Vec<(RegionId, KeyTraffic)>,
     /// Stores that share a region with it and that it does not hear.
     pub unheard: Vec<StoreId>,
 }
@@ -140,6 +145,7 @@ impl TryFrom<wire::StoreReport> for ReceivedReport {
             leaders: wire.leader_count,
             operations: wire.operations,
             stopping: wire.stopping,
+            disk_full: wire.disk_full,
             cpu_us: wire.cpu_us,
             snapshots_sending: wire.snapshots_sending,
             snapshots_receiving: wire.snapshots_receiving,
@@ -161,6 +167,9 @@ impl TryFrom<wire::StoreReport> for ReceivedReport {
             peer: PeerId(replica.peer_id),
             conf_ver: replica.conf_ver,
         });
+        let traffic = wire.traffic.into_iter();
+        let traffic =
+            traffic.map(|one| (RegionId(one.region_id), one.counts.unwrap_or_default().into()));
         Ok(Self {
             store,
             incarnation: wire.incarnation,
@@ -172,6 +181,7 @@ impl TryFrom<wire::StoreReport> for ReceivedReport {
             refusals: refusals.collect(),
             unled: unled.collect::<Result<_, _>>()?,
             hosted: hosted.collect(),
+            traffic: traffic.collect(),
             unheard: wire.unheard_store_ids.into_iter().take(MAX_UNHEARD).map(StoreId).collect(),
         })
     }

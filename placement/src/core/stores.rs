@@ -1,11 +1,12 @@
 //! Which stores are alive, as the leader of placement hears them.
 //!
 //! Soft: a new leader grants every store the full silence before it suspects it, counted from the
-//! moment it began to lead.
+//! moment it began to lead. Time in which the leader itself did not run is nobody's silence.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use quorate_consensus::conditions::PAUSE;
 use quorate_consensus::time::Instant;
 use quorate_proto::StoreId;
 
@@ -71,6 +72,8 @@ pub struct StoreContact {
     answered: Option<u64>,
     /// What it said up to this report, or by then, is out of date.
     outdated: (u64, Instant),
+    /// For so long since `at` the leader did not run.
+    excused: Duration,
 }
 
 impl StoreContact {
@@ -91,6 +94,8 @@ impl StoreContact {
 #[derive(Debug)]
 pub struct StoreContacts {
     since: Instant,
+    /// When the leader was last seen to run.
+    listened: Instant,
     heard: BTreeMap<StoreId, StoreContact>,
     suspect_after: Duration,
     down_after: Duration,
@@ -101,6 +106,7 @@ impl StoreContacts {
     pub fn new(now: Instant) -> Self {
         Self {
             since: now,
+            listened: now,
             heard: BTreeMap::new(),
             suspect_after: SUSPECT_AFTER,
             down_after: DOWN_AFTER,
@@ -111,6 +117,18 @@ impl StoreContacts {
     pub fn set_limits(&mut self, suspect_after: Duration, down_after: Duration) {
         self.suspect_after = suspect_after;
         self.down_after = down_after;
+    }
+
+    /// The leader runs; said many times a second. One that wakes from a suspension would otherwise give
+    /// up all stores at once.
+    pub fn listens(&mut self, now: Instant) {
+        let pause = now.since(std::mem::replace(&mut self.listened, now));
+        if pause >= PAUSE {
+            self.since = self.since + pause;
+            for heard in self.heard.values_mut() {
+                heard.excused += pause.min(now.since(heard.at));
+            }
+        }
     }
 
     /// A report came in.
@@ -141,6 +159,7 @@ impl StoreContacts {
             sequence,
             answered,
             outdated,
+            excused: Duration::ZERO,
         };
         self.heard.insert(store, heard);
     }
@@ -165,7 +184,7 @@ impl StoreContacts {
 
     /// How long a store has been silent, or this leader has been leading without hearing of it.
     pub fn silence(&self, store: StoreId, now: Instant) -> Duration {
-        now.since(self.heard.get(&store).map_or(self.since, |heard| heard.at))
+        now.since(self.heard.get(&store).map_or(self.since, |heard| heard.at + heard.excused))
     }
 
     /// How a store is doing.

@@ -11,7 +11,6 @@ use tonic::{Request, Response, Status, Streaming};
 use super::GrpcResult;
 use super::cluster::ServiceContext;
 use super::{orders, status};
-use crate::core::command::Joining;
 use crate::core::driver::requests::group::TransferPlacementLeader;
 use crate::core::driver::requests::regions::{SplitRegions, TransferRegionLeader};
 
@@ -21,7 +20,7 @@ pub(crate) struct PlacementService(pub(crate) Arc<ServiceContext>);
 #[tonic::async_trait]
 impl placement_server::Placement for PlacementService {
     async fn join(&self, request: Request<wire::JoinRequest>) -> GrpcResult<wire::JoinResponse> {
-        self.0.answer(request.map(Joining::from)).await
+        self.0.answer(request).await
     }
 
     async fn join_placement(
@@ -67,22 +66,23 @@ impl placement_server::Placement for PlacementService {
         &self,
         request: Request<wire::SplitRegionRequest>,
     ) -> GrpcResult<wire::SplitRegionResponse> {
-        self.0.answer(request.map(SplitRegions::from)).await
+        self.0.administer(request, SplitRegions::from).await
     }
 
     async fn transfer_leader(
         &self,
         request: Request<wire::TransferLeaderRequest>,
     ) -> GrpcResult<wire::TransferLeaderResponse> {
-        self.0.answer(request.map(TransferRegionLeader::from)).await
+        self.0.administer(request, TransferRegionLeader::from).await
     }
 
     async fn transfer_placement_leader(
         &self,
         request: Request<wire::TransferPlacementLeaderRequest>,
     ) -> GrpcResult<wire::TransferPlacementLeaderResponse> {
-        let to = NodeId(request.into_inner().to_member);
-        let leader = self.0.ask(TransferPlacementLeader::to((to.0 != 0).then_some(to))).await?;
+        let to = NodeId(request.get_ref().to_member);
+        let transfer = |_| TransferPlacementLeader::to((to.0 != 0).then_some(to));
+        let leader = self.0.administer(request, transfer).await?.into_inner();
         Ok(Response::new(wire::TransferPlacementLeaderResponse { leader: leader.0 }))
     }
 }

@@ -2,16 +2,18 @@
 //! process. Decides nothing: it hands in what happens and carries out what follows.
 
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
 use quorate_consensus::multi_raft;
-use quorate_consensus::node::{Node, clock};
+use quorate_consensus::node::security::Security;
+use quorate_consensus::node::{Monitor, Node, clock};
 use quorate_proto::{LogIndex, Term};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tonic::{Request, Response, Status};
 
+use super::access::StoreTransports;
 use super::joining;
 use super::machine::ProposalToken;
 use super::metrics::PlacementMetrics;
@@ -34,6 +36,8 @@ pub(crate) struct ServiceContext {
     pub(crate) local: Arc<LocalMember>,
     pub(crate) state: Arc<RwLock<ClusterState>>,
     pub(crate) metrics: PlacementMetrics,
+    pub(crate) security: Arc<Security>,
+    pub(crate) transports: watch::Sender<StoreTransports>,
     /// Streams of stores that report to this member.
     pub(crate) streams: Streams,
     /// Set once the process is told to end.
@@ -61,13 +65,20 @@ impl ServiceContext {
         certainty: Certainty,
         state: Arc<RwLock<ClusterState>>,
         request_timeout: Duration,
+        security: &Arc<Security>,
     ) -> (Arc<Self>, mpsc::UnboundedReceiver<DriverEvent>) {
         let (events, happened) = mpsc::unbounded_channel();
+        // That there are none is believed only with the next entry: the first may have been missed.
+        if let Some(rules) = state.read().roles().filter(|rules| !rules.is_empty()) {
+            security.enforce(rules);
+        }
         let local = Arc::new(local);
         let cluster = Self {
             local: Arc::clone(&local),
             state,
             metrics: PlacementMetrics::default(),
+            security: Arc::clone(security),
+            transports: watch::Sender::default(),
             streams: Streams::default(),
             stopping: watch::Sender::new(false),
             ending: watch::Sender::new(None),
@@ -92,6 +103,11 @@ impl ServiceContext {
         self.raft.get().is_some()
     }
 
+    /// What is known of its machine, from then on.
+    pub(crate) fn monitor(&self) -> Option<&Arc<Monitor>> {
+        self.raft.get().map(|raft| raft.monitor())
+    }
+
     /// Runs something of the driver, and carries out what follows from it.
     pub(crate) fn with_driver<R>(
         &self,
@@ -107,9 +123,7 @@ impl ServiceContext {
         act: impl FnOnce(&mut PlacementDriver, &ClusterState, Moment) -> (R, Vec<DriverEffect>),
     ) -> R {
         let mut driver = self.driver.lock();
-        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let wall_ms = u64::try_from(since.as_millis()).unwrap_or(u64::MAX);
-        let at = Moment { now: clock::now(), wall_ms };
+        let at = Moment { wall_ms: clock::wall_ms(), now: clock::now() };
         let (result, effects) = act(&mut driver, &self.state.read(), at);
         effects.into_iter().for_each(|effect| self.carry_out(effect));
         result
@@ -212,9 +226,9 @@ impl ServiceContext {
             }
             (DriverEffect::News, _) => self.news.send_replace(()),
             (DriverEffect::Ask(number, address, request), _) => {
-                let events = self.events.clone();
+                let (events, dialer) = (self.events.clone(), self.security.dialer());
                 tokio::spawn(async move {
-                    let told = match joining::call(&address, &request).await {
+                    let told = match joining::call(&dialer, &address, &request).await {
                         MemberAnswer::Yes(answer) => MemberAnswer::Yes(LogIndex(answer.as_of)),
                         MemberAnswer::No(refusal) => MemberAnswer::No(refusal),
                         MemberAnswer::Silence(why) => MemberAnswer::Silence(why),

@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use quorate_consensus::node::listen::Caller;
 use quorate_proto::wire::placement::{self as wire, admin_server};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -11,7 +12,7 @@ use tonic::{Request, Response, Status};
 
 use super::GrpcResult;
 use super::cluster::ServiceContext;
-use super::follow;
+use super::{follow, upgrade};
 use crate::core::driver;
 
 /// Events that wait for a slow reader; it is waited for.
@@ -20,9 +21,10 @@ const EVENTS: usize = 256;
 /// The service.
 pub(crate) struct AdminService(pub(crate) Arc<ServiceContext>);
 
-/// The service. All but the stream of events is answered by the request itself.
+/// The service. All but the stream of events is answered by the request itself; those of the second
+/// list change the cluster, and are audited.
 macro_rules! answered {
-    ($($name:ident($request:ident),)*) => {
+    ($($name:ident($request:ident),)* ; $($act:ident($change:ident),)*) => {
         #[tonic::async_trait]
         impl admin_server::Admin for AdminService {
             $(
@@ -34,19 +36,38 @@ macro_rules! answered {
                 }
             )*
 
+            async fn change_settings(
+                &self,
+                request: Request<wire::ChangeSettingsRequest>,
+            ) -> GrpcResult<wire::SettingsResponse> {
+                upgrade::check(&self.0, request.get_ref()).await?;
+                self.0.administer(request, |act| act).await
+            }
+
+            $(
+                async fn $act(
+                    &self,
+                    request: Request<wire::$change>,
+                ) -> GrpcResult<<wire::$change as driver::LeaderRequest>::Answer> {
+                    self.0.administer(request, |act| act).await
+                }
+            )*
+
             type EventsStream = ReceiverStream<Result<wire::Event, Status>>;
 
             async fn events(
                 &self,
                 request: Request<wire::EventsRequest>,
             ) -> GrpcResult<Self::EventsStream> {
+                let caller = Caller::of(request.extensions())?.clone();
                 let request = request.into_inner();
                 let wire::EventsRequest { follow, after, .. } = request;
                 let kept = self.0.ask(request).await?;
                 let (sender, receiver) = mpsc::channel(EVENTS);
                 let cluster = Arc::clone(&self.0);
                 tokio::spawn(async move {
-                    let ended = follow::send_events(&cluster, kept, after, follow, &sender).await;
+                    let ended =
+                        follow::send_events(&cluster, &caller, kept, after, follow, &sender).await;
                     if let Err(status) = ended {
                         // Nobody may be listening any more.
                         let _ = sender.send(Err(status)).await;
@@ -60,15 +81,17 @@ macro_rules! answered {
 
 answered! {
     explain_region(ExplainRegionRequest),
+    list_regions(ListRegionsRequest),
+    traffic(TrafficRequest),
     operators(OperatorsRequest),
-    cancel_operator(CancelOperatorRequest),
     schedulers(SchedulersRequest),
-    set_scheduler(SetSchedulerRequest),
     members(MembersRequest),
+    settings(SettingsRequest),
+    ;
+    cancel_operator(CancelOperatorRequest),
+    set_scheduler(SetSchedulerRequest),
     change_member(ChangeMemberRequest),
     change_replica(ChangeReplicaRequest),
     merge_region(MergeRegionRequest),
     remove_store(RemoveStoreRequest),
-    settings(SettingsRequest),
-    change_settings(ChangeSettingsRequest),
 }

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use prost::Message;
 use quorate_consensus::engine::{Cf, Direction, Engine, EngineError, WriteBatch};
 use quorate_proto::NodeId;
+use quorate_proto::limits::{KNOWN_VERSION, OPERATIONS_SINCE};
 use quorate_proto::wire::placement_state as wire;
 
 use crate::core::command::PlacementMember;
@@ -23,7 +24,7 @@ use crate::core::state::ClusterState;
 use crate::error::PlacementError;
 
 /// Newest format of a folder that this version reads.
-const FORMAT: u32 = 2;
+const FORMAT: u32 = KNOWN_VERSION;
 /// Of a founding member's folder.
 const FOUNDING: u32 = 1;
 /// Of a folder that joined: an older version would take it for one with another group's list.
@@ -138,6 +139,24 @@ pub(crate) fn identity(
     Ok(Some(Identity { member: NodeId(member_id), first, joined }))
 }
 
+/// From [`OPERATIONS_SINCE`] on, a folder's format is its cluster's version: an older program says that
+/// it is too old, before it meets records that it would call damaged.
+///
+/// # Errors
+/// The engine cannot be read.
+pub(crate) fn require_version(
+    engine: &dyn Engine,
+    batch: &mut WriteBatch,
+    version: u32,
+) -> Result<(), EngineError> {
+    let known = engine.get(Cf::Meta, IDENTITY)?.and_then(|it| wire::Identity::decode(it).ok());
+    if let Some(known) = known.filter(|known| version >= OPERATIONS_SINCE && version > known.format)
+    {
+        batch.put(Cf::Meta, IDENTITY, wire::Identity { format: version, ..known }.encode_to_vec());
+    }
+    Ok(())
+}
+
 /// Begins the folder of one that is about to ask.
 ///
 /// # Errors
@@ -217,7 +236,7 @@ fn must_be_empty(engine: &dyn Engine, folder: &Path) -> Result<(), PlacementErro
     }
 }
 
-fn is_empty(engine: &dyn Engine) -> Result<bool, EngineError> {
+pub(super) fn is_empty(engine: &dyn Engine) -> Result<bool, EngineError> {
     let mut empty = true;
     for cf in Cf::ALL {
         engine.scan(cf, b"", b"", Direction::Forward, &mut |key, _| {
@@ -277,6 +296,11 @@ pub(crate) fn begin(
     group: &[PlacementMember],
     folders: &Folders,
 ) -> Result<(), EngineError> {
+    engine.write_synced(beginning(id, group, folders))
+}
+
+/// What [`begin`] writes.
+pub(super) fn beginning(id: NodeId, group: &[PlacementMember], folders: &Folders) -> WriteBatch {
     let identity = wire::Identity {
         format: FOUNDING,
         member_id: id.0,
@@ -287,7 +311,7 @@ pub(crate) fn begin(
     batch.put(Cf::Meta, IDENTITY, identity.encode_to_vec());
     put_folders(folders, &mut batch);
     AppliedStatus::founded(group.to_vec()).put(&mut batch);
-    engine.write_synced(batch)
+    batch
 }
 
 fn members_from_wire(

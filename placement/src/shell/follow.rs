@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use quorate_consensus::node::listen::Caller;
+use quorate_proto::access::Requirement;
 use quorate_proto::wire::placement as wire;
 use tokio::sync::mpsc;
 use tonic::Status;
@@ -17,6 +19,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// the reader goes on at the next leader, after the last number it has.
 pub(super) async fn send_events(
     cluster: &ServiceContext,
+    caller: &Caller,
     mut events: Vec<ClusterEvent>,
     mut after: u64,
     follow: bool,
@@ -40,6 +43,9 @@ pub(super) async fn send_events(
         if cluster.leads_in() != term || *cluster.stopping.borrow() {
             return Err(cluster.not_leader());
         }
+        // The stream does not outlast the role.
+        let allowed = caller.permissions().check(Requirement::Monitor);
+        allowed.map_err(|denial| Status::permission_denied(denial.to_string()))?;
         let state = cluster.state.read();
         if state.events().last() > after {
             events = state.events().after(after, 0);

@@ -8,11 +8,12 @@ use std::time::Duration;
 use futures::future::join_all;
 use quorate_consensus::engine::Engine;
 use quorate_consensus::node::clock;
+use quorate_consensus::node::security::Security;
 use quorate_proto::NodeId;
+use quorate_proto::tls::Dialer;
 use quorate_proto::wire::placement::founding_client::FoundingClient;
 use quorate_proto::wire::placement::founding_server::Founding;
 use quorate_proto::wire::placement::{FoundingRequest, FoundingResponse};
-use tonic::transport::Endpoint;
 use tonic::{Code, Request, Response, Status};
 
 use super::{disk, server, start};
@@ -51,8 +52,11 @@ impl Founding for FoundingService {
 
 /// Where a member listens: clients and members, and the status pages.
 pub(crate) struct Sockets {
+    pub(crate) security: Arc<Security>,
     pub(crate) serving: TcpListener,
     pub(crate) pages: Option<TcpListener>,
+    /// What is served there beside the status pages.
+    pub(crate) extra: super::ExtraPages,
 }
 
 /// Waits until the group is founded, and begins this member's folder then. Meanwhile it serves as a
@@ -71,11 +75,12 @@ pub(crate) async fn found(
     let asker = Asker { me: NodeId(config.id), folder, fingerprint };
     let Some(me) = group.iter().find(|member| member.id == asker.me) else { return Ok(()) };
     // Of the services' use only: nobody leads, and nothing is replicated.
-    let cluster = start::waiting(config, engine.as_ref(), me, group, fingerprint)?;
+    let cluster =
+        start::waiting(config, engine.as_ref(), me, group, fingerprint, &sockets.security)?;
     let own = Folders::from([(me.id, folder)]);
     let answers = FoundingService(response(me.id, fingerprint, false, &own));
     let shown = config.data.display().to_string();
-    let verdict = asker.ask(group, &shown);
+    let verdict = asker.ask(sockets.security.dialer(), group, &shown);
     let verdict = server::until(verdict, config, engine, &cluster, answers, sockets).await?;
     disk::begin(engine.as_ref(), me.id, group, &verdict?)?;
     Ok(())
@@ -83,12 +88,18 @@ pub(crate) async fn found(
 
 impl Asker {
     /// Asks the others, round after round, until they let this member begin.
-    async fn ask(&self, group: &[PlacementMember], shown: &str) -> Result<Folders, PlacementError> {
+    async fn ask(
+        &self,
+        dialer: Dialer,
+        group: &[PlacementMember],
+        shown: &str,
+    ) -> Result<Folders, PlacementError> {
+        let dialer = &dialer;
         let mut said = clock::now();
         loop {
             let others = group.iter().filter(|member| member.id != self.me);
             let heard = others.map(|member| async move {
-                let asked = tokio::time::timeout(PATIENCE, call(member, self.me)).await;
+                let asked = tokio::time::timeout(PATIENCE, call(dialer, member, self.me)).await;
                 (member.clone(), asked.unwrap_or_else(|_| Err("no answer in time".to_owned())))
             });
             match self.judge(&join_all(heard).await) {
@@ -115,10 +126,9 @@ impl Asker {
     }
 }
 
-pub(super) async fn call(member: &PlacementMember, me: NodeId) -> Heard {
-    let endpoint = Endpoint::from_shared(format!("http://{}", member.address));
-    let endpoint = endpoint.map_err(|error| error.to_string())?.connect_timeout(PATIENCE);
-    let channel = endpoint.connect().await.map_err(|_| "nobody answers".to_owned())?;
+pub(super) async fn call(dialer: &Dialer, member: &PlacementMember, me: NodeId) -> Heard {
+    let channel =
+        dialer.dial(&member.address).await.map_err(|why| format!("nobody answers: {why}"))?;
     let answer = FoundingClient::new(channel).compare(FoundingRequest { member_id: me.0 }).await;
     answer.map(Response::into_inner).map_err(|status| match status.code() {
         Code::Unimplemented => "it runs an older version: restart it with this one".to_owned(),

@@ -3,10 +3,10 @@
 use std::error::Error as _;
 use std::time::Duration;
 
+use quorate_proto::tls::Dialer;
 use quorate_proto::wire::placement::{
     JoinPlacementRequest, JoinPlacementResponse, placement_client::PlacementClient,
 };
-use tonic::transport::Endpoint;
 
 use super::refusals::refused;
 use crate::core::driver::{Inquiry, MemberAnswer};
@@ -21,6 +21,7 @@ const PAUSE: Duration = Duration::from_millis(500);
 /// # Errors
 /// Its refusal, in words.
 pub(crate) async fn join(
+    dialer: &Dialer,
     seeds: &[String],
     request: &JoinPlacementRequest,
 ) -> Result<JoinPlacementResponse, String> {
@@ -28,7 +29,7 @@ pub(crate) async fn join(
     loop {
         let mut inquiry = Inquiry::new(seeds.iter().cloned());
         while let Some(address) = inquiry.ask() {
-            if let Some(answer) = inquiry.heard(call(&address, request).await) {
+            if let Some(answer) = inquiry.heard(call(dialer, &address, request).await) {
                 return answer.map_err(|refusal| refusal.words);
             }
         }
@@ -42,17 +43,14 @@ pub(crate) async fn join(
 
 /// Asks one member.
 pub(crate) async fn call(
+    dialer: &Dialer,
     address: &str,
     request: &JoinPlacementRequest,
 ) -> MemberAnswer<JoinPlacementResponse> {
     let call = async {
-        let endpoint = match Endpoint::from_shared(format!("http://{address}")) {
-            Ok(endpoint) => endpoint.connect_timeout(PATIENCE),
-            Err(error) => return MemberAnswer::Silence(error.to_string()),
-        };
-        let channel = match endpoint.connect().await {
+        let channel = match dialer.dial(address).await {
             Ok(channel) => channel,
-            Err(error) => return MemberAnswer::Silence(error.to_string()),
+            Err(why) => return MemberAnswer::Silence(why),
         };
         match PlacementClient::new(channel).join_placement(request.clone()).await {
             Ok(answer) => MemberAnswer::Yes(answer.into_inner()),

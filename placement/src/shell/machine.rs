@@ -6,9 +6,11 @@ use std::sync::{Arc, Weak};
 use parking_lot::RwLock;
 use quorate_consensus::engine::{Engine, EngineError};
 use quorate_consensus::multi_raft::{ApplyTask, Install, LeaderChange, Reply};
+use quorate_consensus::node::security::Security;
 use quorate_consensus::node::{
     Addresses, ApplyOutcome, Installed, Machine, Replies, SnapshotSource,
 };
+use quorate_proto::tls::Dialer;
 use quorate_proto::wire::peer::Whereabouts;
 use quorate_proto::{NodeId, PeerId, RegionId};
 use tokio::sync::oneshot;
@@ -44,8 +46,11 @@ impl ProposalToken {
 pub(crate) struct StateMachine {
     engine: Arc<dyn Engine>,
     state: Arc<RwLock<ClusterState>>,
+    /// The cluster's version after the last entries that this process applied.
+    version: u32,
     applied: AppliedStatus,
     events: DriverEvents,
+    security: Arc<Security>,
 }
 
 impl StateMachine {
@@ -54,9 +59,16 @@ impl StateMachine {
         engine: Arc<dyn Engine>,
         state: Arc<RwLock<ClusterState>>,
         applied: AppliedStatus,
-        events: DriverEvents,
+        cluster: &ServiceContext,
     ) -> Self {
-        Self { engine, state, applied, events }
+        let (events, security) = (cluster.events.clone(), Arc::clone(&cluster.security));
+        Self { engine, state, version: 0, applied, events, security }
+    }
+
+    fn enforce_roles(&self) {
+        if let Some(rules) = self.state.read().roles() {
+            self.security.enforce(rules);
+        }
     }
 }
 
@@ -65,7 +77,12 @@ impl Machine for StateMachine {
 
     fn apply(&mut self, tasks: Vec<ApplyTask<ProposalToken>>) -> Result<ApplyOutcome, EngineError> {
         let changes = self.applied.apply(&mut self.state.write(), tasks)?;
-        let Changes { batch, answers, outcome } = changes;
+        let Changes { mut batch, answers, outcome } = changes;
+        let version = self.state.read().cluster().map_or(0, |cluster| cluster.version);
+        if std::mem::replace(&mut self.version, version) != version {
+            super::disk::require_version(self.engine.as_ref(), &mut batch, version)?;
+        }
+        self.enforce_roles();
         self.engine.write(batch)?;
         for (token, answer) in answers {
             token.end(RaftOutcome::Applied(answer));
@@ -81,6 +98,7 @@ impl Machine for StateMachine {
     fn install(&mut self, install: Install) -> Result<Installed, EngineError> {
         let loaded = self.applied.install(self.engine.as_ref(), install)?;
         self.state.write().replace(loaded);
+        self.enforce_roles();
         Ok(Installed { members: self.applied.raft(), merged: Vec::new() })
     }
 
@@ -117,6 +135,10 @@ impl Addresses for AppliedMembers {
             driver.address(node, state).map(ToOwned::to_owned)
         };
         self.0.upgrade()?.with_driver(address)
+    }
+
+    fn dialer(&self) -> Dialer {
+        self.0.upgrade().map(|cluster| cluster.security.dialer()).unwrap_or_default()
     }
 
     fn own(&self) -> Option<Whereabouts> {

@@ -15,7 +15,8 @@ use crate::core::operators::{End, Goal};
 use crate::core::stores::StoreState;
 
 /// Kinds of events that alerts look for: there from the beginning, so that the first one is growth.
-const ALERTED: [&str; 4] = ["partition-found", "quorum-lost", "store-down", "store-suspect"];
+const ALERTED: [&str; 5] =
+    ["disk-failed", "partition-found", "quorum-lost", "store-down", "store-suspect"];
 
 /// Everything that is counted.
 #[derive(Default)]
@@ -49,6 +50,9 @@ impl Counted {
 
 /// Writes all of it. What only the leader knows is 0 or missing elsewhere.
 pub(super) fn write(cluster: &ServiceContext, engine: &dyn Engine, page: &mut Exposition) {
+    if let Some(monitor) = cluster.monitor() {
+        monitor.write(page);
+    }
     let view = &cluster.local.view;
     let (metrics, engine) = (&cluster.metrics, engine.stats());
     let leads = cluster.leads_in() != Term(0);

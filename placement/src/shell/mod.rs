@@ -5,9 +5,11 @@
 //! the Raft node, the services. The order of stopping: hand leadership over, end the streams,
 //! let calls finish, stop the Raft node.
 
+mod access;
 mod admin;
 mod beside;
 mod cluster;
+mod conditions;
 mod control;
 mod disk;
 mod follow;
@@ -19,36 +21,41 @@ mod orders;
 mod pages;
 mod pd;
 mod place;
+pub(crate) mod recovery;
 mod refusals;
 mod server;
 mod services;
 mod start;
 mod status;
 mod streams;
+mod tuning;
+mod upgrade;
 
 use std::future::Future;
+use std::net::TcpListener;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::RwLock;
 use quorate_consensus::engine::{Engine, RocksEngine};
-use quorate_consensus::multi_raft::{NewGroup, RaftOptions};
+use quorate_consensus::multi_raft::RaftOptions;
+use quorate_consensus::node::config::{ConfigService, ConfigSource};
 use quorate_consensus::node::listen::{self, Incoming, ListenerLimits};
-use quorate_consensus::node::status::serve_pages;
+use quorate_consensus::node::security::Security;
+use quorate_consensus::node::status::{StatusPages as _, serve_pages, supervisor};
 use quorate_consensus::node::{MAILBOX_BYTES, Node, NodeOptions, SnapshotOptions};
-use quorate_proto::PeerId;
 use tokio::sync::watch;
 
 use crate::config::{OPEN_FILES, PlacementConfig};
 use crate::core::driver::PlacementDriver;
-use crate::core::driver::applied::GROUP;
 use crate::core::driver::requests::group::TransferPlacementLeader;
 use crate::core::state::ClusterState;
 use crate::error::PlacementError;
 use cluster::{ServiceContext, drive};
 use founding::{FoundingService, Sockets};
 use machine::{AppliedMembers, DriverReplies, ProposalToken, StateMachine};
+pub use pages::ExtraPages;
 
 /// How a call of a service ends.
 type GrpcResult<T> = Result<tonic::Response<T>, tonic::Status>;
@@ -63,17 +70,41 @@ pub async fn run(
     config: PlacementConfig,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> Result<(), PlacementError> {
-    start(config, Box::pin(shutdown)).await
+    start(config, |_, _| axum::Router::new(), None, Box::pin(shutdown)).await
 }
 
+/// [`run`], with further pages on the status address, and settings that can be changed meanwhile.
+///
+/// # Errors
+/// As [`run`].
+pub async fn run_with(
+    config: PlacementConfig,
+    extra: ExtraPages,
+    source: Arc<dyn ConfigSource<PlacementConfig>>,
+    shutdown: impl Future<Output = ()> + Send + 'static,
+) -> Result<(), PlacementError> {
+    start(config, extra, Some(source), Box::pin(shutdown)).await
+}
+
+type MemberConfigSource = Option<Arc<dyn ConfigSource<PlacementConfig>>>;
 type Boxed<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
 /// Boxed, so that all of it is compiled here, not again in each caller.
-fn start(config: PlacementConfig, shutdown: Boxed<()>) -> Boxed<Result<(), PlacementError>> {
-    Box::pin(member(config, shutdown))
+fn start(
+    config: PlacementConfig,
+    extra: ExtraPages,
+    source: MemberConfigSource,
+    shutdown: Boxed<()>,
+) -> Boxed<Result<(), PlacementError>> {
+    Box::pin(member(config, extra, source, shutdown))
 }
 
-async fn member(config: PlacementConfig, mut shutdown: Boxed<()>) -> Result<(), PlacementError> {
+async fn member(
+    config: PlacementConfig,
+    extra: ExtraPages,
+    source: MemberConfigSource,
+    mut shutdown: Boxed<()>,
+) -> Result<(), PlacementError> {
     config.check().map_err(PlacementError::Config)?;
     listen::reserve_descriptors(config.limits.connections, OPEN_FILES)
         .map_err(PlacementError::Config)?;
@@ -82,18 +113,27 @@ async fn member(config: PlacementConfig, mut shutdown: Boxed<()>) -> Result<(), 
         "" => None,
         address => Some(listen::bind("status_address", address)?.0),
     };
-    let sockets = Sockets { serving, pages };
-    let engine: Arc<dyn Engine> =
-        Arc::new(RocksEngine::open(&config.data, &config.engine.options())?);
+    let listening = pages.iter().flat_map(TcpListener::local_addr).chain([bound]);
+    let security = Security::open(&config.tls, listening).map_err(PlacementError::Config)?;
+    if let Some(address) = start::configured_address(&config, bound) {
+        security.advertise(&address).map_err(PlacementError::Config)?;
+    }
+    security.watch_files();
+    let sockets = Sockets { serving, pages, extra, security: Arc::clone(&security) };
+    let rocks = RocksEngine::open(&config.data, &config.engine.options())?;
+    let engine: Arc<dyn Engine> = Arc::new(rocks.clone());
     let start = tokio::select! {
         start = start::start(&config, &engine, bound, &sockets) => start?,
+        never = supervisor::report(|| Err("waiting for the other members".into())) => match never {},
         // Still waiting for an answer to its wish to join, or for the others to found the group.
         () = &mut shutdown => return Ok(()),
     };
-    let start = place::settle(&config, &engine, bound, start).await?;
-    let Sockets { serving, pages: status_socket } = sockets;
-    let incoming = Incoming::new(serving, ListenerLimits::serving(config.limits.connections))
-        .map_err(|error| PlacementError::System { what: "watch the listen address", error })?;
+    let start = place::settle(&config, &engine, bound, start, &security.dialer()).await?;
+    security.advertise(&start.me.address).map_err(PlacementError::Config)?;
+    let Sockets { serving, pages: status_socket, .. } = sockets;
+    let incoming =
+        Incoming::new(serving, ListenerLimits::serving(config.limits.connections), &security)
+            .map_err(|error| PlacementError::System { what: "watch the listen address", error })?;
     let answers = FoundingService::founded(start.me.id, start.fingerprint, &start.folders);
     check_initial_stores(&config, &start.state)?;
 
@@ -101,16 +141,9 @@ async fn member(config: PlacementConfig, mut shutdown: Boxed<()>) -> Result<(), 
     let state = Arc::new(RwLock::new(start.state));
     let timeout = Duration::from_millis(config.request_timeout_ms);
     let (cluster, happened) =
-        ServiceContext::new(local, start.certainty, Arc::clone(&state), timeout);
+        ServiceContext::new(local, start.certainty, Arc::clone(&state), timeout, &security);
     let me = &cluster.local.me;
-    let new_group = NewGroup {
-        group: GROUP,
-        peer: PeerId(me.id.0),
-        members: applied.raft(),
-        applied: (applied.index, applied.term),
-        view: Arc::clone(&cluster.local.view),
-        campaign: false,
-    };
+    let new_group = applied.group(&cluster.local);
     let options = NodeOptions {
         mailbox_bytes: MAILBOX_BYTES,
         node: me.id,
@@ -124,23 +157,31 @@ async fn member(config: PlacementConfig, mut shutdown: Boxed<()>) -> Result<(), 
     let node = Node::<ProposalToken>::start(
         options,
         Arc::clone(&engine),
-        StateMachine::new(Arc::clone(&engine), state, applied, cluster.events.clone()),
+        StateMachine::new(Arc::clone(&engine), state, applied, &cluster),
         Arc::new(DriverReplies(cluster.events.clone())),
         Arc::new(AppliedMembers(Arc::downgrade(&cluster))),
         vec![new_group],
         tokio::runtime::Handle::current(),
     )
     .map_err(|error| PlacementError::System { what: "start the raft threads", error })?;
+    security.report_to(node.monitor());
+    node.watch_machine(&engine, &config.data, conditions::RESERVE_BYTES)
+        .map_err(|error| PlacementError::System { what: "watch the machine", error })?;
     cluster.attach(Arc::clone(&node));
     tracing::info!(member = %me.name, address = %me.address, "placement member started");
 
     let duties = tokio::spawn(drive(Arc::clone(&cluster), happened));
-    let pages = pages::MemberPages { cluster: Arc::clone(&cluster), engine: Arc::clone(&engine) };
+    let monitor = Arc::clone(node.monitor());
+    let reports = tokio::spawn(conditions::keep_reporting(Arc::clone(&cluster), monitor));
+    let pages =
+        pages::MemberPages { cluster: Arc::clone(&cluster), engine: Arc::clone(&engine), extra };
+    let pages = Arc::new(pages);
+    let state = Arc::clone(&pages);
     let pages = tokio::spawn(async move {
         match status_socket {
             Some(socket) => {
                 if let Err(error) =
-                    serve_pages(socket, Arc::new(pages), std::future::pending()).await
+                    serve_pages(socket, pages, &security, std::future::pending()).await
                 {
                     tracing::error!(%error, "the status pages are gone; the member goes on");
                 }
@@ -148,17 +189,29 @@ async fn member(config: PlacementConfig, mut shutdown: Boxed<()>) -> Result<(), 
             None => std::future::pending().await,
         }
     });
+    let tuning = tuning::MemberTuning {
+        cluster: Arc::clone(&cluster),
+        engine: rocks,
+        monitor: Arc::clone(node.monitor()),
+    };
     let (healthy, health) = watch::channel(true);
     let server = server::router(&config, &cluster, answers, health)
+        .add_service(ConfigService::server(source, Arc::new(tuning)))
         .add_service(node.peer_service())
         .serve_with_incoming_shutdown(incoming, server::told_to_stop(&cluster));
-    let ended = serve(&config, &cluster, &node, server, healthy, shutdown).await;
-    if let Err(PlacementError::Engine(_)) = &ended {
-        // Nothing is worth waiting for: what was acknowledged is durable, and the worker may be inside
+    let ended = tokio::select! {
+        ended = serve(&config, &cluster, &node, server, healthy, shutdown) => ended,
+        never = supervisor::report(move || state.ready()) => match never {},
+    };
+    if let Err(PlacementError::Engine(error)) = &ended {
+        [duties, pages, reports].iter().for_each(tokio::task::JoinHandle::abort);
+        cluster.stopping.send_replace(true);
+        conditions::report_failure(&cluster, node.monitor(), error).await;
+        // Nothing else is worth waiting for: what was acknowledged is durable, and the worker may be inside
         // of a write that never returns.
         return ended;
     }
-    for task in [duties, pages] {
+    for task in [duties, pages, reports] {
         task.abort();
         // Ends with the news that it was aborted.
         let _ = task.await;
@@ -237,7 +290,9 @@ fn check_initial_stores(
 ) -> Result<(), PlacementError> {
     match state.cluster() {
         Some(cluster)
-            if config.initial_stores != 0 && config.initial_stores != cluster.initial_stores =>
+            if config.initial_stores != 0
+                && cluster.initial_stores != 0
+                && config.initial_stores != cluster.initial_stores =>
         {
             let (first, now) = (cluster.initial_stores, config.initial_stores);
             Err(PlacementError::InitialStoresChanged { first, now })

@@ -97,11 +97,13 @@ async fn follow(
 /// Hands a report in. Returns the leader's term with its answer.
 async fn report(
     cluster: &ServiceContext,
-    report: wire::StoreReport,
+    mut report: wire::StoreReport,
     stream: u64,
 ) -> Result<(Term, wire::StoreOrders), Status> {
-    let ReportOutcome { term, orders, stale } =
+    let (store, transport) = (StoreId(report.store_id), report.transport.take());
+    let ReportOutcome { term, mut orders, stale } =
         cluster.ask(Heartbeat::new(report, stream)?).await?;
+    orders.rules = transport.and_then(|told| cluster.rules_for(store, *told));
     cluster.metrics.reports.add(1);
     cluster.metrics.orders.add(orders.orders.len() as u64);
     cluster.metrics.stale_regions.add(stale as u64);

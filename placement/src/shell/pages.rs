@@ -2,18 +2,25 @@
 
 use std::sync::Arc;
 
+use axum::Router;
 use quorate_consensus::engine::Engine;
 use quorate_consensus::node::clock;
 use quorate_consensus::node::status::{Exposition, StatusPages};
+use quorate_proto::tls::Dialer;
 use serde_json::{Value, json};
 
 use super::cluster::ServiceContext;
 use super::metrics;
+use crate::core::command::PlacementMember;
+
+/// Makes further pages for the status address of a member.
+pub type ExtraPages = fn(&PlacementMember, Dialer) -> Router;
 
 /// What the pages tell of.
 pub(crate) struct MemberPages {
     pub(crate) cluster: Arc<ServiceContext>,
     pub(crate) engine: Arc<dyn Engine>,
+    pub(crate) extra: ExtraPages,
 }
 
 impl StatusPages for MemberPages {
@@ -105,6 +112,10 @@ impl StatusPages for MemberPages {
             return Err("this member is taking over the leadership".to_owned());
         }
         Ok(())
+    }
+
+    fn routes(&self) -> Router {
+        (self.extra)(&self.cluster.local.me, self.cluster.security.dialer())
     }
 
     fn metrics(&self, page: &mut Exposition) {

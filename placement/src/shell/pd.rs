@@ -35,8 +35,15 @@ impl Pd for PdService {
         &self,
         request: Request<pdpb::GetMembersRequest>,
     ) -> GrpcResult<pdpb::GetMembersResponse> {
+        let scheme = super::services::scheme(Caller::of(request.extensions())?);
         let request = request.into_inner();
-        let members = self.0.with_driver(|driver, state, _| driver.get_members(&request, state));
+        let mut members =
+            self.0.with_driver(|driver, state, _| driver.get_members(&request, state));
+        let all =
+            members.members.iter_mut().chain(&mut members.leader).chain(&mut members.etcd_leader);
+        for url in all.flat_map(|it| it.client_urls.iter_mut().chain(&mut it.peer_urls)) {
+            *url = url.replacen("http", scheme, 1);
+        }
         Ok(Response::new(members))
     }
 

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use quorate_consensus::engine::{Engine, EngineError, WriteBatch};
 use quorate_consensus::node::listen;
+use quorate_proto::tls::Dialer;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
@@ -35,6 +36,7 @@ pub(crate) async fn settle(
     engine: &Arc<dyn Engine>,
     bound: SocketAddr,
     mut start: Start,
+    dialer: &Dialer,
 ) -> Result<Start, PlacementError> {
     let known = start.me.address.clone();
     let told = Some(&config.advertise).filter(|told| !told.is_empty() && **told != known);
@@ -43,7 +45,7 @@ pub(crate) async fn settle(
     }
     let connected = timeout(PATIENCE, TcpStream::connect(&known)).await;
     let somebody = matches!(connected, Ok(Ok(_)));
-    if somebody && !is_here(&known, bound) && runs_there(&start).await {
+    if somebody && !is_here(&known, bound) && runs_there(&start, dialer).await {
         let (member, folder) = (start.me.id.0, config.data.display().to_string());
         return Err(PlacementError::RunsElsewhere { member, address: known, folder });
     }
@@ -81,8 +83,8 @@ fn is_here(address: &str, bound: SocketAddr) -> bool {
 
 /// Whether the process that answers there is this very member. One behind whose address this process
 /// itself listens does not answer yet.
-async fn runs_there(start: &Start) -> bool {
-    match timeout(PATIENCE, founding::call(&start.me, start.me.id)).await {
+async fn runs_there(start: &Start, dialer: &Dialer) -> bool {
+    match timeout(PATIENCE, founding::call(dialer, &start.me, start.me.id)).await {
         Ok(Ok(answer)) => {
             answer.founded
                 && answer.member_id == start.me.id.0

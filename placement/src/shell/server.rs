@@ -7,20 +7,23 @@ use quorate_consensus::engine::Engine;
 use quorate_consensus::node::listen::{Incoming, ListenerLimits};
 use quorate_consensus::node::status::{HealthService, serve_pages};
 use quorate_proto::limits::MAX_FRAME_BYTES;
+use quorate_proto::wire::access::access_server::AccessServer;
 use quorate_proto::wire::etcdserverpb::kv_server::KvServer;
 use quorate_proto::wire::health::health_server::HealthServer;
 use quorate_proto::wire::keyspacepb::keyspace_server::KeyspaceServer;
 use quorate_proto::wire::pdpb::pd_server::PdServer;
 use quorate_proto::wire::placement::admin_server::AdminServer;
+use quorate_proto::wire::placement::conditions_server::ConditionsServer;
 use quorate_proto::wire::placement::founding_server::FoundingServer;
 use quorate_proto::wire::placement::placement_server::PlacementServer;
 use tokio::sync::watch;
 
+use super::access::AccessService;
 use super::cluster::ServiceContext;
 use super::founding::{FoundingService, Sockets};
 use super::pages::MemberPages;
 use super::services::Services;
-use super::{admin, beside, control, pd};
+use super::{admin, beside, conditions, control, pd};
 use crate::config::PlacementConfig;
 use crate::error::PlacementError;
 
@@ -51,10 +54,13 @@ pub(crate) fn router(
         .max_concurrent_streams(config.limits.streams_per_connection);
     Services::new(server, cluster)
         .add_service(pd)
+        .add_service(AccessServer::new(AccessService(Arc::clone(cluster))))
         .add_service(KvServer::new(beside::EtcdService(Arc::clone(cluster))))
         .add_service(KeyspaceServer::new(beside::KeyspaceService(Arc::clone(cluster))))
         .add_service(placement)
         .add_service(admin)
+        .add_service(ConditionsServer::new(conditions::ConditionsService(Arc::clone(cluster))))
+        .add_service(super::recovery::server(cluster))
         .add_service(FoundingServer::new(founding))
         .add_service(HealthServer::new(HealthService::new(&SERVICES, health)))
 }
@@ -84,16 +90,25 @@ pub(crate) async fn until<T>(
         .serving
         .try_clone()
         .and_then(|socket| {
-            Incoming::new(socket, ListenerLimits::serving(config.limits.connections))
+            Incoming::new(
+                socket,
+                ListenerLimits::serving(config.limits.connections),
+                &sockets.security,
+            )
         })
         .map_err(|error| PlacementError::System { what: "watch the listen address", error })?;
     let (healthy, health) = watch::channel(true);
     let server = router(config, cluster, answers, health)
         .serve_with_incoming_shutdown(incoming, told_to_stop(cluster));
-    let about = MemberPages { cluster: Arc::clone(cluster), engine: Arc::clone(engine) };
+    let about = MemberPages {
+        cluster: Arc::clone(cluster),
+        engine: Arc::clone(engine),
+        extra: sockets.extra,
+    };
     let pages = async {
         if let Some(socket) = sockets.pages.as_ref().and_then(|socket| socket.try_clone().ok())
-            && let Err(error) = serve_pages(socket, Arc::new(about), told_to_stop(cluster)).await
+            && let Err(error) =
+                serve_pages(socket, Arc::new(about), &sockets.security, told_to_stop(cluster)).await
         {
             tracing::error!(%error, "there are no status pages while this member waits");
         }

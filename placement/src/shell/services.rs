@@ -10,7 +10,9 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use futures::future::{BoxFuture, Either, FutureExt as _};
-use quorate_consensus::node::listen::Incoming;
+use quorate_consensus::node::listen::{Caller, Incoming};
+use quorate_consensus::node::security::{Authorized, authorize_page};
+use quorate_proto::access::Principal;
 use serde_json::json;
 use tonic::body::Body;
 use tonic::codegen::Service;
@@ -63,7 +65,7 @@ impl Services {
         incoming: Incoming,
         stop: impl Future<Output = ()>,
     ) -> Result<(), tonic::transport::Error> {
-        let door = Door { routes: self.routes.prepare(), cluster: self.cluster };
+        let door = Door { routes: Authorized(self.routes.prepare()), cluster: self.cluster };
         self.server.serve_with_incoming_shutdown(door, incoming, stop).await
     }
 }
@@ -71,7 +73,7 @@ impl Services {
 /// Lets requests in.
 #[derive(Clone)]
 struct Door {
-    routes: Routes,
+    routes: Authorized<Routes>,
     cluster: Arc<ServiceContext>,
 }
 
@@ -79,7 +81,7 @@ impl Service<Request<Body>> for Door {
     type Response = Response<Body>;
     type Error = Infallible;
     type Future = Either<
-        <Routes as Service<Request<Body>>>::Future,
+        <Authorized<Routes> as Service<Request<Body>>>::Future,
         BoxFuture<'static, Result<Self::Response, Infallible>>,
     >;
 
@@ -89,9 +91,9 @@ impl Service<Request<Body>> for Door {
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let asks_for_page = request.method() == Method::GET && request.uri().path() == REGIONS;
-        if asks_for_page {
+        if asks_for_page && let Ok(caller) = Caller::of(request.extensions()).cloned() {
             let cluster = Arc::clone(&self.cluster);
-            return Either::Right(async move { Ok(regions(&cluster).await) }.boxed());
+            return Either::Right(async move { Ok(regions(&cluster, &caller).await) }.boxed());
         }
         if request.version() == Version::HTTP_2 {
             return Either::Left(self.routes.call(request));
@@ -103,7 +105,10 @@ impl Service<Request<Body>> for Door {
 }
 
 /// How many regions there are; where another member leads, its address.
-async fn regions(cluster: &ServiceContext) -> Response<Body> {
+async fn regions(cluster: &ServiceContext, caller: &Caller) -> Response<Body> {
+    if let Err((status, words)) = authorize_page(caller, REGIONS) {
+        return text(status, words);
+    }
     let refused = match cluster.ask(CountRegions).await {
         Ok(count) => {
             let mut page = text(StatusCode::OK, format!("{}\n", json!({ "count": count })));
@@ -116,7 +121,7 @@ async fn regions(cluster: &ServiceContext) -> Response<Body> {
     let leader = cluster.with_driver(|driver, state, _| driver.leader(state));
     let elsewhere = leader.filter(|leader| leader.id != cluster.local.me.id);
     let there = elsewhere.and_then(|leader| {
-        HeaderValue::try_from(format!("http://{}{REGIONS}", leader.address)).ok()
+        HeaderValue::try_from(format!("{}://{}{REGIONS}", scheme(caller), leader.address)).ok()
     });
     let words = format!("{}\n", refused.message());
     match there {
@@ -127,6 +132,11 @@ async fn regions(cluster: &ServiceContext) -> Response<Body> {
         }
         None => text(StatusCode::SERVICE_UNAVAILABLE, words),
     }
+}
+
+/// Each client is sent on the way it came: while TLS is switched on there are both kinds.
+pub(super) fn scheme(caller: &Caller) -> &'static str {
+    if *caller.principal() == Principal::Plain { "http" } else { "https" }
 }
 
 fn text(status: StatusCode, words: String) -> Response<Body> {

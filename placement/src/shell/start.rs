@@ -15,6 +15,7 @@ use std::time::Duration;
 use parking_lot::RwLock;
 use quorate_consensus::engine::{Engine, EngineError};
 use quorate_consensus::node::listen;
+use quorate_consensus::node::security::Security;
 use quorate_consensus::view::GroupView;
 use quorate_proto::wire::placement::JoinPlacementRequest;
 use quorate_proto::{NodeId, PeerId, Role};
@@ -27,6 +28,7 @@ use super::{joining, server};
 use crate::config::{DEFAULT_INITIAL_STORES, PlacementConfig};
 use crate::core::command::{CLUSTER_VERSION, PlacementMember};
 use crate::core::driver::applied::{AppliedStatus, GROUP};
+use crate::core::driver::starting::MemberOrigin;
 use crate::core::driver::{Certainty, DriverOptions, LocalMember, MemberEnding};
 use crate::core::founding::Folders;
 use crate::core::state::ClusterState;
@@ -102,11 +104,12 @@ pub(crate) fn waiting(
     me: &PlacementMember,
     group: &[PlacementMember],
     fingerprint: u64,
+    security: &Arc<Security>,
 ) -> Result<Arc<ServiceContext>, EngineError> {
     let state = Arc::new(RwLock::new(ClusterState::load(engine)?));
     let local = local(config, me, group, fingerprint);
     let timeout = Duration::from_millis(config.request_timeout_ms);
-    Ok(ServiceContext::new(local, Certainty::Known, state, timeout).0)
+    Ok(ServiceContext::new(local, Certainty::Known, state, timeout, security).0)
 }
 
 /// Finds out; joins where that is wanted, or waits for the others at the first start of a group,
@@ -120,6 +123,7 @@ pub(crate) async fn start(
     bound: SocketAddr,
     sockets: &Sockets,
 ) -> Result<Start, PlacementError> {
+    super::recovery::check_not_superseded(engine.as_ref(), &config.data)?;
     let known = disk::identity(engine.as_ref(), &config.data)?;
     match known {
         Some(Identity { joined: Some(mut joined), member, first }) => {
@@ -128,10 +132,12 @@ pub(crate) async fn start(
             match member {
                 NodeId(0) => {
                     joined.address = address;
-                    join(config, engine, joined).await
+                    join(config, engine, sockets, joined).await
                 }
                 member => {
-                    let start = joined_before(config, engine, member, &joined, first, address)?;
+                    let origin = MemberOrigin::JoinedBefore;
+                    let start =
+                        joined_member(config, engine, member, &joined, first, address, origin)?;
                     enter(config, engine, sockets, start, joined).await
                 }
             }
@@ -148,7 +154,7 @@ pub(crate) async fn start(
                 address: listen::advertised(&config.advertise, bound)?,
             };
             disk::begin_joining(engine.as_ref(), &config.data, &joined)?;
-            join(config, engine, joined).await
+            join(config, engine, sockets, joined).await
         }
         Some(Identity { joined: None, .. }) => founding_member(config, engine, bound),
         None => {
@@ -164,6 +170,7 @@ pub(crate) async fn start(
 async fn join(
     config: &PlacementConfig,
     engine: &Arc<dyn Engine>,
+    sockets: &Sockets,
     mut joined: JoinedMember,
 ) -> Result<Start, PlacementError> {
     if config.join.is_empty() {
@@ -177,10 +184,12 @@ async fn join(
         address: joined.address.clone(),
         data_id: joined.data_id,
         known_address: String::new(),
+        known_version: CLUSTER_VERSION,
     };
     tracing::info!(through = %config.join.join(","), "asks to join the placement group");
-    let answer =
-        joining::join(&config.join, &request).await.map_err(PlacementError::JoinRefused)?;
+    let answer = joining::join(&sockets.security.dialer(), &config.join, &request)
+        .await
+        .map_err(PlacementError::JoinRefused)?;
     let member = NodeId(answer.member_id);
     joined.fingerprint = answer.fingerprint;
     if joined.name.is_empty() {
@@ -196,28 +205,29 @@ async fn join(
     disk::joined(engine.as_ref(), member, &joined, &told)?;
     tracing::info!(member = member.0, members = told.len(), "waits for the group's state");
     let address = joined.address.clone();
-    joined_before(config, engine, member, &joined, told, address)
+    joined_member(config, engine, member, &joined, told, address, MemberOrigin::JustJoined)
 }
 
-fn joined_before(
+fn joined_member(
     config: &PlacementConfig,
     engine: &Arc<dyn Engine>,
     member: NodeId,
     joined: &JoinedMember,
     told: Vec<PlacementMember>,
     address: String,
+    origin: MemberOrigin,
 ) -> Result<Start, PlacementError> {
     let (applied, state) = disk::load(engine, &config.data)?;
+    let certainty = applied.certainty(member, origin).ok_or_else(|| left(config, member))?;
     let me = applied.members.iter().find(|one| one.id == member).cloned();
     let me = match me {
         Some(me) => PlacementMember { address, ..me },
-        None if applied.index.0 == 0 => {
+        None => {
             PlacementMember { id: member, name: joined.name.clone(), address, role: Role::Learner }
         }
-        None => return Err(left(config, member)),
     };
     let JoinedMember { data_id, fingerprint, .. } = *joined;
-    let (folders, certainty) = (Folders::new(), Certainty::Known);
+    let folders = Folders::new();
     Ok(Start { me, applied, state, fingerprint, told, data_id, folders, certainty })
 }
 
@@ -240,7 +250,8 @@ async fn enter(
     let local = LocalMember { known_address: joined.address.clone(), ..start.local(config) };
     let state = Arc::new(RwLock::new(start.state.clone()));
     let timeout = Duration::from_millis(config.request_timeout_ms);
-    let (cluster, happened) = ServiceContext::new(local, Certainty::Asks, state, timeout);
+    let (cluster, happened) =
+        ServiceContext::new(local, start.certainty, state, timeout, &sockets.security);
     // Ends with this function, however that ends.
     let mut driving = JoinSet::new();
     driving.spawn(drive(Arc::clone(&cluster), happened));
@@ -296,7 +307,8 @@ fn founding_member(
     let group = group_of(config, engine.as_ref(), bound)?;
     let OpenedFolder { applied, state, first } = disk::open(engine, &config.data, id, &group)?;
     let me = applied.members.iter().find(|member| member.id == id).cloned();
-    let me = me.ok_or_else(|| left(config, id))?;
+    let certainty = applied.certainty(id, MemberOrigin::Founder);
+    let (me, certainty) = me.zip(certainty).ok_or_else(|| left(config, id))?;
     let folders = disk::folders(engine.as_ref(), &config.data)?;
     let mut fingerprint = disk::fingerprint(&first);
     // Whoever joins the group of one gets its fingerprint from it, so the number can be a part of it:
@@ -304,8 +316,14 @@ fn founding_member(
     if let ([_], Some(number)) = (first.as_slice(), folders.get(&id)) {
         fingerprint = (fingerprint ^ number).max(1);
     }
-    let (told, data_id, certainty) = (Vec::new(), 0, Certainty::Known);
+    let (told, data_id) = (Vec::new(), 0);
     Ok(Start { me, applied, state, fingerprint, told, data_id, folders, certainty })
+}
+
+/// Where others will look for this member, as far as its settings say.
+pub(super) fn configured_address(config: &PlacementConfig, bound: SocketAddr) -> Option<String> {
+    let listed = config.group().ok()?.into_iter().find(|member| member.id.0 == config.id);
+    listed.map(|me| me.address).or_else(|| listen::advertised(&config.advertise, bound).ok())
 }
 
 /// The group that a founding member belongs to: as configured, as first started, or itself alone.

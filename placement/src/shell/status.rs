@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use futures::future::join_all;
+use quorate_proto::StoreId;
+use quorate_proto::wire::access::{TransportRequest, TransportStatus, access_client::AccessClient};
 use quorate_proto::wire::health::health_client::HealthClient;
 use quorate_proto::wire::health::{HealthCheckRequest, health_check_response::ServingStatus};
 use quorate_proto::wire::placement as wire;
 use tonic::Status;
-use tonic::transport::Endpoint;
 
 use super::cluster::ServiceContext;
 
@@ -24,20 +25,34 @@ pub(crate) async fn status(
 ) -> Result<wire::StatusResponse, Status> {
     let mut status = cluster.ask(request).await?;
     let members = status.members.iter_mut().map(|member| async move {
-        member.healthy &= member.leader || is_healthy(&member.address).await;
+        let (is_well, transport) = match member.leader {
+            true => (true, Some(cluster.security.status())),
+            false => {
+                let asked = tokio::time::timeout(PATIENCE, ask(cluster, &member.address)).await;
+                asked.ok().flatten().unwrap_or_default()
+            }
+        };
+        member.healthy &= is_well;
+        Some(TransportStatus { process: member.name.clone(), ..transport? })
     });
-    join_all(members).await;
+    status.transports = join_all(members).await.into_iter().flatten().collect();
+    let told = cluster.transports.borrow();
+    let reporting = status.stores.iter().filter(|it| it.last.is_some() && it.state != "Left");
+    status.transports.extend(reporting.filter_map(|entry| {
+        let store = StoreId(entry.store.as_ref()?.id);
+        Some(TransportStatus { process: store.to_string(), ..told.get(&store)?.clone() })
+    }));
     Ok(status)
 }
 
-/// Asks a member whether it is well.
-async fn is_healthy(address: &str) -> bool {
-    let ask = async {
-        let endpoint = Endpoint::from_shared(format!("http://{address}")).ok()?;
-        let channel = endpoint.connect_timeout(PATIENCE).connect().await.ok()?;
-        let request = HealthCheckRequest { service: String::new() };
-        let answer = HealthClient::new(channel).check(request).await.ok()?;
-        Some(answer.into_inner().status() == ServingStatus::Serving)
-    };
-    tokio::time::timeout(PATIENCE, ask).await.ok().flatten().unwrap_or(false)
+/// Asks a member whether it is well, and about its TLS, of which an older one says nothing.
+async fn ask(cluster: &ServiceContext, address: &str) -> Option<(bool, Option<TransportStatus>)> {
+    let channel = cluster.security.dialer().dial(address).await.ok()?;
+    let (mut health, mut access) = (HealthClient::new(channel.clone()), AccessClient::new(channel));
+    let (health, transport) = tokio::join!(
+        health.check(HealthCheckRequest::default()),
+        access.transport(TransportRequest {})
+    );
+    let is_well = health.ok()?.into_inner().status() == ServingStatus::Serving;
+    Some((is_well, transport.ok().map(tonic::Response::into_inner)))
 }

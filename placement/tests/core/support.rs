@@ -158,6 +158,7 @@ pub fn report(store: u64, full: bool, regions: Vec<RegionStatus>) -> ReceivedRep
         refusals: Vec::new(),
         unled: Vec::new(),
         hosted: Vec::new(),
+        traffic: Vec::new(),
         unheard: Vec::new(),
     }
 }

@@ -147,6 +147,7 @@ pub fn join_request(number: u64) -> wire::JoinRequest {
         version: "0.1.0".to_owned(),
         incarnation: 7,
         data_id: 1_000 + number,
+        known_version: quorate_proto::limits::KNOWN_VERSION,
         ..wire::JoinRequest::default()
     }
 }

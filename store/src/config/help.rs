@@ -1,11 +1,19 @@
 //! What each setting of a store means, with its unit: for `quorate store --help` and `config show`.
 
+use quorate_consensus::node::security::TLS_HELP;
+
 /// What each key means, with its unit.
 pub const HELP: &[(&str, &str)] = &[
     ("listen", "HOST:PORT to listen on for clients and other stores"),
     ("advertise", "HOST:PORT under which others reach this store (empty: as listen)"),
     ("status_address", "HOST:PORT of /health, /ready and /metrics (empty: none)"),
     ("placement", "HOST:PORT of the placement members"),
+    TLS_HELP[0],
+    TLS_HELP[1],
+    TLS_HELP[2],
+    TLS_HELP[3],
+    TLS_HELP[4],
+    TLS_HELP[5],
     ("data", "data folder, created where it is missing"),
     ("labels", "where this store stands, as KEY=VALUE"),
     ("network_threads", "threads that serve the network (0: by the number of cores)"),
@@ -45,6 +53,10 @@ pub const HELP: &[(&str, &str)] = &[
     ("engine.wal_mib", "MiB of write-ahead log at which memtables are flushed"),
     ("engine.background_jobs", "threads that flush and compact"),
     ("engine.open_files", "sorted files kept open"),
+    (
+        "engine.reserve_mib",
+        "MiB of the disk that stay free, a quarter of it at most: with less, writes are refused",
+    ),
     ("raft.tick_ms", "milliseconds of one Raft tick"),
     ("raft.heartbeat_ticks", "ticks between heartbeats of a group that is awake"),
     ("raft.election_ticks", "ticks without a leader after which the first voter campaigns"),

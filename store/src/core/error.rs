@@ -69,9 +69,26 @@ pub enum RegionError {
         /// The stores of those that are silent.
         silent: Vec<StoreId>,
     },
+    /// A replica has no room for more data.
+    #[error("no room on {} for writes to {region} (reads and deletes go on)", stores(full))]
+    DiskFull {
+        /// The region.
+        region: RegionId,
+        /// The stores whose disks are full.
+        full: Vec<StoreId>,
+    },
     /// The client saw a term that is long past.
     #[error("the term of the request is long past: send it again")]
     StaleCommand,
+    /// This copy of an operation is not taken: the region could not tell whether it has applied another.
+    #[error("the operation id is too old, or its client's clock is wrong")]
+    OperationOutOfTime {
+        /// The region's time.
+        time_ms: u64,
+    },
+    /// Older stores may be about, or this one does not know the time.
+    #[error("operation ids cannot be taken yet: send the write without one")]
+    NoOperationIds,
     /// A bound was reached.
     #[error("{0}; try again later")]
     Busy(&'static str),
@@ -218,7 +235,19 @@ impl RegionError {
                     silent_store_ids: silent.iter().map(|store| store.0).collect(),
                 });
             }
+            RegionError::DiskFull { full, .. } => {
+                error.disk_full = Some(errorpb::DiskFull {
+                    store_id: full.iter().map(|store| store.0).collect(),
+                    reason: error.message.clone(),
+                });
+            }
             RegionError::StaleCommand => error.stale_command = Some(errorpb::StaleCommand {}),
+            &RegionError::OperationOutOfTime { time_ms } => {
+                error.operation_out_of_time = Some(errorpb::OperationOutOfTime { time_ms });
+            }
+            RegionError::NoOperationIds => {
+                error.no_operation_ids = Some(errorpb::NoOperationIds {})
+            }
             RegionError::Busy(reason) => {
                 let reason = (*reason).to_owned();
                 error.server_is_busy = Some(errorpb::ServerIsBusy { reason, backoff_ms: 0 });

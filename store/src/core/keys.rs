@@ -1,25 +1,23 @@
-//! Where things lie in the engine, and what a stored value looks like.
+//! Where things lie in the engine.
 //!
 //! [`Cf::Meta`] holds, each under one letter, the identity of the store (`i`), and for each region
 //! its state (`r`, then the region id) and what it has applied (`a`, then the id). Ids are eight
 //! bytes, big-endian, so that one scan finds them in order.
 //!
-//! [`Cf::Data`] holds users' keys as they are. A stored value is the user's value followed by one
-//! byte of flags: zero for a plain one. Other flags are those of later versions, which may put
-//! more in front of that byte, so an unknown one is an error, never ignored. What transactions store is
-//! described in [`super::txn`].
+//! [`Cf::Data`] holds users' keys as they are. For its values see [`super::value`], for the other
+//! families [`super::txn`] and [`super::journal`].
 
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use prost::Message;
 use quorate_consensus::engine::{Cf, Direction, EngineError, Reader, WriteBatch};
-use quorate_proto::limits::MAX_KEY_BYTES;
+use quorate_proto::limits::{KNOWN_VERSION, MAX_KEY_BYTES, OPERATIONS_SINCE};
 use quorate_proto::memcomparable::encoded_len;
 use quorate_proto::wire::command::{ApplyState, RegionState, StoreIdent};
 use quorate_proto::{KeyRange, RegionId};
 
-/// Format of the data folder that this version reads and writes.
+/// Format of a data folder until [`require_version`] raises it.
 pub const FORMAT: u32 = 1;
 /// The flags of a stored value that is nothing but a value.
 pub const PLAIN: u8 = 0;
@@ -55,9 +53,9 @@ pub fn read_ident(reader: &dyn Reader) -> Result<Option<StoreIdent>, EngineError
     let Some(bytes) = reader.get(Cf::Meta, IDENT)? else { return Ok(None) };
     let ident =
         StoreIdent::decode(bytes).map_err(|error| corrupt("the store's identity", &error))?;
-    if ident.format > FORMAT {
+    if ident.format > KNOWN_VERSION {
         let path = "this store's folder".to_owned();
-        return Err(EngineError::Newer { path, found: ident.format, supported: FORMAT });
+        return Err(EngineError::Newer { path, found: ident.format, supported: KNOWN_VERSION });
     }
     Ok(Some(ident))
 }
@@ -65,6 +63,24 @@ pub fn read_ident(reader: &dyn Reader) -> Result<Option<StoreIdent>, EngineError
 /// Adds the identity of the store to a batch.
 pub fn put_ident(batch: &mut WriteBatch, ident: &StoreIdent) {
     batch.put(Cf::Meta, IDENT, ident.encode_to_vec());
+}
+
+/// From [`OPERATIONS_SINCE`] on, a folder's format is its cluster's version. A store starts without
+/// placement, so it is the folder that has to keep an older program from commands that it would misread.
+///
+/// # Errors
+/// As [`read_ident`].
+pub fn require_version(
+    reader: &dyn Reader,
+    batch: &mut WriteBatch,
+    version: u32,
+) -> Result<(), EngineError> {
+    if version >= OPERATIONS_SINCE
+        && let Some(ident) = read_ident(reader)?
+    {
+        put_ident(batch, &StoreIdent { format: version.max(ident.format), ..ident });
+    }
+    Ok(())
 }
 
 /// Adds a region's state to a batch.
@@ -91,6 +107,24 @@ pub fn region_states(reader: &dyn Reader) -> Result<Vec<(RegionId, RegionState)>
 /// The stored bytes cannot be read or parsed.
 pub fn apply_states(reader: &dyn Reader) -> Result<Vec<(RegionId, ApplyState)>, EngineError> {
     scan(reader, APPLY, "a region's applied index")
+}
+
+/// The stored state of one region.
+pub(super) fn read_region_state(
+    reader: &dyn Reader,
+    region: RegionId,
+) -> Result<Option<RegionState>, EngineError> {
+    let state = reader.get(Cf::Meta, &region_state(region))?.map(RegionState::decode);
+    state.transpose().map_err(|error| corrupt("a region's state", &error))
+}
+
+/// What one region has applied.
+pub(super) fn read_apply_state(
+    reader: &dyn Reader,
+    region: RegionId,
+) -> Result<Option<ApplyState>, EngineError> {
+    let state = reader.get(Cf::Meta, &apply_state(region))?.map(ApplyState::decode);
+    state.transpose().map_err(|error| corrupt("a region's applied index", &error))
 }
 
 fn scan<M: Message + Default>(
@@ -150,12 +184,7 @@ pub fn user_value(stored: Bytes) -> Result<Bytes, EngineError> {
 /// # Errors
 /// As [`user_value`].
 pub fn user_len(stored: &[u8]) -> Result<usize, EngineError> {
-    let reason = match stored.split_last() {
-        Some((&PLAIN, value)) => return Ok(value.len()),
-        Some((flags, _)) => format!("unknown flags {flags:#04x}: a later version wrote it"),
-        None => "it lacks its byte of flags".to_owned(),
-    };
-    Err(EngineError::Corrupt { what: "a stored value".to_owned(), reason })
+    Ok(super::value::parse(stored)?.0.len())
 }
 
 /// An error for stored bytes that cannot be parsed.

@@ -1,5 +1,8 @@
 //! The applier as the production shell's state machine.
 
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 use quorate_consensus::engine::EngineError;
 use quorate_consensus::multi_raft::{ApplyTask, Install, Merged};
 use quorate_consensus::node::{ApplyOutcome, Installed, Machine, SnapshotSource};
@@ -16,7 +19,7 @@ pub trait ApplyListener<T>: Send + 'static {
 
 /// An [`Applier`] and who hears its answers.
 pub struct StoreMachine<T, A> {
-    applier: Applier,
+    applier: Arc<Mutex<Applier>>,
     answers: A,
     /// Empty between calls.
     buffer: Vec<AppliedRequest<T>>,
@@ -25,7 +28,12 @@ pub struct StoreMachine<T, A> {
 impl<T, A: ApplyListener<T>> StoreMachine<T, A> {
     /// Fits the two together.
     pub fn new(applier: Applier, answers: A) -> Self {
-        Self { applier, answers, buffer: Vec::new() }
+        Self { applier: Arc::new(Mutex::new(applier)), answers, buffer: Vec::new() }
+    }
+
+    /// For a recovery, which does not come through a log. Nothing is applied while it is locked.
+    pub fn applier(&self) -> Arc<Mutex<Applier>> {
+        Arc::clone(&self.applier)
     }
 }
 
@@ -33,7 +41,7 @@ impl<T: Send + 'static, A: ApplyListener<T>> Machine for StoreMachine<T, A> {
     type Token = T;
 
     fn apply(&mut self, tasks: Vec<ApplyTask<T>>) -> Result<ApplyOutcome, EngineError> {
-        let outcome = self.applier.apply(tasks, &mut self.buffer);
+        let outcome = self.applier.lock().apply(tasks, &mut self.buffer);
         // Also after an error: what is in there is written.
         if !self.buffer.is_empty() {
             self.answers.answer(&mut self.buffer);
@@ -43,23 +51,24 @@ impl<T: Send + 'static, A: ApplyListener<T>> Machine for StoreMachine<T, A> {
     }
 
     fn snapshot(&mut self, group: RegionId) -> Result<Option<SnapshotSource>, EngineError> {
-        self.applier.snapshot(group)
+        self.applier.lock().snapshot(group)
     }
 
     fn install(&mut self, install: Install) -> Result<Installed, EngineError> {
-        self.applier.install(install)
+        self.applier.lock().install(install)
     }
 
     fn destroy(&mut self, group: RegionId, peer: PeerId) -> Result<(), EngineError> {
         // Another replica of the region may have been let in since.
-        let here = self.applier.directory().get(group);
+        let mut applier = self.applier.lock();
+        let here = applier.directory().get(group);
         if here.is_some_and(|here| here.peer() == peer) {
-            return self.applier.destroy(group);
+            return applier.destroy(group);
         }
-        self.applier.forget_merged(group)
+        applier.forget_merged(group)
     }
 
     fn merged(&mut self, told: Merged) -> Result<Vec<(RegionId, PeerId)>, EngineError> {
-        Ok(self.applier.merged(told).into_iter().collect())
+        Ok(self.applier.lock().merged(told).into_iter().collect())
     }
 }

@@ -2,14 +2,17 @@
 //!
 //! The production shell and the simulator run the same code. The parts, and how they meet:
 //!
-//! * [`keys`]: where things lie in the engine, and what a stored value looks like.
+//! * [`keys`]: where things lie in the engine. [`value`]: what a stored value looks like.
 //! * [`command`]: what is in a region's log. Requests become commands here, with every limit
 //!   checked; the applier parses them back without copying.
 //! * [`directory`]: which regions this store has. Network threads look them up and check requests
 //!   against them; only the applier changes them.
 //! * [`applier`]: the state machine of all regions. [`machine`] fits it into the production shell.
+//! * [`journal`]: what regions remember of raw writes, to apply each once and to tell watchers.
 //! * [`snapshot`]: what leaves as a snapshot and what a received one does, crash by crash.
+//! * [`ingest`]: records that come as files, beside the log.
 //! * [`recover`]: what a store finds at its start, and its first regions.
+//! * [`recovery`]: new regions on the data of those that have lost their majority.
 //! * [`read`]: reads without the log, under a lease or at a read index.
 //! * [`serving`]: the steps of a client's request through the store.
 //! * [`txn`]: transactions, evaluated from what the engine has; [`transacting`]: the steps of a
@@ -33,6 +36,8 @@ pub mod command;
 pub mod directory;
 pub mod error;
 pub mod hosted;
+pub mod ingest;
+pub mod journal;
 pub mod keys;
 pub mod machine;
 pub mod merge;
@@ -40,14 +45,17 @@ pub mod patience;
 pub mod peers;
 pub mod read;
 pub mod recover;
+pub mod recovery;
 pub mod report;
 pub mod serving;
 pub mod snapshot;
 pub mod split;
+mod traffic;
 pub mod transacting;
 pub mod txn;
+pub mod value;
 
-pub use applier::{AppliedRequest, Applier, ApplyAnswer};
+pub use applier::{AppliedRequest, Applier, ApplyAnswer, WriteOutput};
 pub use directory::{Admitted, LocalRegion, PeerAdmission, RegionDirectory, ReplicaState};
 pub use error::RegionError;
 pub use hosted::{unheard, unled};

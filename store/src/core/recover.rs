@@ -1,6 +1,6 @@
 //! What a store finds at its start, and its first regions.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use quorate_consensus::engine::{Engine, EngineError, WriteBatch};
@@ -12,6 +12,7 @@ use thiserror::Error;
 
 use super::applier::Applier;
 use super::directory::{Conflict, Gone, PendingMerge, RegionDirectory, ReplicaState};
+use super::ingest;
 use super::keys::{self, corrupt};
 use super::snapshot::serving;
 
@@ -40,6 +41,8 @@ impl Applier {
         engine: Arc<dyn Engine>,
         store: StoreId,
     ) -> Result<(Self, Vec<NewGroup>), EngineError> {
+        ingest::complete(engine.as_ref())?;
+        super::recovery::resume(&engine, store)?;
         let directory = Arc::new(RegionDirectory::new(store));
         let mut applier = Self { engine, directory, slots: HashMap::default() };
         let states = keys::region_states(applier.engine.as_ref())?;
@@ -49,12 +52,14 @@ impl Applier {
         for (id, state) in states {
             groups.extend(applier.recover_region(id, state, applied.get(&id))?);
         }
-        let staged: BTreeSet<String> = applier.engine.staged()?.into_iter().collect();
+        let mut staged = applier.engine.staged()?;
+        // The log may yet ask for those.
+        staged.retain(|name| ingest::staged_for(name).is_none());
         staged.iter().try_for_each(|name| applier.engine.discard_staged(name))?;
         Ok((applier, groups))
     }
 
-    fn recover_region(
+    pub(super) fn recover_region(
         &mut self,
         id: RegionId,
         stored: RegionState,
@@ -89,7 +94,7 @@ impl Applier {
                     }
                 };
                 // A crash may have come between a merge and the end of the source's group.
-                let is_gone = gone.is_some();
+                let is_gone = gone.is_some() || stored.retired;
                 self.directory.insert_tombstone(id, peer, gone);
                 if is_gone && has_records(self.engine.as_ref(), id)? {
                     self.forget(id)?;
@@ -134,6 +139,7 @@ impl Applier {
                     term: snapshot.term,
                     time_ms: snapshot.time_ms,
                     safe_point: snapshot.safe_point,
+                    raw: snapshot.raw,
                 };
                 tracing::info!(region = %id, snapshot = %snapshot.id, "finishing an installation");
                 let installed =

@@ -23,6 +23,7 @@ use quorate_proto::{Region, RegionId, Term, Tso};
 
 use super::directory::{LocalRegion, RegionDirectory};
 use super::hosted::ReplicaCycle;
+use super::traffic::TrafficMeter;
 
 /// Sizes that differ by less are the same.
 const SIZE_STEP: u64 = 64 * 1024;
@@ -43,6 +44,7 @@ pub struct Reporter {
     sent: BTreeMap<RegionId, ReportedRegion>,
     started: bool,
     round: ReplicaCycle,
+    meter: TrafficMeter,
 }
 
 #[derive(Debug, Clone)]
@@ -78,6 +80,8 @@ pub struct Regions {
     pub unled: Vec<RegionReport>,
     /// Replicas that others lead, those whose turn it is.
     pub hosted: Vec<HostedReplica>,
+    /// What replicas have served since the last report.
+    pub traffic: Vec<wire::RegionTraffic>,
 }
 
 impl Reporter {
@@ -116,7 +120,12 @@ impl Reporter {
         self.sent = led;
         reports.sort_by_key(|report| report.region.as_ref().map_or(0, |region| region.id));
         let hosted = self.round.next(&all, now);
-        Regions { reports, full, unled: Vec::new(), hosted }
+        let mut traffic = self.meter.take(&all);
+        if full {
+            // It has piled up since the last stream broke, and would look like a burst.
+            traffic.clear();
+        }
+        Regions { reports, full, unled: Vec::new(), hosted, traffic }
     }
 
     /// What to send at once about one region: it was split, or its leader or its replicas changed. Nothing before

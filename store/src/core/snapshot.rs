@@ -96,8 +96,7 @@ pub struct Described {
 /// # Errors
 /// It cannot be parsed: refuse the snapshot.
 pub fn parse_state(state: Bytes) -> Result<Described, EngineError> {
-    let what = "the description of a snapshot";
-    let state = SnapshotState::decode(state).map_err(|error| corrupt(what, &error))?;
+    let (what, state) = (DESCRIPTION, decode_state(state)?);
     let region = state.region.unwrap_or_default();
     let region = Region::try_from(region).map_err(|error| corrupt(what, &error))?;
     let merging = state.merging.map(PendingMerge::try_from).transpose();
@@ -105,6 +104,12 @@ pub fn parse_state(state: Bytes) -> Result<Described, EngineError> {
     let merged_regions = state.taken_in.into_iter().map(RegionId).collect();
     let SnapshotState { time_ms, safe_point, .. } = state;
     Ok(Described { region, time_ms, safe_point, merging, merged_regions })
+}
+
+const DESCRIPTION: &str = "the description of a snapshot";
+
+fn decode_state(state: Bytes) -> Result<SnapshotState, EngineError> {
+    SnapshotState::decode(state).map_err(|error| corrupt(DESCRIPTION, &error))
 }
 
 impl Applier {
@@ -118,6 +123,7 @@ impl Applier {
             region: Some(slot.region.as_ref().into()),
             time_ms: slot.time_ms,
             safe_point: slot.safe_point,
+            raw: slot.journal.state(),
             merging: slot.merging.map(Into::into),
             taken_in: slot.merged_regions.iter().map(|region| region.0).collect(),
         };
@@ -152,6 +158,7 @@ impl Applier {
             tracing::warn!(region = %group, "dropped a snapshot of a region that was removed");
             return Ok(Installed::default());
         };
+        let raw = decode_state(state.clone())?.raw;
         let Described { region, time_ms, safe_point, merging, merged_regions } =
             parse_state(state)?;
         let region = Arc::new(region);
@@ -168,7 +175,8 @@ impl Applier {
         self.slots.remove(&group);
 
         let (at, term) = (index.0, term.0);
-        let reference = SnapshotRef { id: id.clone(), index: at, term, time_ms, safe_point };
+        let reference =
+            SnapshotRef { id: id.clone(), index: at, term, time_ms, safe_point, raw: raw.clone() };
         let installing = RegionState {
             state: PeerState::Installing.into(),
             installing: Some(reference),
@@ -188,7 +196,7 @@ impl Applier {
             merged.push((other.id(), other.peer()));
         }
         self.engine.write_synced(batch)?;
-        let applied = ApplyState { index: at, term, time_ms, safe_point };
+        let applied = ApplyState { index: at, term, time_ms, safe_point, raw };
         self.finish_install(&local, &region, (merging, merged_regions), &id, &applied)?;
         self.engine.discard_staged(&id)?;
         Ok(Installed { members: members(&region), merged })
@@ -209,8 +217,7 @@ impl Applier {
         keys::put_region_state(&mut batch, region.id, &state);
         keys::put_apply_state(&mut batch, region.id, applied);
         self.engine.write_synced(batch)?;
-        // The description is a new one, so that whoever read before and in between notices.
-        self.directory.set_merging(local, Arc::clone(region), merging);
+
         let slot = AppliedRegion::new(
             Arc::clone(local),
             Arc::clone(region),
@@ -218,6 +225,8 @@ impl Applier {
             applied,
         );
         self.slots.insert(region.id, slot);
+        // The description is a new one, so that whoever read before and in between notices.
+        self.directory.set_merging(local, Arc::clone(region), merging);
         Ok(())
     }
 }

@@ -5,9 +5,11 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
+use quorate_consensus::engine::EngineError;
 use quorate_consensus::multi_raft::Stranger;
 use quorate_consensus::node::{Node, clock, processor_time};
 use quorate_consensus::time::Instant;
@@ -19,6 +21,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::sample::{Sample, Sampler};
 use super::{Joiner, Placement};
 use crate::answering::Nudge;
+use crate::config::SplitConfig;
 use crate::core::agent::{Agent, AgentEffect, AgentEvent, UNKNOWN};
 use crate::core::{add_snapshots, split};
 use crate::fatal::Fatal;
@@ -39,6 +42,7 @@ pub(crate) struct Inputs {
     pub(crate) nudge: Arc<Nudge>,
     pub(crate) strangers: mpsc::Receiver<Stranger>,
     pub(crate) hand_overs: mpsc::Receiver<DrainRequest>,
+    pub(crate) split: watch::Receiver<SplitConfig>,
 }
 
 /// What the agent's effects are carried out on.
@@ -97,6 +101,12 @@ impl AgentDriver {
                     work.handed_over = Some(done);
                     AgentEvent::Stop(deadline)
                 }
+                Ok(()) = inputs.split.changed() => {
+                    let split = inputs.split.borrow_and_update();
+                    let interval = Duration::from_millis(split.check_interval_ms);
+                    agent.set_splitting(split.options(), interval, split.concurrent);
+                    AgentEvent::Tick
+                }
                 () = tokio::time::sleep(wait) => AgentEvent::Tick,
             };
             let mut next = Some(self.before(event, &mut work).await);
@@ -117,15 +127,16 @@ impl AgentDriver {
             AgentEvent::Connected => self.open(work).await,
             // An order may lead to a store that is new.
             AgentEvent::Orders(orders) => self.learn(orders).await,
-            AgentEvent::Measured(Err(error)) | AgentEvent::Halved(_, Err(error)) => {
-                self.fatal.engine(error)
-            }
+            AgentEvent::Measured(Err(error))
+            | AgentEvent::Halved(_, Err(error))
+            | AgentEvent::Swept(_, Err(error)) => self.fatal.engine(error),
             AgentEvent::Tick
             | AgentEvent::Disconnected(_)
             | AgentEvent::Region(..)
             | AgentEvent::SplitIds(..)
             | AgentEvent::Measured(Ok(_))
             | AgentEvent::Halved(_, Ok(_))
+            | AgentEvent::Swept(_, Ok(_))
             | AgentEvent::Ended(..)
             | AgentEvent::Chore(..)
             | AgentEvent::Changed(_)
@@ -151,21 +162,36 @@ impl AgentDriver {
     }
 
     async fn learn(&self, orders: &mut StoreOrders) {
+        if let Some(rules) = orders.rules.take() {
+            let Joiner { engine, security, .. } = self.joiner.clone();
+            self.keep(move || crate::roles::learn(engine.as_ref(), &security, rules)).await;
+        }
         let (book, stores) =
             (Arc::clone(&self.joiner.addresses), std::mem::take(&mut orders.stores));
         let members = self.placement.client().await.known_members();
         let version = orders.cluster_version.unwrap_or(book.version());
         self.serving.directory().learn_version(version);
-        if !stores.is_empty() || members != book.placement() || version != book.version() {
+        book.is_told.store(true, Ordering::Relaxed);
+        let time_ms = orders.time_ms;
+        if book.is_ahead(time_ms)
+            || !stores.is_empty()
+            || members != book.placement()
+            || version != book.version()
+        {
             let learn = move || {
                 book.learn(stores)?;
+                book.learn_time(time_ms)?;
                 book.learn_placement(members)?;
                 book.learn_version(version)
             };
-            match tokio::task::spawn_blocking(learn).await {
-                Ok(learnt) => drop(learnt.inspect_err(|error| self.fatal.engine(error))),
-                Err(error) => self.fatal.task(&error),
-            }
+            self.keep(learn).await;
+        }
+    }
+
+    async fn keep(&self, learn: impl FnOnce() -> Result<(), EngineError> + Send + 'static) {
+        match tokio::task::spawn_blocking(learn).await {
+            Ok(learnt) => drop(learnt.inspect_err(|error| self.fatal.engine(error))),
+            Err(error) => self.fatal.task(&error),
         }
     }
 
@@ -179,11 +205,13 @@ impl AgentDriver {
                 work.tasks.spawn(connect(placement, joiner, identity, fatal));
             }
             AgentEffect::Disconnect => {
+                self.joiner.addresses.is_told.store(false, Ordering::Relaxed);
                 self.metrics.report_streams_lost.fetch_add(1, Ordering::Relaxed);
                 (work.reports, work.orders) = (None, futures::stream::pending().boxed());
             }
             AgentEffect::Report(mut report) => {
                 self.complete(&mut report, *work.sample.borrow());
+                report.transport = Some(Box::new(self.joiner.security.status()));
                 self.metrics.reports.fetch_add(1, Ordering::Relaxed);
                 if work.reports.as_ref().is_some_and(|reports| reports.try_send(*report).is_err()) {
                     let why = "the stream to placement ended: it does not take reports";
@@ -271,6 +299,7 @@ impl AgentDriver {
         report.incarnation = self.joiner.incarnation;
         report.capacity_bytes = disk.capacity;
         report.available_bytes = disk.available;
+        report.disk_full = self.node.monitor().is_full();
         report.used_bytes = used;
         report.operations = self.metrics.operations();
         report.unheard_store_ids = unheard.take(UNHEARD).collect();

@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use quorate_client::PlacementClient;
 use quorate_consensus::engine::Engine;
+use quorate_consensus::node::security::Security;
 use quorate_proto::Region;
+use quorate_proto::limits::KNOWN_VERSION;
 use quorate_proto::wire::metapb::StoreLabel;
 use quorate_proto::wire::placement::{JoinRequest, JoinResponse};
 
@@ -33,6 +35,8 @@ pub(crate) struct Joiner {
     pub(crate) incarnation: u64,
     /// The data folder, for messages.
     pub(crate) folder: PathBuf,
+    /// Its certificates, and the roles.
+    pub(crate) security: Arc<Security>,
     /// The engine.
     pub(crate) engine: Arc<dyn Engine>,
     /// Where the other stores are.
@@ -58,6 +62,7 @@ impl Joiner {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             incarnation: self.incarnation,
             data_id: identity.data_id,
+            known_version: KNOWN_VERSION,
         }
     }
 
@@ -76,6 +81,11 @@ impl Joiner {
             Err(error) => return Ok(Err(format!("cannot join yet: {error}"))),
         };
         identity.confirm(&answer, &self.engine, &self.folder)?;
+        if self.addresses.is_superseded(answer.last_id) {
+            return Ok(Err(
+                "placement was rebuilt, and its former group answers: stop that".to_owned()
+            ));
+        }
         self.addresses.learn(answer.stores.clone())?;
         Ok(Ok(answer))
     }

@@ -1,9 +1,11 @@
 //! Talking to placement through the SDK's client: joining, and what [`crate::core::agent`] wants.
 
+mod conditions;
 mod driver;
 mod join;
 mod sample;
 
+pub(crate) use self::conditions::ConditionReporter;
 pub(crate) use self::driver::{AgentDriver, DrainRequest, Inputs};
 pub(crate) use self::join::Joiner;
 
@@ -14,7 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use quorate_client::{Client, ClientOptions, Error, PlacementClient, PlacementOptions};
-use quorate_consensus::node::clock;
+use quorate_consensus::node::{Addresses as _, clock};
 use quorate_proto::Tso;
 use quorate_proto::wire::kvrpcpb::LockInfo;
 use tokio::sync::OnceCell;
@@ -105,7 +107,8 @@ impl Placement {
     /// somebody else has got their addresses.
     async fn connect(&self) -> PlacementClient {
         let to = |members| {
-            PlacementClient::connect_to(self.cluster_id, members, PlacementOptions::default())
+            let (dialer, options) = (self.addresses.dialer(), PlacementOptions::default());
+            PlacementClient::connect_with(dialer, self.cluster_id, members, options)
         };
         match tokio::time::timeout(GREETING, to(&self.given)).await {
             Ok(Ok(client)) => return client,

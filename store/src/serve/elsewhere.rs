@@ -56,7 +56,7 @@ impl Serving {
         self.blocking.spawn(async move {
             let room = serving.budget.room(bytes, &lines, &readers);
             // Half of the request's time: the refusal says more than the deadline would.
-            match tokio::time::timeout(serving.request_timeout / 2, room).await {
+            match tokio::time::timeout(serving.limits.timeout() / 2, room).await {
                 Ok(Some((room, reader))) => serving.read_into(room, reader, lines, read, token),
                 Ok(None) | Err(_) => {
                     token.answer(WaitOutcome::Refused(RaftRefusal::Busy { reason: UNREAD }));

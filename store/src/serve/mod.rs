@@ -4,6 +4,7 @@
 //! * [`steps`]: carries out what [`core::serving`](crate::core::serving) decides, as far as a request
 //!   gets in one thread.
 //! * [`transactions`]: carries out the steps of [`core::transacting`](crate::core::transacting).
+//! * [`watchers`]: requests that wait for changes.
 //! * [`elsewhere`]: reading outside of the network thread; [`disk`]: when that is a help.
 //! * [`token`]: how the answer of a request that had to wait finds its way back; [`slots`]: what
 //!   waits on one stream.
@@ -15,6 +16,7 @@
 
 mod disk;
 mod elsewhere;
+mod limits;
 mod reply;
 mod service;
 mod slots;
@@ -22,14 +24,15 @@ mod steps;
 mod stream;
 mod token;
 mod transactions;
+mod watchers;
 
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_consensus::engine::Engine;
 use quorate_consensus::node::clock;
+use quorate_consensus::node::listen::LivePermissions;
 use quorate_proto::wire::tikvpb::BatchCommandsEmptyResponse;
 use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
 use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
@@ -53,9 +56,11 @@ pub(crate) use self::token::{ApplyNotifier, RequestToken, WaitOutcome};
 pub(crate) use self::transactions::ClusterServices;
 
 use self::disk::Disk;
+use self::limits::RequestLimits;
 use self::steps::RequestProgress;
 use self::token::Inbox;
 use self::transactions::Called;
+use self::watchers::Watchers;
 
 /// What serving a request needs.
 pub(crate) struct Serving {
@@ -68,9 +73,9 @@ pub(crate) struct Serving {
     metrics: Arc<StoreMetrics>,
     time: Arc<PlacementTime>,
     fatal: Fatal,
-    limits: StoreLimitsConfig,
-    request_timeout: Duration,
+    pub(crate) limits: RequestLimits,
     blocking: Handle,
+    watchers: Watchers,
     disk: Disk,
     /// Places for scans outside of the network thread, so that they do not take those of others.
     scans: Arc<Semaphore>,
@@ -130,11 +135,11 @@ impl Serving {
             metrics,
             time,
             fatal,
-            request_timeout: Duration::from_millis(limits.request_timeout_ms),
+            watchers: Watchers::new(limits.requests),
             disk: Disk::default(),
             scans: Arc::new(Semaphore::new(limits.concurrent_scans)),
             disk_reads: Arc::new(Semaphore::new(limits.concurrent_disk_reads)),
-            limits,
+            limits: RequestLimits::new(&limits),
             blocking,
             ending: AtomicU8::new(StreamEnding::Never as u8),
             inboxes: Mutex::new(Vec::new()),
@@ -182,13 +187,18 @@ impl Serving {
     /// [`Self::call_from`] a connection of its own.
     #[cfg(test)]
     async fn call(self: &Arc<Self>, asked: Asked) -> Response {
-        self.call_from(&self.budget.lines(None), asked).await
+        self.call_from(&self.budget.lines(None), None, asked).await
     }
 
     /// Serves one call of a connection from beginning to end, or until its deadline.
-    async fn call_from(self: &Arc<Self>, lines: &AnswerPlaces, asked: Asked) -> Response {
+    async fn call_from(
+        self: &Arc<Self>,
+        lines: &AnswerPlaces,
+        from: Option<&mut LivePermissions>,
+        asked: Asked,
+    ) -> Response {
         let since = clock::now();
-        let Some((kind, mut progress)) = self.begin(asked, since) else {
+        let Some((kind, mut progress)) = self.begin(asked, from, since) else {
             // A call always asks for something.
             return Response::Empty(BatchCommandsEmptyResponse::default());
         };
@@ -202,7 +212,7 @@ impl Serving {
                 let busy = RegionError::Busy("too many requests are under way on this store");
                 break (Err(busy.into()), None);
             }
-            let until = tokio::time::Instant::now() + self.request_timeout;
+            let until = tokio::time::Instant::now() + self.limits.timeout();
             let until = *deadline.get_or_insert(until);
             let (token, verdict) = RequestToken::for_call(self.budget.take(errand.bytes()));
             self.send(region, errand, token, Some(lines));
@@ -214,7 +224,7 @@ impl Serving {
             progress = self.resume(kind, region, verdict);
         };
         if !holds_room {
-            self.charge(&mut answer, lines);
+            self.budget.charge(&mut answer, lines);
         }
         self.metrics.ended(kind, reply::outcome(&answer), at.map(|at| at.since(since)));
         to_wire(kind, answer)

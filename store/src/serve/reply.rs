@@ -4,8 +4,7 @@ use bytes::Bytes;
 use quorate_proto::limits::PAIR_OVERHEAD;
 use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
 
-use super::Serving;
-use crate::budget::{AnswerPlaces, Room};
+use crate::budget::{AnswerPlaces, Budget, Room};
 use crate::core::RegionError;
 use crate::core::serving::{RequestFailure, RequestOutput, RequestResult};
 use crate::metrics::RequestOutcome;
@@ -31,8 +30,11 @@ pub(super) fn outcome(answer: &RequestResult) -> RequestOutcome {
         | RegionError::KeyNotInRegion { .. }
         | RegionError::NotLeader { .. }
         | RegionError::DataIsNotReady { .. }
+        | RegionError::OperationOutOfTime { .. }
+        | RegionError::NoOperationIds
         | RegionError::StaleCommand => RequestOutcome::Rerouted,
         RegionError::Busy(_)
+        | RegionError::DiskFull { .. }
         | RegionError::NoQuorum { .. }
         | RegionError::ReadNotReady(_)
         | RegionError::Merging(_) => RequestOutcome::Busy,
@@ -45,16 +47,16 @@ pub(super) fn outcome(answer: &RequestResult) -> RequestOutcome {
     }
 }
 
-impl Serving {
+impl Budget {
     /// Counts the answer to a call of its own until the transport has it; refuses what does not
-    /// fit. Streams need that only for what is read elsewhere: they are asked for one message at a
+    /// fit. Streams need that only for what is answered elsewhere: they are asked for one message at a
     /// time.
     pub(super) fn charge(&self, answer: &mut RequestResult, lines: &AnswerPlaces) {
         let bytes = weight(answer);
         if bytes < CHARGED {
             return;
         }
-        match self.budget.try_room(bytes, lines) {
+        match self.try_room(bytes, lines) {
             Some(room) => hold(answer, room),
             None => {
                 let words = "answers that clients have not read fill this store's memory for them";
@@ -83,6 +85,8 @@ pub(super) fn hold(answer: &mut RequestResult, room: Room) {
 fn first_bytes(response: &mut Response) -> Option<&mut Bytes> {
     let pairs = match response {
         Response::Get(answer) => return Some(&mut answer.value),
+        Response::RawCas(answer) => return Some(&mut answer.previous_value),
+        Response::Watch(answer) => return answer.changes.first_mut().map(|change| &mut change.key),
         Response::BatchGet(answer) => &mut answer.pairs,
         Response::Scan(answer) => &mut answer.pairs,
         _ => return None,

@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use quorate_consensus::node::listen::Caller;
+use quorate_consensus::node::listen::{Caller, LivePermissions};
+use quorate_proto::access::{AccessDenial, AccessRole};
 use quorate_proto::wire::kvrpcpb::*;
 use quorate_proto::wire::tikvpb::BatchCommandsRequest;
 use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
@@ -13,6 +14,7 @@ use tonic::{Request, Response as Reply, Status, Streaming};
 use super::Serving;
 use super::stream::BatchStream;
 use crate::budget::AnswerPlaces;
+use crate::core::serving::access::authorize;
 
 /// What clients call.
 #[derive(Clone)]
@@ -26,17 +28,43 @@ impl TikvService {
         Self { serving }
     }
 
+    /// The store goes on under its own name, so the whole range is checked here.
+    async fn destroy(&self, caller: &Caller, ask: UnsafeDestroyRangeRequest) -> Result<(), String> {
+        if let Err(denial) =
+            caller.permissions().check_range(AccessRole::Write, &ask.start_key, &ask.end_key)
+        {
+            caller.security().denied(caller, &denial);
+            return Err(denial.to_string());
+        }
+        self.serving.cluster.destroy_range(ask.start_key, ask.end_key).await
+    }
+
     /// The room of the connection that this came on.
     fn lines<T>(&self, request: &Request<T>) -> AnswerPlaces {
         self.serving.budget().lines(request.extensions().get::<Caller>())
     }
 }
 
+fn permissions<T>(request: &Request<T>) -> Result<LivePermissions, Status> {
+    Caller::of(request.extensions()).cloned().map(LivePermissions::new)
+}
+
+/// In a raw scan, TiKV's Rust client takes a pair that carries an error for data, and retries no status.
+fn check_scan(asked: &mut Asked, from: &mut LivePermissions) -> Result<(), Status> {
+    if matches!(asked, Asked::RawScan(_))
+        && let Err(denial @ AccessDenial::Forbidden(_)) = authorize(asked, from.now())
+    {
+        from.caller.security().denied(&from.caller, &denial);
+        return Err(Status::permission_denied(denial.to_string()));
+    }
+    Ok(())
+}
+
 /// The service. A call's own answer is taken out of the answer of any request.
 macro_rules! calls {
     (
         $($name:ident $kind:ident $request:ident $response:ident,)*
-        ; $($txn:ident $txn_kind:ident $txn_request:ident $txn_response:ident,)*
+        ; $($boxed:ident $boxed_kind:ident $boxed_request:ident $boxed_response:ident,)*
     ) => {
         #[tonic::async_trait]
         impl Tikv for TikvService {
@@ -46,8 +74,10 @@ macro_rules! calls {
                     request: Request<$request>,
                 ) -> Result<Reply<$response>, Status> {
                     let lines = self.lines(&request);
-                    let asked = Asked::$kind(request.into_inner());
-                    match self.serving.call_from(&lines, asked).await {
+                    let from = &mut permissions(&request)?;
+                    let mut asked = Asked::$kind(request.into_inner());
+                    check_scan(&mut asked, from)?;
+                    match self.serving.call_from(&lines, Some(from), asked).await {
                         Response::$kind(answer) => Ok(Reply::new(answer)),
                         // Every request is answered in its own kind.
                         _ => Err(Status::internal(
@@ -58,14 +88,15 @@ macro_rules! calls {
             )*
 
             $(
-                async fn $txn(
+                async fn $boxed(
                     &self,
-                    request: Request<$txn_request>,
-                ) -> Result<Reply<$txn_response>, Status> {
+                    request: Request<$boxed_request>,
+                ) -> Result<Reply<$boxed_response>, Status> {
                     let lines = self.lines(&request);
-                    let asked = Asked::$txn_kind(Box::new(request.into_inner()));
-                    match self.serving.call_from(&lines, asked).await {
-                        Response::$txn_kind(answer) => Ok(Reply::new(*answer)),
+                    let from = &mut permissions(&request)?;
+                    let asked = Asked::$boxed_kind(Box::new(request.into_inner()));
+                    match self.serving.call_from(&lines, Some(from), asked).await {
+                        Response::$boxed_kind(answer) => Ok(Reply::new(*answer)),
                         _ => Err(Status::internal(
                             "a request was answered as another kind; report this",
                         )),
@@ -77,9 +108,8 @@ macro_rules! calls {
                 &self,
                 request: Request<UnsafeDestroyRangeRequest>,
             ) -> Result<Reply<UnsafeDestroyRangeResponse>, Status> {
-                let request = request.into_inner();
-                let removed =
-                    self.serving.cluster.destroy_range(request.start_key, request.end_key).await;
+                let (_, extensions, ask) = request.into_parts();
+                let removed = self.destroy(Caller::of(&extensions)?, ask).await;
                 let error = removed.err().unwrap_or_default();
                 Ok(Reply::new(UnsafeDestroyRangeResponse { region_error: None, error }))
             }
@@ -91,8 +121,9 @@ macro_rules! calls {
                 request: Request<Streaming<BatchCommandsRequest>>,
             ) -> Result<Reply<BatchStream>, Status> {
                 let lines = self.lines(&request);
+                let from = permissions(&request)?;
                 let stream = BatchStream::new(Arc::clone(&self.serving), request.into_inner());
-                Ok(Reply::new(stream.of_connection(lines)))
+                Ok(Reply::new(stream.of_connection(lines).limited_to(from)))
             }
         }
     };
@@ -108,7 +139,10 @@ calls! {
     raw_delete_range RawDeleteRange RawDeleteRangeRequest RawDeleteRangeResponse,
     raw_scan RawScan RawScanRequest RawScanResponse,
     raw_batch_scan RawBatchScan RawBatchScanRequest RawBatchScanResponse,
+    raw_get_key_ttl RawGetKeyTtl RawGetKeyTtlRequest RawGetKeyTtlResponse,
+    raw_checksum RawChecksum RawChecksumRequest RawChecksumResponse,
     ;
+    raw_compare_and_swap RawCas RawCasRequest RawCasResponse,
     kv_get Get GetRequest GetResponse,
     kv_scan Scan ScanRequest ScanResponse,
     kv_prewrite Prewrite PrewriteRequest PrewriteResponse,

@@ -11,6 +11,7 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use quorate_consensus::engine::{BRIEF_BYTES, EngineError};
 use quorate_consensus::node::clock;
+use quorate_consensus::node::listen::LivePermissions;
 use quorate_consensus::time::Instant;
 use quorate_proto::RegionId;
 use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
@@ -18,6 +19,7 @@ use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
 use super::token::{RequestToken, WaitOutcome};
 use super::{Serving, reply};
 use crate::budget::AnswerPlaces;
+use crate::core::read::FeedPoll;
 use crate::core::serving::{
     self, ClientRequest, ReadRequest, ReadStep, RequestFailure, RequestKind, RequestOutput,
     RequestResult,
@@ -37,6 +39,10 @@ pub(super) enum RequestProgress {
 pub(super) enum Errand {
     /// This command to be replicated.
     Propose(Bytes),
+    /// This command to move its region's time on.
+    Tick(Bytes, Box<ReadRequest>),
+    /// Changes.
+    Watch(Box<FeedPoll>),
     /// A read index.
     Index(Box<ReadRequest>),
     /// To be read outside of the network thread.
@@ -53,8 +59,12 @@ impl Errand {
     /// Bytes that wait with it.
     pub(super) fn bytes(&self) -> usize {
         match self {
-            Errand::Propose(command) => command.len(),
-            Errand::Index(_) | Errand::Elsewhere(_) | Errand::Unsettled(_) | Errand::Ahead(_) => 0,
+            Errand::Propose(command) | Errand::Tick(command, _) => command.len(),
+            Errand::Index(_)
+            | Errand::Elsewhere(_)
+            | Errand::Unsettled(_)
+            | Errand::Ahead(_)
+            | Errand::Watch(_) => 0,
             Errand::Transaction(transaction) => transaction.bytes(),
         }
     }
@@ -65,14 +75,36 @@ impl Serving {
     pub(super) fn begin(
         &self,
         asked: Asked,
+        from: Option<&mut LivePermissions>,
         now: Instant,
     ) -> Option<(RequestKind, RequestProgress)> {
-        let (kind, request) = ClientRequest::parse(asked)?;
+        let (kind, request) = match from {
+            Some(from) => {
+                let mut denied = None;
+                let parsed = ClientRequest::parse_for(asked, from.now(), |why| denied = Some(why));
+                if let Some(denial) = denied {
+                    from.caller.security().denied(&from.caller, &denial);
+                }
+                parsed?
+            }
+            // Not from a connection.
+            None => ClientRequest::parse(asked)?,
+        };
+        if let Ok(request) = &request
+            && let Err(full) = request.check_space(&self.directory, &self.raft.full_nodes())
+        {
+            return Some((kind, RequestProgress::Ended(Err(full), None)));
+        }
         let progress = match request {
             Ok(ClientRequest::Read(read)) if read.is_ahead(|| self.time.latest(now)) => {
                 RequestProgress::Waits(read.region(), Errand::Ahead(Box::new(read)))
             }
-            Ok(ClientRequest::Read(read)) => self.read(read, now, Effort::Brief),
+            Ok(ClientRequest::Read(read)) => {
+                self.read(read.at(self.time.at(now)), now, Effort::Brief)
+            }
+            Ok(ClientRequest::Watch(poll)) => {
+                RequestProgress::Waits(poll.region(), Errand::Watch(poll))
+            }
             Ok(ClientRequest::Transaction(transaction)) => {
                 RequestProgress::Waits(transaction.region(), Errand::Transaction(transaction))
             }
@@ -84,6 +116,13 @@ impl Serving {
             },
             Err(failure) => RequestProgress::Ended(Err(failure), None),
         };
+        if let RequestProgress::Waits(region, _) = progress
+            && self.raft.is_stalled()
+        {
+            // It would wait in vain, and the others have elected a leader that this store cannot learn of.
+            let elsewhere = RegionError::NotLeader { region, leader: None };
+            return Some((kind, RequestProgress::Ended(Err(elsewhere.into()), None)));
+        }
         Some((kind, progress))
     }
 
@@ -96,7 +135,13 @@ impl Serving {
         lines: Option<&AnswerPlaces>,
     ) {
         match errand {
-            Errand::Propose(command) => self.raft.propose(region, command, token, false),
+            Errand::Propose(command) => {
+                self.raft.propose(region, command, token.with_lines(lines), false)
+            }
+            Errand::Tick(command, read) => {
+                self.raft.propose(region, command, token.with_read(read), false)
+            }
+            Errand::Watch(poll) => self.poll_feed(poll, token, lines),
             Errand::Index(read) => {
                 self.metrics.read_index.fetch_add(1, Ordering::Relaxed);
                 self.raft.read(region, token.with_read(read));
@@ -161,6 +206,9 @@ impl Serving {
                 ReadStep::AskIndex(region) => {
                     return RequestProgress::Waits(region, Errand::Index(Box::new(read)));
                 }
+                ReadStep::Tick(region, command) => {
+                    return RequestProgress::Waits(region, Errand::Tick(command, Box::new(read)));
+                }
                 ReadStep::Stale => self.stale(&read, at.unwrap_or(now)),
                 ReadStep::Answer(answer) => {
                     if let Err(RequestFailure::Engine(error)) = &answer {
@@ -175,13 +223,15 @@ impl Serving {
     fn stale(&self, read: &ReadRequest, now: Instant) -> ReadStep {
         let vouched = |quiesced| self.raft.vouched(quiesced);
         let clock = StaleClock { now, latest_ms: self.time.latest(now), vouched: &vouched };
-        let next = read.stale(&self.reads, self.limits.stale_read_ms, &clock);
+        let next = read.stale(&self.reads, self.limits.stale_read_ms(), &clock);
         let counter = match &next {
             ReadStep::Look(_) => &self.metrics.stale_reads,
             ReadStep::Answer(Err(RequestFailure::Region(RegionError::DataIsNotReady {
                 ..
             }))) => &self.metrics.stale_reads_refused,
-            ReadStep::Answer(_) | ReadStep::AskIndex(_) | ReadStep::Stale => return next,
+            ReadStep::Answer(_) | ReadStep::AskIndex(_) | ReadStep::Tick(..) | ReadStep::Stale => {
+                return next;
+            }
         };
         counter.fetch_add(1, Ordering::Relaxed);
         next
@@ -214,7 +264,7 @@ impl Serving {
 
     /// True for reads that would keep the network thread too long.
     pub(super) fn is_large(&self, read: &ReadRequest) -> bool {
-        read.items() > u64::from(self.limits.inline_scan_pairs)
+        read.items() > self.limits.inline_scan_pairs()
     }
 }
 

@@ -23,6 +23,7 @@ use std::time::Duration;
 use futures::Stream;
 use prost::Message;
 use quorate_consensus::node::clock;
+use quorate_consensus::node::listen::LivePermissions;
 use quorate_consensus::time::Instant;
 use quorate_proto::RegionId;
 use quorate_proto::limits::MAX_ANSWER_BYTES;
@@ -72,6 +73,7 @@ pub(crate) struct BatchStream {
     verdicts: VecDeque<(StreamPlace, WaitOutcome)>,
     /// Room for what is read elsewhere for this connection.
     lines: AnswerPlaces,
+    from: Option<LivePermissions>,
     /// Answers that did not fit into the last message: no more than there are slots.
     spilled: VecDeque<(u64, Option<Response>)>,
     deadline: Pin<Box<tokio::time::Sleep>>,
@@ -98,6 +100,7 @@ impl BatchStream {
             inbox,
             verdicts: VecDeque::new(),
             lines,
+            from: None,
             spilled: VecDeque::new(),
             deadline: Box::pin(tokio::time::sleep(Duration::ZERO)),
             armed: false,
@@ -108,6 +111,12 @@ impl BatchStream {
     /// The stream is one of a connection that has this room.
     pub(crate) fn of_connection(mut self, lines: AnswerPlaces) -> Self {
         self.lines = lines;
+        self
+    }
+
+    /// Its requests are served as far as their caller may make them.
+    pub(crate) fn limited_to(mut self, from: LivePermissions) -> Self {
+        self.from = Some(from);
         self
     }
 
@@ -157,7 +166,7 @@ impl BatchStream {
         loop {
             let own = self.slots.len();
             if !out.has_room()
-                || own >= self.serving.limits.requests_per_stream
+                || own >= self.serving.limits.per_stream()
                 || !self.serving.budget.has_room(own)
             {
                 self.count_rest();
@@ -198,7 +207,7 @@ impl BatchStream {
             }
             Some(_) | None => None,
         };
-        match request.cmd.and_then(|asked| self.serving.begin(asked, now)) {
+        match request.cmd.and_then(|asked| self.serving.begin(asked, self.from.as_mut(), now)) {
             Some((kind, progress)) => {
                 let waiting = WaitingRequest { request_id, kind, region: RegionId(0), since: now };
                 self.go_on(waiting, progress, out);
@@ -254,7 +263,7 @@ impl BatchStream {
 
     /// Gives up on what has waited too long, looking a few times per deadline.
     fn expire(&mut self, cx: &mut Context<'_>, out: &mut OutgoingBatch) {
-        let longest = self.serving.request_timeout;
+        let longest = self.serving.limits.timeout();
         while self.slots.len() > 0 {
             if !self.armed {
                 let next = tokio::time::Instant::now() + longest / 8;

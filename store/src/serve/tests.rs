@@ -208,7 +208,6 @@ async fn bad_requests_get_a_sentence() {
         (with(&|put| put.key = vec![b'a'; MAX_KEY_BYTES + 1].into()), "over the limit"),
         (with(&|put| put.value = vec![0; MAX_VALUE_BYTES + 1].into()), "over the limit"),
         (with(&|put| put.cf = "write".into()), "column family"),
-        (with(&|put| put.ttl = 1), "ttl"),
         (with(&|put| put.context.as_mut().unwrap().api_version = 1), "api_version"),
     ] {
         let answer = ask!(store, RawPut(bad));

@@ -12,13 +12,14 @@ use std::task::Waker;
 
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
+use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
 use quorate_consensus::multi_raft::{RaftRefusal, Reply};
 
-use crate::budget::RequestPermit;
+use crate::budget::{AnswerPlaces, RequestPermit};
 use crate::core::serving::{self, ReadRequest};
-use crate::core::{AppliedRequest, ApplyAnswer, ApplyListener, RegionError};
+use crate::core::{AppliedRequest, ApplyAnswer, ApplyListener, RegionError, WriteOutput};
 
 /// What became of a request that had to wait.
 #[derive(Debug)]
@@ -27,7 +28,7 @@ pub(crate) enum WaitOutcome {
     Done,
     /// The state machine has reached the read index, or nothing is in the way any more: read now.
     Ready(Box<ReadRequest>),
-    /// Read outside of the network thread.
+    /// Its answer, made outside of the network thread.
     Read(Box<serving::RequestResult>),
     /// Raft did not take it, or cannot say.
     Refused(RaftRefusal),
@@ -86,7 +87,8 @@ enum ReplyTarget {
 pub(crate) struct RequestToken {
     target: Option<ReplyTarget>,
     read: Option<Box<ReadRequest>>,
-    _permit: RequestPermit,
+    lines: Option<AnswerPlaces>,
+    permit: RequestPermit,
 }
 
 impl RequestToken {
@@ -97,19 +99,39 @@ impl RequestToken {
         permit: RequestPermit,
     ) -> Self {
         let target = Some(ReplyTarget::Stream(Arc::clone(inbox), place));
-        Self { target, read: None, _permit: permit }
+        Self { target, read: None, lines: None, permit }
     }
 
     /// A request of its own.
     pub(crate) fn for_call(permit: RequestPermit) -> (Self, oneshot::Receiver<WaitOutcome>) {
         let (sender, receiver) = oneshot::channel();
-        (Self { target: Some(ReplyTarget::Call(sender)), read: None, _permit: permit }, receiver)
+        (
+            Self { target: Some(ReplyTarget::Call(sender)), read: None, lines: None, permit },
+            receiver,
+        )
     }
 
-    /// The same request, waiting for a read index.
+    /// The same request, which reads once it has its index, or its command is applied.
     pub(crate) fn with_read(mut self, read: Box<ReadRequest>) -> Self {
         self.read = Some(read);
         self
+    }
+
+    /// The same request, whose answer takes room of that connection.
+    pub(crate) fn with_lines(mut self, lines: Option<&AnswerPlaces>) -> Self {
+        self.lines = lines.cloned();
+        self
+    }
+
+    /// A swap that fails answers a small request with a value of any size. It has changed nothing, so it can
+    /// be refused for want of room.
+    fn output(&self, output: WriteOutput) -> WaitOutcome {
+        let has_failed = matches!(output, WriteOutput::Compared { swapped: false, .. });
+        let mut answer = output.result();
+        if has_failed && let Some(lines) = &self.lines {
+            self.permit.budget().charge(&mut answer, lines);
+        }
+        WaitOutcome::Read(Box::new(answer))
     }
 
     /// The answer, now.
@@ -165,17 +187,41 @@ impl Drop for RequestToken {
 pub(crate) struct ApplyNotifier {
     /// Empty between calls.
     to_wake: Vec<Arc<Inbox>>,
+    /// Where the tasks of calls and transactions wait.
+    network: Option<Handle>,
+}
+
+impl ApplyNotifier {
+    pub(crate) fn new(network: Handle) -> Self {
+        Self { to_wake: Vec::new(), network: Some(network) }
+    }
 }
 
 impl ApplyListener<RequestToken> for ApplyNotifier {
     fn answer(&mut self, answers: &mut Vec<AppliedRequest<RequestToken>>) {
-        for AppliedRequest { token, answer } in answers.drain(..) {
+        let mut calls = Vec::new();
+        for AppliedRequest { mut token, answer } in answers.drain(..) {
             let verdict = match answer {
-                ApplyAnswer::Done => WaitOutcome::Done,
+                ApplyAnswer::Done => {
+                    token.read.take().map_or(WaitOutcome::Done, WaitOutcome::Ready)
+                }
+                ApplyAnswer::Output(output) => token.output(*output),
                 ApplyAnswer::Refused(error) => WaitOutcome::Rejected(Box::new(error)),
                 ApplyAnswer::Undetermined => WaitOutcome::Undetermined,
             };
-            self.to_wake.extend(token.answer_quietly(verdict));
+            match token.target {
+                Some(ReplyTarget::Call(_)) => calls.push((token, verdict)),
+                Some(ReplyTarget::Stream(..)) | None => {
+                    self.to_wake.extend(token.answer_quietly(verdict))
+                }
+            }
+        }
+        // Woken from here, each task would cost a system call, and its answer would leave alone.
+        let network = self.network.as_ref().filter(|_| calls.len() > 1);
+        let answer = move || calls.into_iter().for_each(|(token, verdict)| token.answer(verdict));
+        match network {
+            Some(network) => drop(network.spawn(async move { answer() })),
+            None => answer(),
         }
         for inbox in self.to_wake.drain(..) {
             inbox.wake();

@@ -128,7 +128,11 @@ impl Serving {
     }
 
     /// Waits for as long as it takes: others rely on its end.
-    async fn replicate(&self, region: RegionId, command: Bytes) -> Result<(), RequestFailure> {
+    pub(crate) async fn replicate(
+        &self,
+        region: RegionId,
+        command: Bytes,
+    ) -> Result<(), RequestFailure> {
         let (token, verdict) = RequestToken::for_call(self.budget.take(command.len()));
         self.raft.propose(region, command, token, false);
         match verdict.await.unwrap_or(WaitOutcome::Lost) {
@@ -150,7 +154,7 @@ impl Serving {
         self.blocking.spawn(async move {
             let called = Called::default();
             let (region, deadline) =
-                (read.region(), tokio::time::Instant::now() + serving.request_timeout);
+                (read.region(), tokio::time::Instant::now() + serving.limits.timeout());
             while read.is_unsettled(&serving.reads) {
                 let is_at_work = serving.transactions.watch(region, Arc::clone(&called));
                 // It may have gone before anybody knew whom to call.

@@ -7,12 +7,14 @@ use std::time::Duration;
 use futures::future::join_all;
 use futures::stream::select_all;
 use futures::{FutureExt, StreamExt};
+use quorate_consensus::node::clock;
+use quorate_proto::wire::kvrpcpb::RawCasRequest;
 use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
 use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
 
 use crate::budget::LEAST_ANSWER_BYTES;
 use crate::config::StoreLimitsConfig;
-use crate::testing::{TestStore, ask, get, put, scan};
+use crate::testing::{LEFT, TestStore, ask, context, get, put, scan};
 
 /// Bytes of each value.
 const VALUE: usize = 512 << 10;
@@ -100,4 +102,26 @@ async fn calls_whose_answers_nobody_takes_make_the_store_busy_not_full() {
     assert_eq!(budget.answer_bytes(), 0);
     let found = ask!(store, RawScan = all());
     assert_eq!((found.region_error, found.kvs.len()), (None, 4));
+}
+
+#[tokio::test]
+async fn values_that_failed_swaps_found_take_room_and_a_swap_that_worked_is_never_refused() {
+    let limits = StoreLimitsConfig { answer_bytes: LEAST_ANSWER_BYTES, ..Default::default() };
+    let store = store(limits).await;
+    // Swaps wait until placement has told the time.
+    store.serving.time.learn(0, 1 << 40, clock::now());
+    let swap = |expected: Vec<u8>| {
+        let (context, key, previous_value) = (context(LEFT), "a".into(), expected.into());
+        Asked::RawCas(RawCasRequest { context, key, previous_value, ..Default::default() }.into())
+    };
+    let mut unread = Vec::new();
+    for _ in 0..40 {
+        unread.push(ask!(store, RawCas = swap(Vec::new())));
+    }
+    let held: usize = unread.iter().map(|answer| answer.previous_value.len()).sum();
+    assert!((VALUE..=LEAST_ANSWER_BYTES as usize).contains(&held), "{held}");
+    assert!(unread[39].region_error.as_ref().unwrap().server_is_busy.is_some());
+    assert!(ask!(store, RawCas = swap(vec![7; VALUE])).succeed);
+    drop(unread);
+    assert_eq!(store.serving.budget().answer_bytes(), 0);
 }

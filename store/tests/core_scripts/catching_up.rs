@@ -32,7 +32,7 @@ struct Pair<D: Disk> {
 }
 
 /// Writes a region's log into the engine as its group does.
-fn write_log(world: &World<impl Disk>, id: u64, log: &[Bytes]) {
+pub(crate) fn write_log(world: &World<impl Disk>, id: u64, log: &[Bytes]) {
     let mut batch = WriteBatch::new();
     for (index, data) in (6u64..).zip(log) {
         let mut key = id.to_be_bytes().to_vec();

@@ -105,6 +105,7 @@ proptest! {
     fn a_stored_value_is_a_value_and_flags(stored in bytes(50)) {
         match (stored.split_last(), keys::user_value(stored.clone().into())) {
             (Some((&keys::PLAIN, value)), Ok(read)) => prop_assert_eq!(read, value),
+            (Some((1, rest)), Ok(read)) => prop_assert_eq!(read, &rest[..rest.len() - 8]),
             (_, Err(EngineError::Corrupt { .. })) => {
                 prop_assert_ne!(stored.last(), Some(&keys::PLAIN));
             }
@@ -215,7 +216,7 @@ fn a_folder_of_a_later_format_is_refused() {
     let engine = MemoryEngine::new();
     assert_eq!(keys::read_ident(&engine), Ok(None));
     let mut batch = WriteBatch::new();
-    let later = keys::FORMAT + 1;
+    let later = quorate_proto::limits::KNOWN_VERSION + 1;
     keys::put_ident(&mut batch, &StoreIdent { format: later, ..StoreIdent::default() });
     engine.write(batch).unwrap();
     let error = keys::read_ident(&engine).unwrap_err();

@@ -48,7 +48,7 @@ fn refusal<T: std::fmt::Debug>(result: Result<T, ReadError>) -> RegionError {
     match result.unwrap_err() {
         ReadError::Region(error) => error,
         ReadError::Engine(error) => panic!("{error}"),
-        unsettled @ ReadError::Unsettled => panic!("{unsettled}"),
+        unsettled @ (ReadError::Unsettled | ReadError::Expiring) => panic!("{unsettled}"),
     }
 }
 
@@ -189,7 +189,7 @@ fn scan(world: &World, id: u64, scan: &RawScan) -> Result<Vec<String>, RegionErr
         Ok(pairs) => Ok(shown(&pairs)),
         Err(ReadError::Region(error)) => Err(error),
         Err(ReadError::Engine(error)) => panic!("{error}"),
-        Err(unsettled @ ReadError::Unsettled) => panic!("{unsettled}"),
+        Err(unsettled @ (ReadError::Unsettled | ReadError::Expiring)) => panic!("{unsettled}"),
     }
 }
 

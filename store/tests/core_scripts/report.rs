@@ -58,6 +58,28 @@ fn a_stream_starts_with_everything_and_goes_on_with_changes() {
 }
 
 #[test]
+fn the_least_traffic_is_reported_once_and_writes_by_the_leader_alone() {
+    let mut world = World::new(vec![region(1, "", "m"), region(2, "m", "")]);
+    let directory = world.directory();
+    world.lead(1);
+    let mut reporter = Reporter::new();
+    let mut traffic = || -> Vec<_> {
+        let all = reporter.report(&directory, NOW).traffic.into_iter();
+        let all = all.map(|one| (one.region_id, one.counts.unwrap()));
+        all.map(|(region, counts)| (region, counts.read_keys, counts.written_keys)).collect()
+    };
+    world.put(1, "before", "the stream");
+    assert_eq!(traffic(), [], "nobody knows when that was");
+    world.put(1, "a", "led here");
+    world.put(2, "n", "led elsewhere");
+    assert_eq!(traffic(), [(1, 0, 1)]);
+    world.local(2).stats().record_read(3);
+    assert_eq!(traffic(), [(2, 3, 0)]);
+    world.lead(2);
+    assert_eq!(traffic(), []);
+}
+
+#[test]
 fn load_is_reported_once_there_is_enough_of_it() {
     let mut world = World::new(vec![region(1, "", "")]);
     let directory = world.directory();

@@ -94,7 +94,7 @@ impl Store {
     fn replicate(&mut self, transaction: &mut TxnTask, step: TxnStep) -> TxnStep {
         let TxnStep::Propose(_, command) = step else { panic!("{step:?}") };
         let result = match self.world.apply(1, command).1 {
-            ApplyAnswer::Done => Ok(()),
+            ApplyAnswer::Done | ApplyAnswer::Output(_) => Ok(()),
             ApplyAnswer::Refused(error) => Err(error.into()),
             ApplyAnswer::Undetermined => Err(RequestFailure::Undetermined(transaction.region())),
         };

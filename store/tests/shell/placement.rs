@@ -146,6 +146,7 @@ impl Placement for Member {
             initial_regions: if bootstrapped { vec![region] } else { Vec::new() },
             missing_stores,
             stores: vec![store],
+            last_id: 0,
         }))
     }
 

@@ -72,6 +72,11 @@ impl Cluster {
     /// # Panics
     /// When it is not within a minute.
     pub async fn start(shape: ClusterShape) -> Cluster {
+        Cluster::start_program(shape, &program::program()).await
+    }
+
+    /// [`Cluster::start`] with another program in all processes.
+    pub async fn start_program(shape: ClusterShape, program: &Path) -> Cluster {
         let permit = tokio::task::spawn_blocking(ClusterPermit::take).await.expect("a turn comes");
         let home = tempfile::Builder::new().prefix("quorate-").tempdir().expect("a temp folder");
         let folder = home.path();
@@ -97,6 +102,7 @@ impl Cluster {
         let stores = stores.collect();
         let mut cluster = Cluster { placements, stores, home: Some(home), _permit: permit };
         for node in cluster.placements.iter_mut().chain(&mut cluster.stores) {
+            node.program = program.to_owned();
             node.start();
         }
         cluster.healthy().await;

@@ -89,7 +89,8 @@ impl TestLoad {
             keys: Keys::New,
         };
         let placement = clients[0].placement().endpoints();
-        let writers = load::CheckedLoad::start(placement, &places, writing);
+        let dialer = clients[0].placement().dialer().clone();
+        let writers = load::CheckedLoad::start_with(dialer, placement, &places, writing);
         let writers = writers.unwrap_or_else(|error| panic!("{error}"));
         let origin = Instant::now();
         let shared = Arc::new(TestLoadShared {

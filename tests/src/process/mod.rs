@@ -15,17 +15,20 @@
 //! - Nothing waits for a time to pass where it can wait for a condition; every wait has an end.
 //! - At most [`CLUSTERS`] clusters run at once, however many tests do.
 //!
-//! Absent on purpose: faults of the network and of disks, which the simulator has.
+//! Absent on purpose: faults of the network and lost writes, which the simulator has.
 
 mod accounts;
+mod background;
 mod cluster;
 mod copy;
 mod load;
 mod node;
 mod permit;
 mod ports;
+mod preload;
 mod program;
-mod spawner;
+pub mod spawner;
+mod stuck;
 pub mod tikv;
 mod up;
 mod wait;
@@ -33,13 +36,15 @@ mod wall;
 mod witness;
 
 pub use accounts::Accounts;
+pub use background::BackgroundCommand;
 pub use cluster::{Cluster, ClusterShape};
 pub use copy::copy_folder;
 pub use load::{LoadOptions, TestLoad, letter_key, letters, split_keys};
 pub use node::{HttpPage, TestProcess};
 pub use permit::{CLUSTERS, ClusterPermit};
 pub use ports::{free_pair, free_port, free_ports};
-pub use program::{Ran, apart, program, run, run_for};
+pub use program::{Ran, apart, finish, program, run, run_for};
+pub use stuck::StuckDisk;
 pub use up::Up;
 pub use wait::{eventually, until};
 pub use wall::WallClock;

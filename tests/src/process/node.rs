@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::fs::{self, OpenOptions};
 use std::io::{self, Read as _, Write as _};
 use std::net::{TcpStream, ToSocketAddrs as _};
-use std::os::unix::process::ExitStatusExt as _;
+use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ExitStatus, Stdio};
 use std::time::Duration;
@@ -40,10 +40,13 @@ pub struct TestProcess {
     pub status_address: String,
     /// Its data folder.
     pub data: PathBuf,
+    /// What its next start runs.
+    pub program: PathBuf,
     home: PathBuf,
     arguments: Vec<String>,
     environment: Vec<(&'static str, OsString)>,
     log: PathBuf,
+    open_files: Option<(u64, u64)>,
     child: Option<Child>,
 }
 
@@ -78,10 +81,12 @@ impl TestProcess {
             address,
             status_address,
             data,
+            program: program::program(),
             home,
             arguments,
             environment,
             log,
+            open_files: None,
             child,
         };
         more.iter().for_each(|flag| node.replace_flag(flag));
@@ -97,6 +102,11 @@ impl TestProcess {
         self.arguments.push(flag.to_owned());
     }
 
+    /// Has these arguments and no others from the next start on.
+    pub fn set_arguments(&mut self, arguments: Vec<String>) {
+        self.arguments = arguments;
+    }
+
     /// Listens elsewhere from the next start on.
     pub fn move_to(&mut self, (address, status_address): (String, String)) {
         self.replace_flag(&format!("--listen={address}"));
@@ -107,6 +117,11 @@ impl TestProcess {
     /// Has this variable from the next start on.
     pub fn set_variable(&mut self, name: &'static str, value: impl Into<OsString>) {
         self.environment.push((name, value.into()));
+    }
+
+    /// Has this soft and this hard limit on open files from the next start on.
+    pub fn limit_open_files(&mut self, soft: u64, hard: u64) {
+        self.open_files = Some((soft, hard));
     }
 
     /// Where it logs from the next start on.
@@ -123,9 +138,19 @@ impl TestProcess {
         let log = OpenOptions::new().create(true).append(true).open(&self.log);
         let log = log.unwrap_or_else(|error| panic!("{}: {error}", self.log.display()));
         let errors = log.try_clone().expect("a file can be opened twice");
-        let mut command = program::command(&self.home);
+        let mut command = program::apart(std::process::Command::new(&self.program), &self.home);
         command.envs(self.environment.iter().cloned());
         command.args(&self.arguments).stdin(Stdio::null()).stdout(log).stderr(errors);
+        if let Some((rlim_cur, rlim_max)) = self.open_files {
+            let limit = libc::rlimit { rlim_cur, rlim_max };
+            // SAFETY: one system call between fork and exec, which only reads its argument.
+            unsafe {
+                command.pre_exec(move || match libc::setrlimit(libc::RLIMIT_NOFILE, &limit) {
+                    0 => Ok(()),
+                    _ => Err(io::Error::last_os_error()),
+                });
+            }
+        }
         let child = spawner::spawn(command);
         self.child = Some(child.unwrap_or_else(|error| panic!("{}: {error}", self.name)));
     }

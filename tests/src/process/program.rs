@@ -119,7 +119,7 @@ pub fn run_for(home: &Path, arguments: &[&str], patience: Duration) -> Ran {
 
 /// Runs a prepared command to its end.
 #[track_caller]
-pub(super) fn finish(command: &mut Command, arguments: &[&str]) -> Ran {
+pub fn finish(command: &mut Command, arguments: &[&str]) -> Ran {
     finish_within(command, arguments, PATIENCE)
 }
 

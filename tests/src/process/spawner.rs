@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 type SpawnJob = (Command, Sender<io::Result<Child>>);
 
 /// Starts a child that dies with this process.
-pub(super) fn spawn(mut command: Command) -> io::Result<Child> {
+pub fn spawn(mut command: Command) -> io::Result<Child> {
     static SPAWNER: OnceLock<Mutex<Sender<SpawnJob>>> = OnceLock::new();
     bind_to_parent(&mut command);
     let spawner = SPAWNER.get_or_init(|| {

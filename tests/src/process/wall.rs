@@ -1,17 +1,17 @@
 //! A wall clock of its own for some processes: ahead of the machine's, and corrected while they run.
 //!
 //! A small library that is loaded into the process answers for the system's `clock_gettime`, and adds to
-//! the wall clock what a file says at the moment. All other clocks stay as they are.
+//! the wall clock what a file says at the moment. A suspension also moves the clock that counts
+//! from the boot; all others stay as they are.
 
 use std::fs;
 use std::io::{self, Error};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Duration;
 
-use super::TestProcess;
+use super::{TestProcess, preload};
 
-/// What is loaded. The file holds seconds in the machine's own order of bytes.
+/// What is loaded. The file holds seconds ahead and seconds suspended, in the machine's own order of bytes.
 const SOURCE: &str = r#"
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -25,7 +25,7 @@ static const volatile long long *ahead;
 __attribute__((constructor)) static void map(void) {
     const char *path = getenv("WALL_CLOCK_AHEAD");
     int file = path ? open(path, O_RDONLY) : -1;
-    void *mapped = file < 0 ? MAP_FAILED : mmap(0, 8, PROT_READ, MAP_SHARED, file, 0);
+    void *mapped = file < 0 ? MAP_FAILED : mmap(0, 16, PROT_READ, MAP_SHARED, file, 0);
     if (mapped == MAP_FAILED) abort();
     ahead = mapped;
 }
@@ -34,7 +34,8 @@ int clock_gettime(clockid_t clock, struct timespec *time) {
     static int (*system_clock)(clockid_t, struct timespec *);
     if (!system_clock) *(void **)&system_clock = dlsym(RTLD_NEXT, "clock_gettime");
     int failed = system_clock(clock, time);
-    if (!failed && clock == CLOCK_REALTIME && ahead) time->tv_sec += *ahead;
+    if (!failed && clock == CLOCK_REALTIME && ahead) time->tv_sec += ahead[0] + ahead[1];
+    if (!failed && clock == CLOCK_BOOTTIME && ahead) time->tv_sec += ahead[1];
     return failed;
 }
 "#;
@@ -51,18 +52,9 @@ impl WallClock {
     /// # Errors
     /// There is no C compiler, or this system loads no such library.
     pub fn new(home: &Path) -> io::Result<WallClock> {
-        if !cfg!(target_os = "linux") {
-            return Err(Error::other("only Linux lets a library answer for its clock"));
-        }
-        let (source, library) = (home.join("wall.c"), home.join("wall.so"));
-        fs::write(&source, SOURCE)?;
-        let mut compiler = Command::new("cc");
-        compiler.args(["-shared", "-fPIC", "-O1", "-o"]).arg(&library).arg(&source).arg("-ldl");
-        if !compiler.status()?.success() {
-            return Err(Error::other("the C compiler refuses the library"));
-        }
+        let library = preload::build(home, "wall", SOURCE)?;
         let clock = WallClock { library, ahead: home.join("ahead") };
-        clock.set_ahead(Duration::ZERO)?;
+        fs::write(&clock.ahead, [0; 16])?;
         Ok(clock)
     }
 
@@ -71,12 +63,23 @@ impl WallClock {
     /// # Errors
     /// The file cannot be written.
     pub fn set_ahead(&self, by: Duration) -> io::Result<()> {
-        use std::io::Write as _;
+        self.set(0, by)
+    }
+
+    /// Its processes, which are paused, find that their machine was suspended for so long.
+    ///
+    /// # Errors
+    /// The file cannot be written.
+    pub fn set_suspended(&self, time: Duration) -> io::Result<()> {
+        self.set(8, time)
+    }
+
+    fn set(&self, offset: u64, by: Duration) -> io::Result<()> {
+        use std::os::unix::fs::FileExt as _;
         let seconds = i64::try_from(by.as_secs()).map_err(Error::other)?;
         // In its place, since the processes have it mapped.
-        let mut file =
-            fs::OpenOptions::new().create(true).write(true).truncate(false).open(&self.ahead)?;
-        file.write_all(&seconds.to_ne_bytes())
+        let file = fs::OpenOptions::new().write(true).open(&self.ahead)?;
+        file.write_all_at(&seconds.to_ne_bytes(), offset)
     }
 
     /// A process has this clock from its next start on.

@@ -1,4 +1,4 @@
-//! Mutants of transactions: requests, commands and orders that are changed on their way. Most are bugs that
+//! Mutants of transactions and of the raw API: requests, commands and orders that are changed on their way. Most are bugs that
 //! others had.
 
 use bytes::{Bytes, BytesMut};
@@ -17,6 +17,22 @@ use super::mutant::Mutant;
 /// What a client asks of a store.
 pub(super) fn ask(asked: &mut Asked, cx: &Cx) {
     match asked {
+        Asked::Once(ask) => {
+            let Some(Asked::Increment(write)) = ask.write.as_ref().and_then(|it| it.cmd.clone())
+            else {
+                return;
+            };
+            let (context, id) = (write.context.unwrap_or_default(), ask.id.get_or_insert_default());
+            let mut only_within =
+                |scope: u64| id.client = [&id.client, &scope.to_be_bytes()[..]].concat().into();
+            if cx.is(Mutant::OperationsLostInSplit) {
+                only_within(context.region_epoch.unwrap_or_default().version);
+            } else if cx.is(Mutant::OperationsKeptByLeader) {
+                only_within(context.peer.unwrap_or_default().store_id);
+            } else if cx.is(Mutant::OperationIdIgnored) {
+                *asked = Asked::Increment(write);
+            }
+        }
         Asked::CheckTxnStatus(ask) if cx.is(Mutant::AsyncCommitRolledBack) => {
             ask.force_sync_commit = true;
         }
@@ -45,6 +61,14 @@ pub(super) fn ask(asked: &mut Asked, cx: &Cx) {
 /// What a store answers.
 pub(super) fn answer(mut answer: Response, cx: &Cx) -> Response {
     match &mut answer {
+        Response::Watch(it)
+            if cx.is(Mutant::FeedSkipsAtSplit) && it.next.len() > 1 && !it.changes.is_empty() =>
+        {
+            it.next.iter_mut().for_each(|cursor| cursor.revision += 1);
+        }
+        Response::Watch(it) if cx.is(Mutant::FeedResumesEarly) => {
+            it.changes.iter_mut().for_each(|change| change.revision -= 1);
+        }
         Response::Prewrite(it) if cx.is(Mutant::FallbackAnsweredAsAsync) => {
             it.min_commit_ts = it.min_commit_ts.max(1);
         }

@@ -34,10 +34,36 @@ impl Case {
         self.settings.transactors > 0
     }
 
+    /// True where clients use operation ids, times to live and watches.
+    pub fn has_whole_raw_api(&self) -> bool {
+        self.settings.owners > 0
+    }
+
     /// The world of a seed.
     pub fn of(seed: u64) -> Self {
         let settings = SimSettings::draw(seed);
         Self { story: String::new(), shows: None, seed, settings, mutant: None, print: false }
+    }
+
+    /// The same world, in which most stores are lost and recovered from; `None` for one that does not suit:
+    /// placement has to replace stores, and only plain clients bear the loss of writes.
+    pub fn with_disaster(mut self) -> Option<Self> {
+        let settings = &mut self.settings;
+        (
+            settings.disaster,
+            settings.deeds.replace,
+            settings.deeds.leave,
+            settings.deeds.leave_trouble,
+        ) = (true, 0, 0, 0);
+        let is_plain = settings.transactors + settings.owners == 0;
+        (is_plain && settings.down_ms > 0 && settings.stores >= 3).then_some(self)
+    }
+
+    /// The same world, in which some puts go in as files, as those of a restore do.
+    #[must_use]
+    pub fn with_ingestion(mut self) -> Self {
+        self.settings.ingestion = true;
+        self
     }
 
     /// Reads what [`Case::to_text`] wrote.

@@ -103,6 +103,10 @@ pub(crate) struct Cx {
     pub(crate) ended: Vec<NodeId>,
     /// Locks of old transactions that stores want to be rid of, until somebody looks after them.
     pub(crate) leftovers: Vec<LockInfo>,
+    /// A put that the replicas of its region are to stage.
+    pub(crate) ingestion: Option<Box<super::store::SimIngestion>>,
+    /// Those that all of them have staged.
+    pub(crate) ingested: u64,
 }
 
 impl Cx {
@@ -125,6 +129,8 @@ impl Cx {
             grown: BTreeMap::new(),
             ended: Vec::new(),
             leftovers: Vec::new(),
+            ingestion: None,
+            ingested: 0,
         }
     }
 

@@ -1,6 +1,7 @@
 //! What travels between processes and clients of the simulated world, and what happens in it.
 
 use std::collections::BTreeSet;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use quorate_consensus::multi_raft::MakeSnapshot;
@@ -9,6 +10,7 @@ use quorate_placement::core::driver::KnownGroup;
 use quorate_proto::wire::kvrpcpb::Context;
 use quorate_proto::wire::peer::{Beat, Envelope, SnapshotAnswer, SnapshotChunk, SnapshotHeader};
 use quorate_proto::wire::placement::{LockWait, SplitIds, StoreOrders, StoreReport};
+use quorate_proto::wire::recovery::PrepareResponse;
 use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
 use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
 use quorate_proto::{KeyRange, NodeId, Peer, Region, RegionId, StoreId};
@@ -166,6 +168,10 @@ pub(crate) enum Body {
 pub(crate) enum PdRequest {
     Join(Joining),
     Report(StoreReport),
+    /// These stores are out for good.
+    Fence(Vec<u64>),
+    /// What a recovery plans from, and where to put it.
+    PrepareRecovery(Arc<OnceLock<PrepareResponse>>),
     /// Ids for the parts of a region.
     SplitIds {
         region: Region,

@@ -36,7 +36,7 @@ mod world;
 pub use case::Case;
 pub use checks::Transfers;
 pub use mutant::Mutant;
-pub use world::SeedOutcome;
+pub use world::{DisasterOutcome, SeedOutcome};
 
 /// Lives through a case.
 pub fn run(case: Case) -> SeedOutcome {

@@ -76,6 +76,18 @@ pub enum Mutant {
     LeftWhileListed,
     /// A store tells placement that it has no replicas, whatever it has.
     EmptyReported,
+    /// Routes are not saved, and a store leaves whatever is planned for regions that are not known.
+    UnknownRegionForgotten,
+    /// Routes are not saved, and a store leaves before the removal of its replicas is reported.
+    RemovalUnawaited,
+    /// A store leaves though a join that was rolled back may still lie in a log.
+    RolledBackJoinForgotten,
+    /// A store leaves because it said that it is empty, however long ago.
+    OldEmptinessBelieved,
+    /// No store that leaves is given a region to lead.
+    LeaversNeverLead,
+    /// A leader without a vote does not hand over.
+    DemotedLeaderStays,
     /// A member of placement that starts counts learners of its group as voters.
     MemberVotesEarly,
     /// Rollbacks of transactions are not remembered (tikv #1649, #7364).
@@ -116,11 +128,21 @@ pub enum Mutant {
     DeletionCollectedFirst,
     /// A commit gets a timestamp that placement has not come to (tidb #25680, #57769).
     CommittedInTheFuture,
+    /// A write is applied whenever it arrives.
+    OperationIdIgnored,
+    /// Operations are forgotten where a region is split or merged.
+    OperationsLostInSplit,
+    /// Only the leader that took an operation remembers it.
+    OperationsKeptByLeader,
+    /// A watch misses the first change behind a split or a merge.
+    FeedSkipsAtSplit,
+    /// A watch that is resumed tells its last change again.
+    FeedResumesEarly,
 }
 
 impl Mutant {
     /// All of them.
-    pub const ALL: [Mutant; 54] = [
+    pub const ALL: [Mutant; 65] = [
         Mutant::PersistedBeforeSync,
         Mutant::SkippedSync,
         Mutant::AnsweredBeforeApplied,
@@ -155,6 +177,12 @@ impl Mutant {
         Mutant::SnapshotUntold,
         Mutant::LeftWhileListed,
         Mutant::EmptyReported,
+        Mutant::UnknownRegionForgotten,
+        Mutant::RemovalUnawaited,
+        Mutant::RolledBackJoinForgotten,
+        Mutant::OldEmptinessBelieved,
+        Mutant::LeaversNeverLead,
+        Mutant::DemotedLeaderStays,
         Mutant::MemberVotesEarly,
         Mutant::RollbackForgotten,
         Mutant::CommitUnsigned,
@@ -175,5 +203,10 @@ impl Mutant {
         Mutant::WrongPrimaryAsked,
         Mutant::DeletionCollectedFirst,
         Mutant::CommittedInTheFuture,
+        Mutant::OperationIdIgnored,
+        Mutant::OperationsLostInSplit,
+        Mutant::OperationsKeptByLeader,
+        Mutant::FeedSkipsAtSplit,
+        Mutant::FeedResumesEarly,
     ];
 }

@@ -83,8 +83,15 @@ pub(crate) struct SimSettings {
     /// Clients of transactions, and their accounts.
     pub(crate) transactors: u64,
     pub(crate) accounts: u64,
+    /// Clients of the whole raw API, in worlds without transactions.
+    #[serde(default)]
+    pub(crate) owners: u64,
     /// How long old versions are kept; zero: for longer than a world lasts.
     pub(crate) retention_ms: u64,
+    /// The bad times end with the loss of most stores.
+    pub(crate) disaster: bool,
+    /// In the bad times, some puts go in as files.
+    pub(crate) ingestion: bool,
 }
 
 /// How snapshots travel.
@@ -212,8 +219,9 @@ impl SimSettings {
         let growth = planned && of("growth").random_bool(0.6);
         let merge = deed("merge", &[0, 2, 4, 8]);
         let transactors = pick(&mut of("transactors"), &[0, 2, 3]);
-        // Versions make regions that much larger: a snapshot has about as many chunks as without.
-        let bulk = if transactors > 0 { 50 } else { 1 };
+        let owners = if transactors == 0 { pick(&mut of("owners"), &[0, 2]) } else { 0 };
+        // Versions and journals make regions that much larger: a snapshot has about as many chunks as without.
+        let bulk = if transactors + owners > 0 { 50 } else { 1 };
         let down_ms = pick(&mut of("down"), &[2_500, 4_000, 7_000]);
         Self {
             stores,
@@ -296,8 +304,11 @@ impl SimSettings {
             },
             down_ms: if leaving || growth { down_ms } else { 0 },
             growth,
+            disaster: false,
+            ingestion: false,
             beyond: pick(&mut of("beyond"), &[0, 0, 2, 5]),
             transactors,
+            owners,
             accounts: pick(&mut of("accounts"), &[2, 5, 12]),
             retention_ms: if planned { pick(&mut of("retention"), &[0, 1_000, 3_000]) } else { 0 },
         }

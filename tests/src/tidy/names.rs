@@ -93,7 +93,9 @@ pub fn flags(path: &str, text: &str, root: &CliCommand) -> Vec<String> {
     let part_of_flag = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
     let mut wrong = Vec::new();
     for part in said(path, text) {
-        for word in part.split(|c: char| !part_of_flag(c)) {
+        // Such a line is another program's.
+        let ours = part.lines().filter(|line| !line.starts_with("cargo install "));
+        for word in ours.flat_map(|line| line.split(|c: char| !part_of_flag(c))) {
             let is_flag = word.len() > 3 && word.starts_with("--") && !word.starts_with("---");
             if is_flag && !known.contains(word) && !OTHERS.contains(&word) {
                 wrong.push(format!("there is no {word}"));
@@ -257,6 +259,7 @@ mod tests {
         );
         assert_eq!(flags("a.rs", "#[cfg(test)]\nmod tests { \"--nothing\" }"), none);
         assert_eq!(flags("a.md", "with `--jion`"), ["there is no --jion"]);
+        assert_eq!(flags("a.md", "cargo install --git x\nor `--git`"), ["there is no --git"]);
     }
 
     #[test]

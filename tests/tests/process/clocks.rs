@@ -7,6 +7,7 @@ use quorate_tests::process::tikv::Wire;
 use quorate_tests::process::{Cluster, ClusterShape, WallClock, eventually};
 
 use crate::RECOVERY;
+use crate::conditions::{event, metric};
 use crate::placement::Asking;
 
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -72,12 +73,18 @@ async fn a_wall_clock_an_hour_ahead_is_corrected_while_timestamps_are_given() {
     asking.some_more("an hour ahead").await;
     replicas_serve(&cluster, "an hour ahead").await;
 
+    let name = cluster.placements[wrong].name.clone();
+    event(&cluster, "clock-jumped", &[&name, "ahead by 3600 s"]).await;
+
     // Corrected: it goes back by an hour. Nothing else does.
     clock.set_ahead(Duration::ZERO).unwrap();
     let after = placement.timestamp().await.unwrap();
     assert!(after > ahead, "{after:?} after {ahead:?}");
     asking.some_more("by a clock that was corrected").await;
     replicas_serve(&cluster, "corrected").await;
+    event(&cluster, "clock-jumped", &[&name, "back by 3600 s"]).await;
+    assert_eq!(metric(&cluster.placements[wrong], "quorate_clock_jumps_total"), 2);
+    assert_eq!(metric(&cluster.stores[0], "quorate_clock_jumps_total"), 0);
     // Nobody remembers but those who were there: a store that starts now, and leaders that have never
     // seen that clock.
     cluster.stores[0].kill();

@@ -1,23 +1,30 @@
-//! A disk that is full: the store says so and stops, and what it had acknowledged is there.
+//! A disk that is full: values are refused until there is room, and what was acknowledged is there.
 
 use std::ffi::CString;
-use std::io;
+use std::fs::File;
+use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_client::{Client, ClientOptions};
-use quorate_tests::process::{Cluster, ClusterShape};
+use quorate_client::{Client, Error};
+use quorate_consensus::engine::space;
+use quorate_proto::StoreId;
+use quorate_tests::process::{Cluster, ClusterShape, copy_folder, eventually, until};
+use rand::rngs::SmallRng;
+use rand::{RngCore as _, SeedableRng as _};
 
-use crate::RECOVERY;
+use crate::conditions::{PATIENCE, begins, ends, event, metric};
 
-/// Room for a few memtables and logs of the small store below.
-const SMALL_MIB: u32 = 64;
-const LARGE_MIB: u32 = 512;
-const MIB: usize = 1024 * 1024;
-const VALUE: usize = MIB / 4;
-/// Writes that fill the disk several times.
-const WRITES: usize = 1_000;
+const DISK_MIB: u64 = 320;
+const RESERVE_MIB: u64 = DISK_MIB / 4;
+const VALUE: usize = 256 << 10;
+/// More than a full disk lacks, and less than the reserve: a compaction of all of it fits.
+const WRITES: usize = 160;
+/// Those that are not deleted.
+const KEPT: usize = 8;
+/// More than a log keeps for a store that is away.
+const MISSED: usize = 48;
 
 /// A small disk in memory.
 struct Disk {
@@ -28,22 +35,49 @@ impl Disk {
     /// Mounts one; that takes the rights of the administrator.
     fn mount(path: &Path) -> io::Result<Disk> {
         std::fs::create_dir_all(path)?;
-        mount(path, 0, SMALL_MIB)?;
+        mount(path)?;
         Ok(Disk { path: path.to_owned() })
     }
 
-    fn grow(&self) {
-        mount(&self.path, libc::MS_REMOUNT, LARGE_MIB).unwrap();
+    /// Another file grows or shrinks until so much is free.
+    fn leave(&self, mib: u64) {
+        let other =
+            File::options().create(true).append(true).open(self.path.join("other")).unwrap();
+        let taken = other.metadata().unwrap().len();
+        let wanted = (taken + space(&self.path).unwrap().available).saturating_sub(mib << 20);
+        match wanted.checked_sub(taken) {
+            // The store may be quicker with the last bytes.
+            Some(more) => drop((&other).write_all(&vec![0; more as usize])),
+            None => other.set_len(wanted).unwrap(),
+        }
+    }
+
+    /// Has a little less than the reserve free while that happens.
+    async fn kept_full(&self, story: impl Future<Output = ()>) {
+        let filling = async {
+            loop {
+                self.leave(RESERVE_MIB - 2);
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+        };
+        tokio::select! {
+            () = story => {}
+            () = filling => {}
+        }
+    }
+
+    fn free(&self) {
+        std::fs::remove_file(self.path.join("other")).unwrap();
     }
 }
 
-fn mount(path: &Path, flags: libc::c_ulong, mib: u32) -> io::Result<()> {
+fn mount(path: &Path) -> io::Result<()> {
     let target = CString::new(path.to_str().unwrap()).unwrap();
-    let options = CString::new(format!("size={mib}m")).unwrap();
+    let options = CString::new(format!("size={DISK_MIB}m")).unwrap();
     // SAFETY: all pointers are to texts that end in a zero and live over the call.
     let done = unsafe {
         let (kind, options) = (c"tmpfs".as_ptr(), options.as_ptr().cast());
-        libc::mount(kind, target.as_ptr(), kind, flags, options)
+        libc::mount(kind, target.as_ptr(), kind, 0, options)
     };
     if done == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
@@ -59,6 +93,60 @@ impl Drop for Disk {
     }
 }
 
+fn key(number: usize) -> Bytes {
+    Bytes::from(format!("fill/{number:05}"))
+}
+
+/// What a compaction cannot shrink, and different for every key.
+fn value(number: usize) -> Bytes {
+    let mut value = vec![0; VALUE];
+    SmallRng::seed_from_u64(number as u64).fill_bytes(&mut value);
+    value.into()
+}
+
+/// Writes a key once that is possible.
+async fn put(client: &Client, key: impl Into<Bytes>, value: impl Into<Bytes>) {
+    let (key, value) = (key.into(), value.into());
+    eventually("a write is taken", PATIENCE, || async {
+        client.put(key.clone(), value.clone()).await.map_err(|error| error.to_string())
+    })
+    .await;
+}
+
+/// With that leader, values are refused for the sake of the `full` store, and all else goes on.
+async fn only_values_are_refused(cluster: &Cluster, leader: StoreId, full: StoreId) {
+    let (client, placement) = (cluster.client().await, cluster.placement().await);
+    let words = format!("disk full: no room on {full}");
+    eventually("values are refused, and nothing else", PATIENCE, || async {
+        let attempt = async {
+            let info = placement.get_region(key(0)).await?;
+            if info.leader.map(|peer| peer.store) != Some(leader) {
+                placement.transfer_leader(info.region.id, leader).await?;
+            }
+            let raw = client.put("more", "x").await;
+            let adding = client.begin().await?;
+            adding.put("txn/more", "x")?;
+            let added = adding.commit().await;
+            let removing = client.begin().await?;
+            removing.get_for_update("txn/gone").await?;
+            removing.delete("txn/gone")?;
+            removing.commit().await?;
+            client.delete("more").await?;
+            assert!(client.get(key(0)).await? == Some(value(0)));
+            Ok::<_, Box<dyn std::error::Error>>((raw, added))
+        };
+        match attempt.await {
+            Ok((Err(Error::Refused { reason, .. }), Err(error)))
+                if reason.contains(&words) && error.to_string().contains(&words) =>
+            {
+                Ok(())
+            }
+            other => Err(format!("{other:?}")),
+        }
+    })
+    .await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_disk_loses_nothing_that_was_acknowledged() {
     let folder = tempfile::tempdir().unwrap();
@@ -69,67 +157,89 @@ async fn a_full_disk_loses_nothing_that_was_acknowledged() {
             return;
         }
     };
-    let shape = ClusterShape::small()
-        .store_flag(&format!("--data={}", disk.path.display()))
+    let shape = ClusterShape { placements: 1, ..ClusterShape::default() }
         .store_flag("--engine-memtable-mib=4")
-        .store_flag("--engine-wal-mib=8");
+        .store_flag("--engine-wal-mib=8")
+        .store_flag("--raft-max-log-bytes=4194304");
     let mut cluster = Cluster::start(shape).await;
-    let options = ClientOptions { deadline: Duration::from_secs(3), ..ClientOptions::default() };
-    let client = Client::connect(&cluster.placement_addresses(), options).await.unwrap();
-    let key = |number: usize| Bytes::from(format!("fill/{number:05}"));
-    // What a compaction cannot shrink, and different for every key.
-    let value = |number: usize| {
-        let mut state = number as u64 + 1;
-        let byte = |_| {
-            state = state
-                .wrapping_mul(6_364_136_223_846_793_005)
-                .wrapping_add(1_442_695_040_888_963_407);
-            (state >> 56) as u8
-        };
-        Bytes::from_iter((0..VALUE).map(byte))
-    };
-    let mut acknowledged = Vec::new();
-    let mut refused = None;
-    for number in 0..WRITES {
-        match client.put(key(number), value(number)).await {
-            Ok(()) => acknowledged.push(number),
-            Err(error) => {
-                refused = Some(error);
-                break;
-            }
-        }
-    }
-    let refused = refused.expect("a disk of 64 MiB does not hold 250");
-    println!("{} writes of 256 KiB, then: {refused}", acknowledged.len());
-    assert!(acknowledged.len() > 20, "only {} writes went through", acknowledged.len());
-
+    let ids = cluster.store_ids();
     let store = &mut cluster.stores[0];
-    let words = ["no space left", "free some or grow the disk", "nothing acknowledged is lost"];
-    store.refuses(RECOVERY, &words);
-    // Somebody else takes what was left. Started again all the same, it ends with the first write that
-    // needs room.
-    let other = disk.path.join("other");
-    let _ = std::fs::write(&other, vec![0; SMALL_MIB as usize * MIB]);
-    let writer = client.clone();
-    let writing = tokio::spawn(async move {
-        loop {
-            // Refused, lost, or without anybody to take it.
-            let _ = writer.put("more", value(WRITES)).await;
-        }
-    });
-    for _ in 0..2 {
-        store.start();
-        store.refuses(RECOVERY, &words);
-    }
-    writing.abort();
-    std::fs::remove_file(&other).unwrap();
-    disk.grow();
+    store.kill();
+    copy_folder(&store.data, &disk.path.join("store"));
+    store.replace_flag(&format!("--data={}", disk.path.join("store").display()));
     store.start();
     cluster.healthy().await;
+    cluster.quorate(&["scheduler", "pause", "balance-leader"]).with_code(0);
     let client = cluster.client().await;
-    for number in acknowledged {
+    for number in 0..WRITES {
+        put(&client, key(number), value(number)).await;
+    }
+
+    // Somebody else takes the room, also what compactions give back meanwhile.
+    let is_full = async {
+        begins(&cluster, &cluster.stores[0], "disk-full").await;
+        only_values_are_refused(&cluster, ids[0], ids[0]).await;
+        only_values_are_refused(&cluster, ids[1], ids[0]).await;
+    };
+    disk.kept_full(is_full).await;
+
+    // Deleting makes room, without anybody's help.
+    eventually("most is deleted", PATIENCE, || async {
+        client.delete_range(key(KEPT), key(WRITES)).await.map_err(|error| error.to_string())
+    })
+    .await;
+    ends(&cluster, &cluster.stores[0], "disk-full").await;
+    put(&client, "more", "room").await;
+
+    // Without the full store the others go on; it takes no snapshot until it has room.
+    disk.kept_full(only_values_are_refused(&cluster, ids[1], ids[0])).await;
+    cluster.stores[0].kill();
+    for number in KEPT..KEPT + MISSED {
+        put(&client, key(number), value(number)).await;
+    }
+    disk.leave(RESERVE_MIB / 2);
+    cluster.stores[0].start();
+    until("a snapshot is refused", PATIENCE, || {
+        let logs: String = cluster.stores.iter().map(|store| store.log_text()).collect();
+        logs.contains("disk has no room for").then_some(()).ok_or("none is".to_owned())
+    });
+    disk.free();
+    until("the snapshot is taken", PATIENCE, || {
+        let installed = metric(&cluster.stores[0], "quorate_raft_snapshots_installed_total");
+        (installed > 0).then_some(()).ok_or("it is not".to_owned())
+    });
+
+    // Without a reserve the disk runs out: the store says so and ends.
+    let store = &mut cluster.stores[0];
+    store.kill();
+    store.replace_flag("--engine-reserve-mib=0");
+    store.start();
+    cluster.healthy().await;
+    let words = ["no space left", "free some or grow the disk", "nothing acknowledged is lost"];
+    eventually("the disk runs out", PATIENCE, || async {
+        disk.leave(0);
+        // Taken by the others, or lost with its leader.
+        let _ = client.put("more", value(0)).await;
+        cluster.stores[0].log_text().contains(words[0]).then_some(()).ok_or("not yet".to_owned())
+    })
+    .await;
+    let store = &mut cluster.stores[0];
+    store.refuses(PATIENCE, &words);
+    disk.leave(0);
+    store.start();
+    store.refuses(PATIENCE, &words);
+    disk.free();
+    store.start();
+    event(&cluster, "disk-failed", &[&format!("{} ", ids[0])]).await;
+    let placement = cluster.placement().await;
+    eventually("it leads again", PATIENCE, || async {
+        let info = placement.get_region(key(0)).await.map_err(|error| error.to_string())?;
+        placement.transfer_leader(info.region.id, ids[0]).await.map_err(|error| error.to_string())
+    })
+    .await;
+    put(&client, "after", "it goes on").await;
+    for number in 0..KEPT + MISSED {
         let found = client.get(key(number)).await.unwrap();
         assert!(found == Some(value(number)), "write {number} was acknowledged and is lost");
     }
-    client.put("after", "it goes on").await.unwrap();
 }

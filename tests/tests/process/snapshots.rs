@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_proto::limits::MAX_VALUE_BYTES;
 use quorate_proto::wire::placement as wire;
 use quorate_proto::{Role, StoreId};
 use quorate_tests::process::{Cluster, ClusterShape, eventually};
@@ -18,8 +19,8 @@ const LONG: Duration = Duration::from_secs(120);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_snapshot_that_takes_longer_than_the_stall_limit_is_seen_and_waited_for() {
-    let shape = ClusterShape::default().store_flag("--snapshot-send-mib-per-sec=1");
-    let mut cluster = Cluster::start(shape).await;
+    let mut cluster = Cluster::start(ClusterShape::default()).await;
+    cluster.quorate(&["config", "set", "stores", "snapshot.send_mib_per_sec=1"]).with_code(0);
     let placement = cluster.placement().await;
     for name in ["balance-region", "balance-leader", "hot-region"] {
         placement.set_scheduler(name, true).await.unwrap();
@@ -91,4 +92,31 @@ async fn a_snapshot_that_takes_longer_than_the_stall_limit_is_seen_and_waited_fo
     assert_eq!(at("member-stale"), None, "{told:#?}");
     let (joined, ready) = (at("member-joined").unwrap(), at("member-ready").unwrap());
     assert!(ready - joined > STALL_MS, "it was no long snapshot: {told:#?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_largest_values_arrive_by_snapshot() {
+    let mut cluster = Cluster::start(ClusterShape::small()).await;
+    let client = cluster.client().await;
+    let largest: Bytes = (0..MAX_VALUE_BYTES).map(|n| (n % 251) as u8).collect();
+    for key in ["a", "b"] {
+        client.put(key, largest.clone()).await.unwrap();
+    }
+    let transaction = client.begin().await.unwrap();
+    transaction.put("c", largest.clone()).unwrap();
+    transaction.commit().await.unwrap();
+
+    let (first, second) = (cluster.store_ids()[0], cluster.join_store(&[]));
+    cluster.quorate(&["store", "remove", &first.0.to_string()]).with_code(0);
+    eventually("the other store has the only replica", LONG, || async {
+        let region = cluster.covering_regions().await.remove(0).region;
+        let moved = region.peers.iter().all(|peer| peer.store == second);
+        if moved { Ok(()) } else { Err(format!("{region:?}")) }
+    })
+    .await;
+    for key in ["a", "b"] {
+        assert!(client.get(key).await.unwrap().unwrap() == largest, "{key} has changed");
+    }
+    let read = client.begin().await.unwrap().get("c").await.unwrap();
+    assert!(read.unwrap() == largest, "c has changed");
 }

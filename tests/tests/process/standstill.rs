@@ -4,9 +4,12 @@
 use std::time::Duration;
 
 use quorate_client::{Client, ClientOptions, PlacementClient, PlacementOptions};
-use quorate_tests::process::tikv::CachingClient;
-use quorate_tests::process::{Cluster, ClusterShape, LoadOptions, TestLoad, eventually};
+use quorate_proto::wire::kvrpcpb::RawPutResponse;
+use quorate_tests::process::tikv::{CachingClient, RawPutRequest, Wire};
+use quorate_tests::process::{Cluster, ClusterShape, LoadOptions, StuckDisk, TestLoad, eventually};
 
+use crate::conditions::{PATIENCE, begins, ends, event, metric};
+use crate::handover::context_of;
 use crate::{RECOVERY, all_letters, led_by};
 
 /// Longer than the test: no connection is found dead by its silence.
@@ -15,6 +18,11 @@ const LONG: Duration = Duration::from_secs(600);
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_leave_a_store_that_hangs() {
     let mut cluster = Cluster::start(ClusterShape::default()).await;
+    let home = cluster.home().to_owned();
+    let disk = StuckDisk::of(&mut cluster.stores[1], &home);
+    cluster.stores[1].kill();
+    cluster.stores[1].start();
+    cluster.healthy().await;
     cluster.spread().await;
     let options = ClientOptions { keepalive: LONG, ..ClientOptions::default() };
     let mut clients = Vec::new();
@@ -40,7 +48,44 @@ async fn clients_leave_a_store_that_hangs() {
     cluster.stores[0].resume();
     cluster.healthy().await;
     load.progress(&all, 20, RECOVERY).await;
+    match disk {
+        Ok(disk) => a_disk_hangs_and_then_fails(&mut cluster, &disk, &load).await,
+        Err(error) => println!("the disk's part is skipped: {error}"),
+    }
     load.stop().await.check(500);
+}
+
+/// That of the second store, which goes on answering everybody.
+async fn a_disk_hangs_and_then_fails(cluster: &mut Cluster, disk: &StuckDisk, load: &TestLoad) {
+    let (id, all) = (cluster.store_ids()[1], all_letters());
+    let key = eventually("it leads something", PATIENCE, || async {
+        led_by(cluster, id).await.first().map(|letter| [*letter]).ok_or("nothing".to_owned())
+    })
+    .await;
+    let route = cluster.client().await.locate(key.to_vec()).await.unwrap();
+    disk.set_stuck(true).unwrap();
+    let status = begins(cluster, &cluster.stores[1], "disk-stalled").await;
+    assert!(status.contains("survives no store failure"), "{status}");
+    // Whoever still takes it for the leader is sent away, not kept waiting.
+    let context = Some(context_of(&route.region, *route.region.peer_on(id).unwrap()));
+    let put = RawPutRequest { context, key: key.to_vec(), value: vec![1], cf: String::new() };
+    let mut store = Wire::connect(&cluster.stores[1].address).await.unwrap();
+    let answer = store.kv::<_, RawPutResponse>("RawPut", put).await.unwrap();
+    assert!(answer.region_error.as_ref().is_some_and(|it| it.not_leader.is_some()), "{answer:?}");
+    load.progress(&all, 20, PATIENCE).await;
+    disk.set_stuck(false).unwrap();
+    ends(cluster, &cluster.stores[1], "disk-stalled").await;
+
+    disk.set_failing(true).unwrap();
+    cluster.stores[1].refuses(PATIENCE, &["Input/output error", "check the disk"]);
+    disk.set_failing(false).unwrap();
+    // Its last words may not have got through in time: then the next process tells them.
+    cluster.stores[1].start();
+    event(cluster, "disk-failed", &[&format!("{id} "), "Input/output error"]).await;
+    cluster.healthy().await;
+    let leader = &cluster.placements[cluster.placement_leader().await];
+    assert!(metric(leader, "quorate_placement_events_total{kind=\"disk-failed\"}") > 0);
+    load.progress(&all, 20, PATIENCE).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -65,4 +110,49 @@ async fn clients_and_stores_leave_a_placement_member_that_hangs() {
     assert!(ran.stdout.contains("\"up\""), "{}{}", ran.stdout, ran.stderr);
     cluster.placements[leader].resume();
     cluster.healthy().await;
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn clients_and_stores_leave_a_placement_leader_whose_disk_is_stuck() {
+    let mut cluster = Cluster::start(ClusterShape { stores: 1, ..ClusterShape::default() }).await;
+    let (member, home) = ((cluster.placement_leader().await + 1) % 3, cluster.home().to_owned());
+    let disk = StuckDisk::of(&mut cluster.placements[member], &home).unwrap();
+    cluster.placements[member].kill();
+    cluster.placements[member].start();
+    cluster.healthy().await;
+    let (placement, client) = (cluster.placement().await, cluster.client().await);
+    placement.transfer_placement_leader(member as u64 + 1).await.unwrap();
+    // Both the client and the store need a timestamp for it.
+    let commit = || async {
+        let transaction = client.begin().await.map_err(|error| error.to_string())?;
+        transaction.put("k", "v").unwrap();
+        transaction.commit().await.map_err(|error| error.to_string())
+    };
+    let before = eventually("a transaction commits", RECOVERY, commit).await;
+
+    disk.set_stuck(true).unwrap();
+    eventually("another member leads", RECOVERY, || async {
+        let leader = cluster.placement_leader().await;
+        if leader == member { Err("the same one".to_owned()) } else { Ok(()) }
+    })
+    .await;
+    let after = eventually("transactions go on", RECOVERY, commit).await;
+    assert!(after > before, "{after:?} after {before:?}");
+    cluster.split(&placement, vec!["m".into()]).await;
+    cluster.quorate(&["kv", "put", "n", "a new client finds its way"]).with_code(0);
+    begins(&cluster, &cluster.placements[member], "disk-stalled").await;
+    disk.set_stuck(false).unwrap();
+    cluster.healthy().await;
+    ends(&cluster, &cluster.placements[member], "disk-stalled").await;
+
+    disk.set_failing(true).unwrap();
+    let node = &mut cluster.placements[member];
+    node.refuses(PATIENCE, &["Input/output error", "check the disk"]);
+    if node.data.join("FAILURE").exists() {
+        println!("its last words came too late for the leader");
+        disk.set_failing(false).unwrap();
+        node.start();
+    }
+    event(&cluster, "disk-failed", &[&cluster.placements[member].name, "Input/output error"]).await;
 }

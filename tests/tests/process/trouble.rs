@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use quorate_consensus::engine::{Cf, Engine, Reader, RocksEngine, RocksOptions, WriteBatch};
+use quorate_proto::limits::KNOWN_VERSION;
 use quorate_proto::wire::command::StoreIdent;
 use quorate_proto::wire::placement_state;
 use quorate_tests::process::tikv::{
@@ -116,11 +117,13 @@ async fn folders_that_do_not_belong_are_refused_and_left_alone() {
     assert_eq!(client.get("kept").await.unwrap().as_deref(), Some(&b"value"[..]));
 
     // A newer version has written the folder.
+    let has = format!("has format {}", KNOWN_VERSION + 1);
+    let reads = format!("reads up to {KNOWN_VERSION}");
     make_newer(
         &copy,
         |bytes| {
             let mut ident: StoreIdent = prost::Message::decode(bytes).unwrap();
-            ident.format += 1;
+            ident.format = KNOWN_VERSION + 1;
             prost::Message::encode_to_vec(&ident)
         },
         b"i",
@@ -128,20 +131,20 @@ async fn folders_that_do_not_belong_are_refused_and_left_alone() {
     let mut newer = another_store(&cluster, "newer", &[]);
     newer.replace_flag(&format!("--data={}", copy.display()));
     newer.start();
-    newer.refuses(SOON, &["has format 2", "reads up to 1", "start the newer version"]);
+    newer.refuses(SOON, &[&has, &reads, "start the newer version"]);
 
     other.kill();
     make_newer(
         &other.data,
         |bytes| {
             let mut identity: placement_state::Identity = prost::Message::decode(bytes).unwrap();
-            identity.format = 3;
+            identity.format = KNOWN_VERSION + 1;
             prost::Message::encode_to_vec(&identity)
         },
         b"identity",
     );
     other.start();
-    other.refuses(SOON, &["has format 3", "reads up to 2", "newer version"]);
+    other.refuses(SOON, &[&has, &reads, "newer version"]);
 
     // A member does not start on a store's folder.
     let mut confused = TestProcess::new(cluster.home(), "placement", 9, vec!["--id=1".to_owned()]);

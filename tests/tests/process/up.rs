@@ -37,7 +37,9 @@ fn one_sentence(ran: &Ran) {
 #[test]
 fn folders_are_moved_and_copied_and_processes_die() {
     let mut up = Up::new();
-    up.first(1, 1).with_code(0);
+    let said = up.first(1, 1).with_code(0).stdout;
+    let console = format!("\nConsole http://{}/console/\n", up.described("status_address")[0]);
+    assert!(said.contains(&console), "{said}");
     up.run(&["kv", "put", "hello", "world"]).with_code(0);
     let pids = up.pids();
     assert_eq!(pids.len(), 2);

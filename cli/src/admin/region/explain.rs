@@ -93,7 +93,8 @@ fn lines(told: &ExplainRegionResponse, now: SystemTime) -> String {
     text
 }
 
-fn document(told: &ExplainRegionResponse, now: SystemTime) -> Value {
+/// For programs.
+pub(in crate::admin) fn document(told: &ExplainRegionResponse, now: SystemTime) -> Value {
     let facts = facts(told).into_iter();
     let mut document: serde_json::Map<String, Value> =
         facts.map(|(name, value)| (name.replace(' ', "_"), json!(value))).collect();

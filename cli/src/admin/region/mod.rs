@@ -1,6 +1,6 @@
 //! `quorate region …`: where regions are, why they are as they are, and requests about one.
 
-mod explain;
+pub(super) mod explain;
 mod merge;
 mod replicas;
 
@@ -231,7 +231,7 @@ async fn find(
     }
 }
 
-fn table(regions: &[RegionInfo]) -> Table {
+pub(super) fn table(regions: &[RegionInfo]) -> Table {
     let mut table = Table::new(&["region", "start", "end", "epoch", "leader", "replicas", "note"]);
     for info in regions {
         table.push(row(info));

@@ -5,7 +5,7 @@ mod remove;
 mod watch;
 
 pub(crate) use remove::{RemoveArgs, ReplaceArgs, remove, replace};
-pub(crate) use watch::Watcher;
+pub(crate) use watch::LeaveWatcher;
 
 use quorate_proto::wire::placement::StoreStatus;
 use serde_json::{Value, json};

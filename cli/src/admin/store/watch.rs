@@ -27,7 +27,7 @@ const STILL: Duration = Duration::from_secs(5);
 /// Nobody answers any more, or somebody else took the store back in.
 pub(super) async fn watch(placement: &PlacementClient, store: StoreId, total: u64) -> CliResult {
     let mut screen = Screen::new();
-    let mut watcher = Watcher::new(store, total);
+    let mut watcher = LeaveWatcher::new(store, total);
     let mut failures = 0;
     loop {
         match watcher.look(placement).await {
@@ -48,13 +48,13 @@ pub(super) async fn watch(placement: &PlacementClient, store: StoreId, total: u6
 }
 
 /// Looks at one store again and again.
-pub(crate) struct Watcher {
+pub(crate) struct LeaveWatcher {
     store: StoreId,
     begun: Instant,
     leaving: LeavingProgress,
 }
 
-impl Watcher {
+impl LeaveWatcher {
     /// So many replicas have to go.
     pub(crate) fn new(store: StoreId, total: u64) -> Self {
         Self { store, begun: Instant::now(), leaving: LeavingProgress::new(total) }

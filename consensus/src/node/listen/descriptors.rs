@@ -7,13 +7,17 @@
 #[path = "descriptors_tests.rs"]
 mod tests;
 
-use std::io;
+use std::os::fd::AsRawFd;
+use std::{fs, io};
 
 use super::incoming::RESERVED_FOR_PEERS;
+use crate::conditions::Descriptors;
 
 /// Descriptors beside connections and sorted files: logs, staged snapshots, status pages, our own
 /// connections to others, the runtime's.
 const OWN: u64 = 512;
+/// The last descriptors below the limit, which no client gets.
+const KEPT_FOR_FILES: u64 = 96;
 
 /// Raises the process's limit on descriptors as far as the system lets it, and checks that it is
 /// enough for `connections` and for `files` of the engine.
@@ -44,16 +48,44 @@ fn enough(limit: u64, connections: u64, files: u64) -> Result<(), String> {
     ))
 }
 
-/// Sets the soft limit to the hard one. Returns what is allowed from then on.
-fn raise() -> io::Result<u64> {
+/// How many descriptors this process has, where the system says (Linux).
+pub(in crate::node) fn count_descriptors() -> Option<Descriptors> {
+    const FOLDER: &str = "/proc/self/fd";
+    let limit = limits().ok()?.rlim_cur;
+    // Since Linux 6.2 its size is their number.
+    let open = match fs::metadata(FOLDER).ok()?.len() {
+        0 => match fs::read_dir(FOLDER) {
+            Ok(all) => all.count() as u64,
+            Err(error) if error.raw_os_error() == Some(libc::EMFILE) => limit,
+            Err(_) => return None,
+        },
+        open => open,
+    };
+    Some(Descriptors { open, limit })
+}
+
+/// True where a new connection has taken a descriptor that the engine may need: the limit was lowered, or
+/// something leaks. The system gives out the lowest free number, so all below it are in use.
+pub(super) fn is_among_the_last(connection: &impl AsRawFd) -> bool {
+    let number = u64::from(connection.as_raw_fd().unsigned_abs());
+    limits().is_ok_and(|limit| number + KEPT_FOR_FILES >= limit.rlim_cur)
+}
+
+fn limits() -> io::Result<libc::rlimit> {
     let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-    // SAFETY: both calls only read or write the structure that they are given.
+    // SAFETY: the call only writes the structure that it is given.
     let read = unsafe { libc::getrlimit(libc::RLIMIT_NOFILE, &mut limit) };
     if read != 0 {
         return Err(io::Error::last_os_error());
     }
+    Ok(limit)
+}
+
+/// Sets the soft limit to the hard one. Returns what is allowed from then on.
+fn raise() -> io::Result<u64> {
+    let limit = limits()?;
     let raised = libc::rlimit { rlim_cur: limit.rlim_max, ..limit };
-    // SAFETY: as above.
+    // SAFETY: the call only reads the structure that it is given.
     let set = unsafe { libc::setrlimit(libc::RLIMIT_NOFILE, &raised) };
     // A system that does not let us have its own hard limit: then what there was must do.
     Ok(if set == 0 { raised.rlim_cur } else { limit.rlim_cur })

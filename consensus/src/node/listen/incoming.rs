@@ -15,18 +15,20 @@ use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicU8, AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures::Stream;
-use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
 use tokio::time::{Instant, Sleep, sleep};
 use tonic::transport::server::Connected;
+
+use super::caller::{Caller, ConnectionCounts};
+use super::transport::{ByteStream, Transport};
+use crate::node::security::Security;
 
 /// Connections beyond the bound that only other processes of the cluster may use.
 pub(super) const RESERVED_FOR_PEERS: usize = 256;
@@ -45,17 +47,23 @@ pub struct ListenerLimits {
     connections: usize,
     reserved: usize,
     silence: Option<Duration>,
+    is_grpc: bool,
 }
 
 impl ListenerLimits {
     /// For the address of clients and peers: so many connections of clients.
     pub fn serving(connections: usize) -> Self {
-        Self { connections, reserved: RESERVED_FOR_PEERS, silence: None }
+        Self { connections, reserved: RESERVED_FOR_PEERS, silence: None, is_grpc: true }
     }
 
     /// For the status pages: few, and closed after half a minute without a word.
     pub fn pages() -> Self {
-        Self { connections: 64, reserved: 0, silence: Some(Duration::from_secs(30)) }
+        Self {
+            connections: 64,
+            reserved: 0,
+            silence: Some(Duration::from_secs(30)),
+            is_grpc: false,
+        }
     }
 }
 
@@ -65,15 +73,8 @@ pub struct Incoming {
     bounds: ListenerLimits,
     counts: Arc<ConnectionCounts>,
     accepting: Accepting,
+    security: Arc<Security>,
     refused: u64,
-}
-
-/// Who has connections open.
-#[derive(Debug, Default)]
-struct ConnectionCounts {
-    open: Arc<AtomicUsize>,
-    /// Of those: proved to be other processes of the cluster.
-    peers: AtomicUsize,
 }
 
 impl Incoming {
@@ -81,10 +82,14 @@ impl Incoming {
     ///
     /// # Errors
     /// The runtime cannot watch the socket.
-    pub fn new(listener: std::net::TcpListener, bounds: ListenerLimits) -> io::Result<Self> {
+    pub fn new(
+        listener: std::net::TcpListener,
+        bounds: ListenerLimits,
+        security: &Arc<Security>,
+    ) -> io::Result<Self> {
         let listener = TcpListener::from_std(listener)?;
         let (counts, accepting) = (Arc::default(), Accepting::default());
-        Ok(Self { listener, bounds, counts, accepting, refused: 0 })
+        Ok(Self { listener, bounds, counts, accepting, security: Arc::clone(security), refused: 0 })
     }
 
     /// How many connections are open, kept up to date.
@@ -93,16 +98,23 @@ impl Incoming {
     }
 
     /// The next connection; `None` where it had to be refused.
-    fn admit(&mut self, stream: TcpStream) -> Option<Connection> {
+    fn admit(&mut self, stream: TcpStream, from: SocketAddr) -> Option<Connection> {
         let open = self.counts.open.load(Ordering::Relaxed);
         let clients = open.saturating_sub(self.counts.peers.load(Ordering::Relaxed));
-        let ListenerLimits { connections, reserved, silence } = self.bounds;
+        let ListenerLimits { connections, reserved, silence, is_grpc } = self.bounds;
         let on_probation = clients >= connections;
-        if open >= connections.saturating_add(reserved) {
+        // The status pages are few, and needed most then.
+        let lacks_descriptors = is_grpc && super::descriptors::is_among_the_last(&stream);
+        if lacks_descriptors || open >= connections.saturating_add(reserved) {
             self.refused += 1;
             if self.refused.is_power_of_two() {
                 let refused = self.refused;
-                tracing::warn!(connections, refused, "closed a connection beyond the bound");
+                tracing::warn!(
+                    connections,
+                    refused,
+                    lacks_descriptors,
+                    "closed a connection beyond the bound"
+                );
             }
             return None;
         }
@@ -114,15 +126,12 @@ impl Incoming {
             true => (Awaited::Proof, PROOF),
             false => (Awaited::Bytes(PREFACE), FIRST_BYTES),
         };
-        let place = Arc::new(Mutex::new(ConnectionClass::Client));
-        let caller = Caller {
-            place,
-            counts: self.counts.clone(),
-            room: Arc::default(),
-            note: Arc::default(),
-        };
+        let caller = Caller::new(from.ip(), Arc::clone(&self.counts), Arc::clone(&self.security));
+        let tls = self.security.certificates().map(|own| own.current());
+        let tls = tls.and_then(|tls| if is_grpc { tls.grpc.clone() } else { tls.pages.clone() });
+        let transport = Transport::new(stream, tls, &caller);
         let deadline = Some(Box::pin(sleep(patience)));
-        Some(Connection { stream, caller, awaited, deadline, silence })
+        Some(Connection { transport, caller, awaited, deadline, silence })
     }
 }
 
@@ -144,7 +153,7 @@ impl Incoming {
         loop {
             let listener = &self.listener;
             let (stream, from) = ready!(self.accepting.poll(cx, |cx| listener.poll_accept(cx)));
-            if let Some(connection) = self.admit(stream) {
+            if let Some(connection) = self.admit(stream, from) {
                 return Poll::Ready((connection, from));
             }
         }
@@ -192,53 +201,6 @@ impl Accepting {
     }
 }
 
-/// As what a connection is counted.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum ConnectionClass {
-    Client,
-    Peer,
-    Closed,
-}
-
-/// Who is at the other end of a connection, as far as that is known; travels with each request.
-#[derive(Debug, Clone)]
-pub struct Caller {
-    place: Arc<Mutex<ConnectionClass>>,
-    counts: Arc<ConnectionCounts>,
-    room: Arc<OnceLock<Arc<Semaphore>>>,
-    /// What its services want to remember of it; 0 at first.
-    pub note: Arc<AtomicU8>,
-}
-
-impl Caller {
-    /// Room for what waits to be read at the other end, shared by all requests of the connection: as
-    /// much as whoever asks first says.
-    pub fn room(&self, units: usize) -> Arc<Semaphore> {
-        Arc::clone(self.room.get_or_init(|| Arc::new(Semaphore::new(units))))
-    }
-
-    /// It is another process of the cluster: it does not count as a client any more.
-    pub(in crate::node) fn is_peer(&self) {
-        let mut place = self.place.lock();
-        if *place == ConnectionClass::Client {
-            *place = ConnectionClass::Peer;
-            self.counts.peers.fetch_add(1, Ordering::Relaxed);
-        }
-    }
-
-    fn proved(&self) -> bool {
-        *self.place.lock() == ConnectionClass::Peer
-    }
-
-    fn closed(&self) {
-        let before = std::mem::replace(&mut *self.place.lock(), ConnectionClass::Closed);
-        if before == ConnectionClass::Peer {
-            self.counts.peers.fetch_sub(1, Ordering::Relaxed);
-        }
-        self.counts.open.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
 /// What a connection owes before its deadline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Awaited {
@@ -252,7 +214,7 @@ enum Awaited {
 
 /// One connection; counted as long as it lives.
 pub struct Connection {
-    stream: TcpStream,
+    transport: Transport,
     caller: Caller,
     awaited: Awaited,
     deadline: Option<Pin<Box<Sleep>>>,
@@ -263,6 +225,8 @@ impl Connection {
     /// Something was read.
     fn heard(&mut self, bytes: usize) {
         match self.awaited {
+            // Whoever is only going to be refused keeps its first deadline.
+            Awaited::Bytes(_) if self.caller.is_stranger() => return,
             Awaited::Bytes(missing) if missing > bytes => {
                 self.awaited = Awaited::Bytes(missing - bytes);
                 return;
@@ -276,6 +240,14 @@ impl Connection {
             (Some(silence), Some(deadline)) => deadline.as_mut().reset(Instant::now() + silence),
             (Some(silence), None) => self.deadline = Some(Box::pin(sleep(silence))),
         }
+    }
+
+    /// The stream, unless it is late: also for who stalls its handshake, or does not read.
+    fn poll_stream(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Pin<&mut dyn ByteStream>>> {
+        if self.is_late(cx) {
+            return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+        }
+        self.transport.poll_open(cx)
     }
 
     /// True once it owes what it has not given in time.
@@ -309,11 +281,8 @@ impl AsyncRead for Connection {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        if this.is_late(cx) {
-            return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
-        }
         let before = buffer.filled().len();
-        ready!(Pin::new(&mut this.stream).poll_read(cx, buffer))?;
+        ready!(ready!(this.poll_stream(cx))?.poll_read(cx, buffer))?;
         this.heard(buffer.filled().len() - before);
         Poll::Ready(Ok(()))
     }
@@ -325,15 +294,15 @@ impl AsyncWrite for Connection {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(cx, bytes)
+        ready!(self.poll_stream(cx))?.poll_write(cx, bytes)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(cx)
+        self.transport.stream().map_or(Poll::Ready(Ok(())), |stream| stream.poll_flush(cx))
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(cx)
+        self.transport.stream().map_or(Poll::Ready(Ok(())), |stream| stream.poll_shutdown(cx))
     }
 
     fn poll_write_vectored(
@@ -341,10 +310,10 @@ impl AsyncWrite for Connection {
         cx: &mut Context<'_>,
         parts: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(cx, parts)
+        ready!(self.poll_stream(cx))?.poll_write_vectored(cx, parts)
     }
 
     fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
+        true
     }
 }

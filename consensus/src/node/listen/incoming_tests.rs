@@ -16,8 +16,8 @@ const PATIENCE: Duration = Duration::from_secs(30);
 
 fn listen(connections: usize, reserved: usize) -> (Incoming, SocketAddr) {
     let (listener, address) = bind("listen", "127.0.0.1:0").unwrap();
-    let bounds = ListenerLimits { connections, reserved, silence: None };
-    (Incoming::new(listener, bounds).unwrap(), address)
+    let bounds = ListenerLimits { connections, reserved, ..ListenerLimits::serving(0) };
+    (Incoming::new(listener, bounds, &Arc::default()).unwrap(), address)
 }
 
 /// Both ends of a new connection.

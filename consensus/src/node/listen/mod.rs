@@ -5,9 +5,13 @@
 //! processes of the cluster, one for the status pages.
 
 mod address;
+mod caller;
 mod descriptors;
 mod incoming;
+mod transport;
 
 pub use address::{ListenError, advertised, bind, dialable, host_and_port, resolved};
+pub use caller::{Caller, LivePermissions};
+pub(super) use descriptors::count_descriptors;
 pub use descriptors::reserve_descriptors;
-pub use incoming::{Caller, Connection, Incoming, ListenerLimits};
+pub use incoming::{Connection, Incoming, ListenerLimits};

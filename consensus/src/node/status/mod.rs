@@ -4,6 +4,7 @@
 mod exposition;
 mod health;
 mod pages;
+pub mod supervisor;
 
 pub use exposition::Exposition;
 pub use health::HealthService;

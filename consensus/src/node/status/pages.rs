@@ -4,15 +4,19 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use axum::extract::{Query, State};
+use axum::extract::connect_info::Connected;
+use axum::extract::{ConnectInfo, Query, Request, State};
 use axum::http::StatusCode;
+use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use axum::serve::IncomingStream;
 use axum::{Json, Router};
 use serde::Deserialize;
 
 use super::Exposition;
-use crate::node::listen::{Connection, Incoming, ListenerLimits};
+use crate::node::listen::{Caller, Connection, Incoming, ListenerLimits};
+use crate::node::security::{Security, authorize_page};
 
 /// What a process tells about itself. Called in the network thread: must be quick.
 pub trait StatusPages: Send + Sync + 'static {
@@ -25,6 +29,10 @@ pub trait StatusPages: Send + Sync + 'static {
     fn ready(&self) -> Result<(), String>;
     /// Writes the metrics, but for those of the process itself.
     fn metrics(&self, page: &mut Exposition);
+    /// Further pages at the same address. Asked for once, on the runtime that serves them.
+    fn routes(&self) -> Router {
+        Router::new()
+    }
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -42,15 +50,33 @@ type SharedPages = Arc<dyn StatusPages>;
 pub async fn serve_pages(
     listener: std::net::TcpListener,
     pages: Arc<dyn StatusPages>,
+    security: &Arc<Security>,
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<()> {
-    let listener = StatusListener(Incoming::new(listener, ListenerLimits::pages())?);
+    let listener = StatusListener(Incoming::new(listener, ListenerLimits::pages(), security)?);
     let router = Router::new()
         .route("/health", get(health))
         .route("/ready", get(ready))
         .route("/metrics", get(metrics))
-        .with_state(pages);
-    axum::serve(listener, router).with_graceful_shutdown(stop).await
+        .with_state(Arc::clone(&pages))
+        .merge(pages.routes())
+        .layer(middleware::from_fn(authorize));
+    axum::serve(listener, router.into_make_service_with_connect_info::<Caller>())
+        .with_graceful_shutdown(stop)
+        .await
+}
+
+async fn authorize(caller: ConnectInfo<Caller>, request: Request, next: Next) -> Response {
+    match authorize_page(&caller, request.uri().path()) {
+        Ok(()) => next.run(request).await,
+        Err(refusal) => refusal.into_response(),
+    }
+}
+
+impl Connected<IncomingStream<'_, StatusListener>> for Caller {
+    fn connect_info(stream: IncomingStream<'_, StatusListener>) -> Self {
+        tonic::transport::server::Connected::connect_info(stream.io())
+    }
 }
 
 /// Bounded, and closed where nobody speaks.
@@ -80,9 +106,10 @@ async fn ready(State(pages): State<SharedPages>) -> Response {
     }
 }
 
-async fn metrics(State(pages): State<SharedPages>) -> Response {
+async fn metrics(caller: ConnectInfo<Caller>, State(pages): State<SharedPages>) -> Response {
     let mut page = Exposition::default();
     pages.metrics(&mut page);
+    caller.security().metrics(&mut page);
     page.process();
     ([("content-type", "text/plain; version=0.0.4")], page.finish()).into_response()
 }

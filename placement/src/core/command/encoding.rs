@@ -29,6 +29,7 @@ impl Command {
             | Command::RaiseSafePoint(_) => 1,
             Command::SavePlan(plan) => plan.since(),
             Command::ChangeStore { life, .. } => notes::life_since(*life).max(PLANS_SINCE),
+            Command::ChangeRoles(_) => quorate_proto::limits::OPERATIONS_SINCE,
             Command::ChangeSettings(_) => PLANS_SINCE,
             Command::JoinMember(_) | Command::ChangeMembers { .. } => MEMBERS_SINCE,
             Command::ChangeSafePoints(_) => SAFE_POINTS_SINCE,
@@ -51,6 +52,7 @@ impl Command {
             Command::ActivateStore(store) => {
                 Kind::ActivateStore(wire::ActivateStore { store_id: store.0 })
             }
+            Command::ChangeRoles(change) => Kind::ChangeRoles(change.clone()),
             Command::Bootstrap => Kind::Bootstrap(wire::Bootstrap {}),
             Command::AllocateIds { count } => {
                 Kind::AllocateIds(wire::AllocateIds { count: *count })
@@ -141,6 +143,7 @@ impl Command {
                 Command::SaveRegions(regions.collect::<Result<_, _>>()?)
             }
             Kind::RaiseSafePoint(wire) => Command::RaiseSafePoint(wire.safe_point),
+            Kind::ChangeRoles(change) => Command::ChangeRoles(change),
             Kind::ChangeSafePoints(wire) => Command::ChangeSafePoints(wire.into()),
             wire::command::Kind::ChangeStore(wire) => Command::ChangeStore {
                 store: StoreId(wire.store_id),

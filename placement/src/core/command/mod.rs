@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use quorate_proto::wire::access::RoleChange;
 use quorate_proto::{InvalidRegion, NodeId, Peer, Region, RegionId, Role, StoreId, Term};
 use thiserror::Error;
 
@@ -125,6 +126,8 @@ pub enum Command {
     },
     /// Remember what the leader has planned.
     SavePlan(Plan),
+    /// Grant and revoke roles.
+    ChangeRoles(RoleChange),
     /// Change settings, by their names.
     ChangeSettings(Vec<(String, String)>),
     /// A process asks to become a member of the placement group.

@@ -234,6 +234,7 @@ impl PlacementDriver {
                 address: own.clone(),
                 data_id: self.local.data_id,
                 known_address: self.local.known_address.clone(),
+                known_version: quorate_proto::limits::KNOWN_VERSION,
             };
             self.work.last += 1;
             self.work.effects.push(DriverEffect::Ask(self.work.last, address, Box::new(request)));

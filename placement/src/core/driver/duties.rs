@@ -279,6 +279,7 @@ fn make_first_regions(led: &mut Leading<'_>) -> Duration {
 }
 
 fn plan(led: &mut Leading<'_>) -> Duration {
+    led.leader.listens(led.at.now);
     for store in led.leader.tick(led.state, led.at.now) {
         if led.streams.contains_key(&store) {
             let orders = led.orders(store);

@@ -21,6 +21,7 @@ mod refusal;
 pub mod requests;
 mod session;
 mod stalls;
+pub mod starting;
 mod whereabouts;
 
 use std::collections::BTreeMap;

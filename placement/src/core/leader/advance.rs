@@ -5,7 +5,7 @@
 //! the operator that call for it are replicated.
 
 use quorate_consensus::time::Instant;
-use quorate_proto::{NodeId, PeerId, RegionId, Role, StoreId};
+use quorate_proto::{KeyRange, NodeId, PeerId, RegionId, Role, StoreId};
 
 use super::Leader;
 use super::outcome::outcome;
@@ -15,7 +15,7 @@ use crate::core::lifecycle::{
     self, Aim, ConfChange, ConfStep, Group, MemberChange, MemberRecord, MemberState, ReplicaRole,
 };
 use crate::core::operators::{Draft, End, Goal, Operator, OperatorStep, Order};
-use crate::core::state::{ClusterState, StoreInfo};
+use crate::core::state::ClusterState;
 use crate::core::tree::RegionStatus;
 
 impl Leader {
@@ -24,20 +24,17 @@ impl Leader {
         state.cluster().is_some_and(|cluster| cluster.version >= PLANS_SINCE)
     }
 
-    /// True for a region that there is no more. One that is only not known may be: routes are saved
-    /// more seldom than plans, so the next leader of placement may not have heard of it yet. One that
-    /// has split has a part of its keys, which nobody else reports, until its own leader is heard.
-    pub(super) fn is_gone(&self, state: &ClusterState, region: RegionId, now: Instant) -> bool {
-        let has_told = |store: &StoreInfo| {
-            self.stores.is_lost(store, now)
-                || self.stores.last(store.id).is_some_and(|heard| heard.complete)
-        };
-        let others_have_it =
-            || self.tree.former(region).is_none_or(|former| self.tree.covers(&former.region.range));
-        self.tree.get(region).is_none()
-            && others_have_it()
-            && (self.evicted.contains(&region)
-                || state.stores().values().all(|store| has_told(store)))
+    /// True for a region that there is no more: others have all of its keys. That no store reports it
+    /// proves nothing, since it may be between two leaders.
+    pub(super) fn is_gone(&self, region: RegionId) -> bool {
+        if self.tree.get(region).is_some() {
+            return false;
+        }
+        match self.tree.former(region) {
+            Some(former) => self.tree.covers(&former.region.range),
+            // It may have been split off any region that is known from saved routes alone.
+            None => self.tree.iter().all(|info| info.led) && self.tree.covers(&KeyRange::default()),
+        }
     }
 
     /// Looks at a region and takes it one step further.
@@ -49,10 +46,9 @@ impl Leader {
             return;
         }
         let Some(info) = self.tree.get(region).cloned() else {
-            if self.is_gone(state, region, now) {
+            if self.is_gone(region) {
                 // Merged, or split away under another id; `expire` ends its operator.
                 self.members.put(region, Vec::new());
-                self.evicted.remove(&region);
             }
             return;
         };

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_consensus::time::Instant;
-use quorate_proto::{RegionId, StoreId};
+use quorate_proto::{KeyRange, RegionId, StoreId};
 
 use super::{Leader, OWN};
 use crate::core::command::Command;
@@ -50,6 +50,10 @@ impl Leader {
         if let Some(operator) = self.operators.iter().find(|it| it.goal.concerns(store)) {
             return Some(format!("operator {} of {} is under way", operator.id, operator.region));
         }
+        // The other half of a split has a replica wherever the whole had one.
+        if !self.tree.covers(&KeyRange::default()) {
+            return Some("a region has not reported yet, and may have a replica there".to_owned());
+        }
         // Somebody was told to add a replica there, and it is in no configuration that is reported yet.
         let mut records = self.members.iter();
         records.find_map(|(region, record)| {
@@ -77,9 +81,6 @@ impl Leader {
 
     /// Why a store that nothing is known of any more may not be empty all the same.
     fn not_known_empty(&self, store: &StoreInfo, now: Instant) -> Option<String> {
-        if self.tree.is_empty() {
-            return Some("no region is known yet".to_owned());
-        }
         let dead = matches!(store.life, StoreLife::Leaving { dead: true, .. });
         if dead || self.stores.is_lost(store, now) {
             return None;

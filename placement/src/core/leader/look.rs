@@ -178,6 +178,20 @@ impl Leader {
         })
     }
 
+    /// True with fewer live voters than wanted.
+    pub(super) fn is_under_replicated(
+        &self,
+        info: &RegionStatus,
+        serving: &BTreeSet<StoreId>,
+    ) -> bool {
+        let healthy = info.region.peers.iter().filter(|peer| {
+            serving.contains(&peer.store)
+                && !info.down.contains(&peer.id)
+                && peer.role == Role::Voter
+        });
+        healthy.count() < self.target(info)
+    }
+
     /// Numbers for the status page: linear in the number of regions.
     pub fn counts(&self, state: &ClusterState, now: Instant) -> StatusCounts {
         let serving = self.serving(state, now);
@@ -190,14 +204,8 @@ impl Leader {
             ..StatusCounts::default()
         };
         for info in self.tree.iter() {
-            let healthy = info.region.peers.iter().filter(|peer| {
-                serving.contains(&peer.store)
-                    && !info.down.contains(&peer.id)
-                    && peer.role == Role::Voter
-            });
-            counts.under_replicated += u64::from(healthy.count() < self.target(info));
-            let led = info.led && info.leader.is_some_and(|leader| serving.contains(&leader.store));
-            match led {
+            counts.under_replicated += u64::from(self.is_under_replicated(info, &serving));
+            match is_led(info, &serving) {
                 true => {}
                 false if self.may_be_led(info, &unheard) => counts.unreported += 1,
                 false => counts.leaderless += 1,
@@ -212,6 +220,11 @@ impl Leader {
             .sum();
         counts
     }
+}
+
+/// True where a store that serves has said that it leads the region.
+pub(super) fn is_led(info: &RegionStatus, serving: &BTreeSet<StoreId>) -> bool {
+    info.led && info.leader.is_some_and(|leader| serving.contains(&leader.store))
 }
 
 /// How many of a region's voters are alive, and of how many. In a joint configuration both sides

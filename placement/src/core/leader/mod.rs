@@ -16,7 +16,7 @@
 //! does what people ask for, `store` judges stores that come and go, `leavers` says when one has
 //! left, `own` changes placement's own group, from what `standing` knows of it, `merge` has regions
 //! merged into others, `reports` takes in what stores say, `found` what nobody here had heard of,
-//! `look` describes, `around` tells what changed.
+//! `look` and `listing` describe, `around` tells what changed.
 //!
 //! Time: stores are heard and plans are paced by the monotonic clock; deadlines and lifecycles,
 //! which outlive a leader, are in placement time. A leader counts it from a moment that no former
@@ -32,6 +32,7 @@ mod advance;
 mod around;
 mod found;
 mod leavers;
+mod listing;
 mod look;
 mod merge;
 mod outcome;
@@ -48,12 +49,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_consensus::time::Instant;
+use quorate_proto::limits::MAX_KEY_BYTES;
 use quorate_proto::{Epoch, PeerId, RegionId, StoreId, Term, Tso};
 
 use super::checker::Checkers;
-use super::command::{Command, SavedRegion};
+use super::command::{Command, Plan, SavedRegion};
+use super::conditions::ClusterConditions;
 use super::deadlocks::Deadlocks;
 use super::events::{News, Severity};
+use super::heat::TrafficWindows;
 use super::history::DecisionHistory;
 use super::journal::Journal;
 use super::limit::{LimitRates, StoreLimits};
@@ -101,14 +105,13 @@ pub struct Leader {
     schedulers: Schedulers,
     checkers: Checkers,
     loads: Loads,
+    traffic: TrafficWindows,
     ages: Ages,
     limits: StoreLimits,
     policy: Arc<Policy>,
     /// What policy and limits were made from.
     settled: Option<(ClusterSettings, u32)>,
     unsaved: BTreeSet<RegionId>,
-    /// Regions that others have taken the place of, until the next tick.
-    evicted: BTreeSet<RegionId>,
     /// Regions to be looked at with the next tick.
     touched: BTreeSet<RegionId>,
     /// Replicas whose stores were told to destroy what is left, and the epoch without them.
@@ -123,6 +126,8 @@ pub struct Leader {
     pub(super) gave_timestamps: bool,
     /// Transactions that wait for each other.
     pub(super) deadlocks: Deadlocks,
+    /// What is wrong with machines.
+    pub(super) conditions: ClusterConditions,
     /// Where the checkers go on.
     patrolled: RegionId,
     next_plan: Instant,
@@ -159,12 +164,12 @@ impl Leader {
             schedulers: Schedulers::default(),
             checkers: Checkers::default(),
             loads: Loads::default(),
+            traffic: TrafficWindows::new(now_ms),
             ages: Ages::default(),
             limits: StoreLimits::new(LimitRates::default()),
             policy: Arc::new(Policy::of_replicas(3).expect("three is odd")),
             settled: None,
             unsaved: BTreeSet::new(),
-            evicted: BTreeSet::new(),
             touched: BTreeSet::new(),
             destroyed: BTreeMap::new(),
             let_go: BTreeMap::new(),
@@ -172,6 +177,7 @@ impl Leader {
             resolved: Tso::ZERO,
             gave_timestamps: false,
             deadlocks: Deadlocks::default(),
+            conditions: ClusterConditions::default(),
             patrolled: RegionId(0),
             next_plan: now,
             next_watch: now,
@@ -239,8 +245,7 @@ impl Leader {
     pub fn tick(&mut self, state: &ClusterState, now: Instant) -> BTreeSet<StoreId> {
         let now_ms = self.time_ms(now);
         let regions = self.operators.iter().map(|operator| operator.region);
-        let gone: BTreeSet<RegionId> =
-            regions.filter(|region| self.is_gone(state, *region, now)).collect();
+        let gone: BTreeSet<RegionId> = regions.filter(|region| self.is_gone(*region)).collect();
         self.operators.expire(|region| gone.contains(&region), now_ms);
         let mut due = std::mem::take(&mut self.touched);
         let plans = now >= self.next_plan;
@@ -299,7 +304,14 @@ impl Leader {
         self.settled = Some((settings.clone(), replicas));
     }
 
-    fn tell(&mut self, severity: Severity, kind: &str, text: String, region: RegionId, at_ms: u64) {
+    pub(super) fn tell(
+        &mut self,
+        severity: Severity,
+        kind: &str,
+        text: String,
+        region: RegionId,
+        at_ms: u64,
+    ) {
         self.journal.tell(News::new(severity, kind, text, at_ms).of(region));
     }
 
@@ -317,9 +329,26 @@ impl Leader {
         }
         let now_ms = self.time_ms(now);
         let plan = self.journal.to_save(state, &self.operators, &mut self.members, now_ms);
-        let mut commands: Vec<Command> = plan.map(Command::SavePlan).into_iter().collect();
+        let mut commands = Vec::new();
+        if let Some(plan) = plan {
+            commands = self.routes_of(&plan, state);
+            commands.push(Command::SavePlan(plan));
+        }
         commands.extend(self.leavers(state, now));
         commands
+    }
+
+    /// The routes that go into the log ahead of a plan. A replica's record ends once its region lists it,
+    /// so a next leader with the plan and an older route would know of that replica from neither.
+    fn routes_of(&self, plan: &Plan, state: &ClusterState) -> Vec<Command> {
+        let saved = |region| state.saved_regions().get(region).map(|info| info.region.epoch);
+        let planned = plan.lifecycles.iter().filter_map(|(region, _)| self.tree.get(*region));
+        let routes: Vec<SavedRegion> = planned
+            .filter(|info| saved(info.region.id) != Some(info.region.epoch))
+            .map(|info| info.to_saved())
+            .collect();
+        let batches = routes.chunks(SAVED_KEY_BYTES / (2 * MAX_KEY_BYTES));
+        batches.map(|batch| Command::SaveRegions(batch.to_vec())).collect()
     }
 
     /// A proposal of the leader's own failed: it may be made again at once.

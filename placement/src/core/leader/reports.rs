@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use quorate_consensus::time::Instant;
+use quorate_proto::wire::placement::ConditionReport;
 use quorate_proto::{RegionId, StoreId};
 
 use super::Leader;
@@ -71,7 +72,6 @@ impl Leader {
                         self.history.forget(evicted);
                         self.ages.forget(evicted);
                         self.touched.insert(evicted);
-                        self.evicted.insert(evicted);
                     }
                     if offered.routes {
                         reported.routes = true;
@@ -90,6 +90,7 @@ impl Leader {
                 Err(_) => reported.stale += 1,
             }
         }
+        self.traffic.record(&report.traffic, &self.tree, now_ms);
         while self.tree.forget_surplus().is_some() {}
         reported.routes |= self.found(store.id, unled, now_ms);
         self.weed_out(store.id, &hosted);
@@ -111,6 +112,23 @@ impl Leader {
             }
             self.give_up(region, End::Refused(reason.clone()), now_ms);
         }
+    }
+
+    /// Takes in what a process says of its machine. Returns the number of the last news since.
+    pub fn report_conditions(
+        &mut self,
+        process: &str,
+        report: &ConditionReport,
+        now: Instant,
+    ) -> u64 {
+        let news = self.conditions.reported(process, report, now, self.time_ms(now));
+        news.into_iter().for_each(|news| self.journal.tell(news));
+        self.journal.last()
+    }
+
+    /// See [`StoreContacts::listens`](crate::core::stores::StoreContacts::listens).
+    pub fn listens(&mut self, now: Instant) {
+        self.stores.listens(now);
     }
 
     /// A store's stream ended.

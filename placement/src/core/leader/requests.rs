@@ -5,6 +5,7 @@ use quorate_proto::{NodeId, RegionId, Role, StoreId};
 use thiserror::Error;
 
 use super::Leader;
+use crate::core::events::Severity;
 use crate::core::lifecycle::{self, CannotBe, MemberChange};
 use crate::core::operators::{Draft, End, Goal, Operator, Refused};
 use crate::core::state::ClusterState;
@@ -38,6 +39,12 @@ pub enum MemberAction {
 }
 
 impl Leader {
+    /// Tells of an administrative act. Returns the number of that event in this term.
+    pub fn audit(&mut self, text: String, now: Instant) -> u64 {
+        self.tell(Severity::Info, "audit", text, RegionId(0), self.time_ms(now));
+        self.journal.last()
+    }
+
     /// Begins a split on request.
     ///
     /// # Errors

@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorate_consensus::engine::{EngineError, Reader, WriteBatch};
+use quorate_proto::access::AccessRules;
 use quorate_proto::{NodeId, Region, RegionId, StoreId, Tso};
 
 use super::command::{Candidate, Command, CommandOutcome, PlacementMember, SavedRegion};
@@ -31,6 +32,7 @@ mod join;
 mod members;
 mod plans;
 mod retention;
+mod roles;
 
 /// What a cluster is, once and for good.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,7 +41,7 @@ pub struct ClusterInfo {
     pub id: u64,
     /// The newest form of commands and records in use.
     pub version: u32,
-    /// How many stores the first regions wait for.
+    /// How many stores the first regions wait for; 0 where a recovery could not tell.
     pub initial_stores: u32,
     /// Wanted voters of a region.
     pub replicas: u32,
@@ -118,6 +120,7 @@ pub struct ClusterState {
     ended: EndedOperators,
     lifecycles: BTreeMap<RegionId, Vec<MemberRecord>>,
     events: EventLog,
+    roles: Arc<AccessRules>,
     settings: ClusterSettings,
     txn_safe_point: Tso,
     services: ServiceSafePoints,
@@ -158,6 +161,7 @@ impl ClusterState {
             StoredRecord::Lifecycle(region, records) => {
                 state.lifecycles.insert(region, records);
             }
+            StoredRecord::Roles(rules) => state.roles = Arc::new(rules),
             StoredRecord::Event(event) => state.events.load(event),
             StoredRecord::Settings(settings) => state.settings = settings,
             StoredRecord::SafePoints(txn, services) => {
@@ -213,6 +217,7 @@ impl ClusterState {
                     Err(words) => CommandOutcome::Refused(words),
                 }
             }
+            Command::ChangeRoles(change) => self.change_roles(&change, &mut batch),
             Command::SavePlan(plan) => {
                 self.save_plan(plan, &mut batch);
                 CommandOutcome::Done

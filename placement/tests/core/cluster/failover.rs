@@ -205,6 +205,7 @@ fn an_older_form_of_the_cluster_refuses_until_it_is_raised() {
 #[test]
 fn routes_of_some_seconds_ago_destroy_nothing() {
     let mut cluster = Cluster::new(4, 1);
+    cluster.saves_routes = false;
     cluster.seconds(2);
     // What is saved is from before the learner came.
     let saved = cluster.leader.to_save(100);
@@ -238,6 +239,7 @@ fn failover_in_silence(cluster: &mut Cluster) {
 fn routes_of_before_a_joint_configuration_undo_nothing() {
     for removed in [false, true] {
         let mut cluster = Cluster::new(4, 1);
+        cluster.saves_routes = false;
         move_replica(&mut cluster, 2, 4);
         while cluster.learners(FIRST) != [4] {
             cluster.tick();

@@ -121,6 +121,7 @@ fn a_joint_change_that_may_lie_in_a_log_is_not_given_up_for_refusals() {
 #[test]
 fn what_the_next_leader_has_not_heard_of_yet_keeps_its_lifecycles() {
     let mut cluster = Cluster::new(4, 1);
+    cluster.saves_routes = false;
     cluster.seconds(2);
     cluster.stores.get_mut(&4).unwrap().stuck = true;
     let id = move_replica(&mut cluster, 2, 4);
@@ -144,13 +145,18 @@ fn what_the_next_leader_has_not_heard_of_yet_keeps_its_lifecycles() {
     cluster.report_all(true);
     cluster.seconds(20);
     assert_eq!((cluster.voters(FIRST), cluster.learners(FIRST)), (vec![1, 3, 4], vec![]));
-    // One that all have told of, and nobody leads, is no more.
+    // That nobody reports it does not end it; that another region has its keys does.
     cluster.stores.get_mut(&2).unwrap().stuck = true;
     let id = move_replica(&mut cluster, 4, 2);
     cluster.seconds(5);
-    cluster.regions.remove(&FIRST);
+    let mut other = cluster.regions.remove(&FIRST).unwrap();
     cluster.failover();
     cluster.seconds(1);
+    assert!(cluster.machine.state.lifecycles().contains_key(&FIRST));
+    other.region.id.0 += 800;
+    other.region.epoch.version += 1;
+    cluster.regions.insert(other.region.id, other);
+    cluster.seconds(3);
     assert!(!cluster.machine.state.lifecycles().contains_key(&FIRST));
     assert!(!cluster.machine.state.operators().contains_key(&id));
 }

@@ -15,6 +15,7 @@ mod people;
 mod replace;
 mod shrink;
 mod stores;
+mod unreported;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -108,6 +109,8 @@ pub struct Cluster {
     pub done: Vec<String>,
     /// False: the log of placement takes nothing.
     pub replicates: bool,
+    /// False: plans go into the log without their routes, as older versions write them.
+    pub saves_routes: bool,
     /// Each order arrives twice.
     pub repeats: bool,
     ticks: u64,
@@ -153,6 +156,7 @@ impl Cluster {
             stores: (1..=stores).map(|store| (store, Behaviour::default())).collect(),
             done: Vec::new(),
             replicates: true,
+            saves_routes: true,
             repeats: false,
             ticks: 0,
         };
@@ -194,6 +198,9 @@ impl Cluster {
 
     pub fn replicate(&mut self) {
         for command in self.leader.to_propose(&self.machine.state, self.now) {
+            if !self.saves_routes && matches!(command, Command::SaveRegions(_)) {
+                continue;
+            }
             match self.replicates {
                 true => {
                     let answer = self.machine.apply(command);
@@ -303,6 +310,7 @@ impl Cluster {
             refusals,
             unled: Vec::new(),
             hosted: Vec::new(),
+            traffic: Vec::new(),
             unheard: self.stores[&store].unheard.clone(),
         }
     }

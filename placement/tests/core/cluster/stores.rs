@@ -26,7 +26,7 @@ pub fn state(cluster: &Cluster, store: u64) -> StoreState {
     cluster.leader.stores().state(known, cluster.now)
 }
 
-fn not_left_because(cluster: &Cluster, store: u64) -> String {
+pub fn not_left_because(cluster: &Cluster, store: u64) -> String {
     let state = &cluster.machine.state;
     let store = &state.stores()[&StoreId(store)];
     cluster.leader.not_left_because(state, store, cluster.now).unwrap_or_default()

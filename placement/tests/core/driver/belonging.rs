@@ -188,6 +188,7 @@ fn an_old_copy_of_a_member_that_moved_is_told_so_and_the_member_is_not() {
         address: address.to_owned(),
         data_id: 5,
         known_address: known_address.to_owned(),
+        known_version: quorate_proto::limits::KNOWN_VERSION,
     };
     let id = bench.ask(at("old:1", "", 0)).unwrap().member_id;
     let voters = (1..=3).map(|id| (NodeId(id), Role::Voter));
@@ -224,8 +225,14 @@ fn whoever_was_taken_out_is_known_nowhere() {
     let mut bench = Bench::leader(6);
     let asks = |bench: &mut Bench, member_id: u64| {
         let (cluster_id, address, data_id) = (9, "m9:1".to_owned(), 5);
-        let request =
-            JoinPlacementRequest { cluster_id, member_id, address, data_id, ..Default::default() };
+        let request = JoinPlacementRequest {
+            cluster_id,
+            member_id,
+            address,
+            data_id,
+            known_version: quorate_proto::limits::KNOWN_VERSION,
+            ..Default::default()
+        };
         bench.ask(request)
     };
     let id = asks(&mut bench, 0).unwrap().member_id;

@@ -6,6 +6,7 @@ mod collect;
 mod leading;
 mod safe_points;
 mod splits;
+mod upgrade;
 mod whereabouts;
 
 use std::sync::Arc;
@@ -45,12 +46,16 @@ struct Bench {
 
 impl Bench {
     fn new(certainty: Certainty, data_id: u64) -> Self {
+        Self::of_version(CLUSTER_VERSION, certainty, data_id)
+    }
+
+    fn of_version(version: u32, certainty: Certainty, data_id: u64) -> Self {
         let view = GroupView::new(GROUP, PeerId(1));
         let options = DriverOptions {
             cluster_id: 9,
             initial_stores: 1,
             replicas: 3,
-            version: CLUSTER_VERSION,
+            version,
             save_every: Duration::from_secs(2),
         };
         let local = LocalMember {

@@ -1,6 +1,6 @@
 //! What a store does beside serving: it tells placement what it has and carries out its orders,
-//! splits what has grown, looks after replicas that are missing here or left over, lets old versions go, and
-//! hands its leaders over when it stops.
+//! splits what has grown, looks after replicas that are missing here or left over, lets old versions and
+//! expired keys go, and hands its leaders over when it stops.
 //!
 //! [`Agent::step`] takes what happens and returns what is to be done, as data. It waits for nothing:
 //! an effect that asks something is answered by an event, at any time and in any order. Whoever runs
@@ -11,6 +11,7 @@
 //! left out and found again in the same way.
 
 mod collecting;
+mod expiring;
 mod leaving;
 mod orders;
 pub mod placement_time;
@@ -31,6 +32,8 @@ use quorate_proto::wire::placement::{SplitIds, StoreOrders, StoreReport};
 use quorate_proto::{NodeId, PeerId, Region, RegionId};
 
 use self::collecting::Collecting;
+use self::expiring::Expiring;
+pub use self::expiring::ExpirySweep;
 use self::leaving::LeaderDrain;
 use self::orders::AgentProposal;
 use self::placement_time::PlacementTime;
@@ -66,6 +69,8 @@ pub enum AgentEvent {
     Measured(Result<Vec<(RegionId, SplitKeys)>, EngineError>),
     /// A region was measured that is to be halved.
     Halved(RegionId, Result<SplitKeys, EngineError>),
+    /// These keys were found to have expired.
+    Swept(Box<ExpirySweep>, Result<Vec<Bytes>, EngineError>),
     /// What became of a proposal of that number; otherwise why it was not applied.
     Ended(u64, Result<(), String>),
     /// What came of [`AgentEffect::Chore`] of that number.
@@ -184,6 +189,7 @@ pub struct Agent {
     splits: Splits,
     replicas: Replicas,
     collecting: Collecting,
+    expiring: Expiring,
     leaving: Option<LeaderDrain>,
     effects: Vec<AgentEffect>,
 }
@@ -205,6 +211,7 @@ impl Agent {
             splits: Splits::default(),
             replicas: Replicas::default(),
             collecting: Collecting::default(),
+            expiring: Expiring::default(),
             leaving: None,
             effects: Vec::new(),
         }
@@ -221,6 +228,7 @@ impl Agent {
             AgentEvent::SplitIds(region, answer) => self.split_with(region, answer, now),
             AgentEvent::Measured(plans) => self.split_grown(plans, now),
             AgentEvent::Halved(region, keys) => self.cut(region, keys, now),
+            AgentEvent::Swept(sweep, keys) => self.swept(sweep, keys, now),
             AgentEvent::Ended(call, result) => self.ended(call, result, now),
             AgentEvent::Chore(call, answer) => self.collected(call, answer, now),
             AgentEvent::Changed(region) => self.reports.nudge(region),
@@ -232,6 +240,7 @@ impl Agent {
         self.split_what_is_due(now);
         self.ask_about_replicas(now);
         self.collect(now);
+        self.pass_time(now);
         // Last: what came of the others goes along.
         self.tell(now);
         std::mem::take(&mut self.effects)

@@ -38,6 +38,8 @@ pub(super) enum ProposalPurpose {
     Order(u64),
     /// A split into so many parts.
     Split(usize),
+    /// What time has made due.
+    Upkeep,
 }
 
 /// Why an order is not carried out.
@@ -189,7 +191,7 @@ impl Agent {
         let Some(AgentProposal { region, purpose, .. }) = self.proposals.remove(&call) else {
             return;
         };
-        if result.is_ok() {
+        if result.is_ok() && !matches!(purpose, ProposalPurpose::Upkeep) {
             self.reports.nudge(region);
         }
         match (purpose, result) {
@@ -198,6 +200,7 @@ impl Agent {
                 self.reports.refuse(operator, region, why)
             }
             (ProposalPurpose::Order(_), Ok(())) => {}
+            (ProposalPurpose::Upkeep, result) => self.upkeep_ended(region, result.is_ok(), now),
         }
     }
 

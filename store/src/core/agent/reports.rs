@@ -207,7 +207,7 @@ impl Agent {
     fn send(&mut self, mut regions: Regions, now: Instant) {
         loop {
             let more = cut(&mut regions);
-            let Regions { reports, full, unled, hosted } = regions;
+            let Regions { reports, full, unled, hosted, traffic } = regions;
             let all = self.directory.all();
             let leaders = all.iter().filter(|local| local.view().is_leader()).count();
             self.reports.sequence += 1;
@@ -225,6 +225,7 @@ impl Agent {
                 refusals: std::mem::take(&mut self.reports.refusals),
                 unled,
                 hosted,
+                traffic,
                 split_bytes: self.options.split.max_bytes,
                 split_keys: self.options.split.max_keys,
                 known_version: KNOWN_VERSION,

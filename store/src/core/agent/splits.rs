@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_consensus::engine::{Engine, EngineError};
@@ -13,7 +14,7 @@ use quorate_proto::wire::placement::SplitIds;
 use quorate_proto::{Region, RegionId};
 
 use super::orders::ProposalPurpose;
-use super::{Agent, AgentEffect, AgentEvent};
+use super::{Agent, AgentEffect, AgentEvent, ExpirySweep};
 use crate::core::command;
 use crate::core::directory::{Admitted, LocalRegion};
 use crate::core::split::{self, SplitOptions};
@@ -47,6 +48,8 @@ pub enum Measurement {
     },
     /// This one is to be halved by size.
     Half(Arc<Region>),
+    /// This one may have expired keys.
+    Expired(Box<ExpirySweep>),
 }
 
 impl Measurement {
@@ -59,6 +62,10 @@ impl Measurement {
                     Some(plan.map(|plan| (local.id(), plan.split_keys)))
                 };
                 AgentEvent::Measured(regions.into_iter().filter_map(plan).take(most).collect())
+            }
+            Measurement::Expired(mut sweep) => {
+                let keys = sweep.step(engine);
+                AgentEvent::Swept(sweep, keys)
             }
             Measurement::Half(region) => {
                 let half = split::plan_half(engine.snapshot().as_ref(), &region);
@@ -103,6 +110,17 @@ impl Splits {
 }
 
 impl Agent {
+    /// Splits by these settings from the next step on.
+    pub fn set_splitting(&mut self, bounds: SplitOptions, interval: Duration, concurrent: usize) {
+        let before = std::mem::replace(&mut self.options.split, bounds);
+        if bounds.max_bytes < before.max_bytes || bounds.max_keys < before.max_keys {
+            // A region that nobody writes to may be too large now.
+            self.directory.all().iter().for_each(|local| local.stats().forget_measurement());
+        }
+        (self.options.split_interval, self.options.concurrent_splits) = (interval, concurrent);
+        self.splits.look = Instant::default();
+    }
+
     /// Placement wants a region split; without keys, in half.
     pub(super) fn split_on_order(
         &mut self,
@@ -143,7 +161,8 @@ impl Agent {
         }
         *look = now + self.options.split_interval;
         paused.retain(|_, until| *until > now);
-        let (options, most) = (self.options.split, self.options.concurrent_splits - busy.len());
+        let options = self.options.split;
+        let most = self.options.concurrent_splits.saturating_sub(busy.len());
         let waits = |id| busy.contains_key(&id) || paused.contains_key(&id);
         if *measuring || most == 0 {
             return;

@@ -5,13 +5,15 @@ use std::sync::Arc;
 use quorate_consensus::engine::{Cf, EngineError};
 use quorate_consensus::multi_raft::Committed;
 use quorate_consensus::node::ApplyOutcome;
-use quorate_proto::wire::command::{Command, Write};
+use quorate_proto::wire::command::{Command, IngestFiles, Write, command::Raw};
 use quorate_proto::{Region, Term};
 
+use super::raw::DataWriter;
 use super::{AppliedRegion, AppliedRequest, Applier, ApplyAnswer, ApplyBatch, undetermined};
 use crate::core::command::Commands;
-use crate::core::directory::{RegionWrites, outside};
+use crate::core::directory::{RegionWrites, check_range, outside};
 use crate::core::error::RegionError;
+use crate::core::ingest;
 use crate::core::keys::corrupt;
 use crate::core::txn::key_of;
 
@@ -43,16 +45,13 @@ impl<T> ApplyBatch<T> {
             }
             let answer = match check_kind(&slot.region, &command, entry.changes_members) {
                 Ok(()) => self.command(slot, applier, command, written, outcome)?,
-                Err(refused) => Err(refused),
-            };
-            let answer = match answer {
-                Ok(()) => ApplyAnswer::Done,
                 Err(refused) => ApplyAnswer::Refused(refused),
             };
             if let Some(token) = tokens.next() {
                 self.answers.push(AppliedRequest { token, answer });
             }
         }
+        slot.journal.feed.flush(slot.time_ms, &mut self.batch);
         self.answers.extend(tokens.map(undetermined));
         Ok(())
     }
@@ -64,74 +63,83 @@ impl<T> ApplyBatch<T> {
         command: Command,
         written: &mut RegionWrites,
         outcome: &mut ApplyOutcome,
-    ) -> Result<Result<(), RegionError>, EngineError> {
-        if command.version != slot.region.epoch.version {
-            let directory = &applier.directory;
-            return Ok(Err(directory.epoch_not_match(&slot.region, command.version)));
-        }
-        if command.term != 0 && Term(command.term) != slot.term {
-            return Ok(Err(RegionError::StaleCommand));
-        }
-        if let Some(rollback) = command.rollback_merge {
-            return Ok(self.rollback_merge(slot, rollback));
-        }
-        if slot.merging.is_some() {
-            return Ok(Err(RegionError::Merging(slot.region.id)));
-        }
-        if let Err(refused) = check_writes(&slot.region, &command.writes) {
-            return Ok(Err(refused));
-        }
-        for write in command.writes {
-            self.write(write, written)?;
-        }
-        slot.raise_safe_point(command.safe_point);
-        if let Some(range) = command.delete_range
-            && let Err(refused) =
-                self.delete_range(&slot.region, applier.engine.as_ref(), range, written)?
-        {
-            return Ok(Err(refused));
-        }
-        if let Some(change) = command.change_peers {
-            return Ok(self.change_peers(slot, command.conf_ver, change));
-        }
-        if let Some(prepare) = command.prepare_merge {
-            return Ok(self.prepare_merge(slot, command.conf_ver, prepare));
-        }
-        if let Some(commit) = command.commit_merge {
-            return self.commit_merge(slot, applier, command.conf_ver, commit, outcome);
-        }
-        if command.refuse_merge.is_some() {
-            return Ok(self.refuse_merge(slot, command.conf_ver));
-        }
-        match command.split {
-            Some(split) => self.split(slot, &applier.directory, command.conf_ver, split),
-            None => Ok(Ok(())),
-        }
+    ) -> Result<ApplyAnswer, EngineError> {
+        let conf_ver = command.conf_ver;
+        let done = if command.version != slot.region.epoch.version {
+            Err(applier.directory.epoch_not_match(&slot.region, command.version))
+        } else if command.term != 0 && Term(command.term) != slot.term {
+            Err(RegionError::StaleCommand)
+        } else if let Some(rollback) = command.rollback_merge {
+            self.rollback_merge(slot, rollback)
+        } else if slot.merging.is_some() {
+            Err(RegionError::Merging(slot.region.id))
+        } else if let Some(change) = command.change_peers {
+            self.change_peers(slot, conf_ver, change)
+        } else if let Some(prepare) = command.prepare_merge {
+            self.prepare_merge(slot, conf_ver, prepare)
+        } else if let Some(commit) = command.commit_merge {
+            self.commit_merge(slot, applier, conf_ver, commit, outcome)?
+        } else if command.refuse_merge.is_some() {
+            self.raise_version(slot, conf_ver)
+        } else if let Some(files) = command.ingest {
+            // Where that has failed for another region, its mark must stay for the next start.
+            ingest::complete(applier.engine.as_ref())?;
+            self.ingest(slot, conf_ver, &files, written)
+        } else if let Some(split) = command.split {
+            self.split(slot, applier, conf_ver, split)?
+        } else if let Err(refused) = check_keys(&slot.region, &command) {
+            Err(refused)
+        } else {
+            slot.raise_safe_point(command.safe_point);
+            slot.journal.trim(slot.time_ms, applier.engine.as_ref(), &mut self.batch)?;
+            return DataWriter { work: self, slot, applier, written }.apply(command);
+        };
+        Ok(done.map_or_else(ApplyAnswer::Refused, |()| ApplyAnswer::Done))
     }
 
-    fn write(&mut self, write: Write, written: &mut RegionWrites) -> Result<(), EngineError> {
-        let cf = Cf::of_number(write.family)
-            .ok_or_else(|| corrupt("a write of the log", &"its column family is not known"))?;
-        if write.delete {
-            written.deletes += 1;
-            self.batch.delete(cf, write.key);
-        } else {
-            written.puts += 1;
-            written.bytes += (write.key.len() + write.value.len()) as u64;
-            self.batch.put(cf, write.key, write.value);
+    fn ingest(
+        &mut self,
+        slot: &mut AppliedRegion,
+        conf_ver: u64,
+        files: &IngestFiles,
+        written: &mut RegionWrites,
+    ) -> Result<(), RegionError> {
+        // Also where the files are refused: they are swept then.
+        self.raise_version(slot, conf_ver)?;
+        if slot.journal.feed.goes_on(slot.time_ms, &mut self.batch) {
+            return Err(RegionError::Busy(ingest::WATCHED));
         }
+        assert!(!self.has_files, "nobody stages at an epoch that is not applied");
+        self.has_files = true;
+        ingest::mark(&mut self.batch, files);
+        slot.journal.note_expiry(files.expires_ms);
+        written.puts += files.entries;
+        written.bytes += files.bytes;
         Ok(())
     }
 }
 
 /// All keys inside, or none is written. The version says so already; a command that lies about it
 /// must not reach another region's data.
-fn check_writes(region: &Arc<Region>, writes: &[Write]) -> Result<(), RegionError> {
+fn check_keys(region: &Arc<Region>, command: &Command) -> Result<(), RegionError> {
+    if let Some(range) = &command.delete_range {
+        let end = if range.end.is_empty() { &region.range.end } else { &range.end };
+        check_range(region, &range.start, end)?;
+    }
+    let keys = match &command.raw {
+        Some(Raw::Increment(increment)) => std::slice::from_ref(&increment.key),
+        Some(Raw::Subscribe(cursor)) => std::slice::from_ref(&cursor.start),
+        Some(Raw::Expire(expire)) => &expire.keys,
+        Some(Raw::Expected(_) | Raw::RenewFeed(_)) | None => &[],
+    };
+    if let Some(key) = keys.iter().find(|key| !region.range.contains(key)) {
+        return Err(outside(region, key));
+    }
     let place = |write: &Write| match Cf::of_number(write.family) {
         Some(cf) => key_of(cf, &write.key).len(),
         None => write.key.len(),
     };
-    match writes.iter().find(|write| !region.range.contains(&write.key[..place(write)])) {
+    match command.writes.iter().find(|write| !region.range.contains(&write.key[..place(write)])) {
         Some(write) => Err(outside(region, &write.key)),
         None => Ok(()),
     }

@@ -5,16 +5,13 @@
 //! between replicas: what remains is the same.
 
 use std::ops::ControlFlow;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_consensus::engine::{Cf, Direction, Engine, EngineError, Op};
-use quorate_proto::wire::command::DeleteRange;
-use quorate_proto::{KeyRange, Region};
+use quorate_proto::KeyRange;
 
 use super::ApplyBatch;
-use crate::core::directory::{RegionWrites, check_range};
-use crate::core::error::RegionError;
+use crate::core::directory::RegionWrites;
 use crate::core::keys;
 
 /// Up to this many keys are deleted one by one.
@@ -26,21 +23,17 @@ const CROWDED: usize = 16 * POINT_DELETES;
 impl<T> ApplyBatch<T> {
     pub(super) fn delete_range(
         &mut self,
-        region: &Arc<Region>,
         engine: &dyn Engine,
-        range: DeleteRange,
+        range: &KeyRange,
+        transactional: bool,
         written: &mut RegionWrites,
-    ) -> Result<Result<(), RegionError>, EngineError> {
-        let end = if range.end.is_empty() { region.range.end.clone() } else { range.end };
-        if let Err(refused) = check_range(region, &range.start, &end) {
-            return Ok(Err(refused));
-        }
-        for (cf, part) in Cf::region(&range.start, &end) {
-            if (cf == Cf::Data) != range.transactional {
+    ) -> Result<(), EngineError> {
+        for (cf, part) in Cf::contents(&range.start, &range.end) {
+            if (cf == Cf::Data) != transactional {
                 self.delete_part(engine, cf, part, written)?;
             }
         }
-        Ok(Ok(()))
+        Ok(())
     }
 
     fn delete_part(

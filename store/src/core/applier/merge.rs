@@ -22,6 +22,7 @@ use quorate_proto::{Epoch, LogIndex, Region, RegionId, StoreId};
 use super::{AppliedRegion, Applier, ApplyBatch, BATCH_BYTES, RegionChange};
 use crate::core::directory::{Gone, LocalRegion, PendingMerge, RegionDirectory, members};
 use crate::core::error::RegionError;
+use crate::core::journal::RegionJournal;
 use crate::core::keys::{self, corrupt};
 use crate::core::merge::{MERGE_LEAP, check_proof, is_fixed, union};
 use crate::core::snapshot::tombstone;
@@ -95,7 +96,7 @@ impl<T> ApplyBatch<T> {
         Ok(())
     }
 
-    pub(super) fn refuse_merge(
+    pub(super) fn raise_version(
         &mut self,
         slot: &mut AppliedRegion,
         conf_ver: u64,
@@ -137,10 +138,14 @@ impl<T> ApplyBatch<T> {
         let (target, frozen) = (&slot.region, LogIndex(commit.frozen_index));
         let merging = PendingMerge { target: target.id, target_epoch: target.epoch, frozen };
         // What was gathered before may be the source's own, from an earlier task of the same call:
-        // it stays ahead of what the source has yet to write.
-        let gathered = std::mem::take(&mut self.batch);
-        let (taken, batch) = applier.catch_up::<T>(&source, merging, gathered, outcome)?;
+        // it stays ahead of what the source has yet to write. What the target has done since its index
+        // was saved waits: written without that index, it would be applied twice after a crash.
+        let saved = self.saved;
+        let (mut ops, mut gathered) = (self.take().into_ops().into_iter(), WriteBatch::new());
+        gathered.extend(ops.by_ref().take(saved));
+        let (mut taken, batch) = applier.catch_up::<T>(&source, merging, gathered, outcome)?;
         self.batch = batch;
+        self.batch.extend(ops);
         let peer = taken.local.peer();
         let region = Arc::clone(&taken.region);
         let gone = Gone { into: target.id, region };
@@ -153,6 +158,10 @@ impl<T> ApplyBatch<T> {
         assert!(above > below, "{} takes {} in and stays below it", after.id, source.id);
         slot.time_ms = slot.time_ms.max(taken.time_ms);
         slot.raise_safe_point(taken.safe_point);
+        let both = &mut [&mut slot.journal, &mut taken.journal];
+        let (range, engine) = (std::slice::from_ref(&after.range), applier.engine.as_ref());
+        slot.journal =
+            RegionJournal::regroup(both, range, slot.time_ms, engine, &mut self.batch)?.remove(0);
         slot.become_region(Arc::clone(&after));
         slot.merged_regions.extend(taken.merged_regions);
         slot.merged_regions.push(source.id);
@@ -167,8 +176,7 @@ impl<T> ApplyBatch<T> {
 impl Applier {
     /// Takes the local replica of a region out of its slot and applies, from its own log, what it
     /// lacks up to the entry that stopped it, behind what was gathered before. What is not written
-    /// yet comes back as a batch. Half of the entry of the region that takes it in may be written
-    /// ahead of the rest: its index is not, so it is applied again as a whole.
+    /// yet comes back as a batch.
     fn catch_up<T>(
         &mut self,
         source: &Region,

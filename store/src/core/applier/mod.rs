@@ -25,25 +25,29 @@ mod change_peers;
 mod commands;
 mod delete_range;
 mod merge;
+mod overlay;
+mod raw;
+mod region;
 mod split;
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use quorate_consensus::engine::{Cf, Engine, EngineError, WriteBatch};
 use quorate_consensus::hash::FixedState;
 use quorate_consensus::multi_raft::{ApplyTask, Committed, Merged, NewGroup, forget_group};
 use quorate_consensus::node::{ApplyOutcome, ApplyProgress};
-use quorate_proto::wire::command::{ApplyState, RegionState};
+use quorate_proto::wire::command::ApplyState;
 use quorate_proto::{LogIndex, PeerId, Region, RegionId, Term};
 
 use self::merge::Union;
+use self::overlay::Overlay;
+pub use self::raw::WriteOutput;
+pub(super) use self::region::AppliedRegion;
 use self::split::Division;
 use super::directory::{Gone, LocalRegion, PendingMerge, RegionDirectory, RegionWrites, new_group};
 use super::error::RegionError;
 use super::keys;
-use super::snapshot::replicated;
 
 /// A batch of this many bytes is written before the next entry is looked at. A batch ends up
 /// larger by at most one entry.
@@ -54,6 +58,8 @@ pub const BATCH_BYTES: usize = 1024 * 1024;
 pub enum ApplyAnswer {
     /// It is applied.
     Done,
+    /// It is applied, and has more to say.
+    Output(Box<WriteOutput>),
     /// It certainly is not.
     Refused(RegionError),
     /// Nobody can say whether it will be.
@@ -76,71 +82,16 @@ pub struct Applier {
     pub(super) slots: HashMap<RegionId, AppliedRegion, FixedState>,
 }
 
-/// A region with data, as the applier has it.
-pub(super) struct AppliedRegion {
-    pub(super) local: Arc<LocalRegion>,
-    /// Ahead of the directory's until the batch that changes it is written.
-    pub(super) region: Arc<Region>,
-    /// Where it is stopped; ahead in the same way.
-    pub(super) merging: Option<PendingMerge>,
-    /// Regions that were merged into it, and those that had been merged into these, the latest
-    /// last.
-    pub(super) merged_regions: Vec<RegionId>,
-    pub(super) index: LogIndex,
-    pub(super) term: Term,
-    /// Time of the last command: never goes back.
-    pub(super) time_ms: u64,
-    /// Up to here, old versions of transactional keys may be gone.
-    pub(super) safe_point: u64,
-    /// Where its [`ApplyState`] lies.
-    key: Bytes,
-}
-
-impl AppliedRegion {
-    pub(super) fn new(
-        local: Arc<LocalRegion>,
-        region: Arc<Region>,
-        (merging, merged_regions): (Option<PendingMerge>, Vec<RegionId>),
-        applied: &ApplyState,
-    ) -> Self {
-        let key = keys::apply_state(region.id);
-        let (index, term) = (LogIndex(applied.index), Term(applied.term));
-        let &ApplyState { time_ms, safe_point, .. } = applied;
-        local.raise_safe_point(safe_point);
-        Self { local, region, merging, merged_regions, index, term, time_ms, safe_point, key }
-    }
-    pub(super) fn apply_state(&self) -> ApplyState {
-        let &Self { index, term, time_ms, safe_point, .. } = self;
-        ApplyState { index: index.0, term: term.0, time_ms, safe_point }
-    }
-    /// Older versions may go from now on. Readers hear of it before any does.
-    pub(super) fn raise_safe_point(&mut self, to: u64) {
-        if to > self.safe_point {
-            self.safe_point = to;
-            self.local.raise_safe_point(to);
-        }
-    }
-    /// The region's state as it is stored.
-    pub(super) fn state(&self) -> RegionState {
-        replicated(&self.region, self.local.peer(), self.merging, &self.merged_regions)
-    }
-    /// The region is another one from now on; what it was before never comes back.
-    fn become_region(&mut self, after: Arc<Region>) {
-        let (before, peer) = (&self.region, self.local.peer());
-        assert!(before.id == after.id, "{peer} of {} becomes one of {}", before.id, after.id);
-        let falls = after.epoch.is_stale_against(before.epoch) || after.epoch == before.epoch;
-        assert!(!falls, "{} goes from {:?} to {:?}", after.id, before.epoch, after.epoch);
-        self.region = after;
-    }
-    fn save(&self, batch: &mut WriteBatch) {
-        let state = prost::Message::encode_to_vec(&self.apply_state());
-        batch.put(Cf::Meta, self.key.clone(), state);
-    }
-}
-
 /// What one call of [`Applier::apply`] has gathered and not written yet.
 struct ApplyBatch<T> {
     batch: WriteBatch,
+    /// So many changes at its beginning come with the applied indexes that they belong to.
+    saved: usize,
+    overlay: Overlay,
+    /// Most keys of a region have expired with it.
+    compacts: bool,
+    /// It marks files, which are added once it is written.
+    has_files: bool,
     /// What the batch stands for.
     answers: Vec<AppliedRequest<T>>,
     /// What the others are to know once the batch is written, in order.
@@ -149,7 +100,22 @@ struct ApplyBatch<T> {
 
 impl<T> ApplyBatch<T> {
     fn new(entries: usize, batch: WriteBatch) -> Self {
-        Self { batch, answers: Vec::with_capacity(entries), changes: Vec::new() }
+        let (saved, overlay, answers) =
+            (batch.len(), Overlay::default(), Vec::with_capacity(entries));
+        Self {
+            batch,
+            saved,
+            overlay,
+            compacts: false,
+            has_files: false,
+            answers,
+            changes: Vec::new(),
+        }
+    }
+
+    fn take(&mut self) -> WriteBatch {
+        (self.saved, self.overlay) = (0, Overlay::default());
+        std::mem::take(&mut self.batch)
     }
 }
 
@@ -198,11 +164,18 @@ impl Applier {
             outcome.progress.push(ApplyProgress { group: task.group, index, term });
             if stays {
                 slot.save(&mut work.batch);
+                work.saved = work.batch.len();
                 self.slots.insert(task.group, slot);
             }
         }
         if !work.batch.is_empty() {
             self.engine.write(work.batch)?;
+        }
+        for progress in &outcome.progress {
+            self.slots.entry(progress.group).and_modify(AppliedRegion::written);
+        }
+        if work.compacts {
+            self.engine.purge_deletions(Cf::Data);
         }
         answers.append(&mut work.answers);
         Ok(outcome)
@@ -243,7 +216,11 @@ impl Applier {
                 continue;
             }
             slot.save(&mut work.batch);
-            self.engine.write(std::mem::take(&mut work.batch))?;
+            self.engine.write(work.take())?;
+            if std::mem::take(&mut work.has_files) {
+                super::ingest::complete(self.engine.as_ref())?;
+            }
+            slot.written();
             answers.append(&mut work.answers);
             for change in work.changes.drain(..) {
                 stays &= self.publish(slot, change, outcome);
@@ -313,13 +290,17 @@ impl Applier {
         Some((group, local.peer()))
     }
 
-    /// Removes what raft has stored of a region that was merged. Its group must be gone from its
-    /// worker. Others stay as they are.
+    /// Removes what raft has stored of a region that was merged, or retired by a recovery. Its group
+    /// must be gone from its worker. Others stay as they are.
     ///
     /// # Errors
     /// An error of the engine stops the process.
     pub fn forget_merged(&mut self, region: RegionId) -> Result<(), EngineError> {
-        if self.directory.merged_into(region).is_some() { self.forget(region) } else { Ok(()) }
+        let is_gone = self.directory.merged_into(region).is_some()
+            || (self.directory.get(region).is_none()
+                && keys::read_region_state(self.engine.as_ref(), region)?
+                    .is_some_and(|it| it.retired));
+        if is_gone { self.forget(region) } else { Ok(()) }
     }
 
     pub(super) fn forget(&self, region: RegionId) -> Result<(), EngineError> {

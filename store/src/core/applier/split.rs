@@ -8,9 +8,10 @@ use quorate_proto::limits::INITIAL_INDEX;
 use quorate_proto::wire::command::{ApplyState, Split};
 use quorate_proto::{Epoch, KeyRange, LogIndex, Peer, PeerId, Region, RegionId, Term};
 
-use super::{AppliedRegion, ApplyBatch, RegionChange};
+use super::{AppliedRegion, Applier, ApplyBatch, RegionChange};
 use crate::core::directory::{LocalRegion, RegionDirectory, ReplicaState, new_group};
 use crate::core::error::RegionError;
+use crate::core::journal::RegionJournal;
 use crate::core::keys;
 use crate::core::snapshot::serving;
 
@@ -20,15 +21,15 @@ pub(super) struct Division {
     rest: Arc<Region>,
     /// The new regions that have a replica here, ascending.
     children: Vec<(Arc<Region>, PeerId)>,
-    /// Theirs at the start.
-    applied: ApplyState,
+    /// That of each at its start.
+    applied: Vec<ApplyState>,
 }
 
 impl<T> ApplyBatch<T> {
     pub(super) fn split(
         &mut self,
         slot: &mut AppliedRegion,
-        directory: &RegionDirectory,
+        applier: &Applier,
         conf_ver: u64,
         split: Split,
     ) -> Result<Result<(), RegionError>, EngineError> {
@@ -41,15 +42,27 @@ impl<T> ApplyBatch<T> {
                 return Ok(Err(RegionError::BadSplit { region: slot.region.id, reason }));
             }
         };
-        let applied =
-            ApplyState { index: INITIAL_INDEX, term: INITIAL_INDEX, ..slot.apply_state() };
-        let mut hosted = Vec::with_capacity(children.len());
-        for child in children {
+        let (directory, engine) = (&applier.directory, applier.engine.as_ref());
+        let ranges: Vec<_> =
+            children.iter().chain([&rest]).map(|part| part.range.clone()).collect();
+        let mut journals = RegionJournal::regroup(
+            &mut [&mut slot.journal],
+            &ranges,
+            slot.time_ms,
+            engine,
+            &mut self.batch,
+        )?;
+        slot.journal = journals.pop().expect("one for each range");
+        let (mut hosted, mut applied) = (Vec::new(), Vec::new());
+        for (child, journal) in children.into_iter().zip(journals) {
             let peer = child.peer_on(directory.store()).map(|peer| peer.id);
             match place(directory, child.id, peer)? {
                 Some(peer) => {
                     keys::put_region_state(&mut self.batch, child.id, &serving(&child, peer));
-                    keys::put_apply_state(&mut self.batch, child.id, &applied);
+                    let (index, term, raw) = (INITIAL_INDEX, INITIAL_INDEX, journal.state());
+                    let state = ApplyState { index, term, raw, ..slot.apply_state() };
+                    keys::put_apply_state(&mut self.batch, child.id, &state);
+                    applied.push(state);
                     hosted.push((Arc::new(child), peer));
                 }
                 // Its replica here is gone already: no data without a region.
@@ -73,16 +86,16 @@ impl Division {
         created: &mut Vec<AppliedRegion>,
     ) -> Vec<NewGroup> {
         let campaign = slot.local.view().is_leader();
-        let at = (LogIndex(self.applied.index), Term(self.applied.term));
+        let at = (LogIndex(INITIAL_INDEX), Term(INITIAL_INDEX));
         let regions: Vec<Arc<Region>> =
             self.children.iter().map(|(region, _)| Arc::clone(region)).collect();
         let locals = directory.split(&slot.local, self.rest, self.children);
-        let host = |(local, region): (Arc<LocalRegion>, Arc<Region>)| {
+        let host = |((local, region), applied): ((Arc<LocalRegion>, Arc<Region>), _)| {
             let group = new_group(&local, &region, at, campaign);
-            created.push(AppliedRegion::new(local, region, (None, Vec::new()), &self.applied));
+            created.push(AppliedRegion::new(local, region, (None, Vec::new()), applied));
             group
         };
-        locals.into_iter().zip(regions).map(host).collect()
+        locals.into_iter().zip(regions).zip(&self.applied).map(host).collect()
     }
 }
 

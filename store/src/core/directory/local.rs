@@ -9,6 +9,7 @@ use quorate_consensus::view::GroupView;
 use quorate_proto::{Epoch, Peer, PeerId, Region, RegionId, Tso};
 
 use super::merging::{Gone, PendingMerge};
+use crate::core::journal::RawSignals;
 
 /// What this store's replica of a region is at. Replaced as a whole, by the applier only.
 #[derive(Debug, Clone)]
@@ -53,6 +54,7 @@ pub struct LocalRegion {
     view: Arc<GroupView>,
     state: ArcSwap<ReplicaState>,
     stats: LocalRegionStats,
+    raw: RawSignals,
     safe_point: AtomicU64,
     collected: AtomicU64,
     /// The version of the region, and up to when it was resolved at that.
@@ -74,6 +76,7 @@ impl LocalRegion {
             view,
             state,
             stats: LocalRegionStats::default(),
+            raw: RawSignals::default(),
             safe_point: AtomicU64::new(0),
             collected: AtomicU64::new(0),
             resolved: Mutex::default(),
@@ -160,6 +163,10 @@ impl LocalRegion {
     }
     pub(in crate::core) fn set_collected(&self, up_to: Tso) {
         self.collected.store(up_to.0, Ordering::Relaxed);
+    }
+    /// Its time, and how far its journal is.
+    pub fn raw(&self) -> &RawSignals {
+        &self.raw
     }
     /// Sizes and counters.
     pub fn stats(&self) -> &LocalRegionStats {
@@ -254,6 +261,10 @@ impl LocalRegionStats {
         self.keys.store(keys, Ordering::Relaxed);
         self.removed.store(0, Ordering::Relaxed);
         self.measured.store(1, Ordering::Relaxed);
+    }
+    /// The sizes count as mere estimates again.
+    pub(in crate::core) fn forget_measurement(&self) {
+        self.measured.store(0, Ordering::Relaxed);
     }
     /// Counts keys that were read.
     pub fn record_read(&self, keys: u64) {

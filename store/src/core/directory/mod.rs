@@ -15,7 +15,7 @@ mod merging;
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use parking_lot::RwLock;
 use quorate_consensus::hash::FixedState;
@@ -43,6 +43,8 @@ pub struct RegionDirectory {
     by_id: Vec<RwLock<HashMap<RegionId, Arc<LocalRegion>, FixedState>>>,
     order: RwLock<RegionIndex>,
     version: AtomicU32,
+    /// Keys that were removed here since the start because their time was over.
+    pub(crate) expired_keys: AtomicU64,
 }
 
 /// What is remembered of a removed replica.
@@ -111,7 +113,7 @@ impl RegionDirectory {
     /// The empty directory of a store.
     pub fn new(store: StoreId) -> Self {
         let by_id = (0..MAPS).map(|_| RwLock::default()).collect();
-        Self { store, by_id, order: RwLock::default(), version: AtomicU32::new(0) }
+        Self { store, by_id, order: RwLock::default(), version: 0.into(), expired_keys: 0.into() }
     }
     /// Placement says which `cluster_version` holds.
     pub fn learn_version(&self, version: u32) {

@@ -33,11 +33,18 @@ pub(super) struct Collector {
     bytes: Vec<u8>,
     /// Where in `bytes` each key and each value ends.
     ends: Vec<(usize, usize)>,
+    /// Each value is followed by its expiry.
+    pub(super) with_expiry: bool,
 }
 
 impl Collector {
     pub(super) fn new(region: RegionId) -> Self {
-        Self { size: AnswerSize::new(region), bytes: Vec::new(), ends: Vec::new() }
+        Self {
+            size: AnswerSize::new(region),
+            bytes: Vec::new(),
+            ends: Vec::new(),
+            with_expiry: false,
+        }
     }
     pub(super) fn add(&mut self, key: &[u8], value: &[u8]) -> Result<(), RegionError> {
         self.size.add(key.len() + value.len())?;
@@ -45,6 +52,17 @@ impl Collector {
         let key_end = self.bytes.len();
         self.bytes.extend_from_slice(value);
         self.ends.push((key_end, self.bytes.len()));
+        Ok(())
+    }
+    /// Of the last pair, where that is wanted.
+    pub(super) fn add_expiry(&mut self, expires_ms: u64) -> Result<(), RegionError> {
+        if self.with_expiry
+            && let Some(last) = self.ends.last_mut()
+        {
+            self.size.add(size_of::<u64>())?;
+            self.bytes.extend_from_slice(&expires_ms.to_be_bytes());
+            last.1 = self.bytes.len();
+        }
         Ok(())
     }
     /// The pairs; all share one allocation.

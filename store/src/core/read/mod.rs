@@ -20,6 +20,9 @@
 //! large is refused ([`RegionError::AnswerTooLarge`]), never cut.
 
 mod collect;
+mod expiry;
+mod feed;
+mod inspect;
 mod scan;
 mod stale;
 mod transactional;
@@ -36,12 +39,12 @@ use quorate_proto::wire::kvrpcpb::{Context, KvPair};
 use thiserror::Error;
 
 use self::collect::Collector;
+pub use self::feed::{FeedPoll, FeedPolls, FeedRound};
 pub use self::scan::RawScan;
 pub use self::stale::StaleClock;
 pub use self::transactional::TxnRead;
 use super::directory::{Admitted, RegionDirectory};
 use super::error::RegionError;
-use super::keys;
 use super::transacting::Published;
 
 /// Keys that are read together: an answer that becomes too large is noticed before much more of it is
@@ -80,6 +83,10 @@ pub enum ReadAdmission {
 pub struct AdmittedRead {
     admitted: Admitted,
     grant: Grant,
+    /// The region's time before anything was read.
+    applied_ms: u64,
+    /// Placement's time when the read arrived; 0: not known.
+    time_ms: u64,
 }
 
 /// What makes the engine current enough.
@@ -103,6 +110,9 @@ pub enum ReadError {
     /// and reads again.
     #[error("a commit is being applied")]
     Unsettled,
+    /// A key has expired, but not yet by the time in the region's log.
+    #[error("a key is expiring")]
+    Expiring,
     /// The engine. Where it is fatal, stop the process.
     #[error(transparent)]
     Engine(#[from] EngineError),
@@ -118,6 +128,10 @@ pub enum Unconfirmed {
 }
 
 impl AdmittedRead {
+    fn new(admitted: Admitted, grant: Grant) -> Self {
+        Self { applied_ms: admitted.local.raw().time_ms(), admitted, grant, time_ms: 0 }
+    }
+
     /// The keys of its region.
     pub(super) fn range(&self) -> &quorate_proto::KeyRange {
         &self.admitted.region.range
@@ -155,7 +169,7 @@ impl ReadPath {
     pub fn admit(&self, context: &Context, now: Instant) -> Result<ReadAdmission, RegionError> {
         let admitted = self.directory.admit(context)?;
         if let Some(lease) = admitted.local.view().lease(now) {
-            return Ok(ReadAdmission::Lease(AdmittedRead { admitted, grant: Grant::Lease(lease) }));
+            return Ok(ReadAdmission::Lease(AdmittedRead::new(admitted, Grant::Lease(lease))));
         }
         if !(context.replica_read || context.stale_read) {
             admitted.check_leader()?;
@@ -169,7 +183,7 @@ impl ReadPath {
     /// # Errors
     /// What the client must look up again.
     pub fn admit_at_index(&self, context: &Context) -> Result<AdmittedRead, RegionError> {
-        Ok(AdmittedRead { admitted: self.directory.admit(context)?, grant: Grant::Index })
+        Ok(AdmittedRead::new(self.directory.admit(context)?, Grant::Index))
     }
 
     /// Whether what was read under `pass` may be answered at `now`, a clock read since.
@@ -211,13 +225,23 @@ impl ReadPath {
         key: &[u8],
         effort: Effort,
     ) -> Result<Option<Bytes>, ReadError> {
+        Ok(self.get_with_expiry(pass, key, effort)?.map(|(value, _)| value))
+    }
+
+    fn get_with_expiry(
+        &self,
+        pass: &AdmittedRead,
+        key: &[u8],
+        effort: Effort,
+    ) -> Result<Option<(Bytes, u64)>, ReadError> {
         pass.admitted.check_key(key)?;
         let stored = match effort {
             Effort::Brief => self.engine.get_briefly(Cf::Data, key)?,
             Effort::Whole => self.engine.get(Cf::Data, key)?,
         };
         pass.admitted.local.stats().record_read(1);
-        Ok(stored.map(keys::user_value).transpose()?)
+        let Some(stored) = stored else { return Ok(None) };
+        Ok(pass.live(&stored)?.map(|(value, expires_ms)| (stored.slice(..value.len()), expires_ms)))
     }
 
     /// The pairs of those keys that have a value, in the order asked for, all of one moment.
@@ -250,7 +274,8 @@ impl ReadPath {
             };
             for (key, stored) in part.iter().zip(found) {
                 let Some(stored) = stored else { continue };
-                let value = keys::user_value(stored)?;
+                let Some((value, _)) = pass.live(&stored)? else { continue };
+                let value = stored.slice(..value.len());
                 size.add(key.len() + value.len())?;
                 pairs.push(KvPair { error: None, key: key.clone(), value });
             }
@@ -271,7 +296,20 @@ impl ReadPath {
         effort: Effort,
     ) -> Result<Vec<KvPair>, ReadError> {
         let mut collector = Collector::new(pass.region());
-        scan.run(self.engine.as_ref(), &pass.admitted, &mut collector, effort)?;
+        scan.run(self.engine.as_ref(), pass, &mut collector, effort)?;
+        self.collected(pass, collector)
+    }
+
+    /// As [`ReadPath::scan`], each value followed by its expiry.
+    pub(in crate::core) fn scan_with_expiry(
+        &self,
+        pass: &AdmittedRead,
+        scan: &RawScan,
+        effort: Effort,
+    ) -> Result<Vec<KvPair>, ReadError> {
+        let mut collector = Collector::new(pass.region());
+        collector.with_expiry = true;
+        scan.run(self.engine.as_ref(), pass, &mut collector, effort)?;
         self.collected(pass, collector)
     }
 
@@ -293,7 +331,7 @@ impl ReadPath {
         let snapshot = self.engine.snapshot();
         let mut collector = Collector::new(region);
         for scan in scans {
-            scan.run(snapshot.as_ref(), &pass.admitted, &mut collector, effort)?;
+            scan.run(snapshot.as_ref(), pass, &mut collector, effort)?;
         }
         self.collected(pass, collector)
     }

@@ -5,12 +5,12 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use quorate_consensus::engine::{Cf, Direction, Reader};
 use quorate_proto::limits::MAX_SCAN_LIMIT;
+use quorate_proto::region::lower_end;
 use quorate_proto::wire::kvrpcpb::{KeyRange, RawBatchScanRequest, RawScanRequest};
 
 use super::collect::Collector;
-use super::{Admitted, Effort, ReadError};
+use super::{Admitted, AdmittedRead, Effort, ReadError};
 use crate::core::error::RegionError;
-use crate::core::keys;
 
 /// What to scan, as TiKV's clients say it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -71,27 +71,29 @@ impl RawScan {
     pub(super) fn run(
         &self,
         reader: &dyn Reader,
-        admitted: &Admitted,
+        pass: &AdmittedRead,
         collector: &mut Collector,
         effort: Effort,
     ) -> Result<(), ReadError> {
-        let region = &admitted.region;
+        let region = &pass.admitted.region;
         if self.limit > MAX_SCAN_LIMIT {
             let (items, limit) = (self.limit as usize, MAX_SCAN_LIMIT as usize);
             return Err(RegionError::TooManyItems { region: region.id, items, limit }.into());
         }
-        let (low, high, direction) = self.clip(admitted)?;
+        let (low, high, direction) = self.clip(&pass.admitted)?;
         if self.limit == 0 || (!high.is_empty() && low >= high) {
             return Ok(());
         }
         let mut left = self.limit;
         let mut failed: Option<ReadError> = None;
         let mut visit = |key: &[u8], stored: &[u8]| {
-            if let Err(error) = self.row(key, stored, collector) {
-                failed = Some(error);
-                return ControlFlow::Break(());
+            match self.row(pass, key, stored, collector) {
+                Ok(is_live) => left -= u32::from(is_live),
+                Err(error) => {
+                    failed = Some(error);
+                    return ControlFlow::Break(());
+                }
             }
-            left -= 1;
             if left == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         };
         match effort {
@@ -101,9 +103,18 @@ impl RawScan {
         failed.map_or(Ok(()), Err)
     }
 
-    fn row(&self, key: &[u8], stored: &[u8], collector: &mut Collector) -> Result<(), ReadError> {
-        let length = if self.key_only { 0 } else { keys::user_len(stored)? };
-        Ok(collector.add(key, &stored[..length])?)
+    /// False where it has expired.
+    fn row(
+        &self,
+        pass: &AdmittedRead,
+        key: &[u8],
+        stored: &[u8],
+        collector: &mut Collector,
+    ) -> Result<bool, ReadError> {
+        let Some((value, expires_ms)) = pass.live(stored)? else { return Ok(false) };
+        collector.add(key, if self.key_only { &[] } else { value })?;
+        collector.add_expiry(expires_ms)?;
+        Ok(true)
     }
 
     /// Lower bound, upper bound and direction inside the region. The end where the scan begins
@@ -129,12 +140,3 @@ impl RawScan {
 
 /// Lower bound, upper bound, direction.
 type Clipped<'a> = (&'a [u8], &'a [u8], Direction);
-
-/// The lower of two ends, where empty means no bound.
-fn lower_end<'a>(left: &'a [u8], right: &'a [u8]) -> &'a [u8] {
-    match (left.is_empty(), right.is_empty()) {
-        (true, _) => right,
-        (false, true) => left,
-        (false, false) => left.min(right),
-    }
-}

@@ -50,7 +50,7 @@ impl ReadPath {
         let by_placement = Duration::from_millis(clock.latest_ms.saturating_sub(closed.time_ms));
         let age = by_placement.max(clock.now.since(closed.heard));
         match bound.checked_sub(age) {
-            Some(left) => Ok(AdmittedRead { admitted, grant: Grant::Fresh(clock.now + left) }),
+            Some(left) => Ok(AdmittedRead::new(admitted, Grant::Fresh(clock.now + left))),
             None => Err(too_old(&admitted, closed.time_ms)),
         }
     }

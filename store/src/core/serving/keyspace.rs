@@ -6,7 +6,8 @@
 use bytes::Bytes;
 use quorate_proto::{KeyRange, memcomparable};
 
-use super::kinds::{RawWrite, What};
+use super::kinds::What;
+use super::write::{RawPair, RawWrite};
 use super::{RequestFailure, RequestOutput};
 use crate::core::read::{AdmittedRead, Effort, RawScan, ReadError, ReadPath};
 
@@ -25,11 +26,16 @@ pub(super) fn check_version(api_version: u32) -> Result<(), RequestFailure> {
 
 /// A write as it is stored in a region of that range.
 pub(super) fn stored(write: &RawWrite, region: &KeyRange) -> RawWrite {
+    let pair =
+        |pair: &RawPair| RawPair { key: form(&pair.key), value: pair.value.clone(), ttl: pair.ttl };
     match write {
-        RawWrite::Put(key, value) => RawWrite::Put(form(key), value.clone()),
-        RawWrite::BatchPut(pairs) => RawWrite::BatchPut(
-            pairs.iter().map(|(key, value)| (form(key), value.clone())).collect(),
-        ),
+        RawWrite::Put(one) => RawWrite::Put(pair(one)),
+        RawWrite::BatchPut(pairs) => RawWrite::BatchPut(pairs.iter().map(pair).collect()),
+        RawWrite::CompareAndSwap(one, expected) => {
+            RawWrite::CompareAndSwap(pair(one), expected.clone())
+        }
+        RawWrite::Increment(key, by) => RawWrite::Increment(form(key), *by),
+        RawWrite::Subscribe(_) => unreachable!("watches are refused in API V2"),
         RawWrite::Delete(key) => RawWrite::Delete(form(key)),
         RawWrite::BatchDelete(keys) => RawWrite::BatchDelete(keys.iter().map(form).collect()),
         RawWrite::DeleteRange(start, end) => RawWrite::DeleteRange(form(start), bound(end, region)),
@@ -52,8 +58,15 @@ pub(super) fn look(
         What::Get(key) => What::Get(form(key)),
         What::BatchGet(keys) => What::BatchGet(keys.iter().map(form).collect()),
         What::Scan(one) => What::Scan(scan(one)),
+        What::ExpiryScan(one) => What::ExpiryScan(scan(one)),
         What::BatchScan(scans) => What::BatchScan(scans.iter().map(scan).collect()),
-        What::Transactional(_) => return what.look(reads, pass, effort),
+        What::Ttl(key) => What::Ttl(form(key)),
+        What::Checksum { ranges, .. } => {
+            let ranges =
+                ranges.iter().map(|range| KeyRange::new(form(&range.start), form(&range.end)));
+            What::Checksum { ranges: ranges.collect(), is_v2: true }
+        }
+        What::Transactional(_) | What::Operation(_) => return what.look(reads, pass, effort),
     };
     let mut found = stored.look(reads, pass, effort)?;
     if let RequestOutput::Pairs(pairs) = &mut found {

@@ -1,27 +1,23 @@
-//! The kinds of requests: what each is called, asks for, does, and gets as its answer on the wire.
+//! The kinds of requests: what each is called, and what it asks for.
 //!
 //! A new one begins with a line in [`RequestKind`] and one in `store/src/serve/service.rs`, its
-//! gRPC method. What else it needs is in this file, and the compiler asks for it.
+//! gRPC method. The compiler asks for the rest.
 
 use bytes::Bytes;
-use quorate_proto::RegionId;
-use quorate_proto::limits::{self, OutOfBounds};
-use quorate_proto::wire::errorpb;
-use quorate_proto::wire::kvrpcpb::{
-    Context, KeyError, KvPair, RawBatchDeleteResponse, RawBatchGetResponse, RawBatchPutResponse,
-    RawBatchScanResponse, RawDeleteRangeResponse, RawDeleteResponse, RawGetResponse,
-    RawPutResponse, RawScanResponse,
-};
+use quorate_proto::KeyRange;
+use quorate_proto::limits::{self, MAX_OPERATION_NAME_BYTES, OutOfBounds};
+use quorate_proto::wire::kvrpcpb::{Context, KvPair, RawBatchPutRequest, RawChecksumRequest};
+use quorate_proto::wire::raw::{OperationId, WatchRequest};
+use quorate_proto::wire::tikvpb::OnceRequest;
 use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
 
+use super::write::{RawPair, RawWrite};
 use super::{
-    ClientRequest, ReadRequest, RequestFailure, RequestOutput, RequestResult, WriteRequest,
-    keyspace, transactional,
+    ClientRequest, ReadRequest, RequestFailure, RequestOutput, WriteRequest, keyspace,
+    transactional,
 };
-use crate::core::command::{self, CommandError, Stamp};
-use crate::core::read::{AdmittedRead, Effort, RawScan, ReadError, ReadPath, TxnRead};
-use crate::core::{Admitted, RegionError};
+use crate::core::command::CommandError;
+use crate::core::read::{AdmittedRead, Effort, FeedPoll, RawScan, ReadError, ReadPath, TxnRead};
 
 macro_rules! kinds {
     ($($kind:ident $name:literal $is_read:literal,)*) => {
@@ -73,6 +69,12 @@ kinds! {
     PessimisticLock "kv_pessimistic_lock" false,
     PessimisticRollback "kv_pessimistic_rollback" false,
     KvDeleteRange "kv_delete_range" false,
+    CompareAndSwap "raw_compare_and_swap" false,
+    Ttl "raw_get_key_ttl" true,
+    Checksum "raw_checksum" true,
+    Increment "raw_increment" false,
+    Operation "operation_status" true,
+    Watch "watch" true,
 }
 
 impl ClientRequest {
@@ -85,6 +87,9 @@ impl ClientRequest {
             Asked::RawBatchGet(ask) => {
                 (RequestKind::BatchGet, read(ask.context, &ask.cf, What::BatchGet(ask.keys)))
             }
+            Asked::RawScan(ask) if ask.cf == limits::EXPIRY_CF => {
+                (RequestKind::Scan, read(ask.context, "", What::ExpiryScan(RawScan::from(&ask))))
+            }
             Asked::RawScan(ask) => {
                 (RequestKind::Scan, read(ask.context, &ask.cf, What::Scan(RawScan::from(&ask))))
             }
@@ -93,24 +98,50 @@ impl ClientRequest {
                 read(ask.context, &ask.cf, What::BatchScan(RawScan::batch(&ask))),
             ),
             Asked::RawPut(ask) => {
-                let put = RawWrite::Put(ask.key, ask.value);
-                (RequestKind::Put, write(ask.context, &ask.cf, ask.ttl, put))
+                let put = RawWrite::Put(RawPair { key: ask.key, value: ask.value, ttl: ask.ttl });
+                (RequestKind::Put, write(ask.context, &ask.cf, put))
             }
-            Asked::RawBatchPut(ask) => {
-                let pairs = ask.pairs.into_iter().map(|pair| (pair.key, pair.value)).collect();
-                let ttl = ask.ttls.into_iter().fold(ask.ttl, u64::max);
-                (RequestKind::BatchPut, write(ask.context, &ask.cf, ttl, RawWrite::BatchPut(pairs)))
-            }
+            Asked::RawBatchPut(ask) => (RequestKind::BatchPut, batch_put(ask)),
             Asked::RawDelete(ask) => {
-                (RequestKind::Delete, write(ask.context, &ask.cf, 0, RawWrite::Delete(ask.key)))
+                (RequestKind::Delete, write(ask.context, &ask.cf, RawWrite::Delete(ask.key)))
             }
             Asked::RawBatchDelete(ask) => (
                 RequestKind::BatchDelete,
-                write(ask.context, &ask.cf, 0, RawWrite::BatchDelete(ask.keys)),
+                write(ask.context, &ask.cf, RawWrite::BatchDelete(ask.keys)),
             ),
             Asked::RawDeleteRange(ask) => {
                 let range = RawWrite::DeleteRange(ask.start_key, ask.end_key);
-                (RequestKind::DeleteRange, write(ask.context, &ask.cf, 0, range))
+                (RequestKind::DeleteRange, write(ask.context, &ask.cf, range))
+            }
+            Asked::RawCas(ask) => {
+                let pair = RawPair { key: ask.key, value: ask.value, ttl: ask.ttl };
+                let swap = RawWrite::CompareAndSwap(
+                    pair,
+                    (!ask.previous_not_exist).then_some(ask.previous_value),
+                );
+                (RequestKind::CompareAndSwap, write(ask.context, &ask.cf, swap))
+            }
+            Asked::Increment(ask) => (
+                RequestKind::Increment,
+                write(ask.context, "", RawWrite::Increment(ask.key, ask.by)),
+            ),
+            Asked::RawGetKeyTtl(ask) => {
+                (RequestKind::Ttl, read(ask.context, &ask.cf, What::Ttl(ask.key)))
+            }
+            Asked::RawChecksum(ask) => (RequestKind::Checksum, checksum(ask)),
+            Asked::Operation(ask) => {
+                let id = OperationId {
+                    client: ask.client,
+                    sequence: ask.sequence,
+                    ..Default::default()
+                };
+                (RequestKind::Operation, read(ask.context, "", What::Operation(id)))
+            }
+            Asked::Watch(ask) => (RequestKind::Watch, watch(*ask)),
+            Asked::Once(ask) => {
+                let OnceRequest { id, write } = *ask;
+                let (kind, write) = Self::parse(write?.cmd?)?;
+                (kind, write.and_then(|write| once(id.unwrap_or_default(), write)))
             }
             Asked::Empty(_) => return None,
             asked => return Some(transactional::parse(asked)),
@@ -119,7 +150,7 @@ impl ClientRequest {
 }
 
 fn read(context: Option<Context>, cf: &str, what: What) -> Result<ClientRequest, RequestFailure> {
-    let context = admissible(context, cf, 0)?;
+    let context = admissible(context, cf)?;
     what.check().map_err(CommandError::from)?;
     Ok(ClientRequest::Read(ReadRequest::new(context, what)))
 }
@@ -127,25 +158,78 @@ fn read(context: Option<Context>, cf: &str, what: What) -> Result<ClientRequest,
 fn write(
     context: Option<Context>,
     cf: &str,
-    ttl: u64,
     change: RawWrite,
 ) -> Result<ClientRequest, RequestFailure> {
-    Ok(ClientRequest::Write(WriteRequest { context: admissible(context, cf, ttl)?, change }))
+    Ok(ClientRequest::Write(WriteRequest {
+        context: admissible(context, cf)?,
+        change,
+        operation: None,
+    }))
 }
 
-/// The context, if the column family and the time to live are something that we serve. `for_cas`
-/// needs nothing from us: every write goes through the log, where a compare-and-set is in order
-/// with it.
-fn admissible(context: Option<Context>, cf: &str, ttl: u64) -> Result<Context, RequestFailure> {
+fn invalid(words: &str) -> Result<ClientRequest, RequestFailure> {
+    Err(RequestFailure::Invalid(words.to_owned()))
+}
+
+fn batch_put(ask: RawBatchPutRequest) -> Result<ClientRequest, RequestFailure> {
+    if ask.ttls.len() > 1 && ask.ttls.len() != ask.pairs.len() {
+        return invalid("send one time to live for all pairs, or one for each");
+    }
+    // Older clients have `ttl` alone.
+    let ttls = ask.ttls.iter().copied().cycle().chain(std::iter::repeat(ask.ttl));
+    let pairs = ask.pairs.into_iter().zip(ttls);
+    let pairs = pairs.map(|(KvPair { key, value, .. }, ttl)| RawPair { key, value, ttl });
+    write(ask.context, &ask.cf, RawWrite::BatchPut(pairs.collect()))
+}
+
+fn checksum(ask: RawChecksumRequest) -> Result<ClientRequest, RequestFailure> {
+    if ask.algorithm != 0 {
+        return invalid("the only algorithm for checksums is Crc64_Xor (0)");
+    }
+    let ranges = ask.ranges.into_iter().map(|range| KeyRange::new(range.start_key, range.end_key));
+    let is_v2 = ask.context.is_some_and(|context| context.api_version == keyspace::API_V2);
+    read(ask.context, "", What::Checksum { ranges: ranges.collect(), is_v2 })
+}
+
+fn watch(ask: WatchRequest) -> Result<ClientRequest, RequestFailure> {
+    let (context, cursor) = (ask.context.unwrap_or_default(), ask.cursor.unwrap_or_default());
+    for bound in [&cursor.start, &cursor.end, &cursor.feed_start, &cursor.feed_end] {
+        limits::check_bound(bound).map_err(CommandError::from)?;
+    }
+    if context.api_version != 0 {
+        invalid("watches are served in API V1 alone")
+    } else if !cursor.end.is_empty() && cursor.start >= cursor.end {
+        invalid("the end of the range is not above its start: nothing to watch")
+    } else if cursor.revision == 0 {
+        write(ask.context, "", RawWrite::Subscribe(Box::new(cursor)))
+    } else {
+        Ok(ClientRequest::Watch(Box::new(FeedPoll::new(context, cursor, ask.limit_bytes))))
+    }
+}
+
+fn once(id: OperationId, mut request: ClientRequest) -> Result<ClientRequest, RequestFailure> {
+    let ClientRequest::Write(write) = &mut request else {
+        return invalid("only raw writes take an operation id");
+    };
+    // A byte more tells names from what clients draw.
+    if !(1..=MAX_OPERATION_NAME_BYTES + 1).contains(&id.client.len()) {
+        return invalid("an operation id names its client with 1 to 256 bytes");
+    }
+    write.operation = Some(id);
+    Ok(request)
+}
+
+/// The context, if the column family is one that we serve. `for_cas` needs nothing from us: every write
+/// goes through the log, where a compare-and-swap is in order with it.
+fn admissible(context: Option<Context>, cf: &str) -> Result<Context, RequestFailure> {
     let context = context.unwrap_or_default();
     keyspace::check_version(context.api_version)?;
-    Err(RequestFailure::Invalid(if !matches!(cf, "" | "default") {
-        format!("column family {cf:?} is not served: use \"default\", or leave it empty")
-    } else if ttl != 0 {
-        "time to live is not served: send ttl 0".to_owned()
-    } else {
-        return Ok(context);
-    }))
+    match cf {
+        "" | "default" => Ok(context),
+        _ => Err(RequestFailure::Invalid(format!(
+            "column family {cf:?} is not served: use \"default\", or leave it empty"
+        ))),
+    }
 }
 
 /// What to read.
@@ -154,7 +238,11 @@ pub(super) enum What {
     Get(Bytes),
     BatchGet(Vec<Bytes>),
     Scan(RawScan),
+    ExpiryScan(RawScan),
     BatchScan(Vec<RawScan>),
+    Ttl(Bytes),
+    Checksum { ranges: Vec<KeyRange>, is_v2: bool },
+    Operation(OperationId),
     Transactional(TxnRead),
 }
 
@@ -166,9 +254,13 @@ impl What {
             limits::check_bound(&scan.end)
         };
         match self {
-            What::Get(key) => limits::check_key(key),
+            What::Get(key) | What::Ttl(key) => limits::check_key(key),
+            What::Checksum { ranges, .. } => ranges.iter().try_for_each(|range| {
+                limits::check_bound(&range.start).and(limits::check_bound(&range.end))
+            }),
+            What::Operation(_) => Ok(()),
             What::BatchGet(keys) => keys.iter().try_for_each(|key| limits::check_key(key)),
-            What::Scan(scan) => check_scan(scan),
+            What::Scan(scan) | What::ExpiryScan(scan) => check_scan(scan),
             What::BatchScan(scans) => scans.iter().try_for_each(check_scan),
             What::Transactional(read) => read.check(),
         }
@@ -183,6 +275,14 @@ impl What {
         match self {
             What::Get(key) => reads.get(pass, key, effort).map(RequestOutput::Value),
             What::BatchGet(keys) => reads.batch_get(pass, keys, effort).map(RequestOutput::Pairs),
+            What::Ttl(key) => reads.ttl(pass, key, effort).map(Into::into),
+            What::Checksum { ranges, is_v2 } => {
+                reads.checksum(pass, ranges, *is_v2).map(Into::into)
+            }
+            What::Operation(id) => reads.operation(pass, id).map(Into::into),
+            What::ExpiryScan(scan) => {
+                reads.scan_with_expiry(pass, scan, effort).map(RequestOutput::Pairs)
+            }
             What::Scan(scan) => reads.scan(pass, scan, effort).map(RequestOutput::Pairs),
             What::BatchScan(scans) => {
                 reads.batch_scan(pass, scans, effort).map(RequestOutput::Pairs)
@@ -195,9 +295,10 @@ impl What {
 
     pub(super) fn items(&self) -> u64 {
         match self {
-            What::Get(_) => 1,
+            What::Get(_) | What::Ttl(_) => 1,
+            What::Checksum { .. } | What::Operation(_) => u64::MAX,
             What::BatchGet(keys) => keys.len() as u64,
-            What::Scan(scan) => u64::from(scan.limit),
+            What::Scan(scan) | What::ExpiryScan(scan) => u64::from(scan.limit),
             What::BatchScan(scans) => scans.iter().map(|scan| u64::from(scan.limit.max(1))).sum(),
             What::Transactional(read) => read.items(),
         }
@@ -205,103 +306,13 @@ impl What {
 
     pub(super) fn scans(&self) -> bool {
         match self {
-            What::Get(_) | What::BatchGet(_) => false,
-            What::Scan(_) | What::BatchScan(_) => true,
+            What::Get(_) | What::BatchGet(_) | What::Ttl(_) => false,
+            What::Scan(_)
+            | What::ExpiryScan(_)
+            | What::BatchScan(_)
+            | What::Checksum { .. }
+            | What::Operation(_) => true,
             What::Transactional(read) => read.scans(),
         }
-    }
-}
-
-/// What to write.
-#[derive(Debug)]
-pub(super) enum RawWrite {
-    Put(Bytes, Bytes),
-    BatchPut(Vec<(Bytes, Bytes)>),
-    Delete(Bytes),
-    BatchDelete(Vec<Bytes>),
-    DeleteRange(Bytes, Bytes),
-}
-
-impl RawWrite {
-    /// The command for the log of the region, which must have all that it touches.
-    pub(super) fn encode(&self, region: &Admitted, stamp: Stamp) -> Result<Bytes, RequestFailure> {
-        let (command, inside): (Result<Bytes, CommandError>, Result<(), RegionError>) = match self {
-            RawWrite::Put(key, value) => (command::put(stamp, key, value), region.check_key(key)),
-            RawWrite::BatchPut(pairs) => {
-                let keys = pairs.iter().map(|(key, _)| key.as_ref());
-                (command::put_all(stamp, pairs), region.check_keys(keys))
-            }
-            RawWrite::Delete(key) => (command::delete(stamp, key), region.check_key(key)),
-            RawWrite::BatchDelete(keys) => {
-                let inside = region.check_keys(keys.iter().map(Bytes::as_ref));
-                (command::delete_all(stamp, keys), inside)
-            }
-            RawWrite::DeleteRange(start, end) => {
-                (command::delete_range(stamp, start, end), region.check_range(start, end))
-            }
-        };
-        let command = command?;
-        inside?;
-        Ok(command)
-    }
-}
-
-/// An answer in the words of the wire: a refusal travels as `region_error`, a request that we do not
-/// take as the text `error`. The answers of reads of many keys have no such text: there, as TiKV does
-/// it, the first pair carries the error.
-pub fn to_wire(kind: RequestKind, answer: RequestResult) -> Response {
-    let (mut value, mut not_found, mut pairs) = (Bytes::new(), false, Vec::new());
-    let (mut region_error, mut error) = (None, String::new());
-    match answer {
-        Ok(RequestOutput::Done) => {}
-        Ok(RequestOutput::Value(Some(found))) => value = found,
-        Ok(RequestOutput::Value(None)) => not_found = true,
-        Ok(RequestOutput::Pairs(found)) => pairs = found,
-        Ok(RequestOutput::Wire(response)) => return *response,
-        Err(RequestFailure::Region(refused)) => region_error = Some(Box::new(refused.to_wire())),
-        Err(RequestFailure::Undetermined(region)) => {
-            region_error = Some(Box::new(undetermined(region)))
-        }
-        Err(RequestFailure::Engine(_)) => {
-            let busy = RegionError::Busy("the storage of this store failed");
-            region_error = Some(Box::new(busy.to_wire()));
-        }
-        Err(RequestFailure::Invalid(reason)) => {
-            let abort = KeyError { abort: reason.clone(), ..KeyError::default() };
-            pairs.push(KvPair { error: Some(Box::new(abort)), ..KvPair::default() });
-            error = reason;
-        }
-    }
-    match kind {
-        RequestKind::Get => {
-            Response::RawGet(RawGetResponse { region_error, error, value, not_found })
-        }
-        RequestKind::BatchGet => Response::RawBatchGet(RawBatchGetResponse { region_error, pairs }),
-        RequestKind::Scan => Response::RawScan(RawScanResponse { region_error, kvs: pairs }),
-        RequestKind::BatchScan => {
-            Response::RawBatchScan(RawBatchScanResponse { region_error, kvs: pairs })
-        }
-        RequestKind::Put => Response::RawPut(RawPutResponse { region_error, error }),
-        RequestKind::BatchPut => Response::RawBatchPut(RawBatchPutResponse { region_error, error }),
-        RequestKind::Delete => Response::RawDelete(RawDeleteResponse { region_error, error }),
-        RequestKind::BatchDelete => {
-            Response::RawBatchDelete(RawBatchDeleteResponse { region_error, error })
-        }
-        RequestKind::DeleteRange => {
-            Response::RawDeleteRange(RawDeleteRangeResponse { region_error, error })
-        }
-        kind => transactional::refusal(kind, region_error, error),
-    }
-}
-
-/// The region error that leaves open whether a write will be applied.
-fn undetermined(region: RegionId) -> errorpb::Error {
-    errorpb::Error {
-        message: format!(
-            "nobody can say whether this write to {region} will be applied: read the key before \
-             you write it again"
-        ),
-        stale_command: Some(errorpb::StaleCommand {}),
-        ..Default::default()
     }
 }

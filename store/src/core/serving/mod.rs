@@ -15,11 +15,15 @@
 //!
 //! Whoever waits for raft may be [`refused`], or never hear of it again ([`unanswered`]).
 //!
-//! [`kinds`] has all that differs from one kind of request to another.
+//! [`kinds`], [`write`](mod@write) and [`answers`] have all that differs from one kind of request to another.
 
+pub(crate) mod access;
+mod answers;
 mod keyspace;
 mod kinds;
+mod space;
 mod transactional;
+mod write;
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -32,11 +36,13 @@ use quorate_proto::wire::kvrpcpb::{Context, KvPair};
 use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
 use quorate_proto::{RegionId, Term, Tso};
 
-use self::kinds::{RawWrite, What};
-pub use self::kinds::{RequestKind, to_wire};
-use super::command::{self, CommandError};
+pub use self::answers::to_wire;
+pub use self::kinds::RequestKind;
+use self::kinds::What;
+pub use self::write::WriteRequest;
+use super::command::CommandError;
 use super::read::{
-    AdmittedRead, Effort, ReadAdmission, ReadError, ReadPath, StaleClock, Unconfirmed,
+    AdmittedRead, Effort, FeedPoll, ReadAdmission, ReadError, ReadPath, StaleClock, Unconfirmed,
 };
 use super::transacting::TxnTask;
 use super::{RegionDirectory, RegionError};
@@ -50,6 +56,8 @@ pub enum ClientRequest {
     Write(WriteRequest),
     /// Something of a transaction that may end in the log.
     Transaction(Box<TxnTask>),
+    /// Changes, once there are any.
+    Watch(Box<FeedPoll>),
 }
 
 /// A read on its way.
@@ -61,13 +69,8 @@ pub struct ReadRequest {
     indexed: bool,
     /// Of a read at a timestamp: the term in which it was admitted, or asked for its index.
     term: Cell<Term>,
-}
-
-/// A write on its way.
-#[derive(Debug)]
-pub struct WriteRequest {
-    context: Context,
-    change: RawWrite,
+    /// Placement's time at its arrival; 0: not known.
+    time_ms: u64,
 }
 
 /// What is to be done next about a read.
@@ -78,6 +81,9 @@ pub enum ReadStep {
     /// Ask the group up to where to read. Once this replica has applied that:
     /// [`ReadRequest::indexed`], then [`ReadRequest::next`].
     AskIndex(RegionId),
+    /// It has met a key that has expired, but not yet by the time in the region's log. Propose this command,
+    /// which moves that on. Once it is applied: [`ReadRequest::next`].
+    Tick(RegionId, Bytes),
     /// Look at the clocks: [`ReadRequest::stale`].
     Stale,
     /// Tell the client.
@@ -96,7 +102,7 @@ pub enum RequestOutput {
     Value(Option<Bytes>),
     /// Pairs that were found.
     Pairs(Vec<KvPair>),
-    /// What transactional requests return, as clients read it.
+    /// What other requests return, as clients read it.
     Wire(Box<Response>),
 }
 
@@ -113,36 +119,15 @@ pub enum RequestFailure {
     Engine(EngineError),
 }
 
-impl WriteRequest {
-    /// Checks it and makes it a command for the log of its region.
-    ///
-    /// # Errors
-    /// What the client is told: nothing was done.
-    pub fn propose(
-        &self,
-        directory: &RegionDirectory,
-        time_ms: u64,
-    ) -> Result<(RegionId, Bytes), RequestFailure> {
-        let region = directory.admit(&self.context)?;
-        region.check_leader()?;
-        let is_v2 = self.context.api_version == keyspace::API_V2;
-        let stored = is_v2.then(|| keyspace::stored(&self.change, &region.region.range));
-        let change = stored.as_ref().unwrap_or(&self.change);
-        let command = change.encode(&region, region.stamp(time_ms))?;
-        let within = command::check_bounds(&command, directory.bounds());
-        within.map_err(|error| match directory.version() {
-            0 => {
-                RegionError::Busy("placement has yet to say how much may be written at once").into()
-            }
-            _ => RequestFailure::from(error),
-        })?;
-        Ok((region.region.id, command))
-    }
-}
-
 impl ReadRequest {
     fn new(context: Context, what: What) -> Self {
-        Self { context, what, indexed: false, term: Cell::default() }
+        Self { context, what, indexed: false, term: Cell::default(), time_ms: 0 }
+    }
+
+    /// It arrives at that time of placement's: what has expired by then is not shown.
+    #[must_use]
+    pub fn at(self, time_ms: u64) -> Self {
+        Self { time_ms, ..self }
     }
 
     /// The present term of its region, for a read that depends on it.
@@ -194,14 +179,20 @@ impl ReadRequest {
         {
             self.term.set(term);
         }
-        let admitted = match self.indexed {
-            true => reads.admit_at_index(&self.context).map(ReadStep::Look),
+        // Without a quorum it is still worth knowing that an operation is pending.
+        let as_it_is = self.context.stale_read && matches!(self.what, What::Operation(_));
+        let admitted = match self.indexed || as_it_is {
+            true => reads.admit_at_index(&self.context).map(|pass| self.with(pass)),
             false => reads.admit(&self.context, now).map(|admission| match admission {
-                ReadAdmission::Lease(pass) => ReadStep::Look(pass),
+                ReadAdmission::Lease(pass) => self.with(pass),
                 ReadAdmission::NeedsIndex(region) => self.without_lease(region),
             }),
         };
         admitted.unwrap_or_else(ReadStep::refuse)
+    }
+
+    fn with(&self, pass: AdmittedRead) -> ReadStep {
+        ReadStep::Look(pass.at(self.time_ms))
     }
 
     /// A `stale_read` is served by what this replica has, rather than by asking somebody.
@@ -213,7 +204,9 @@ impl ReadRequest {
     pub fn stale(&self, reads: &ReadPath, oldest_ms: u64, clock: &StaleClock<'_>) -> ReadStep {
         let asked = self.context.stale_ms;
         let bound = Duration::from_millis(if asked == 0 { oldest_ms } else { asked });
-        reads.admit_stale(&self.context, bound, clock).map_or_else(ReadStep::refuse, ReadStep::Look)
+        reads
+            .admit_stale(&self.context, bound, clock)
+            .map_or_else(ReadStep::refuse, |pass| self.with(pass))
     }
 
     /// This replica has applied what its group named: whoever leads now, that is enough.
@@ -251,6 +244,10 @@ impl ReadRequest {
             return ReadStep::refuse(RegionError::StaleCommand);
         }
         match reads.confirm(pass, now) {
+            Ok(()) if matches!(found, Err(ReadError::Expiring)) => match pass.tick() {
+                Ok(command) => ReadStep::Tick(pass.region(), command),
+                Err(refused) => ReadStep::refuse(refused),
+            },
             Ok(()) => ReadStep::Answer(found.map_err(RequestFailure::from)),
             Err(Unconfirmed::NeedsIndex(region)) => self.without_lease(region),
             Err(Unconfirmed::Region(error)) => ReadStep::refuse(error),
@@ -319,6 +316,7 @@ impl From<ReadError> for RequestFailure {
             ReadError::Region(error) => RequestFailure::Region(error),
             ReadError::Engine(error) => RequestFailure::Engine(error),
             // Whoever carries out the steps waits instead.
+            ReadError::Expiring => RequestFailure::Region(RegionError::Busy("a key is expiring")),
             ReadError::Unsettled => {
                 RequestFailure::Region(RegionError::Busy("a commit is being applied"))
             }

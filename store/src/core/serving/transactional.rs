@@ -139,6 +139,13 @@ pub(super) fn parse(asked: Asked) -> (RequestKind, Result<ClientRequest, Request
             (RequestKind::KvDeleteRange, write(ask.context, range.map(TxnCommand::DeleteRange)))
         }
         Asked::RawGet(_)
+        | Asked::RawCas(_)
+        | Asked::RawGetKeyTtl(_)
+        | Asked::RawChecksum(_)
+        | Asked::Increment(_)
+        | Asked::Operation(_)
+        | Asked::Watch(_)
+        | Asked::Once(_)
         | Asked::RawBatchGet(_)
         | Asked::RawPut(_)
         | Asked::RawBatchPut(_)
@@ -257,6 +264,12 @@ pub(super) fn refusal(
             Response::DeleteRange(answer!(DeleteRangeResponse error: words))
         }
         RequestKind::Get
+        | RequestKind::CompareAndSwap
+        | RequestKind::Ttl
+        | RequestKind::Checksum
+        | RequestKind::Increment
+        | RequestKind::Operation
+        | RequestKind::Watch
         | RequestKind::BatchGet
         | RequestKind::Put
         | RequestKind::BatchPut

@@ -22,7 +22,7 @@ pub(super) fn border_behind(
     range: &KeyRange,
 ) -> Result<Option<Bytes>, EngineError> {
     let mut last = None;
-    for (cf, range) in Cf::region(&range.start, &range.end) {
+    for (cf, range) in Cf::contents(&range.start, &range.end) {
         reader.scan(cf, &range.start, &range.end, Direction::Reverse, &mut |key, _| {
             last = last.max(Some(key.iter().take_while(|byte| **byte == 0xff).count()));
             ControlFlow::Break(())

@@ -92,7 +92,7 @@ fn read(
 ) -> Result<(SplitPlan, Vec<SizeMark>), EngineError> {
     let mut plan = SplitPlan { complete: true, ..SplitPlan::default() };
     let mut all: Vec<(SizeMark, Cf)> = Vec::new();
-    for (cf, range) in Cf::region(&region.range.start, &region.range.end) {
+    for (cf, range) in Cf::contents(&region.range.start, &region.range.end) {
         let left = (max_bytes - plan.bytes.min(max_bytes), max_keys - plan.keys.min(max_keys));
         let (part, marks) = read_part(reader, cf, &range, left.0, left.1)?;
         plan.bytes += part.bytes;

@@ -1,5 +1,6 @@
 //! What clients ask of transactions, each with its part of [`core::txn`](crate::core::txn) and its answer.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -77,13 +78,28 @@ pub(in crate::core) enum Locked {
     Range {
         rest: Option<KeyRange>,
         page: Vec<Key>,
+        /// Locks outside of these ranges of plain keys stay.
+        only: Option<Vec<KeyRange>>,
     },
 }
 
 impl Locked {
     /// All that the region has.
     pub(in crate::core) fn all() -> Self {
-        Locked::Range { rest: Some(KeyRange::default()), page: Vec::new() }
+        Locked::Range { rest: Some(KeyRange::default()), page: Vec::new(), only: None }
+    }
+
+    /// Locks outside of those ranges of plain keys stay.
+    pub(super) fn confine(&mut self, to: &[KeyRange]) {
+        match self {
+            Locked::Keys(keys) => keys.retain(|key| is_within(key, to)),
+            Locked::Range { only, .. } => *only = Some(to.to_vec()),
+        }
+    }
+
+    fn released(&self) -> Cow<'_, [Key]> {
+        let Locked::Range { page, only: Some(only), .. } = self else { return self.keys().into() };
+        page.iter().filter(|key| is_within(key, only)).cloned().collect()
     }
 
     fn keys(&self) -> &[Key] {
@@ -91,6 +107,11 @@ impl Locked {
             Locked::Keys(keys) | Locked::Range { page: keys, .. } => keys,
         }
     }
+}
+
+fn is_within(key: &Key, ranges: &[KeyRange]) -> bool {
+    let plain = key.plain();
+    ranges.iter().any(|range| range.contains(&plain))
 }
 
 /// What an evaluated request comes to.
@@ -168,11 +189,11 @@ impl TxnCommand {
                 return Ok((!is_empty).then(|| LatchScope::Range(range.clone())));
             }
             TxnCommand::Chore(doing) => return Ok(Some(doing.scope(region))),
-            TxnCommand::Resolve(outcomes, Locked::Range { rest, page }) => {
+            TxnCommand::Resolve(outcomes, Locked::Range { rest, page, .. }) => {
                 let outcomes = &*outcomes;
                 turn_page(&view, region, rest, page, |by| outcomes.contains_key(&by))?;
             }
-            TxnCommand::Unlock { start_ts, locked: Locked::Range { rest, page }, .. } => {
+            TxnCommand::Unlock { start_ts, locked: Locked::Range { rest, page, .. }, .. } => {
                 let start_ts = *start_ts;
                 turn_page(&view, region, rest, page, |by| by == start_ts)?;
             }
@@ -205,7 +226,7 @@ impl TxnCommand {
             _ => return false,
         };
         match locked {
-            Locked::Range { rest, page } if is_done => {
+            Locked::Range { rest, page, .. } if is_done => {
                 page.clear();
                 rest.is_some()
             }
@@ -266,7 +287,7 @@ impl TxnCommand {
                     let error = it.err().map(key_error);
                     ResolveLockResponse { error, ..Default::default() }
                 };
-                let effect = txn::resolve_locks(view, outcomes, locked.keys());
+                let effect = txn::resolve_locks(view, outcomes, &locked.released());
                 done(effect, answer, Response::ResolveLock)
             }
             TxnCommand::Lock(ask) => {

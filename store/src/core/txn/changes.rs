@@ -69,7 +69,7 @@ pub(super) fn commit_lock(batch: &mut WriteBatch, key: &Key, lock: &Lock, commit
 }
 
 /// Commits without a lock before it, in one phase.
-pub(super) fn commit_at_once(
+pub(in crate::core) fn commit_at_once(
     batch: &mut WriteBatch,
     key: &Key,
     (start_ts, commit_ts): (Tso, Tso),

@@ -78,7 +78,7 @@ impl fmt::Debug for Key {
 pub fn key_of(cf: Cf, stored: &[u8]) -> &[u8] {
     match cf {
         Cf::Write | Cf::Value | Cf::Rollback => &stored[..stored.len().saturating_sub(VERSION)],
-        Cf::Raft | Cf::Meta | Cf::Data | Cf::Lock => stored,
+        Cf::Raft | Cf::Meta | Cf::Data | Cf::Lock | Cf::Journal => stored,
     }
 }
 

@@ -46,6 +46,7 @@ mod view;
 pub mod wire;
 
 pub use self::changes::TxnEffect;
+pub(super) use self::changes::commit_at_once;
 pub use self::collect::{CollectLimits, Collected, collect};
 pub use self::commit::{
     Cleaned, batch_rollback, cleanup, commit, pessimistic_rollback, resolve_locks,

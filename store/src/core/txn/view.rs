@@ -168,7 +168,7 @@ impl View<'_> {
 /// The engine.
 pub fn is_empty(reader: &dyn Reader, range: &KeyRange) -> Result<bool, EngineError> {
     let mut is_empty = true;
-    for cf in Cf::REGIONAL.into_iter().filter(|cf| *cf != Cf::Data) {
+    for cf in [Cf::Lock, Cf::Write, Cf::Value, Cf::Rollback] {
         reader.scan(cf, &range.start, &range.end, Direction::Forward, &mut |_, _| {
             is_empty = false;
             ControlFlow::Break(())

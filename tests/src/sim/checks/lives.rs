@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use quorate_consensus::multi_raft::GroupMember;
 use quorate_consensus::time::Instant;
 use quorate_placement::core::state::StoreLife;
-use quorate_proto::{NodeId, Region, StoreId};
+use quorate_proto::{NodeId, Region, RegionId, StoreId};
 use quorate_store::core::RegionDirectory;
 
 use super::Checks;
@@ -19,6 +19,8 @@ use super::members::members;
 /// Who came and who went.
 #[derive(Debug, Default)]
 pub(crate) struct Lives {
+    /// Majorities are lost on purpose, and stores are fenced while regions name them.
+    pub(crate) is_disaster: bool,
     /// The newest entry of placement's log that any member has applied.
     placement: u64,
     /// Processes that never come back.
@@ -68,6 +70,18 @@ impl Checks {
         self.lives.lost.insert(node);
     }
 
+    /// A recovery gives the keys of a region to another one.
+    pub(crate) fn retire(&mut self, region: RegionId) {
+        self.newest.remove(&region);
+        self.gone.entry(region).or_insert(u64::MAX);
+    }
+
+    /// Term and index of the last entry of a region that any replica has applied.
+    pub(crate) fn last_applied(&self, region: RegionId) -> (u64, u64) {
+        let last = self.entries.range((region, 0)..=(region, u64::MAX)).next_back();
+        last.map_or((0, 0), |((_, index), (term, _))| (term.0, *index))
+    }
+
     /// True where nobody has applied that entry of placement's log before.
     pub(crate) fn is_new_to_placement(&mut self, index: u64) -> bool {
         let is_new = index > self.lives.placement;
@@ -97,7 +111,7 @@ impl Checks {
                 self.lives.out.insert(store);
                 self.lives.left.insert(store);
                 let listed = self.newest.values().find(|it| it.peer_on(store).is_some());
-                if let Some(region) = listed.cloned() {
+                if let Some(region) = listed.filter(|_| !self.lives.is_disaster).cloned() {
                     let (id, peers) = (region.id, &region.peers);
                     self.fail(|| format!("{store} has left, and {id} has {peers:?}"));
                 }
@@ -125,6 +139,9 @@ impl Checks {
 
     /// A configuration of a region has come into force.
     pub(super) fn living(&mut self, region: &Region) {
+        if self.lives.is_disaster {
+            return;
+        }
         let (id, epoch) = (region.id, region.epoch);
         let left = region.peers.iter().find(|peer| self.lives.left.contains(&peer.store));
         if let Some(peer) = left {

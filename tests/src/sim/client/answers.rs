@@ -93,7 +93,7 @@ impl SimClient {
         let id = attempt.region.id;
         match refused {
             // Another store may hear more, and lead.
-            RegionError::NoQuorum { .. } => {
+            RegionError::NoQuorum { .. } | RegionError::DiskFull { .. } => {
                 if let Some(route) = self.routes.get_mut(&id) {
                     route.leader = None;
                 }
@@ -128,6 +128,8 @@ impl SimClient {
             error @ (RegionError::EntryTooLarge { .. }
             | RegionError::AnswerTooLarge { .. }
             | RegionError::TooManyItems { .. }
+            | RegionError::OperationOutOfTime { .. }
+            | RegionError::NoOperationIds
             | RegionError::BadSplit { .. }
             | RegionError::BadMerge { .. }
             | RegionError::BadPeers { .. }) => {

@@ -70,6 +70,7 @@ impl MemberRole {
                 | Command::SaveRegions(_)
                 | Command::RaiseSafePoint(_)
                 | Command::ChangeSafePoints(_)
+                | Command::ChangeRoles(_)
                 | Command::ChangeSettings(_)
                 | Command::JoinMember(_) => {}
             }

@@ -10,7 +10,7 @@ use quorate_placement::core::driver::{
     PlacementRefusal, RaftOutcome, RefusalKind,
 };
 use quorate_placement::core::state::ClusterState;
-use quorate_proto::wire::{pdpb, placement as wire};
+use quorate_proto::wire::{pdpb, placement as wire, recovery};
 use quorate_proto::{LogIndex, NodeId, Peer, Region, StoreId};
 
 use super::{address, data_id, member_at};
@@ -111,6 +111,19 @@ impl PendingCall {
                 let request = wire::AskSplitRequest { cluster_id: 0, region, count };
                 telling(request, now, |answer| PdReply::Ids(answer.ids))
             }
+            PdRequest::Fence(lost) => {
+                telling(recovery::FenceRequest { lost, ..Default::default() }, now, |_| {
+                    PdReply::Done
+                })
+            }
+            PdRequest::PrepareRecovery(answer) => telling(
+                recovery::PrepareRequest { lost: Vec::new(), ids: 200 },
+                now,
+                move |known| {
+                    answer.get_or_init(|| known);
+                    PdReply::Done
+                },
+            ),
             PdRequest::Timestamp => {
                 telling(Timestamps(vec![1]), now, |given| PdReply::Timestamp(given[0].composed()))
             }
@@ -160,6 +173,7 @@ impl PendingCall {
                     member_id: joining.id.unwrap_or_default().0,
                     name: joining.name,
                     known_address: joining.address.clone(),
+                    known_version: quorate_proto::limits::KNOWN_VERSION,
                     address: joining.address,
                     data_id,
                 };

@@ -5,9 +5,10 @@
 
 mod applied;
 mod asked;
+mod careless;
 mod start;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use quorate_consensus::engine::MemoryEngine;
@@ -20,9 +21,9 @@ use quorate_placement::core::driver::{
     CallStep, DriverEffect, DriverEvent, Moment, PlacementDriver, RaftOutcome,
 };
 use quorate_placement::core::settings::RETENTION;
-use quorate_placement::core::state::{ClusterState, StoreLife};
+use quorate_placement::core::state::ClusterState;
 use quorate_proto::wire::placement as wire;
-use quorate_proto::{NodeId, Role};
+use quorate_proto::{NodeId, Role, StoreId};
 
 use self::asked::PendingCall;
 pub(crate) use self::asked::{Asked, joining_member};
@@ -54,6 +55,8 @@ pub(crate) struct MemberRole {
     wall_offset: u64,
     /// The group, until this member may take part in it.
     outside: Option<Box<NewGroup>>,
+    /// For a mutant: stores that have said that they are empty.
+    once_empty: BTreeSet<StoreId>,
 }
 
 enum PlacementWaiter {
@@ -134,14 +137,7 @@ impl MemberRole {
             let change = vec![(RETENTION.to_owned(), retention_ms.to_string())];
             self.propose(Command::ChangeSettings(change).encode(), PlacementWaiter::Own(0), host);
         }
-        if host.cx.is(Mutant::LeftWhileListed) {
-            let leaves = |life| matches!(life, StoreLife::Leaving { .. });
-            let leaving = self.state.stores().values().filter(|store| leaves(store.life));
-            let left = |store| Command::ChangeStore { store, life: StoreLife::Left };
-            for command in leaving.map(|store| left(store.id)).collect::<Vec<_>>() {
-                self.propose(command.encode(), PlacementWaiter::Own(0), host);
-            }
-        }
+        self.let_go_carelessly(host);
     }
 
     fn carry_out(&mut self, effects: Vec<DriverEffect>, host: &mut Host<'_>) {
@@ -149,6 +145,7 @@ impl MemberRole {
         for effect in effects {
             match effect {
                 DriverEffect::Propose(number, command) => {
+                    let command = careless::proposal(command, host.cx);
                     self.look_at_proposal(command.clone(), host);
                     self.propose(command, PlacementWaiter::Own(number), host);
                 }
@@ -236,7 +233,8 @@ impl MemberRole {
     }
 
     /// Somebody asks.
-    pub(crate) fn asked(&mut self, asked: Asked, host: &mut Host<'_>) {
+    pub(crate) fn asked(&mut self, mut asked: Asked, host: &mut Host<'_>) {
+        self.mishear(&mut asked, host.cx);
         match PendingCall::new(asked, host) {
             Ok(asking) => self.go_on(asking, host),
             Err(refused) => {

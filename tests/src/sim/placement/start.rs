@@ -1,6 +1,6 @@
 //! What a member starts from: its disk, and what the world knows of it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,6 +9,7 @@ use quorate_consensus::multi_raft::NewGroup;
 use quorate_consensus::view::GroupView;
 use quorate_placement::core::command::{self, CLUSTER_VERSION, PLANS_SINCE, SAFE_POINTS_SINCE};
 use quorate_placement::core::driver::applied::{AppliedStatus, GROUP};
+use quorate_placement::core::driver::starting::MemberOrigin;
 use quorate_placement::core::driver::{Certainty, DriverOptions, LocalMember, PlacementDriver};
 use quorate_placement::core::state::ClusterState;
 use quorate_proto::{NodeId, PeerId, Role};
@@ -21,6 +22,7 @@ use crate::sim::mutant::Mutant;
 impl MemberRole {
     pub(crate) fn start(
         id: NodeId,
+        life: u64,
         disk: &MemoryEngine,
         cx: &mut Cx,
     ) -> Result<(Self, Vec<NewGroup>), EngineError> {
@@ -32,10 +34,10 @@ impl MemberRole {
         };
         let (me, data_id) = (known(&id), data_id(id, cx));
         let found = AppliedStatus::load(disk)?;
-        // Whoever was told its id a moment ago knows that it is a member.
-        let certainty = match found.is_some() && data_id != 0 {
-            true => Certainty::Asks,
-            false => Certainty::Known,
+        let origin = match (data_id, life) {
+            (0, _) => MemberOrigin::Founder,
+            (_, 1) => MemberOrigin::JustJoined,
+            (_, _) => MemberOrigin::JoinedBefore,
         };
         let first: Vec<command::PlacementMember> = match data_id {
             0 => founders(cx.settings.members).iter().map(|member| known(&member.node)).collect(),
@@ -68,8 +70,9 @@ impl MemberRole {
             view: Arc::clone(&view),
             options,
         };
-        let mut members = applied.raft();
-        if !members.is_empty() && members.iter().all(|member| member.node != id) {
+        let (mut group, certainty) = (applied.group(&local), applied.certainty(id, origin));
+        let members = &mut group.members;
+        if certainty.is_none() {
             if !cx.checks.lives.is_retired(id) {
                 cx.checks.fail(|| format!("{id} finds a group without it: {members:?}"));
             }
@@ -80,16 +83,8 @@ impl MemberRole {
                 member.role = Role::Voter;
             }
         }
-        cx.checks.told_members(id, &members);
-        let (peer, at) = (PeerId(id.0), (applied.index, applied.term));
-        let group = NewGroup {
-            group: GROUP,
-            peer,
-            members,
-            applied: at,
-            view: Arc::clone(&view),
-            campaign: false,
-        };
+        cx.checks.told_members(id, members);
+        let certainty = certainty.unwrap_or(Certainty::Known);
         let is_out = cx.ended.contains(&id);
         let (outside, groups) = match certainty {
             _ if is_out => (None, Vec::new()),
@@ -108,6 +103,7 @@ impl MemberRole {
             // Wall clocks of different machines are seconds apart, and jump.
             wall_offset: 1_700_000_000_000 + cx.within(Concern::Services(id), (0, 10_000)),
             outside,
+            once_empty: BTreeSet::new(),
         };
         Ok((role, groups))
     }

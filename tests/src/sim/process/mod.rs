@@ -83,7 +83,7 @@ impl Process {
         if cx.is(Mutant::ForgottenPromise) {
             now = Instant(now.0.saturating_sub(10_000 * MS).max(1));
         }
-        let (role, groups) = SimRole::start(node, incarnation, &self.disk, cx)?;
+        let (role, groups) = SimRole::start(node, life, incarnation, &self.disk, cx)?;
         let engine: Arc<dyn Engine> = Arc::new(self.disk.clone());
         let tick = Duration::from_millis(cx.settings.raft.tick_ms);
         let quiescent = Arc::new(QuiescentGroups::default());

@@ -55,12 +55,13 @@ impl SimRole {
     /// What the disk holds, and the groups to host.
     pub(crate) fn start(
         node: NodeId,
+        life: u64,
         incarnation: u64,
         disk: &MemoryEngine,
         cx: &mut Cx,
     ) -> Result<(Self, Vec<NewGroup>), EngineError> {
         if cx.is_member(node) {
-            let (member, groups) = MemberRole::start(node, disk, cx)?;
+            let (member, groups) = MemberRole::start(node, life, disk, cx)?;
             return Ok((SimRole::Member(Box::new(member)), groups));
         }
         let (store, groups) = StoreRole::start(node, incarnation, disk, cx)?;

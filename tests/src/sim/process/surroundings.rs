@@ -47,7 +47,10 @@ impl Environment<SimToken> for SimEnvironment<'_> {
         0
     }
 
-    fn send(&mut self, messages: Vec<OutgoingMessage>) {
+    fn send(&mut self, mut messages: Vec<OutgoingMessage>) {
+        if self.cx.is(Mutant::DemotedLeaderStays) {
+            messages.retain(|message| !self.abdicates(&message.envelope));
+        }
         if self.cx.is(Mutant::LeaseThroughTransfer) {
             self.keep_leases(&messages);
         }
@@ -216,6 +219,14 @@ impl SimEnvironment<'_> {
             self.cx.note(format_args!("{node} has no {peer} of {group} any more"));
         }
         if self.cx.is(Mutant::SourceStaysHosted) { Vec::new() } else { merged }
+    }
+
+    /// True where a leader without a vote offers leadership away.
+    fn abdicates(&self, message: &Envelope) -> bool {
+        let region = self.cx.checks.regions().find(|region| region.id.0 == message.group);
+        let sender = region.and_then(|region| region.peer_on(self.process.id.into()));
+        message.kind == MessageType::MsgTimeoutNow as u32
+            && sender.is_some_and(|peer| peer.role == Role::Learner)
     }
 
     /// A mutant: who offers leadership away keeps half a lease.

@@ -20,8 +20,10 @@ pub(super) fn report(report: &mut StoreReport, cx: &Cx) {
         let merging = report.regions.iter_mut().filter_map(|report| report.merging.as_mut());
         merging.for_each(|merging| merging.everywhere = true);
     }
-    // Whoever is not answered hears of it in this way too: closed, so that the answer is seen to matter.
-    if cx.is(Mutant::HostedUntold) || cx.is(Mutant::AskersIgnored) {
+    // A replica that is left over is found in this way too: closed, so that the others are seen to matter.
+    let closed =
+        [Mutant::HostedUntold, Mutant::AskersIgnored, Mutant::LostIgnored, Mutant::MergedUntold];
+    if closed.into_iter().any(|mutant| cx.is(mutant)) {
         report.hosted.clear();
     }
     if cx.is(Mutant::UnknownUntold) {

@@ -4,6 +4,8 @@
 //! beside them.
 
 mod careless;
+mod feeds;
+mod ingesting;
 mod serving;
 mod transactions;
 mod upkeep;
@@ -22,18 +24,20 @@ use quorate_proto::wire::placement::StoreReport;
 use quorate_proto::{Epoch, NodeId, PeerId, RegionId, StoreId, Tso};
 use quorate_store::core::agent::placement_time::PlacementTime;
 use quorate_store::core::agent::{Agent, AgentEvent, UNKNOWN, admit_snapshot};
+use quorate_store::core::read::FeedPolls;
 use quorate_store::core::transacting::Transactions;
 use quorate_store::core::{
     Applier, ApplyAnswer, ReadPath, RegionDirectory, keys, serving as requests,
 };
 
-use self::serving::{ServingJob, TokenWaiter};
+pub(crate) use self::ingesting::SimIngestion;
+use self::serving::{ServingJob, SimCaller, TokenWaiter};
 use self::transactions::Task;
 use self::upkeep::RequestPurpose;
 pub(crate) use self::upkeep::joining;
 use crate::sim::checks::region_hash;
 use crate::sim::cx::Cx;
-use crate::sim::messages::{OpFailure, OpOutput, SimToken};
+use crate::sim::messages::{OpOutput, SimToken};
 use crate::sim::mutant::Mutant;
 use crate::sim::placement::MEMBERS;
 use crate::sim::process::role::Host;
@@ -48,6 +52,7 @@ pub(crate) struct StoreRole {
     jobs: BTreeMap<u64, ServingJob>,
     transactions: Transactions<u64>,
     tasks: BTreeMap<u64, Task>,
+    polls: BTreeMap<RegionId, FeedPolls<SimCaller>>,
     /// It was told to stop, and has not yet.
     pub(crate) is_stopping: bool,
     /// A mutant: the last timestamp of a transaction.
@@ -107,6 +112,7 @@ impl StoreRole {
             reads,
             transactions: Transactions::new(Arc::clone(&directory), engine, published),
             tasks: BTreeMap::new(),
+            polls: BTreeMap::new(),
             stamp_before: None,
             is_stopping: false,
             applier,
@@ -155,7 +161,7 @@ impl StoreRole {
         for answered in answers {
             if let Some(call) = self.proposed.remove(&answered.token.0) {
                 let result = match answered.answer {
-                    ApplyAnswer::Done => Ok(()),
+                    ApplyAnswer::Done | ApplyAnswer::Output(_) => Ok(()),
                     ApplyAnswer::Refused(refused) => Err(refused.to_string()),
                     ApplyAnswer::Undetermined => Err(UNKNOWN.to_owned()),
                 };
@@ -167,32 +173,24 @@ impl StoreRole {
                 host.cx.checks.fail(|| format!("{node} answered {:?} twice", answered.token));
                 continue;
             };
-            if let TokenWaiter::Transaction(task, region) = waiting {
-                let result = match answered.answer {
-                    ApplyAnswer::Done => Ok(()),
-                    ApplyAnswer::Refused(refused) => Err(refused.into()),
-                    ApplyAnswer::Undetermined => {
-                        Err(requests::RequestFailure::Undetermined(region))
-                    }
-                };
-                self.replicated(task, result, host);
-                continue;
-            }
-            let result = match answered.answer {
-                ApplyAnswer::Done => Ok(OpOutput::Done),
-                ApplyAnswer::Refused(refused) => Err(OpFailure::Region(refused)),
-                ApplyAnswer::Undetermined => Err(OpFailure::Undetermined),
+            let result = |region| match answered.answer {
+                ApplyAnswer::Done => Ok(requests::RequestOutput::Done),
+                ApplyAnswer::Output(output) => output.result(),
+                ApplyAnswer::Refused(refused) => Err(refused.into()),
+                ApplyAnswer::Undetermined => Err(requests::RequestFailure::Undetermined(region)),
             };
             match waiting {
-                TokenWaiter::Write { caller, .. } => {
-                    if !host.cx.is(Mutant::AnsweredBeforeApplied) {
-                        self.respond(caller, result, host);
-                    }
+                TokenWaiter::Transaction(task, region) => {
+                    self.replicated(task, result(region).map(drop), host)
                 }
-                TokenWaiter::Read(_) | TokenWaiter::Transaction(..) => {
-                    let node = host.node;
-                    host.cx.checks.fail(|| format!("{node} applied a read"));
-                }
+                TokenWaiter::Write { caller, region } => match (caller.kind, result(region)) {
+                    (Some(kind), result) => self.answer(caller, kind, result, host),
+                    (None, _) if host.cx.is(Mutant::AnsweredBeforeApplied) => {}
+                    (None, Ok(_)) => self.respond(caller, Ok(OpOutput::Done), host),
+                    (None, Err(failure)) => self.fail(caller, failure, host),
+                },
+                // Its region's time has moved on.
+                TokenWaiter::Read(read) => self.go_on(ServingJob::Next(read), host),
             }
         }
         let outcome = outcome?;

@@ -20,6 +20,7 @@ use crate::sim::chance::{Concern, LinkLane, Span};
 use crate::sim::messages::{Body, ClientOp, OpFailure, OpOutput, SimToken, StoreRequest};
 use crate::sim::mutant::Mutant;
 use crate::sim::process::role::Host;
+use crate::sim::transactor::OWNED;
 
 /// Between two steps of a request, mostly.
 const STEP: u64 = MS / 20;
@@ -84,7 +85,8 @@ impl PendingRead {
         match found {
             serving::RequestOutput::Done => OpOutput::Done,
             serving::RequestOutput::Value(value) => OpOutput::Value(value),
-            serving::RequestOutput::Pairs(pairs) => {
+            serving::RequestOutput::Pairs(mut pairs) => {
+                pairs.retain(|pair| !pair.key.contains(&OWNED));
                 let end = self.looked_at.map(|range| range.end).unwrap_or_default();
                 let range = KeyRange::new(self.asked.operation.key().clone(), end);
                 OpOutput::Pairs(
@@ -104,10 +106,14 @@ pub(super) enum ServingJob {
     Looked(Box<PendingRead>, AdmittedRead, Result<serving::RequestOutput, ReadError>),
     /// The next step of a task.
     Transaction(u64),
+    /// A round of its watchers.
+    Feed(RegionId),
     /// A task has waited long enough.
     Call(u64),
     /// The command of a task gets to its group at last.
     Propose(u64, RegionId, bytes::Bytes),
+    /// So does one that names files.
+    Ingest(SimCaller, RegionId, bytes::Bytes),
 }
 
 impl StoreRole {
@@ -136,12 +142,15 @@ impl StoreRole {
     /// A client asks.
     pub(crate) fn request(&mut self, client: NodeId, asked: StoreRequest, host: &mut Host<'_>) {
         let caller = SimCaller { client, call: asked.call, kind: None };
+        if self.begin_ingestion(caller, &asked, host) {
+            return;
+        }
         let Some((_, request)) = serving::ClientRequest::parse(wire(&asked)) else { return };
         let proposal = match request {
             Ok(serving::ClientRequest::Read(read)) => {
                 return self.begin_read(caller, asked, read, host);
             }
-            Ok(serving::ClientRequest::Transaction(_)) => return,
+            Ok(serving::ClientRequest::Transaction(_) | serving::ClientRequest::Watch(_)) => return,
             Ok(serving::ClientRequest::Write(write)) => {
                 write.propose(&self.directory, self.time_ms(host.now))
             }
@@ -149,14 +158,7 @@ impl StoreRole {
         };
         match proposal {
             Ok((group, command)) => {
-                let token = self.token(TokenWaiter::Write { caller, region: group });
-                let suspends_lease = false;
-                host.mail.push(multi_raft::RaftEvent::Propose {
-                    group,
-                    command,
-                    token,
-                    suspends_lease,
-                });
+                self.propose_as(TokenWaiter::Write { caller, region: group }, group, command, host);
                 if host.cx.is(Mutant::AnsweredBeforeApplied) {
                     self.respond(caller, Ok(OpOutput::Done), host);
                 }
@@ -173,7 +175,7 @@ impl StoreRole {
         host: &mut Host<'_>,
     ) {
         let late = host.cx.checks.is_gone(read.region());
-        let (looked_at, indexed) = (None, false);
+        let (read, looked_at, indexed) = (read.at(self.time_ms(host.now)), None, false);
         let read = Box::new(PendingRead { caller, asked, read, looked_at, late, indexed });
         self.go_on(ServingJob::Next(read), host);
     }
@@ -202,6 +204,15 @@ impl StoreRole {
                 return self.go_on(ServingJob::Looked(read, pass, found), host);
             }
             ServingJob::Transaction(task) => return self.task(task, host),
+            ServingJob::Feed(region) => return self.serve_feed(region, host),
+            ServingJob::Ingest(caller, region, command) => {
+                return self.propose_as(
+                    TokenWaiter::Write { caller, region },
+                    region,
+                    command,
+                    host,
+                );
+            }
             ServingJob::Call(task) => return self.call(task, host),
             ServingJob::Propose(task, group, command) => {
                 return self.propose_for(task, group, command, host);
@@ -230,6 +241,9 @@ impl StoreRole {
             ReadStep::AskIndex(group) => {
                 let token = self.token(TokenWaiter::Read(read));
                 host.mail.push(multi_raft::RaftEvent::Read { group, token });
+            }
+            ReadStep::Tick(group, command) => {
+                self.propose_as(TokenWaiter::Read(read), group, command, host)
             }
             ReadStep::Stale => host.cx.checks.fail(|| "nobody here reads what is stale".to_owned()),
             ReadStep::Answer(answer) if let Some(kind) = read.caller.kind => {
@@ -273,7 +287,15 @@ impl StoreRole {
         }
     }
 
-    fn fail(&self, caller: SimCaller, failure: serving::RequestFailure, host: &mut Host<'_>) {
+    pub(super) fn fail(
+        &self,
+        caller: SimCaller,
+        failure: serving::RequestFailure,
+        host: &mut Host<'_>,
+    ) {
+        if let Some(kind) = caller.kind {
+            return self.answer(caller, kind, Err(failure), host);
+        }
         let node = host.node;
         let failure = match failure {
             serving::RequestFailure::Region(refused) => OpFailure::Region(refused),
@@ -306,10 +328,7 @@ impl StoreRole {
             (TokenWaiter::Read(read), Reply::Refused(refusal)) => {
                 let region = read.read.region();
                 let failure = serving::refused(&self.directory, RequestKind::Get, region, refusal);
-                match read.caller.kind {
-                    Some(kind) => self.answer(read.caller, kind, Err(failure), host),
-                    None => self.fail(read.caller, failure, host),
-                }
+                self.fail(read.caller, failure, host);
             }
             (TokenWaiter::Write { caller, region }, Reply::Refused(refusal)) => {
                 let failure = serving::refused(&self.directory, RequestKind::Put, region, refusal);

@@ -76,9 +76,15 @@ impl StoreRole {
             Ok(serving::ClientRequest::Transaction(transaction)) => {
                 self.begin_task(Asker::Client(caller, kind), expected, transaction, host);
             }
-            Ok(serving::ClientRequest::Write(_)) => {
-                host.cx.checks.fail(|| format!("{kind:?} is taken for a raw write"));
-            }
+            Ok(serving::ClientRequest::Write(write)) => match write
+                .propose(&self.directory, self.time_ms(host.now))
+            {
+                Ok((region, command)) => {
+                    self.propose_as(TokenWaiter::Write { caller, region }, region, command, host)
+                }
+                Err(failure) => self.answer(caller, kind, Err(failure), host),
+            },
+            Ok(serving::ClientRequest::Watch(poll)) => self.poll_feed(poll, caller, host),
             Err(failure) => self.answer(caller, kind, Err(failure), host),
         }
     }
@@ -189,7 +195,17 @@ impl StoreRole {
         if let Some(task) = self.tasks.get_mut(&task) {
             task.is_outdated = task.term != term;
         }
-        let (token, suspends_lease) = (self.token(TokenWaiter::Transaction(task, group)), false);
+        self.propose_as(TokenWaiter::Transaction(task, group), group, command, host);
+    }
+
+    pub(super) fn propose_as(
+        &mut self,
+        waiter: TokenWaiter,
+        group: RegionId,
+        command: Bytes,
+        host: &mut Host<'_>,
+    ) {
+        let (token, suspends_lease) = (self.token(waiter), false);
         host.mail.push(multi_raft::RaftEvent::Propose { group, command, token, suspends_lease });
     }
 

@@ -62,10 +62,10 @@ pub(super) fn options(cx: &Cx) -> AgentOptions {
 impl StoreRole {
     /// Tells the agent, and does what it says.
     pub(super) fn feed(&mut self, event: AgentEvent, host: &mut Host<'_>) {
-        let mut next = Some(event);
-        while let Some(event) = next.take() {
+        let mut next = std::collections::VecDeque::from([event]);
+        while let Some(event) = next.pop_front() {
             for effect in self.agent.step(event, host.now) {
-                next = self.carry_out(effect, host).or(next);
+                next.extend(self.carry_out(effect, host));
             }
         }
         if self.agent.due() <= host.now {
@@ -203,6 +203,7 @@ impl StoreRole {
             self.feed(AgentEvent::Tick, host);
         }
         self.lose_patience(host);
+        self.sweep_files(host);
     }
 
     /// The process will end soon.

@@ -4,11 +4,13 @@
 //! What such a client does takes many steps, each of which may fail, so it is written as a future
 //! ([`client`], [`lock`], [`commit`], [`resolve`]). It gets on when something that it wished for has come, and knows no clock and
 //! no chance but its own. It speaks the messages of TiKV's clients.
+//! An [`owner`] runs in the same way.
 
 mod client;
 mod commit;
 mod lists;
 mod lock;
+mod owner;
 mod resolve;
 mod routes;
 
@@ -25,6 +27,8 @@ use quorate_proto::{NodeId, StoreId};
 use rand::rngs::SmallRng;
 
 use self::client::Client;
+pub(crate) use self::owner::OWNED;
+use self::owner::Owner;
 use super::agenda::MS;
 use super::careless;
 use super::chance::{LinkLane, happens, stream, within};
@@ -151,7 +155,10 @@ impl Transactor {
         let post = Rc::new(RefCell::new(post));
         let client = Client::new(number, settings.accounts, World(Rc::clone(&post)));
         let run = || -> Pin<Box<dyn Future<Output = ()>>> { Box::pin(client.run()) };
-        let task = (number <= settings.transactors).then(run);
+        let mut task = (number <= settings.transactors).then(run);
+        if number <= settings.owners {
+            task = Some(Box::pin(Owner::run(number, World(Rc::clone(&post)))));
+        }
         Self {
             number,
             placement: NodeId(MEMBERS + 1),
@@ -227,7 +234,9 @@ impl Transactor {
                         cx.after(PATIENCE, SimEvent::Transactor { client: self.number, call });
                         continue;
                     }
-                    (store.into(), Body::Asked { call, asked }, PATIENCE)
+                    // A store holds it for a second.
+                    let times = if matches!(*asked, Asked::Watch(_)) { 3 } else { 1 };
+                    (store.into(), Body::Asked { call, asked }, times * PATIENCE)
                 }
                 Wish::Sleep(time) => {
                     cx.after(time, SimEvent::Transactor { client: self.number, call });
@@ -254,7 +263,7 @@ impl Transactor {
             world.below(latest_ms) * MS,
             SimEvent::Transactor { client: self.number, call: copy },
         );
-        matches!(asked, Asked::Prewrite(_) | Asked::Commit(_)) && world.once_in(3)
+        matches!(asked, Asked::Prewrite(_) | Asked::Commit(_) | Asked::Once(_)) && world.once_in(3)
     }
 
     fn hear(&mut self, call: u64, heard: Heard, cx: &mut Cx) {

@@ -40,20 +40,29 @@ pub(super) struct Open;
 
 /// The regions that a client knows.
 #[derive(Default)]
-pub(super) struct Routes(RefCell<Vec<Route>>);
+pub(super) struct Routes {
+    known: RefCell<Vec<Route>>,
+    is_raw: bool,
+}
 
 impl Routes {
+    pub(super) fn raw() -> Self {
+        Self { is_raw: true, ..Self::default() }
+    }
+
     pub(super) async fn find(&self, world: &World, plain: &[u8]) -> Route {
+        let key = if self.is_raw { plain.to_vec() } else { memcomparable::encode(plain) };
         loop {
-            let known = self.0.borrow().iter().find(|route| route.has(plain)).cloned();
+            let known =
+                self.known.borrow().iter().find(|route| route.region.range.contains(&key)).cloned();
             if let Some(route) = known {
                 return route;
             }
-            let ask = PdRequest::Region(memcomparable::encode(plain).into());
+            let ask = PdRequest::Region(key.clone().into());
             match world.wish(Wish::Placement(ask.into())).await {
                 Heard::Told(PdReply::Region(Some((region, leader)))) => {
                     self.forget(&region);
-                    self.0.borrow_mut().push(Route { region, leader });
+                    self.known.borrow_mut().push(Route { region, leader });
                 }
                 Heard::Told(_) | Heard::Answer(_) | Heard::Nothing => world.sleep(20).await,
             }
@@ -61,7 +70,7 @@ impl Routes {
     }
 
     fn forget(&self, region: &Region) {
-        self.0.borrow_mut().retain(|known| !known.region.range.overlaps(&region.range));
+        self.known.borrow_mut().retain(|known| !known.region.range.overlaps(&region.range));
     }
 
     /// Asks whoever leads the region of a key, until there is an answer that is no region error. `make`
@@ -109,7 +118,7 @@ impl Routes {
         let leader = error.not_leader.as_ref().and_then(|told| told.leader);
         if let Some(leader) = leader.and_then(|leader| Peer::try_from(leader).ok()) {
             let region = route.region.clone();
-            self.0.borrow_mut().push(Route { region, leader: Some(leader) });
+            self.known.borrow_mut().push(Route { region, leader: Some(leader) });
         }
     }
 }
@@ -128,6 +137,12 @@ fn region_error(answer: &mut Response) -> Option<Box<errorpb::Error>> {
         Response::PessimisticLock(answer) => answer.region_error.take(),
         Response::PessimisticRollback(answer) => answer.region_error.take(),
         Response::TxnHeartBeat(answer) => answer.region_error.take(),
+        Response::RawGet(answer) => answer.region_error.take(),
+        Response::RawDelete(answer) => answer.region_error.take(),
+        Response::RawBatchPut(answer) => answer.region_error.take(),
+        Response::RawCas(answer) => answer.region_error.take(),
+        Response::Increment(answer) => answer.region_error.take(),
+        Response::Watch(answer) => answer.region_error.take(),
         other => panic!("no such client asks for {other:?}"),
     }
 }

@@ -1,7 +1,9 @@
 //! The world of one seed: processes, clients, trouble, and the order in which all of it happens.
 
 mod deeds;
+mod disaster;
 mod grower;
+mod ingestion;
 mod leases;
 mod leaver;
 mod merger;
@@ -19,6 +21,7 @@ use quorate_consensus::engine::EngineError;
 use quorate_proto::{NodeId, StoreId};
 
 pub(crate) use self::deeds::Deed;
+pub use self::disaster::DisasterOutcome;
 use self::merger::Plot;
 use super::agenda::MS;
 use super::case::Case;
@@ -63,6 +66,7 @@ pub(crate) struct World {
     pub(crate) events: u64,
     /// When leases are compared next.
     pub(crate) leases_from: u64,
+    recovered: DisasterOutcome,
 }
 
 /// What became of a seed.
@@ -88,6 +92,8 @@ pub struct SeedOutcome {
     pub elections: u64,
     /// Regions at the end.
     pub regions: u64,
+    /// Puts that were staged as files on all replicas.
+    pub ingested: u64,
     /// Snapshots installed.
     pub installs: u64,
     /// What became of snapshots on their way.
@@ -108,6 +114,8 @@ pub struct SeedOutcome {
     pub lost: u64,
     /// Members of placement at the end that joined while it ran, and vote.
     pub grown: u64,
+    /// After a lost majority.
+    pub recovered: DisasterOutcome,
 }
 
 impl World {
@@ -124,7 +132,7 @@ impl World {
         let stampers = stampers(&cx.settings);
         // The last one only looks after what others have left.
         let janitor = u64::from(cx.settings.transactors > 0);
-        let transactors = (1..=cx.settings.transactors + janitor)
+        let transactors = (1..=cx.settings.transactors + janitor + cx.settings.owners)
             .map(|number| Transactor::new(number, seed, &cx.settings))
             .collect();
         let mut world = Self {
@@ -144,6 +152,7 @@ impl World {
             plots: Vec::new(),
             events: 0,
             leases_from: 0,
+            recovered: DisasterOutcome::default(),
         };
         for node in nodes {
             world.add(node, 500 * MS);
@@ -168,7 +177,7 @@ impl World {
     pub(crate) fn run(mut self) -> SeedOutcome {
         self.story();
         let grown = self.grown_voters();
-        self.cx.checks.broken.is_none().then(|| self.check_history());
+        (self.cx.checks.broken.is_none() && !self.recovered.lossy).then(|| self.check_history());
         self.cx.checks.broken.is_none().then(|| self.check_transactions());
         // In the end everybody loses power: what was promised is on the disks.
         self.processes.values_mut().for_each(|process| process.crash(&mut self.cx));
@@ -185,6 +194,7 @@ impl World {
             applied: checks.applied,
             elections: checks.elections,
             regions: checks.regions().count() as u64,
+            ingested: self.cx.ingested,
             installs: checks.installs,
             transfers: checks.transfers,
             merges: checks.merges,
@@ -194,6 +204,7 @@ impl World {
             configurations: checks.configurations,
             removals: checks.lives.removals(),
             lost: checks.lives.losses(),
+            recovered: self.recovered,
             grown,
         }
     }
@@ -206,6 +217,7 @@ impl World {
             return;
         }
         let happened = self.happen(event);
+        self.stage_files();
         self.compare_leases();
         while let Some(node) = self.cx.ended.pop() {
             self.end(node);

@@ -203,8 +203,12 @@ impl World {
         }
         let is_lost = |peer: &Peer| self.cx.checks.lives.is_lost(peer.store.into());
         let is_hurt = |region: &Arc<Region>| {
-            let voters = region.peers.iter().filter(|peer| peer.role != Role::Learner);
-            voters.count() < 3 || region.peers.iter().any(is_lost)
+            // A joint configuration needs a majority of each of its sides.
+            let side = |role| {
+                region.peers.iter().filter(|it| [Role::Voter, role].contains(&it.role)).count()
+            };
+            side(Role::IncomingVoter).min(side(Role::DemotingVoter)) < 3
+                || region.peers.iter().any(is_lost)
         };
         // One at a time, and never the last majority of a region. A voter without data counts only
         // where that is wanted: it may have missed the split that made the region, and placement may

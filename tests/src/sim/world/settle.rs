@@ -17,6 +17,7 @@ use crate::sim::checks::region_hash;
 use crate::sim::messages::ClientOp;
 use crate::sim::process::Process;
 use crate::sim::store::StoreRole;
+use crate::sim::transactor::OWNED;
 
 /// Between two looks at all replicas.
 const LOOK: u64 = 50 * MS;
@@ -72,7 +73,8 @@ impl World {
         // They wake on demand.
         let starts: Vec<Bytes> =
             self.cx.checks.regions().map(|region| region.range.start.clone()).collect();
-        let user = |start: &Bytes| start.is_empty() || start.contains(&b'k');
+        let user =
+            |start: &Bytes| start.is_empty() || (start.contains(&b'k') && !start.contains(&OWNED));
         // No key is empty: the first one.
         let first = |key: Bytes| if key.is_empty() { Bytes::from_static(b"\0") } else { key };
         let gets = starts.into_iter().filter(user).map(|key| ClientOp::Get { key: first(key) });
@@ -150,7 +152,9 @@ impl World {
             let process = self.processes.get(&NodeId::from(*store))?;
             let here = process.up.as_ref()?.role.store()?.directory.get(id)?;
             let Some(here) = here.region() else { return Some(format!("{id} waits on {store}")) };
-            if here.is_sentinel() && count_keys(&process.disk, &here.range) > 0 {
+            if here.is_sentinel()
+                && count_in(&process.disk, Cf::contents(&here.range.start, b"")) > 0
+            {
                 return Some(format!("{id} is the last region, and has keys on {store}"));
             }
             match region_hash(&process.disk, &here) {
@@ -195,8 +199,12 @@ fn leftovers(process: &Process, store: &StoreRole) -> Option<String> {
 }
 
 fn count_keys(disk: &MemoryEngine, range: &KeyRange) -> u64 {
+    count_in(disk, Cf::region(&range.start, &range.end))
+}
+
+fn count_in(disk: &MemoryEngine, parts: Vec<(Cf, KeyRange)>) -> u64 {
     let mut count = 0;
-    for (cf, range) in Cf::region(&range.start, &range.end) {
+    for (cf, range) in parts {
         let scanned = disk.scan(cf, &range.start, &range.end, Direction::Forward, &mut |_, _| {
             count += 1;
             ControlFlow::Continue(())

@@ -36,6 +36,9 @@ impl World {
         }
         let end = self.cx.now() + self.cx.settings.chaos;
         self.run_to(end);
+        if self.cx.settings.disaster {
+            return self.disaster();
+        }
         self.heal();
         // What comes late through links that were broken may hold elections up.
         let late = self.cx.net.late_until.max(self.cx.now());
@@ -89,11 +92,11 @@ impl World {
         }
     }
 
-    fn is_idle(world: &World) -> bool {
+    pub(super) fn is_idle(world: &World) -> bool {
         world.clients.iter().all(SimClient::is_idle)
     }
 
-    fn heal(&mut self) {
+    pub(super) fn heal(&mut self) {
         self.cx.note(format_args!("all is healed"));
         self.cx.net.bad = false;
         self.cx.mend();

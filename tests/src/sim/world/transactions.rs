@@ -29,7 +29,7 @@ impl World {
         if !self.until(60_000 * MS, "the end of all transactions", is_idle) {
             return;
         }
-        if let Some(first) = self.transactors.first_mut() {
+        if let Some(first) = self.transactors.first_mut().filter(|_| self.cx.settings.owners == 0) {
             first.sweep(self.cx.settings.accounts, &mut self.cx);
             self.until(60_000 * MS, "a last look at all accounts", is_idle);
         }

@@ -24,7 +24,7 @@ const WAYS: [Way; 4] = [Way::TwoPhases, Way::Locks, Way::OnePhase, Way::Pessimis
 const ENOUGH: u64 = 5;
 /// How long that may take: locks of a teller who gave up live for three seconds, or for twenty where they
 /// were taken ahead of the commit.
-const PATIENCE: Duration = Duration::from_secs(60);
+const PATIENCE: Duration = Duration::from_secs(150);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Way {

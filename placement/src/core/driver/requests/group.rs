@@ -36,6 +36,7 @@ impl LeaderRequest for wire::JoinPlacementRequest {
         };
         let (state, standing) = (led.state, led.standing());
         let known = state.may_join_group(&joining)?;
+        led.check_program(self.known_version)?;
         if let Some(PlacementMember { id, address, .. }) = state.moves(&joining)
             && !self.known_address.is_empty()
             && self.known_address != *address

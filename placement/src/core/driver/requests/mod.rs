@@ -4,17 +4,23 @@
 //! Most requests are the messages themselves. Each is a [`LeaderRequest`](super::LeaderRequest),
 //! and all that there is to it stands here; a service of the shell only hands it in.
 
+pub mod audit;
 pub mod borders;
+mod conditions;
 mod convert;
 mod deadlocks;
 mod explain;
 pub mod group;
 mod people;
+mod recovery;
 pub mod regions;
+mod roles;
 pub mod routes;
 mod safe_points;
 pub mod stores;
 pub mod time;
+mod traffic;
+pub mod upgrade;
 
 use std::time::Duration;
 

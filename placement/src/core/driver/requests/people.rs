@@ -49,6 +49,7 @@ impl LeaderRequest for wire::StatusRequest {
             cluster_version: about.map_or(0, |about| about.version),
             members: members.collect(),
             stores: stores.collect(),
+            transports: Vec::new(),
             regions: counts.regions,
             under_replicated: counts.under_replicated,
             leaderless: counts.leaderless,
@@ -60,7 +61,9 @@ impl LeaderRequest for wire::StatusRequest {
             missing_stores: state.missing_stores(),
             operations_per_second: counts.operations_per_second,
             stopped: counts.stopped,
+            without_quorum: leader.without_quorum() as u64,
             collection,
+            conditions: leader.conditions.holding(now),
         }))
     }
 }

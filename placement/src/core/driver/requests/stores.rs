@@ -55,6 +55,7 @@ impl LeaderRequest for Joining {
             bootstrapped: state.initial_regions().is_some(),
             initial_regions: initial.iter().filter(here).map(Into::into).collect(),
             missing_stores: state.missing_stores(),
+            last_id: state.counters().last_id,
             stores: state.stores().values().map(|store| convert::store(store)).collect(),
         }))
     }

@@ -11,7 +11,7 @@ use quorate_consensus::view::Lease;
 use quorate_proto::limits::TRANSACTIONS_SINCE;
 use quorate_proto::wire::kvrpcpb::Context;
 use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
-use quorate_proto::{Region, RegionId, StoreId, Term, Tso, memcomparable};
+use quorate_proto::{KeyRange, Region, RegionId, StoreId, Term, Tso, memcomparable};
 
 use super::abandoned::abandoned;
 use super::ask::{Evaluated, TxnCommand};
@@ -23,7 +23,7 @@ use crate::core::directory::Admitted;
 use crate::core::error::RegionError;
 use crate::core::read::Effort;
 use crate::core::serving::{RequestFailure, RequestOutput};
-use crate::core::txn::{Key, Publication, Undated, View, Wait};
+use crate::core::txn::{Key, MutationKind, Publication, Undated, View, Wait};
 
 /// How long a lock of somebody else is waited for before placement hears of it.
 const MOMENT: Duration = Duration::from_millis(50);
@@ -114,6 +114,13 @@ impl TxnTask {
         }
     }
 
+    /// Where it releases locks, it leaves those outside of these ranges of plain keys.
+    pub(in crate::core) fn release_only(&mut self, within: &[KeyRange]) {
+        if let TxnCommand::Resolve(_, locked) | TxnCommand::Unlock { locked, .. } = &mut self.ask {
+            locked.confine(within);
+        }
+    }
+
     /// What the store itself wants of a region that it leads.
     pub fn chore(region: &Region, store: StoreId, chore: Chore) -> Self {
         let context = Context {
@@ -128,6 +135,15 @@ impl TxnTask {
     /// Bytes of keys and values that wait with it.
     pub fn bytes(&self) -> usize {
         self.ask.bytes()
+    }
+
+    /// True for a prewrite that brings a value.
+    pub fn stores_values(&self) -> bool {
+        let TxnCommand::Prewrite(prewrite) = &self.ask else { return false };
+        prewrite.mutations.iter().any(|mutation| match mutation.kind {
+            MutationKind::Put(_) | MutationKind::Insert(_) => true,
+            MutationKind::Delete | MutationKind::Lock | MutationKind::CheckNotExists => false,
+        })
     }
 
     /// The region that is asked.

@@ -8,13 +8,13 @@
 //! Every bound of `limits` is checked here, so what is in a log is known to be within them. Where
 //! older stores may be about, [`check_bounds`] keeps commands within theirs.
 
+mod writes;
+
 use bytes::Bytes;
 use prost::Message;
-use prost::encoding::{encode_varint, encoded_len_varint};
 use quorate_consensus::engine::{Cf, Op, WriteBatch};
 use quorate_proto::limits::{
     LARGE_SINCE, MAX_BATCH_ITEMS, MAX_ENTRY_BYTES, OutOfBounds, SizeLimits, check_bound, check_key,
-    check_value,
 };
 use quorate_proto::wire::command::{
     ChangePeers, Command, CommitMerge, DeleteRange, PrepareMerge, RefuseMerge, RollbackMerge,
@@ -23,7 +23,7 @@ use quorate_proto::wire::command::{
 use quorate_proto::{Epoch, KeyRange, LogIndex, Peer, Region, RegionId, Term, Tso};
 use thiserror::Error;
 
-use super::keys::PLAIN;
+pub(super) use self::writes::encode_writes;
 
 /// What a proposer puts on a command: which region it checked against, and when.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -120,8 +120,7 @@ where
     K: AsRef<[u8]>,
     V: AsRef<[u8]>,
 {
-    pairs.iter().try_for_each(|(_, value)| check_value(value.as_ref()))?;
-    encode_writes(stamp, pairs, |(key, value)| (key.as_ref(), Some(value.as_ref())))
+    encode_writes(stamp, None, pairs, |(key, value)| (key.as_ref(), Some(value.as_ref())))
 }
 
 /// The command that removes one key.
@@ -137,7 +136,7 @@ pub fn delete(stamp: Stamp, key: &[u8]) -> Result<Bytes, CommandError> {
 /// # Errors
 /// A key is out of bounds, or they are too many or too large together.
 pub fn delete_all<K: AsRef<[u8]>>(stamp: Stamp, keys: &[K]) -> Result<Bytes, CommandError> {
-    encode_writes(stamp, keys, |key| (key.as_ref(), None))
+    encode_writes(stamp, None, keys, |key| (key.as_ref(), None))
 }
 
 /// The command that removes all keys of `[start, end)`; an empty `end` means the region's end.
@@ -145,14 +144,18 @@ pub fn delete_all<K: AsRef<[u8]>>(stamp: Stamp, keys: &[K]) -> Result<Bytes, Com
 /// # Errors
 /// A bound is too long, or nothing lies between them.
 pub fn delete_range(stamp: Stamp, start: &[u8], end: &[u8]) -> Result<Bytes, CommandError> {
+    let delete_range = Some(raw_range(start, end)?);
+    encode(Command { delete_range, ..stamped(stamp) })
+}
+
+pub(super) fn raw_range(start: &[u8], end: &[u8]) -> Result<DeleteRange, CommandError> {
     check_bound(start)?;
     check_bound(end)?;
     if !end.is_empty() && start >= end {
         return Err(CommandError::EmptyRange);
     }
     let (start, end) = (Bytes::copy_from_slice(start), Bytes::copy_from_slice(end));
-    let range = DeleteRange { start, end, transactional: false };
-    encode_admin(Command { delete_range: Some(range), ..stamped(stamp) })
+    Ok(DeleteRange { start, end, transactional: false })
 }
 
 /// The command that does what a transactional request came to. It was evaluated by the leader of `term`,
@@ -183,7 +186,7 @@ pub fn transact(
     };
     let writes = writes.ops().iter().map(write).collect();
     let (safe_point, term) = (safe_point.0, term.0);
-    encode_admin(Command { writes, safe_point, term, ..stamped(stamp) })
+    encode(Command { writes, safe_point, term, ..stamped(stamp) })
 }
 
 /// The command that removes everything that transactions stored in a memcomparable range, locks
@@ -197,7 +200,7 @@ pub fn delete_versions(stamp: Stamp, term: Term, range: KeyRange) -> Result<Byte
         return Err(CommandError::EmptyRange);
     }
     let range = DeleteRange { start, end, transactional: true };
-    encode_admin(Command { delete_range: Some(range), term: term.0, ..stamped(stamp) })
+    encode(Command { delete_range: Some(range), term: term.0, ..stamped(stamp) })
 }
 
 /// The command that splits the region. Propose it with `suspends_lease`.
@@ -209,7 +212,7 @@ pub fn split(stamp: Stamp, children: Vec<SplitTo>) -> Result<Bytes, CommandError
         return Err(CommandError::BadSplitKeys);
     }
     children.iter().try_for_each(|child| check_key(&child.key))?;
-    encode_admin(Command { split: Some(Split { children }), ..stamped(stamp) })
+    encode(Command { split: Some(Split { children }), ..stamped(stamp) })
 }
 
 /// The command that makes `peers` those of the region. It goes with a change of the group's
@@ -219,7 +222,7 @@ pub fn split(stamp: Stamp, children: Vec<SplitTo>) -> Result<Bytes, CommandError
 /// There are too many of them.
 pub fn change_peers(stamp: Stamp, peers: &[Peer]) -> Result<Bytes, CommandError> {
     let peers = peers.iter().map(|peer| (*peer).into()).collect();
-    encode_admin(Command { change_peers: Some(ChangePeers { peers }), ..stamped(stamp) })
+    encode(Command { change_peers: Some(ChangePeers { peers }), ..stamped(stamp) })
 }
 
 /// The command that stops the region, to be merged into `target` at that epoch. Propose it with
@@ -233,7 +236,7 @@ pub fn prepare_merge(
     target_epoch: Epoch,
 ) -> Result<Bytes, CommandError> {
     let prepare = PrepareMerge { target_id: target.0, target_epoch: Some(target_epoch.into()) };
-    encode_admin(Command { prepare_merge: Some(prepare), ..stamped(stamp) })
+    encode(Command { prepare_merge: Some(prepare), ..stamped(stamp) })
 }
 
 /// The command by which the region takes `source` in, which was stopped by its entry `frozen`.
@@ -247,7 +250,7 @@ pub fn commit_merge(
     frozen: LogIndex,
 ) -> Result<Bytes, CommandError> {
     let commit = CommitMerge { source: Some(source.into()), frozen_index: frozen.0 };
-    encode_admin(Command { commit_merge: Some(commit), ..stamped(stamp) })
+    encode(Command { commit_merge: Some(commit), ..stamped(stamp) })
 }
 
 /// The command that lets the region go on, which was stopped by its entry `frozen`: the target, as
@@ -262,7 +265,7 @@ pub fn rollback_merge(
 ) -> Result<Bytes, CommandError> {
     let target_epoch = Some(target_epoch.into());
     let rollback = RollbackMerge { frozen_index: frozen.0, target_epoch };
-    encode_admin(Command { rollback_merge: Some(rollback), ..stamped(stamp) })
+    encode(Command { rollback_merge: Some(rollback), ..stamped(stamp) })
 }
 
 /// The command that raises the version of the region, so that it takes nobody in that is stopped
@@ -271,94 +274,22 @@ pub fn rollback_merge(
 /// # Errors
 /// None so far: it is small.
 pub fn refuse_merge(stamp: Stamp) -> Result<Bytes, CommandError> {
-    encode_admin(Command { refuse_merge: Some(RefuseMerge {}), ..stamped(stamp) })
+    encode(Command { refuse_merge: Some(RefuseMerge {}), ..stamped(stamp) })
 }
 
-fn stamped(stamp: Stamp) -> Command {
+/// The command that only moves the region's time on.
+pub fn tick(stamp: Stamp) -> Bytes {
+    stamped(stamp).encode_length_delimited_to_vec().into()
+}
+
+pub(super) fn stamped(stamp: Stamp) -> Command {
     let Stamp { version, conf_ver, time_ms } = stamp;
     Command { version, conf_ver, time_ms, ..Command::default() }
 }
 
-fn encode_admin(command: Command) -> Result<Bytes, CommandError> {
+pub(super) fn encode(command: Command) -> Result<Bytes, CommandError> {
     let bytes = Bytes::from(command.encode_length_delimited_to_vec());
     if bytes.len() > MAX_ENTRY_BYTES { Err(CommandError::TooLarge(bytes.len())) } else { Ok(bytes) }
-}
-
-/// Tags of the fields that are encoded by hand: number shifted by three, plus the wire type.
-mod tag {
-    pub(super) const VERSION: u8 = 1 << 3;
-    pub(super) const CONF_VER: u8 = 2 << 3;
-    pub(super) const TIME_MS: u8 = 3 << 3;
-    pub(super) const WRITES: u8 = (4 << 3) | 2;
-    pub(super) const KEY: u8 = (1 << 3) | 2;
-    pub(super) const VALUE: u8 = (2 << 3) | 2;
-    pub(super) const DELETE: u8 = 3 << 3;
-}
-
-/// Encodes writes as prost would, in one allocation and with one copy of each key and value.
-fn encode_writes<I>(
-    stamp: Stamp,
-    items: &[I],
-    view: impl Fn(&I) -> (&[u8], Option<&[u8]>),
-) -> Result<Bytes, CommandError> {
-    if items.len() > MAX_BATCH_ITEMS {
-        return Err(CommandError::TooManyItems(items.len()));
-    }
-    let header = [
-        (tag::VERSION, stamp.version),
-        (tag::CONF_VER, stamp.conf_ver),
-        (tag::TIME_MS, stamp.time_ms),
-    ];
-    let mut length = 0;
-    for (_, number) in header {
-        length += if number == 0 { 0 } else { 1 + encoded_len_varint(number) };
-    }
-    for item in items {
-        let (key, value) = view(item);
-        check_key(key)?;
-        length += field_len(write_len(key, value));
-    }
-    let whole = length + encoded_len_varint(length as u64);
-    if whole > MAX_ENTRY_BYTES {
-        return Err(CommandError::TooLarge(whole));
-    }
-    let mut out = Vec::with_capacity(whole);
-    encode_varint(length as u64, &mut out);
-    for (tag, number) in header {
-        if number != 0 {
-            out.push(tag);
-            encode_varint(number, &mut out);
-        }
-    }
-    for item in items {
-        let (key, value) = view(item);
-        put_len(&mut out, tag::WRITES, write_len(key, value));
-        put_len(&mut out, tag::KEY, key.len());
-        out.extend_from_slice(key);
-        match value {
-            Some(value) => {
-                put_len(&mut out, tag::VALUE, value.len() + 1);
-                out.extend_from_slice(value);
-                out.push(PLAIN);
-            }
-            None => out.extend_from_slice(&[tag::DELETE, 1]),
-        }
-    }
-    Ok(Bytes::from(out))
-}
-
-/// Length of a field of that many bytes, with tag and length in front.
-fn field_len(bytes: usize) -> usize {
-    1 + encoded_len_varint(bytes as u64) + bytes
-}
-
-fn write_len(key: &[u8], value: Option<&[u8]>) -> usize {
-    field_len(key.len()) + value.map_or(2, |value| field_len(value.len() + 1))
-}
-
-fn put_len(out: &mut Vec<u8>, tag: u8, length: usize) {
-    out.push(tag);
-    encode_varint(length as u64, out);
 }
 
 /// The commands of one log entry, in order. Keys and values share the entry's memory.

@@ -1,0 +1,211 @@
+//! `quorate config get|set|reset`: the settings of running processes, asked of each of them.
+
+use futures::{StreamExt as _, stream};
+use quorate_client::{Error, PlacementClient};
+use quorate_proto::wire::placement::{
+    ChangeConfigRequest, ConfigChange, ConfigEntry, GetConfigRequest, ProcessId,
+};
+use serde_json::json;
+
+use super::common::AdminArgs;
+use super::id::{self, MemberId};
+use crate::exit::{CliFailure, CliResult, Code};
+use crate::output::{self, Table};
+
+/// Processes that are asked at once.
+const AT_ONCE: usize = 32;
+
+// Beside `show`. (A doc comment would become the help of `config`.)
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum ConfigCommand {
+    /// Show settings of running processes, and where each value comes from
+    Get {
+        #[command(flatten)]
+        of: ConfigArgs,
+        /// Such as log.level; default: all
+        #[arg(value_name = "KEY")]
+        keys: Vec<String>,
+    },
+    /// Change settings of running processes, at once and across their restarts
+    Set {
+        #[command(flatten)]
+        of: ConfigArgs,
+        /// Such as log.level=debug
+        #[arg(required = true, value_name = "KEY=VALUE", value_parser = assignment)]
+        changes: Vec<ConfigChange>,
+    },
+    /// Go back to what flags, environment and file said when the processes started
+    Reset {
+        #[command(flatten)]
+        of: ConfigArgs,
+        /// Such as log.level
+        #[arg(required = true, value_name = "KEY")]
+        keys: Vec<String>,
+    },
+}
+
+/// Whose settings.
+#[derive(Debug, clap::Args)]
+pub(crate) struct ConfigArgs {
+    /// A store (s2), a member (placement/1), or all of a kind: stores, placement
+    #[arg(value_name = "PROCESS", value_parser = selector)]
+    processes: ProcessSelector,
+    #[command(flatten)]
+    common: AdminArgs,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct ProcessSelector {
+    placement: bool,
+    /// Without one: all.
+    node: Option<u64>,
+}
+
+struct SelectedProcess {
+    name: String,
+    address: String,
+    id: ProcessId,
+}
+
+type ConfigAnswer = (SelectedProcess, Result<Vec<ConfigEntry>, Error>);
+
+fn selector(text: &str) -> Result<ProcessSelector, String> {
+    let member = id::target(&text.replacen("placement-", "placement/", 1));
+    let (placement, node) = match (text, id::store_id(text), member) {
+        ("stores" | "store", ..) => (false, None),
+        ("placement", ..) => (true, None),
+        (_, Ok(store), _) => (false, Some(store.0)),
+        (_, _, Ok(MemberId::Placement(member))) => (true, Some(member)),
+        _ => {
+            return Err("first say whose settings: s2, placement/1, stores or placement".to_owned());
+        }
+    };
+    Ok(ProcessSelector { placement, node })
+}
+
+fn assignment(text: &str) -> Result<ConfigChange, &'static str> {
+    let (key, value) = text.split_once('=').ok_or("write KEY=VALUE, such as log.level=debug")?;
+    Ok(ConfigChange { key: key.trim().to_owned(), value: Some(value.trim().to_owned()) })
+}
+
+/// Runs the command.
+///
+/// # Errors
+/// A process refuses, or does not answer.
+pub(crate) async fn config(command: ConfigCommand) -> CliResult {
+    match command {
+        ConfigCommand::Get { of, keys } => {
+            let (client, processes) = of.select().await?;
+            let get = async |process: &SelectedProcess| {
+                let request = GetConfigRequest { process: Some(process.id), keys: keys.clone() };
+                client.config(&process.address, request).await
+            };
+            let answers = ask(processes, get).await;
+            // During an upgrade some refuse, and what the others say is wanted all the same.
+            if answers.iter().all(|(_, answer)| answer.is_err()) {
+                check(&answers)?;
+            }
+            of.show(answers)
+        }
+        ConfigCommand::Set { of, changes } => change(&of, changes).await,
+        ConfigCommand::Reset { of, keys } => {
+            let changes = keys.into_iter().map(|key| ConfigChange { key, value: None });
+            change(&of, changes.collect()).await
+        }
+    }
+}
+
+/// What one process refuses, none gets. One that is away does not hold up the others.
+async fn change(of: &ConfigArgs, changes: Vec<ConfigChange>) -> CliResult {
+    let (client, processes) = of.select().await?;
+    let send = async |to: &SelectedProcess, dry_run| {
+        let request =
+            ChangeConfigRequest { process: Some(to.id), changes: changes.clone(), dry_run };
+        client.change_config(&to.address, request).await
+    };
+    let tried = ask(processes, async |to| send(to, true).await).await;
+    check(&tried)?;
+    let (willing, away): (Vec<_>, Vec<_>) = tried.into_iter().partition(|(_, said)| said.is_ok());
+    let willing = willing.into_iter().map(|(process, _)| process).collect();
+    let mut answers = ask(willing, async |to| send(to, false).await).await;
+    answers.extend(away);
+    of.show(answers)
+}
+
+async fn ask(
+    processes: Vec<SelectedProcess>,
+    call: impl AsyncFn(&SelectedProcess) -> Result<Vec<ConfigEntry>, Error>,
+) -> Vec<ConfigAnswer> {
+    let call = &call;
+    let calls = stream::iter(processes).map(|process| async move {
+        let answer = call(&process).await;
+        (process, answer)
+    });
+    calls.buffered(AT_ONCE).collect().await
+}
+
+/// Fails with the first refusal.
+fn check(answers: &[ConfigAnswer]) -> CliResult {
+    answers.iter().try_for_each(|(process, answer)| match answer {
+        Ok(_) | Err(Error::Unavailable { .. }) => Ok(()),
+        Err(error) => Err(process.failure(error)),
+    })
+}
+
+impl SelectedProcess {
+    fn failure(&self, error: &Error) -> CliFailure {
+        let Self { name, address, .. } = self;
+        match error {
+            Error::Unavailable { last, .. } => CliFailure::unavailable(format!(
+                "{name} at {address} does not answer ({last}); repeat the command once it is back"
+            )),
+            Error::InvalidArgument(reason) | Error::Refused { reason, .. } => {
+                CliFailure::error(format!("{name}: {reason}"))
+            }
+            error => CliFailure::error(format!("{name}: {error}")),
+        }
+    }
+}
+
+impl ConfigArgs {
+    async fn select(&self) -> CliResult<(PlacementClient, Vec<SelectedProcess>)> {
+        let client = self.common.connection.placement_client().await?;
+        let status = client.status().await?;
+        let (ProcessSelector { placement, node }, cluster_id) = (self.processes, status.cluster_id);
+        let process = |node_id, address| SelectedProcess {
+            name: format!("{}{node_id}", if placement { "placement/" } else { "s" }),
+            address,
+            id: ProcessId { cluster_id, node_id, placement },
+        };
+        let mut found: Vec<SelectedProcess> = if placement {
+            status.members.into_iter().map(|member| process(member.id, member.address)).collect()
+        } else {
+            let stores = status.stores.into_iter().filter(|entry| entry.state != "Left");
+            stores.filter_map(|entry| entry.store).map(|it| process(it.id, it.address)).collect()
+        };
+        found.retain(|process| node.is_none_or(|node| node == process.id.node_id));
+        if found.is_empty() {
+            return Err(CliFailure::error("the cluster has no such process; see `quorate status`"));
+        }
+        Ok((client, found))
+    }
+
+    fn show(&self, answers: Vec<ConfigAnswer>) -> CliResult {
+        let mut table = Table::new(&["process", "key", "value", "origin", "dynamic"]);
+        let mut failures = Vec::new();
+        for (process, answer) in answers {
+            failures.extend(answer.as_ref().err().map(|error| process.failure(error)));
+            for ConfigEntry { key, value, origin, dynamic } in answer.unwrap_or_default() {
+                let texts = [&process.name, &key, &value, &origin].map(|text| json!(text));
+                table.push(texts.into_iter().chain([json!(dynamic)]).collect());
+            }
+        }
+        if !table.is_empty() {
+            output::emit(&table.render(self.common.shape.format()))?;
+        }
+        let Some(first) = failures.first() else { return Ok(()) };
+        let code = if table.is_empty() { first.code } else { Code::Degraded };
+        let words: Vec<String> = failures.into_iter().map(|failure| failure.words).collect();
+        Err(CliFailure { code, words: words.join("\n") })
+    }
+}

@@ -1,0 +1,165 @@
+//! The JSON that the page asks for. Keys go both ways as people write them ([`key`]).
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use axum::extract::{Path, Query, State};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::get;
+use axum::{Json, Router};
+use bytes::Bytes;
+use quorate_client::{Error, RegionInfo};
+use quorate_placement::core::heat::{COLUMNS, HeatPeriod, TrafficMetric};
+use quorate_proto::wire::placement::list_regions_request::Order;
+use quorate_proto::wire::placement::{EventsRequest, ListRegionsRequest, ListedRegion};
+use quorate_proto::{KeyRange, Region, RegionId, StoreId, key, limits};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::source::ConsoleSource;
+use crate::admin::{events, id, region};
+use crate::output;
+
+/// How long all browsers get the same overview.
+const SHARED_FOR: Duration = Duration::from_secs(1);
+/// Regions of one page.
+const PAGE: u32 = 50;
+
+type Source = State<Arc<ConsoleSource>>;
+/// A failure is a sentence, as plain text.
+type ApiResult<T = Json<Value>> = Result<T, (StatusCode, String)>;
+
+pub(super) fn routes(source: Arc<ConsoleSource>) -> Router {
+    Router::new()
+        .route("/overview", get(overview))
+        .route("/events", get(events_after))
+        .route("/heat", get(heat))
+        .route("/regions", get(regions))
+        .route("/regions/{region}", get(explanation))
+        .with_state(source)
+}
+
+async fn overview(State(source): Source) -> Json<Value> {
+    Json(source.overview(SHARED_FOR).await)
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct EventsQuery {
+    after: u64,
+}
+
+async fn events_after(State(source): Source, Query(query): Query<EventsQuery>) -> ApiResult {
+    let request = EventsRequest { after: query.after, ..EventsRequest::default() };
+    let kept = events::kept(source.client().await.map_err(failed)?, request).await;
+    let kept = kept.map_err(|failure| (StatusCode::SERVICE_UNAVAILABLE, failure.words))?;
+    Ok(Json(kept.iter().map(events::object).collect()))
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct HeatQuery {
+    period: HeatPeriod,
+    metric: TrafficMetric,
+}
+
+async fn heat(State(source): Source, Query(query): Query<HeatQuery>) -> ApiResult<Response> {
+    // Some milliseconds of work, kept from the thread that gives out timestamps.
+    let answer = tokio::task::spawn_blocking(move || {
+        let map = source.heat.lock().map(query.period, query.metric);
+        let columns = map.columns.iter().map(|column| {
+            let regions = column.regions.iter().map(|region| region.map_or(0, RegionId::get));
+            json!({
+                "start_ms": column.start_ms,
+                "sampled_ms": column.sampled_ms,
+                "counts": column.counts,
+                "regions": regions.collect::<Value>(),
+            })
+        });
+        let document = json!({
+            "column_ms": query.period.column_ms(),
+            "max_columns": COLUMNS,
+            "rows": map.rows.iter().map(|row| key::display(row)).collect::<Value>(),
+            "columns": columns.collect::<Value>(),
+        });
+        Json(document).into_response()
+    });
+    answer.await.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct RegionsQuery {
+    /// Instead of a range: the one region with this key.
+    key: Option<String>,
+    from: String,
+    to: String,
+    store: Option<String>,
+    unhealthy: bool,
+    order: Option<String>,
+    offset: u32,
+}
+
+async fn regions(State(source): Source, Query(query): Query<RegionsQuery>) -> ApiResult {
+    let order = Order::from_str_name(&query.order.as_deref().unwrap_or("key").to_uppercase())
+        .ok_or_else(|| invalid("order by key, size, read_keys, written_keys or written_bytes"))?;
+    let store = query.store.as_deref().map(id::store_id).transpose().map_err(invalid)?;
+    let range = match query.key.as_deref().map(bound).transpose()? {
+        Some(key) => KeyRange::inclusive(key.clone(), &key),
+        None => KeyRange::new(bound(&query.from)?, bound(&query.to)?),
+    };
+    let request = ListRegionsRequest {
+        start_key: range.start,
+        end_key: range.end,
+        store_id: store.map_or(0, StoreId::get),
+        unhealthy: query.unhealthy,
+        order: order.into(),
+        offset: query.offset,
+        limit: PAGE,
+    };
+    let client = source.client().await.map_err(failed)?;
+    let page = client.list_regions(request).await.map_err(failed)?;
+    let rows: Value = page.regions.into_iter().filter_map(|one| row(one, page.window_ms)).collect();
+    Ok(Json(json!({ "total": page.total, "page": PAGE, "regions": rows })))
+}
+
+/// A row of `quorate region list`, with the region's state, size and traffic.
+fn row(listed: ListedRegion, window_ms: u64) -> Option<Value> {
+    let region = Region::try_from(listed.region?).ok()?;
+    let leader = listed.leader.and_then(|leader| region.peer_on(StoreId(leader.store_id)).copied());
+    let mut row = region::table(&[RegionInfo { region, leader }]).to_json()[0].take();
+    let traffic = listed.traffic.unwrap_or_default();
+    let rate = |count: u64| json!(count as f64 * 1e3 / window_ms.max(1) as f64);
+    row["state"] = json!(listed.state);
+    row["size"] = json!(output::bytes(listed.approximate_bytes));
+    row["read_keys"] = rate(traffic.read_keys);
+    row["written_keys"] = rate(traffic.written_keys);
+    row["written_bytes"] = rate(traffic.written_bytes);
+    Some(row)
+}
+
+async fn explanation(State(source): Source, Path(name): Path<String>) -> ApiResult {
+    let id = id::region_id(&name).map_err(invalid)?;
+    let told = source.client().await.map_err(failed)?.explain_region(id).await.map_err(failed)?;
+    Ok(Json(region::explain::document(&told, SystemTime::now())))
+}
+
+fn bound(text: &str) -> ApiResult<Bytes> {
+    let key = key::parse(text).map_err(invalid)?;
+    limits::check_bound(&key).map_err(invalid)?;
+    Ok(key.into())
+}
+
+fn invalid(why: impl ToString) -> (StatusCode, String) {
+    (StatusCode::BAD_REQUEST, why.to_string())
+}
+
+fn failed(error: Error) -> (StatusCode, String) {
+    match error {
+        Error::InvalidArgument(why) => invalid(why),
+        // No such region, or a leader too old to know the call.
+        Error::Refused { reason, .. } => (StatusCode::NOT_FOUND, reason),
+        error => (StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
+    }
+}

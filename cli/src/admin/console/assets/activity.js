@@ -1,0 +1,124 @@
+// What placement does and why, and what has happened.
+
+import { h } from "./dom.js";
+import { badge, card, choice, empty, exact, moment, muted, regionLink, table } from "./widgets.js";
+
+/** Items of a list that are drawn at first. */
+const SHOWN = 100;
+/** More events than placement keeps. */
+const KEPT = 5000;
+
+export const scheduling = {
+  title: "Scheduling",
+  render({ cluster }) {
+    const running = cluster.operators.filter((one) => !one.ended);
+    const ended = cluster.operators.filter((one) => one.ended).reverse();
+    const list = (id, title, all, none) => {
+      const cut = all.length > SHOWN && muted(`${SHOWN} of ${exact(all.length)}`);
+      return card(id, title, cut, all.length ? operatorList(all.slice(0, SHOWN)) : empty(none));
+    };
+    const schedulers = table(cluster.schedulers, (one) => one.scheduler, [
+      ["Name", (one) => one.scheduler],
+      ["State", (one) => badge(one.state === "paused" ? "warn" : "good", one.state)],
+      ["Operators", (one) => exact(one.operators), "number"],
+      ["What it did last, or why it does nothing", (one) => one.last || null, "wide"],
+    ]);
+    return [
+      card("schedulers", "Checkers and schedulers", null, schedulers),
+      list("running", "Under way", running, "Nothing is being moved or repaired."),
+      list("ended", "Ended lately", ended, "No operator has ended lately."),
+    ];
+  },
+};
+
+function entry(key, at, title, ...body) {
+  return h("li", { "data-key": key }, moment(at), h("div", h("div.title", title), body));
+}
+
+export function operatorList(operators) {
+  const item = ({ operator, began, kind, region, reason, steps, done, ended, waits_for }) => {
+    const step = (text, index) =>
+      h(
+        index < done ? "li.done" : "li",
+        { "aria-current": index === done && "step" },
+        text,
+        index === done && waits_for && muted(` – waits for ${waits_for}`),
+      );
+    const outcome = ended && badge(ended === "done" ? "good" : "warn", ended);
+    const title = [h("strong", kind), regionLink(region), muted(`operator ${operator}`), outcome];
+    return entry(operator, began, title, h("p", reason), !ended && h("ol.steps", steps.map(step)));
+  };
+  return h("ul.log", operators.map(item));
+}
+
+/** Newest first. */
+export function decisionList(decisions) {
+  const item = ({ at, by, decision }) => entry(null, at, h("strong", by), h("p", decision));
+  return h("ul.log", decisions.map(item).reverse());
+}
+
+/** Newest first. */
+export function eventList(all) {
+  const item = ({ sequence, at, severity, event, what, region }) => {
+    const grave = severity !== "info" && badge(severity === "warning" ? "warn" : "bad", severity);
+    const title = [h("strong", event), region && regionLink(region), grave];
+    return entry(sequence, at, title, h("p", what));
+  };
+  return all.length ? h("ul.log", all.map(item).reverse()) : empty("No events.");
+}
+
+/** Events are fetched once each, and collected here. */
+const log = { cluster: null, events: [], filter: "", shown: SHOWN };
+const newest = () => log.events.at(-1)?.sequence ?? 0;
+
+export const events = {
+  title: "Events",
+  requests({ answers, cluster }) {
+    if (!cluster) return {};
+    // Another cluster at the same address counts from 1 again.
+    if (log.cluster !== cluster.status.cluster_id) {
+      Object.assign(log, { cluster: cluster.status.cluster_id, events: [] });
+      delete answers.events;
+    }
+    const fresh = answers.events?.data?.filter((one) => one.sequence > newest()) ?? [];
+    log.events = log.events.concat(fresh).slice(-KEPT);
+    const behind = cluster.events.at(-1)?.sequence > newest();
+    return { events: behind && `events?after=${newest()}` };
+  },
+  render({ params, cluster, update }) {
+    const all = log.events.concat(cluster.events.filter((one) => one.sequence > newest()));
+    const found = all.filter(
+      ({ severity, event, what, region }) =>
+        (!params.severity || severity !== "info") &&
+        `${event} ${region ?? ""} ${what}`.toLowerCase().includes(log.filter.toLowerCase()),
+    );
+    const change = (changes) => {
+      Object.assign(log, changes);
+      update();
+    };
+    const filter = h("input", {
+      id: "filter",
+      type: "search",
+      value: log.filter,
+      placeholder: "Filter: s2, split…",
+      "aria-label": "Filter events",
+      oninput: ({ target }) => change({ filter: target.value, shown: SHOWN }),
+    });
+    const severity = choice("Severity", "severity", [
+      ["", "All"],
+      ["warning", "Warnings and worse"],
+    ]);
+    const older = h(
+      "button",
+      { onclick: () => change({ shown: log.shown + SHOWN }) },
+      "Show older",
+    );
+    return card(
+      "event-log",
+      "Events",
+      h("div.tools", filter, severity),
+      eventList(found.slice(-log.shown)),
+      found.length > log.shown && h("div.pager", older),
+    );
+  },
+};

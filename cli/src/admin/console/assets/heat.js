@@ -1,0 +1,242 @@
+// The heat map: time across, keys down. One pixel of a canvas for each cell, stretched.
+
+import { h } from "./dom.js";
+import { regionTable } from "./regions.js";
+import {
+  address,
+  bytes,
+  card,
+  choice,
+  clock,
+  count,
+  duration,
+  empty,
+  exact,
+  facts,
+  keyRange,
+  keyText,
+  link,
+  loaded,
+  muted,
+  regionLink,
+} from "./widgets.js";
+
+const METRICS = [
+  ["written_keys", "Writes"],
+  ["read_keys", "Reads"],
+  ["written_bytes", "Bytes written"],
+];
+const PERIODS = [
+  ["10m", "10 min"],
+  ["2h", "2 h"],
+  ["24h", "24 h"],
+];
+/** A short history is stretched, but no further than this. */
+const MIN_COLUMNS = 12;
+const KEY_LABELS = 16;
+const LISTED = 8;
+
+/** `{ key, ms }`, not a row and a column: it stays in place as time passes and regions change. */
+let selected = null;
+
+/** An answer, laid out: `columns` has a place for each time, empty where nothing was sampled. */
+class Grid {
+  static of(answer) {
+    return answer?.data?.columns.length ? (answer.grid ??= new Grid(answer)) : null;
+  }
+
+  constructor({ url, data: { rows, columns, column_ms, max_columns } }) {
+    const newest = columns.at(-1).start_ms;
+    const known = (newest - columns[0].start_ms) / column_ms + 1;
+    const length = Math.min(max_columns, Math.max(MIN_COLUMNS, known));
+    const byTime = new Map(columns.map((column) => [column.start_ms, column]));
+    this.metric = new URLSearchParams(url.split("?")[1]).get("metric") ?? METRICS[0][0];
+    this.rows = rows;
+    this.step = column_ms;
+    this.first = newest - (length - 1) * column_ms;
+    this.columns = Array.from({ length }, (_, x) => byTime.get(this.time(x)));
+    this.peak = Math.max(...columns.map((one) => (1e3 * Math.max(...one.counts)) / one.sampled_ms));
+  }
+
+  time(x) {
+    return this.first + x * this.step;
+  }
+
+  rate(x, y) {
+    const column = this.columns[x];
+    return column && (1e3 * column.counts[y]) / column.sampled_ms;
+  }
+
+  words(rate) {
+    if (rate === undefined) return "not sampled";
+    return this.metric === "written_bytes" ? `${bytes(rate)}/s` : `${count(rate)} keys/s`;
+  }
+
+  within(x, y) {
+    const clamp = (at, { length }) => Math.max(0, Math.min(length - 1, Math.floor(at)));
+    return [clamp(x, this.columns), clamp(y, this.rows)];
+  }
+
+  /** The selected cell; without one, the hottest of the newest column. */
+  cursor() {
+    const { counts } = this.columns.at(-1);
+    if (!selected) return this.within(Infinity, counts.indexOf(Math.max(...counts)));
+    const key = sortable(selected.key);
+    const y = this.rows.findLastIndex((row) => sortable(row) <= key);
+    return this.within((selected.ms - this.first) / this.step, y);
+  }
+
+  /** What asks for the regions under the cursor. */
+  filters() {
+    const [, y] = this.cursor();
+    return { from: this.rows[y], to: this.rows[y + 1], order: this.metric };
+  }
+}
+
+/** A written key with one character for each byte, so that it compares as the key does. */
+function sortable(key) {
+  const raw = String.fromCharCode(...new TextEncoder().encode(key));
+  const byte = (_, hex) => (hex ? String.fromCharCode(parseInt(hex, 16)) : "\\");
+  return raw.replace(/\\\\|\\x(..)/g, byte);
+}
+
+export const heat = {
+  title: "Heat map",
+  requests({ params: { metric, period }, answers }) {
+    const grid = Grid.of(answers.heat);
+    const row = grid && address("regions", grid.filters());
+    return { heat: address("heat", { metric, period }), row };
+  },
+  render({ answers, update }) {
+    const grid = Grid.of(answers.heat);
+    const tools = [choice("Metric", "metric", METRICS), choice("Period", "period", PERIODS)];
+    const show = () =>
+      grid ? figure(grid, update) : empty("The first sample takes some seconds.");
+    return [
+      card("heat-map", "Heat map", h("div.tools", tools), loaded(answers.heat, show)),
+      grid && cell(grid, answers.row),
+    ];
+  },
+  drawn({ answers }) {
+    const grid = Grid.of(answers.heat);
+    if (grid) paint(grid);
+  },
+};
+
+const percent = (share) => `${100 * share}%`;
+
+function figure(grid, update) {
+  const [width, height] = [grid.columns.length, grid.rows.length];
+  const label = (key, y) =>
+    y % Math.ceil(height / KEY_LABELS) === 0 &&
+    h("div", { style: { top: percent(y / height) } }, keyText(key, "first key", 24));
+  const time = (share) =>
+    h("span", clock(grid.time(share * width)).slice(0, grid.step < 60e3 ? 8 : 5));
+  const scale = h("canvas", { id: "scale", width: 256, height: 1 });
+  return h(
+    "figure",
+    h("div.keys", { "aria-hidden": true }, grid.rows.map(label)),
+    plot(grid, update),
+    h("div.times", { "aria-hidden": true }, [0, 0.25, 0.5, 0.75, 1].map(time)),
+    h(
+      "figcaption",
+      h("span", { id: "hint" }, "Click a cell, or use the arrow keys; Enter lists its regions."),
+      h("span.legend", grid.columns.includes(undefined) && [h("i"), "not sampled"]),
+      h("span.legend", "0", scale, grid.peak ? grid.words(grid.peak) : "no traffic"),
+    ),
+  );
+}
+
+function plot(grid, update) {
+  const [width, height] = [grid.columns.length, grid.rows.length];
+  const [x, y] = grid.cursor();
+  const select = ([x, y]) => {
+    selected = { key: grid.rows[y], ms: grid.time(x) };
+    update();
+  };
+  const under = ({ currentTarget, clientX, clientY }) => {
+    const box = currentTarget.getBoundingClientRect();
+    const [across, down] = [(clientX - box.x) / box.width, (clientY - box.y) / box.height];
+    return grid.within(across * width, down * height);
+  };
+  const move = (right, down) => () => select(grid.within(x + right, y + down));
+  const keys = {
+    ArrowLeft: move(-1, 0),
+    ArrowRight: move(1, 0),
+    ArrowUp: move(0, -1),
+    ArrowDown: move(0, 1),
+    PageUp: move(0, -10),
+    PageDown: move(0, 10),
+    Home: move(-width, 0),
+    End: move(width, 0),
+    Enter: () => (location.hash = address("#regions", grid.filters())),
+    Escape() {
+      selected = null;
+      update();
+    },
+  };
+  const attributes = {
+    id: "plot",
+    tabindex: 0,
+    role: "application",
+    "aria-label": "Heat map: time across, keys down",
+    "aria-describedby": "hint",
+    onclick: (event) => select(under(event)),
+    onkeydown(event) {
+      if (!keys[event.key] || event.altKey || event.ctrlKey || event.metaKey) return;
+      event.preventDefault();
+      keys[event.key]();
+    },
+  };
+  const style = {
+    left: percent(x / width),
+    top: percent(y / height),
+    width: percent(1 / width),
+    height: percent(1 / height),
+  };
+  return h("div", attributes, h("canvas", { width, height }), h("div.cursor", { style }));
+}
+
+function cell(grid, answer) {
+  const [x, y] = grid.cursor();
+  const [filters, region] = [grid.filters(), grid.columns[x]?.regions[y]];
+  const about = facts([
+    ["Rate", grid.words(grid.rate(x, y))],
+    ["Time", `${clock(grid.time(x))}, for ${duration(grid.step)}`],
+    ["Mostly in", region ? regionLink(`r${region}`) : muted("–")],
+    ["Keys", keyRange(filters.from, filters.to)],
+  ]);
+  const list = ({ regions, total }) => [
+    regionTable(regions.slice(0, LISTED), (region) => address("#regions", { ...filters, region })),
+    total > LISTED && h("div.pager", link(address("#regions", filters), `All ${exact(total)}`)),
+  ];
+  return card(
+    "cell",
+    selected ? "Selected cell" : "Hottest now",
+    null,
+    h("div", { id: "readout", "aria-live": selected ? "polite" : "off" }, about),
+    h("h3", "Regions with these keys now"),
+    loaded(answer, list),
+  );
+}
+
+/** Colours are read off the legend, which has them from the style sheet. */
+function paint(grid) {
+  const legend = document.querySelector("#scale").getContext("2d", { willReadFrequently: true });
+  const stops = getComputedStyle(document.body).getPropertyValue("--heat").trim().split(" ");
+  const gradient = legend.createLinearGradient(0, 0, 256, 0);
+  stops.forEach((colour, index) => gradient.addColorStop(index / (stops.length - 1), colour));
+  legend.fillStyle = gradient;
+  legend.fillRect(0, 0, 256, 1);
+  const palette = new Uint32Array(legend.getImageData(0, 0, 256, 1).data.buffer);
+
+  const image = new ImageData(grid.columns.length, grid.rows.length);
+  const pixels = new Uint32Array(image.data.buffer);
+  for (let at = 0; at < pixels.length; at++) {
+    const rate = grid.rate(at % image.width, Math.floor(at / image.width));
+    if (rate === undefined) continue;
+    // The root keeps light load visible beside a hot spot; the offset tells it from none.
+    pixels[at] = palette[rate && 15 + Math.round(240 * Math.sqrt(rate / grid.peak))];
+  }
+  document.querySelector("#plot canvas").getContext("2d").putImageData(image, 0, 0);
+}

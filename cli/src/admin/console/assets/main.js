@@ -1,0 +1,144 @@
+// Asks, and draws. A view names what it needs (`requests`) and turns the answers into elements (`render`).
+
+import { events, scheduling } from "./activity.js";
+import { h, patch } from "./dom.js";
+import { heat } from "./heat.js";
+import { overview, verdict } from "./overview.js";
+import { regions } from "./regions.js";
+import { badge, clock, empty, route } from "./widgets.js";
+
+const VIEWS = new Map(Object.entries({ overview, heat, regions, scheduling, events }));
+const REFRESH_MS = 2000;
+const TIMEOUT_MS = 10000;
+
+/** By name: `{ url, data, at, error }`. A failure keeps what the same URL answered before. */
+const answers = {};
+/** By name, the URL that is being asked: one at a time. */
+const asking = new Map();
+let paused = false;
+
+const currentView = () => VIEWS.get(route().view) ?? overview;
+
+function context() {
+  const cluster = answers.overview?.data?.cluster;
+  return { params: route().params, answers, cluster, outage: outage(), update, get };
+}
+
+async function get(url) {
+  let response;
+  try {
+    response = await fetch(`api/${url}`, { signal: AbortSignal.timeout(TIMEOUT_MS) });
+  } catch {
+    throw new Error(`${location.host} does not answer.`);
+  }
+  if (!response.ok) throw new Error((await response.text()) || response.statusText);
+  return response.json();
+}
+
+async function load(name, url) {
+  asking.set(name, url);
+  try {
+    answers[name] = { url, data: await get(url), at: Date.now() };
+  } catch (error) {
+    const before = answers[name]?.url === url ? answers[name] : {};
+    answers[name] = { ...before, url, error: error.message };
+  }
+  asking.delete(name);
+  update();
+}
+
+/** Draws, and asks for what is missing; with `refresh` for everything. */
+function update(refresh = false) {
+  const requests = { overview: "overview", ...currentView().requests?.(context()) };
+  for (const [name, url] of Object.entries(requests)) {
+    if (!url) delete answers[name];
+    else if (!asking.has(name) && (refresh || answers[name]?.url !== url)) load(name, url);
+  }
+  draw();
+}
+
+/** Why what is shown is old, where it is. */
+function outage() {
+  const { data, error } = answers.overview ?? {};
+  if (error) {
+    const advice = "Every placement member serves this console at its status address.";
+    return { label: "Disconnected", title: "No data from this member.", advice, error };
+  }
+  if (!data?.error) return null;
+  const title = `${data.member} reaches no placement leader.`;
+  const advice = "Start the members that are away, or repair the network: a majority must be up.";
+  return { label: "No leader", title, advice, error: data.error };
+}
+
+function draw() {
+  const [view, now] = [currentView(), context()];
+  const { cluster, outage } = now;
+  const { data, at } = answers.overview ?? {};
+  const asOf = cluster && `${clock(at - data.age_ms)} UTC`;
+  let [tone, word] = cluster ? verdict(cluster.status) : ["idle", "Connecting"];
+  if (outage) [tone, word] = ["bad", outage.label];
+  else if (paused) [tone, word] = ["idle", "Paused"];
+  document.title = `${word} · ${view.title} · Quorate`;
+
+  const part = (selector, children) => patch(document.querySelector(selector), children);
+  part("header", header(view, badge(tone, word)));
+  part("#notice", outage && notice(outage, asOf));
+  const nothing = outage ? "Nothing is known of the cluster yet." : "Loading…";
+  part("main", cluster ? view.render(now) : empty(nothing));
+  document.querySelector("main").classList.toggle("old", Boolean(outage));
+  part("footer", cluster && footer(cluster.status, data.member, asOf));
+  if (cluster) view.drawn?.(now);
+}
+
+function header(view, state) {
+  const tab = ([name, one]) =>
+    h("a", { href: `#${name}`, "aria-current": one === view && "page" }, one.title);
+  const onclick = () => {
+    paused = !paused;
+    update(!paused);
+  };
+  return [
+    h("h1", h("img", { src: "icon.svg", alt: "" }), "Quorate"),
+    h("nav", { "aria-label": "Views" }, [...VIEWS].map(tab)),
+    h("span", { id: "state", role: "status" }, state),
+    h("button", { id: "pause", onclick }, paused ? "Resume" : "Pause"),
+  ];
+}
+
+function notice({ title, advice, error }, asOf) {
+  return h(
+    "div.problem",
+    h("p", h("strong", title), asOf && ` What you see is old: it is from ${asOf}.`),
+    h("p", advice),
+    h("p.detail", { "aria-live": "off" }, error),
+  );
+}
+
+function footer(status, member, asOf) {
+  return [
+    h("span", `Cluster ${status.cluster_id}, version ${status.cluster_version}`),
+    h("span", `Served by ${member}`),
+    h("span", { id: "as-of" }, `As of ${asOf}`),
+  ];
+}
+
+function tick() {
+  if (!paused && !document.hidden) update(true);
+}
+
+let shown = route();
+addEventListener("hashchange", () => {
+  const before = shown;
+  shown = route();
+  update(!paused);
+  if (shown.view !== before.view) scrollTo(0, 0);
+  // The keyboard follows to what was opened, and is not left on something that is gone.
+  if (shown.params.region !== before.params.region) document.querySelector("#region")?.focus();
+  if (document.activeElement === document.body) {
+    document.querySelector("main").focus({ preventScroll: true });
+  }
+});
+document.addEventListener("visibilitychange", tick);
+matchMedia("(prefers-color-scheme: dark)").addEventListener("change", draw);
+setInterval(tick, REFRESH_MS);
+update();

@@ -1,0 +1,143 @@
+// Is it healthy, and if not: why, and what now. The verdict is that of `quorate status`.
+
+import { eventList } from "./activity.js";
+import { h } from "./dom.js";
+import {
+  address,
+  badge,
+  card,
+  count,
+  duration,
+  exact,
+  facts,
+  link,
+  plural,
+  table,
+} from "./widgets.js";
+
+const VERDICTS = {
+  HEALTHY: ["good", "Healthy", "All keys are served."],
+  DEGRADED: ["warn", "Degraded", "Keys are served, with less safety than there should be."],
+  UNKNOWN: ["warn", "Unknown", "Placement has a new leader, which waits for the stores' reports."],
+  UNAVAILABLE: ["bad", "Unavailable", "Some keys are not served."],
+};
+const TONES = { up: "good", down: "bad", away: "bad", left: "idle" };
+
+export const verdict = (status) => VERDICTS[status.health];
+export const processState = (state) => badge(TONES[state] ?? "warn", state);
+
+export const overview = {
+  title: "Overview",
+  render: ({ cluster: { status, events }, outage }) => [
+    health(status, outage),
+    card("stores", "Stores", null, stores(status.stores)),
+    h(
+      "div.pair",
+      card("members", "Placement", null, members(status.placement)),
+      card("latest", "Latest events", link("#events", "All events"), eventList(events.slice(-5))),
+    ),
+    status.tls?.some((one) => one.mode !== "off" || one.exposed.length) &&
+      card("tls", "TLS", null, transports(status.tls)),
+  ],
+};
+
+function health(status, outage) {
+  const [tone, word, meaning] = verdict(status);
+  const survives = status.survives_store_failures;
+  const reserve = survives ? plural(survives, "store failure") : "no store failure";
+  const list = (title, items) =>
+    items.length > 0 &&
+    h(
+      "div",
+      h("h3", title),
+      h(
+        "ul",
+        items.map((item) => h("li", item)),
+      ),
+    );
+  const unhealthy = (number) => (number ? link("#regions?unhealthy=true", exact(number)) : "0");
+  const fullest = status.fullest_store_percent;
+  return h(
+    "section.card",
+    { id: "health" },
+    h("h2", outage ? badge("idle", `Last known: ${word.toLowerCase()}`) : badge(tone, word)),
+    !outage && h("p.muted", `${meaning} The cluster survives ${reserve}.`),
+    h("div.reasons", list("Why", status.troubles), list("What to do", advice(status))),
+    facts([
+      ["Regions", exact(status.regions)],
+      ["Under-replicated", unhealthy(status.under_replicated)],
+      ["Without a leader", unhealthy(status.leaderless)],
+      ["Moving", status.moving ? link("#scheduling", exact(status.moving)) : "0"],
+      ["Operations/s", count(status.operations_per_second)],
+      ["Fullest disk", fullest == null ? "–" : `${fullest} %`],
+    ]),
+  );
+}
+
+function advice(status) {
+  const command = (text) => h("code.command", `quorate ${text}`);
+  const steps = [];
+  for (const { store, address, state } of status.stores) {
+    if (state !== "suspect" && state !== "down") continue;
+    const replace = command(`store replace ${store} --with STORE`);
+    steps.push([`Start ${store} at ${address}. If it is lost for good: `, replace]);
+  }
+  for (const { placement, address, state } of status.placement) {
+    if (state !== "up") steps.push(`Start ${placement} at ${address}, or repair its network.`);
+  }
+  if (status.stores.filter(({ state }) => state !== "left").length < status.replicas) {
+    const reason = `Add stores: ${plural(status.replicas, "replica")} need as many. `;
+    steps.push([reason, command("store --join PLACEMENT")]);
+  }
+  if (status.leaderless || status.stopped || status.under_replicated) {
+    const affected = link("#regions?unhealthy=true", "which regions are affected");
+    steps.push(["See ", affected, ", and ", link("#scheduling", "what is being repaired"), "."]);
+  }
+  return steps;
+}
+
+function stores(all) {
+  const bar = (text, share) =>
+    text && h("span.gauge", h("span", text), h("i", h("i", { style: { width: `${share}%` } })));
+  const beside = (field) => {
+    const most = Math.max(1, ...all.map((one) => one[field]));
+    return (one) => bar(exact(one[field]), (100 * one[field]) / most);
+  };
+  return table(all, (one) => one.store, [
+    ["Store", ({ store }) => link(address("#regions", { store }), store)],
+    ["State", (one) => processState(one.state)],
+    ["Address", (one) => h("code", one.address)],
+    ["Regions", beside("regions")],
+    ["Leaders", beside("leaders")],
+    ["Disk", (one) => bar(one.disk, parseInt(one.disk))],
+    ["Data", (one) => one.data, "number"],
+    [
+      "Heard",
+      ({ silent_ms }) => (silent_ms < 3e3 ? "now" : `${duration(silent_ms)} ago`),
+      "number",
+    ],
+  ]);
+}
+
+function transports(all) {
+  const expires = ({ expires_ms }) => expires_ms && new Date(expires_ms).toISOString().slice(0, 10);
+  const warnings = ({ exposed, reload_error }) => [
+    exposed.length > 0 && h("p", badge("warn", `open without TLS at ${exposed}`)),
+    reload_error && h("p", badge("warn", `keeps its old certificates: ${reload_error}`)),
+  ];
+  return table(all, (one) => one.process, [
+    ["Process", (one) => one.process],
+    ["Mode", (one) => one.mode],
+    ["Certificate expires", expires],
+    ["Warnings", warnings, "wide"],
+  ]);
+}
+
+function members(all) {
+  return table(all, (one) => one.address, [
+    ["Member", (one) => one.placement],
+    ["State", (one) => processState(one.state)],
+    ["Role", (one) => one.role],
+    ["Address", (one) => h("code", one.address)],
+  ]);
+}

@@ -1,0 +1,164 @@
+// Regions, a page at a time; the region of a key; why one region is as it is.
+
+import { decisionList, operatorList } from "./activity.js";
+import { h } from "./dom.js";
+import { processState } from "./overview.js";
+import {
+  address,
+  badge,
+  bytes,
+  card,
+  changed,
+  choice,
+  count,
+  empty,
+  exact,
+  facts,
+  keyRange,
+  keyText,
+  link,
+  loaded,
+  muted,
+  table,
+} from "./widgets.js";
+
+const ORDERS = [
+  ["", "By key"],
+  ["written_keys", "Writes"],
+  ["read_keys", "Reads"],
+  ["size", "Size"],
+];
+
+/** Why the last search found nothing. */
+let searchError = null;
+
+export const regions = {
+  title: "Regions",
+  requests: ({ params: { region, ...filters } }) => ({
+    regions: address("regions", filters),
+    region: region && `regions/${encodeURIComponent(region)}`,
+  }),
+  render(context) {
+    const { params, answers } = context;
+    const close = link(changed({ region: null }), "Close");
+    const tools = h(
+      "div.tools",
+      choice("Which regions", "unhealthy", [
+        ["", "All"],
+        ["true", "Unhealthy"],
+      ]),
+      choice("Order", "order", ORDERS),
+    );
+    const page = (list) => [
+      regionTable(list.regions, (region) => changed({ region })),
+      pager(list, Number(params.offset ?? 0)),
+    ];
+    const title = `Region ${answers.region?.data?.region ?? params.region}`;
+    return [
+      search(context),
+      params.region && card("region", title, close, loaded(answers.region, explanation)),
+      card("region-list", "Regions", tools, scope(params), loaded(answers.regions, page)),
+    ];
+  },
+};
+
+function search({ get, update }) {
+  const holder = async (key) => {
+    const { regions } = await get(address("regions", { key }));
+    if (!regions.length) throw new Error("Placement knows no region for this key yet.");
+    return regions[0].region;
+  };
+  const onsubmit = async (event) => {
+    event.preventDefault();
+    const text = event.target.elements.key.value;
+    try {
+      location.hash = changed({ region: /^r\d+$/.test(text) ? text : await holder(text) });
+      searchError = null;
+    } catch (error) {
+      searchError = error.message;
+    }
+    update();
+  };
+  const input = h("input", {
+    id: "key",
+    type: "search",
+    autocomplete: "off",
+    autocapitalize: "off",
+    spellcheck: "false",
+    placeholder: "A key (\\xNN for a byte), or r17",
+    "aria-label": "A key, or the id of a region",
+  });
+  const problem = searchError && h("p.problem", { role: "alert" }, searchError);
+  return h("form", { role: "search", onsubmit }, input, h("button", "Find region"), problem);
+}
+
+function scope({ from, to, store }) {
+  if (!from && !to && !store) return null;
+  return h(
+    "p.scope",
+    store && h("span", `With a replica on ${store}`),
+    (from || to) && h("span", keyRange(from, to)),
+    link(changed({ from: null, to: null, store: null, offset: null }), "Show all"),
+  );
+}
+
+const regionState = (state) => badge(state === "healthy" ? "good" : "warn", state);
+
+export function regionTable(rows, addressOf) {
+  if (!rows.length) return empty("No region matches.");
+  const rate = (field, show) => (one) => (one[field] ? show(one[field]) : null);
+  return table(rows, (one) => one.region, [
+    ["Region", ({ region }) => link(addressOf(region), region)],
+    ["Keys", (one) => [keyRange(one.start, one.end), one.note && muted(` (${one.note})`)], "wide"],
+    ["State", (one) => regionState(one.state), "words"],
+    ["Leader", (one) => one.leader],
+    ["Replicas", (one) => one.replicas.join(" ")],
+    ["Size", (one) => one.size, "number"],
+    ["Reads/s", rate("read_keys", count), "number"],
+    ["Writes/s", rate("written_keys", count), "number"],
+    ["Written/s", rate("written_bytes", bytes), "number"],
+  ]);
+}
+
+function pager({ total, page, regions }, offset) {
+  const step = (text, to, possible) => h("a", { href: possible && changed({ offset: to }) }, text);
+  if (total <= page && !offset) return null;
+  return h(
+    "div.pager",
+    muted(`${exact(offset + 1)}–${exact(offset + regions.length)} of ${exact(total)}`),
+    step("Previous", Math.max(0, offset - page), offset > 0),
+    step("Next", offset + page, offset + page < total),
+  );
+}
+
+function explanation(region) {
+  const progress = ({ replica }) => {
+    const member = region.members.find((one) => one.replica === replica);
+    const snapshot = region.snapshots.find((one) => one.replica === replica);
+    const sent = snapshot && `snapshot: ${snapshot.share} of ${snapshot.of}`;
+    return [member?.state, member?.reason, sent].filter(Boolean).join(" · ") || null;
+  };
+  return [
+    facts([
+      ["State", regionState(region.state)],
+      ["Leader", region.leader],
+      ["Voters", region.voters],
+      ["Size", region.size],
+      ["Epoch", region.epoch],
+      ["Start key", keyText(region.start, "the first key", Infinity), "wide"],
+      ["End key (exclusive)", keyText(region.end, "no end", Infinity), "wide"],
+    ]),
+    table(region.replicas, (one) => one.replica, [
+      ["Replica", (one) => one.replica],
+      ["Store", (one) => one.store],
+      ["Store state", (one) => processState(one.store_state)],
+      ["Role", (one) => one.leads || one.role],
+      ["Entries behind", (one) => exact(one.behind), "number"],
+      ["Silent", (one) => one.silent, "number"],
+      ["Progress", progress, "wide"],
+    ]),
+    region.operator &&
+      h("div", { id: "operator" }, h("h3", "Under way"), operatorList([region.operator])),
+    region.decisions.length > 0 && [h("h3", "Decisions"), decisionList(region.decisions)],
+  ];
+}

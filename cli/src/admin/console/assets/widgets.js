@@ -1,0 +1,107 @@
+// What all views are made of, and their addresses: `#view?name=value`.
+
+import { h } from "./dom.js";
+
+export function route() {
+  const [, view, search] = location.hash.match(/^#?([^?]*)\??(.*)$/);
+  return { view, params: Object.fromEntries(new URLSearchParams(search)) };
+}
+
+/** `path?name=value`, without the parameters that are empty. */
+export function address(path, params = {}) {
+  const search = new URLSearchParams(Object.entries(params).filter(([, value]) => value));
+  return search.size ? `${path}?${search}` : path;
+}
+
+/** The present address with some parameters changed. */
+export function changed(changes) {
+  const { view, params } = route();
+  return address(`#${view}`, { ...params, ...changes });
+}
+
+export const link = (href, text) => h("a", { href }, text);
+export const regionLink = (region) => link(address("#regions", { region }), region);
+export const muted = (...text) => h("span.muted", text);
+export const empty = (text) => h("p.empty", text);
+/** A state in words; its tone (good, warn, bad, idle) only underlines them. */
+export const badge = (tone, text) => h(`span.badge.${tone}`, text);
+
+export function card(id, title, aside, ...body) {
+  const head = h("div.head", h("h2", { id: `${id}-title` }, title), aside);
+  return h("section.card", { id, "aria-labelledby": `${id}-title`, tabindex: -1 }, head, body);
+}
+
+/** One of several values of a parameter; the first is the default. */
+export function choice(label, name, options) {
+  const current = route().params[name] ?? options[0][0];
+  const option = ([value, text]) => {
+    const href = changed({ [name]: value, offset: null });
+    return h("a", { href, "aria-current": value === current }, text);
+  };
+  return h("div.choice", { role: "group", "aria-label": label }, options.map(option));
+}
+
+/** A column is `[title, row => cell, class]`. In a narrow window each row becomes a block. */
+export function table(rows, keyOf, columns) {
+  const head = columns.map(([title, , kind]) => h("th", { scope: "col", class: kind }, title));
+  const line = (row) => {
+    const cells = columns.map(([title, cell, kind]) =>
+      h("td", { "data-label": title, class: kind }, cell(row) ?? muted("–")),
+    );
+    return h("tr", { "data-key": keyOf(row) }, cells);
+  };
+  return h("div.table", h("table", h("thead", h("tr", head)), h("tbody", rows.map(line))));
+}
+
+export function facts(pairs) {
+  const fact = ([name, value, kind]) => h("div", { class: kind }, h("dt", name), h("dd", value));
+  return h("dl.facts", pairs.map(fact));
+}
+
+/** Shows an answer, and says where it is missing or could not be renewed. */
+export function loaded({ data, error, at } = {}, show) {
+  if (!error) return h("div", data ? show(data) : empty("Loading…"));
+  const problem = h("p.problem", { role: "alert" }, data && `As of ${clock(at)}: `, error);
+  return [problem, data && h("div.old", show(data))];
+}
+
+/** A key, or the words for an open end. A long one loses its middle: neighbours differ at the end. */
+export function keyText(key, open, most = 36) {
+  if (!key) return muted(open);
+  if (key.length <= most) return h("code.key", key);
+  // Whole characters and whole escapes.
+  const letters = key.match(/\\x..|\\\\|./gsu);
+  const fitting = (all, room) => all.filter((letter) => (room -= letter.length) >= 0);
+  const first = fitting(letters.slice(0, most), most / 2);
+  const last = fitting(letters.slice(-most).reverse(), most / 2 - 1).reverse();
+  return h("code.key", first.join(""), muted("…"), last.join(""));
+}
+
+export function keyRange(start, end) {
+  return [keyText(start, "first key"), muted(" → "), keyText(end, "end")];
+}
+
+const compact = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
+export const count = (number) => compact.format(number).replace("K", "k");
+export const exact = (number) => number?.toLocaleString("en");
+export const plural = (number, one) => `${exact(number)} ${one}${number === 1 ? "" : "s"}`;
+
+export function bytes(number) {
+  const unit = Math.min(3, Math.floor(Math.log2(Math.max(1, number)) / 10));
+  return `${(number / 1024 ** unit).toFixed(unit ? 1 : 0)} ${["B", "KiB", "MiB", "GiB"][unit]}`;
+}
+
+export function duration(ms) {
+  if (ms < 120e3) return `${Math.round(ms / 1e3)} s`;
+  return ms < 7200e3 ? `${Math.round(ms / 60e3)} min` : `${Math.round(ms / 3600e3)} h`;
+}
+
+/** In UTC, as logs and commands say it. */
+export const clock = (ms) => new Date(ms).toISOString().slice(11, 19);
+
+/** A moment as the API writes it; with its date unless that is today. */
+export function moment(text) {
+  const [date, time] = text.split(/[TZ]/);
+  const today = new Date().toISOString().startsWith(date);
+  return h("time", { datetime: text, title: text }, !today && `${date} `, time);
+}

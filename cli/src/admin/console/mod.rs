@@ -1,0 +1,68 @@
+//! The console: a read-only page on the status address of every placement member.
+//!
+//! It is a client of placement like the commands beside it, and shows the documents that they print
+//! with `-o json`. So it works on any member, and cannot disagree with `quorate status`.
+//!
+//! The page is `assets/`, as it is written: no build step, nothing from elsewhere.
+
+mod api;
+mod source;
+
+use axum::Router;
+use axum::http::{HeaderValue, header};
+use axum::middleware::map_response;
+use axum::response::{Redirect, Response};
+use axum::routing::get;
+use quorate_client::Dialer;
+use quorate_placement::core::command::PlacementMember;
+
+use self::source::ConsoleSource;
+
+const SCRIPT: &str = "text/javascript; charset=utf-8";
+
+/// Name below `/console/`, media type, content.
+const ASSETS: [(&str, &str, &str); 10] = [
+    ("", "text/html; charset=utf-8", include_str!("assets/index.html")),
+    ("console.css", "text/css; charset=utf-8", include_str!("assets/console.css")),
+    ("icon.svg", "image/svg+xml", include_str!("assets/icon.svg")),
+    ("main.js", SCRIPT, include_str!("assets/main.js")),
+    ("dom.js", SCRIPT, include_str!("assets/dom.js")),
+    ("widgets.js", SCRIPT, include_str!("assets/widgets.js")),
+    ("overview.js", SCRIPT, include_str!("assets/overview.js")),
+    ("heat.js", SCRIPT, include_str!("assets/heat.js")),
+    ("regions.js", SCRIPT, include_str!("assets/regions.js")),
+    ("activity.js", SCRIPT, include_str!("assets/activity.js")),
+];
+
+/// Nothing inline, nothing from elsewhere, and no text is ever parsed as markup.
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
+    connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
+    require-trusted-types-for 'script'; trusted-types 'none'";
+
+/// The console of that member. It samples the cluster until the routes are dropped.
+pub(crate) fn console(member: &PlacementMember, dialer: Dialer) -> Router {
+    // Relative, so that a proxy may put it below a path of its own.
+    let to_page = get(async || Redirect::temporary("console/"));
+    let mut router = Router::new()
+        .route("/", to_page.clone())
+        .route("/console", to_page)
+        .nest("/console/api", api::routes(ConsoleSource::start(member, dialer)));
+    for (name, media_type, content) in ASSETS {
+        let asset = move || async move { ([(header::CONTENT_TYPE, media_type)], content) };
+        router = router.route(&format!("/console/{name}"), get(asset));
+    }
+    router.route_layer(map_response(with_headers))
+}
+
+async fn with_headers(mut response: Response) -> Response {
+    for (name, value) in [
+        (header::CONTENT_SECURITY_POLICY, POLICY),
+        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        (header::REFERRER_POLICY, "no-referrer"),
+        // Keys stay off the browser's disk, and an upgrade needs no more than a reload.
+        (header::CACHE_CONTROL, "no-store"),
+    ] {
+        response.headers_mut().insert(name, HeaderValue::from_static(value));
+    }
+    response
+}

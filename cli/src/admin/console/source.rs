@@ -1,0 +1,125 @@
+//! Where the console's data comes from, and what it remembers for a time without a leader.
+
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use quorate_client::{Dialer, PlacementClient, PlacementOptions};
+use quorate_placement::core::command::PlacementMember;
+use quorate_placement::core::heat::{HeatHistory, WINDOW_MS};
+use quorate_proto::wire::placement::EventsRequest;
+use serde_json::{Value, json};
+
+use crate::admin::{events, health, operator, scheduler, status};
+use crate::exit::{CliFailure, CliResult};
+
+/// How long the leader is looked for: an election passes unnoticed.
+const DEADLINE: Duration = Duration::from_secs(3);
+/// Often enough to miss no window.
+const SAMPLE_EVERY: Duration = Duration::from_millis(WINDOW_MS * 2 / 5);
+/// How old the overview gets while nobody looks. People come once something is wrong.
+const UNWATCHED: Duration = Duration::from_secs(30);
+/// Events in the overview.
+const EVENTS: u32 = 50;
+
+/// One member's connection to the leader, and its memory.
+pub(super) struct ConsoleSource {
+    member: PlacementMember,
+    dialer: Dialer,
+    client: OnceLock<PlacementClient>,
+    /// Held while the leader is asked, so that all browsers share one question.
+    overview: tokio::sync::Mutex<CachedOverview>,
+    pub(super) heat: Mutex<HeatHistory>,
+}
+
+#[derive(Default)]
+struct CachedOverview {
+    /// When the last attempt ended.
+    asked: Option<Instant>,
+    /// Why it failed.
+    error: Option<String>,
+    /// The last one that succeeded.
+    known: Option<(Instant, Value)>,
+}
+
+impl ConsoleSource {
+    /// Samples in the background until it is dropped.
+    pub(super) fn start(member: &PlacementMember, dialer: Dialer) -> Arc<Self> {
+        let (client, overview, heat) = Default::default();
+        let source = Arc::new(Self { member: member.clone(), dialer, client, overview, heat });
+        tokio::spawn(keep_sampling(Arc::downgrade(&source)));
+        source
+    }
+
+    /// A client that finds the leader through this member.
+    pub(super) async fn client(&self) -> quorate_client::Result<&PlacementClient> {
+        if let Some(client) = self.client.get() {
+            return Ok(client);
+        }
+        let options = PlacementOptions { deadline: DEADLINE, ..PlacementOptions::default() };
+        let own = std::slice::from_ref(&self.member.address);
+        let client = PlacementClient::connect_with(self.dialer.clone(), 0, own, options).await?;
+        Ok(self.client.get_or_init(|| client))
+    }
+
+    /// The cluster as it was known last, how long ago that was, and why nothing newer is known.
+    pub(super) async fn overview(&self, max_age: Duration) -> Value {
+        let cached = self.refreshed(max_age).await;
+        json!({
+            "member": self.member.name,
+            "error": cached.error,
+            "age_ms": cached.known.as_ref().map(|(at, _)| at.elapsed().as_millis() as u64),
+            "cluster": cached.known.as_ref().map(|(_, cluster)| cluster),
+        })
+    }
+
+    async fn refreshed(&self, max_age: Duration) -> tokio::sync::MutexGuard<'_, CachedOverview> {
+        let mut cached = self.overview.lock().await;
+        if cached.asked.is_none_or(|at| at.elapsed() >= max_age) {
+            // The stream of events has no deadline of its own.
+            let asked = tokio::time::timeout(2 * DEADLINE, self.cluster()).await;
+            let silent = |_| Err(CliFailure::unavailable("the leader stopped answering"));
+            match asked.unwrap_or_else(silent) {
+                Ok(cluster) => {
+                    (cached.known, cached.error) = (Some((Instant::now(), cluster)), None)
+                }
+                Err(failure) => cached.error = Some(failure.words),
+            }
+            cached.asked = Some(Instant::now());
+        }
+        cached
+    }
+
+    async fn cluster(&self) -> CliResult<Value> {
+        let client = self.client().await?;
+        let (status, schedulers, operators) =
+            tokio::try_join!(client.status(), client.schedulers(), client.operators(0, true))?;
+        let newest = EventsRequest { limit: EVENTS, ..EventsRequest::default() };
+        let newest = events::kept(client, newest).await?;
+        Ok(json!({
+            "status": status::document(&status, &health::judge(&status)),
+            "schedulers": scheduler::table(&schedulers).to_json(),
+            "operators": operators.iter().map(operator::object).collect::<Value>(),
+            "events": newest.iter().map(events::object).collect::<Value>(),
+        }))
+    }
+
+    async fn sample(&self) -> quorate_client::Result<()> {
+        let newest_ms = self.heat.lock().newest_ms();
+        if let Some(sample) = self.client().await?.traffic(newest_ms).await? {
+            self.heat.lock().push(&sample);
+        }
+        Ok(())
+    }
+}
+
+async fn keep_sampling(source: Weak<ConsoleSource>) {
+    loop {
+        tokio::time::sleep(SAMPLE_EVERY).await;
+        let Some(source) = source.upgrade() else { return };
+        if let Err(error) = source.sample().await {
+            tracing::debug!(%error, "the heat map has a gap");
+        }
+        drop(source.refreshed(UNWATCHED).await);
+    }
+}

@@ -1,0 +1,48 @@
+//! The plan as a file: a line that names its form, a checksum, and the message.
+
+use std::fs::{self, File};
+use std::io::{self, Read as _};
+use std::path::Path;
+
+use prost::Message as _;
+use quorate_proto::checksum::crc64;
+use quorate_proto::wire::recovery::RecoveryPlan;
+
+use crate::exit::{CliFailure, CliResult};
+
+const HEADER: &[u8] = b"quorate recovery plan 1\n";
+
+/// Replaces an older plan, and nothing else.
+pub(super) fn write(path: &Path, plan: &RecoveryPlan) -> CliResult {
+    let shown = path.display();
+    let has_content = fs::metadata(path).is_ok_and(|found| found.len() > 0);
+    if has_content && !body(path).is_ok_and(|body| body.is_some()) {
+        return Err(CliFailure::error(format!("{shown} exists and is no plan: name another file")));
+    }
+    let message = plan.encode_to_vec();
+    fs::write(path, [HEADER, &crc64(&[&message]).to_be_bytes(), &message].concat())
+        .map_err(|error| CliFailure::error(format!("{shown} cannot be written: {error}")))
+}
+
+pub(super) fn read(path: &Path) -> CliResult<RecoveryPlan> {
+    let refused = |why: &str| {
+        CliFailure::error(format!("{} {why}: `quorate recover plan` writes one", path.display()))
+    };
+    let body = body(path).map_err(|error| refused(&format!("cannot be read ({error})")))?;
+    let body = body.ok_or_else(|| refused("is no plan"))?;
+    body.split_first_chunk()
+        .filter(|(sum, message)| u64::from_be_bytes(**sum) == crc64(&[message]))
+        .and_then(|(_, message)| RecoveryPlan::decode(message).ok())
+        .ok_or_else(|| refused("is a damaged plan"))
+}
+
+/// What follows the header; `None` without one.
+fn body(path: &Path) -> io::Result<Option<Vec<u8>>> {
+    let (mut file, mut header, mut body) = (File::open(path)?, Vec::new(), Vec::new());
+    (&file).take(HEADER.len() as u64).read_to_end(&mut header)?;
+    if header != HEADER {
+        return Ok(None);
+    }
+    file.read_to_end(&mut body)?;
+    Ok(Some(body))
+}

@@ -1,0 +1,183 @@
+//! `quorate recover`: after a lost majority. Placement's core plans; this asks, shows and hands on.
+
+mod file;
+mod placement;
+mod show;
+mod stores;
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use quorate_client::PlacementClient;
+use quorate_placement::core::recovery::{self, IDS_PER_RANGE, RecoveryRefusal};
+use quorate_proto::wire::recovery::{FenceRequest, RecoveryPlan};
+use quorate_proto::{RegionId, StoreId};
+
+use self::stores::SurveyedStores;
+use super::common::AdminArgs;
+use super::id::{region_id, store_id};
+use crate::exit::{CliFailure, CliResult};
+use crate::output::{self, plural};
+
+/// Between two looks at a cluster that is still changing.
+const LOOK: Duration = Duration::from_millis(200);
+
+#[derive(Clone, Debug, clap::Subcommand)]
+pub(crate) enum RecoverCommand {
+    /// Say which regions have no majority and what may be lost, and write the plan; changes nothing
+    Plan {
+        /// Where the plan is written
+        #[arg(default_value = "recovery.plan", value_hint = clap::ValueHint::FilePath)]
+        file: PathBuf,
+        /// All stores that never come back
+        #[arg(long, value_name = "STORE,…", value_delimiter = ',', value_parser = store_id)]
+        lost: Vec<StoreId>,
+        #[command(flatten)]
+        admin: AdminArgs,
+    },
+    /// Carry out exactly that plan; cannot be undone, and may be repeated
+    Apply {
+        /// The plan
+        #[arg(value_hint = clap::ValueHint::FilePath)]
+        file: PathBuf,
+        /// The plan's regions that begin empty: their keys are given up
+        #[arg(long, value_name = "REGION,…", value_delimiter = ',', value_parser = region_id)]
+        accept_empty: Vec<RegionId>,
+        #[command(flatten)]
+        admin: AdminArgs,
+    },
+    /// Rebuild placement's own group, from a former member's folder or from the stores alone
+    Placement(placement::RebuildArgs),
+}
+
+/// Runs the command.
+///
+/// # Errors
+/// Somebody does not answer, or the cluster is not as the command says.
+pub(crate) async fn recover(command: RecoverCommand) -> CliResult {
+    match command {
+        RecoverCommand::Plan { file, lost, admin } => {
+            let lost: Vec<u64> = lost.iter().map(|store| store.0).collect();
+            let plan = plan(&lost, &admin).await?;
+            if !plan.orders.is_empty() {
+                file::write(&file, &plan)?;
+            }
+            show::ranges(&plan, admin.shape.format())?;
+            output::note(&show::advice(&plan, &file));
+            Ok(())
+        }
+        RecoverCommand::Apply { file, accept_empty, admin } => {
+            let plan = file::read(&file)?;
+            check_accepted(&plan, &accept_empty)?;
+            apply(&plan, &admin).await?;
+            show::ranges(&plan, admin.shape.format())?;
+            output::note(&format!(
+                "{} recovered, with one voter each; placement adds replicas where there are stores \
+                 enough: see `quorate status`",
+                plural(plan.ranges.len() as u64, "range")
+            ));
+            Ok(())
+        }
+        RecoverCommand::Placement(args) => placement::rebuild(&args).await,
+    }
+}
+
+/// Adds what to do to a failure to reach placement.
+pub(super) fn without_placement(mut failure: CliFailure) -> CliFailure {
+    if failure.words.contains("knows no leader") {
+        failure.words += "; where most members are lost for good, see `quorate recover placement`";
+    }
+    failure
+}
+
+impl From<RecoveryRefusal> for CliFailure {
+    fn from(refusal: RecoveryRefusal) -> Self {
+        Self::error(refusal.to_string())
+    }
+}
+
+async fn plan(lost: &[u64], admin: &AdminArgs) -> CliResult<RecoveryPlan> {
+    let placement = admin.connection.placement_client().await.map_err(without_placement)?;
+    let deadline = Instant::now() + Duration::from_secs(admin.connection.timeout);
+    loop {
+        let mut known = placement.prepare_recovery(lost, 0).await?;
+        let stores = SurveyedStores::of(&known, &admin.connection).await?;
+        match recovery::plan(&known, &stores.surveys) {
+            Err(RecoveryRefusal::Unsettled(..)) if Instant::now() < deadline => {
+                tokio::time::sleep(LOOK).await;
+            }
+            draft => {
+                let ids = draft?.ranges.len() as u64 * IDS_PER_RANGE;
+                known.first_id = placement.prepare_recovery(lost, ids).await?.first_id;
+                return Ok(recovery::plan(&known, &stores.surveys)?);
+            }
+        }
+    }
+}
+
+/// The ids are those of this plan alone, so a yes to another one does not count.
+fn check_accepted(plan: &RecoveryPlan, accepted: &[RegionId]) -> CliResult {
+    let empty: BTreeSet<RegionId> = show::holes(plan).map(|hole| hole.region_id()).collect();
+    if empty == accepted.iter().copied().collect() {
+        return Ok(());
+    }
+    if empty.is_empty() {
+        return Err(CliFailure::error("no region of this plan is empty: leave --accept-empty out"));
+    }
+    let keys: Vec<String> = show::holes(plan).map(|hole| hole.keys().to_string()).collect();
+    Err(CliFailure::error(format!(
+        "no store has any data of {}: to give up exactly these keys, say --accept-empty {}",
+        keys.join(", "),
+        show::list(empty)
+    )))
+}
+
+async fn apply(plan: &RecoveryPlan, admin: &AdminArgs) -> CliResult {
+    let placement = admin.connection.placement_client().await.map_err(without_placement)?;
+    let (cluster_id, found) = (plan.cluster_id, placement.cluster_id());
+    if cluster_id != found {
+        let words = format!("the plan is for cluster {cluster_id}, and this is cluster {found}");
+        return Err(CliFailure::error(words));
+    }
+    let stores = checked(plan, &placement, admin).await?;
+    let fence = FenceRequest { cluster_id, lost: plan.lost.clone(), id_floor: 0 };
+    placement.fence(&fence).await?;
+    stores.fence(&fence).await?;
+    // Until the fence stood, a lost store could still reach the others.
+    let stores = checked(plan, &placement, admin).await?;
+    for order in &plan.orders {
+        stores.recover(order).await?;
+        // Store by store: a plan that is made after this one broke off knows nothing of these.
+        let is_here = |store: StoreId| store.0 == order.store_id && !order.create.is_empty();
+        let begun: Vec<_> = plan.ranges.iter().filter(|it| is_here(it.store())).cloned().collect();
+        placement.announce_recovery(&begun).await?;
+    }
+
+    let deadline = Instant::now() + Duration::from_secs(admin.connection.timeout);
+    for region in plan.ranges.iter().flat_map(|range| &range.region) {
+        let version = region.region_epoch.unwrap_or_default().version;
+        while placement.get_region(region.start_key.clone()).await?.region.epoch.version < version {
+            if Instant::now() >= deadline {
+                return Err(CliFailure::unavailable(format!(
+                    "the plan is carried out, and r{} has not reported yet: see `quorate status`",
+                    region.id
+                )));
+            }
+            tokio::time::sleep(LOOK).await;
+        }
+    }
+    Ok(())
+}
+
+/// The survivors, where they are as the plan expects them.
+async fn checked(
+    plan: &RecoveryPlan,
+    placement: &PlacementClient,
+    admin: &AdminArgs,
+) -> CliResult<SurveyedStores> {
+    let known = placement.prepare_recovery(&plan.lost, 0).await?;
+    let stores = SurveyedStores::of(&known, &admin.connection).await?;
+    recovery::check(plan, &known, &stores.surveys)?;
+    Ok(stores)
+}

@@ -1,0 +1,187 @@
+//! `quorate recover placement`: writes the folder of a new placement group of one.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+
+use futures::future::join_all;
+use quorate_consensus::node::listen;
+use quorate_placement::core::command::PlacementMember;
+use quorate_placement::core::recovery::rebuild::{PlacementRemains, RebuiltPlacement};
+use quorate_placement::core::state::StoreLife;
+use quorate_placement::{MemberFolder, PlacementError};
+use quorate_proto::wire::recovery::FenceRequest;
+use quorate_proto::{NodeId, Role, StoreId, Tso};
+use serde_json::json;
+
+use super::stores::SurveyedStores;
+use crate::admin::common::AdminArgs;
+use crate::admin::id::store_id;
+use crate::exit::{CliFailure, CliResult};
+use crate::output::{self, Table};
+
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct RebuildArgs {
+    /// An empty folder for the new member
+    #[arg(long, value_name = "FOLDER", value_hint = clap::ValueHint::DirPath)]
+    data: PathBuf,
+    /// Where it will be reached; at a former member's address, stores and clients find it by themselves
+    #[arg(long, value_name = "HOST:PORT", value_parser = address)]
+    advertise: String,
+    /// The folder of a former member, which is stopped
+    #[arg(long, value_name = "FOLDER", value_hint = clap::ValueHint::DirPath)]
+    from: Option<PathBuf>,
+    /// Stores that run; one is enough, it knows the others
+    #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',', value_parser = address,
+        required_unless_present = "from")]
+    stores: Vec<String>,
+    /// All stores that never come back
+    #[arg(long, value_name = "STORE,…", value_delimiter = ',', value_parser = store_id)]
+    lost: Vec<StoreId>,
+    /// Do it; without, only say what would be kept and lost
+    #[arg(long)]
+    apply: bool,
+    #[command(flatten)]
+    admin: AdminArgs,
+}
+
+fn address(text: &str) -> Result<String, &'static str> {
+    listen::dialable(text).map(|()| text.to_owned())
+}
+
+fn failed(error: PlacementError) -> CliFailure {
+    CliFailure::error(error.to_string())
+}
+
+pub(super) async fn rebuild(args: &RebuildArgs) -> CliResult {
+    let former = args.from.as_ref().map(|path| {
+        MemberFolder::former(path).map_err(failed)?.ok_or_else(|| {
+            let words = "holds no placement member's state: name another, or only --stores";
+            CliFailure::error(format!("{} {words}", path.display()))
+        })
+    });
+    let (former, remains) = former.transpose()?.unzip();
+    let remains = remains.unwrap_or_default();
+    let stores = find_stores(args, &remains).await?;
+    check_stopped(args, &remains, &stores).await?;
+
+    let (name, address) = ("placement-1".to_owned(), args.advertise.clone());
+    let member = PlacementMember { id: NodeId(1), name, address, role: Role::Voter };
+    let rebuilt = remains.rebuild(&stores.surveys, member).map_err(CliFailure::error)?;
+    output::emit(&summary(args, &rebuilt, &stores).render(args.admin.shape.format()))?;
+    output::note(match former {
+        Some(_) => "Lost: operators under way, and changes that this member had not heard of.",
+        None => {
+            "Lost: settings, placement rules, events, operators under way, and what services keep of \
+             old versions."
+        }
+    });
+    if !args.apply {
+        output::note("Nothing has changed yet. To carry it out, add --apply.");
+        return Ok(());
+    }
+
+    let data = args.data.to_string_lossy();
+    let taken = || CliFailure::error(format!("{data} is not empty: name a new folder with --data"));
+    if args.from.as_ref() == Some(&args.data) {
+        return Err(taken());
+    }
+    let folder = MemberFolder::empty(&args.data).map_err(failed)?.ok_or_else(taken)?;
+    let lost = args.lost.iter().map(|store| store.0).collect();
+    let id_floor = rebuilt.counters.last_id;
+    stores.fence(&FenceRequest { cluster_id: stores.cluster_id, lost, id_floor }).await?;
+    former.iter().try_for_each(MemberFolder::supersede).map_err(failed)?;
+    folder.found(rebuilt).map_err(failed)?;
+    let quoted = |text| shlex::try_quote(text).unwrap_or_default();
+    output::note(&format!(
+        "Rebuilt. Never start a former member's folder again. Start this one, then let others join:\n  \
+         quorate placement --data {} --listen {}",
+        quoted(&data),
+        quoted(&args.advertise)
+    ));
+    Ok(())
+}
+
+/// Asks the stores that are named, those that these know of, and so on.
+async fn find_stores(args: &RebuildArgs, remains: &PlacementRemains) -> CliResult<SurveyedStores> {
+    let mut stores = SurveyedStores::default();
+    stores.cluster_id = remains.state().cluster().map_or(0, |cluster| cluster.id);
+    stores.ask(args.stores.clone(), &args.admin.connection).await;
+    if let Some((address, Some(why))) = stores.asked.iter().find(|(_, why)| why.is_some()) {
+        let words = format!("{address}: {why}; --stores names stores of this cluster that run");
+        return Err(CliFailure::unavailable(words));
+    }
+    let known = loop {
+        let known = remains.stores(&stores.surveys);
+        // Every address that anybody has: some may be out of date.
+        let told =
+            stores.surveys.iter().flat_map(|it| &it.stores).map(|it| (StoreId(it.id), &it.address));
+        let all = told.chain(remains.state().stores().values().map(|it| (it.id, &it.address)));
+        let staying = all.filter(|(id, _)| known[id].life != StoreLife::Left);
+        let mut new: BTreeSet<String> = staying.map(|(_, address)| address.clone()).collect();
+        new.retain(|address| !stores.asked.contains_key(address));
+        if new.is_empty() {
+            break known;
+        }
+        stores.ask(new.into_iter().collect(), &args.admin.connection).await;
+    };
+    if let Some(store) = args.lost.iter().find(|store| !known.contains_key(store)) {
+        return Err(CliFailure::error(format!("nobody knows of a store {store}: check --lost")));
+    }
+    let expected =
+        known.values().filter(|it| it.life != StoreLife::Left && !args.lost.contains(&it.id));
+    stores.check(expected.map(|store| (store.id, store.address.as_str())), &args.lost)?;
+    Ok(stores)
+}
+
+/// Two groups of one cluster would both hand out timestamps.
+async fn check_stopped(
+    args: &RebuildArgs,
+    remains: &PlacementRemains,
+    stores: &SurveyedStores,
+) -> CliResult {
+    let connection = &args.admin.connection;
+    let mut members: BTreeSet<_> = stores.surveys.iter().flat_map(|it| &it.placement).collect();
+    members.extend(remains.state().members().values().map(|member| &member.address));
+    members.extend(&connection.placement);
+    members.insert(&args.advertise);
+    let answers = members.into_iter().map(|address| async move {
+        (connection.link(address).ok()?.member_of().await? == stores.cluster_id).then_some(address)
+    });
+    match join_all(answers).await.into_iter().flatten().next() {
+        // This command may not reach a group that the stores do.
+        None => match stores.surveys.iter().find(|survey| survey.hears_placement) {
+            None => Ok(()),
+            Some(survey) => Err(CliFailure::error(format!(
+                "placement is alive, since s{} hears its leader: there is nothing to rebuild",
+                survey.store_id
+            ))),
+        },
+        Some(address) => Err(CliFailure::error(format!(
+            "a placement member is alive at {address}: if its group has lost its majority for good, \
+             stop it, and name its folder with --from"
+        ))),
+    }
+}
+
+fn summary(args: &RebuildArgs, rebuilt: &RebuiltPlacement, stores: &SurveyedStores) -> Table {
+    let RebuiltPlacement { cluster, counters, roles, .. } = rebuilt;
+    let surveyed = stores.surveys.iter().map(|survey| StoreId(survey.store_id).to_string());
+    let mut table = Table::new(&["name", "value"]);
+    for (name, value) in [
+        ("cluster", json!(cluster.id.to_string())),
+        ("cluster version", json!(cluster.version)),
+        ("replicas", json!(cluster.replicas)),
+        (
+            "roles",
+            json!(if roles.is_empty() { "none: every client may do everything" } else { "kept" }),
+        ),
+        ("stores", surveyed.collect()),
+        ("fenced for good", args.lost.iter().map(ToString::to_string).collect()),
+        ("ids above", json!(counters.last_id)),
+        ("timestamps from", json!(output::moment(counters.time_ceiling_ms))),
+        ("safe point", json!(output::moment(Tso(counters.safe_point).physical_ms()))),
+    ] {
+        table.push(vec![json!(name), value]);
+    }
+    table
+}

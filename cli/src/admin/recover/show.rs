@@ -1,0 +1,95 @@
+//! A plan, as a person reads it.
+
+use std::path::Path;
+
+use quorate_proto::wire::recovery::{RecoveredRange, RecoveryPlan};
+use quorate_proto::{RegionId, StoreId};
+use serde_json::json;
+
+use crate::exit::CliResult;
+use crate::output::{self, Format, Table, plural};
+
+/// One row for each range without a majority.
+pub(super) fn ranges(plan: &RecoveryPlan, format: Format) -> CliResult {
+    let mut table = Table::new(&[
+        "region",
+        "start",
+        "end",
+        "survivor",
+        "term",
+        "index",
+        "leader index",
+        "becomes",
+        "at risk",
+    ]);
+    for range in &plan.ranges {
+        let (keys, survivor) = (range.keys(), range.survivor.as_ref());
+        let routed = range.known.as_ref().and_then(|it| Some(RegionId(it.region.as_ref()?.id)));
+        let region = survivor.map(|survivor| survivor.region_id()).or(routed);
+        // Indexes of two regions cannot be compared.
+        let known = range.known.as_ref().filter(|known| routed == region && known.last_index > 0);
+        let leader_index = known.map(|known| known.last_index);
+        table.push(vec![
+            json!(region.map(|region| region.to_string())),
+            output::written(&keys.start),
+            output::written(&keys.end),
+            json!(survivor.map(|_| range.store().to_string())),
+            json!(survivor.map(|survivor| survivor.last_term)),
+            json!(survivor.map(|survivor| survivor.last_index)),
+            json!(leader_index),
+            json!(range.region_id().to_string()),
+            json!(risk(range, leader_index.unwrap_or(0))),
+        ]);
+    }
+    if table.is_empty() && format == Format::Table {
+        return Ok(());
+    }
+    output::emit(&table.render(format))
+}
+
+fn risk(range: &RecoveredRange, leader_index: u64) -> String {
+    let Some(survivor) = &range.survivor else { return "ALL KEYS: no replica is left".to_owned() };
+    let writes = match survivor.time_ms {
+        0 => format!("writes after entry {}", survivor.last_index),
+        time_ms => format!("writes after {}", output::moment(time_ms)),
+    };
+    match leader_index.saturating_sub(survivor.last_index) {
+        _ if range.outdated => format!("{writes}; it missed a split or a merge"),
+        0 => writes,
+        behind => format!("{writes}; behind by {behind} or more"),
+    }
+}
+
+/// What the plan comes to, and what to do next.
+pub(super) fn advice(plan: &RecoveryPlan, file: &Path) -> String {
+    if plan.orders.is_empty() {
+        return "every region has a majority: there is nothing to recover, and no plan was written"
+            .to_owned();
+    }
+    let mut words = match plan.ranges.len() {
+        0 => "every region has a majority; replicas of former ones are left to remove".to_owned(),
+        count => format!("{} without a majority", plural(count as u64, "range")),
+    };
+    if !plan.lost.is_empty() {
+        words +=
+            &format!("; {} will be fenced for good", list(plan.lost.iter().copied().map(StoreId)));
+    }
+    let file = file.to_string_lossy();
+    let file = shlex::try_quote(&file).unwrap_or_default();
+    words +=
+        &format!("\nNothing has changed yet. To carry it out:\n  quorate recover apply {file}");
+    if holes(plan).next().is_some() {
+        words += &format!(" --accept-empty {}", list(holes(plan).map(RecoveredRange::region_id)));
+    }
+    words
+}
+
+/// Ranges of which nobody has any data.
+pub(super) fn holes(plan: &RecoveryPlan) -> impl Iterator<Item = &RecoveredRange> {
+    plan.ranges.iter().filter(|range| range.survivor.is_none())
+}
+
+/// As a flag takes them.
+pub(super) fn list(ids: impl IntoIterator<Item = impl ToString>) -> String {
+    ids.into_iter().map(|id| id.to_string()).collect::<Vec<_>>().join(",")
+}

@@ -1,0 +1,114 @@
+//! The stores, asked directly: each one either answers or is named as lost.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::future::join_all;
+use quorate_client::placement::{PlacementOptions, RecoveryLink};
+use quorate_proto::StoreId;
+use quorate_proto::wire::recovery::{FenceRequest, PrepareResponse, RecoveryOrder, StoreSurvey};
+
+use super::show::list;
+use crate::cluster::find::ConnectArgs;
+use crate::exit::{CliFailure, CliResult};
+
+/// Those that have answered.
+#[derive(Default)]
+pub(super) struct SurveyedStores {
+    pub(super) surveys: Vec<StoreSurvey>,
+    links: BTreeMap<StoreId, RecoveryLink>,
+    /// Addresses that were asked, and why nothing came of it.
+    pub(super) asked: BTreeMap<String, Option<String>>,
+    /// 0: that of the first one to answer.
+    pub(super) cluster_id: u64,
+}
+
+impl SurveyedStores {
+    /// All that placement knows of.
+    pub(super) async fn of(known: &PrepareResponse, connection: &ConnectArgs) -> CliResult<Self> {
+        let mut stores = Self { cluster_id: known.cluster_id, ..Self::default() };
+        // The lost ones too: one that placement does not hear may serve all the same.
+        let all = known.survivors.iter().chain(&known.lost);
+        stores.ask(all.map(|store| store.address.clone()).collect(), connection).await;
+        let lost: Vec<_> = known.lost.iter().map(|store| StoreId(store.id)).collect();
+        stores
+            .check(known.survivors.iter().map(|it| (StoreId(it.id), it.address.as_str())), &lost)?;
+        Ok(stores)
+    }
+
+    /// Asks whoever is at these addresses.
+    pub(super) async fn ask(&mut self, addresses: Vec<String>, connection: &ConnectArgs) {
+        let answers = addresses.iter().map(|address| async move {
+            let link = connection.link(address).map_err(|failure| failure.words)?;
+            link.survey().await.map(|survey| (link, survey))
+        });
+        for (answer, address) in join_all(answers).await.into_iter().zip(addresses) {
+            let taken = answer.and_then(|(link, survey)| self.take(link, survey));
+            self.asked.insert(address, taken.err());
+        }
+    }
+
+    fn take(&mut self, link: RecoveryLink, survey: StoreSurvey) -> Result<(), String> {
+        if ![0, survey.cluster_id].contains(&self.cluster_id) {
+            return Err(format!("it is of cluster {}, not {}", survey.cluster_id, self.cluster_id));
+        }
+        self.cluster_id = survey.cluster_id;
+        if self.links.insert(StoreId(survey.store_id), link).is_none() {
+            self.surveys.push(survey);
+        }
+        Ok(())
+    }
+
+    /// Whether all that are `expected` have answered, and none that is `lost`.
+    pub(super) fn check<'a>(
+        &self,
+        expected: impl Iterator<Item = (StoreId, &'a str)>,
+        lost: &[StoreId],
+    ) -> CliResult {
+        if let Some(store) = lost.iter().find(|store| self.links.contains_key(store)) {
+            let words = format!("{store} is alive: name only stores that never come back");
+            return Err(CliFailure::error(words));
+        }
+        let silent: Vec<_> =
+            expected.filter(|(store, _)| !self.links.contains_key(store)).collect();
+        let Some((first, address)) = silent.first() else { return Ok(()) };
+        let why = self.asked.get(*address).and_then(Option::as_deref);
+        let silent = silent.iter().map(|(store, _)| store);
+        Err(CliFailure::unavailable(format!(
+            "no answer from {} ({first} at {address}: {}); start what can be started, which loses \
+             nothing; if they never come back, plan with --lost {}",
+            list(silent.clone()),
+            why.unwrap_or("another store is there"),
+            list(lost.iter().chain(silent))
+        )))
+    }
+
+    pub(super) async fn fence(&self, request: &FenceRequest) -> CliResult {
+        for (store, link) in &self.links {
+            link.fence(request).await.map_err(|why| broken_off(*store, &why))?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn recover(&self, order: &RecoveryOrder) -> CliResult {
+        let store = StoreId(order.store_id);
+        let link = self.links.get(&store).ok_or_else(|| broken_off(store, "it was not asked"))?;
+        link.recover(order).await.map_err(|why| broken_off(store, &why))
+    }
+}
+
+impl ConnectArgs {
+    /// The way to one process.
+    pub(super) fn link(&self, address: &str) -> CliResult<RecoveryLink> {
+        let deadline = Duration::from_secs(self.timeout);
+        Ok(RecoveryLink::new(
+            &self.dialer()?,
+            address,
+            PlacementOptions { deadline, ..Default::default() },
+        )?)
+    }
+}
+
+fn broken_off(store: StoreId, why: &str) -> CliFailure {
+    CliFailure::error(format!("the recovery broke off at {store}: {why}; run this command again"))
+}

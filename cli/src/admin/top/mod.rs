@@ -1,0 +1,103 @@
+//! `quorate top`: stores, regions and their load, live. Without a terminal, once.
+//!
+//! Placement is asked apart from drawing: keys work, and the last figures stay, while it is silent.
+
+mod sample;
+mod view;
+
+use std::io::{self, Write as _};
+use std::pin::pin;
+use std::time::{Duration, SystemTime};
+
+use crossterm::event::{self, Event, KeyCode, KeyModifiers};
+use crossterm::style::{Print, PrintStyledContent};
+use crossterm::terminal::{BeginSynchronizedUpdate, Clear, ClearType, EndSynchronizedUpdate};
+use crossterm::{cursor, queue};
+use futures::{StreamExt as _, stream};
+use tokio::sync::mpsc;
+
+use self::sample::{TopOrder, TopSampler};
+use self::view::TopView;
+use super::common::AdminArgs;
+use crate::exit::CliResult;
+use crate::output::{self, Format};
+use crate::terminal::{self, TerminalGuard};
+
+/// Regions that placement is asked about for one refresh, beside the busiest.
+const REGIONS_AT_ONCE: usize = 256;
+
+/// Shows stores and regions.
+#[derive(Clone, Debug, clap::Args)]
+#[command(after_help = "\
+Keys: q quits; l, r, w, s and k sort by load, reads, writes, size and key; arrows, Page Up, Page Down, \
+Home and End scroll. Rates are keys a second; those of a store are of the regions that it leads.")]
+pub(crate) struct TopArgs {
+    /// Seconds between two refreshes
+    #[arg(long, value_name = "SECONDS", default_value_t = 1,
+          value_parser = clap::value_parser!(u64).range(1..=3600))]
+    interval: u64,
+    /// Order of the regions
+    #[arg(long, value_name = "BY", value_enum, default_value = "load")]
+    sort: TopOrder,
+    /// Print once and end, as without a terminal or with -o json
+    #[arg(long)]
+    once: bool,
+    #[command(flatten)]
+    common: AdminArgs,
+}
+
+/// Runs the command.
+///
+/// # Errors
+/// Nobody answers at first, or the terminal is gone.
+pub(crate) async fn top(args: &TopArgs) -> CliResult {
+    let mut sampler = TopSampler::new(args.common.connection.placement_client().await?);
+    let format = args.common.shape.format();
+    if args.once || format != Format::Table || !terminal::is_interactive() {
+        let mut view = TopView::new(sampler.sample(usize::MAX).await?, args.sort);
+        return output::emit(&view.report(format, SystemTime::now()));
+    }
+    let mut view = TopView::new(sampler.sample(REGIONS_AT_ONCE).await?, args.sort);
+    let mut samples = pin!(stream::unfold(sampler, |mut sampler| async {
+        tokio::time::sleep(Duration::from_secs(args.interval)).await;
+        Some((sampler.sample(REGIONS_AT_ONCE).await, sampler))
+    }));
+    let mut ended = pin!(terminal::told_to_end()?);
+    let _guard = TerminalGuard::full_screen().map_err(terminal::failure)?;
+    let (sender, mut events) = mpsc::channel(16);
+    std::thread::spawn(move || while sender.blocking_send(event::read()).is_ok() {});
+    loop {
+        draw(&mut view).map_err(terminal::failure)?;
+        tokio::select! {
+            () = &mut ended => return Ok(()),
+            Some(sample) = samples.next() => view.update(sample.map_err(|error| error.to_string())),
+            Some(event) = events.recv() => {
+                let Event::Key(key) = event.map_err(terminal::failure)? else { continue };
+                match (key.code, key.modifiers.contains(KeyModifiers::CONTROL)) {
+                    (KeyCode::Char('q') | KeyCode::Esc, _) | (KeyCode::Char('c' | 'd'), true) => return Ok(()),
+                    (code, false) => view.press(code),
+                    (_, true) => {}
+                }
+            }
+        }
+    }
+}
+
+/// In one write, so that nothing flickers.
+fn draw(view: &mut TopView) -> io::Result<()> {
+    let size = crossterm::terminal::size().ok().filter(|(width, height)| *width > 0 && *height > 0);
+    let (width, height) = size.unwrap_or((80, 24));
+    let mut frame = Vec::new();
+    queue!(frame, BeginSynchronizedUpdate)?;
+    for (row, line) in (0..height).zip(view.frame(width.into(), height.into(), SystemTime::now())) {
+        queue!(frame, cursor::MoveTo(0, row), Clear(ClearType::UntilNewLine))?;
+        if terminal::has_colours() {
+            queue!(frame, PrintStyledContent(line))?;
+        } else {
+            queue!(frame, Print(line.content()))?;
+        }
+    }
+    queue!(frame, EndSynchronizedUpdate)?;
+    let mut stdout = io::stdout().lock();
+    stdout.write_all(&frame).and_then(|()| stdout.flush())
+}

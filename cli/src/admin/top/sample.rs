@@ -1,0 +1,122 @@
+//! What `top` asks placement. A region's load takes a question of its own, so in a large cluster the
+//! regions take turns, and only the busiest are asked about every time.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures::{StreamExt as _, stream};
+use quorate_client::{Error, PlacementClient, RegionInfo, Result};
+use quorate_proto::wire::placement::{OperatorStatus, StatusResponse};
+use quorate_proto::{KeyRange, RegionId, StoreId};
+
+/// Regions that are asked about out of turn.
+const BUSIEST: usize = 32;
+/// Questions at the same time.
+const CONCURRENCY: usize = 16;
+
+/// The cluster at one moment.
+#[derive(Default)]
+pub(super) struct TopSample {
+    pub(super) status: StatusResponse,
+    pub(super) operators: Vec<OperatorStatus>,
+    pub(super) regions: Vec<TopRegion>,
+}
+
+/// A region and its load, in keys a second.
+#[derive(Clone)]
+pub(super) struct TopRegion {
+    pub(super) id: RegionId,
+    pub(super) range: KeyRange,
+    pub(super) leader: Option<StoreId>,
+    pub(super) reads: u64,
+    pub(super) writes: u64,
+    pub(super) bytes: u64,
+    pub(super) keys: u64,
+}
+
+impl TopRegion {
+    fn unmeasured(RegionInfo { region, leader }: RegionInfo) -> Self {
+        let leader = leader.map(|leader| leader.store);
+        Self { id: region.id, range: region.range, leader, reads: 0, writes: 0, bytes: 0, keys: 0 }
+    }
+
+    pub(super) fn load(&self) -> u64 {
+        self.reads.saturating_add(self.writes)
+    }
+}
+
+/// Which regions come first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(super) enum TopOrder {
+    Load,
+    Reads,
+    Writes,
+    Size,
+    Key,
+}
+
+impl TopOrder {
+    /// Equal ones stand in the order of their keys.
+    pub(super) fn sort(self, regions: &mut [TopRegion]) {
+        regions.sort_by_cached_key(|region| {
+            let weight = match self {
+                Self::Load => region.load(),
+                Self::Reads => region.reads,
+                Self::Writes => region.writes,
+                Self::Size => region.bytes,
+                Self::Key => 0,
+            };
+            (Reverse(weight), region.range.start.clone())
+        });
+    }
+}
+
+/// See the module.
+pub(super) struct TopSampler {
+    placement: PlacementClient,
+    known: BTreeMap<RegionId, TopRegion>,
+    /// Those whose turn in this round is still to come.
+    waiting: Vec<TopRegion>,
+}
+
+impl TopSampler {
+    pub(super) fn new(placement: PlacementClient) -> Self {
+        Self { placement, known: BTreeMap::new(), waiting: Vec::new() }
+    }
+
+    /// Gives `count` more regions their turn.
+    pub(super) async fn sample(&mut self, count: usize) -> Result<TopSample> {
+        let placement = &self.placement;
+        let (status, operators) =
+            tokio::try_join!(placement.status(), placement.operators(0, false))?;
+        if self.waiting.is_empty() && status.bootstrapped {
+            let regions = placement.scan_regions("", "", 0).await?;
+            let ids: BTreeSet<RegionId> = regions.iter().map(|info| info.region.id).collect();
+            self.known.retain(|id, _| ids.contains(id));
+            self.waiting = regions.into_iter().rev().map(TopRegion::unmeasured).collect();
+        }
+        let mut busiest: Vec<TopRegion> = self.known.values().cloned().collect();
+        TopOrder::Load.sort(&mut busiest);
+        let turn = self.waiting.split_off(self.waiting.len().saturating_sub(count));
+        let asked = busiest.into_iter().take(BUSIEST).chain(turn);
+        let asked: BTreeMap<_, _> = asked.map(|region| (region.id, region)).collect();
+        let mut answers = stream::iter(asked)
+            .map(|(id, region)| async move { (region, placement.explain_region(id).await) })
+            .buffer_unordered(CONCURRENCY);
+        while let Some((region, answer)) = answers.next().await {
+            match answer {
+                Ok(told) => {
+                    let (reads, writes) = (told.read_keys_per_second, told.written_keys_per_second);
+                    let (bytes, keys) = (told.approximate_bytes, told.approximate_keys);
+                    self.known.insert(region.id, TopRegion { reads, writes, bytes, keys, ..region })
+                }
+                // Merged away since it was listed.
+                Err(Error::Refused { .. } | Error::InvalidArgument(_)) => {
+                    self.known.remove(&region.id)
+                }
+                Err(error) => return Err(error),
+            };
+        }
+        Ok(TopSample { status, operators, regions: self.known.values().cloned().collect() })
+    }
+}

@@ -1,0 +1,302 @@
+//! What `top` shows of a sample in a window of some size. No IO.
+
+use std::time::SystemTime;
+
+use crossterm::event::KeyCode;
+use crossterm::style::{Color, StyledContent, Stylize as _};
+use serde_json::{Value, json};
+use unicode_width::UnicodeWidthStr as _;
+
+use super::sample::{TopOrder, TopRegion, TopSample};
+use crate::admin::health::{self, Level};
+use crate::admin::operator;
+use crate::output::{self, Format, Table};
+
+/// Characters of a bar for all load.
+const BAR: usize = 10;
+/// Columns that a narrow window does without, the first one first.
+const DISPENSABLE: [&str; 10] =
+    ["address", "keys", "load", "disk", "end", "data", "size", "regions", "leaders", "leader"];
+/// Characters that a key is cut to before a column goes.
+const KEY_WIDTH: usize = 16;
+
+/// A sample, and how the user looks at it.
+pub(super) struct TopView {
+    sample: TopSample,
+    /// Why the sample is not the newest.
+    trouble: Option<String>,
+    order: TopOrder,
+    /// Regions above the window, and within it.
+    scrolled: usize,
+    page: usize,
+}
+
+impl TopView {
+    pub(super) fn new(sample: TopSample, order: TopOrder) -> Self {
+        Self { sample, trouble: None, order, scrolled: 0, page: 0 }
+    }
+
+    pub(super) fn update(&mut self, sample: Result<TopSample, String>) {
+        self.trouble = sample.map(|sample| self.sample = sample).err();
+    }
+
+    pub(super) fn press(&mut self, key: KeyCode) {
+        (self.order, self.scrolled) = match key {
+            KeyCode::Char('l') => (TopOrder::Load, 0),
+            KeyCode::Char('r') => (TopOrder::Reads, 0),
+            KeyCode::Char('w') => (TopOrder::Writes, 0),
+            KeyCode::Char('s') => (TopOrder::Size, 0),
+            KeyCode::Char('k') => (TopOrder::Key, 0),
+            KeyCode::Up => (self.order, self.scrolled.saturating_sub(1)),
+            KeyCode::Down => (self.order, self.scrolled + 1),
+            KeyCode::PageUp => (self.order, self.scrolled.saturating_sub(self.page)),
+            KeyCode::PageDown | KeyCode::Char(' ') => (self.order, self.scrolled + self.page),
+            KeyCode::Home => (self.order, 0),
+            KeyCode::End => (self.order, self.sample.regions.len()),
+            _ => return,
+        };
+    }
+
+    /// All of it, with whole keys.
+    pub(super) fn report(&mut self, format: Format, now: SystemTime) -> String {
+        self.order.sort(&mut self.sample.regions);
+        let health = health::judge(&self.sample.status);
+        let tables = [
+            ("store", self.stores(format)),
+            ("operator", operator::table(&self.sample.operators, now)),
+            ("region", self.regions(&self.sample.regions, format, usize::MAX)),
+        ];
+        match format {
+            Format::Table => {
+                let filled = tables.iter().filter(|(_, table)| !table.is_empty());
+                let texts: Vec<String> = filled.map(|(_, table)| table.render(format)).collect();
+                format!("{}\n\n{}", output::folded(&health.to_string()), texts.join("\n"))
+            }
+            Format::Plain => {
+                let texts = tables.map(|(name, table)| table.labelled(name));
+                format!("health\t{health}\n{}", texts.concat())
+            }
+            Format::Json => {
+                let mut document = json!({"health": health.level.to_string()});
+                for (name, table) in tables {
+                    document[format!("{name}s")] = table.to_json();
+                }
+                format!("{document}\n")
+            }
+        }
+    }
+
+    /// Exactly `height` lines, none wider than `width` or with a control character.
+    pub(super) fn frame(
+        &mut self,
+        width: usize,
+        height: usize,
+        now: SystemTime,
+    ) -> Vec<StyledContent<String>> {
+        self.order.sort(&mut self.sample.regions);
+        let health = health::judge(&self.sample.status);
+        let (headline, colour) = match (&self.trouble, health.level) {
+            (Some(why), _) => (format!("NO ANSWER · these figures are old · {why}"), Color::Red),
+            (None, Level::Healthy) => (health.to_string(), Color::Green),
+            (None, Level::Degraded | Level::Unknown) => (health.to_string(), Color::Yellow),
+            (None, Level::Unavailable) => (health.to_string(), Color::Red),
+        };
+        let headline = output::fold(&headline, width);
+        let headline = headline.lines().take(height.div_ceil(8));
+        let mut lines: Vec<_> = headline.map(|line| line.to_owned().with(colour)).collect();
+
+        let stores = self.stores(Format::Table);
+        lines.extend(section(&stores.without(dropped(&stores, width)), (height / 4).max(3), width));
+        if !self.sample.operators.is_empty() && height >= 20 {
+            lines.extend(section(&operator::table(&self.sample.operators, now), height / 8, width));
+        }
+
+        let all = &self.sample.regions;
+        // An empty line, the header and the last line are no regions.
+        self.page = height.saturating_sub(lines.len() + 3).min(all.len());
+        self.scrolled = self.scrolled.min(all.len() - self.page);
+        let table = |keys| self.regions(&all[self.scrolled..][..self.page], Format::Table, keys);
+        let dropped = dropped(&table(KEY_WIDTH), width);
+        let fitted = |keys| table(keys).without(dropped);
+        let widths: Vec<usize> = (1..=output::MAX_WIDTH).collect();
+        let keys = widths.partition_point(|keys| fits(&fitted(*keys), width));
+        lines.extend(section(&fitted(keys.max(1)), self.page, width));
+
+        let order = format!("{:?}", self.order).to_lowercase();
+        let (first, last) = (self.scrolled + self.page.min(1), self.scrolled + self.page);
+        let help = format!(
+            "q quit · {first}-{last} of {} by {order} · ↑↓ · l load, r reads, w writes, s size, k key",
+            all.len()
+        );
+        lines.resize(height.saturating_sub(1), String::new().stylize());
+        lines.push(help.dim());
+        lines.iter().map(|line| line.style().apply(cut(line.content(), width))).collect()
+    }
+
+    fn stores(&self, format: Format) -> Table {
+        let [reads, writes] = rates(format);
+        let mut table = Table::new(&[
+            "store", "state", reads, writes, "load", "regions", "leaders", "data", "disk",
+            "address",
+        ]);
+        let mut entries: Vec<_> = self.sample.status.stores.iter().collect();
+        // Where not all fit, those in trouble are seen.
+        entries.retain(|entry| entry.state != "Left");
+        entries.sort_by_key(|entry| entry.state == "Up");
+        let total = self.total();
+        for entry in entries {
+            let (store, last) = (entry.store.clone().unwrap_or_default(), entry.last.as_ref());
+            let leads = |region: &&TopRegion| region.leader.is_some_and(|id| id.get() == store.id);
+            let led = self.sample.regions.iter().filter(leads);
+            table.push(vec![
+                json!(format!("s{}", store.id)),
+                json!(entry.state.to_lowercase()),
+                json!(led.clone().map(|region| region.reads).sum::<u64>()),
+                json!(led.clone().map(|region| region.writes).sum::<u64>()),
+                share(led.map(TopRegion::load).sum(), total, format),
+                json!(last.map(|report| report.region_count)),
+                json!(last.map(|report| report.leader_count)),
+                json!(last.map(|report| size(report.used_bytes, format))),
+                json!(health::used_percent(entry).map(|percent| format!("{percent} %"))),
+                output::written(store.address.as_bytes()),
+            ]);
+        }
+        table
+    }
+
+    fn regions(&self, regions: &[TopRegion], format: Format, key_width: usize) -> Table {
+        let [reads, writes] = rates(format);
+        let mut table = Table::new(&[
+            "region", "leader", reads, writes, "load", "size", "keys", "start", "end",
+        ]);
+        let key = |key| json!(output::written(key).as_str().map(|text| cut(text, key_width)));
+        let total = self.total();
+        for region in regions {
+            table.push(vec![
+                json!(region.id.to_string()),
+                json!(region.leader.map(|store| store.to_string())),
+                json!(region.reads),
+                json!(region.writes),
+                share(region.load(), total, format),
+                size(region.bytes, format),
+                json!(region.keys),
+                key(&region.range.start),
+                key(&region.range.end),
+            ]);
+        }
+        table
+    }
+
+    fn total(&self) -> u64 {
+        self.sample.regions.iter().map(TopRegion::load).sum()
+    }
+}
+
+fn rates(format: Format) -> [&'static str; 2] {
+    match format {
+        Format::Table => ["reads/s", "writes/s"],
+        Format::Json | Format::Plain => ["reads per second", "writes per second"],
+    }
+}
+
+/// A part of all load: a bar for people, percent for programs.
+fn share(part: u64, total: u64, format: Format) -> Value {
+    match format {
+        Format::Table => json!(crate::screen::bar_of(part, total, BAR)),
+        Format::Json | Format::Plain => json!(part * 100 / total.max(1)),
+    }
+}
+
+fn size(bytes: u64, format: Format) -> Value {
+    if format == Format::Table { json!(output::bytes(bytes)) } else { json!(bytes) }
+}
+
+fn fits(table: &Table, width: usize) -> bool {
+    table.aligned().lines().all(|line| line.width() <= width)
+}
+
+/// The fewest columns without which the table fits.
+fn dropped(table: &Table, width: usize) -> &'static [&'static str] {
+    let mut choices = (0..DISPENSABLE.len()).map(|count| &DISPENSABLE[..count]);
+    choices.find(|columns| fits(&table.without(columns), width)).unwrap_or(&DISPENSABLE)
+}
+
+/// An empty line, the header, and at most `most` lines below it.
+fn section(table: &Table, most: usize, width: usize) -> Vec<StyledContent<String>> {
+    let text = table.aligned();
+    let (header, rows) = text.split_once('\n').unwrap_or_default();
+    let mut rows: Vec<_> = rows.lines().map(|row| row.to_owned().stylize()).collect();
+    if rows.len() > most {
+        let hidden = rows.drain(most.saturating_sub(1)..).count();
+        rows.push(format!("and {hidden} more").dim());
+    }
+    [vec![String::new().stylize(), format!("{header:width$}").reverse()], rows].concat()
+}
+
+/// Text within so many columns. Keys are escaped before; this also stops what a message may hold.
+fn cut(text: &str, width: usize) -> String {
+    let text = text.replace(char::is_control, " ");
+    if text.width() <= width {
+        return text;
+    }
+    let starts = text.char_indices().map(|(end, _)| &text[..end]);
+    starts.take_while(|start| start.width() < width).last().unwrap_or_default().to_owned() + "…"
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_proto::{KeyRange, RegionId};
+
+    use super::*;
+
+    /// Fifty regions: r49 is written most, r0 read most.
+    fn view() -> TopView {
+        let key = |id: u64| format!("{id:02}\x1b[2J\u{9b}\n{}", "日本".repeat(30)).into();
+        let region = |id| TopRegion {
+            id: RegionId(id),
+            range: KeyRange { start: key(id), end: key(id + 1) },
+            leader: None,
+            reads: 50 - id,
+            writes: 10 * id,
+            bytes: 0,
+            keys: 0,
+        };
+        let regions = (0..50).map(region).collect();
+        TopView::new(TopSample { regions, ..TopSample::default() }, TopOrder::Load)
+    }
+
+    fn lines(view: &mut TopView, width: usize, height: usize) -> Vec<String> {
+        let frame = view.frame(width, height, SystemTime::UNIX_EPOCH);
+        frame.iter().map(|line| line.content().clone()).collect()
+    }
+
+    #[test]
+    fn a_frame_fits_any_window_and_holds_no_control_character() {
+        let mut view = view();
+        view.update(Err("gone\x07".to_owned()));
+        for (width, height) in [(1, 1), (2, 70), (20, 5), (41, 12), (80, 24), (250, 70)] {
+            let lines = lines(&mut view, width, height);
+            assert_eq!(lines.len(), height);
+            for line in lines {
+                assert!(line.width() <= width && !line.contains(char::is_control), "{line:?}");
+            }
+        }
+        let narrow = lines(&mut view, 40, 24).concat();
+        assert!(narrow.starts_with("NO ANSWER") && narrow.contains(r"490  49\x1b[2J"), "{narrow}");
+    }
+
+    #[test]
+    fn keys_sort_and_scroll_within_the_list() {
+        let mut view = view();
+        let mut ends = |key| {
+            view.press(key);
+            let lines = lines(&mut view, 200, 17);
+            [5, 15].map(|row| lines[row][..3].trim().to_owned())
+        };
+        assert_eq!(ends(KeyCode::Up), ["r49", "r39"]);
+        assert_eq!(ends(KeyCode::PageDown), ["r38", "r28"]);
+        assert_eq!(ends(KeyCode::End), ["r10", "r0"]);
+        assert_eq!(ends(KeyCode::Up), ["r11", "r1"]);
+        assert_eq!(ends(KeyCode::Char('r')), ["r0", "r10"]);
+    }
+}

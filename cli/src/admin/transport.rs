@@ -1,0 +1,92 @@
+//! What `quorate status` says of TLS: nothing of a plain cluster on loopback.
+
+use std::collections::BTreeMap;
+
+use quorate_proto::wire::access::TransportStatus;
+use serde_json::{Value, json};
+
+use crate::cert::{RENEW_DAYS, days_left};
+use crate::output;
+
+/// For a person.
+pub(super) fn lines(all: &[TransportStatus], now_ms: u64) -> Vec<String> {
+    let mut lines = Vec::new();
+    if let Some(first) = all.iter().filter(|it| it.expires_ms != 0).min_by_key(|it| it.expires_ms) {
+        let days = days_left(first.expires_ms, now_ms);
+        let when = u64::try_from(days).map_or("has expired".to_owned(), |days| {
+            format!("expires in {}", output::plural(days, "day"))
+        });
+        let advice = if days < RENEW_DAYS { ": renew it" } else { "" };
+        lines.push(format!(
+            "TLS {} · first certificate ({}) {when}{advice}",
+            modes(all),
+            first.process
+        ));
+    }
+    let exposed: Vec<&str> =
+        all.iter().filter(|it| !it.exposed.is_empty()).map(|it| it.process.as_str()).collect();
+    if !exposed.is_empty() {
+        lines.push(format!(
+            "warning: open beyond loopback without TLS: {}; see `quorate cert --help`",
+            exposed.join(", ")
+        ));
+    }
+    for stuck in all.iter().filter(|it| !it.reload_error.is_empty()) {
+        let why = stuck.reload_error.replace(char::is_control, " ");
+        lines.push(format!("warning: {} keeps its old certificates: {why}", stuck.process));
+    }
+    lines
+}
+
+/// Who has which, where they differ.
+fn modes(all: &[TransportStatus]) -> String {
+    let mut modes: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for one in all {
+        modes.entry(&one.tls_mode).or_default().push(&one.process);
+    }
+    let said = modes.iter().map(|(mode, who)| match modes.len() {
+        1 => format!("mode {mode}"),
+        _ => format!("mode {mode} ({})", who.join(", ")),
+    });
+    said.collect::<Vec<_>>().join(", ")
+}
+
+/// For a program.
+pub(super) fn document(all: &[TransportStatus]) -> Value {
+    let one = |it: &TransportStatus| {
+        json!({
+            "process": it.process,
+            "mode": it.tls_mode,
+            "exposed": it.exposed,
+            "expires_ms": Some(it.expires_ms).filter(|ms| *ms != 0),
+            "reload_error": Some(&it.reload_error).filter(|why| !why.is_empty()),
+        })
+    };
+    all.iter().map(one).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_consensus::node::security::{Security, TlsConfig};
+
+    use super::*;
+
+    #[test]
+    fn plain_beyond_loopback_and_an_expired_certificate_are_told() {
+        let at = |ip: [u8; 4]| {
+            let security =
+                Security::open(&TlsConfig::default(), [(ip, 1).into()]).expect("it has no files");
+            TransportStatus { process: "s1".to_owned(), ..security.status() }
+        };
+        assert!(lines(&[at([127, 0, 0, 1])], 9).is_empty());
+        let (process, tls_mode) = ("s2".to_owned(), "allow".to_owned());
+        let expired = TransportStatus { process, tls_mode, expires_ms: 8, ..Default::default() };
+        assert_eq!(
+            lines(&[at([0; 4]), expired], 9),
+            [
+                "TLS mode allow (s2), mode off (s1) · first certificate (s2) has expired: renew it",
+                "warning: open beyond loopback without TLS: s1; see `quorate cert --help`",
+            ]
+        );
+    }
+}

@@ -1,0 +1,261 @@
+//! `backup create`: one scan of all keys, whose chunks are stored while it goes on.
+
+use std::time::{Duration, Instant};
+
+use quorate_client::Client;
+use quorate_client::bulk::{BulkRecord, BulkScan};
+use quorate_proto::limits::{EXPIRY_CF, TRANSACTIONS_SINCE};
+use serde_json::json;
+use tokio::{sync::mpsc, task::JoinHandle};
+
+use super::chunk::{self, Chunker};
+use super::manifest::{BackupManifest, ChunkEntry, DataKind};
+use super::repository::{Repository, RepositoryArgs};
+use super::restore::MARKER;
+use super::{
+    ByteThrottle, CHECKPOINT_EVERY, TIMEOUTS, TRANSFERS, joined, report, require_version, resumable,
+};
+use crate::cluster::find::ConnectArgs;
+use crate::exit::{CliFailure, CliResult};
+use crate::kv::progress::FileProgress;
+use crate::output::{self, OutputArgs};
+
+/// For how long a backup that was killed keeps old versions.
+const HOLD: Duration = Duration::from_secs(20 * 60);
+const RENEW_EVERY: Duration = Duration::from_secs(30);
+
+/// What `backup create` takes.
+#[derive(Debug, clap::Args)]
+pub(crate) struct BackupCreateArgs {
+    #[command(flatten)]
+    to: RepositoryArgs,
+    /// Most keys and values to read in a second; 0 for no limit
+    #[arg(long, value_name = "MIB", default_value_t = 32)]
+    mib_per_sec: u32,
+    /// Average size of a chunk; backups share chunks only where this is the same
+    #[arg(long, value_name = "KIB", default_value_t = 4096, value_parser = clap::value_parser!(u64).range(16..=16_384))]
+    chunk_kib: u64,
+    /// Start over, read the chunks that are there already, and write damaged ones anew
+    #[arg(long)]
+    repair: bool,
+    #[command(flatten)]
+    shape: OutputArgs,
+    #[command(flatten)]
+    connection: ConnectArgs,
+}
+
+/// A chunk on its way; in the end, with the bytes that had to be written.
+type ChunkUpload = JoinHandle<CliResult<(ChunkEntry, u64)>>;
+
+struct BackupJob<'a> {
+    args: &'a BackupCreateArgs,
+    client: Client,
+    repository: Repository,
+}
+
+pub(super) async fn create(args: &BackupCreateArgs) -> CliResult {
+    let deadline = Duration::from_secs(args.connection.timeout * TIMEOUTS);
+    let job = BackupJob {
+        args,
+        repository: args.to.create()?,
+        client: args
+            .connection
+            .client_with(quorate_client::ClientOptions {
+                scan_page: std::env::var("XPAGE").map_or(1024, |x| x.parse().unwrap()),
+                ..Default::default()
+            })
+            .await?
+            .with_deadline(deadline),
+    };
+    require_version(&job.client, TRANSACTIONS_SINCE).await?;
+    if job.client.get(MARKER).await?.is_some() {
+        return Err(CliFailure::error(format!(
+            "a restore into this cluster is unfinished: resume it, or delete the key `{}`",
+            quorate_proto::key::display(MARKER)
+        )));
+    }
+    let (started, begun) = (Instant::now(), job.begin().await?);
+    let (uploads, uploading) = mpsc::channel(TRANSFERS);
+    let work =
+        futures::future::try_join(job.read(&begun, uploads), job.record(begun.clone(), uploading));
+    let ((), (manifest, written)) = tokio::select! {
+        done = work => done.map_err(explained)?,
+        failure = job.keep_holding(&begun) => return Err(failure),
+    };
+    let name = manifest.name();
+    job.repository.put(&format!("backups/{name}"), manifest.encode()).await.map_err(resumable)?;
+    let released = job.hold(&manifest, Duration::ZERO).await;
+    if let Err(failure) = released.and(job.repository.delete(&job.pending()).await) {
+        output::note(&format!(
+            "the backup is complete, but was not tidied up after: {}",
+            failure.words
+        ));
+    }
+    let (keys, bytes) = (manifest.sum(|chunk| chunk.keys), manifest.sum(|chunk| chunk.bytes));
+    let sentence = format!(
+        "backup {name}: {}, {}; {} written in {}",
+        output::plural(keys, "key"),
+        output::bytes(bytes),
+        output::bytes(written),
+        output::time(started.elapsed())
+    );
+    let fields = vec![
+        ("name", json!(name)),
+        ("keys", json!(keys)),
+        ("bytes", json!(bytes)),
+        ("written_bytes", json!(written)),
+        ("resumed_keys", json!(begun.sum(|chunk| chunk.keys))),
+        ("seconds", json!(started.elapsed().as_secs_f64())),
+    ];
+    report(args.shape, &sentence, fields)
+}
+
+impl BackupJob<'_> {
+    /// The unfinished backup where it can be gone on with, else a new one. Its versions are held.
+    async fn begin(&self) -> CliResult<BackupManifest> {
+        let file = self.repository.get(&self.pending()).await?;
+        match file.map(|file| BackupManifest::decode(&file)) {
+            None => {}
+            Some(Err(why)) => output::note(&format!("starting over: {} {why}", self.pending())),
+            Some(Ok(earlier)) => {
+                let name = earlier.name();
+                let is_complete = self.repository.size(&format!("backups/{name}")).await?.is_some();
+                if is_complete || self.args.repair {
+                    self.hold(&earlier, Duration::ZERO).await?;
+                } else if self.hold(&earlier, HOLD).await? {
+                    output::note(&format!("resuming backup {name}"));
+                    return Ok(earlier);
+                } else {
+                    output::note(&format!(
+                        "starting over: the safe point has passed backup {name}"
+                    ));
+                }
+            }
+        }
+        loop {
+            let at = self.client.placement().timestamp().await?;
+            let manifest = BackupManifest::new(self.client.cluster_id(), at);
+            if !self.hold(&manifest, HOLD).await? {
+                continue;
+            }
+            if let Err(failure) = self.repository.put(&self.pending(), manifest.encode()).await {
+                // Nothing can be resumed. Where this fails too, the hold ends by itself.
+                let _ = self.hold(&manifest, Duration::ZERO).await;
+                return Err(failure);
+            }
+            return Ok(manifest);
+        }
+    }
+
+    /// Reads what `begun` lacks; waits while the repository is behind.
+    async fn read(&self, begun: &BackupManifest, uploads: mpsc::Sender<ChunkUpload>) -> CliResult {
+        let mut throttle = ByteThrottle::new(self.args.mib_per_sec);
+        for (kind, range) in begun.remaining() {
+            let mut scan = match kind {
+                DataKind::Transactional => {
+                    BulkScan::transactional(&self.client, range, begun.at())?
+                }
+                DataKind::Raw => BulkScan::raw(&self.client, range)?,
+            };
+            let send = async |chunk: Option<Vec<BulkRecord>>| {
+                // Where nobody receives, the backup has failed there.
+                if let Some(records) = chunk
+                    && let Ok(place) = uploads.reserve().await
+                {
+                    let repository = self.repository.clone();
+                    place.send(tokio::spawn(upload(repository, kind, records, self.args.repair)));
+                }
+            };
+            let mut chunker = Chunker::new(self.args.chunk_kib << 10);
+            while let Some(page) = scan.next_page().await? {
+                throttle.admit(page.iter().map(|record| record.size() as u64).sum()).await;
+                for record in page {
+                    if kind == DataKind::Raw && record.key.ends_with(MARKER) {
+                        output::note(
+                            "a restore into this cluster is unfinished: so is its data in this backup",
+                        );
+                    } else {
+                        send(chunker.push(record)).await;
+                    }
+                }
+            }
+            send(chunker.flush()).await;
+        }
+        Ok(())
+    }
+
+    /// Lists chunks in their order as they become durable. Also returns the bytes written.
+    async fn record(
+        &self,
+        mut manifest: BackupManifest,
+        mut uploads: mpsc::Receiver<ChunkUpload>,
+    ) -> CliResult<(BackupManifest, u64)> {
+        let mut progress = FileProgress::new("backup", None);
+        let (mut read, mut written, mut due) = (0, 0, Instant::now());
+        while let Some(upload) = uploads.recv().await {
+            let (entry, bytes) = joined(upload).await??;
+            read += entry.bytes;
+            written += bytes;
+            progress.advance(entry.keys, read);
+            manifest.chunks.push(entry);
+            let now = Instant::now();
+            if now >= due {
+                self.repository.put(&self.pending(), manifest.encode()).await?;
+                // However long the manifest grows, it takes a twentieth of the time at most.
+                due = now + CHECKPOINT_EVERY.max(now.elapsed() * 20);
+            }
+        }
+        Ok((manifest, written))
+    }
+
+    /// Ends only where the versions are lost. A renewal that fails is followed by many more in time.
+    async fn keep_holding(&self, manifest: &BackupManifest) -> CliFailure {
+        loop {
+            tokio::time::sleep(RENEW_EVERY).await;
+            if self.hold(manifest, HOLD).await == Ok(false) {
+                return CliFailure::error(
+                    "the safe point has passed this backup: run the command again",
+                );
+            }
+        }
+    }
+
+    /// False where it is too late.
+    async fn hold(&self, manifest: &BackupManifest, ttl: Duration) -> CliResult<bool> {
+        let (service, at) = (format!("backup {}", manifest.name()), manifest.at());
+        Ok(self.client.placement().hold_safe_point(&service, at, ttl).await? <= at)
+    }
+
+    fn pending(&self) -> String {
+        format!("pending/{}", self.client.cluster_id())
+    }
+}
+
+async fn upload(
+    to: Repository,
+    kind: DataKind,
+    records: Vec<BulkRecord>,
+    repair: bool,
+) -> CliResult<(ChunkEntry, u64)> {
+    let (entry, file) =
+        joined(tokio::task::spawn_blocking(move || chunk::encode(kind, records))).await?;
+    let (path, size) = (entry.path(), entry.stored_bytes);
+    let is_there = match repair {
+        true => to.get(&path).await?.as_ref() == Some(&file),
+        false => to.size(&path).await? == Some(size),
+    };
+    if is_there {
+        return Ok((entry, 0));
+    }
+    to.put(&path, file).await?;
+    Ok((entry, size))
+}
+
+fn explained(failure: CliFailure) -> CliFailure {
+    resumable(match failure.words.contains(EXPIRY_CF) {
+        true => {
+            CliFailure::error("a store runs a program from before backups, and must be upgraded")
+        }
+        false => failure,
+    })
+}

@@ -1,0 +1,119 @@
+//! `backup list` and `backup verify`, which need no cluster. One damaged file hides nothing of the others.
+
+use std::collections::BTreeMap;
+
+use futures::{StreamExt as _, stream};
+use serde_json::{Value, json};
+
+use super::TRANSFERS;
+use super::manifest::BackupManifest;
+use super::repository::{Repository, RepositoryArgs};
+use crate::exit::{CliFailure, CliResult, Code};
+use crate::kv::progress::FileProgress;
+use crate::output::{self, Format, OutputArgs, Table};
+
+/// What `backup list` takes.
+#[derive(Debug, clap::Args)]
+pub(crate) struct BackupListArgs {
+    #[command(flatten)]
+    from: RepositoryArgs,
+    #[command(flatten)]
+    shape: OutputArgs,
+}
+
+/// What `backup verify` takes.
+#[derive(Debug, clap::Args)]
+pub(crate) struct BackupVerifyArgs {
+    #[command(flatten)]
+    from: RepositoryArgs,
+    /// Which backup: a name from `backup list`, or `latest` [default: all]
+    name: Option<String>,
+    #[command(flatten)]
+    shape: OutputArgs,
+}
+
+pub(super) async fn list(args: &BackupListArgs) -> CliResult {
+    let (repository, format) = (args.from.open()?, args.shape.format());
+    let size =
+        |bytes| if format == Format::Table { json!(output::bytes(bytes)) } else { json!(bytes) };
+    let mut table =
+        Table::new(&["name", "state", "cluster", "timestamp", "keys", "bytes", "stored_bytes"]);
+    let mut outcome = Ok(());
+    for (folder, state) in [("backups", "complete"), ("pending", "unfinished")] {
+        for file in repository.names(folder).await? {
+            let name = output::written(file.as_bytes());
+            table.push(match repository.manifest(&format!("{folder}/{file}")).await {
+                // Numbers of 64 bits as texts: readers of JSON would round them.
+                Ok(manifest) => vec![
+                    if folder == "backups" { name } else { json!(manifest.name()) },
+                    json!(state),
+                    json!(manifest.cluster_id.to_string()),
+                    json!(manifest.at().as_u64().to_string()),
+                    json!(manifest.sum(|chunk| chunk.keys)),
+                    size(manifest.sum(|chunk| chunk.bytes)),
+                    size(manifest.sum(|chunk| chunk.stored_bytes)),
+                ],
+                Err(failure) => {
+                    output::note(&failure.words);
+                    outcome = Err(CliFailure::quiet(Code::Degraded));
+                    [vec![name, json!("unreadable")], vec![Value::Null; 5]].concat()
+                }
+            });
+        }
+    }
+    outcome.and(output::emit(&table.render(format)))
+}
+
+pub(super) async fn verify(args: &BackupVerifyArgs) -> CliResult {
+    let repository = args.from.open()?;
+    let names = match &args.name {
+        Some(name) => vec![name.clone()],
+        None => repository.backups().await?,
+    };
+    let mut table = Table::new(&["name", "state", "problem"]);
+    let (mut checked, mut failed) = (BTreeMap::new(), 0);
+    for name in names {
+        let (name, problems) = match repository.backup(&name).await {
+            Ok(manifest) => {
+                (manifest.name(), problems(&repository, &manifest, &mut checked).await?)
+            }
+            Err(failure) => (name, vec![failure.words]),
+        };
+        let name = output::written(name.as_bytes());
+        match problems.is_empty() {
+            true => table.push(vec![name.clone(), json!("intact"), Value::Null]),
+            false => failed += 1,
+        }
+        for problem in problems {
+            table.push(vec![name.clone(), json!("failed"), json!(problem)]);
+        }
+    }
+    let shown = output::emit(&table.render(args.shape.format()));
+    if failed == 0 {
+        return shown;
+    }
+    Err(CliFailure::error(format!(
+        "{} cannot be restored: bring those files back from a copy, or run `quorate backup create --repair`",
+        output::plural(failed, "backup")
+    )))
+}
+
+/// What is wrong with a backup's chunks. Those in `checked`, which it shares with others, are not read again.
+async fn problems(
+    repository: &Repository,
+    manifest: &BackupManifest,
+    checked: &mut BTreeMap<String, Option<String>>,
+) -> CliResult<Vec<String>> {
+    let new: Vec<_> =
+        manifest.chunks.iter().filter(|chunk| !checked.contains_key(&chunk.sha256)).collect();
+    let mut progress = FileProgress::new("verify", Some(new.iter().map(|chunk| chunk.bytes).sum()));
+    let reads =
+        stream::iter(new).map(|entry| async move { (entry, repository.check(entry).await) });
+    let (mut reads, mut position) = (reads.buffer_unordered(TRANSFERS), 0);
+    while let Some((entry, read)) = reads.next().await {
+        checked.insert(entry.sha256.clone(), read?.err().map(|failure| failure.words));
+        position += entry.bytes;
+        progress.advance(entry.keys, position);
+    }
+    Ok(manifest.chunks.iter().filter_map(|chunk| checked[&chunk.sha256].clone()).collect())
+}

@@ -1,0 +1,134 @@
+//! What a backup consists of. A plain value; its file is a line of JSON and a line with that line's SHA-256.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use quorate_client::Timestamp;
+use quorate_proto::{KeyRange, key};
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
+
+/// Of manifests and chunks. Raised with every change that an older program would misread.
+const FORMAT: u32 = 1;
+
+/// One backup, or as much of one as is stored.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct BackupManifest {
+    format: u32,
+    pub(super) cluster_id: u64,
+    timestamp: u64,
+    /// By kind, then by key.
+    pub(super) chunks: Vec<ChunkEntry>,
+}
+
+/// In the order in which they are backed up.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum DataKind {
+    Transactional,
+    Raw,
+}
+
+/// One chunk.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ChunkEntry {
+    pub(super) kind: DataKind,
+    /// Of its file.
+    pub(super) sha256: String,
+    #[serde(default, serialize_with = "write_key", deserialize_with = "read_key")]
+    pub(super) first_key: Vec<u8>,
+    #[serde(serialize_with = "write_key", deserialize_with = "read_key")]
+    pub(super) last_key: Vec<u8>,
+    pub(super) longest_key: usize,
+    pub(super) keys: u64,
+    /// Of keys and values.
+    pub(super) bytes: u64,
+    /// Of its file.
+    pub(super) stored_bytes: u64,
+}
+
+/// What every version's manifest has.
+#[derive(Deserialize)]
+struct ManifestFormat {
+    format: u32,
+}
+
+impl BackupManifest {
+    pub(super) fn new(cluster_id: u64, at: Timestamp) -> Self {
+        Self { format: FORMAT, cluster_id, timestamp: at.as_u64(), chunks: Vec::new() }
+    }
+
+    /// The moment of its transactional data.
+    pub(super) fn at(&self) -> Timestamp {
+        Timestamp::from_u64(self.timestamp)
+    }
+
+    /// That moment in UTC, such as `20260131T093005.120Z`: names sort by age.
+    pub(super) fn name(&self) -> String {
+        let moment = UNIX_EPOCH + Duration::from_millis(self.at().physical_ms);
+        humantime::format_rfc3339_millis(moment).to_string().replace(['-', ':'], "")
+    }
+
+    pub(super) fn sum(&self, of: impl Fn(&ChunkEntry) -> u64) -> u64 {
+        self.chunks.iter().map(of).fold(0, u64::saturating_add)
+    }
+
+    /// What an unfinished backup has yet to read.
+    pub(super) fn remaining(&self) -> Vec<(DataKind, KeyRange)> {
+        let rest = |kind| match self.chunks.last() {
+            Some(last) if last.kind > kind => None,
+            Some(last) if last.kind == kind => {
+                Some((kind, KeyRange::new(quorate_client::only(&last.last_key).end, "")))
+            }
+            Some(_) | None => Some((kind, KeyRange::default())),
+        };
+        [DataKind::Transactional, DataKind::Raw].into_iter().filter_map(rest).collect()
+    }
+
+    pub(super) fn encode(&self) -> Vec<u8> {
+        let line = serde_json::to_string(self).expect("numbers and texts are JSON") + "\n";
+        format!("{line}{}\n", sha256(line.as_bytes())).into()
+    }
+
+    /// The manifest in a file, or the end of a sentence about that file.
+    pub(super) fn decode(file: &[u8]) -> Result<Self, String> {
+        let (line, checksum) = file.split_at(file.len().saturating_sub(65));
+        if checksum != (sha256(line) + "\n").as_bytes() {
+            return Err("is damaged: its checksum does not match".to_owned());
+        }
+        let unreadable = |error| format!("is no manifest: {error}");
+        let ManifestFormat { format } = serde_json::from_slice(line).map_err(unreadable)?;
+        if format != FORMAT {
+            return Err(format!(
+                "has format {format}, and this program reads {FORMAT}: use a newer one"
+            ));
+        }
+        let manifest: Self = serde_json::from_slice(line).map_err(unreadable)?;
+        // They become paths.
+        let is_hash =
+            |text: &str| text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+        match manifest.chunks.iter().all(|chunk| is_hash(&chunk.sha256)) {
+            true => Ok(manifest),
+            false => Err("is no manifest: a chunk's name is no SHA-256".to_owned()),
+        }
+    }
+}
+
+impl ChunkEntry {
+    /// Where it is in a repository.
+    pub(super) fn path(&self) -> String {
+        format!("chunks/{}/{}", &self.sha256[..2], self.sha256)
+    }
+}
+
+/// As `sha256sum` prints it.
+pub(super) fn sha256(bytes: &[u8]) -> String {
+    let digest = ring::digest::digest(&ring::digest::SHA256, bytes);
+    digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+fn write_key<S: Serializer>(key: &[u8], to: S) -> Result<S::Ok, S::Error> {
+    to.serialize_str(&key::display(key))
+}
+
+fn read_key<'a, D: Deserializer<'a>>(from: D) -> Result<Vec<u8>, D::Error> {
+    key::parse(&String::deserialize(from)?).map_err(D::Error::custom)
+}

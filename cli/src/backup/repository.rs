@@ -1,0 +1,216 @@
+//! The folder or bucket that backups are in.
+//!
+//! ```text
+//! backups/NAME       a manifest; written last, and never again
+//! chunks/AB/SHA256   shared by all backups that have it
+//! pending/CLUSTER    the manifest so far of that cluster's unfinished backup
+//! ```
+//!
+//! A file appears whole and durable, or not at all.
+
+use std::{fmt::Display, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::{
+    Error::NotFound, ObjectStore, ObjectStoreExt as _, RetryConfig, local::LocalFileSystem,
+    path::Path, prefix::PrefixStore,
+};
+use quorate_client::bulk::BulkRecord;
+
+use super::manifest::{BackupManifest, ChunkEntry};
+use super::{chunk, joined};
+use crate::exit::{CliFailure, CliResult};
+
+/// Where backups are.
+#[derive(Clone, Debug, clap::Args)]
+pub(super) struct RepositoryArgs {
+    /// A folder, or s3://BUCKET/PREFIX (with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION)
+    #[arg(value_hint = clap::ValueHint::DirPath, value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    repository: String,
+    /// An S3-compatible server instead of Amazon's
+    #[arg(long, value_name = "URL", env = "AWS_ENDPOINT_URL")]
+    s3_endpoint: Option<reqwest::Url>,
+    /// Without an access key, ask the cloud for the credentials of this machine or pod
+    #[arg(long)]
+    s3_instance_credentials: bool,
+}
+
+/// An open one. Cheap to clone.
+#[derive(Clone)]
+pub(super) struct Repository {
+    store: Arc<dyn ObjectStore>,
+    location: String,
+}
+
+impl RepositoryArgs {
+    /// Opens it, and makes its folder where there is none.
+    pub(super) fn create(&self) -> CliResult<Repository> {
+        if !self.repository.contains("://") {
+            std::fs::create_dir_all(&self.repository).map_err(|error| self.unusable(error))?;
+        }
+        self.open()
+    }
+
+    pub(super) fn open(&self) -> CliResult<Repository> {
+        let store = match self.repository.split_once("://") {
+            Some(("s3", rest)) => self.bucket(rest)?,
+            Some(_) => return Err(self.unusable("name a folder, or s3://BUCKET/PREFIX")),
+            None => {
+                std::fs::read_dir(&self.repository).map_err(|error| self.unusable(error))?;
+                let folder = LocalFileSystem::new_with_prefix(&self.repository);
+                Arc::new(folder.map_err(|error| self.unusable(error))?.with_fsync(true))
+            }
+        };
+        Ok(Repository { store, location: self.repository.trim_end_matches('/').to_owned() })
+    }
+
+    fn bucket(&self, address: &str) -> CliResult<Arc<dyn ObjectStore>> {
+        use AmazonS3ConfigKey::{AccessKeyId, Client, Region, S3Endpoint, SecretAccessKey, Token};
+
+        let (bucket, prefix) = address.split_once('/').unwrap_or((address, ""));
+        if bucket.is_empty()
+            || !bucket.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c))
+        {
+            return Err(self.unusable("that is no name of a bucket; write s3://BUCKET/PREFIX"));
+        }
+        let mut builder = AmazonS3Builder::from_env().with_bucket_name(bucket);
+        let given = [AccessKeyId, SecretAccessKey, Token, Region]
+            .map(|key| builder.get_config_value(&key).unwrap_or_default());
+        // The library would turn to the cloud's metadata address unasked.
+        if given[..2].iter().any(String::is_empty) && !self.s3_instance_credentials {
+            return Err(self.unusable(
+                "no credentials; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or pass --s3-instance-credentials",
+            ));
+        }
+        // They go into headers.
+        if !given.concat().bytes().all(|byte| byte.is_ascii_graphic()) {
+            return Err(
+                self.unusable("the credentials or the region hold a space, a line end or the like")
+            );
+        }
+        if let Some(url) = &self.s3_endpoint {
+            if !["http", "https"].contains(&url.scheme()) {
+                return Err(self.unusable("--s3-endpoint begins with https:// or http://"));
+            }
+            builder = builder
+                .with_config(S3Endpoint, url.as_str())
+                .with_allow_http(url.scheme() == "http");
+        }
+        // It fails where there is one already.
+        #[allow(deprecated, reason = "reqwest takes the provider of the process")]
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        // Several chunks share what may be a slow line.
+        let builder = builder.with_config(Client(object_store::ClientConfigKey::Timeout), "5m");
+        let retry =
+            RetryConfig { retry_timeout: Duration::from_secs(30), ..RetryConfig::default() };
+        let store = builder.with_retry(retry).build().map_err(|error| self.unusable(error))?;
+        let prefix = Path::parse(prefix).map_err(|error| self.unusable(error))?;
+        Ok(Arc::new(PrefixStore::new(store, prefix)))
+    }
+
+    fn unusable(&self, why: impl Display) -> CliFailure {
+        CliFailure::error(format!("{} cannot be used: {why}", self.repository))
+    }
+}
+
+impl Repository {
+    /// The files in `folder`, sorted, without the hidden ones that other programs leave.
+    pub(super) async fn names(&self, folder: &str) -> CliResult<Vec<String>> {
+        let listed = self.store.list_with_delimiter(Some(&folder.into())).await;
+        let files = listed.map_err(|error| self.failed(folder, "listed", &error))?.objects;
+        let names = files.iter().filter_map(|file| file.location.filename());
+        let mut names: Vec<_> =
+            names.filter(|name| !name.starts_with('.')).map(str::to_owned).collect();
+        names.sort();
+        Ok(names)
+    }
+
+    /// The names of all complete backups, oldest first; at least one.
+    pub(super) async fn backups(&self) -> CliResult<Vec<String>> {
+        let none = || CliFailure::error(format!("{} holds no complete backup", self.location));
+        Some(self.names("backups").await?).filter(|names| !names.is_empty()).ok_or_else(none)
+    }
+
+    /// The complete backup of that name, which may be `latest`.
+    pub(super) async fn backup(&self, name: &str) -> CliResult<BackupManifest> {
+        if name != "latest" {
+            return self.manifest(&format!("backups/{name}")).await;
+        }
+        let mut names = self.backups().await?;
+        let latest = self.manifest(&format!("backups/{}", names.pop().unwrap_or_default())).await?;
+        // After a disaster the newest one may be of the new cluster, which is still empty.
+        for name in names.iter().rev() {
+            let file = self.get(&format!("backups/{name}")).await?.unwrap_or_default();
+            if BackupManifest::decode(&file).is_ok_and(|one| one.cluster_id != latest.cluster_id) {
+                return Err(CliFailure::error(format!(
+                    "{} and {name} are the latest backups of different clusters: name one",
+                    latest.name()
+                )));
+            }
+        }
+        Ok(latest)
+    }
+
+    pub(super) async fn manifest(&self, path: &str) -> CliResult<BackupManifest> {
+        let missing = || self.fault(path, "is missing: `quorate backup list` shows what there is");
+        let file = self.get(path).await?.ok_or_else(missing)?;
+        BackupManifest::decode(&file).map_err(|why| self.fault(path, why))
+    }
+
+    /// The records of a chunk, once all of it was checked.
+    pub(super) async fn chunk(&self, entry: &ChunkEntry) -> CliResult<Vec<BulkRecord>> {
+        self.check(entry).await?
+    }
+
+    /// As [`Self::chunk`]. The outer failure is the repository's, the inner one that chunk's.
+    pub(super) async fn check(&self, entry: &ChunkEntry) -> CliResult<CliResult<Vec<BulkRecord>>> {
+        let (path, entry) = (entry.path(), entry.clone());
+        let Some(file) = self.get(&path).await? else {
+            return Ok(Err(self.fault(&path, "is missing")));
+        };
+        let records =
+            joined(tokio::task::spawn_blocking(move || chunk::decode(&entry, &file))).await?;
+        Ok(records.map_err(|why| self.fault(&path, format!("is damaged: {why}"))))
+    }
+
+    pub(super) async fn get(&self, path: &str) -> CliResult<Option<Bytes>> {
+        let read = async { self.store.get(&path.into()).await?.bytes().await };
+        self.found(path, "read", read.await)
+    }
+
+    pub(super) async fn size(&self, path: &str) -> CliResult<Option<u64>> {
+        self.found(path, "read", self.store.head(&path.into()).await.map(|file| file.size))
+    }
+
+    pub(super) async fn put(&self, path: &str, file: impl Into<Bytes>) -> CliResult {
+        let put = self.store.put(&path.into(), file.into().into()).await;
+        put.map(drop).map_err(|error| self.failed(path, "written", &error))
+    }
+
+    pub(super) async fn delete(&self, path: &str) -> CliResult {
+        self.found(path, "removed", self.store.delete(&path.into()).await).map(drop)
+    }
+
+    fn found<T>(
+        &self,
+        path: &str,
+        verb: &str,
+        result: object_store::Result<T>,
+    ) -> CliResult<Option<T>> {
+        match result {
+            Ok(found) => Ok(Some(found)),
+            Err(NotFound { .. }) => Ok(None),
+            Err(error) => Err(self.failed(path, verb, &error)),
+        }
+    }
+
+    fn failed(&self, path: &str, verb: &str, error: &object_store::Error) -> CliFailure {
+        // Servers answer in lines of XML.
+        self.fault(path, format!("cannot be {verb}: {error}").replace(char::is_control, " "))
+    }
+
+    fn fault(&self, path: &str, what: impl Display) -> CliFailure {
+        CliFailure::error(format!("{}/{path} {what}", self.location))
+    }
+}

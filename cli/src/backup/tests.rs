@@ -1,0 +1,98 @@
+//! Chunks, manifests and plans.
+
+use quorate_client::{Timestamp, bulk::BulkRecord};
+use quorate_proto::{KeyRange, memcomparable};
+
+use super::chunk::{self, Chunker};
+use super::manifest::{BackupManifest, ChunkEntry, DataKind, sha256};
+use super::plan;
+
+fn record(number: u64) -> BulkRecord {
+    let key = [format!("key/{number:08}").as_bytes(), b"\xff\n\\\""].concat().into();
+    BulkRecord {
+        key,
+        value: vec![7; number as usize % 200].into(),
+        expires_ms: number.checked_sub(3),
+    }
+}
+
+fn chunks(kind: DataKind, numbers: impl Iterator<Item = u64>) -> Vec<ChunkEntry> {
+    let mut chunker = Chunker::new(16 << 10);
+    let mut cut: Vec<_> = numbers.filter_map(|number| chunker.push(record(number))).collect();
+    cut.extend(chunker.flush());
+    cut.into_iter().map(|records| chunk::encode(kind, records).0).collect()
+}
+
+fn manifest(chunks: Vec<ChunkEntry>) -> BackupManifest {
+    let mut manifest = BackupManifest::new(u64::MAX, Timestamp::from_u64(u64::MAX));
+    manifest.chunks = chunks;
+    manifest
+}
+
+#[test]
+fn a_deletion_changes_only_the_chunks_around_it() {
+    let before = chunks(DataKind::Raw, 0..10_000);
+    assert!((60..140).contains(&before.len()), "{} chunks", before.len());
+    for gone in (0..10_000).step_by(997) {
+        let after = chunks(DataKind::Raw, (0..gone).chain(gone + 20..10_000));
+        let new = after.iter().filter(|chunk| !before.contains(chunk)).count();
+        assert!(new <= 3, "{new} new chunks without {gone}");
+        assert_eq!(manifest(after).sum(|chunk| chunk.keys), 9_980);
+    }
+}
+
+#[test]
+fn every_flipped_bit_and_every_cut_is_found() {
+    fn check(file: &[u8], is_taken: impl Fn(&[u8]) -> bool) {
+        for bit in 0..file.len() * 8 {
+            let mut flipped = file.to_vec();
+            flipped[bit / 8] ^= 1 << (bit % 8);
+            assert!(!is_taken(&flipped) && !is_taken(&file[..bit / 8]), "bit {bit}");
+        }
+    }
+    let records: Vec<_> = (0..9).map(record).collect();
+    let (entry, file) = chunk::encode(DataKind::Raw, records.clone());
+    assert_eq!(chunk::decode(&entry, &file), Ok(records));
+    check(&file, |file| chunk::decode(&entry, file).is_ok());
+    let manifest = manifest(vec![entry]);
+    check(&manifest.encode(), |file| BackupManifest::decode(file).is_ok());
+    assert_eq!(BackupManifest::decode(&manifest.encode()), Ok(manifest));
+}
+
+#[test]
+fn a_later_format_is_refused_as_such() {
+    let line = "{\"format\":2}\n";
+    let file = format!("{line}{}\n", sha256(line.as_bytes()));
+    assert!(BackupManifest::decode(file.as_bytes()).is_err_and(|why| why.contains("format 2")));
+}
+
+#[test]
+fn a_backup_resumes_right_behind_its_last_key() {
+    use DataKind::{Raw, Transactional};
+    let behind = KeyRange::new([&record(4).key[..], &[0]].concat(), "");
+    assert_eq!(manifest(chunks(Raw, 0..5)).remaining(), [(Raw, behind.clone())]);
+    let both = [(Transactional, behind), (Raw, KeyRange::default())];
+    assert_eq!(manifest(chunks(Transactional, 0..5)).remaining(), both);
+}
+
+#[test]
+fn a_plan_has_every_chunk_once_and_legal_borders() {
+    for kind in [DataKind::Raw, DataKind::Transactional] {
+        let chunks = chunks(kind, 0..5_000);
+        for count in 0..chunks.len() {
+            let spans = plan::spans(&chunks[..count], 50_000);
+            assert!(spans.into_iter().flatten().eq(&chunks[..count]));
+        }
+        let spans = plan::spans(&chunks, 50_000);
+        let borders = plan::borders(&spans, b"old/");
+        assert!((7..=12).contains(&borders.len()), "{}", borders.len());
+        for border in borders {
+            let key = match kind {
+                DataKind::Raw => Ok(border.to_vec()),
+                DataKind::Transactional => memcomparable::decode(&border),
+            };
+            assert!(key.is_ok_and(|key| key.starts_with(b"old/key/")));
+        }
+        assert!(plan::borders(&spans, b"\xff\xff").is_empty());
+    }
+}

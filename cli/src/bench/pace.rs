@@ -1,0 +1,125 @@
+//! When operations are due.
+//!
+//! In a closed loop that is whenever a client is free, so a system that stalls is asked less, and
+//! the stall shows in few latencies: coordinated omission. In an open loop operation `n` is due
+//! `n / rate` after the start, whatever became of the others, and its latency counts from then.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::{Duration, Instant};
+
+use tokio::sync::Semaphore;
+
+/// When a run ends.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Until {
+    /// After that time.
+    Elapsed(Duration),
+    /// After that many operations.
+    Operations(u64),
+}
+
+/// Hands out the operations of one run to its clients.
+pub(super) struct Timetable {
+    pub(super) begun: Instant,
+    /// Operations a second of an open loop.
+    rate: Option<u32>,
+    operations: u64,
+    /// Nothing is sent later than that after the start.
+    cutoff: Duration,
+    taken: AtomicU64,
+    /// One permit for each operation of an open loop that is due.
+    released: Semaphore,
+}
+
+impl Timetable {
+    /// Begins now. An open loop that is behind at its end has `grace` to catch up.
+    pub(super) fn start(until: Until, rate: Option<u32>, grace: Duration) -> Arc<Self> {
+        let (operations, cutoff) = match (until, rate) {
+            (Until::Elapsed(time), None) => (u64::MAX, time),
+            (Until::Operations(count), _) => (count, Duration::MAX),
+            (Until::Elapsed(time), Some(rate)) => {
+                (due_within(time, rate), time.saturating_add(grace))
+            }
+        };
+        let (begun, taken, released) = (Instant::now(), AtomicU64::new(0), Semaphore::new(0));
+        let table = Arc::new(Self { begun, rate, operations, cutoff, taken, released });
+        if let Some(rate) = rate {
+            // A thread, as tokio's timers would add a millisecond to every latency.
+            let table = Arc::clone(&table);
+            std::thread::spawn(move || table.release(rate));
+        }
+        table
+    }
+
+    /// Waits until an operation is due, and says since when; none at the end.
+    pub(super) async fn next(&self) -> Option<Instant> {
+        if self.rate.is_some()
+            && let Ok(permit) = self.released.acquire().await
+        {
+            permit.forget();
+        }
+        let now = Instant::now();
+        if now - self.begun >= self.cutoff {
+            return None;
+        }
+        let number = self.taken.fetch_add(1, Relaxed) + 1;
+        (number <= self.operations).then(|| self.rate.map_or(now, |rate| self.due(number, rate)))
+    }
+
+    /// Operations that were handed out.
+    pub(super) fn sent(&self) -> u64 {
+        self.taken.load(Relaxed).min(self.operations)
+    }
+
+    /// Operations of an open loop that were not.
+    pub(super) fn unsent(&self) -> u64 {
+        self.rate.map_or(0, |_| self.operations - self.sent())
+    }
+
+    fn due(&self, number: u64, rate: u32) -> Instant {
+        self.begun + Duration::from_secs(number) / rate
+    }
+
+    fn release(&self, rate: u32) {
+        let mut released = 0;
+        while released < self.operations {
+            let next = self.due(released + 1, rate);
+            std::thread::sleep(next.saturating_duration_since(Instant::now()));
+            let due = due_within(self.begun.elapsed(), rate).max(released + 1);
+            self.released.add_permits((due - released) as usize);
+            released = due;
+        }
+        // All are due: nobody waits any more.
+        self.released.close();
+    }
+}
+
+fn due_within(time: Duration, rate: u32) -> u64 {
+    time.saturating_mul(rate).as_secs()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SHORT: Until = Until::Elapsed(Duration::from_millis(20));
+
+    #[tokio::test]
+    async fn an_open_loop_keeps_its_times_and_is_never_early() {
+        let table = Timetable::start(SHORT, Some(500), Duration::MAX);
+        for number in 1..=10 {
+            let due = table.begun + Duration::from_millis(2 * number);
+            assert_eq!(table.next().await, Some(due));
+            assert!(Instant::now() >= due);
+        }
+        assert_eq!((table.next().await, table.unsent()), (None, 0));
+    }
+
+    #[tokio::test]
+    async fn what_a_stall_kept_from_being_sent_is_told() {
+        let table = Timetable::start(SHORT, Some(500), Duration::ZERO);
+        tokio::time::sleep_until((table.begun + table.cutoff).into()).await;
+        assert_eq!((table.next().await, table.unsent()), (None, 10));
+    }
+}

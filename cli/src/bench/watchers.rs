@@ -1,0 +1,120 @@
+//! Watchers beside the writers. What they get is counted against what was written: a feed that
+//! delivers nothing would be cheap.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures::{StreamExt as _, stream};
+use parking_lot::Mutex;
+use quorate_client::{Client, WatchEvent};
+use tokio::task::JoinSet;
+
+use super::keys::BenchKeys;
+use crate::exit::{CliFailure, CliResult};
+
+/// Watches that are being opened at the same time.
+const OPENING: usize = 32;
+const POLL: Duration = Duration::from_millis(5);
+
+/// What one watcher watches.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(super) enum WatchShape {
+    /// One key
+    Key,
+    /// Its share of all keys, so that every write is delivered once
+    Share,
+}
+
+impl WatchShape {
+    /// What reports call it.
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Key => "key",
+            Self::Share => "share",
+        }
+    }
+}
+
+/// All watchers of a run; there may be none.
+#[derive(Default)]
+pub(super) struct Audience {
+    /// In order, and apart.
+    ranges: Vec<Range<Bytes>>,
+    due: AtomicU64,
+    delivered: AtomicU64,
+    trouble: Mutex<Option<String>>,
+}
+
+impl Audience {
+    /// Watchers spread evenly over the keys; no more of them than keys.
+    pub(super) fn new(keys: &BenchKeys, watchers: u64, shape: WatchShape) -> Self {
+        let edge = |watcher| keys.edge(watcher, watchers);
+        let range = |watcher| match shape {
+            WatchShape::Key => edge(watcher)..[&edge(watcher)[..], &[0]].concat().into(),
+            WatchShape::Share => edge(watcher)..edge(watcher + 1),
+        };
+        Self { ranges: (0..watchers).map(range).collect(), ..Self::default() }
+    }
+
+    /// Opens the watches, which are read as long as the result is kept.
+    pub(super) async fn listen(self: &Arc<Self>, client: &Client) -> CliResult<JoinSet<()>> {
+        let watches = self.ranges.iter().map(|range| client.watch(range.clone()));
+        let mut watches = stream::iter(watches).buffer_unordered(OPENING);
+        let mut readers = JoinSet::new();
+        while let Some(watch) = watches.next().await {
+            let audience = Arc::clone(self);
+            readers.spawn(watch?.for_each(move |event| {
+                audience.count(event);
+                std::future::ready(())
+            }));
+        }
+        Ok(readers)
+    }
+
+    /// That key is about to be written.
+    pub(super) fn announce(&self, key: &Bytes) {
+        let at = self.ranges.partition_point(|range| range.end <= key);
+        if self.ranges.get(at).is_some_and(|range| range.contains(key)) {
+            self.due.fetch_add(1, Relaxed);
+        }
+    }
+
+    /// Waits for the writes since the last call, and says how many were delivered.
+    ///
+    /// # Errors
+    /// More or fewer than were written.
+    pub(super) async fn deliveries(&self, patience: Duration) -> CliResult<u64> {
+        let (due, begun) = (self.due.swap(0, Relaxed), Instant::now());
+        while self.delivered.load(Relaxed) < due && begun.elapsed() < patience {
+            tokio::time::sleep(POLL).await;
+        }
+        let delivered = self.delivered.swap(0, Relaxed);
+        if delivered == due {
+            return Ok(delivered);
+        }
+        let why = self.trouble.lock().take().unwrap_or_else(|| {
+            "allow a longer --timeout, and a --prefix that nobody else writes".to_owned()
+        });
+        Err(CliFailure::error(format!("watchers got {delivered} changes for {due} writes: {why}")))
+    }
+
+    fn count(&self, event: quorate_client::Result<WatchEvent>) {
+        let trouble = match event {
+            Ok(WatchEvent::Put { .. }) => {
+                self.delivered.fetch_add(1, Relaxed);
+                return;
+            }
+            Ok(
+                WatchEvent::Delete { .. }
+                | WatchEvent::Expire { .. }
+                | WatchEvent::DeleteRange { .. },
+            ) => return,
+            Ok(WatchEvent::Missed { .. }) => "they fell behind; write at a lower --rate".to_owned(),
+            Err(error) => error.to_string(),
+        };
+        self.trouble.lock().get_or_insert(trouble);
+    }
+}

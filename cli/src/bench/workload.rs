@@ -1,0 +1,140 @@
+//! What clients do: the workloads, and one operation of each kind.
+//!
+//! A to F are YCSB's core workloads (Cooper et al., "Benchmarking cloud serving systems with YCSB",
+//! 2010, and its files `workloads/workload?`). A record is one value, so an update writes all of it.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorate_client::Swap;
+
+use super::keys::{Distribution, Draw};
+use super::target::BenchTarget;
+use super::watchers::Audience;
+
+/// Keys of a scan; the most of one of YCSB E.
+const SCANNED: usize = 100;
+
+/// What clients do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(super) enum Workload {
+    /// Only writes
+    Put,
+    /// Only reads
+    Get,
+    /// Only scans, of 100 keys each
+    Scan,
+    /// Reads and writes, see --reads
+    Mixed,
+    /// Only compare-and-swaps that succeed: each client has keys of its own
+    Cas,
+    /// YCSB A: half reads, half updates, zipfian
+    A,
+    /// YCSB B: 95 % reads, 5 % updates, zipfian
+    B,
+    /// YCSB C: only reads, zipfian
+    C,
+    /// YCSB D: 95 % reads of the latest keys, 5 % inserts
+    D,
+    /// YCSB E: 95 % scans of 1 to 100 keys, 5 % inserts, zipfian
+    E,
+    /// YCSB F: half reads, half read-modify-writes, zipfian
+    F,
+}
+
+impl Workload {
+    /// Name, share of reads in percent, and the distribution where none is asked for.
+    pub(super) fn shape(self, reads: u8) -> (&'static str, u8, Distribution) {
+        match self {
+            Self::Put => ("put", 0, Distribution::Uniform),
+            Self::Get => ("get", 100, Distribution::Uniform),
+            Self::Scan => ("scan", 100, Distribution::Uniform),
+            Self::Mixed => ("mixed", reads, Distribution::Uniform),
+            Self::Cas => ("cas", 0, Distribution::Uniform),
+            Self::A => ("a", 50, Distribution::Zipfian),
+            Self::B => ("b", 95, Distribution::Zipfian),
+            Self::C => ("c", 100, Distribution::Zipfian),
+            Self::D => ("d", 95, Distribution::Latest),
+            Self::E => ("e", 95, Distribution::Zipfian),
+            Self::F => ("f", 50, Distribution::Zipfian),
+        }
+    }
+}
+
+/// One client, with one operation at a time.
+pub(super) struct BenchClient {
+    pub(super) target: BenchTarget,
+    pub(super) draw: Draw,
+    pub(super) workload: Workload,
+    pub(super) reads_percent: u8,
+    pub(super) audience: Arc<Audience>,
+    /// The keys that only this client swaps, with their values.
+    pub(super) own: Vec<(Bytes, Option<Bytes>)>,
+}
+
+impl BenchClient {
+    /// Reads the keys that this client is to swap, so that a swap is one request.
+    pub(super) async fn adopt(&mut self, numbers: impl Iterator<Item = u64>) -> Result<(), String> {
+        for key in numbers.map(|number| self.draw.space().key(number)) {
+            let value = self.target.raw()?.get(key.clone()).await.map_err(|e| e.to_string())?;
+            // Copied, or it would keep the whole message in memory.
+            self.own.push((key, value.as_deref().map(Bytes::copy_from_slice)));
+        }
+        Ok(())
+    }
+
+    /// One read; false where it found nothing.
+    pub(super) async fn read(&mut self) -> Result<bool, String> {
+        use Workload::{A, B, C, Cas, D, E, F, Get, Mixed, Put, Scan};
+        let key = self.draw.key();
+        match self.workload {
+            Scan => self.target.scan(key, SCANNED).await,
+            E => self.target.scan(key, self.draw.below(SCANNED) + 1).await,
+            Put | Get | Mixed | Cas | A | B | C | D | F => self.target.get(key).await,
+        }
+    }
+
+    /// One write; false where it read first and found nothing.
+    pub(super) async fn write(&mut self) -> Result<bool, String> {
+        use Workload::{A, B, C, Cas, D, E, F, Get, Mixed, Put, Scan};
+        match self.workload {
+            Cas => self.swap().await.map(|()| true),
+            D | E => {
+                let record = self.draw.space().begin_insert();
+                let put = self.put(self.draw.space().record(record)).await;
+                self.draw.space().end_insert(record);
+                put.map(|()| true)
+            }
+            // Two calls and no condition, as in YCSB.
+            F => {
+                let key = self.draw.key();
+                let found = self.target.get(key.clone()).await?;
+                self.put(key).await.map(|()| found)
+            }
+            Put | Get | Scan | Mixed | A | B | C => {
+                let key = self.draw.key();
+                self.put(key).await.map(|()| true)
+            }
+        }
+    }
+
+    async fn put(&mut self, key: Bytes) -> Result<(), String> {
+        self.audience.announce(&key);
+        self.target.put(key, self.draw.value()).await
+    }
+
+    async fn swap(&mut self) -> Result<(), String> {
+        let (at, value) = (self.draw.below(self.own.len()), self.draw.value());
+        let (key, known) = &mut self.own[at];
+        self.audience.announce(key);
+        let expected = known.replace(value.clone());
+        match self.target.raw()?.compare_and_swap(key.clone(), expected, value).await {
+            Ok(Swap::Swapped) => Ok(()),
+            Ok(Swap::Found(found)) => {
+                *known = found;
+                Err("somebody else writes these keys: choose others with --prefix".to_owned())
+            }
+            Err(error) => Err(error.to_string()),
+        }
+    }
+}

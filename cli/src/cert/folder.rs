@@ -1,0 +1,176 @@
+//! A folder of certificates. Keys are ECDSA P-256, which every client of TiKV's takes, and nobody but
+//! their owner can ever read them. Files are replaced in one step, since running nodes read them.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use quorate_proto::tls::{CertificateInfo, NODE_NAME, read_certificates};
+use rcgen::{
+    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
+    KeyUsagePurpose,
+};
+use rustls::pki_types::CertificateDer;
+
+use super::{RENEW_DAYS, days_left, now_ms};
+use crate::exit::{CliFailure, CliResult};
+
+/// The name of the authority's files.
+pub(crate) const AUTHORITY: &str = "ca";
+const DAY: Duration = Duration::from_secs(86_400);
+const SECRET: u32 = 0o600;
+const PUBLIC: u32 = 0o644;
+
+/// Whom a certificate is for.
+#[derive(Clone, Copy)]
+pub(crate) enum CertificateHolder<'a> {
+    /// Serves at those hosts, and dials.
+    Node(&'a [String]),
+    /// Only dials.
+    Client,
+}
+
+/// See the module.
+#[derive(Clone, Copy)]
+pub(crate) struct CertificateFolder<'a>(pub(crate) &'a Path);
+
+impl CertificateFolder<'_> {
+    pub(crate) fn cert(self, name: &str) -> PathBuf {
+        self.0.join(format!("{name}.crt"))
+    }
+
+    pub(crate) fn key(self, name: &str) -> PathBuf {
+        self.0.join(format!("{name}.key"))
+    }
+
+    pub(super) fn info(self, name: &str) -> CliResult<CertificateInfo> {
+        Ok(read_certificates(&self.cert(name))?.swap_remove(0).1)
+    }
+
+    /// True where it is missing or expires soon.
+    pub(crate) fn is_due(self, name: &str) -> CliResult<bool> {
+        Ok(!self.cert(name).exists()
+            || days_left(self.info(name)?.expires_ms, now_ms()) < RENEW_DAYS)
+    }
+
+    /// A new authority, in front of those that there are.
+    pub(crate) fn add_authority(self, days: u32) -> CliResult {
+        let path = self.cert(AUTHORITY);
+        let mut params = params(&format!("Quorate CA {:08x}", rand::random::<u32>()), &[], days)?;
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        params.key_usages.extend([KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign]);
+        if !path.exists() {
+            return self.write(&path, &params.self_signed(&self.key_of(AUTHORITY)?)?.pem(), PUBLIC);
+        }
+        let key = KeyPair::generate()?;
+        let mut all = params.self_signed(&key)?.pem();
+        all.extend(read_certificates(&path)?.iter().map(|(der, _)| pem(der)));
+        // In this order, the key that is there belongs to one of them at any moment.
+        self.write(&path, &all, PUBLIC)?;
+        self.write(&self.key(AUTHORITY), &key.serialize_pem(), SECRET)
+    }
+
+    /// Only the authority that signs stays.
+    pub(super) fn retire_authorities(self) -> CliResult {
+        self.write(&self.cert(AUTHORITY), &pem(&self.authority()?.0), PUBLIC)
+    }
+
+    /// Signs a certificate, for the key of that name where there is one.
+    pub(crate) fn issue(self, name: &str, holder: CertificateHolder<'_>, days: u32) -> CliResult {
+        let (authority, signing) = self.authority()?;
+        let mut params = match holder {
+            CertificateHolder::Node(hosts) => {
+                let mut params = params(NODE_NAME, hosts, days)?;
+                params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
+                params
+            }
+            CertificateHolder::Client => params(name, &[], days)?,
+        };
+        params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
+        params.is_ca = IsCa::ExplicitNoCa;
+        params.use_authority_key_identifier_extension = true;
+        let issuer = Issuer::from_ca_cert_der(&authority, signing)?;
+        self.write(&self.cert(name), &params.signed_by(&self.key_of(name)?, &issuer)?.pem(), PUBLIC)
+    }
+
+    fn authority(self) -> CliResult<(CertificateDer<'static>, KeyPair)> {
+        let path = self.key(AUTHORITY);
+        let wrong = |words| CliFailure::error(format!("{} {words}", path.display()));
+        if !path.exists() {
+            return Err(wrong(
+                "does not exist; run `quorate cert ca`, or name its folder with --dir",
+            ));
+        }
+        let key = self.key_of(AUTHORITY)?;
+        let mut all = read_certificates(&self.cert(AUTHORITY))?.into_iter();
+        match all.find(|(_, info)| info.public_key == key.public_key_raw()) {
+            Some((der, info)) if info.expires_ms > now_ms() => Ok((der, key)),
+            Some(_) => Err(wrong("is of an expired authority; run `quorate cert ca --rotate`")),
+            None => Err(wrong("belongs to no authority in ca.crt; restore the two together")),
+        }
+    }
+
+    /// Made where there is none.
+    fn key_of(self, name: &str) -> CliResult<KeyPair> {
+        let path = self.key(name);
+        match fs::read_to_string(&path) {
+            Ok(text) => KeyPair::from_pem(&text).map_err(|_| {
+                CliFailure::error(format!(
+                    "{} is no private key in PKCS #8 PEM; restore it",
+                    path.display()
+                ))
+            }),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                let key = KeyPair::generate()?;
+                self.write(&path, &key.serialize_pem(), SECRET).map(|()| key)
+            }
+            Err(error) => {
+                Err(CliFailure::error(format!("cannot read {}: {error}", path.display())))
+            }
+        }
+    }
+
+    fn write(self, path: &Path, text: &str, mode: u32) -> CliResult {
+        let fresh = self.0.join(format!(".new-{:016x}", rand::random::<u64>()));
+        let write = || {
+            fs::create_dir_all(self.0)?;
+            let mut file =
+                OpenOptions::new().write(true).create_new(true).mode(mode).open(&fresh)?;
+            file.write_all(text.as_bytes())?;
+            file.sync_all()?;
+            fs::rename(&fresh, path)?;
+            File::open(self.0)?.sync_all()
+        };
+        write().map_err(|error| {
+            // There may be nothing to remove.
+            let _ = fs::remove_file(&fresh);
+            CliFailure::error(format!("cannot write {}: {error}", path.display()))
+        })
+    }
+}
+
+fn params(name: &str, hosts: &[String], days: u32) -> CliResult<CertificateParams> {
+    let mut params = CertificateParams::new(hosts)?;
+    params.distinguished_name.push(DnType::CommonName, name);
+    // By default it is made of the key, and would be the same after a renewal.
+    params.serial_number = Some(rand::random::<[u8; 16]>().to_vec().into());
+    // For machines whose clocks are behind.
+    params.not_before = (SystemTime::now() - DAY).into();
+    params.not_after = (SystemTime::now() + DAY * days).into();
+    params.key_usages.push(KeyUsagePurpose::DigitalSignature);
+    Ok(params)
+}
+
+fn pem(der: &[u8]) -> String {
+    let lines: String = der.chunks(48).map(|line| BASE64_STANDARD.encode(line) + "\n").collect();
+    format!("-----BEGIN CERTIFICATE-----\n{lines}-----END CERTIFICATE-----\n")
+}
+
+impl From<rcgen::Error> for CliFailure {
+    fn from(error: rcgen::Error) -> Self {
+        Self::error(format!("the certificate cannot be made: {error}"))
+    }
+}

@@ -1,0 +1,196 @@
+//! `quorate cert`: an authority of one's own, and certificates signed by it. Needs no cluster.
+
+mod folder;
+
+use std::path::PathBuf;
+use std::time::SystemTime;
+
+use quorate_proto::access::ANONYMOUS;
+use quorate_proto::tls::{NODE_NAME, read_certificates};
+use rustls::pki_types::ServerName;
+use serde_json::json;
+
+pub(crate) use self::folder::{AUTHORITY, CertificateFolder, CertificateHolder};
+use crate::exit::{CliFailure, CliResult};
+use crate::output::{self, OutputArgs, Table};
+
+/// How long certificates last by default.
+pub(crate) const DAYS: u32 = 365;
+pub(crate) const AUTHORITY_DAYS: u32 = 3_650;
+/// With fewer days left, it is time to renew.
+pub(crate) const RENEW_DAYS: i64 = 30;
+
+#[derive(Clone, Debug, clap::Args)]
+#[command(after_help = "\
+quorate cert ca
+quorate cert node db1 db1.example.com 10.0.0.1
+quorate cert client shop
+Nodes and commands take the files as --tls-ca, --tls-cert and --tls-key. Keep ca.key off the nodes.")]
+pub(crate) struct CertArgs {
+    /// Where the certificates and their keys are
+    #[arg(long, global = true, value_name = "FOLDER", default_value = "certs")]
+    dir: PathBuf,
+    #[command(subcommand)]
+    command: CertCommand,
+}
+
+#[derive(Clone, Debug, clap::Subcommand)]
+enum CertCommand {
+    /// Make an authority: ca.crt and ca.key
+    Ca {
+        /// Make a successor, which signs from now on; ca.crt goes on trusting the former ones
+        #[arg(long)]
+        rotate: bool,
+        /// Remove the former ones from ca.crt, once all that they signed is renewed
+        #[arg(long, conflicts_with_all = ["rotate", "days"])]
+        retire: bool,
+        /// How long it lasts
+        #[arg(long, default_value_t = AUTHORITY_DAYS, value_parser = days())]
+        days: u32,
+    },
+    /// Make the certificate of a store or a placement member
+    Node {
+        #[command(flatten)]
+        issue: IssueArgs,
+        /// Every host name and IP address at which it is reached [with --renew: as before]
+        #[arg(value_name = "HOST", required_unless_present = "renew", value_parser = host)]
+        hosts: Vec<String>,
+    },
+    /// Make the certificate of a person or an application; roles are granted to its name
+    Client(IssueArgs),
+    /// List the certificates and when they expire
+    List(OutputArgs),
+}
+
+#[derive(Clone, Debug, clap::Args)]
+struct IssueArgs {
+    /// The files are NAME.crt and NAME.key
+    #[arg(value_parser = name)]
+    name: String,
+    /// Replace the certificate; its key stays, unless that file was removed
+    #[arg(long)]
+    renew: bool,
+    /// How long it lasts
+    #[arg(long, default_value_t = DAYS, value_parser = days())]
+    days: u32,
+}
+
+fn days() -> clap::builder::RangedI64ValueParser<u32> {
+    clap::value_parser!(u32).range(1..=36_500)
+}
+
+fn name(text: &str) -> Result<String, String> {
+    if [AUTHORITY, NODE_NAME, ANONYMOUS].iter().any(|taken| text.eq_ignore_ascii_case(taken)) {
+        return Err("that name is reserved; choose another".to_owned());
+    }
+    let is_plain = text.chars().all(|c| c.is_alphanumeric() || "._@-".contains(c));
+    match is_plain && text.starts_with(char::is_alphanumeric) && text.len() <= 64 {
+        true => Ok(text.to_owned()),
+        false => {
+            Err("a name has up to 64 letters and digits, with . _ @ - between them".to_owned())
+        }
+    }
+}
+
+fn host(text: &str) -> Result<String, String> {
+    let bare = text.trim_matches(['[', ']']);
+    match ServerName::try_from(bare.strip_prefix("*.").unwrap_or(bare)) {
+        Ok(_) => Ok(bare.to_owned()),
+        Err(_) => Err("write a host name or an IP address, without a port".to_owned()),
+    }
+}
+
+/// Runs the command.
+///
+/// # Errors
+/// A file is in the way, missing or cannot be written.
+pub(crate) fn run(args: &CertArgs) -> CliResult {
+    let certs = CertificateFolder(&args.dir);
+    let name = match &args.command {
+        CertCommand::List(shape) => return output::emit(&list(certs)?.render(shape.format())),
+        CertCommand::Ca { retire: true, .. } => certs.retire_authorities().map(|()| AUTHORITY)?,
+        CertCommand::Ca { rotate, days, .. } => {
+            replaces(certs, AUTHORITY, *rotate, "--rotate")?;
+            certs.add_authority(*days).map(|()| AUTHORITY)?
+        }
+        CertCommand::Node { issue, hosts } => issue.run(certs, CertificateHolder::Node(hosts))?,
+        CertCommand::Client(issue) => issue.run(certs, CertificateHolder::Client)?,
+    };
+    let until = output::moment(certs.info(name)?.expires_ms);
+    output::emit(&format!(
+        "{} is valid until {until}; its key is {}\n",
+        certs.cert(name).display(),
+        certs.key(name).display()
+    ))
+}
+
+impl IssueArgs {
+    fn run(&self, certs: CertificateFolder<'_>, holder: CertificateHolder<'_>) -> CliResult<&str> {
+        replaces(certs, &self.name, self.renew, "--renew")?;
+        let before = self.renew.then(|| certs.info(&self.name)).transpose()?;
+        let holder = match (holder, &before) {
+            // The key stays: whoever has it must not become something else.
+            (_, Some(before))
+                if before.is_named(&[NODE_NAME.to_owned()])
+                    == matches!(holder, CertificateHolder::Client) =>
+            {
+                return Err(CliFailure::error(
+                    "a client's certificate is not renewed as a node's, nor a node's as a client's; \
+                     choose another name",
+                ));
+            }
+            (CertificateHolder::Node([]), Some(before)) => CertificateHolder::Node(&before.hosts),
+            (holder, _) => holder,
+        };
+        certs.issue(&self.name, holder, self.days)?;
+        Ok(&self.name)
+    }
+}
+
+/// A certificate is replaced where that is `asked` for, and only there.
+fn replaces(certs: CertificateFolder<'_>, name: &str, asked: bool, flag: &str) -> CliResult {
+    let path = certs.cert(name);
+    let words = match (path.exists(), asked) {
+        (true, false) => format!("exists already; add {flag}, or choose another folder with --dir"),
+        (false, true) => format!("does not exist; leave {flag} out, or name its folder with --dir"),
+        (true, true) | (false, false) => return Ok(()),
+    };
+    Err(CliFailure::error(format!("{} {words}", path.display())))
+}
+
+fn list(certs: CertificateFolder<'_>) -> CliResult<Table> {
+    let entries = std::fs::read_dir(certs.0).map_err(|error| {
+        CliFailure::error(format!(
+            "cannot read {}: {error}; name the folder with --dir",
+            certs.0.display()
+        ))
+    })?;
+    let mut files: Vec<_> = entries.flatten().map(|entry| entry.file_name()).collect();
+    files.retain(|file| file.as_encoded_bytes().ends_with(b".crt"));
+    files.sort();
+    let mut table = Table::new(&["file", "name", "hosts", "issuer", "expires", "days"]);
+    let text = |text: &str| output::written(text.as_bytes());
+    for file in files {
+        for (_, info) in read_certificates(&certs.0.join(&file))? {
+            table.push(vec![
+                output::written(file.as_encoded_bytes()),
+                text(info.names.first().map_or("", String::as_str)),
+                text(&info.hosts.join(",")),
+                text(&info.issuer),
+                json!(output::moment(info.expires_ms)),
+                json!(days_left(info.expires_ms, now_ms())),
+            ]);
+        }
+    }
+    Ok(table)
+}
+
+/// Since the Unix epoch.
+pub(crate) fn now_ms() -> u64 {
+    u64::try_from(output::ago(0, SystemTime::now()).as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Whole days; negative once it has expired.
+pub(crate) fn days_left(expires_ms: u64, now_ms: u64) -> i64 {
+    expires_ms.wrapping_sub(now_ms).cast_signed().div_euclid(86_400_000)
+}

@@ -1,0 +1,206 @@
+//! `quorate kv export`: a range of keys into a file that `kv import` reads.
+//!
+//! The file grows as FILE.partial and gets its name when it is whole and on disk, so that half an
+//! export never passes for one.
+
+use std::fs::{self, File};
+use std::io::{self, IsTerminal as _, Write as _};
+use std::os::fd::AsFd as _;
+use std::path::{Path, PathBuf};
+
+use quorate_client::Client;
+use quorate_proto::KeyRange;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::LazyClient;
+use super::checkpoint::FileCheckpoint;
+use super::formats::FileFormat;
+use super::progress::FileProgress;
+use super::range::{self, RangeArgs, RangeReader};
+use crate::cluster::lock::lock;
+use crate::exit::{CliFailure, CliResult};
+use crate::output::{self, Format};
+
+/// Writes pairs to a file.
+#[derive(Clone, Debug, clap::Args)]
+#[command(after_help = "\
+An export is no snapshot: a key that is written meanwhile has its old value or its new one. TTLs are \
+not exported.")]
+pub(crate) struct ExportArgs {
+    /// The file, or - for stdout
+    #[arg(default_value = "-")]
+    file: PathBuf,
+    #[command(flatten)]
+    range: RangeArgs,
+    /// Format of the file [default: as its name ends, else tsv]
+    #[arg(long, value_enum)]
+    format: Option<FileFormat>,
+    /// Go on where the same export was interrupted
+    #[arg(long)]
+    resume: bool,
+    /// Replace the file if it exists
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    from: super::from::From,
+    #[command(flatten)]
+    shape: output::OutputArgs,
+}
+
+/// What is in the file so far.
+#[derive(Default, Deserialize, Serialize)]
+struct Exported {
+    bytes: u64,
+    records: u64,
+    /// The first key that is not.
+    next: Vec<u8>,
+}
+
+/// Runs the command.
+///
+/// # Errors
+/// Bad input, a file that cannot be written, or a scan that failed.
+pub(super) async fn export(args: ExportArgs, cluster: &LazyClient) -> CliResult {
+    let range = args.range.ordered()?;
+    let stream = args.stream().map_err(|error| args.unwritable(error))?;
+    if stream.is_some() && args.resume {
+        return Err(CliFailure::error("a pipe cannot be resumed: give a file to use --resume"));
+    }
+    if stream.is_none() && !args.force && args.file.exists() {
+        let name = args.file.display();
+        return Err(CliFailure::error(format!("{name} exists: replace it with --force")));
+    }
+    let client = cluster.client().await?;
+    // A bar would come between the records.
+    let mut progress = if stream.as_ref().is_some_and(File::is_terminal) {
+        FileProgress::counted(Default::default())
+    } else {
+        FileProgress::new("export", None)
+    };
+    let Exported { records, bytes, .. } = match &stream {
+        Some(file) => {
+            let none = &mut FileCheckpoint::default();
+            args.copy(client, range, file, Exported::default(), none, &mut progress).await?
+        }
+        None => args.save(client, range, &mut progress).await?,
+    };
+    let (seconds, rate) = (progress.seconds(), progress.rate());
+    drop(progress);
+    let text = match args.shape.format() {
+        Format::Json => json!({
+            "records": records, "bytes": bytes, "seconds": seconds, "records_per_second": rate,
+        })
+        .to_string(),
+        Format::Table | Format::Plain => {
+            let (records, size) = (output::plural(records, "record"), output::bytes(bytes));
+            format!("exported {records}, {size}, in {seconds:.1} s ({}/s)", output::count(rate))
+        }
+    };
+    if stream.is_some() {
+        output::note(&text);
+        return Ok(());
+    }
+    output::emit(&format!("{text}\n"))
+}
+
+impl ExportArgs {
+    fn file_format(&self) -> FileFormat {
+        self.format.unwrap_or_else(|| FileFormat::of(&self.file))
+    }
+
+    /// Stdout, a pipe or a device: what is written to and never replaced.
+    fn stream(&self) -> io::Result<Option<File>> {
+        if self.file == Path::new("-") || self.file == Path::new("/dev/stdout") {
+            return Ok(Some(io::stdout().as_fd().try_clone_to_owned()?.into()));
+        }
+        let special = self.file.metadata().is_ok_and(|about| !about.is_file());
+        special.then(|| File::options().write(true).open(&self.file)).transpose()
+    }
+
+    fn unwritable(&self, error: io::Error) -> CliFailure {
+        if self.file == Path::new("-") || self.file == Path::new("/dev/stdout") {
+            return output::write_failure(error);
+        }
+        CliFailure::error(format!("cannot write {}: {error}", self.file.display()))
+    }
+
+    /// Exports into a regular file.
+    async fn save(
+        &self,
+        client: &Client,
+        mut range: KeyRange,
+        progress: &mut FileProgress,
+    ) -> CliResult<Exported> {
+        let failed = |error| self.unwritable(error);
+        // What a link points to is replaced, not the link.
+        let path = self.file.canonicalize().unwrap_or_else(|_| self.file.clone());
+        let mut partial = path.clone().into_os_string();
+        partial.push(".partial");
+        let file = open_alone(partial.as_ref()).map_err(failed)?;
+        if let Ok(replaced) = path.metadata() {
+            file.set_permissions(replaced.permissions()).map_err(failed)?;
+        }
+        let about = file.metadata().map_err(failed)?;
+        let (keys, cluster) = (range::named(&range), client.cluster_id());
+        let job = format!("{keys} of cluster {cluster} as {}", self.file_format().name());
+        let mut checkpoint = FileCheckpoint::new("export", &about, job);
+        let done = match checkpoint.begin::<Exported>(self.resume)? {
+            Some(done) if done.bytes <= about.len() => {
+                output::note(&format!("resuming after {}", output::plural(done.records, "record")));
+                range.start = done.next.clone().into();
+                done
+            }
+            Some(_) | None => {
+                checkpoint.remove();
+                Exported::default()
+            }
+        };
+        file.set_len(done.bytes).map_err(failed)?;
+        let done = self.copy(client, range, &file, done, &mut checkpoint, progress).await;
+        let done = done.map_err(|failure| CliFailure {
+            words: format!("{}; the same command with --resume goes on", failure.words),
+            ..failure
+        })?;
+        file.sync_all().and_then(|()| fs::rename(partial, path)).map_err(failed)?;
+        checkpoint.remove();
+        Ok(done)
+    }
+
+    /// Appends the range to what is `done`.
+    async fn copy(
+        &self,
+        client: &Client,
+        range: KeyRange,
+        mut file: &File,
+        mut done: Exported,
+        checkpoint: &mut FileCheckpoint,
+        progress: &mut FileProgress,
+    ) -> CliResult<Exported> {
+        let failed = |error| self.unwritable(error);
+        let mut reader = RangeReader::new(range, false, self.from.options());
+        loop {
+            let part = reader.next(client, usize::MAX).await?;
+            let text = self.file_format().encode(&part, done.bytes == 0).map_err(failed)?;
+            file.write_all(&text).map_err(failed)?;
+            done.bytes += text.len() as u64;
+            done.records += part.len() as u64;
+            progress.advance(part.len() as u64, done.bytes);
+            let Some(rest) = &reader.rest else { return Ok(done) };
+            if checkpoint.is_due() {
+                file.sync_data().map_err(failed)?;
+                done.next = rest.start.to_vec();
+                checkpoint.save(&done);
+            }
+        }
+    }
+}
+
+/// Opens a file for appending, unless another export has it.
+fn open_alone(path: &Path) -> io::Result<File> {
+    let file = File::options().append(true).create(true).open(path)?;
+    if lock(&file).is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
+        return Err(io::Error::other("another export is writing it"));
+    }
+    Ok(file)
+}

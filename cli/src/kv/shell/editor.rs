@@ -1,0 +1,204 @@
+//! The shell's line editor: history, hints, and completion of commands, flags and the cluster's keys.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::time::Duration;
+
+use bytes::Bytes;
+use clap::{Arg, Command};
+use crossterm::style::Stylize as _;
+use quorate_client::{Client, IntoKeyRange as _, prefix};
+use quorate_proto::{KeyRange, key};
+use reedline::{
+    ColumnarMenu, Completer, DefaultHinter, DefaultPrompt, DefaultPromptSegment, EditCommand,
+    EditMode, Emacs, FileBackedHistory, Hinter, History, KeyCode, KeyModifiers, MenuBuilder as _,
+    PromptEditMode, Reedline, ReedlineEvent, ReedlineMenu, ReedlineRawEvent, Signal,
+    SimpleMatchHighlighter, Span, Suggestion,
+};
+use tokio::runtime::Handle;
+
+use super::syntax;
+use crate::cluster::find;
+use crate::{output, terminal};
+
+/// Lines of history that are kept.
+const HISTORY: usize = 1_000;
+/// Keys that Tab offers.
+const OFFERED: usize = 40;
+/// How long Tab waits for them.
+const PATIENCE: Duration = Duration::from_secs(2);
+const MENU: &str = "completions";
+
+/// An editor, to be used outside the thread of the runtime.
+pub(super) fn new(client: Client) -> Reedline {
+    let mut keys = reedline::default_emacs_keybindings();
+    let tab = vec![ReedlineEvent::Menu(MENU.to_owned()), ReedlineEvent::MenuNext];
+    keys.add_binding(KeyModifiers::NONE, KeyCode::Tab, ReedlineEvent::UntilFound(tab));
+    keys.add_binding(KeyModifiers::SHIFT, KeyCode::BackTab, ReedlineEvent::MenuPrevious);
+    let history = history().unwrap_or_else(|error| {
+        output::note(&format!("history is not kept: {error}; check XDG_STATE_HOME"));
+        FileBackedHistory::default()
+    });
+    let menu = ColumnarMenu::default().with_name(MENU).with_marker("> ");
+    let (grammar, runtime) = (syntax::grammar(), Handle::current());
+    let hinter = ShellHinter { grammar: grammar.clone(), earlier: DefaultHinter::default() };
+    let editor = Reedline::create()
+        .with_history(Box::new(history))
+        .with_history_exclusion_prefix(Some(" ".to_owned()))
+        .with_completer(Box::new(ShellCompleter { grammar, client, runtime }))
+        .with_menu(ReedlineMenu::EngineCompleter(Box::new(menu)))
+        .with_quick_completions(true)
+        .with_partial_completions(true)
+        .with_edit_mode(Box::new(ShellKeys(Emacs::new(keys))))
+        .with_highlighter(Box::new(SimpleMatchHighlighter::default()))
+        .with_ansi_colors(terminal::has_colours());
+    editor.with_hinter(Box::new(hinter)).use_bracketed_paste(true)
+}
+
+/// Waits for a line.
+pub(super) fn read(editor: &mut Reedline) -> io::Result<Signal> {
+    let name = DefaultPromptSegment::Basic("quorate".to_owned());
+    let read = editor.read_line(&DefaultPrompt::new(name, DefaultPromptSegment::Empty));
+    // At once, so that a kill loses nothing. A full disk is no reason to refuse the command.
+    let _ = editor.sync_history();
+    read
+}
+
+fn history() -> io::Result<FileBackedHistory> {
+    let folder = find::state().ok_or_else(|| io::Error::other("there is no home folder"))?;
+    fs::create_dir_all(&folder)?;
+    let path = folder.join("history");
+    // It holds values.
+    File::options().append(true).create(true).mode(0o600).open(&path)?;
+    FileBackedHistory::with_file(HISTORY, path).map_err(io::Error::other)
+}
+
+/// Emacs keys, where typing closes the menu: an open one would take Enter for itself.
+struct ShellKeys(Emacs);
+
+impl EditMode for ShellKeys {
+    fn parse_event(&mut self, event: ReedlineRawEvent) -> ReedlineEvent {
+        match self.0.parse_event(event) {
+            ReedlineEvent::Edit(edits) if matches!(edits[..], [EditCommand::InsertChar(_)]) => {
+                ReedlineEvent::Multiple(vec![ReedlineEvent::Esc, ReedlineEvent::Edit(edits)])
+            }
+            other => other,
+        }
+    }
+    fn edit_mode(&self) -> PromptEditMode {
+        self.0.edit_mode()
+    }
+}
+
+/// Behind the cursor: the rest of an earlier line, else the names of the arguments to come.
+struct ShellHinter {
+    grammar: Command,
+    earlier: DefaultHinter,
+}
+
+impl Hinter for ShellHinter {
+    fn handle(
+        &mut self,
+        line: &str,
+        at: usize,
+        history: &dyn History,
+        colours: bool,
+        cwd: &str,
+    ) -> String {
+        let names = || syntax::hint(&self.grammar, line).unwrap_or_default();
+        // Without colours an earlier line would look typed.
+        if !colours {
+            return names();
+        }
+        let earlier = self.earlier.handle(line, at, history, false, cwd);
+        if earlier.is_empty() { names() } else { earlier }.dim().to_string()
+    }
+    fn complete_hint(&self) -> String {
+        self.earlier.complete_hint()
+    }
+    fn next_hint_token(&self) -> String {
+        self.earlier.next_hint_token()
+    }
+}
+
+struct ShellCompleter {
+    grammar: Command,
+    client: Client,
+    runtime: Handle,
+}
+
+impl Completer for ShellCompleter {
+    fn complete(&mut self, line: &str, at: usize) -> Vec<Suggestion> {
+        let line = line.get(..at).unwrap_or(line);
+        let (before, begun) = line.split_at(line.rfind(' ').map_or(0, |space| space + 1));
+        let suggestion = |value: String| Suggestion {
+            append_whitespace: !value.as_bytes().last().is_some_and(is_separator),
+            span: Span::new(before.len(), line.len()),
+            value,
+            ..Suggestion::default()
+        };
+        match self.offers(before, begun).filter(|offers| !offers.is_empty()) {
+            Some(offers) => offers.into_iter().map(suggestion).collect(),
+            // The word as it is, so that no empty menu opens.
+            None => vec![Suggestion { append_whitespace: false, ..suggestion(begun.to_owned()) }],
+        }
+    }
+}
+
+impl ShellCompleter {
+    fn offers(&self, before: &str, begun: &str) -> Option<Vec<String>> {
+        let words = syntax::words(before)?;
+        let mut offers: Vec<String> = if words.is_empty() || words == ["help"] {
+            self.grammar.get_subcommands().map(|command| command.get_name().to_owned()).collect()
+        } else {
+            let (command, arguments) = syntax::expected(&self.grammar, &words)?;
+            match arguments.first().filter(|_| !begun.starts_with('-')) {
+                Some(arg) if ["key", "start", "end", "prefix"].contains(&arg.get_id().as_str()) => {
+                    let keys = self.keys(key::parse(begun).ok()?.into());
+                    let keys = async { tokio::time::timeout(PATIENCE, keys).await };
+                    return self.runtime.block_on(keys).ok()?.ok();
+                }
+                Some(arg) => {
+                    arg.get_possible_values().iter().map(|value| value.get_name().into()).collect()
+                }
+                None => {
+                    let flags = command.get_arguments().filter_map(Arg::get_long);
+                    flags.map(|long| format!("--{long}")).collect()
+                }
+            }
+        };
+        offers.retain(|offer| offer.starts_with(begun));
+        Some(offers)
+    }
+
+    /// Keys that begin so, each up to its next separator, as a shell offers folders.
+    async fn keys(&self, begun: Bytes) -> quorate_client::Result<Vec<String>> {
+        let KeyRange { mut start, end } = prefix(begun.clone()).into_key_range();
+        let folder = |key: &Bytes| {
+            let at = key.iter().skip(begun.len()).position(is_separator)?;
+            Some(key.slice(..=begun.len() + at))
+        };
+        let offer = |key: &Bytes| syntax::word(folder(key).as_ref().unwrap_or(key));
+        let mut offers = Vec::new();
+        while offers.len() < OFFERED - 1 {
+            let Some(key) = self.client.scan_keys(start, end.clone(), 1).await?.pop() else {
+                return Ok(offers);
+            };
+            offers.push(offer(&key));
+            start = match folder(&key) {
+                Some(folder) => prefix(folder).into_key_range().end,
+                None => [key.as_ref(), &[0]].concat().into(),
+            };
+        }
+        // Tab fills in what all offers share: with the last key, that is what all keys share.
+        offers.extend(
+            self.client.reverse_scan(start, end, 1).await?.iter().map(|(key, _)| offer(key)),
+        );
+        Ok(offers)
+    }
+}
+
+fn is_separator(byte: &u8) -> bool {
+    b"/:".contains(byte)
+}

@@ -1,0 +1,151 @@
+//! `quorate kv shell`: the commands of `kv`, one a line, over one connection.
+//!
+//! On a terminal with an editor, where a failure or Ctrl-C ends only the command. From a pipe as a
+//! script, which ends at the first failure with that command's exit code.
+
+mod editor;
+mod syntax;
+
+use std::io::{self, BufRead as _, IsTerminal as _, Read as _, Write as _};
+use std::ops::ControlFlow;
+
+use clap::FromArgMatches as _;
+use reedline::Signal;
+
+use self::syntax::ShellCommand;
+use super::LazyClient;
+use super::lines::{BadLine, MAX_LINE_BYTES};
+use crate::exit::{CliFailure, CliResult, Code};
+use crate::output;
+use crate::terminal::{self, TerminalGuard};
+
+/// Runs the command.
+///
+/// # Errors
+/// Nobody answers, or a command of a script failed.
+pub(super) async fn shell(cluster: &LazyClient, keep_going: bool) -> CliResult {
+    cluster.client().await?;
+    let mut shell = KvShell { cluster, grammar: syntax::grammar() };
+    if terminal::is_interactive() && io::stderr().is_terminal() {
+        until(terminal::signalled(terminal::TERMINATE)?, shell.converse()).await
+    } else {
+        until(terminal::told_to_end()?, shell.script(keep_going)).await
+    }
+}
+
+/// The work is asked first, so that a watch, which hears the same signal, tells its revision.
+async fn until<T>(
+    signal: impl Future<Output = ()>,
+    work: impl Future<Output = CliResult<T>>,
+) -> CliResult<T> {
+    tokio::select! {
+        biased;
+        outcome = work => outcome,
+        () = signal => Err(CliFailure::error("interrupted; a write under way may still be applied")),
+    }
+}
+
+struct KvShell<'a> {
+    cluster: &'a LazyClient,
+    grammar: clap::Command,
+}
+
+impl KvShell<'_> {
+    async fn converse(&mut self) -> CliResult {
+        let _guard = TerminalGuard;
+        let mut editor = editor::new(self.cluster.client().await?.clone());
+        output::note(&output::folded("help lists commands · Tab completes · Ctrl-D leaves"));
+        loop {
+            let read;
+            (read, editor) = terminal::blocking(|| (editor::read(&mut editor), editor)).await?;
+            let text = match read.map_err(terminal::failure)? {
+                Signal::Success(text) => text,
+                Signal::CtrlD => return Ok(()),
+                _ => continue,
+            };
+            // Pasted lines come together, and stop at a failure as a script does.
+            for line in text.lines() {
+                match until(terminal::signalled(terminal::INTERRUPT)?, self.execute(line)).await {
+                    Ok(ControlFlow::Continue(())) => {}
+                    Ok(ControlFlow::Break(())) => return Ok(()),
+                    Err(failure) => {
+                        if !failure.words.is_empty() {
+                            output::note(&failure.words);
+                        }
+                        break;
+                    }
+                }
+            }
+        }
+    }
+
+    async fn script(&mut self, keep_going: bool) -> CliResult {
+        let typed = io::stdin().is_terminal();
+        let mut outcome = Ok(());
+        for number in 1_u64.. {
+            // A signal that ended a watch ends the script here, before its next command.
+            tokio::task::yield_now().await;
+            if typed {
+                // Nobody is left to prompt where stderr is closed.
+                let _ = write!(io::stderr(), "quorate> ");
+            }
+            let line = terminal::blocking(read_line).await?.map_err(|error| {
+                CliFailure::error(format!("line {number} cannot be read: {error}"))
+            })?;
+            if line.is_empty() {
+                break;
+            }
+            match self.execute(line.trim_start_matches('\u{feff}')).await {
+                Ok(ControlFlow::Continue(())) => {}
+                // Nobody reads its output. Later writes may be left out, so it is no success.
+                Err(CliFailure { code: Code::Done, .. }) => {
+                    return Err(CliFailure::quiet(Code::Error));
+                }
+                Ok(ControlFlow::Break(())) => break,
+                Err(CliFailure { code, words }) => {
+                    let words = if words.is_empty() { "did not succeed" } else { &words };
+                    output::note(&format!("quorate: line {number}: {words}"));
+                    outcome = outcome.and(Err(CliFailure::quiet(code)));
+                    if !(keep_going || typed) {
+                        break;
+                    }
+                }
+            }
+        }
+        outcome
+    }
+
+    async fn execute(&mut self, line: &str) -> CliResult<ControlFlow<()>> {
+        let words = syntax::words(line).ok_or_else(|| {
+            CliFailure::error(
+                "a quote is not closed: close it, or write \" as \\x22 and ' as \\x27",
+            )
+        })?;
+        if words.is_empty() {
+            return Ok(ControlFlow::Continue(()));
+        }
+        let matches = self.grammar.try_get_matches_from_mut(words);
+        match matches.and_then(|matches| ShellCommand::from_arg_matches(&matches)) {
+            Ok(ShellCommand::Exit) => return Ok(ControlFlow::Break(())),
+            Ok(ShellCommand::Kv(command)) if command.reads_stdin() => {
+                Err(CliFailure::error("stdin holds the shell's commands: name a file"))
+            }
+            Ok(ShellCommand::Kv(command)) => super::execute(*command, self.cluster).await,
+            Err(error) if error.use_stderr() => {
+                Err(CliFailure::error(error.to_string().trim_start_matches("error: ").trim_end()))
+            }
+            Err(help) => output::emit(&help.to_string()),
+        }
+        .map(ControlFlow::Continue)
+    }
+}
+
+/// A line of stdin with its end; empty behind the last one.
+fn read_line() -> io::Result<String> {
+    let mut line = Vec::new();
+    io::stdin().lock().take(MAX_LINE_BYTES as u64 + 1).read_until(b'\n', &mut line)?;
+    if line.len() > MAX_LINE_BYTES {
+        return Err(io::Error::other(BadLine::LongLine));
+    }
+    String::from_utf8(line).map_err(|_| io::Error::other(BadLine::NotText))
+}

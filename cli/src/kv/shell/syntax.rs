@@ -1,0 +1,113 @@
+//! What a line of the shell means, and what may follow the part of one that is typed.
+
+use clap::{Arg, Command, Subcommand as _};
+use quorate_proto::key;
+
+use crate::kv::Kv;
+
+// What a line may say. (A doc comment would become the help.)
+#[derive(Debug, clap::Subcommand)]
+pub(super) enum ShellCommand {
+    #[command(flatten)]
+    Kv(Box<Kv>),
+    /// Leave the shell
+    #[command(alias = "quit")]
+    Exit,
+}
+
+/// The parser of a line's words.
+pub(super) fn grammar() -> Command {
+    let mut grammar = ShellCommand::augment_subcommands(Command::new("shell"))
+        .multicall(true)
+        .subcommand_required(true)
+        .help_template("{subcommands}\n\nQuotes keep spaces in a word; \\xNN is any byte.\n");
+    grammar.build();
+    grammar
+}
+
+/// Splits a line as `sh` does, except that `\xNN` and `\\` need no quotes. `None`: a quote is open.
+pub(super) fn words(line: &str) -> Option<Vec<String>> {
+    // A zero byte stands in for each backslash that is not there for a double quote.
+    let line = line.trim_end_matches(['\r', '\n']).replace('\0', r"\x00").replace(r"\\", "\0\0");
+    let parts: Vec<String> = line.split("\\\"").map(|part| part.replace('\\', "\0")).collect();
+    Some(shlex::split(&parts.join("\\\""))?.iter().map(|word| word.replace('\0', "\\")).collect())
+}
+
+/// A key as one word that needs no quotes.
+pub(super) fn word(key: &[u8]) -> String {
+    let escaped = |(at, c): (usize, char)| match (at, c) {
+        (_, ' ' | '"' | '\'') | (0, '-' | '#') => format!("\\x{:02x}", u32::from(c)),
+        _ => c.to_string(),
+    };
+    key::display(key).char_indices().map(escaped).collect()
+}
+
+/// The command that these words begin, and the arguments that are still to come, the next one first.
+pub(super) fn expected<'a>(
+    grammar: &'a Command,
+    words: &[String],
+) -> Option<(&'a Command, Vec<&'a Arg>)> {
+    let (name, rest) = words.split_first()?;
+    let command = grammar.find_subcommand(name)?;
+    let mut positionals: Vec<&Arg> = command.get_positionals().collect();
+    let mut rest = rest.iter();
+    while let Some(word) = rest.next() {
+        let named = |arg: &&Arg| {
+            arg.get_long().is_some_and(|long| *word == format!("--{long}"))
+                || arg.get_short().is_some_and(|short| *word == format!("-{short}"))
+        };
+        if let Some(flag) = command.get_arguments().find(named) {
+            if flag.get_action().takes_values() && rest.next().is_none() {
+                return Some((command, vec![flag]));
+            }
+            positionals.retain(|arg| !command.get_arg_conflicts_with(flag).contains(arg));
+        } else if !word.starts_with("--") && !positionals.is_empty() {
+            positionals.remove(0);
+        }
+    }
+    Some((command, positionals))
+}
+
+/// The names of what is still to be typed behind a space.
+pub(super) fn hint(grammar: &Command, line: &str) -> Option<String> {
+    let (_, arguments) = expected(grammar, &words(line.strip_suffix(' ')?)?)?;
+    let names = arguments.iter().filter_map(|arg| arg.get_value_names()?.first());
+    Some(names.map(|name| format!("<{name}>")).collect::<Vec<_>>().join(" "))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn escapes_mean_the_same_within_quotes_and_without() {
+        let line = r#"a\x00 'b \x00' "c\\" "{\"d\"}" C:\temp '' # why"#;
+        assert_eq!(words(line).unwrap(), [r"a\x00", r"b \x00", r"c\\", r#"{"d"}"#, r"C:\temp", ""]);
+        assert_eq!(words("get a\0\r\n").unwrap(), ["get", r"a\x00"]);
+        assert_eq!(words("put a it's"), None);
+    }
+
+    #[test]
+    fn a_completed_key_is_read_back_unchanged() {
+        for key in (0..=255).map(|byte| [byte, b'\\', byte]) {
+            let words = words(&word(&key)).unwrap();
+            assert_eq!((words.len(), key::parse(&words[0]).unwrap()), (1, key.to_vec()));
+        }
+    }
+
+    #[test]
+    fn hints_name_what_is_missing() {
+        let grammar = grammar();
+        for (line, wanted) in [
+            ("put ", "<KEY> <VALUE>"),
+            ("put -v --ttl 5 'a b' ", "<VALUE>"),
+            ("put a b --ttl ", "<TIME>"),
+            ("scan --prefix a ", ""),
+            ("put 'a ", ""),
+            ("nothing ", ""),
+        ] {
+            assert_eq!(hint(&grammar, line).unwrap_or_default(), wanted, "{line}");
+        }
+    }
+}

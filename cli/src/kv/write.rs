@@ -1,0 +1,120 @@
+//! `quorate kv put|delete|cas|incr`, and `kv operation`, which tells what became of one of them.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_client::{OperationStatus, Swap};
+use quorate_proto::key;
+use serde_json::json;
+
+use super::{KvArgs, LazyClient, answer, written};
+use crate::exit::{CliFailure, CliResult, Code};
+use crate::output::{self, Format};
+
+/// What all writes take.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct WriteArgs {
+    /// A name for this write: repeated with it, the write is applied once and answered as at first
+    #[arg(long, value_name = "ID", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    operation: Option<String>,
+    #[command(flatten)]
+    common: KvArgs,
+}
+
+/// Awaits a method of the named operation where there is one, else the same method of the client.
+macro_rules! send {
+    ($cluster:ident, $args:ident, $method:ident($key:ident $(, $more:expr)*)) => {{
+        let (client, key, timed) = $args.common.begin($cluster, $key).await?;
+        let answer = match &$args.operation {
+            Some(id) => client.operation(id).$method(key $(, $more)*).await?,
+            None => client.$method(key $(, $more)*).await?,
+        };
+        timed.report();
+        answer
+    }};
+}
+
+/// Reads a TTL. Stores count it in whole seconds.
+pub(super) fn parse_ttl(text: &str) -> Result<Duration, String> {
+    let ttl = text.parse().map(Duration::from_secs).or_else(|_| humantime::parse_duration(text));
+    let ttl = ttl.ok().filter(|ttl| !ttl.is_zero() && ttl.subsec_nanos() == 0);
+    ttl.ok_or_else(|| "write whole seconds above 0, such as 90, 90s, 15m, 1h30m or 7d".to_owned())
+}
+
+pub(super) async fn put(
+    cluster: &LazyClient,
+    key: &str,
+    value: Bytes,
+    ttl: Option<Duration>,
+    args: &WriteArgs,
+) -> CliResult {
+    match ttl {
+        Some(ttl) => send!(cluster, args, put_with_ttl(key, value, ttl)),
+        None => send!(cluster, args, put(key, value)),
+    }
+    Ok(())
+}
+
+pub(super) async fn delete(cluster: &LazyClient, key: &str, args: &WriteArgs) -> CliResult {
+    send!(cluster, args, delete(key));
+    Ok(())
+}
+
+pub(super) async fn incr(cluster: &LazyClient, key: &str, by: i64, args: &WriteArgs) -> CliResult {
+    let sum = send!(cluster, args, increment(key, by));
+    let key = key::display(&written(key, "key")?);
+    answer(args.common.shape.format(), sum, &json!({"key": key, "value": sum}))
+}
+
+/// On a mismatch stdout has the value that was found, as `kv get` writes it: the next one to expect.
+pub(super) async fn cas(
+    cluster: &LazyClient,
+    key: &str,
+    expected: Option<Bytes>,
+    value: Bytes,
+    ttl: Option<Duration>,
+    args: &WriteArgs,
+) -> CliResult {
+    let other = if expected.is_some() { "has another value" } else { "has a value already" };
+    let swap = match ttl {
+        Some(ttl) => send!(cluster, args, compare_and_swap_with_ttl(key, expected, value, ttl)),
+        None => send!(cluster, args, compare_and_swap(key, expected, value)),
+    };
+    let (key, format) = (key::display(&written(key, "key")?), args.common.shape.format());
+    let found = match swap {
+        Swap::Swapped if format != Format::Json => return Ok(()),
+        Swap::Swapped => {
+            return output::emit(&format!("{}\n", json!({"key": key, "swapped": true})));
+        }
+        Swap::Found(found) => found.as_deref().map(key::display),
+    };
+    if found.is_some() || format == Format::Json {
+        let document = json!({"key": key, "swapped": false, "found": found});
+        // A closed pipe must not turn a mismatch into success.
+        let _ = answer(format, found.as_deref().unwrap_or_default(), &document);
+    }
+    let why = if found.is_some() { other } else { "has no value" };
+    Err(CliFailure { code: Code::Mismatch, words: format!("not written: {key} {why}") })
+}
+
+pub(super) async fn status(
+    cluster: &LazyClient,
+    id: &str,
+    key: Option<Bytes>,
+    format: Format,
+) -> CliResult {
+    let operation = cluster.client().await?.operation(id);
+    let status = match key {
+        Some(key) => operation.status_at(key).await?,
+        None => operation.status().await?,
+    };
+    let (word, code) = match status {
+        OperationStatus::Committed => ("committed", None),
+        OperationStatus::Failed => ("failed", Some(Code::Error)),
+        OperationStatus::Pending => ("pending", Some(Code::Degraded)),
+        OperationStatus::Replicated => ("replicated", Some(Code::Degraded)),
+        OperationStatus::Unknown => ("unknown", Some(Code::Degraded)),
+    };
+    let said = answer(format, word, &json!({"operation": id, "status": word}));
+    code.map_or(said, |code| Err(CliFailure::quiet(code)))
+}

@@ -1,0 +1,140 @@
+//! All that is stored, out of a cluster and into one: what backups are made of.
+//!
+//! Keys are as stores have them, so those of API V2 come and go like any others.
+
+use bytes::{Buf as _, Bytes};
+use quorate_proto::{
+    limits::EXPIRY_CF,
+    wire::{kvrpcpb, tikvpb::batch_commands_request::request::Cmd as Command},
+};
+
+pub use crate::ingest::Ingestion;
+use crate::{
+    Client, Error, KeyRange, Result, Timestamp, TxnResult,
+    batch::last_of_each,
+    client::check_pair,
+    parts::{PartShape, WRITE_ITEMS},
+    scan::{Paging, ScanRequest},
+    txn::bulk::SnapshotPaging,
+};
+
+/// A key with all that is stored of it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BulkRecord {
+    /// The key.
+    pub key: Bytes,
+    /// Its value.
+    pub value: Bytes,
+    /// When a raw key expires, in milliseconds since the Unix epoch by placement's clock.
+    pub expires_ms: Option<u64>,
+}
+
+impl BulkRecord {
+    /// Bytes of key and value.
+    pub fn size(&self) -> usize {
+        self.key.len() + self.value.len()
+    }
+}
+
+/// A range on its way out, in the order of its keys.
+pub struct BulkScan {
+    client: Client,
+    paging: BulkPaging,
+}
+
+enum BulkPaging {
+    Raw(Paging),
+    Transactional(SnapshotPaging),
+}
+
+impl BulkScan {
+    /// Of raw keys, with their expiry. Each page is of a moment of its own.
+    ///
+    /// # Errors
+    /// [`Error::InvalidArgument`] for a range that is none.
+    pub fn raw(client: &Client, KeyRange { start, end }: KeyRange) -> Result<Self> {
+        let scan = ScanRequest {
+            start,
+            end,
+            limit: usize::MAX,
+            key_only: false,
+            reverse: false,
+            cf: EXPIRY_CF,
+        };
+        Ok(Self { client: client.clone(), paging: BulkPaging::Raw(client.inner.paging(scan)?) })
+    }
+
+    /// Of transactional keys as of `at`. A long one needs
+    /// [`hold_safe_point`](crate::PlacementClient::hold_safe_point).
+    ///
+    /// # Errors
+    /// As [`Self::raw`].
+    pub fn transactional(client: &Client, range: KeyRange, at: Timestamp) -> Result<Self> {
+        let paging = BulkPaging::Transactional(SnapshotPaging::new(range, at)?);
+        Ok(Self { client: client.clone(), paging })
+    }
+
+    /// The next records: about 1 MiB, 16 at most, and perhaps none. `None` at the end.
+    ///
+    /// # Errors
+    /// As any read; each page has a deadline of its own.
+    pub async fn next_page(&mut self) -> TxnResult<Option<Vec<BulkRecord>>> {
+        let paging = match &mut self.paging {
+            BulkPaging::Raw(paging) => paging,
+            BulkPaging::Transactional(paging) => return paging.turn(&self.client).await,
+        };
+        let (inner, mut pairs) = (&self.client.inner, Vec::new());
+        if !inner.turn_page(&mut inner.read("scan", inner.reads), paging, &mut pairs).await? {
+            return Ok(None);
+        }
+        let records = pairs.into_iter().map(|(key, mut value)| {
+            let expires_ms = value.split_off(value.len().checked_sub(8)?).get_u64();
+            Some(BulkRecord {
+                key,
+                value,
+                expires_ms: Some(expires_ms).filter(|ms| *ms < u64::MAX),
+            })
+        });
+        let broken =
+            || Error::Refused { operation: "scan", reason: "a store sent no expiry".to_owned() };
+        Ok(Some(records.collect::<Option<_>>().ok_or_else(broken)?))
+    }
+}
+
+impl Client {
+    /// Sets raw keys, each with the time that it has left, rounded up to whole seconds. Returns how many
+    /// have expired and are left out. Not atomic, as [`Client::batch_put`].
+    ///
+    /// # Errors
+    /// As [`Client::batch_put`].
+    pub async fn load_raw(&self, mut records: Vec<BulkRecord>) -> Result<usize> {
+        for record in &records {
+            check_pair(&record.key, &record.value)?;
+        }
+        let now_ms = self.placement().timestamp().await?.physical_ms;
+        let all = records.len();
+        records.retain(|record| record.expires_ms.is_none_or(|ms| ms > now_ms));
+        let expired = all - records.len();
+        let ttl = |one: &BulkRecord| one.expires_ms.map_or(0, |ms| (ms - now_ms).div_ceil(1_000));
+        let pair = |one: &BulkRecord| kvrpcpb::KvPair {
+            error: None,
+            key: one.key.clone(),
+            value: one.value.clone(),
+        };
+        let shape = PartShape {
+            key: |record: &BulkRecord| &record.key,
+            bytes: BulkRecord::size,
+            most_items: WRITE_ITEMS,
+            make: |records: &[BulkRecord], context| {
+                Command::RawBatchPut(kvrpcpb::RawBatchPutRequest {
+                    context: Some(context),
+                    pairs: records.iter().map(pair).collect(),
+                    ttls: records.iter().map(ttl).collect(),
+                    ..Default::default()
+                })
+            },
+        };
+        self.inner.write_parts("load", last_of_each(records, shape.key), &shape).await?;
+        Ok(expired)
+    }
+}

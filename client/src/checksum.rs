@@ -1,0 +1,78 @@
+//! Reads that ask each region of a range once.
+
+use quorate_proto::{
+    KeyRange, Region,
+    wire::{
+        kvrpcpb::{self, Context, RawChecksumRequest},
+        tikvpb::{
+            batch_commands_request::request::Cmd as Command,
+            batch_commands_response::response::Cmd as Wire,
+        },
+    },
+};
+
+use crate::{
+    Checksum, Client, Error, IntoKeyRange, ReadOptions, Result,
+    client::{Inner, unexpected},
+    command::StoreResponse,
+    execute::{Exchange, RegionLookup},
+    scan::check_range,
+};
+
+impl Client {
+    /// The checksum of a range's pairs, made by the stores. Each region is read at its own moment, and has
+    /// the whole deadline.
+    ///
+    /// # Errors
+    /// As [`Client::get`].
+    pub async fn checksum(&self, range: impl IntoKeyRange) -> Result<Checksum> {
+        let (keys, mut sum) = (range.into_key_range(), Checksum::default());
+        check_range(&keys.start, &keys.end)?;
+        let ask = |KeyRange { start, end }, context| {
+            let ranges = vec![kvrpcpb::KeyRange { start_key: start, end_key: end }];
+            Command::RawChecksum(RawChecksumRequest {
+                context: Some(context),
+                algorithm: 0,
+                ranges,
+            })
+        };
+        let read = |answer: &StoreResponse| {
+            let Wire::RawChecksum(part) = answer.other()? else { return None };
+            sum += Checksum { crc64: part.checksum, keys: part.total_kvs, bytes: part.total_bytes };
+            Some(())
+        };
+        // A whole region may take long, and would not be read faster for being asked again.
+        let patient = self.with(|inner| inner.options.read_attempt = inner.options.deadline / 2);
+        patient.inner.read_regions("checksum", self.inner.reads, &keys, ask, read).await?;
+        Ok(sum)
+    }
+}
+
+impl Inner {
+    /// `ask` gets the keys that are left; `read` says `None` to an answer of another kind.
+    pub(crate) async fn read_regions(
+        &self,
+        operation: &'static str,
+        options: ReadOptions,
+        keys: &KeyRange,
+        ask: impl Fn(KeyRange, Context) -> Command,
+        mut read: impl FnMut(&StoreResponse) -> Option<()>,
+    ) -> Result<()> {
+        let mut left = keys.clone();
+        loop {
+            let (mut attempt, place) =
+                (self.read(operation, options), RegionLookup::At(left.start.clone()));
+            let make = |_: &Region, context| Some(ask(left.clone(), context));
+            let (answer, route) = match self.exchange(&mut attempt, &place, make).await? {
+                Exchange::Answered(answer, route) => (answer, route),
+                Exchange::TooLarge(reason) => return Err(Error::Refused { operation, reason }),
+                Exchange::Moved => continue,
+            };
+            read(&answer).ok_or_else(|| unexpected(&attempt, &answer))?;
+            if route.region.range.covers(&left) {
+                return Ok(());
+            }
+            left.start = route.region.range.end.clone();
+        }
+    }
+}

@@ -1,0 +1,148 @@
+//! A stand-in for a cluster, for the tests of applications. Arguments pass the client's own checks;
+//! [`state`] does what stores would.
+
+mod calls;
+mod state;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    collections::VecDeque,
+    pin::Pin,
+    sync::{Arc, Weak},
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use futures::{Stream, task::AtomicWaker};
+use parking_lot::Mutex;
+use quorate_proto::{
+    KeyRange,
+    wire::raw::{Bookmark, Cursor},
+};
+
+use self::state::FakeState;
+use crate::{Error, Result, Revision, WatchEvent, WatchStream};
+
+/// A [`RawKv`](crate::RawKv) in memory. Its time stands still until [`Fake::advance`], and it fails
+/// when told to. Clones share everything. It behaves as one region would, so batches are atomic.
+///
+/// ```
+/// # futures::executor::block_on(async {
+/// use std::time::Duration;
+/// use quorate_client::{Fake, RawKv};
+///
+/// let kv = Fake::new();
+/// kv.put_with_ttl("session", "ada", Duration::from_secs(60)).await?;
+/// kv.advance(Duration::from_secs(60));
+/// assert_eq!(kv.get("session").await?, None);
+/// # quorate_client::Result::<()>::Ok(()) }).unwrap();
+/// ```
+#[derive(Clone, Default)]
+pub struct Fake(Arc<Mutex<FakeShared>>);
+
+#[derive(Default)]
+struct FakeShared {
+    state: FakeState,
+    failures: VecDeque<Error>,
+    answers_to_lose: usize,
+    watchers: Vec<Weak<AtomicWaker>>,
+}
+
+impl Fake {
+    /// An empty one.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Lets time pass: keys expire, and watchers are told.
+    pub fn advance(&self, by: Duration) {
+        self.change(|shared| shared.state.advance(by));
+    }
+
+    /// The next call with valid arguments, or the next item of a scan, fails with `error` and
+    /// changes nothing. Several are used up in their order.
+    pub fn fail_next(&self, error: Error) {
+        self.0.lock().failures.push_back(error);
+    }
+
+    /// The next write is applied, and yet fails with [`Error::Undetermined`].
+    pub fn lose_next_answer(&self) {
+        self.0.lock().answers_to_lose += 1;
+    }
+
+    /// Forgets the changes so far: watchers that are behind get [`WatchEvent::Missed`].
+    pub fn forget_changes(&self) {
+        self.0.lock().state.forget_changes();
+    }
+
+    /// Lets other tasks run first, as a network would, so that races between calls can happen.
+    async fn arrive(&self) -> Result<()> {
+        tokio::task::yield_now().await;
+        self.0.lock().failures.pop_front().map_or(Ok(()), Err)
+    }
+
+    async fn read<T>(&self, read: impl FnOnce(&FakeState) -> T) -> Result<T> {
+        self.arrive().await?;
+        Ok(read(&self.0.lock().state))
+    }
+
+    async fn write<T>(
+        &self,
+        operation: &'static str,
+        write: impl FnOnce(&mut FakeState) -> T,
+    ) -> Result<T> {
+        self.arrive().await?;
+        self.change(|shared| {
+            let answer = write(&mut shared.state);
+            if shared.answers_to_lose == 0 {
+                return Ok(answer);
+            }
+            shared.answers_to_lose -= 1;
+            Err(Error::Undetermined { operation, cause: "the fake lost the answer".to_owned() })
+        })
+    }
+
+    fn change<T>(&self, change: impl FnOnce(&mut FakeShared) -> T) -> T {
+        let mut shared = self.0.lock();
+        let answer = change(&mut shared);
+        shared.watchers.iter().filter_map(Weak::upgrade).for_each(|waker| waker.wake());
+        answer
+    }
+
+    fn watch_from(&self, range: KeyRange, seen: u64) -> FakeWatch {
+        let waker = Arc::default();
+        let watchers = &mut self.0.lock().watchers;
+        watchers.retain(|waker| waker.strong_count() > 0);
+        watchers.push(Arc::downgrade(&waker));
+        FakeWatch { fake: self.clone(), range, seen, waker }
+    }
+}
+
+/// The watch of a [`Fake`].
+pub struct FakeWatch {
+    fake: Fake,
+    range: KeyRange,
+    /// Changes of any key that lie behind it.
+    seen: u64,
+    waker: Arc<AtomicWaker>,
+}
+
+impl Stream for FakeWatch {
+    type Item = Result<WatchEvent>;
+
+    fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let Self { fake, range, seen, waker } = self.get_mut();
+        waker.register(context.waker());
+        let change = fake.0.lock().state.next_change(range, seen);
+        change.map_or(Poll::Pending, |change| Poll::Ready(Some(Ok(change))))
+    }
+}
+
+impl WatchStream for FakeWatch {
+    fn revision(&self) -> Revision {
+        let KeyRange { start, end } = self.range.clone();
+        let cursor = Cursor { start, end, revision: self.seen + 1, ..Cursor::default() };
+        Revision(Bookmark { cluster_id: 0, cursors: vec![cursor] })
+    }
+}

@@ -1,0 +1,150 @@
+//! What a fake holds: pairs, a clock, and its latest changes. A plain value.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    ops::Bound,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use quorate_proto::KeyRange;
+
+use crate::{Error, KvPair, Result, Swap, Ttl, WatchEvent};
+
+/// Bytes of changes that are kept for watchers.
+const HISTORY_BYTES: usize = 64 << 20;
+
+#[derive(Default)]
+pub(super) struct FakeState {
+    now: Duration,
+    /// Values, and when they expire; none of them has.
+    pairs: BTreeMap<Bytes, (Bytes, Option<Duration>)>,
+    history: VecDeque<WatchEvent>,
+    history_bytes: usize,
+    /// Changes before the first of `history`.
+    forgotten: u64,
+}
+
+impl FakeState {
+    pub(super) fn get(&self, key: &[u8]) -> Option<Bytes> {
+        self.pairs.get(key).map(|(value, _)| value.clone())
+    }
+
+    pub(super) fn ttl(&self, key: &[u8]) -> Option<Ttl> {
+        let left =
+            |end: Duration| Duration::from_secs((end - self.now).as_secs_f64().ceil() as u64);
+        self.pairs.get(key).map(|(_, end)| end.map(left).map_or(Ttl::Forever, Ttl::Left))
+    }
+
+    /// The range must not end before it starts.
+    pub(super) fn range(&self, range: &KeyRange) -> impl DoubleEndedIterator<Item = KvPair> {
+        let end = if range.end.is_empty() { Bound::Unbounded } else { Bound::Excluded(&range.end) };
+        let pairs = self.pairs.range::<Bytes, _>((Bound::Included(&range.start), end));
+        pairs.map(|(key, (value, _))| (key.clone(), value.clone()))
+    }
+
+    /// `ttl` in seconds; 0: for ever.
+    pub(super) fn put(&mut self, key: Bytes, value: Bytes, ttl: u64) {
+        self.set(key, value, (ttl > 0).then(|| self.now.saturating_add(Duration::from_secs(ttl))));
+    }
+
+    pub(super) fn swap(&mut self, (key, value): KvPair, expected: Option<Bytes>, ttl: u64) -> Swap {
+        let found = self.get(&key);
+        if found != expected {
+            return Swap::Found(found);
+        }
+        self.put(key, value, ttl);
+        Swap::Swapped
+    }
+
+    pub(super) fn increment(&mut self, key: Bytes, by: i64) -> Result<i64> {
+        let refused = |why: &str| Error::Refused { operation: "increment", reason: why.to_owned() };
+        let (value, end) = self.pairs.get(&key).cloned().unwrap_or(("0".into(), None));
+        let before: i64 = String::from_utf8_lossy(&value).parse().map_err(|_| {
+            refused("the value is no decimal integer of 64 bits: put one, or delete the key")
+        })?;
+        let sum = before.checked_add(by);
+        let sum = sum.ok_or_else(|| refused("the sum does not fit into an integer of 64 bits"))?;
+        self.set(key, sum.to_string().into(), end);
+        Ok(sum)
+    }
+
+    pub(super) fn delete(&mut self, key: Bytes) {
+        self.pairs.remove(&key);
+        self.record(WatchEvent::Delete { key });
+    }
+
+    pub(super) fn delete_range(&mut self, range: KeyRange) {
+        if !range.contains(&range.start) {
+            return;
+        }
+        self.pairs.retain(|key, _| !range.contains(key));
+        self.record(WatchEvent::DeleteRange { range });
+    }
+
+    pub(super) fn advance(&mut self, by: Duration) {
+        self.now = self.now.saturating_add(by);
+        let over = self.pairs.iter().filter(|(_, (_, end))| end.is_some_and(|end| end <= self.now));
+        for key in Vec::from_iter(over.map(|(key, _)| key.clone())) {
+            self.pairs.remove(&key);
+            self.record(WatchEvent::Expire { key });
+        }
+    }
+
+    /// How many changes there have been.
+    pub(super) fn changes(&self) -> u64 {
+        self.forgotten + self.history.len() as u64
+    }
+
+    pub(super) fn forget_changes(&mut self) {
+        (self.forgotten, self.history_bytes) = (self.changes(), 0);
+        self.history.clear();
+    }
+
+    /// The first change of `watched` after those that are `seen`, which it counts on.
+    pub(super) fn next_change(&self, watched: &KeyRange, seen: &mut u64) -> Option<WatchEvent> {
+        if !(self.forgotten..=self.changes()).contains(seen) {
+            *seen = self.changes();
+            return Some(WatchEvent::Missed { range: watched.clone() });
+        }
+        self.history.range((*seen - self.forgotten) as usize..).find_map(|change| {
+            *seen += 1;
+            match change {
+                WatchEvent::Put { key, .. }
+                | WatchEvent::Delete { key }
+                | WatchEvent::Expire { key } => watched.contains(key).then(|| change.clone()),
+                WatchEvent::DeleteRange { range } => {
+                    range.intersection(watched).map(|range| WatchEvent::DeleteRange { range })
+                }
+                WatchEvent::Missed { .. } => None,
+            }
+        })
+    }
+
+    fn set(&mut self, key: Bytes, value: Bytes, end: Option<Duration>) {
+        self.pairs.insert(key.clone(), (value.clone(), end));
+        self.record(WatchEvent::Put { key, value });
+    }
+
+    fn record(&mut self, change: WatchEvent) {
+        self.history_bytes += weight(&change);
+        self.history.push_back(change);
+        while self.history_bytes > HISTORY_BYTES
+            && let Some(oldest) = self.history.pop_front()
+        {
+            self.history_bytes -= weight(&oldest);
+            self.forgotten += 1;
+        }
+    }
+}
+
+fn weight(change: &WatchEvent) -> usize {
+    let held = match change {
+        WatchEvent::Put { key, value } => key.len() + value.len(),
+        WatchEvent::Delete { key } | WatchEvent::Expire { key } => key.len(),
+        WatchEvent::DeleteRange { range } | WatchEvent::Missed { range } => {
+            range.start.len() + range.end.len()
+        }
+    };
+    held + size_of::<WatchEvent>()
+}

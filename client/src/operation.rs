@@ -1,0 +1,223 @@
+//! A write under a name of the user's: exactly once beyond one call, and beyond one process.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt, future::join_all, stream};
+use quorate_proto::{
+    KeyRange,
+    limits::MAX_OPERATION_NAME_BYTES,
+    wire::{
+        kvrpcpb::Context,
+        raw::{OperationRequest, operation_response::Status},
+        tikvpb::{
+            batch_commands_request::request::Cmd as Command,
+            batch_commands_response::response::Cmd as Wire,
+        },
+    },
+};
+
+use crate::{
+    Client, Error, ReadOptions, Result, Swap,
+    client::check_key,
+    command::{self, StoreResponse},
+    execute::{RegionLookup, RequestMode},
+    lane::Outcome,
+    once, only,
+    single::seconds,
+};
+
+/// One write with a name, such as the id of the order that it is for. Made again within 20 minutes, by any
+/// client, it changes nothing and is answered as the first time. A name stands for one write: a region that
+/// knows it for another refuses.
+///
+/// The writes, and their errors, are those of [`Client`].
+#[derive(Clone)]
+pub struct Operation {
+    client: Client,
+    name: String,
+}
+
+/// How far an [`Operation`] has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum OperationStatus {
+    /// No region has it: it has not arrived, was refused or lost with its leader, or is older than 20 minutes.
+    Unknown,
+    /// In the log of some replica, and not known to be in those of a majority.
+    Pending,
+    /// In the logs of a majority, and not applied yet.
+    Replicated,
+    /// Applied without a change: a compare-and-swap found another value, or an increment no number.
+    Failed,
+    /// Applied.
+    Committed,
+}
+
+impl Client {
+    /// The write of that name, of 1 to 255 bytes.
+    pub fn operation(&self, name: impl Into<String>) -> Operation {
+        Operation { client: self.clone(), name: name.into() }
+    }
+}
+
+impl Operation {
+    /// [`Client::put`], once.
+    pub async fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<()> {
+        self.client.inner.put(Some(self.name()?), key.into(), value.into(), 0).await
+    }
+
+    /// [`Client::put_with_ttl`], once.
+    pub async fn put_with_ttl(
+        &self,
+        key: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+        ttl: Duration,
+    ) -> Result<()> {
+        self.client.inner.put(Some(self.name()?), key.into(), value.into(), seconds(ttl)?).await
+    }
+
+    /// [`Client::delete`], once.
+    pub async fn delete(&self, key: impl Into<Bytes>) -> Result<()> {
+        self.client.inner.delete(Some(self.name()?), key.into()).await
+    }
+
+    /// [`Client::compare_and_swap`], once.
+    pub async fn compare_and_swap(
+        &self,
+        key: impl Into<Bytes>,
+        expected: Option<Bytes>,
+        value: impl Into<Bytes>,
+    ) -> Result<Swap> {
+        self.client.inner.swap(Some(self.name()?), key.into(), expected, value.into(), 0).await
+    }
+
+    /// [`Client::compare_and_swap_with_ttl`], once.
+    pub async fn compare_and_swap_with_ttl(
+        &self,
+        key: impl Into<Bytes>,
+        expected: Option<Bytes>,
+        value: impl Into<Bytes>,
+        ttl: Duration,
+    ) -> Result<Swap> {
+        self.client
+            .inner
+            .swap(Some(self.name()?), key.into(), expected, value.into(), seconds(ttl)?)
+            .await
+    }
+
+    /// [`Client::increment`], once.
+    pub async fn increment(&self, key: impl Into<Bytes>, by: i64) -> Result<i64> {
+        self.client.inner.increment(Some(self.name()?), key.into(), by).await
+    }
+
+    /// Asks every region. Who knows the key saves that with [`Self::status_at`].
+    ///
+    /// # Errors
+    /// As [`Client::get`], where none has it and one of them has no leader that answers.
+    pub async fn status(&self) -> Result<OperationStatus> {
+        self.status_in(KeyRange::default()).await
+    }
+
+    /// Asks the region of the key that it writes.
+    ///
+    /// # Errors
+    /// As [`Self::status`].
+    pub async fn status_at(&self, key: impl AsRef<[u8]>) -> Result<OperationStatus> {
+        check_key(key.as_ref())?;
+        self.status_in(only(key)).await
+    }
+
+    async fn status_in(&self, keys: KeyRange) -> Result<OperationStatus> {
+        let client = once::named(self.name()?, 0).client;
+        let ask = |context| {
+            Command::Operation(OperationRequest {
+                context: Some(context),
+                client: client.clone(),
+                sequence: 0,
+            })
+        };
+        let mut status = self.ask_replicas(&keys, &ask).await?;
+        if status == OperationStatus::Unknown {
+            // That it is nowhere, only leaders can say.
+            let read = |answer: &StoreResponse| {
+                status = status.max(parse(answer)?);
+                Some(())
+            };
+            self.client
+                .inner
+                .read_regions(
+                    "status",
+                    ReadOptions::default(),
+                    &keys,
+                    |_, context| ask(context),
+                    read,
+                )
+                .await?;
+        }
+        Ok(status)
+    }
+
+    /// The most that any replica knows. It takes no quorum, and that is when operations are pending.
+    async fn ask_replicas(
+        &self,
+        keys: &KeyRange,
+        ask: &impl Fn(Context) -> Command,
+    ) -> Result<OperationStatus> {
+        let inner = &self.client.inner;
+        let routes = stream::try_unfold(Some(keys.start.clone()), |from| async move {
+            let Some(from) = from else { return Ok(None) };
+            let mut attempt = inner.read("status", ReadOptions::default());
+            let route = inner.route(&mut attempt, &RegionLookup::At(from)).await?;
+            let end = Some(route.region.range.end.clone()).filter(|end| keys.can_split_at(end));
+            Ok(Some((route, end)))
+        });
+        let known = routes.map_ok(|route| async move {
+            let wait =
+                inner.options.read_attempt.min(inner.options.deadline).min(Duration::from_secs(1));
+            let answers = route.region.peers.iter().map(|peer| {
+                let request = ask(command::context(&route, *peer, RequestMode::Stale(wait)));
+                async move {
+                    let (bytes, deadline) = (command::size(&request), Instant::now() + wait);
+                    let sent =
+                        inner.stores.lane(peer.store, bytes).ok()?.send(request, bytes, deadline);
+                    let Outcome::Answer(answer) = sent.ok()?.await.ok()? else { return None };
+                    parse(&answer)
+                }
+            });
+            Ok(join_all(answers)
+                .await
+                .into_iter()
+                .flatten()
+                .fold(OperationStatus::Unknown, Ord::max))
+        });
+        let mut known =
+            std::pin::pin!(known.try_buffer_unordered(inner.options.batch_concurrency.max(1)));
+        let mut most = OperationStatus::Unknown;
+        while most < OperationStatus::Failed
+            && let Some(status) = known.next().await
+        {
+            most = most.max(status?);
+        }
+        Ok(most)
+    }
+
+    fn name(&self) -> Result<&str> {
+        match self.name.len() {
+            1..=MAX_OPERATION_NAME_BYTES => Ok(&self.name),
+            bytes => Err(Error::InvalidArgument(format!(
+                "an operation id of {bytes} bytes: give it 1 to {MAX_OPERATION_NAME_BYTES}"
+            ))),
+        }
+    }
+}
+
+fn parse(answer: &StoreResponse) -> Option<OperationStatus> {
+    let Wire::Operation(answer) = answer.other()? else { return None };
+    Some(match answer.status() {
+        Status::Unknown => OperationStatus::Unknown,
+        Status::Pending => OperationStatus::Pending,
+        Status::Replicated => OperationStatus::Replicated,
+        Status::Committed => OperationStatus::Committed,
+        Status::Failed => OperationStatus::Failed,
+    })
+}

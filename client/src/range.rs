@@ -1,0 +1,91 @@
+//! Ranges of keys in Rust's syntax.
+
+use std::ops::{
+    Bound, Range, RangeBounds, RangeFrom, RangeFull, RangeInclusive, RangeTo, RangeToInclusive,
+};
+
+use quorate_proto::KeyRange;
+
+/// `"a".."b"`, `"a"..`, `..=b"z"`, `..`, a pair of [`Bound`]s, [`prefix`] or [`only`].
+pub trait IntoKeyRange {
+    /// The keys that are meant.
+    fn into_key_range(self) -> KeyRange;
+}
+
+/// All keys that begin so.
+pub fn prefix(prefix: impl AsRef<[u8]>) -> KeyRange {
+    KeyRange::with_prefix(prefix.as_ref())
+}
+
+/// That key alone.
+pub fn only(key: impl AsRef<[u8]>) -> KeyRange {
+    KeyRange::inclusive(key.as_ref().to_vec(), key.as_ref())
+}
+
+impl IntoKeyRange for KeyRange {
+    fn into_key_range(self) -> KeyRange {
+        self
+    }
+}
+
+impl IntoKeyRange for RangeFull {
+    fn into_key_range(self) -> KeyRange {
+        KeyRange::default()
+    }
+}
+
+macro_rules! ranges {
+    ($($range:ty),*) => {$(
+        impl<K: AsRef<[u8]>> IntoKeyRange for $range {
+            fn into_key_range(self) -> KeyRange {
+                between::<K>(self.start_bound(), self.end_bound())
+            }
+        }
+    )*};
+}
+
+ranges!(
+    Range<K>,
+    RangeFrom<K>,
+    RangeInclusive<K>,
+    RangeTo<K>,
+    RangeToInclusive<K>,
+    (Bound<K>, Bound<K>)
+);
+
+fn between<K: AsRef<[u8]>>(start: Bound<&K>, end: Bound<&K>) -> KeyRange {
+    let start = match start {
+        Bound::Included(key) => only(key).start,
+        Bound::Excluded(key) => only(key).end,
+        Bound::Unbounded => "".into(),
+    };
+    let end = match end {
+        // `..""` has no key, while an empty end would mean all of them.
+        Bound::Excluded(key) if !key.as_ref().is_empty() => only(key).start,
+        Bound::Excluded(key) | Bound::Included(key) => only(key).end,
+        Bound::Unbounded => "".into(),
+    };
+    KeyRange { start, end }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_range_has_the_keys_that_rust_says_it_has() {
+        let keys: [&[u8]; 7] = [b"", b"\0", b"a", b"a\0", b"a\xff", b"b", b"\xff"];
+        let bounds = keys
+            .iter()
+            .flat_map(|key| [Bound::Included(*key), Bound::Excluded(*key), Bound::Unbounded]);
+        for range in bounds.clone().flat_map(|start| bounds.clone().map(move |end| (start, end))) {
+            for key in &keys[1..] {
+                let wanted = RangeBounds::<&[u8]>::contains(&range, key);
+                assert_eq!(range.into_key_range().contains(key), wanted, "{key:?} in {range:?}");
+            }
+        }
+        for (begin, key) in keys.iter().flat_map(|begin| keys.map(|key| (begin, key))) {
+            assert_eq!(prefix(begin).contains(key), key.starts_with(begin), "{key:?} in {begin:?}");
+        }
+    }
+}

@@ -1,0 +1,72 @@
+//! The transactional half of [`crate::bulk`].
+
+use bytes::Bytes;
+use quorate_proto::Tso;
+
+use super::{Transaction, TxnResult, read::TxnSnapshot, resolve::ResolvedLocks};
+use crate::{
+    Client, KeyRange, Result, Timestamp,
+    bulk::BulkRecord,
+    parts::{PART_BYTES, WRITE_ITEMS},
+    scan::{check_range, next_page},
+};
+
+/// More than a mutation takes beside its key and value.
+const OVERHEAD: usize = 32;
+
+/// A scan at a timestamp, on its way.
+pub(crate) struct SnapshotPaging {
+    at: Tso,
+    /// None at the end.
+    cursor: Option<Bytes>,
+    end: Bytes,
+    /// Pairs of the next page, at most.
+    most: usize,
+}
+
+impl SnapshotPaging {
+    pub(crate) fn new(KeyRange { start, end }: KeyRange, at: Timestamp) -> Result<Self> {
+        check_range(&start, &end)?;
+        let cursor = Some(start).filter(|start| end.is_empty() || *start < end);
+        Ok(Self { at: Tso(at.as_u64()), cursor, end, most: 1 })
+    }
+
+    pub(crate) async fn turn(&mut self, client: &Client) -> TxnResult<Option<Vec<BulkRecord>>> {
+        let Some(from) = &self.cursor else { return Ok(None) };
+        let snapshot = TxnSnapshot { client, at: self.at, passed: &ResolvedLocks::default() };
+        let (pairs, next) = snapshot.page(from, &self.end, self.most).await?;
+        let record = |(key, value)| BulkRecord { key, value, expires_ms: None };
+        let records: Vec<_> = pairs.into_iter().map(record).collect();
+        self.most = next_page(records.len(), records.iter().map(BulkRecord::size).sum()) as usize;
+        self.cursor = next;
+        Ok(Some(records))
+    }
+}
+
+impl Client {
+    /// Sets transactional keys, which do not expire. Not atomic: it takes as many transactions as lets each
+    /// commit in one phase where `records` are sorted.
+    ///
+    /// # Errors
+    /// As [`Client::transaction`]; some of the keys may be set.
+    pub async fn load_transactional(&self, mut records: &[BulkRecord]) -> TxnResult<()> {
+        while !records.is_empty() {
+            let mut bytes = 0;
+            let fitting = records.iter().take(WRITE_ITEMS).take_while(|record| {
+                bytes += record.size() + OVERHEAD;
+                bytes <= PART_BYTES
+            });
+            // Other clients may store the empty key. It goes alone, so that it is nobody's primary.
+            let count = if records[0].key.is_empty() { 1 } else { fitting.count().max(1) };
+            let (part, rest) = records.split_at(count);
+            let put = |txn: Transaction| async move {
+                part.iter().try_for_each(|one| {
+                    txn.write(one.size(), |writes| writes.put(one.key.clone(), one.value.clone()))
+                })
+            };
+            self.transaction(put).await?;
+            records = rest;
+        }
+        Ok(())
+    }
+}

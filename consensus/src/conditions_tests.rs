@@ -1,0 +1,107 @@
+//! Where conditions begin and end, and what is none.
+
+use super::*;
+
+const MIB: u64 = 1 << 20;
+const GIB: u64 = 1 << 30;
+
+/// Takes the next sample; returns the kinds of what it led to.
+fn after(detector: &mut FaultDetector, gap: Duration, sample: MachineSample) -> String {
+    detector.observe(MachineSample { now: detector.last().now + gap, ..sample });
+    let kinds: Vec<String> = detector.incidents().into_iter().map(|it| it.kind).collect();
+    detector.confirmed(u64::MAX);
+    kinds.join(" ")
+}
+
+fn disk(capacity: u64, available: u64) -> MachineSample {
+    MachineSample { space: Some(Space { capacity, available }), ..MachineSample::default() }
+}
+
+fn moved(at: u64) -> MachineSample {
+    MachineSample { moved: Some(Instant(at)), ..MachineSample::default() }
+}
+
+fn wall(offset_ms: i64) -> MachineSample {
+    MachineSample { wall_offset_ms: Some(offset_ms), ..MachineSample::default() }
+}
+
+#[test]
+fn a_disk_is_full_below_its_reserve_until_clearly_more_is_free() {
+    let mut detector = FaultDetector::new(GIB);
+    for (free_mib, told, takes_snapshot, reclaims) in [
+        (2_048, "", true, false),
+        (1_024, "", false, false),
+        (1_023, "disk-full", false, true),
+        (1_279, "", false, true),
+        (100, "", false, false),
+        (1_280, "disk-full-ended", true, false),
+        (1_200, "", true, false),
+    ] {
+        assert_eq!(after(&mut detector, SAMPLE_EVERY, disk(16_000 * GIB, free_mib * MIB)), told);
+        assert_eq!(detector.has_room_for(96 * MIB), takes_snapshot, "{free_mib}");
+        assert_eq!(detector.should_reclaim(), reclaims, "{free_mib}");
+        assert_eq!(after(&mut detector, SAMPLE_EVERY, MachineSample::default()), "");
+    }
+}
+
+#[test]
+fn small_disks_and_those_that_tell_nothing_can_be_used() {
+    for (reserve, sample) in [(GIB, disk(GIB, 300 * MIB)), (GIB, disk(0, 0)), (0, disk(GIB, MIB))] {
+        let mut detector = FaultDetector::new(reserve);
+        assert_eq!(after(&mut detector, SAMPLE_EVERY, sample), "");
+        assert!(detector.has_room_for(MIB));
+    }
+}
+
+#[test]
+fn a_stall_does_not_end_with_one_sync_that_gets_through() {
+    let mut detector = FaultDetector::default();
+    let mut stand = |at, samples| -> String {
+        (0..samples).map(|_| after(&mut detector, SAMPLE_EVERY, moved(at))).collect()
+    };
+    assert_eq!(stand(1, STALLED_SAMPLES), "");
+    assert_eq!(stand(1, 1), "disk-stalled");
+    (2..10).for_each(|at| assert_eq!(stand(at, 2 * STALLED_SAMPLES), ""));
+    assert_eq!([10, 11, 12, 13].map(|at| stand(at, 1)), ["", "", "", "disk-stalled-ended"]);
+}
+
+#[test]
+fn a_process_that_does_not_run_blames_neither_disk_nor_clock() {
+    let mut detector = FaultDetector::default();
+    let sample = MachineSample { wall_offset_ms: Some(7), ..moved(1) };
+    for (seconds, told) in [(9_999, ""), (9, ""), (9, ""), (600, "process-paused"), (1, "")] {
+        assert_eq!(after(&mut detector, Duration::from_secs(seconds), sample), told);
+    }
+    assert_eq!((detector.conditions(), detector.pauses), (Vec::new(), 1));
+}
+
+#[test]
+fn a_clock_may_drift_but_not_jump() {
+    let mut detector = FaultDetector::default();
+    (0..=100).for_each(|step| detector.observe(wall(step * 20)));
+    for sample in [MachineSample::default(), wall(62_000), wall(61_000)] {
+        detector.observe(sample);
+    }
+    let [ahead, back] = &detector.incidents()[..] else { panic!("{detector:?}") };
+    assert!(ahead.text.contains("ahead by 60 s") && back.text.contains("back by 1 s"));
+}
+
+#[test]
+fn descriptors_are_low_until_twice_as_many_are_free() {
+    let mut detector = FaultDetector::default();
+    let steps = [(896, ""), (897, "descriptors-low"), (2_000, ""), (769, "")];
+    for (open, told) in steps.into_iter().chain([(768, "descriptors-low-ended")]) {
+        let descriptors = Some(Descriptors { open, limit: 1_024 });
+        let sample = MachineSample { descriptors, ..MachineSample::default() };
+        assert_eq!(after(&mut detector, SAMPLE_EVERY, sample), told);
+    }
+}
+
+#[test]
+fn the_newest_incidents_wait_until_they_are_confirmed() {
+    let mut detector = FaultDetector::default();
+    (0..=100).for_each(|step| detector.observe(wall(step * 1_000)));
+    assert_eq!(detector.incidents().len(), MAX_INCIDENTS);
+    detector.confirmed(98);
+    assert!(detector.incidents().iter().map(|it| it.number).eq([99, 100]));
+}

@@ -1,0 +1,122 @@
+//! Staged files on their way into the database.
+
+use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
+use std::{fs, io};
+
+use quorate_proto::KeyRange;
+use rocksdb::{IngestExternalFileOptions, ReadTier, SstFileWriter};
+
+use super::rocks::RocksShared;
+use super::rocks_list::{StagedFamily, StagedSegment, segment_path};
+use super::rocks_stage::{WRITING, failed, finished, open, remove};
+use super::{Cf, Engine, EngineError, RocksEngine, check_staged_name, rocks_read};
+
+/// Empties the `replaced` ranges, and adds the file.
+pub(super) fn ingest(
+    engine: &RocksEngine,
+    name: &str,
+    replaced: &[(Cf, KeyRange)],
+) -> Result<(), EngineError> {
+    check_staged_name(name);
+    let shared = &*engine.shared;
+    shared.writable()?;
+    let list = finished(shared, name)?;
+    // What an ingest adds is durable at once; so is what was written before it.
+    engine.sync()?;
+    shared.rows.clear(|| {
+        for (cf, KeyRange { start, end }) in replaced {
+            // Up to what is there instead of up to the end, which may be unbounded; and nothing where
+            // nothing is, the usual case: then the file goes to the last level.
+            if let Some(mut last) = rocks_read::last_key(shared, *cf, start, end, ReadTier::All)? {
+                last.push(0);
+                clear(shared, name, *cf, (start, &last))?;
+            }
+        }
+        list.parts.iter().try_for_each(|part| add_part(shared, name, part))
+    })
+}
+
+/// Removes the keys from `start` up to `end` from a family.
+///
+/// It is a file with nothing but that removal, and not a write: a write of it, in the memtable,
+/// would have to be flushed before the ingest, and the flushed file, which holds what was written
+/// to all other regions as well, would be merged with all of the next level.
+fn clear(
+    shared: &RocksShared,
+    name: &str,
+    cf: Cf,
+    (start, end): (&[u8], &[u8]),
+) -> Result<(), EngineError> {
+    let number = shared.segments().fetch_add(1, Ordering::Relaxed);
+    let path = segment_path(shared.staged_folder(), name, number);
+    let mut writer = SstFileWriter::create(shared.staged_options(cf));
+    let opened = open(&writer, &path);
+    let added = opened
+        .and_then(|()| writer.delete_range(start, end).map_err(failed))
+        .and_then(|()| writer.finish().map_err(failed))
+        .and_then(|()| add(shared, name, cf, std::slice::from_ref(&path), shared.can_link()));
+    // It is still there where that failed, or where the file system has no second names.
+    remove(&path).map_err(|error| EngineError::from_io(WRITING, &error))?;
+    added
+}
+
+/// Adds a part of the file to its family, above everything written before, and keeps it.
+fn add_part(shared: &RocksShared, name: &str, part: &StagedFamily) -> Result<(), EngineError> {
+    let folder = shared.staged_folder();
+    let segment = |segment: &StagedSegment| segment_path(folder, name, segment.number);
+    let paths: Vec<_> = part.segments.iter().map(segment).collect();
+    let links: Vec<_> = paths.iter().map(|path| path.with_extension("link")).collect();
+    // RocksDB takes over second names instead of copies, where the file system can.
+    let linked = || paths.iter().zip(&links).all(|(path, link)| link_anew(path, link).is_ok());
+    if shared.can_link() && linked() {
+        add(shared, name, part.cf, &links, true)
+    } else {
+        add(shared, name, part.cf, &paths, false)
+    }
+}
+
+/// Adds sorted files to the database; `moved`: their names go.
+///
+/// Where a memtable holds keys of the files' range, RocksDB flushes it and stops all writers
+/// meanwhile. So the flush is done ahead, while they go on.
+fn add(
+    shared: &RocksShared,
+    name: &str,
+    cf: Cf,
+    paths: &[PathBuf],
+    moved: bool,
+) -> Result<(), EngineError> {
+    let during = "ingesting a staged file";
+    let mut result = try_add(shared, cf, paths, moved, false);
+    if result.as_ref().is_err_and(|error| error.to_string().contains("requires flush")) {
+        let flushed = shared.database().flush_cf(&shared.family(cf));
+        flushed.map_err(|error| shared.poison(EngineError::from_rocks(during, &error)))?;
+        result = try_add(shared, cf, paths, moved, true);
+    }
+    result.map_err(|error| match error.kind() {
+        rocksdb::ErrorKind::Corruption | rocksdb::ErrorKind::InvalidArgument => {
+            EngineError::BadStaged { name: name.to_owned(), reason: error.to_string() }
+        }
+        _ => shared.poison(EngineError::from_rocks(during, &error)),
+    })
+}
+
+fn try_add(
+    shared: &RocksShared,
+    cf: Cf,
+    paths: &[PathBuf],
+    moved: bool,
+    may_flush: bool,
+) -> Result<(), rocksdb::Error> {
+    let mut options = IngestExternalFileOptions::default();
+    options.set_move_files(moved);
+    options.set_allow_blocking_flush(may_flush);
+    let family = shared.family(cf);
+    shared.database().ingest_external_file_cf_opts(&family, &options, paths.to_vec())
+}
+
+fn link_anew(kept: &Path, link: &Path) -> io::Result<()> {
+    remove(link)?;
+    fs::hard_link(kept, link)
+}

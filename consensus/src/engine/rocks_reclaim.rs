@@ -1,0 +1,55 @@
+//! Getting rid of what was deleted sooner than RocksDB would.
+
+use std::collections::BTreeSet;
+
+use rocksdb::{FlushOptions, LiveFile};
+
+use super::Cf;
+use super::rocks::RocksShared;
+
+/// RocksDB compacts a range in steps, and removes what each has read: 25 files, or the first two levels.
+const STEP_BYTES: u64 = 512 << 20;
+
+/// See [`Engine::purge_deletions`](super::Engine::purge_deletions).
+pub(super) fn purge_deletions(shared: &RocksShared, cf: Cf) {
+    // A file of mostly deletions is compacted by itself. A failure shows with the next write.
+    let mut options = FlushOptions::default();
+    options.set_wait(false);
+    let _ = shared.database().flush_cf_opt(shared.family(cf), &options);
+}
+
+/// See [`Engine::reclaim_space`](super::Engine::reclaim_space).
+pub(super) fn reclaim_space(shared: &RocksShared, room: &dyn Fn() -> u64) {
+    let database = shared.database();
+    let families = Cf::ALL.map(|cf| shared.family(cf));
+    // A failure shows with the next write.
+    if database.flush_cfs_opt(&families, &FlushOptions::default()).is_err() {
+        return;
+    }
+    let with_deletions = || {
+        let files = database.live_files().unwrap_or_default();
+        files.into_iter().filter(|file| file.num_deletions > 0)
+    };
+    // One compaction takes other files along, and makes new ones: those wait for the next call.
+    let mut due: BTreeSet<String> = with_deletions().map(|file| file.name).collect();
+    while room() > 0
+        && let Some(file) = with_deletions().find(|file| due.remove(&file.name))
+    {
+        let needed = room_needed(&file, &database.live_files().unwrap_or_default());
+        // The rest is for the log.
+        if needed <= room() / 4 * 3
+            && let Some(family) = database.cf_handle(&file.column_family_name)
+        {
+            database.compact_range_cf(family, file.start_key, file.end_key);
+        }
+    }
+}
+
+/// Bytes that compacting the range of a file may take for a while, should nothing go.
+fn room_needed(file: &LiveFile, all: &[LiveFile]) -> u64 {
+    let family = all.iter().filter(|it| it.column_family_name == file.column_family_name);
+    let read = family.filter(|it| {
+        it.level == 0 || (it.start_key <= file.end_key && file.start_key <= it.end_key)
+    });
+    read.map(|it| it.size as u64).sum::<u64>().min(STEP_BYTES)
+}

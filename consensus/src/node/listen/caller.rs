@@ -1,0 +1,162 @@
+//! Who is at the other end of a connection, as far as that is known.
+
+use std::fmt;
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicU8, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use parking_lot::Mutex;
+use quorate_proto::access::{Permissions, Principal};
+use tokio::sync::Semaphore;
+use tonic::{Extensions, Status};
+
+use crate::node::security::Security;
+
+/// Who has connections open.
+#[derive(Debug, Default)]
+pub(super) struct ConnectionCounts {
+    pub(super) open: Arc<AtomicUsize>,
+    /// Of those: proved to be other processes of the cluster.
+    pub(super) peers: AtomicUsize,
+}
+
+/// As what a connection is counted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ConnectionClass {
+    Client,
+    Peer,
+    Closed,
+}
+
+/// See the module; travels with each request.
+#[derive(Debug, Clone)]
+pub struct Caller {
+    shared: Arc<CallerState>,
+    /// What its services want to remember of it; 0 at first.
+    pub note: Arc<AtomicU8>,
+}
+
+#[derive(Debug)]
+struct CallerState {
+    address: IpAddr,
+    principal: OnceLock<Principal>,
+    security: Arc<Security>,
+    place: Mutex<ConnectionClass>,
+    counts: Arc<ConnectionCounts>,
+    room: OnceLock<Arc<Semaphore>>,
+}
+
+impl Caller {
+    pub(super) fn new(
+        address: IpAddr,
+        counts: Arc<ConnectionCounts>,
+        security: Arc<Security>,
+    ) -> Self {
+        let (principal, room) = Default::default();
+        let place = Mutex::new(ConnectionClass::Client);
+        let shared = Arc::new(CallerState { address, principal, security, place, counts, room });
+        Self { shared, note: Arc::default() }
+    }
+
+    /// That of a request.
+    ///
+    /// # Errors
+    /// It has not come through a listener of ours, and must not be served.
+    pub fn of(extensions: &Extensions) -> Result<&Self, Status> {
+        extensions.get().ok_or_else(|| Status::internal("a request has no caller; report this"))
+    }
+
+    /// Who it has proved to be.
+    pub fn principal(&self) -> &Principal {
+        self.shared.principal.get().unwrap_or(&Principal::LacksTls)
+    }
+
+    /// What it may do now.
+    pub fn permissions(&self) -> Permissions {
+        self.security().permissions(self.principal().clone())
+    }
+
+    /// Of the process that it calls.
+    pub fn security(&self) -> &Security {
+        &self.shared.security
+    }
+
+    /// Room for what waits to be read at the other end, shared by all requests of the connection: as
+    /// much as whoever asks first says.
+    pub fn room(&self, units: usize) -> Arc<Semaphore> {
+        Arc::clone(self.shared.room.get_or_init(|| Arc::new(Semaphore::new(units))))
+    }
+
+    pub(in crate::node) fn address(&self) -> IpAddr {
+        self.shared.address
+    }
+
+    /// It is another process of the cluster: it does not count as a client any more.
+    pub(in crate::node) fn is_peer(&self) {
+        let mut place = self.shared.place.lock();
+        if *place == ConnectionClass::Client {
+            *place = ConnectionClass::Peer;
+            self.shared.counts.peers.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    pub(super) fn identify(&self, principal: Principal) {
+        if *self.shared.principal.get_or_init(|| principal) == Principal::Plain {
+            self.security().plain_connections.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    pub(super) fn is_stranger(&self) -> bool {
+        matches!(self.principal(), Principal::LacksTls | Principal::LacksCertificate)
+    }
+
+    pub(super) fn proved(&self) -> bool {
+        *self.shared.place.lock() == ConnectionClass::Peer
+    }
+
+    pub(super) fn closed(&self) {
+        let before = std::mem::replace(&mut *self.shared.place.lock(), ConnectionClass::Closed);
+        if before == ConnectionClass::Peer {
+            self.shared.counts.peers.fetch_sub(1, Ordering::Relaxed);
+        }
+        if *self.principal() == Principal::Plain {
+            self.security().plain_connections.fetch_sub(1, Ordering::Relaxed);
+        }
+        self.shared.counts.open.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+impl fmt::Display for Caller {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} at {}", self.principal(), self.address())
+    }
+}
+
+/// A caller's permissions for a stream that outlasts changes of the rules. While those stay as they are,
+/// a look costs one atomic load.
+#[derive(Debug)]
+pub struct LivePermissions {
+    /// Whose.
+    pub caller: Caller,
+    generation: u64,
+    permissions: Permissions,
+}
+
+impl LivePermissions {
+    /// Those of a caller.
+    pub fn new(caller: Caller) -> Self {
+        Self {
+            generation: caller.security().generation(),
+            permissions: caller.permissions(),
+            caller,
+        }
+    }
+
+    /// As they are now.
+    pub fn now(&mut self) -> &Permissions {
+        if self.generation != self.caller.security().generation() {
+            *self = Self::new(self.caller.clone());
+        }
+        &self.permissions
+    }
+}

@@ -1,0 +1,35 @@
+//! The machine in numbers, the same for both roles.
+
+use super::Monitor;
+use crate::conditions::ConditionKind;
+use crate::node::clock;
+use crate::node::status::Exposition;
+
+impl Monitor {
+    /// Writes its metrics.
+    pub fn write(&self, page: &mut Exposition) {
+        let detector = self.detector.lock();
+        let name = "quorate_condition";
+        page.family(name, "gauge", "1 while it holds: disk-full, disk-stalled, descriptors-low.");
+        for kind in ConditionKind::ALL {
+            page.sample(name, &[("kind", kind.name())], u8::from(detector.holds(kind)));
+        }
+        let space = detector.last().space.unwrap_or_default();
+        let descriptors = detector.last().descriptors.unwrap_or_default();
+        for (name, help, value) in [
+            ("quorate_disk_capacity_bytes", "Size of the data folder's disk.", space.capacity),
+            ("quorate_disk_available_bytes", "What is free there.", space.available),
+            ("quorate_disk_reserve_bytes", "With less free the disk is full.", detector.reserve()),
+            ("process_open_fds", "File descriptors in use.", descriptors.open),
+            ("process_max_fds", "File descriptors allowed.", descriptors.limit),
+        ] {
+            page.single(name, "gauge", help, value);
+        }
+        let help = "The wall clock, since the Unix epoch.";
+        page.single("quorate_clock_seconds", "gauge", help, clock::wall_clock().as_secs_f64());
+        let help = "Steps of the wall clock by half a second or more.";
+        page.single("quorate_clock_jumps_total", "counter", help, detector.clock_jumps);
+        let help = "Times that the process did not run for ten seconds or more.";
+        page.single("quorate_pauses_total", "counter", help, detector.pauses);
+    }
+}

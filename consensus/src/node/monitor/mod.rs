@@ -1,0 +1,101 @@
+//! Watches the machine under a node, for all who act on its [conditions](crate::conditions).
+//!
+//! A full disk also travels in the beats: leaders hear of a full follower within a moment, with or without
+//! placement (`docs/adr/0052-a-full-disk-stops-writes-to-its-regions.md`).
+
+mod metrics;
+mod report;
+mod sample;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use quorate_proto::NodeId;
+use quorate_proto::wire::placement::incident::Level;
+
+use super::links::NodeIdentity;
+use crate::conditions::{ConditionKind, FaultDetector, MachineSample};
+use crate::time::Instant;
+
+/// A process whose disk was full and that is silent for so long is sent nothing any more: it does not
+/// stand in the way of writes.
+const FORGOTTEN: Duration = Duration::from_secs(5);
+
+/// See the module. Finds nothing wrong here before [`Node::watch_machine`](super::Node::watch_machine).
+pub struct Monitor {
+    identity: NodeIdentity,
+    folder: OnceLock<PathBuf>,
+    detector: Mutex<FaultDetector>,
+    /// Processes whose disks are full, this one included, and when they said so last.
+    full: Mutex<BTreeMap<NodeId, Instant>>,
+    /// Copies for the path of requests, which takes no lock while all is well.
+    any_full: AtomicBool,
+    stalled: AtomicBool,
+}
+
+impl Monitor {
+    pub(super) fn new(identity: NodeIdentity) -> Self {
+        Self {
+            identity,
+            folder: OnceLock::new(),
+            detector: Mutex::default(),
+            full: Mutex::default(),
+            any_full: AtomicBool::new(false),
+            stalled: AtomicBool::new(false),
+        }
+    }
+
+    /// True while the disk here does not answer.
+    pub fn is_stalled(&self) -> bool {
+        self.stalled.load(Ordering::Relaxed)
+    }
+
+    /// True while the disk here is full.
+    pub fn is_full(&self) -> bool {
+        self.full_nodes().contains(&self.identity.node)
+    }
+
+    /// Processes whose disks are full, among this one and those that share a group with it.
+    pub fn full_nodes(&self) -> Vec<NodeId> {
+        match self.any_full.load(Ordering::Relaxed) {
+            true => self.full.lock().keys().copied().collect(),
+            false => Vec::new(),
+        }
+    }
+
+    /// Whether a file of so many bytes may come in.
+    ///
+    /// # Errors
+    /// Why not, for the sender.
+    pub fn admit(&self, bytes: u64) -> Result<(), String> {
+        if self.detector.lock().has_room_for(bytes) {
+            return Ok(());
+        }
+        let mib = bytes.div_ceil(1 << 20);
+        Err(format!("the receiver's disk has no room for {mib} MiB beside its reserve"))
+    }
+
+    /// Logs something, and makes an event of it. The text follows this process's name.
+    pub fn tell(&self, level: Level, kind: &str, text: String) {
+        self.detector.lock().tell(level, kind, text);
+    }
+
+    /// A process says whether its disk is full.
+    pub(super) fn heard(&self, node: NodeId, is_full: bool, now: Instant) {
+        let mut full = self.full.lock();
+        full.retain(|other, at| *other != node && now.since(*at) < FORGOTTEN);
+        full.extend(is_full.then_some((node, now)));
+        self.any_full.store(!full.is_empty(), Ordering::Relaxed);
+    }
+
+    fn observe(&self, sample: MachineSample) {
+        let mut detector = self.detector.lock();
+        detector.observe(sample);
+        self.stalled.store(detector.holds(ConditionKind::DiskStalled), Ordering::Relaxed);
+        self.heard(self.identity.node, detector.holds(ConditionKind::DiskFull), sample.now);
+    }
+}

@@ -1,0 +1,87 @@
+//! What a process tells of those who call it. What repeats itself is told once a minute: a restore makes
+//! thousands of calls, and whoever is refused must not be able to fill a disk.
+
+use std::collections::BTreeSet;
+use std::sync::{OnceLock, Weak};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use quorate_proto::access::{AccessDenial, Principal};
+use quorate_proto::wire::placement::incident::Level;
+
+use super::Security;
+use crate::node::listen::Caller;
+use crate::node::{Counter, Monitor, clock};
+use crate::time::Instant;
+
+const WINDOW: Duration = Duration::from_secs(60);
+/// Callers whose refusals are logged in one window; the others are only counted.
+const MAX_REFUSED: usize = 100;
+
+#[derive(Debug, Default)]
+pub(super) struct AuditLog {
+    pub(super) denied: Counter,
+    pub(super) monitor: OnceLock<Weak<Monitor>>,
+    calls: Mutex<RecentlyTold>,
+    refusals: Mutex<RecentlyTold>,
+}
+
+#[derive(Debug, Default)]
+struct RecentlyTold {
+    since: Instant,
+    told: BTreeSet<String>,
+}
+
+impl RecentlyTold {
+    fn is_new(&mut self, what: String, most: usize) -> bool {
+        let now = clock::now();
+        if now.since(self.since) >= WINDOW {
+            *self = Self { since: now, told: BTreeSet::new() };
+        }
+        self.told.len() < most && self.told.insert(what)
+    }
+}
+
+impl Security {
+    /// A request was refused.
+    pub fn denied(&self, caller: &Caller, denial: &AccessDenial) {
+        if *denial == AccessDenial::Pending {
+            return;
+        }
+        self.audit.denied.add(1);
+        if self.audit.refusals.lock().is_new(caller.to_string(), MAX_REFUSED) {
+            tracing::warn!(target: "audit", %caller, %denial, "refused");
+        }
+    }
+
+    pub(in crate::node) fn handshake_failed(&self, caller: &Caller, error: &std::io::Error) {
+        self.failed_handshakes.add(1);
+        let from = caller.address();
+        if self.audit.refusals.lock().is_new(format!("{from} {error}"), MAX_REFUSED) {
+            tracing::warn!(target: "audit", %from, %error, "a TLS handshake failed");
+        }
+    }
+
+    /// An administrator's call was let in.
+    pub(super) fn called(&self, caller: &Caller, call: &str) {
+        if self.audit.calls.lock().is_new(format!("{call} {caller}"), usize::MAX) {
+            self.record(caller, call);
+        }
+    }
+
+    /// An administrator has asked for something.
+    pub(in crate::node) fn record(&self, caller: &Caller, act: &str) {
+        tracing::info!(target: "audit", %caller, act);
+        if *caller.principal() != Principal::Plain {
+            self.tell(Level::Info, "audit", format!("was asked for {act} by {caller}"));
+        }
+    }
+
+    /// Makes an event of the cluster; the text follows this process's name.
+    pub(super) fn tell(&self, level: Level, kind: &str, text: String) {
+        match self.audit.monitor.get().and_then(Weak::upgrade) {
+            Some(monitor) => monitor.tell(level, kind, text),
+            None => tracing::warn!(kind, "this process {text}"),
+        }
+    }
+}

@@ -1,0 +1,164 @@
+//! A process's side of TLS and roles: its certificates, the rules as it knows them, and the check in
+//! front of every call and page. What is allowed is decided in [`quorate_proto::access`].
+
+mod audit;
+mod config;
+mod layer;
+mod reload;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use parking_lot::{Mutex, RwLock};
+use quorate_proto::access::{ANONYMOUS, AccessRules, Permissions, Principal};
+use quorate_proto::tls::{CertificateInfo, Certificates, Dialer};
+use quorate_proto::wire::access::TransportStatus;
+
+pub use config::{ClientAuth, TLS_HELP, TlsConfig, TlsMode};
+pub use layer::{Authorized, authorize_page};
+
+use super::Counter;
+use super::status::Exposition;
+use audit::AuditLog;
+
+/// See the module. By default that of a process without TLS.
+#[derive(Debug, Default)]
+pub struct Security {
+    config: TlsConfig,
+    certificates: Option<Arc<Certificates>>,
+    exposed: Vec<String>,
+    rules: RwLock<Option<Arc<AccessRules>>>,
+    generation: AtomicU64,
+    reload_error: Mutex<String>,
+    audit: AuditLog,
+    pub(super) failed_handshakes: Counter,
+    pub(super) plain_connections: AtomicU64,
+}
+
+impl Security {
+    /// Of a process that listens at those addresses.
+    ///
+    /// # Errors
+    /// A setting or a file that cannot be used.
+    pub fn open(
+        config: &TlsConfig,
+        listening: impl IntoIterator<Item = SocketAddr>,
+    ) -> Result<Arc<Self>, String> {
+        let open = |files| Certificates::open(files, config.node_names.clone());
+        let certificates =
+            config.files()?.map(open).transpose().map_err(|error| error.to_string())?;
+        let mut security = Self { config: config.clone(), certificates, ..Self::default() };
+        for address in listening {
+            if !security.requires_tls() && !address.ip().to_canonical().is_loopback() {
+                tracing::warn!(%address, "listens beyond loopback without requiring TLS: it serves whoever reaches it; \
+                     see `quorate cert --help`");
+                security.exposed.push(address.to_string());
+            }
+        }
+        Ok(Arc::new(security))
+    }
+
+    /// Others dial this process at `HOST:PORT`.
+    ///
+    /// # Errors
+    /// Its certificate lacks the host.
+    pub fn advertise(&self, address: &str) -> Result<(), String> {
+        let checked = self.certificates().map_or(Ok(()), |own| own.advertise(address));
+        checked.map_err(|error| error.to_string())
+    }
+
+    /// How this process reaches the others.
+    pub fn dialer(&self) -> Dialer {
+        let own = self.certificates.clone().filter(|_| self.config.mode != TlsMode::Allow);
+        own.map(Dialer::from).unwrap_or_default()
+    }
+
+    /// True where nothing is served without TLS.
+    pub fn requires_tls(&self) -> bool {
+        self.certificates.is_some() && self.config.mode == TlsMode::Require
+    }
+
+    /// The revision of the rules in force, once there are any or there are known to be none.
+    pub fn rules_revision(&self) -> Option<u64> {
+        self.rules.read().as_ref().map(|rules| rules.revision())
+    }
+
+    /// Enforces those rules from now on, unless newer ones are known.
+    pub fn enforce(&self, rules: &Arc<AccessRules>) {
+        let mut known = self.rules.write();
+        if known.as_ref().is_none_or(|known| known.revision() < rules.revision()) {
+            *known = Some(Arc::clone(rules));
+            self.generation.fetch_add(1, Ordering::Release);
+        }
+    }
+
+    /// For `quorate status`.
+    pub fn status(&self) -> TransportStatus {
+        TransportStatus {
+            process: String::new(),
+            tls_mode: self.certificates().map_or("off", |_| self.config.mode.name()).to_owned(),
+            exposed: self.exposed.clone(),
+            expires_ms: self.certificates().map_or(0, |own| own.current().expires_ms),
+            reload_error: self.reload_error.lock().clone(),
+            rules_revision: self.rules_revision(),
+        }
+    }
+
+    pub(super) fn certificates(&self) -> Option<&Certificates> {
+        self.certificates.as_deref()
+    }
+
+    /// Changes whenever the rules do.
+    pub(super) fn generation(&self) -> u64 {
+        self.generation.load(Ordering::Acquire)
+    }
+
+    pub(super) fn permissions(&self, who: Principal) -> Permissions {
+        Permissions::new(who, self.rules.read().as_deref())
+    }
+
+    /// Who has finished a handshake, in which that certificate was verified.
+    pub(super) fn identify(&self, certificate: Option<&[u8]>) -> Principal {
+        match (certificate.and_then(CertificateInfo::parse), self.config.client_auth) {
+            (Some(info), _) if info.is_named(&self.config.node_names) => Principal::Node,
+            (Some(info), _) => Principal::Client(info.names),
+            (None, ClientAuth::Optional) => Principal::Client(vec![ANONYMOUS.to_owned()]),
+            (None, ClientAuth::Require) => Principal::LacksCertificate,
+        }
+    }
+
+    pub(super) fn metrics(&self, page: &mut Exposition) {
+        let status = self.status();
+        page.single(
+            "quorate_tls_certificate_expiry_timestamp_seconds",
+            "gauge",
+            "When the certificate in use, or its authority, expires; 0 without TLS.",
+            status.expires_ms / 1_000,
+        );
+        page.single(
+            "quorate_tls_reload_failing",
+            "gauge",
+            "1 while the certificate files do not load and the old ones stay in use.",
+            u8::from(!status.reload_error.is_empty()),
+        );
+        page.single(
+            "quorate_tls_handshake_failures_total",
+            "counter",
+            "Handshakes of incoming connections that failed.",
+            self.failed_handshakes.get(),
+        );
+        page.single(
+            "quorate_tls_plain_connections",
+            "gauge",
+            "Open connections that are served without TLS.",
+            self.plain_connections.load(Ordering::Relaxed),
+        );
+        page.single(
+            "quorate_access_denied_total",
+            "counter",
+            "Requests refused for want of TLS, a certificate or a role.",
+            self.audit.denied.get(),
+        );
+    }
+}

@@ -1,0 +1,117 @@
+//! What stores and members say of their machines, as the leader has heard it.
+//!
+//! Soft: a process repeats its conditions for as long as they hold. An incident becomes an event once in
+//! a term; one whose answer is lost in a failover may be told twice.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use quorate_consensus::conditions::MAX_INCIDENTS;
+use quorate_consensus::time::Instant;
+use quorate_proto::NodeId;
+use quorate_proto::wire::placement::incident::Level;
+use quorate_proto::wire::placement::{Condition, ConditionReport, Incident};
+
+use super::events::{News, Severity};
+
+/// A condition that is not repeated for so long has ended with its process.
+const EXPIRY: Duration = Duration::from_secs(10);
+/// Conditions of one process; a newer one may know more than this program.
+const MAX_CONDITIONS: usize = 16;
+/// Characters of a kind.
+const KIND_CHARS: usize = 64;
+/// Characters of a text.
+const TEXT_CHARS: usize = 1_024;
+
+/// See the module. One entry for each process of the cluster, at most.
+#[derive(Debug, Default)]
+pub struct ClusterConditions(BTreeMap<(bool, u64), ProcessConditions>);
+
+#[derive(Debug, Default)]
+struct ProcessConditions {
+    incarnation: u64,
+    /// The number of the last incident.
+    told: u64,
+    at: Instant,
+    conditions: Vec<Condition>,
+}
+
+impl ClusterConditions {
+    /// Takes in a report of the process of that name. Returns what is new.
+    pub fn reported(
+        &mut self,
+        process: &str,
+        report: &ConditionReport,
+        now: Instant,
+        now_ms: u64,
+    ) -> Vec<News> {
+        let known = self.0.entry((report.placement, report.node_id)).or_default();
+        if known.incarnation != report.incarnation {
+            (known.incarnation, known.told) = (report.incarnation, 0);
+        }
+        let condition = |said: &Condition| Condition {
+            kind: one_line(&said.kind, KIND_CHARS),
+            text: one_line(&said.text, TEXT_CHARS),
+            process: process.to_owned(),
+        };
+        known.conditions = report.conditions.iter().take(MAX_CONDITIONS).map(condition).collect();
+        known.at = now;
+        let mut news = Vec::new();
+        for incident in report.incidents.iter().take(MAX_INCIDENTS) {
+            if incident.number > known.told {
+                known.told = incident.number;
+                news.push(event(process, incident, now_ms).about(NodeId(report.node_id)));
+            }
+        }
+        news
+    }
+
+    /// All that hold, those of stores first.
+    pub fn holding(&self, now: Instant) -> Vec<Condition> {
+        let recent = self.0.values().filter(|known| now.since(known.at) < EXPIRY);
+        recent.flat_map(|known| known.conditions.iter().cloned()).collect()
+    }
+}
+
+fn event(process: &str, incident: &Incident, now_ms: u64) -> News {
+    let severity = match incident.level() {
+        Level::Info => Severity::Info,
+        Level::Warning => Severity::Warning,
+        Level::Critical => Severity::Critical,
+    };
+    let text = format!("{process} {}", one_line(&incident.text, TEXT_CHARS));
+    News::new(severity, &one_line(&incident.kind, KIND_CHARS), text, now_ms)
+}
+
+/// The words of an error may hold a path, with anything in it.
+fn one_line(text: &str, most: usize) -> String {
+    text.chars().take(most).map(|c| if c.is_control() { ' ' } else { c }).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn incidents_are_told_once_and_conditions_end_with_their_process() {
+        let (mut all, now) = (ClusterConditions::default(), Instant::from_millis(1));
+        let mut tell = |incarnation, numbers: &[u64]| -> Vec<String> {
+            let incident = |number: &u64| Incident {
+                number: *number,
+                text: format!("says\n{number}"),
+                ..Incident::default()
+            };
+            let report = ConditionReport {
+                incarnation,
+                conditions: vec![Condition::default()],
+                incidents: numbers.iter().map(incident).collect(),
+                ..ConditionReport::default()
+            };
+            all.reported("s1", &report, now, 0).into_iter().map(|news| news.text).collect()
+        };
+        assert_eq!(tell(7, &[1]), ["s1 says 1"]);
+        assert_eq!(tell(7, &[1, 2]), ["s1 says 2"]);
+        assert_eq!(tell(8, &[1]), ["s1 says 1"]);
+        assert_eq!((all.holding(now).len(), all.holding(now + EXPIRY).len()), (1, 0));
+    }
+}

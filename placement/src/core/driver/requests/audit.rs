@@ -1,0 +1,104 @@
+//! Administrative acts as events that say who asked for what.
+
+use quorate_proto::access::RoleGrant;
+use quorate_proto::key;
+use quorate_proto::wire::access::{RoleBinding, RoleChange};
+use quorate_proto::wire::placement as wire;
+
+use super::EvaluationResult;
+use crate::core::driver::{LeaderRequest, Leading};
+
+/// Characters of an event; the log has all of it.
+const TEXT_CHARS: usize = 1_024;
+
+/// An event of the kind `audit`; answered once it is replicated.
+#[derive(Debug)]
+pub struct AuditEntry(pub String);
+
+impl LeaderRequest for AuditEntry {
+    type Answer = ();
+
+    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
+        let text = self.0.chars().take(TEXT_CHARS).map(|c| if c.is_control() { ' ' } else { c });
+        let number = *led.begun.get_or_insert_with(|| led.leader.audit(text.collect(), led.at.now));
+        Ok(led.once(led.state.events().told_by(led.leader.term()) >= number))
+    }
+}
+
+/// A request that changes the cluster.
+pub trait AdminAct {
+    /// What follows "asked to".
+    fn words(&self) -> String;
+}
+
+macro_rules! acts {
+    ($($request:ty, $ask:ident => $words:expr;)*) => {$(
+        impl AdminAct for $request {
+            fn words(&self) -> String {
+                let $ask = self;
+                $words
+            }
+        }
+    )*};
+}
+
+acts! {
+    wire::CancelOperatorRequest, ask => format!("cancel operator {}", ask.operator_id);
+    wire::SetSchedulerRequest, ask => {
+        format!("{} the scheduler {:?}", if ask.paused { "pause" } else { "resume" }, ask.name)
+    };
+    wire::ChangeMemberRequest, ask => {
+        let group = match ask.region_id {
+            0 => "placement/".to_owned(),
+            region => format!("r{region}/s"),
+        };
+        let preview = if ask.preview { "preview: " } else { "" };
+        let force = if ask.force { ", by force" } else { "" };
+        let action = ask.action().as_str_name().to_lowercase();
+        let with = named(&format!(" with {group}"), ask.with_node_id);
+        format!("{preview}{action} {group}{}{with}{force}", ask.node_id)
+    };
+    wire::ChangeReplicaRequest, ask => {
+        let (add, remove) = (named(" +s", ask.add_store_id), named(" -s", ask.remove_store_id));
+        format!("change the replicas of r{}:{add}{remove}", ask.region_id)
+    };
+    wire::MergeRegionRequest, ask => {
+        format!("merge r{}{}", ask.source_id, named(" into r", ask.target_id))
+    };
+    wire::RemoveStoreRequest, ask => match (ask.cancel, ask.dead) {
+        (true, _) => format!("take s{} back in", ask.store_id),
+        (false, true) => {
+            format!("replace s{}{}", ask.store_id, named(" with s", ask.with_store_id))
+        }
+        (false, false) => format!("remove s{}", ask.store_id),
+    };
+    wire::ChangeSettingsRequest, ask => {
+        let all = ask.settings.iter().map(|set| format!("{}={:?}", set.name, set.value));
+        format!("set {}", all.collect::<Vec<_>>().join(", "))
+    };
+    wire::SplitRegionRequest, ask => match ask.keys.as_slice() {
+        [] => format!("split r{}", ask.region_id),
+        [one] => format!("split at {}", key::display(one)),
+        [first, ..] => format!("split at {} keys from {}", ask.keys.len(), key::display(first)),
+    };
+    wire::TransferLeaderRequest, ask => {
+        format!("transfer the leader of r{}{}", ask.region_id, named(" to s", ask.to_store))
+    };
+    wire::TransferPlacementLeaderRequest, ask => {
+        format!("transfer the leader of placement{}", named(" to member ", ask.to_member))
+    };
+    RoleChange, ask => {
+        let clear = ask.clear.then(|| "clear all roles".to_owned()).into_iter();
+        let all = clear.chain(grants("revoke", &ask.revoke)).chain(grants("grant", &ask.grant));
+        all.collect::<Vec<_>>().join(", ")
+    };
+}
+
+/// An id of 0 names nobody.
+fn named(words: &str, id: u64) -> String {
+    if id == 0 { String::new() } else { format!("{words}{id}") }
+}
+
+fn grants(verb: &str, all: &[RoleBinding]) -> impl Iterator<Item = String> {
+    all.iter().cloned().flat_map(RoleGrant::try_from).map(move |grant| format!("{verb} {grant}"))
+}

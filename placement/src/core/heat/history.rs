@@ -1,0 +1,164 @@
+//! Every member's part: samples over time, at three resolutions.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use quorate_proto::wire::placement as wire;
+use quorate_proto::{KeyRange, RegionId};
+use serde::Deserialize;
+
+use super::span::{HeatSpan, TrafficMetric, compact};
+use super::{COLUMNS, KEY_BYTES, MAX_ROWS, WINDOW_MS};
+
+/// How far back a map reaches.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+pub enum HeatPeriod {
+    /// A column for each window.
+    #[default]
+    #[serde(rename = "10m")]
+    TenMinutes,
+    /// A column a minute.
+    #[serde(rename = "2h")]
+    TwoHours,
+    /// Five columns an hour.
+    #[serde(rename = "24h")]
+    Day,
+}
+
+impl HeatPeriod {
+    /// Each of them.
+    pub const ALL: [Self; 3] = [Self::TenMinutes, Self::TwoHours, Self::Day];
+
+    /// The time of one column.
+    pub const fn column_ms(self) -> u64 {
+        match self {
+            Self::TenMinutes => WINDOW_MS,
+            Self::TwoHours => 60_000,
+            Self::Day => 720_000,
+        }
+    }
+}
+
+/// One metric over one period, in today's rows.
+#[derive(Debug, PartialEq, Eq)]
+pub struct HeatMap {
+    /// The first key of each row.
+    pub rows: Vec<Bytes>,
+    /// Oldest first. A time of which nothing is known has none.
+    pub columns: Vec<HeatColumn>,
+}
+
+/// All rows at one time.
+#[derive(Debug, PartialEq, Eq)]
+pub struct HeatColumn {
+    /// When it begins.
+    pub start_ms: u64,
+    /// For how much of its time there are samples; never 0.
+    pub sampled_ms: u64,
+    /// For each row.
+    pub counts: Vec<u64>,
+    /// For each row, the region of that time that is known to have had most of its count.
+    pub regions: Vec<Option<RegionId>>,
+}
+
+/// At most [`COLUMNS`] columns for each period, each of a bounded size.
+#[derive(Debug, Default)]
+pub struct HeatHistory {
+    newest_ms: u64,
+    rows: Vec<Bytes>,
+    tiers: [HeatTier; 3],
+}
+
+#[derive(Debug, Default)]
+struct HeatTier {
+    buckets: VecDeque<HeatBucket>,
+    /// The rows that the newest bucket began with. It keeps them: distributed anew with each
+    /// sample, its traffic would blur.
+    rows: Vec<Bytes>,
+}
+
+#[derive(Debug)]
+struct HeatBucket {
+    start_ms: u64,
+    sampled_ms: u64,
+    spans: Vec<HeatSpan>,
+}
+
+impl HeatHistory {
+    /// When the newest sample began; 0 without any.
+    pub fn newest_ms(&self) -> u64 {
+        self.newest_ms
+    }
+
+    /// Key ranges that are remembered: what its memory is proportional to.
+    pub fn spans(&self) -> usize {
+        self.tiers.iter().flat_map(|tier| &tier.buckets).map(|bucket| bucket.spans.len()).sum()
+    }
+
+    /// Takes in a sample, unless it is no newer than the last one.
+    pub fn push(&mut self, sample: &wire::TrafficSample) {
+        if sample.start_ms <= self.newest_ms || sample.duration_ms == 0 {
+            return;
+        }
+        self.newest_ms = sample.start_ms;
+        // Copies, or each key would keep the whole buffer that it arrived in.
+        let own = |key: &Bytes| Bytes::copy_from_slice(&key[..key.len().min(KEY_BYTES)]);
+        self.rows = sample.rows.iter().map(own).chain([Bytes::new()]).collect();
+        self.rows.sort();
+        self.rows.dedup();
+        self.rows.truncate(MAX_ROWS);
+        let spans = sample.spans.iter().map(|span| HeatSpan {
+            range: KeyRange::new(own(&span.start_key), own(&span.end_key)),
+            region: (span.region_id != 0).then_some(RegionId(span.region_id)),
+            traffic: span.counts.unwrap_or_default().into(),
+        });
+        let spans: Vec<HeatSpan> = spans.collect();
+        for (tier, period) in self.tiers.iter_mut().zip(HeatPeriod::ALL) {
+            let start_ms = sample.start_ms - sample.start_ms % period.column_ms();
+            tier.buckets.retain(|old| start_ms - old.start_ms < COLUMNS * period.column_ms());
+            if tier.buckets.back().is_none_or(|newest| newest.start_ms != start_ms) {
+                tier.buckets.push_back(HeatBucket { start_ms, sampled_ms: 0, spans: Vec::new() });
+                tier.rows.clone_from(&self.rows);
+            }
+            if let Some(bucket) = tier.buckets.back_mut() {
+                bucket.add(&spans, sample.duration_ms, &tier.rows);
+            }
+        }
+    }
+
+    /// What is remembered of that period.
+    pub fn map(&self, period: HeatPeriod, metric: TrafficMetric) -> HeatMap {
+        let buckets = self.tiers[period as usize].buckets.iter();
+        let columns = buckets.map(|bucket| bucket.column(&self.rows, metric)).collect();
+        HeatMap { rows: self.rows.clone(), columns }
+    }
+}
+
+impl HeatBucket {
+    fn add(&mut self, more: &[HeatSpan], duration_ms: u64, rows: &[Bytes]) {
+        let mut spans = std::mem::take(&mut self.spans);
+        for span in more {
+            let same = |old: &&mut HeatSpan| old.region == span.region && old.range == span.range;
+            match span.region.and_then(|_| spans.iter_mut().find(same)) {
+                Some(old) => old.traffic += span.traffic,
+                None => spans.push(span.clone()),
+            }
+        }
+        self.spans = compact(spans, rows);
+        self.sampled_ms = self.sampled_ms.saturating_add(duration_ms);
+    }
+
+    fn column(&self, rows: &[Bytes], metric: TrafficMetric) -> HeatColumn {
+        let mut counts = vec![0_u64; rows.len()];
+        let mut largest = vec![(0, None); rows.len()];
+        for span in &self.spans {
+            for (row, share) in span.shares(rows) {
+                counts[row] = counts[row].saturating_add(share.of(metric));
+                largest[row] = largest[row].max((share.of(metric), span.region));
+            }
+        }
+        let regions = largest.into_iter().zip(&counts);
+        let regions = regions.map(|((share, id), all)| id.filter(|_| share > all / 2)).collect();
+        HeatColumn { start_ms: self.start_ms, sampled_ms: self.sampled_ms, counts, regions }
+    }
+}

@@ -1,0 +1,118 @@
+//! Traffic of key ranges, and how it is distributed over rows.
+
+use std::cmp::Reverse;
+use std::ops::{AddAssign, Range};
+
+use bytes::Bytes;
+use quorate_proto::wire::placement as wire;
+use quorate_proto::{KeyRange, RegionId};
+use serde::Deserialize;
+
+use super::HOTTEST;
+
+/// What is counted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum TrafficMetric {
+    /// Keys read, from any replica.
+    ReadKeys,
+    /// Keys written.
+    #[default]
+    WrittenKeys,
+    /// Bytes written.
+    WrittenBytes,
+}
+
+impl TrafficMetric {
+    /// Each of them.
+    pub const ALL: [Self; 3] = [Self::ReadKeys, Self::WrittenKeys, Self::WrittenBytes];
+}
+
+/// A count for each [`TrafficMetric`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct KeyTraffic([u64; 3]);
+
+impl KeyTraffic {
+    /// One of the counts.
+    pub fn of(self, metric: TrafficMetric) -> u64 {
+        self.0[metric as usize]
+    }
+
+    /// One of so many even parts, which add up to the whole.
+    fn part(self, index: u64, parts: u64) -> Self {
+        Self(self.0.map(|count| count / parts + u64::from(index < count % parts)))
+    }
+}
+
+impl AddAssign for KeyTraffic {
+    fn add_assign(&mut self, other: Self) {
+        for (count, more) in self.0.iter_mut().zip(other.0) {
+            *count = count.saturating_add(more);
+        }
+    }
+}
+
+impl From<wire::TrafficCounts> for KeyTraffic {
+    fn from(counts: wire::TrafficCounts) -> Self {
+        Self([counts.read_keys, counts.written_keys, counts.written_bytes])
+    }
+}
+
+impl From<KeyTraffic> for wire::TrafficCounts {
+    fn from(KeyTraffic([read_keys, written_keys, written_bytes]): KeyTraffic) -> Self {
+        Self { read_keys, written_keys, written_bytes }
+    }
+}
+
+/// Traffic somewhere in a range of keys.
+#[derive(Clone, Debug)]
+pub(super) struct HeatSpan {
+    /// Its ends are equal where truncation made them so.
+    pub(super) range: KeyRange,
+    /// `None` for the sum of several.
+    pub(super) region: Option<RegionId>,
+    pub(super) traffic: KeyTraffic,
+}
+
+impl HeatSpan {
+    /// The rows that it has keys in: one at least. `rows` ascend from the empty key.
+    fn rows(&self, rows: &[Bytes]) -> Range<usize> {
+        let KeyRange { start, end } = &self.range;
+        let second = rows.partition_point(|row| row <= start);
+        let beyond = rows.partition_point(|row| end.is_empty() || row < end);
+        second - 1..beyond.max(second)
+    }
+
+    /// What falls to each of its rows: the same, since nobody knows more.
+    pub(super) fn shares(&self, rows: &[Bytes]) -> impl Iterator<Item = (usize, KeyTraffic)> {
+        let rows = self.rows(rows);
+        let parts = rows.len() as u64;
+        rows.zip(0..).map(move |(row, index)| (row, self.traffic.part(index, parts)))
+    }
+}
+
+/// Keeps the hottest regions as they are, and adds up all else in one span for each row.
+pub(super) fn compact(spans: Vec<HeatSpan>, rows: &[Bytes]) -> Vec<HeatSpan> {
+    let (mut regions, sums): (Vec<_>, Vec<_>) =
+        spans.into_iter().partition(|span| span.region.is_some());
+    let mut kept = Vec::new();
+    for metric in TrafficMetric::ALL {
+        if regions.len() > HOTTEST {
+            regions.select_nth_unstable_by_key(HOTTEST, |span| Reverse(span.traffic.of(metric)));
+        }
+        kept.extend(regions.drain(..HOTTEST.min(regions.len())));
+    }
+    let mut totals = vec![KeyTraffic::default(); rows.len()];
+    for (row, share) in regions.iter().chain(&sums).flat_map(|span| span.shares(rows)) {
+        totals[row] += share;
+    }
+    for (row, traffic) in totals.into_iter().enumerate() {
+        if traffic != KeyTraffic::default() {
+            let end = rows.get(row + 1).cloned().unwrap_or_default();
+            let range = KeyRange::new(rows[row].clone(), end);
+            kept.push(HeatSpan { range, region: None, traffic });
+        }
+    }
+    kept.shrink_to_fit();
+    kept
+}

@@ -1,0 +1,67 @@
+//! Regions and their traffic, in answers that stay small however many regions there are.
+
+use std::cmp::Reverse;
+
+use quorate_consensus::time::Instant;
+use quorate_proto::wire::placement::{self as wire, list_regions_request::Order};
+use quorate_proto::{KeyRange, StoreId};
+
+use super::Leader;
+use super::look::is_led;
+use crate::core::heat::{TrafficMetric, WINDOW_MS};
+use crate::core::state::ClusterState;
+use crate::core::tree::RegionStatus;
+
+/// Regions of one answer: with the longest keys, 3 MiB.
+const MAX_LISTED: u32 = 200;
+
+impl Leader {
+    /// The last complete window of traffic.
+    pub fn traffic_sample(&mut self, now: Instant) -> Option<&wire::TrafficSample> {
+        let now_ms = self.time_ms(now);
+        self.traffic.sample(&self.tree, now_ms)
+    }
+
+    /// One page of the regions that match. Looks at all regions of the range.
+    pub fn list_regions(
+        &mut self,
+        state: &ClusterState,
+        request: &wire::ListRegionsRequest,
+        now: Instant,
+    ) -> wire::ListRegionsResponse {
+        self.traffic.advance(self.time_ms(now));
+        let serving = self.serving(state, now);
+        let is_unhealthy = |info: &RegionStatus| {
+            self.is_under_replicated(info, &serving)
+                || !is_led(info, &serving)
+                || info.merging.is_some()
+        };
+        let range = KeyRange::new(request.start_key.clone(), request.end_key.clone());
+        let store = StoreId(request.store_id);
+        let found = self.tree.overlapping(&range).filter(|info| {
+            (store == StoreId(0) || info.region.peer_on(store).is_some())
+                && (!request.unhealthy || is_unhealthy(info))
+        });
+        let mut found: Vec<_> = found.collect();
+        found.sort_by_cached_key(|info| {
+            let count = |metric| self.traffic.of(info.region.id).of(metric);
+            Reverse(match request.order() {
+                Order::Key => 0,
+                Order::ReadKeys => count(TrafficMetric::ReadKeys),
+                Order::WrittenKeys => count(TrafficMetric::WrittenKeys),
+                Order::WrittenBytes => count(TrafficMetric::WrittenBytes),
+                Order::Size => info.stats.bytes,
+            })
+        });
+        let (offset, limit) = (request.offset as usize, request.limit.min(MAX_LISTED) as usize);
+        let regions = found.iter().skip(offset).take(limit).map(|info| wire::ListedRegion {
+            region: Some((&info.region).into()),
+            leader: info.leader.map(Into::into),
+            state: self.health(state, info, now),
+            approximate_bytes: info.stats.bytes,
+            traffic: Some(self.traffic.of(info.region.id).into()),
+        });
+        let total = found.len() as u64;
+        wire::ListRegionsResponse { total, regions: regions.collect(), window_ms: WINDOW_MS }
+    }
+}

@@ -1,0 +1,34 @@
+//! Who may do what, as it is replicated.
+
+use std::sync::Arc;
+
+use quorate_consensus::engine::WriteBatch;
+use quorate_proto::access::AccessRules;
+use quorate_proto::wire::access::RoleChange;
+
+use super::ClusterState;
+use crate::core::command::CommandOutcome;
+use crate::core::record::StoredRecord;
+
+impl ClusterState {
+    /// `None` on a member that has yet to get the cluster's state.
+    pub fn roles(&self) -> Option<&Arc<AccessRules>> {
+        self.cluster.map(|_| &self.roles)
+    }
+
+    /// Decided here, in the order of the log: two administrators cannot remove each other.
+    pub(super) fn change_roles(
+        &mut self,
+        change: &RoleChange,
+        batch: &mut WriteBatch,
+    ) -> CommandOutcome {
+        match self.roles.changed(change) {
+            Ok(rules) => {
+                StoredRecord::Roles(rules.clone()).put(batch);
+                self.roles = Arc::new(rules);
+                CommandOutcome::Done
+            }
+            Err(words) => CommandOutcome::Refused(words),
+        }
+    }
+}

@@ -1,0 +1,33 @@
+//! How the [dynamic settings](crate::config::DYNAMIC) of a member take effect.
+
+use std::sync::Arc;
+
+use quorate_consensus::engine::RocksEngine;
+use quorate_consensus::node::Monitor;
+use quorate_consensus::node::config::ConfigTarget;
+use quorate_proto::wire::placement::ProcessId;
+
+use super::cluster::ServiceContext;
+use crate::config::PlacementConfig;
+
+/// The parts of a member that have such settings.
+pub(super) struct MemberTuning {
+    pub(super) cluster: Arc<ServiceContext>,
+    pub(super) engine: RocksEngine,
+    pub(super) monitor: Arc<Monitor>,
+}
+
+impl ConfigTarget<PlacementConfig> for MemberTuning {
+    fn id(&self) -> ProcessId {
+        let (cluster_id, node_id) = (self.cluster.cluster_id(), self.cluster.local.me.id.0);
+        ProcessId { cluster_id, node_id, placement: true }
+    }
+
+    fn apply(&self, config: &PlacementConfig) {
+        self.engine.resize_cache(config.engine.options().block_cache_bytes);
+    }
+
+    fn monitor(&self) -> &Monitor {
+        &self.monitor
+    }
+}

@@ -1,0 +1,38 @@
+//! Asks the other members which programs they run, before `cluster_version` is raised.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use quorate_proto::wire::placement::ChangeSettingsRequest;
+use tonic::Status;
+
+use super::cluster::ServiceContext;
+use super::founding;
+use crate::core::driver::requests::upgrade::CheckUpgrade;
+use crate::core::settings::CLUSTER_VERSION_NAME;
+
+/// How long another member may take to answer.
+const PATIENCE: Duration = Duration::from_secs(1);
+
+/// Whether these settings may be changed, as far as programs are concerned.
+///
+/// # Errors
+/// Who stands in the way; or this member does not lead.
+pub(super) async fn check(
+    cluster: &ServiceContext,
+    request: &ChangeSettingsRequest,
+) -> Result<(), Status> {
+    let versions = request.settings.iter().filter(|setting| setting.name == CLUSTER_VERSION_NAME);
+    let versions = versions.filter_map(|setting| setting.value.trim().parse().ok());
+    let Some(version) = versions.max() else { return Ok(()) };
+    let me = cluster.local.me.id;
+    let members: Vec<_> = cluster.local.members(&cluster.state.read()).cloned().collect();
+    let dialer = &cluster.security.dialer();
+    let asked = members.into_iter().filter(|member| member.id != me).map(|member| async move {
+        let said =
+            tokio::time::timeout(PATIENCE, founding::call(dialer, &member, me)).await.ok()?.ok()?;
+        (said.fingerprint == cluster.local.fingerprint).then_some((member.id, said.known_version))
+    });
+    let members = join_all(asked).await.into_iter().flatten().collect();
+    cluster.ask(CheckUpgrade { version, members }).await
+}

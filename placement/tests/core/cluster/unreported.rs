@@ -1,0 +1,56 @@
+//! A store does not leave while a region that nobody reports may have a replica there.
+
+use quorate_placement::core::command::Command;
+use quorate_placement::core::stores::StoreState;
+use quorate_proto::{RegionId, StoreId};
+
+use super::moves::move_replica;
+use super::stores::{not_left_because, remove, state};
+use super::{Cluster, FIRST};
+
+/// Placement fails over while nobody leads the first region, and s4 is declared dead. It stays for
+/// that reason until the region reports.
+fn leaves_once_reported(mut cluster: Cluster, reason: &str) {
+    let unled = cluster.regions.remove(&FIRST).unwrap();
+    cluster.failover();
+    cluster.stores.get_mut(&4).unwrap().dead = true;
+    cluster.leader.disconnected(StoreId(4));
+    remove(&mut cluster, 4, false, true).unwrap();
+    cluster.seconds(10);
+    assert_eq!(state(&cluster, 4), StoreState::Leaving);
+    let said = not_left_because(&cluster, 4);
+    assert!(said.contains(reason), "{said}");
+    cluster.regions.insert(FIRST, unled);
+    cluster.seconds(180);
+    assert_eq!(state(&cluster, 4), StoreState::Left);
+    assert_eq!((cluster.voters(FIRST), cluster.learners(FIRST)), (vec![1, 2, 3], vec![]));
+}
+
+#[test]
+fn the_next_leader_knows_where_a_replica_has_moved() {
+    let mut cluster = Cluster::new(4, 1);
+    cluster.machine.apply(Command::SaveRegions(cluster.leader.to_save(usize::MAX)));
+    move_replica(&mut cluster, 3, 4);
+    cluster.seconds(600);
+    assert_eq!(cluster.voters(FIRST), [1, 2, 4]);
+    leaves_once_reported(cluster, "such as r100");
+}
+
+#[test]
+fn a_plan_is_kept_for_a_region_whose_route_was_never_saved() {
+    let mut cluster = Cluster::new(4, 1);
+    cluster.saves_routes = false;
+    // What is saved is the region that it was split from.
+    let mut routes = cluster.leader.to_save(usize::MAX);
+    routes[0].region.id = RegionId(99);
+    routes[0].region.epoch.version -= 1;
+    cluster.machine.apply(Command::SaveRegions(routes));
+    move_replica(&mut cluster, 3, 4);
+    cluster.replicate();
+    leaves_once_reported(cluster, "of r100 is under way");
+}
+
+#[test]
+fn keys_of_no_known_region_keep_a_store_in() {
+    leaves_once_reported(Cluster::new(4, 2), "a region has not reported yet");
+}

@@ -1,0 +1,201 @@
+//! The heat map, from stores' reports to rows and columns, and pages of the list of regions.
+
+use quorate_placement::core::command::Command;
+use quorate_placement::core::heat::{
+    COLUMNS, HOTTEST, HeatHistory, HeatMap, HeatPeriod, KEY_BYTES, KeyTraffic, MAX_ROWS,
+    TrafficMetric, TrafficWindows, WINDOW_MS,
+};
+use quorate_placement::core::leader::Leader;
+use quorate_placement::core::report::ReceivedReport;
+use quorate_placement::core::tree::{RegionStatus, RegionTree};
+use quorate_proto::wire::placement::{self as wire, list_regions_request::Order};
+use quorate_proto::{RegionId, StoreId, Term};
+use rand::rngs::SmallRng;
+use rand::{Rng as _, SeedableRng as _};
+
+use crate::support::{Machine, led, region, report, seconds};
+
+/// Where a column of each period begins.
+const START_MS: u64 = 86_400_000;
+
+fn writes(region: u64, written_keys: u64) -> (RegionId, KeyTraffic) {
+    (RegionId(region), wire::TrafficCounts { written_keys, ..Default::default() }.into())
+}
+
+/// Regions from r100 on, which meet at these keys.
+fn regions(borders: &[impl AsRef<str>]) -> Vec<RegionStatus> {
+    let keys: Vec<&str> =
+        [""].into_iter().chain(borders.iter().map(AsRef::as_ref)).chain([""]).collect();
+    (100..)
+        .zip(keys.windows(2))
+        .map(|(id, ends)| led(&region(id, ends[0], ends[1], 9), 1, 6))
+        .collect()
+}
+
+fn numbered(count: u64) -> Vec<String> {
+    (1..count).map(|number| format!("{number:05}")).collect()
+}
+
+/// A leader, and a member that fetches its samples.
+struct Sampled {
+    now_ms: u64,
+    tree: RegionTree,
+    windows: TrafficWindows,
+    history: HeatHistory,
+}
+
+impl Sampled {
+    fn new(borders: &[impl AsRef<str>]) -> Self {
+        let (tree, history) = Default::default();
+        let windows = TrafficWindows::new(START_MS);
+        let mut sampled = Self { now_ms: START_MS, tree, windows, history };
+        sampled.cut(borders);
+        sampled
+    }
+
+    fn cut(&mut self, borders: &[impl AsRef<str>]) {
+        self.tree = RegionTree::default();
+        for info in regions(borders) {
+            self.tree.offer(info).unwrap();
+        }
+    }
+
+    fn window(&mut self, traffic: &[(RegionId, KeyTraffic)]) {
+        self.windows.record(traffic, &self.tree, self.now_ms);
+        self.now_ms += WINDOW_MS;
+        if let Some(sample) = self.windows.sample(&self.tree, self.now_ms) {
+            self.history.push(sample);
+        }
+    }
+
+    fn map(&self, period: HeatPeriod) -> HeatMap {
+        self.history.map(period, TrafficMetric::WrittenKeys)
+    }
+
+    fn counts(&self, period: HeatPeriod) -> Vec<Vec<u64>> {
+        self.map(period).columns.into_iter().map(|column| column.counts).collect()
+    }
+}
+
+#[test]
+fn traffic_stays_with_its_keys_through_splits_and_merges() {
+    let mut heat = Sampled::new(&["m"]);
+    heat.window(&[writes(100, 10), writes(101, 61), writes(7, 999)]);
+    heat.cut(&["m", "t"]);
+    heat.window(&[writes(102, 30), writes(102, 10)]);
+    assert_eq!(heat.counts(HeatPeriod::TenMinutes), [[10, 31, 30], [0, 0, 40]]);
+
+    // r101 is written to, and merged away before the window closes.
+    heat.windows.record(&[writes(101, 5)], &heat.tree, heat.now_ms);
+    heat.tree.offer(led(&region(100, "", "t", 10), 1, 6)).unwrap();
+    heat.window(&[]);
+    assert_eq!(heat.counts(HeatPeriod::TenMinutes), [[41, 30], [0, 40], [5, 0]]);
+    assert_eq!(heat.counts(HeatPeriod::Day), [[46, 70]]);
+    assert_eq!(heat.map(HeatPeriod::TenMinutes).columns[2].regions, [Some(RegionId(101)), None]);
+}
+
+#[test]
+fn a_failover_leaves_a_gap_and_nothing_counts_twice() {
+    let mut heat = Sampled::new(&["m"]);
+    heat.window(&[writes(100, 1)]);
+    heat.history.push(heat.windows.sample(&heat.tree, heat.now_ms).unwrap());
+    heat.now_ms += 1;
+    heat.windows = TrafficWindows::new(heat.now_ms);
+    heat.window(&[writes(100, 2)]);
+    heat.window(&[writes(100, 4)]);
+    let columns = heat.map(HeatPeriod::TenMinutes).columns;
+    let starts: Vec<u64> = columns.iter().map(|column| column.start_ms - START_MS).collect();
+    assert_eq!(starts, [0, 2 * WINDOW_MS]);
+    let minute = &heat.map(HeatPeriod::TwoHours).columns[0];
+    assert_eq!((minute.counts[0], minute.sampled_ms), (5, 2 * WINDOW_MS));
+}
+
+#[test]
+fn one_hot_region_of_ten_thousand_keeps_its_row_and_its_name() {
+    let mut heat = Sampled::new(&numbered(10_000));
+    let mut traffic: Vec<_> = (100..10_100).map(|region| writes(region, 1)).collect();
+    traffic.push(writes(7_100, 5_000));
+    heat.window(&traffic);
+    // Every row moves.
+    heat.cut(&numbered(10_500));
+    heat.window(&traffic);
+    assert!(heat.history.spans() <= 4 * (MAX_ROWS + 3 * HOTTEST));
+    for HeatMap { rows, columns } in HeatPeriod::ALL.map(|period| heat.map(period)) {
+        assert!((100..=MAX_ROWS).contains(&rows.len()));
+        let hot = rows.iter().rposition(|row| *row <= "07000").unwrap();
+        for column in columns {
+            let above = (0..rows.len()).filter(|row| column.counts[*row] > 500);
+            assert_eq!(above.collect::<Vec<_>>(), [hot]);
+            assert_eq!(column.regions[hot], Some(RegionId(7_100)));
+        }
+    }
+}
+
+#[test]
+fn long_keys_are_truncated_and_share_a_row() {
+    let long = |last| format!("{}{last}", "k".repeat(8_191));
+    let mut heat = Sampled::new(&[long('a'), long('b'), "z".to_owned()]);
+    heat.window(&[writes(100, 1), writes(101, 2), writes(102, 4), writes(103, 8)]);
+    assert_eq!(heat.map(HeatPeriod::Day).rows, ["", &"k".repeat(KEY_BYTES), "z"]);
+    assert_eq!(heat.counts(HeatPeriod::Day), [[1, 6, 8]]);
+}
+
+#[test]
+fn over_days_of_changing_regions_every_count_is_kept_in_bounded_memory() {
+    for seed in 0..3 {
+        let mut random = SmallRng::seed_from_u64(seed);
+        let mut heat = Sampled::new(&["m"]);
+        let mut written = Vec::new();
+        for _ in 0..400 {
+            let (mut borders, share) = (numbered(400), random.random());
+            borders.retain(|_| random.random_bool(share));
+            heat.cut(&borders);
+            heat.now_ms += WINDOW_MS * [0, 0, 7, 300][random.random_range(0..4)];
+            let ids = 100..=100 + borders.len() as u64;
+            let traffic: Vec<_> = ids.map(|id| writes(id, random.random_range(0..99))).collect();
+            let sum: u64 = traffic.iter().map(|(_, one)| one.of(TrafficMetric::WrittenKeys)).sum();
+            written.push((heat.now_ms, sum));
+            heat.window(&traffic);
+        }
+        let mut columns = 0;
+        for period in HeatPeriod::ALL {
+            let age =
+                |at: u64| heat.history.newest_ms() / period.column_ms() - at / period.column_ms();
+            assert!(age(START_MS) > COLUMNS, "seed {seed}: something had to be forgotten");
+            let recent = written.iter().filter(|(at, _)| age(*at) < COLUMNS).map(|(_, sum)| sum);
+            let counts = heat.counts(period);
+            assert_eq!(counts.iter().flatten().sum::<u64>(), recent.sum::<u64>(), "seed {seed}");
+            columns += counts.len();
+        }
+        assert!(heat.history.spans() <= columns * (MAX_ROWS + 3 * HOTTEST), "seed {seed}");
+    }
+}
+
+#[test]
+fn ten_thousand_regions_are_filtered_sorted_and_paged() {
+    let mut machine = Machine::cluster(3, 3);
+    for number in 1..=3 {
+        machine.apply(Command::ActivateStore(StoreId(number)));
+    }
+    let state = &machine.state;
+    let mut leader = Leader::new(Term(1), state, seconds(0));
+    let mut all = regions(&numbered(10_000));
+    all[1].region.peers.pop();
+    for (number, store) in (1..).zip(state.stores().values()) {
+        let told = report(number, true, std::mem::take(&mut all));
+        let traffic = vec![writes(900, 1), writes(5_000, 2)];
+        leader.report(store, ReceivedReport { traffic, ..told }, seconds(0));
+    }
+    let mut list = |change: fn(&mut wire::ListRegionsRequest)| {
+        let mut request = wire::ListRegionsRequest { limit: 3, ..Default::default() };
+        change(&mut request);
+        let page = leader.list_regions(state, &request, seconds(WINDOW_MS / 1_000));
+        (page.total, page.regions.into_iter().map(|one| one.region.unwrap().id).collect::<Vec<_>>())
+    };
+    assert_eq!(list(|ask| ask.offset = 9_998), (10_000, vec![10_098, 10_099]));
+    assert_eq!(list(|ask| ask.set_order(Order::WrittenKeys)).1, [5_000, 900, 100]);
+    assert_eq!(list(|ask| ask.unhealthy = true), (1, vec![101]));
+    assert_eq!(list(|ask| ask.store_id = 3), (9_999, vec![100, 102, 103]));
+    assert_eq!(list(|ask| ask.end_key = "00002".into()), (2, vec![100, 101]));
+    assert_eq!(list(|ask| ask.limit = u32::MAX).1.len(), 200);
+}

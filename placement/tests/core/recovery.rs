@@ -1,0 +1,229 @@
+//! The planner of a recovery: stories of single regions, and survivors of random histories.
+
+use quorate_placement::core::recovery::{RecoveryRefusal, check, plan};
+use quorate_proto::wire::recovery::{PrepareResponse, RecoveryPlan, ReplicaSurvey, StoreSurvey};
+use quorate_proto::{Epoch, KeyRange, Peer, PeerId, Region, RegionId, Role, StoreId};
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+
+/// With a peer for each letter, on the stores from 1 on: Voter, Learner, Incoming, Demoting, or `-`.
+fn region(id: u64, (start, end): (&str, &str), version: u64, roles: &str) -> Region {
+    let peer = |(store, letter)| {
+        let roles = [Role::Voter, Role::Learner, Role::IncomingVoter, Role::DemotingVoter];
+        let role = roles["VLID".find::<char>(letter)?];
+        Some(Peer { id: PeerId(id * 10 + store), store: StoreId(store), role })
+    };
+    Region {
+        id: RegionId(id),
+        range: KeyRange::new(start.to_owned(), end.to_owned()),
+        epoch: Epoch { conf_ver: 1, version },
+        peers: (1..).zip(roles.chars()).filter_map(peer).collect(),
+    }
+}
+
+fn store(store_id: u64, replicas: &[(&Region, (u64, u64))]) -> StoreSurvey {
+    let replica = |&(region, (last_term, last_index)): &(&Region, _)| ReplicaSurvey {
+        region: Some(region.into()),
+        peer_id: region.id.0 * 10 + store_id,
+        last_term,
+        last_index,
+        ..Default::default()
+    };
+    StoreSurvey { store_id, replicas: replicas.iter().map(replica).collect(), ..Default::default() }
+}
+
+fn known() -> PrepareResponse {
+    PrepareResponse { first_id: 10_000, ..Default::default() }
+}
+
+fn told(surveys: &[StoreSurvey]) -> String {
+    let ranges = plan(&known(), surveys).unwrap().ranges.into_iter().map(|range| {
+        let from =
+            range.survivor.as_ref().map(|it| format!("{}/{}", it.region_id(), range.store()));
+        let mark = if range.outdated { " outdated" } else { "" };
+        format!("{} {}{mark}", range.keys(), from.as_deref().unwrap_or("empty"))
+    });
+    ranges.collect::<Vec<_>>().join("; ")
+}
+
+const ALL: (&str, &str) = ("", "");
+
+#[test]
+fn the_last_term_counts_before_the_last_index_and_a_learner_as_any() {
+    let r1 = region(1, ALL, 1, "VLVV");
+    assert_eq!(told(&[store(1, &[(&r1, (6, 90))]), store(2, &[(&r1, (7, 20))])]), "[, ∞) r1/s2");
+    assert_eq!(told(&[store(1, &[(&r1, (7, 21))]), store(2, &[(&r1, (7, 20))])]), "[, ∞) r1/s1");
+}
+
+#[test]
+fn a_majority_is_one_of_both_sides_that_would_really_vote() {
+    let of = |one: &str, other: &str, index| {
+        let (one, other) = (region(1, ALL, 1, one), region(1, ALL, 1, other));
+        told(&[store(1, &[(&one, (6, 9))]), store(2, &[(&other, (6, index))])])
+    };
+    assert_eq!(of("VVDI", "VVDI", 9), "");
+    assert_eq!(of("VDVI", "VDVI", 9), "[, ∞) r1/s1");
+    assert_eq!(of("VIVD", "VIVD", 9), "[, ∞) r1/s1");
+    // The first one counts on a vote that it never gets.
+    assert_eq!(of("VVVL", "LVVV", 11), "[, ∞) r1/s2");
+    // A voter without data is created when it is asked.
+    assert_eq!(told(&[store(1, &[(&region(1, ALL, 1, "VVV"), (6, 9))]), store(2, &[])]), "");
+}
+
+#[test]
+fn a_replica_that_missed_a_split_is_better_than_nothing() {
+    let (before, after) = (region(1, ALL, 1, "VVVVV"), region(1, ("m", ""), 2, "VVVVV"));
+    let (behind, ahead) = (store(1, &[(&before, (6, 9))]), store(2, &[(&after, (6, 30))]));
+    assert_eq!(told(std::slice::from_ref(&ahead)), "[, m) empty; [m, ∞) r1/s2");
+    assert_eq!(told(&[behind, ahead]), "[, m) r1/s1 outdated; [m, ∞) r1/s2");
+}
+
+#[test]
+fn a_merge_in_a_log_goes_before_its_stopped_source() {
+    let (source, target) =
+        (region(2, ("", "m"), 70_000, "VVVVV"), region(1, ("m", ""), 2, "VVVVV"));
+    let mut surveys = [
+        store(1, &[(&source, (6, 12)), (&target, (6, 20))]),
+        store(2, &[(&source, (6, 11)), (&target, (6, 25))]),
+    ];
+    assert_eq!(told(&surveys), "[, m) r2/s1; [m, ∞) r1/s2");
+    surveys[1].replicas[1].takes_in.push((&source).into());
+    assert_eq!(told(&surveys), "[, ∞) r1/s2");
+}
+
+#[test]
+fn a_source_goes_with_its_target_and_stays_for_one_that_needs_it() {
+    let (source, target) = (region(2, ("", "m"), 70_000, "VLL"), region(1, ("m", ""), 2, "VVV"));
+    let mut alone = store(1, &[(&source, (6, 12)), (&target, (6, 20))]);
+    alone.replicas[0].merge_target = 1;
+    assert_eq!(told(&[alone]), "[, m) r2/s1; [m, ∞) r1/s1");
+
+    let (source, merged) = (region(2, ("", "m"), 70_000, "VVV"), region(1, ALL, 70_001, "VVV"));
+    let mut surveys =
+        [store(1, &[(&source, (6, 12)), (&target, (6, 20))]), store(2, &[(&merged, (6, 21))])];
+    surveys[1].replicas[0].taken_in.push(2);
+    assert_eq!(plan(&known(), &surveys).unwrap().orders, []);
+}
+
+#[test]
+fn a_plan_is_refused_once_a_log_has_grown_or_the_majority_is_back() {
+    let r1 = region(1, ALL, 1, "VVV");
+    let at = |id, index| store(id, &[(&r1, (6, index))]);
+    let planned = plan(&known(), &[at(1, 9)]).unwrap();
+    let changed = Err(RecoveryRefusal::Changed(RegionId(1), StoreId(1)));
+    assert_eq!(check(&planned, &known(), &[at(1, 9)]), Ok(()));
+    assert_eq!(check(&planned, &known(), &[at(1, 10)]), changed);
+    assert_eq!(check(&planned, &known(), &[at(1, 9), at(2, 9)]), changed);
+    assert_eq!(check(&planned, &known(), &[at(2, 9)]), Err(RecoveryRefusal::Gone(StoreId(1))));
+}
+
+/// Regions split, merge and move; each of two survivors has them as of some moment.
+fn survivors(rng: &mut SmallRng) -> Vec<StoreSurvey> {
+    let all = ["VVV", "V-VV", "-VVV", "LVVV", "LLVVV", "--VVV", "VDVI", "VVVVV"];
+    let mut regions = vec![region(1, ALL, 1, all[rng.random_range(0..all.len())])];
+    let (mut surveys, moments) = (Vec::new(), [rng.random_range(2..30), rng.random_range(20..30)]);
+    for now in 2..30 {
+        let (at, roles) = (rng.random_range(0..regions.len()), all[rng.random_range(0..all.len())]);
+        let (old, key) = (regions[at].clone(), vec![rng.random_range(b'b'..=b'z')]);
+        match rng.random_range(0..4) {
+            0 if at > 0 => {
+                let source = regions.remove(at - 1);
+                (regions[at - 1].range.start, regions[at - 1].epoch.version) =
+                    (source.range.start, now);
+            }
+            1 => regions[at].peers = region(old.id.0, ALL, 0, roles).peers,
+            _ if old.range.can_split_at(&key) => {
+                (regions[at].range.start, regions[at].epoch.version) = (key.clone().into(), now);
+                let range = KeyRange::new(old.range.start, key);
+                regions.insert(at, Region { range, ..region(now, ALL, now, roles) });
+            }
+            _ => {}
+        }
+        for (id, _) in (1..).zip(moments).filter(|(_, moment)| *moment == now) {
+            let here = regions.iter().filter(|region| region.peer_on(StoreId(id)).is_some());
+            let here: Vec<_> = here.map(|it| (it, (now, rng.random_range(5..99)))).collect();
+            surveys.push(store(id, &here));
+        }
+    }
+    surveys
+}
+
+/// Everybody who has the key, the newest last.
+fn holders(surveys: &[StoreSurvey], key: &[u8]) -> Vec<(Region, ReplicaSurvey)> {
+    let replicas = surveys.iter().flat_map(|survey| survey.replicas.clone());
+    let all = replicas.map(|it| (Region::try_from(it.region.clone().unwrap()).unwrap(), it));
+    let mut all: Vec<_> = all.filter(|(region, _)| region.range.contains(key)).collect();
+    all.sort_by_key(|(region, replica)| (region.epoch.version, replica.log_end()));
+    all
+}
+
+/// The stores after the plan, which holds at each step.
+fn carried_out(
+    planned: &RecoveryPlan,
+    mut surveys: Vec<StoreSurvey>,
+    seed: u64,
+) -> Vec<StoreSurvey> {
+    for order in &planned.orders {
+        let store = surveys.iter_mut().find(|it| it.store_id == order.store_id).unwrap();
+        store.replicas.retain(|replica| !order.retire.contains(replica));
+        store.tombstones.extend(&order.bar);
+        store.tombstones.extend(order.retire.iter().map(|it| {
+            quorate_proto::wire::recovery::ReplicaId {
+                region_id: it.region_id().0,
+                peer_id: it.peer_id,
+            }
+        }));
+        store.replicas.extend(order.create.iter().map(|new| ReplicaSurvey {
+            peer_id: new.peers[0].id,
+            region: Some(new.clone()),
+            ..Default::default()
+        }));
+        assert_eq!(check(planned, &known(), &surveys), Ok(()), "seed {seed}");
+    }
+    surveys
+}
+
+#[test]
+fn every_key_ends_in_one_region_that_can_serve_with_its_newest_data() {
+    let (mut plans, mut holes, mut kept) = (0, 0, 0);
+    for seed in 0..2_000 {
+        let before = survivors(&mut SmallRng::seed_from_u64(seed));
+        let planned = match plan(&known(), &before) {
+            Err(RecoveryRefusal::Unsettled(..)) => continue,
+            planned => planned.unwrap(),
+        };
+        plans += 1;
+        let after = carried_out(&planned, before.clone(), seed);
+        assert_eq!(plan(&known(), &after).unwrap().orders, [], "seed {seed}");
+        for key in (b'a'..=b'z').map(|letter| [letter]) {
+            let (had, mut has) = (holders(&before, &key).pop(), holders(&after, &key));
+            let (now, _) = has.pop().unwrap_or_else(|| panic!("seed {seed}: nobody has {key:?}"));
+            let Some(range) = planned.ranges.iter().find(|range| range.keys().contains(&key))
+            else {
+                kept += 1;
+                assert_eq!(Some(now), had.map(|(region, _)| region), "seed {seed}");
+                continue;
+            };
+            assert_eq!(
+                (now.id, now.voters(), has.len()),
+                (range.region_id(), (1, 1), 0),
+                "seed {seed}"
+            );
+            assert!(
+                had.iter().all(|(old, _)| old.epoch.version < now.epoch.version),
+                "seed {seed}"
+            );
+            let which = |it: &ReplicaSurvey| (it.region_id(), it.log_end());
+            assert_eq!(
+                range.survivor.as_ref().map(which),
+                had.map(|it| which(&it.1)),
+                "seed {seed}"
+            );
+            holes += u64::from(range.survivor.is_none());
+        }
+    }
+    assert!(
+        plans > 1_000 && holes > 100 && kept > 100,
+        "{plans} plans, {holes} holes, {kept} kept"
+    );
+}

@@ -1,0 +1,120 @@
+//! Decisions against a model, the invariant of the rules, and a table without gaps.
+
+#![allow(clippy::unwrap_used)]
+
+use proptest::collection::vec;
+use proptest::prelude::*;
+
+use super::*;
+use crate::wire::access::{RoleBinding, RoleChange};
+
+fn bindings(texts: &str) -> Vec<RoleBinding> {
+    texts.split_whitespace().map(|text| (&text.parse::<RoleGrant>().unwrap()).into()).collect()
+}
+
+fn granted(grant: Vec<RoleBinding>) -> Result<AccessRules, String> {
+    AccessRules::default().changed(&RoleChange { grant, ..RoleChange::default() })
+}
+
+fn client(name: &str) -> Principal {
+    Principal::Client(vec!["common name".to_owned(), name.to_owned()])
+}
+
+#[test]
+fn every_call_of_the_proto_files_is_classified() {
+    let mut calls = Vec::new();
+    for file in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/proto")).unwrap() {
+        let text = std::fs::read_to_string(file.unwrap().path()).unwrap();
+        let (mut package, mut service) = ("", "");
+        for line in text.lines() {
+            match line.trim().split([' ', ';', '(']).collect::<Vec<_>>()[..] {
+                ["package", name, ..] => package = name,
+                ["service", name, ..] => service = name,
+                ["rpc", name, ..] => calls.push(format!("/{package}.{service}/{name}")),
+                _ => {}
+            }
+        }
+    }
+    assert!(calls.len() > 70, "only {calls:?}");
+    calls.retain(|call| rpc_requirement(call).is_none());
+    assert!(calls.is_empty(), "say in proto/src/access/table.rs who may call {calls:?}");
+    assert_eq!(
+        (rpc_requirement("/tikvpb.Tikv/Coprocessor"), page_requirement("/debug")),
+        (None, None)
+    );
+}
+
+#[test]
+fn who_meets_which_requirement() {
+    use Requirement::*;
+    let all = [Connected, Authenticated, AnyRole, Reader, WriteAll, Monitor, Admin, Node];
+    let some = granted(bindings("a=admin m=monitor r=read w=write p=write:p")).unwrap();
+    let none = AccessRules::default();
+    for (who, rules, expected) in [
+        (Principal::Node, None, "xxxxxxxx"),
+        (Principal::Plain, Some(&none), "xxxxxxxx"),
+        (Principal::Plain, Some(&some), "x......."),
+        (Principal::LacksTls, Some(&none), "........"),
+        (Principal::LacksCertificate, Some(&none), "x......."),
+        (client("a"), None, "xx......"),
+        (client("z"), Some(&none), "xxxxxxx."),
+        (client("z"), Some(&some), "xx......"),
+        (client("a"), Some(&some), "xxxxxxx."),
+        (client("m"), Some(&some), "xxx..x.."),
+        (client("r"), Some(&some), "xxxx...."),
+        (client("p"), Some(&some), "xxxx...."),
+        (client("w"), Some(&some), "xxxxx..."),
+    ] {
+        let may = Permissions::new(who, rules);
+        let met = all.map(|needed| if may.check(needed).is_ok() { "x" } else { "." });
+        assert_eq!(met.concat(), expected, "{may:?}");
+    }
+}
+
+#[test]
+fn rules_have_an_administrator_or_are_cleared() {
+    assert!(granted(bindings("r=read")).unwrap_err().contains("NAME=admin"));
+    let rules = granted(bindings("a=admin")).unwrap();
+    let revoke = RoleChange { revoke: bindings("a=admin"), ..RoleChange::default() };
+    assert!(rules.changed(&revoke).unwrap_err().contains("last administrator"));
+    let rules =
+        rules.changed(&RoleChange { grant: bindings("b=admin"), at_ms: 50, ..revoke }).unwrap();
+    let cleared = rules.changed(&RoleChange { clear: true, ..RoleChange::default() }).unwrap();
+    assert_eq!((cleared.is_empty(), cleared.revision()), (true, 51));
+}
+
+#[test]
+fn grants_are_read_as_they_are_written() {
+    for text in ["a=read", r"spiffe://a/b=write:k=:\x00"] {
+        assert_eq!(text.parse::<RoleGrant>().unwrap().to_string(), text);
+    }
+    for text in ["a", "=read", "a=root", "a=write:", "a=admin:k", "a\n=read", "anonymous=admin"] {
+        assert!(text.parse::<RoleGrant>().is_err(), "{text}");
+    }
+}
+
+fn short_key() -> impl Strategy<Value = Vec<u8>> {
+    vec(prop::sample::select(vec![0, 1, 254, 255]), 0..3)
+}
+
+proptest! {
+    #[test]
+    fn a_range_is_allowed_where_each_of_its_keys_is(
+        prefixes in vec(short_key(), 0..5), start in short_key(), end in short_key(),
+    ) {
+        let mut grant = bindings("a=admin");
+        let read = bindings("r=read").remove(0);
+        grant.extend(prefixes.iter().map(|it| RoleBinding { prefix: it.clone().into(), ..read.clone() }));
+        let may = Permissions::new(client("r"), Some(&granted(grant).unwrap()));
+        let has = |key: &[u8]| prefixes.iter().any(|prefix| key.starts_with(prefix));
+        prop_assert_eq!(may.check_key(AccessRole::Read, &start).is_ok(), has(&start));
+        prop_assert!(may.check_key(AccessRole::Write, &start).is_err());
+
+        let bytes = [0, 1, 2, 254, 255];
+        let mut keys: Vec<Vec<u8>> = bytes.map(|a| vec![a]).into();
+        keys.extend(bytes.iter().flat_map(|a| bytes.map(|b| vec![*a, b])));
+        keys.retain(|key| *key >= start && (end.is_empty() || *key < end));
+        let expected = has(&start) && keys.iter().all(|key| has(key));
+        prop_assert_eq!(may.check_range(AccessRole::Read, &start, &end).is_ok(), expected);
+    }
+}

@@ -1,0 +1,160 @@
+//! The one way to another process, for the SDK, the nodes and the command line.
+
+use std::error::Error;
+use std::io;
+use std::sync::Arc;
+
+use hyper_util::rt::TokioIo;
+use tokio::io::BufReader;
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+use tonic::transport::{self, Channel, Endpoint, Uri};
+use tower::service_fn;
+
+use super::{
+    CertificateError, CertificateInfo, Certificates, ReloadOutcome, TlsFiles, server_name,
+};
+
+/// Under each TLS connection: rustls by itself asks the system for 4 KiB at a time.
+pub const READ_BUFFER_BYTES: usize = 32 << 10;
+
+/// Opens connections: plain ones by default. One with certificates never falls back to those.
+#[derive(Clone, Debug, Default)]
+pub struct Dialer(Option<Arc<Certificates>>);
+
+impl From<Arc<Certificates>> for Dialer {
+    fn from(certificates: Arc<Certificates>) -> Self {
+        Self(Some(certificates))
+    }
+}
+
+impl Dialer {
+    /// Dials with TLS. The files are read now, and again for each new connection.
+    ///
+    /// # Errors
+    /// A file cannot be used.
+    pub fn tls(files: TlsFiles) -> Result<Self, CertificateError> {
+        Certificates::open(files, Vec::new()).map(Self::from)
+    }
+
+    /// `None` where it dials without TLS.
+    pub fn certificates(&self) -> Option<&Certificates> {
+        self.0.as_deref()
+    }
+
+    /// Connects to `HOST:PORT`, for a call or two. The caller bounds the time.
+    ///
+    /// # Errors
+    /// Why not, with all causes.
+    pub async fn dial(&self, address: &str) -> Result<Channel, String> {
+        self.connect(&endpoint(address).map_err(|error| error.to_string())?).await
+    }
+
+    /// Connects to an [`endpoint`], whose `connect_timeout` covers the handshake.
+    ///
+    /// # Errors
+    /// Why not, with all causes.
+    pub async fn connect(&self, endpoint: &Endpoint) -> Result<Channel, String> {
+        let connected = match self.0.clone() {
+            Some(own) => {
+                endpoint
+                    .connect_with_connector(service_fn(move |uri| open(Arc::clone(&own), uri)))
+                    .await
+            }
+            None => endpoint.connect().await,
+        };
+        connected.map_err(|error| with_causes(error.to_string(), &error))
+    }
+
+    /// A channel that connects when it is used. Needs a runtime.
+    pub fn connect_lazy(&self, endpoint: &Endpoint) -> Channel {
+        match self.0.clone() {
+            Some(own) => endpoint
+                .connect_with_connector_lazy(service_fn(move |uri| open(Arc::clone(&own), uri))),
+            None => endpoint.connect_lazy(),
+        }
+    }
+}
+
+/// `HOST:PORT`, for a [`Dialer`].
+///
+/// # Errors
+/// It is no address.
+pub fn endpoint(address: &str) -> Result<Endpoint, transport::Error> {
+    // With `https`, tonic would want to do the handshake itself, from settings that it reads once.
+    Endpoint::from_shared(format!("http://{address}"))
+}
+
+/// The two sides do not agree: trying again does not help.
+#[derive(Debug, thiserror::Error)]
+#[error("TLS handshake failed: {0}")]
+struct HandshakeError(String);
+
+type DialError = Box<dyn Error + Send + Sync>;
+
+async fn open(
+    own: Arc<Certificates>,
+    uri: Uri,
+) -> Result<TokioIo<TlsStream<BufReader<TcpStream>>>, DialError> {
+    let address = uri.authority().map_or("", |authority| authority.as_str());
+    let stream = TcpStream::connect(address).await?;
+    stream.set_nodelay(true)?;
+    // A node watches its files all the time.
+    let is_node = !own.node_names().is_empty();
+    if !is_node {
+        let own = Arc::clone(&own);
+        if let ReloadOutcome::Failed(error) =
+            tokio::task::spawn_blocking(move || own.reload()).await?
+        {
+            tracing::warn!(%error, "the old certificate stays in use");
+        }
+    }
+    let connector = TlsConnector::from(Arc::clone(&own.current().client));
+    let stream = BufReader::with_capacity(READ_BUFFER_BYTES, stream);
+    let stream = connector.connect(server_name(address)?, stream).await.map_err(explained)?;
+    if is_node {
+        let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+        let shown = shown.and_then(|der| CertificateInfo::parse(der));
+        if !shown.is_some_and(|shown| shown.is_named(own.node_names())) {
+            return Err(
+                HandshakeError("its certificate has none of tls.node_names".to_owned()).into()
+            );
+        }
+    }
+    Ok(TokioIo::new(stream))
+}
+
+fn explained(error: io::Error) -> DialError {
+    use rustls::CertificateError::{BadSignature, UnknownIssuer};
+    let words = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+        Some(rustls::Error::InvalidMessage(_)) => "it does not speak TLS".to_owned(),
+        Some(rustls::Error::InvalidCertificate(UnknownIssuer | BadSignature)) => {
+            "its certificate is of an unknown authority; use the ca.crt of that cluster".to_owned()
+        }
+        Some(other) => other.to_string(),
+        None => return error.into(),
+    };
+    HandshakeError(words).into()
+}
+
+/// True where a call failed since one side does not accept the other's TLS.
+pub fn is_handshake_failure(error: &(dyn Error + 'static)) -> bool {
+    // In TLS 1.3 the server's verdict arrives with the first read, of whose error h2 keeps only the text.
+    std::iter::successors(Some(error), |error| (*error).source()).any(|error| {
+        error.is::<HandshakeError>() || error.to_string().contains("received fatal alert")
+    })
+}
+
+/// What an error says, with its causes, in one line.
+pub fn with_causes(mut words: String, error: &dyn Error) -> String {
+    let mut source = error.source();
+    while let Some(cause) = source {
+        let cause_words = cause.to_string();
+        if !words.contains(&cause_words) {
+            words = format!("{words}: {cause_words}");
+        }
+        source = cause.source();
+    }
+    words
+}

@@ -1,0 +1,71 @@
+//! The settings that change while a store runs, and how they take effect.
+
+use std::sync::Arc;
+
+use quorate_consensus::engine::RocksEngine;
+use quorate_consensus::node::config::ConfigTarget;
+use quorate_consensus::node::{Monitor, Node};
+use quorate_proto::wire::placement::ProcessId;
+use tokio::sync::watch;
+
+use super::{SplitConfig, StoreConfig};
+use crate::placement::AgentDriver;
+use crate::serve::{RequestToken, Serving};
+
+/// The settings that can be changed while a store runs.
+pub const DYNAMIC: &[&str] = &[
+    "engine.block_cache_mib",
+    "limits.inline_scan_pairs",
+    "limits.request_timeout_ms",
+    "limits.requests_per_stream",
+    "limits.stale_read_ms",
+    "snapshot.receive_mib_per_sec",
+    "snapshot.receiving",
+    "snapshot.send_mib_per_sec",
+    "snapshot.sending",
+    "split.check_interval_ms",
+    "split.concurrent",
+    "split.region_bytes",
+    "split.region_keys",
+];
+
+/// The parts of a store that have such settings.
+pub(crate) struct StoreTuning {
+    id: ProcessId,
+    engine: RocksEngine,
+    node: Arc<Node<RequestToken>>,
+    serving: Arc<Serving>,
+    split: watch::Sender<SplitConfig>,
+}
+
+impl StoreTuning {
+    /// With what the agent has to follow.
+    pub(crate) fn new(
+        driver: &AgentDriver,
+        engine: &RocksEngine,
+        config: &StoreConfig,
+    ) -> (Arc<Self>, watch::Receiver<SplitConfig>) {
+        let (cluster_id, node_id) = (driver.identity.cluster_id, driver.identity.store.0);
+        let id = ProcessId { cluster_id, node_id, placement: false };
+        let (node, serving) = (Arc::clone(&driver.node), Arc::clone(&driver.serving));
+        let (split, changes) = watch::channel(config.split.clone());
+        (Arc::new(Self { id, engine: engine.clone(), node, serving, split }), changes)
+    }
+}
+
+impl ConfigTarget<StoreConfig> for StoreTuning {
+    fn id(&self) -> ProcessId {
+        self.id
+    }
+
+    fn apply(&self, config: &StoreConfig) {
+        self.engine.resize_cache(config.engine.options().block_cache_bytes);
+        self.serving.limits.set(&config.limits);
+        self.node.limit_snapshots(&config.snapshot);
+        self.split.send_replace(config.split.clone());
+    }
+
+    fn monitor(&self) -> &Monitor {
+        self.node.monitor()
+    }
+}

@@ -1,0 +1,176 @@
+//! What only the passing of time makes due in the regions that this store leads: expired keys are removed,
+//! journals are trimmed, and feeds that are read go on being recorded.
+//!
+//! All of it happens through commands, so that replicas stay equal. Expired keys are found by a sweep over
+//! their region, which begins when the earliest expiry has come.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::ControlFlow;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_consensus::engine::{Cf, EngineError, Reader};
+use quorate_consensus::time::Instant;
+use quorate_proto::RegionId;
+use quorate_proto::wire::command::{Command, Expire, command::Raw};
+
+use super::orders::ProposalPurpose;
+use super::{Agent, AgentEffect, Measurement};
+use crate::core::directory::Admitted;
+use crate::core::{command, value};
+
+/// Regions that are looked after at once.
+const AT_ONCE: usize = 4;
+/// A step of a sweep ends at so many expired keys: others wait while a command is applied.
+const STEP_KEYS: usize = 512;
+/// After a sweep a region rests so long for each key that stays: a hundred times what it took to pass it.
+const REST: Duration = Duration::from_micros(50);
+/// Fewer deletions than so many are not worth a compaction.
+const MANY: u32 = 4_096;
+
+/// What is under way.
+#[derive(Debug, Default)]
+pub(super) struct Expiring {
+    look: Instant,
+    /// Regions that the present round has yet to look at.
+    round: VecDeque<RegionId>,
+    busy: BTreeSet<RegionId>,
+    /// Those that wait for their command.
+    sweeps: BTreeMap<RegionId, Box<ExpirySweep>>,
+    resting: BTreeMap<RegionId, Instant>,
+}
+
+/// One pass over a region's raw keys.
+#[derive(Debug)]
+pub struct ExpirySweep {
+    admitted: Admitted,
+    time_ms: u64,
+    /// Where it goes on; `None` at the end.
+    from: Option<Bytes>,
+    stayed: u32,
+    expired: u32,
+}
+
+impl ExpirySweep {
+    /// The next keys that have expired.
+    pub(super) fn step(&mut self, reader: &dyn Reader) -> Result<Vec<Bytes>, EngineError> {
+        let (mut keys, mut earliest, mut bad) = (Vec::new(), value::NEVER, None);
+        let Some(from) = self.from.take() else { return Ok(keys) };
+        reader.sweep(Cf::Data, &from, &self.admitted.region.range.end, &mut |key, stored| {
+            match value::parse(stored) {
+                Ok((_, expires_ms)) if expires_ms > self.time_ms => {
+                    earliest = earliest.min(expires_ms);
+                    self.stayed = self.stayed.saturating_add(1);
+                }
+                Ok(_) if keys.len() < STEP_KEYS => keys.push(Bytes::copy_from_slice(key)),
+                Ok(_) => self.from = Some(Bytes::copy_from_slice(key)),
+                Err(error) => bad = Some(error),
+            }
+            if self.from.is_some() || bad.is_some() {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
+            }
+        })?;
+        self.admitted.local.raw().note_expiry(earliest);
+        self.expired = self.expired.saturating_add(keys.len() as u32);
+        bad.map_or(Ok(keys), Err)
+    }
+}
+
+impl Agent {
+    /// Looks after the regions whose turn it is. Nothing here is urgent: it goes with other steps.
+    pub(super) fn pass_time(&mut self, now: Instant) {
+        let (all, time_ms) = (&mut self.expiring, self.time.at(now));
+        if now >= all.look && all.round.is_empty() && time_ms != 0 {
+            all.look = now + self.options.collect_interval / 2;
+            all.resting.retain(|_, until| *until > now);
+            let locals = self.directory.all();
+            let led = locals.iter().filter(|local| local.view().is_leader());
+            all.round.extend(led.map(|local| local.id()));
+        }
+        while self.expiring.busy.len() < AT_ONCE
+            && let Some(id) = self.expiring.round.pop_front()
+        {
+            let local = self.directory.get(id).filter(|_| !self.expiring.busy.contains(&id));
+            let Some(admitted) =
+                local.and_then(|local| Some(Admitted { region: local.region()?, local }))
+            else {
+                continue;
+            };
+            let signals = admitted.local.raw();
+            let renews = signals.take_renewal(time_ms);
+            if renews || signals.can_trim(time_ms) {
+                self.propose_upkeep(
+                    &admitted,
+                    renews.then_some(Raw::RenewFeed(true)),
+                    time_ms,
+                    now,
+                );
+            } else if !self.expiring.resting.contains_key(&id) && signals.take_expiry(time_ms) {
+                let from = Some(admitted.region.range.start.clone());
+                let sweep =
+                    Box::new(ExpirySweep { admitted, time_ms, from, stayed: 0, expired: 0 });
+                self.expiring.busy.insert(id);
+                self.effects.push(AgentEffect::Measure(Measurement::Expired(sweep)));
+            }
+        }
+    }
+
+    fn propose_upkeep(
+        &mut self,
+        admitted: &Admitted,
+        raw: Option<Raw>,
+        time_ms: u64,
+        now: Instant,
+    ) {
+        let (region, stamp) = (admitted.region.id, admitted.stamp(time_ms));
+        let command = command::encode(Command { raw, ..command::stamped(stamp) });
+        let command = command.expect("the keys of one step fit into a command");
+        let call = self.propose(region, ProposalPurpose::Upkeep, now);
+        self.expiring.busy.insert(region);
+        self.effects.push(AgentEffect::Propose { call, region, command, suspends_lease: false });
+    }
+
+    /// A sweep has taken a step.
+    pub(super) fn swept(
+        &mut self,
+        sweep: Box<ExpirySweep>,
+        keys: Result<Vec<Bytes>, EngineError>,
+        now: Instant,
+    ) {
+        let region = sweep.admitted.region.id;
+        match keys {
+            Ok(keys) if keys.is_empty() => self.end_sweep(&sweep, true, now),
+            Ok(keys) => {
+                let compact = sweep.from.is_none() && sweep.expired >= sweep.stayed.max(MANY);
+                let expire = Raw::Expire(Expire { keys, compact });
+                self.propose_upkeep(&sweep.admitted, Some(expire), sweep.time_ms, now);
+                self.expiring.sweeps.insert(region, sweep);
+            }
+            Err(error) => {
+                tracing::warn!(%region, %error, "could not look for expired keys");
+                self.end_sweep(&sweep, false, now);
+            }
+        }
+    }
+
+    pub(super) fn upkeep_ended(&mut self, region: RegionId, is_applied: bool, now: Instant) {
+        match self.expiring.sweeps.remove(&region) {
+            Some(sweep) if is_applied && sweep.from.is_some() => {
+                self.effects.push(AgentEffect::Measure(Measurement::Expired(sweep)));
+            }
+            Some(sweep) => self.end_sweep(&sweep, is_applied, now),
+            None => drop(self.expiring.busy.remove(&region)),
+        }
+    }
+
+    fn end_sweep(&mut self, sweep: &ExpirySweep, is_whole: bool, now: Instant) {
+        if !is_whole {
+            sweep.admitted.local.raw().note_expiry(0);
+        }
+        let region = sweep.admitted.region.id;
+        self.expiring.busy.remove(&region);
+        self.expiring.resting.insert(region, now + REST * sweep.stayed);
+    }
+}

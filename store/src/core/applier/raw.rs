@@ -1,0 +1,255 @@
+//! Commands that change data. Those that depend on what a key holds are decided here, in the order of the
+//! log and by the region's time; those with an operation id are applied to each key once.
+
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use quorate_consensus::engine::{Cf, EngineError};
+use quorate_proto::KeyRange;
+use quorate_proto::wire::command::{
+    Command, Expire, Increment, OperationRecord, Write, command::Raw, operation_record::Outcome,
+};
+use quorate_proto::wire::raw::{Cursor, change::Kind};
+
+use super::{AppliedRegion, Applier, ApplyAnswer, ApplyBatch};
+use crate::core::directory::RegionWrites;
+use crate::core::journal::operations::covered;
+use crate::core::keys::corrupt;
+use crate::core::value::{self, NEVER};
+
+/// What a compare-and-swap has found instead is remembered up to this length.
+const FOUND_BYTES: usize = 4096;
+
+/// What a write says beyond that it is applied.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum WriteOutput {
+    /// Of a compare-and-swap.
+    Compared {
+        /// It found what it expected.
+        swapped: bool,
+        /// What it found.
+        found: Option<Bytes>,
+    },
+    /// The value after an increment.
+    Sum(i64),
+    /// Where changes are recorded from now on.
+    Subscribed(Vec<Cursor>),
+    /// Why it has changed nothing, for the user.
+    Failed(&'static str),
+}
+
+impl From<WriteOutput> for ApplyAnswer {
+    fn from(output: WriteOutput) -> Self {
+        Self::Output(Box::new(output))
+    }
+}
+
+/// Applies one command, whose keys are known to lie in its region.
+pub(super) struct DataWriter<'a, T> {
+    pub(super) work: &'a mut ApplyBatch<T>,
+    pub(super) slot: &'a mut AppliedRegion,
+    pub(super) applier: &'a Applier,
+    pub(super) written: &'a mut RegionWrites,
+}
+
+impl<T> DataWriter<'_, T> {
+    pub(super) fn apply(&mut self, command: Command) -> Result<ApplyAnswer, EngineError> {
+        let Command { mut writes, delete_range, operation, raw, .. } = command;
+        let (engine, time_ms) = (self.applier.engine.as_ref(), self.slot.time_ms);
+        let transactional = delete_range.as_ref().is_some_and(|range| range.transactional);
+        let range = delete_range.map(|range| KeyRange::new(range.start, range.end));
+        let mut ranges =
+            Vec::from_iter(range.and_then(|range| range.intersection(&self.slot.region.range)));
+        let mut record = OperationRecord { time_ms, ..OperationRecord::default() };
+        if let Some(id) = &operation {
+            (record.key, record.end) = span(&writes, ranges.first(), raw.as_ref());
+            for before in self.slot.journal.operations.find(id, engine)? {
+                if before.id.as_ref().is_some_and(|it| it.fingerprint != id.fingerprint) {
+                    let words = "this operation id was used for another write: give each its own";
+                    return Ok(WriteOutput::Failed(words).into());
+                }
+                // A split or a merge may have cut this copy otherwise than that one.
+                let done = covered(&before);
+                writes.retain(|write| !done.contains(&write.key));
+                ranges = ranges.iter().flat_map(|range| without(range, &done)).collect();
+                if writes.is_empty() && ranges.is_empty() {
+                    return self.answer(raw, &before);
+                }
+            }
+            if let Err(refused) = self.slot.journal.operations.admit(id, time_ms) {
+                return Ok(ApplyAnswer::Refused(refused));
+            }
+        }
+        match &raw {
+            None => {}
+            Some(Raw::Expected(expected)) => {
+                let [write] = &writes[..] else {
+                    return Err(corrupt("a compare-and-swap", &"it has not one key"));
+                };
+                let found = self.get(&write.key)?.map(|(found, _)| found);
+                if found != expected.value {
+                    writes.clear();
+                    record.set_outcome(Outcome::Mismatch);
+                    record.found = found;
+                }
+            }
+            Some(Raw::Increment(increment)) => match self.increment(increment)? {
+                Ok(sum) => record.sum = sum,
+                Err(outcome) => record.set_outcome(outcome),
+            },
+            Some(Raw::Expire(expire)) => self.expire(expire)?,
+            Some(Raw::RenewFeed(_)) => self.slot.journal.feed.renew(time_ms),
+            Some(Raw::Subscribe(cursor)) => {
+                // Copies, or the whole entry would stay in memory with them.
+                let keys = KeyRange::new(cursor.start.to_vec(), cursor.end.to_vec());
+                return Ok(WriteOutput::Subscribed(
+                    self.slot.journal.feed.subscribe(&keys, time_ms),
+                )
+                .into());
+            }
+        }
+        writes.into_iter().try_for_each(|write| self.write(write))?;
+        for range in ranges {
+            self.work.delete_range(engine, &range, transactional, self.written)?;
+            if !transactional {
+                self.tell(|| (Kind::DeleteRange, range.start, range.end));
+            }
+        }
+        let answer = self.answer(raw, &record)?;
+        if let Some(mut id) = operation {
+            if record.found.take_if(|found| found.len() > FOUND_BYTES).is_some() {
+                record.set_outcome(Outcome::LongMismatch);
+            }
+            id.issued_ms = 0;
+            record.id = Some(id);
+            self.slot.journal.operations.record(&record, &mut self.work.batch);
+        }
+        Ok(answer)
+    }
+
+    /// The same for the first copy of an operation and for all others.
+    fn answer(
+        &mut self,
+        raw: Option<Raw>,
+        record: &OperationRecord,
+    ) -> Result<ApplyAnswer, EngineError> {
+        let output = match (record.outcome(), raw) {
+            (Outcome::Done, Some(Raw::Expected(it))) => {
+                WriteOutput::Compared { swapped: true, found: it.value }
+            }
+            (Outcome::Done, Some(Raw::Increment(_))) => WriteOutput::Sum(record.sum),
+            (Outcome::Done, _) => return Ok(ApplyAnswer::Done),
+            (Outcome::Mismatch, _) => {
+                WriteOutput::Compared { swapped: false, found: record.found.clone() }
+            }
+            (Outcome::LongMismatch, raw) => {
+                match (self.get(&record.key)?.map(|(found, _)| found), raw) {
+                    (found, Some(Raw::Expected(it))) if it.value != found => {
+                        WriteOutput::Compared { swapped: false, found }
+                    }
+                    _ => WriteOutput::Failed(
+                        "the key had another value when this was first tried: try anew",
+                    ),
+                }
+            }
+            (Outcome::NotANumber, _) => WriteOutput::Failed(
+                "the value is no decimal integer of 64 bits: put one, or delete the key",
+            ),
+            (Outcome::Overflow, _) => {
+                WriteOutput::Failed("the sum does not fit into an integer of 64 bits")
+            }
+        };
+        Ok(output.into())
+    }
+
+    /// A key's value and when it expires, even if it has.
+    fn stored(&mut self, key: &Bytes) -> Result<Option<(Bytes, u64)>, EngineError> {
+        let stored = self.work.overlay.get(&self.work.batch, self.applier.engine.as_ref(), key)?;
+        let Some(mut stored) = stored else { return Ok(None) };
+        let (value, expires_ms) = value::parse(&stored)?;
+        stored.truncate(value.len());
+        Ok(Some((stored, expires_ms)))
+    }
+
+    fn get(&mut self, key: &Bytes) -> Result<Option<(Bytes, u64)>, EngineError> {
+        Ok(self.stored(key)?.filter(|(_, expires_ms)| *expires_ms > self.slot.time_ms))
+    }
+
+    /// An absent key counts as 0. A time to live runs on.
+    fn increment(
+        &mut self,
+        Increment { key, by }: &Increment,
+    ) -> Result<Result<i64, Outcome>, EngineError> {
+        let (before, expires_ms) = self.get(key)?.unwrap_or(("0".into(), NEVER));
+        let before = str::from_utf8(&before).ok().and_then(|text| text.parse::<i64>().ok());
+        let Some(before) = before else { return Ok(Err(Outcome::NotANumber)) };
+        let Some(sum) = before.checked_add(*by) else { return Ok(Err(Outcome::Overflow)) };
+        let value = value::encode(sum.to_string().as_bytes(), expires_ms);
+        self.write(Write { key: key.clone(), value, ..Write::default() })?;
+        Ok(Ok(sum))
+    }
+
+    fn expire(&mut self, expire: &Expire) -> Result<(), EngineError> {
+        self.work.compacts |= expire.compact;
+        for key in &expire.keys {
+            // It may have been written since the leader looked.
+            if self.stored(key)?.is_some_and(|(_, expires_ms)| expires_ms <= self.slot.time_ms) {
+                self.written.deletes += 1;
+                self.applier.directory.expired_keys.fetch_add(1, Ordering::Relaxed);
+                self.work.batch.delete(Cf::Data, key.clone());
+                self.tell(|| (Kind::Expire, key.clone(), Bytes::new()));
+            }
+        }
+        Ok(())
+    }
+
+    fn write(&mut self, Write { key, value, delete, family }: Write) -> Result<(), EngineError> {
+        let cf = Cf::of_number(family).filter(|cf| *cf != Cf::Journal);
+        let cf =
+            cf.ok_or_else(|| corrupt("a write of the log", &"its column family is not known"))?;
+        if delete {
+            if cf == Cf::Data {
+                self.tell(|| (Kind::Delete, key.clone(), Bytes::new()));
+            }
+            self.written.deletes += 1;
+            self.work.batch.delete(cf, key);
+            return Ok(());
+        }
+        if cf == Cf::Data {
+            let (plain, expires_ms) = value::parse(&value)?;
+            self.slot.journal.note_expiry(expires_ms);
+            self.tell(|| (Kind::Put, key.clone(), value.slice(..plain.len())));
+        }
+        self.written.puts += 1;
+        self.written.bytes += (key.len() + value.len()) as u64;
+        self.work.batch.put(cf, key, value);
+        Ok(())
+    }
+
+    /// Tells watchers, if there are any.
+    fn tell(&mut self, change: impl FnOnce() -> (Kind, Bytes, Bytes)) {
+        if self.slot.journal.feed.is_watched() {
+            self.slot.journal.feed.record(change(), self.slot.time_ms, &mut self.work.batch);
+        }
+    }
+}
+
+/// A command's only key, or the range around all. Clients cut an operation by key: whatever it has in that
+/// range is in this command.
+fn span(writes: &[Write], range: Option<&KeyRange>, raw: Option<&Raw>) -> (Bytes, Option<Bytes>) {
+    let keys = writes.iter().map(|write| &write.key);
+    match (keys.clone().min().zip(keys.max()), range, raw) {
+        (Some((first, last)), ..) if first == last => (first.clone(), None),
+        (Some((first, last)), ..) => (first.clone(), Some([last, &[0][..]].concat().into())),
+        (None, Some(range), _) => (range.start.clone(), Some(range.end.clone())),
+        (None, None, Some(Raw::Increment(increment))) => (increment.key.clone(), None),
+        (None, None, _) => (Bytes::new(), None),
+    }
+}
+
+/// What `range` has below and above `hole`.
+fn without(range: &KeyRange, hole: &KeyRange) -> impl Iterator<Item = KeyRange> {
+    let below = (!hole.start.is_empty()).then(|| KeyRange::new("", hole.start.clone()));
+    let above = (!hole.end.is_empty()).then(|| KeyRange::new(hole.end.clone(), ""));
+    below.into_iter().chain(above).filter_map(|side| range.intersection(&side))
+}

@@ -1,0 +1,94 @@
+//! A region as the applier has it: ahead of what others know, until its batch is written.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorate_consensus::engine::{Cf, WriteBatch};
+use quorate_proto::wire::command::{ApplyState, RegionState};
+use quorate_proto::{LogIndex, Region, RegionId, Term};
+
+use crate::core::directory::{LocalRegion, PendingMerge};
+use crate::core::journal::RegionJournal;
+use crate::core::keys;
+use crate::core::snapshot::replicated;
+
+/// A region with data, as the applier has it.
+pub(in crate::core) struct AppliedRegion {
+    pub(in crate::core) local: Arc<LocalRegion>,
+    /// Ahead of the directory's until the batch that changes it is written.
+    pub(in crate::core) region: Arc<Region>,
+    /// Where it is stopped; ahead in the same way.
+    pub(in crate::core) merging: Option<PendingMerge>,
+    /// Regions that were merged into it, and those that had been merged into these, the latest
+    /// last.
+    pub(in crate::core) merged_regions: Vec<RegionId>,
+    pub(in crate::core) index: LogIndex,
+    pub(in crate::core) term: Term,
+    /// Time of the last command: never goes back.
+    pub(in crate::core) time_ms: u64,
+    /// Up to here, old versions of transactional keys may be gone.
+    pub(in crate::core) safe_point: u64,
+    pub(in crate::core) journal: RegionJournal,
+    /// Where its [`ApplyState`] lies.
+    key: Bytes,
+}
+
+impl AppliedRegion {
+    pub(in crate::core) fn new(
+        local: Arc<LocalRegion>,
+        region: Arc<Region>,
+        (merging, merged_regions): (Option<PendingMerge>, Vec<RegionId>),
+        applied: &ApplyState,
+    ) -> Self {
+        let key = keys::apply_state(region.id);
+        let (index, term) = (LogIndex(applied.index), Term(applied.term));
+        let &ApplyState { time_ms, safe_point, .. } = applied;
+        local.raise_safe_point(safe_point);
+        let mut journal = RegionJournal::new(&region.range, applied.raw.clone());
+        local.raw().publish(time_ms, &mut journal);
+        Self {
+            local,
+            region,
+            merging,
+            merged_regions,
+            index,
+            term,
+            time_ms,
+            safe_point,
+            journal,
+            key,
+        }
+    }
+    pub(in crate::core) fn apply_state(&self) -> ApplyState {
+        let &Self { index, term, time_ms, safe_point, .. } = self;
+        ApplyState { index: index.0, term: term.0, time_ms, safe_point, raw: self.journal.state() }
+    }
+    /// Older versions may go from now on. Readers hear of it before any does.
+    pub(in crate::core) fn raise_safe_point(&mut self, to: u64) {
+        if to > self.safe_point {
+            self.safe_point = to;
+            self.local.raise_safe_point(to);
+        }
+    }
+    /// The region's state as it is stored.
+    pub(in crate::core) fn state(&self) -> RegionState {
+        replicated(&self.region, self.local.peer(), self.merging, &self.merged_regions)
+    }
+    /// The region is another one from now on; what it was before never comes back.
+    pub(super) fn become_region(&mut self, after: Arc<Region>) {
+        let (before, peer) = (&self.region, self.local.peer());
+        assert!(before.id == after.id, "{peer} of {} becomes one of {}", before.id, after.id);
+        let falls = after.epoch.is_stale_against(before.epoch) || after.epoch == before.epoch;
+        assert!(!falls, "{} goes from {:?} to {:?}", after.id, before.epoch, after.epoch);
+        self.region = after;
+    }
+    /// All that it has applied is in the engine.
+    pub(super) fn written(&mut self) {
+        self.local.raw().publish(self.time_ms, &mut self.journal);
+    }
+
+    pub(super) fn save(&self, batch: &mut WriteBatch) {
+        let state = prost::Message::encode_to_vec(&self.apply_state());
+        batch.put(Cf::Meta, self.key.clone(), state);
+    }
+}

@@ -1,0 +1,190 @@
+//! From records to staged files, the same on every replica.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use prost::Message;
+use quorate_consensus::engine::{Cf, Engine, EngineError, Op, Stage, WriteBatch};
+use quorate_proto::limits::{self, OPERATIONS_SINCE, OutOfBounds};
+use quorate_proto::wire::command::{Command, IngestFiles};
+use quorate_proto::wire::ingest::{IngestHeader, IngestRecord, IngestRecords};
+use quorate_proto::wire::kvrpcpb::Context;
+use quorate_proto::{Peer, StoreId, Term, Tso};
+use thiserror::Error;
+
+use super::{WATCHED, file_name};
+use crate::core::txn::{Key, LockKind, commit_at_once};
+use crate::core::value::{self, NEVER};
+use crate::core::{Admitted, RegionDirectory, RegionError, command};
+
+/// Why records are not taken. None of them is applied.
+#[derive(Debug, Error, PartialEq, Eq)]
+pub enum IngestError {
+    /// Not here, or not now.
+    #[error(transparent)]
+    Region(#[from] RegionError),
+    /// A key or a value cannot be stored.
+    #[error(transparent)]
+    OutOfBounds(#[from] OutOfBounds),
+    /// They cannot be read.
+    #[error(transparent)]
+    Malformed(#[from] prost::DecodeError),
+    /// The keys do not ascend, or a file cannot be written.
+    #[error(transparent)]
+    Engine(#[from] EngineError),
+}
+
+/// The leader's part: who stages what, and the command afterwards.
+pub struct IngestPlan {
+    admitted: Admitted,
+    term: Term,
+    header: IngestHeader,
+}
+
+impl IngestPlan {
+    /// Takes a client's header, whose timestamps are fresh ones of placement's by now.
+    ///
+    /// # Errors
+    /// The region is not led here as the client thinks, or cannot take files.
+    pub fn new(directory: &RegionDirectory, header: IngestHeader) -> Result<Self, RegionError> {
+        if directory.version() < OPERATIONS_SINCE {
+            return Err(RegionError::Busy("`cluster_version` is too low for files"));
+        }
+        let admitted = directory.admit(&header.context.unwrap_or_default())?;
+        admitted.check_leader()?;
+        if admitted.local.raw().is_watched(Tso(header.commit_ts).physical_ms()) {
+            return Err(RegionError::Busy(WATCHED));
+        }
+        Ok(Self { term: admitted.local.view().term(), admitted, header })
+    }
+
+    /// What each replica begins with, learners and the leader's own included.
+    pub fn headers(&self) -> Vec<(StoreId, IngestHeader)> {
+        let region = &self.admitted.region;
+        let header = |peer: &Peer| {
+            let context = Context {
+                region_id: region.id.0,
+                region_epoch: Some(region.epoch.into()),
+                peer: Some((*peer).into()),
+                ..Context::default()
+            };
+            (peer.store, IngestHeader { context: Some(context), ..self.header })
+        };
+        region.peers.iter().map(header).collect()
+    }
+
+    /// To be proposed once **all** of them have finished their files: one that lacks them cannot go on.
+    pub fn command(&self, files: IngestFiles, time_ms: u64) -> Bytes {
+        let stamped = command::stamped(self.admitted.stamp(time_ms));
+        let command = Command { ingest: Some(Box::new(files)), term: self.term.0, ..stamped };
+        command::encode(command).expect("a few names are small")
+    }
+}
+
+/// One replica's files, one for each column family. Dropped unfinished, it leaves none.
+pub struct IngestWriter {
+    engine: Arc<dyn Engine>,
+    admitted: Admitted,
+    header: IngestHeader,
+    stages: BTreeMap<Cf, Box<dyn Stage>>,
+    files: IngestFiles,
+}
+
+impl IngestWriter {
+    /// Takes one of [`IngestPlan::headers`]. Does not touch the disk yet.
+    ///
+    /// # Errors
+    /// The replica is not here at exactly that epoch; perhaps not yet.
+    pub fn new(
+        engine: Arc<dyn Engine>,
+        directory: &RegionDirectory,
+        mut header: IngestHeader,
+    ) -> Result<Self, RegionError> {
+        let context = header.context.take().unwrap_or_default();
+        let admitted = directory.admit(&context)?;
+        if context.region_epoch != Some(admitted.region.epoch.into()) {
+            return Err(RegionError::EpochNotMatch { current: vec![admitted.region] });
+        }
+        let files = IngestFiles { expires_ms: NEVER, ..IngestFiles::default() };
+        Ok(Self { engine, admitted, header, stages: BTreeMap::new(), files })
+    }
+
+    /// Adds encoded [`IngestRecords`].
+    ///
+    /// # Errors
+    /// Any [`IngestError`]: drop the writer then.
+    pub fn add(&mut self, records: Bytes) -> Result<(), IngestError> {
+        if !self.admitted.unchanged() {
+            let current = Vec::from_iter(self.admitted.local.region());
+            return Err(RegionError::EpochNotMatch { current }.into());
+        }
+        let timestamps = (Tso(self.header.start_ts), Tso(self.header.commit_ts));
+        for IngestRecord { key, value, expires_ms } in IngestRecords::decode(records)?.records {
+            limits::check_value(&value)?;
+            // Transactions may store the empty key.
+            if !(self.header.transactional && key.is_empty()) {
+                limits::check_key(&key)?;
+            }
+            if self.header.transactional {
+                let (key, mut batch) = (Key::new(&key), WriteBatch::new());
+                self.admitted.check_key(key.encoded())?;
+                commit_at_once(&mut batch, &key, timestamps, LockKind::Put, Some(value));
+                for op in batch.ops() {
+                    let Op::Put { cf, key, value } = op else { unreachable!("a commit only puts") };
+                    self.put(*cf, key, value)?;
+                }
+            } else {
+                self.admitted.check_key(&key)?;
+                let expires_ms = expires_ms.unwrap_or(NEVER);
+                self.files.expires_ms = self.files.expires_ms.min(expires_ms);
+                self.put(Cf::Data, &key, &value::encode(&value, expires_ms))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn put(&mut self, cf: Cf, key: &[u8], value: &[u8]) -> Result<(), EngineError> {
+        let stage = match self.stages.entry(cf) {
+            Entry::Occupied(stage) => stage.into_mut(),
+            Entry::Vacant(place) => {
+                let name = file_name(&self.admitted.region, self.header.start_ts, cf);
+                let stage = place.insert(self.engine.stage(&name)?);
+                // Readers never meet a commit whose value has yet to come.
+                self.files
+                    .names
+                    .insert(if cf == Cf::Value { 0 } else { self.files.names.len() }, name);
+                stage
+            }
+        };
+        stage.add(cf, key, value)
+    }
+
+    /// Makes the files durable. They stay for as long as the region has this epoch.
+    ///
+    /// # Errors
+    /// They cannot be written.
+    pub fn finish(mut self) -> Result<IngestFiles, IngestError> {
+        // The epoch first: after a crash they would be swept otherwise.
+        self.engine.sync()?;
+        while let Some((_, stage)) = self.stages.pop_first() {
+            let file = stage.finish()?;
+            self.engine.prepare_ingest(&file.name)?;
+            self.files.entries += file.entries;
+            self.files.bytes += file.bytes;
+        }
+        Ok(std::mem::take(&mut self.files))
+    }
+}
+
+impl Drop for IngestWriter {
+    fn drop(&mut self) {
+        self.stages.clear();
+        for name in &self.files.names {
+            if let Err(error) = self.engine.discard_staged(name) {
+                tracing::warn!(%error, name, "an unfinished file stays until the next start");
+            }
+        }
+    }
+}

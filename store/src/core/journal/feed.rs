@@ -1,0 +1,247 @@
+//! The changes of a region's raw keys, recorded for as long as somebody watches them.
+//!
+//! Each change has a revision, one more than the last. A split or a merge ends a feed with a record that
+//! names its successors, which count on from there; what was recorded stays where it is. So the revisions of
+//! a key only rise, and a revision without a record means that something was missed.
+
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use prost::Message;
+use quorate_consensus::engine::{Cf, Direction, EngineError, Reader, WriteBatch};
+use quorate_proto::KeyRange;
+use quorate_proto::wire::command::{FeedRecord, FeedState, feed_state::Segment};
+use quorate_proto::wire::raw::{Change, Cursor, change::Kind};
+
+use crate::core::keys::corrupt;
+use crate::core::value::NEVER;
+
+/// How long changes are kept, and for how long after the last watcher they are recorded.
+pub const KEPT_MS: u64 = 3_600_000;
+/// Bytes of changes that a region keeps at most.
+pub const KEPT_BYTES: u64 = 64 << 20;
+/// Records go in segments of such a share of that time, or of those bytes.
+const SHARE: u64 = 12;
+/// Merges bring segments together; beyond so many the oldest go.
+const SEGMENTS: usize = 128;
+const RECORD: u8 = b'f';
+
+/// See the module.
+pub(in crate::core) struct Feed {
+    region: KeyRange,
+    revision: u64,
+    /// One range around all that is watched, and until when.
+    watched: Option<(KeyRange, u64)>,
+    segments: Vec<Segment>,
+    /// Of the entry at hand.
+    changes: Vec<Change>,
+}
+
+impl Feed {
+    pub(super) fn new(region: KeyRange, state: Option<FeedState>) -> Self {
+        let FeedState { revision, until_ms, start, end, segments } = state.unwrap_or_default();
+        let watched = (until_ms != 0).then_some((KeyRange { start, end }, until_ms));
+        Self { region, revision, watched, segments, changes: Vec::new() }
+    }
+
+    pub(super) fn state(&self) -> Option<FeedState> {
+        assert!(self.changes.is_empty(), "an entry's changes are written with it");
+        (self.revision != 0 || self.watched.is_some()).then(|| {
+            let (KeyRange { start, end }, until_ms) = self.watched.clone().unwrap_or_default();
+            FeedState {
+                revision: self.revision,
+                until_ms,
+                start,
+                end,
+                segments: self.segments.clone(),
+            }
+        })
+    }
+
+    pub(super) fn revision(&self) -> u64 {
+        self.revision
+    }
+
+    /// Records the changes of `keys` from now on. Returns where they will be, and the keys behind this region.
+    pub(in crate::core) fn subscribe(&mut self, keys: &KeyRange, time_ms: u64) -> Vec<Cursor> {
+        self.watch(keys, time_ms + KEPT_MS + KEPT_MS / SHARE);
+        let here = keys.intersection(&self.region).map(|keys| self.cursor(keys));
+        let beyond = (!self.region.covers(keys))
+            .then(|| unsubscribed(self.region.end.clone(), keys.end.clone()));
+        here.into_iter().chain(beyond).collect()
+    }
+
+    pub(in crate::core) fn renew(&mut self, time_ms: u64) {
+        if let Some((keys, _)) = self.watched.clone() {
+            self.subscribe(&keys, time_ms);
+        }
+    }
+
+    pub(super) fn renew_ms(&self) -> u64 {
+        self.watched.as_ref().map_or(NEVER, |(_, until_ms)| until_ms - KEPT_MS)
+    }
+
+    fn watch(&mut self, keys: &KeyRange, until_ms: u64) {
+        let Some(keys) = keys.intersection(&self.region) else { return };
+        let (all, until) = self.watched.get_or_insert_with(|| (keys.clone(), 0));
+        all.start = all.start.clone().min(keys.start);
+        if !all.end.is_empty() && (keys.end.is_empty() || keys.end > all.end) {
+            all.end = keys.end;
+        }
+        *until = until_ms.max(*until);
+    }
+
+    fn cursor(&self, KeyRange { start, end }: KeyRange) -> Cursor {
+        let KeyRange { start: feed_start, end: feed_end } = self.region.clone();
+        Cursor { start, end, feed_start, feed_end, revision: self.revision + 1 }
+    }
+
+    /// True where [`Self::record`] may do something.
+    pub(in crate::core) fn is_watched(&self) -> bool {
+        self.watched.is_some()
+    }
+
+    pub(in crate::core) fn record(
+        &mut self,
+        (kind, key, value): (Kind, Bytes, Bytes),
+        time_ms: u64,
+        batch: &mut WriteBatch,
+    ) {
+        let Some((keys, _)) = &self.watched else { return };
+        let change = Change { kind: kind.into(), key, value, revision: self.revision + 1 };
+        let Some(change) = within(&change, keys) else { return };
+        if self.goes_on(time_ms, batch) {
+            self.changes.push(change);
+            self.revision += 1;
+        }
+    }
+
+    /// Ends the recording where nobody has renewed it in time. True where there is one still.
+    pub(in crate::core) fn goes_on(&mut self, time_ms: u64, batch: &mut WriteBatch) -> bool {
+        if self.watched.take_if(|(_, until_ms)| time_ms > *until_ms).is_some() {
+            self.flush(time_ms, batch);
+            // Whoever comes back finds no record of this revision.
+            self.revision += 1;
+        }
+        self.is_watched()
+    }
+
+    /// Writes the changes of the entry at hand.
+    pub(in crate::core) fn flush(&mut self, time_ms: u64, batch: &mut WriteBatch) {
+        if !self.changes.is_empty() {
+            let changes = std::mem::take(&mut self.changes);
+            self.write(&FeedRecord { changes, successors: Vec::new() }, time_ms, batch);
+        }
+    }
+
+    /// A record lies under its last revision: a seek for any of them finds it.
+    fn write(&mut self, record: &FeedRecord, time_ms: u64, batch: &mut WriteBatch) {
+        let (feed_start, last_revision) = (self.region.start.clone(), self.revision);
+        let (key, record) =
+            (super::key(&feed_start, RECORD, last_revision), record.encode_to_vec());
+        let open = self.segments.pop_if(|last| {
+            last.feed_start == feed_start
+                && last.bytes < KEPT_BYTES / SHARE
+                && last.time_ms / (KEPT_MS / SHARE) == time_ms / (KEPT_MS / SHARE)
+        });
+        let bytes = open.map_or(0, |open| open.bytes) + (key.len() + record.len()) as u64;
+        self.segments.push(Segment { feed_start, last_revision, time_ms, bytes });
+        batch.put(Cf::Journal, key, record);
+    }
+
+    pub(super) fn trim_ms(&self) -> u64 {
+        self.segments.first().map_or(NEVER, |oldest| oldest.time_ms + KEPT_MS)
+    }
+
+    pub(super) fn trim(&mut self, time_ms: u64, batch: &mut WriteBatch) {
+        while self.trim_ms() < time_ms
+            || self.segments.len() > SEGMENTS
+            || self.segments.iter().map(|segment| segment.bytes).sum::<u64>() > KEPT_BYTES
+        {
+            let oldest = self.segments.remove(0);
+            let key = |revision| super::key(&oldest.feed_start, RECORD, revision);
+            batch.delete_range(Cf::Journal, key(0), key(oldest.last_revision + 1));
+        }
+    }
+
+    pub(super) fn regroup(
+        before: &mut [&mut Self],
+        after: &[KeyRange],
+        time_ms: u64,
+        batch: &mut WriteBatch,
+    ) -> Vec<Self> {
+        let last = before.iter().map(|old| old.revision + u64::from(old.is_watched())).max();
+        let new = |range: &KeyRange| Self {
+            revision: last.unwrap_or(0),
+            ..Self::new(range.clone(), None)
+        };
+        let mut parts: Vec<Self> = after.iter().map(new).collect();
+        for old in before {
+            old.flush(time_ms, batch);
+            if let Some((keys, until_ms)) = old.watched.take() {
+                parts.iter_mut().for_each(|part| part.watch(&keys, until_ms));
+                let successors =
+                    parts.iter().map(|part| part.cursor(KeyRange::default())).collect();
+                old.revision += 1;
+                old.write(&FeedRecord { changes: Vec::new(), successors }, time_ms, batch);
+            }
+            for segment in old.segments.drain(..) {
+                let heir = parts.iter_mut().find(|part| part.region.contains(&segment.feed_start));
+                heir.expect("every key has a region afterwards").segments.push(segment);
+            }
+        }
+        parts.iter_mut().for_each(|part| part.segments.sort_by_key(|segment| segment.time_ms));
+        parts
+    }
+}
+
+/// The cursor of keys whose changes have yet to be asked for.
+pub(in crate::core) fn unsubscribed(start: Bytes, end: Bytes) -> Cursor {
+    Cursor { feed_start: start.clone(), start, end, ..Cursor::default() }
+}
+
+/// A change as far as it concerns those keys.
+pub(in crate::core) fn within(change: &Change, keys: &KeyRange) -> Option<Change> {
+    if change.kind() != Kind::DeleteRange {
+        return keys.contains(&change.key).then(|| change.clone());
+    }
+    let both = keys.intersection(&KeyRange::new(change.key.clone(), change.value.clone()))?;
+    Some(Change { key: both.start, value: both.end, ..*change })
+}
+
+/// What follows a cursor without a gap, as one record of about `bytes`. Empty where its revision has none.
+pub(in crate::core) fn read(
+    reader: &dyn Reader,
+    from: &Cursor,
+    bytes: usize,
+) -> Result<FeedRecord, EngineError> {
+    let key = |revision| super::key(&from.feed_start, RECORD, revision);
+    let (mut all, mut next, mut size, mut bad) = (FeedRecord::default(), from.revision, 0, None);
+    reader.scan(
+        Cf::Journal,
+        &key(next),
+        &key(u64::MAX),
+        Direction::Forward,
+        &mut |at, record| {
+            size += record.len();
+            match FeedRecord::decode(Bytes::copy_from_slice(record)) {
+                Ok(record)
+                    if record.changes.first().is_some_and(|first| first.revision <= next) =>
+                {
+                    all.changes.extend(
+                        record.changes.into_iter().filter(|change| change.revision >= next),
+                    );
+                    next = from.revision + all.changes.len() as u64;
+                    if size < bytes {
+                        return ControlFlow::Continue(());
+                    }
+                }
+                Ok(record) if at == key(next) => all.successors = record.successors,
+                Ok(_) => {}
+                Err(error) => bad = Some(corrupt("a record of changes", &error)),
+            }
+            ControlFlow::Break(())
+        },
+    )?;
+    bad.map_or(Ok(all), Err)
+}

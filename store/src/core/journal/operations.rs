@@ -1,0 +1,303 @@
+//! Which operations a region has applied, to which keys, and with what outcome: client sessions, as in
+//! section 6.3 of Ongaro's thesis on Raft.
+//!
+//! The table is in memory, and stored as a log of its records that is rewritten when half of it is obsolete.
+//! The tail of that log goes with the applied index, so most operations cost the engine no write of their own.
+//!
+//! A record goes when its client says that it has the answer, or after [`KEPT_MS`]. In both cases no copy of
+//! the operation is taken any more.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::Bytes;
+use prost::Message;
+use quorate_consensus::engine::{Cf, EngineError, Reader, WriteBatch};
+use quorate_proto::KeyRange;
+use quorate_proto::wire::command::{OperationLog, OperationRecord};
+use quorate_proto::wire::raw::OperationId;
+
+use crate::core::error::RegionError;
+use crate::core::keys::corrupt;
+use crate::core::value::NEVER;
+
+const MINUTE_MS: u64 = 60_000;
+/// An operation is taken up to so long after it was issued…
+pub const LATE_MS: u64 = 10 * MINUTE_MS;
+/// …and so long before, since clients' clocks are off.
+pub const EARLY_MS: u64 = 5 * MINUTE_MS;
+/// How long a record is kept at least.
+pub const KEPT_MS: u64 = 20 * MINUTE_MS;
+const _: () =
+    assert!(EARLY_MS + LATE_MS < KEPT_MS, "a record outlives the copies of its operation");
+/// Old records wait so long for others to go with.
+const TRIM_EVERY_MS: u64 = 5 * MINUTE_MS;
+/// Bytes of records at which a region refuses named operations; at twice as many, all that make no room.
+const TABLE_BYTES: usize = 32 << 20;
+/// A tail of so many bytes becomes a chunk.
+const TAIL_BYTES: usize = 768;
+/// Bytes of a chunk, where the log is rewritten.
+const CHUNK_BYTES: usize = 64 << 10;
+const CHUNK: u8 = b'o';
+
+/// See the module.
+pub(in crate::core) struct Operations {
+    start: Bytes,
+    chunks: u64,
+    tail: Vec<u8>,
+    oldest_ms: u64,
+    /// All below is read from the log when it is first needed.
+    is_loaded: bool,
+    sessions: BTreeMap<Box<[u8]>, ClientSession>,
+    live_bytes: usize,
+    log_bytes: usize,
+}
+
+#[derive(Default)]
+struct ClientSession {
+    acked_below: u64,
+    /// By sequence. An operation that was applied in parts has several.
+    records: VecDeque<KeptRecord>,
+}
+
+/// Encoded, since it is hardly ever read.
+#[derive(PartialEq, Eq)]
+struct KeptRecord {
+    sequence: u64,
+    time_ms: u64,
+    encoded: Box<[u8]>,
+}
+
+impl KeptRecord {
+    fn decode(&self) -> OperationRecord {
+        OperationRecord::decode_length_delimited(&*self.encoded).expect("it was encoded here")
+    }
+}
+
+/// The keys that a record speaks for.
+pub(in crate::core) fn covered(record: &OperationRecord) -> KeyRange {
+    match &record.end {
+        Some(end) => KeyRange::new(record.key.clone(), end.clone()),
+        None => KeyRange::inclusive(record.key.clone(), &record.key),
+    }
+}
+
+/// Visits the stored records of the region that begins at `start`, obsolete ones too.
+pub(in crate::core) fn replay(
+    reader: &dyn Reader,
+    start: &[u8],
+    log: &OperationLog,
+    mut visit: impl FnMut(OperationRecord),
+) -> Result<(), EngineError> {
+    let what = "a region's log of operations";
+    let chunks =
+        (0..log.chunks).map(|chunk| reader.get(Cf::Journal, &super::key(start, CHUNK, chunk)));
+    for chunk in chunks.chain([Ok(Some(log.tail.clone()))]) {
+        let mut chunk = chunk?.ok_or_else(|| corrupt(what, &"a chunk is missing"))?;
+        while !chunk.is_empty() {
+            let record = OperationRecord::decode_length_delimited(&mut chunk);
+            visit(record.map_err(|error| corrupt(what, &error))?);
+        }
+    }
+    Ok(())
+}
+
+impl Operations {
+    pub(super) fn new(start: Bytes, log: Option<OperationLog>) -> Self {
+        let is_loaded = log.is_none();
+        let OperationLog { chunks, tail, oldest_ms } =
+            log.unwrap_or(OperationLog { oldest_ms: NEVER, ..OperationLog::default() });
+        let (tail, sessions) = (tail.into(), BTreeMap::new());
+        Self { start, chunks, tail, oldest_ms, is_loaded, sessions, live_bytes: 0, log_bytes: 0 }
+    }
+
+    pub(super) fn state(&self) -> Option<OperationLog> {
+        let &Self { chunks, oldest_ms, .. } = self;
+        (oldest_ms != NEVER).then(|| OperationLog {
+            chunks,
+            tail: Bytes::copy_from_slice(&self.tail),
+            oldest_ms,
+        })
+    }
+
+    fn load(&mut self, reader: &dyn Reader) -> Result<(), EngineError> {
+        if !self.is_loaded {
+            let (start, log) = (self.start.clone(), self.state().unwrap_or_default());
+            replay(reader, &start, &log, |record| self.insert(&record))?;
+            self.is_loaded = true;
+        }
+        Ok(())
+    }
+
+    /// What of an operation has been applied.
+    pub(in crate::core) fn find(
+        &mut self,
+        id: &OperationId,
+        reader: &dyn Reader,
+    ) -> Result<Vec<OperationRecord>, EngineError> {
+        self.load(reader)?;
+        let Some(ClientSession { records, .. }) = self.sessions.get(&*id.client) else {
+            return Ok(Vec::new());
+        };
+        let from = records.range(records.partition_point(|kept| kept.sequence < id.sequence)..);
+        Ok(from.take_while(|kept| kept.sequence == id.sequence).map(KeptRecord::decode).collect())
+    }
+
+    /// Whether what [`Self::find`] knows nothing of has certainly not been applied, and may be now.
+    pub(in crate::core) fn admit(&self, id: &OperationId, time_ms: u64) -> Result<(), RegionError> {
+        let session = self.sessions.get(&*id.client);
+        let in_time = time_ms.saturating_sub(LATE_MS)..=time_ms.saturating_add(EARLY_MS);
+        if !in_time.contains(&id.issued_ms)
+            || session.is_some_and(|it| id.sequence < it.acked_below)
+        {
+            return Err(RegionError::OperationOutOfTime { time_ms });
+        }
+        let room = if id.sequence == 0 { TABLE_BYTES } else { 2 * TABLE_BYTES };
+        let makes_room = session
+            .is_some_and(|it| id.acked_below > it.acked_below || id.sequence == it.acked_below);
+        if !makes_room && self.live_bytes >= room {
+            return Err(RegionError::Busy(
+                "the region remembers as many operations of the last 20 minutes as it can: split it",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Remembers what was admitted.
+    pub(in crate::core) fn record(&mut self, record: &OperationRecord, batch: &mut WriteBatch) {
+        assert!(self.is_loaded, "an operation is looked for before it is applied");
+        let encoded = record.encode_length_delimited_to_vec();
+        self.tail.extend_from_slice(&encoded);
+        self.oldest_ms = self.oldest_ms.min(record.time_ms);
+        self.keep(record, encoded);
+        if self.log_bytes > 2 * self.live_bytes + TAIL_BYTES / 4 {
+            self.rewrite(batch);
+        } else {
+            self.spill(TAIL_BYTES, batch);
+        }
+    }
+
+    fn insert(&mut self, record: &OperationRecord) {
+        self.keep(record, record.encode_length_delimited_to_vec());
+    }
+
+    fn keep(&mut self, record: &OperationRecord, encoded: Vec<u8>) {
+        self.log_bytes += encoded.len();
+        let Some(id) = &record.id else { return };
+        let session = match self.sessions.get_mut(&*id.client) {
+            Some(session) => session,
+            None => self.sessions.entry(id.client[..].into()).or_default(),
+        };
+        session.acked_below = session.acked_below.max(id.acked_below.min(id.sequence));
+        let new =
+            KeptRecord { sequence: id.sequence, time_ms: record.time_ms, encoded: encoded.into() };
+        let records = &mut session.records;
+        let at = records.partition_point(|kept| kept.sequence <= id.sequence);
+        let mut same = records.range(..at).rev().take_while(|kept| kept.sequence == id.sequence);
+        // Both halves of a split bring it back to their merge.
+        if !same.any(|kept| *kept == new) {
+            self.live_bytes += new.encoded.len();
+            records.insert(at, new);
+        }
+        let acked = records.partition_point(|kept| kept.sequence < session.acked_below);
+        self.live_bytes -= records.drain(..acked).map(|kept| kept.encoded.len()).sum::<usize>();
+    }
+
+    fn spill(&mut self, from_bytes: usize, batch: &mut WriteBatch) {
+        if self.tail.len() >= from_bytes {
+            let key = super::key(&self.start, CHUNK, self.chunks);
+            batch.put(Cf::Journal, key, std::mem::take(&mut self.tail));
+            self.chunks += 1;
+        }
+    }
+
+    /// Removes the log, and takes the table out.
+    fn clear(&mut self, batch: &mut WriteBatch) -> BTreeMap<Box<[u8]>, ClientSession> {
+        for chunk in 0..self.chunks {
+            batch.delete(Cf::Journal, super::key(&self.start, CHUNK, chunk));
+        }
+        self.tail.clear();
+        (self.chunks, self.oldest_ms, self.live_bytes, self.log_bytes) = (0, NEVER, 0, 0);
+        std::mem::take(&mut self.sessions)
+    }
+
+    /// Replaces the log by what the table has.
+    fn rewrite(&mut self, batch: &mut WriteBatch) {
+        let sessions = self.clear(batch);
+        for kept in sessions.values().flat_map(|session| &session.records) {
+            self.tail.extend_from_slice(&kept.encoded);
+            self.live_bytes += kept.encoded.len();
+            self.oldest_ms = self.oldest_ms.min(kept.time_ms);
+            self.spill(CHUNK_BYTES, batch);
+        }
+        self.spill(TAIL_BYTES, batch);
+        (self.sessions, self.log_bytes) = (sessions, self.live_bytes);
+    }
+
+    pub(super) fn trim_ms(&self) -> u64 {
+        self.oldest_ms.saturating_add(KEPT_MS + TRIM_EVERY_MS)
+    }
+
+    pub(super) fn trim(
+        &mut self,
+        time_ms: u64,
+        reader: &dyn Reader,
+        batch: &mut WriteBatch,
+    ) -> Result<(), EngineError> {
+        if time_ms >= self.trim_ms() {
+            self.load(reader)?;
+            // Built anew, or it would know more than the table of a replica that has read the log.
+            let all = self.clear(batch).into_values().flat_map(|session| session.records);
+            for kept in all.filter(|kept| time_ms - kept.time_ms < KEPT_MS) {
+                self.insert(&kept.decode());
+            }
+            self.rewrite(batch);
+        }
+        Ok(())
+    }
+
+    /// Takes over what these have stored for `range`, as [`Self::regroup`] does, and leaves them as they are.
+    pub(super) fn inherit<'a>(
+        &mut self,
+        before: impl Iterator<Item = &'a Self>,
+        range: &KeyRange,
+        reader: &dyn Reader,
+        batch: &mut WriteBatch,
+    ) -> Result<(), EngineError> {
+        for old in before {
+            replay(reader, &old.start, &old.state().unwrap_or_default(), |record| {
+                let is_of_session = record.id.as_ref().is_some_and(|id| id.sequence != 0);
+                if is_of_session || range.overlaps(&covered(&record)) {
+                    self.insert(&record);
+                }
+            })?;
+        }
+        self.rewrite(batch);
+        Ok(())
+    }
+
+    /// A named operation goes with its keys. Every region gets those of clients' sessions, which also say
+    /// what is acknowledged.
+    pub(super) fn regroup(
+        before: &mut [&mut Self],
+        after: &[KeyRange],
+        reader: &dyn Reader,
+        batch: &mut WriteBatch,
+    ) -> Result<Vec<Self>, EngineError> {
+        let mut parts: Vec<Self> =
+            after.iter().map(|range| Self::new(range.start.clone(), None)).collect();
+        for old in before {
+            old.load(reader)?;
+            for kept in old.clear(batch).into_values().flat_map(|session| session.records) {
+                let record = kept.decode();
+                let keys = covered(&record);
+                for (part, range) in parts.iter_mut().zip(after) {
+                    if kept.sequence != 0 || range.overlaps(&keys) {
+                        part.insert(&record);
+                    }
+                }
+            }
+        }
+        parts.iter_mut().for_each(|part| part.rewrite(batch));
+        Ok(parts)
+    }
+}

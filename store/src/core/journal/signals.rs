@@ -1,0 +1,97 @@
+//! What other threads know of a region's time and journal. The applier publishes it once the engine has what
+//! it stands for, and before any request is answered.
+
+use std::sync::atomic::{
+    AtomicBool, AtomicU64,
+    Ordering::{AcqRel, Acquire, Relaxed, Release},
+};
+use std::task::Waker;
+
+use parking_lot::Mutex;
+
+use super::RegionJournal;
+use crate::core::value::NEVER;
+
+/// See the module. Times are placement's milliseconds.
+#[derive(Debug)]
+pub struct RawSignals {
+    time_ms: AtomicU64,
+    revision: AtomicU64,
+    trim_ms: AtomicU64,
+    renew_ms: AtomicU64,
+    expires_ms: AtomicU64,
+    is_polled: AtomicBool,
+    watchers: Mutex<Option<Waker>>,
+}
+
+impl Default for RawSignals {
+    fn default() -> Self {
+        Self {
+            time_ms: 0.into(),
+            revision: 0.into(),
+            trim_ms: NEVER.into(),
+            renew_ms: NEVER.into(),
+            expires_ms: NEVER.into(),
+            is_polled: false.into(),
+            watchers: Mutex::default(),
+        }
+    }
+}
+
+impl RawSignals {
+    pub(in crate::core) fn publish(&self, time_ms: u64, journal: &mut RegionJournal) {
+        self.time_ms.store(time_ms, Release);
+        self.trim_ms.store(journal.operations.trim_ms().min(journal.feed.trim_ms()), Relaxed);
+        self.renew_ms.store(journal.feed.renew_ms(), Relaxed);
+        self.note_expiry(std::mem::replace(&mut journal.expires_ms, NEVER));
+        if self.revision() != journal.feed.revision() {
+            self.revision.store(journal.feed.revision(), Release);
+            self.watchers.lock().take().into_iter().for_each(Waker::wake);
+        }
+    }
+
+    /// The time of the last command that was applied.
+    pub fn time_ms(&self) -> u64 {
+        self.time_ms.load(Acquire)
+    }
+
+    /// The last revision of the feed.
+    pub fn revision(&self) -> u64 {
+        self.revision.load(Acquire)
+    }
+
+    /// Wakes it, instead of whoever asked before, when [`Self::revision`] changes next.
+    pub fn wake_on_change(&self, waker: &Waker) {
+        *self.watchers.lock() = Some(waker.clone());
+    }
+
+    pub(in crate::core) fn is_watched(&self, time_ms: u64) -> bool {
+        (time_ms.saturating_sub(super::feed::KEPT_MS)..NEVER).contains(&self.renew_ms.load(Relaxed))
+    }
+
+    pub(in crate::core) fn note_poll(&self) {
+        self.is_polled.store(true, Relaxed);
+    }
+
+    /// True where the feed should be renewed by then, and was read since this was last asked.
+    pub(in crate::core) fn take_renewal(&self, time_ms: u64) -> bool {
+        self.is_polled.swap(false, Relaxed) && self.renew_ms.load(Relaxed) <= time_ms
+    }
+
+    /// True where any command of that time would drop something from the journal.
+    pub(in crate::core) fn can_trim(&self, time_ms: u64) -> bool {
+        self.trim_ms.load(Relaxed) <= time_ms
+    }
+
+    /// Some key may have expired by then.
+    pub(in crate::core) fn note_expiry(&self, expires_ms: u64) {
+        if expires_ms != NEVER {
+            self.expires_ms.fetch_min(expires_ms, AcqRel);
+        }
+    }
+
+    /// True where a key may have expired by then. The caller looks at all keys, and notes those that stay.
+    pub(in crate::core) fn take_expiry(&self, time_ms: u64) -> bool {
+        self.expires_ms.fetch_update(AcqRel, Acquire, |at| (at <= time_ms).then_some(NEVER)).is_ok()
+    }
+}

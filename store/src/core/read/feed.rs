@@ -1,0 +1,230 @@
+//! Watchers that wait for changes of one region.
+//!
+//! They are served together, in rounds: what was recorded is read once for all who have come equally far, and
+//! each finds its keys by a binary search. Nothing is queued for anybody. A slow watcher costs one request at
+//! most, and reads from the journal when it comes back.
+//!
+//! What is recorded is committed, so it takes no lease. Only leaders serve it all the same: a replica that is
+//! cut off would keep its watchers waiting.
+
+use std::time::Duration;
+
+use quorate_consensus::time::Instant;
+use quorate_proto::KeyRange;
+use quorate_proto::RegionId;
+use quorate_proto::limits::PAIR_OVERHEAD;
+use quorate_proto::wire::command::FeedRecord;
+use quorate_proto::wire::kvrpcpb::Context;
+use quorate_proto::wire::raw::{Change, Cursor, WatchResponse, change::Kind};
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
+
+use super::{ReadError, ReadPath};
+use crate::core::journal::feed;
+use crate::core::serving::RequestResult;
+
+/// How long a poll waits for changes.
+const HOLD: Duration = Duration::from_secs(1);
+/// About how many bytes of records are read at once.
+const PAGE_BYTES: usize = 2 << 20;
+/// The pause after a round: at least, more for each poll that waits, and for each that was answered. Many times
+/// what those cost, so that many watchers get their changes later and in bulk, and writers keep the processor.
+const PAUSES_US: (u64, u64, u64) = (2_000, 20, 200);
+
+/// One request for changes.
+#[derive(Debug)]
+pub struct FeedPoll {
+    context: Context,
+    cursor: Cursor,
+    limit_bytes: usize,
+}
+
+/// The polls of one region that wait, with whoever is to be answered, and by when.
+#[derive(Debug)]
+pub struct FeedPolls<T>(Vec<(Box<FeedPoll>, T, Instant)>);
+
+/// When the next round is due.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct FeedRound {
+    /// Not before so long.
+    pub pause: Duration,
+    /// Once the feed has this revision, or another poll comes…
+    pub revision: u64,
+    /// …or by then. `None`: nobody waits.
+    pub latest: Option<Instant>,
+}
+
+/// Changes from some cursor on.
+struct FeedPage {
+    from: Cursor,
+    record: FeedRecord,
+    /// Where the changes of single keys are, by key.
+    by_key: Vec<usize>,
+    /// Where those of ranges are.
+    ranges: Vec<usize>,
+}
+
+impl<T> Default for FeedPolls<T> {
+    fn default() -> Self {
+        Self(Vec::new())
+    }
+}
+
+impl<T> FeedPolls<T> {
+    /// A poll arrives.
+    pub fn push(&mut self, poll: Box<FeedPoll>, token: T, now: Instant) {
+        self.0.push((poll, token, now + HOLD));
+    }
+
+    /// Answers those that have news, or have waited long enough. May wait for the disk.
+    pub fn round(
+        &mut self,
+        reads: &ReadPath,
+        now: Instant,
+        mut answer: impl FnMut(T, RequestResult),
+    ) -> FeedRound {
+        let mut all = std::mem::take(&mut self.0);
+        all.sort_by(|(one, ..), (other, ..)| one.position().cmp(&other.position()));
+        let (mut page, mut pause_us) = (None, PAUSES_US.0);
+        for (mut poll, token, until) in all {
+            let response = match poll.look(reads, &mut page).transpose() {
+                Some(news) => news,
+                None if now >= until => {
+                    Ok(WatchResponse { next: vec![poll.cursor], ..Default::default() })
+                }
+                None => {
+                    pause_us += PAUSES_US.1;
+                    self.0.push((poll, token, until));
+                    continue;
+                }
+            };
+            pause_us += PAUSES_US.2;
+            answer(
+                token,
+                response.map(|it| Response::Watch(Box::new(it)).into()).map_err(Into::into),
+            );
+        }
+        // Whoever is a whole page behind must not fall back further.
+        let is_behind =
+            page.is_some_and(|page| prost::Message::encoded_len(&page.record) >= PAGE_BYTES);
+        FeedRound {
+            pause: Duration::from_micros(if is_behind { PAUSES_US.0 } else { pause_us })
+                .min(HOLD / 4),
+            revision: self
+                .0
+                .iter()
+                .map(|(poll, ..)| poll.cursor.revision)
+                .min()
+                .unwrap_or(u64::MAX),
+            latest: self.0.iter().map(|(.., until)| *until).min(),
+        }
+    }
+}
+
+impl FeedPoll {
+    pub(in crate::core) fn new(context: Context, cursor: Cursor, limit_bytes: u64) -> Self {
+        Self { context, cursor, limit_bytes: limit_bytes.min(2 * PAGE_BYTES as u64) as usize }
+    }
+
+    /// The region that is asked.
+    pub fn region(&self) -> RegionId {
+        RegionId(self.context.region_id)
+    }
+
+    fn position(&self) -> (&[u8], u64) {
+        (&self.cursor.feed_start, self.cursor.revision)
+    }
+
+    /// Moves on, over `last` if that has its revision. Returns its answer, if there is news.
+    fn look(
+        &mut self,
+        reads: &ReadPath,
+        last: &mut Option<FeedPage>,
+    ) -> Result<Option<WatchResponse>, ReadError> {
+        let admitted = reads.directory.admit(&self.context)?;
+        admitted.check_leader()?;
+        admitted.check_key(&self.cursor.feed_start)?;
+        admitted.local.raw().note_poll();
+        if self.cursor.revision > admitted.local.raw().revision() {
+            return Ok(None);
+        }
+        let page = match last.take().filter(|page| page.has(&self.cursor)) {
+            Some(page) => page,
+            None => {
+                let record = feed::read(reads.engine.as_ref(), &self.cursor, PAGE_BYTES)?;
+                FeedPage::new(self.cursor.clone(), record)
+            }
+        };
+        // Records that have left with their region are not missed.
+        if !admitted.unchanged() {
+            return Err(reads.changed(&admitted).into());
+        }
+        Ok(self.take(last.insert(page)))
+    }
+
+    fn take(&mut self, page: &FeedPage) -> Option<WatchResponse> {
+        let keys = KeyRange::new(self.cursor.start.clone(), self.cursor.end.clone());
+        let (mut news, mut bytes) = (WatchResponse::default(), 0);
+        if !page.has(&self.cursor) {
+            news.next.push(feed::unsubscribed(keys.start, keys.end));
+            return Some(news);
+        }
+        for change in page.changes(&keys, self.cursor.revision) {
+            bytes += change.key.len() + change.value.len() + PAIR_OVERHEAD;
+            self.cursor.revision = change.revision + 1;
+            news.changes.push(change);
+            if bytes >= self.limit_bytes {
+                news.next.push(self.cursor.clone());
+                return Some(news);
+            }
+        }
+        self.cursor.revision = page.end();
+        for successor in &page.record.successors {
+            let region = KeyRange::new(successor.feed_start.clone(), successor.feed_end.clone());
+            let part = keys.intersection(&region);
+            news.next.extend(part.map(|KeyRange { start, end }| Cursor {
+                start,
+                end,
+                ..successor.clone()
+            }));
+        }
+        if page.record.successors.is_empty() {
+            if news.changes.is_empty() {
+                return None;
+            }
+            news.next.push(self.cursor.clone());
+        }
+        Some(news)
+    }
+}
+
+impl FeedPage {
+    fn new(from: Cursor, record: FeedRecord) -> Self {
+        let changes = &record.changes;
+        let (ranges, mut by_key): (Vec<_>, Vec<_>) =
+            (0..changes.len()).partition(|at| changes[*at].kind() == Kind::DeleteRange);
+        by_key.sort_unstable_by_key(|at| &changes[*at].key);
+        Self { from, record, by_key, ranges }
+    }
+
+    /// The revision behind its changes.
+    fn end(&self) -> u64 {
+        self.from.revision + self.record.changes.len() as u64
+    }
+
+    fn has(&self, cursor: &Cursor) -> bool {
+        let revisions =
+            self.from.revision..self.end() + u64::from(!self.record.successors.is_empty());
+        cursor.feed_start == self.from.feed_start && revisions.contains(&cursor.revision)
+    }
+
+    /// Those of `keys` from a revision on, in the order of the log.
+    fn changes(&self, keys: &KeyRange, revision: u64) -> impl Iterator<Item = Change> {
+        let changes = &self.record.changes;
+        let first = self.by_key.partition_point(|at| changes[*at].key < keys.start);
+        let inside = self.by_key[first..].iter().take_while(|at| keys.contains(&changes[**at].key));
+        let mut places: Vec<usize> = inside.chain(&self.ranges).copied().collect();
+        places.retain(|at| changes[*at].revision >= revision);
+        places.sort_unstable();
+        places.into_iter().filter_map(|at| feed::within(&changes[at], keys))
+    }
+}

@@ -1,0 +1,119 @@
+//! Reads that pass over much and say little: checksums, and how far an operation has come.
+
+use std::ops::ControlFlow;
+
+use prost::Message;
+use quorate_consensus::engine::{Cf, Reader};
+use quorate_consensus::multi_raft::{durable_entries, last_entry};
+use quorate_proto::checksum::Checksum;
+use quorate_proto::limits::MAX_BATCH_ITEMS;
+use quorate_proto::wire::command::{ApplyState, RegionState, operation_record::Outcome};
+use quorate_proto::wire::kvrpcpb::RawChecksumResponse;
+use quorate_proto::wire::raw::{OperationId, OperationResponse, operation_response::Status};
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_proto::{KeyRange, LogIndex, Term, memcomparable};
+
+use super::{AdmittedRead, ReadError, ReadPath, RegionError};
+use crate::core::applier::BATCH_BYTES;
+use crate::core::command::Commands;
+use crate::core::journal::operations;
+use crate::core::keys;
+
+impl ReadPath {
+    /// Of what the region has of these ranges, all of one moment. In API V2, of keys as clients have them.
+    pub(in crate::core) fn checksum(
+        &self,
+        pass: &AdmittedRead,
+        ranges: &[KeyRange],
+        is_v2: bool,
+    ) -> Result<Response, ReadError> {
+        if ranges.len() > MAX_BATCH_ITEMS {
+            let (region, items, limit) = (pass.region(), ranges.len(), MAX_BATCH_ITEMS);
+            return Err(RegionError::TooManyItems { region, items, limit }.into());
+        }
+        let (snapshot, mut sum) = (self.engine.snapshot(), Checksum::default());
+        for range in ranges.iter().filter_map(|range| range.intersection(pass.range())) {
+            let mut result = Ok(());
+            snapshot.sweep(Cf::Data, &range.start, &range.end, &mut |key, stored| {
+                result = pass.live(stored).map(|live| {
+                    let Some((value, _)) = live else { return };
+                    let plain = if is_v2 { memcomparable::decode(key).ok() } else { None };
+                    sum += Checksum::of(plain.as_deref().unwrap_or(key), value);
+                });
+                if result.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+            })?;
+            result?;
+        }
+        pass.admitted.local.stats().record_read(sum.keys);
+        let Checksum { crc64: checksum, keys: total_kvs, bytes: total_bytes } = sum;
+        Ok(Response::RawChecksum(RawChecksumResponse {
+            checksum,
+            total_kvs,
+            total_bytes,
+            ..Default::default()
+        }))
+    }
+
+    /// What this replica knows of an operation.
+    pub(in crate::core) fn operation(
+        &self,
+        pass: &AdmittedRead,
+        id: &OperationId,
+    ) -> Result<Response, ReadError> {
+        let view = pass.admitted.local.view();
+        let (committed, term) = (view.committed(), view.term());
+        let snapshot = self.engine.snapshot();
+        // An entry of an earlier term may be one that is about to be overwritten here.
+        let status = status(snapshot.as_ref(), pass, id, |at| at.0 <= committed && at.1 == term)?;
+        Ok(Response::Operation(OperationResponse { status: status.into(), ..Default::default() }))
+    }
+}
+
+fn status(
+    reader: &dyn Reader,
+    pass: &AdmittedRead,
+    id: &OperationId,
+    is_committed: impl Fn((LogIndex, Term)) -> bool,
+) -> Result<Status, ReadError> {
+    let is_it = |other: &Option<OperationId>| {
+        other
+            .as_ref()
+            .is_some_and(|other| other.client == id.client && other.sequence == id.sequence)
+    };
+    let (region, what) = (pass.region(), "a region's applied index");
+    // The engine is ahead of the directory while a split, a merge or a snapshot is put into effect.
+    let stored = reader.get(Cf::Meta, &keys::region_state(region))?.unwrap_or_default();
+    let stored =
+        RegionState::decode(stored).map_err(|error| keys::corrupt("a region's state", &error))?;
+    let applied = reader.get(Cf::Meta, &keys::apply_state(region))?;
+    let is_same = stored.installing.is_none()
+        && stored.region.is_some_and(|it| it.start_key == pass.range().start);
+    let applied = applied.filter(|_| is_same).ok_or(RegionError::ReadNotReady(region))?;
+    let applied = ApplyState::decode(applied).map_err(|error| keys::corrupt(what, &error))?;
+
+    let mut outcome = None;
+    let log = applied.raw.and_then(|raw| raw.operations).unwrap_or_default();
+    operations::replay(reader, &pass.range().start, &log, |record| {
+        outcome = outcome.or(is_it(&record.id).then(|| record.outcome()));
+    })?;
+    if let Some(outcome) = outcome {
+        return Ok(if outcome == Outcome::Done { Status::Committed } else { Status::Failed });
+    }
+
+    let (mut at, last) = (LogIndex(applied.index), last_entry(reader, region)?.unwrap_or_default());
+    while at < last {
+        // The log may go on behind a snapshot that has yet to be installed.
+        let entries = durable_entries::<()>(reader, region, at, last, BATCH_BYTES);
+        for entry in entries.map_err(|_| RegionError::ReadNotReady(region))? {
+            at = entry.index;
+            if Commands::new(entry.data).flatten().any(|command| is_it(&command.operation)) {
+                return Ok(if is_committed((at, entry.term)) {
+                    Status::Replicated
+                } else {
+                    Status::Pending
+                });
+            }
+        }
+    }
+    Ok(Status::Unknown)
+}

@@ -1,0 +1,192 @@
+//! A store's part in the recovery after a lost majority (`docs/adr/0050`).
+//!
+//! [`survey`] says what is here. An order then ends replicas of groups that cannot go on, and begins
+//! new regions on their data:
+//!
+//! 1. The order is compared with what is here, and written down, synced.
+//! 2. The logs of the replicas are applied to their ends ([`replay`]).
+//! 3. One synced batch: tombstones, the new regions, and the removal of the order.
+//!
+//! A store that finds an order at its start goes on from step 2 before it hosts anything. The old groups
+//! run until their workers hear of it; as after a merge, nothing of them is applied any more.
+
+mod replay;
+mod survey;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use prost::Message;
+use quorate_consensus::engine::{Cf, Engine, EngineError, WriteBatch};
+use quorate_consensus::multi_raft::NewGroup;
+use quorate_proto::wire::recovery::RecoveryOrder;
+use quorate_proto::{PeerId, Region, RegionId, StoreId};
+use thiserror::Error;
+
+pub use self::survey::survey;
+use super::applier::Applier;
+use super::keys::{self, corrupt};
+
+/// Where the order under way lies in [`Cf::Meta`].
+const ORDER: &[u8] = b"order";
+
+/// What the raft workers have to do once an order is carried out.
+#[derive(Debug, Default)]
+pub struct RecoveredGroups {
+    /// To be destroyed.
+    pub retired: Vec<(RegionId, PeerId)>,
+    /// To be hosted.
+    pub created: Vec<NewGroup>,
+}
+
+/// Why an order was not carried out.
+#[derive(Debug, Error)]
+pub enum RecoveryOrderError {
+    /// Nothing was changed.
+    #[error("{0} is not as it was when the plan was made")]
+    Changed(RegionId),
+    /// Nothing was changed.
+    #[error("the order makes no sense: {0}")]
+    Invalid(String),
+    /// Stop the process.
+    #[error(transparent)]
+    Engine(#[from] EngineError),
+}
+
+/// An order, parsed.
+struct Succession {
+    retire: Vec<(RegionId, PeerId)>,
+    /// The regions of those, ascending.
+    ends: Vec<Region>,
+    create: Vec<Region>,
+    bar: Vec<(RegionId, PeerId)>,
+    time_ms: u64,
+}
+
+impl Succession {
+    fn parse(order: &RecoveryOrder, store: StoreId) -> Result<Self, String> {
+        if order.store_id != store.0 {
+            return Err(format!("it is for s{}, and this is {store}", order.store_id));
+        }
+        let create = order.create.iter().cloned().map(Region::try_from);
+        let create: Vec<_> = create.collect::<Result<_, _>>().map_err(|bad| bad.to_string())?;
+        let retire = order.retire.iter().map(|it| (it.region_id(), PeerId(it.peer_id)));
+        let retire: Vec<_> = retire.collect();
+        let ends =
+            order.retire.iter().map(|it| Region::try_from(it.region.clone().unwrap_or_default()));
+        let mut ends: Vec<_> = ends.collect::<Result<_, _>>().map_err(|bad| bad.to_string())?;
+        ends.sort_by(|one, other| one.range.start.cmp(&other.range.start));
+        let bar = order.bar.iter().map(|it| (RegionId(it.region_id), PeerId(it.peer_id)));
+        let bar: Vec<_> = bar.collect();
+
+        let is_alone = |it: &Region| {
+            it.peers.len() == 1 && it.voters() == (1, 1) && it.peers[0].store == store
+        };
+        let follows = |left: &Region, right: &Region| {
+            !left.range.end.is_empty() && left.range.end <= right.range.start
+        };
+        if !create.iter().all(is_alone) || !create.is_sorted_by(follows) {
+            return Err("new regions ascend, and have one voter, which is here".to_owned());
+        }
+        let mut seen = BTreeSet::new();
+        let mut ids = retire.iter().chain(&bar).map(|it| it.0).chain(create.iter().map(|it| it.id));
+        match ids.find(|id| !seen.insert(*id)) {
+            Some(id) => Err(format!("it names {id} twice")),
+            None => Ok(Self { retire, ends, create, bar, time_ms: order.time_ms }),
+        }
+    }
+}
+
+impl Applier {
+    /// Carries out an order, durably. One that was carried out before changes nothing.
+    ///
+    /// # Errors
+    /// See [`RecoveryOrderError`].
+    pub fn carry_out(
+        &mut self,
+        mut order: RecoveryOrder,
+    ) -> Result<RecoveredGroups, RecoveryOrderError> {
+        let directory = Arc::clone(&self.directory);
+        let has_begun = |id| directory.get(id).is_some() || directory.tombstone(id).is_some();
+        if order.create.iter().any(|region| has_begun(RegionId(region.id))) {
+            return Ok(RecoveredGroups::default());
+        }
+        if order.create.is_empty() {
+            // Nothing is built on them, so they may be gone already.
+            order.retire.retain(|replica| directory.get(replica.region_id()).is_some());
+        }
+        let parsed = Succession::parse(&order, directory.store());
+        let parsed = parsed.map_err(RecoveryOrderError::Invalid)?;
+        self.compare(&order, &parsed)?;
+
+        let mut batch = WriteBatch::new();
+        batch.put(Cf::Meta, ORDER, order.encode_to_vec());
+        self.engine.write_synced(batch)?;
+        let ended = parsed.retire.iter().chain(&parsed.bar);
+        let locals: Vec<_> = ended.filter_map(|(id, _)| directory.get(*id)).collect();
+        for local in &locals {
+            directory.retire(local);
+            self.slots.remove(&local.id());
+        }
+        replay::finish(&self.engine, directory.store(), &parsed)?;
+
+        let mut groups = RecoveredGroups::default();
+        // Before their ranges are free: from then on a message could create them.
+        for (id, peer) in &parsed.bar {
+            if directory.get(*id).is_none() && directory.tombstone(*id) < Some(*peer) {
+                directory.insert_tombstone(*id, *peer, None);
+            }
+        }
+        for local in &locals {
+            directory.remove(local);
+            groups.retired.push((local.id(), local.peer()));
+        }
+        for region in &parsed.create {
+            groups.created.extend(self.load_region(region.id)?);
+        }
+        Ok(groups)
+    }
+
+    /// Whether the store is as the order expects it.
+    fn compare(
+        &self,
+        order: &RecoveryOrder,
+        parsed: &Succession,
+    ) -> Result<(), RecoveryOrderError> {
+        for planned in &order.retire {
+            let id = planned.region_id();
+            let now = survey::replica(self.engine.as_ref(), id)?;
+            if !now.is_some_and(|now| now.is_same(planned)) {
+                return Err(RecoveryOrderError::Changed(id));
+            }
+        }
+        let retired: BTreeSet<_> = parsed.retire.iter().map(|(id, _)| *id).collect();
+        let barred: BTreeSet<_> = parsed.bar.iter().map(|(id, _)| *id).collect();
+        for local in self.directory.all().iter().filter(|local| !retired.contains(&local.id())) {
+            let is_in_the_way =
+                |old: &Arc<Region>| !replay::overlapping(&parsed.create, &old.range).is_empty();
+            if barred.contains(&local.id()) || local.state().region().is_some_and(is_in_the_way) {
+                return Err(RecoveryOrderError::Changed(local.id()));
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes in a region as the engine has it.
+    fn load_region(&mut self, id: RegionId) -> Result<Option<NewGroup>, EngineError> {
+        let Some(state) = keys::read_region_state(self.engine.as_ref(), id)? else {
+            return Ok(None);
+        };
+        let applied = keys::read_apply_state(self.engine.as_ref(), id)?;
+        self.recover_region(id, state, applied.as_ref())
+    }
+}
+
+/// Finishes an order that a crash broke off.
+pub(super) fn resume(engine: &Arc<dyn Engine>, store: StoreId) -> Result<(), EngineError> {
+    let Some(bytes) = engine.get(Cf::Meta, ORDER)? else { return Ok(()) };
+    let order = RecoveryOrder::decode(bytes).map_err(|error| error.to_string());
+    let parsed = order.and_then(|order| Succession::parse(&order, store));
+    tracing::info!("finishing a recovery");
+    replay::finish(engine, store, &parsed.map_err(|why| corrupt("the order of a recovery", &why))?)
+}

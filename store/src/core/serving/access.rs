@@ -1,0 +1,156 @@
+//! Which role a request needs on which keys: all that it touches, as the client names them.
+//!
+//! Resolving others' locks is part of reading, and their transactions may reach beyond the reader's keys.
+//! So a reader may ask about any transaction, in ways that end it whole or not at all, and releases locks
+//! on its own keys alone.
+
+#[cfg(test)]
+#[path = "access_tests.rs"]
+mod tests;
+
+use bytes::Bytes;
+use quorate_proto::access::AccessRole::{self, Read, Write};
+use quorate_proto::access::{AccessDenial, Permissions, Requirement};
+use quorate_proto::wire::kvrpcpb::{self, Context};
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+
+use super::keyspace::API_V2;
+use super::{ClientRequest, RequestFailure, RequestKind};
+use crate::core::RegionError;
+
+type AccessVerdict = Result<(), AccessDenial>;
+
+impl ClientRequest {
+    /// [`Self::parse`] for somebody who `may` do so much; `denied` hears of a refusal.
+    pub fn parse_for(
+        mut asked: Asked,
+        may: &Permissions,
+        denied: impl FnOnce(AccessDenial),
+    ) -> Option<(RequestKind, Result<Self, RequestFailure>)> {
+        if may.has(Write) {
+            return Self::parse(asked);
+        }
+        let verdict = authorize(&mut asked, may);
+        let (kind, mut request) = Self::parse(asked)?;
+        match (verdict, &mut request) {
+            (Ok(()), Ok(Self::Transaction(task))) => task.release_only(may.readable()),
+            (Ok(()), _) => {}
+            (Err(AccessDenial::Pending), _) => {
+                request =
+                    Err(RegionError::Busy("it has not learnt the roles from placement yet").into());
+            }
+            // In the answer, not as a status: that would end a whole stream, and TiKV's clients retry it.
+            (Err(denial), _) => {
+                request = Err(RequestFailure::Invalid(denial.to_string()));
+                denied(denial);
+            }
+        }
+        Some((kind, request))
+    }
+}
+
+/// Whether a request is allowed; it may be narrowed to that end.
+pub(crate) fn authorize(asked: &mut Asked, may: &Permissions) -> AccessVerdict {
+    let [read, write] = [Read, Write].map(|role| NeededRole { may, role, is_encoded: false });
+    match asked {
+        Asked::RawGet(ask) => read.raw(ask.context).key(&ask.key),
+        Asked::RawGetKeyTtl(ask) => read.raw(ask.context).key(&ask.key),
+        Asked::RawBatchGet(ask) => read.raw(ask.context).keys(&ask.keys),
+        Asked::RawScan(ask) => {
+            read.raw(ask.context).scan(&ask.start_key, &ask.end_key, ask.reverse)
+        }
+        Asked::RawBatchScan(ask) => read.raw(ask.context).scans(&ask.ranges, ask.reverse),
+        Asked::RawChecksum(ask) => read.raw(ask.context).scans(&ask.ranges, false),
+        Asked::Watch(ask) => {
+            let cursor = ask.cursor.get_or_insert_default();
+            read.range(&cursor.start, &cursor.end)
+        }
+        Asked::RawPut(ask) => write.raw(ask.context).key(&ask.key),
+        Asked::RawDelete(ask) => write.raw(ask.context).key(&ask.key),
+        Asked::RawCas(ask) => write.raw(ask.context).key(&ask.key),
+        Asked::Increment(ask) => write.raw(ask.context).key(&ask.key),
+        Asked::RawBatchPut(ask) => write.raw(ask.context).keys(ask.pairs.iter().map(|it| &it.key)),
+        Asked::RawBatchDelete(ask) => write.raw(ask.context).keys(&ask.keys),
+        Asked::RawDeleteRange(ask) => write.raw(ask.context).range(&ask.start_key, &ask.end_key),
+        Asked::Once(ask) => {
+            let inner = ask.write.as_mut().and_then(|write| write.cmd.as_mut());
+            inner.map_or(Ok(()), |inner| authorize(inner, may))
+        }
+        Asked::Get(ask) => read.key(&ask.key),
+        Asked::BatchGet(ask) => read.keys(&ask.keys),
+        Asked::Scan(ask) => read.scan(&ask.start_key, &ask.end_key, ask.reverse),
+        Asked::ScanLock(ask) => read.range(&ask.start_key, &ask.end_key),
+        Asked::Prewrite(ask) => {
+            let keys = ask.mutations.iter().map(|it| &it.key);
+            write.keys(keys.chain([&ask.primary_lock]).chain(&ask.secondaries))
+        }
+        Asked::PessimisticLock(ask) => {
+            write.keys(ask.mutations.iter().map(|it| &it.key).chain([&ask.primary_lock]))
+        }
+        Asked::Commit(ask) => write.keys(&ask.keys),
+        Asked::BatchRollback(ask) => write.keys(&ask.keys),
+        Asked::TxnHeartBeat(ask) => write.key(&ask.primary_lock),
+        Asked::DeleteRange(ask) => write.range(&ask.start_key, &ask.end_key),
+        Asked::Cleanup(ask) => read.key(&ask.key),
+        // It could undo a transaction that is committed by its locks.
+        Asked::CheckTxnStatus(ask) if ask.force_sync_commit => read.key(&ask.primary_key),
+        Asked::CheckTxnStatus(ask) => {
+            // A secondary that is passed off as the primary would be rolled back alone.
+            ask.verify_is_primary |= read.key(&ask.primary_key).is_err();
+            may.check(Requirement::Reader)
+        }
+        Asked::CheckSecondaryLocks(_)
+        | Asked::ResolveLock(_)
+        | Asked::PessimisticRollback(_)
+        | Asked::Operation(_) => may.check(Requirement::Reader),
+        Asked::Empty(_) => Ok(()),
+    }
+}
+
+#[derive(Clone, Copy)]
+struct NeededRole<'a> {
+    may: &'a Permissions,
+    role: AccessRole,
+    /// The keys are stored in another form than they are named in.
+    is_encoded: bool,
+}
+
+impl NeededRole<'_> {
+    fn raw(self, context: Option<Context>) -> Self {
+        Self { is_encoded: context.is_some_and(|it| it.api_version == API_V2), ..self }
+    }
+
+    fn key(self, key: &[u8]) -> AccessVerdict {
+        self.may.check_key(self.role, key)?;
+        self.in_keyspace(key)
+    }
+
+    fn keys<'k>(self, keys: impl IntoIterator<Item = &'k Bytes>) -> AccessVerdict {
+        keys.into_iter().try_for_each(|key| self.key(key))?;
+        // Also where it names none: an answer may tell of regions.
+        self.may.check(Requirement::Reader)
+    }
+
+    fn range(self, start: &[u8], end: &[u8]) -> AccessVerdict {
+        self.may.check_range(self.role, start, end)?;
+        self.in_keyspace(start).and(self.in_keyspace(end))
+    }
+
+    /// One in reverse starts at its upper bound.
+    fn scan(self, start: &[u8], end: &[u8], reverse: bool) -> AccessVerdict {
+        if reverse { self.range(end, start) } else { self.range(start, end) }
+    }
+
+    fn scans(self, ranges: &[kvrpcpb::KeyRange], reverse: bool) -> AccessVerdict {
+        ranges.iter().try_for_each(|range| self.scan(&range.start_key, &range.end_key, reverse))?;
+        self.may.check(Requirement::Reader)
+    }
+
+    /// Outside of the raw keyspaces, the stored form of a key of API V2 may be somebody else's key of V1.
+    fn in_keyspace(self, key: &[u8]) -> AccessVerdict {
+        match self.is_encoded && !key.starts_with(b"r\0") {
+            true => self.may.check_range(self.role, b"", b""),
+            false => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,117 @@
+//! Answers as they go on the wire.
+
+use bytes::Bytes;
+use quorate_proto::RegionId;
+use quorate_proto::wire::errorpb;
+use quorate_proto::wire::kvrpcpb::{
+    KeyError, KvPair, RawBatchDeleteResponse, RawBatchGetResponse, RawBatchPutResponse,
+    RawBatchScanResponse, RawCasResponse, RawChecksumResponse, RawDeleteRangeResponse,
+    RawDeleteResponse, RawGetKeyTtlResponse, RawGetResponse, RawPutResponse, RawScanResponse,
+};
+use quorate_proto::wire::raw::{IncrementResponse, OperationResponse, WatchResponse};
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
+
+use super::{RequestFailure, RequestKind, RequestOutput, RequestResult, transactional};
+use crate::core::{RegionError, WriteOutput};
+
+impl From<Response> for RequestOutput {
+    fn from(response: Response) -> Self {
+        Self::Wire(Box::new(response))
+    }
+}
+
+impl WriteOutput {
+    /// How its request ends.
+    ///
+    /// # Errors
+    /// It has failed.
+    pub fn result(self) -> RequestResult {
+        let response = match self {
+            Self::Compared { swapped, found } => Response::RawCas(Box::new(RawCasResponse {
+                succeed: swapped,
+                previous_not_exist: found.is_none(),
+                previous_value: found.unwrap_or_default(),
+                ..Default::default()
+            })),
+            Self::Sum(value) => {
+                Response::Increment(IncrementResponse { value, ..Default::default() })
+            }
+            Self::Subscribed(next) => {
+                Response::Watch(Box::new(WatchResponse { next, ..Default::default() }))
+            }
+            Self::Failed(words) => return Err(RequestFailure::Invalid(words.to_owned())),
+        };
+        Ok(response.into())
+    }
+}
+
+/// An answer in the words of the wire: a refusal travels as `region_error`, a request that we do not
+/// take as the text `error`. The answers of reads of many keys have no such text: there, as TiKV does
+/// it, the first pair carries the error.
+pub fn to_wire(kind: RequestKind, answer: RequestResult) -> Response {
+    let (mut value, mut not_found, mut pairs) = (Bytes::new(), false, Vec::new());
+    let (mut region_error, mut error) = (None, String::new());
+    match answer {
+        Ok(RequestOutput::Done) => {}
+        Ok(RequestOutput::Value(Some(found))) => value = found,
+        Ok(RequestOutput::Value(None)) => not_found = true,
+        Ok(RequestOutput::Pairs(found)) => pairs = found,
+        Ok(RequestOutput::Wire(response)) => return *response,
+        Err(RequestFailure::Region(refused)) => region_error = Some(Box::new(refused.to_wire())),
+        Err(RequestFailure::Undetermined(region)) => {
+            region_error = Some(Box::new(undetermined(region)))
+        }
+        Err(RequestFailure::Engine(_)) => {
+            let busy = RegionError::Busy("the storage of this store failed");
+            region_error = Some(Box::new(busy.to_wire()));
+        }
+        Err(RequestFailure::Invalid(reason)) => {
+            let abort = KeyError { abort: reason.clone(), ..KeyError::default() };
+            pairs.push(KvPair { error: Some(Box::new(abort)), ..KvPair::default() });
+            error = reason;
+        }
+    }
+    macro_rules! failed {
+        ($response:ident) => {
+            $response { region_error, error, ..Default::default() }
+        };
+    }
+    match kind {
+        RequestKind::Get => {
+            Response::RawGet(RawGetResponse { region_error, error, value, not_found })
+        }
+        RequestKind::BatchGet => Response::RawBatchGet(RawBatchGetResponse { region_error, pairs }),
+        RequestKind::Scan => Response::RawScan(RawScanResponse { region_error, kvs: pairs }),
+        RequestKind::BatchScan => {
+            Response::RawBatchScan(RawBatchScanResponse { region_error, kvs: pairs })
+        }
+        RequestKind::Put => Response::RawPut(RawPutResponse { region_error, error }),
+        RequestKind::BatchPut => Response::RawBatchPut(RawBatchPutResponse { region_error, error }),
+        RequestKind::Delete => Response::RawDelete(RawDeleteResponse { region_error, error }),
+        RequestKind::BatchDelete => {
+            Response::RawBatchDelete(RawBatchDeleteResponse { region_error, error })
+        }
+        RequestKind::DeleteRange => {
+            Response::RawDeleteRange(RawDeleteRangeResponse { region_error, error })
+        }
+        RequestKind::CompareAndSwap => Response::RawCas(Box::new(failed!(RawCasResponse))),
+        RequestKind::Ttl => Response::RawGetKeyTtl(failed!(RawGetKeyTtlResponse)),
+        RequestKind::Checksum => Response::RawChecksum(failed!(RawChecksumResponse)),
+        RequestKind::Increment => Response::Increment(failed!(IncrementResponse)),
+        RequestKind::Operation => Response::Operation(failed!(OperationResponse)),
+        RequestKind::Watch => Response::Watch(Box::new(failed!(WatchResponse))),
+        kind => transactional::refusal(kind, region_error, error),
+    }
+}
+
+/// The region error that leaves open whether a write will be applied.
+fn undetermined(region: RegionId) -> errorpb::Error {
+    errorpb::Error {
+        message: format!(
+            "nobody can say whether this write to {region} will be applied: read the key before \
+             you write it again"
+        ),
+        stale_command: Some(errorpb::StaleCommand {}),
+        ..Default::default()
+    }
+}

@@ -1,0 +1,182 @@
+//! Raw writes become commands.
+
+use bytes::Bytes;
+use quorate_proto::RegionId;
+use quorate_proto::limits::{self, MAX_BATCH_ITEMS, WHOLE_RAW_SINCE};
+use quorate_proto::wire::command::{Command, Expected, Increment, Write, command::Raw};
+use quorate_proto::wire::kvrpcpb::Context;
+use quorate_proto::wire::raw::{Cursor, OperationId};
+
+use super::{RequestFailure, keyspace};
+use crate::core::command::{self, CommandError, Stamp};
+use crate::core::journal::operations::EARLY_MS;
+use crate::core::value::{self, NEVER};
+use crate::core::{Admitted, RegionDirectory, RegionError};
+
+/// A write on its way.
+#[derive(Debug)]
+pub struct WriteRequest {
+    pub(super) context: Context,
+    pub(super) change: RawWrite,
+    pub(super) operation: Option<OperationId>,
+}
+
+/// What to write.
+#[derive(Debug)]
+pub(super) enum RawWrite {
+    Put(RawPair),
+    BatchPut(Vec<RawPair>),
+    Delete(Bytes),
+    BatchDelete(Vec<Bytes>),
+    DeleteRange(Bytes, Bytes),
+    /// With the value that is expected.
+    CompareAndSwap(RawPair, Option<Bytes>),
+    Increment(Bytes, i64),
+    Subscribe(Box<Cursor>),
+}
+
+#[derive(Debug)]
+pub(super) struct RawPair {
+    pub(super) key: Bytes,
+    pub(super) value: Bytes,
+    /// Seconds; 0: for ever.
+    pub(super) ttl: u64,
+}
+
+impl WriteRequest {
+    /// Checks it and makes it a command for the log of its region.
+    ///
+    /// # Errors
+    /// What the client is told: nothing was done.
+    pub fn propose(
+        &self,
+        directory: &RegionDirectory,
+        time_ms: u64,
+    ) -> Result<(RegionId, Bytes), RequestFailure> {
+        let region = directory.admit(&self.context)?;
+        region.check_leader()?;
+        self.check_served(directory.version(), time_ms, region.local.raw().time_ms())?;
+        let is_v2 = self.context.api_version == keyspace::API_V2;
+        let stored = is_v2.then(|| keyspace::stored(&self.change, &region.region.range));
+        let change = stored.as_ref().unwrap_or(&self.change);
+        // An earlier leader's clock may have been further: that must not shorten a time to live.
+        let stamp = region.stamp(time_ms.max(region.local.raw().time_ms()));
+        let command = change.encode(stamp, self.operation.as_ref())?;
+        change.check_inside(&region)?;
+        let within = command::check_bounds(&command, directory.bounds());
+        within.map_err(|error| match directory.version() {
+            0 => {
+                RegionError::Busy("placement has yet to say how much may be written at once").into()
+            }
+            _ => RequestFailure::from(error),
+        })?;
+        Ok((region.region.id, command))
+    }
+
+    /// Anything but a plain write needs stores that all know it, and placement's time.
+    fn check_served(
+        &self,
+        version: u32,
+        time_ms: u64,
+        region_ms: u64,
+    ) -> Result<(), RequestFailure> {
+        let is_named = self.operation.as_ref().is_some_and(|id| id.sequence == 0);
+        let is_early = version < WHOLE_RAW_SINCE;
+        // Without placement, writes go on; but the time of an idle region says nothing about an id.
+        let is_timeless = |id: &OperationId| time_ms == 0 && id.issued_ms > region_ms + EARLY_MS;
+        let refuses_id = self.operation.as_ref().is_some_and(|id| is_early || is_timeless(id));
+        match self.change.feature().or(is_named.then_some("a named operation")) {
+            Some(_) if time_ms == 0 => {
+                Err(RegionError::Busy("placement has yet to tell this store the time").into())
+            }
+            // No final word: another store may have applied a copy.
+            _ if refuses_id => Err(RegionError::NoOperationIds.into()),
+            Some(feature) if is_early => Err(RequestFailure::Invalid(format!(
+                "{feature} is served once the whole cluster runs this version: then `quorate settings set \
+                 cluster_version={WHOLE_RAW_SINCE}`"
+            ))),
+            Some(_) | None => Ok(()),
+        }
+    }
+}
+
+impl RawWrite {
+    /// What makes it more than a plain write.
+    fn feature(&self) -> Option<&'static str> {
+        match self {
+            Self::Put(pair) => (pair.ttl != 0).then_some("a time to live"),
+            Self::BatchPut(pairs) => {
+                pairs.iter().any(|pair| pair.ttl != 0).then_some("a time to live")
+            }
+            Self::Delete(_) | Self::BatchDelete(_) | Self::DeleteRange(..) => None,
+            Self::CompareAndSwap(..) => Some("compare-and-swap"),
+            Self::Increment(..) => Some("an increment"),
+            Self::Subscribe(_) => Some("a watch"),
+        }
+    }
+
+    fn check_inside(&self, region: &Admitted) -> Result<(), RegionError> {
+        match self {
+            Self::Put(pair) | Self::CompareAndSwap(pair, _) => region.check_key(&pair.key),
+            Self::Delete(key) | Self::Increment(key, _) => region.check_key(key),
+            Self::BatchPut(pairs) => region.check_keys(pairs.iter().map(|pair| &*pair.key)),
+            Self::BatchDelete(keys) => region.check_keys(keys.iter().map(Bytes::as_ref)),
+            Self::DeleteRange(start, end) => region.check_range(start, end),
+            Self::Subscribe(cursor) => region.check_key(&cursor.start),
+        }
+    }
+
+    fn encode(&self, stamp: Stamp, operation: Option<&OperationId>) -> Result<Bytes, CommandError> {
+        let empty = || Command { operation: operation.cloned(), ..command::stamped(stamp) };
+        let delete =
+            |keys: &[Bytes]| command::encode_writes(stamp, operation, keys, |key| (key, None));
+        let put = |pairs: &[RawPair], raw: Option<Raw>| {
+            if self.feature().is_none() {
+                return command::encode_writes(stamp, operation, pairs, |it| {
+                    (&it.key, Some(&it.value))
+                });
+            }
+            if pairs.len() > MAX_BATCH_ITEMS {
+                return Err(CommandError::TooManyItems(pairs.len()));
+            }
+            let writes =
+                pairs.iter().map(|pair| pair.write(stamp.time_ms)).collect::<Result<_, _>>()?;
+            command::encode(Command { writes, raw, ..empty() })
+        };
+        match self {
+            Self::Put(pair) => put(std::slice::from_ref(pair), None),
+            Self::BatchPut(pairs) => put(pairs, None),
+            Self::CompareAndSwap(pair, expected) => put(
+                std::slice::from_ref(pair),
+                Some(Raw::Expected(Expected { value: expected.clone() })),
+            ),
+            Self::Delete(key) => delete(std::slice::from_ref(key)),
+            Self::BatchDelete(keys) => delete(keys),
+            Self::DeleteRange(start, end) => {
+                let delete_range = Some(command::raw_range(start, end)?);
+                command::encode(Command { delete_range, ..empty() })
+            }
+            Self::Increment(key, by) => {
+                limits::check_key(key)?;
+                let raw = Some(Raw::Increment(Increment { key: key.clone(), by: *by }));
+                command::encode(Command { raw, ..empty() })
+            }
+            Self::Subscribe(cursor) => {
+                command::encode(Command { raw: Some(Raw::Subscribe(cursor.clone())), ..empty() })
+            }
+        }
+    }
+}
+
+impl RawPair {
+    fn write(&self, time_ms: u64) -> Result<Write, CommandError> {
+        limits::check_key(&self.key)?;
+        limits::check_value(&self.value)?;
+        let expires_ms = match self.ttl {
+            0 => NEVER,
+            seconds => seconds.saturating_mul(1_000).saturating_add(time_ms),
+        };
+        let value = value::encode(&self.value, expires_ms);
+        Ok(Write { key: self.key.clone(), value, ..Write::default() })
+    }
+}

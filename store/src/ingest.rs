@@ -1,0 +1,259 @@
+//! The service that carries [`core::ingest`](crate::core::ingest) out: the leader passes what a client
+//! sends on to all replicas, as fast as the slowest takes it.
+
+use std::collections::BTreeSet;
+use std::fmt::Display;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::try_join_all;
+use parking_lot::Mutex;
+use quorate_consensus::engine::Engine;
+use quorate_consensus::node::{Addresses as _, Monitor, background, clock};
+use quorate_proto::limits::MAX_FRAME_BYTES;
+use quorate_proto::wire::command::IngestFiles;
+use quorate_proto::wire::ingest::ingest_chunk::Part;
+use quorate_proto::wire::ingest::ingest_client::IngestClient;
+use quorate_proto::wire::ingest::ingest_server::{Ingest, IngestServer};
+use quorate_proto::wire::ingest::{IngestChunk, IngestHeader, IngestResponse};
+use quorate_proto::{RegionId, StoreId};
+use tokio::sync::{Semaphore, mpsc};
+use tokio::time::{Instant, sleep, timeout};
+use tokio_stream::StreamExt as _;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status, Streaming};
+
+use crate::addresses::AddressBook;
+use crate::core::ingest::{self, IngestPlan, IngestWriter};
+use crate::core::serving::RequestFailure;
+use crate::fatal::Fatal;
+use crate::placement::AgentDriver;
+use crate::placement_time::PlacementTime;
+use crate::serve::{ClusterServices, Serving};
+
+/// How long a stream may stand still.
+const PATIENCE: Duration = Duration::from_secs(30);
+/// How long a follower may take to apply the split that its leader has applied, and how often it looks.
+const CATCHING_UP: (Duration, Duration) = (Duration::from_secs(1), Duration::from_millis(10));
+/// Between two looks for files that are left over.
+const SWEEP_EVERY: Duration = Duration::from_secs(20);
+/// Regions for which files are written at a time, each on a thread; more are refused.
+const WRITERS: usize = 64;
+/// Chunks that wait for one replica.
+const QUEUE: usize = 2;
+
+/// See the module.
+#[derive(Clone)]
+pub(crate) struct IngestService {
+    engine: Arc<dyn Engine>,
+    serving: Arc<Serving>,
+    cluster: Arc<dyn ClusterServices>,
+    addresses: Arc<AddressBook>,
+    monitor: Arc<Monitor>,
+    time: Arc<PlacementTime>,
+    writers: Arc<Semaphore>,
+    /// Regions that are being loaded through this store: of two loads at one epoch, one would be in vain.
+    loading: Arc<Mutex<BTreeSet<RegionId>>>,
+}
+
+/// Takes its region out of those when it is dropped.
+struct LoadGuard<'a>(&'a IngestService, RegionId);
+
+impl Drop for LoadGuard<'_> {
+    fn drop(&mut self) {
+        self.0.loading.lock().remove(&self.1);
+    }
+}
+
+impl IngestService {
+    pub(crate) fn start(store: &AgentDriver, time: &Arc<PlacementTime>) -> IngestServer<Self> {
+        let service = Self {
+            engine: Arc::clone(&store.joiner.engine),
+            serving: Arc::clone(&store.serving),
+            cluster: store.placement.clone(),
+            addresses: Arc::clone(&store.joiner.addresses),
+            monitor: Arc::clone(store.node.monitor()),
+            time: Arc::clone(time),
+            writers: Arc::new(Semaphore::new(WRITERS)),
+            loading: Arc::default(),
+        };
+        store.fatal.spawn(service.clone().keep_sweeping(store.fatal.clone()));
+        IngestServer::new(service).max_decoding_message_size(MAX_FRAME_BYTES)
+    }
+
+    async fn keep_sweeping(self, fatal: Fatal) {
+        loop {
+            sleep(SWEEP_EVERY).await;
+            let engine = Arc::clone(&self.engine);
+            let swept = tokio::task::spawn_blocking(move || ingest::sweep(engine.as_ref()));
+            let Ok(swept) = swept.await else { return };
+            for region in swept.inspect_err(|error| fatal.engine(error)).unwrap_or_default() {
+                if let Some(_idle) = self.claim(region)
+                    && let Some(command) =
+                        ingest::abort(self.serving.directory(), region, self.time_ms())
+                {
+                    // Otherwise the next round finds the same.
+                    let _ = timeout(PATIENCE, self.serving.replicate(region, command)).await;
+                }
+            }
+        }
+    }
+
+    fn time_ms(&self) -> u64 {
+        self.time.at(clock::now())
+    }
+
+    fn claim(&self, region: RegionId) -> Option<LoadGuard<'_>> {
+        let is_free = self.loading.lock().insert(region);
+        is_free.then(|| LoadGuard(self, region))
+    }
+
+    /// Has these replicas stage the rest of the stream. Returns the files here, once all have theirs.
+    async fn stage_all(
+        &self,
+        headers: Vec<(StoreId, IngestHeader)>,
+        mut chunks: Streaming<IngestChunk>,
+    ) -> Result<IngestFiles, Status> {
+        let (mut queues, mut replicas) = (Vec::new(), Vec::new());
+        for (store, header) in headers {
+            let (queue, parts) = mpsc::channel(QUEUE);
+            queues.push(queue);
+            replicas.push(async move {
+                match store == self.serving.directory().store() {
+                    true => self.stage_here(header, parts).await.map(Some),
+                    false => {
+                        let staged = self.stage_on(store, header, parts).await;
+                        staged
+                            .map(|()| None)
+                            .map_err(|why| refused(format!("{store}: {}", why.message())))
+                    }
+                }
+            });
+        }
+        // Ends only in an error: it is the replicas who say that all is done.
+        let feed = async {
+            loop {
+                let part = next(&mut chunks).await?;
+                for queue in &queues {
+                    // One that has stopped says why.
+                    let _ = timeout(PATIENCE, queue.send(part.clone())).await.map_err(stalled)?;
+                }
+                if matches!(part, Part::End(_)) {
+                    return timeout(PATIENCE, std::future::pending()).await.map_err(stalled);
+                }
+            }
+        };
+        tokio::select! {
+                    failed = feed => failed,
+                    staged = try_join_all(replicas) => {
+                        staged?.into_iter().flatten().next().ok_or_else(|| refused("no replica is here"))
+                    }
+        }
+    }
+
+    async fn stage_on(
+        &self,
+        store: StoreId,
+        header: IngestHeader,
+        parts: mpsc::Receiver<Part>,
+    ) -> Result<(), Status> {
+        let address = self
+            .addresses
+            .address(store.into())
+            .ok_or_else(|| refused("its address is not known"))?;
+        let channel = self.addresses.dialer().dial(&address).await.map_err(refused)?;
+        let parts =
+            tokio_stream::once(Part::Header(Box::new(header))).chain(ReceiverStream::new(parts));
+        let chunks = parts.map(|part| IngestChunk { part: Some(part) });
+        IngestClient::new(channel).stage(chunks).await.map(drop)
+    }
+
+    async fn stage_here(
+        &self,
+        header: IngestHeader,
+        mut parts: mpsc::Receiver<Part>,
+    ) -> Result<IngestFiles, Status> {
+        let place = Arc::clone(&self.writers).try_acquire_owned();
+        let place =
+            place.map_err(|_| refused(format!("it takes files for {WRITERS} regions already")))?;
+        let until = Instant::now() + CATCHING_UP.0;
+        let mut writer = loop {
+            match IngestWriter::new(Arc::clone(&self.engine), self.serving.directory(), header) {
+                Err(_) if Instant::now() < until => sleep(CATCHING_UP.1).await,
+                writer => break writer.map_err(refused)?,
+            }
+        };
+        let monitor = Arc::clone(&self.monitor);
+        let writing = background::spawn("ingest", move || {
+            let _place = place;
+            loop {
+                match parts.blocking_recv() {
+                    Some(Part::Records(records)) => {
+                        monitor.admit(records.len() as u64).map_err(refused)?;
+                        writer.add(records).map_err(refused)?;
+                    }
+                    Some(Part::End(_)) => return writer.finish().map_err(refused),
+                    Some(Part::Header(_)) | None => return Err(broken()),
+                }
+            }
+        });
+        writing.await.map_err(|_| refused("its thread for files has failed"))?
+    }
+}
+
+#[tonic::async_trait]
+impl Ingest for IngestService {
+    async fn load(
+        &self,
+        request: Request<Streaming<IngestChunk>>,
+    ) -> Result<Response<IngestResponse>, Status> {
+        let mut chunks = request.into_inner();
+        let Part::Header(mut header) = next(&mut chunks).await? else { return Err(broken()) };
+        let region = RegionId(header.context.as_ref().map_or(0, |context| context.region_id));
+        let _loading =
+            self.claim(region).ok_or_else(|| refused(format!("{region} takes other files")))?;
+        for timestamp in [&mut header.start_ts, &mut header.commit_ts] {
+            *timestamp = self
+                .cluster
+                .timestamp()
+                .await
+                .ok_or_else(|| refused("placement gives no timestamp"))?
+                .0;
+        }
+        let plan = IngestPlan::new(self.serving.directory(), *header).map_err(refused)?;
+        let files = self.stage_all(plan.headers(), chunks).await?;
+        match self.serving.replicate(region, plan.command(files, self.time_ms())).await {
+            Ok(()) => Ok(Response::new(IngestResponse {})),
+            Err(RequestFailure::Region(error)) => Err(refused(error)),
+            Err(_) => Err(Status::unknown(format!("{region} has lost its leader"))),
+        }
+    }
+
+    async fn stage(
+        &self,
+        request: Request<Streaming<IngestChunk>>,
+    ) -> Result<Response<IngestResponse>, Status> {
+        let mut chunks = request.into_inner();
+        let Part::Header(header) = next(&mut chunks).await? else { return Err(broken()) };
+        self.stage_all(vec![(self.serving.directory().store(), *header)], chunks).await?;
+        Ok(Response::new(IngestResponse {}))
+    }
+}
+
+async fn next(chunks: &mut Streaming<IngestChunk>) -> Result<Part, Status> {
+    let chunk = timeout(PATIENCE, chunks.message()).await.map_err(stalled)??;
+    chunk.and_then(|chunk| chunk.part).ok_or_else(broken)
+}
+
+/// By this code a client knows that nothing was applied.
+fn refused(why: impl Display) -> Status {
+    Status::failed_precondition(why.to_string())
+}
+
+fn stalled(_: tokio::time::error::Elapsed) -> Status {
+    refused(format!("the records have not moved for {PATIENCE:?}"))
+}
+
+fn broken() -> Status {
+    refused("a stream of records has a header, the records, and an end")
+}

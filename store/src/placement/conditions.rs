@@ -1,0 +1,48 @@
+//! Tells placement what is wrong with this machine. Not on the stream of reports: that may wait for the
+//! disk.
+
+use std::sync::Arc;
+
+use quorate_consensus::node::Monitor;
+use quorate_proto::wire::placement::ConditionReport;
+
+use super::{AgentDriver, Placement};
+use crate::config::StoreConfig;
+use crate::error::StoreError;
+
+/// See the module.
+#[derive(Clone)]
+pub(crate) struct ConditionReporter {
+    placement: Arc<Placement>,
+    monitor: Arc<Monitor>,
+    cluster_id: u64,
+}
+
+impl ConditionReporter {
+    /// Watches the machine under the driver's node, and reports, for as long as the process lives.
+    pub(crate) fn start(driver: &AgentDriver, config: &StoreConfig) -> Result<Self, StoreError> {
+        let AgentDriver { node, placement, joiner, identity, fatal, .. } = driver;
+        joiner.security.report_to(node.monitor());
+        node.watch_machine(&joiner.engine, &config.data, config.engine.reserve_mib << 20)
+            .map_err(|error| StoreError::System { what: "watch the machine", error })?;
+        let (placement, monitor) = (Arc::clone(placement), Arc::clone(node.monitor()));
+        let reporter = Self { placement, monitor, cluster_id: identity.cluster_id };
+        let task = reporter.clone();
+        fatal.spawn(async move { task.monitor.keep_reporting(|report| task.send(report)).await });
+        Ok(reporter)
+    }
+
+    /// The store ends like that. A failure of its storage is told first.
+    pub(crate) async fn conclude(&self, result: Result<(), StoreError>) -> Result<(), StoreError> {
+        if let Err(StoreError::Engine(error)) = &result {
+            self.monitor.report_failure(error, |report| self.send(report)).await;
+        }
+        result
+    }
+
+    async fn send(&self, report: ConditionReport) -> bool {
+        let report = ConditionReport { cluster_id: self.cluster_id, ..report };
+        let sent = self.placement.client().await.report_conditions(report).await;
+        sent.inspect_err(|error| tracing::debug!(%error, "conditions are not reported")).is_ok()
+    }
+}

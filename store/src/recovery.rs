@@ -1,0 +1,140 @@
+//! The service by which `quorate recover` asks a store what it has, and hands it orders.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use quorate_consensus::engine::{Engine, EngineError};
+use quorate_consensus::node::{Node, clock};
+use quorate_proto::limits::MAX_RECOVERY_BYTES;
+use quorate_proto::wire::recovery::store_recovery_server::{StoreRecovery, StoreRecoveryServer};
+use quorate_proto::wire::recovery::{
+    FenceRequest, RecoveryDone, RecoveryOrder, StoreSurvey, SurveyRequest,
+};
+use tonic::{Request, Response, Status};
+
+use crate::addresses::AddressBook;
+use crate::core::recovery::{RecoveryOrderError, survey};
+use crate::core::{Applier, RegionDirectory};
+use crate::fatal::Fatal;
+use crate::identity::StoreIdentity;
+use crate::placement::AgentDriver;
+use crate::placement_time::PlacementTime;
+use crate::serve::RequestToken;
+
+/// See the module.
+#[derive(Clone)]
+pub(crate) struct StoreRecoveryService {
+    identity: StoreIdentity,
+    engine: Arc<dyn Engine>,
+    directory: Arc<RegionDirectory>,
+    applier: Arc<Mutex<Applier>>,
+    node: Arc<Node<RequestToken>>,
+    addresses: Arc<AddressBook>,
+    time: Arc<PlacementTime>,
+    fatal: Fatal,
+}
+
+impl StoreRecoveryService {
+    pub(crate) fn new(
+        store: &AgentDriver,
+        applier: Arc<Mutex<Applier>>,
+        time: &Arc<PlacementTime>,
+    ) -> Self {
+        let directory = Arc::clone(applier.lock().directory());
+        Self {
+            identity: store.identity.clone(),
+            engine: Arc::clone(&store.joiner.engine),
+            directory,
+            applier,
+            node: Arc::clone(&store.node),
+            addresses: Arc::clone(&store.joiner.addresses),
+            time: Arc::clone(time),
+            fatal: store.fatal.clone(),
+        }
+    }
+
+    pub(crate) fn server(&self) -> StoreRecoveryServer<Self> {
+        StoreRecoveryServer::new(self.clone()).max_decoding_message_size(MAX_RECOVERY_BYTES)
+    }
+
+    /// On a thread that may wait for the disk, and that goes on where the caller hangs up.
+    async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Self) -> Result<T, Status> + Send + 'static,
+    ) -> Result<Response<T>, Status> {
+        let this = self.clone();
+        let done = tokio::task::spawn_blocking(move || work(&this)).await;
+        let done = done.inspect_err(|error| self.fatal.task(error));
+        done.map_err(|error| Status::internal(error.to_string()))?.map(Response::new)
+    }
+
+    fn check_cluster(&self, theirs: u64) -> Result<(), Status> {
+        let ours = self.identity.cluster_id;
+        let words = || format!("this store belongs to cluster {ours}, not to {theirs}");
+        if ours == theirs { Ok(()) } else { Err(Status::failed_precondition(words())) }
+    }
+
+    /// A write has failed half-way: the next start goes on with it.
+    fn stop(&self, error: EngineError) -> Status {
+        let status = Status::internal(error.to_string());
+        self.fatal.report(error.into());
+        status
+    }
+
+    fn surveyed(&self) -> Result<StoreSurvey, EngineError> {
+        let mut all = survey(self.engine.snapshot().as_ref(), &self.directory)?;
+        (all.cluster_id, all.data_id) = (self.identity.cluster_id, self.identity.data_id);
+        all.time_ms = all.time_ms.max(self.time.latest(clock::now())).max(clock::wall_ms());
+        all.roles = crate::roles::kept(self.engine.as_ref())?;
+        self.addresses.complete(&mut all);
+        Ok(all)
+    }
+}
+
+#[tonic::async_trait]
+impl StoreRecovery for StoreRecoveryService {
+    async fn survey(&self, _: Request<SurveyRequest>) -> Result<Response<StoreSurvey>, Status> {
+        self.blocking(|this| this.surveyed().map_err(|bad| Status::internal(bad.to_string()))).await
+    }
+
+    async fn fence(
+        &self,
+        request: Request<FenceRequest>,
+    ) -> Result<Response<RecoveryDone>, Status> {
+        let FenceRequest { cluster_id, lost, id_floor } = request.into_inner();
+        self.check_cluster(cluster_id)?;
+        if lost.contains(&self.identity.store.0) {
+            return Err(Status::failed_precondition(format!("{} is alive", self.identity.store)));
+        }
+        self.blocking(move |this| {
+            this.addresses.fence(&lost, id_floor).map_err(|error| this.stop(error))?;
+            tracing::warn!(?lost, id_floor, "fenced for a recovery");
+            Ok(RecoveryDone {})
+        })
+        .await
+    }
+
+    async fn recover(
+        &self,
+        request: Request<RecoveryOrder>,
+    ) -> Result<Response<RecoveryDone>, Status> {
+        let order = request.into_inner();
+        self.check_cluster(order.cluster_id)?;
+        self.blocking(move |this| {
+            let groups = this.applier.lock().carry_out(order).map_err(|error| match error {
+                RecoveryOrderError::Changed(_) => Status::failed_precondition(error.to_string()),
+                RecoveryOrderError::Invalid(_) => Status::invalid_argument(error.to_string()),
+                RecoveryOrderError::Engine(error) => this.stop(error),
+            })?;
+            for (region, peer) in groups.retired {
+                this.node.destroy(region, peer);
+            }
+            for group in groups.created {
+                tracing::warn!(region = %group.group, "a recovered region begins here");
+                this.node.create(group);
+            }
+            Ok(RecoveryDone {})
+        })
+        .await
+    }
+}

@@ -1,0 +1,117 @@
+//! One task for each region that is watched, which runs the rounds of its [`FeedPolls`].
+
+use std::collections::HashMap;
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::task::Poll;
+
+use parking_lot::Mutex;
+use quorate_consensus::multi_raft::RaftRefusal;
+use quorate_consensus::node::clock;
+use quorate_proto::RegionId;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+
+use super::Serving;
+use super::token::{RequestToken, WaitOutcome};
+use crate::budget::AnswerPlaces;
+use crate::core::read::{FeedPoll, FeedPolls};
+use crate::core::serving::RequestFailure;
+
+/// Whom a poll is answered to, and its place among those that wait.
+type Poller = (RequestToken, AnswerPlaces, OwnedSemaphorePermit);
+type PollArrival = (Box<FeedPoll>, Poller);
+
+/// Rounds that read at once.
+const ROUNDS: usize = 4;
+
+/// The ways to those tasks.
+pub(super) struct Watchers {
+    regions: Mutex<HashMap<RegionId, mpsc::UnboundedSender<PollArrival>>>,
+    places: Arc<Semaphore>,
+    rounds: Semaphore,
+}
+
+impl Watchers {
+    /// Of a store that takes so many requests: polls leave half of them to others.
+    pub(super) fn new(requests: usize) -> Self {
+        let places = Arc::new(Semaphore::new(requests.div_ceil(2).min(Semaphore::MAX_PERMITS)));
+        Self { regions: Mutex::default(), places, rounds: Semaphore::new(ROUNDS) }
+    }
+}
+
+impl Serving {
+    pub(super) fn poll_feed(
+        self: &Arc<Self>,
+        poll: Box<FeedPoll>,
+        token: RequestToken,
+        lines: Option<&AnswerPlaces>,
+    ) {
+        let Ok(place) = Arc::clone(&self.watchers.places).try_acquire_owned() else {
+            let reason = "watchers take half of this store's `limits.requests`";
+            return token.answer(WaitOutcome::Refused(RaftRefusal::Busy { reason }));
+        };
+        let lines = lines.cloned().unwrap_or_else(|| self.budget.lines(None));
+        let (region, mut regions) = (poll.region(), self.watchers.regions.lock());
+        let task = regions.entry(region).or_insert_with(|| {
+            let (task, arrivals) = mpsc::unbounded_channel();
+            self.blocking.spawn(Arc::clone(self).serve_feed(region, arrivals));
+            task
+        });
+        // Where the process ends, the token answers for itself.
+        let _ = task.send((poll, (token, lines, place)));
+    }
+
+    async fn serve_feed(
+        self: Arc<Self>,
+        region: RegionId,
+        mut arrivals: mpsc::UnboundedReceiver<PollArrival>,
+    ) {
+        let mut polls = FeedPolls::<Poller>::default();
+        loop {
+            let turn = self.watchers.rounds.acquire().await;
+            let (serving, now) = (Arc::clone(&self), clock::now());
+            while let Ok((poll, poller)) = arrivals.try_recv() {
+                polls.push(poll, poller, now);
+            }
+            let round = self.blocking.spawn_blocking(move || {
+                let mut streams = Vec::new();
+                let next =
+                    polls.round(&serving.reads, now, |(token, lines, _place), mut answer| {
+                        if let Err(RequestFailure::Engine(error)) = &answer {
+                            serving.fatal.engine(error);
+                        }
+                        serving.budget.charge(&mut answer, &lines);
+                        streams.extend(token.answer_quietly(WaitOutcome::Read(Box::new(answer))));
+                    });
+                streams.iter().for_each(|stream| stream.wake());
+                (polls, next)
+            });
+            let Ok((waiting, next)) = round.await else { return };
+            polls = waiting;
+            drop(turn);
+            tokio::time::sleep(next.pause).await;
+            let Some(latest) = next.latest else {
+                // Polls are sent under this lock.
+                let mut regions = self.watchers.regions.lock();
+                if arrivals.is_empty() {
+                    return drop(regions.remove(&region));
+                }
+                continue;
+            };
+            let Some(local) = self.directory.get(region) else { continue };
+            let changed = poll_fn(|cx| {
+                local.raw().wake_on_change(cx.waker());
+                if local.raw().revision() >= next.revision {
+                    Poll::Ready(())
+                } else {
+                    Poll::Pending
+                }
+            });
+            tokio::select! {
+                () = changed => {}
+                () = tokio::time::sleep(latest.since(clock::now())) => {}
+                Some((poll, poller)) = arrivals.recv() => polls.push(poll, poller, clock::now()),
+            }
+        }
+    }
+}

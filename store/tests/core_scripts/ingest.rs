@@ -1,0 +1,164 @@
+//! Records that come as files: once, at one epoch, and through crashes.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use prost::Message as _;
+use quorate_consensus::engine::{Cf, Engine, EngineError, MemoryEngine};
+use quorate_proto::RegionId;
+use quorate_proto::limits::{KNOWN_VERSION, MAX_KEY_BYTES};
+use quorate_proto::wire::command::{Command, command::Raw};
+use quorate_proto::wire::ingest::{IngestHeader, IngestRecord, IngestRecords};
+use quorate_store::core::ingest::{self, IngestError, IngestPlan, IngestWriter};
+use quorate_store::core::{Applier, ApplyAnswer, RegionError, command};
+
+use super::disk::Disk;
+use super::world::{STORE, World, context, dump, peer, stamp, task};
+
+crate::on_both!(
+    files_are_added_once_and_in_the_order_of_the_log,
+    bad_records_leave_nothing,
+    files_go_with_their_epoch
+);
+
+fn plan<D: Disk>(
+    world: &World<D>,
+    id: u64,
+    transactional: bool,
+) -> Result<IngestPlan, RegionError> {
+    world.lead(id);
+    world.directory().learn_version(KNOWN_VERSION);
+    let context = Some(context(&world.region(id)));
+    let start_ts = world.local(id).raw().time_ms() << 18;
+    IngestPlan::new(
+        &world.directory(),
+        IngestHeader { context, transactional, start_ts, commit_ts: start_ts + 1 },
+    )
+}
+
+/// Stages pairs for a region, and returns the command.
+fn stage<D: Disk>(
+    world: &World<D>,
+    id: u64,
+    transactional: bool,
+    pairs: &[(&str, &str)],
+) -> Result<Bytes, IngestError> {
+    let plan = plan(world, id, transactional)?;
+    let (engine, header) = (Arc::new(world.engine.clone()), plan.headers().remove(0).1);
+    let mut writer = IngestWriter::new(engine, &world.directory(), header)?;
+    for (key, value) in pairs {
+        let record = IngestRecord {
+            key: key.to_string().into(),
+            value: value.to_string().into(),
+            expires_ms: None,
+        };
+        writer.add(IngestRecords { records: vec![record] }.encode_to_vec().into())?;
+    }
+    Ok(plan.command(writer.finish()?, 0))
+}
+
+fn is_refused<D: Disk>(world: &mut World<D>, command: Bytes) -> bool {
+    matches!(world.apply(1, command).1, ApplyAnswer::Refused(_))
+}
+
+fn files_are_added_once_and_in_the_order_of_the_log<D: Disk>() {
+    let world = World::<D>::three();
+    let files = stage(&world, 1, false, &[("a", "file"), ("c", "file")]).unwrap();
+    let mut world = world.crash(0);
+    let before =
+        command::put_all(stamp(&world.region(1), 0), &[("a", "put"), ("b", "put")]).unwrap();
+    let both = world.task(1, &[[before, files.clone()].concat().into()]);
+    world.try_apply(vec![both]).0.unwrap();
+    world.put(1, "c", "later");
+    assert!(is_refused(&mut world, files));
+    let world = world.restarted();
+    assert_eq!(["a", "b", "c"].map(|key| world.get(key).unwrap()), ["file", "put", "later"]);
+    assert!(world.engine.staged().unwrap().is_empty());
+}
+
+fn bad_records_leave_nothing<D: Disk>() {
+    let (world, long) = (World::<D>::three(), "c".repeat(MAX_KEY_BYTES + 1));
+    for second in ["", "a", "b", "n", &long] {
+        for transactional in [false, true] {
+            assert!(
+                stage(&world, 1, transactional, &[("b", ""), (second, "")]).is_err(),
+                "{second}"
+            );
+        }
+    }
+    assert!(world.engine.staged().unwrap().is_empty());
+}
+
+fn files_go_with_their_epoch<D: Disk>() {
+    let mut world = World::<D>::three();
+    for is_aborted in [true, false] {
+        let files = stage(&world, 1, false, &[("a", "file")]).unwrap();
+        assert_eq!(ingest::sweep(&world.engine).unwrap(), [RegionId(1)].into());
+        let change = if is_aborted {
+            ingest::abort(&world.directory(), RegionId(1), 0).unwrap()
+        } else {
+            // It would not have the files.
+            let mut peers = world.region(1).peers.clone();
+            peers.push(quorate_proto::Peer { role: quorate_proto::Role::Learner, ..peer(1, 4) });
+            command::change_peers(stamp(&world.region(1), 0), &peers).unwrap()
+        };
+        assert!(!is_refused(&mut world, change));
+        assert!(ingest::sweep(&world.engine).unwrap().is_empty());
+        assert!(world.engine.staged().unwrap().is_empty());
+        world = world.crash(0);
+        assert!(is_refused(&mut world, files));
+    }
+    assert_eq!(world.get("a"), None);
+}
+
+#[test]
+fn watchers_miss_nothing() {
+    let mut world = World::<MemoryEngine>::three();
+    let files = stage(&world, 1, false, &[("a", "file")]).unwrap();
+    let watch =
+        Command { version: 1, raw: Some(Raw::Subscribe(Box::default())), ..Command::default() };
+    world.apply(1, watch.encode_length_delimited_to_vec().into());
+    assert!(is_refused(&mut world, files));
+    assert_eq!(world.get("a"), None);
+    assert!(plan(&world, 1, false).is_err());
+
+    // One that comes back after a day finds a gap.
+    world.apply(1, command::tick(stamp(&world.region(1), 86_400_000)));
+    let files = stage(&world, 1, false, &[("a", "file")]).unwrap();
+    assert!(!is_refused(&mut world, files));
+    assert_eq!(world.local(1).raw().revision(), 1);
+}
+
+#[test]
+fn a_crash_at_any_step_leaves_all_or_nothing() {
+    for step in 0.. {
+        let mut world = World::<MemoryEngine>::three();
+        let log = [stage(&world, 1, true, &[("a", "short"), ("b", &"long".repeat(500))]).unwrap()];
+        world.engine.fail_after(step);
+        let is_through = world.try_apply(vec![task(1, &log, 0)]).0.is_ok();
+        let mut world = world.crash(0);
+        let counts = |world: &World| [Cf::Write, Cf::Value].map(|cf| dump(&world.engine, cf).len());
+        if world.region(1).epoch.version == 1 {
+            assert_eq!(counts(&world), [0, 0], "step {step}");
+            world.try_apply(vec![task(1, &log, 0)]).0.unwrap();
+        }
+        assert_eq!(counts(&world), [2, 1], "step {step}");
+        ingest::sweep(&world.engine).unwrap();
+        assert!(world.engine.staged().unwrap().is_empty());
+        if is_through {
+            return assert!(step > 3, "it has {step} steps");
+        }
+    }
+}
+
+#[test]
+fn a_store_that_has_lost_its_files_does_not_go_on_without_them() {
+    let mut world = World::<MemoryEngine>::three();
+    let lost = stage(&world, 1, false, &[("a", "file")]).unwrap();
+    world.engine.discard_staged(&world.engine.staged().unwrap()[0]).unwrap();
+    let intact = stage(&world, 2, false, &[("n", "file")]).unwrap();
+    for task in [task(1, &[lost], 0), task(2, &[intact], 0)] {
+        assert!(matches!(world.try_apply(vec![task]).0, Err(EngineError::Corrupt { .. })));
+    }
+    assert!(Applier::recover(Arc::new(world.engine), STORE).is_err());
+}

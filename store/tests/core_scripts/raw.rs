@@ -1,0 +1,211 @@
+//! Times to live, operation ids and feeds over more time than a simulated world lasts.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorate_client::once::{WriteSession, named, wrap};
+use quorate_consensus::engine::Cf;
+use quorate_consensus::time::Instant;
+use quorate_proto::limits::KNOWN_VERSION;
+use quorate_proto::wire::kvrpcpb::{
+    Context, RawCasRequest, RawDeleteRangeRequest, RawGetRequest, RawPutRequest,
+};
+use quorate_proto::wire::raw::{
+    Cursor, IncrementRequest, OperationId, WatchRequest, WatchResponse,
+};
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_store::core::journal::{feed, operations};
+use quorate_store::core::read::FeedPolls;
+use quorate_store::core::serving::{ClientRequest, ReadStep, RequestKind, RequestOutput, to_wire};
+use quorate_store::core::{ApplyAnswer, Effort, ReadPath, RegionError, WriteOutput, command};
+
+use super::world::{World, child, context, dump, region, stamp};
+
+const NOW: u64 = 1_800_000_000_000;
+
+fn world() -> World {
+    World::new(vec![region(1, "", "")])
+}
+
+fn parse(world: &World, id: u64, ask: impl Fn(Option<Context>) -> Asked) -> ClientRequest {
+    world.lead(id);
+    world.directory().learn_version(KNOWN_VERSION);
+    ClientRequest::parse(ask(Some(context(&world.region(id))))).unwrap().1.unwrap()
+}
+
+fn propose(world: &World, id: u64, time_ms: u64, ask: impl Fn(Option<Context>) -> Asked) -> Bytes {
+    let ClientRequest::Write(write) = parse(world, id, ask) else { panic!("no write") };
+    write.propose(&world.directory(), time_ms).unwrap().1
+}
+
+fn write(
+    world: &mut World,
+    id: u64,
+    time_ms: u64,
+    ask: impl Fn(Option<Context>) -> Asked,
+) -> ApplyAnswer {
+    world.apply(id, propose(world, id, time_ms, ask)).1
+}
+
+fn put(value: Bytes, ttl: u64) -> impl Fn(Option<Context>) -> Asked {
+    move |context| {
+        Asked::RawPut(RawPutRequest {
+            context,
+            key: "a".into(),
+            value: value.clone(),
+            ttl,
+            ..Default::default()
+        })
+    }
+}
+
+fn swap(from: &'static str, to: &'static str) -> impl Fn(Option<Context>) -> Asked {
+    move |context| {
+        let (key, previous_value, value) = ("a".into(), from.into(), to.into());
+        Asked::RawCas(Box::new(RawCasRequest {
+            context,
+            key,
+            previous_value,
+            value,
+            ..Default::default()
+        }))
+    }
+}
+
+fn increment(id: &OperationId) -> impl Fn(Option<Context>) -> Asked {
+    |context| wrap(id, Asked::Increment(IncrementRequest { context, key: "a".into(), by: 1 }))
+}
+
+fn reads(world: &World) -> ReadPath {
+    ReadPath::new(world.directory(), Arc::new(world.engine.clone()))
+}
+
+#[test]
+fn a_late_put_does_not_overwrite_an_answered_swap() {
+    let (mut world, mut session) = (world(), WriteSession::new(1));
+    let id = session.begin(NOW);
+    let copy = propose(&world, 1, NOW, |context| wrap(&id, put("1".into(), 0)(context)));
+    // In one batch: the swap sees what is not written yet.
+    let log = [copy.clone(), propose(&world, 1, NOW, swap("1", "2")), copy.clone()];
+    let task = world.task(1, &log);
+    assert_eq!(world.try_apply(vec![task]).1[2].answer, ApplyAnswer::Done);
+    session.end(&id);
+    assert_eq!(
+        write(&mut world, 1, NOW, increment(&session.begin(NOW))),
+        WriteOutput::Sum(3).into()
+    );
+    world.restart();
+    let forgotten = RegionError::OperationOutOfTime { time_ms: NOW };
+    assert_eq!(world.apply(1, copy).1, ApplyAnswer::Refused(forgotten));
+    assert_eq!(world.get("a").unwrap(), "3");
+}
+
+#[test]
+fn named_operations_outlast_a_split_and_a_restart_and_go_in_time() {
+    let mut world = world();
+    let id = |sum: i64| OperationId { issued_ms: NOW, ..named(&format!("order-{sum}"), 7) };
+    let all = |world: &mut World, region, time_ms| {
+        for sum in 1..=200 {
+            assert_eq!(
+                write(world, region, time_ms, increment(&id(sum))),
+                WriteOutput::Sum(sum).into()
+            );
+        }
+    };
+    all(&mut world, 1, NOW);
+    world.restart();
+    world.split(1, vec![child(7, "m")]);
+    all(&mut world, 7, NOW + operations::KEPT_MS);
+    assert!(!dump(&world.engine, Cf::Journal).is_empty());
+
+    let time_ms = NOW + 2 * operations::KEPT_MS;
+    let refused = ApplyAnswer::Refused(RegionError::OperationOutOfTime { time_ms });
+    assert_eq!(write(&mut world, 7, time_ms, increment(&id(1))), refused);
+    assert!(dump(&world.engine, Cf::Journal).is_empty());
+}
+
+#[test]
+fn a_repeated_range_delete_spares_what_it_has_covered() {
+    let (mut world, id) = (world(), WriteSession::new(1).begin(NOW));
+    for end in ["m", ""] {
+        world.put(1, "a", "new");
+        world.put(1, "z", "old");
+        let ask =
+            |context| RawDeleteRangeRequest { context, end_key: end.into(), ..Default::default() };
+        write(&mut world, 1, NOW, |context| wrap(&id, Asked::RawDeleteRange(ask(context))));
+    }
+    assert_eq!(world.keys(), ["a"]);
+}
+
+#[test]
+fn a_key_is_called_expired_only_once_the_log_says_so() {
+    let get = |world: &World, time_ms| {
+        let ask =
+            |context| Asked::RawGet(RawGetRequest { context, key: "a".into(), cf: String::new() });
+        let ClientRequest::Read(read) = parse(world, 1, ask) else { panic!("no read") };
+        let (mut read, reads) = (read.at(time_ms), reads(world));
+        read.indexed();
+        let ReadStep::Look(pass) = read.next(&reads, Instant(0)) else { panic!("refused") };
+        read.looked(&reads, &pass, read.look(&reads, &pass, Effort::Whole), Instant(0))
+    };
+    let mut world = world();
+    write(&mut world, 1, NOW, put("mine".into(), 5));
+    assert!(matches!(
+        get(&world, NOW + 4_999),
+        ReadStep::Answer(Ok(RequestOutput::Value(Some(_))))
+    ));
+    assert!(matches!(get(&world, 0), ReadStep::Answer(Err(_))), "without a clock nobody can say");
+    let renewal = propose(&world, 1, NOW + 4_999, swap("mine", "mine"));
+    let ReadStep::Tick(_, tick) = get(&world, NOW + 5_000) else { panic!("answered at once") };
+    world.apply(1, tick);
+    // Whatever the clock of the next reader or writer says.
+    assert!(matches!(get(&world, NOW), ReadStep::Answer(Ok(RequestOutput::Value(None)))));
+    assert_eq!(
+        world.apply(1, renewal).1,
+        WriteOutput::Compared { swapped: false, found: None }.into()
+    );
+}
+
+fn watch(cursor: &Cursor) -> impl Fn(Option<Context>) -> Asked {
+    |context| {
+        Asked::Watch(Box::new(WatchRequest {
+            context,
+            cursor: Some(cursor.clone()),
+            limit_bytes: 1,
+        }))
+    }
+}
+
+fn poll(world: &World, revision: u64) -> WatchResponse {
+    let cursor = Cursor { revision, ..Cursor::default() };
+    let ClientRequest::Watch(poll) = parse(world, 1, watch(&cursor)) else { panic!("no poll") };
+    let (mut polls, mut told) = (FeedPolls::default(), None);
+    polls.push(poll, (), Instant(0));
+    polls.round(&reads(world), Instant(0), |(), answer| {
+        told = Some(to_wire(RequestKind::Watch, answer))
+    });
+    let Some(Response::Watch(answer)) = told else { panic!("it waits") };
+    *answer
+}
+
+#[test]
+fn a_feed_is_bounded_and_says_where_it_has_a_gap() {
+    let missed = WatchResponse { next: vec![Cursor::default()], ..Default::default() };
+    let mut world = world();
+    write(&mut world, 1, NOW, watch(&Cursor::default()));
+    for _ in 0..20 {
+        write(&mut world, 1, NOW, put(vec![7; 4 << 20].into(), 0));
+    }
+    assert_eq!(poll(&world, 1), missed);
+    assert_eq!(poll(&world, 10).changes[0].revision, 10);
+
+    let later = NOW + 2 * feed::KEPT_MS;
+    world.apply(1, command::tick(stamp(&world.region(1), later)));
+    assert!(dump(&world.engine, Cf::Journal).is_empty());
+    write(&mut world, 1, later, put("unwatched".into(), 0));
+    write(&mut world, 1, later, watch(&Cursor::default()));
+    write(&mut world, 1, later, put("watched".into(), 0));
+    assert_eq!(poll(&world, 21), missed);
+    assert_eq!(poll(&world, 22).changes[0].value, "watched");
+}

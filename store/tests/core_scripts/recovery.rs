@@ -1,0 +1,108 @@
+//! Orders of a recovery, on logs with splits and merges that were never applied, crash by crash.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorate_consensus::engine::Cf;
+use quorate_proto::wire::recovery::RecoveryOrder;
+use quorate_proto::{Epoch, LogIndex, Region};
+use quorate_store::core::merge::MERGE_LEAP;
+use quorate_store::core::recovery::{RecoveryOrderError, survey};
+use quorate_store::core::{Applier, ApplyAnswer, command};
+
+use super::catching_up::write_log;
+use super::merge::commit_command;
+use super::world::{STORE, World, child, dump, peer, region, stamp};
+
+fn at(region: &Region, version: u64, conf_ver: u64) -> Region {
+    Region { epoch: Epoch { version, conf_ver }, ..region.clone() }
+}
+
+fn put(region: &Region, key: &str, value: &str) -> Bytes {
+    command::put(stamp(region, 0), key.as_bytes(), value.as_bytes()).unwrap()
+}
+
+/// In their logs alone, `r2` is merged into `r1`, which then splits; or `r2` goes on after all.
+fn behind(rolls_back: bool) -> World {
+    let mut world: World = World::three();
+    world.put(3, "z", "beside");
+    let (target, source) = (region(1, "", "m"), region(2, "m", "t"));
+    let (stopped, merged) = (at(&source, 1 + MERGE_LEAP, 2), at(&target, 2 + MERGE_LEAP, 1));
+    let prepare = command::prepare_merge(stamp(&source, 0), target.id, target.epoch).unwrap();
+    let mut log = vec![put(&source, "n", "source"), prepare];
+    if rolls_back {
+        let seen = at(&target, 2, 1).epoch;
+        log.push(command::rollback_merge(stamp(&stopped, 0), LogIndex(7), seen).unwrap());
+    }
+    write_log(&world, 2, &log);
+    let log = [
+        put(&target, "a", "newer elsewhere"),
+        put(&target, "d", "target"),
+        commit_command(&target, &stopped, LogIndex(7)),
+        put(&merged, "n", "merged"),
+        command::split(stamp(&merged, 0), vec![child(4, "g")]).unwrap(),
+        put(&merged, "d", "refused"),
+        put(&at(&target, 3 + MERGE_LEAP, 1), "h", "split"),
+    ];
+    write_log(&world, 1, &log);
+    world
+}
+
+/// `r9` takes the place of both, from `c` on.
+fn order(world: &World) -> RecoveryOrder {
+    let mut retire = survey(&world.engine, &world.directory()).unwrap().replicas;
+    retire.truncate(2);
+    assert_eq!((retire[0].log_end(), retire[0].takes_in.len()), ((6, 12), 1));
+    let new = Region { peers: vec![peer(9, 1)], ..region(9, "c", "t") };
+    RecoveryOrder { store_id: 1, retire, create: vec![(&new).into()], ..Default::default() }
+}
+
+fn values(world: &World) -> Vec<String> {
+    world.keys().iter().map(|key| world.get(key).unwrap()).collect()
+}
+
+#[test]
+fn whole_logs_are_applied_wherever_the_store_crashes() {
+    for (writes, keep) in (0..16).flat_map(|writes| (0..=writes).map(move |keep| (writes, keep))) {
+        let mut world = behind(false);
+        let order = order(&world);
+        world.engine.fail_after(writes);
+        let first = world.applier.carry_out(order.clone());
+        assert!(first.is_ok() || writes < 15, "not every crash is tried: {first:?}");
+        world.engine = world.engine.crash(|unsynced| keep.min(unsynced));
+        world.restart();
+        world.applier.carry_out(order).unwrap();
+
+        let (_, groups) = Applier::recover(Arc::new(world.engine.clone()), STORE).unwrap();
+        assert_eq!(groups.iter().map(|it| it.group.0).collect::<Vec<_>>(), [3, 9]);
+        assert_eq!(values(&world), ["target", "split", "merged", "beside"], "{writes}, {keep}");
+        assert!(dump(&world.engine, Cf::Raft).is_empty());
+        assert_eq!(world.put(9, "d", "after"), ApplyAnswer::Done);
+    }
+}
+
+#[test]
+fn a_log_ends_before_a_merge_whose_source_went_on() {
+    let mut world = behind(true);
+    let order = order(&world);
+    world.applier.carry_out(order).unwrap();
+    assert_eq!(values(&world), ["target", "source", "beside"]);
+}
+
+#[test]
+fn an_order_that_does_not_fit_changes_nothing() {
+    let changes: [fn(&mut RecoveryOrder); 4] = [
+        |order| order.retire[0].last_index -= 1,
+        |order| order.retire.truncate(1),
+        |order| order.create[0].peers.clear(),
+        |order| order.store_id = 2,
+    ];
+    for change in changes {
+        let mut world = behind(false);
+        let (mut order, before) = (order(&world), dump(&world.engine, Cf::Meta));
+        change(&mut order);
+        let refused = world.applier.carry_out(order).unwrap_err();
+        assert!(!matches!(refused, RecoveryOrderError::Engine(_)), "{refused}");
+        assert_eq!(dump(&world.engine, Cf::Meta), before);
+    }
+}

@@ -1,0 +1,27 @@
+//! A command that runs beside a test.
+
+use std::process::{Child, Command};
+
+use super::spawner;
+
+/// Killed with SIGKILL when dropped.
+pub struct BackgroundCommand(Child);
+
+impl BackgroundCommand {
+    /// Starts it.
+    ///
+    /// # Panics
+    /// When it cannot be started.
+    pub fn start(command: Command) -> Self {
+        let program = command.get_program().to_owned();
+        Self(spawner::spawn(command).unwrap_or_else(|error| panic!("{program:?}: {error}")))
+    }
+}
+
+impl Drop for BackgroundCommand {
+    fn drop(&mut self) {
+        // It may have ended by itself.
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}

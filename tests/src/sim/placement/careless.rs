@@ -1,0 +1,71 @@
+//! Mutants of stores that leave: proposals and reports that are changed on their way, or made too early.
+
+use bytes::Bytes;
+use quorate_placement::core::command::Command;
+use quorate_placement::core::lifecycle::{Aim, MemberState};
+use quorate_placement::core::state::{StoreInfo, StoreLife};
+use quorate_proto::StoreId;
+
+use super::{Asked, MemberRole, PlacementWaiter};
+use crate::sim::cx::Cx;
+use crate::sim::messages::PdRequest;
+use crate::sim::mutant::Mutant;
+use crate::sim::process::role::Host;
+
+/// What the leader wants in its log.
+pub(super) fn proposal(command: Bytes, cx: &Cx) -> Bytes {
+    let forgets = cx.is(Mutant::UnknownRegionForgotten) || cx.is(Mutant::RemovalUnawaited);
+    if forgets && let Ok(Command::SaveRegions(_)) = Command::decode(&mut command.clone()) {
+        return Command::SaveRegions(Vec::new()).encode();
+    }
+    command
+}
+
+fn leaves(store: &StoreInfo) -> bool {
+    matches!(store.life, StoreLife::Leaving { .. })
+}
+
+impl MemberRole {
+    /// A report on its way in.
+    pub(super) fn mishear(&mut self, asked: &mut Asked, cx: &Cx) {
+        let PdRequest::Report(report) = &mut asked.ask else { return };
+        let store = StoreId(report.store_id);
+        if cx.is(Mutant::LeaversNeverLead) {
+            report.stopping |= self.state.stores().get(&store).is_some_and(|store| leaves(store));
+        }
+        if cx.is(Mutant::OldEmptinessBelieved) && report.region_count == 0 {
+            self.once_empty.insert(store);
+        }
+    }
+
+    /// Says that stores have left which the leader would keep.
+    pub(super) fn let_go_carelessly(&mut self, host: &mut Host<'_>) {
+        let stores = self.state.stores().values();
+        let early = stores.filter(|store| leaves(store) && self.seems_drained(store, host));
+        for store in early.map(|store| store.id).collect::<Vec<_>>() {
+            let command = Command::ChangeStore { store, life: StoreLife::Left }.encode();
+            self.look_at_proposal(command.clone(), host);
+            self.propose(command, PlacementWaiter::Own(0), host);
+        }
+    }
+
+    /// True where the store is kept by nothing but what the mutant overlooks.
+    fn seems_drained(&self, store: &StoreInfo, host: &Host<'_>) -> bool {
+        let Some(leader) = self.driver.planner() else { return false };
+        let (cx, tree) = (&host.cx, leader.tree());
+        let records = leader.members().iter().filter(|(_, it)| it.node == store.id.into());
+        let (overlooked, heeded): (Vec<_>, Vec<_>) = records
+            .filter(|(_, record)| record.state != MemberState::Removed || record.seen == 0)
+            .partition(|(region, record)| match (record.state, record.aim) {
+                _ if cx.is(Mutant::UnknownRegionForgotten) => tree.get(*region).is_none(),
+                (MemberState::Removed, _) => cx.is(Mutant::RolledBackJoinForgotten),
+                (_, Aim::Leave { .. }) => cx.is(Mutant::RemovalUnawaited),
+                (_, Aim::Vote { .. } | Aim::Learn) => false,
+            });
+        let is_listed = tree.iter().any(|info| info.region.peer_on(store.id).is_some());
+        let is_empty = leader.stores().is_lost(store, host.now)
+            || leader.stores().last(store.id).is_some_and(|heard| heard.stats.regions == 0);
+        let errs = self.once_empty.contains(&store.id) || (is_empty && !overlooked.is_empty());
+        cx.is(Mutant::LeftWhileListed) || (errs && !is_listed && heeded.is_empty())
+    }
+}

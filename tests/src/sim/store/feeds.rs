@@ -1,0 +1,41 @@
+//! Watchers that wait in a store.
+
+use quorate_proto::RegionId;
+use quorate_store::core::read::FeedPoll;
+use quorate_store::core::serving::RequestKind;
+
+use super::StoreRole;
+use super::serving::{ServingJob, SimCaller};
+use crate::sim::agenda::MS;
+use crate::sim::process::role::Host;
+
+/// Between two rounds: long enough for polls to meet.
+const ROUND: u64 = 60 * MS;
+
+impl StoreRole {
+    pub(super) fn poll_feed(
+        &mut self,
+        poll: Box<FeedPoll>,
+        caller: SimCaller,
+        host: &mut Host<'_>,
+    ) {
+        let region = poll.region();
+        if !self.polls.contains_key(&region) {
+            self.go_on(ServingJob::Feed(region), host);
+        }
+        self.polls.entry(region).or_default().push(poll, caller, host.now);
+    }
+
+    pub(super) fn serve_feed(&mut self, region: RegionId, host: &mut Host<'_>) {
+        let Some(mut polls) = self.polls.remove(&region) else { return };
+        let next = polls.round(&self.reads, host.now, |caller, answer| {
+            self.answer(caller, RequestKind::Watch, answer, host)
+        });
+        if next.latest.is_some() {
+            let job = self.number();
+            self.polls.insert(region, polls);
+            self.jobs.insert(job, ServingJob::Feed(region));
+            host.job(ROUND, job);
+        }
+    }
+}

@@ -1,0 +1,80 @@
+//! Puts that go in as files. Their clients know nothing of it, so the history has to be linearizable
+//! all the same.
+
+use bytes::Bytes;
+use prost::Message as _;
+use quorate_proto::wire::command::IngestFiles;
+use quorate_proto::wire::ingest::{IngestHeader, IngestRecord, IngestRecords};
+use quorate_proto::{NodeId, RegionId};
+use quorate_store::core::RegionError;
+use quorate_store::core::ingest::{self, IngestPlan};
+
+use super::StoreRole;
+use super::serving::{ServingJob, SimCaller};
+use crate::sim::agenda::MS;
+use crate::sim::chance::Concern;
+use crate::sim::messages::{ClientOp, StoreRequest};
+use crate::sim::process::role::Host;
+
+/// What a leader wants all replicas to stage.
+pub(crate) struct SimIngestion {
+    pub(crate) leader: NodeId,
+    pub(crate) plan: IngestPlan,
+    pub(crate) records: Bytes,
+    region: RegionId,
+    caller: SimCaller,
+}
+
+impl StoreRole {
+    /// False where the request goes its usual way.
+    pub(super) fn begin_ingestion(
+        &mut self,
+        caller: SimCaller,
+        asked: &StoreRequest,
+        host: &mut Host<'_>,
+    ) -> bool {
+        let (cx, leader) = (&mut *host.cx, host.node);
+        let ClientOp::Put { key, value } = &asked.operation else { return false };
+        if !(cx.settings.ingestion && cx.net.bad && cx.chance(Concern::Services(leader), 0.1)) {
+            return false;
+        }
+        let header = IngestHeader {
+            context: Some(asked.context),
+            start_ts: cx.now(),
+            ..IngestHeader::default()
+        };
+        let Ok(plan) = IngestPlan::new(&self.directory, header) else { return false };
+        let records =
+            vec![IngestRecord { key: key.clone(), value: value.clone(), expires_ms: None }];
+        let (records, region) =
+            (IngestRecords { records }.encode_to_vec().into(), RegionId(asked.context.region_id));
+        cx.ingestion = Some(Box::new(SimIngestion { leader, plan, records, region, caller }));
+        true
+    }
+
+    /// All replicas have the `files`, or not. Anything may happen before the command is proposed.
+    pub(crate) fn staged(
+        &mut self,
+        ingestion: &SimIngestion,
+        files: Option<IngestFiles>,
+        host: &mut Host<'_>,
+    ) {
+        let &SimIngestion { caller, region, .. } = ingestion;
+        let Some(files) = files else {
+            return self.fail(caller, RegionError::Busy("a replica takes no files").into(), host);
+        };
+        host.cx.ingested += 1;
+        let (command, job) = (ingestion.plan.command(files, self.time_ms(host.now)), self.number());
+        self.jobs.insert(job, ServingJob::Ingest(caller, region, command));
+        let after = host.cx.within(Concern::Services(host.node), (0, 50 * MS));
+        host.job(after, job);
+    }
+
+    /// Far more often than in production: it must never take what a log still asks for.
+    pub(super) fn sweep_files(&mut self, host: &mut Host<'_>) {
+        if host.cx.settings.ingestion {
+            // A disk that has failed stops the process at its next write.
+            let _ = ingest::sweep(host.disk);
+        }
+    }
+}

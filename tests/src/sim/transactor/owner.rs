@@ -1,0 +1,301 @@
+//! A client of the whole raw API. It alone writes its keys, so it knows every answer and every change that its
+//! watch must tell: while each write is sent until it is answered, often once more, and copies arrive late.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::Bytes;
+use futures::future::{join_all, try_join};
+use quorate_client::feed::{Cursors, WatchEvent};
+use quorate_client::once::{self, WriteSession};
+use quorate_proto::wire::kvrpcpb::{
+    Context, KvPair, RawBatchPutRequest, RawCasRequest, RawDeleteRequest, RawGetRequest,
+};
+use quorate_proto::wire::raw::{
+    Cursor, IncrementRequest, OperationId, WatchRequest, WatchResponse,
+};
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_proto::{KeyRange, Tso};
+
+use super::World;
+use super::routes::Routes;
+
+/// In the keys of such clients, which lie between those of others.
+pub(crate) const OWNED: u8 = b'~';
+
+pub(super) struct Owner {
+    world: World,
+    routes: Routes,
+    counters: Vec<Bytes>,
+    /// Has a time to live.
+    lease: Bytes,
+    /// For each key, the values that were written and that the watch has yet to tell.
+    untold: RefCell<BTreeMap<Bytes, VecDeque<Option<Bytes>>>>,
+    is_done: Cell<bool>,
+    /// Placement's clock leaps by up to 17 minutes here: enough for ids to be refused, too little for records to
+    /// go. So an id may be dated anew, where the SDK would have to give up.
+    time_ms: Cell<u64>,
+}
+
+fn expect<T: PartialEq + std::fmt::Debug>(
+    what: &str,
+    key: &Bytes,
+    found: T,
+    wanted: T,
+) -> Result<(), String> {
+    if found == wanted {
+        Ok(())
+    } else {
+        Err(format!("{what} of {key:?} says {found:?}, not {wanted:?}"))
+    }
+}
+
+fn text(number: i64) -> Bytes {
+    number.to_string().into()
+}
+
+impl Owner {
+    pub(super) async fn run(number: u64, world: World) {
+        let key = |at: u64| Bytes::from(format!("k{at:03}{}{number}", OWNED as char));
+        let (counters, lease) = ([0, 1, 3, 9].map(key).to_vec(), key(2));
+        let owner = Self {
+            world,
+            routes: Routes::raw(),
+            counters,
+            lease,
+            untold: RefCell::default(),
+            is_done: Cell::new(false),
+            time_ms: Cell::new(0),
+        };
+        let mut cursors = Cursors::new(KeyRange::new("k", "k010"));
+        while let Some(rest) = { cursors.positions().find(|cursor| cursor.revision == 0).cloned() }
+        {
+            cursors.answered(&rest, owner.poll(&rest).await);
+            cursors.next_event();
+        }
+        if let Err(words) = try_join(owner.write(number), owner.watch(cursors)).await {
+            owner.world.0.borrow_mut().broken = Some(words);
+        }
+    }
+
+    /// Until it is answered.
+    async fn call(
+        &self,
+        key: &[u8],
+        make: impl Fn(&KeyRange, Option<Context>) -> Asked,
+    ) -> Response {
+        loop {
+            let asked = self.routes.call(&self.world, key, |route, it| {
+                let (region_id, region_epoch, peer) = (it.region_id, it.region_epoch, it.peer);
+                make(
+                    &route.region.range,
+                    Some(Context { region_id, region_epoch, peer, ..Context::default() }),
+                )
+            });
+            if let Ok(answer) = asked.await {
+                return answer;
+            }
+            self.learn_time().await;
+        }
+    }
+
+    async fn learn_time(&self) {
+        self.time_ms.set(Tso(self.world.timestamp().await).physical_ms());
+    }
+
+    /// Now and then once more, as if the answer had been lost.
+    async fn once(
+        &self,
+        id: &OperationId,
+        key: &Bytes,
+        make: impl Fn(&KeyRange, Option<Context>) -> Asked,
+    ) -> Result<Response, String> {
+        let id = || OperationId { issued_ms: self.time_ms.get(), ..id.clone() };
+        let send = || self.call(key, |region, context| once::wrap(&id(), make(region, context)));
+        let first = send().await;
+        if self.world.once_in(3) {
+            self.world.sleep(self.world.below(800)).await;
+            expect("a repeated write", key, &send().await, &first)?;
+        }
+        Ok(first)
+    }
+
+    async fn get(&self, key: &Bytes) -> Option<Bytes> {
+        let get = |_: &KeyRange, context| {
+            Asked::RawGet(RawGetRequest { context, key: key.clone(), cf: String::new() })
+        };
+        let Response::RawGet(found) = self.call(key, get).await else {
+            panic!("a get is answered as one")
+        };
+        (!found.not_found).then_some(found.value)
+    }
+
+    async fn swap(
+        &self,
+        id: &OperationId,
+        key: &Bytes,
+        (from, to): (Option<Bytes>, Bytes),
+        ttl: u64,
+    ) -> Result<bool, String> {
+        let (previous_not_exist, previous_value) = (from.is_none(), from.unwrap_or_default());
+        let ask = RawCasRequest {
+            key: key.clone(),
+            value: to,
+            previous_not_exist,
+            previous_value,
+            ttl,
+            ..Default::default()
+        };
+        let answer = self.once(id, key, |_, context| {
+            Asked::RawCas(Box::new(RawCasRequest { context, ..ask.clone() }))
+        });
+        Ok(matches!(answer.await?, Response::RawCas(answer) if answer.succeed))
+    }
+
+    fn announce(&self, key: &Bytes, value: Option<i64>) {
+        self.untold.borrow_mut().entry(key.clone()).or_default().push_back(value.map(text));
+    }
+
+    async fn write(&self, number: u64) -> Result<(), String> {
+        let (mut session, mut values) = (WriteSession::new(number), BTreeMap::<Bytes, i64>::new());
+        self.learn_time().await;
+        while !self.world.0.borrow().stopped {
+            let id = session.begin(self.time_ms.get());
+            let key = &self.counters[self.world.below(self.counters.len() as u64) as usize];
+            let (before, fresh) = (values.get(key).copied(), 1_000 * id.sequence as i64);
+            let mut set = |key: &Bytes, value: Option<i64>| {
+                self.announce(key, value);
+                values.remove(key);
+                values.extend(value.map(|value| (key.clone(), value)));
+            };
+            match self.world.below(8) {
+                0 => expect("a get", key, self.get(key).await, before.map(text))?,
+                1 => {
+                    set(key, None);
+                    self.once(&id, key, |_, context| {
+                        Asked::RawDelete(RawDeleteRequest {
+                            context,
+                            key: key.clone(),
+                            ..Default::default()
+                        })
+                    })
+                    .await?;
+                }
+                2 => {
+                    let expected =
+                        if self.world.once_in(3) { Some(before.unwrap_or(0) + 1) } else { before };
+                    if expected == before {
+                        set(key, Some(fresh));
+                    }
+                    let swapped = self.swap(&id, key, (expected.map(text), text(fresh)), 0).await?;
+                    expect("a compare-and-swap", key, swapped, expected == before)?;
+                }
+                3 => {
+                    self.counters.iter().for_each(|key| set(key, Some(fresh)));
+                    // Each region gets its part once for each key, cut as it is then.
+                    for key in &self.counters {
+                        self.once(&id, key, |region, context| {
+                            let inside = self.counters.iter().filter(|key| region.contains(key));
+                            let pairs = inside.map(|key| KvPair {
+                                error: None,
+                                key: key.clone(),
+                                value: text(fresh),
+                            });
+                            Asked::RawBatchPut(RawBatchPutRequest {
+                                context,
+                                pairs: pairs.collect(),
+                                ..Default::default()
+                            })
+                        })
+                        .await?;
+                    }
+                }
+                // What a read has called expired, no later leader finds.
+                4 | 5 if self.get(&self.lease).await.is_none() => {
+                    self.announce(&self.lease, Some(fresh));
+                    let taken = self.swap(&id, &self.lease, (None, text(fresh)), 1).await?;
+                    expect("taking the free lease", &self.lease, taken, true)?;
+                }
+                _ => {
+                    let value = before.unwrap_or(0) + 1;
+                    set(key, Some(value));
+                    let answer = self.once(&id, key, |_, context| {
+                        Asked::Increment(IncrementRequest { context, key: key.clone(), by: 1 })
+                    });
+                    let Response::Increment(sum) = answer.await? else {
+                        panic!("an increment has a sum")
+                    };
+                    expect("an increment", key, sum.value, value)?;
+                }
+            }
+            session.end(&id);
+            self.world.sleep(self.world.below(100)).await;
+        }
+        self.is_done.set(true);
+        Ok(())
+    }
+
+    async fn poll(&self, cursor: &Cursor) -> WatchResponse {
+        let limit_bytes = if self.world.once_in(4) { 100 } else { 1 << 20 };
+        let ask = |_: &KeyRange, context| {
+            Asked::Watch(Box::new(WatchRequest {
+                context,
+                cursor: Some(cursor.clone()),
+                limit_bytes,
+            }))
+        };
+        let Response::Watch(answer) = self.call(&cursor.feed_start, ask).await else {
+            panic!("a poll is answered as one")
+        };
+        *answer
+    }
+
+    /// Until all is told, and the last lease is collected.
+    async fn watch(&self, mut cursors: Cursors) -> Result<(), String> {
+        let mut is_leased = false;
+        while !self.is_done.get()
+            || is_leased
+            || self.untold.borrow().values().any(|it| !it.is_empty())
+        {
+            let due = cursors.due();
+            assert!(!due.is_empty(), "cursors wait for each other: {cursors:?}");
+            for (cursor, answer) in
+                due.iter().zip(join_all(due.iter().map(|cursor| self.poll(cursor))).await)
+            {
+                cursors.answered(cursor, answer);
+                while let Some(event) = cursors.next_event() {
+                    let (key, value) = match event {
+                        WatchEvent::Put { key, value } => (key, Some(value)),
+                        WatchEvent::Delete { key } => (key, None),
+                        WatchEvent::Expire { key } if key == self.lease && is_leased => {
+                            is_leased = false;
+                            continue;
+                        }
+                        WatchEvent::Expire { key } if !self.untold.borrow().contains_key(&key) => {
+                            continue;
+                        }
+                        WatchEvent::Expire { .. }
+                        | WatchEvent::DeleteRange { .. }
+                        | WatchEvent::Missed { .. } => {
+                            return Err(format!("a watch tells {event:?}"));
+                        }
+                    };
+                    let Some(wanted) =
+                        self.untold.borrow_mut().get_mut(&key).map(VecDeque::pop_front)
+                    else {
+                        continue;
+                    };
+                    expect("a watch", &key, Some(value), wanted)?;
+                    is_leased |= key == self.lease;
+                    if self.world.once_in(20) {
+                        // Its process ends, in the middle of an answer.
+                        cursors = Cursors::resume(cursors.positions().cloned().collect::<Vec<_>>());
+                    }
+                }
+            }
+            self.world.sleep(self.world.below(200)).await;
+        }
+        Ok(())
+    }
+}

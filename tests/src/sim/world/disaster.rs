@@ -1,0 +1,179 @@
+//! Another story: in the middle of trouble, half the stores or more are lost for good, and are recovered
+//! from as `quorate recover` does it, while survivors crash.
+//!
+//! Afterwards the world has to come to rest as any other: regions cover the key space, have their voters
+//! again and equal replicas, and nothing is left of the old ones. Where a survivor had in its log all that
+//! was ever applied of each region, nothing may be lost: the history is linearizable across the recovery.
+
+use std::sync::{Arc, OnceLock};
+
+use quorate_consensus::multi_raft::RaftEvent;
+use quorate_placement::core::recovery;
+use quorate_placement::core::state::StoreLife;
+use quorate_proto::wire::recovery::{PrepareResponse, RecoveryOrder, RecoveryPlan, StoreSurvey};
+use quorate_proto::{NodeId, Region, StoreId};
+use quorate_store::core::recovery::{RecoveryOrderError, survey};
+
+use super::World;
+use crate::sim::agenda::MS;
+use crate::sim::messages::{ClientOp, PdRequest};
+
+/// Plans that may be made, a second apart, until one finds nothing to do.
+const PLANS: usize = 60;
+
+/// What a recovery has met.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct DisasterOutcome {
+    /// Ranges without a majority.
+    pub ranges: u64,
+    /// Those of which nobody had any data.
+    pub holes: u64,
+    /// Survivors with a merge under way.
+    pub merging: u64,
+    /// Stores that crashed in their order.
+    pub crashes: u64,
+    /// Something was applied that no survivor had.
+    pub lossy: bool,
+}
+
+impl World {
+    /// From the end of the bad times on.
+    pub(super) fn disaster(&mut self) {
+        // At a bad moment, where one comes soon.
+        let end = self.cx.now() + 3_000 * MS;
+        let stops = self.cx.checks.stops.len();
+        self.until(4_000 * MS, "the disaster", |it| {
+            it.cx.now() >= end || it.cx.checks.stops.len() > stops
+        });
+        let wait = self.draw((0, 20 * self.cx.settings.delay.1 + 50 * MS));
+        self.run_to(self.cx.now() + wait);
+
+        self.cx.checks.lives.is_disaster = true;
+        let count = self.store_nodes().len() as u64;
+        let mut lost = Vec::new();
+        for _ in 0..self.draw((count.div_ceil(2), count - 1)) {
+            let node = self.one_of(&self.store_nodes());
+            self.lose(node);
+            self.hang_up_on(node);
+            lost.push(node.0);
+        }
+        self.clients.iter_mut().for_each(|client| client.stopped = true);
+        self.heal();
+        self.run_to(self.cx.net.late_until.max(self.cx.now()) + 4_000 * MS);
+        self.until(10_000 * MS, "the end of all operations", World::is_idle);
+
+        let mut left = String::new();
+        for _ in 0..PLANS {
+            self.run_to(self.cx.now() + 1_000 * MS);
+            left = self.recover(&lost).err().unwrap_or_default();
+            if left.is_empty() {
+                break;
+            }
+        }
+        if !left.is_empty() {
+            return self.cx.checks.fail(|| format!("the recovery does not end: {left}"));
+        }
+        let settings = self.cx.settings.clone();
+        self.settle();
+        self.run_errands(
+            (0..settings.keys).map(|number| ClientOp::Get { key: settings.key(number) }),
+        );
+    }
+
+    /// Makes one plan and carries it out. Fails unless there was nothing to do.
+    fn recover(&mut self, lost: &[u64]) -> Result<(), String> {
+        let known = self.fence(lost).ok_or("placement does not answer")?;
+        let surveys = self.surveys().ok_or("a store is down")?;
+        let plan = recovery::plan(&known, &surveys).map_err(|refusal| refusal.to_string())?;
+        if plan.orders.is_empty() {
+            let replicas = || surveys.iter().flat_map(|survey| &survey.replicas);
+            let is_led = |id| replicas().any(|it| it.region_id() == id && it.leads);
+            let unled = self.cx.checks.regions().find(|region| !is_led(region.id));
+            return unled.map_or(Ok(()), |it| Err(format!("{it:?} is left without a leader")));
+        }
+        self.cx.note(format_args!("recovers by {plan:?}"));
+        self.count(&plan, &surveys);
+        for order in &plan.orders {
+            // As one does who repeats the command.
+            for may_crash in [true, false] {
+                self.until(5_000 * MS, "all stores", |it| {
+                    it.processes.values().all(|it| it.up.is_some())
+                });
+                let surveys = self.surveys().ok_or("a store is down")?;
+                recovery::check(&plan, &known, &surveys).map_err(|it| it.to_string())?;
+                self.carry_out(order, may_crash);
+                let wait = self.draw((0, 300 * MS));
+                self.run_to(self.cx.now() + wait);
+            }
+        }
+        Err(format!("there was something to do: {plan:?}"))
+    }
+
+    fn fence(&mut self, lost: &[u64]) -> Option<PrepareResponse> {
+        let answer = Arc::new(OnceLock::new());
+        self.ask_placement(&PdRequest::Fence(lost.to_vec()));
+        self.ask_placement(&PdRequest::PrepareRecovery(Arc::clone(&answer)));
+        self.run_to(self.cx.now() + 500 * MS);
+        let stores = self.placement_state()?.stores();
+        let is_out =
+            |id: &u64| stores.get(&StoreId(*id)).is_some_and(|it| it.life == StoreLife::Left);
+        answer.get().filter(|_| lost.iter().all(is_out)).cloned()
+    }
+
+    fn surveys(&self) -> Option<Vec<StoreSurvey>> {
+        let of = |node| {
+            let process = &self.processes[&node];
+            survey(&process.disk, &process.up.as_ref()?.role.store()?.directory).ok()
+        };
+        self.store_nodes().into_iter().map(of).collect()
+    }
+
+    /// Regions whose keys the plan takes are over; something is lost where no survivor has all of one.
+    fn count(&mut self, plan: &RecoveryPlan, surveys: &[StoreSurvey]) {
+        let replicas = || surveys.iter().flat_map(|survey| &survey.replicas);
+        let is_over =
+            |it: &&Arc<Region>| plan.ranges.iter().any(|new| new.keys().overlaps(&it.range));
+        for region in self.cx.checks.regions().filter(is_over).cloned().collect::<Vec<_>>() {
+            let best =
+                replicas().filter(|it| it.region_id() == region.id).map(|it| it.log_end()).max();
+            self.recovered.lossy |= best < Some(self.cx.checks.last_applied(region.id));
+            self.cx.checks.retire(region.id);
+        }
+        for range in &plan.ranges {
+            self.recovered.ranges += 1;
+            self.recovered.holes += u64::from(range.survivor.is_none());
+            let merging =
+                range.survivor.iter().filter(|it| it.merge_target != 0 || !it.takes_in.is_empty());
+            self.recovered.merging += merging.count() as u64;
+        }
+    }
+
+    fn carry_out(&mut self, order: &RecoveryOrder, may_crash: bool) {
+        let node = NodeId(order.store_id);
+        let fails_after =
+            Some(self.draw((0, 11)) as usize).filter(|writes| may_crash && *writes < 6);
+        let Some(process) = self.processes.get_mut(&node) else { return };
+        fails_after.into_iter().for_each(|writes| process.disk.fail_after(writes));
+        for replica in &order.retire {
+            self.cx.checks.retire(replica.region_id());
+        }
+        process.with_role(&mut self.cx, |role, host| {
+            let store = role.store_mut().expect("orders go to stores");
+            match store.applier.carry_out(order.clone()) {
+                Ok(groups) => {
+                    let destroy = |(group, peer)| RaftEvent::Destroy { group, peer };
+                    host.mail.extend(groups.retired.into_iter().map(destroy));
+                    host.mail
+                        .extend(groups.created.into_iter().map(Box::new).map(RaftEvent::Create));
+                    store.look_around(host);
+                }
+                Err(RecoveryOrderError::Engine(_)) if fails_after.is_some() => {}
+                Err(error) => host.cx.checks.fail(|| format!("{node} refuses its order: {error}")),
+            }
+        });
+        if fails_after.is_some() {
+            self.recovered.crashes += 1;
+            self.kill(node, 10 * MS);
+        }
+    }
+}

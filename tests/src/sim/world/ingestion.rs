@@ -1,0 +1,26 @@
+//! The replicas of a region stage what their leader passes on, in no time.
+
+use std::sync::Arc;
+
+use quorate_proto::NodeId;
+use quorate_store::core::ingest::IngestWriter;
+
+use super::World;
+
+impl World {
+    pub(super) fn stage_files(&mut self) {
+        let Some(ingestion) = self.cx.ingestion.take() else { return };
+        let files = ingestion.plan.headers().into_iter().try_fold(None, |_, (store, header)| {
+            let process = self.processes.get(&NodeId::from(store))?;
+            let directory = &process.up.as_ref()?.role.store()?.directory;
+            let mut writer =
+                IngestWriter::new(Arc::new(process.disk.clone()), directory, header).ok()?;
+            writer.add(ingestion.records.clone()).ok()?;
+            writer.finish().ok().map(Some)
+        });
+        let leader = self.processes.get_mut(&ingestion.leader).expect("it has asked just now");
+        leader.with_role(&mut self.cx, |role, host| {
+            role.store_mut().expect("it is a store").staged(&ingestion, files.flatten(), host);
+        });
+    }
+}

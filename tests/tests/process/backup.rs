@@ -1,0 +1,312 @@
+//! Backups that are killed, damaged and restored elsewhere, in a folder and in a bucket.
+
+use std::collections::BTreeMap;
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_client::{Client, Timestamp, Ttl};
+use quorate_tests::process::{
+    BackgroundCommand, Cluster, ClusterShape, Ran, apart, eventually, finish, free_port, program,
+    until,
+};
+use serde_json::Value;
+use tikv_client::{Config, RawClient, TransactionClient};
+
+const PATIENCE: Duration = Duration::from_secs(90);
+const DAY: Duration = Duration::from_secs(86_400);
+
+fn command(cluster: &Cluster, line: &str) -> Command {
+    let mut command = Command::new(program());
+    // No credentials and no proxy of whoever runs the tests.
+    command.env_clear().arg("backup").args(line.split(' ')).args(["-o", "json"]);
+    let mut command = apart(command, cluster.home());
+    command.env("QUORATE_PLACEMENT", cluster.placement_addresses().join(","));
+    command
+}
+
+fn backup(cluster: &Cluster, line: &str) -> Ran {
+    finish(&mut command(cluster, line), &[line])
+}
+
+#[track_caller]
+fn json(ran: Ran) -> Value {
+    serde_json::from_str(&ran.with_code(0).stdout).unwrap()
+}
+
+/// A cluster in whose folder `repo` is that one.
+async fn start(stores: usize, repository: &tempfile::TempDir) -> (Cluster, Client) {
+    let cluster = Cluster::start(ClusterShape { stores, ..ClusterShape::small() }).await;
+    std::os::unix::fs::symlink(repository, cluster.home().join("repo")).unwrap();
+    let client = cluster.client().await.with_deadline(PATIENCE);
+    (cluster, client)
+}
+
+async fn commit(client: &Client, pairs: &[(Bytes, Bytes)]) {
+    let put = |txn: quorate_client::Transaction| async move {
+        pairs.iter().cloned().try_for_each(|(key, value)| txn.put(key, value))
+    };
+    client.transaction(put).await.unwrap();
+}
+
+fn rows(count: usize) -> Vec<(Bytes, Bytes)> {
+    (0..count).map(|n| (format!("k/{n:05}").into(), format!("{n:0100}").into())).collect()
+}
+
+/// Raw and transactional keys.
+async fn contents(client: &Client) -> [BTreeMap<Bytes, Bytes>; 2] {
+    let raw = client.scan("", "", usize::MAX).await.unwrap();
+    let transactional = client.begin().await.unwrap().scan("", "", usize::MAX).await.unwrap();
+    [raw, transactional].map(BTreeMap::from_iter)
+}
+
+/// Kills a backup that has stored something; its name and timestamp.
+fn interrupted(cluster: &Cluster) -> (String, Timestamp) {
+    let _running =
+        BackgroundCommand::start(command(cluster, "create repo --chunk-kib 16 --mib-per-sec 1"));
+    until("a checkpoint", PATIENCE, || {
+        let listed = json(backup(cluster, "list repo"));
+        let last = listed.as_array().unwrap().last();
+        let last = last.filter(|last| last["state"] == "unfinished" && last["keys"] != 0);
+        let last = last.ok_or(listed.to_string())?;
+        let at = Timestamp::from_u64(last["timestamp"].as_str().unwrap().parse().unwrap());
+        Ok((last["name"].as_str().unwrap().to_owned(), at))
+    })
+}
+
+/// Has old versions go at once, until the safe point is at `least`; returns it.
+async fn collect(cluster: &Cluster, least: u64) -> Timestamp {
+    let placement = cluster.placement().await;
+    // The safe point takes no small steps: it would stay for good just short of one that is held.
+    let due_ms = Timestamp::from_u64(least).physical_ms + 1_500;
+    eventually("one step is enough", PATIENCE, || async {
+        let now = placement.timestamp().await.map_err(|error| error.to_string())?;
+        (now.physical_ms > due_ms).then_some(()).ok_or(format!("{now:?}"))
+    })
+    .await;
+    cluster.quorate(&["settings", "set", "gc.retention_ms=1000"]).with_code(0);
+    let reached = eventually("the safe point rises", PATIENCE, || async {
+        let now = placement.hold_safe_point("test", Timestamp::from_u64(0), Duration::ZERO).await;
+        let now = now.map_err(|error| error.to_string())?;
+        (now.as_u64() >= least).then_some(now).ok_or(format!("{now:?}"))
+    })
+    .await;
+    cluster.quorate(&["settings", "set", "gc.retention_ms=3600000"]).with_code(0);
+    reached
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn everything_comes_back_in_a_larger_cluster_across_kills() {
+    let repository = tempfile::tempdir().unwrap();
+    let (source, client) = start(1, &repository).await;
+    source.split(client.placement(), vec!["k/01500".into(), "m".into()]).await;
+    let mut pairs = rows(3_000);
+    pairs.push(("large".into(), vec![7; 8 << 20].into()));
+    pairs.push((vec![b'n'; 8 << 10].into(), "the longest key".into()));
+    pairs.push((vec![0xff; 3].into(), "behind the sentinel".into()));
+    pairs.push((vec![0].into(), "".into()));
+    commit(&client, &pairs).await;
+    client.batch_put(pairs).await.unwrap();
+    client.put_with_ttl("lease", "mine", DAY).await.unwrap();
+    let config = Config::default().with_timeout(PATIENCE);
+    let v2 = config.clone().with_default_keyspace();
+    let raw = RawClient::new_with_config(source.placement_addresses(), v2.clone()).await.unwrap();
+    raw.put("of".to_owned(), "version 2").await.unwrap();
+    for config in [config, v2] {
+        let other = TransactionClient::new_with_config(source.placement_addresses(), config);
+        let mut txn = other.await.unwrap().begin_optimistic().await.unwrap();
+        txn.put(String::new(), "the empty key").await.unwrap();
+        txn.commit().await.unwrap();
+    }
+    let wanted = contents(&client).await;
+
+    // What is committed after its beginning is not in it, and collection waits for it.
+    let (name, at) = interrupted(&source);
+    backup(&source, "restore repo latest").refused(1, &["no complete backup"]);
+    commit(&client, &[(vec![0xff; 3].into(), "later".into()), ("z".into(), "later".into())]).await;
+    assert_eq!(collect(&source, at.as_u64()).await, at);
+    let first = json(backup(&source, "create repo --chunk-kib 16"));
+    assert_eq!(first["name"], name);
+    assert_ne!(first["resumed_keys"], 0);
+    assert_eq!(first["keys"], wanted[0].len() + wanted[1].len());
+
+    // One whose hold has ended starts over. It stores what has changed.
+    client.delete_range("k/00100", "k/00110").await.unwrap();
+    let (late, at) = interrupted(&source);
+    client
+        .placement()
+        .hold_safe_point(&format!("backup {late}"), at, Duration::ZERO)
+        .await
+        .unwrap();
+    collect(&source, at.as_u64() + 1).await;
+    let second = backup(&source, "create repo --chunk-kib 16");
+    assert!(second.stderr.contains("the safe point has passed"), "{second:?}");
+    let (second, number) = (json(second), |value: &Value| value.as_u64().unwrap());
+    assert_eq!(number(&second["keys"]), number(&first["keys"]) + 1 - 10);
+    assert!(number(&second["written_bytes"]) * 10 < number(&first["written_bytes"]), "{second}");
+    backup(&source, "restore repo latest").refused(1, &["not empty", "--overwrite"]);
+    backup(&source, "restore repo latest --into-prefix p").refused(1, &["leaves 0 bytes"]);
+    drop(source);
+
+    let (target, client) = start(3, &repository).await;
+    let restore = format!("restore repo {name} --region-mib 1");
+    let running = BackgroundCommand::start(command(&target, &format!("{restore} --mib-per-sec 1")));
+    eventually("a checkpoint", PATIENCE, || async {
+        let marker = client.get("\0quorate/unfinished-restore").await.unwrap().ok_or("none")?;
+        let marker: Value = serde_json::from_slice(&marker).unwrap();
+        (marker["chunks"] != 0).then_some(()).ok_or(marker.to_string())
+    })
+    .await;
+    drop(running);
+    let other = format!("restore repo {}", second["name"].as_str().unwrap());
+    backup(&target, &other).refused(1, &[&name, "unfinished"]);
+    backup(&target, "create repo").refused(1, &["unfinished"]);
+    assert_ne!(json(backup(&target, "restore repo latest"))["resumed_chunks"], 0);
+    assert!(contents(&client).await == wanted, "the restored data differs");
+    let ttl = client.ttl("lease").await.unwrap();
+    assert!(matches!(ttl, Some(Ttl::Left(left)) if left > DAY / 2 && left < DAY * 2), "{ttl:?}");
+    assert_eq!(client.ttl("k/00001").await.unwrap(), Some(Ttl::Forever));
+    assert!(client.placement().scan_regions("k", "m", 0).await.unwrap().len() > 1, "not split");
+    backup(&target, "create repo --chunk-kib 16").with_code(0);
+    backup(&target, "restore repo latest").refused(1, &["different clusters"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_flipped_byte_is_named_never_restored_and_repaired() {
+    let repository = tempfile::tempdir().unwrap();
+    let (cluster, client) = start(1, &repository).await;
+    client.batch_put(rows(10)).await.unwrap();
+    let name = json(backup(&cluster, "create repo"))["name"].as_str().unwrap().to_owned();
+    let only =
+        |folder: std::path::PathBuf| folder.read_dir().unwrap().next().unwrap().unwrap().path();
+    let flip = |file: &std::path::Path| {
+        let mut bytes = std::fs::read(file).unwrap();
+        bytes[40] ^= 1;
+        std::fs::write(file, bytes).unwrap();
+    };
+    let manifest = only(repository.path().join("backups"));
+    let restore = format!("restore repo {name} --into-prefix old/");
+    for file in [&only(only(repository.path().join("chunks"))), &manifest] {
+        flip(file);
+        let words = format!("{} is damaged", file.file_name().unwrap().display());
+        assert!(backup(&cluster, "verify repo").with_code(1).stdout.contains(&words));
+        backup(&cluster, &restore).refused(1, &[&words]);
+        assert_eq!(client.scan("old/k", "", 1).await.unwrap(), []);
+    }
+    backup(&cluster, "list repo").refused(2, &[&name, "is damaged"]);
+    flip(&manifest);
+    backup(&cluster, "create repo --repair").with_code(0);
+    assert_eq!(json(backup(&cluster, "verify repo"))[0]["state"], "intact");
+    backup(&cluster, &restore).with_code(0);
+    assert_eq!(client.scan("old/", "", 99).await.unwrap().len(), 10);
+
+    // A key that has expired since does not come back.
+    client.put_with_ttl("brief", "", Duration::from_secs(2)).await.unwrap();
+    let keys = json(backup(&cluster, "create repo"))["keys"].as_u64().unwrap();
+    let over_ms = client.placement().timestamp().await.unwrap().physical_ms + 3_000;
+    eventually("it expires", PATIENCE, || async {
+        let is_over = client.placement().timestamp().await.unwrap().physical_ms > over_ms;
+        (is_over && client.get("brief").await.unwrap().is_none()).then_some(()).ok_or(String::new())
+    })
+    .await;
+    assert_eq!(
+        json(backup(&cluster, "restore repo latest --overwrite"))["expired_keys"],
+        keys - 20
+    );
+    assert_eq!(client.get("brief").await.unwrap(), None);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_replica_gets_files_and_writes_stand_in_where_one_is_away() {
+    let repository = tempfile::tempdir().unwrap();
+    let (source, client) = start(1, &repository).await;
+    // On both sides of the length from which transactions store a value apart.
+    let pair = |n: usize| (format!("k/{n:05}").into(), vec![n as u8; n].into());
+    let pairs: Vec<_> = (0..2_500).map(pair).collect();
+    commit(&client, &pairs).await;
+    client.batch_put(pairs).await.unwrap();
+    client.put_with_ttl("k/lease", "mine", DAY).await.unwrap();
+    let wanted = contents(&client).await;
+    backup(&source, "create repo --chunk-kib 256").with_code(0);
+    drop(source);
+
+    let (mut target, client) = start(3, &repository).await;
+    target.split(client.placement(), vec!["k/02000".into()]).await;
+    target.healthy().await;
+    let ran = backup(&target, "restore repo latest --concurrency 1");
+    let (notes, restored) = (ran.stderr.clone(), json(ran));
+    assert_eq!(restored["ingested_bytes"], restored["bytes"], "{notes}");
+    // So somebody else leads each region.
+    for store in 0..3 {
+        target.stores[store].kill();
+        assert!(contents(&client).await == wanted, "the data differs without store {store}");
+        if store < 2 {
+            target.stores[store].start();
+            target.healthy().await;
+        }
+    }
+    assert!(matches!(client.ttl("k/lease").await.unwrap(), Some(Ttl::Left(_))));
+    commit(&client, &[("k/00007".into(), "later".into())]).await;
+    assert_eq!(client.begin().await.unwrap().get("k/00007").await.unwrap().unwrap(), "later");
+
+    let ran = backup(&target, "restore repo latest --into-prefix old/");
+    assert!(ran.stderr.contains("going on by writes"), "{ran:?}");
+    assert_eq!(json(ran)["ingested_bytes"], 0);
+    assert_eq!(contents(&client).await.map(|all| all.len()), wanted.map(|all| 2 * all.len()));
+}
+
+/// moto, with the bucket `vault`; and its address.
+fn s3_server() -> (BackgroundCommand, String) {
+    let moto = std::env::var_os("QUORATE_MOTO")
+        .expect("QUORATE_MOTO names moto_server, as in scripts/test.sh");
+    let (mut moto, port) = (Command::new(moto), free_port());
+    moto.args(["-H", "127.0.0.1", "-p", &port.to_string()])
+        .stdout(Stdio::null())
+        .stderr(Stdio::null());
+    moto.env("AWS_EC2_METADATA_DISABLED", "true");
+    let (server, address) = (BackgroundCommand::start(moto), format!("127.0.0.1:{port}"));
+    let mut socket = until("moto listens", PATIENCE, || {
+        TcpStream::connect(&address).map_err(|error| error.to_string())
+    });
+    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    write!(socket, "PUT /vault HTTP/1.0\r\nHost: {address}\r\nContent-Length: 0\r\n\r\n").unwrap();
+    let mut answer = String::new();
+    socket.read_to_string(&mut answer).unwrap();
+    assert!(answer.contains(" 200 "), "{answer}");
+    (server, format!("http://{address}"))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_bucket_gets_what_dead_clients_had_committed_and_no_more() {
+    let (cluster, client) = start(1, &tempfile::tempdir().unwrap()).await;
+    for death in ["locked", "committed"] {
+        let mut dying = Command::new(std::env::current_exe().unwrap());
+        dying.args(["--ignored", "--exact", "transactions::dead::a_client_that_dies"]);
+        dying.env("TEST_DEATH", format!("{death}@{}", cluster.placement_addresses()[0]));
+        finish(&mut dying, &[death]).with_code(0);
+    }
+    client.batch_put(rows(500)).await.unwrap();
+    let (_server, endpoint) = s3_server();
+    let s3 = |line: &str, credentials: &[(&str, &str)]| {
+        let mut command = command(&cluster, &format!("{line} --s3-endpoint {endpoint}"));
+        // Even a program that looked for credentials would stay with our server.
+        command.env("AWS_METADATA_ENDPOINT", &endpoint).envs(credentials.iter().copied());
+        finish(&mut command, &[line])
+    };
+    let key = &[("AWS_ACCESS_KEY_ID", "test"), ("AWS_SECRET_ACCESS_KEY", "test")];
+    s3("list s3://vault/a/b", &[]).refused(1, &["no credentials", "AWS_ACCESS_KEY_ID"]);
+    s3("create s3://absent", key).refused(1, &["s3://absent", "NoSuchBucket"]);
+    let create = "create s3://vault/a/b --chunk-kib 16";
+    assert_eq!(json(s3(create, key))["keys"], 503);
+    assert_eq!(json(s3(create, key))["written_bytes"], 0);
+    assert_eq!(json(s3("list s3://vault/a/b", key)).as_array().unwrap().len(), 2);
+    assert_eq!(json(s3("verify s3://vault/a/b", key))[1]["state"], "intact");
+    let wanted = contents(&client).await.map(|pairs| {
+        let copy = |(key, value): (Bytes, _)| (Bytes::from([b"old/", &key[..]].concat()), value);
+        pairs.clone().into_iter().map(copy).chain(pairs).collect::<BTreeMap<_, _>>()
+    });
+    s3("restore s3://vault/a/b latest --into-prefix old/", key).with_code(0);
+    assert_eq!(contents(&client).await, wanted);
+}

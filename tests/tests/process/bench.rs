@@ -1,0 +1,54 @@
+//! `quorate bench` does to a cluster what it reports.
+
+use quorate_tests::process::{Cluster, ClusterShape};
+use serde_json::Value;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn workloads_run_and_their_results_are_compared() {
+    let cluster = Cluster::start(ClusterShape::small()).await;
+    let client = cluster.client().await;
+    let quorate = |line: &str| cluster.quorate(&line.split(' ').collect::<Vec<_>>());
+    let bench = |more: &str| quorate(&format!("bench --keys 100 --warm-up 0 -o json {more}"));
+    let run = |more: &str| {
+        let ran = bench(&format!("--ops 200 {more}")).with_code(0);
+        let result: Value = serde_json::from_str(&ran.stdout).unwrap();
+        assert!(result["operations"] == 200 && result["misses"] == 0, "{result}");
+        result
+    };
+    bench("--load --prepare").with_code(0);
+
+    // Each write is delivered, so watchers count them. Only D and E add keys, in every run.
+    let mut keys = 100;
+    for (workload, share, inserts) in [
+        ("a", 70..130, false),
+        ("b", 1..25, false),
+        ("c", 0..1, false),
+        ("d", 1..25, true),
+        ("e", 1..25, true),
+        ("f", 70..130, false),
+        ("cas", 200..201, false),
+    ] {
+        let result = run(&format!("--workload {workload} --clients 2 --watchers 7"));
+        let writes = result["deliveries"].as_u64().unwrap() as usize;
+        assert!(share.contains(&writes), "{result}");
+        keys += if inserts { writes } else { 0 };
+        assert_eq!(client.scan_keys("", "", 1_000).await.unwrap().len(), keys, "{workload}");
+    }
+
+    // All are due at once, so the last one has waited for all others.
+    let open = run("--workload get --clients 1 --rate 100000000");
+    let served = 200.0 * open["service_time_us"]["mean"].as_f64().unwrap();
+    assert!(open["latency_us"]["max"].as_f64().unwrap() > 0.99 * served, "{open}");
+
+    std::fs::write(cluster.home().join("open"), open.to_string()).unwrap();
+    std::fs::write(cluster.home().join("closed"), run("--workload get").to_string()).unwrap();
+    let compared = quorate("bench compare open closed").with_code(0).stdout;
+    assert!(compared.starts_with("clients\t1\t64\t"), "{compared}");
+    assert!(compared.contains("\nlatency_us.p99\t"), "{compared}");
+
+    std::fs::write(cluster.home().join("other"), "[]").unwrap();
+    quorate("bench compare open other").refused(1, &["other", "-o json"]);
+    bench("--workload cas --clients 101").refused(1, &["at least --clients"]);
+    bench("--watchers 101").refused(1, &["raise --keys"]);
+    bench("--watchers 1 --target transactions").refused(1, &["--target quorate"]);
+}

@@ -1,0 +1,150 @@
+//! Headless Chromium, driven through WebDriver. It reaches nothing but the loopback address.
+
+use std::os::unix::process::CommandExt as _;
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use quorate_tests::process::{eventually, free_port, spawner};
+
+/// For the browser to start, and for a page to show something: far more than either takes.
+const PATIENCE: Duration = Duration::from_secs(90);
+
+const FLAGS: [&str; 11] = [
+    "--headless",
+    "--disable-gpu",
+    "--disable-dev-shm-usage",
+    "--disable-quic",
+    "--no-first-run",
+    "--disable-background-networking",
+    "--disable-component-update",
+    "--disable-sync",
+    "--no-proxy-server",
+    "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
+    // The browser ends when the pipe does: with the driver, however that ends.
+    "--remote-debugging-pipe",
+];
+
+/// One window. Every method panics where the browser refuses, or what is waited for does not come.
+pub(crate) struct Browser {
+    driver: Child,
+    http: reqwest::Client,
+    session: String,
+    _home: tempfile::TempDir,
+}
+
+impl Browser {
+    /// Starts the `chromedriver` of the `PATH`, and a browser with an empty profile.
+    pub(crate) async fn start() -> Browser {
+        let (home, port) = (tempfile::tempdir().expect("a temporary folder"), free_port());
+        let mut command = Command::new("chromedriver");
+        command.arg(format!("--port={port}")).stdout(Stdio::null()).process_group(0);
+        for variable in ["HOME", "TMPDIR", "XDG_CONFIG_HOME", "XDG_CACHE_HOME"] {
+            command.env(variable, home.path());
+        }
+        let driver = spawner::spawn(command).expect("chromedriver, as scripts/test.sh installs it");
+        // Another test may have been first.
+        #[allow(deprecated, reason = "reqwest wants a provider even for plain HTTP")]
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        let http = reqwest::Client::builder().no_proxy().timeout(PATIENCE);
+        let http = http.pool_max_idle_per_host(0).build().expect("an HTTP client");
+        let session = format!("http://127.0.0.1:{port}/session");
+        let mut browser = Browser { driver, http, session, _home: home };
+        eventually("chromedriver listens", PATIENCE, || async {
+            let status = browser.http.get(format!("http://127.0.0.1:{port}/status"));
+            status.send().await.map_err(|error| error.to_string())
+        })
+        .await;
+        let mut flags = FLAGS.to_vec();
+        // SAFETY: geteuid has no memory effects.
+        if unsafe { libc::geteuid() } == 0 {
+            // It does not start as root otherwise.
+            flags.push("--no-sandbox");
+        }
+        let wanted = json!({ "goog:chromeOptions": { "args": flags } });
+        let begun = browser.post("", json!({ "capabilities": { "alwaysMatch": wanted } })).await;
+        browser.session += &format!("/{}", begun["sessionId"].as_str().expect("a session"));
+        browser
+    }
+
+    /// Loads a page.
+    pub(crate) async fn open(&self, url: &str) {
+        self.post("/url", json!({ "url": url })).await;
+    }
+
+    /// A window of that width, of somebody who prefers `light` or `dark`.
+    pub(crate) async fn emulate(&self, width: u32, scheme: &str) {
+        let size =
+            json!({ "width": width, "height": 900, "deviceScaleFactor": 1, "mobile": false });
+        let media = json!({ "features": [{ "name": "prefers-color-scheme", "value": scheme }] });
+        for (name, params) in [("setDeviceMetricsOverride", size), ("setEmulatedMedia", media)] {
+            let command = json!({ "cmd": format!("Emulation.{name}"), "params": params });
+            self.post("/goog/cdp/execute", command).await;
+        }
+    }
+
+    /// The value of a JavaScript expression, in which `$` finds an element.
+    pub(crate) async fn evaluate(&self, expression: &str) -> Value {
+        let script = format!("const $ = (css) => document.querySelector(css); return {expression}");
+        self.post("/execute/sync", json!({ "script": script, "args": [] })).await
+    }
+
+    /// Waits until the expression is true.
+    pub(crate) async fn until(&self, expression: &str) {
+        let look = format!("Boolean({expression}) || document.body.innerText");
+        eventually(expression, PATIENCE, || async {
+            let seen = self.evaluate(&look).await;
+            if seen == true { Ok(()) } else { Err(seen.to_string()) }
+        })
+        .await;
+    }
+
+    /// Waits until the first such element shows that text.
+    pub(crate) async fn shows(&self, css: &str, text: &str) {
+        self.until(&format!("$({})?.innerText.includes({})", json!(css), json!(text))).await;
+    }
+
+    /// Clicks the middle of the first such element, once there is one.
+    pub(crate) async fn click(&self, css: &str) {
+        self.shows(css, "").await;
+        let found = self.post("/element", json!({ "using": "css selector", "value": css })).await;
+        let id = found.as_object().and_then(|found| found.values().next()?.as_str());
+        self.post(&format!("/element/{}/click", id.expect("an element")), json!({})).await;
+    }
+
+    /// Presses keys, wherever the focus is.
+    pub(crate) async fn press(&self, keys: &str) {
+        let stroke = |key| ["keyDown", "keyUp"].map(|kind| json!({ "type": kind, "value": key }));
+        let actions: Value = keys.chars().flat_map(stroke).collect();
+        let keyboard = json!({ "type": "key", "id": "keyboard", "actions": actions });
+        self.post("/actions", json!({ "actions": [keyboard] })).await;
+    }
+
+    /// Exceptions and violations of the page's policy since the last call.
+    pub(crate) async fn errors(&self) -> Vec<Value> {
+        let log = self.post("/se/log", json!({ "type": "browser" })).await;
+        let entries = log.as_array().expect("a log").iter();
+        entries
+            .filter(|one| one["level"] == "SEVERE" && one["source"] != "network")
+            .cloned()
+            .collect()
+    }
+
+    async fn post(&self, path: &str, body: Value) -> Value {
+        let request = self.http.post(format!("{}{path}", self.session)).json(&body);
+        let response = request.send().await.expect("an answer of chromedriver");
+        let status = response.status();
+        let mut answer: Value = response.json().await.expect("JSON from chromedriver");
+        assert!(status.is_success(), "{path} {body}: {}", answer["value"]["message"]);
+        answer["value"].take()
+    }
+}
+
+impl Drop for Browser {
+    fn drop(&mut self) {
+        // SAFETY: no memory effects; the group is that of our child, which was not waited for yet.
+        unsafe { libc::killpg(self.driver.id().cast_signed(), libc::SIGKILL) };
+        let _ = self.driver.wait();
+    }
+}

@@ -1,0 +1,168 @@
+//! Faults of the machine as an operator sees them: in events, metrics and `quorate status`.
+//!
+//! Descriptors and suspension have their story here; disks and clocks in `disk`, `standstill` and `clocks`.
+
+use std::time::Duration;
+
+use futures::TryStreamExt as _;
+use quorate_proto::wire::placement::{Event, EventsRequest};
+use quorate_tests::process::{Cluster, TestProcess, eventually, until};
+
+/// For a fault to be noticed and told, on a busy machine.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+
+/// Waits for an event that says these words; returns all that there are by then.
+pub(crate) async fn event(cluster: &Cluster, kind: &str, words: &[&str]) -> Vec<Event> {
+    let placement = cluster.placement().await;
+    eventually(&format!("an event {kind} says {words:?}"), PATIENCE, || async {
+        let events = placement.events(EventsRequest::default()).await;
+        let events = events.map_err(|error| error.to_string())?.try_collect().await;
+        let events: Vec<Event> = events.map_err(|error| error.to_string())?;
+        let fits = |it: &Event| it.kind == kind && words.iter().all(|word| it.text.contains(word));
+        if events.iter().any(fits) { Ok(events) } else { Err(format!("{events:?}")) }
+    })
+    .await
+}
+
+/// The value of one sample.
+pub(crate) fn metric(node: &TestProcess, sample: &str) -> u64 {
+    until(&format!("{} shows {sample}", node.name), PATIENCE, || {
+        let page = node.page("/metrics").map_err(|error| error.to_string())?.body;
+        let value = page.lines().find_map(|line| line.strip_prefix(sample)?.trim().parse().ok());
+        value.ok_or(page)
+    })
+}
+
+/// Waits until a condition shows everywhere; returns what `quorate status` says.
+pub(crate) async fn begins(cluster: &Cluster, node: &TestProcess, kind: &str) -> String {
+    let name = shown(cluster, node, kind, true).await;
+    event(cluster, kind, &[&format!("{name} ")]).await;
+    eventually("the status names it", PATIENCE, || async {
+        let ran = cluster.quorate(&["status", "-o", "plain"]);
+        let is_named =
+            ["has", "uses"].iter().any(|it| ran.stdout.contains(&format!("· {name} {it}")));
+        if ran.code == 2 && is_named { Ok(ran.stdout) } else { Err(ran.stdout) }
+    })
+    .await
+}
+
+/// Waits until it is over everywhere.
+pub(crate) async fn ends(cluster: &Cluster, node: &TestProcess, kind: &str) {
+    let name = shown(cluster, node, kind, false).await;
+    event(cluster, &format!("{kind}-ended"), &[&format!("{name} ")]).await;
+}
+
+/// Waits until the process and placement say so; returns what placement calls the process.
+async fn shown(cluster: &Cluster, node: &TestProcess, kind: &str, holds: bool) -> String {
+    let page = until("it answers", PATIENCE, || node.health().map_err(|error| error.to_string()));
+    let name = if page["role"] == "store" { format!("s{}", page["id"]) } else { node.name.clone() };
+    let placement = cluster.placement().await;
+    eventually(&format!("{kind} of {name} is {holds}"), PATIENCE, || async {
+        let all = placement.status().await.map_err(|error| error.to_string())?.conditions;
+        let is_so = all.iter().any(|it| it.process == name && it.kind == kind) == holds
+            && metric(node, &format!("quorate_condition{{kind=\"{kind}\"}}")) == u64::from(holds);
+        if is_so { Ok(()) } else { Err(format!("{all:?}")) }
+    })
+    .await;
+    name
+}
+
+#[cfg(target_os = "linux")]
+mod on_linux {
+    use std::net::TcpStream;
+
+    use quorate_tests::process::{ClusterShape, StuckDisk, WallClock};
+
+    use super::*;
+
+    const HARD_LIMIT: u64 = 1_024;
+    const HOUR: Duration = Duration::from_secs(3_600);
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn one_machine_lacks_descriptors_loses_its_disk_and_is_suspended() {
+        let shape = ClusterShape::small().store_flag("--engine-memtable-mib=2");
+        let mut cluster = Cluster::start(shape).await;
+        descriptors_run_out(&mut cluster).await;
+        the_only_member_tells_of_its_failure_later(&mut cluster).await;
+        everything_is_suspended(&mut cluster).await;
+    }
+
+    fn set_soft_limit(node: &TestProcess, rlim_cur: u64) {
+        let (pid, limit) = (node.pid().unwrap(), libc::rlimit { rlim_cur, rlim_max: HARD_LIMIT });
+        // SAFETY: the structure is only read. The pid is that of a child that was not waited for.
+        let failed =
+            unsafe { libc::prlimit(pid as i32, libc::RLIMIT_NOFILE, &limit, std::ptr::null_mut()) };
+        assert_eq!(failed, 0);
+    }
+
+    async fn descriptors_run_out(cluster: &mut Cluster) {
+        cluster.stores[0].replace_flag("--engine-open-files=128");
+        for node in cluster.placements.iter_mut().chain(&mut cluster.stores) {
+            node.kill();
+            node.limit_open_files(256, HARD_LIMIT);
+            node.start();
+            node.refuses(PATIENCE, &["allows this process 1024", "connections to at most 128"]);
+            node.replace_flag("--limits-connections=128");
+            node.start();
+            assert_eq!(metric(node, "process_max_fds"), HARD_LIMIT);
+        }
+        cluster.healthy().await;
+        let (client, store) = (cluster.client().await, &cluster.stores[0]);
+        client.put("kept", "value").await.unwrap();
+        set_soft_limit(store, 140);
+        let crowd: Vec<_> = (0..140).map(|_| TcpStream::connect(&store.address).unwrap()).collect();
+        // Several memtables, each of which needs new files.
+        for number in 0..16 {
+            client.put(format!("large/{number}"), vec![7; 256 << 10]).await.unwrap();
+        }
+        begins(cluster, store, "descriptors-low").await;
+        drop(crowd);
+        set_soft_limit(store, HARD_LIMIT);
+        ends(cluster, store, "descriptors-low").await;
+        cluster.quorate(&["kv", "get", "kept"]).with_code(0);
+    }
+
+    async fn the_only_member_tells_of_its_failure_later(cluster: &mut Cluster) {
+        let home = cluster.home().to_owned();
+        let member = &mut cluster.placements[0];
+        let disk = StuckDisk::of(member, &home).unwrap();
+        member.kill();
+        member.start();
+        member.ready(PATIENCE);
+        disk.set_failing(true).unwrap();
+        member.refuses(PATIENCE, &["Input/output error"]);
+        disk.set_failing(false).unwrap();
+        member.start();
+        member.ready(PATIENCE);
+        assert!(!member.data.join("FAILURE").exists(), "it would be told at every start");
+        event(cluster, "disk-failed", &["placement-1 is back", "Input/output error"]).await;
+    }
+
+    async fn everything_is_suspended(cluster: &mut Cluster) {
+        let clock = WallClock::new(cluster.home()).unwrap();
+        for node in cluster.placements.iter_mut().chain(&mut cluster.stores) {
+            clock.give(node);
+            node.kill();
+            node.start();
+        }
+        cluster.healthy().await;
+        let (client, id) = (cluster.client().await, cluster.store_ids()[0]);
+        client.put_with_ttl("brief", "value", HOUR / 2).await.unwrap();
+        let (member, store) = (&cluster.placements[0], &cluster.stores[0]);
+        store.pause();
+        member.pause();
+        clock.set_suspended(HOUR).unwrap();
+        // Placement wakes first, and has not heard of the store for longer than `store.down_ms`.
+        member.resume();
+        event(cluster, "process-paused", &["placement-1 did not run for 36"]).await;
+        store.resume();
+        let events = event(cluster, "process-paused", &[&format!("{id} did not run for 36")]).await;
+        let is_wrong = |it: &&Event| it.kind == "store-down" || it.kind == "clock-jumped";
+        assert_eq!(events.iter().find(is_wrong), None);
+        assert!(metric(store, "quorate_pauses_total") > 0);
+        cluster.healthy().await;
+        assert_eq!(client.get("kept").await.unwrap().as_deref(), Some(&b"value"[..]));
+        assert_eq!(client.get("brief").await.unwrap(), None);
+        client.put("after", "it goes on").await.unwrap();
+    }
+}

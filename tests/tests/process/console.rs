@@ -1,0 +1,236 @@
+//! The console in a real browser, served by a follower, while the cluster works and then falls apart.
+
+use std::time::Duration;
+
+use crate::browser::Browser;
+use bytes::Bytes;
+use quorate_proto::key;
+use quorate_proto::limits::MAX_KEY_BYTES;
+use quorate_proto::wire::placement::SplitRegionRequest;
+use quorate_tests::process::{Cluster, ClusterShape, TestProcess, eventually, until};
+use serde_json::{Value, json};
+
+use crate::RECOVERY;
+
+const MARKUP: &str = "<img src=x onerror=alert(1)>&amp;#";
+
+// WebDriver's names of keys.
+const TAB: &str = "\u{e004}";
+const ENTER: &str = "\u{e007}";
+const ESCAPE: &str = "\u{e00c}";
+const UP: &str = "\u{e013}";
+
+/// As long as a key can be, and no UTF-8.
+fn longest_key() -> Bytes {
+    vec![0xfe; MAX_KEY_BYTES].into()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_operator_finds_a_hot_spot_and_sees_the_cluster_fail() {
+    let mut cluster = Cluster::start(ClusterShape::default()).await;
+    cluster.quorate(&["settings", "set", "merge.enabled=off"]).with_code(0);
+    // Refused until the stores have heard that all of them take long keys.
+    eventually("the regions are split", RECOVERY, || async {
+        let keys = vec![MARKUP.into(), "hot".into(), "read".into(), longest_key()];
+        let request = SplitRegionRequest { keys, region_id: 0 };
+        cluster.placement().await.split_region(request).await.map_err(|error| error.to_string())
+    })
+    .await;
+    let client = cluster.client().await;
+    // Far too little for a scheduler to hear of.
+    let load = tokio::spawn(async move {
+        loop {
+            let _ = tokio::join!(client.put("hot/1", "v"), client.get("read/1"));
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    });
+    let browser = Browser::start().await;
+    let follower = (cluster.placement_leader().await + 1) % 3;
+    browser.emulate(1200, "light").await;
+    browser.open(&format!("http://{}", cluster.placements[follower].status_address)).await;
+    browser.shows("#health", "Healthy").await;
+    for store in &cluster.stores {
+        browser.shows("#stores", &store.address).await;
+    }
+
+    only_reads_and_refuses_nonsense(&browser).await;
+    keys_are_found_and_stay_text(&browser, &cluster).await;
+    scheduling_is_explained(&browser, &cluster).await;
+    the_heat_map_leads_to_the_hot_region(&browser, &cluster).await;
+    load.abort();
+    fits_a_narrow_dark_window(&browser, &cluster).await;
+    a_lost_store_is_explained(&browser, &mut cluster).await;
+    agrees_with_the_command_line(&cluster, &cluster.placements[follower]);
+    without_a_leader_all_is_marked_old(&browser, &mut cluster, follower).await;
+    assert_eq!(browser.errors().await, Vec::<Value>::new());
+}
+
+async fn region_of(cluster: &Cluster, key: impl Into<Bytes>) -> String {
+    cluster.placement().await.get_region(key.into()).await.unwrap().region.id.to_string()
+}
+
+async fn go_to(browser: &Browser, view: &str) {
+    browser.click(&format!("nav a[href='#{view}']")).await;
+    browser.until(&format!("$('nav [aria-current]').hash === '#{view}'")).await;
+}
+
+/// Waits until the page has drawn newer data.
+async fn refreshed(browser: &Browser) {
+    let before = browser.evaluate("$('#as-of').innerText").await;
+    browser.until(&format!("$('#as-of').innerText !== {before}")).await;
+}
+
+async fn only_reads_and_refuses_nonsense(browser: &Browser) {
+    for (request, expected) in [
+        ("'api/overview', { method: 'POST' }", "405"),
+        ("'api/heat?period=ever'", "`24h`"),
+        ("'api/regions?order=luck'", "400 order by key"),
+        ("'api/regions?key=' + 'k'.repeat(9000)", "400 a key of 9000 bytes"),
+        ("'api/regions/s1'", "400 a region is written as"),
+    ] {
+        let ask = format!("fetch({request}).then(async (it) => it.status + ' ' + await it.text())");
+        let answer = browser.evaluate(&ask).await;
+        assert!(answer.as_str().unwrap().contains(expected), "{request}: {answer}");
+    }
+    assert_eq!(browser.errors().await, Vec::<Value>::new());
+    let parse = "(async () => { $('footer').innerHTML = '<b>' })().catch((error) => error.name)";
+    assert_eq!(browser.evaluate(parse).await, "TypeError", "the policy forbids parsing markup");
+    assert!(!browser.errors().await.is_empty(), "a violation shows in the log");
+}
+
+async fn keys_are_found_and_stay_text(browser: &Browser, cluster: &Cluster) {
+    browser.press(&[TAB, TAB, TAB, ENTER].concat()).await;
+    browser.shows("#region-list", MARKUP).await;
+    // Pasted: typing 32,768 characters takes too long.
+    let search = async |text: &str, css: &str, expected: &str| {
+        let paste = format!("$('#key').value = {}, $('#key').focus()", json!(text));
+        browser.evaluate(&paste).await;
+        browser.press(ENTER).await;
+        browser.shows(css, expected).await;
+    };
+    for key in [MARKUP.into(), longest_key()] {
+        let written = key::display(&key);
+        search(&written, "#region h2", &region_of(cluster, key).await).await;
+        browser.shows("#region .key", &written).await;
+        browser.shows("#region", "3 of 3").await;
+    }
+    assert_eq!(browser.evaluate("$('main img')").await, Value::Null);
+    search("r999999", "#region", "r999999 is not known").await;
+    search(r"a\q", "form", "bad escape at byte 1").await;
+
+    browser.evaluate("getSelection().selectAllChildren($('#region-list .key'))").await;
+    refreshed(browser).await;
+    let kept = browser.evaluate("[String(getSelection()), $('#key').value]").await;
+    assert_eq!(kept, json!([MARKUP, r"a\q"]));
+}
+
+async fn scheduling_is_explained(browser: &Browser, cluster: &Cluster) {
+    cluster.quorate(&["scheduler", "pause", "hot-region"]).with_code(0);
+    go_to(browser, "scheduling").await;
+    browser.shows("[data-key=hot-region]", "paused").await;
+    let ended = cluster.placement().await.operators(0, true).await.unwrap();
+    let split = ended.iter().find(|operator| operator.kind == "split").unwrap();
+    browser.shows("#ended", &split.reason).await;
+}
+
+async fn the_heat_map_leads_to_the_hot_region(browser: &Browser, cluster: &Cluster) {
+    go_to(browser, "heat").await;
+    browser.shows("#readout", "hot → read").await;
+    browser.shows("#readout a", &region_of(cluster, "hot").await).await;
+    // Of five rows, the third alone has a colour.
+    browser
+        .until(
+            "[0, 1, 2, 3, 4].map((y) => $('#plot canvas').getContext('2d')
+                .getImageData($('#plot canvas').width - 1, y, 1, 1).data.join())
+                .every((colour, y, all) => (colour !== all[0]) === (y === 2))",
+        )
+        .await;
+    browser.click("a[href*='metric=read_keys']").await;
+    browser.shows("#readout", r"read → \xfe").await;
+    browser.click("#plot").await;
+    browser.shows("#readout", "hot → read").await;
+    browser.press(ESCAPE).await;
+    browser.shows("#readout", r"read → \xfe").await;
+
+    browser.click("#plot").await;
+    refreshed(browser).await;
+    browser.press(UP).await;
+    browser.shows("#readout", &format!("{MARKUP} → hot")).await;
+    browser.press(ENTER).await;
+    browser.shows("#region-list tbody tr:only-child", &region_of(cluster, MARKUP).await).await;
+}
+
+async fn fits_a_narrow_dark_window(browser: &Browser, cluster: &Cluster) {
+    let red = r"getComputedStyle(document.body).backgroundColor.match(/\d+/)[0]";
+    browser.until(&format!("{red} > 200")).await;
+    browser.emulate(360, "dark").await;
+    browser.until(&format!("{red} < 50 && innerWidth === 360")).await;
+    let longest = format!("regions?region={}", region_of(cluster, longest_key()).await);
+    for (view, last) in [
+        ("heat", "#cell table"),
+        (longest.as_str(), "#region table"),
+        ("scheduling", "#ended li"),
+        ("events", "#event-log li"),
+        ("overview", "#stores table"),
+    ] {
+        browser.evaluate(&format!("location.hash = '{view}'")).await;
+        browser.shows(last, "").await;
+        let scrolls = "[...document.querySelectorAll('html, .table')]
+            .some((it) => it.scrollWidth > it.clientWidth)";
+        assert_eq!(browser.evaluate(scrolls).await, false, "{view} scrolls sideways");
+    }
+    browser.emulate(1200, "light").await;
+}
+
+async fn a_lost_store_is_explained(browser: &Browser, cluster: &mut Cluster) {
+    let store = cluster.store_ids()[2];
+    cluster.quorate(&["settings", "set", "store.suspect_ms=4000"]).with_code(0);
+    cluster.stores[2].kill();
+    browser.shows("#health", &format!("Start {store} at {}", cluster.stores[2].address)).await;
+    browser.shows("#health", &format!("{store} suspect")).await;
+    browser.shows("#state", "Degraded").await;
+    browser.evaluate("location.hash = 'regions?unhealthy=true'").await;
+    browser.shows("#region-list", "2 of 3 voters are alive").await;
+
+    go_to(browser, "events").await;
+    browser.shows("#event-log", "store-joined").await;
+    browser.click("#filter").await;
+    browser.press("suspect").await;
+    browser.shows("#event-log", "store-suspect").await;
+    browser.until("!$('#event-log').innerText.includes('store-joined')").await;
+}
+
+fn agrees_with_the_command_line(cluster: &Cluster, member: &TestProcess) {
+    // All names, and the values that do not change from one moment to the next.
+    let steady = |status: &Value| {
+        let names: Option<Vec<_>> = status.as_object().map(|fields| fields.keys().collect());
+        json!([names, status["health"], status["under_replicated"], status["placement"]])
+    };
+    until("the console shows what `quorate status` prints", RECOVERY, || {
+        let parsed = |text: &str| serde_json::from_str::<Value>(text).map_err(|_| text.to_owned());
+        let printed = steady(&parsed(&cluster.quorate(&["status", "-o", "json"]).stdout)?);
+        let page = member.page("/console/api/overview").map_err(|error| error.to_string())?;
+        let shown = steady(&parsed(&page.body)?["cluster"]["status"]);
+        if shown == printed { Ok(()) } else { Err(format!("{shown} is not {printed}")) }
+    });
+}
+
+async fn without_a_leader_all_is_marked_old(browser: &Browser, cluster: &mut Cluster, own: usize) {
+    let others = [(own + 1) % 3, (own + 2) % 3];
+    others.iter().for_each(|other| cluster.placements[*other].kill());
+    // Also for somebody who comes only now.
+    browser.open(&format!("http://{}/console", cluster.placements[own].status_address)).await;
+    browser.shows("#notice", "reaches no placement leader. What you see is old").await;
+    browser.shows(".old #health", "Last known").await;
+    browser.shows(".old #stores", &cluster.stores[0].address).await;
+
+    cluster.placements[others[0]].start();
+    browser.until("!$('#notice').innerText && !$('.old')").await;
+    go_to(browser, "heat").await;
+    // The load ended under the former leader.
+    browser.shows("figcaption", "keys/s").await;
+
+    cluster.placements[own].kill();
+    browser.shows("#state", "Disconnected").await;
+    browser.shows(".old figcaption", "keys/s").await;
+}

@@ -1,0 +1,109 @@
+//! `quorate config set` changes what running processes do, and that outlives them.
+
+use std::time::Duration;
+
+use quorate_tests::process::{Cluster, ClusterShape, Ran, TestProcess, eventually, until};
+
+const PATIENCE: Duration = Duration::from_secs(60);
+
+fn run(cluster: &Cluster, line: &str) -> Ran {
+    cluster.quorate(&line.split(' ').collect::<Vec<_>>())
+}
+
+#[track_caller]
+fn shows(cluster: &Cluster, line: &str, words: &str) {
+    until(&format!("{line} shows {words}"), PATIENCE, || {
+        let ran = run(cluster, line);
+        if ran.stdout.contains(words) { Ok(()) } else { Err(ran.stdout + &ran.stderr) }
+    });
+}
+
+fn cached_mib(store: &TestProcess) -> u64 {
+    let page = until("metrics", PATIENCE, || store.page("/metrics").map_err(|e| e.to_string()));
+    let mut lines = page.body.lines();
+    let bytes = lines.find_map(|line| line.strip_prefix("quorate_engine_block_cache_bytes "));
+    bytes.unwrap().parse::<u64>().unwrap() >> 20
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn settings_change_at_once_and_stay() {
+    let shape = ClusterShape::small()
+        .store_flag("--engine-block-cache-mib=1")
+        .store_flag("--engine-memtable-mib=1");
+    let mut cluster = Cluster::start(shape).await;
+    for (line, words) in [
+        ("s1 split.concurrent=2 listen=a:1", "with --listen, and restart"),
+        ("s1 split.concurrent=0", "set it to 1 or more"),
+        ("s1 split.concurrent=-1", "write 0 or more"),
+        ("s1 split.concurrent=many", "a whole number"),
+        ("s1 split.concurent=2", "did you mean split.concurrent?"),
+        ("s1 merge.enabled=off", "whole cluster"),
+        ("s1 engine.block_cache_mib=7", "1 to 6"),
+        ("placement log.level=debgu", "is no level"),
+        ("s9 log.level=debug", "no such process"),
+    ] {
+        run(&cluster, &format!("config set {line}")).refused(1, &[words]);
+    }
+    assert!(!run(&cluster, "config get s1").with_code(0).stdout.contains("config set"));
+
+    let member = &cluster.placements[0];
+    assert!(!member.log_text().contains("DEBUG"));
+    run(&cluster, "config set placement/1 log.level=debug").with_code(0);
+    shows(&cluster, "config reset placement log.level", "placement/1\tlog.level\tinfo\tdefault");
+    assert!(member.log_text().contains("DEBUG"));
+    shows(&cluster, "events", r#"placement-1 changed log.level from "info" to "debug""#);
+
+    // 6 MiB, most of it in files.
+    let client = cluster.client().await;
+    let keys = || (0..192).map(|number| format!("k{number:03}"));
+    for key in keys() {
+        client.put(key, vec![7; 32 << 10]).await.unwrap();
+    }
+    let read_all = async || {
+        for key in keys() {
+            assert!(client.get(key).await.unwrap().is_some());
+        }
+        cached_mib(&cluster.stores[0])
+    };
+    assert!(read_all().await < 3);
+    run(&cluster, "config set s1 engine.block_cache_mib=6").with_code(0);
+    eventually("the cache grows", PATIENCE, || async {
+        let mib = read_all().await;
+        if mib >= 3 { Ok(()) } else { Err(format!("{mib} MiB")) }
+    })
+    .await;
+
+    let placement = cluster.placement().await;
+    run(&cluster, "config set stores split.region_keys=100").with_code(0);
+    eventually("a region that nobody writes to is split", PATIENCE, || async {
+        let regions = placement.scan_regions("k", "l", 10).await;
+        if regions.as_ref().is_ok_and(|all| all.len() > 1) {
+            Ok(())
+        } else {
+            Err(format!("{regions:?}"))
+        }
+    })
+    .await;
+    shows(&cluster, "events", "s1 changed split.region_keys from 960000 to 100");
+
+    // What one store refuses, none gets; one that is away does not hold up the others.
+    let second = cluster.join_store(&[]);
+    run(&cluster, "config set stores engine.block_cache_mib=100").refused(1, &["s1: "]);
+    shows(&cluster, &format!("config get {second}"), "block_cache_mib\t64\tdefault");
+    cluster.stores[0].kill();
+    run(&cluster, "config set stores snapshot.sending=1").refused(2, &["s1 at", "repeat"]);
+    shows(&cluster, &format!("config get {second}"), "sending\t1\tconfig set");
+    run(&cluster, "config get s1").refused(3, &["does not answer"]);
+
+    let kept = "block_cache_mib\t6\tconfig set";
+    shows(&cluster, "config show store --data store-1 --origin", kept);
+    cluster.stores[0].start();
+    shows(&cluster, "config get s1", kept);
+    shows(&cluster, "config reset s1 engine.block_cache_mib", "\t1\tflag --engine-block-cache-mib");
+
+    let store = &mut cluster.stores[0];
+    store.kill();
+    std::fs::write(store.data.join("overrides.toml"), "log.level = ").unwrap();
+    store.start();
+    store.refuses(PATIENCE, &["overrides.toml line 1", "correct or remove"]);
+}

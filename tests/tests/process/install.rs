@@ -1,0 +1,235 @@
+//! The Debian package and the compose file. Neither systemd nor a container engine runs here: their
+//! commands are started by hand, with paths below a folder of the test and with free ports of loopback.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::net::UnixDatagram;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use quorate_tests::process::{
+    ClusterPermit, Ran, TestProcess, finish, free_pair, program, run, until,
+};
+
+const PATIENCE: Duration = Duration::from_secs(60);
+
+fn script(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts").join(name)
+}
+
+#[track_caller]
+fn succeeds(command: &mut Command) -> Ran {
+    let asked = format!("{command:?}");
+    finish(command, &[&asked]).with_code(0)
+}
+
+/// dpkg, for a system that has nothing but this package.
+fn dpkg(root: &Path, arguments: &[&str]) -> String {
+    let mut dpkg = Command::new("fakeroot");
+    dpkg.args(["dpkg", "--force-script-chrootless,depends,bad-path", "--path-include=*"]);
+    dpkg.arg("--root").arg(root).arg("--log").arg(root.join("dpkg.log"));
+    succeeds(dpkg.args(arguments)).stdout
+}
+
+fn edit(file: &Path, changes: &[(&str, &str)]) {
+    let mut text = fs::read_to_string(file).unwrap();
+    for (old, new) in changes {
+        assert!(text.contains(old), "{} has no {old}", file.display());
+        text = text.replace(old, new);
+    }
+    fs::write(file, text).unwrap();
+}
+
+fn serves(home: &Path, placement: &str) {
+    until("a write", PATIENCE, || {
+        let ran = run(home, &["kv", "put", "hello", "world", "--placement", placement]);
+        if ran.code == 0 { Ok(()) } else { Err(ran.stderr) }
+    });
+    let read = run(home, &["kv", "get", "hello", "--placement", placement]);
+    assert_eq!(read.with_code(0).stdout, "world\n");
+}
+
+/// The command of an installed unit, and what it tells systemd.
+struct Unit {
+    process: TestProcess,
+    socket: UnixDatagram,
+}
+
+impl Unit {
+    fn new(root: &Path, role: &str) -> Self {
+        let below = |path: &str| format!("{}{path}", root.display());
+        let name = format!("quorate-{role}.service");
+        let unit = fs::read_to_string(root.join("usr/lib/systemd/system").join(&name)).unwrap();
+        let value = |key| unit.lines().find_map(|line| line.strip_prefix(key)).unwrap();
+        let copy = root.join(&name);
+        fs::write(&copy, unit.replace("/usr/bin/", &below("/usr/bin/"))).unwrap();
+        // It only warns of a key or a value that it does not know.
+        let said = succeeds(Command::new("systemd-analyze").args(["verify", "--man=no"]).arg(copy));
+        assert!(!said.stderr.contains(&name), "{}", said.stderr);
+
+        // The only folder that the unit may write to.
+        let state = format!("/var/lib/{}", value("StateDirectory="));
+        edit(&root.join(format!("etc/quorate/{role}.toml")), &[(&state, &below(&state))]);
+        let rooted = |word: &str| if word.starts_with('/') { below(word) } else { word.to_owned() };
+        let mut words = value("ExecStart=").split(' ').map(rooted);
+        let mut process = TestProcess::new(root, role, 1, Vec::new());
+        process.program = words.next().unwrap().into();
+        process.set_arguments(words.collect());
+        Self::supervising(root, process)
+    }
+
+    /// The first member of a group whose others never come.
+    fn founder(root: &Path) -> Self {
+        let (mut process, (two, three)) =
+            (TestProcess::new(root, "placement", 2, Vec::new()), free_pair());
+        process.replace_flag(&format!("--members=1={},2={two},3={three}", process.address));
+        Self::supervising(root, process)
+    }
+
+    fn supervising(root: &Path, mut process: TestProcess) -> Self {
+        let path = root.join(format!("{}.socket", process.name));
+        process.set_variable("NOTIFY_SOCKET", &path);
+        let socket = UnixDatagram::bind(path).unwrap();
+        socket.set_read_timeout(Some(PATIENCE)).unwrap();
+        Self { process, socket }
+    }
+
+    /// The next message with that line.
+    fn says(&self, line: &str) -> String {
+        let mut message = [0; 1024];
+        loop {
+            let size = self.socket.recv(&mut message);
+            let size = size.unwrap_or_else(|_| panic!("no {line}: {}", self.process.log_text()));
+            let message = String::from_utf8_lossy(&message[..size]);
+            if message.lines().any(|said| said == line) {
+                return message.into_owned();
+            }
+        }
+    }
+}
+
+#[test]
+fn the_package_is_installed_serves_and_is_purged() {
+    if Command::new("dpkg").arg("--version").output().is_err() {
+        return eprintln!("skipped: this system has no dpkg");
+    }
+    let (_permit, home) = (ClusterPermit::take(), tempfile::tempdir().unwrap());
+    let root = home.path();
+    let mut build = Command::new(script("package.sh"));
+    build.env("QUORATE_PROGRAM", program()).env("DPKG_DEB_COMPRESSOR_TYPE", "none");
+    let package = succeeds(build.arg(root.join("my packages"))).stdout;
+    fs::create_dir_all(root.join("var/lib/dpkg")).unwrap();
+    assert!(dpkg(root, &["--install", package.trim()]).contains("systemctl enable"));
+    assert!(fs::read_to_string(root.join("etc/passwd")).unwrap().contains("quorate:"));
+    assert!(fs::read_to_string(root.join("var/lib/dpkg/status")).unwrap().contains("libstdc++6"));
+    for file in [
+        "man/man1/quorate-store.1.gz",
+        "man/man1/quorate-config-set.1.gz",
+        "bash-completion/completions/quorate",
+        "zsh/vendor-completions/_quorate",
+        "fish/vendor_completions.d/quorate.fish",
+        "doc/quorate/install.md",
+    ] {
+        assert!(
+            root.join("usr/share").join(file).metadata().is_ok_and(|it| it.len() > 0),
+            "{file}"
+        );
+    }
+
+    let (mut member, mut store) = (Unit::new(root, "placement"), Unit::new(root, "store"));
+    let (placement, settings) =
+        (member.process.address.clone(), root.join("etc/quorate/store.toml"));
+    edit(
+        &root.join("etc/quorate/placement.toml"),
+        &[
+            ("127.0.0.1:2380\"", &format!("{}\"", member.process.status_address)),
+            ("127.0.0.1:2379\"", &format!("{placement}\"")),
+            ("#initial_stores", "initial_stores"),
+            ("#replicas", "replicas"),
+        ],
+    );
+    edit(
+        &settings,
+        &[
+            ("127.0.0.1:2379", &placement),
+            ("127.0.0.1:20160", &store.process.address),
+            ("127.0.0.1:20180", &store.process.status_address),
+        ],
+    );
+    // Who waits for other machines does not hold up the start of its own.
+    let mut founder = Unit::founder(root);
+    founder.process.start();
+    store.process.start();
+    assert!(founder.says("READY=1").contains("STATUS=waiting for the other members"));
+    assert!(store.says("READY=1").contains("placement has not answered"));
+    drop(founder);
+    member.process.start();
+    member.says("READY=1");
+    store.says("STATUS=serving");
+    serves(root, &placement);
+
+    assert!(dpkg(root, &["--install", package.trim()]).contains("nothing was restarted"));
+    assert!(fs::read_to_string(&settings).unwrap().contains(&placement));
+    serves(root, &placement);
+    for unit in [&mut store, &mut member] {
+        unit.process.terminate();
+        unit.says("STOPPING=1");
+        assert!(unit.process.ended(PATIENCE).success());
+    }
+
+    let data = root.join("var/lib/quorate/store");
+    assert!(dpkg(root, &["--remove", "quorate"]).contains("is kept"));
+    assert!(data.join("db").exists() && settings.exists() && !store.process.program.exists());
+    assert!(dpkg(root, &["--purge", "quorate"]).contains(&format!("deleting {}", data.display())));
+    assert!(!data.exists() && !settings.exists());
+}
+
+#[test]
+fn the_commands_of_the_compose_file_make_a_cluster() {
+    let (_permit, home) = (ClusterPermit::take(), tempfile::tempdir().unwrap());
+    let file = include_str!("../../../scripts/packaging/compose.yaml");
+    let pairs = || file.lines().filter_map(|line| line.trim().split_once(':'));
+    let value = |wanted| pairs().find(|(key, _)| *key == wanted).unwrap().1.trim();
+    // Each port of each container gets one of loopback.
+    let mut ports = BTreeMap::new();
+    let mut on_loopback = |text: &str, own: &str| -> String {
+        let text = text.replace("0.0.0.0", own).replace("localhost", own);
+        let separators = [' ', ',', '='];
+        let translate = |part: &str| match part.trim_end_matches(separators) {
+            address if address.contains(':') => part
+                .replace(address, ports.entry(address.to_owned()).or_insert_with(|| free_pair().0)),
+            _ => part.to_owned(),
+        };
+        text.split_inclusive(separators).map(translate).collect()
+    };
+    let checked = value("test").split_once("http://").unwrap().1.strip_suffix("/ready").unwrap();
+    let (mut processes, mut name) = (Vec::new(), "");
+    for (key, command) in pairs() {
+        if command.is_empty() {
+            name = key;
+        } else if key == "command" {
+            let addresses = (String::new(), on_loopback(checked, name));
+            let mut process = TestProcess::at(home.path(), "", name, addresses, Vec::new());
+            let command = on_loopback(command, name);
+            process.set_arguments(command.split_whitespace().map(str::to_owned).collect());
+            for (variable, text) in pairs().filter(|(key, _)| key.starts_with("QUORATE_")) {
+                let text = on_loopback(text.trim(), name).replace("/var/lib/quorate", name);
+                process.set_variable(variable, text);
+            }
+            process.start();
+            processes.push(process);
+        }
+    }
+    assert_eq!(processes.len(), 6);
+    for process in &mut processes {
+        process.ready(PATIENCE);
+        assert!(process.data.exists(), "{} writes beside its volume", process.name);
+    }
+    let placement = on_loopback(value("QUORATE_PLACEMENT"), "");
+    until("it survives a failure", PATIENCE, || {
+        let ran = run(home.path(), &["status", "--placement", &placement]);
+        if ran.code == 0 && ran.stdout.contains("survives 1") { Ok(()) } else { Err(ran.stdout) }
+    });
+    serves(home.path(), &placement);
+}

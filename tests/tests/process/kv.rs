@@ -1,0 +1,140 @@
+//! `quorate kv` in scripts: conditions, counters, TTLs, operations, watches and files.
+
+use std::fs;
+
+use quorate_tests::process::{Cluster, ClusterShape};
+use serde_json::{Value, json};
+
+use crate::attended::{Attended, sh};
+
+#[track_caller]
+fn kv(cluster: &Cluster, line: &str, code: i32) -> String {
+    sh(cluster, &format!("$Q kv {line}")).with_code(code).stdout
+}
+
+#[track_caller]
+fn document(cluster: &Cluster, line: &str, code: i32) -> Value {
+    serde_json::from_str(&kv(cluster, &format!("{line} -o json"), code)).unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn scripts_can_rely_on_what_is_printed() {
+    let cluster = Cluster::start(ClusterShape::small()).await;
+    sh(&cluster, "$Q region split f/0300").with_code(0);
+    an_import_goes_on_where_it_stopped(&cluster);
+    a_killed_export_goes_on_and_keeps_every_byte(&cluster).await;
+    writes_say_what_they_did(&cluster);
+    a_watch_goes_on_from_the_revision_it_told(&cluster);
+}
+
+fn an_import_goes_on_where_it_stopped(cluster: &Cluster) {
+    let file = cluster.home().join("in.csv");
+    fs::write(&file, "key,value\ni/a,1\nbad\ni/b,2\n").unwrap();
+    kv(cluster, "import in.csv --strict", 1);
+    kv(cluster, "put i/a newer", 0);
+    assert_eq!(document(cluster, "import in.csv --resume", 2)["records"], 1);
+    assert_eq!(kv(cluster, "export --prefix i/", 0), "i/a\tnewer\ni/b\t2\n");
+    sh(cluster, "$Q kv import in.csv --resume --strict")
+        .refused(1, &["nothing to resume", "line 3"]);
+    fs::write(&file, "key,value\ni/c,3\n").unwrap();
+    sh(cluster, "$Q kv import in.csv --resume").refused(1, &["cannot resume", "start over"]);
+    sh(cluster, "$Q kv import - --resume").refused(1, &["give a file"]);
+    sh(cluster, "$Q kv export in.csv").refused(1, &["exists", "--force"]);
+}
+
+async fn a_killed_export_goes_on_and_keeps_every_byte(cluster: &Cluster) {
+    let client = cluster.client().await;
+    let pair = |(at, byte): (usize, u8)| (format!("f/{at:04}").into(), vec![byte; 60].into());
+    let pairs: Vec<_> = (0..=255).cycle().take(600).enumerate().map(pair).collect();
+    client.batch_put(pairs.clone()).await.unwrap();
+    for format in ["tsv", "csv", "jsonl"] {
+        let file = format!("out.{format}");
+        // The system kills it in the middle of the write that passes this size.
+        let export = format!("$Q kv export {file} --prefix f/");
+        sh(cluster, &format!("ulimit -c 0; ulimit -f 20; exec {export}"));
+        assert!(!cluster.home().join(&file).exists());
+        sh(cluster, &format!("{export}0 --resume")).refused(1, &["cannot resume"]);
+        let resumed = sh(cluster, &format!("{export} --resume")).with_code(0);
+        assert!(resumed.stderr.contains("resuming after"), "{resumed:?}");
+        assert!(resumed.stdout.starts_with("exported 600 records"), "{resumed:?}");
+        kv(cluster, &format!("export --prefix f/ --format {format} | cmp - {file}"), 0);
+        client.delete_range("f/", "f0").await.unwrap();
+        kv(cluster, &format!("import - < {file}"), 0);
+        assert_eq!(client.scan("f/", "f0", 1_000).await.unwrap(), pairs);
+    }
+    let sum = document(cluster, "checksum --prefix f/", 0);
+    assert_eq!((&sum["keys"], &sum["bytes"]), (&json!(600), &json!(600 * 66)));
+    kv(cluster, &format!("put f/0000 {}", "x".repeat(60)), 0);
+    assert_ne!(document(cluster, "checksum f/ f0", 0)["crc64"], sum["crc64"]);
+}
+
+fn writes_say_what_they_did(cluster: &Cluster) {
+    for (line, code, printed) in [
+        ("cas c 1 --expect ''", 4, ""),
+        (r"cas c '\xff' --absent", 0, ""),
+        ("cas c 2 --absent", 4, "\\xff\n"),
+        (r"cas c 2 --expect '\xff' --operation swap", 0, ""),
+        ("incr c", 0, "3\n"),
+        (r"cas c 2 --expect '\xff' --operation swap", 0, ""),
+        ("incr c -5 --operation add", 0, "-2\n"),
+        ("incr c -5 --operation add", 0, "-2\n"),
+        ("delete c --operation drop", 0, ""),
+        ("ttl c", 1, ""),
+        ("put c first --operation set", 0, ""),
+        ("put c second", 0, ""),
+        ("put c first --operation set", 0, ""),
+        ("delete c --operation drop", 0, ""),
+        ("incr c", 1, ""),
+        ("get c", 0, "second\n"),
+        ("ttl c", 0, "forever\n"),
+        ("operation set", 0, "committed\n"),
+        ("operation add --key c", 0, "committed\n"),
+        ("operation never", 2, "unknown\n"),
+    ] {
+        assert_eq!(kv(cluster, line, code), printed, "{line}");
+    }
+    let mismatch = json!({"key": "c", "swapped": false, "found": "second"});
+    assert_eq!(document(cluster, "cas c 1 --absent", 4), mismatch);
+    for (line, hours) in [("put c 1 --ttl 2h", 2), ("cas c 2 --expect 1 --ttl 18000", 5)] {
+        kv(cluster, line, 0);
+        let seconds: u64 = kv(cluster, "ttl c", 0).trim().parse().unwrap();
+        assert_eq!((seconds + 1_800) / 3_600, hours);
+    }
+    for (line, words) in [
+        ("cas c 1", "--absent"),
+        ("cas c 1 --absent --expect 2", "cannot be used with"),
+        ("put c 1 --ttl 0", "above 0"),
+        ("put c 1 --ttl 500ms", "whole seconds"),
+        ("checksum b a", "smaller key first"),
+        ("watch --revision nonsense", "invalid value"),
+    ] {
+        sh(cluster, &format!("$Q kv {line}")).refused(1, &[words]);
+    }
+}
+
+fn a_watch_goes_on_from_the_revision_it_told(cluster: &Cluster) {
+    let [mut prefix, mut key, mut range] =
+        ["--prefix w/", "w/a --limit 1", "w/ w/aa -o json"].map(|keys| {
+            let watch = Attended::piped(cluster, &format!("$Q kv watch {keys}"));
+            assert!(watch.expect("\n").starts_with("watching from revision "));
+            watch
+        });
+    for line in ["put x 0", "put w/ab 1", r"put w/a '\x1b'"] {
+        kv(cluster, line, 0);
+    }
+    assert_eq!(prefix.expect("put\tw/a\t\\x1b\n"), "put\tw/ab\t1\n");
+    assert_eq!((key.expect("to go on"), key.code()), ("put\tw/a\t\\x1b\n".to_owned(), Some(0)));
+    let event: Value = serde_json::from_str(&range.expect("\n")).unwrap();
+    assert_eq!((&event["event"], &event["key"]), (&json!("put"), &json!("w/a")));
+    range.signal(libc::SIGKILL);
+    prefix.signal(libc::SIGINT).expect("--revision ");
+    assert_eq!(prefix.code(), Some(0));
+
+    kv(cluster, "put x 1", 0);
+    kv(cluster, "delete w/a", 0);
+    for revision in [&prefix.expect("\n"), event["revision"].as_str().unwrap()] {
+        let watch = Attended::piped(cluster, &format!("$Q kv watch --revision {revision}"));
+        watch.expect("\n");
+        assert_eq!(watch.expect("\n"), "delete\tw/a");
+    }
+}

@@ -1,0 +1,278 @@
+//! Stores and placement members that never come back, and `quorate recover`.
+
+use std::fs;
+use std::time::Duration;
+
+use futures::StreamExt;
+use quorate_client::placement::RecoveryLink;
+use quorate_client::{Client, Dialer, WatchEvent};
+use quorate_proto::StoreId;
+use quorate_tests::process::{
+    Cluster, ClusterShape, Ran, TestProcess, WallClock, eventually, until,
+};
+use serde_json::Value;
+
+const PATIENCE: Duration = Duration::from_secs(90);
+
+#[track_caller]
+fn ask(cluster: &Cluster, line: &str) -> Ran {
+    cluster.quorate(&line.split(' ').collect::<Vec<_>>())
+}
+
+/// Until it ends with that code and these words.
+#[track_caller]
+fn says(cluster: &Cluster, line: &str, code: i32, words: &str) -> Ran {
+    until(line, PATIENCE, || {
+        let ran = ask(cluster, line);
+        let is_said = ran.stdout.contains(words) || ran.stderr.contains(words);
+        if ran.code == code && is_said { Ok(ran) } else { Err(format!("{ran:?}")) }
+    })
+}
+
+/// Plans, and runs the command that is printed; anew where a survivor has moved on in between.
+fn recover(cluster: &Cluster, lost: &str) -> (Vec<Value>, String) {
+    until("a plan is carried out", PATIENCE, || {
+        let plan =
+            says(cluster, &format!("recover plan -o json --lost {lost}"), 0, "recover apply");
+        let apply = plan.stderr.rsplit_once("quorate ").unwrap().1.trim();
+        let applied = ask(cluster, &format!("{apply} --timeout 60"));
+        if applied.stderr.contains("not as it was") {
+            return Err(applied.stderr);
+        }
+        applied.with_code(0);
+        Ok((serde_json::from_str(&plan.stdout).unwrap(), apply.to_owned()))
+    })
+}
+
+async fn read(client: &Client, key: &'static str) -> Option<String> {
+    let get = || async { client.get(key).await.map_err(|error| error.to_string()) };
+    eventually(key, PATIENCE, get).await.map(|value| String::from_utf8(value.into()).unwrap())
+}
+
+async fn write(client: &Client, key: &'static str, value: &'static str) {
+    let put = || async { client.put(key, value).await.map_err(|error| error.to_string()) };
+    eventually(key, PATIENCE, put).await;
+}
+
+/// Swaps the value of a transactional key.
+async fn swap(client: &Client, value: &'static str) -> Option<bytes::Bytes> {
+    let swap = client.transaction(|txn| async move {
+        let before = txn.get("account").await?;
+        txn.put("account", value).map(|()| before)
+    });
+    swap.await.unwrap()
+}
+
+fn kill_store(cluster: &mut Cluster, id: StoreId) -> TestProcess {
+    let place = cluster.store_ids().iter().position(|store| *store == id).unwrap();
+    let mut process = cluster.stores.remove(place);
+    process.kill();
+    process
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_store_of_three_is_enough_and_the_others_never_come_back() {
+    let mut cluster = Cluster::start(ClusterShape { placements: 1, ..Default::default() }).await;
+    cluster.split(&cluster.placement().await, vec!["m".into()]).await;
+    let (client, ids) = (cluster.client().await, cluster.store_ids());
+    let lost = format!("{},{}", ids[1], ids[2]);
+    says(&cluster, "recover plan", 0, "nothing to recover");
+    ask(&cluster, &format!("recover plan --lost {lost}")).refused(1, &["is alive"]);
+    ask(&cluster, "recover plan --lost s999").refused(1, &["no store s999"]);
+
+    // From now on nothing is acknowledged that the survivor does not have in its log.
+    fs::remove_dir_all(&kill_store(&mut cluster, ids[2]).data).unwrap();
+    write(&client, "z", "last").await;
+    write(&client, "a", "first").await;
+    swap(&client, "100").await;
+    cluster.stores[1].kill();
+    ask(&cluster, "recover plan").refused(3, &["no answer from", "--lost"]);
+    says(&cluster, &format!("recover plan early.plan --lost {lost}"), 0, "3 ranges without");
+
+    // It was only away.
+    cluster.stores[1].start();
+    write(&client, "a", "second").await;
+    ask(&cluster, "recover apply early.plan").refused(1, &["is alive"]);
+    let place = client.watch("w".."x").await.unwrap().revision();
+    write(&client, "a", "third").await;
+    let mut fenced = kill_store(&mut cluster, ids[1]);
+    says(&cluster, "recover apply early.plan", 1, "not as it was");
+    ask(&cluster, "settings set store.suspect_ms=3000").with_code(0);
+    says(&cluster, "status", 3, "quorate recover plan");
+    ask(&cluster, "settings set store.suspect_ms=20000").with_code(0);
+
+    let mut bytes = fs::read(cluster.home().join("early.plan")).unwrap();
+    *bytes.last_mut().unwrap() ^= 1;
+    fs::write(cluster.home().join("early.plan"), bytes).unwrap();
+    ask(&cluster, "recover apply early.plan").refused(1, &["damaged"]);
+    ask(&cluster, "recover apply store-1.log").refused(1, &["is no plan"]);
+    ask(&cluster, &format!("recover plan store-1.log --lost {lost}")).refused(1, &["is no plan"]);
+
+    let (ranges, apply) = recover(&cluster, &lost);
+    assert!(ranges.iter().all(|range| range["survivor"] == ids[0].to_string()), "{ranges:?}");
+    assert_eq!(read(&client, "a").await.unwrap(), "third");
+    assert_eq!(read(&client, "z").await.unwrap(), "last");
+    assert_eq!(swap(&client, "90").await.unwrap(), "100");
+    let mut watcher = client.resume_watch(&place);
+    let event = tokio::time::timeout(PATIENCE, watcher.next()).await.unwrap();
+    assert!(matches!(event, Some(Ok(WatchEvent::Missed { .. }))), "{event:?}");
+
+    // Neither a kill nor the same plan once more takes back what came after it.
+    write(&client, "a", "fourth").await;
+    cluster.stores[0].kill();
+    cluster.stores[0].start();
+    says(&cluster, &apply, 0, "3 ranges recovered");
+    assert_eq!(
+        says(&cluster, "events", 0, "recovery-done").stdout.matches("recovery-done").count(),
+        1
+    );
+    ask(&cluster, &format!("store remove {} --cancel", ids[1])).refused(1, &["has left"]);
+
+    // The survivor refuses it by itself, and then placement does.
+    cluster.placements[0].kill();
+    fenced.start();
+    until("the survivor refuses", PATIENCE, || {
+        let log = fenced.log_text();
+        log.contains(&format!("n{} was taken out", ids[1].0)).then_some(()).ok_or(log)
+    });
+    cluster.placements[0].start();
+    fenced.refuses(PATIENCE, &["was taken out"]);
+
+    fs::remove_dir_all(&fenced.data).unwrap();
+    cluster.join_store(&[]);
+    cluster.join_store(&[]);
+    cluster.healthy().await;
+    assert!(cluster.covering_regions().await.iter().all(|it| it.region.voters() == (3, 3)));
+    cluster.stores[0].kill();
+    assert_eq!(read(&client, "a").await.unwrap(), "fourth");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keys_that_nobody_has_are_given_up_only_by_name() {
+    let mut cluster = Cluster::start(ClusterShape::small()).await;
+    ask(&cluster, "scheduler pause balance-region").with_code(0);
+    let placement = cluster.placement().await;
+    cluster.split(&placement, vec!["g".into(), "p".into()]).await;
+    let client = cluster.client().await;
+    for key in ["a", "h", "z"] {
+        write(&client, key, "before").await;
+    }
+    let (first, second) = (cluster.store_ids()[0], cluster.join_store(&[]));
+    let before = cluster.covering_regions().await;
+    says(&cluster, &format!("region move-replica {} {first} {second}", before[1].region.id), 0, "");
+    until("the first store has let go", PATIENCE, || {
+        let log = cluster.stores[0].log_text();
+        log.contains("removed a replica").then_some(()).ok_or(log)
+    });
+    kill_store(&mut cluster, second);
+
+    says(&cluster, &format!("recover plan --lost {second}"), 0, "ALL KEYS");
+    for flags in ["", " --accept-empty r1"] {
+        let refused = ask(&cluster, &format!("recover apply recovery.plan{flags}"));
+        refused.refused(1, &["any data of [g, p):", "--accept-empty"]);
+    }
+    let (ranges, _) = recover(&cluster, &second.to_string());
+    assert_eq!(ranges.len(), 1, "{ranges:?}");
+    assert_eq!(read(&client, "h").await, None);
+    write(&client, "h", "after").await;
+    let after = cluster.covering_regions().await;
+    for (place, key) in [(0, "a"), (2, "z")] {
+        assert_eq!(after[place], before[place], "who has a majority is left alone");
+        assert_eq!(read(&client, key).await.unwrap(), "before");
+    }
+}
+
+/// Rebuilds placement in the place of the first member, and starts it.
+fn rebuild(cluster: &mut Cluster, name: &str, flags: &str) -> Vec<TestProcess> {
+    let TestProcess { address, status_address, .. } = &cluster.placements[0];
+    let line = format!("recover placement --data {name} --advertise {address} {flags}");
+    says(cluster, &line, 0, "Nothing has changed");
+    assert!(!cluster.home().join(name).exists());
+    ask(cluster, &format!("{line} --apply")).with_code(0);
+    ask(cluster, &format!("{line} --apply")).refused(1, &["is not empty"]);
+    let addresses = (address.clone(), status_address.clone());
+    let mut member = TestProcess::at(cluster.home(), "placement", name, addresses, Vec::new());
+    member.start();
+    member.ready(PATIENCE);
+    std::mem::replace(&mut cluster.placements, vec![member])
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn placement_is_rebuilt_from_a_folder_and_then_from_one_store() {
+    let mut cluster = Cluster::start(ClusterShape::default()).await;
+    let (before, ids) = (cluster.healthy().await, cluster.store_ids());
+    let client = cluster.client().await;
+    swap(&client, "100").await;
+    // From now on the third member has all that is acknowledged, until it is stopped itself.
+    cluster.placements[1].kill();
+    says(&cluster, "settings set store.down_ms=7654321", 0, "");
+    cluster.placements[0].kill();
+    let (store, address) =
+        (cluster.stores[0].address.clone(), cluster.placements[0].address.clone());
+    let line = format!("recover placement --data new --advertise {address}");
+    says(&cluster, "status --timeout 1", 3, "quorate recover placement");
+    says(&cluster, &format!("{line} --stores {store}"), 1, "is alive");
+    ask(&cluster, &format!("{line} --from nowhere")).refused(1, &["holds no placement"]);
+    cluster.placements[2].kill();
+
+    let mut former = rebuild(&mut cluster, "second", "--from placement-3");
+    assert_eq!(cluster.healthy().await.cluster_id, before.cluster_id);
+    says(&cluster, "settings list", 0, "7654321");
+    assert_eq!(swap(&client, "90").await.unwrap(), "100");
+    former[2].start();
+    former[2].refuses(PATIENCE, &["was rebuilt"]);
+
+    // Timestamps of an hour ahead, with which nothing is written.
+    fs::remove_dir_all(&kill_store(&mut cluster, ids[2]).data).unwrap();
+    write(&client, "a", "kept").await;
+    cluster.split(&cluster.placement().await, vec!["m".into()]).await;
+    assert_eq!(read(&cluster.client().await, "a").await.unwrap(), "kept");
+    let highest = cluster.covering_regions().await.iter().map(|it| it.region.id).max().unwrap();
+    let clock = WallClock::new(cluster.home()).unwrap();
+    clock.set_ahead(Duration::from_secs(3_600)).unwrap();
+    clock.give(&mut cluster.placements[0]);
+    cluster.placements[0].kill();
+    cluster.placements[0].start();
+    let last = cluster.placement().await.timestamp().await.unwrap();
+    let link = RecoveryLink::new(&Dialer::default(), &store, Default::default()).unwrap();
+    eventually("the store has heard the time", PATIENCE, || async {
+        let time_ms = link.survey().await?.time_ms;
+        (time_ms >= last.physical_ms).then_some(()).ok_or(time_ms.to_string())
+    })
+    .await;
+
+    // Nothing is left but one store, which has lost power too.
+    cluster.placements[0].kill();
+    kill_store(&mut cluster, ids[1]);
+    cluster.stores[0].kill();
+    cluster.stores[0].start();
+    let lost = format!("{},{}", ids[1], ids[2]);
+    says(&cluster, &format!("{line} --stores {store}"), 3, "--lost");
+    let mut former = rebuild(&mut cluster, "third", &format!("--stores {store} --lost {lost}"));
+    cluster.placements[0].kill();
+    former[0].start();
+    until("the store refuses the former group", PATIENCE, || {
+        let log = cluster.stores[0].log_text();
+        log.contains("its former group answers").then_some(()).ok_or(log)
+    });
+    former[0].kill();
+    cluster.placements[0].start();
+
+    recover(&cluster, &lost);
+    let placement = cluster.placement().await;
+    let after = placement.status().await.unwrap();
+    assert_eq!(
+        (after.cluster_id, after.cluster_version, after.replicas),
+        (before.cluster_id, before.cluster_version, 3)
+    );
+    assert!(placement.timestamp().await.unwrap() > last);
+    assert!(cluster.covering_regions().await.iter().all(|it| it.region.id > highest));
+    let client = cluster.client().await;
+    assert_eq!(read(&client, "a").await.unwrap(), "kept");
+    assert_eq!(swap(&client, "80").await.unwrap(), "90");
+    says(&cluster, "events", 0, "from the stores alone");
+    let mut joins =
+        TestProcess::new(cluster.home(), "placement", 4, vec![format!("--join={address}")]);
+    joins.start();
+    says(&cluster, "member list placement", 0, "Pairing");
+}

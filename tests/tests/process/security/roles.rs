@@ -1,0 +1,212 @@
+//! Roles, as the SDK, TiKV's own client and the command line meet them, through restarts.
+
+use std::fmt::Debug;
+
+use bytes::Bytes;
+use quorate_client::{Error, prefix};
+use quorate_proto::wire::kvrpcpb::*;
+use quorate_proto::wire::pdpb::{GetMembersRequest, pd_client::PdClient};
+use quorate_proto::wire::peer::peer_client::PeerClient;
+use quorate_proto::wire::tikvpb::tikv_client::TikvClient;
+use quorate_tests::process::ClusterPermit;
+use tikv_client::{Config, RawClient, TransactionClient};
+
+use super::*;
+
+#[track_caller]
+fn lacks<T, E: Debug>(result: Result<T, E>, role: &str) {
+    let error = format!("{:?}", result.err().expect("it is refused"));
+    assert!(error.contains(&format!("lacks the role {role}")), "{error}");
+    assert!(!error.contains("Timeout"), "it was tried again: {error}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn everybody_may_do_what_is_granted_and_no_more() {
+    let _permit = tokio::task::spawn_blocking(ClusterPermit::take).await.unwrap();
+    let folder = tempfile::tempdir().unwrap();
+    let (home, certs) = (folder.path(), &folder.path().join("certs"));
+    make_certificates(home);
+    quorate(home, "cert client shop").with_code(0);
+    let alone = ["--initial-stores=1", "--replicas=1", "--tls-client-auth=optional"];
+    let mut member = TestProcess::new(home, "placement", 1, alone.map(str::to_owned).into());
+    let members = [member.address.clone()];
+    let mut store = TestProcess::new(home, "store", 1, vec![format!("--placement={}", members[0])]);
+    let nameless = Dialer::tls(TlsFiles::new(certs.join("ca.crt"))).unwrap();
+    let start = |node: &mut TestProcess| {
+        give_certificates(node, certs);
+        node.start();
+        shows("200 OK", || https(&nameless, &node.status_address, "/ready"));
+    };
+    let run = |name: &str, line: &str| {
+        let own = format!("--tls-cert=certs/{name}.crt --tls-key=certs/{name}.key");
+        quorate(home, &format!("{line} --placement={} --tls-ca=certs/ca.crt {own}", members[0]))
+    };
+    start(&mut member);
+    start(&mut store);
+    let (as_shop, as_admin) = (dialer(certs, "shop"), dialer(certs, "admin"));
+    let shop = connect(as_shop.clone(), &members).await;
+    shop.put("bank/1", "before any rule").await.unwrap();
+
+    // A store that misses the first rule does not take its absence for granted.
+    store.kill();
+    run("admin", "role grant shop=write:shop/").refused(1, &["NAME=admin"]);
+    run("admin", "role grant admn=admin").refused(1, &["would lock \"admin\" out"]);
+    run("admin", "role grant admin=admin shop=write:shop/ shop=read:news/ anonymous=monitor")
+        .refused(2, &["not confirmed by s1"]);
+    member.kill();
+    store.start();
+    let address = store.address.clone();
+    answers(&as_shop, &address, "has not learnt the roles").await;
+    start(&mut member);
+    answers(&as_shop, &address, "permission denied").await;
+    // From then on it knows them by itself, also where its certificates were forgotten.
+    member.kill();
+    store.kill();
+    store.start();
+    answers(&as_shop, &address, "permission denied").await;
+    store.kill();
+    ["--tls-ca=", "--tls-cert=", "--tls-key="].iter().for_each(|flag| store.replace_flag(flag));
+    store.start();
+    answers(&Dialer::default(), &address, "has roles, so it requires TLS").await;
+    store.kill();
+    start(&mut member);
+    start(&mut store);
+
+    let admin = connect(as_admin.clone(), &members).await;
+    the_sdk_keeps_to_its_prefix(&shop).await;
+    tikvs_client_does_too(certs, &members).await;
+    a_reader_releases_only_its_own_locks(&admin, &shop, &address).await;
+
+    for address in [&store.address, &member.address] {
+        let mut peer = PeerClient::new(as_admin.dial(address).await.unwrap());
+        let refused = peer.stream(futures::stream::empty()).await.unwrap_err();
+        assert_eq!(refused.code(), tonic::Code::PermissionDenied, "{refused}");
+    }
+    let mut pd = PdClient::new(as_shop.dial(&member.address).await.unwrap());
+    let leader = pd.get_members(GetMembersRequest::default()).await.unwrap().into_inner().leader;
+    assert_eq!(leader.unwrap().client_urls, [format!("https://{}", member.address)]);
+    shows("lacks the role monitor", || https(&as_shop, &store.status_address, "/metrics"));
+    shows("requires a client certificate", || https(&nameless, &store.status_address, "/metrics"));
+    shows("200 OK", || https(&nameless, &member.status_address, "/metrics"));
+    run("shop", "status").refused(1, &["\"shop\" lacks the role monitor"]);
+    run("shop", "role grant shop=admin").refused(1, &["lacks the role admin"]);
+    run("shop", "settings set replicas=3").refused(1, &["lacks the role admin"]);
+    run("admin", "role revoke admin=admin").refused(1, &["last administrator"]);
+    run("admin", "role revoke shop=write").refused(1, &["there is no grant"]);
+
+    // It holds for a stream that is open.
+    run("admin", "role revoke shop=write:shop/");
+    answers_put(&shop, false).await;
+    run("admin", "role clear --yes");
+    answers_put(&shop, true).await;
+    for act in ["asked to revoke shop=write:shop/", "failed to revoke admin=admin"] {
+        shows(&format!("\"admin\" at 127.0.0.1 {act}"), || run("admin", "events").stdout);
+    }
+}
+
+async fn answers_put(client: &Client, is_allowed: bool) {
+    eventually("the change holds", PATIENCE, || async {
+        match (client.put("shop/1", "again").await, is_allowed) {
+            (Ok(()), true) | (Err(Error::Refused { .. }), false) => Ok(()),
+            (other, _) => Err(format!("{other:?}")),
+        }
+    })
+    .await;
+}
+
+/// Waits until a store answers a read of the bank's key in those words.
+async fn answers(dialer: &Dialer, store: &str, wanted: &str) {
+    eventually(wanted, PATIENCE, || async {
+        let get = RawGetRequest { key: "bank/1".into(), ..Default::default() };
+        let answer = format!("{:?}", TikvClient::new(dialer.dial(store).await?).raw_get(get).await);
+        if answer.contains(wanted) { Ok(()) } else { Err(answer) }
+    })
+    .await;
+}
+
+async fn the_sdk_keeps_to_its_prefix(shop: &Client) {
+    shop.put("shop/1", "tea").await.unwrap();
+    assert_eq!(shop.scan("shop/", "shop0", 9).await.unwrap().len(), 1);
+    assert_eq!(shop.get("news/1").await, Ok(None));
+    shop.watch(prefix("news/")).await.unwrap();
+    lacks(shop.put("news/1", "x").await, "write");
+    lacks(shop.get("bank/1").await, "read");
+    lacks(shop.batch_get(vec!["shop/1".into(), "bank/1".into()]).await, "read");
+    lacks(shop.scan("shop/", "shop1", 9).await, "read");
+    lacks(shop.delete_range("bank/", "bank0").await, "write");
+    lacks(shop.watch(prefix("bank/")).await, "read");
+    let both = shop.begin().await.unwrap();
+    lacks(both.get("bank/t").await, "read");
+    both.put("shop/t", "x").unwrap();
+    both.put("bank/t", "x").unwrap();
+    lacks(both.commit().await, "write");
+    assert_eq!(shop.begin().await.unwrap().get("shop/t").await.unwrap(), None);
+}
+
+async fn tikvs_client_does_too(certs: &Path, members: &[String]) {
+    let [ca, cert, key] = ["ca.crt", "shop.crt", "shop.key"].map(|file| certs.join(file));
+    let config = Config::default().with_security(ca, cert, key).with_timeout(PATIENCE);
+    let raw = RawClient::new_with_config(members.to_vec(), config.clone()).await.unwrap();
+    assert_eq!(raw.get("shop/1".to_owned()).await.unwrap().unwrap(), b"tea");
+    lacks(raw.put("bank/1".to_owned(), "x").await, "write");
+    lacks(raw.batch_get(["bank/1".to_owned()]).await, "read");
+    lacks(raw.scan("bank/".to_owned().."bank0".to_owned(), 9).await, "read");
+    let client = TransactionClient::new_with_config(members.to_vec(), config).await.unwrap();
+    let mut own = client.begin_pessimistic().await.unwrap();
+    own.put("shop/u".to_owned(), "x").await.unwrap();
+    own.commit().await.unwrap();
+    lacks(client.unsafe_destroy_range("bank/".to_owned().."bank0".to_owned()).await, "write");
+}
+
+/// A transaction over everybody's keys, whose client went away after committing its primary.
+async fn a_reader_releases_only_its_own_locks(admin: &Client, shop: &Client, store: &str) {
+    let now = || async { admin.placement().timestamp().await.unwrap().as_u64() };
+    let region = admin.placement().get_region("bank/a").await.unwrap().region;
+    let region = quorate_proto::wire::metapb::Region::from(&region);
+    let context = || {
+        Some(TxnContext {
+            region_id: region.id,
+            region_epoch: region.region_epoch,
+            peer: Some(region.peers[0]),
+            ..Default::default()
+        })
+    };
+    let mut writer = TikvClient::new(admin.placement().dialer().dial(store).await.unwrap());
+    let mut reader = TikvClient::new(shop.placement().dialer().dial(store).await.unwrap());
+    let put = |key| Mutation { key: Bytes::from(key), value: "v".into(), ..Default::default() };
+    let start_version = now().await;
+    let prewrite = PrewriteRequest {
+        context: context(),
+        mutations: ["bank/a", "bank/b", "news/a", "news/b"].map(put).into(),
+        primary_lock: "bank/a".into(),
+        start_version,
+        lock_ttl: 600_000,
+        ..Default::default()
+    };
+    writer.kv_prewrite(prewrite).await.unwrap();
+    let (keys, commit_version) = (vec!["bank/a".into()], now().await);
+    writer
+        .kv_commit(CommitRequest { context: context(), start_version, keys, commit_version })
+        .await
+        .unwrap();
+
+    assert_eq!(shop.begin().await.unwrap().get("news/a").await.unwrap().unwrap(), "v");
+    for keys in [vec![], vec!["bank/b".into()]] {
+        let resolve = ResolveLockRequest {
+            context: context(),
+            start_version,
+            commit_version,
+            keys,
+            txn_infos: Vec::new(),
+        };
+        reader.kv_resolve_lock(resolve).await.unwrap();
+    }
+    let scan = ScanLockRequest {
+        context: context(),
+        max_version: commit_version,
+        end_key: "o".into(),
+        ..Default::default()
+    };
+    let left = writer.kv_scan_lock(scan).await.unwrap().into_inner().locks;
+    assert_eq!(left.into_iter().map(|lock| lock.key).collect::<Vec<_>>(), ["bank/b"]);
+}

@@ -1,0 +1,118 @@
+//! `kv shell` and `top` on a terminal and without one; completions and man pages.
+
+use std::os::unix::fs::MetadataExt as _;
+
+use quorate_tests::process::{Cluster, ClusterShape, until};
+use serde_json::Value;
+
+use crate::RECOVERY;
+use crate::attended::{Attended, sh};
+
+/// What the editor writes when it begins to read a line.
+const EDITING: &str = "\x1b[?2004h";
+/// Back from the alternate screen.
+const LEFT: &str = "\x1b[?1049l";
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_person_at_a_terminal() {
+    let cluster = Cluster::start(ClusterShape::small()).await;
+    a_script_ends_at_its_first_failure(&cluster);
+    the_shell_completes_hints_and_remembers(&cluster);
+    top_puts_the_hot_range_first(&cluster);
+    top_restores_the_terminal_at_any_end(&cluster);
+    completions_and_pages_know_the_commands(&cluster);
+}
+
+fn a_script_ends_at_its_first_failure(cluster: &Cluster) {
+    let script =
+        "# why\r\nput a\\x00 'b c'\r\n\nget a\\x00\nget none\nimport -\nput a it's\nget a\\x00";
+    std::fs::write(cluster.home().join("script"), script).unwrap();
+    let ran = sh(cluster, "$Q kv shell < script").with_code(1);
+    assert_eq!((&*ran.stdout, &*ran.stderr), ("b c\n", "quorate: line 5: no value under none\n"));
+    let ran = sh(cluster, "$Q kv shell --keep-going < script");
+    assert_eq!(ran.stdout, "b c\nb c\n");
+    ran.refused(1, &["line 6: stdin holds", "line 7: a quote is not closed"]);
+    let ran = sh(cluster, r"yes 'get a\x00' | { $Q kv shell; echo ended $? >&2; } | head -1");
+    assert_eq!((&*ran.stdout, ran.stderr.contains("quorate")), ("b c\n", false));
+    assert!(ran.stderr.contains("ended 1"), "{}", ran.stderr);
+}
+
+fn the_shell_completes_hints_and_remembers(cluster: &Cluster) {
+    cluster.quorate(&["kv", "put", "user/ada l", "Lovelace"]).with_code(0);
+    let mut shell = Attended::on_terminal(cluster, "$Q kv shell");
+    shell.expect(EDITING);
+    shell.send("nonsense\r").expect("unrecognized");
+    shell.expect(EDITING);
+    shell.send("watch\r").expect("watching from");
+    shell.send("\x03").expect("to go on");
+    shell.expect(EDITING);
+    // Neither a Tab without offers nor a menu that was typed past swallows Enter.
+    for keys in ["get none\t\r", "get \tnone\r"] {
+        shell.send(keys).expect("no value under none");
+        shell.expect(EDITING);
+    }
+    shell.send("pu\t").expect("<KEY> <VALUE>");
+    shell.send("\x15ge\t").expect("none");
+    shell.send("us\t").expect("get user/");
+    shell.send("\t").expect(r"get user/ada\x20l");
+    shell.send("\r").expect("Lovelace");
+    shell.expect(EDITING);
+    assert!(shell.is_raw());
+    assert_eq!(shell.signal(libc::SIGTERM).code(), Some(1));
+    assert!(!shell.is_raw());
+
+    let mut shell = Attended::on_terminal(cluster, "$Q kv shell");
+    shell.expect(EDITING);
+    shell.send("\x1b[A\r").expect("Lovelace");
+    shell.expect(EDITING);
+    assert_eq!(shell.send("\x04").code(), Some(0));
+    let history = cluster.home().join("state/quorate/history").metadata().unwrap();
+    assert_eq!(history.mode() & 0o077, 0, "others can read values");
+}
+
+fn top_puts_the_hot_range_first(cluster: &Cluster) {
+    sh(cluster, r"$Q region split 'v\x1b]0;title\x07'").with_code(0);
+    until("the written region is the first", RECOVERY, || {
+        sh(cluster, "seq -f 'w%g,1' 500 | $Q kv import - --no-header").with_code(0);
+        let top: Value = serde_json::from_str(&sh(cluster, "$Q top -o json").stdout).unwrap();
+        let first = top["regions"][0]["start"] == r"v\x1b]0;title\x07";
+        let busy = top["stores"][0]["writes_per_second"].as_u64() > Some(0);
+        if first && busy { Ok(()) } else { Err(top.to_string()) }
+    });
+    let plain = sh(cluster, "$Q top | grep -v '^operator' | cut -f1").stdout;
+    assert_eq!(plain, "health\nstore\nregion\nregion\nregion\n");
+}
+
+fn top_restores_the_terminal_at_any_end(cluster: &Cluster) {
+    let mut top = Attended::on_terminal(cluster, "env NO_COLOR=1 $Q top --interval 3600");
+    let wide = top.expect("by load");
+    assert!(wide.contains(r"v\x1b]0;title\x07") && wide.contains("ADDRESS"), "{wide:?}");
+    assert!(!wide.contains('\x07') && !wide.contains("\x1b[7m"), "{wide:?}");
+    top.send("k").expect("by key");
+    top.resize(40);
+    let narrow = top.expect("by key");
+    assert!(narrow.contains("WRITES/S") && !narrow.contains("ADDRESS"), "{narrow:?}");
+    top.send("q").expect(LEFT);
+    assert_eq!((top.code(), top.is_raw()), (Some(0), false));
+
+    for signal in [libc::SIGINT, libc::SIGTERM, libc::SIGHUP, libc::SIGQUIT] {
+        let mut top = Attended::on_terminal(cluster, "$Q top");
+        assert!(top.expect("q quit").contains("\x1b[7m") && top.is_raw());
+        top.signal(signal).expect(LEFT);
+        assert_eq!((top.code(), top.is_raw()), (Some(0), false));
+    }
+}
+
+fn completions_and_pages_know_the_commands(cluster: &Cluster) {
+    let tab = r#"bash -c 'eval "$($Q completions bash)"; COMP_WORDS=(quorate kv cas --ab)
+        COMP_CWORD=3; _quorate "${COMP_WORDS[0]}" --ab cas; echo "${COMPREPLY[@]}"'"#;
+    assert_eq!(sh(cluster, tab).stdout, "--absent\n");
+    for shell in ["zsh", "fish"] {
+        assert!(
+            cluster.quorate(&["completions", shell]).with_code(0).stdout.contains("keep-going")
+        );
+    }
+    let page = sh(cluster, "$Q man pages/man1 && cat pages/man1/quorate-kv-cas.1").stdout;
+    assert!(page.contains(r"\-\-absent") && page.contains(r"\-\-placement"), "{page}");
+    cluster.quorate(&["man", "script"]).refused(1, &["cannot write into script"]);
+}

@@ -1,0 +1,108 @@
+//! From an older program to today's while the cluster serves, and no way back. `scripts/upgrade.sh`
+//! builds the older program and runs this; [`released`](crate::released) needs no such program.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use quorate_proto::limits::KNOWN_VERSION;
+use quorate_tests::process::{
+    Cluster, ClusterShape, LoadOptions, TestLoad, TestProcess, program, until,
+};
+
+use crate::{all_letters, clients};
+
+const PATIENCE: Duration = Duration::from_secs(60);
+
+fn restart(process: &mut TestProcess, program: &Path) {
+    process.terminate();
+    assert!(process.ended(PATIENCE).success(), "{}", process.log_text());
+    process.program = program.to_owned();
+    process.start();
+}
+
+fn is_refused(process: &mut TestProcess, words: &[&str]) {
+    process.refuses(PATIENCE, words);
+    println!("{}: {}", process.name, process.log_text().lines().last().unwrap());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an older program: scripts/upgrade.sh"]
+async fn a_cluster_rolls_forward_under_load_and_not_back() {
+    let older = std::env::var_os("QUORATE_OLDER_PROGRAM").expect("run scripts/upgrade.sh");
+    let older = PathBuf::from(older);
+    let mut cluster = Cluster::start_program(ClusterShape::default(), &older).await;
+    cluster.spread().await;
+    let version = cluster.healthy().await.cluster_version;
+    assert!(version < KNOWN_VERSION, "the older program knows version {version} already");
+    let options = LoadOptions { pause: Duration::from_millis(20), ..LoadOptions::default() };
+    let (load, all) = (TestLoad::start(&clients(&cluster).await, options), all_letters());
+    let raise = ["settings", "set", &format!("cluster_version={KNOWN_VERSION}")];
+    load.progress(&all, 20, PATIENCE).await;
+
+    // Machine by machine, so that each program meets the other one in both roles.
+    for machine in 0..3 {
+        restart(&mut cluster.stores[machine], &program());
+        cluster.healthy().await;
+        load.progress(&all, 20, PATIENCE).await;
+        restart(&mut cluster.placements[machine], &program());
+        cluster.healthy().await;
+        load.progress(&all, 20, PATIENCE).await;
+        if machine == 1 {
+            let store = format!("{} runs an older program", cluster.store_ids()[2]);
+            until("a newer leader names who holds the version back", PATIENCE, || {
+                cluster.quorate(&["placement", "transfer-leader", "1"]);
+                let ran = cluster.quorate(&raise);
+                assert_ne!(ran.code, 0, "raised too early");
+                let named = [&store, "placement-3 runs an older"].map(|it| ran.stderr.contains(it));
+                if named == [true; 2] { Ok(()) } else { Err(ran.stderr) }
+            });
+            let some = cluster.quorate(&["config", "get", "stores"]);
+            assert!(some.stdout.contains("log.level") && some.stderr.contains("older program"));
+        }
+        // One program proposes a split and the other applies it.
+        let key = vec![all[machine], b'~'];
+        cluster.split(&cluster.placement().await, vec![key.into()]).await;
+    }
+    // From version 8 on the folders have today's format: until the raise there is a way back.
+    if version >= 8 {
+        for next in [&older, &program()] {
+            restart(&mut cluster.stores[0], next);
+            restart(&mut cluster.placements[0], next);
+            cluster.healthy().await;
+            load.progress(&all, 20, PATIENCE).await;
+        }
+    }
+    assert_eq!(cluster.healthy().await.cluster_version, version);
+    until("all have answered, and the version is raised", PATIENCE, || {
+        let ran = cluster.quorate(&raise);
+        if ran.code == 0 { Ok(()) } else { Err(ran.stderr) }
+    });
+    until("what is new works", PATIENCE, || {
+        let ran = cluster.quorate(&["kv", "incr", "visits", "--operation", "first", "-o", "plain"]);
+        if ran.stdout == "1\n" { Ok(()) } else { Err(ran.stderr) }
+    });
+    let lower = ["settings", "set", &format!("cluster_version={version}")];
+    cluster.quorate(&lower).refused(1, &["never falls"]);
+
+    // With an empty folder, placement refuses the older program.
+    let join = format!("--join={}", cluster.placement_addresses().join(","));
+    for role in ["store", "placement"] {
+        let mut late = TestProcess::new(cluster.home(), role, 4, vec![join.clone()]);
+        late.program.clone_from(&older);
+        late.start();
+        is_refused(&mut late, &["too old", &format!("cluster_version {KNOWN_VERSION}")]);
+    }
+    load.progress(&all, 100, PATIENCE).await;
+    // With a folder of the newer one it refuses by itself, and leaves the folder usable.
+    for process in [&mut cluster.stores[0], &mut cluster.placements[0]] {
+        restart(process, &older);
+        is_refused(process, &["newer", "up to"]);
+        process.program = program();
+        process.start();
+    }
+    let status = cluster.healthy().await;
+    assert_eq!((status.stores.len(), status.members.len()), (3, 3));
+    load.progress(&all, 20, PATIENCE).await;
+    load.stop().await.check(1_000);
+    cluster.covering_regions().await;
+}
