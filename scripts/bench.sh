@@ -3,10 +3,14 @@
 # machine, from this session, on the same disk, driven by one load generator. Every write is synced
 # on a majority in both. Rounds are interleaved, and the system that is not measured is stopped.
 # Prints, for each cell, the ratio of the rates (quorate / etcd): minimum, median, maximum. Then the same
-# for transactions of one key, with 64 clients: against raw reads and writes, and against etcd's. At last,
-# scans of keys that have old versions, before and after those are collected.
+# for transactions of one key, with 64 clients: against raw reads and writes, and against etcd's. Then
+# compare-and-swap against puts; puts with operation ids against those without; puts into one region
+# with 1,000 watchers (of one key each; of a share each) against none; scans of a region whose keys
+# were 90 % expired and collected against one that never had those. At last, scans of keys that have
+# old versions, before and after those are collected.
 #   --against P   instead of etcd a cluster of this other program, such as an older quorate (raw only)
-#   --parts L     list of those parts (default "raw transactions versions")
+#   --parts L     list of those parts (default "raw transactions cas ids watchers expiry versions")
+#                 or "tls", alone: with TLS and a role for a prefix against without, at 64 clients
 #   --rounds N    rounds (default 3)
 #   --seconds N   length of each measured run (default 10)
 #   --quick       one round of 3 seconds
@@ -18,7 +22,7 @@ set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
 rounds=3 seconds=10 clients="1 64 256" workloads="put get" csv="" against="" other=etcd
-parts="raw transactions versions" keys=100000 value_size=256 regions=100
+parts="raw transactions cas ids watchers expiry versions" keys=100000 value_size=256 regions=100
 while [ $# -gt 0 ]; do
     needs_value "$1" $#
     case "$1" in
@@ -30,17 +34,19 @@ while [ $# -gt 0 ]; do
     --csv) csv="$2"; shift 2 ;;
     --against) against="$(realpath -- "$2")" other=other parts=raw; shift 2 ;;
     --parts) parts="$2"; shift 2 ;;
-    -h | --help) sed -n '2,15s/^# \{0,1\}//p' "$0"; exit 0 ;;
+    -h | --help) sed -n '2,19s/^# \{0,1\}//p' "$0"; exit 0 ;;
     *) fail "unknown argument $1: see --help" ;;
     esac
 done
+[ "$parts" != tls ] || other=tls
 for part in $parts; do
     case "$part/$other" in
-    raw/* | transactions/etcd | versions/etcd) ;;
-    *) fail "no part $part against $other: see --help" ;;
+    raw/* | tls/tls | transactions/etcd | cas/etcd | ids/etcd | watchers/etcd | expiry/etcd | versions/etcd) ;;
+    *) fail "no part $part against $other, or not beside others: see --help" ;;
     esac
 done
 wanted() { [[ " $parts " == *" $1 "* ]]; }
+needs_etcd() { [ -z "$against" ] && { wanted raw || wanted transactions; }; }
 
 # Debian's etcd, unpacked into the cache: installed, it would run as a service.
 fetch_etcd() {
@@ -60,10 +66,11 @@ fetch_etcd() {
 
 set_up
 [ -z "$against" ] || "$against" --version >/dev/null || fail "$against is no quorate that runs here"
-if [ -z "$against" ] && ! command -v etcd >/dev/null; then
+if needs_etcd && ! command -v etcd >/dev/null; then
     fetch_etcd
 fi
 build
+[ "$other" != tls ] || against="$QUORATE"
 
 own_cluster bench
 results="$work/results"
@@ -95,11 +102,11 @@ free_port() {
     echo "$port"
 }
 
-# The cluster of program $1 in folder $2; its processes are in `started`.
+# The cluster of program $1 in folder $2, with further flags; its processes are in `started`.
 start_cluster() {
     # Default settings: no small regions as for a first look.
     : >"$work/store-settings.toml"
-    "$1" up --same-session --ephemeral --data "$2" --store-config "$work/store-settings.toml" >&2
+    "$1" up --same-session --ephemeral --data "$2" --store-config "$work/store-settings.toml" "${@:3}" >&2
     mapfile -t started < <(sed -n 's/^pid = \([0-9]*\)$/\1/p' "$2/cluster.toml")
     [ "${#started[@]}" -eq 6 ] || fail "expected 6 processes in $2/cluster.toml"
 }
@@ -130,9 +137,26 @@ start_etcd() {
 bench_quorate() { "$QUORATE" bench --keys "$keys" --value-size "$value_size" "$@"; }
 # The same load generator for both.
 bench_other() { QUORATE_CLUSTER="$work/other" bench_quorate "$@"; }
+bench_plain() { bench_quorate "$@"; }
+# Not as an administrator, whose keys are not checked; only preparing takes one.
+bench_tls() {
+    local own="$work/other/certs/bench"
+    [[ " $* " != *" --prepare "* ]] || own="$work/other/certs/admin"
+    bench_other --tls-cert "$own.crt" --tls-key "$own.key" "$@"
+}
 bench_snapshots() { bench_quorate --target snapshots "$@"; }
 bench_raw() { bench_quorate "$@"; }
 bench_transactions() { bench_quorate --target transactions "$@"; }
+bench_puts() { bench_quorate "$@"; }
+bench_swaps() { bench_quorate "$@"; }
+bench_with-ids() { bench_quorate "$@"; }
+bench_without-ids() { bench_quorate --no-operation-ids "$@"; }
+# Each on keys of its own: a region goes on recording the changes of what was watched once.
+bench_unwatched() { bench_quorate --prefix wa0 "$@"; }
+bench_key-watchers() { bench_quorate --prefix wa1 --watchers 1000 --watch key "$@"; }
+bench_share-watchers() { bench_quorate --prefix wa2 --watchers 1000 --watch share "$@"; }
+bench_never-expired() { keys=$((keys / 10)) bench_quorate --prefix ex0 "$@"; }
+bench_collected() { keys=$((keys / 10)) bench_quorate --prefix ex1 "$@"; }
 bench_etcd() { bench_etcd_as etcd "$@"; }
 bench_etcd-transactions() { bench_etcd_as etcd-transactions "$@"; }
 bench_etcd_as() {
@@ -151,9 +175,11 @@ wait_for() {
 
 # One run: $1 system, $2 workload, $3 clients. The other system is stopped meanwhile.
 run_cell() {
-    local system="$1" workload="$2" count="$3"
+    local system="$1" workload="$2" count="$3" asked="$2"
+    # Swaps stand in the cell of the puts that they are compared with.
+    [ "$system" != swaps ] || asked=cas
     case "$system" in
-    etcd* | other)
+    etcd* | other | tls)
         pause "${quorate_pids[@]}"
         resume "${other_pids[@]}"
         ;;
@@ -166,7 +192,7 @@ run_cell() {
         "bench_$system" --balanced --prepare >/dev/null 2>&1 || fail "leaders do not spread"
     fi
     wait_for "$system"
-    "bench_$system" --workload "$workload" --clients "$count" --seconds "$seconds" --warm-up 1 \
+    "bench_$system" --workload "$asked" --clients "$count" --seconds "$seconds" --warm-up 1 \
         -o plain >"$work/run" 2>"$work/run.err" || fail "$system $workload $count: $(tail -n 1 "$work/run.err")"
     awk -F'\t' -v round="$round" -v measured="$system" -v workload="$workload" -v clients="$count" '
         $1 == "operations_per_second" { rate = $2 }
@@ -182,6 +208,8 @@ run_cell() {
     tail -n 1 "$results" | awk -F'\t' '{
         printf "round %s  %-4s %4s clients  %-17s %9d op/s  p50 %6s µs  p99 %7s µs  CPU %6s µs/op (+ %s generator)  syncs/s %s\n",
             $1, $2, $3, $4, $5, $6, $7, $8, $9, $10 }' >&2
+    awk -F'\t' '$1 == "operations" { writes = $2 }
+        $1 == "deliveries" { printf "         %d deliveries of %d writes\n", $2, writes }' "$work/run" >&2
 }
 
 start_cluster "$QUORATE" "$QUORATE_CLUSTER"
@@ -189,12 +217,19 @@ quorate_pids=("${started[@]}")
 say "loading $keys keys of 16 B with values of $value_size B into $regions regions"
 bench_quorate --regions "$regions" --load --balanced --prepare
 pause "${quorate_pids[@]}"
-if [ -n "$against" ]; then
+if wanted tls; then
+    start_cluster "$QUORATE" "$work/other" --tls
+    other_pids=("${started[@]}")
+    say "loading the same into a cluster with TLS"
+    bench_other --regions "$regions" --load --balanced --prepare
+    "$QUORATE" cert client bench --dir "$work/other/certs" >&2
+    QUORATE_CLUSTER="$work/other" "$QUORATE" role grant admin=admin bench=monitor bench=write:key >&2
+elif [ -n "$against" ]; then
     start_cluster "$against" "$work/other"
     other_pids=("${started[@]}")
     say "loading the same into the cluster of $against"
     bench_other --regions "$regions" --load --balanced --prepare
-else
+elif needs_etcd; then
     start_etcd
     say "loading the same into etcd ($(etcd --version | head -n 1))"
     bench_etcd --load --prepare
@@ -215,6 +250,12 @@ if wanted raw; then
     done
 fi
 
+if wanted tls; then
+    for round in $(seq "$rounds"); do
+        for workload in $workloads; do in_turns "$workload" 64 plain tls; done
+    done
+fi
+
 ours_alone() {
     pause "${other_pids[@]}"
     resume "${quorate_pids[@]}"
@@ -229,6 +270,50 @@ if wanted transactions; then
         in_turns put 64 raw transactions etcd-transactions
         in_turns get 64 raw snapshots transactions etcd-transactions
     done
+fi
+
+if wanted cas; then
+    for round in $(seq "$rounds"); do in_turns put 64 puts swaps; done
+fi
+
+if wanted ids; then
+    for round in $(seq "$rounds"); do in_turns put 64 without-ids with-ids; done
+fi
+
+# Regions that begin at these keys.
+split_at() {
+    ours_alone
+    "$QUORATE" region split "$@" >/dev/null
+}
+
+if wanted watchers; then
+    split_at wa0 wa1 wa2 wa3
+    say "loading the same into three more regions"
+    for system in unwatched key-watchers share-watchers; do "bench_$system" --load --prepare; done
+    for round in $(seq "$rounds"); do
+        for count in 1 64; do in_turns put "$count" key-watchers unwatched share-watchers; done
+    done
+fi
+
+# Expired keys that the replica which is furthest has collected.
+expired_keys() {
+    local address
+    sed -n 's/^status_address = "\(.*\)"$/\1/p' "$QUORATE_CLUSTER/cluster.toml" | while read -r address; do
+        page "$address" /metrics
+    done | awk '/^quorate_store_expired_keys_total/ && $NF > most { most = $NF } END { printf "%d", most }'
+}
+
+if wanted expiry; then
+    split_at ex0 ex1 ex2
+    say "loading $((keys / 10)) keys into two more regions; in one, nine that expire lie behind each"
+    bench_never-expired --load --prepare
+    bench_collected --load --expiring 9 --prepare
+    deadline=$((SECONDS + 300))
+    until [ "$(expired_keys)" -ge $((keys * 9 / 10)) ]; do
+        [ "$SECONDS" -lt "$deadline" ] || fail "no replica collected more than $(expired_keys) expired keys"
+        sleep 0.5
+    done
+    for round in $(seq "$rounds"); do in_turns scan 16 never-expired collected; done
 fi
 
 scans_per_second() {
@@ -296,6 +381,14 @@ if wanted transactions; then
     ratios transactions raw
     ratios transactions etcd-transactions
 fi
+if wanted tls; then ratios tls plain; fi
+if wanted cas; then ratios swaps puts; fi
+if wanted ids; then ratios with-ids without-ids; fi
+if wanted watchers; then
+    ratios key-watchers unwatched
+    ratios share-watchers unwatched
+fi
+if wanted expiry; then ratios collected never-expired; fi
 if wanted versions; then
     echo "scans of 100 keys, with $old_versions versions each: $scans_before/s; once they are collected: $scans_after/s"
 fi

@@ -37,17 +37,6 @@ stores() {
     ' "$QUORATE_CLUSTER/cluster.toml"
 }
 
-# The page $2 of the status address $1; fails unless it is there and says 200.
-page() {
-    local host="${1%:*}" port="${1##*:}" line
-    exec 3<>"/dev/tcp/$host/$port" || return 1
-    printf 'GET %s HTTP/1.1\r\nHost: %s\r\nConnection: close\r\n\r\n' "$2" "$1" >&3
-    read -r line <&3
-    cat <&3
-    exec 3>&-
-    [[ "$line" == *" 200 "* ]]
-} 2>/dev/null
-
 # Groups that are awake on all stores together.
 awake() {
     local number pid status sum=0 count

@@ -103,6 +103,34 @@ set_up() {
     fi
 }
 
+# The console is tested in a real browser.
+set_up_browser() {
+    command -v chromedriver >/dev/null && return
+    command -v apt-get >/dev/null ||
+        fail "the console's test needs Chromium and its chromedriver on the PATH: install them"
+    install_packages "Chromium" chromium chromium-driver
+}
+
+# What the test of the Debian package needs; without dpkg it has nothing to try.
+set_up_packaging() {
+    command -v dpkg >/dev/null || return 0
+    command -v dpkg-shlibdeps >/dev/null || install_packages "dpkg-shlibdeps" dpkg-dev
+    command -v fakeroot >/dev/null || install_packages "fakeroot" fakeroot
+    command -v systemd-analyze >/dev/null || install_packages "systemd-analyze" systemd
+}
+
+# Backups are tested against an S3 server, moto. QUORATE_MOTO names one that is installed already.
+set_up_s3() {
+    [ -z "${QUORATE_MOTO:-}" ] || return 0
+    local venv="$QUORATE_CACHE/moto-venv"
+    export QUORATE_MOTO="$venv/bin/moto_server"
+    "$QUORATE_MOTO" --help >/dev/null 2>&1 && return
+    python3 -c 'import ensurepip, venv' >/dev/null 2>&1 || install_packages "Python with venv" python3-venv
+    say "fetching moto, an S3 server"
+    python3 -m venv "$venv"
+    "$venv/bin/pip" install --quiet --disable-pip-version-check --no-compile 'moto[s3]==5.2.7' flask flask-cors
+}
+
 # Cargo tells by file times alone whether what it built is up to date, and checkouts share the build
 # folder: after another one was built here, what that left would be taken for ours. Third-party
 # crates stay.
@@ -133,6 +161,17 @@ end_own_cluster() {
     fi
     rm -rf "$work"
 }
+
+# The page $2 of the status address $1; fails unless it is there and says 200.
+page() {
+    local host="${1%:*}" port="${1##*:}" line
+    exec 3<>"/dev/tcp/$host/$port" || return 1
+    printf 'GET %s HTTP/1.1\r\nHost: %s\r\nConnection: close\r\n\r\n' "$2" "$1" >&3
+    read -r line <&3
+    cat <&3
+    exec 3>&-
+    [[ "$line" == *" 200 "* ]]
+} 2>/dev/null
 
 # Builds the program and links it into the checkout. One profile for running and testing.
 # QUORATE_PROGRAM names one that is built already.

@@ -7,11 +7,14 @@ set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
 set_up
+set_up_browser
+set_up_s3
 cd "$QUORATE_ROOT"
 for part in fmt clippy; do
     cargo "$part" --version >/dev/null 2>&1 ||
         fail "cargo $part is missing: rustup component add rustfmt clippy"
 done
+set_up_packaging
 cargo fmt --all --check
 cargo clippy --locked --workspace --all-targets -- -D warnings
 # The process tests run the program itself. Built with everything, so that nothing is compiled twice.

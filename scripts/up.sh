@@ -5,7 +5,7 @@ set -euo pipefail
 # shellcheck source=scripts/lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
-set_up
+[ -n "${QUORATE_PROGRAM:-}" ] || set_up
 build
 cd "$QUORATE_ROOT"
 ./quorate up "$@"

@@ -1,0 +1,81 @@
+#!/usr/bin/env bash
+# Builds the Debian package, for this machine's architecture and libraries, and prints its path.
+#
+#   scripts/package.sh [FOLDER]      default: target/debian
+#
+# QUORATE_PROGRAM names a program that is built already; DEBFULLNAME and DEBEMAIL the maintainer.
+set -euo pipefail
+# shellcheck source=scripts/lib.sh
+. "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
+
+case "${1:-}" in
+--help) sed -n '2,6s/^# \{0,1\}//p' "$0" && exit ;;
+-*) fail "unknown option $1: see --help" ;;
+esac
+[ $# -le 1 ] || fail "takes one folder: see --help"
+command -v dpkg-deb >/dev/null || fail "needs Debian or a descendant; docs/install.md has other ways"
+command -v dpkg-shlibdeps >/dev/null || install_packages "dpkg-shlibdeps" dpkg-dev
+out="$(realpath -m -- "${1:-$QUORATE_ROOT/target/debian}")"
+mkdir -p "$out"
+if [ -z "${QUORATE_PROGRAM:-}" ]; then
+    set_up
+    build
+fi
+program="$(realpath -e -- "${QUORATE_PROGRAM:-$QUORATE}")"
+
+# The time of the commit orders packages of one version, and dates their files.
+version="$("$program" --version | cut -d' ' -f2)"
+: "${SOURCE_DATE_EPOCH:=$(git -C "$QUORATE_ROOT" log -1 --format=%ct 2>/dev/null || date +%s)}"
+export SOURCE_DATE_EPOCH
+version+="+$(date -u -d "@$SOURCE_DATE_EPOCH" +%Y%m%d.%H%M%S)"
+architecture="$(dpkg --print-architecture)"
+
+umask 022
+work="$(mktemp -d)"
+trap 'rm -rf "$work"' EXIT
+files="$QUORATE_ROOT/scripts/packaging"
+mkdir -p "$work/debian/quorate"
+cd "$work/debian/quorate"
+
+install -d usr/bin
+strip --strip-debug -o usr/bin/quorate "$program"
+chmod 755 usr/bin/quorate
+install -Dm644 -t usr/lib/systemd/system "$files"/*.service
+install -Dm644 "$files/sysusers.conf" usr/lib/sysusers.d/quorate.conf
+install -Dm644 -t etc/quorate "$files"/*.toml
+for shell in bash:bash-completion/completions/quorate zsh:zsh/vendor-completions/_quorate \
+    fish:fish/vendor_completions.d/quorate.fish; do
+    mkdir -p "$(dirname "usr/share/${shell#*:}")"
+    "$program" completions "${shell%%:*}" >"usr/share/${shell#*:}"
+done
+said="$("$program" man usr/share/man/man1 2>&1)" || fail "$said"
+gzip -9n usr/share/man/man1/*
+mkdir -p usr/share/doc
+cp -r --no-preserve=mode "$QUORATE_ROOT/docs" usr/share/doc/quorate
+install -m644 "$QUORATE_ROOT/LICENSE" usr/share/doc/quorate/copyright
+
+install -Dm755 -t DEBIAN "$files"/{postinst,prerm,postrm}
+printf '/%s\n' etc/quorate/* >DEBIAN/conffiles
+find usr -type f -print0 | LC_ALL=C sort -z | xargs -0 md5sum >DEBIAN/md5sums
+# dpkg-shlibdeps wants to stand in a source package.
+touch ../control
+libraries="$(cd "$work" && dpkg-shlibdeps -O debian/quorate/usr/bin/quorate)"
+cat >DEBIAN/control <<END
+Package: quorate
+Version: $version
+Architecture: $architecture
+Maintainer: ${DEBFULLNAME:-Quorate maintainers} <${DEBEMAIL:-root@localhost}>
+Installed-Size: $(du -sk --apparent-size usr | cut -f1)
+Depends: ${libraries#*=}, systemd | systemd-standalone-sysusers
+Recommends: ca-certificates
+Section: database
+Priority: optional
+Description: sharded, replicated key-value database that speaks TiKV's protocol
+ One program for placement members, stores and the command line, with a
+ systemd unit for each of the two servers. Installing or upgrading the package
+ starts nothing. Purging it deletes the data in /var/lib/quorate.
+END
+package="$out/quorate_${version}_$architecture.deb"
+dpkg-deb --root-owner-group --build . "$work/package.deb" >/dev/null
+mv "$work/package.deb" "$package"
+printf '%s\n' "$package"

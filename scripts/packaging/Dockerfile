@@ -1,0 +1,14 @@
+FROM rust:1-bookworm AS build
+RUN apt-get update && apt-get install -y --no-install-recommends libclang-dev
+WORKDIR /src
+COPY . .
+RUN --mount=type=cache,target=/src/target cargo install --locked --path cli --root /out
+
+FROM debian:bookworm-slim
+RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates curl \
+    && rm -rf /var/lib/apt/lists/* \
+    && useradd --system --home-dir /var/lib/quorate quorate \
+    && install -d -o quorate -g quorate /var/lib/quorate
+COPY --from=build /out/bin/quorate /usr/bin/quorate
+USER quorate
+ENTRYPOINT ["quorate"]

@@ -1,0 +1,57 @@
+#!/usr/bin/env bash
+# Rolls a cluster, process by process and under checked load, from the program of an older commit to
+# that of this checkout; then tries to go back. Needs the git history.
+#
+#   scripts/upgrade.sh [--build-only] [COMMIT]      default: f1725df, the oldest release
+#
+# The older program is built once and kept; --build-only prints its path and runs nothing.
+set -euo pipefail
+# shellcheck source=scripts/lib.sh
+. "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
+
+name=f1725df build_only=""
+for argument in "$@"; do
+    case "$argument" in
+    --build-only) build_only=yes ;;
+    --help) sed -n '2,7s/^# \{0,1\}//p' "$0" && exit ;;
+    -*) fail "unknown option $argument: see --help" ;;
+    *) name="$argument" ;;
+    esac
+done
+commit="$(git -C "$QUORATE_ROOT" rev-parse --quiet --verify "$name^{commit}" 2>/dev/null)" ||
+    fail "this checkout has no commit $name: clone the repository with its history, or run 'git fetch --unshallow'"
+older="$QUORATE_CACHE/released/$commit/quorate"
+
+rocksdb_version() { grep -A1 '^name = "librocksdb-sys"' "$1/Cargo.lock"; }
+
+# Unoptimised, and linked against today's RocksDB where that is the same: minutes, not half an hour.
+build_older() (
+    folder="$(dirname "$older")/build" library=""
+    mkdir -p "$folder"
+    git -C "$QUORATE_ROOT" archive "$commit" | tar -x -C "$folder"
+    for found in "$CARGO_TARGET_DIR"/debug/build/librocksdb-sys-*/out/librocksdb.a; do
+        if [ "$found" -nt "$library" ]; then library="$found"; fi
+    done
+    if [ -n "$library" ] && [ "$(rocksdb_version "$folder")" = "$(rocksdb_version "$QUORATE_ROOT")" ]; then
+        export ROCKSDB_LIB_DIR="${library%/*}" ROCKSDB_STATIC=1
+        say "building $name with the RocksDB that is compiled already"
+    else
+        say "building $name with a RocksDB of its own, which takes 11 to 30 minutes on 2 cores"
+    fi
+    cd "$folder"
+    CARGO_TARGET_DIR=target CARGO_PROFILE_DEV_OPT_LEVEL=0 CARGO_PROFILE_DEV_DEBUG=false \
+        cargo build --locked -p quorate-cli --bin quorate
+    mv target/debug/quorate "$older"
+    rm -rf "$folder"
+)
+
+[ -n "${QUORATE_PROGRAM:-}" ] || set_up
+build
+[ -x "$older" ] || build_older
+if [ -n "$build_only" ]; then
+    printf '%s\n' "$older"
+    exit
+fi
+set_up
+QUORATE_PROGRAM="$(realpath "$QUORATE")" QUORATE_OLDER_PROGRAM="$older" \
+    cargo test --locked --workspace --test process upgrade:: -- --ignored --nocapture
