@@ -73,6 +73,59 @@ groups:
           summary: Stores that placement hears do not hear each other
           description: The network between them is broken. `quorate events` names them, and tells the end.
 
+      - alert: QuorateDiskFillsUp
+        expr: >
+          predict_linear(quorate_disk_available_bytes[1h], 6 * 3600) < quorate_disk_reserve_bytes
+          or quorate_disk_available_bytes < 2 * quorate_disk_reserve_bytes
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} will soon have a full disk"
+
+      - alert: QuorateDiskFull
+        expr: quorate_condition{kind="disk-full"} == 1
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} has a full disk"
+
+      - alert: QuorateDiskFailed
+        # Not `increase`: a member that starts counts the kept events again.
+        expr: max(delta(quorate_placement_events_total{kind="disk-failed"}[15m])) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "A process has ended because its storage failed"
+
+      - alert: QuorateDiskStalled
+        expr: quorate_condition{kind="disk-stalled"} == 1
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} has a disk that does not answer"
+
+      - alert: QuorateClockJumped
+        expr: increase(quorate_clock_jumps_total[15m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "The wall clock of {{ $labels.instance }} has jumped"
+
+      - alert: QuorateClockIsWrong
+        expr: abs(quorate_clock_seconds - timestamp(quorate_clock_seconds)) > 5
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "The wall clock of {{ $labels.instance }} is off by {{ $value | humanizeDuration }}"
+
+      - alert: QuorateDescriptorsLow
+        expr: quorate_condition{kind="descriptors-low"} == 1
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} is running out of file descriptors"
+
+      - alert: QuorateProcessPaused
+        expr: increase(quorate_pauses_total[15m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} did not run for ten seconds or more"
+
       - alert: QuorateMessagesDropped
         expr: rate(quorate_raft_messages_dropped_total[1m]) > 1
         for: 1m
@@ -90,6 +143,21 @@ groups:
         annotations:
           summary: "99 % of writes take up to {{ $value }} s"
           description: A write is answered when a majority has synced it. Look for a slow disk.
+
+      - alert: QuorateCertificateExpires
+        expr: (quorate_tls_certificate_expiry_timestamp_seconds > 0) - time() < 30 * 86400
+        labels: { severity: warning }
+        annotations:
+          summary: "The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+          description: Renew it, or its authority; no restart is needed. See docs/security.md.
+
+      - alert: QuorateCertificateDoesNotLoad
+        expr: quorate_tls_reload_failing == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} keeps its old certificates"
+          description: It would not start with the files that it has now. `quorate status` says why.
 
       - alert: QuorateRequestsFail
         expr: >
