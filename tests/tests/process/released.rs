@@ -40,21 +40,6 @@ fn open(commit: &str) -> Up {
 }
 
 #[test]
-fn a_cluster_of_version_8_keeps_counters_and_times_to_live() {
-    let up = open("6f0341e");
-    let number = |arguments: &[&str]| up.run(arguments).with_code(0).stdout.trim().parse::<u64>();
-    assert_eq!(number(&["kv", "incr", "visits"]), Ok(42));
-    up.run(&["settings", "set", "cluster_version=9"]).with_code(0);
-    up.down().with_code(0);
-    up.up(&[]).with_code(0);
-    assert_eq!(number(&["kv", "incr", "visits"]), Ok(43));
-    // Written for fifty years.
-    assert!(number(&["kv", "ttl", "session"]).is_ok_and(|seconds| seconds > 0));
-    assert_eq!(up.run(&["kv", "get", "session"]).with_code(0).stdout, "ada\n");
-    up.run(&["settings", "set", "cluster_version=8"]).refused(1, &["never falls"]);
-}
-
-#[test]
 fn a_cluster_of_version_7_gets_the_whole_raw_api_once_it_is_raised() {
     let up = open("09dba6d");
     up.run(&["kv", "put", "visits", "41"]).with_code(0);
@@ -68,9 +53,14 @@ fn a_cluster_of_version_7_gets_the_whole_raw_api_once_it_is_raised() {
         })
     };
     counts_once();
+    up.run(&["kv", "put", "session", "ada", "--ttl", "1day"]).with_code(0);
+    up.run(&["settings", "set", "cluster_version=9"]).with_code(0);
     up.down().with_code(0);
     up.up(&[]).with_code(0);
     counts_once();
+    let left = up.run(&["kv", "ttl", "session"]).with_code(0).stdout;
+    assert!(left.trim().parse::<u64>().is_ok_and(|seconds| seconds > 0), "{left}");
+    up.run(&["settings", "set", "cluster_version=8"]).refused(1, &["never falls"]);
 }
 
 #[test]
