@@ -300,7 +300,7 @@ const RARELY_NOTICED: [Mutant; 15] = [
     // The target's log, or a snapshot of it that names the source, says so as well.
     Mutant::MergedUntold,
     // A replica has to lack the source's last entries for longer than a merge takes.
-    Mutant::CommitBeforeEverywhere,
+    Mutant::CommitBeforeReplicated,
     // What a store still has of a region that is without it goes within milliseconds.
     Mutant::EmptyReported,
 ];

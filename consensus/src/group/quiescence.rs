@@ -28,7 +28,7 @@ pub(crate) enum Quiescence {
     Awake { idle_ticks: u32 },
     /// A leader waits for these to agree to sleep at (term, last).
     Asking { term: u64, last: u64, missing: BTreeSet<PeerId>, ticks: u32, since: Instant },
-    /// Costs nothing. Counted among the sleepers of the process, where its leader's is known.
+    /// Costs nothing. Counted among the quiescent groups of the process, where its leader's is known.
     Quiescent(Option<QuiescentMark>),
 }
 

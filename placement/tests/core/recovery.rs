@@ -87,7 +87,7 @@ fn a_merge_in_a_log_goes_before_its_stopped_source() {
         store(2, &[(&source, (6, 11)), (&target, (6, 25))]),
     ];
     assert_eq!(told(&surveys), "[, m) r2/s1; [m, ∞) r1/s2");
-    surveys[1].replicas[1].takes_in.push((&source).into());
+    surveys[1].replicas[1].pending_merges.push((&source).into());
     assert_eq!(told(&surveys), "[, ∞) r1/s2");
 }
 
@@ -101,7 +101,7 @@ fn a_source_goes_with_its_target_and_stays_for_one_that_needs_it() {
     let (source, merged) = (region(2, ("", "m"), 70_000, "VVV"), region(1, ALL, 70_001, "VVV"));
     let mut surveys =
         [store(1, &[(&source, (6, 12)), (&target, (6, 20))]), store(2, &[(&merged, (6, 21))])];
-    surveys[1].replicas[0].taken_in.push(2);
+    surveys[1].replicas[0].merged_regions.push(2);
     assert_eq!(plan(&known(), &surveys).unwrap().orders, []);
 }
 

@@ -3,14 +3,14 @@
 //! Each is checked here against what this store has, before it is proposed; the state machine
 //! checks again what all replicas see alike. What only the leader can see is checked here alone:
 //! that every replica of the source is in step before it stops, that every replica of the target
-//! has data before it takes the source in (one that came empty could get a snapshot of before the
+//! has data before the merge is committed (one that came empty could get a snapshot of before the
 //! merge, on a store that has no source any more), and that the target is past the merge before the
 //! source goes on.
 //!
 //! **The proof.** A region that stops is lifted to a version [`MERGE_LEAP`] above its own and the
-//! target's. Whoever takes it in goes one higher, and no version ever falls: so a target that is
+//! target's. The merged target goes one higher, and no version ever falls: so a target that is
 //! newer than it was to be, and not above the stopped source, has not taken it in and never will. A
-//! glance at its range would not do: it may have taken the source in and split off its keys since.
+//! glance at its range would not do: it may have committed the merge and split off its keys since.
 //! What may lift a target by itself so far is another merge; none is begun with it meanwhile.
 
 use std::sync::Arc;
@@ -167,7 +167,7 @@ fn waiting_for(directory: &RegionDirectory, target: RegionId) -> Option<RegionId
     all.iter().find(|local| waits(local)).map(|local| local.id())
 }
 
-/// The command by which the target takes the source in. Propose it with `suspends_lease`, so that
+/// The command that merges the source into the target. Propose it with `suspends_lease`, so that
 /// all replicas hear of it at once.
 ///
 /// # Errors
@@ -229,7 +229,7 @@ pub fn rollback(
     Ok(command::rollback_merge(Stamp::of(&region, time_ms), merging.frozen, target.epoch)?)
 }
 
-/// Whether the target's epoch, as it was seen, proves that it has not taken the source in and never
+/// Whether the target's epoch, as it was seen, proves that it has not committed the merge and never
 /// will.
 ///
 /// # Errors

@@ -52,7 +52,7 @@ fn behind(rolls_back: bool) -> World {
 fn order(world: &World) -> RecoveryOrder {
     let mut retire = survey(&world.engine, &world.directory()).unwrap().replicas;
     retire.truncate(2);
-    assert_eq!((retire[0].log_end(), retire[0].takes_in.len()), ((6, 12), 1));
+    assert_eq!((retire[0].log_end(), retire[0].pending_merges.len()), ((6, 12), 1));
     let new = Region { peers: vec![peer(9, 1)], ..region(9, "c", "t") };
     RecoveryOrder { store_id: 1, retire, create: vec![(&new).into()], ..Default::default() }
 }

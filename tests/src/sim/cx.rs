@@ -49,7 +49,7 @@ impl Campaigns {
 pub(crate) enum Delicate {
     /// A region stops, to be merged into its neighbour.
     Stop,
-    /// The neighbour takes it in.
+    /// It is merged into its neighbour.
     TakeIn,
     EnterJoint,
     /// A replica is taken out of its region, and its store is about to hear of it.

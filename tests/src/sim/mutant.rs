@@ -48,11 +48,11 @@ pub enum Mutant {
     DestroyedWithoutTombstone,
     /// Nobody asks whether a replica whose leader is silent is still one.
     LostIgnored,
-    /// A target is told to take a source in before all replicas of the source have its log.
-    CommitBeforeEverywhere,
-    /// A target takes a source in that was stopped for another epoch of it.
+    /// A merge is committed before all replicas of the source have its log.
+    CommitBeforeReplicated,
+    /// A merge is committed though the source was stopped for another epoch of the target.
     CommitAtAnyEpoch,
-    /// A source goes on because nobody has taken it in for a while.
+    /// A source goes on because its merge was not committed for a while.
     RollbackWithoutProof,
     /// A store reads from a region that is stopped.
     ServedWhileStopped,
@@ -163,7 +163,7 @@ impl Mutant {
         Mutant::RemovedStays,
         Mutant::DestroyedWithoutTombstone,
         Mutant::LostIgnored,
-        Mutant::CommitBeforeEverywhere,
+        Mutant::CommitBeforeReplicated,
         Mutant::CommitAtAnyEpoch,
         Mutant::RollbackWithoutProof,
         Mutant::ServedWhileStopped,

@@ -21,7 +21,7 @@ pub(crate) struct MergeArgs {
     /// The region that is merged: 17 or r17
     #[arg(value_parser = super::region_id)]
     source: RegionId,
-    /// The neighbour that takes it in; without it the one that suits best
+    /// The neighbour that it is merged into; without it the one that suits best
     #[arg(long, value_name = "REGION", value_parser = super::region_id)]
     into: Option<RegionId>,
     /// Do not wait until it is done

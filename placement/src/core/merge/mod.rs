@@ -3,7 +3,7 @@
 //! Derived, again and again, from the two regions as they are reported and from the operator's goal;
 //! nothing is remembered (`docs/adr/0040`). Two goals:
 //! * [`Goal::MergeInto`]: the source stops ([`OperatorStep::PrepareMerge`]); once all its replicas have
-//!   its log, the target takes it in ([`OperatorStep::CommitMerge`]). It ends when the target has the
+//!   its log, it is merged into the target ([`OperatorStep::CommitMerge`]). It ends when the target has the
 //!   source's keys. When it takes too long, the target changes otherwise, or somebody asks for
 //!   that, it is given up, and the same operator goes on with the other goal:
 //! * [`Goal::RollBackMerge`]: of a source that is stopped, the target raises its version, so that no
@@ -178,7 +178,7 @@ fn roll_back(tree: &RegionTree, source: &RegionStatus, merging: &ReportedMerge) 
     }
 }
 
-/// The target, against the epoch that it was to take the source in at.
+/// The target, against the epoch that the source was to be merged at.
 enum MergeTarget<'a> {
     /// At exactly that epoch.
     There,

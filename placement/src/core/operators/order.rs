@@ -24,7 +24,7 @@ pub enum OperatorStep {
     Destroy { peer: PeerId },
     /// To the source of a merge: it stops, for the neighbour to be merged into at exactly that epoch.
     PrepareMerge { target: RegionId, target_epoch: Epoch },
-    /// To the target of a merge: it takes the source in, as that is since the entry that stopped it.
+    /// To the target of a merge: the source is merged into it, as that is since the entry that stopped it.
     CommitMerge { source: Region, frozen: LogIndex },
     /// To the source of a merge: it goes on from the entry that stopped it. The target is as reported: at
     /// a newer epoch than the one it was to be merged at, with a version below the source's.

@@ -76,7 +76,7 @@ impl<'a> Census<'a> {
                 };
                 let region = Region::try_from(survey.region.clone().unwrap_or_default())?;
                 claims.push(claim(&region, false));
-                for source in &survey.takes_in {
+                for source in &survey.pending_merges {
                     claims.push(claim(&Region::try_from(source.clone())?, true));
                 }
                 census.by_region.entry(region.id).or_default().push(replica);
@@ -125,8 +125,8 @@ impl<'a> Census<'a> {
             self.live = &self.live - &stuck;
         }
         for replica in self.replicas.iter().filter(|it| self.live.contains(&it.region.id)) {
-            let pending = replica.survey.takes_in.iter().map(|source| &source.id);
-            for source in pending.chain(&replica.survey.taken_in) {
+            let pending = replica.survey.pending_merges.iter().map(|source| &source.id);
+            for source in pending.chain(&replica.survey.merged_regions) {
                 self.targets.entry(RegionId(*source)).or_default().insert(replica.region.id);
             }
         }
@@ -217,7 +217,7 @@ impl<'a> Census<'a> {
         let id = source.region.id;
         self.targets.get(&id)?.iter().copied().find(|target| {
             let here = self.replica(*target, source.store);
-            here.is_some_and(|here| !here.survey.taken_in.contains(&id.0))
+            here.is_some_and(|here| !here.survey.merged_regions.contains(&id.0))
         })
     }
 

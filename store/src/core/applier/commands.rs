@@ -39,7 +39,7 @@ impl<T> ApplyBatch<T> {
                 corrupt(&format!("entry {} of {}", entry.index, slot.region.id), &error)
             })?;
             if slot.merging.is_none() {
-                // A region that is stopped has no time: whoever takes it in need not have applied
+                // A region that is stopped has no time: the target of its merge need not have applied
                 // all that was refused since.
                 slot.time_ms = slot.time_ms.max(command.time_ms);
             }

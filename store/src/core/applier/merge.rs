@@ -211,7 +211,9 @@ impl Applier {
 fn lost(source: RegionId, store: StoreId, what: &str) -> EngineError {
     corrupt(
         &format!("the state of {source}"),
-        &format!("its neighbour takes it in, and {what}; {store} has lost data: replace the store"),
+        &format!(
+            "it is merged into its neighbour, and {what}; {store} has lost data: replace the store"
+        ),
     )
 }
 

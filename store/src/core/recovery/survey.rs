@@ -69,8 +69,8 @@ pub(super) fn replica(
         last_index,
         time_ms,
         merge_target: state.merging.map_or(0, |merging| merging.target_id),
-        takes_in: Vec::new(),
-        taken_in: state.taken_in,
+        pending_merges: Vec::new(),
+        merged_regions: state.taken_in,
     };
     // Of the commands that change the region at one epoch, only the first applies.
     let mut open = (epoch.version, epoch.conf_ver);
@@ -85,7 +85,9 @@ pub(super) fn replica(
                 replica.time_ms = replica.time_ms.max(command.time_ms);
                 if changes_epoch(&command) && (command.version, command.conf_ver) >= open {
                     open = (command.version, command.conf_ver + 1);
-                    replica.takes_in.extend(command.commit_merge.and_then(|merge| merge.source));
+                    replica
+                        .pending_merges
+                        .extend(command.commit_merge.and_then(|merge| merge.source));
                 }
             }
         }

@@ -16,7 +16,7 @@ use crate::sim::process::role::Host;
 
 /// A report on its way out.
 pub(super) fn report(report: &mut StoreReport, cx: &Cx) {
-    if cx.is(Mutant::CommitBeforeEverywhere) {
+    if cx.is(Mutant::CommitBeforeReplicated) {
         let merging = report.regions.iter_mut().filter_map(|report| report.merging.as_mut());
         merging.for_each(|merging| merging.everywhere = true);
     }
@@ -56,7 +56,7 @@ impl StoreRole {
         }
     }
 
-    /// A target takes a source in as the order names it, whatever that was stopped for.
+    /// A merge is committed as the order names it, whatever its source was stopped for.
     pub(super) fn commit_carelessly(
         &mut self,
         mut orders: StoreOrders,

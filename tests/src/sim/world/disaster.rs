@@ -142,8 +142,10 @@ impl World {
         for range in &plan.ranges {
             self.recovered.ranges += 1;
             self.recovered.holes += u64::from(range.survivor.is_none());
-            let merging =
-                range.survivor.iter().filter(|it| it.merge_target != 0 || !it.takes_in.is_empty());
+            let merging = range
+                .survivor
+                .iter()
+                .filter(|it| it.merge_target != 0 || !it.pending_merges.is_empty());
             self.recovered.merging += merging.count() as u64;
         }
     }

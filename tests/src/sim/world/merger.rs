@@ -133,7 +133,7 @@ impl World {
         } else if wild && self.cx.chance(Concern::Merger, 0.1) {
             self.order(at, Step::RefuseMerge(RefuseMergeStep { region_id, epoch }));
         } else if source.view().lowest_match() >= merging.frozen
-            || self.cx.is(Mutant::CommitBeforeEverywhere)
+            || self.cx.is(Mutant::CommitBeforeReplicated)
         {
             let (source, frozen_index) = (Some(region.into()), merging.frozen.0);
             let step = CommitMergeStep { region_id, epoch, source, frozen_index };
