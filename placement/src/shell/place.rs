@@ -20,6 +20,7 @@ use tokio::time::timeout;
 use super::founding;
 use super::start::Start;
 use crate::config::PlacementConfig;
+use crate::core::driver::starting::{AddressVerdict, Displaced, Occupant};
 use crate::core::record::StoredRecord;
 use crate::core::state::ClusterState;
 use crate::error::PlacementError;
@@ -44,30 +45,38 @@ pub(crate) async fn settle(
         return Ok(start);
     }
     let connected = timeout(PATIENCE, TcpStream::connect(&known)).await;
-    let somebody = matches!(connected, Ok(Ok(_)));
-    if somebody && !is_here(&known, bound) && runs_there(&start, dialer).await {
-        let (member, folder) = (start.me.id.0, config.data.display().to_string());
-        return Err(PlacementError::RunsElsewhere { member, address: known, folder });
-    }
-    if start.data_id != 0 {
-        return Ok(start);
-    }
-    // Neither a list nor a name says where it is, and nobody passes connections on from there.
+    let occupant = match connected {
+        Ok(Ok(_)) if !is_here(&known, bound) && runs_there(&start, dialer).await => Occupant::Twin,
+        Ok(Ok(_)) => Occupant::Other,
+        Ok(Err(_)) | Err(_) => Occupant::Nobody,
+    };
     let is_plain = config.members.is_empty()
         && config.advertise.is_empty()
         && known.parse::<SocketAddr>().is_ok();
-    let listens = listen::advertised("", bound).ok().filter(|_| is_plain && !somebody);
-    let Some(address) = told.cloned().or(listens) else {
-        if !somebody {
+    let displaced = Displaced {
+        occupant,
+        has_joined: start.data_id != 0,
+        is_alone: start.applied.members.len() <= 1,
+        advertised: told.cloned(),
+        listens: listen::advertised("", bound).ok().filter(|_| is_plain),
+    };
+    match displaced.verdict() {
+        AddressVerdict::Stays => {}
+        AddressVerdict::Unreachable => {
             tracing::warn!(address = %known, "nobody answers where others look for this member");
         }
-        return Ok(start);
-    };
-    if start.applied.members.len() > 1 {
-        return Err(PlacementError::AddressMoved { joined: known, now: address });
+        AddressVerdict::MovesAlone(address) => {
+            move_alone(engine, &mut start, &address)?;
+            tracing::info!(from = known, to = address, "moved; stores and clients are to be told");
+        }
+        AddressVerdict::RunsElsewhere => {
+            let (member, folder) = (start.me.id.0, config.data.display().to_string());
+            return Err(PlacementError::RunsElsewhere { member, address: known, folder });
+        }
+        AddressVerdict::Misplaced(now) => {
+            return Err(PlacementError::AddressMoved { joined: known, now });
+        }
     }
-    move_alone(engine, &mut start, &address)?;
-    tracing::info!(from = known, to = address, "moved; stores and clients are to be told");
     Ok(start)
 }
 

@@ -28,7 +28,7 @@ use super::{joining, server};
 use crate::config::{DEFAULT_INITIAL_STORES, PlacementConfig};
 use crate::core::command::{CLUSTER_VERSION, PlacementMember};
 use crate::core::driver::applied::{AppliedStatus, GROUP};
-use crate::core::driver::starting::MemberOrigin;
+use crate::core::driver::starting::{FolderHistory, MemberOrigin, StartPath, StartRefusal};
 use crate::core::driver::{Certainty, DriverOptions, LocalMember, MemberEnding};
 use crate::core::founding::Folders;
 use crate::core::state::ClusterState;
@@ -125,44 +125,44 @@ pub(crate) async fn start(
 ) -> Result<Start, PlacementError> {
     super::recovery::check_not_superseded(engine.as_ref(), &config.data)?;
     let known = disk::identity(engine.as_ref(), &config.data)?;
-    match known {
-        Some(Identity { joined: Some(mut joined), member, first }) => {
-            check_joined(config, member)?;
-            let address = listen::advertised(&config.advertise, bound)?;
-            match member {
-                NodeId(0) => {
-                    joined.address = address;
-                    join(config, engine, sockets, joined).await
-                }
-                member => {
-                    let origin = MemberOrigin::JoinedBefore;
-                    let start =
-                        joined_member(config, engine, member, &joined, first, address, origin)?;
-                    enter(config, engine, sockets, start, joined).await
-                }
-            }
-        }
-        Some(Identity { joined: None, member, .. }) if !config.join.is_empty() => {
-            let folder = config.data.display().to_string();
-            Err(PlacementError::NotEmpty { folder, found: member.0 })
-        }
-        None if !config.join.is_empty() => {
-            let joined = JoinedMember {
-                data_id: rand::random::<u64>().max(1),
-                fingerprint: 0,
-                name: config.name.clone(),
-                address: listen::advertised(&config.advertise, bound)?,
-            };
-            disk::begin_joining(engine.as_ref(), &config.data, &joined)?;
-            join(config, engine, sockets, joined).await
-        }
-        Some(Identity { joined: None, .. }) => founding_member(config, engine, bound),
-        None => {
+    let history = match &known {
+        None => FolderHistory::Empty,
+        Some(Identity { joined: None, member, .. }) => FolderHistory::Founded(*member),
+        Some(Identity { member: NodeId(0), .. }) => FolderHistory::Joining,
+        Some(Identity { member, .. }) => FolderHistory::Joined(*member),
+    };
+    // 1 is what nobody set.
+    let id = (config.id != 1).then_some(NodeId(config.id));
+    let path = history.path(!config.join.is_empty(), id).map_err(|why| refused(config, why))?;
+    let (joined, first) = known.map(|known| (known.joined, known.first)).unwrap_or_default();
+    match path {
+        StartPath::Found => {
             let group = group_of(config, engine.as_ref(), bound)?;
             if group.len() > 1 {
                 founding::found(config, engine, &group, sockets).await?;
             }
             founding_member(config, engine, bound)
+        }
+        StartPath::Resume => founding_member(config, engine, bound),
+        StartPath::Join => {
+            let address = listen::advertised(&config.advertise, bound)?;
+            let joined = match joined {
+                Some(joined) => JoinedMember { address, ..joined },
+                None => {
+                    let (data_id, name) = (rand::random::<u64>().max(1), config.name.clone());
+                    let joined = JoinedMember { data_id, fingerprint: 0, name, address };
+                    disk::begin_joining(engine.as_ref(), &config.data, &joined)?;
+                    joined
+                }
+            };
+            join(config, engine, sockets, joined).await
+        }
+        StartPath::Reenter(member) => {
+            let joined = joined.expect("the folder says that it joined");
+            let address = listen::advertised(&config.advertise, bound)?;
+            let origin = MemberOrigin::JoinedBefore;
+            let start = joined_member(config, engine, member, &joined, first, address, origin)?;
+            enter(config, engine, sockets, start, joined).await
         }
     }
 }
@@ -173,10 +173,6 @@ async fn join(
     sockets: &Sockets,
     mut joined: JoinedMember,
 ) -> Result<Start, PlacementError> {
-    if config.join.is_empty() {
-        let folder = config.data.display().to_string();
-        return Err(PlacementError::JoinBegun { folder });
-    }
     let request = JoinPlacementRequest {
         cluster_id: 0,
         member_id: 0,
@@ -288,14 +284,15 @@ impl From<MemberEnding> for PlacementError {
     }
 }
 
-fn check_joined(config: &PlacementConfig, member: NodeId) -> Result<(), PlacementError> {
+fn refused(config: &PlacementConfig, refusal: StartRefusal) -> PlacementError {
     let folder = config.data.display().to_string();
-    // 1 is what nobody set.
-    if config.id != 1 && member.0 != 0 && config.id != member.0 {
-        let (found, configured) = (member.0, config.id);
-        return Err(PlacementError::OtherMember { folder, found, configured });
+    match refusal {
+        StartRefusal::NotEmpty(member) => PlacementError::NotEmpty { folder, found: member.0 },
+        StartRefusal::JoinBegun => PlacementError::JoinBegun { folder },
+        StartRefusal::OtherMember(member) => {
+            PlacementError::OtherMember { folder, found: member.0, configured: config.id }
+        }
     }
-    Ok(())
 }
 
 fn founding_member(

@@ -6,6 +6,7 @@ mod collect;
 mod leading;
 mod safe_points;
 mod splits;
+mod starting;
 mod upgrade;
 mod whereabouts;
 
