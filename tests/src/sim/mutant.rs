@@ -2,6 +2,10 @@
 //!
 //! All of them sit where the cores meet the simulated world: another effect, or another answer, as
 //! careless surroundings would give it. The cores know nothing of them.
+//!
+//! Some bugs that others had cannot be put back, since what they rest on is absent (`docs/adr/0045`):
+//! rollbacks do not lie among commits (tikv #8349), no store remembers its highest read (tikv #8468),
+//! and a commit timestamp is a fresh one, so never below a safe point (tikv #9526).
 
 use serde::{Deserialize, Serialize};
 

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use quorate_consensus::multi_raft::{Reconfigured, check_members};
 use quorate_proto::wire::command::ChangePeers;
-use quorate_proto::{Epoch, Peer, Region};
+use quorate_proto::{Epoch, Peer, Region, Role};
 
 use super::{AppliedRegion, ApplyBatch, RegionChange};
 use crate::core::directory::{RegionDirectory, members};
@@ -29,6 +29,12 @@ impl<T> ApplyBatch<T> {
             return Err(RegionError::EpochNotMatch { current: vec![Arc::clone(&slot.region)] });
         }
         let after = Arc::new(region_after(&slot.region, change)?);
+        // Their quorums have to meet: otherwise each configuration could elect a leader.
+        let votes_on = |old: &Peer| {
+            old.role != Role::Learner
+                && after.peer(old.id).is_some_and(|it| it.role != Role::Learner)
+        };
+        assert!(slot.region.peers.iter().any(votes_on), "{} changes all its voters", after.id);
         // Also where this replica is not among them: see the module.
         slot.become_region(Arc::clone(&after));
         keys::put_region_state(&mut self.batch, after.id, &slot.state());

@@ -45,6 +45,12 @@ impl<T> ApplyBatch<T> {
         let (directory, engine) = (&applier.directory, applier.engine.as_ref());
         let ranges: Vec<_> =
             children.iter().chain([&rest]).map(|part| part.range.clone()).collect();
+        // A gap would lose keys, an overlap give them two leaders.
+        let (whole, id) = (&slot.region.range, slot.region.id);
+        let touch = |pair: &[KeyRange]| !pair[0].end.is_empty() && pair[0].end == pair[1].start;
+        assert!(ranges.windows(2).all(touch), "the parts of {id} do not touch");
+        let spans = ranges[0].start == whole.start && rest.range.end == whole.end;
+        assert!(spans, "the parts of {id} are not all of it");
         let mut journals = RegionJournal::regroup(
             &mut [&mut slot.journal],
             &ranges,

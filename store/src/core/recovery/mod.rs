@@ -142,7 +142,9 @@ impl Applier {
             groups.retired.push((local.id(), local.peer()));
         }
         for region in &parsed.create {
-            groups.created.extend(self.load_region(region.id)?);
+            let group = self.load_region(region.id)?;
+            assert!(group.is_some(), "{} was written down and is not there", region.id);
+            groups.created.extend(group);
         }
         Ok(groups)
     }

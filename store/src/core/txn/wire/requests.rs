@@ -56,17 +56,8 @@ pub fn scan_of(request: &ScanRequest, region: &KeyRange, max_bytes: usize) -> Tx
 /// The part of a memcomparable range that lies in a region. Empty (start and end are equal, and not
 /// empty) where there is none.
 pub fn within(range: KeyRange, region: &KeyRange) -> KeyRange {
-    let nothing = KeyRange::new(memcomparable::encode(&[]), memcomparable::encode(&[]));
-    let Some(region) = memcomparable::round(region) else { return nothing };
-    if !range.overlaps(&region) {
-        return nothing;
-    }
-    let end = match (range.end.is_empty(), region.end.is_empty()) {
-        (true, _) => region.end,
-        (false, true) => range.end,
-        (false, false) => range.end.min(region.end),
-    };
-    KeyRange { start: range.start.max(region.start), end }
+    let part = memcomparable::round(region).and_then(|region| range.intersection(&region));
+    part.unwrap_or_else(|| KeyRange::new(memcomparable::encode(&[]), memcomparable::encode(&[])))
 }
 
 /// A prewrite.
