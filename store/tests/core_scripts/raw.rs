@@ -102,6 +102,30 @@ fn a_late_put_does_not_overwrite_an_answered_swap() {
 }
 
 #[test]
+fn a_repeated_id_tells_nothing_of_another_key() {
+    let mut world = world();
+    let id = |name| OperationId { issued_ms: NOW, ..named(name, 7) };
+    let (counted, swapped) = (id("counted"), id("swapped"));
+    assert_eq!(write(&mut world, 1, NOW, increment(&counted)), WriteOutput::Sum(1).into());
+    let found = WriteOutput::Compared { swapped: false, found: Some("1".into()) };
+    let failing = |context| wrap(&swapped, swap("0", "2")(context));
+    assert_eq!(write(&mut world, 1, NOW, failing), found.into());
+
+    let others = Cursor { start: "b".into(), end: "c".into(), ..Cursor::default() };
+    let count = |context| Asked::Increment(IncrementRequest { context, key: "b".into(), by: 1 });
+    for id in [&counted, &swapped] {
+        for answer in [
+            write(&mut world, 1, NOW, |context| wrap(id, count(context))),
+            write(&mut world, 1, NOW, |context| wrap(id, watch(&others)(context))),
+        ] {
+            let ApplyAnswer::Output(output) = answer else { panic!("{answer:?}") };
+            assert!(matches!(*output, WriteOutput::Failed(_)), "{output:?}");
+        }
+    }
+    assert_eq!(world.get("b"), None);
+}
+
+#[test]
 fn named_operations_outlast_a_split_and_a_restart_and_go_in_time() {
     let mut world = world();
     let id = |sum: i64| OperationId { issued_ms: NOW, ..named(&format!("order-{sum}"), 7) };

@@ -63,11 +63,21 @@ impl<T> DataWriter<'_, T> {
         let mut record = OperationRecord { time_ms, ..OperationRecord::default() };
         if let Some(id) = &operation {
             (record.key, record.end) = span(&writes, ranges.first(), raw.as_ref());
-            for before in self.slot.journal.operations.find(id, engine)? {
-                if before.id.as_ref().is_some_and(|it| it.fingerprint != id.fingerprint) {
-                    let words = "this operation id was used for another write: give each its own";
-                    return Ok(WriteOutput::Failed(words).into());
-                }
+            let mut known = self.slot.journal.operations.find(id, engine)?;
+            // Clients make the fingerprint. An answer may hold a value, so it goes only to who names
+            // its key: that is the one for which the caller's role was checked.
+            let is_copy = |before: &OperationRecord| {
+                let has_answer = raw.is_some() || before.outcome() != Outcome::Done;
+                before.id.as_ref().is_none_or(|it| it.fingerprint == id.fingerprint)
+                    && (!has_answer || before.key == record.key)
+            };
+            // A merge may bring writes together that had one name in two regions.
+            if !known.is_empty() && !known.iter().any(is_copy) {
+                let words = "this operation id was used for another write: give each its own";
+                return Ok(WriteOutput::Failed(words).into());
+            }
+            known.retain(is_copy);
+            for before in known {
                 // A split or a merge may have cut this copy otherwise than that one.
                 let done = covered(&before);
                 writes.retain(|write| !done.contains(&write.key));

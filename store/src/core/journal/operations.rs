@@ -52,7 +52,6 @@ pub(in crate::core) struct Operations {
     log_bytes: usize,
 }
 
-#[derive(Default)]
 struct ClientSession {
     acked_below: u64,
     /// By sequence. An operation that was applied in parts has several.
@@ -185,7 +184,11 @@ impl Operations {
         let Some(id) = &record.id else { return };
         let session = match self.sessions.get_mut(&*id.client) {
             Some(session) => session,
-            None => self.sessions.entry(id.client[..].into()).or_default(),
+            // A name has one record, and there may be very many names.
+            None => self.sessions.entry(id.client[..].into()).or_insert_with(|| ClientSession {
+                acked_below: 0,
+                records: VecDeque::with_capacity(1),
+            }),
         };
         session.acked_below = session.acked_below.max(id.acked_below.min(id.sequence));
         let new =

@@ -305,8 +305,8 @@ impl TxnCommand {
                     let errors = it.err().map(key_error).into_iter().collect();
                     PessimisticRollbackResponse { errors, ..Default::default() }
                 };
-                let (keys, up_to) = (locked.keys(), *for_update_ts);
-                let effect = txn::pessimistic_rollback(view, *start_ts, keys, up_to);
+                let (keys, up_to) = (locked.released(), *for_update_ts);
+                let effect = txn::pessimistic_rollback(view, *start_ts, &keys, up_to);
                 done(effect, answer, Response::PessimisticRollback)
             }
             TxnCommand::DeleteRange(range) if txn::is_empty(view.reader, range)? => {

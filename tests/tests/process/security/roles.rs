@@ -207,6 +207,23 @@ async fn a_reader_releases_only_its_own_locks(admin: &Client, shop: &Client, sto
         end_key: "o".into(),
         ..Default::default()
     };
-    let left = writer.kv_scan_lock(scan).await.unwrap().into_inner().locks;
+    let left = writer.kv_scan_lock(scan.clone()).await.unwrap().into_inner().locks;
     assert_eq!(left.into_iter().map(|lock| lock.key).collect::<Vec<_>>(), ["bank/b"]);
+
+    // The same where locks that were taken ahead are given up without naming their keys.
+    let holder = admin.begin().await.unwrap();
+    for key in ["bank/c", "news/c"] {
+        holder.get_for_update(key).await.unwrap();
+    }
+    let unlock = PessimisticRollbackRequest {
+        context: context(),
+        start_version: holder.start().as_u64(),
+        for_update_ts: u64::MAX,
+        keys: Vec::new(),
+    };
+    reader.kv_pessimistic_rollback(unlock).await.unwrap();
+    let scan = ScanLockRequest { max_version: now().await, ..scan };
+    let left = writer.kv_scan_lock(scan).await.unwrap().into_inner().locks;
+    assert_eq!(left.into_iter().map(|lock| lock.key).collect::<Vec<_>>(), ["bank/b", "bank/c"]);
+    holder.rollback().unwrap();
 }
