@@ -15,6 +15,7 @@ use std::{
 use bytes::Bytes;
 use quorate_proto::{
     Peer, Region, Role,
+    access::AccessDenial,
     wire::{kvrpcpb, raw::OperationId, tikvpb::batch_commands_request::request::Cmd as Command},
 };
 
@@ -139,6 +140,16 @@ impl RetryState {
         }
     }
 
+    /// A store's refusal in words. Every copy of a write gets the same one, unless it is for a missing
+    /// right: that may have been there for an earlier copy.
+    fn failed(&mut self, reason: String) -> Error {
+        if !AccessDenial::is_told_by(&reason) {
+            return Error::Refused { operation: self.operation, reason };
+        }
+        self.last.clone_from(&reason);
+        self.conclude(Error::Refused { operation: self.operation, reason })
+    }
+
     /// Waits before the next attempt.
     pub(crate) async fn pause(&mut self, pace: BackoffKind, floor: Duration) -> Result<()> {
         self.pause_before(self.deadline, pace, floor).await
@@ -214,7 +225,7 @@ impl Inner {
     ) -> Result<Exchange> {
         let error = match self.ask(attempt, place, make).await {
             Ok(Exchange::Answered(StoreResponse::Failed(words), _)) => {
-                return Err(Error::Refused { operation: attempt.operation, reason: words.into() });
+                return Err(attempt.failed(words.into()));
             }
             Ok(exchange) => return Ok(exchange),
             Err(error) => error,
@@ -365,3 +376,7 @@ impl Inner {
         order.get(turn).map(|peer| (*peer, RequestMode::Replica)).or(as_leader)
     }
 }
+
+#[cfg(test)]
+#[path = "execute_tests.rs"]
+mod tests;

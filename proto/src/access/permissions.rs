@@ -13,11 +13,20 @@ pub enum AccessDenial {
     #[error("{0}")]
     Unauthenticated(&'static str),
     /// Who lacks which right.
-    #[error("permission denied: {0}")]
+    #[error("{FORBIDDEN}{0}")]
     Forbidden(String),
     /// Asking again helps.
     #[error("this process has not learnt the roles from placement yet; try again")]
     Pending,
+}
+
+const FORBIDDEN: &str = "permission denied: ";
+
+impl AccessDenial {
+    /// Whether the error of an answer tells of a missing right: TiKV's answers have only a text for that.
+    pub fn is_told_by(words: &str) -> bool {
+        words.starts_with(FORBIDDEN)
+    }
 }
 
 /// See the module.

@@ -1,0 +1,15 @@
+//! What an operation concludes from its attempts.
+
+use super::*;
+
+#[test]
+fn a_right_that_is_missing_now_says_nothing_of_a_lost_attempt() {
+    let denied = || AccessDenial::Forbidden("shop lacks the role write".to_owned()).to_string();
+    let mut write = RetryState::new("increment", OperationKind::Write, Duration::from_secs(1));
+    assert!(matches!(write.failed(denied()), Error::Refused { .. }));
+    write.open = true;
+    let error = write.failed(denied());
+    assert!(error.is_undetermined() && error.to_string().contains("lacks the role"), "{error}");
+    let replayed = write.failed("the value is no decimal integer".to_owned());
+    assert!(matches!(replayed, Error::Refused { .. }), "{replayed}");
+}
