@@ -23,12 +23,14 @@ impl LogFilter {
     }
 }
 
-/// What `log.level` says.
+/// What `log.level` says. The audit log stays, unless it is named: a quieter log must not end that record.
 ///
 /// # Errors
 /// It is no filter.
 pub(crate) fn filter(level: &str) -> CliResult<EnvFilter> {
-    EnvFilter::try_new(level).map_err(|error| no_level(level, &error.to_string()))
+    let names_audit = level.split(',').any(|part| part.trim_start().starts_with("audit="));
+    let directives = if names_audit { level.to_owned() } else { format!("{level},audit=info") };
+    EnvFilter::try_new(directives).map_err(|error| no_level(level, &error.to_string()))
 }
 
 /// Every part of a filter has to end in a level: a misspelt one passes for the name of a module, and
@@ -92,4 +94,22 @@ pub(crate) fn start(settings: &LogSettings) -> CliResult<LogFilter> {
     };
     started.map_err(|error| CliFailure::error(format!("logging cannot start: {error}")))?;
     Ok(LogFilter(handle))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_audit_log_ends_only_where_it_is_named() {
+        let audits = |level: &str| {
+            let subscriber = tracing_subscriber::registry().with(filter(level).expect("a filter"));
+            tracing::subscriber::with_default(
+                subscriber,
+                || tracing::enabled!(target: "audit", tracing::Level::INFO),
+            )
+        };
+        assert!(audits("info") && audits("error") && audits("warn,quorate_store=debug"));
+        assert!(!audits("info,audit=off"));
+    }
 }
