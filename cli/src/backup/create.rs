@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use quorate_client::Client;
 use quorate_client::bulk::{BulkRecord, BulkScan};
+use quorate_client::{Client, ClientOptions};
 use quorate_proto::limits::{EXPIRY_CF, TRANSACTIONS_SINCE};
 use serde_json::json;
 use tokio::{sync::mpsc, task::JoinHandle};
@@ -20,7 +20,7 @@ use crate::exit::{CliFailure, CliResult};
 use crate::kv::progress::FileProgress;
 use crate::output::{self, OutputArgs};
 
-/// For how long a backup that was killed keeps old versions.
+/// For how long a backup that was killed keeps old versions, and is resumed.
 const HOLD: Duration = Duration::from_secs(20 * 60);
 const RENEW_EVERY: Duration = Duration::from_secs(30);
 
@@ -60,10 +60,7 @@ pub(super) async fn create(args: &BackupCreateArgs) -> CliResult {
         repository: args.to.create()?,
         client: args
             .connection
-            .client_with(quorate_client::ClientOptions {
-                scan_page: std::env::var("XPAGE").map_or(1024, |x| x.parse().unwrap()),
-                ..Default::default()
-            })
+            .client_with(ClientOptions::default())
             .await?
             .with_deadline(deadline),
     };
@@ -83,7 +80,15 @@ pub(super) async fn create(args: &BackupCreateArgs) -> CliResult {
         failure = job.keep_holding(&begun) => return Err(failure),
     };
     let name = manifest.name();
-    job.repository.put(&format!("backups/{name}"), manifest.encode()).await.map_err(resumable)?;
+    let path = format!("backups/{name}");
+    // Another run may have resumed this one, and ended first: a restore may rest on its manifest.
+    let manifest = match job.repository.size(&path).await.map_err(resumable)? {
+        Some(_) => job.repository.manifest(&path).await?,
+        None => {
+            job.repository.put(&path, manifest.encode()).await.map_err(resumable)?;
+            manifest
+        }
+    };
     let released = job.hold(&manifest, Duration::ZERO).await;
     if let Err(failure) = released.and(job.repository.delete(&job.pending()).await) {
         output::note(&format!(
@@ -120,8 +125,12 @@ impl BackupJob<'_> {
             Some(Ok(earlier)) => {
                 let name = earlier.name();
                 let is_complete = self.repository.size(&format!("backups/{name}")).await?.is_some();
+                let now = self.client.placement().timestamp().await?;
                 if is_complete || self.args.repair {
                     self.hold(&earlier, Duration::ZERO).await?;
+                } else if earlier.idle_for(now) > HOLD {
+                    // Tonight's run must not pass last night's data off as new.
+                    output::note(&format!("starting over: backup {name} was given up long ago"));
                 } else if self.hold(&earlier, HOLD).await? {
                     output::note(&format!("resuming backup {name}"));
                     return Ok(earlier);
@@ -200,6 +209,7 @@ impl BackupJob<'_> {
             manifest.chunks.push(entry);
             let now = Instant::now();
             if now >= due {
+                manifest.checkpoint_ms = self.client.placement().timestamp().await?.physical_ms;
                 self.repository.put(&self.pending(), manifest.encode()).await?;
                 // However long the manifest grows, it takes a twentieth of the time at most.
                 due = now + CHECKPOINT_EVERY.max(now.elapsed() * 20);
@@ -241,7 +251,8 @@ async fn upload(
         joined(tokio::task::spawn_blocking(move || chunk::encode(kind, records))).await?;
     let (path, size) = (entry.path(), entry.stored_bytes);
     let is_there = match repair {
-        true => to.get(&path).await?.as_ref() == Some(&file),
+        // One that cannot be read is written anew, too.
+        true => to.get(&path).await.is_ok_and(|there| there.as_ref() == Some(&file)),
         false => to.size(&path).await? == Some(size),
     };
     if is_there {

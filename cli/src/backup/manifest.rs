@@ -15,6 +15,9 @@ pub(super) struct BackupManifest {
     format: u32,
     pub(super) cluster_id: u64,
     timestamp: u64,
+    /// When its progress was last written down, by placement's clock.
+    #[serde(default)]
+    pub(super) checkpoint_ms: u64,
     /// By kind, then by key.
     pub(super) chunks: Vec<ChunkEntry>,
 }
@@ -53,7 +56,13 @@ struct ManifestFormat {
 
 impl BackupManifest {
     pub(super) fn new(cluster_id: u64, at: Timestamp) -> Self {
-        Self { format: FORMAT, cluster_id, timestamp: at.as_u64(), chunks: Vec::new() }
+        let (timestamp, checkpoint_ms) = (at.as_u64(), at.physical_ms);
+        Self { format: FORMAT, cluster_id, timestamp, checkpoint_ms, chunks: Vec::new() }
+    }
+
+    /// For how long nobody has worked on an unfinished backup.
+    pub(super) fn idle_for(&self, now: Timestamp) -> Duration {
+        Duration::from_millis(now.physical_ms.saturating_sub(self.checkpoint_ms))
     }
 
     /// The moment of its transactional data.

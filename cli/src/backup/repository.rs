@@ -41,6 +41,8 @@ pub(super) struct RepositoryArgs {
 pub(super) struct Repository {
     store: Arc<dyn ObjectStore>,
     location: String,
+    /// In a folder a failed read is that file's fault; in a bucket it is most often the network's.
+    is_folder: bool,
 }
 
 impl RepositoryArgs {
@@ -62,7 +64,8 @@ impl RepositoryArgs {
                 Arc::new(folder.map_err(|error| self.unusable(error))?.with_fsync(true))
             }
         };
-        Ok(Repository { store, location: self.repository.trim_end_matches('/').to_owned() })
+        let location = self.repository.trim_end_matches('/').to_owned();
+        Ok(Repository { store, location, is_folder: !self.repository.contains("://") })
     }
 
     fn bucket(&self, address: &str) -> CliResult<Arc<dyn ObjectStore>> {
@@ -166,8 +169,11 @@ impl Repository {
     /// As [`Self::chunk`]. The outer failure is the repository's, the inner one that chunk's.
     pub(super) async fn check(&self, entry: &ChunkEntry) -> CliResult<CliResult<Vec<BulkRecord>>> {
         let (path, entry) = (entry.path(), entry.clone());
-        let Some(file) = self.get(&path).await? else {
-            return Ok(Err(self.fault(&path, "is missing")));
+        let file = match self.get(&path).await {
+            Ok(Some(file)) => file,
+            Ok(None) => return Ok(Err(self.fault(&path, "is missing"))),
+            Err(failure) if self.is_folder => return Ok(Err(failure)),
+            Err(failure) => return Err(failure),
         };
         let records =
             joined(tokio::task::spawn_blocking(move || chunk::decode(&entry, &file))).await?;

@@ -71,6 +71,8 @@ struct RestoreCheckpoint {
     chunks: usize,
     /// Keys of those that were left out.
     expired: usize,
+    /// It goes over data, whatever the run that resumes it says.
+    overwrites: bool,
 }
 
 impl RestoreCheckpoint {
@@ -89,6 +91,8 @@ struct RestoreJob<'a> {
     ingested_bytes: Cell<u64>,
     /// Files have failed for the last span: the next one does not insist.
     is_falling_back: Cell<bool>,
+    /// See [`RestoreCheckpoint::overwrites`].
+    overwrites: Cell<bool>,
 }
 
 pub(super) async fn restore(args: &BackupRestoreArgs) -> CliResult {
@@ -121,6 +125,7 @@ pub(super) async fn restore(args: &BackupRestoreArgs) -> CliResult {
         throttle: RefCell::new(ByteThrottle::new(args.mib_per_sec)),
         ingested_bytes: Cell::new(0),
         is_falling_back: Cell::new(false),
+        overwrites: Cell::new(args.overwrite),
     };
 
     let started = std::time::Instant::now();
@@ -163,6 +168,7 @@ impl RestoreJob<'_> {
         let (chunks, expired) = match earlier {
             Some(earlier) if earlier.manifest_sha256 == manifest_sha256 => {
                 output::note(&format!("resuming the restore of {backup}"));
+                self.overwrites.set(self.args.overwrite || earlier.overwrites);
                 (earlier.chunks.min(manifest.chunks.len()), earlier.expired)
             }
             Some(_) | None if self.args.overwrite => (0, 0),
@@ -174,8 +180,9 @@ impl RestoreJob<'_> {
             }
             None => self.check_empty().await.map(|()| (0, 0))?,
         };
+        let (run, overwrites) = (rand::random(), self.overwrites.get());
         let checkpoint =
-            RestoreCheckpoint { backup, manifest_sha256, run: rand::random(), chunks, expired };
+            RestoreCheckpoint { backup, manifest_sha256, run, chunks, expired, overwrites };
         self.record(found, &checkpoint).await?;
         Ok(checkpoint)
     }
@@ -240,7 +247,7 @@ impl RestoreJob<'_> {
     async fn fill(&self, span: &[ChunkEntry]) -> CliResult<usize> {
         let bytes: u64 = span.iter().map(|chunk| chunk.bytes).sum();
         // Only writes heed the locks and snapshots of those who use the keys that are there.
-        if self.args.overwrite || bytes < FILE_BYTES {
+        if self.overwrites.get() || bytes < FILE_BYTES {
             return self.write(span).await;
         }
         let mut pauses = PAUSES_MS.into_iter().filter(|_| !self.is_falling_back.get());

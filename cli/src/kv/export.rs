@@ -3,9 +3,10 @@
 //! The file grows as FILE.partial and gets its name when it is whole and on disk, so that half an
 //! export never passes for one.
 
-use std::fs::{self, File};
+use std::fs::{self, File, Permissions};
 use std::io::{self, IsTerminal as _, Write as _};
 use std::os::fd::AsFd as _;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use quorate_client::Client;
@@ -138,8 +139,11 @@ impl ExportArgs {
         let mut partial = path.clone().into_os_string();
         partial.push(".partial");
         let file = open_alone(partial.as_ref()).map_err(failed)?;
-        if let Ok(replaced) = path.metadata() {
-            file.set_permissions(replaced.permissions()).map_err(failed)?;
+        let replaced = path.metadata().ok().map(|about| about.permissions());
+        if let Some(replaced) = &replaced {
+            // As private as that from the start, but a later run has to write to it.
+            file.set_permissions(Permissions::from_mode(replaced.mode() | 0o200))
+                .map_err(failed)?;
         }
         let about = file.metadata().map_err(failed)?;
         let (keys, cluster) = (range::named(&range), client.cluster_id());
@@ -162,6 +166,9 @@ impl ExportArgs {
             words: format!("{}; the same command with --resume goes on", failure.words),
             ..failure
         })?;
+        if let Some(replaced) = replaced {
+            file.set_permissions(replaced).map_err(failed)?;
+        }
         file.sync_all().and_then(|()| fs::rename(partial, path)).map_err(failed)?;
         checkpoint.remove();
         Ok(done)

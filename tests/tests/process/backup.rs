@@ -174,6 +174,34 @@ async fn everything_comes_back_in_a_larger_cluster_across_kills() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_is_resumed_is_recent_and_goes_on_as_it_began() {
+    let repository = tempfile::tempdir().unwrap();
+    let (cluster, client) = start(1, &repository).await;
+    client.batch_put(rows(40_000)).await.unwrap();
+    let (name, _) = interrupted(&cluster);
+    // As if that had been long ago; its versions are all there.
+    let pending = repository.path().join(format!("pending/{}", client.cluster_id()));
+    let text = std::fs::read_to_string(&pending).unwrap();
+    let mut manifest: Value = serde_json::from_str(text.lines().next().unwrap()).unwrap();
+    manifest["checkpoint_ms"] = 1.into();
+    std::fs::write(&pending, format!("{manifest}\n")).unwrap();
+    let sum = Command::new("sha256sum").arg(&pending).output().unwrap().stdout;
+    std::fs::write(&pending, format!("{manifest}\n{}\n", sum[..64].escape_ascii())).unwrap();
+    let again = backup(&cluster, "create repo --chunk-kib 16");
+    assert!(again.stderr.contains("given up long ago"), "{again:?}");
+    assert_ne!(json(again)["name"], name);
+
+    let over = command(&cluster, "restore repo latest --overwrite --mib-per-sec 1");
+    let running = BackgroundCommand::start(over);
+    eventually("it has begun", PATIENCE, || async {
+        client.get("\0quorate/unfinished-restore").await.unwrap().ok_or("no marker".to_owned())
+    })
+    .await;
+    drop(running);
+    assert_eq!(json(backup(&cluster, "restore repo latest"))["ingested_bytes"], 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_flipped_byte_is_named_never_restored_and_repaired() {
     let repository = tempfile::tempdir().unwrap();
     let (cluster, client) = start(1, &repository).await;
@@ -197,6 +225,12 @@ async fn a_flipped_byte_is_named_never_restored_and_repaired() {
     }
     backup(&cluster, "list repo").refused(2, &[&name, "is damaged"]);
     flip(&manifest);
+    // One that cannot be read at all, as on a bad sector; not even by root.
+    let chunk = only(only(repository.path().join("chunks")));
+    std::fs::remove_file(&chunk).unwrap();
+    std::os::unix::fs::symlink(&chunk, &chunk).unwrap();
+    let verified = backup(&cluster, "verify repo").with_code(1).stdout;
+    assert!(verified.contains(&name) && verified.contains("cannot be read"), "{verified}");
     backup(&cluster, "create repo --repair").with_code(0);
     assert_eq!(json(backup(&cluster, "verify repo"))[0]["state"], "intact");
     backup(&cluster, &restore).with_code(0);

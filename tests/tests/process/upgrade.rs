@@ -63,7 +63,7 @@ async fn a_cluster_rolls_forward_under_load_and_not_back() {
         let key = vec![all[machine], b'~'];
         cluster.split(&cluster.placement().await, vec![key.into()]).await;
     }
-    // From version 8 on the folders have today's format: until the raise there is a way back.
+    // Programs that know version 8 have today's format of folders: until the raise there is a way back.
     if version >= 8 {
         for next in [&older, &program()] {
             restart(&mut cluster.stores[0], next);
