@@ -83,7 +83,11 @@ pub(super) async fn create(args: &BackupCreateArgs) -> CliResult {
     let path = format!("backups/{name}");
     // Another run may have resumed this one, and ended first: a restore may rest on its manifest.
     let manifest = match job.repository.size(&path).await.map_err(resumable)? {
-        Some(_) => job.repository.manifest(&path).await?,
+        Some(_) => Some(job.repository.manifest(&path).await?)
+            .filter(|other| (other.cluster_id, other.at()) == (manifest.cluster_id, manifest.at()))
+            .ok_or_else(|| {
+                CliFailure::error(format!("another backup is called {name}: run the command again"))
+            })?,
         None => {
             job.repository.put(&path, manifest.encode()).await.map_err(resumable)?;
             manifest
@@ -133,7 +137,7 @@ impl BackupJob<'_> {
                     output::note(&format!("starting over: backup {name} was given up long ago"));
                 } else if self.hold(&earlier, HOLD).await? {
                     output::note(&format!("resuming backup {name}"));
-                    return Ok(earlier);
+                    return Ok(earlier.resumed(now));
                 } else {
                     output::note(&format!(
                         "starting over: the safe point has passed backup {name}"
@@ -200,7 +204,9 @@ impl BackupJob<'_> {
         mut uploads: mpsc::Receiver<ChunkUpload>,
     ) -> CliResult<(BackupManifest, u64)> {
         let mut progress = FileProgress::new("backup", None);
-        let (mut read, mut written, mut due) = (0, 0, Instant::now());
+        // Placement is not asked again: a backup outlasts its elections.
+        let (begun_ms, begun) = (manifest.checkpoint_ms, Instant::now());
+        let (mut read, mut written, mut due) = (0, 0, begun);
         while let Some(upload) = uploads.recv().await {
             let (entry, bytes) = joined(upload).await??;
             read += entry.bytes;
@@ -209,7 +215,7 @@ impl BackupJob<'_> {
             manifest.chunks.push(entry);
             let now = Instant::now();
             if now >= due {
-                manifest.checkpoint_ms = self.client.placement().timestamp().await?.physical_ms;
+                manifest.checkpoint_ms = begun_ms + now.duration_since(begun).as_millis() as u64;
                 self.repository.put(&self.pending(), manifest.encode()).await?;
                 // However long the manifest grows, it takes a twentieth of the time at most.
                 due = now + CHECKPOINT_EVERY.max(now.elapsed() * 20);

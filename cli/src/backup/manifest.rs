@@ -60,6 +60,11 @@ impl BackupManifest {
         Self { format: FORMAT, cluster_id, timestamp, checkpoint_ms, chunks: Vec::new() }
     }
 
+    /// The same unfinished backup, worked on again.
+    pub(super) fn resumed(self, now: Timestamp) -> Self {
+        Self { checkpoint_ms: now.physical_ms, ..self }
+    }
+
     /// For how long nobody has worked on an unfinished backup.
     pub(super) fn idle_for(&self, now: Timestamp) -> Duration {
         Duration::from_millis(now.physical_ms.saturating_sub(self.checkpoint_ms))
