@@ -133,7 +133,7 @@ pub enum RegionError {
         /// The bound.
         limit: usize,
     },
-    /// The region is stopped: its neighbour is about to take it in.
+    /// The region is stopped: it is about to be merged into its neighbour.
     #[error("{0} is being merged with its neighbour: wait a moment, then look it up again")]
     Merging(RegionId),
     /// A step of a merge that does not fit the region.

@@ -9,7 +9,7 @@
 //!
 //! **The proof.** A region that stops is lifted to a version [`MERGE_LEAP`] above its own and the
 //! target's. The merged target goes one higher, and no version ever falls: so a target that is
-//! newer than it was to be, and not above the stopped source, has not taken it in and never will. A
+//! newer than it was to be, and not above the stopped source, has not merged it and never will. A
 //! glance at its range would not do: it may have committed the merge and split off its keys since.
 //! What may lift a target by itself so far is another merge; none is begun with it meanwhile.
 
@@ -157,7 +157,7 @@ fn check_in_step(local: &LocalRegion) -> Result<(), &'static str> {
     }
 }
 
-/// A region on this store that waits for this one, as it is now, to take it in.
+/// A region on this store that waits to be merged into this one, as it is now.
 fn waiting_for(directory: &RegionDirectory, target: RegionId) -> Option<RegionId> {
     let at = directory.get(target)?.replicated()?.epoch;
     let all = directory.all();
@@ -240,10 +240,10 @@ pub(super) fn check_proof(
     seen: Epoch,
 ) -> Result<(), &'static str> {
     if seen == merging.target_epoch || seen.is_stale_against(merging.target_epoch) {
-        return Err("the target may still take it in: refuse the merge there first");
+        return Err("the target may still commit the merge: refuse it there first");
     }
     if seen.version >= source.epoch.version {
-        return Err("the target may have taken it in: its version is not below");
+        return Err("the target may have committed the merge: its version is not below");
     }
     Ok(())
 }

@@ -108,7 +108,7 @@ impl<D: Disk> Pair<D> {
     }
 }
 
-/// `r1` is written to, split and written to; then `r2` takes it in, in the midst of writes.
+/// `r1` is written to, split and written to; then merged into `r2`, in the midst of writes.
 fn split_and_merged<D: Disk>() -> Pair<D> {
     let mut pair = Pair::<D>::new();
     pair.put(1, "a");
@@ -150,7 +150,7 @@ fn a_part_of_it_was_applied_before<D: Disk>() {
     }
 }
 
-/// `r1` has one key written three times, and `r2` takes it in.
+/// `r1` has one key written three times, and is merged into `r2`.
 fn overwritten_and_merged<D: Disk>() -> Pair<D> {
     let mut pair = Pair::<D>::new();
     for value in ["first", "second", "third"] {

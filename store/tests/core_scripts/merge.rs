@@ -1,4 +1,4 @@
-//! Merges: a region stops, its neighbour takes it in, or it goes on.
+//! Merges: a region stops, and is merged into its neighbour or goes on.
 
 use bytes::Bytes;
 use quorate_consensus::engine::{Cf, EngineError};

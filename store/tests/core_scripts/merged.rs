@@ -27,7 +27,7 @@ crate::on_both!(
     a_chain_goes_together,
 );
 
-/// `r2` has taken `r1` in.
+/// `r1` is merged into `r2`.
 fn sender<D: Disk>() -> (World<D>, Region) {
     let mut world = receiver::<D>();
     let (stopped, frozen) = prepare(&mut world, 1, 2);

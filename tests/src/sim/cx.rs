@@ -50,7 +50,7 @@ pub(crate) enum Delicate {
     /// A region stops, to be merged into its neighbour.
     Stop,
     /// It is merged into its neighbour.
-    TakeIn,
+    CommitMerge,
     EnterJoint,
     /// A replica is taken out of its region, and its store is about to hear of it.
     Remove,
@@ -157,7 +157,7 @@ impl Cx {
     pub(crate) fn ordered(&mut self, mut node: NodeId, step: &Step) {
         let (group, target, step) = match step {
             Step::PrepareMerge(step) => (step.region_id, step.target_id, Delicate::Stop),
-            Step::CommitMerge(step) => (step.region_id, step.region_id, Delicate::TakeIn),
+            Step::CommitMerge(step) => (step.region_id, step.region_id, Delicate::CommitMerge),
             Step::ChangePeers(ChangePeersStep { region_id: id, change: Some(change), .. }) => {
                 let step = match change {
                     Change::EnterJoint(_) => Delicate::EnterJoint,

@@ -184,7 +184,7 @@ pub(crate) enum PdRequest {
     RegionById(RegionId),
     /// Split wherever these keys lie.
     Split(BTreeSet<Bytes>),
-    /// One of the region's neighbours is to take it in.
+    /// The region is to be merged into one of its neighbours.
     Merge {
         region: RegionId,
     },

@@ -198,7 +198,7 @@ impl Leader {
         Ok((begun?, target))
     }
 
-    /// The neighbour that is named, or the best of those that may take it in.
+    /// The neighbour that is named, or the best of those that it may be merged into.
     fn choose(
         &self,
         state: &ClusterState,

@@ -25,7 +25,7 @@ pub enum Goal {
     /// A joint configuration that nobody is busy with is completed.
     LeaveJoint,
     /// The region is merged into its neighbour: it stops, and its keys become the neighbour's. Whoever
-    /// has its first key, `start`, afterwards has taken it in.
+    /// has its first key, `start`, afterwards has its keys.
     MergeInto { target: RegionId, start: Bytes },
     /// The region was stopped to be merged, which shall not come about: it goes on.
     RollBackMerge { target: RegionId, start: Bytes },

@@ -173,7 +173,7 @@ impl<'a> Census<'a> {
     /// Whether a live region has the keys of a segment.
     ///
     /// # Errors
-    /// One of its replicas has yet to hear that they went elsewhere, or to take them in.
+    /// One of its replicas has yet to hear that they went elsewhere, or to merge them.
     pub(super) fn is_served(&self, at: usize) -> Result<bool, RecoveryRefusal> {
         let claims = self.claims[at].iter().map(|claim| (claim, &self.replicas[claim.replica]));
         let highest = self.claims[at].iter().map(|claim| claim.version).max();

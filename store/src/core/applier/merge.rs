@@ -6,7 +6,7 @@
 //! there, whatever the source's group knows to be committed, and then one batch makes the source a
 //! part of the target. A store where that is not so has lost something: it must not go on.
 //!
-//! A region that stops is lifted to a version far above the target's: one that has taken it in is
+//! A region that stops is lifted to a version far above the target's: one that it was merged into is
 //! above that version for good, and one that has not is below. That is the proof by which the source
 //! may go on, or its replica may go (see [`crate::core::merge`] and
 //! [`crate::core::directory`]).

@@ -254,7 +254,7 @@ pub fn commit_merge(
 }
 
 /// The command that lets the region go on, which was stopped by its entry `frozen`: the target, as
-/// it was seen at `target_epoch`, will never take it in.
+/// it was seen at `target_epoch`, will never commit the merge.
 ///
 /// # Errors
 /// None so far: it is small.

@@ -23,7 +23,7 @@ pub enum ReplicaState {
     },
     /// It has data and applies its log.
     Serving(Arc<Region>),
-    /// It is stopped: its neighbour is about to take it in, or it goes on one day.
+    /// It is stopped: it is about to be merged into its neighbour, or it goes on one day.
     Merging(Arc<Region>, PendingMerge),
     /// Its data is being replaced by a snapshot of this region.
     Installing(Arc<Region>),

@@ -123,7 +123,7 @@ impl RegionDirectory {
             let state = target.state();
             state.region().is_some_and(|target| target.epoch.version <= version)
         });
-        // Whoever it is stopped for may have taken it in, and have yet to apply that here.
+        // Whoever it is stopped for may have committed the merge, and have yet to apply that here.
         let needed = local.merging().is_some_and(|(stopped, merging)| {
             let target = self.get(merging.target);
             target

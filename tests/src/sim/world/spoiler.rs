@@ -38,12 +38,12 @@ pub(crate) struct Spoiler {
 impl World {
     /// Something delicate is to happen, and somebody waits for it.
     pub(super) fn spoil(&mut self) {
-        let mut steps = vec![Delicate::Stop, Delicate::TakeIn, Delicate::TakeIn];
+        let mut steps = vec![Delicate::Stop, Delicate::CommitMerge, Delicate::CommitMerge];
         if self.cx.settings.moving() {
             steps.extend([Delicate::EnterJoint, Delicate::Remove, Delicate::Remove]);
         }
         let step = self.one_of(&steps);
-        if matches!(step, Delicate::Stop | Delicate::TakeIn) {
+        if matches!(step, Delicate::Stop | Delicate::CommitMerge) {
             self.merge_neighbours();
         }
         let since = self.cx.now();
@@ -100,11 +100,11 @@ impl World {
             (Delicate::Remove, _) => self.perform(Deed::Kill { node, down }),
             (Delicate::Stop, 0 | 1) => self.outdate(group, target),
             (Delicate::Stop | Delicate::EnterJoint, 2 | 3) => self.cut_a_follower_off(group, node),
-            (Delicate::Stop | Delicate::TakeIn | Delicate::EnterJoint, 4) => {
+            (Delicate::Stop | Delicate::CommitMerge | Delicate::EnterJoint, 4) => {
                 self.plan(soon, Deed::CutOff { node });
                 self.plan(soon + down, Deed::Rejoin { node });
             }
-            (Delicate::Stop | Delicate::TakeIn | Delicate::EnterJoint, _) => {
+            (Delicate::Stop | Delicate::CommitMerge | Delicate::EnterJoint, _) => {
                 self.plan(soon, Deed::Kill { node, down });
             }
         }
@@ -121,7 +121,7 @@ impl World {
         }
     }
 
-    /// The target of a merge moves on while its source stops, and the order to take the source in
+    /// The target of a merge moves on while its source stops, and the order to commit the merge
     /// comes late.
     fn outdate(&mut self, source: RegionId, target: RegionId) {
         let Some((store, local)) = self.local_at_leader(target) else { return };
