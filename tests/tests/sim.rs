@@ -277,7 +277,7 @@ fn noticed(mutant: Mutant, seed: u64) -> Option<String> {
     live(Case::of(seed).with(mutant)).err()
 }
 
-/// Bugs that need more seeds than a test may take, or that nothing notices yet. The score has them.
+/// Bugs that may need more seeds than a test can take. A pinned case shows each.
 const RARELY_NOTICED: [Mutant; 15] = [
     // A read that was admitted under the lease may see what was there when it was admitted; only
     // the removal of the replica between its steps shows it.
@@ -286,11 +286,11 @@ const RARELY_NOTICED: [Mutant; 15] = [
     Mutant::ForgottenPromise,
     // Its store's reports name the replica as well.
     Mutant::LostIgnored,
-    // Two losses have to meet. A pinned case shows each.
+    // Two losses have to meet.
     Mutant::AskersIgnored,
     Mutant::HostedUntold,
     Mutant::UnknownUntold,
-    // They need worlds where many stores leave, or many leaders die. A pinned case shows each.
+    // They need worlds where many stores leave, or many leaders die.
     Mutant::UnknownRegionForgotten,
     Mutant::RemovalUnawaited,
     Mutant::RolledBackJoinForgotten,
@@ -308,6 +308,9 @@ const RARELY_NOTICED: [Mutant; 15] = [
 #[test]
 fn mutants_are_noticed() {
     const MOST: u64 = 250;
+    let shown: Vec<_> = pinned().into_iter().filter_map(|(_, case)| case.shows).collect();
+    let unpinned: Vec<_> = RARELY_NOTICED.iter().filter(|rare| !shown.contains(rare)).collect();
+    assert!(unpinned.is_empty(), "no pinned case shows {unpinned:?}");
     let mutants: Vec<Mutant> =
         Mutant::ALL.into_iter().filter(|mutant| !RARELY_NOTICED.contains(mutant)).collect();
     let unnoticed = for_all(&mutants, |mutant| {
