@@ -126,8 +126,9 @@ impl Inquiry {
         let groups = self.know.iter().filter_map(|witness| witness.group);
         let newest = groups.chain([own]).max_by_key(|group| group.version).unwrap_or(own);
         let votes = |witness: &Witness| match witness.group {
-            Some(group) => group.votes,
-            None => voters.iter().any(|voter| voter.address == witness.address),
+            Some(group) if group.version >= own.version => group.votes,
+            // One that lags behind its own promotion votes all the same.
+            Some(_) | None => voters.iter().any(|voter| voter.address == witness.address),
         };
         let agree = self.know.iter().filter(|it| it.known_at == me.address && votes(it)).count();
         // One that knows it nowhere lags behind its joining.

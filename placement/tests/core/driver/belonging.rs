@@ -179,6 +179,26 @@ fn one_that_was_promoted_while_it_was_away_needs_those_who_vote_by_now() {
 }
 
 #[test]
+fn a_voter_counts_that_has_not_applied_its_own_promotion() {
+    let mut bench = Bench::new(Certainty::Asks, 5);
+    let learner = |id| PlacementMember { role: Role::Learner, ..member(id) };
+    initialize(&mut bench, vec![member(1), learner(2), learner(3)]);
+    for (version, role) in [(0, Role::IncomingVoter), (1, Role::Voter)] {
+        let members = vec![(NodeId(1), Role::Voter), (NodeId(2), role), (NodeId(3), role)];
+        bench.state.apply(Command::ChangeMembers { version, members });
+    }
+    // The third one is gone for good: without this one the second can elect nobody.
+    let (number, _) = question(&mut bench);
+    bench.happens(DriverEvent::Told(number, MemberAnswer::Silence("nobody there".to_owned())));
+    let (number, _) = question(&mut bench);
+    let MemberAnswer::No(refusal) = knows("m1:1") else { panic!() };
+    let known_group = Some(KnownGroup { version: 0, votes: false, enough: 1 });
+    let refusal = PlacementRefusal { known_group, ..refusal };
+    bench.happens(DriverEvent::Told(number, MemberAnswer::No(refusal)));
+    assert_eq!(entered(&mut bench), Some(Certainty::Assumed));
+}
+
+#[test]
 fn an_old_copy_of_a_member_that_moved_is_told_so_and_the_member_is_not() {
     let mut bench = Bench::leader(6);
     let at = |address: &str, known_address: &str, member_id: u64| JoinPlacementRequest {
