@@ -38,11 +38,8 @@ fn serves_at(host: &str) {
     ready(&store);
     let log = until("the store says who it is", RECOVERY, || {
         let log = store.log_text();
-        if log.contains("\njoined as s") || log.contains("\nserving as s") {
-            Ok(log)
-        } else {
-            Err(log)
-        }
+        let says = |line: &str| line.starts_with("joined as s") || line.starts_with("serving as s");
+        if log.lines().any(says) { Ok(log) } else { Err(log) }
     });
     assert!(!log.contains("panicked"), "{log}");
     run(home.path(), &["kv", "put", "a", "b", "--placement", &member]).with_code(0);
