@@ -73,7 +73,8 @@ fn told(status: &StatusResponse, addresses: &[String]) -> Option<String> {
         ("Up", true, hosted) => {
             Some(format!("serving as s{id} with {}", output::plural(u64::from(hosted), "region")))
         }
-        ("Joining" | "Up", false, _) => Some(format!(
+        // With all of them there, the first region is a moment away.
+        ("Joining" | "Up", false, _) if status.missing_stores > 0 => Some(format!(
             "joined as s{id}; the cluster waits for {}",
             output::plural(u64::from(status.missing_stores), "more store")
         )),
@@ -115,6 +116,8 @@ mod tests {
         (status.bootstrapped, status.missing_stores) = (false, 2);
         let words = told(&status, "h:4");
         assert_eq!(words.as_deref(), Some("joined as s4; the cluster waits for 2 more stores"));
+        status.missing_stores = 0;
+        assert_eq!(told(&status, "h:4"), None);
     }
 
     #[test]
