@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use quorate_client::Client;
 use quorate_client::bulk::{BulkRecord, BulkScan};
-use quorate_client::{Client, ClientOptions};
 use quorate_proto::limits::{EXPIRY_CF, TRANSACTIONS_SINCE};
 use serde_json::json;
 use tokio::{sync::mpsc, task::JoinHandle};
@@ -58,11 +58,7 @@ pub(super) async fn create(args: &BackupCreateArgs) -> CliResult {
     let job = BackupJob {
         args,
         repository: args.to.create()?,
-        client: args
-            .connection
-            .client_with(ClientOptions::default())
-            .await?
-            .with_deadline(deadline),
+        client: args.connection.client().await?.with_deadline(deadline),
     };
     require_version(&job.client, TRANSACTIONS_SINCE).await?;
     if job.client.get(MARKER).await?.is_some() {

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_client::{Client, ClientOptions, Transaction, TxnResult};
+use quorate_client::{Client, Transaction, TxnResult};
 use tonic::transport::{Channel, Endpoint};
 
 use self::wire::kv_client::KvClient;
@@ -104,7 +104,7 @@ impl BenchTarget {
         match system {
             System::Quorate | System::Transactions | System::Snapshots => {
                 for _ in 0..connections {
-                    let client = connection.client_with(ClientOptions::default()).await?;
+                    let client = connection.client().await?;
                     sets.push(match system {
                         System::Transactions => Self::Transactions(TxnTarget::new(client, 1)),
                         System::Snapshots => Self::Transactions(TxnTarget::new(client, 100)),
