@@ -4,25 +4,22 @@
 //! that a port stays free for a process that is down for a while.
 
 use std::net::TcpListener;
-use std::sync::atomic::{AtomicU16, Ordering};
+use std::ops::Range;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 const FIRST: u16 = 22_000;
 const COUNT: u16 = 10_000;
-static NEXT: AtomicU16 = AtomicU16::new(0);
+/// `quorate store add` takes the ports behind its cluster's: room is left for so many stores.
+const ADDED: u16 = 3;
+/// How many ports were looked at.
+static NEXT: AtomicU32 = AtomicU32::new(0);
 
 /// A port of the loopback address that nobody listens on.
 ///
 /// # Panics
 /// When there is none.
 pub fn free_port() -> u16 {
-    for _ in 0..COUNT {
-        let step = NEXT.fetch_add(1, Ordering::Relaxed);
-        let port = FIRST + (own() + step % COUNT) % COUNT;
-        if is_free(port) {
-            return port;
-        }
-    }
-    panic!("no port from {FIRST} to {} is free", FIRST + COUNT);
+    reserve(1)
 }
 
 /// Two of them, as addresses.
@@ -33,27 +30,45 @@ pub fn free_pair() -> (String, String) {
     (format!("127.0.0.1:{}", free_port()), format!("127.0.0.1:{}", free_port()))
 }
 
-/// The first of free ports for so many processes of `quorate up`, which takes two of every ten.
+/// The first of free ports for so many processes of `quorate up`, which takes two of every ten, and
+/// for those that are added to them.
 ///
 /// # Panics
 /// When there are none.
 pub fn free_ports(processes: u16) -> u16 {
-    let width = 10 * processes;
-    for _ in 0..COUNT / width {
-        let first = FIRST + (NEXT.fetch_add(width, Ordering::Relaxed) + own()) % (COUNT - width);
-        let mut taken = (first..first + width).filter(|port| !is_free(*port));
-        if taken.next().is_none() {
-            return first;
+    reserve(10 * (processes + ADDED))
+}
+
+/// The first of so many free ports in a row.
+fn reserve(width: u16) -> u16 {
+    let own = std::process::id() * 61;
+    let next = |_| row(own + NEXT.fetch_add(width.into(), Ordering::Relaxed), width);
+    let is_free = |port| TcpListener::bind(("127.0.0.1", port)).is_ok();
+    let found = (0..COUNT / width).filter_map(next).find(|ports| ports.clone().all(is_free));
+    found.unwrap_or_else(|| panic!("no {width} ports in a row are free from {FIRST} on")).start
+}
+
+/// The ports from that place on; none where they would go beyond the last.
+fn row(place: u32, width: u16) -> Option<Range<u16>> {
+    let first = u16::try_from(place % u32::from(COUNT)).ok()?;
+    (first + width <= COUNT).then(|| FIRST + first..FIRST + first + width)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn no_port_is_given_twice_where_the_search_begins_again_at_the_first() {
+        let (mut place, mut given) = (u32::from(COUNT) - 100, BTreeSet::new());
+        for width in [40, 1, 1, 60, 1, 40, 1, 1, 60, 1] {
+            for port in row(place, width).into_iter().flatten() {
+                assert!((FIRST..FIRST + COUNT).contains(&port) && given.insert(port), "{port}");
+            }
+            place += u32::from(width);
         }
+        assert_eq!(given.len(), 206 - 60, "one row lay across the end");
     }
-    panic!("no {width} ports in a row are free");
-}
-
-/// Where this process begins its search.
-fn own() -> u16 {
-    u16::try_from(std::process::id() * 61 % u32::from(COUNT)).unwrap_or(0)
-}
-
-fn is_free(port: u16) -> bool {
-    TcpListener::bind(("127.0.0.1", port)).is_ok()
 }
