@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use quorate_client::PlacementOptions;
+use quorate_client::{PlacementClient, PlacementOptions};
 use quorate_proto::wire::placement::StatusResponse;
 
 use super::description::{ClusterDescription, ProcessDescription, ProcessRole};
@@ -16,6 +16,7 @@ use super::lock::FolderLock;
 use super::pid::ProcessIdentity;
 use super::spawn::{Bond, Launch};
 use super::{members, ports, probe};
+use crate::admin::health;
 use crate::exit::{CliFailure, CliResult, Code};
 use crate::output;
 
@@ -239,12 +240,21 @@ impl LocalCluster {
     /// # Errors
     /// Nobody answers until then.
     pub(crate) async fn status(&self, deadline: Instant) -> CliResult<StatusResponse> {
-        let deadline = deadline.saturating_duration_since(Instant::now()).max(POLL);
-        let options = PlacementOptions { deadline, ..PlacementOptions::default() };
-        let placement = self.cluster.connect(options).await?;
+        let placement = self.placement(deadline).await?;
         let status = placement.status().await?;
         members::keep(&self.folder, &self.cluster, &placement);
         Ok(status)
+    }
+
+    async fn placement(&self, deadline: Instant) -> CliResult<PlacementClient> {
+        let deadline = deadline.saturating_duration_since(Instant::now()).max(POLL);
+        self.cluster.connect(PlacementOptions { deadline, ..PlacementOptions::default() }).await
+    }
+
+    /// Placement saves routes behind: after a restart, a part of a recent split may have yet to report.
+    async fn knows_all_regions(&self, deadline: Instant) -> CliResult<bool> {
+        let regions = self.placement(deadline).await?.scan_regions("", "", 0).await?;
+        Ok(health::hold_all_keys(regions.iter().map(|info| &info.region.range)))
     }
 
     /// The id that placement gave each store: `store-4` → 40.
@@ -303,7 +313,7 @@ impl LocalCluster {
         }
     }
 
-    /// Waits until every region has its replicas and a leader, and every store reports.
+    /// Waits until every key has a region, with its replicas and a leader, and every store reports.
     ///
     /// # Errors
     /// That is not so in time.
@@ -311,8 +321,9 @@ impl LocalCluster {
         loop {
             let status = self.status(deadline).await?;
             let stores = self.cluster.of(ProcessRole::Store).count();
-            let health = crate::admin::health::judge(&status);
-            if health.is_healthy() && status.stores.len() >= stores {
+            let health = health::judge(&status);
+            let is_well = health.is_healthy() && status.stores.len() >= stores;
+            if is_well && self.knows_all_regions(deadline).await? {
                 if self.cluster.cluster_id.is_none() {
                     self.cluster.cluster_id = Some(status.cluster_id);
                     self.cluster.save(&self.folder)?;
@@ -320,10 +331,11 @@ impl LocalCluster {
                 return Ok(status);
             }
             if Instant::now() >= deadline {
-                return Err(CliFailure {
-                    code: Code::Degraded,
-                    words: format!("not healthy in time: {health}; see `quorate status`"),
-                });
+                let words = match is_well {
+                    true => "a region has not reported in time; see `quorate region list`".into(),
+                    false => format!("not healthy in time: {health}; see `quorate status`"),
+                };
+                return Err(CliFailure { code: Code::Degraded, words });
             }
             tokio::time::sleep(POLL).await;
         }

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use parking_lot::{Mutex, MutexGuard};
-use quorate_tests::process::{Ran, run, until};
+use quorate_tests::process::{Ran, run};
 
 /// A folder with a cluster of `quorate up`, taken down in the end.
 struct Up {
@@ -117,11 +117,8 @@ fn a_cluster_from_nothing_and_the_same_one_again() {
     cluster.up(&["--wait", "90"]).with_code(0);
     assert_eq!(cluster.description(), before.0, "the addresses are the same");
     assert_eq!(cluster.run(&["kv", "get", "hello"]).with_code(0).stdout, "world\n");
-    // Placement saves routes behind: a part of a recent split may have yet to report.
-    until("all regions are listed", crate::RECOVERY, || {
-        let again = cluster.run(&["region", "list"]).with_code(0).stdout;
-        if again.lines().count() == 4 { Ok(()) } else { Err(again) }
-    });
+    let again = cluster.run(&["region", "list"]).with_code(0).stdout;
+    assert_eq!(again.lines().count(), 4, "{again}");
     cluster.up(&["--stores", "4"]).refused(1, &["has 3 store processes, not 4", "--data"]);
     cluster.down().with_code(0);
 }
