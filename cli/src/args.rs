@@ -1,6 +1,7 @@
 //! The command line: which commands there are, and who runs them.
 
 use clap::{Arg, ArgMatches, Command, FromArgMatches as _, Subcommand as _};
+use futures::future::LocalBoxFuture;
 use quorate_placement::PlacementConfig;
 use quorate_store::StoreConfig;
 
@@ -189,6 +190,8 @@ pub(crate) fn run(matches: &ArgMatches) -> CliResult {
 /// Runs a command that talks to a cluster. One thread is the cheapest way to wait for many
 /// answers; nodes bring their own runtimes.
 fn wait(command: impl Future<Output = CliResult>) -> CliResult {
+    // Boxed: a runtime's own code has three copies of what it polls.
+    let command: LocalBoxFuture<'_, CliResult> = Box::pin(command);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()

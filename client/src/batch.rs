@@ -6,6 +6,7 @@
 use std::{collections::HashMap, time::Duration};
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use quorate_proto::wire::{kvrpcpb, tikvpb::batch_commands_request::request::Cmd as Command};
 
 use crate::{
@@ -100,33 +101,35 @@ impl Client {
         self.put_all(pairs, seconds(ttl)?).await
     }
 
-    async fn put_all(&self, pairs: Vec<KvPair>, ttl: u64) -> Result<()> {
-        check_count(pairs.len())?;
-        for (key, value) in &pairs {
-            check_pair(key, value)?;
-        }
-        let pairs = last_of_each(pairs, |pair| &pair.0);
-        let shape = PartShape {
-            key: |pair: &KvPair| &pair.0,
-            bytes: |pair| pair.0.len() + pair.1.len() + 8,
-            most_items: WRITE_ITEMS,
-            make: |pairs: &[KvPair], context| {
-                let pair = |(key, value): &KvPair| kvrpcpb::KvPair {
-                    error: None,
-                    key: key.clone(),
-                    value: value.clone(),
-                };
-                Command::RawBatchPut(kvrpcpb::RawBatchPutRequest {
-                    context: Some(context),
-                    pairs: pairs.iter().map(pair).collect(),
-                    cf: String::new(),
-                    ttl,
-                    for_cas: false,
-                    ttls: Vec::new(),
-                })
-            },
-        };
-        self.inner.write_parts("batch_put", pairs, &shape).await
+    fn put_all(&self, pairs: Vec<KvPair>, ttl: u64) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            check_count(pairs.len())?;
+            for (key, value) in &pairs {
+                check_pair(key, value)?;
+            }
+            let pairs = last_of_each(pairs, |pair| &pair.0);
+            let shape = PartShape {
+                key: |pair: &KvPair| &pair.0,
+                bytes: |pair| pair.0.len() + pair.1.len() + 8,
+                most_items: WRITE_ITEMS,
+                make: |pairs: &[KvPair], context| {
+                    let pair = |(key, value): &KvPair| kvrpcpb::KvPair {
+                        error: None,
+                        key: key.clone(),
+                        value: value.clone(),
+                    };
+                    Command::RawBatchPut(kvrpcpb::RawBatchPutRequest {
+                        context: Some(context),
+                        pairs: pairs.iter().map(pair).collect(),
+                        cf: String::new(),
+                        ttl,
+                        for_cas: false,
+                        ttls: Vec::new(),
+                    })
+                },
+            };
+            self.inner.write_parts("batch_put", pairs, &shape).await
+        })
     }
 
     /// Removes many keys, whether they were there or not. Not atomic, as [`Self::batch_put`].
@@ -157,11 +160,11 @@ impl Client {
 }
 
 impl Inner {
-    pub(crate) async fn write_parts<T: Clone>(
+    pub(crate) async fn write_parts<T: Clone + Sync>(
         &self,
         operation: &'static str,
         items: Vec<T>,
-        shape: &PartShape<T, impl Fn(&[T], kvrpcpb::Context) -> Command>,
+        shape: &PartShape<T, impl Fn(&[T], kvrpcpb::Context) -> Command + Sync>,
     ) -> Result<()> {
         let attempt = self.write(operation);
         let total = items.len();

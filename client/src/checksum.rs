@@ -55,7 +55,7 @@ impl Inner {
         operation: &'static str,
         options: ReadOptions,
         keys: &KeyRange,
-        ask: impl Fn(KeyRange, Context) -> Command,
+        ask: impl Fn(KeyRange, Context) -> Command + Sync,
         mut read: impl FnMut(&StoreResponse) -> Option<()>,
     ) -> Result<()> {
         let mut left = keys.clone();
@@ -63,7 +63,7 @@ impl Inner {
             let (mut attempt, place) =
                 (self.read(operation, options), RegionLookup::At(left.start.clone()));
             let make = |_: &Region, context| Some(ask(left.clone(), context));
-            let (answer, route) = match self.exchange(&mut attempt, &place, make).await? {
+            let (answer, route) = match self.exchange(&mut attempt, &place, &make).await? {
                 Exchange::Answered(answer, route) => (answer, route),
                 Exchange::TooLarge(reason) => return Err(Error::Refused { operation, reason }),
                 Exchange::Moved => continue,

@@ -121,10 +121,10 @@ impl Inner {
         &self,
         attempt: &mut RetryState,
         key: Bytes,
-        make: impl Fn(kvrpcpb::Context) -> Command,
+        make: impl Fn(kvrpcpb::Context) -> Command + Sync,
     ) -> Result<StoreResponse> {
         let place = RegionLookup::At(key);
-        match self.exchange(attempt, &place, |_, context| Some(make(context))).await? {
+        match self.exchange(attempt, &place, &|_, context| Some(make(context))).await? {
             Exchange::Answered(answer, _) => Ok(answer),
             Exchange::TooLarge(reason) => {
                 Err(Error::Refused { operation: attempt.operation, reason })

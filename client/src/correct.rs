@@ -9,6 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use quorate_proto::{Peer, Region, StoreId, key, limits::WHOLE_RAW_SINCE};
 
 use crate::{
@@ -49,7 +50,7 @@ impl Inner {
     ) -> Result<Arc<Route>> {
         match self.cached(attempt.keys(), place) {
             Some(route) => Ok(route),
-            None => Box::pin(self.learn(attempt, place)).await,
+            None => self.learn(attempt, place).await,
         }
     }
 
@@ -285,58 +286,65 @@ impl Inner {
     }
 
     /// Asks placement for a region that is not cached, and for some of its neighbours.
-    pub(crate) async fn learn(
-        &self,
-        attempt: &mut RetryState,
-        place: &RegionLookup,
-    ) -> Result<Arc<Route>> {
-        loop {
-            // A few ask at a time; the others find the answer in the cache.
-            let _permit = tokio::time::timeout_at(attempt.deadline.into(), self.learning.acquire())
-                .await
-                .map_err(|_| attempt.timeout())?;
-            if let Some(route) = self.cached(attempt.keys(), place) {
-                return Ok(route);
-            }
-            let found = match place {
-                RegionLookup::At(key) => {
-                    let some = self
-                        .placement
-                        .regions_until(key.clone(), Bytes::new(), PREFETCH, attempt.deadline)
-                        .await?;
-                    if some.iter().any(|info| info.region.range.contains(key)) {
-                        some
-                    } else {
-                        vec![self.placement.region_until(key.clone(), attempt.deadline).await?]
+    pub(crate) fn learn<'a>(
+        &'a self,
+        attempt: &'a mut RetryState,
+        place: &'a RegionLookup,
+    ) -> BoxFuture<'a, Result<Arc<Route>>> {
+        Box::pin(async move {
+            loop {
+                // A few ask at a time; the others find the answer in the cache.
+                let _permit =
+                    tokio::time::timeout_at(attempt.deadline.into(), self.learning.acquire())
+                        .await
+                        .map_err(|_| attempt.timeout())?;
+                if let Some(route) = self.cached(attempt.keys(), place) {
+                    return Ok(route);
+                }
+                let found = match place {
+                    RegionLookup::At(key) => {
+                        let some = self
+                            .placement
+                            .regions_until(key.clone(), Bytes::new(), PREFETCH, attempt.deadline)
+                            .await?;
+                        if some.iter().any(|info| info.region.range.contains(key)) {
+                            some
+                        } else {
+                            vec![self.placement.region_until(key.clone(), attempt.deadline).await?]
+                        }
+                    }
+                    RegionLookup::Below(end) => {
+                        vec![
+                            self.placement
+                                .region_below_until(end.clone(), attempt.deadline)
+                                .await?,
+                        ]
+                    }
+                };
+                {
+                    let mut router = self.routers.of(attempt.keys()).write();
+                    for info in found {
+                        if let Some(region) = attempt.keys().seen(info.region) {
+                            router.insert(region, info.leader.map(|peer| peer.id));
+                        }
                     }
                 }
-                RegionLookup::Below(end) => {
-                    vec![self.placement.region_below_until(end.clone(), attempt.deadline).await?]
+                if let Some(route) = self.cached(attempt.keys(), place) {
+                    return Ok(route);
                 }
-            };
-            {
-                let mut router = self.routers.of(attempt.keys()).write();
-                for info in found {
-                    if let Some(region) = attempt.keys().seen(info.region) {
-                        router.insert(region, info.leader.map(|peer| peer.id));
+                // Placement answered with a region that does not hold the key, or that is older than
+                // what is cached: it is about to learn of a split.
+                attempt.last = match place {
+                    RegionLookup::At(key) => {
+                        let key = attempt.keys().plain(key);
+                        format!("placement knows no region for {}", key::display(&key))
                     }
-                }
+                    RegionLookup::Below(end) => {
+                        format!("placement knows no region below {}", key::display(end))
+                    }
+                };
+                attempt.pause(BackoffKind::Ordinary, Duration::ZERO).await?;
             }
-            if let Some(route) = self.cached(attempt.keys(), place) {
-                return Ok(route);
-            }
-            // Placement answered with a region that does not hold the key, or that is older than
-            // what is cached: it is about to learn of a split.
-            attempt.last = match place {
-                RegionLookup::At(key) => {
-                    let key = attempt.keys().plain(key);
-                    format!("placement knows no region for {}", key::display(&key))
-                }
-                RegionLookup::Below(end) => {
-                    format!("placement knows no region below {}", key::display(end))
-                }
-            };
-            attempt.pause(BackoffKind::Ordinary, Duration::ZERO).await?;
-        }
+        })
     }
 }

@@ -13,6 +13,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use quorate_proto::{
     Peer, Region, Role,
     access::AccessDenial,
@@ -204,6 +205,9 @@ impl RetryState {
     }
 }
 
+/// Builds a request for a region; none where it does not fit that one.
+type RequestMaker<'a> = dyn Fn(&Region, kvrpcpb::Context) -> Option<Command> + Sync + 'a;
+
 /// What one region had to say.
 pub(crate) enum Exchange {
     /// The answer, and the route it came by.
@@ -217,32 +221,37 @@ pub(crate) enum Exchange {
 impl Inner {
     /// Sends one request to the region at `place`, until it is answered. `make` builds it for a
     /// region, or says that it does not fit that region.
-    pub(crate) async fn exchange(
-        &self,
-        attempt: &mut RetryState,
-        place: &RegionLookup,
-        make: impl Fn(&Region, kvrpcpb::Context) -> Option<Command>,
-    ) -> Result<Exchange> {
-        let error = match self.ask(attempt, place, make).await {
-            Ok(Exchange::Answered(StoreResponse::Failed(words), _)) => {
-                return Err(attempt.failed(words.into()));
-            }
-            Ok(exchange) => return Ok(exchange),
-            Err(error) => error,
-        };
-        Err(attempt.conclude(error))
+    ///
+    /// Boxed, as are other large futures of this crate: an `async fn` is compiled anew, with all that it
+    /// awaits, by every crate that awaits it.
+    pub(crate) fn exchange<'a>(
+        &'a self,
+        attempt: &'a mut RetryState,
+        place: &'a RegionLookup,
+        make: &'a RequestMaker<'a>,
+    ) -> BoxFuture<'a, Result<Exchange>> {
+        Box::pin(async move {
+            let error = match self.ask(attempt, place, make).await {
+                Ok(Exchange::Answered(StoreResponse::Failed(words), _)) => {
+                    return Err(attempt.failed(words.into()));
+                }
+                Ok(exchange) => return Ok(exchange),
+                Err(error) => error,
+            };
+            Err(attempt.conclude(error))
+        })
     }
 
     async fn ask(
         &self,
         attempt: &mut RetryState,
         place: &RegionLookup,
-        make: impl Fn(&Region, kvrpcpb::Context) -> Option<Command>,
+        make: &RequestMaker<'_>,
     ) -> Result<Exchange> {
         loop {
             let route = match self.cached(attempt.keys(), place) {
                 Some(route) => route,
-                None => Box::pin(self.learn(attempt, place)).await?,
+                None => self.learn(attempt, place).await?,
             };
             let Some((peer, ask)) = self.choose(attempt, &route) else {
                 attempt.last = format!("{} has no peers", route.region.id);
@@ -269,7 +278,7 @@ impl Inner {
                     let deadline = self.attempt_deadline(attempt, bytes);
                     match lane.send(request, bytes, deadline) {
                         Ok(outcome) => outcome.await.unwrap_or_else(|_| Outcome::runtime_ended()),
-                        Err(held) => Box::pin(lane.send_later(held)).await,
+                        Err(held) => lane.send_later(held).await,
                     }
                 }
                 Err(why) => Outcome::NotSent(why),

@@ -42,7 +42,8 @@ impl Inner {
         shape: &PartShape<T, M>,
     ) -> Vec<BatchPart<T>>
     where
-        M: Fn(&[T], kvrpcpb::Context) -> Command,
+        T: Sync,
+        M: Fn(&[T], kvrpcpb::Context) -> Command + Sync,
     {
         // One item is one part.
         if items.len() == 1 {
@@ -98,7 +99,8 @@ impl Inner {
         shape: &PartShape<T, M>,
     ) -> Vec<BatchPart<T>>
     where
-        M: Fn(&[T], kvrpcpb::Context) -> Command,
+        T: Sync,
+        M: Fn(&[T], kvrpcpb::Context) -> Command + Sync,
     {
         let keys = attempt.keys();
         let mut waiting = vec![items];
@@ -108,7 +110,7 @@ impl Inner {
             let place = RegionLookup::At(keys.place((shape.key)(first)));
             let last = keys.place((shape.key)(last));
             let exchanged = self
-                .exchange(&mut attempt, &place, |region, context| {
+                .exchange(&mut attempt, &place, &|region, context| {
                     region.range.contains(&last).then(|| (shape.make)(&items, context))
                 })
                 .await;

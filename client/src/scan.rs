@@ -6,7 +6,7 @@
 //! holds no more.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::{StreamExt, TryStreamExt, future::BoxFuture, stream};
 use quorate_proto::{
     Region, key, limits,
     wire::{kvrpcpb, tikvpb::batch_commands_request::request::Cmd as Command},
@@ -166,7 +166,7 @@ impl Client {
                 }))
             };
             let place = RegionLookup::At(cursor.clone());
-            match self.inner.exchange(&mut attempt, &place, make).await {
+            match self.inner.exchange(&mut attempt, &place, &make).await {
                 Ok(Exchange::Answered(StoreResponse::Done, route)) => {
                     if route.region.range.end.is_empty() {
                         break;
@@ -208,21 +208,23 @@ impl Inner {
     }
 
     /// Adds the next page, which may be empty, to `found`; false where there is none.
-    pub(crate) async fn turn_page(
-        &self,
-        attempt: &mut RetryState,
-        Paging { scan, cursor, most }: &mut Paging,
-        found: &mut Vec<KvPair>,
-    ) -> Result<bool> {
-        let Some(from) = cursor.clone().filter(|at| scan.limit > 0 && !scan.is_over(at)) else {
-            return Ok(false);
-        };
-        let before = found.len();
-        while cursor.as_ref() == Some(&from) {
-            *cursor = self.page(attempt, scan, &from, most, found).await?;
-        }
-        scan.limit = scan.limit.saturating_sub(found.len() - before);
-        Ok(true)
+    pub(crate) fn turn_page<'a>(
+        &'a self,
+        attempt: &'a mut RetryState,
+        Paging { scan, cursor, most }: &'a mut Paging,
+        found: &'a mut Vec<KvPair>,
+    ) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(async move {
+            let Some(from) = cursor.clone().filter(|at| scan.limit > 0 && !scan.is_over(at)) else {
+                return Ok(false);
+            };
+            let before = found.len();
+            while cursor.as_ref() == Some(&from) {
+                *cursor = self.page(attempt, scan, &from, most, found).await?;
+            }
+            scan.limit = scan.limit.saturating_sub(found.len() - before);
+            Ok(true)
+        })
     }
 
     fn longest_page(&self) -> u32 {
@@ -255,7 +257,7 @@ impl Inner {
             false => RegionLookup::At(cursor.clone()),
             true => RegionLookup::Below(cursor.clone()),
         };
-        let (answer, route) = match self.exchange(attempt, &place, make).await? {
+        let (answer, route) = match self.exchange(attempt, &place, &make).await? {
             Exchange::Answered(answer, route) => (answer, route),
             Exchange::Moved => return Ok(Some(cursor.clone())),
             Exchange::TooLarge(_) if limit > 1 => {

@@ -272,7 +272,7 @@ impl Inner {
         operation: &'static str,
         name: Option<&str>,
         key: &Bytes,
-        make: impl Fn(Option<Context>) -> Command,
+        make: impl Fn(Option<Context>) -> Command + Sync,
         read: impl FnOnce(&StoreResponse) -> Option<T>,
     ) -> Result<T> {
         let mut attempt = self.write(operation);

@@ -21,7 +21,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use futures::task::AtomicWaker;
+use futures::{future::BoxFuture, task::AtomicWaker};
 use parking_lot::Mutex;
 use quorate_proto::{
     StoreId,
@@ -159,29 +159,31 @@ impl Lane {
     }
 
     /// The slow path of [`Self::send`]: a unary call, or a wait for room in the queue.
-    pub(crate) async fn send_later(&self, held: Box<Held>) -> Outcome {
-        let (mut refused, outcome) = match *held {
-            Held::Unary(client, command, deadline) => {
-                return unary::call(client, command, deadline).await;
-            }
-            Held::Refused(refused, outcome) => (refused, outcome),
-        };
-        loop {
-            let call = match refused {
-                NotQueued::Closed(_) => return Outcome::NotSent(self.reason()),
-                NotQueued::Full(call) => call,
+    pub(crate) fn send_later(&self, held: Box<Held>) -> BoxFuture<'_, Outcome> {
+        Box::pin(async move {
+            let (mut refused, outcome) = match *held {
+                Held::Unary(client, command, deadline) => {
+                    return unary::call(client, command, deadline).await;
+                }
+                Held::Refused(refused, outcome) => (refused, outcome),
             };
-            let deadline = call.deadline;
-            let mut room = pin!(self.room.notified());
-            room.as_mut().enable();
-            match self.push(call) {
-                Ok(()) => return outcome.await.unwrap_or_else(|_| Outcome::runtime_ended()),
-                Err(again) => refused = again,
+            loop {
+                let call = match refused {
+                    NotQueued::Closed(_) => return Outcome::NotSent(self.reason()),
+                    NotQueued::Full(call) => call,
+                };
+                let deadline = call.deadline;
+                let mut room = pin!(self.room.notified());
+                room.as_mut().enable();
+                match self.push(call) {
+                    Ok(()) => return outcome.await.unwrap_or_else(|_| Outcome::runtime_ended()),
+                    Err(again) => refused = again,
+                }
+                if timeout_at(deadline.into(), room).await.is_err() {
+                    return Outcome::Expired { sent: false };
+                }
             }
-            if timeout_at(deadline.into(), room).await.is_err() {
-                return Outcome::Expired { sent: false };
-            }
-        }
+        })
     }
 
     /// Refuses requests from now on, and tells those inside.

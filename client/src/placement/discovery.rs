@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use futures::{StreamExt, stream::FuturesUnordered};
+use futures::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use quorate_proto::tls::is_handshake_failure;
 use quorate_proto::wire::pdpb::{self, pd_client::PdClient};
 use tonic::{Code, Status, transport::Channel};
@@ -30,27 +30,29 @@ fn address_of(member: &pdpb::Member) -> Option<String> {
 
 impl Core {
     /// The first contact: waits for a leader, and for the other members to name the same cluster.
-    pub(super) async fn greet(&self, deadline: Instant) -> Result<()> {
-        let mut backoff = Backoff::new(rand::random());
-        loop {
-            let last = match self.ask_all(deadline, AGREEING).await {
-                Ok(()) => return Ok(()),
-                Err(error @ (Error::WrongCluster { .. } | Error::Refused { .. })) => {
-                    return Err(error);
+    pub(super) fn greet(&self, deadline: Instant) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let mut backoff = Backoff::new(rand::random());
+            loop {
+                let last = match self.ask_all(deadline, AGREEING).await {
+                    Ok(()) => return Ok(()),
+                    Err(error @ (Error::WrongCluster { .. } | Error::Refused { .. })) => {
+                        return Err(error);
+                    }
+                    Err(error) => error,
+                };
+                let wait = backoff.next(BackoffKind::Ordinary, Duration::ZERO);
+                if Instant::now() + wait >= deadline {
+                    return Err(last);
                 }
-                Err(error) => error,
-            };
-            let wait = backoff.next(BackoffKind::Ordinary, Duration::ZERO);
-            if Instant::now() + wait >= deadline {
-                return Err(last);
+                tokio::time::sleep(wait).await;
             }
-            tokio::time::sleep(wait).await;
-        }
+        })
     }
 
     /// Asks all members who leads.
-    pub(super) async fn discover(&self, deadline: Instant) -> Result<()> {
-        self.ask_all(deadline, Duration::ZERO).await
+    pub(super) fn discover(&self, deadline: Instant) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move { self.ask_all(deadline, Duration::ZERO).await })
     }
 
     /// Asks all members who leads, and takes the first leader that is not the one believed in so
@@ -191,16 +193,18 @@ fn is_rejection(status: &Status) -> bool {
 }
 
 /// Asks one member.
-pub(super) async fn who_leads(
+pub(super) fn who_leads(
     channel: Channel,
     deadline: Instant,
-) -> Result<pdpb::GetMembersResponse, Status> {
-    let mut client = PdClient::new(channel);
-    // Without a header: that is how every client starts.
-    let asked = client.get_members(pdpb::GetMembersRequest { header: None });
-    match tokio::time::timeout_at(deadline.into(), asked).await {
-        Ok(Ok(answer)) => Ok(answer.into_inner()),
-        Ok(Err(status)) => Err(status),
-        Err(_) => Err(Status::deadline_exceeded("no answer in time")),
-    }
+) -> BoxFuture<'static, Result<pdpb::GetMembersResponse, Status>> {
+    Box::pin(async move {
+        let mut client = PdClient::new(channel);
+        // Without a header: that is how every client starts.
+        let asked = client.get_members(pdpb::GetMembersRequest { header: None });
+        match tokio::time::timeout_at(deadline.into(), asked).await {
+            Ok(Ok(answer)) => Ok(answer.into_inner()),
+            Ok(Err(status)) => Err(status),
+            Err(_) => Err(Status::deadline_exceeded("no answer in time")),
+        }
+    })
 }

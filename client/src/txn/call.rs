@@ -99,7 +99,7 @@ impl Inner {
         &self,
         attempt: &mut RetryState,
         key: &Bytes,
-        make: impl Fn(&Bytes) -> C,
+        make: impl Fn(&Bytes) -> C + Sync,
     ) -> Result<RegionAnswer<C::Response>> {
         let keys = attempt.keys();
         let end = |region: &Region| match region.range.end.is_empty() {
@@ -108,7 +108,7 @@ impl Inner {
         };
         let place = RegionLookup::At(keys.place(key));
         let exchanged = self
-            .exchange(attempt, &place, |region, context| Some(make(&end(region)).command(context)))
+            .exchange(attempt, &place, &|region, context| Some(make(&end(region)).command(context)))
             .await?;
         match exchanged {
             Exchange::Answered(answer, route) => {
@@ -120,7 +120,7 @@ impl Inner {
     }
 
     /// Asks the region that holds `key` about that key alone.
-    pub(super) async fn call_one<C: TxnCall + Clone>(
+    pub(super) async fn call_one<C: TxnCall + Clone + Sync>(
         &self,
         attempt: &mut RetryState,
         key: &Bytes,

@@ -6,6 +6,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use quorate_proto::{
     Tso,
     wire::kvrpcpb::{
@@ -80,17 +81,19 @@ fn bytes(mutation: &Mutation) -> usize {
 
 impl Finish {
     /// Commits; when.
-    pub(super) async fn run(self) -> TxnResult<Tso> {
-        // Locks only outlive their first seconds where somebody says that they shall.
-        let ended = tokio::select! {
-            biased;
-            ended = self.steps() => ended,
-            () = self.stay_alive() => unreachable!("it goes on for ever"),
-        };
-        if ended.locked {
-            self.release(ended.result.as_ref().ok().copied());
-        }
-        ended.result
+    pub(super) fn run(self) -> BoxFuture<'static, TxnResult<Tso>> {
+        Box::pin(async move {
+            // Locks only outlive their first seconds where somebody says that they shall.
+            let ended = tokio::select! {
+                biased;
+                ended = self.steps() => ended,
+                () = self.stay_alive() => unreachable!("it goes on for ever"),
+            };
+            if ended.locked {
+                self.release(ended.result.as_ref().ok().copied());
+            }
+            ended.result
+        })
     }
 
     fn attempt(&self) -> RetryState {

@@ -14,6 +14,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use quorate_proto::{
     Tso,
     wire::kvrpcpb::{KeyError, LockInfo, Mutation, Op, PessimisticLockRequest},
@@ -50,69 +51,74 @@ pub(super) struct Beginning {
 
 impl TxnShared {
     /// Locks a key, and returns its committed value.
-    pub(super) async fn hold(self: &Arc<Self>, key: &Bytes) -> TxnResult<Option<Bytes>> {
-        // One after the other: the first may still move the beginning.
-        let _turn = self.holding.lock().await;
-        let client = &self.client;
-        let mut attempt = client.inner.transactional("get_for_update");
-        loop {
-            let Beginning { start, at, .. } = *self.beginning.lock();
-            // From here on the commit counts on it, whatever becomes of the request: it fails if the key
-            // was changed. And whoever ends the transaction releases it.
-            let (primary, is_first) = self.with(|pending| {
-                pending.writes.hold(key.clone());
-                pending.held.keys.insert(key.clone());
-                let primary = pending.held.primary.get_or_insert_with(|| key.clone());
-                (primary.clone(), pending.held.keys.len() == 1)
-            })?;
-            let request = PessimisticLockRequest {
-                mutations: vec![Mutation {
-                    op: Op::PessimisticLock.into(),
-                    key: key.clone(),
-                    ..Mutation::default()
-                }],
-                primary_lock: primary.clone(),
-                start_version: start.0,
-                lock_ttl: life(at),
-                for_update_ts: start.0,
-                is_first_lock: is_first,
-                return_values: true,
-                min_commit_ts: start.next().0,
-                ..PessimisticLockRequest::default()
-            };
-            let mut answer = client.inner.call_one(&mut attempt, key, request).await?;
-            match answer.errors.pop() {
-                None => {
-                    self.beginning.lock().is_fixed = true;
-                    let was_alive =
-                        self.with(|pending| std::mem::replace(&mut pending.held.is_alive, true));
-                    match was_alive {
-                        Ok(true) => {}
-                        Ok(false) => self.stay_alive(start, at, primary),
-                        // It has ended meanwhile.
-                        Err(ended) => {
-                            self.let_go(start, [key.clone()]);
-                            return Err(ended);
+    pub(super) fn hold<'a>(
+        self: &'a Arc<Self>,
+        key: &'a Bytes,
+    ) -> BoxFuture<'a, TxnResult<Option<Bytes>>> {
+        Box::pin(async move {
+            // One after the other: the first may still move the beginning.
+            let _turn = self.holding.lock().await;
+            let client = &self.client;
+            let mut attempt = client.inner.transactional("get_for_update");
+            loop {
+                let Beginning { start, at, .. } = *self.beginning.lock();
+                // From here on the commit counts on it, whatever becomes of the request: it fails if the key
+                // was changed. And whoever ends the transaction releases it.
+                let (primary, is_first) = self.with(|pending| {
+                    pending.writes.hold(key.clone());
+                    pending.held.keys.insert(key.clone());
+                    let primary = pending.held.primary.get_or_insert_with(|| key.clone());
+                    (primary.clone(), pending.held.keys.len() == 1)
+                })?;
+                let request = PessimisticLockRequest {
+                    mutations: vec![Mutation {
+                        op: Op::PessimisticLock.into(),
+                        key: key.clone(),
+                        ..Mutation::default()
+                    }],
+                    primary_lock: primary.clone(),
+                    start_version: start.0,
+                    lock_ttl: life(at),
+                    for_update_ts: start.0,
+                    is_first_lock: is_first,
+                    return_values: true,
+                    min_commit_ts: start.next().0,
+                    ..PessimisticLockRequest::default()
+                };
+                let mut answer = client.inner.call_one(&mut attempt, key, request).await?;
+                match answer.errors.pop() {
+                    None => {
+                        self.beginning.lock().is_fixed = true;
+                        let was_alive = self
+                            .with(|pending| std::mem::replace(&mut pending.held.is_alive, true));
+                        match was_alive {
+                            Ok(true) => {}
+                            Ok(false) => self.stay_alive(start, at, primary),
+                            // It has ended meanwhile.
+                            Err(ended) => {
+                                self.let_go(start, [key.clone()]);
+                                return Err(ended);
+                            }
                         }
+                        let found = answer.not_founds.first().is_some_and(|not_found| !not_found);
+                        return Ok(answer.values.into_iter().next().filter(|_| found));
                     }
-                    let found = answer.not_founds.first().is_some_and(|not_found| !not_found);
-                    return Ok(answer.values.into_iter().next().filter(|_| found));
-                }
-                Some(KeyError { locked: Some(lock), .. }) => {
-                    client.clear(&mut attempt, vec![lock], LockResolver::Writer).await?;
-                }
-                Some(error) => {
-                    let error = refused("get_for_update", error);
-                    let is_late = matches!(error, TxnError::Conflict { .. });
-                    if !(is_late && is_first && self.begin_later().await?) {
-                        return Err(over(error));
+                    Some(KeyError { locked: Some(lock), .. }) => {
+                        client.clear(&mut attempt, vec![lock], LockResolver::Writer).await?;
                     }
-                    if attempt.open {
-                        self.let_go(start, [key.clone()]);
+                    Some(error) => {
+                        let error = refused("get_for_update", error);
+                        let is_late = matches!(error, TxnError::Conflict { .. });
+                        if !(is_late && is_first && self.begin_later().await?) {
+                            return Err(over(error));
+                        }
+                        if attempt.open {
+                            self.let_go(start, [key.clone()]);
+                        }
                     }
                 }
             }
-        }
+        })
     }
 
     /// Moves the beginning to now. False where the transaction has read something.

@@ -1,6 +1,7 @@
 //! Reads at a timestamp.
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use quorate_proto::{
     Tso, limits,
     wire::kvrpcpb::{GetRequest, KeyError, LockInfo, ScanRequest},
@@ -40,51 +41,53 @@ impl TxnSnapshot<'_> {
     }
 
     /// Pairs of one region from `start` on, and where the next ones begin; none behind the last.
-    pub(super) async fn page(
-        &self,
-        start: &Bytes,
-        end: &Bytes,
+    pub(super) fn page<'a>(
+        &'a self,
+        start: &'a Bytes,
+        end: &'a Bytes,
         limit: usize,
-    ) -> TxnResult<(Vec<KvPair>, Option<Bytes>)> {
-        let mut attempt = self.client.inner.transactional("scan");
-        let longest = self.client.inner.options.scan_page.clamp(1, limits::MAX_SCAN_LIMIT);
-        let mut limit = u32::try_from(limit).unwrap_or(longest).clamp(1, longest);
-        loop {
-            let context = self.passed.context();
-            let make = |region_end: &Bytes| ScanRequest {
-                context: Some(context.clone()),
-                start_key: start.clone(),
-                end_key: lower_end(end, region_end),
-                limit,
-                version: self.at.0,
-                ..ScanRequest::default()
-            };
-            let (answer, region_end) =
-                match self.client.inner.call(&mut attempt, start, make).await? {
-                    RegionAnswer::Answered(answer, region_end) => (answer, region_end),
-                    RegionAnswer::TooLarge(_) if limit > 1 => {
-                        limit = (limit / 8).max(1);
-                        continue;
-                    }
-                    RegionAnswer::TooLarge(reason) => {
-                        return Err(Error::Refused { operation: "scan", reason }.into());
-                    }
+    ) -> BoxFuture<'a, TxnResult<(Vec<KvPair>, Option<Bytes>)>> {
+        Box::pin(async move {
+            let mut attempt = self.client.inner.transactional("scan");
+            let longest = self.client.inner.options.scan_page.clamp(1, limits::MAX_SCAN_LIMIT);
+            let mut limit = u32::try_from(limit).unwrap_or(longest).clamp(1, longest);
+            loop {
+                let context = self.passed.context();
+                let make = |region_end: &Bytes| ScanRequest {
+                    context: Some(context.clone()),
+                    start_key: start.clone(),
+                    end_key: lower_end(end, region_end),
+                    limit,
+                    version: self.at.0,
+                    ..ScanRequest::default()
                 };
-            let errors = answer.pairs.iter().filter_map(|pair| pair.error.as_deref().cloned());
-            let errors: Vec<KeyError> = answer.error.into_iter().chain(errors).collect();
-            if !errors.is_empty() {
-                self.pass(&mut attempt, errors).await?;
-                continue;
+                let (answer, region_end) =
+                    match self.client.inner.call(&mut attempt, start, make).await? {
+                        RegionAnswer::Answered(answer, region_end) => (answer, region_end),
+                        RegionAnswer::TooLarge(_) if limit > 1 => {
+                            limit = (limit / 8).max(1);
+                            continue;
+                        }
+                        RegionAnswer::TooLarge(reason) => {
+                            return Err(Error::Refused { operation: "scan", reason }.into());
+                        }
+                    };
+                let errors = answer.pairs.iter().filter_map(|pair| pair.error.as_deref().cloned());
+                let errors: Vec<KeyError> = answer.error.into_iter().chain(errors).collect();
+                if !errors.is_empty() {
+                    self.pass(&mut attempt, errors).await?;
+                    continue;
+                }
+                let full = answer.pairs.len() >= limit as usize;
+                let next = match answer.pairs.last() {
+                    Some(last) if full => after(&last.key),
+                    Some(_) | None => lower_end(end, &region_end),
+                };
+                let pairs = answer.pairs.into_iter().map(|pair| (pair.key, pair.value)).collect();
+                let over = next.is_empty() || (!end.is_empty() && next >= *end);
+                return Ok((pairs, (!over).then_some(next)));
             }
-            let full = answer.pairs.len() >= limit as usize;
-            let next = match answer.pairs.last() {
-                Some(last) if full => after(&last.key),
-                Some(_) | None => lower_end(end, &region_end),
-            };
-            let pairs = answer.pairs.into_iter().map(|pair| (pair.key, pair.value)).collect();
-            let over = next.is_empty() || (!end.is_empty() && next >= *end);
-            return Ok((pairs, (!over).then_some(next)));
-        }
+        })
     }
 
     /// Gets locks out of the way. Other errors are ends.

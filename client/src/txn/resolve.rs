@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use quorate_proto::{
     Tso,
@@ -76,42 +77,44 @@ impl Client {
     ///
     /// # Errors
     /// [`TxnError::Blocked`] where that takes longer than the attempt may.
-    pub(super) async fn clear(
-        &self,
-        attempt: &mut RetryState,
+    pub(super) fn clear<'a>(
+        &'a self,
+        attempt: &'a mut RetryState,
         locks: Vec<LockInfo>,
-        caller: LockResolver<'_>,
-    ) -> TxnResult<()> {
-        let now = Tso(self.placement().timestamp().await?.as_u64());
-        let mut waits_for = None;
-        for locks in by_transaction(locks) {
-            let start = locks[0].lock_version;
-            let reader = match caller {
-                LockResolver::Reader(at, _) => at,
-                LockResolver::Writer => Tso::ZERO,
-            };
-            let fate = self.fate(attempt, &locks[0], reader, now).await?;
-            let passes = match caller {
-                LockResolver::Reader(at, passed) => passed.add(start, fate, at),
-                LockResolver::Writer => false,
-            };
-            match fate {
-                TxnOutcome::Alive { .. } if passes => {}
-                TxnOutcome::Alive { .. } => waits_for = Some(locks[0].clone()),
-                TxnOutcome::Committed(_) | TxnOutcome::RolledBack if passes => {
-                    let (client, attempt) = (self.clone(), attempt.part());
-                    let release = async move { client.release(&attempt, locks, fate).await };
-                    self.inner.stores.directory().runtime().spawn(release);
-                }
-                TxnOutcome::Committed(_) | TxnOutcome::RolledBack => {
-                    self.release(attempt, locks, fate).await
+        caller: LockResolver<'a>,
+    ) -> BoxFuture<'a, TxnResult<()>> {
+        Box::pin(async move {
+            let now = Tso(self.placement().timestamp().await?.as_u64());
+            let mut waits_for = None;
+            for locks in by_transaction(locks) {
+                let start = locks[0].lock_version;
+                let reader = match caller {
+                    LockResolver::Reader(at, _) => at,
+                    LockResolver::Writer => Tso::ZERO,
+                };
+                let fate = self.fate(attempt, &locks[0], reader, now).await?;
+                let passes = match caller {
+                    LockResolver::Reader(at, passed) => passed.add(start, fate, at),
+                    LockResolver::Writer => false,
+                };
+                match fate {
+                    TxnOutcome::Alive { .. } if passes => {}
+                    TxnOutcome::Alive { .. } => waits_for = Some(locks[0].clone()),
+                    TxnOutcome::Committed(_) | TxnOutcome::RolledBack if passes => {
+                        let (client, attempt) = (self.clone(), attempt.part());
+                        let release = async move { client.release(&attempt, locks, fate).await };
+                        self.inner.stores.directory().runtime().spawn(release);
+                    }
+                    TxnOutcome::Committed(_) | TxnOutcome::RolledBack => {
+                        self.release(attempt, locks, fate).await
+                    }
                 }
             }
-        }
-        match waits_for {
-            None => Ok(()),
-            Some(lock) => attempt.pause_for_lock().await.map_err(|_| blocked(&lock)),
-        }
+            match waits_for {
+                None => Ok(()),
+                Some(lock) => attempt.pause_for_lock().await.map_err(|_| blocked(&lock)),
+            }
+        })
     }
 
     /// What became of the transaction of a lock. One whose client is gone at `now` is brought to an end.
