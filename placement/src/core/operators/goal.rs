@@ -24,8 +24,8 @@ pub enum Goal {
     Members(MemberChange),
     /// A joint configuration that nobody is busy with is completed.
     LeaveJoint,
-    /// The region is merged into its neighbour: it stops, and its keys become the neighbour's. Whoever
-    /// has its first key, `start`, afterwards has its keys.
+    /// The region is merged into its neighbour: it stops, and its keys become the neighbour's. The region
+    /// that holds its first key, `start`, afterwards holds them all.
     MergeInto { target: RegionId, start: Bytes },
     /// The region was stopped to be merged, which shall not come about: it goes on.
     RollBackMerge { target: RegionId, start: Bytes },
