@@ -180,6 +180,9 @@ build() {
         ln -sfn "$(realpath -- "$QUORATE_PROGRAM")" "$QUORATE"
         return
     fi
-    (cd "$QUORATE_ROOT" && cargo build --locked --workspace --bin quorate)
+    compile
     ln -sfn "$CARGO_TARGET_DIR/debug/quorate" "$QUORATE"
 }
+
+# An example brings the features that tests ask of dependencies: else the tests would compile all anew.
+compile() { (cd "$QUORATE_ROOT" && cargo build --locked --workspace --bin quorate --example counter); }

@@ -17,8 +17,8 @@ done
 set_up_packaging
 cargo fmt --all --check
 cargo clippy --locked --workspace --all-targets -- -D warnings
-# The process tests run the program itself. Built with everything, so that nothing is compiled twice.
-cargo build --locked --workspace --all-targets
+# The process tests run the program itself.
+compile
 export QUORATE_PROGRAM="$CARGO_TARGET_DIR/debug/quorate"
 cargo test --locked --workspace --no-fail-fast "$@"
 [ $# -gt 0 ] || scripts/compat.sh juicefs

@@ -80,7 +80,7 @@ fn dependencies_point_down() {
             wrong.push(format!("{folder} {why}"));
         }
     }
-    assert_eq!(checked, 7, "every crate has a manifest");
+    assert_eq!(checked, 8, "every crate has a manifest");
     assert_none(&wrong);
 }
 

@@ -1,4 +1,4 @@
-//! What only the fake does. What it shares with a cluster is in `tests/tests/process/sdk.rs`.
+//! What only the fake does. What it shares with a cluster is in `tests/process/sdk.rs`.
 
 use futures::{StreamExt, TryStreamExt};
 

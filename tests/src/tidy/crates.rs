@@ -1,7 +1,7 @@
 //! Dependencies point down only.
 
 /// Each crate with those of ours that it may use.
-const ARROWS: [(&str, &[&str]); 7] = [
+const ARROWS: [(&str, &[&str]); 8] = [
     ("proto", &[]),
     ("consensus", &["proto"]),
     ("client", &["proto"]),
@@ -9,6 +9,7 @@ const ARROWS: [(&str, &[&str]); 7] = [
     ("store", &["client", "consensus", "proto"]),
     ("cli", &["client", "consensus", "placement", "proto", "store"]),
     ("tests", &["cli", "client", "consensus", "placement", "proto", "store"]),
+    ("tests/process", &["client", "consensus", "proto", "tests"]),
 ];
 
 /// What is wrong with the dependencies in `FOLDER/Cargo.toml`.

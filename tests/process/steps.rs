@@ -10,9 +10,7 @@
 //! under way, nobody has ever seen an even number of voters, each promotion was told once, and the
 //! load's accounts are right.
 
-#[path = "steps/look.rs"]
 mod look;
-#[path = "steps/story.rs"]
 mod story;
 
 use bytes::Bytes;

@@ -71,7 +71,7 @@ fn alerts_are_about_metrics_that_exist(cluster: &Cluster) {
     let pages: String = nodes.map(|node| node.page("/metrics").unwrap().body).collect();
     let names: BTreeSet<&str> =
         pages.lines().filter_map(|line| line.split(['{', ' ']).next()).collect();
-    let rules = include_str!("../../../docs/prometheus-rules.yml");
+    let rules = include_str!("../../docs/prometheus-rules.yml");
     let mut checked = 0;
     let part_of_name = |c: char| c.is_ascii_alphanumeric() || c == '_';
     for word in rules.split(|c: char| !part_of_name(c)) {

@@ -5,101 +5,53 @@
 
 #![allow(clippy::unwrap_used)]
 
-#[path = "process/addresses.rs"]
 mod addresses;
-#[path = "process/admin.rs"]
 mod admin;
-#[path = "process/alone.rs"]
 mod alone;
-#[path = "process/attended.rs"]
 mod attended;
-#[path = "process/backup.rs"]
 mod backup;
-#[path = "process/batches.rs"]
 mod batches;
-#[path = "process/bench.rs"]
 mod bench;
-#[path = "process/browser.rs"]
 mod browser;
-#[path = "process/cache.rs"]
 mod cache;
-#[path = "process/clocks.rs"]
 mod clocks;
-#[path = "process/commands.rs"]
 mod commands;
-#[path = "process/conditions.rs"]
 mod conditions;
-#[path = "process/console.rs"]
 mod console;
-#[path = "process/copies.rs"]
 mod copies;
-#[path = "process/data.rs"]
 mod data;
-#[path = "process/demos.rs"]
 mod demos;
-#[path = "process/disk.rs"]
 mod disk;
-#[path = "process/dynamic.rs"]
 mod dynamic;
-#[path = "process/grow.rs"]
 mod grow;
-#[path = "process/handover.rs"]
 mod handover;
-#[path = "process/import.rs"]
 mod import;
-#[path = "process/install.rs"]
 mod install;
-#[path = "process/kills.rs"]
 mod kills;
-#[path = "process/kv.rs"]
 mod kv;
-#[path = "process/lasting.rs"]
 mod lasting;
-#[path = "process/membership.rs"]
 mod membership;
-#[path = "process/merges.rs"]
 mod merges;
-#[path = "process/metrics.rs"]
 mod metrics;
-#[path = "process/once.rs"]
 mod once;
-#[path = "process/pages.rs"]
 mod pages;
-#[path = "process/placement.rs"]
 mod placement;
-#[path = "process/quorum.rs"]
 mod quorum;
-#[path = "process/recovery.rs"]
 mod recovery;
-#[path = "process/released.rs"]
 mod released;
-#[path = "process/sdk.rs"]
 mod sdk;
-#[path = "process/security.rs"]
 mod security;
-#[path = "process/settings.rs"]
 mod settings;
-#[path = "process/snapshots.rs"]
 mod snapshots;
-#[path = "process/splits.rs"]
 mod splits;
-#[path = "process/stale.rs"]
 mod stale;
-#[path = "process/standstill.rs"]
 mod standstill;
-#[path = "process/steps.rs"]
 mod steps;
-#[path = "process/terminal.rs"]
 mod terminal;
-#[path = "process/transactions.rs"]
 mod transactions;
-#[path = "process/trouble.rs"]
 mod trouble;
-#[path = "process/up.rs"]
 mod up;
-#[path = "process/upgrade.rs"]
 mod upgrade;
-#[path = "process/wire.rs"]
 mod wire;
 
 use std::time::Duration;

@@ -1,8 +1,6 @@
 //! TLS and roles as an operator sets them up: certificates, their renewal, and switching on under load.
 
-#[path = "security/rebuilt.rs"]
 mod rebuilt;
-#[path = "security/roles.rs"]
 mod roles;
 
 use std::fs;

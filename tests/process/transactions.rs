@@ -1,12 +1,8 @@
 //! Transactions on real processes: by TiKV's own client for Rust, which is unmodified, and by the SDK.
 
-#[path = "transactions/bank.rs"]
 mod bank;
-#[path = "transactions/checked.rs"]
 mod checked;
-#[path = "transactions/dead.rs"]
 mod dead;
-#[path = "transactions/edges.rs"]
 mod edges;
 
 use bytes::Bytes;

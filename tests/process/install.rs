@@ -15,7 +15,7 @@ use quorate_tests::process::{
 const PATIENCE: Duration = Duration::from_secs(60);
 
 fn script(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts").join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../scripts").join(name)
 }
 
 #[track_caller]
@@ -188,7 +188,7 @@ fn the_package_is_installed_serves_and_is_purged() {
 #[test]
 fn the_commands_of_the_compose_file_make_a_cluster() {
     let (_permit, home) = (ClusterPermit::take(), tempfile::tempdir().unwrap());
-    let file = include_str!("../../../scripts/packaging/compose.yaml");
+    let file = include_str!("../../scripts/packaging/compose.yaml");
     let pairs = || file.lines().filter_map(|line| line.trim().split_once(':'));
     let value = |wanted| pairs().find(|(key, _)| *key == wanted).unwrap().1.trim();
     // Each port of each container gets one of loopback.

@@ -12,7 +12,8 @@ use crate::RECOVERY;
 /// The folder as that program left it. Its processes listen on ports of its own from 21370 on: where a placement group was
 /// founded, there it stays.
 fn unpack(commit: &str, up: &Up) {
-    let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("released/{commit}.tar.gz"));
+    let archive =
+        Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../released/{commit}.tar.gz"));
     std::fs::create_dir(&up.data).unwrap();
     let tar = Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(&up.data).status();
     assert!(tar.unwrap().success());
