@@ -17,6 +17,7 @@ use tikv_client::{Config, RawClient, TransactionClient};
 
 const PATIENCE: Duration = Duration::from_secs(90);
 const DAY: Duration = Duration::from_secs(86_400);
+const SLOWLY: &str = "create repo --chunk-kib 16 --mib-per-sec 1";
 
 fn command(cluster: &Cluster, line: &str) -> Command {
     let mut command = Command::new(program());
@@ -64,8 +65,12 @@ async fn contents(client: &Client) -> [BTreeMap<Bytes, Bytes>; 2] {
 
 /// Kills a backup that has stored something; its name and timestamp.
 fn interrupted(cluster: &Cluster) -> (String, Timestamp) {
-    let _running =
-        BackgroundCommand::start(command(cluster, "create repo --chunk-kib 16 --mib-per-sec 1"));
+    let _running = BackgroundCommand::start(command(cluster, SLOWLY));
+    unfinished(cluster)
+}
+
+/// Waits for a backup that has stored something.
+fn unfinished(cluster: &Cluster) -> (String, Timestamp) {
     until("a checkpoint", PATIENCE, || {
         let listed = json(backup(cluster, "list repo"));
         let last = listed.as_array().unwrap().last();
@@ -199,6 +204,25 @@ async fn what_is_resumed_is_recent_and_goes_on_as_it_began() {
     .await;
     drop(running);
     assert_eq!(json(backup(&cluster, "restore repo latest"))["ingested_bytes"], 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn of_two_runs_of_one_backup_the_first_to_end_counts() {
+    let repository = tempfile::tempdir().unwrap();
+    let (cluster, client) = start(1, &repository).await;
+    client.batch_put(rows(80_000)).await.unwrap();
+    let mut slow = command(&cluster, SLOWLY);
+    let slow = std::thread::spawn(move || finish(&mut slow, &[SLOWLY]));
+    let (name, _) = unfinished(&cluster);
+    let quick = json(backup(&cluster, "create repo --chunk-kib 16"));
+    let manifest = || std::fs::read(repository.path().join(format!("backups/{name}"))).unwrap();
+    let first = manifest();
+    // The slow one has yet to read there, and must not replace what a restore may rest on.
+    client.put("z", "later").await.unwrap();
+    let slow = json(slow.join().unwrap());
+    assert!(manifest() == first, "the manifest was replaced");
+    assert_eq!((&slow["name"], &slow["keys"]), (&quick["name"], &quick["keys"]));
+    backup(&cluster, "verify repo").with_code(0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

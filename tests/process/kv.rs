@@ -1,6 +1,7 @@
 //! `quorate kv` in scripts: conditions, counters, TTLs, operations, watches and files.
 
-use std::fs;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt as _;
 
 use quorate_tests::process::{Cluster, ClusterShape};
 use serde_json::{Value, json};
@@ -40,6 +41,10 @@ fn an_import_goes_on_where_it_stopped(cluster: &Cluster) {
     sh(cluster, "$Q kv import in.csv --resume").refused(1, &["cannot resume", "start over"]);
     sh(cluster, "$Q kv import - --resume").refused(1, &["give a file"]);
     sh(cluster, "$Q kv export in.csv").refused(1, &["exists", "--force"]);
+    fs::set_permissions(&file, Permissions::from_mode(0o400)).unwrap();
+    kv(cluster, "export in.csv --prefix i/a --force", 0);
+    assert!(fs::read_to_string(&file).unwrap().contains("i/a,newer"));
+    assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o400, "as it was");
 }
 
 async fn a_killed_export_goes_on_and_keeps_every_byte(cluster: &Cluster) {

@@ -7,8 +7,7 @@ use std::path::Path;
 use quorate_tests::tidy::{Workspace, crates, docs, source};
 
 /// Files that may be longer than [`source::MAX_LINES`]: path, lines, reason.
-const LONG: &[(&str, usize, &str)] =
-    &[("store/src/serve/tests.rs", 520, "scripts that share one serving store")];
+const LONG: &[(&str, usize, &str)] = &[];
 
 /// Fails with everything that is wrong, not only the first.
 fn assert_none(wrong: &[String]) {

@@ -232,6 +232,8 @@ impl Serving {
 }
 
 #[cfg(test)]
+mod bounds_tests;
+#[cfg(test)]
 mod brief_tests;
 #[cfg(test)]
 mod disk_tests;

@@ -2,66 +2,59 @@
 
 #![allow(clippy::unwrap_used)]
 
-use std::time::Duration;
-
 use futures::{SinkExt, StreamExt};
 use quorate_consensus::multi_raft::{MembersRefusal, RaftRefusal};
 use quorate_consensus::view::LostQuorum;
-use quorate_proto::limits::{
-    LARGE_SINCE, MAX_ANSWER_BYTES, MAX_KEY_BYTES, MAX_VALUE_BYTES, SizeLimits,
-};
+use quorate_proto::limits::{LARGE_SINCE, MAX_KEY_BYTES, MAX_VALUE_BYTES, SizeLimits};
 use quorate_proto::wire::kvrpcpb::*;
 use quorate_proto::wire::tikvpb::batch_commands_request::Request;
 use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
 use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
-use quorate_proto::wire::tikvpb::{
-    BatchCommandsEmptyRequest, BatchCommandsRequest, BatchCommandsResponse,
-};
+use quorate_proto::wire::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
 use quorate_proto::{NodeId, PeerId, StoreId};
-use tonic::{Code, Status};
+use tonic::Status;
 
-use super::StreamEnding;
 use super::stream::BatchStream;
 use crate::config::StoreLimitsConfig;
-use crate::testing::{HeldRequest, LEFT, RIGHT, TestStore, ask, context, get, put, scan};
+use crate::testing::{HeldRequest, LEFT, RIGHT, TestStore, ask, context, get, put};
 
 /// A client's end of a stream.
-struct Client {
-    requests: futures::channel::mpsc::Sender<Result<BatchCommandsRequest, Status>>,
-    answers: BatchStream,
+pub(super) struct Client {
+    pub(super) requests: futures::channel::mpsc::Sender<Result<BatchCommandsRequest, Status>>,
+    pub(super) answers: BatchStream,
 }
 
 impl Client {
-    fn new(store: &TestStore) -> Self {
+    pub(super) fn new(store: &TestStore) -> Self {
         let (requests, inbound) = futures::channel::mpsc::channel(64);
         Self { requests, answers: BatchStream::new(store.serving.clone(), inbound) }
     }
 
-    async fn send(&mut self, requests: Vec<(u64, Asked)>) {
+    pub(super) async fn send(&mut self, requests: Vec<(u64, Asked)>) {
         let (request_ids, requests) =
             requests.into_iter().map(|(id, cmd)| (id, Request { cmd: Some(cmd) })).unzip();
         self.requests.send(Ok(BatchCommandsRequest { requests, request_ids })).await.unwrap();
     }
 
-    async fn next(&mut self) -> BatchCommandsResponse {
+    pub(super) async fn next(&mut self) -> BatchCommandsResponse {
         self.answers.next().await.unwrap().unwrap()
     }
 
     /// Whatever is ready; `None` where nothing is.
-    fn poll(&mut self) -> Option<BatchCommandsResponse> {
+    pub(super) fn poll(&mut self) -> Option<BatchCommandsResponse> {
         use futures::FutureExt;
         self.answers.next().now_or_never().map(|message| message.unwrap().unwrap())
     }
 }
 
-fn value(message: &BatchCommandsResponse, at: usize) -> &RawGetResponse {
+pub(super) fn value(message: &BatchCommandsResponse, at: usize) -> &RawGetResponse {
     match message.responses[at].cmd.as_ref().unwrap() {
         Response::RawGet(answer) => answer,
         other => panic!("not the answer to a get: {other:?}"),
     }
 }
 
-fn written(message: &BatchCommandsResponse, at: usize) -> &RawPutResponse {
+pub(super) fn written(message: &BatchCommandsResponse, at: usize) -> &RawPutResponse {
     match message.responses[at].cmd.as_ref().unwrap() {
         Response::RawPut(answer) => answer,
         other => panic!("not the answer to a put: {other:?}"),
@@ -316,198 +309,4 @@ async fn all_kinds_of_requests_are_served() {
     let scan = RawScanRequest { context: context(LEFT), limit: 10, ..Default::default() };
     let found = ask!(store, RawScan(scan));
     assert_eq!(keys(&found.kvs), ["d"]);
-}
-
-#[tokio::test]
-async fn a_stream_with_too_much_under_way_is_not_read() {
-    const LARGE: usize = 100_000;
-    let limits = StoreLimitsConfig { requests_per_stream: 2, ..StoreLimitsConfig::default() };
-    let store = TestStore::new(limits);
-    store.raft.hold();
-    let mut client = Client::new(&store);
-    let large = put("c", vec![0; LARGE]);
-    client.send(vec![(1, put("a", "1")), (2, put("b", "1")), (3, large)]).await;
-    client.send(vec![(4, put("d", "1"))]).await;
-    assert!(client.poll().is_none());
-    assert_eq!(store.raft.count(), 2, "the rest waits");
-    let waits = store.serving.budget().bytes();
-    assert!(waits > LARGE as u64, "{waits}: it is in memory all the same");
-
-    let mut held = store.raft.held();
-    store.raft.finish(held.remove(0));
-    assert_eq!(client.next().await.request_ids, [1]);
-    assert!(client.poll().is_none());
-    assert_eq!(store.raft.count(), 1, "one place, one request");
-    held.extend(store.raft.held());
-    held.into_iter().for_each(|held| store.raft.finish(held));
-    let mut seen = client.next().await.request_ids;
-    assert!(client.poll().is_none());
-    store.raft.held().into_iter().for_each(|held| store.raft.finish(held));
-    seen.extend(client.next().await.request_ids);
-    seen.sort_unstable();
-    assert_eq!(seen, [2, 3, 4]);
-}
-
-#[tokio::test(start_paused = true)]
-async fn what_is_not_answered_in_time_is_given_up_on() {
-    // The stream's own clock is the real one; only the timer of the runtime is paused.
-    let limits = StoreLimitsConfig { request_timeout_ms: 1, ..StoreLimitsConfig::default() };
-    let store = TestStore::new(limits);
-    store.raft.hold();
-    store.revoke(LEFT);
-    let mut client = Client::new(&store);
-    client.send(vec![(1, put("a", "1")), (2, get("a"))]).await;
-    let mut answers = Vec::new();
-    while answers.len() < 2 {
-        let message = client.next().await;
-        answers.extend(message.request_ids.into_iter().zip(message.responses));
-    }
-    answers.sort_by_key(|(id, _)| *id);
-    let (Some(Response::RawPut(write)), Some(Response::RawGet(read))) =
-        (&answers[0].1.cmd, &answers[1].1.cmd)
-    else {
-        panic!("{answers:?}")
-    };
-    assert!(write.region_error.as_ref().unwrap().stale_command.is_some());
-    assert!(read.region_error.as_ref().unwrap().read_index_not_ready.is_some());
-
-    // The answers that come too late find nobody, and the stream goes on.
-    store.raft.held().into_iter().for_each(|held| store.raft.finish(held));
-    store.lead(LEFT);
-    client.send(vec![(3, get("a"))]).await;
-    let message = client.next().await;
-    assert_eq!(message.request_ids, [3]);
-    assert_eq!(value(&message, 0).value, "1", "the late write did happen");
-}
-
-#[tokio::test]
-async fn a_dropped_request_answers_for_itself() {
-    let store = TestStore::new(StoreLimitsConfig::default());
-    store.raft.hold();
-    let mut client = Client::new(&store);
-    client.send(vec![(1, put("a", "1"))]).await;
-    assert!(client.poll().is_none());
-    assert_eq!(store.serving.budget().requests(), 1);
-    drop(store.raft.held());
-    let message = client.next().await;
-    assert!(written(&message, 0).region_error.as_ref().unwrap().stale_command.is_some());
-    assert_eq!(store.serving.budget().requests(), 0);
-}
-
-#[tokio::test]
-async fn no_message_is_larger_than_clients_decode() {
-    let store = TestStore::new(StoreLimitsConfig::default());
-    store.serving.call(put("a", vec![7; MAX_ANSWER_BYTES / 3])).await;
-    let mut client = Client::new(&store);
-    client.send((0..20).map(|id| (id, get("a"))).collect()).await;
-    let mut seen = Vec::new();
-    while seen.len() < 20 {
-        let message = client.next().await;
-        let bytes: usize =
-            (0..message.responses.len()).map(|at| value(&message, at).value.len()).sum();
-        assert!(bytes <= MAX_ANSWER_BYTES, "{bytes}");
-        seen.extend(message.request_ids);
-    }
-    seen.sort_unstable();
-    assert_eq!(seen, (0..20).collect::<Vec<u64>>());
-}
-
-#[tokio::test]
-async fn a_large_scan_leaves_the_network_thread() {
-    let limits = StoreLimitsConfig { inline_scan_pairs: 1, ..StoreLimitsConfig::default() };
-    let store = TestStore::new(limits);
-    store.serving.call(put("a", "1")).await;
-    store.serving.call(put("b", "2")).await;
-    let mut client = Client::new(&store);
-    client.send(vec![(1, scan("", 10)), (2, scan("", 1))]).await;
-    let first = client.next().await;
-    assert_eq!(first.request_ids, [2], "the small one is answered right away");
-    let second = client.next().await;
-    let Some(Response::RawScan(found)) = &second.responses[0].cmd else { panic!() };
-    assert_eq!((second.request_ids[0], found.kvs.len()), (1, 2));
-
-    // And the same without a lease, by way of a read index.
-    store.revoke(LEFT);
-    let found = ask!(store, RawScan = scan("", 10));
-    assert_eq!(found.kvs.len(), 2);
-    client.send(vec![(3, scan("", 10))]).await;
-    let third = client.next().await;
-    let Some(Response::RawScan(found)) = &third.responses[0].cmd else { panic!() };
-    assert_eq!(found.kvs.len(), 2);
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_stopping_store_answers_what_it_has_taken_and_ends_the_stream() {
-    let store = TestStore::new(StoreLimitsConfig::default());
-    store.raft.hold();
-    let mut client = Client::new(&store);
-    client.send(vec![(1, put("a", "1"))]).await;
-    assert!(client.poll().is_none());
-    store.serving.end_streams(StreamEnding::All);
-    client.send(vec![(2, put("b", "1"))]).await;
-    assert!(client.poll().is_none());
-    store.raft.held().into_iter().for_each(|held| store.raft.finish(held));
-    assert_eq!(client.next().await.request_ids, [1]);
-    assert!(client.answers.next().await.is_none(), "the second was never taken");
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_client_that_still_sends_is_told_where_to_go_before_its_stream_ends() {
-    let store = TestStore::new(StoreLimitsConfig::default());
-    let mut client = Client::new(&store);
-    client.send(vec![(1, put("a", "1"))]).await;
-    client.next().await;
-    store.follow(LEFT, StoreId(2));
-    store.serving.end_streams(StreamEnding::Quiet);
-    assert!(client.poll().is_none(), "the stream is quiet, but only just");
-    tokio::time::advance(Duration::from_millis(90)).await;
-    client.send(vec![(2, put("a", "2"))]).await;
-    let message = client.next().await;
-    let error = written(&message, 0).region_error.as_ref().unwrap();
-    assert!(error.not_leader.is_some(), "definitely not done");
-    tokio::time::advance(Duration::from_millis(90)).await;
-    assert!(client.poll().is_none(), "the quiet counts from the last request");
-    assert!(client.answers.next().await.is_none());
-}
-
-#[tokio::test]
-async fn a_malformed_message_ends_the_stream_and_a_strange_one_does_not() {
-    let store = TestStore::new(StoreLimitsConfig::default());
-    let mut client = Client::new(&store);
-    let empty = Asked::Empty(BatchCommandsEmptyRequest { test_id: 5, delay_time: 0 });
-    client.send(vec![(1, empty)]).await;
-    let unknown =
-        BatchCommandsRequest { requests: vec![Request { cmd: None }], request_ids: vec![2] };
-    client.requests.send(Ok(unknown)).await.unwrap();
-    let message = client.next().await;
-    assert_eq!(message.request_ids, [1, 2]);
-    assert!(
-        matches!(&message.responses[0].cmd, Some(Response::Empty(empty)) if empty.test_id == 5)
-    );
-    assert_eq!(message.responses[1].cmd, None);
-
-    let lame = BatchCommandsRequest { requests: Vec::new(), request_ids: vec![3] };
-    client.requests.send(Ok(lame)).await.unwrap();
-    let status = client.answers.next().await.unwrap().unwrap_err();
-    assert_eq!(status.code(), Code::InvalidArgument);
-    assert!(client.answers.next().await.is_none());
-}
-
-#[tokio::test]
-async fn a_call_beyond_the_budget_is_told_to_come_back() {
-    let limits = StoreLimitsConfig { requests: 1, ..StoreLimitsConfig::default() };
-    let store = TestStore::new(limits);
-    store.raft.hold();
-    let waiting = tokio::spawn({
-        let serving = store.serving.clone();
-        async move { serving.call(put("a", "1")).await }
-    });
-    while store.raft.count() == 0 {
-        tokio::task::yield_now().await;
-    }
-    let answer = ask!(store, RawPut = put("b", "1"));
-    assert!(answer.region_error.unwrap().server_is_busy.is_some());
-    store.raft.held().into_iter().for_each(|held| store.raft.finish(held));
-    let answer = tokio::time::timeout(Duration::from_secs(10), waiting).await.unwrap().unwrap();
-    assert_eq!(answer, Response::RawPut(RawPutResponse::default()));
 }

@@ -20,6 +20,7 @@ use quorate_store::core::read::FeedPolls;
 use quorate_store::core::serving::{ClientRequest, ReadStep, RequestKind, RequestOutput, to_wire};
 use quorate_store::core::{ApplyAnswer, Effort, ReadPath, RegionError, WriteOutput, command};
 
+use super::merge::{commit_command, prepare};
 use super::world::{World, child, context, dump, region, stamp};
 
 const NOW: u64 = 1_800_000_000_000;
@@ -147,6 +148,31 @@ fn named_operations_outlast_a_split_and_a_restart_and_go_in_time() {
     let refused = ApplyAnswer::Refused(RegionError::OperationOutOfTime { time_ms });
     assert_eq!(write(&mut world, 7, time_ms, increment(&id(1))), refused);
     assert!(dump(&world.engine, Cf::Journal).is_empty());
+}
+
+#[test]
+fn writes_that_had_one_name_in_two_regions_are_both_known_after_their_merge() {
+    let mut world = World::new(vec![region(1, "", "m"), region(2, "m", "")]);
+    let count = |key: &'static str, fingerprint| {
+        let id = OperationId { issued_ms: NOW, ..named("shared", fingerprint) };
+        move |context| {
+            wrap(&id, Asked::Increment(IncrementRequest { context, key: key.into(), by: 1 }))
+        }
+    };
+    let once = || ApplyAnswer::from(WriteOutput::Sum(1));
+    assert_eq!(write(&mut world, 1, NOW, count("a", 7)), once());
+    assert_eq!(write(&mut world, 2, NOW, count("n", 8)), once());
+    let (stopped, frozen) = prepare(&mut world, 1, 2);
+    let merge = commit_command(&world.region(2), &stopped, frozen);
+    assert_eq!(world.apply(2, merge).1, ApplyAnswer::Done);
+
+    assert_eq!(write(&mut world, 2, NOW, count("a", 7)), once());
+    assert_eq!(write(&mut world, 2, NOW, count("n", 8)), once());
+    assert_ne!(write(&mut world, 2, NOW, count("x", 9)), once());
+    assert_eq!(
+        ["a", "n", "x"].map(|key| world.get(key)),
+        [Some("1".into()), Some("1".into()), None]
+    );
 }
 
 #[test]
