@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use quorate_client::Client;
 use quorate_client::bulk::{BulkRecord, BulkScan};
+use quorate_consensus::node::background;
 use quorate_proto::limits::{EXPIRY_CF, TRANSACTIONS_SINCE};
 use serde_json::json;
 use tokio::{sync::mpsc, task::JoinHandle};
@@ -249,8 +250,9 @@ async fn upload(
     records: Vec<BulkRecord>,
     repair: bool,
 ) -> CliResult<(ChunkEntry, u64)> {
-    let (entry, file) =
-        joined(tokio::task::spawn_blocking(move || chunk::encode(kind, records))).await?;
+    // Most of a backup's work, and it may share its processors with a store.
+    let encoded = background::spawn("backup", move || chunk::encode(kind, records)).await;
+    let (entry, file) = encoded.map_err(|_| CliFailure::error("a thread for chunks has failed"))?;
     let (path, size) = (entry.path(), entry.stored_bytes);
     let is_there = match repair {
         // One that cannot be read is written anew, too.

@@ -30,7 +30,7 @@ const SPLIT_KEYS: usize = 64;
 /// Less is not worth a file.
 const FILE_BYTES: u64 = 1 << 20;
 /// Pauses before further attempts by files: a new region elects its leader, or placement has moved that.
-const PAUSES_MS: [u64; 4] = [20, 100, 400, 1_000];
+const PAUSES_MS: [u64; 5] = [20, 100, 400, 1_000, 3_000];
 
 /// What `backup restore` takes.
 #[derive(Debug, clap::Args)]
