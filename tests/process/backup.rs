@@ -150,7 +150,8 @@ async fn everything_comes_back_in_a_larger_cluster_across_kills() {
     assert!(second.stderr.contains("the safe point has passed"), "{second:?}");
     let (second, number) = (json(second), |value: &Value| value.as_u64().unwrap());
     assert_eq!(number(&second["keys"]), number(&first["keys"]) + 1 - 10);
-    assert!(number(&second["written_bytes"]) * 10 < number(&first["written_bytes"]), "{second}");
+    let stored = number(&json(backup(&source, "list repo"))[0]["stored_bytes"]);
+    assert!(number(&second["written_bytes"]) * 10 < stored, "{second} of {stored}");
     backup(&source, "restore repo latest").refused(1, &["not empty", "--overwrite"]);
     backup(&source, "restore repo latest --into-prefix p").refused(1, &["leaves 0 bytes"]);
     drop(source);
@@ -214,7 +215,7 @@ async fn of_two_runs_of_one_backup_the_first_to_end_counts() {
     let mut slow = command(&cluster, SLOWLY);
     let slow = std::thread::spawn(move || finish(&mut slow, &[SLOWLY]));
     let (name, _) = unfinished(&cluster);
-    let quick = json(backup(&cluster, "create repo --chunk-kib 16"));
+    let quick = json(backup(&cluster, "create repo"));
     let manifest = || std::fs::read(repository.path().join(format!("backups/{name}"))).unwrap();
     let first = manifest();
     // The slow one has yet to read there, and must not replace what a restore may rest on.

@@ -49,13 +49,10 @@ fn passed(ran: Ran, name: &str, words: &[&str]) {
     for word in words.iter().chain(&["0 of", "acknowledged writes lost", "records equal"]) {
         assert!(last.contains(word), "{word:?} is not in {last}");
     }
-    let left: Vec<PathBuf> = std::fs::read_dir(std::env::temp_dir())
-        .unwrap()
-        .flatten()
-        .map(|entry| entry.path())
-        .filter(|path| path.to_string_lossy().contains(&format!("quorate-demo-{name}-")))
-        .collect();
-    assert!(left.is_empty(), "left behind: {left:?}");
+    let begun = ran.stderr.lines().find(|line| line.contains("real records; starting"));
+    let folder = PathBuf::from(begun.and_then(|line| line.split_once(" in ")).unwrap().1);
+    assert_eq!(folder.parent(), Some(&*std::env::temp_dir()), "{}", ran.stderr);
+    assert!(!folder.exists(), "left behind: {folder:?}");
 }
 
 #[test]

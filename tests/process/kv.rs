@@ -132,10 +132,10 @@ fn a_watch_goes_on_from_the_revision_it_told(cluster: &Cluster) {
     let event: Value = serde_json::from_str(&range.expect("\n")).unwrap();
     assert_eq!((&event["event"], &event["key"]), (&json!("put"), &json!("w/a")));
     range.signal(libc::SIGKILL);
+    kv(cluster, "put x 1", 0);
     prefix.signal(libc::SIGINT).expect("--revision ");
     assert_eq!(prefix.code(), Some(0));
 
-    kv(cluster, "put x 1", 0);
     kv(cluster, "delete w/a", 0);
     for revision in [&prefix.expect("\n"), event["revision"].as_str().unwrap()] {
         let watch = Attended::piped(cluster, &format!("$Q kv watch --revision {revision}"));

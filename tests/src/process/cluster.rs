@@ -13,7 +13,7 @@ use tempfile::TempDir;
 
 use super::load::{letters, split_keys};
 use super::permit::ClusterPermit;
-use super::{Ran, TestProcess, eventually, program};
+use super::{Ran, TestProcess, eventually, program, until};
 
 /// How long a cluster may take to be healthy: two busy processors are enough.
 const HEALTHY: Duration = Duration::from_secs(60);
@@ -192,7 +192,8 @@ impl Cluster {
     /// When one does not answer.
     pub fn store_ids(&self) -> Vec<StoreId> {
         let id = |node: &TestProcess| {
-            let page = node.health().unwrap_or_else(|error| panic!("{}: {error}", node.name));
+            let page =
+                until(&node.name, HEALTHY, || node.health().map_err(|error| error.to_string()));
             StoreId(page["id"].as_u64().unwrap_or_else(|| panic!("{}: {page}", node.name)))
         };
         self.stores.iter().map(id).collect()
