@@ -5,7 +5,7 @@ use bytes::{Bytes, BytesMut};
 use prost::Message;
 use quorate_consensus::engine::Cf;
 use quorate_proto::wire::command::{Command, StoredLock, Write, stored_lock};
-use quorate_proto::wire::kvrpcpb::IsolationLevel;
+use quorate_proto::wire::kvrpcpb::{Action, IsolationLevel, ResolveLockRequest};
 use quorate_proto::wire::placement::StoreOrders;
 use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
 use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
@@ -54,6 +54,19 @@ pub(super) fn ask(asked: &mut Asked, cx: &Cx) {
         Asked::CheckTxnStatus(ask) if cx.is(Mutant::WrongPrimaryAsked) => {
             ask.primary_key = [&ask.primary_key[..], b"!"].concat().into();
         }
+        Asked::PessimisticLock(ask) if cx.is(Mutant::LeftLocksStay) => {
+            ask.lock_ttl = u32::MAX.into();
+        }
+        // Every other one: the rest keep transactions going, so that it shows by what it tears apart.
+        Asked::CheckTxnStatus(ask)
+            if cx.is(Mutant::RegionRolledBack)
+                && ask.resolving_pessimistic_lock
+                && (ask.current_ts >> 18).is_multiple_of(2) =>
+        {
+            let (context, start_version) = (ask.context.take(), ask.lock_ts);
+            let all = ResolveLockRequest { context, start_version, ..Default::default() };
+            *asked = Asked::ResolveLock(Box::new(all));
+        }
         _ => {}
     }
 }
@@ -78,6 +91,15 @@ pub(super) fn answer(mut answer: Response, cx: &Cx) -> Response {
                 it.one_pc_commit_ts = own.start_ts;
                 it.errors.clear();
             }
+        }
+        Response::CheckTxnStatus(it) if cx.is(Mutant::AsyncLocksOrphaned) => {
+            it.lock_info.iter_mut().for_each(|lock| lock.use_async_commit = false);
+        }
+        Response::CheckTxnStatus(it)
+            if cx.is(Mutant::UnknownTransactionFails)
+                && it.action() == Action::LockNotExistRollback =>
+        {
+            it.error.get_or_insert_default().txn_not_found = Some(Default::default());
         }
         Response::Scan(it) if cx.is(Mutant::LockedRowsDropped) => {
             it.pairs.retain(|pair| pair.error.is_none())

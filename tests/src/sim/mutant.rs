@@ -5,7 +5,8 @@
 //!
 //! Some bugs that others had cannot be put back, since what they rest on is absent (`docs/adr/0045`):
 //! rollbacks do not lie among commits (tikv #8349), no store remembers its highest read (tikv #8468),
-//! and a commit timestamp is a fresh one, so never below a safe point (tikv #9526).
+//! a commit timestamp is a fresh one, so never below a safe point (tikv #9526), and no client's clock
+//! sets a safe point ahead of placement's (juicefs #6217).
 
 use serde::{Deserialize, Serialize};
 
@@ -96,7 +97,7 @@ pub enum Mutant {
     MemberVotesEarly,
     /// Rollbacks of transactions are not remembered (tikv #1649, #7364).
     RollbackForgotten,
-    /// A commit does not say whose it is (tikv #10600, #12369).
+    /// A commit does not say whose it is (tikv #10600, #12369, #12615, tidb #26359).
     CommitUnsigned,
     /// A transaction that needs a fresh timestamp gets one that was asked for before (tikv #8508, #8589).
     TimestampAskedBefore,
@@ -116,11 +117,12 @@ pub enum Mutant {
     CollectedUnsettled,
     /// Locks for two phases are answered as if they committed the transaction (tikv #9884, tidb #24384).
     FallbackAnsweredAsAsync,
-    /// A prewrite that meets its own rollback succeeds (tikv #10468, #10551).
+    /// A prewrite that meets its own rollback succeeds (tikv #10468, #10551, #10552).
     RollbackTakenForCommit,
     /// A read of the newest ignores the locks of an async commit (tikv #8589, #14715).
     NewestPassesLocks,
-    /// Keys that were never locked are not checked for conflicts (tikv #11187, #11264).
+    /// Keys that were never locked are not checked for conflicts (tikv #11187, #11264): as if writes were
+    /// repeated blindly at a later timestamp (Jepsen on TiDB 2.1.7).
     ConflictUnchecked,
     /// A read of many keys leaves out those that are locked (tikv #9069).
     LockedRowsDropped,
@@ -132,6 +134,14 @@ pub enum Mutant {
     DeletionCollectedFirst,
     /// A commit gets a timestamp that placement has not come to (tidb #25680, #57769).
     CommittedInTheFuture,
+    /// Nobody ends an async commit whose client is gone (client-rust #528).
+    AsyncLocksOrphaned,
+    /// A transaction whose primary never came is an error for whoever asks (client-rust #543).
+    UnknownTransactionFails,
+    /// A pessimistic lock that is left behind, or comes late, stays (client-rust #547, tidb #40114, #43540).
+    LeftLocksStay,
+    /// Whoever meets a pessimistic lock rolls back all that a region has of its transaction (client-rust #561).
+    RegionRolledBack,
     /// A write is applied whenever it arrives.
     OperationIdIgnored,
     /// Operations are forgotten where a region is split or merged.
@@ -146,7 +156,7 @@ pub enum Mutant {
 
 impl Mutant {
     /// All of them.
-    pub const ALL: [Mutant; 65] = [
+    pub const ALL: [Mutant; 69] = [
         Mutant::PersistedBeforeSync,
         Mutant::SkippedSync,
         Mutant::AnsweredBeforeApplied,
@@ -207,6 +217,10 @@ impl Mutant {
         Mutant::WrongPrimaryAsked,
         Mutant::DeletionCollectedFirst,
         Mutant::CommittedInTheFuture,
+        Mutant::AsyncLocksOrphaned,
+        Mutant::UnknownTransactionFails,
+        Mutant::LeftLocksStay,
+        Mutant::RegionRolledBack,
         Mutant::OperationIdIgnored,
         Mutant::OperationsLostInSplit,
         Mutant::OperationsKeptByLeader,
