@@ -173,7 +173,7 @@ page() {
     [[ "$line" == *" 200 "* ]]
 } 2>/dev/null
 
-# Builds the program and links it into the checkout. One profile for running and testing.
+# Builds the program and links it into the checkout. What is run is what is tested.
 # QUORATE_PROGRAM names one that is built already.
 build() {
     if [ -n "${QUORATE_PROGRAM:-}" ]; then
@@ -185,4 +185,4 @@ build() {
 }
 
 # An example brings the features that tests ask of dependencies: else the tests would compile all anew.
-compile() { (cd "$QUORATE_ROOT" && cargo build --locked --workspace --bin quorate --example counter); }
+compile() { (cd "$QUORATE_ROOT" && cargo build --locked --workspace --bin quorate --example counter "$@"); }

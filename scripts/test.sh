@@ -17,8 +17,8 @@ done
 set_up_packaging
 cargo fmt --all --check
 cargo clippy --locked --workspace --all-targets -- -D warnings
-# The process tests run the program itself.
-compile
+# The process tests run the program itself, and the SDK's examples.
+compile --example lease --example configuration --example transfer
 export QUORATE_PROGRAM="$CARGO_TARGET_DIR/debug/quorate"
 cargo test --locked --workspace --no-fail-fast "$@"
 [ $# -gt 0 ] || scripts/compat.sh juicefs

@@ -50,7 +50,9 @@ fn what_texts_name_is_there() {
     let mut checked = 0;
     for ending in ["md", "sh", "rs", "yml", "proto"] {
         for (path, text) in workspace.texts(ending).unwrap() {
-            let product = !(path.contains("/tests/") || path.contains("/examples/"));
+            let product = !(path.contains("/tests/")
+                || path.starts_with("tests/process/")
+                || path.contains("/examples/"));
             // Its examples are wrong on purpose.
             if path == "tests/src/tidy/names.rs" || path == "cli/src/args_tests.rs" {
                 continue;

@@ -74,7 +74,7 @@ async fn the_page_of_metrics_has_them_all() {
         let old = tables::table(manual, name).unwrap_or_default();
         (name, made(&node.page("/metrics").unwrap().body, old))
     });
-    let command = "cargo test -p quorate-tests --test process the_page_of_metrics";
+    let command = "cargo test --workspace --test process the_page_of_metrics";
     let held = tables::hold(&workspace, PATH, &tables, command);
     held.unwrap_or_else(|wrong| panic!("{wrong}"));
     for (name, table) in tables {
