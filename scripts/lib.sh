@@ -186,3 +186,12 @@ build() {
 
 # An example brings the features that tests ask of dependencies: else the tests would compile all anew.
 compile() { (cd "$QUORATE_ROOT" && cargo build --locked --workspace --bin quorate --example counter "$@"); }
+
+# Has builds in other folders link the RocksDB that is compiled already. False where there is none.
+reuse_rocksdb() {
+    local found library=""
+    for found in "$CARGO_TARGET_DIR"/debug/build/librocksdb-sys-*/out/librocksdb.a; do
+        if [ "$found" -nt "$library" ]; then library="$found"; fi
+    done
+    [ -n "$library" ] && export ROCKSDB_LIB_DIR="${library%/*}" ROCKSDB_STATIC=1
+}

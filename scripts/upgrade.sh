@@ -26,14 +26,10 @@ rocksdb_version() { grep -A1 '^name = "librocksdb-sys"' "$1/Cargo.lock"; }
 
 # Unoptimised, and linked against today's RocksDB where that is the same: minutes, not half an hour.
 build_older() (
-    folder="$(dirname "$older")/build" library=""
+    folder="$(dirname "$older")/build"
     mkdir -p "$folder"
     git -C "$QUORATE_ROOT" archive "$commit" | tar -x -C "$folder"
-    for found in "$CARGO_TARGET_DIR"/debug/build/librocksdb-sys-*/out/librocksdb.a; do
-        if [ "$found" -nt "$library" ]; then library="$found"; fi
-    done
-    if [ -n "$library" ] && [ "$(rocksdb_version "$folder")" = "$(rocksdb_version "$QUORATE_ROOT")" ]; then
-        export ROCKSDB_LIB_DIR="${library%/*}" ROCKSDB_STATIC=1
+    if [ "$(rocksdb_version "$folder")" = "$(rocksdb_version "$QUORATE_ROOT")" ] && reuse_rocksdb; then
         say "building $name with the RocksDB that is compiled already"
     else
         say "building $name with a RocksDB of its own, which takes 11 to 30 minutes on 2 cores"

@@ -1,0 +1,43 @@
+#!/usr/bin/env bash
+# As somebody without a checkout: installs the program with `cargo install --git`, starts a cluster with it,
+# and runs a project that has the SDK as a git dependency. Both come from this checkout's last commit, and
+# are built without optimisation. Ends with PASS.
+set -euo pipefail
+# shellcheck source=scripts/lib.sh
+. "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
+
+case "${1:-}" in
+"") ;;
+-h | --help) sed -n '2,4s/^# \{0,1\}//p' "$0" && exit ;;
+*) fail "unknown argument $1: see --help" ;;
+esac
+set_up
+commit="$(git -C "$QUORATE_ROOT" rev-parse HEAD)" || fail "this is no clone of the repository"
+reuse_rocksdb || say "RocksDB is compiled for this, which takes 11 to 30 minutes on 2 cores"
+
+# Not below the checkout, where cargo would find its workspace and its settings.
+work="$(mktemp -d)"
+QUORATE="$work/bin/quorate"
+export QUORATE_CLUSTER="$work/quorate" XDG_STATE_HOME="$work/state" CARGO_TARGET_DIR="$work/target"
+unset QUORATE_PLACEMENT
+trap end_own_cluster EXIT
+cd "$work"
+# Under a name that needs no quoting in a URL.
+git clone --quiet --bare "$QUORATE_ROOT" repository
+url="file://$work/repository"
+
+CARGO_PROFILE_RELEASE_OPT_LEVEL=0 cargo install --locked --git "$url" --rev "$commit" --root "$work" quorate-cli
+
+cargo new --quiet --vcs none application
+cp "$QUORATE_ROOT/client/examples/counter.rs" application/src/main.rs
+# The dependencies as the manual lists them.
+sed -n '/^\[dependencies\]$/,/^```$/{/ = /p}' "$QUORATE_ROOT/docs/client.md" |
+    sed "s|\"URL OF THIS REPOSITORY\"|\"$url\", rev = \"$commit\"|" >>application/Cargo.toml
+CARGO_PROFILE_DEV_DEBUG=false cargo build --manifest-path application/Cargo.toml
+
+"$QUORATE" up --ephemeral --placements 1 --stores 1 >&2
+placement="$(sed -n 's/^address = "\(.*\)"$/\1/p' "$QUORATE_CLUSTER/cluster.toml" | sed -n 1p)"
+QUORATE_PLACEMENT="$placement" target/debug/application >&2
+visits="$("$QUORATE" kv get counter/visits)"
+[ "$visits" = 100 ] || fail "the application has counted $visits visits, not 100"
+echo "PASS: installed from git, and used through the SDK from git"
