@@ -43,7 +43,10 @@ fn an_import_goes_on_where_it_stopped(cluster: &Cluster) {
     sh(cluster, "$Q kv export in.csv").refused(1, &["exists", "--force"]);
     fs::set_permissions(&file, Permissions::from_mode(0o400)).unwrap();
     kv(cluster, "export in.csv --prefix i/a --force", 0);
-    assert!(fs::read_to_string(&file).unwrap().contains("i/a,newer"));
+    assert_eq!(
+        fs::read_to_string(&file).unwrap(),
+        kv(cluster, "export --prefix i/a --format csv", 0)
+    );
     assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o400, "as it was");
 }
 
