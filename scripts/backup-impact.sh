@@ -4,6 +4,8 @@
 #   --mib N          data (default 1024)
 #   --replicas N     1 or 3, on as many stores, which share the one disk (default 3)
 #   --rounds N       rounds of writers without and with a backup (default 3)
+#   --slices N       for a machine whose speed wavers: a round has N windows with the backup and N with
+#                    it stopped, in turns, and compares the medians of their p99s (default 1)
 #   --rate N         writes a second (default 500)
 #   --mib-per-sec N  the backup's limit (default 32, as the command's)
 #   --value-size N   bytes of a value (default 1008)
@@ -12,11 +14,11 @@ set -euo pipefail
 # shellcheck source=scripts/lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
-mib=1024 replicas=3 rounds=3 rate=500 mib_per_sec=32 value_size=1008 port=
+mib=1024 replicas=3 rounds=3 slices=1 rate=500 mib_per_sec=32 value_size=1008 port=
 while [ $# -gt 0 ]; do
     case "$1" in
-    -h | --help) sed -n '2,10s/^# \{0,1\}//p' "$0"; exit 0 ;;
-    --mib | --replicas | --rounds | --rate | --mib-per-sec | --value-size | --port)
+    -h | --help) sed -n '2,12s/^# \{0,1\}//p' "$0"; exit 0 ;;
+    --mib | --replicas | --rounds | --slices | --rate | --mib-per-sec | --value-size | --port)
         needs_value "$1" $#
         [[ "$2" =~ ^[1-9][0-9]*$ ]] || fail "$1 takes a number above 0"
         name="${1#--}"
@@ -31,7 +33,7 @@ done
 build
 own_cluster backup-impact
 backup=
-trap '[ -z "$backup" ] || kill "$backup" 2>/dev/null || true; end_own_cluster' EXIT
+trap '[ -z "$backup" ] || kill -KILL "$backup" 2>/dev/null || true; end_own_cluster' EXIT
 export LC_ALL=C
 
 calc() { awk "BEGIN { printf \"%.2f\", $1 }"; }
@@ -43,32 +45,41 @@ up() {
     "$QUORATE" up --placements 1 --stores "$replicas" --store-config "$work/store.toml" \
         ${port:+--placement-port "$port" --store-port $((port + 50))} >/dev/null
 }
-# For as long as the backup takes at least, so that all of the window lies within it.
+median() { printf '%s\n' "$@" | sort -n | sed -n "$(($# / 2 + 1))p"; }
+# The backup takes as long as its windows at least, so that they lie within it.
 p99() {
     "$QUORATE" bench --reads 0 --prefix writer --keys 1000 --rate "$rate" --warm-up 0 \
-        --seconds "$(calc "$mib / $mib_per_sec")" -o json | field p99
+        --seconds "$(calc "$mib / $mib_per_sec / $slices")" -o json | field p99
 }
 
 up
 "$QUORATE" bench --keys $(((mib << 20) / (value_size + 16))) --value-size "$value_size" \
     --regions $((mib / 48 + 1)) --load --prepare --timeout 60 >/dev/null
 # What the load left to compact would flatter the first round.
-p99 >/dev/null
+for _ in $(seq "$slices"); do p99 >/dev/null; done
+ratios=()
 for round in $(seq "$rounds"); do
     rm -rf "$work/backups"
     sync -f "$work"
-    without="$(p99)"
+    without=("$(p99)")
     "$QUORATE" backup create "$work/backups" --mib-per-sec "$mib_per_sec" -o json >"$work/created" &
     backup=$!
-    during="$(p99)"
+    during=("$(p99)")
+    # Starting the writers takes time too, so it may end before its last window.
+    while [ "${#during[@]}" -lt "$slices" ] && kill -STOP "$backup" 2>/dev/null; do
+        without+=("$(p99)")
+        kill -CONT "$backup" 2>/dev/null || true
+        during+=("$(p99)")
+    done
     wait "$backup"
     backup=
-    ratio="$(calc "$during / $without")"
-    echo "$ratio" >>"$work/ratios"
-    echo "round $round: p99 $without µs without, $during µs during a backup" \
-        "at $(calc "$mib / $(field seconds <"$work/created")") MiB/s: $ratio times"
+    ratios+=("$(calc "$(median "${during[@]}") / $(median "${without[@]}")")")
+    pace=" at $(calc "$mib / $(field seconds <"$work/created")") MiB/s"
+    [ "$slices" -eq 1 ] || pace=" (${#during[@]} windows each)"
+    echo "round $round: p99 $(median "${without[@]}") µs without, $(median "${during[@]}") µs" \
+        "during a backup$pace: ${ratios[-1]} times"
 done
-echo "writers' p99, median: $(sort -n "$work/ratios" | sed -n "$((rounds / 2 + 1))p") times"
+echo "writers' p99, median: $(median "${ratios[@]}") times"
 
 "$QUORATE" down --force >/dev/null
 rm -rf "$QUORATE_CLUSTER"

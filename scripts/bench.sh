@@ -13,6 +13,8 @@
 #                 or "tls", alone: with TLS and a role for a prefix against without, at 64 clients
 #   --rounds N    rounds (default 3)
 #   --seconds N   length of each measured run (default 10)
+#   --slice-ms N  for a machine whose speed wavers: the systems of a cell take turns every N ms, by
+#                 stopping their generators; gives rates alone, and leaves idle systems running
 #   --quick       one round of 3 seconds
 #   --clients L   list of client counts (default "1 64 256")
 #   --workloads L list of workloads (default "put get")
@@ -21,23 +23,25 @@ set -euo pipefail
 # shellcheck source=scripts/lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
-rounds=3 seconds=10 clients="1 64 256" workloads="put get" csv="" against="" other=etcd
+rounds=3 seconds=10 clients="1 64 256" workloads="put get" slice_ms="" csv="" against="" other=etcd
 parts="raw transactions cas ids watchers expiry versions" keys=100000 value_size=256 regions=100
 while [ $# -gt 0 ]; do
     needs_value "$1" $#
     case "$1" in
     --rounds) rounds="$2"; shift 2 ;;
     --seconds) seconds="$2"; shift 2 ;;
+    --slice-ms) slice_ms="$2"; shift 2 ;;
     --quick) rounds=1 seconds=3; shift ;;
     --clients) clients="$2"; shift 2 ;;
     --workloads) workloads="$2"; shift 2 ;;
     --csv) csv="$2"; shift 2 ;;
     --against) against="$(realpath -- "$2")" other=other parts=raw; shift 2 ;;
     --parts) parts="$2"; shift 2 ;;
-    -h | --help) sed -n '2,19s/^# \{0,1\}//p' "$0"; exit 0 ;;
+    -h | --help) sed -n '2,21s/^# \{0,1\}//p' "$0"; exit 0 ;;
     *) fail "unknown argument $1: see --help" ;;
     esac
 done
+[[ "$slice_ms" =~ ^([1-9][0-9]{1,2})?$ ]] || fail "--slice-ms takes a number from 10 to 999"
 [ "$parts" != tls ] || other=tls
 for part in $parts; do
     case "$part/$other" in
@@ -75,7 +79,7 @@ build
 own_cluster bench
 results="$work/results"
 : >"$results"
-other_pids=() quorate_pids=()
+other_pids=() quorate_pids=() generators=()
 
 # Everything that was started ends here, by pid, whatever happened.
 finish() {
@@ -83,6 +87,7 @@ finish() {
     resume "${quorate_pids[@]}"
     resume "${other_pids[@]}"
     local pid
+    for pid in "${generators[@]}"; do kill -KILL -- "-$pid" 2>/dev/null || true; done
     if [ -n "$against" ]; then
         [ ! -f "$work/other/cluster.toml" ] || "$against" down --force --data "$work/other" >/dev/null || true
     else
@@ -91,8 +96,8 @@ finish() {
     fi
     end_own_cluster
 }
-pause() { [ $# -eq 0 ] || kill -STOP "$@" 2>/dev/null || true; }
-resume() { [ $# -eq 0 ] || kill -CONT "$@" 2>/dev/null || true; }
+pause() { [ $# -eq 0 ] || kill -STOP -- "$@" 2>/dev/null || true; }
+resume() { [ $# -eq 0 ] || kill -CONT -- "$@" 2>/dev/null || true; }
 trap finish EXIT
 
 # The first free port at or above $1.
@@ -173,12 +178,26 @@ wait_for() {
     done
 }
 
+# Until system $1 can be measured.
+settle() {
+    if [[ "$1" != etcd* ]]; then
+        "bench_$1" --balanced --prepare >/dev/null 2>&1 || fail "leaders do not spread"
+    fi
+    wait_for "$1"
+}
+
+# The load of one run: $1 system, $2 workload, $3 clients, $4 seconds.
+generate() {
+    local asked="$2"
+    # Swaps stand in the cell of the puts that they are compared with.
+    [ "$1" != swaps ] || asked=cas
+    "bench_$1" --workload "$asked" --clients "$3" --seconds "$4" --warm-up 1 \
+        -o plain >"$work/$1.run" 2>"$work/$1.err" || fail "$1 $2 $3: $(tail -n 1 "$work/$1.err")"
+}
+
 # One run: $1 system, $2 workload, $3 clients. The other system is stopped meanwhile.
 run_cell() {
-    local system="$1" workload="$2" count="$3" asked="$2"
-    # Swaps stand in the cell of the puts that they are compared with.
-    [ "$system" != swaps ] || asked=cas
-    case "$system" in
+    case "$1" in
     etcd* | other | tls)
         pause "${quorate_pids[@]}"
         resume "${other_pids[@]}"
@@ -188,14 +207,46 @@ run_cell() {
         resume "${quorate_pids[@]}"
         ;;
     esac
-    if [[ "$system" != etcd* ]]; then
-        "bench_$system" --balanced --prepare >/dev/null 2>&1 || fail "leaders do not spread"
-    fi
-    wait_for "$system"
-    "bench_$system" --workload "$asked" --clients "$count" --seconds "$seconds" --warm-up 1 \
-        -o plain >"$work/run" 2>"$work/run.err" || fail "$system $workload $count: $(tail -n 1 "$work/run.err")"
-    awk -F'\t' -v round="$round" -v measured="$system" -v workload="$workload" -v clients="$count" '
-        $1 == "operations_per_second" { rate = $2 }
+    settle "$1"
+    generate "$@" "$seconds"
+    record "$@" 1
+}
+
+# One run of each system, all at once, but only one generator goes at a time. $1: workload, $2: clients,
+# then systems.
+run_in_slices() {
+    local systems=("${@:3}") system pid slice
+    printf -v slice '0.%03d' "$slice_ms"
+    resume "${quorate_pids[@]}" "${other_pids[@]}"
+    for system in "${systems[@]}"; do settle "$system"; done
+    # A process group for each.
+    set -m
+    for system in "${systems[@]}"; do
+        generate "$system" "$1" "$2" "$(awk "BEGIN { print $seconds * ${#systems[@]} }")" &
+        generators+=($!)
+    done
+    set +m
+    pause "${generators[@]/#/-}"
+    # One that has ended keeps its turns, or the last would have more than its share.
+    while kill -0 "${generators[@]}" 2>/dev/null; do
+        for pid in "${generators[@]}"; do
+            resume "-$pid"
+            sleep "$slice"
+            pause "-$pid"
+        done
+    done
+    for pid in "${generators[@]}"; do wait "$pid"; done
+    generators=()
+    for system in "${systems[@]}"; do record "$system" "$1" "$2" "${#systems[@]}"; done
+}
+
+# Notes what a run has printed: $1 system, $2 workload, $3 clients, $4 among how many its time was shared.
+record() {
+    local system="$1" workload="$2" count="$3"
+    awk -F'\t' -v round="$round" -v measured="$system" -v workload="$workload" -v clients="$count" -v shares="$4" '
+        $1 == "operations_per_second" { rate = $2 * shares }
+        # All else would count the turns of the others.
+        shares > 1 { next }
         $1 == "latency_us" { p50 = part("p50"); p99 = part("p99") }
         $1 == "cpu_us_per_operation" { cpu = part("system"); own = part("generator") }
         $1 == "syncs_per_second" { syncs = $2 }
@@ -204,12 +255,13 @@ run_cell() {
             for (i = 1; i < n; i++) if (words[i] == name) return words[i + 1]
         }
         END { printf "%s\t%s\t%s\t%s\t%s\t%s\t%s\t%s\t%s\t%s\n", round, workload, clients, measured, rate, p50, p99, cpu, own, syncs }
-    ' "$work/run" >>"$results"
+    ' "$work/$system.run" >>"$results"
     tail -n 1 "$results" | awk -F'\t' '{
-        printf "round %s  %-4s %4s clients  %-17s %9d op/s  p50 %6s µs  p99 %7s µs  CPU %6s µs/op (+ %s generator)  syncs/s %s\n",
-            $1, $2, $3, $4, $5, $6, $7, $8, $9, $10 }' >&2
+        printf "round %s  %-4s %4s clients  %-17s %9d op/s", $1, $2, $3, $4, $5
+        if ($6 != "") printf "  p50 %6s µs  p99 %7s µs  CPU %6s µs/op (+ %s generator)  syncs/s %s", $6, $7, $8, $9, $10
+        print "" }' >&2
     awk -F'\t' '$1 == "operations" { writes = $2 }
-        $1 == "deliveries" { printf "         %d deliveries of %d writes\n", $2, writes }' "$work/run" >&2
+        $1 == "deliveries" { printf "         %d deliveries of %d writes\n", $2, writes }' "$work/$system.run" >&2
 }
 
 start_cluster "$QUORATE" "$QUORATE_CLUSTER"
@@ -237,9 +289,14 @@ fi
 
 # Runs systems one after the other, every second round backwards. $1: workload, $2: clients, then systems.
 in_turns() {
-    local order=cat system
+    local order=cat system systems
     [ $((round % 2)) -eq 1 ] || order=tac
-    for system in $(printf '%s\n' "${@:3}" | "$order"); do run_cell "$system" "$1" "$2"; done
+    mapfile -t systems < <(printf '%s\n' "${@:3}" | "$order")
+    if [ -n "$slice_ms" ]; then
+        run_in_slices "$1" "$2" "${systems[@]}"
+    else
+        for system in "${systems[@]}"; do run_cell "$system" "$1" "$2"; done
+    fi
 }
 
 if wanted raw; then
@@ -273,7 +330,8 @@ if wanted transactions; then
 fi
 
 if wanted cas; then
-    for round in $(seq "$rounds"); do in_turns put 64 puts swaps; done
+    # Never in slices: swaps fail where somebody else writes their keys.
+    for round in $(seq "$rounds"); do slice_ms="" in_turns put 64 puts swaps; done
 fi
 
 if wanted ids; then
