@@ -105,6 +105,21 @@ impl KeyRange {
         other.start >= self.start
             && (self.end.is_empty() || (!other.end.is_empty() && other.end <= self.end))
     }
+    /// Its first key that none of these ranges holds, which are in the order of their keys.
+    pub fn first_hole<'a>(&self, ranges: impl IntoIterator<Item = &'a KeyRange>) -> Option<Bytes> {
+        let mut covered = self.start.clone();
+        for range in ranges {
+            if range.start > covered {
+                break;
+            }
+            if range.end.is_empty() {
+                return None;
+            }
+            covered = covered.max(range.end.clone());
+        }
+        let complete = !self.end.is_empty() && covered >= self.end;
+        (!complete).then_some(covered)
+    }
 }
 
 impl std::fmt::Display for KeyRange {
@@ -243,5 +258,21 @@ impl From<metapb::RegionEpoch> for Epoch {
 impl From<Epoch> for metapb::RegionEpoch {
     fn from(epoch: Epoch) -> Self {
         Self { conf_ver: epoch.conf_ver, version: epoch.version }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::KeyRange;
+
+    #[test]
+    fn keys_without_a_range_are_noticed_wherever_they_lie() {
+        let ranges = [("", "g"), ("g", "p"), ("p", "")].map(|(from, to)| KeyRange::new(from, to));
+        assert_eq!(KeyRange::default().first_hole(&ranges), None);
+        for lacking in &ranges {
+            let others = ranges.iter().filter(|range| *range != lacking);
+            assert_eq!(KeyRange::default().first_hole(others), Some(lacking.start.clone()));
+        }
+        assert_eq!(KeyRange::new("a", "g").first_hole(&ranges[..1]), None);
     }
 }

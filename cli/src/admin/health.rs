@@ -2,7 +2,6 @@
 
 use std::fmt;
 
-use quorate_proto::KeyRange;
 use quorate_proto::wire::placement::{StatusResponse, StoreStatus};
 
 use crate::exit::Code;
@@ -167,21 +166,6 @@ pub(crate) fn judge(status: &StatusResponse) -> Health {
     }
 }
 
-/// True where these ranges, in order, leave no key out.
-pub(crate) fn hold_all_keys<'a>(ranges: impl IntoIterator<Item = &'a KeyRange>) -> bool {
-    let mut reached: &[u8] = &[];
-    for range in ranges {
-        if *range.start > *reached {
-            return false;
-        }
-        if range.end.is_empty() {
-            return true;
-        }
-        reached = &range.end;
-    }
-    false
-}
-
 /// True for a store that does its work.
 fn is_serving(store: &StoreStatus) -> bool {
     matches!(store.state.as_str(), "Up" | "Leaving")
@@ -217,15 +201,6 @@ mod tests {
             }),
             silent_ms: 12_000,
             ..StoreStatus::default()
-        }
-    }
-
-    #[test]
-    fn keys_without_a_region_are_noticed_wherever_they_lie() {
-        let ranges = [("", "g"), ("g", "p"), ("p", "")].map(|(from, to)| KeyRange::new(from, to));
-        assert!(hold_all_keys(&ranges));
-        for lacking in &ranges {
-            assert!(!hold_all_keys(ranges.iter().filter(|range| *range != lacking)), "{lacking:?}");
         }
     }
 

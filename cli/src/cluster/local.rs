@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use quorate_client::{PlacementClient, PlacementOptions};
+use quorate_proto::KeyRange;
 use quorate_proto::wire::placement::StatusResponse;
 
 use super::description::{ClusterDescription, ProcessDescription, ProcessRole};
@@ -254,7 +255,8 @@ impl LocalCluster {
     /// Placement saves routes behind: after a restart, a part of a recent split may have yet to report.
     async fn knows_all_regions(&self, deadline: Instant) -> CliResult<bool> {
         let regions = self.placement(deadline).await?.scan_regions("", "", 0).await?;
-        Ok(health::hold_all_keys(regions.iter().map(|info| &info.region.range)))
+        let ranges = regions.iter().map(|info| &info.region.range);
+        Ok(KeyRange::default().first_hole(ranges).is_none())
     }
 
     /// The id that placement gave each store: `store-4` → 40.

@@ -193,19 +193,7 @@ pub fn first_hole<'a>(
     range: &KeyRange,
     regions: impl IntoIterator<Item = &'a Arc<RegionStatus>>,
 ) -> Option<Bytes> {
-    let mut covered = range.start.clone();
-    for info in regions {
-        let region = &info.region.range;
-        if region.start > covered {
-            break;
-        }
-        if region.end.is_empty() {
-            return None;
-        }
-        covered = covered.max(region.end.clone());
-    }
-    let complete = !range.end.is_empty() && covered >= range.end;
-    (!complete).then_some(covered)
+    range.first_hole(regions.into_iter().map(|info| &info.region.range))
 }
 
 /// The tree. See the module.
