@@ -114,12 +114,14 @@ async fn follow(
 
 fn step(status: &OperatorStatus) -> String {
     let number = status.done as usize;
-    let step = status.steps.get(number).map_or("", String::as_str);
     let waits = match status.waits_for.is_empty() {
         true => String::new(),
         false => format!(" (waits for {})", status.waits_for),
     };
-    format!("step {} of {}: {step}{waits}", number + 1, status.steps.len())
+    match status.steps.get(number) {
+        Some(step) => format!("step {} of {}: {step}{waits}", number + 1, status.steps.len()),
+        None => format!("all {} steps are done{waits}", status.steps.len()),
+    }
 }
 
 async fn give_up(placement: &PlacementClient, source: RegionId) -> CliResult {
