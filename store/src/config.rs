@@ -180,7 +180,7 @@ impl Default for StoreEngineConfig {
     fn default() -> Self {
         Self {
             block_cache_mib: 64,
-            memtable_mib: 32,
+            memtable_mib: 48,
             wal_mib: 64,
             background_jobs: 2,
             open_files: 2_048,

@@ -35,6 +35,7 @@ mod row_cache;
 mod space;
 mod synced;
 mod versions;
+pub mod writeback;
 
 use std::ops::ControlFlow;
 

@@ -17,7 +17,7 @@
 //!   32 MiB and 2 ms for 8 (`scripts/snapshot-impact.sh`, and counted with strace).
 //! * A limit on what flushes and compactions write (RocksDB's rate limiter, tuned by itself): flushes
 //!   came too late, and writers stood still for seconds. Left out.
-//! * No difference beyond noise: hash indexes in data blocks, filters in memtables. Left out.
+//! * No difference beyond noise: hash indexes in data blocks. Left out.
 //!
 //! Of what a writing thread burns, the skip list takes a third, checksums a fifth as long as
 //! RocksDB is compiled without SSE 4.2, and making RocksDB's batch out of ours less than 4 %.
@@ -34,6 +34,9 @@ const FILE_BYTES: u64 = 8 << 20;
 /// Of so many entries in a row so many are deletions: the file is compacted soon, though nothing else asks for
 /// it. Old versions and expired keys go in such runs, and every scan would pass what is left of them.
 const DELETED: (usize, usize) = (4_096, 2_048);
+/// Files of the first level at which a family that mostly grows at its ends is compacted: twice RocksDB's
+/// default, since each such compaction rewrites all of the next level.
+const APPENDED_FILES: i32 = 8;
 /// The column family that RocksDB insists on. It holds the number of the last sync.
 pub(super) const DEFAULT_FAMILY: &str = "default";
 
@@ -44,7 +47,7 @@ pub struct RocksOptions {
     /// again is for the newest versions of transactional keys, once there are any.
     pub block_cache_bytes: usize,
     /// Bytes of memtables, all column families together; half of it for any one of them.
-    /// Default 32 MiB.
+    /// Default 48 MiB.
     pub memtable_bytes: usize,
     /// Bytes of write-ahead log at which the column families that hold back the oldest file are
     /// flushed. Bounds the time that recovery takes. Default 64 MiB.
@@ -59,8 +62,8 @@ pub struct RocksOptions {
     /// Write-ahead log files kept for reuse. A sync of a file that does not grow needs no journal
     /// commit of the file system. 0: none. Default 4.
     pub recycled_logs: usize,
-    /// How long the common start of the keys of one region's log is, in bytes. The next entry of a
-    /// region then finds its place in the memtable without a search. Only a hint: right for any
+    /// How long the common start of the keys of one region's log is, in bytes. The next entry or applied
+    /// index of a region then finds its place in the memtable without a search. Only a hint: right for any
     /// keys, fast for keys that ascend behind that start. 0: none. Default 9, a byte that tells
     /// the kind and a region's number.
     pub log_prefix_bytes: usize,
@@ -75,7 +78,7 @@ impl Default for RocksOptions {
     fn default() -> Self {
         Self {
             block_cache_bytes: 64 << 20,
-            memtable_bytes: 32 << 20,
+            memtable_bytes: 48 << 20,
             wal_bytes: 64 << 20,
             background_jobs: 2,
             open_files: 2048,
@@ -105,8 +108,16 @@ pub(super) struct Prepared {
     pub(super) database: Options,
     pub(super) families: Vec<ColumnFamilyDescriptor>,
     pub(super) cache: Cache,
-    /// Options of files to be ingested, for each family of [`Cf::REGIONAL`].
-    pub(super) staged: Vec<(Cf, Options)>,
+    /// For each family of [`Cf::REGIONAL`].
+    pub(super) staged: Vec<StagedOptions>,
+}
+
+/// Options of files that are to be ingested into a family.
+pub(super) struct StagedOptions {
+    pub(super) cf: Cf,
+    pub(super) usual: Options,
+    /// For what would not shrink.
+    pub(super) uncompressed: Options,
 }
 
 impl RocksOptions {
@@ -121,7 +132,9 @@ impl RocksOptions {
             if let Some(env) = &self.env {
                 options.set_env(env);
             }
-            (cf, options)
+            let mut uncompressed = options.clone();
+            never_compress(&mut uncompressed);
+            StagedOptions { cf, usual: options, uncompressed }
         };
         let staged = Cf::REGIONAL.into_iter().map(staged).collect();
         Prepared { database: self.database(), families, cache, staged }
@@ -130,12 +143,24 @@ impl RocksOptions {
     fn family(&self, cf: Cf, cache: &Cache) -> Options {
         let mut options = match cf {
             Cf::Raft => self.raft(cache),
-            Cf::Meta => self.small(cache),
+            Cf::Meta => self.hinted(self.small(cache)),
             // Their readers know, or may expect, that the key is there.
             Cf::Data | Cf::Value | Cf::Journal => self.data(cache),
             Cf::Lock | Cf::Rollback => self.absent(cache),
             Cf::Write => self.versions(cache),
         };
+        if matches!(cf, Cf::Raft | Cf::Journal | Cf::Write) {
+            options.set_level_zero_file_num_compaction_trigger(APPENDED_FILES);
+        }
+        // Both are bounded for each region, and soon deleted.
+        if matches!(cf, Cf::Raft | Cf::Journal) {
+            never_compress(&mut options);
+        }
+        // Most keys that are read were not written lately, and a skip list misses the cache at every step.
+        if cf == Cf::Data {
+            options.set_memtable_prefix_bloom_ratio(0.01);
+            options.set_memtable_whole_key_filtering(true);
+        }
         if matches!(cf, Cf::Data | Cf::Write | Cf::Value | Cf::Rollback) {
             let (of, deletions) = DELETED;
             options.add_compact_on_deletion_collector_factory(of, deletions, 0.5);
@@ -201,10 +226,11 @@ impl RocksOptions {
         options.get_options_from_string(hint).unwrap_or(options)
     }
 
-    /// A few hundred bytes a region, overwritten all the time: compaction keeps it tiny.
+    /// A few hundred bytes a region, overwritten all the time: compaction keeps it tiny. Its memtable may
+    /// grow as large as any: when it is full all are flushed, and each write adds an applied index.
     fn small(&self, cache: &Cache) -> Options {
         let mut options = family();
-        options.set_write_buffer_size((self.memtable_bytes / 8).max(1 << 20));
+        options.set_write_buffer_size((self.memtable_bytes / 2).max(1 << 20));
         options.set_max_write_buffer_number(3);
         options.set_block_based_table_factory(&table(cache, 4 << 10));
         options
@@ -256,11 +282,17 @@ fn family() -> Options {
     let mut options = Options::default();
     options.set_level_compaction_dynamic_level_bytes(true);
     options.set_target_file_size_base(FILE_BYTES);
-    // Files of the first level live for minutes: not worth the CPU.
+    // Files of the first level live for minutes: not worth the CPU. All others are compressed, or a
+    // compaction could need many times the room of the files that it reads.
     let (none, lz4) = (DBCompressionType::None, DBCompressionType::Lz4);
     options.set_compression_per_level(&[none, lz4, lz4, lz4, lz4, lz4, lz4]);
     options.set_compression_type(lz4);
     options
+}
+
+fn never_compress(options: &mut Options) {
+    options.set_compression_per_level(&[]);
+    options.set_compression_type(DBCompressionType::None);
 }
 
 fn table(cache: &Cache, block_bytes: usize) -> BlockBasedOptions {

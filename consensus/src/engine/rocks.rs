@@ -11,9 +11,9 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use rocksdb::{Cache, ColumnFamily, DB, Options, ReadOptions, ReadTier, WriteOptions, properties};
+use rocksdb::{Cache, ColumnFamily, DB, ReadOptions, ReadTier, WriteOptions, properties};
 
-use super::options::DEFAULT_FAMILY;
+use super::options::{DEFAULT_FAMILY, StagedOptions};
 use super::rocks_ingest;
 use super::rocks_list;
 use super::rocks_open::{self, SYNC_KEY};
@@ -52,7 +52,7 @@ pub(super) struct RocksShared {
     pub(super) cache: Cache,
     pub(super) rows: RowCache,
     /// Of files to be ingested, for each family of [`Cf::REGIONAL`].
-    staged_options: Vec<(Cf, Options)>,
+    staged_options: Vec<StagedOptions>,
     staged_folder: PathBuf,
     can_link: bool,
     /// Number of the next segment of a staged file.
@@ -154,9 +154,9 @@ impl RocksShared {
         self.families[cf.index()]
     }
 
-    pub(super) fn staged_options(&self, cf: Cf) -> &Options {
-        let found = self.staged_options.iter().find(|(of, _)| *of == cf);
-        &found.expect("files are staged for what regions hold").1
+    pub(super) fn staged_options(&self, cf: Cf) -> &StagedOptions {
+        let found = self.staged_options.iter().find(|options| options.cf == cf);
+        found.expect("files are staged for what regions hold")
     }
 
     pub(super) fn staged_folder(&self) -> &Path {

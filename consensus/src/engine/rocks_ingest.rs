@@ -50,7 +50,7 @@ fn clear(
 ) -> Result<(), EngineError> {
     let number = shared.segments().fetch_add(1, Ordering::Relaxed);
     let path = segment_path(shared.staged_folder(), name, number);
-    let mut writer = SstFileWriter::create(shared.staged_options(cf));
+    let mut writer = SstFileWriter::create(&shared.staged_options(cf).usual);
     let opened = open(&writer, &path);
     let added = opened
         .and_then(|()| writer.delete_range(start, end).map_err(failed))

@@ -12,12 +12,13 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use rocksdb::{Cache, DB, Options};
+use rocksdb::{Cache, DB};
 
+use super::options::StagedOptions;
 use super::rocks_list;
 use super::space::space;
 use super::synced::SyncedFile;
-use super::{Cf, EngineError, RocksOptions};
+use super::{EngineError, RocksOptions};
 
 /// Version of the layout and of the meaning of what RocksDB holds. 2: the families of transactions,
 /// 3: the journal. An older folder gets them when it is opened; an older program could not open it any more.
@@ -32,7 +33,7 @@ const SCARCE_BYTES: u64 = 64 << 20;
 pub(super) struct OpenedDatabase {
     pub(super) database: DB,
     pub(super) cache: Cache,
-    pub(super) staged_options: Vec<(Cf, Options)>,
+    pub(super) staged_options: Vec<StagedOptions>,
     pub(super) staged_folder: PathBuf,
     /// Above the numbers of all segments of staged files.
     pub(super) next_segment: u64,

@@ -8,7 +8,7 @@
 //!
 //! RocksDB cannot go on with a sorted file that another process began. So a staged file is a row
 //! of segments, each complete and durable and of one column family; every checkpoint ends one, and the
-//! list names them.
+//! list names them. A segment whose beginning does not shrink is not compressed: RocksDB would try every block.
 
 use std::fs::{self, File};
 use std::io;
@@ -24,13 +24,15 @@ use super::rocks_list::{
     self, List, StagedFamily, StagedSegment, done_path, open_path, segment_path,
 };
 use super::rocks_open::sync_folder;
-use super::{Cf, EngineError, Stage, StagedFile};
+use super::{Cf, EngineError, Stage, StagedFile, writeback};
 
 /// A staged file being written.
 pub(super) struct RocksStage {
     // Destroyed before the options and the database: fields drop in this order.
     /// The segment being written.
     current: Option<OpenSegment>,
+    /// The first entries of the next one.
+    sample: SegmentSample,
     shared: Arc<RocksShared>,
     name: String,
     /// Everything written so far; its segments are those that are complete.
@@ -46,6 +48,34 @@ struct OpenSegment {
     unwritten: u64,
     /// Bytes of the staged file before this segment.
     offset: u64,
+}
+
+/// Entries that wait until there are enough to tell whether their segment is worth compressing.
+#[derive(Default)]
+struct SegmentSample {
+    bytes: Vec<u8>,
+    /// Of each key and its value.
+    lengths: Vec<(usize, usize)>,
+}
+
+impl SegmentSample {
+    /// By an eighth, below which RocksDB keeps a block as it is.
+    fn shrinks(&self) -> bool {
+        let first = &self.bytes[..self.bytes.len().min(SAMPLE_BYTES)];
+        lz4_flex::compress(first).len() <= first.len() / 8 * 7
+    }
+}
+
+impl OpenSegment {
+    fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), EngineError> {
+        self.writer.put(key, value).map_err(failed)?;
+        self.unwritten += (key.len() + value.len()) as u64;
+        if self.unwritten >= WRITE_BEHIND {
+            self.unwritten = 0;
+            writeback::begin(&self.file);
+        }
+        Ok(())
+    }
 }
 
 impl RocksStage {
@@ -80,7 +110,13 @@ impl RocksStage {
     }
 
     fn with(shared: Arc<RocksShared>, name: &str, list: List) -> Self {
-        Self { current: None, shared, name: name.to_owned(), list }
+        Self {
+            current: None,
+            sample: SegmentSample::default(),
+            shared,
+            name: name.to_owned(),
+            list,
+        }
     }
 
     pub(super) fn note(&self) -> Bytes {
@@ -88,6 +124,9 @@ impl RocksStage {
     }
 
     fn end_segment(&mut self) -> Result<(), EngineError> {
+        if !self.sample.lengths.is_empty() {
+            self.begin_segment()?;
+        }
         let Some(current) = &mut self.current else { return Ok(()) };
         current.writer.finish().map_err(failed)?;
         let path = segment_path(self.shared.staged_folder(), &self.name, current.number);
@@ -101,8 +140,11 @@ impl RocksStage {
         Ok(())
     }
 
-    fn begin_segment(&mut self, cf: Cf) -> Result<(), EngineError> {
+    /// With the entries of the sample. After a failure they are in it still.
+    fn begin_segment(&mut self) -> Result<(), EngineError> {
+        let cf = self.list.parts.last().expect("a sample has entries").cf;
         let options = self.shared.staged_options(cf);
+        let options = if self.sample.shrinks() { &options.usual } else { &options.uncompressed };
         // SAFETY: the options live in the heap allocation of `shared`, which this struct holds
         // for longer than the writer; the extended lifetime never leaves the struct.
         let options: &'static Options = unsafe { &*std::ptr::from_ref(options) };
@@ -111,8 +153,15 @@ impl RocksStage {
         let path = segment_path(self.shared.staged_folder(), &self.name, number);
         open(&writer, &path)?;
         let file = File::open(&path).map_err(|error| EngineError::from_io(WRITING, &error))?;
-        self.current =
-            Some(OpenSegment { writer, number, file, unwritten: 0, offset: self.list.bytes });
+        let mut rest = self.sample.bytes.as_slice();
+        let offset = self.list.bytes - rest.len() as u64;
+        let current =
+            self.current.insert(OpenSegment { writer, number, file, unwritten: 0, offset });
+        for &(key, value) in &self.sample.lengths {
+            current.put(&rest[..key], &rest[key..key + value])?;
+            rest = &rest[key + value..];
+        }
+        self.sample = SegmentSample::default();
         Ok(())
     }
 }
@@ -134,15 +183,12 @@ impl Stage for RocksStage {
         if is_new || self.current.as_ref().is_some_and(is_full) {
             self.end_segment()?;
         }
-        if self.current.is_none() {
-            self.begin_segment(cf)?;
-        }
-        if let Some(current) = &mut self.current {
-            current.writer.put(key, value).map_err(failed)?;
-            current.unwritten += (key.len() + value.len()) as u64;
-            if current.unwritten >= WRITE_BEHIND {
-                current.unwritten = 0;
-                begin_writing(&current.file);
+        match &mut self.current {
+            Some(current) => current.put(key, value)?,
+            None => {
+                self.sample.bytes.extend_from_slice(key);
+                self.sample.bytes.extend_from_slice(value);
+                self.sample.lengths.push((key.len(), value.len()));
             }
         }
         if is_new {
@@ -155,6 +201,9 @@ impl Stage for RocksStage {
         }
         self.list.entries += 1;
         self.list.bytes += (key.len() + value.len()) as u64;
+        if self.sample.bytes.len() >= SAMPLE_BYTES {
+            self.begin_segment()?;
+        }
         Ok(())
     }
 
@@ -192,22 +241,10 @@ impl Drop for RocksStage {
     }
 }
 
-/// Asks the kernel to begin writing what the file has, and not to wait until there is a mountain
-/// of it: a sync of the log would have to wait for that too. (RocksDB does so for its own files, but
+/// Bytes by which a segment is judged.
+const SAMPLE_BYTES: usize = 64 << 10;
+/// Bytes after which the kernel is asked to begin writing them. (RocksDB does so for its own files, but
 /// offers it for staged ones only in C++.)
-fn begin_writing(file: &File) {
-    #[cfg(target_os = "linux")]
-    // SAFETY: the descriptor is open; 0 and 0 mean the whole file. It is a hint: what fails here,
-    // the sync at the end finds.
-    unsafe {
-        let flags = libc::SYNC_FILE_RANGE_WRITE;
-        libc::sync_file_range(std::os::fd::AsRawFd::as_raw_fd(file), 0, 0, flags);
-    }
-    #[cfg(not(target_os = "linux"))]
-    let _ = file;
-}
-
-/// Bytes after which the kernel is asked to begin writing them.
 const WRITE_BEHIND: u64 = 1 << 20;
 /// Bytes after which a segment ends without a checkpoint: compactions rewrite whole files.
 const SEGMENT_BYTES: u64 = 32 << 20;

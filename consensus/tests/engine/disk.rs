@@ -255,7 +255,7 @@ fn unfinished_staged_files_are_removed_at_start() {
     let folder = tempfile::tempdir().unwrap();
     let engine = open(folder.path()).unwrap();
     let mut stage = engine.stage("half").unwrap();
-    stage.put(b"a", b"1").unwrap();
+    stage.put(b"a", &[1; 100_000]).unwrap();
     let killed = copy(folder.path());
     assert!(killed.path().join("staged/half.0.seg").exists());
     let restarted = open(killed.path()).unwrap();

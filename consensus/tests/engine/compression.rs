@@ -1,0 +1,45 @@
+//! Staged files are compressed where their beginning shrinks, and whole either way.
+
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+
+use quorate_consensus::engine::{Cf, Engine, Reader};
+
+use crate::disk::open;
+
+const VALUE_BYTES: usize = 1_000;
+
+fn noise(number: u32) -> Vec<u8> {
+    let mut hasher = DefaultHasher::new();
+    let word = |at: usize| {
+        (number, at).hash(&mut hasher);
+        hasher.finish().to_le_bytes()
+    };
+    (0..VALUE_BYTES / 8).flat_map(word).collect()
+}
+
+/// Stages and ingests so many values, the first `noisy` of them noise; the bytes of its files.
+fn stored_bytes(count: u32, noisy: u32) -> u64 {
+    let value = |number| if number < noisy { noise(number) } else { vec![7; VALUE_BYTES] };
+    let folder = tempfile::tempdir().unwrap();
+    let engine = open(folder.path()).unwrap();
+    let mut stage = engine.stage("file").unwrap();
+    for number in 0..count {
+        stage.add(Cf::Data, &number.to_be_bytes(), &value(number)).unwrap();
+    }
+    assert_eq!(stage.finish().unwrap().entries, u64::from(count));
+    engine.ingest_over("file").unwrap();
+    for number in 0..count {
+        assert_eq!(engine.get(Cf::Data, &number.to_be_bytes()).unwrap().unwrap(), value(number));
+    }
+    engine.stats().sst_bytes
+}
+
+#[test]
+fn a_segment_is_judged_by_its_beginning() {
+    // With less than a sample too.
+    for count in [60, 1_000] {
+        let plain = u64::from(count) * VALUE_BYTES as u64;
+        assert!(stored_bytes(count, 0) < plain / 4, "{count} values are not compressed");
+        assert!(stored_bytes(count, count.min(100)) > plain, "noise and {count} values are");
+    }
+}
