@@ -14,7 +14,7 @@ use crate::{
     batch::last_of_each,
     client::check_pair,
     parts::{PartShape, WRITE_ITEMS},
-    scan::{Paging, ScanRequest},
+    scan::{PAGE_BYTES, Paging, ScanRequest},
     txn::bulk::SnapshotPaging,
 };
 
@@ -72,6 +72,16 @@ impl BulkScan {
     pub fn transactional(client: &Client, range: KeyRange, at: Timestamp) -> Result<Self> {
         let paging = BulkPaging::Transactional(SnapshotPaging::new(range, at)?);
         Ok(Self { client: client.clone(), paging })
+    }
+
+    /// Aims at pages of so many bytes, up to the usual 1 MiB. With smaller ones other requests wait less,
+    /// and the scan takes more round trips.
+    #[must_use]
+    pub fn with_page_bytes(mut self, bytes: usize) -> Self {
+        let (BulkPaging::Raw(Paging { page_bytes, .. })
+        | BulkPaging::Transactional(SnapshotPaging { page_bytes, .. })) = &mut self.paging;
+        *page_bytes = bytes.min(PAGE_BYTES);
+        self
     }
 
     /// The next records: about 1 MiB, 16 at most, and perhaps none. `None` at the end.

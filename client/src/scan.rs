@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// About how many bytes one page should have: others wait behind it.
-const PAGE_BYTES: usize = 1024 * 1024;
+pub(crate) const PAGE_BYTES: usize = 1024 * 1024;
 /// How much less is asked for after an answer that was too large, and how much more at most after one
 /// that was small.
 const STEP: u32 = 8;
@@ -44,6 +44,7 @@ pub(crate) struct Paging {
     cursor: Option<Bytes>,
     /// Pairs of the next page, at most.
     most: u32,
+    pub(crate) page_bytes: usize,
 }
 
 impl Client {
@@ -204,14 +205,14 @@ impl Inner {
     pub(crate) fn paging(&self, scan: ScanRequest) -> Result<Paging> {
         check_range(&scan.start, &scan.end)?;
         let cursor = Some(if scan.reverse { scan.end.clone() } else { scan.start.clone() });
-        Ok(Paging { scan, cursor, most: self.longest_page() })
+        Ok(Paging { scan, cursor, most: self.longest_page(), page_bytes: PAGE_BYTES })
     }
 
     /// Adds the next page, which may be empty, to `found`; false where there is none.
     pub(crate) fn turn_page<'a>(
         &'a self,
         attempt: &'a mut RetryState,
-        Paging { scan, cursor, most }: &'a mut Paging,
+        Paging { scan, cursor, most, page_bytes }: &'a mut Paging,
         found: &'a mut Vec<KvPair>,
     ) -> BoxFuture<'a, Result<bool>> {
         Box::pin(async move {
@@ -220,7 +221,7 @@ impl Inner {
             };
             let before = found.len();
             while cursor.as_ref() == Some(&from) {
-                *cursor = self.page(attempt, scan, &from, most, found).await?;
+                *cursor = self.page(attempt, scan, &from, (most, *page_bytes), found).await?;
             }
             scan.limit = scan.limit.saturating_sub(found.len() - before);
             Ok(true)
@@ -237,7 +238,7 @@ impl Inner {
         attempt: &mut RetryState,
         scan: &ScanRequest,
         cursor: &Bytes,
-        most: &mut u32,
+        (most, page_bytes): (&mut u32, usize),
         found: &mut Vec<KvPair>,
     ) -> Result<Option<Bytes>> {
         let limit = u32::try_from(scan.limit).map_or(*most, |left| left.min(*most));
@@ -275,7 +276,7 @@ impl Inner {
         let full = pairs.len() >= limit as usize;
         let bytes: usize = pairs.iter().map(|pair| pair.key.len() + pair.value.len()).sum();
         let grown = most.saturating_mul(STEP).min(self.longest_page());
-        *most = next_page(pairs.len(), bytes).clamp(1, grown);
+        *most = next_page(page_bytes, pairs.len(), bytes).clamp(1, grown);
         for pair in pairs {
             if let Some(error) = pair.error {
                 let operation = attempt.operation;
@@ -307,9 +308,9 @@ impl Inner {
     }
 }
 
-/// How many pairs to ask for after a page of so many pairs and bytes.
-pub(crate) fn next_page(pairs: usize, bytes: usize) -> u32 {
-    let fits = (PAGE_BYTES * pairs.max(1)) / bytes.max(1);
+/// How many pairs make `page_bytes`, judging by a page of so many pairs and bytes.
+pub(crate) fn next_page(page_bytes: usize, pairs: usize, bytes: usize) -> u32 {
+    let fits = (page_bytes * pairs.max(1)) / bytes.max(1);
     u32::try_from(fits).unwrap_or(u32::MAX)
 }
 

@@ -1,8 +1,10 @@
 //! Backups that are killed, damaged and restored elsewhere, in a folder and in a bucket.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
@@ -61,6 +63,13 @@ async fn contents(client: &Client) -> [BTreeMap<Bytes, Bytes>; 2] {
     let raw = client.scan("", "", usize::MAX).await.unwrap();
     let transactional = client.begin().await.unwrap().scan("", "", usize::MAX).await.unwrap();
     [raw, transactional].map(BTreeMap::from_iter)
+}
+
+/// Their inodes, which differ where one was written again.
+fn chunks(repository: &tempfile::TempDir) -> BTreeSet<u64> {
+    let inside = |folder: PathBuf| folder.read_dir().unwrap().map(|item| item.unwrap().path());
+    let files = inside(repository.path().join("chunks")).flat_map(inside);
+    files.map(|file| file.metadata().unwrap().ino()).collect()
 }
 
 /// Kills a backup that has stored something; its name and timestamp.
@@ -138,6 +147,7 @@ async fn everything_comes_back_in_a_larger_cluster_across_kills() {
     assert_eq!(first["keys"], wanted[0].len() + wanted[1].len());
 
     // One whose hold has ended starts over. It stores what has changed.
+    let before = chunks(&repository);
     client.delete_range("k/00100", "k/00110").await.unwrap();
     let (late, at) = interrupted(&source);
     client
@@ -150,8 +160,10 @@ async fn everything_comes_back_in_a_larger_cluster_across_kills() {
     assert!(second.stderr.contains("the safe point has passed"), "{second:?}");
     let (second, number) = (json(second), |value: &Value| value.as_u64().unwrap());
     assert_eq!(number(&second["keys"]), number(&first["keys"]) + 1 - 10);
-    let stored = number(&json(backup(&source, "list repo"))[0]["stored_bytes"]);
-    assert!(number(&second["written_bytes"]) * 10 < stored, "{second} of {stored}");
+    // Counted in files, since the run that was killed has stored some of them.
+    let after = chunks(&repository);
+    let new = after.difference(&before).count();
+    assert!(before.len() > 30 && (1..=5).contains(&new), "{new} beside {}", before.len());
     backup(&source, "restore repo latest").refused(1, &["not empty", "--overwrite"]);
     backup(&source, "restore repo latest --into-prefix p").refused(1, &["leaves 0 bytes"]);
     drop(source);
@@ -193,7 +205,15 @@ async fn what_is_resumed_is_recent_and_goes_on_as_it_began() {
     std::fs::write(&pending, format!("{manifest}\n")).unwrap();
     let sum = Command::new("sha256sum").arg(&pending).output().unwrap().stdout;
     std::fs::write(&pending, format!("{manifest}\n{}\n", sum[..64].escape_ascii())).unwrap();
+    let partial = ["old", "new"].map(|id| pending.with_file_name(format!(".chunk-{id}")));
+    std::fs::File::create(&partial[0]).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+    std::fs::File::create(&partial[1]).unwrap();
     let again = backup(&cluster, "create repo --chunk-kib 16");
+    assert_eq!(
+        partial.map(|file| file.exists()),
+        [false, true],
+        "another run may write the new one"
+    );
     assert!(again.stderr.contains("given up long ago"), "{again:?}");
     assert_ne!(json(again)["name"], name);
 
@@ -212,15 +232,22 @@ async fn of_two_runs_of_one_backup_the_first_to_end_counts() {
     let repository = tempfile::tempdir().unwrap();
     let (cluster, client) = start(1, &repository).await;
     client.batch_put(rows(80_000)).await.unwrap();
-    let mut slow = command(&cluster, SLOWLY);
-    let slow = std::thread::spawn(move || finish(&mut slow, &[SLOWLY]));
+    let (mut slow, said) = (command(&cluster, SLOWLY), cluster.home().join("said"));
+    slow.stdout(std::fs::File::create(&said).unwrap()).stderr(Stdio::inherit());
+    let slow = BackgroundCommand::start(slow);
+    // SAFETY: a signal to a child of our own that has not been waited for.
+    let signal = |signal| assert_eq!(unsafe { libc::kill(slow.id().cast_signed(), signal) }, 0);
     let (name, _) = unfinished(&cluster);
+    signal(libc::SIGSTOP);
     let quick = json(backup(&cluster, "create repo"));
     let manifest = || std::fs::read(repository.path().join(format!("backups/{name}"))).unwrap();
     let first = manifest();
     // The slow one has yet to read there, and must not replace what a restore may rest on.
     client.put("z", "later").await.unwrap();
-    let slow = json(slow.join().unwrap());
+    signal(libc::SIGCONT);
+    let slow: Value = until("the slow one has ended", PATIENCE, || {
+        serde_json::from_slice(&std::fs::read(&said).unwrap()).map_err(|error| error.to_string())
+    });
     assert!(manifest() == first, "the manifest was replaced");
     assert_eq!((&slow["name"], &slow["keys"]), (&quick["name"], &quick["keys"]));
     backup(&cluster, "verify repo").with_code(0);
@@ -232,8 +259,7 @@ async fn a_flipped_byte_is_named_never_restored_and_repaired() {
     let (cluster, client) = start(1, &repository).await;
     client.batch_put(rows(10)).await.unwrap();
     let name = json(backup(&cluster, "create repo"))["name"].as_str().unwrap().to_owned();
-    let only =
-        |folder: std::path::PathBuf| folder.read_dir().unwrap().next().unwrap().unwrap().path();
+    let only = |folder: PathBuf| folder.read_dir().unwrap().next().unwrap().unwrap().path();
     let flip = |file: &std::path::Path| {
         let mut bytes = std::fs::read(file).unwrap();
         bytes[40] ^= 1;

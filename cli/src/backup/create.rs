@@ -24,6 +24,8 @@ use crate::output::{self, OutputArgs};
 /// For how long a backup that was killed keeps old versions, and is resumed.
 const HOLD: Duration = Duration::from_secs(20 * 60);
 const RENEW_EVERY: Duration = Duration::from_secs(30);
+/// A limited rate is read in so many pages a second, of at least so many bytes: writers wait behind each.
+const PAGES: (usize, usize) = (128, 64 << 10);
 
 /// What `backup create` takes.
 #[derive(Debug, clap::Args)]
@@ -55,6 +57,8 @@ struct BackupJob<'a> {
 }
 
 pub(super) async fn create(args: &BackupCreateArgs) -> CliResult {
+    // It may share its processors with a store.
+    background::yield_to_others();
     let deadline = Duration::from_secs(args.connection.timeout * TIMEOUTS);
     let job = BackupJob {
         args,
@@ -79,19 +83,22 @@ pub(super) async fn create(args: &BackupCreateArgs) -> CliResult {
     let name = manifest.name();
     let path = format!("backups/{name}");
     // Another run may have resumed this one, and ended first: a restore may rest on its manifest.
-    let manifest = match job.repository.size(&path).await.map_err(resumable)? {
-        Some(_) => Some(job.repository.manifest(&path).await?)
+    let manifest = match job
+        .repository
+        .put_new(&path, manifest.encode())
+        .await
+        .map_err(resumable)?
+    {
+        true => manifest,
+        false => Some(job.repository.manifest(&path).await?)
             .filter(|other| (other.cluster_id, other.at()) == (manifest.cluster_id, manifest.at()))
             .ok_or_else(|| {
                 CliFailure::error(format!("another backup is called {name}: run the command again"))
             })?,
-        None => {
-            job.repository.put(&path, manifest.encode()).await.map_err(resumable)?;
-            manifest
-        }
     };
     let released = job.hold(&manifest, Duration::ZERO).await;
-    if let Err(failure) = released.and(job.repository.delete(&job.pending()).await) {
+    let tidied = job.repository.delete(&job.pending()).await.and(job.repository.sweep(HOLD).await);
+    if let Err(failure) = released.and(tidied) {
         output::note(&format!(
             "the backup is complete, but was not tidied up after: {}",
             failure.words
@@ -160,13 +167,18 @@ impl BackupJob<'_> {
     /// Reads what `begun` lacks; waits while the repository is behind.
     async fn read(&self, begun: &BackupManifest, uploads: mpsc::Sender<ChunkUpload>) -> CliResult {
         let mut throttle = ByteThrottle::new(self.args.mib_per_sec);
+        let page_bytes = match self.args.mib_per_sec as usize {
+            0 => usize::MAX,
+            rate => (rate.saturating_mul(1 << 20) / PAGES.0).max(PAGES.1),
+        };
         for (kind, range) in begun.remaining() {
-            let mut scan = match kind {
+            let scan = match kind {
                 DataKind::Transactional => {
                     BulkScan::transactional(&self.client, range, begun.at())?
                 }
                 DataKind::Raw => BulkScan::raw(&self.client, range)?,
             };
+            let mut scan = scan.with_page_bytes(page_bytes);
             let send = async |chunk: Option<Vec<BulkRecord>>| {
                 // Where nobody receives, the backup has failed there.
                 if let Some(records) = chunk
@@ -250,9 +262,8 @@ async fn upload(
     records: Vec<BulkRecord>,
     repair: bool,
 ) -> CliResult<(ChunkEntry, u64)> {
-    // Most of a backup's work, and it may share its processors with a store.
-    let encoded = background::spawn("backup", move || chunk::encode(kind, records)).await;
-    let (entry, file) = encoded.map_err(|_| CliFailure::error("a thread for chunks has failed"))?;
+    let (entry, file) =
+        joined(tokio::task::spawn_blocking(move || chunk::encode(kind, records))).await?;
     let (path, size) = (entry.path(), entry.stored_bytes);
     let is_there = match repair {
         // One that cannot be read is written anew, too.
@@ -262,7 +273,7 @@ async fn upload(
     if is_there {
         return Ok((entry, 0));
     }
-    to.put(&path, file).await?;
+    to.put_chunk(&path, file).await?;
     Ok((entry, size))
 }
 

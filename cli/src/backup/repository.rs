@@ -4,23 +4,37 @@
 //! backups/NAME       a manifest; written last, and never again
 //! chunks/AB/SHA256   shared by all backups that have it
 //! pending/CLUSTER    the manifest so far of that cluster's unfinished backup
+//! pending/.chunk-ID  in a folder, a chunk while it is written
 //! ```
 //!
 //! A file appears whole and durable, or not at all.
 
-use std::{fmt::Display, sync::Arc, time::Duration};
+use std::{
+    fmt::Display,
+    fs,
+    path::PathBuf,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
 
 use bytes::Bytes;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::{
-    Error::NotFound, ObjectStore, ObjectStoreExt as _, RetryConfig, local::LocalFileSystem,
-    path::Path, prefix::PrefixStore,
+    Error::{AlreadyExists, NotFound},
+    ObjectStore, ObjectStoreExt as _, PutMode, RetryConfig,
+    local::LocalFileSystem,
+    path::Path,
+    prefix::PrefixStore,
 };
 use quorate_client::bulk::BulkRecord;
+use quorate_consensus::engine::writeback;
 
 use super::manifest::{BackupManifest, ChunkEntry};
 use super::{chunk, joined};
 use crate::exit::{CliFailure, CliResult};
+
+/// How the name of a chunk begins while it is written.
+const PARTIAL: &str = ".chunk-";
 
 /// Where backups are.
 #[derive(Clone, Debug, clap::Args)]
@@ -41,8 +55,8 @@ pub(super) struct RepositoryArgs {
 pub(super) struct Repository {
     store: Arc<dyn ObjectStore>,
     location: String,
-    /// In a folder a failed read is that file's fault; in a bucket it is most often the network's.
-    is_folder: bool,
+    /// Unless it is a bucket.
+    folder: Option<PathBuf>,
 }
 
 impl RepositoryArgs {
@@ -65,7 +79,8 @@ impl RepositoryArgs {
             }
         };
         let location = self.repository.trim_end_matches('/').to_owned();
-        Ok(Repository { store, location, is_folder: !self.repository.contains("://") })
+        let folder = (!self.repository.contains("://")).then(|| self.repository.clone().into());
+        Ok(Repository { store, location, folder })
     }
 
     fn bucket(&self, address: &str) -> CliResult<Arc<dyn ObjectStore>> {
@@ -172,7 +187,8 @@ impl Repository {
         let file = match self.get(&path).await {
             Ok(Some(file)) => file,
             Ok(None) => return Ok(Err(self.fault(&path, "is missing"))),
-            Err(failure) if self.is_folder => return Ok(Err(failure)),
+            // In a folder that is the file's fault; in a bucket most often the network's.
+            Err(failure) if self.folder.is_some() => return Ok(Err(failure)),
             Err(failure) => return Err(failure),
         };
         let records =
@@ -194,6 +210,52 @@ impl Repository {
         put.map(drop).map_err(|error| self.failed(path, "written", &error))
     }
 
+    /// As [`Self::put`], but false where there is such a file already.
+    pub(super) async fn put_new(&self, path: &str, file: impl Into<Bytes>) -> CliResult<bool> {
+        let file = file.into();
+        // Some servers ignore the condition below.
+        if self.size(path).await?.is_some() {
+            return Ok(false);
+        }
+        match self.store.put_opts(&path.into(), file.clone().into(), PutMode::Create.into()).await {
+            Ok(_) => Ok(true),
+            Err(AlreadyExists { .. }) => Ok(false),
+            // Others refuse it, as do file systems without hard links. Failing may have taken long.
+            Err(_) if self.size(path).await?.is_some() => Ok(false),
+            Err(_) => self.put(path, file).await.map(|()| true),
+        }
+    }
+
+    /// As [`Self::put`]. A folder may share its disk with a store, whose log would wait for all of a large file.
+    pub(super) async fn put_chunk(&self, path: &str, file: Bytes) -> CliResult {
+        let Some(folder) = &self.folder else { return self.put(path, file).await };
+        let name = format!("pending/{PARTIAL}{:016x}", rand::random::<u64>());
+        let (partial, target) = (folder.join(&name), folder.join(&name));
+        let write = tokio::task::spawn_blocking(move || {
+            writeback::write_in_pieces(&fs::File::create_new(target)?, &file)
+        });
+        let put = match joined(write).await? {
+            Ok(()) => {
+                let renamed = self.store.rename(&name.into(), &path.into()).await;
+                renamed.map_err(|error| self.failed(path, "written", &error))
+            }
+            Err(error) => Err(self.failed(path, "written", &error)),
+        };
+        put.inspect_err(|_| drop(fs::remove_file(partial)))
+    }
+
+    /// Removes the chunks that runs have left half written, at least so long ago.
+    pub(super) async fn sweep(&self, age: Duration) -> CliResult {
+        let listed = self.store.list_with_delimiter(Some(&"pending".into())).await;
+        for file in listed.map_err(|error| self.failed("pending", "listed", &error))?.objects {
+            let is_old = SystemTime::from(file.last_modified).elapsed().is_ok_and(|it| it > age);
+            if is_old && file.location.filename().is_some_and(|name| name.starts_with(PARTIAL)) {
+                self.delete(file.location.as_ref()).await?;
+            }
+        }
+        Ok(())
+    }
+
     pub(super) async fn delete(&self, path: &str) -> CliResult {
         self.found(path, "removed", self.store.delete(&path.into()).await).map(drop)
     }
@@ -211,7 +273,7 @@ impl Repository {
         }
     }
 
-    fn failed(&self, path: &str, verb: &str, error: &object_store::Error) -> CliFailure {
+    fn failed(&self, path: &str, verb: &str, error: &dyn Display) -> CliFailure {
         // Servers answer in lines of XML.
         self.fault(path, format!("cannot be {verb}: {error}").replace(char::is_control, " "))
     }

@@ -8,7 +8,7 @@ use crate::{
     Client, KeyRange, Result, Timestamp,
     bulk::BulkRecord,
     parts::{PART_BYTES, WRITE_ITEMS},
-    scan::{check_range, next_page},
+    scan::{PAGE_BYTES, check_range, next_page},
 };
 
 /// More than a mutation takes beside its key and value.
@@ -22,13 +22,14 @@ pub(crate) struct SnapshotPaging {
     end: Bytes,
     /// Pairs of the next page, at most.
     most: usize,
+    pub(crate) page_bytes: usize,
 }
 
 impl SnapshotPaging {
     pub(crate) fn new(KeyRange { start, end }: KeyRange, at: Timestamp) -> Result<Self> {
         check_range(&start, &end)?;
         let cursor = Some(start).filter(|start| end.is_empty() || *start < end);
-        Ok(Self { at: Tso(at.as_u64()), cursor, end, most: 1 })
+        Ok(Self { at: Tso(at.as_u64()), cursor, end, most: 1, page_bytes: PAGE_BYTES })
     }
 
     pub(crate) async fn turn(&mut self, client: &Client) -> TxnResult<Option<Vec<BulkRecord>>> {
@@ -37,7 +38,8 @@ impl SnapshotPaging {
         let (pairs, next) = snapshot.page(from, &self.end, self.most).await?;
         let record = |(key, value)| BulkRecord { key, value, expires_ms: None };
         let records: Vec<_> = pairs.into_iter().map(record).collect();
-        self.most = next_page(records.len(), records.iter().map(BulkRecord::size).sum()) as usize;
+        let bytes = records.iter().map(BulkRecord::size).sum();
+        self.most = next_page(self.page_bytes, records.len(), bytes) as usize;
         self.cursor = next;
         Ok(Some(records))
     }

@@ -16,6 +16,11 @@ impl BackgroundCommand {
         let program = command.get_program().to_owned();
         Self(spawner::spawn(command).unwrap_or_else(|error| panic!("{program:?}: {error}")))
     }
+
+    /// Its process id.
+    pub fn id(&self) -> u32 {
+        self.0.id()
+    }
 }
 
 impl Drop for BackgroundCommand {
