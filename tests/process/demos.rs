@@ -1,11 +1,11 @@
 //! The demos as a person types them: from nothing to PASS, with nothing left behind.
 
 use std::fmt::Write as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use quorate_tests::process::{ClusterPermit, Ran, program, run_for, until};
+use quorate_tests::process::{ClusterPermit, Ran, apart, finish_within, program, run, until};
 
 /// How long a demo may take where other tests run beside it.
 const LIMIT: Duration = Duration::from_secs(420);
@@ -23,8 +23,17 @@ fn demo_with(name: &str, records: usize, more: &[&str]) -> Ran {
     let limit = LIMIT.as_secs().to_string();
     let mut arguments = vec!["demo", name, "--records", file.to_str().unwrap(), "--limit", &limit];
     arguments.extend(more);
-    let ran = run_for(home.path(), &arguments, LIMIT + Duration::from_secs(60));
+    let temporary = home.path().join("temporary");
+    std::fs::create_dir(&temporary).unwrap();
+    let mut command = apart(Command::new(program()), home.path());
+    command.args(&arguments).env("TMPDIR", &temporary);
+    let ran = finish_within(&mut command, &arguments, LIMIT + Duration::from_secs(60));
     println!("{}{}", ran.stderr, ran.stdout);
+    if ran.code == 0 {
+        assert!(ran.stderr.contains(temporary.to_str().unwrap()), "it has run elsewhere");
+        let left: Vec<_> = temporary.read_dir().unwrap().collect();
+        assert!(left.is_empty(), "left behind: {left:?}");
+    }
     ran
 }
 
@@ -49,10 +58,6 @@ fn passed(ran: Ran, name: &str, words: &[&str]) {
     for word in words.iter().chain(&["0 of", "acknowledged writes lost", "records equal"]) {
         assert!(last.contains(word), "{word:?} is not in {last}");
     }
-    let begun = ran.stderr.lines().find(|line| line.contains("real records; starting"));
-    let folder = PathBuf::from(begun.and_then(|line| line.split_once(" in ")).unwrap().1);
-    assert_eq!(folder.parent(), Some(&*std::env::temp_dir()), "{}", ran.stderr);
-    assert!(!folder.exists(), "left behind: {folder:?}");
 }
 
 #[test]
@@ -110,7 +115,7 @@ fn bank() {
 #[test]
 fn without_records_a_demo_says_what_to_give() {
     let home = tempfile::tempdir().unwrap();
-    let ran = run_for(home.path(), &["demo", "split"], LIMIT).with_code(1);
+    let ran = run(home.path(), &["demo", "split"]).with_code(1);
     assert!(ran.stdout.starts_with("FAIL: split: no records: give a file"), "{}", ran.stdout);
 }
 

@@ -43,7 +43,7 @@ pub use load::{LoadOptions, TestLoad, letter_key, letters, split_keys};
 pub use node::{HttpPage, TestProcess};
 pub use permit::{CLUSTERS, ClusterPermit};
 pub use ports::{free_pair, free_port, free_ports};
-pub use program::{Ran, apart, finish, program, run, run_for};
+pub use program::{Ran, apart, finish, finish_within, program, run};
 pub use stuck::StuckDisk;
 pub use up::Up;
 pub use wait::{eventually, until};

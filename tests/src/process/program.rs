@@ -108,23 +108,18 @@ pub fn run(home: &Path, arguments: &[&str]) -> Ran {
     finish(command(home).args(arguments), arguments)
 }
 
-/// [`run`] for a command that may take long.
-///
-/// # Panics
-/// When it does not end within `patience`.
-#[track_caller]
-pub fn run_for(home: &Path, arguments: &[&str], patience: Duration) -> Ran {
-    finish_within(command(home).args(arguments), arguments, patience)
-}
-
 /// Runs a prepared command to its end.
 #[track_caller]
 pub fn finish(command: &mut Command, arguments: &[&str]) -> Ran {
     finish_within(command, arguments, PATIENCE)
 }
 
+/// [`finish`] for a command that may take long.
+///
+/// # Panics
+/// When it does not end in time.
 #[track_caller]
-fn finish_within(command: &mut Command, arguments: &[&str], patience: Duration) -> Ran {
+pub fn finish_within(command: &mut Command, arguments: &[&str], patience: Duration) -> Ran {
     let asked: String = arguments.join(" ").chars().take(200).collect();
     let mut child = command
         .stdin(Stdio::null())

@@ -57,7 +57,7 @@ pub(super) fn ask(asked: &mut Asked, cx: &Cx) {
         Asked::PessimisticLock(ask) if cx.is(Mutant::LeftLocksStay) => {
             ask.lock_ttl = u32::MAX.into();
         }
-        // Every other one: the rest keep transactions going, so that it shows by what it tears apart.
+        // Every other one: the rest keep transactions going.
         Asked::CheckTxnStatus(ask)
             if cx.is(Mutant::RegionRolledBack)
                 && ask.resolving_pessimistic_lock
