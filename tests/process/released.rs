@@ -41,6 +41,25 @@ fn open(commit: &str) -> Up {
 }
 
 #[test]
+fn a_cluster_of_version_9_keeps_expiries_and_transactions_and_so_does_its_backup() {
+    let up = open("21a1103");
+    let printed = |arguments: &[&str]| up.run(arguments).with_code(0).stdout;
+    assert_eq!(printed(&["kv", "get", "visits"]), "42\n");
+    printed(&["settings", "set", "cluster_version=10"]);
+    let backups = up.data.join("backups");
+    printed(&["backup", "restore", backups.to_str().unwrap(), "latest", "--into-prefix", "old/"]);
+    for prefix in ["", "old/"] {
+        let key = |name: &str| format!("{prefix}{name}");
+        assert_eq!(printed(&["kv", "get", &key("key/0599")]), "value 599\n");
+        // Of 50 years.
+        let left = printed(&["kv", "ttl", &key("lease")]);
+        assert!(left.trim().parse::<u64>().is_ok_and(|seconds| seconds > 0), "{left}");
+        let versions = printed(&["txn", "show", &key("txn0000000000003"), "-o", "plain"]);
+        assert!(versions.ends_with("\tT\\x9d%\\xaa\\x94\\xd5!\\x05\n"), "{versions}");
+    }
+}
+
+#[test]
 fn a_cluster_of_version_7_gets_the_whole_raw_api_once_it_is_raised() {
     let up = open("09dba6d");
     up.run(&["kv", "put", "visits", "41"]).with_code(0);

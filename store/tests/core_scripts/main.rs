@@ -27,4 +27,5 @@ mod split;
 mod stale;
 mod transacting;
 mod transactions;
+mod watched;
 mod world;

@@ -54,7 +54,7 @@ pub(super) struct DataWriter<'a, T> {
 
 impl<T> DataWriter<'_, T> {
     pub(super) fn apply(&mut self, command: Command) -> Result<ApplyAnswer, EngineError> {
-        let Command { mut writes, delete_range, operation, raw, .. } = command;
+        let Command { mut writes, delete_range, operation, raw, keeps_holes, .. } = command;
         let (engine, time_ms) = (self.applier.engine.as_ref(), self.slot.time_ms);
         let transactional = delete_range.as_ref().is_some_and(|range| range.transactional);
         let range = delete_range.map(|range| KeyRange::new(range.start, range.end));
@@ -112,10 +112,9 @@ impl<T> DataWriter<'_, T> {
             Some(Raw::Subscribe(cursor)) => {
                 // Copies, or the whole entry would stay in memory with them.
                 let keys = KeyRange::new(cursor.start.to_vec(), cursor.end.to_vec());
-                return Ok(WriteOutput::Subscribed(
-                    self.slot.journal.feed.subscribe(&keys, time_ms),
-                )
-                .into());
+                let feed = &mut self.slot.journal.feed;
+                let next = feed.subscribe(&keys, keeps_holes, time_ms, &mut self.work.batch);
+                return Ok(WriteOutput::Subscribed(next).into());
             }
         }
         writes.into_iter().try_for_each(|write| self.write(write))?;

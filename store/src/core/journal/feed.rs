@@ -13,6 +13,7 @@ use quorate_proto::KeyRange;
 use quorate_proto::wire::command::{FeedRecord, FeedState, feed_state::Segment};
 use quorate_proto::wire::raw::{Change, Cursor, change::Kind};
 
+use super::watched::WatchedKeys;
 use crate::core::keys::corrupt;
 use crate::core::value::NEVER;
 
@@ -22,6 +23,8 @@ pub const KEPT_MS: u64 = 3_600_000;
 pub const KEPT_BYTES: u64 = 64 << 20;
 /// Records go in segments of such a share of that time, or of those bytes.
 const SHARE: u64 = 12;
+/// For how long a subscription or its renewal holds.
+const WATCHED_MS: u64 = KEPT_MS + KEPT_MS / SHARE;
 /// Merges bring segments together; beyond so many the oldest go.
 const SEGMENTS: usize = 128;
 const RECORD: u8 = b'f';
@@ -30,8 +33,7 @@ const RECORD: u8 = b'f';
 pub(in crate::core) struct Feed {
     region: KeyRange,
     revision: u64,
-    /// One range around all that is watched, and until when.
-    watched: Option<(KeyRange, u64)>,
+    watched: Option<WatchedKeys>,
     segments: Vec<Segment>,
     /// Of the entry at hand.
     changes: Vec<Change>,
@@ -39,21 +41,26 @@ pub(in crate::core) struct Feed {
 
 impl Feed {
     pub(super) fn new(region: KeyRange, state: Option<FeedState>) -> Self {
-        let FeedState { revision, until_ms, start, end, segments } = state.unwrap_or_default();
-        let watched = (until_ms != 0).then_some((KeyRange { start, end }, until_ms));
+        let FeedState { revision, until_ms, start, end, segments, ranges } =
+            state.unwrap_or_default();
+        let watched = (until_ms != 0).then(|| {
+            WatchedKeys::new(region.start.clone(), KeyRange { start, end }, until_ms, ranges)
+        });
         Self { region, revision, watched, segments, changes: Vec::new() }
     }
 
     pub(super) fn state(&self) -> Option<FeedState> {
         assert!(self.changes.is_empty(), "an entry's changes are written with it");
         (self.revision != 0 || self.watched.is_some()).then(|| {
-            let (KeyRange { start, end }, until_ms) = self.watched.clone().unwrap_or_default();
+            let watched = self.watched.as_ref().map(|it| (it.hull.clone(), it.until_ms, it.logged));
+            let (KeyRange { start, end }, until_ms, ranges) = watched.unwrap_or_default();
             FeedState {
                 revision: self.revision,
                 until_ms,
                 start,
                 end,
                 segments: self.segments.clone(),
+                ranges,
             }
         })
     }
@@ -62,9 +69,20 @@ impl Feed {
         self.revision
     }
 
+    /// Comes before [`Self::subscribe`] and [`Self::record`].
+    pub(in crate::core) fn load(&mut self, reader: &dyn Reader) -> Result<(), EngineError> {
+        self.watched.as_mut().map_or(Ok(()), |watched| watched.load(reader))
+    }
+
     /// Records the changes of `keys` from now on. Returns where they will be, and the keys behind this region.
-    pub(in crate::core) fn subscribe(&mut self, keys: &KeyRange, time_ms: u64) -> Vec<Cursor> {
-        self.watch(keys, time_ms + KEPT_MS + KEPT_MS / SHARE);
+    pub(in crate::core) fn subscribe(
+        &mut self,
+        keys: &KeyRange,
+        keeps_holes: bool,
+        time_ms: u64,
+        batch: &mut WriteBatch,
+    ) -> Vec<Cursor> {
+        self.watch(keys, keeps_holes, time_ms + WATCHED_MS, batch);
         let here = keys.intersection(&self.region).map(|keys| self.cursor(keys));
         let beyond = (!self.region.covers(keys))
             .then(|| unsubscribed(self.region.end.clone(), keys.end.clone()));
@@ -72,23 +90,21 @@ impl Feed {
     }
 
     pub(in crate::core) fn renew(&mut self, time_ms: u64) {
-        if let Some((keys, _)) = self.watched.clone() {
-            self.subscribe(&keys, time_ms);
+        if let Some(watched) = &mut self.watched {
+            watched.until_ms = watched.until_ms.max(time_ms + WATCHED_MS);
         }
     }
 
     pub(super) fn renew_ms(&self) -> u64 {
-        self.watched.as_ref().map_or(NEVER, |(_, until_ms)| until_ms - KEPT_MS)
+        self.watched.as_ref().map_or(NEVER, |watched| watched.until_ms - KEPT_MS)
     }
 
-    fn watch(&mut self, keys: &KeyRange, until_ms: u64) {
+    fn watch(&mut self, keys: &KeyRange, keeps_holes: bool, until_ms: u64, batch: &mut WriteBatch) {
         let Some(keys) = keys.intersection(&self.region) else { return };
-        let (all, until) = self.watched.get_or_insert_with(|| (keys.clone(), 0));
-        all.start = all.start.clone().min(keys.start);
-        if !all.end.is_empty() && (keys.end.is_empty() || keys.end > all.end) {
-            all.end = keys.end;
-        }
-        *until = until_ms.max(*until);
+        let first = || WatchedKeys::new(self.region.start.clone(), keys.clone(), 0, 0);
+        let watched = self.watched.get_or_insert_with(first);
+        watched.add(keys, keeps_holes, batch);
+        watched.until_ms = watched.until_ms.max(until_ms);
     }
 
     fn cursor(&self, KeyRange { start, end }: KeyRange) -> Cursor {
@@ -107,9 +123,10 @@ impl Feed {
         time_ms: u64,
         batch: &mut WriteBatch,
     ) {
-        let Some((keys, _)) = &self.watched else { return };
+        let is_told = |it: &&WatchedKeys| kind == Kind::DeleteRange || it.contains(&key);
+        let Some(watched) = self.watched.as_ref().filter(is_told) else { return };
         let change = Change { kind: kind.into(), key, value, revision: self.revision + 1 };
-        let Some(change) = within(&change, keys) else { return };
+        let Some(change) = within(&change, &watched.hull) else { return };
         if self.goes_on(time_ms, batch) {
             self.changes.push(change);
             self.revision += 1;
@@ -118,7 +135,8 @@ impl Feed {
 
     /// Ends the recording where nobody has renewed it in time. True where there is one still.
     pub(in crate::core) fn goes_on(&mut self, time_ms: u64, batch: &mut WriteBatch) -> bool {
-        if self.watched.take_if(|(_, until_ms)| time_ms > *until_ms).is_some() {
+        if let Some(ended) = self.watched.take_if(|watched| time_ms > watched.until_ms) {
+            ended.erase(batch);
             self.flush(time_ms, batch);
             // Whoever comes back finds no record of this revision.
             self.revision += 1;
@@ -168,8 +186,17 @@ impl Feed {
         before: &mut [&mut Self],
         after: &[KeyRange],
         time_ms: u64,
+        reader: &dyn Reader,
         batch: &mut WriteBatch,
-    ) -> Vec<Self> {
+    ) -> Result<Vec<Self>, EngineError> {
+        // Holes show that all stores know them.
+        let mut keeps_holes = false;
+        // First, since a part may begin where one of these did.
+        for watched in before.iter_mut().filter_map(|old| old.watched.as_mut()) {
+            watched.load(reader)?;
+            watched.erase(batch);
+            keeps_holes |= watched.logged > 0;
+        }
         let last = before.iter().map(|old| old.revision + u64::from(old.is_watched())).max();
         let new = |range: &KeyRange| Self {
             revision: last.unwrap_or(0),
@@ -178,8 +205,12 @@ impl Feed {
         let mut parts: Vec<Self> = after.iter().map(new).collect();
         for old in before {
             old.flush(time_ms, batch);
-            if let Some((keys, until_ms)) = old.watched.take() {
-                parts.iter_mut().for_each(|part| part.watch(&keys, until_ms));
+            if let Some(watched) = old.watched.take() {
+                for keys in watched.ranges() {
+                    for part in &mut parts {
+                        part.watch(keys, keeps_holes, watched.until_ms, batch);
+                    }
+                }
                 let successors =
                     parts.iter().map(|part| part.cursor(KeyRange::default())).collect();
                 old.revision += 1;
@@ -191,7 +222,7 @@ impl Feed {
             }
         }
         parts.iter_mut().for_each(|part| part.segments.sort_by_key(|segment| segment.time_ms));
-        parts
+        Ok(parts)
     }
 }
 

@@ -10,6 +10,7 @@
 pub mod feed;
 pub mod operations;
 mod signals;
+pub mod watched;
 
 use quorate_consensus::engine::{EngineError, Reader, WriteBatch};
 use quorate_proto::wire::command::{FeedState, RawState};
@@ -109,7 +110,7 @@ impl RegionJournal {
         let (mut operations, mut feeds): (Vec<_>, Vec<_>) =
             before.iter_mut().map(|journal| (&mut journal.operations, &mut journal.feed)).unzip();
         let operations = Operations::regroup(&mut operations, after, reader, batch)?;
-        let feeds = Feed::regroup(&mut feeds, after, time_ms, batch);
+        let feeds = Feed::regroup(&mut feeds, after, time_ms, reader, batch)?;
         let expires_ms = if has_ttl { 0 } else { NEVER };
         let parts = operations.into_iter().zip(feeds);
         Ok(parts.map(|(operations, feed)| Self { operations, feed, has_ttl, expires_ms }).collect())

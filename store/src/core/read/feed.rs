@@ -28,7 +28,7 @@ const HOLD: Duration = Duration::from_secs(1);
 const PAGE_BYTES: usize = 2 << 20;
 /// The pause after a round: at least, more for each poll that waits, and for each that was answered. Many times
 /// what those cost, so that many watchers get their changes later and in bulk, and writers keep the processor.
-const PAUSES_US: (u64, u64, u64) = (2_000, 20, 200);
+const PAUSES_US: (u64, u64, u64) = (2_000, 50, 200);
 
 /// One request for changes.
 #[derive(Debug)]

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use quorate_proto::RegionId;
-use quorate_proto::limits::{self, MAX_BATCH_ITEMS, WHOLE_RAW_SINCE};
+use quorate_proto::limits::{self, MAX_BATCH_ITEMS, SPARSE_FEEDS_SINCE, WHOLE_RAW_SINCE};
 use quorate_proto::wire::command::{Command, Expected, Increment, Write, command::Raw};
 use quorate_proto::wire::kvrpcpb::Context;
 use quorate_proto::wire::raw::{Cursor, OperationId};
@@ -61,7 +61,7 @@ impl WriteRequest {
         let change = stored.as_ref().unwrap_or(&self.change);
         // An earlier leader's clock may have been further: that must not shorten a time to live.
         let stamp = region.stamp(time_ms.max(region.local.raw().time_ms()));
-        let command = change.encode(stamp, self.operation.as_ref())?;
+        let command = change.encode(stamp, self.operation.as_ref(), directory.version())?;
         change.check_inside(&region)?;
         let within = command::check_bounds(&command, directory.bounds());
         within.map_err(|error| match directory.version() {
@@ -126,7 +126,12 @@ impl RawWrite {
         }
     }
 
-    fn encode(&self, stamp: Stamp, operation: Option<&OperationId>) -> Result<Bytes, CommandError> {
+    fn encode(
+        &self,
+        stamp: Stamp,
+        operation: Option<&OperationId>,
+        version: u32,
+    ) -> Result<Bytes, CommandError> {
         let empty = || Command { operation: operation.cloned(), ..command::stamped(stamp) };
         let delete =
             |keys: &[Bytes]| command::encode_writes(stamp, operation, keys, |key| (key, None));
@@ -162,7 +167,12 @@ impl RawWrite {
                 command::encode(Command { raw, ..empty() })
             }
             Self::Subscribe(cursor) => {
-                command::encode(Command { raw: Some(Raw::Subscribe(cursor.clone())), ..empty() })
+                let raw = Some(Raw::Subscribe(cursor.clone()));
+                command::encode(Command {
+                    raw,
+                    keeps_holes: version >= SPARSE_FEEDS_SINCE,
+                    ..empty()
+                })
             }
         }
     }

@@ -5,7 +5,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use futures::future::{join_all, try_join};
+use futures::future::{join_all, try_join, try_join_all};
 use quorate_client::feed::{Cursors, WatchEvent};
 use quorate_client::once::{self, WriteSession};
 use quorate_proto::wire::kvrpcpb::{
@@ -68,13 +68,18 @@ impl Owner {
             is_done: Cell::new(false),
             time_ms: Cell::new(0),
         };
-        let mut cursors = Cursors::new(KeyRange::new("k", "k010"));
-        while let Some(rest) = { cursors.positions().find(|cursor| cursor.revision == 0).cloned() }
-        {
-            cursors.answered(&rest, owner.poll(&rest).await);
-            cursors.next_event();
+        // With holes between them, where other clients write.
+        let lease = KeyRange::inclusive(owner.lease.clone(), &owner.lease);
+        let mut watches = Vec::new();
+        for keys in [KeyRange::new("k", "k002"), lease, KeyRange::new("k003", "k010")] {
+            let mut cursors = Cursors::new(keys.clone());
+            while let Some(rest) = { cursors.positions().find(|it| it.revision == 0).cloned() } {
+                cursors.answered(&rest, owner.poll(&rest).await);
+                cursors.next_event();
+            }
+            watches.push(owner.watch(keys, cursors));
         }
-        if let Err(words) = try_join(owner.write(number), owner.watch(cursors)).await {
+        if let Err(words) = try_join(owner.write(number), try_join_all(watches)).await {
             owner.world.0.borrow_mut().broken = Some(words);
         }
     }
@@ -252,11 +257,11 @@ impl Owner {
     }
 
     /// Until all is told, and the last lease is collected.
-    async fn watch(&self, mut cursors: Cursors) -> Result<(), String> {
+    async fn watch(&self, keys: KeyRange, mut cursors: Cursors) -> Result<(), String> {
         let mut is_leased = false;
         while !self.is_done.get()
             || is_leased
-            || self.untold.borrow().values().any(|it| !it.is_empty())
+            || self.untold.borrow().iter().any(|(key, it)| keys.contains(key) && !it.is_empty())
         {
             let due = cursors.due();
             assert!(!due.is_empty(), "cursors wait for each other: {cursors:?}");

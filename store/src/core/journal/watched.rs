@@ -1,0 +1,137 @@
+//! Which keys of a region are watched, and until when. The set only grows, and ends as a whole.
+//!
+//! Its hull goes with the applied index. Where it has holes, it is also stored as a log of the ranges that
+//! were added, which is read when it is first needed.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use prost::Message;
+use quorate_consensus::engine::{Cf, EngineError, Reader, WriteBatch};
+use quorate_proto::KeyRange;
+use quorate_proto::wire::kvrpcpb;
+
+use crate::core::keys::corrupt;
+
+/// With more ranges in the log, or more bytes of their bounds, the holes are filled.
+pub const MOST: (u64, usize) = (4_096, 1 << 20);
+const RANGE: u8 = b'w';
+
+/// See the module.
+pub(super) struct WatchedKeys {
+    /// The first key of the region.
+    start: Bytes,
+    pub(super) hull: KeyRange,
+    pub(super) until_ms: u64,
+    /// Ranges in the log; 0 where there are no holes.
+    pub(super) logged: u64,
+    logged_bytes: usize,
+    /// By their first keys, and apart. Empty until it is loaded.
+    ranges: BTreeMap<Bytes, KeyRange>,
+}
+
+/// The least range around both.
+fn around(one: &KeyRange, other: &KeyRange) -> KeyRange {
+    let is_open = one.end.is_empty() || other.end.is_empty();
+    let end = if is_open { Bytes::new() } else { (&one.end).max(&other.end).clone() };
+    KeyRange::new((&one.start).min(&other.start).clone(), end)
+}
+
+impl WatchedKeys {
+    /// As they are stored for the region that begins at `start`.
+    pub(super) fn new(start: Bytes, hull: KeyRange, until_ms: u64, logged: u64) -> Self {
+        let ranges =
+            (logged == 0).then(|| (hull.start.clone(), hull.clone())).into_iter().collect();
+        Self { start, hull, until_ms, logged, logged_bytes: 0, ranges }
+    }
+
+    pub(super) fn load(&mut self, reader: &dyn Reader) -> Result<(), EngineError> {
+        if !self.ranges.is_empty() {
+            return Ok(());
+        }
+        let what = "a region's watched keys";
+        for number in 0..self.logged {
+            let stored = reader.get(Cf::Journal, &self.key(number))?;
+            let stored = stored.ok_or_else(|| corrupt(what, &"a range is missing"))?;
+            let range = kvrpcpb::KeyRange::decode(stored).map_err(|error| corrupt(what, &error))?;
+            self.logged_bytes += range.start_key.len() + range.end_key.len();
+            self.insert(KeyRange::new(range.start_key, range.end_key));
+        }
+        Ok(())
+    }
+
+    pub(super) fn ranges(&self) -> impl Iterator<Item = &KeyRange> {
+        self.loaded().values()
+    }
+
+    pub(super) fn contains(&self, key: &[u8]) -> bool {
+        self.last_from(key).is_some_and(|range| range.contains(key))
+    }
+
+    /// Unless it `keeps_holes`, all of the hull is watched from now on, as in programs before version 10.
+    pub(super) fn add(&mut self, keys: KeyRange, keeps_holes: bool, batch: &mut WriteBatch) {
+        if self.last_from(&keys.start).is_some_and(|range| range.covers(&keys)) {
+            return;
+        }
+        let before = std::mem::take(&mut self.hull);
+        self.hull = around(&before, &keys);
+        self.insert(keys.clone());
+        if keeps_holes
+            && self.ranges.len() > 1
+            && self.logged < MOST.0
+            && self.logged_bytes < MOST.1
+        {
+            if self.logged == 0 {
+                self.log(before, batch);
+            }
+            self.log(keys, batch);
+        } else {
+            self.erase(batch);
+            *self = Self::new(self.start.clone(), self.hull.clone(), self.until_ms, 0);
+        }
+    }
+
+    /// Removes the log.
+    pub(super) fn erase(&self, batch: &mut WriteBatch) {
+        if self.logged > 0 {
+            batch.delete_range(Cf::Journal, self.key(0), self.key(self.logged));
+        }
+    }
+
+    fn loaded(&self) -> &BTreeMap<Bytes, KeyRange> {
+        assert!(!self.ranges.is_empty(), "watched keys are loaded before they are used");
+        &self.ranges
+    }
+
+    /// The last range that begins at this key or below.
+    fn last_from(&self, key: &[u8]) -> Option<&KeyRange> {
+        let below = (std::ops::Bound::Unbounded, std::ops::Bound::Included(key));
+        self.loaded().range::<[u8], _>(below).next_back().map(|(_, range)| range)
+    }
+
+    /// Ranges that touch become one.
+    fn insert(&mut self, mut keys: KeyRange) {
+        loop {
+            let last = match keys.end.is_empty() {
+                true => self.ranges.last_key_value(),
+                false => self.ranges.range::<Bytes, _>(..=&keys.end).next_back(),
+            };
+            let touching = last.filter(|(_, it)| it.end.is_empty() || it.end >= keys.start);
+            let Some((start, other)) = touching else { break };
+            keys = around(&keys, other);
+            self.ranges.remove(&start.clone());
+        }
+        self.ranges.insert(keys.start.clone(), keys);
+    }
+
+    fn log(&mut self, KeyRange { start, end }: KeyRange, batch: &mut WriteBatch) {
+        self.logged_bytes += start.len() + end.len();
+        let range = kvrpcpb::KeyRange { start_key: start, end_key: end };
+        batch.put(Cf::Journal, self.key(self.logged), range.encode_to_vec());
+        self.logged += 1;
+    }
+
+    fn key(&self, number: u64) -> Vec<u8> {
+        super::key(&self.start, RANGE, number)
+    }
+}

@@ -1,0 +1,132 @@
+//! A region records the changes of watched keys, all of them, and of no others.
+
+use bytes::Bytes;
+use proptest::prelude::*;
+use quorate_consensus::engine::Cf;
+use quorate_proto::KeyRange;
+use quorate_proto::limits::{KNOWN_VERSION, SPARSE_FEEDS_SINCE};
+use quorate_proto::wire::kvrpcpb::RawPutRequest;
+use quorate_proto::wire::raw::{Cursor, WatchRequest};
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+use quorate_store::core::ApplyAnswer;
+use quorate_store::core::journal::{feed, watched};
+use quorate_store::core::serving::ClientRequest;
+
+use super::merge::{commit_command, prepare};
+use super::world::{World, child, context, dump, region};
+
+const NOW: u64 = 1_800_000_000_000;
+const KEYS: [&str; 12] = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k", "l"];
+
+struct Script {
+    world: World,
+    version: u32,
+    time_ms: u64,
+}
+
+impl Script {
+    fn new(version: u32) -> Self {
+        Self { world: World::new(vec![region(1, "", "")]), version, time_ms: NOW }
+    }
+
+    fn write(&mut self, id: u64, asked: Asked) {
+        self.world.lead(id);
+        self.world.directory().learn_version(self.version);
+        let Some((_, Ok(ClientRequest::Write(write)))) = ClientRequest::parse(asked) else {
+            panic!("no write")
+        };
+        let command = write.propose(&self.world.directory(), self.time_ms).unwrap().1;
+        let answer = self.world.apply(id, command).1;
+        assert!(!matches!(answer, ApplyAnswer::Refused(_)), "{answer:?}");
+    }
+
+    fn watch(&mut self, id: u64, KeyRange { start, end }: KeyRange) {
+        let cursor = Some(Cursor { start, end, ..Cursor::default() });
+        let context = Some(context(&self.world.region(id)));
+        self.write(id, Asked::Watch(Box::new(WatchRequest { context, cursor, limit_bytes: 0 })));
+    }
+
+    /// Writes the key.
+    fn records(&mut self, id: u64, key: impl Into<Bytes>) -> bool {
+        let before = self.world.local(id).raw().revision();
+        let (key, context) = (key.into(), Some(context(&self.world.region(id))));
+        self.write(id, Asked::RawPut(RawPutRequest { context, key, ..Default::default() }));
+        self.world.local(id).raw().revision() > before
+    }
+}
+
+fn only(key: impl Into<Bytes>) -> KeyRange {
+    let key = key.into();
+    KeyRange::inclusive(key.clone(), &key)
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
+    #[test]
+    fn exactly_the_watched_keys_are_recorded_through_restarts_a_split_and_a_merge(
+        wishes in prop::collection::vec((0..KEYS.len(), 0..4_usize, any::<bool>()), 1..7),
+        border in 1..KEYS.len(),
+    ) {
+        let (mut script, mut ranges) = (Script::new(KNOWN_VERSION), Vec::new());
+        let check = |script: &mut Script, ranges: &[KeyRange], left: u64| {
+            for (at, key) in KEYS.into_iter().enumerate() {
+                let is_watched = ranges.iter().any(|range| range.contains(key.as_bytes()));
+                let id = if at < border { left } else { 1 };
+                assert_eq!(script.records(id, key), is_watched, "{key} of {ranges:?}");
+            }
+        };
+        for (first, length, restarts) in wishes {
+            let end = KEYS.get(first + length).copied().unwrap_or_default();
+            let keys = if length == 0 { only(KEYS[first]) } else { KeyRange::new(KEYS[first], end) };
+            script.watch(1, keys.clone());
+            ranges.push(keys);
+            if restarts {
+                script.world.restart();
+            }
+            check(&mut script, &ranges, 1);
+        }
+        script.world.restart();
+        script.world.split(1, vec![child(7, KEYS[border])]);
+        check(&mut script, &ranges, 7);
+        script.world.restart();
+        let (stopped, frozen) = prepare(&mut script.world, 7, 1);
+        let merge = commit_command(&script.world.region(1), &stopped, frozen);
+        assert_eq!(script.world.apply(1, merge).1, ApplyAnswer::Done);
+        script.world.restart();
+        // Two halves without holes become one without, as in older programs.
+        for key in KEYS {
+            let is_watched = ranges.iter().any(|range| range.contains(key.as_bytes()));
+            assert!(script.records(1, key) || !is_watched, "{key} of {ranges:?}");
+        }
+    }
+}
+
+#[test]
+fn beside_older_stores_all_between_watched_keys_is_recorded() {
+    let mut script = Script::new(SPARSE_FEEDS_SINCE - 1);
+    script.watch(1, only("b"));
+    script.watch(1, only("d"));
+    assert_eq!(["a", "c", "e"].map(|key| script.records(1, key)), [false, true, false]);
+    script.version = SPARSE_FEEDS_SINCE;
+    script.watch(1, only("f"));
+    assert_eq!(["c", "e", "f"].map(|key| script.records(1, key)), [true, false, true]);
+}
+
+#[test]
+fn too_many_holes_are_filled_and_nothing_outlasts_the_watchers() {
+    let mut script = Script::new(KNOWN_VERSION);
+    for number in 0..watched::MOST.0 {
+        script.watch(1, only(format!("{number:05}")));
+    }
+    assert!(!script.records(1, "00007+"));
+    script.watch(1, only("a"));
+    assert!(dump(&script.world.engine, Cf::Journal).is_empty());
+    assert!(script.records(1, "00007+"));
+
+    script.watch(1, only("c"));
+    script.time_ms += 2 * feed::KEPT_MS;
+    script.records(1, "c");
+    assert!(!script.records(1, "c"));
+    assert!(dump(&script.world.engine, Cf::Journal).is_empty());
+}
