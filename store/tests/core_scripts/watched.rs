@@ -94,11 +94,7 @@ proptest! {
         let merge = commit_command(&script.world.region(1), &stopped, frozen);
         assert_eq!(script.world.apply(1, merge).1, ApplyAnswer::Done);
         script.world.restart();
-        // Two halves without holes become one without, as in older programs.
-        for key in KEYS {
-            let is_watched = ranges.iter().any(|range| range.contains(key.as_bytes()));
-            assert!(script.records(1, key) || !is_watched, "{key} of {ranges:?}");
-        }
+        check(&mut script, &ranges, 1);
     }
 }
 
@@ -126,7 +122,8 @@ fn too_many_holes_are_filled_and_nothing_outlasts_the_watchers() {
 
     script.watch(1, only("c"));
     script.time_ms += 2 * feed::KEPT_MS;
-    script.records(1, "c");
-    assert!(!script.records(1, "c"));
+    script.records(1, "b");
     assert!(dump(&script.world.engine, Cf::Journal).is_empty());
+    script.watch(1, only("e"));
+    assert_eq!(["c", "e"].map(|key| script.records(1, key)), [false, true]);
 }

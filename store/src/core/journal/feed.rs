@@ -101,7 +101,8 @@ impl Feed {
 
     fn watch(&mut self, keys: &KeyRange, keeps_holes: bool, until_ms: u64, batch: &mut WriteBatch) {
         let Some(keys) = keys.intersection(&self.region) else { return };
-        let first = || WatchedKeys::new(self.region.start.clone(), keys.clone(), 0, 0);
+        let first =
+            || WatchedKeys::first(self.region.start.clone(), keys.clone(), keeps_holes, batch);
         let watched = self.watched.get_or_insert_with(first);
         watched.add(keys, keeps_holes, batch);
         watched.until_ms = watched.until_ms.max(until_ms);
@@ -172,6 +173,10 @@ impl Feed {
     }
 
     pub(super) fn trim(&mut self, time_ms: u64, batch: &mut WriteBatch) {
+        // Or the next watcher would revive the keys of all before. Older stores wait for a write to them.
+        if self.watched.as_ref().is_some_and(|watched| watched.logged > 0) {
+            self.goes_on(time_ms, batch);
+        }
         while self.trim_ms() < time_ms
             || self.segments.len() > SEGMENTS
             || self.segments.iter().map(|segment| segment.bytes).sum::<u64>() > KEPT_BYTES
@@ -189,7 +194,7 @@ impl Feed {
         reader: &dyn Reader,
         batch: &mut WriteBatch,
     ) -> Result<Vec<Self>, EngineError> {
-        // Holes show that all stores know them.
+        // A log shows that all stores know holes.
         let mut keeps_holes = false;
         // First, since a part may begin where one of these did.
         for watched in before.iter_mut().filter_map(|old| old.watched.as_mut()) {

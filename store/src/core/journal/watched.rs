@@ -1,7 +1,7 @@
 //! Which keys of a region are watched, and until when. The set only grows, and ends as a whole.
 //!
-//! Its hull goes with the applied index. Where it has holes, it is also stored as a log of the ranges that
-//! were added, which is read when it is first needed.
+//! Its hull goes with the applied index. From cluster version 10 on it may have holes, and is also stored as a
+//! log of the ranges that were added, which is read when it is first needed.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +23,7 @@ pub(super) struct WatchedKeys {
     start: Bytes,
     pub(super) hull: KeyRange,
     pub(super) until_ms: u64,
-    /// Ranges in the log; 0 where there are no holes.
+    /// Ranges in the log; 0 where all of the hull is watched.
     pub(super) logged: u64,
     logged_bytes: usize,
     /// By their first keys, and apart. Empty until it is loaded.
@@ -43,6 +43,20 @@ impl WatchedKeys {
         let ranges =
             (logged == 0).then(|| (hull.start.clone(), hull.clone())).into_iter().collect();
         Self { start, hull, until_ms, logged, logged_bytes: 0, ranges }
+    }
+
+    /// The first that are watched; see [`Self::add`].
+    pub(super) fn first(
+        start: Bytes,
+        keys: KeyRange,
+        keeps_holes: bool,
+        batch: &mut WriteBatch,
+    ) -> Self {
+        let mut first = Self::new(start, keys.clone(), 0, 0);
+        if keeps_holes {
+            first.log(keys, batch);
+        }
+        first
     }
 
     pub(super) fn load(&mut self, reader: &dyn Reader) -> Result<(), EngineError> {
@@ -76,11 +90,7 @@ impl WatchedKeys {
         let before = std::mem::take(&mut self.hull);
         self.hull = around(&before, &keys);
         self.insert(keys.clone());
-        if keeps_holes
-            && self.ranges.len() > 1
-            && self.logged < MOST.0
-            && self.logged_bytes < MOST.1
-        {
+        if keeps_holes && self.logged < MOST.0 && self.logged_bytes < MOST.1 {
             if self.logged == 0 {
                 self.log(before, batch);
             }
