@@ -3,11 +3,12 @@
 //! Its hull goes with the applied index. From cluster version 10 on it may have holes, and is also stored as a
 //! log of the ranges that were added, which is read when it is first needed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 
 use bytes::Bytes;
 use prost::Message;
 use quorate_consensus::engine::{Cf, EngineError, Reader, WriteBatch};
+use quorate_consensus::hash::FixedState;
 use quorate_proto::KeyRange;
 use quorate_proto::wire::kvrpcpb;
 
@@ -28,6 +29,9 @@ pub(super) struct WatchedKeys {
     logged_bytes: usize,
     /// By their first keys, and apart. Empty until it is loaded.
     ranges: BTreeMap<Bytes, KeyRange>,
+    /// Those of them that are one key. Every write asks, and the tree misses the cache at each step.
+    /// Keys chosen to collide cost no more than a search through [`MOST`] of them.
+    single: HashSet<Bytes, FixedState>,
 }
 
 /// The least range around both.
@@ -40,9 +44,12 @@ fn around(one: &KeyRange, other: &KeyRange) -> KeyRange {
 impl WatchedKeys {
     /// As they are stored for the region that begins at `start`.
     pub(super) fn new(start: Bytes, hull: KeyRange, until_ms: u64, logged: u64) -> Self {
-        let ranges =
-            (logged == 0).then(|| (hull.start.clone(), hull.clone())).into_iter().collect();
-        Self { start, hull, until_ms, logged, logged_bytes: 0, ranges }
+        let (ranges, single) = Default::default();
+        let mut watched = Self { start, hull, until_ms, logged, logged_bytes: 0, ranges, single };
+        if logged == 0 {
+            watched.insert(watched.hull.clone());
+        }
+        watched
     }
 
     /// The first that are watched; see [`Self::add`].
@@ -79,7 +86,10 @@ impl WatchedKeys {
     }
 
     pub(super) fn contains(&self, key: &[u8]) -> bool {
-        self.last_from(key).is_some_and(|range| range.contains(key))
+        match self.loaded().len() == self.single.len() {
+            true => self.single.contains(key),
+            false => self.last_from(key).is_some_and(|range| range.contains(key)),
+        }
     }
 
     /// Unless it `keeps_holes`, all of the hull is watched from now on, as in programs before version 10.
@@ -129,7 +139,11 @@ impl WatchedKeys {
             let touching = last.filter(|(_, it)| it.end.is_empty() || it.end >= keys.start);
             let Some((start, other)) = touching else { break };
             keys = around(&keys, other);
+            self.single.remove(start);
             self.ranges.remove(&start.clone());
+        }
+        if keys.end.split_last() == Some((&0, &keys.start)) {
+            self.single.insert(keys.start.clone());
         }
         self.ranges.insert(keys.start.clone(), keys);
     }
