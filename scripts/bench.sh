@@ -13,8 +13,8 @@
 #                 or "tls", alone: with TLS and a role for a prefix against without, at 64 clients
 #   --rounds N    rounds (default 3)
 #   --seconds N   length of each measured run (default 10)
-#   --slice-ms N  for a machine whose speed wavers: the systems of a cell take turns every N ms, by
-#                 stopping their generators; gives rates alone, and leaves idle systems running
+#   --slice-ms N  for a machine whose speed wavers: the systems of a cell take turns every N ms
+#                 (100 is good; from some 300 on, stopped clusters hold elections). Gives rates alone
 #   --quick       one round of 3 seconds
 #   --clients L   list of client counts (default "1 64 256")
 #   --workloads L list of workloads (default "put get")
@@ -195,8 +195,8 @@ generate() {
         -o plain >"$work/$1.run" 2>"$work/$1.err" || fail "$1 $2 $3: $(tail -n 1 "$work/$1.err")"
 }
 
-# One run: $1 system, $2 workload, $3 clients. The other system is stopped meanwhile.
-run_cell() {
+# Only the cluster of system $1 goes on.
+alone() {
     case "$1" in
     etcd* | other | tls)
         pause "${quorate_pids[@]}"
@@ -207,6 +207,11 @@ run_cell() {
         resume "${quorate_pids[@]}"
         ;;
     esac
+}
+
+# One run: $1 system, $2 workload, $3 clients.
+run_cell() {
+    alone "$1"
     settle "$1"
     generate "$@" "$seconds"
     record "$@" 1
@@ -215,7 +220,7 @@ run_cell() {
 # One run of each system, all at once, but only one generator goes at a time. $1: workload, $2: clients,
 # then systems.
 run_in_slices() {
-    local systems=("${@:3}") system pid slice
+    local systems=("${@:3}") system pid slice turn
     printf -v slice '0.%03d' "$slice_ms"
     resume "${quorate_pids[@]}" "${other_pids[@]}"
     for system in "${systems[@]}"; do settle "$system"; done
@@ -229,10 +234,11 @@ run_in_slices() {
     pause "${generators[@]/#/-}"
     # One that has ended keeps its turns, or the last would have more than its share.
     while kill -0 "${generators[@]}" 2>/dev/null; do
-        for pid in "${generators[@]}"; do
-            resume "-$pid"
+        for turn in "${!systems[@]}"; do
+            alone "${systems[turn]}"
+            resume "-${generators[turn]}"
             sleep "$slice"
-            pause "-$pid"
+            pause "-${generators[turn]}"
         done
     done
     for pid in "${generators[@]}"; do wait "$pid"; done
