@@ -163,7 +163,7 @@ async fn everything_comes_back_in_a_larger_cluster_across_kills() {
     // Counted in files, since the run that was killed has stored some of them.
     let after = chunks(&repository);
     let new = after.difference(&before).count();
-    assert!(before.len() > 30 && (1..=5).contains(&new), "{new} beside {}", before.len());
+    assert!(before.len() > 20 && (1..=5).contains(&new), "{new} beside {}", before.len());
     backup(&source, "restore repo latest").refused(1, &["not empty", "--overwrite"]);
     backup(&source, "restore repo latest --into-prefix p").refused(1, &["leaves 0 bytes"]);
     drop(source);

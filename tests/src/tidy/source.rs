@@ -18,8 +18,12 @@ const BANNED_IN_CORES: [(&str, &str); 10] = [
 ];
 
 /// Parts of `consensus` that are shells: threads, sockets, disks.
-const SHELLS_OF_CONSENSUS: [&str; 3] =
-    ["consensus/src/node", "consensus/src/engine/rocks", "consensus/src/engine/synced"];
+const SHELLS_OF_CONSENSUS: [&str; 4] = [
+    "consensus/src/node",
+    "consensus/src/engine/rocks",
+    "consensus/src/engine/synced",
+    "consensus/src/engine/writeback",
+];
 
 /// True for files that hold deciding code: plain values without IO.
 pub fn is_core(path: &str) -> bool {
