@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quorate_proto::limits::KNOWN_VERSION;
+use quorate_proto::limits::{KNOWN_VERSION, OPERATIONS_SINCE};
 use quorate_tests::process::{
     Cluster, ClusterShape, LoadOptions, TestLoad, TestProcess, program, until,
 };
@@ -57,7 +57,12 @@ async fn a_cluster_rolls_forward_under_load_and_not_back() {
                 if named == [true; 2] { Ok(()) } else { Err(ran.stderr) }
             });
             let some = cluster.quorate(&["config", "get", "stores"]);
-            assert!(some.stdout.contains("log.level") && some.stderr.contains("older program"));
+            assert!(some.stdout.contains("log.level"), "{some:?}");
+            assert_eq!(
+                some.stderr.contains("older program"),
+                version < OPERATIONS_SINCE,
+                "{some:?}"
+            );
         }
         // One program proposes a split and the other applies it.
         let key = vec![all[machine], b'~'];
