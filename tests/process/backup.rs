@@ -160,7 +160,9 @@ async fn everything_comes_back_in_a_larger_cluster_across_kills() {
     assert!(second.stderr.contains("the safe point has passed"), "{second:?}");
     let (second, number) = (json(second), |value: &Value| value.as_u64().unwrap());
     assert_eq!(number(&second["keys"]), number(&first["keys"]) + 1 - 10);
-    // Counted in files, since the run that was killed has stored some of them.
+    let stored = number(&json(backup(&source, "list repo"))[0]["stored_bytes"]);
+    assert!(number(&second["written_bytes"]) * 10 < stored, "{second} of {stored}");
+    // Also counted in files, since the run that was killed has stored some of them.
     let after = chunks(&repository);
     let new = after.difference(&before).count();
     assert!(before.len() > 20 && (1..=5).contains(&new), "{new} beside {}", before.len());
@@ -234,7 +236,7 @@ async fn of_two_runs_of_one_backup_the_first_to_end_counts() {
     client.batch_put(rows(80_000)).await.unwrap();
     let (mut slow, said) = (command(&cluster, SLOWLY), cluster.home().join("said"));
     slow.stdout(std::fs::File::create(&said).unwrap()).stderr(Stdio::inherit());
-    let slow = BackgroundCommand::start(slow);
+    let mut slow = BackgroundCommand::start(slow);
     // SAFETY: a signal to a child of our own that has not been waited for.
     let signal = |signal| assert_eq!(unsafe { libc::kill(slow.id().cast_signed(), signal) }, 0);
     let (name, _) = unfinished(&cluster);
@@ -245,9 +247,8 @@ async fn of_two_runs_of_one_backup_the_first_to_end_counts() {
     // The slow one has yet to read there, and must not replace what a restore may rest on.
     client.put("z", "later").await.unwrap();
     signal(libc::SIGCONT);
-    let slow: Value = until("the slow one has ended", PATIENCE, || {
-        serde_json::from_slice(&std::fs::read(&said).unwrap()).map_err(|error| error.to_string())
-    });
+    assert!(until("the slow one has ended", PATIENCE, || slow.ended()).success());
+    let slow: Value = serde_json::from_slice(&std::fs::read(&said).unwrap()).unwrap();
     assert!(manifest() == first, "the manifest was replaced");
     assert_eq!((&slow["name"], &slow["keys"]), (&quick["name"], &quick["keys"]));
     backup(&cluster, "verify repo").with_code(0);

@@ -21,6 +21,14 @@ impl BackgroundCommand {
     pub fn id(&self) -> u32 {
         self.0.id()
     }
+
+    /// How it has ended.
+    ///
+    /// # Errors
+    /// It has not yet.
+    pub fn ended(&mut self) -> Result<std::process::ExitStatus, String> {
+        self.0.try_wait().map_err(|error| error.to_string())?.ok_or_else(|| "it runs".to_owned())
+    }
 }
 
 impl Drop for BackgroundCommand {
