@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use quorate_placement::core::holes::KEYS_WITHOUT_REGION;
 use quorate_proto::wire::placement::{StatusResponse, StoreStatus};
 
 use crate::exit::Code;
@@ -134,7 +135,8 @@ pub(crate) fn judge(status: &StatusResponse) -> Health {
         mild.push(format!("{} is away", member.name));
     }
     for condition in &status.conditions {
-        mild.push(format!("{} {}", condition.process, condition.text));
+        let troubles = if condition.kind == KEYS_WITHOUT_REGION { &mut grave } else { &mut mild };
+        troubles.push(format!("{} {}", condition.process, condition.text));
     }
     if status.under_replicated > 0 && away.is_empty() {
         mild.push("replicas are missing".to_owned());
@@ -186,7 +188,7 @@ pub(crate) fn used_percent(store: &StoreStatus) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use quorate_proto::wire::metapb::Store;
-    use quorate_proto::wire::placement::{MemberStatus, StoreReport};
+    use quorate_proto::wire::placement::{Condition, MemberStatus, StoreReport};
 
     use super::*;
 
@@ -261,6 +263,22 @@ mod tests {
         let health = judge(&status);
         assert_eq!(health.level, Level::Unavailable);
         assert_eq!(health.troubles, ["1 regions stopped by a merge for long"]);
+    }
+
+    #[test]
+    fn keys_of_no_region_are_unavailable() {
+        let condition = |process: &str, kind: &str, text: &str| Condition {
+            kind: kind.to_owned(),
+            text: text.to_owned(),
+            process: process.to_owned(),
+        };
+        let mut status = status();
+        status.conditions.push(condition("s1", "disk-full", "has a full disk"));
+        assert_eq!(judge(&status).level, Level::Degraded);
+        status.conditions.push(condition("placement", KEYS_WITHOUT_REGION, "knows no region"));
+        let health = judge(&status);
+        assert_eq!(health.level, Level::Unavailable);
+        assert_eq!(health.troubles, ["placement knows no region", "s1 has a full disk"]);
     }
 
     #[test]

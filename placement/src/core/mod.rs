@@ -29,6 +29,7 @@ pub mod filter;
 pub(crate) mod founding;
 pub mod heat;
 pub mod history;
+pub mod holes;
 pub mod ids;
 pub mod journal;
 pub mod labels;

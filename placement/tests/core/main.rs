@@ -7,6 +7,7 @@ mod driver;
 mod encoding;
 mod found;
 mod heat;
+mod holes;
 mod labels;
 mod lifecycle;
 mod limits;

@@ -47,6 +47,10 @@ impl Leader {
             news.extend(self.watch.joint(info.region.id, info.is_joint(), now_ms));
             self.watch.stopped(info.region.id, info.merging.is_some(), now_ms);
         }
+        // Before the bootstrap no key has a region.
+        if state.initial_regions().is_some() {
+            self.holes.look(&self.tree, now);
+        }
         news.into_iter().for_each(|news| self.journal.tell(news));
     }
 }

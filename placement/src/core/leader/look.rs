@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quorate_consensus::time::Instant;
+use quorate_proto::wire::placement::Condition;
 use quorate_proto::{LogIndex, Peer, RegionId, Role, StoreId};
 
 use super::Leader;
@@ -190,6 +191,11 @@ impl Leader {
                 && peer.role == Role::Voter
         });
         healthy.count() < self.target(info)
+    }
+
+    /// What is wrong and lasts: keys of no known region, then what processes say of their machines.
+    pub fn conditions(&self, now: Instant) -> Vec<Condition> {
+        self.holes.condition().into_iter().chain(self.conditions.holding(now)).collect()
     }
 
     /// Numbers for the status page: linear in the number of regions.

@@ -59,6 +59,7 @@ use super::deadlocks::Deadlocks;
 use super::events::{News, Severity};
 use super::heat::TrafficWindows;
 use super::history::DecisionHistory;
+use super::holes::Holes;
 use super::journal::Journal;
 use super::limit::{LimitRates, StoreLimits};
 use super::load::Loads;
@@ -101,6 +102,7 @@ pub struct Leader {
     journal: Journal,
     history: DecisionHistory,
     watch: Watch,
+    holes: Holes,
     partitions: Partitions,
     schedulers: Schedulers,
     checkers: Checkers,
@@ -160,6 +162,7 @@ impl Leader {
             journal: Journal::new(term),
             history: DecisionHistory::of_former(state),
             watch: Watch::new(state),
+            holes: Holes::default(),
             partitions: Partitions::default(),
             schedulers: Schedulers::default(),
             checkers: Checkers::default(),

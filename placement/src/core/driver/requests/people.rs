@@ -63,7 +63,7 @@ impl LeaderRequest for wire::StatusRequest {
             stopped: counts.stopped,
             without_quorum: leader.without_quorum() as u64,
             collection,
-            conditions: leader.conditions.holding(now),
+            conditions: leader.conditions(now),
         }))
     }
 }

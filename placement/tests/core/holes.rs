@@ -1,0 +1,128 @@
+//! Keys of no known region are in the status once that has lasted, and only then.
+
+use quorate_placement::core::command::Command;
+use quorate_placement::core::holes::{HOLE_FOR_LONG, KEYS_WITHOUT_REGION};
+use quorate_placement::core::leader::Leader;
+use quorate_proto::limits::SENTINEL_START;
+use quorate_proto::{KeyRange, Region, StoreId, Term};
+
+use crate::support::{Machine, initialize, led, region, report, seconds};
+
+const LONG: u64 = HOLE_FOR_LONG.as_secs();
+
+struct Placement {
+    machine: Machine,
+    leader: Leader,
+    second: u64,
+}
+
+impl Placement {
+    fn of(machine: Machine) -> Self {
+        let leader = Leader::new(Term(1), &machine.state, seconds(0));
+        Self { machine, leader, second: 0 }
+    }
+
+    fn new() -> Self {
+        let mut machine = Machine::cluster(3, 3);
+        for number in 1..=3 {
+            machine.apply(Command::ActivateStore(StoreId(number)));
+        }
+        Self::of(machine)
+    }
+
+    fn told(&mut self, region: &Region) {
+        let store = self.machine.state.stores()[&StoreId(1)].clone();
+        let report = report(1, false, vec![led(region, 1, 6)]);
+        assert_eq!(self.leader.report(&store, report, seconds(self.second)).stale, 0);
+    }
+
+    /// The first region reports that it was split, and begins there now.
+    fn split(&mut self, start: &str, version: u64) {
+        let mut first = self.machine.state.initial_regions().unwrap()[0].clone();
+        first.range = KeyRange::new(start.as_bytes().to_vec(), first.range.end);
+        first.epoch.version = version;
+        self.told(&first);
+    }
+
+    /// What the status says after so many seconds.
+    fn after(&mut self, count: u64) -> Option<String> {
+        for _ in 0..count {
+            self.second += 1;
+            self.leader.tick(&self.machine.state, seconds(self.second));
+        }
+        let all = self.leader.conditions(seconds(self.second));
+        all.into_iter().find(|it| it.kind == KEYS_WITHOUT_REGION).map(|it| it.text)
+    }
+}
+
+fn keys(start: &'static str, end: &'static str) -> KeyRange {
+    KeyRange::new(start, end)
+}
+
+#[test]
+fn a_hole_that_lasts_is_said_until_it_is_filled() {
+    let mut placement = Placement::new();
+    assert_eq!(placement.after(2 * LONG), None);
+    placement.split("m", 2);
+    assert_eq!(placement.after(LONG), None);
+    let said = placement.after(1).unwrap();
+    assert!(said.contains(&format!("keys {}:", keys("", "m"))), "{said}");
+    assert!(said.contains("`quorate recover plan`"), "{said}");
+
+    placement.told(&region(40, "c", "f", 2));
+    let said = placement.after(1).unwrap();
+    assert!(said.contains(&format!("keys {}, {}:", keys("", "c"), keys("f", "m"))), "{said}");
+    placement.told(&region(41, "", "c", 2));
+    placement.told(&region(42, "f", "m", 2));
+    assert_eq!(placement.after(1), None);
+}
+
+#[test]
+fn the_holes_of_splits_are_not_said_though_there_always_is_one() {
+    let mut placement = Placement::new();
+    let mut start = String::new();
+    for version in 2..2 * LONG {
+        let border = format!("k{version:03}");
+        placement.split(&border, version);
+        assert_eq!(placement.after(2), None);
+        placement.told(&region(100 + version, &start, &border, version));
+        start = border;
+    }
+}
+
+#[test]
+fn only_the_first_holes_are_named() {
+    let mut placement = Placement::new();
+    placement.split("m", 2);
+    for (id, start, end) in [(40, "a", "b"), (41, "c", "d"), (42, "e", "f"), (43, "g", "h")] {
+        placement.told(&region(id, start, end, 2));
+    }
+    let said = placement.after(LONG + 1).unwrap();
+    assert!(said.contains(&format!("{} and 2 more:", keys("d", "e"))), "{said}");
+}
+
+#[test]
+fn a_hole_may_reach_to_the_end_of_all_keys() {
+    let mut placement = Placement::new();
+    let mut lower = region(40, "", "", 2);
+    lower.range.end = [SENTINEL_START, b"m".as_slice()].concat().into();
+    placement.told(&lower);
+    let said = placement.after(LONG + 1).unwrap();
+    assert!(said.contains(&KeyRange::new(lower.range.end, "").to_string()), "{said}");
+}
+
+#[test]
+fn time_in_which_the_leader_did_not_run_does_not_count() {
+    let mut placement = Placement::new();
+    placement.split("m", 2);
+    assert_eq!(placement.after(1), None);
+    placement.second += 10 * LONG;
+    assert_eq!(placement.after(1), None);
+}
+
+#[test]
+fn a_cluster_that_waits_for_its_stores_has_no_hole() {
+    let mut machine = Machine::default();
+    machine.apply(initialize(77, 3));
+    assert_eq!(Placement::of(machine).after(2 * LONG), None);
+}
