@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use proptest::prelude::*;
+use quorate_client::only;
 use quorate_consensus::engine::Cf;
 use quorate_proto::KeyRange;
 use quorate_proto::limits::{KNOWN_VERSION, SPARSE_FEEDS_SINCE};
@@ -53,11 +54,6 @@ impl Script {
         self.write(id, Asked::RawPut(RawPutRequest { context, key, ..Default::default() }));
         self.world.local(id).raw().revision() > before
     }
-}
-
-fn only(key: impl Into<Bytes>) -> KeyRange {
-    let key = key.into();
-    KeyRange::inclusive(key.clone(), &key)
 }
 
 proptest! {

@@ -69,7 +69,7 @@ impl Owner {
             time_ms: Cell::new(0),
         };
         // With holes between them, where other clients write.
-        let lease = KeyRange::inclusive(owner.lease.clone(), &owner.lease);
+        let lease = quorate_client::only(&owner.lease);
         let mut watches = Vec::new();
         for keys in [KeyRange::new("k", "k002"), lease, KeyRange::new("k003", "k010")] {
             let mut cursors = Cursors::new(keys.clone());
