@@ -41,7 +41,8 @@ fn named(command: &Command) -> names::CliCommand {
 fn what_texts_name_is_there() {
     let mut command = command();
     command.build();
-    let program = named(&command);
+    let mut program = named(&command);
+    let own_flags = program.flags.clone();
     let help = [StoreConfig::HELP, PlacementConfig::HELP, settings::LOG_HELP];
     let settings = help.into_iter().flatten().map(|(name, _)| *name);
     let known: BTreeSet<&str> = settings.chain(KNOWN.iter().map(|known| known.name)).collect();
@@ -61,12 +62,12 @@ fn what_texts_name_is_there() {
             let mut found = names::commands(&path, &text, &program);
             if product && ending != "sh" && !path.ends_with("tests.rs") {
                 // Also those in the help of the scripts that it names.
-                let mut program = named(&command);
                 let helps = scripts.iter().filter(|(script, _)| text.contains(script.as_str()));
                 let lines = helps.flat_map(|(_, script)| script.lines());
                 let flags = lines.filter_map(|line| line.strip_prefix("#   --")?.split(' ').next());
                 program.flags.extend(flags.map(|name| format!("--{name}")));
                 found.extend(names::flags(&path, &text, &program));
+                program.flags.clone_from(&own_flags);
                 // Messages have fields with such names.
                 if ending != "proto" {
                     found.extend(names::settings(&path, &text, &known));
