@@ -40,9 +40,8 @@ fn open(commit: &str) -> Up {
     up
 }
 
-#[test]
-fn a_cluster_of_version_9_keeps_expiries_and_transactions_and_so_does_its_backup() {
-    let up = open("21a1103");
+/// Its counter, expiry and transaction are there, and in what its backup restores.
+fn keeps_expiries_and_transactions_and_so_does_its_backup(up: &Up) {
     let printed = |arguments: &[&str]| up.run(arguments).with_code(0).stdout;
     assert_eq!(printed(&["kv", "get", "visits"]), "42\n");
     printed(&["settings", "set", "cluster_version=10"]);
@@ -57,6 +56,38 @@ fn a_cluster_of_version_9_keeps_expiries_and_transactions_and_so_does_its_backup
         let versions = printed(&["txn", "show", &key("txn0000000000003"), "-o", "plain"]);
         assert!(versions.ends_with("\tT\\x9d%\\xaa\\x94\\xd5!\\x05\n"), "{versions}");
     }
+}
+
+/// `watched/a` and `watched/z` were watched, and `watched/m` between them was not. `revisions` has where
+/// those two watches ended.
+#[test]
+fn a_cluster_of_version_10_goes_on_with_watched_keys_that_lie_apart() {
+    let up = open("0219d16");
+    let put = |key: &str, value| up.run(&["kv", "put", key, value]).with_code(0);
+    let next = |revision: &str| up.run(&["kv", "watch", "--revision", revision, "--limit", "1"]);
+    for name in ["a", "z"] {
+        let key = format!("watched/{name}");
+        put(&key, "after");
+        let ran = next(&std::fs::read_to_string(up.data.join("revisions").join(name)).unwrap());
+        // Recording ends about an hour after the folder was made. The write never passes in silence.
+        let told =
+            [(0, format!("put\t{key}\tafter\n")), (2, format!("missed\t{key}\t{key}\\x00\n"))];
+        let event = (ran.code, ran.stdout);
+        assert!(told.contains(&event), "{event:?}: {}", ran.stderr);
+    }
+    assert_eq!(up.run(&["kv", "get", "watched/m"]).with_code(0).stdout, "before\n");
+    for key in ["watched/m", "watched/a", "watched/z"] {
+        let ended = up.run(&["kv", "watch", key, "--limit", "0"]).with_code(0).stderr;
+        put(key, "anew");
+        let event = next(ended.split_whitespace().last().unwrap()).with_code(0).stdout;
+        assert_eq!(event, format!("put\t{key}\tanew\n"));
+    }
+    keeps_expiries_and_transactions_and_so_does_its_backup(&up);
+}
+
+#[test]
+fn a_cluster_of_version_9_keeps_expiries_and_transactions_and_so_does_its_backup() {
+    keeps_expiries_and_transactions_and_so_does_its_backup(&open("21a1103"));
 }
 
 #[test]
