@@ -22,6 +22,10 @@
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
+# shellcheck source=scripts/bench-etcd-lib.sh
+. "$QUORATE_ROOT/scripts/bench-etcd-lib.sh"
+# shellcheck source=scripts/bench-report-lib.sh
+. "$QUORATE_ROOT/scripts/bench-report-lib.sh"
 
 rounds=3 seconds=10 clients="1 64 256" workloads="put get" slice_ms="" csv="" against="" other=etcd
 parts="raw transactions cas ids watchers expiry versions" keys=100000 value_size=256 regions=100
@@ -51,22 +55,6 @@ for part in $parts; do
 done
 wanted() { [[ " $parts " == *" $1 "* ]]; }
 needs_etcd() { [ -z "$against" ] && { wanted raw || wanted transactions; }; }
-
-# Debian's etcd, unpacked into the cache: installed, it would run as a service.
-fetch_etcd() {
-    local folder="$QUORATE_CACHE/etcd"
-    if [ ! -x "$folder/usr/bin/etcd" ]; then
-        command -v apt-get >/dev/null || fail "etcd is missing: put etcd 3.4 or newer into the PATH"
-        say "fetching Debian's etcd-server into $folder"
-        mkdir -p "$folder"
-        if ! (cd "$folder" && apt-get download etcd-server >/dev/null 2>&1); then
-            as_root apt-get update >&2
-            (cd "$folder" && apt-get download etcd-server >&2) || fail "etcd-server cannot be fetched"
-        fi
-        dpkg-deb -x "$folder"/etcd-server_*.deb "$folder"
-    fi
-    PATH="$folder/usr/bin:$PATH"
-}
 
 set_up
 [ -z "$against" ] || "$against" --version >/dev/null || fail "$against is no quorate that runs here"
@@ -100,13 +88,6 @@ pause() { [ $# -eq 0 ] || kill -STOP -- "$@" 2>/dev/null || true; }
 resume() { [ $# -eq 0 ] || kill -CONT -- "$@" 2>/dev/null || true; }
 trap finish EXIT
 
-# The first free port at or above $1.
-free_port() {
-    local port="$1"
-    while (exec 3<>"/dev/tcp/127.0.0.1/$port") 2>/dev/null; do port=$((port + 1)); done
-    echo "$port"
-}
-
 # The cluster of program $1 in folder $2, with further flags; its processes are in `started`.
 start_cluster() {
     # Default settings: no small regions as for a first look.
@@ -114,29 +95,6 @@ start_cluster() {
     "$1" up --same-session --ephemeral --data "$2" --store-config "$work/store-settings.toml" "${@:3}" >&2
     mapfile -t started < <(sed -n 's/^pid = \([0-9]*\)$/\1/p' "$2/cluster.toml")
     [ "${#started[@]}" -eq 6 ] || fail "expected 6 processes in $2/cluster.toml"
-}
-
-start_etcd() {
-    local node port=23790 client=() peer=() cluster=""
-    for node in 0 1 2; do
-        port="$(free_port "$port")"
-        client[node]="127.0.0.1:$port"
-        port="$(free_port $((port + 1)))"
-        peer[node]="http://127.0.0.1:$port"
-        port=$((port + 1))
-        cluster="$cluster${cluster:+,}etcd-$node=${peer[node]}"
-    done
-    for node in 0 1 2; do
-        etcd --name "etcd-$node" --data-dir "$work/etcd-$node" \
-            --listen-client-urls "http://${client[node]}" --advertise-client-urls "http://${client[node]}" \
-            --listen-peer-urls "${peer[node]}" --initial-advertise-peer-urls "${peer[node]}" \
-            --initial-cluster "$cluster" --initial-cluster-state new --initial-cluster-token bench \
-            --quota-backend-bytes 8589934592 --logger zap --log-level error \
-            >"$work/etcd-$node.log" 2>&1 </dev/null &
-        other_pids+=($!)
-    done
-    etcd_endpoints="${client[0]},${client[1]},${client[2]}"
-    wait_for etcd
 }
 
 bench_quorate() { "$QUORATE" bench --keys "$keys" --value-size "$value_size" "$@"; }
@@ -162,12 +120,6 @@ bench_key-watchers() { bench_quorate --prefix wa1 --watchers 1000 --watch key "$
 bench_share-watchers() { bench_quorate --prefix wa2 --watchers 1000 --watch share "$@"; }
 bench_never-expired() { keys=$((keys / 10)) bench_quorate --prefix ex0 "$@"; }
 bench_collected() { keys=$((keys / 10)) bench_quorate --prefix ex1 "$@"; }
-bench_etcd() { bench_etcd_as etcd "$@"; }
-bench_etcd-transactions() { bench_etcd_as etcd-transactions "$@"; }
-bench_etcd_as() {
-    "$QUORATE" bench --target "$1" --endpoints "$etcd_endpoints" \
-        --pids "$(IFS=,; echo "${other_pids[*]}")" --keys "$keys" --value-size "$value_size" "${@:2}"
-}
 
 # Until a system serves a write again (after a start or a pause), at most 60 s.
 wait_for() {
@@ -244,30 +196,6 @@ run_in_slices() {
     for pid in "${generators[@]}"; do wait "$pid"; done
     generators=()
     for system in "${systems[@]}"; do record "$system" "$1" "$2" "${#systems[@]}"; done
-}
-
-# Notes what a run has printed: $1 system, $2 workload, $3 clients, $4 among how many its time was shared.
-record() {
-    local system="$1" workload="$2" count="$3"
-    awk -F'\t' -v round="$round" -v measured="$system" -v workload="$workload" -v clients="$count" -v shares="$4" '
-        $1 == "operations_per_second" { rate = $2 * shares }
-        # All else would count the turns of the others.
-        shares > 1 { next }
-        $1 == "latency_us" { p50 = part("p50"); p99 = part("p99") }
-        $1 == "cpu_us_per_operation" { cpu = part("system"); own = part("generator") }
-        $1 == "syncs_per_second" { syncs = $2 }
-        function part(name,  words, i, n) {
-            n = split($2, words, " ")
-            for (i = 1; i < n; i++) if (words[i] == name) return words[i + 1]
-        }
-        END { printf "%s\t%s\t%s\t%s\t%s\t%s\t%s\t%s\t%s\t%s\n", round, workload, clients, measured, rate, p50, p99, cpu, own, syncs }
-    ' "$work/$system.run" >>"$results"
-    tail -n 1 "$results" | awk -F'\t' '{
-        printf "round %s  %-4s %4s clients  %-17s %9d op/s", $1, $2, $3, $4, $5
-        if ($6 != "") printf "  p50 %6s µs  p99 %7s µs  CPU %6s µs/op (+ %s generator)  syncs/s %s", $6, $7, $8, $9, $10
-        print "" }' >&2
-    awk -F'\t' '$1 == "operations" { writes = $2 }
-        $1 == "deliveries" { printf "         %d deliveries of %d writes\n", $2, writes }' "$work/$system.run" >&2
 }
 
 start_cluster "$QUORATE" "$QUORATE_CLUSTER"
@@ -403,42 +331,7 @@ if wanted versions; then
     scans_after="$(scans_per_second)"
 fi
 
-if [ -n "$csv" ]; then
-    {
-        echo "round,workload,clients,system,ops_per_second,p50_us,p99_us,cpu_us_per_op,generator_us_per_op,syncs_per_second"
-        tr '\t' ',' <"$results"
-    } >"$csv"
-fi
-# Rates of two systems, cell by cell. $1: ours, $2: theirs.
-ratios() {
-    awk -F'\t' -v one="$1" -v other="$2" '
-        $4 == one || $4 == other {
-            cell = $2 "\t" $3
-            if ($4 == one && !(cell in seen)) { seen[cell] = 1; cells[++count] = cell }
-            rate[cell, $4, $1] = $5; if ($1 > rounds) rounds = $1
-        }
-        function sorted(values, n,  i, j, held) {
-            for (i = 2; i <= n; i++) {
-                held = values[i]
-                for (j = i - 1; j >= 1 && values[j] > held; j--) values[j + 1] = values[j]
-                values[j + 1] = held
-            }
-        }
-        function median(values, n) { return n % 2 ? values[(n + 1) / 2] : (values[n / 2] + values[n / 2 + 1]) / 2 }
-        END {
-            printf "%-8s %7s %23s %23s   %s\n", "workload", "clients", one " op/s", other " op/s", "ratio: minimum median maximum"
-            for (c = 1; c <= count; c++) {
-                for (r = 1; r <= rounds; r++) {
-                    ours[r] = rate[cells[c], one, r]; theirs[r] = rate[cells[c], other, r]
-                    ratio[r] = theirs[r] > 0 ? ours[r] / theirs[r] : 0
-                }
-                sorted(ours, rounds); sorted(theirs, rounds); sorted(ratio, rounds)
-                split(cells[c], name, "\t")
-                printf "%-8s %7s %23d %23d   %14.2f %6.2f %7.2f\n", name[1], name[2],
-                    median(ours, rounds), median(theirs, rounds), ratio[1], median(ratio, rounds), ratio[rounds]
-            }
-        }' "$results"
-}
+[ -z "$csv" ] || write_csv "$csv"
 if wanted raw; then ratios quorate "$other"; fi
 if wanted transactions; then
     ratios snapshots raw
