@@ -318,7 +318,8 @@ impl Storage for GroupLog {
             return self.read(low, high.min(tail_first), limit);
         }
         let mut size = 0;
-        let mut entries = Vec::new();
+        // Mostly it is one, for which a vector that grows would take room for four.
+        let mut entries = Vec::with_capacity(1);
         let range = (low - tail_first) as usize..(high - tail_first) as usize;
         for entry in self.tail.range(range) {
             size += size_of(entry) as u64;

@@ -118,6 +118,9 @@ pub(crate) struct RaftGroup<T> {
     /// Messages that must wait for the write under way, and the number of its `Ready`.
     held: Vec<Envelope>,
     writing: Option<u64>,
+    /// The highest read index that it has given to others. The answer may overtake the entries, and then
+    /// their readers wait for the next append.
+    awaited: u64,
     /// From the leader: every member has the log up to here.
     safe_truncate: u64,
     /// Members that have been quiet, and since when; of a leader only.
@@ -202,6 +205,7 @@ impl<T> RaftGroup<T> {
             transfers: BTreeMap::new(),
             held: Vec::new(),
             writing: None,
+            awaited: 0,
             safe_truncate: 0,
             quiet: BTreeMap::new(),
             applied_there: BTreeMap::new(),

@@ -15,6 +15,9 @@ use crate::time::Instant;
 
 /// A renewal of the lease is asked for when this share of it is left.
 const RENEW_SHARE: u32 = 2;
+/// Between heartbeats, followers hear of commits in steps of so many entries: applied together, they cost
+/// less each (`docs/adr/0004`).
+const COMMIT_STEP: u64 = 16;
 
 impl<T> RaftGroup<T> {
     /// Collects what is to be done. To be called only while no write of the group is under way.
@@ -164,6 +167,9 @@ impl<T> RaftGroup<T> {
         self.note_leader(effects);
         self.stagger();
         for message in ready.take_messages() {
+            if message.msg_type == MessageType::MsgReadIndexResp {
+                self.awaited = self.awaited.max(message.index);
+            }
             if message.msg_type == MessageType::MsgTimeoutNow {
                 self.lease.give_up();
                 self.view.revoke();
@@ -239,9 +245,18 @@ impl<T> RaftGroup<T> {
         effects.apply.push(ApplyTask { group: self.id, entries });
     }
 
-    fn send_raft(&self, message: Message, effects: &mut Effects<T>) {
+    fn send_raft(&self, mut message: Message, effects: &mut Effects<T>) {
         if message.msg_type == MessageType::MsgSnapshot {
             return self.ask_for_snapshot(&message, effects);
+        }
+        // A change of members must come with the true index (`docs/adr/0021`).
+        if message.msg_type == MessageType::MsgAppend
+            && !message.entries.is_empty()
+            && message.entries.iter().all(|entry| entry.entry_type == EntryType::EntryNormal)
+            && !self.node.raft.should_bcast_commit()
+        {
+            let step = message.commit - message.commit % COMMIT_STEP;
+            message.commit = step.max(self.awaited.min(message.commit));
         }
         let mut envelope = message::pack(self.id, message);
         if envelope.kind == MessageType::MsgAppend as u32

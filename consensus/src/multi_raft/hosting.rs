@@ -11,7 +11,8 @@ use crate::group::RaftGroup;
 use crate::time::Instant;
 
 impl<T> MultiRaft<T> {
-    pub(super) fn message(&mut self, from: NodeId, envelope: Envelope, now: Instant) {
+    /// [`RaftEvent::Message`](super::RaftEvent::Message), without its box.
+    pub(crate) fn message(&mut self, from: NodeId, envelope: Envelope, now: Instant) {
         let id = RegionId(envelope.group);
         let peer = PeerId(envelope.to_peer);
         if let Some(merged) = crate::group::merged(&envelope) {

@@ -68,7 +68,8 @@ impl Default for RaftOptions {
             max_uncommitted_bytes: 64 * 1024 * 1024,
             max_pending: 16_384,
             entry_bytes: 256 * 1024,
-            truncate_entries: 256,
+            // What is truncated before its memtable is flushed never reaches a file.
+            truncate_entries: 64,
             truncate_bytes: 4 * 1024 * 1024,
             max_log_entries: 16_384,
             max_log_bytes: 64 * 1024 * 1024,

@@ -24,6 +24,8 @@ const FIRST_RETRY: Duration = Duration::from_millis(20);
 const LAST_RETRY: Duration = Duration::from_millis(500);
 /// A link that stood for so long was accepted: its end is news, and worth another quick attempt.
 const LASTING: Duration = Duration::from_secs(1);
+/// Most messages for which room is made in advance, for each process and plane.
+const ROOM: usize = 32;
 const WINDOW_BYTES: u32 = 8 * 1024 * 1024;
 
 /// Who this process is to the others.
@@ -103,11 +105,17 @@ impl Links {
     /// Sends messages, in order for each process and plane.
     pub(super) fn send(&self, messages: Vec<OutgoingMessage>) {
         let mut groups: Vec<((NodeId, Plane), Vec<peer::Envelope>)> = Vec::new();
+        // Envelopes are large, and a vector that grows copies them. Most turns speak to two processes.
+        let room = messages.len().div_ceil(2).min(ROOM);
         for message in messages {
             let key = (message.to, message.plane);
             match groups.iter_mut().find(|(known, _)| *known == key) {
                 Some((_, envelopes)) => envelopes.push(message.envelope),
-                None => groups.push((key, vec![message.envelope])),
+                None => {
+                    let mut envelopes = Vec::with_capacity(room);
+                    envelopes.push(message.envelope);
+                    groups.push((key, envelopes));
+                }
             }
         }
         for ((to, plane), envelopes) in groups {

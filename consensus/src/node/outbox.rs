@@ -53,6 +53,8 @@ impl Outbox {
         {
             let mut queue = self.queue.lock();
             let capacity = if queue.up { CAPACITY } else { CAPACITY_DOWN };
+            let envelopes = envelopes.into_iter();
+            queue.envelopes.reserve(envelopes.size_hint().0.min(capacity));
             for envelope in envelopes {
                 let size = size_of(&envelope);
                 if queue.envelopes.len() >= capacity || queue.bytes + size > CAPACITY_BYTES {

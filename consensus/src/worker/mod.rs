@@ -130,7 +130,7 @@ impl<T> Worker<T> {
             tracing::info!(group = %RegionId(envelope.group), "dropped a snapshot");
             return staged_file(&envelope).iter().for_each(|id| environment.discard(id));
         }
-        self.multi_raft.step(RaftEvent::Message { from, envelope: Box::new(envelope) }, now);
+        self.multi_raft.message(from, envelope, now);
     }
 
     fn take_snapshot(
