@@ -113,7 +113,7 @@ impl RowCache {
         read: impl FnOnce() -> Result<T, EngineError>,
         keep: impl FnOnce(&mut CachedRow, &T),
     ) -> Result<T, EngineError> {
-        let shard = self.shard(key);
+        let shard = &self.shards[self.shard_of(key)];
         let written = {
             let mut shard = shard.lock();
             if shard.writing == 0
@@ -151,27 +151,33 @@ impl RowCache {
                 }
                 Op::Put { .. } | Op::Delete { .. } | Op::DeleteRange { .. } => continue,
             };
-            changes.extend(row.map(|key| (self.shard(key), key, record)));
+            changes.extend(row.map(|key| (self.shard_of(key), key, record)));
         }
-        let begin = |(shard, ..): &(&Mutex<CacheShard>, _, _)| {
+        // Those of one shard are one write, and keep their order.
+        changes.sort_by_key(|(shard, ..)| *shard);
+        let by_shard = changes.chunk_by(|one, next| one.0 == next.0);
+        let by_shard = by_shard.map(|changes| (&self.shards[changes[0].0], changes));
+        let begin = |(shard, _): (&Mutex<CacheShard>, _)| {
             let mut shard = shard.lock();
             shard.writing += 1;
             shard.written
         };
-        let before: Vec<u64> = changes.iter().map(begin).collect();
+        let before: Vec<u64> = by_shard.clone().map(begin).collect();
         let result = write();
-        for ((shard, key, put), written) in changes.into_iter().zip(before) {
+        for ((shard, changes), written) in by_shard.zip(before) {
             let mut shard = shard.lock();
-            // Of changes at the same time nobody knows the order.
+            // Of writes at the same time nobody knows the order.
             let is_alone = result.is_ok() && shard.writing == 1 && shard.written == written;
-            shard.with(key, self.room(), |row| match (put, &mut row.newest) {
-                (Some((stored, value)), Some(newest)) if is_alone => {
-                    if newest.as_ref().is_none_or(|newest| version(stored) <= &newest[..8]) {
-                        *newest = Some(record(stored, value));
+            for &(_, key, put) in changes {
+                shard.with(key, self.room(), |row| match (put, &mut row.newest) {
+                    (Some((stored, value)), Some(newest)) if is_alone => {
+                        if newest.as_ref().is_none_or(|newest| version(stored) <= &newest[..8]) {
+                            *newest = Some(record(stored, value));
+                        }
                     }
-                }
-                _ => *row = CachedRow::default(),
-            });
+                    _ => *row = CachedRow::default(),
+                });
+            }
             shard.end_write();
         }
         result
@@ -192,8 +198,8 @@ impl RowCache {
         result
     }
 
-    fn shard(&self, key: &[u8]) -> &Mutex<CacheShard> {
-        &self.shards[self.hasher.hash_one(key) as usize % SHARDS]
+    fn shard_of(&self, key: &[u8]) -> usize {
+        self.hasher.hash_one(key) as usize % SHARDS
     }
 }
 

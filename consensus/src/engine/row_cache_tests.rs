@@ -26,6 +26,19 @@ fn what_is_read_around_a_write_is_not_kept() {
 }
 
 #[test]
+fn a_batch_of_more_keys_than_shards_is_written_through() {
+    let cache = RowCache::new(4 << 20);
+    let keys = || (0..2 * SHARDS).map(usize::to_be_bytes);
+    keys().for_each(|key| assert_eq!(cache.newest(&key, || Ok(None)).unwrap(), None));
+    let put = |key: &[u8]| Op::Put { cf: Cf::Write, key: stored(key, 8).into(), value: "v".into() };
+    cache.write(&Vec::from_iter(keys().map(|key| put(&key))), || Ok::<_, ()>(())).unwrap();
+    for key in keys() {
+        let found = cache.newest(&key, || panic!("it was dropped")).unwrap();
+        assert_eq!(found, Some(record(&stored(&key, 8), b"v")));
+    }
+}
+
+#[test]
 fn it_keeps_to_its_room() {
     let cache = RowCache::new(4 << 20);
     for key in 0..50_000u64 {
