@@ -91,7 +91,6 @@ impl<T> ApplyBatch<T> {
             Err(refused)
         } else {
             slot.raise_safe_point(command.safe_point);
-            slot.journal.feed.load(applier.engine.as_ref())?;
             slot.journal.trim(slot.time_ms, applier.engine.as_ref(), &mut self.batch)?;
             return DataWriter { work: self, slot, applier, written }.apply(command);
         };

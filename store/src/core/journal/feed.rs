@@ -70,7 +70,7 @@ impl Feed {
     }
 
     /// Comes before [`Self::subscribe`] and [`Self::record`].
-    pub(in crate::core) fn load(&mut self, reader: &dyn Reader) -> Result<(), EngineError> {
+    pub(super) fn load(&mut self, reader: &dyn Reader) -> Result<(), EngineError> {
         self.watched.as_mut().map_or(Ok(()), |watched| watched.load(reader))
     }
 

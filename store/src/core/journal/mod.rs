@@ -67,13 +67,14 @@ impl RegionJournal {
         self.expires_ms = self.expires_ms.min(expires_ms);
     }
 
-    /// Drops what has been kept long enough.
+    /// Before each write: reads what is watched, and drops what has been kept long enough.
     pub(super) fn trim(
         &mut self,
         time_ms: u64,
         reader: &dyn Reader,
         batch: &mut WriteBatch,
     ) -> Result<(), EngineError> {
+        self.feed.load(reader)?;
         self.feed.trim(time_ms, batch);
         self.operations.trim(time_ms, reader, batch)
     }
