@@ -6,6 +6,7 @@ mod dead;
 mod edges;
 
 use bytes::Bytes;
+use quorate_client::Transaction;
 use quorate_proto::memcomparable;
 use quorate_tests::process::{Cluster, ClusterShape, eventually};
 use tikv_client::{KvPair, TransactionClient};
@@ -93,4 +94,37 @@ async fn who_waits_is_seen(cluster: &Cluster, client: &TransactionClient) {
     .await;
     holder.rollback().await.unwrap();
     assert_eq!(waits.await.unwrap().unwrap().unwrap(), "5");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_closure_that_only_writes_commits_with_its_start_and_a_later_commit_stays_unseen() {
+    let cluster = Cluster::start(ClusterShape::small()).await;
+    let client = cluster.client().await;
+    // The first commit under a leader, and the first after a read of the newest, ask placement.
+    eventually("a store takes the offer", RECOVERY, || async {
+        let put = |txn: Transaction| async move { txn.put("k", "old").map(|()| txn.start()) };
+        client.transaction(put).await.unwrap();
+        let start = client.transaction(put).await.unwrap().as_u64();
+        let committed = client.key_versions("k", 1).await.unwrap()[0].committed.as_u64();
+        (committed == start + 2).then_some(()).ok_or(format!("from {start} to {committed}"))
+    })
+    .await;
+
+    // Who began before `commit` was called, or while the closure waited, sees nothing of it.
+    for key in ["a", "b", "c"] {
+        let writer = client.begin().await.unwrap();
+        writer.put(key, "new").unwrap();
+        let reader = client.begin().await.unwrap();
+        writer.commit().await.unwrap();
+        assert_eq!(reader.get(key).await.unwrap(), None);
+        let client = &client;
+        let waits = |txn: Transaction| async move {
+            txn.delete(key)?;
+            // Or the timestamp could be there when it is first looked for.
+            tokio::task::yield_now().await;
+            client.begin().await
+        };
+        let reader = client.transaction(waits).await.unwrap();
+        assert_eq!(reader.get(key).await.unwrap().unwrap(), "new");
+    }
 }

@@ -163,6 +163,7 @@ fn seeds_keep_all_promises() {
         ("of them rolled back", sum(|outcome| outcome.rollbacks), count / 20),
         ("steps that were struck at", sum(|outcome| outcome.spoiled), count / 3),
         ("transactions", sum(|outcome| outcome.transactions), count * 10),
+        ("of them at their client's timestamp", sum(|outcome| outcome.offers_taken), count / 10),
         ("deadlocks", sum(|outcome| outcome.deadlocks), count / 50),
         ("collected versions", sum(|outcome| outcome.collected), count),
         ("elections", sum(|outcome| outcome.elections), count),

@@ -176,7 +176,12 @@ impl PlacementClient {
     /// # Errors
     /// [`Error::Timeout`] where placement gave none within the deadline.
     pub async fn timestamp(&self) -> Result<Timestamp> {
-        self.tso.next(self.core.options().deadline).await
+        self.timestamps(1, self.core.options().deadline).await
+    }
+
+    /// The first of so many timestamps in a row, which nobody else gets.
+    pub(crate) async fn timestamps(&self, count: u8, allowed: Duration) -> Result<Timestamp> {
+        self.tso.next(count, allowed).await
     }
 
     fn deadline(&self) -> Instant {

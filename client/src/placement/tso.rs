@@ -20,15 +20,18 @@ use crate::{
 
 /// Callers that may wait for a timestamp; more wait for a place.
 const WAITING: usize = 65_536;
-/// Timestamps asked for at once: they count within one millisecond, which holds 2¹⁸.
+/// Callers that are served at once. Their timestamps, a few each, count within one millisecond, which holds 2¹⁸.
 const BATCH: usize = 10_000;
 /// How long one answer may take.
 const ANSWER: Duration = Duration::from_secs(1);
 
+/// How many timestamps in a row somebody wants, and where the first of them goes.
+type TimestampCaller = (u8, oneshot::Sender<Timestamp>);
+
 /// Where callers queue.
 #[derive(Clone)]
 pub(super) struct TimestampQueue {
-    callers: mpsc::Sender<oneshot::Sender<Timestamp>>,
+    callers: mpsc::Sender<TimestampCaller>,
 }
 
 struct TimestampStream {
@@ -46,11 +49,11 @@ impl TimestampQueue {
         Self { callers }
     }
 
-    /// The next timestamp.
-    pub(super) async fn next(&self, allowed: Duration) -> Result<Timestamp> {
+    /// The first of so many timestamps in a row.
+    pub(super) async fn next(&self, count: u8, allowed: Duration) -> Result<Timestamp> {
         let (caller, timestamp) = oneshot::channel();
         let asked = async {
-            self.callers.send(caller).await.ok()?;
+            self.callers.send((count, caller)).await.ok()?;
             timestamp.await.ok()
         };
         match tokio::time::timeout(allowed, asked).await {
@@ -64,23 +67,24 @@ impl TimestampQueue {
     }
 }
 
-async fn serve(core: Weak<Core>, mut callers: mpsc::Receiver<oneshot::Sender<Timestamp>>) {
-    let mut waiting: Vec<oneshot::Sender<Timestamp>> = Vec::new();
+async fn serve(core: Weak<Core>, mut callers: mpsc::Receiver<TimestampCaller>) {
+    let mut waiting: Vec<TimestampCaller> = Vec::new();
     let mut stream = None;
     let mut backoff = Backoff::new(rand::random());
     while callers.recv_many(&mut waiting, BATCH).await > 0 {
         loop {
-            waiting.retain(|caller| !caller.is_closed());
+            waiting.retain(|(_, caller)| !caller.is_closed());
             if waiting.is_empty() {
                 break;
             }
             let Some(core) = core.upgrade() else { return };
-            match batch(&core, &mut stream, waiting.len()).await {
-                Ok(first) => {
-                    for (offset, caller) in waiting.drain(..).enumerate() {
-                        let logical = first.logical + offset as u64;
+            let count = waiting.iter().map(|(count, _)| u32::from(*count)).sum();
+            match batch(&core, &mut stream, count).await {
+                Ok(mut next) => {
+                    for (count, caller) in waiting.drain(..) {
                         // A caller that gave up leaves a gap, which is harmless.
-                        let _ = caller.send(Timestamp { logical, ..first });
+                        let _ = caller.send(next);
+                        next.logical += u64::from(count);
                     }
                     backoff = Backoff::new(rand::random());
                     break;
@@ -100,13 +104,12 @@ async fn serve(core: Weak<Core>, mut callers: mpsc::Receiver<oneshot::Sender<Tim
 async fn batch(
     core: &Core,
     stream: &mut Option<TimestampStream>,
-    count: usize,
+    count: u32,
 ) -> Result<Timestamp, String> {
     let open = match stream {
         Some(open) => open,
         None => stream.insert(open(core).await?),
     };
-    let count = count as u32;
     let request = pdpb::TsoRequest { header: core.header(), count };
     open.requests.send(request).await.map_err(|_| "the stream has ended".to_owned())?;
     let answer = tokio::time::timeout(ANSWER, open.answers.message())

@@ -66,6 +66,8 @@ pub(super) struct Committer {
     way: CommitProtocol,
     /// The earliest that its locks let it commit at.
     least: Tso,
+    /// See [`Committer::offer`].
+    offered: Option<Tso>,
     committed: Option<Tso>,
     /// A request that may have committed it was lost.
     open: bool,
@@ -92,6 +94,7 @@ impl Committer {
             keys: mutations.len(),
             way,
             least: start.next(),
+            offered: None,
             committed: None,
             open: false,
             locked: false,
@@ -103,6 +106,17 @@ impl Committer {
     /// Of one that has locked these keys before. `primary` is what it named then.
     pub(super) fn after(self, primary: Bytes, held: BTreeSet<Bytes>) -> Self {
         Self { primary, locked: !held.is_empty(), held, ..self }
+    }
+
+    /// True where a store may take a timestamp of the client's.
+    pub(super) fn wants_offer(&self) -> bool {
+        self.way == CommitProtocol::OnePhase && self.held.is_empty()
+    }
+
+    /// It commits at this timestamp, unless its keys were read later: then the store asks for another.
+    /// Here the question is shared with all that begin; at the store it would be a round trip of its own.
+    pub(super) fn offer(&mut self, at: Tso) {
+        self.offered = Some(at);
     }
 
     /// The request that locks some of its keys, in the way the transaction goes.
@@ -134,7 +148,7 @@ impl Committer {
             primary_lock: primary.clone(),
             start_version: self.start.0,
             txn_size: all.len() as u64,
-            min_commit_ts: self.start.next().0,
+            min_commit_ts: self.offered.unwrap_or(self.start.next()).0,
             use_async_commit: self.way == CommitProtocol::Async,
             secondaries: secondaries.map(|one| one.key.clone()).collect(),
             // Its region may have been split since.

@@ -61,6 +61,18 @@ fn one_part_commits_in_one_phase() {
 }
 
 #[test]
+fn a_timestamp_is_offered_for_one_phase_without_locks_and_the_store_decides() {
+    assert!(!begun(3, 2).wants_offer());
+    assert!(!begun(3, 1).after(key(0), [key(0)].into()).wants_offer());
+    let (all, mut commit) = (puts(3), begun(3, 1));
+    assert!(commit.wants_offer());
+    commit.offer(Tso(110));
+    assert_eq!(commit.prewrite(&all, &all).min_commit_ts, 110);
+    commit.prewritten(3, false, answer(0, 120));
+    assert_eq!(committed(&commit.next()), Some((120, false)));
+}
+
+#[test]
 fn a_split_on_the_way_makes_two_phases_of_one() {
     let (all, mut commit) = (puts(3), begun(3, 1));
     let request = commit.prewrite(&all[..2], &all);

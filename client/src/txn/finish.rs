@@ -43,6 +43,8 @@ pub(super) struct Finish {
     pub(super) held: BTreeSet<Bytes>,
     /// At least one, in the order of their keys.
     pub(super) mutations: Vec<Mutation>,
+    /// A timestamp of its own that is offered instead of a fresh one.
+    pub(super) offer: Option<Tso>,
 }
 
 /// How it ended, and whether locks are left that have to follow.
@@ -159,6 +161,12 @@ impl Finish {
         let (start, held) = (self.beginning.start, self.held.clone());
         let mut commit =
             Committer::new(start, &self.mutations, parts).after(self.primary.clone(), held);
+        if commit.wants_offer() {
+            commit.offer(match self.offer {
+                Some(offer) => offer,
+                None => Tso(inner.placement.timestamps(1, inner.options.deadline).await?.as_u64()),
+            });
+        }
         let mut left = self.mutations.clone();
         while !left.is_empty() {
             let parts = {

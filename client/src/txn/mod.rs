@@ -52,6 +52,9 @@ use crate::{
 /// A commit whose outcome was lost is asked about for so many deadlines of one operation before it is
 /// called undetermined; a transaction that fails is run again for as long.
 const PATIENCE: u32 = 3;
+/// A transaction takes so many timestamps behind its start, too. The last one can be offered for its commit,
+/// like any later one: the first would not, since other clients send that without having it.
+const RESERVED: u8 = 2;
 /// Most bytes of keys and values that one transaction may write.
 const MAX_BYTES: usize = 64 * 1024 * 1024;
 
@@ -94,7 +97,8 @@ impl Client {
     pub async fn begin(&self) -> TxnResult<Transaction> {
         // Taken before the timestamp is: locks may live a little longer, never shorter.
         let at = Instant::now();
-        let start = Tso(self.placement().timestamp().await?.as_u64());
+        let start = self.placement().timestamps(1 + RESERVED, self.inner.options.deadline).await?;
+        let start = Tso(start.as_u64());
         let shared = TxnShared {
             client: self.clone(),
             beginning: Mutex::new(Beginning { start, at, is_fixed: false }),
@@ -213,6 +217,11 @@ impl Transaction {
     /// [`TxnError::Conflict`], [`TxnError::Blocked`], [`TxnError::RolledBack`], [`TxnError::AlreadyExists`],
     /// [`TxnError::Failed`]: nothing is applied. [`TxnError::Undetermined`]: all or nothing is.
     pub async fn commit(self) -> TxnResult<Timestamp> {
+        self.commit_offering(None).await
+    }
+
+    /// See [`Finish::offer`].
+    async fn commit_offering(self, offer: Option<Tso>) -> TxnResult<Timestamp> {
         let pending = self.shared.open.lock().take().ok_or(TxnError::Ended)?;
         let mutations = pending.writes.into_mutations();
         let Some(first) = mutations.first().map(|one| one.key.clone()) else {
@@ -221,7 +230,7 @@ impl Transaction {
         let (client, beginning) = (self.shared.client.clone(), *self.shared.beginning.lock());
         let HeldLocks { primary, keys: held, .. } = pending.held;
         let primary = primary.unwrap_or(first);
-        let at = Finish { client, beginning, primary, held, mutations }.run().await?;
+        let at = Finish { client, beginning, primary, held, mutations, offer }.run().await?;
         Ok(Timestamp::from_u64(at.0))
     }
 

@@ -1,8 +1,14 @@
 //! Transactions that are run until they succeed.
 
-use std::time::{Duration, Instant};
+use std::{
+    pin::pin,
+    task::Poll,
+    time::{Duration, Instant},
+};
 
-use super::{PATIENCE, Transaction, TxnError, TxnResult};
+use quorate_proto::Tso;
+
+use super::{PATIENCE, RESERVED, Transaction, TxnError, TxnResult};
 use crate::{
     Client,
     backoff::{Backoff, BackoffKind},
@@ -12,7 +18,8 @@ impl Client {
     /// Runs `body` in a transaction and commits it. After a conflict, or another failure that left nothing
     /// behind and may pass ([`TxnError::is_retryable`]), it begins again from the start, for up to three
     /// deadlines ([`ClientOptions::deadline`](crate::ClientOptions::deadline)). So `body` may run several
-    /// times, and should do nothing but work with its transaction.
+    /// times, and should do nothing but work with its transaction. The commit takes effect at some moment
+    /// within this call; where `body` only writes, that saves a round trip to placement.
     ///
     /// ```no_run
     /// # async fn example(client: &quorate_client::Client) -> quorate_client::TxnResult<()> {
@@ -59,8 +66,14 @@ impl Client {
         F: Future<Output = TxnResult<T>>,
     {
         let transaction = self.begin().await?;
-        let value = body(transaction.clone()).await?;
-        match transaction.commit().await {
+        let reserved = Tso(transaction.start().as_u64() + u64::from(RESERVED));
+        let mut body = pin!(body(transaction.clone()));
+        // One that has waited for nothing has learnt of nothing that its commit would have to follow.
+        let (value, offer) = match futures::poll!(&mut body) {
+            Poll::Ready(value) => (value?, Some(reserved)),
+            Poll::Pending => (body.await?, None),
+        };
+        match transaction.commit_offering(offer).await {
             // The body has committed it, or rolled it back, itself.
             Ok(_) | Err(TxnError::Ended) => Ok(value),
             Err(error) => Err(error),

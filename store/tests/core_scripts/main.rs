@@ -16,6 +16,7 @@ mod install;
 mod merge;
 mod merge_steps;
 mod merged;
+mod offers;
 mod peers;
 mod plan;
 mod raw;

@@ -20,19 +20,19 @@ use quorate_store::core::{ApplyAnswer, Effort, ReadError, ReadPath, RegionError}
 
 use super::world::{World, child, context, region};
 
-const NOW: Instant = Instant::from_millis(1_000);
+pub(super) const NOW: Instant = Instant::from_millis(1_000);
 
 /// A store that leads `r1`, which has all keys, and whoever was called.
-struct Store {
-    world: World,
-    reads: ReadPath,
-    all: Transactions<&'static str>,
-    called: Vec<&'static str>,
+pub(super) struct Store {
+    pub(super) world: World,
+    pub(super) reads: ReadPath,
+    pub(super) all: Transactions<&'static str>,
+    pub(super) called: Vec<&'static str>,
     now: Instant,
 }
 
 impl Store {
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         let world = World::new(vec![region(1, "", "")]);
         world.directory().learn_version(KNOWN_VERSION);
         world.lead(1);
@@ -43,7 +43,7 @@ impl Store {
         Self { world, reads, all, called: Vec::new(), now: NOW }
     }
 
-    fn context(&self) -> TxnContext {
+    pub(super) fn context(&self) -> TxnContext {
         let known = context(&self.world.region(1));
         let (region_id, region_epoch, peer) = (known.region_id, known.region_epoch, known.peer);
         TxnContext { region_id, region_epoch, peer, ..TxnContext::default() }
@@ -86,12 +86,12 @@ impl Store {
         })))
     }
 
-    fn advance(&mut self, transaction: &mut TxnTask, name: &'static str) -> TxnStep {
+    pub(super) fn advance(&mut self, transaction: &mut TxnTask, name: &'static str) -> TxnStep {
         transaction.advance(&self.all, (self.now, 0), Effort::Whole, &name, &mut self.called)
     }
 
     /// Applies the command that a step wants in the log.
-    fn replicate(&mut self, transaction: &mut TxnTask, step: TxnStep) -> TxnStep {
+    pub(super) fn replicate(&mut self, transaction: &mut TxnTask, step: TxnStep) -> TxnStep {
         let TxnStep::Propose(_, command) = step else { panic!("{step:?}") };
         let result = match self.world.apply(1, command).1 {
             ApplyAnswer::Done | ApplyAnswer::Output(_) => Ok(()),
@@ -102,7 +102,7 @@ impl Store {
     }
 
     /// Opens the table of the region.
-    fn open(&mut self, transaction: &mut TxnTask, name: &'static str) -> TxnStep {
+    pub(super) fn open(&mut self, transaction: &mut TxnTask, name: &'static str) -> TxnStep {
         let step = self.advance(transaction, name);
         let step = self.replicate(transaction, step);
         assert!(matches!(step, TxnStep::Again), "{step:?}");
@@ -110,7 +110,7 @@ impl Store {
     }
 }
 
-fn parse(asked: Asked) -> Box<TxnTask> {
+pub(super) fn parse(asked: Asked) -> Box<TxnTask> {
     match ClientRequest::parse(asked) {
         Some((_, Ok(ClientRequest::Transaction(transaction)))) => transaction,
         other => panic!("{other:?}"),
@@ -124,7 +124,7 @@ fn answer(step: TxnStep) -> Response {
     }
 }
 
-fn prewritten(step: TxnStep) -> PrewriteResponse {
+pub(super) fn prewritten(step: TxnStep) -> PrewriteResponse {
     match answer(step) {
         Response::Prewrite(answer) => *answer,
         other => panic!("{other:?}"),

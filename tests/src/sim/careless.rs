@@ -4,6 +4,7 @@
 use bytes::{Bytes, BytesMut};
 use prost::Message;
 use quorate_consensus::engine::Cf;
+use quorate_proto::Tso;
 use quorate_proto::wire::command::{Command, StoredLock, Write, stored_lock};
 use quorate_proto::wire::kvrpcpb::{Action, IsolationLevel, ResolveLockRequest};
 use quorate_proto::wire::placement::StoreOrders;
@@ -69,6 +70,12 @@ pub(super) fn ask(asked: &mut Asked, cx: &Cx) {
         }
         _ => {}
     }
+}
+
+/// The timestamp that a client offers for its commit.
+pub(super) fn offered(asked: &Asked) -> Option<Tso> {
+    let Asked::Prewrite(ask) = asked else { return None };
+    (ask.max_commit_ts == 0 && ask.min_commit_ts > 0).then_some(Tso(ask.min_commit_ts))
 }
 
 /// What a store answers.

@@ -4,8 +4,8 @@
 //! careless surroundings would give it. The cores know nothing of them.
 //!
 //! Some bugs that others had cannot be put back, since what they rest on is absent (`docs/adr/0045`):
-//! rollbacks do not lie among commits (tikv #8349), no store remembers its highest read (tikv #8468),
-//! a commit timestamp is a fresh one, so never below a safe point (tikv #9526), and no client's clock
+//! rollbacks do not lie among commits (tikv #8349), a commit lies behind its start, which is refused
+//! below a safe point (tikv #9526), and no client's clock
 //! sets a safe point ahead of placement's (juicefs #6217).
 
 use serde::{Deserialize, Serialize};
@@ -152,11 +152,13 @@ pub enum Mutant {
     FeedSkipsAtSplit,
     /// A watch that is resumed tells its last change again.
     FeedResumesEarly,
+    /// A commit gets the timestamp that its client offers, whoever has read later (tikv #8468).
+    OfferAlwaysTaken,
 }
 
 impl Mutant {
     /// All of them.
-    pub const ALL: [Mutant; 69] = [
+    pub const ALL: [Mutant; 70] = [
         Mutant::PersistedBeforeSync,
         Mutant::SkippedSync,
         Mutant::AnsweredBeforeApplied,
@@ -226,5 +228,6 @@ impl Mutant {
         Mutant::OperationsKeptByLeader,
         Mutant::FeedSkipsAtSplit,
         Mutant::FeedResumesEarly,
+        Mutant::OfferAlwaysTaken,
     ];
 }

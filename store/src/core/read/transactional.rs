@@ -74,6 +74,13 @@ impl ReadPath {
         effort: Effort,
     ) -> Result<Response, ReadError> {
         let (region, admitted) = (pass.region(), &pass.admitted);
+        let reads = &self.published.reads;
+        match read {
+            _ if read.at().is_max() => self.published.note_newest_read(region),
+            TxnRead::Get(at, key) => reads.note_key(key, at.ts),
+            TxnRead::BatchGet(at, keys) => keys.iter().for_each(|key| reads.note_key(key, at.ts)),
+            TxnRead::Scan(at, _) => reads.note_region(region, at.ts),
+        }
         // Memory locks before the engine: the other order would miss a commit that is applied in between.
         if self.is_unsettled(pass, read) {
             return Err(ReadError::Unsettled);

@@ -22,7 +22,7 @@ use crate::core::txn::wire::{
 };
 use crate::core::txn::{
     self, CheckTxnStatus, Key, LockInfo, MutationKind, MvccError, PessimisticLock, Prewrite,
-    PrewriteStep, TxnEffect, TxnFailure, Undated, View, Wait,
+    PrewriteStep, ReadTimestamps, TxnEffect, TxnFailure, Undated, View, Wait,
 };
 
 /// See the module.
@@ -170,6 +170,16 @@ impl TxnCommand {
             TxnCommand::ScanLocks { .. } | TxnCommand::DeleteRange(_) | TxnCommand::Chore(_) => {
                 Vec::new()
             }
+        }
+    }
+
+    /// Some tell their client what a key holds, or whether it exists, and may leave nothing there.
+    pub(super) fn note_reads(&self, reads: &ReadTimestamps) {
+        if let TxnCommand::Prewrite(ask) = self {
+            let at = ask.for_update_ts.unwrap_or_default().max(ask.start_ts);
+            ask.mutations.iter().for_each(|mutation| reads.note_key(&mutation.key, at));
+        } else if let TxnCommand::Lock(ask) = self {
+            ask.keys.iter().for_each(|(key, _)| reads.note_key(key, ask.for_update_ts));
         }
     }
 

@@ -51,6 +51,7 @@ use super::txn::Wait;
 pub struct Transactions<W> {
     directory: Arc<RegionDirectory>,
     engine: Arc<dyn Engine>,
+    published: Arc<Published>,
     scheduler: Mutex<TxnScheduler<W>>,
 }
 
@@ -86,7 +87,8 @@ impl<W: Clone> Transactions<W> {
         engine: Arc<dyn Engine>,
         published: Arc<Published>,
     ) -> Self {
-        Self { directory, engine, scheduler: Mutex::new(TxnScheduler::new(published)) }
+        let scheduler = Mutex::new(TxnScheduler::new(Arc::clone(&published)));
+        Self { directory, engine, published, scheduler }
     }
 
     /// `called` hears of the next change in the region. A read that has met something waits so; it looks

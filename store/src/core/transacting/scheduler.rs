@@ -280,9 +280,13 @@ impl<W: Clone> TxnScheduler<W> {
         }
     }
 
-    /// Shows readers the keys of a transaction that is about to ask for its timestamp. `None` where its
-    /// table is closed.
-    pub(super) fn publish(&mut self, place: LatchPlace, undated: &Undated) -> Option<Publication> {
+    /// Shows readers the keys of a transaction that lacks its timestamp, and returns that if it need not
+    /// ask. `None` where its table is closed.
+    pub(super) fn publish(
+        &mut self,
+        place: LatchPlace,
+        undated: &Undated,
+    ) -> Option<(Publication, Option<Tso>)> {
         let leadership = self.table(place)?.leadership;
         self.published.publish(place.region, leadership, undated)
     }

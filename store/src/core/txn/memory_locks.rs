@@ -5,10 +5,10 @@
 //! its timestamp is the later one, it finds the key here, or what came of it in the engine. What it
 //! finds is about to be applied: it waits for that and goes on.
 //!
-
 //! One value for each region and term of leadership, shared with those who read.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use quorate_proto::{KeyRange, Tso};
 
@@ -24,6 +24,10 @@ pub struct Publication(u64);
 #[derive(Debug, Default)]
 pub struct MemoryLocks {
     next: u64,
+    /// A timestamp that was fresh after that publication: above all reads under earlier leaderships.
+    floor: Option<(Publication, Tso)>,
+    /// Somebody has read the newest after the publications below this one were made.
+    newest_read: AtomicU64,
     keys: BTreeMap<Key, Publication>,
     published: BTreeMap<Publication, PublishedKeys>,
 }
@@ -55,7 +59,23 @@ impl MemoryLocks {
     pub fn date(&mut self, publication: Publication, commit_ts: Tso) {
         if let Some(published) = self.published.get_mut(&publication) {
             published.commit_ts = commit_ts;
+            // A client may have pushed the one before far ahead.
+            if self.floor().is_none_or(|floor| commit_ts < floor) {
+                self.floor = Some((publication, commit_ts));
+            }
         }
+    }
+
+    /// Somebody reads without a timestamp, which is as good as at one that is fresh now.
+    pub(in crate::core) fn note_newest_read(&self) {
+        self.newest_read.store(self.next, Ordering::Relaxed);
+    }
+
+    /// A timestamp above all reads whose own is not known here: those under earlier leaderships, and those of
+    /// the newest.
+    pub(in crate::core) fn floor(&self) -> Option<Tso> {
+        let newest_read = Publication(self.newest_read.load(Ordering::Relaxed));
+        self.floor.filter(|(publication, _)| *publication >= newest_read).map(|(_, at)| at)
     }
 
     /// It is applied, or never will be. A publication that is not there is fine.

@@ -24,7 +24,7 @@
 //! * Nothing is written unless all keys of a request allow it.
 //! * A rollback is remembered until its transaction is too old to do anything.
 //!
-//! Absent on purpose: a record of who read up to when (a fresh timestamp is above all of them),
+//! Absent on purpose: a record of reads that outlives a leader (a fresh timestamp is above all of them),
 //! rollbacks among the commits (nothing can hide or overwrite them), and waiting.
 
 mod changes;
@@ -39,6 +39,7 @@ mod memory_locks;
 mod pessimistic;
 mod prewrite;
 mod read;
+mod read_timestamps;
 mod record;
 mod scan;
 mod status;
@@ -62,6 +63,7 @@ pub use self::prewrite::{
     Prewritten, Undated, prewrite,
 };
 pub use self::read::{Found, ReadAt, Row, VersionOf, batch_get, get, versions_of};
+pub(super) use self::read_timestamps::ReadTimestamps;
 pub use self::record::{Lock, LockKind, SHORT_VALUE_BYTES, WriteKind, WriteRecord};
 pub use self::scan::{TxnScan, scan};
 pub use self::status::{

@@ -4,8 +4,8 @@
 //! its locks exist (async commit), needs a timestamp that is above every one at which anybody may have
 //! read its keys. That is a fresh one of placement, asked for **after** the keys were published as
 //! locked ([`MemoryLocks`]): whoever reads at a later one meets those, and whoever had an earlier one
-//! reads what was there before. So nothing has to be remembered of who read when, and a new leader has
-//! nothing to catch up with.
+//! reads what was there before. So a new leader has nothing to catch up with. A client may save the store that
+//! question by a timestamp of its own ([`Undated::offered`]), which does where nobody has read beyond it.
 //!
 //! All keys are checked before anything is decided: the transaction as a whole takes the way that each
 //! of its keys can take.
@@ -237,6 +237,21 @@ impl Undated {
         self.claims.iter().filter(|claim| claim.kind != LockKind::Lock).map(|claim| &claim.key)
     }
 
+    /// The plain keys of the request.
+    pub(in crate::core) fn plain_keys(&self) -> impl Iterator<Item = &[u8]> {
+        self.request.mutations.iter().map(|mutation| &mutation.key[..])
+    }
+
+    /// The timestamp that its client has taken for the commit, as the SDK does. Only where it is optimistic:
+    /// then all commits of its keys are known to lie before. Go's client, which alone bounds its commit, names
+    /// one that placement may yet give to somebody else.
+    pub(in crate::core) fn offered(&self) -> Option<Tso> {
+        let Prewrite { start_ts, min_commit_ts, for_update_ts, mode, .. } = &self.request;
+        let is_plain = *mode == CommitMode::OnePhase { max_commit_ts: Tso::ZERO };
+        (is_plain && for_update_ts.is_none() && *min_commit_ts > start_ts.next())
+            .then_some(*min_commit_ts)
+    }
+
     /// The lowest timestamp that the transaction may commit at by what it knows itself.
     fn least(&self) -> Tso {
         let request = &self.request;
@@ -245,7 +260,8 @@ impl Undated {
         after.max(request.min_commit_ts).max(self.floor).max(claimed.unwrap_or_default())
     }
 
-    /// Goes on with a timestamp that placement gave after the keys were published.
+    /// Goes on with a timestamp that placement gave after the keys were published, or another one that is
+    /// above all reads that have missed them.
     pub fn at(self, fresh: Tso) -> TxnEffect<Prewritten> {
         let commit_ts = self.least().max(fresh);
         let in_time = |max: Tso| max.is_zero() || commit_ts <= max;

@@ -36,6 +36,8 @@ pub(super) struct Task {
     is_outdated: bool,
     /// What it waits for, where placement may know that it does so in vain.
     wait: Option<Wait>,
+    /// The timestamp that its client has offered for a commit.
+    offered: Option<Tso>,
 }
 
 /// How long the end of another transaction is waited for.
@@ -65,6 +67,7 @@ impl StoreRole {
     /// A transactional client asks.
     pub(crate) fn asked(&mut self, client: NodeId, call: u64, asked: Asked, host: &mut Host<'_>) {
         let expected = host.cx.checks.promises.expect(&asked);
+        let offered = careless::offered(&asked);
         let Some((kind, request)) = serving::ClientRequest::parse(asked) else { return };
         let caller = SimCaller { client, call, kind: Some(kind) };
         match request {
@@ -74,7 +77,9 @@ impl StoreRole {
                 self.begin_read(caller, asked, read, host);
             }
             Ok(serving::ClientRequest::Transaction(transaction)) => {
-                self.begin_task(Asker::Client(caller, kind), expected, transaction, host);
+                let task =
+                    self.begin_task(Asker::Client(caller, kind), expected, transaction, host);
+                self.tasks.entry(task).and_modify(|task| task.offered = offered);
             }
             Ok(serving::ClientRequest::Write(write)) => match write
                 .propose(&self.directory, self.time_ms(host.now))
@@ -95,7 +100,7 @@ impl StoreRole {
         expected: Expected,
         transaction: Box<TxnTask>,
         host: &mut Host<'_>,
-    ) {
+    ) -> u64 {
         let (task, next) = (self.number(), Next::Advance);
         self.tasks.insert(
             task,
@@ -107,9 +112,11 @@ impl StoreRole {
                 term: Term::default(),
                 is_outdated: false,
                 wait: None,
+                offered: None,
             },
         );
         self.go_on(ServingJob::Transaction(task), host);
+        task
     }
 
     /// The store itself wants something of its regions.
@@ -168,6 +175,9 @@ impl StoreRole {
         }
         if host.cx.is(Mutant::TimestampAskedBefore) && timestamp.is_some() {
             timestamp = self.stamp_before.replace(timestamp.unwrap_or_default()).or(timestamp);
+        }
+        if host.cx.is(Mutant::OfferAlwaysTaken) {
+            timestamp = self.tasks.get(&number).and_then(|task| task.offered).or(timestamp);
         }
         self.step(number, host, |transaction, all, woken| {
             transaction.dated(all, timestamp, time_ms, woken)

@@ -122,8 +122,17 @@ impl Client {
         // As Go's client: readers may push the commit, and one that would be late takes two phases.
         let (min_commit_ts, max_commit_ts) = match work.sets_bounds {
             true => (work.start + 1, work.start + (BOUND_MS << 18)),
+            // As the SDK, which may be held up before it sends.
+            false if way == Way::OnePhase && work.for_update == 0 && !self.world.once_in(4) => {
+                let offered = self.world.timestamp().await;
+                if self.world.once_in(2) {
+                    self.world.sleep(self.world.below(300)).await;
+                }
+                (offered, 0)
+            }
             false => (0, 0),
         };
+        let offered = min_commit_ts;
         let (locked, checked) = (work.for_update > 0, PessimisticAction::DoPessimisticCheck.into());
         loop {
             let asked = self.routes.call(&self.world, &part[0].key, |_, context| {
@@ -149,7 +158,11 @@ impl Client {
             let Response::Prewrite(answer) = asked.await? else { return Err(Open) };
             let PrewriteResponse { errors, min_commit_ts, one_pc_commit_ts, .. } = *answer;
             match errors.first() {
-                None if one_pc_commit_ts > 0 => return Ok(Prewritten::Committed(one_pc_commit_ts)),
+                None if one_pc_commit_ts > 0 => {
+                    let is_taken = !work.sets_bounds && one_pc_commit_ts == offered;
+                    self.world.0.borrow_mut().offers_taken += u64::from(is_taken);
+                    return Ok(Prewritten::Committed(one_pc_commit_ts));
+                }
                 None if min_commit_ts > 0 => return Ok(Prewritten::Async(min_commit_ts)),
                 None => return Ok(Prewritten::Locked),
                 Some(error) => match &error.locked {

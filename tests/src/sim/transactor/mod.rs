@@ -73,6 +73,8 @@ struct Post {
     committed: u64,
     /// Transactions that gave up since they waited for each other.
     deadlocks: u64,
+    /// Commits at the timestamp that it offered.
+    offers_taken: u64,
     /// A sum that was wrong.
     broken: Option<String>,
 }
@@ -150,6 +152,7 @@ impl Transactor {
             history: Vec::new(),
             committed: 0,
             deadlocks: 0,
+            offers_taken: 0,
             broken: None,
         };
         let post = Rc::new(RefCell::new(post));
@@ -184,6 +187,10 @@ impl Transactor {
 
     pub(crate) fn committed(&self) -> u64 {
         self.post.borrow().committed
+    }
+
+    pub(crate) fn offers_taken(&self) -> u64 {
+        self.post.borrow().offers_taken
     }
 
     pub(crate) fn deadlocks(&self) -> u64 {

@@ -84,6 +84,8 @@ pub struct SeedOutcome {
     pub transactions: u64,
     /// Transactions that gave up since they waited for each other.
     pub deadlocks: u64,
+    /// Commits at the timestamp that their client offered.
+    pub offers_taken: u64,
     /// Old versions that were removed, over all replicas.
     pub collected: u64,
     /// Entries applied over all replicas.
@@ -189,6 +191,7 @@ impl World {
             broken: checks.broken.clone(),
             completed,
             transactions: self.transactors.iter().map(Transactor::committed).sum(),
+            offers_taken: self.transactors.iter().map(Transactor::offers_taken).sum(),
             deadlocks: self.transactors.iter().map(Transactor::deadlocks).sum(),
             collected: checks.promises.collected,
             applied: checks.applied,

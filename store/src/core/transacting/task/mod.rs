@@ -268,6 +268,7 @@ impl TxnTask {
         let lease = admission.admitted.local.view().lease(now);
         let safe_point = admission.admitted.local.safe_point();
         let until = *self.until.get_or_insert(now + self.patience);
+        self.ask.note_reads(&all.published.reads);
         let evaluated = self.ask.evaluate(&View { reader, safe_point }, now < until);
         let mut stand_in_line = |key: &[u8]| {
             let mut scheduler = all.scheduler.lock();
@@ -287,12 +288,15 @@ impl TxnTask {
             Ok(Evaluated::Undated(undated)) => {
                 let published = all.scheduler.lock().publish(place, &undated);
                 // Where its table was closed just now, it begins anew.
-                let Some(publication) = published else {
+                let Some((publication, offered)) = published else {
                     all.scheduler.lock().leave(place, false, woken);
                     return TxnStep::Again;
                 };
                 self.phase = TxnPhase::Stamping(admission, place, publication, undated);
-                return TxnStep::Stamp;
+                return match offered {
+                    Some(_) => self.dated(all, offered, time_ms, woken),
+                    None => TxnStep::Stamp,
+                };
             }
             Ok(Evaluated::Awaits(key)) => {
                 stand_in_line(&key);

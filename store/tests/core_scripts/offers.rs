@@ -1,0 +1,171 @@
+//! When a commit gets the timestamp that its client offers, and when placement is asked.
+
+use quorate_proto::Tso;
+use quorate_proto::wire::kvrpcpb::{
+    BatchGetRequest, GetRequest, Mutation, Op, PessimisticLockRequest, PrewriteRequest, ScanRequest,
+};
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+use quorate_store::core::serving::{ClientRequest, ReadStep};
+use quorate_store::core::transacting::TxnStep;
+use quorate_store::core::{Effort, ReadError};
+
+use super::transacting::{NOW, Store, parse, prewritten};
+use super::world::child;
+
+/// What placement gives where it is asked.
+const FRESH: u64 = 900;
+
+impl Store {
+    /// One that has fetched the timestamp 20 under this leadership.
+    fn dated() -> Self {
+        let mut store = Self::new();
+        let mut first = parse(Asked::Prewrite(store.offer("first", 15).into()));
+        assert!(matches!(store.open(&mut first, "first"), TxnStep::Stamp), "who read before?");
+        let step = first.dated(&store.all, Some(Tso(20)), 0, &mut store.called);
+        assert_eq!(prewritten(store.replicate(&mut first, step)).one_pc_commit_ts, 20);
+        store
+    }
+
+    fn offer(&self, key: &'static str, min_commit_ts: u64) -> PrewriteRequest {
+        PrewriteRequest {
+            context: Some(self.context()),
+            mutations: vec![Mutation { key: key.into(), value: "1".into(), ..Mutation::default() }],
+            primary_lock: key.into(),
+            start_version: 10,
+            try_one_pc: true,
+            min_commit_ts,
+            ..PrewriteRequest::default()
+        }
+    }
+
+    /// Takes a request to its end.
+    fn carry_out(&mut self, asked: Asked) -> TxnStep {
+        let (mut task, mut step) = (parse(asked), TxnStep::Again);
+        loop {
+            step = match step {
+                TxnStep::Again => self.advance(&mut task, "task"),
+                TxnStep::Stamp => task.dated(&self.all, Some(Tso(FRESH)), 0, &mut self.called),
+                TxnStep::Confirm(_) => task.confirmed(&self.all, (NOW, 0), &mut self.called),
+                TxnStep::Propose(..) => self.replicate(&mut task, step),
+                end => return end,
+            };
+        }
+    }
+
+    fn commit(&mut self, request: PrewriteRequest) -> u64 {
+        prewritten(self.carry_out(Asked::Prewrite(request.into()))).one_pc_commit_ts
+    }
+
+    fn read(&self, asked: Asked) -> Result<(), ReadError> {
+        let Some((_, Ok(ClientRequest::Read(read)))) = ClientRequest::parse(asked) else {
+            panic!()
+        };
+        let ReadStep::Look(pass) = read.next(&self.reads, NOW) else { panic!("there is a lease") };
+        read.look(&self.reads, &pass, Effort::Whole).map(drop)
+    }
+
+    fn get(&self, key: &'static str, version: u64) -> Result<(), ReadError> {
+        let ask = GetRequest { context: Some(self.context()), key: key.into(), version };
+        self.read(Asked::Get(ask.into()))
+    }
+}
+
+#[test]
+fn an_offer_is_taken_unless_its_key_was_read_that_late() {
+    type Read = fn(&mut Store, u64);
+    let reads: [Read; 5] = [
+        |store, at| store.get("a", at).unwrap(),
+        |store, version| {
+            let (context, keys) = (Some(store.context()), vec!["b".into(), "a".into()]);
+            store.read(Asked::BatchGet(BatchGetRequest { context, keys, version }.into())).unwrap();
+        },
+        |store, version| {
+            let context = Some(store.context());
+            let ask = ScanRequest { context, version, limit: 9, ..ScanRequest::default() };
+            store.read(Asked::Scan(ask.into())).unwrap();
+        },
+        // These two find that there is no such key, and leave nothing there.
+        |store, start_version| {
+            let mut ask = store.offer("b", 0);
+            let op = Op::CheckNotExists.into();
+            ask.mutations.push(Mutation { op, key: "a".into(), ..Mutation::default() });
+            store.commit(PrewriteRequest { start_version, ..ask });
+        },
+        |store, for_update_ts| {
+            let op = Op::PessimisticLock.into();
+            store.carry_out(Asked::PessimisticLock(Box::new(PessimisticLockRequest {
+                context: Some(store.context()),
+                mutations: vec![Mutation { op, key: "a".into(), ..Mutation::default() }],
+                primary_lock: "a".into(),
+                start_version: 12,
+                for_update_ts,
+                return_values: true,
+                lock_only_if_exists: true,
+                ..PessimisticLockRequest::default()
+            })));
+        },
+    ];
+    for (number, read) in reads.into_iter().enumerate() {
+        for (read_at, committed_at) in [(49, 50), (50, FRESH), (51, FRESH)] {
+            let mut store = Store::dated();
+            read(&mut store, read_at);
+            assert_eq!(store.commit(store.offer("a", 50)), committed_at, "{number} at {read_at}");
+        }
+    }
+}
+
+#[test]
+fn other_keys_are_no_obstacle_and_later_readers_wait() {
+    let mut store = Store::dated();
+    store.get("b", 60).unwrap();
+    let mut write = parse(Asked::Prewrite(store.offer("a", 50).into()));
+    let step = store.advance(&mut write, "write");
+    store.get("a", 49).unwrap();
+    assert!(matches!(store.get("a", 50), Err(ReadError::Unsettled)));
+    assert_eq!(prewritten(store.replicate(&mut write, step)).one_pc_commit_ts, 50);
+}
+
+/// tikv #8468: who has read elsewhere, or under other borders, nobody knows here.
+#[test]
+fn an_offer_must_be_above_a_timestamp_that_was_fetched_under_this_leadership() {
+    let mut store = Store::dated();
+    assert_eq!(store.commit(store.offer("a", 20)), FRESH);
+    assert_eq!(store.commit(store.offer("b", 21)), 21);
+    store.world.split(1, vec![child(2, "A")]);
+    assert_eq!(store.commit(store.offer("c", 50)), FRESH);
+    assert_eq!(store.commit(store.offer("d", 51)), FRESH);
+    assert_eq!(store.commit(store.offer("e", FRESH + 1)), FRESH + 1);
+}
+
+/// Else a commit could come before one that was acknowledged before that read missed it.
+#[test]
+fn a_read_of_the_newest_spoils_all_offers_up_to_a_timestamp_that_is_asked_for_later() {
+    let mut store = Store::dated();
+    store.get("a", u64::MAX).unwrap();
+    let mut early = parse(Asked::Prewrite(store.offer("b", 50).into()));
+    assert!(matches!(store.advance(&mut early, "early"), TxnStep::Stamp));
+    store.get("a", u64::MAX).unwrap();
+    let step = early.dated(&store.all, Some(Tso(60)), 0, &mut store.called);
+    store.replicate(&mut early, step);
+    assert_eq!(
+        store.commit(store.offer("a", 70)),
+        FRESH,
+        "60 was asked for before the second read"
+    );
+    assert_eq!(store.commit(store.offer("c", FRESH + 1)), FRESH + 1);
+}
+
+#[test]
+fn what_other_clients_send_is_no_offer() {
+    let changes: [fn(&mut PrewriteRequest); 3] = [
+        |ask| ask.start_version = 49,
+        |ask| ask.max_commit_ts = FRESH,
+        |ask| ask.for_update_ts = 30,
+    ];
+    for (number, change) in changes.into_iter().enumerate() {
+        let mut store = Store::dated();
+        let mut ask = store.offer("a", 50);
+        change(&mut ask);
+        assert_eq!(store.commit(ask), FRESH, "{number}");
+    }
+}
