@@ -217,6 +217,22 @@ impl Client {
         self.with(|inner| inner.has_operation_ids = false)
     }
 
+    /// A clone for reads that can wait, such as long scans. While others use a store, that pauses between the
+    /// clone's requests, so that they take `percent` (1 to 100) of the time of its cores. It has connections
+    /// and routes of its own: make it once. Each connection has that share, and takes the others, and any
+    /// write, for somebody else.
+    #[must_use]
+    pub fn in_background(&self, percent: u8) -> Client {
+        // Routes know which stores are down, and only the lanes that found so take that back.
+        let routers = Arc::<Routers>::default();
+        let directory = self.inner.stores.directory();
+        let directory = directory.in_background(percent.clamp(1, 100), Arc::clone(&routers));
+        let stores = StoreLanes::new(Arc::new(directory)).into();
+        self.with(|inner| {
+            (inner.routers, inner.stores, inner.refreshing) = (routers, stores, Arc::default());
+        })
+    }
+
     pub(crate) fn with(&self, change: impl FnOnce(&mut Inner)) -> Client {
         let mut inner = Inner::clone(&self.inner);
         change(&mut inner);

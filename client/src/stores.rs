@@ -40,6 +40,8 @@ pub(crate) struct StoreDirectory {
     placement: PlacementClient,
     routers: Arc<Routers>,
     runtime: Handle,
+    /// See [`Client::in_background`](crate::Client::in_background).
+    pub(crate) background_percent: Option<u8>,
     fresh: Cache<StoreId, Arc<str>>,
     last_known: Mutex<BTreeMap<StoreId, Arc<str>>>,
     resting: Mutex<BTreeMap<StoreId, Rest>>,
@@ -66,10 +68,18 @@ impl StoreDirectory {
             placement,
             routers,
             runtime,
+            background_percent: None,
             fresh,
             last_known: Mutex::default(),
             resting: Mutex::default(),
         }
+    }
+
+    /// Another one, whose lanes ask for that share.
+    pub(crate) fn in_background(&self, percent: u8, routers: Arc<Routers>) -> Self {
+        let (options, placement) = (self.options.clone(), self.placement.clone());
+        let plain = Self::new(options, placement, routers, self.runtime.clone());
+        Self { background_percent: Some(percent), ..plain }
     }
 
     pub(crate) fn options(&self) -> &ClientOptions {

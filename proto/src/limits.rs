@@ -40,6 +40,9 @@ pub const MAX_SCAN_LIMIT: u32 = 10_240;
 /// The column family of a raw scan in which each value is followed by its expiry: eight bytes, big-endian,
 /// placement's milliseconds, all ones for never. Older stores refuse it; a new field they would ignore.
 pub const EXPIRY_CF: &str = "default+expiry";
+/// The gRPC metadata by which a batched stream asks for no more than so many percent of a store's cores while
+/// others use that store. Older stores ignore it.
+pub const BACKGROUND_PERCENT: &str = "quorate-background-percent";
 /// Most bytes of keys and values that one read returns. `TiKV` has no such bound, and its clients
 /// decode as much as they are told to.
 pub const MAX_READ_BYTES: usize = MAX_FRAME_BYTES - 64 * 1024;

@@ -71,6 +71,8 @@ pub(crate) struct StoreMetrics {
     /// Small reads that left the network thread: not all they needed was in memory, or much of what
     /// they met was deleted.
     pub(crate) disk_reads: AtomicU64,
+    /// Pauses of background clients.
+    pub(crate) background_pauses: AtomicU64,
     /// Splits proposed.
     pub(crate) splits_proposed: AtomicU64,
     /// Splits that did not come about.
@@ -111,7 +113,7 @@ impl StoreMetrics {
         for kind in RequestKind::ALL {
             self.latency[kind as usize].write(to, name, kind.name());
         }
-        let counters: [(&str, &str, &AtomicU64); 11] = [
+        let counters: [(&str, &str, &AtomicU64); 12] = [
             (
                 "quorate_store_batches_in_total",
                 "Messages received on batched streams.",
@@ -141,6 +143,11 @@ impl StoreMetrics {
                 "quorate_store_disk_reads_total",
                 "Small reads that left the network thread, mostly for what is not in memory.",
                 &self.disk_reads,
+            ),
+            (
+                "quorate_store_background_pauses_total",
+                "Pauses of background clients, such as a backup, for the sake of others.",
+                &self.background_pauses,
             ),
             ("quorate_store_splits_proposed_total", "Splits proposed.", &self.splits_proposed),
             (

@@ -27,6 +27,10 @@ pub(crate) trait Raft: Send + Sync + 'static {
     fn is_stalled(&self) -> bool {
         false
     }
+    /// Entries of all groups that were applied since the start.
+    fn applied_entries(&self) -> u64 {
+        0
+    }
 }
 
 impl Raft for Node<RequestToken> {
@@ -47,6 +51,9 @@ impl Raft for Node<RequestToken> {
     }
     fn is_stalled(&self) -> bool {
         self.monitor().is_stalled()
+    }
+    fn applied_entries(&self) -> u64 {
+        self.counters().applied_entries.get()
     }
 }
 

@@ -25,6 +25,7 @@ use futures::{future::BoxFuture, task::AtomicWaker};
 use parking_lot::Mutex;
 use quorate_proto::{
     StoreId,
+    limits::BACKGROUND_PERCENT,
     tls::with_causes,
     wire::tikvpb::{
         BatchCommandsResponse,
@@ -348,7 +349,10 @@ async fn open(
     let mut client = TikvClient::new(channel)
         .max_decoding_message_size(DECODE_BYTES)
         .max_encoding_message_size(DECODE_BYTES);
-    let requests = outbound::Outbound::new(Arc::clone(lane));
+    let mut requests = tonic::Request::new(outbound::Outbound::new(Arc::clone(lane)));
+    if let Some(percent) = directory.background_percent {
+        requests.metadata_mut().insert(BACKGROUND_PERCENT, u32::from(percent).into());
+    }
     match client.batch_commands(requests).await {
         Ok(response) => Ok(Some(response.into_inner())),
         Err(status) if status.code() == Code::Unimplemented => {

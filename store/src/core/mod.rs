@@ -43,6 +43,7 @@ pub mod machine;
 pub mod merge;
 pub mod patience;
 pub mod peers;
+pub(crate) mod quota;
 pub mod read;
 pub mod recover;
 pub mod recovery;

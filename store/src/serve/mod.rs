@@ -1,6 +1,7 @@
 //! Serving clients: from a request on the wire to its answer.
 //!
-//! * [`service`]: the gRPC methods; [`stream`]: batched streams, the hot path.
+//! * [`service`]: the gRPC methods; [`stream`]: batched streams, the hot path; [`throttle`]: those
+//!   of background clients.
 //! * [`steps`]: carries out what [`core::serving`](crate::core::serving) decides, as far as a request
 //!   gets in one thread.
 //! * [`transactions`]: carries out the steps of [`core::transacting`](crate::core::transacting).
@@ -22,6 +23,7 @@ mod service;
 mod slots;
 mod steps;
 mod stream;
+mod throttle;
 mod token;
 mod transactions;
 mod watchers;
@@ -239,6 +241,8 @@ mod brief_tests;
 mod disk_tests;
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod throttle_tests;
 #[cfg(test)]
 mod transactions_tests;
 #[cfg(test)]

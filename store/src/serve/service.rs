@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use quorate_consensus::node::listen::{Caller, LivePermissions};
 use quorate_proto::access::{AccessDenial, AccessRole};
+use quorate_proto::limits::BACKGROUND_PERCENT;
 use quorate_proto::wire::kvrpcpb::*;
 use quorate_proto::wire::tikvpb::BatchCommandsRequest;
 use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
@@ -47,6 +48,16 @@ impl TikvService {
 
 fn permissions<T>(request: &Request<T>) -> Result<LivePermissions, Status> {
     Caller::of(request.extensions()).cloned().map(LivePermissions::new)
+}
+
+fn background_percent<T>(request: &Request<T>) -> Result<Option<u8>, Status> {
+    let Some(value) = request.metadata().get(BACKGROUND_PERCENT) else { return Ok(None) };
+    match value.to_str().ok().and_then(|text| text.parse().ok()) {
+        Some(percent @ 1..=100) => Ok(Some(percent)),
+        Some(_) | None => Err(Status::invalid_argument(format!(
+            "{BACKGROUND_PERCENT} takes a number from 1 to 100"
+        ))),
+    }
 }
 
 /// In a raw scan, TiKV's Rust client takes a pair that carries an error for data, and retries no status.
@@ -122,8 +133,9 @@ macro_rules! calls {
             ) -> Result<Reply<BatchStream>, Status> {
                 let lines = self.lines(&request);
                 let from = permissions(&request)?;
+                let percent = background_percent(&request)?;
                 let stream = BatchStream::new(Arc::clone(&self.serving), request.into_inner());
-                Ok(Reply::new(stream.of_connection(lines).limited_to(from)))
+                Ok(Reply::new(stream.of_connection(lines).limited_to(from).in_background(percent)))
             }
         }
     };

@@ -39,6 +39,7 @@ use tonic::Status;
 
 use super::slots::{Slots, WaitingRequest};
 use super::steps::RequestProgress;
+use super::throttle::StreamThrottle;
 use super::token::{Inbox, RequestToken, StreamPlace, WaitOutcome};
 use super::{Serving, StreamEnding, reply};
 use crate::budget::{AnswerPlaces, RequestPermit};
@@ -74,6 +75,7 @@ pub(crate) struct BatchStream {
     /// Room for what is read elsewhere for this connection.
     lines: AnswerPlaces,
     from: Option<LivePermissions>,
+    throttle: Option<StreamThrottle>,
     /// Answers that did not fit into the last message: no more than there are slots.
     spilled: VecDeque<(u64, Option<Response>)>,
     deadline: Pin<Box<tokio::time::Sleep>>,
@@ -101,6 +103,7 @@ impl BatchStream {
             verdicts: VecDeque::new(),
             lines,
             from: None,
+            throttle: None,
             spilled: VecDeque::new(),
             deadline: Box::pin(tokio::time::sleep(Duration::ZERO)),
             armed: false,
@@ -117,6 +120,12 @@ impl BatchStream {
     /// Its requests are served as far as their caller may make them.
     pub(crate) fn limited_to(mut self, from: LivePermissions) -> Self {
         self.from = Some(from);
+        self
+    }
+
+    /// Where its client has named a share of the cores, it gets no more while others are served.
+    pub(crate) fn in_background(mut self, percent: Option<u8>) -> Self {
+        self.throttle = percent.map(|percent| StreamThrottle::new(&self.serving, percent));
         self
     }
 
@@ -218,10 +227,16 @@ impl BatchStream {
 
     /// Reads the next message. True where there is one.
     fn receive(&mut self, cx: &mut Context<'_>) -> Result<bool, Status> {
-        if self.serving.ending() == StreamEnding::All {
-            self.inbound = None;
+        match self.serving.ending() {
+            StreamEnding::Never => {}
+            // A client whose requests wait unread is not quiet.
+            StreamEnding::Quiet => self.throttle = None,
+            StreamEnding::All => self.inbound = None,
         }
         let Some(inbound) = self.inbound.as_mut() else { return Ok(false) };
+        if self.throttle.as_mut().is_some_and(|throttle| throttle.poll_ready(cx).is_pending()) {
+            return Ok(false);
+        }
         match inbound.as_mut().poll_next(cx) {
             Poll::Pending => Ok(false),
             Poll::Ready(None) => {
@@ -243,6 +258,7 @@ impl BatchStream {
                         message.request_ids.len()
                     )));
                 }
+                self.throttle.iter_mut().for_each(StreamThrottle::began);
                 self.requests = message.requests.into_iter();
                 self.request_ids = message.request_ids.into_iter();
                 Ok(true)
@@ -308,6 +324,10 @@ impl Stream for BatchStream {
         this.expire(cx, &mut out);
         if !out.is_empty() {
             this.serving.metrics.batches_out.fetch_add(1, Ordering::Relaxed);
+            if let Some(throttle) = &mut this.throttle {
+                let more = this.slots.len() > 0 || this.requests.len() > 0;
+                throttle.answered(&this.serving, out.message.request_ids.len(), more);
+            }
             return Poll::Ready(Some(Ok(out.message)));
         }
         if this.slots.len() > 0 || this.requests.len() > 0 {

@@ -1,0 +1,54 @@
+//! Has the stream of a background client wait, as its [`BackgroundQuota`] says.
+
+use std::pin::Pin;
+use std::sync::atomic::Ordering;
+use std::task::{Context, Poll, ready};
+
+use quorate_consensus::node::clock;
+use tokio::time::Sleep;
+
+use super::Serving;
+use crate::core::quota::BackgroundQuota;
+
+/// Of one stream.
+pub(super) struct StreamThrottle {
+    quota: BackgroundQuota,
+    /// Answers on this stream.
+    own: u64,
+    pause: Option<Pin<Box<Sleep>>>,
+}
+
+impl StreamThrottle {
+    pub(super) fn new(serving: &Serving, percent: u8) -> Self {
+        let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get() as u32);
+        Self { quota: BackgroundQuota::new(percent, cores, work(serving)), own: 0, pause: None }
+    }
+
+    /// Ready where further requests may be taken.
+    pub(super) fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if let Some(pause) = &mut self.pause {
+            ready!(pause.as_mut().poll(cx));
+            self.pause = None;
+        }
+        Poll::Ready(())
+    }
+
+    pub(super) fn began(&mut self) {
+        self.quota.began(clock::now());
+    }
+
+    /// So many answers leave; with `more`, others are yet to come.
+    pub(super) fn answered(&mut self, serving: &Serving, answers: usize, more: bool) {
+        let now = clock::now();
+        self.own += answers as u64;
+        self.quota.answered(now, work(serving).saturating_sub(self.own), more);
+        let pause = self.quota.pause(now);
+        self.pause = (!pause.is_zero()).then(|| Box::pin(tokio::time::sleep(pause)));
+        serving.metrics.background_pauses.fetch_add(self.pause.is_some().into(), Ordering::Relaxed);
+    }
+}
+
+/// Writers also wait for stores that only follow.
+fn work(serving: &Serving) -> u64 {
+    serving.metrics.operations() + serving.raft.applied_entries()
+}

@@ -1,0 +1,39 @@
+//! Background streams pause for others, and only for them.
+
+#![allow(clippy::unwrap_used)]
+
+use std::sync::atomic::Ordering;
+
+use super::StreamEnding;
+use super::tests::Client;
+use crate::config::StoreLimitsConfig;
+use crate::testing::{TestStore, get};
+
+#[tokio::test(start_paused = true)]
+async fn a_background_stream_waits_while_others_are_served_and_goes_on_by_itself() {
+    let store = TestStore::new(StoreLimitsConfig::default());
+    let (Client { requests, answers }, mut other) = (Client::new(&store), Client::new(&store));
+    // The least share, however many cores there are.
+    let mut background = Client { requests, answers: answers.in_background(Some(0)) };
+    for id in 1..=3 {
+        background.send(vec![(id, get("a"))]).await;
+        assert_eq!(background.poll().unwrap().request_ids, [id], "its own requests do not count");
+    }
+    other.send(vec![(1, get("a"))]).await;
+    other.next().await;
+    background.send(vec![(4, get("a"))]).await;
+    assert_eq!(background.next().await.request_ids, [4]);
+    assert_eq!(store.metrics.background_pauses.load(Ordering::Relaxed), 1);
+
+    background.send(vec![(5, get("a"))]).await;
+    assert!(background.poll().is_none());
+    other.send(vec![(2, get("a"))]).await;
+    assert_eq!(other.poll().unwrap().request_ids, [2]);
+    assert_eq!(background.next().await.request_ids, [5]);
+
+    // A store that stops answers what has come.
+    background.send(vec![(6, get("a"))]).await;
+    assert!(background.poll().is_none());
+    store.serving.end_streams(StreamEnding::Quiet);
+    assert_eq!(background.poll().unwrap().request_ids, [6]);
+}
