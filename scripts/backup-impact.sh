@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Writers' p99 during a full backup against without one; then the rate of its restore against the
-# disk's synced sequential speed. Short: --mib 192 --rounds 2.
+# Writers' p99 during a full backup against without one; then the rate of its restore against the disk's
+# synced sequential speed: into a store that has the disk to itself, and into three. Short: --mib 192 --rounds 2.
 #   --mib N          data (default 1024)
 #   --replicas N     1 or 3, on as many stores, which share the one disk (default 3)
 #   --rounds N       rounds of writers without and with a backup (default 3)
@@ -8,6 +8,7 @@
 #                    it stopped, in turns, and compares the medians of their p99s (default 1)
 #   --rate N         writes a second (default 500)
 #   --mib-per-sec N  the backup's limit (default 32, as the command's)
+#   --cpu-percent N  its share of a store's cores (default: the command's)
 #   --value-size N   bytes of a value (default 1008)
 #   --port N         the first of 100 ports (default: those of quorate up)
 set -euo pipefail
@@ -15,10 +16,11 @@ set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
 mib=1024 replicas=3 rounds=3 slices=1 rate=500 mib_per_sec=32 value_size=1008 port=
+cpu_percent=
 while [ $# -gt 0 ]; do
     case "$1" in
-    -h | --help) sed -n '2,12s/^# \{0,1\}//p' "$0"; exit 0 ;;
-    --mib | --replicas | --rounds | --slices | --rate | --mib-per-sec | --value-size | --port)
+    -h | --help) sed -n '2,13s/^# \{0,1\}//p' "$0"; exit 0 ;;
+    --mib | --replicas | --rounds | --slices | --rate | --mib-per-sec | --cpu-percent | --value-size | --port)
         needs_value "$1" $#
         [[ "$2" =~ ^[1-9][0-9]*$ ]] || fail "$1 takes a number above 0"
         name="${1#--}"
@@ -39,20 +41,22 @@ export LC_ALL=C
 calc() { awk "BEGIN { printf \"%.2f\", $1 }"; }
 # The first number called $1 in the JSON on stdin.
 field() { grep -oE "\"$1\": ?[0-9.]+" | sed -n '1s/.*: *//p'; }
+# $1: stores.
 up() {
     # Regions of the stores' own default size, not the small ones of a local cluster.
     printf '[split]\nregion_bytes = %d\nregion_keys = 960000\n' $((96 << 20)) >"$work/store.toml"
-    "$QUORATE" up --placements 1 --stores "$replicas" --store-config "$work/store.toml" \
+    "$QUORATE" up --placements 1 --stores "$1" --store-config "$work/store.toml" \
         ${port:+--placement-port "$port" --store-port $((port + 50))} >/dev/null
 }
 median() { printf '%s\n' "$@" | sort -n | sed -n "$(($# / 2 + 1))p"; }
 # The backup takes as long as its windows at least, so that they lie within it.
+window="$(calc "$mib / $mib_per_sec / $slices")"
 p99() {
     "$QUORATE" bench --reads 0 --prefix writer --keys 1000 --rate "$rate" --warm-up 0 \
-        --seconds "$(calc "$mib / $mib_per_sec / $slices")" -o json | field p99
+        --seconds "$window" -o json | field p99
 }
 
-up
+up "$replicas"
 "$QUORATE" bench --keys $(((mib << 20) / (value_size + 16))) --value-size "$value_size" \
     --regions $((mib / 48 + 1)) --load --prepare --timeout 60 >/dev/null
 # What the load left to compact would flatter the first round.
@@ -62,7 +66,8 @@ for round in $(seq "$rounds"); do
     rm -rf "$work/backups"
     sync -f "$work"
     without=("$(p99)")
-    "$QUORATE" backup create "$work/backups" --mib-per-sec "$mib_per_sec" -o json >"$work/created" &
+    "$QUORATE" backup create "$work/backups" --mib-per-sec "$mib_per_sec" \
+        ${cpu_percent:+--cpu-percent "$cpu_percent"} >/dev/null &
     backup=$!
     during=("$(p99)")
     # Starting the writers takes time too, so it may end before its last window.
@@ -71,25 +76,40 @@ for round in $(seq "$rounds"); do
         kill -CONT "$backup" 2>/dev/null || true
         during+=("$(p99)")
     done
+    # Once the writers have gone it is faster.
+    read_bytes="$("$QUORATE" backup list "$work/backups" -o json | field bytes)" || read_bytes=$((mib << 20))
     wait "$backup"
     backup=
     ratios+=("$(calc "$(median "${during[@]}") / $(median "${without[@]}")")")
-    pace=" at $(calc "$mib / $(field seconds <"$work/created")") MiB/s"
-    [ "$slices" -eq 1 ] || pace=" (${#during[@]} windows each)"
+    pace=" at about $(calc "$read_bytes / 1048576 / ($window * ${#during[@]})") MiB/s"
+    [ "$slices" -eq 1 ] || pace+=" (${#during[@]} windows each)"
     echo "round $round: p99 $(median "${without[@]}") µs without, $(median "${during[@]}") µs" \
         "during a backup$pace: ${ratios[-1]} times"
 done
 echo "writers' p99, median: $(median "${ratios[@]}") times"
 
-"$QUORATE" down --force >/dev/null
-rm -rf "$QUORATE_CLUSTER"
-sync -f "$work"
-begun="$EPOCHREALTIME"
-dd if=/dev/zero of="$work/disk" bs=1M count="$mib" conv=fdatasync status=none
-disk="$(calc "$mib / ($EPOCHREALTIME - $begun)")"
-rm "$work/disk"
-up
-"$QUORATE" backup restore "$work/backups" latest -o json >"$work/restored"
-restore="$(calc "$(field bytes <"$work/restored") / 1048576 / $(field seconds <"$work/restored")")"
-echo "restore: $restore MiB/s; disk: $disk MiB/s; $(calc "$restore / $disk") of the disk's speed," \
-    "$(calc "$replicas * $restore / $disk") with every replica counted"
+# $1: stores.
+restore() {
+    local begun disk speed
+    "$QUORATE" down --force >/dev/null
+    rm -rf "$QUORATE_CLUSTER"
+    sync -f "$work"
+    begun="$EPOCHREALTIME"
+    dd if=/dev/zero of="$work/disk" bs=1M count="$mib" conv=fdatasync status=none
+    disk="$(calc "$mib / ($EPOCHREALTIME - $begun)")"
+    rm "$work/disk"
+    sync -f "$work"
+    up "$1"
+    "$QUORATE" backup restore "$work/backups" latest -o json >"$work/restored"
+    speed="$(calc "$(field bytes <"$work/restored") / 1048576 / $(field seconds <"$work/restored")")"
+    share="$(calc "$1 * $speed / $disk")"
+    echo "restore into $1: $speed MiB/s; disk: $disk MiB/s; all replicas together, $share of the disk's speed"
+}
+for stores in $(printf '%s\n' 1 "$replicas" | uniq); do
+    ratios=()
+    for _ in $(seq "$rounds"); do
+        restore "$stores"
+        ratios+=("$share")
+    done
+    echo "restore into $stores, median: $(median "${ratios[@]}") of the disk's speed"
+done

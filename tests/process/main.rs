@@ -9,6 +9,7 @@ mod addresses;
 mod admin;
 mod alone;
 mod attended;
+mod background;
 mod backup;
 mod batches;
 mod bench;

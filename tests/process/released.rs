@@ -56,6 +56,11 @@ fn keeps_expiries_and_transactions_and_so_does_its_backup(up: &Up) {
         let versions = printed(&["txn", "show", &key("txn0000000000003"), "-o", "plain"]);
         assert!(versions.ends_with("\tT\\x9d%\\xaa\\x94\\xd5!\\x05\n"), "{versions}");
     }
+    // A repository keeps its format, or no chunk would be shared with what is there.
+    let created = printed(&["backup", "create", backups.to_str().unwrap(), "-o", "plain"]);
+    let manifest = backups.join("backups").join(created.split('\t').next().unwrap());
+    assert!(std::fs::read(manifest).unwrap().starts_with(b"{\"format\":1,"));
+    printed(&["backup", "verify", backups.to_str().unwrap()]);
 }
 
 /// `watched/a` and `watched/z` were watched, and `watched/m` between them was not. `revisions` has where

@@ -8,12 +8,14 @@ use bytes::Bytes;
 use prost::Message as _;
 use quorate_client::bulk::BulkRecord;
 
-use super::manifest::{ChunkEntry, DataKind, sha256};
+use super::manifest::{BackupFormat, ChunkEntry, DataKind};
 
 /// What a record counts beside its key and value, so that tiny ones do not fill the memory.
 const OVERHEAD: u64 = 32;
 /// No chunk is larger once decompressed: four times the largest average, and the largest record.
 const MAX_BYTES: usize = 80 << 20;
+/// Instead of the length that begins a compressed file: the records follow as they are. From format 2 on.
+const UNCOMPRESSED: [u8; 4] = [0xff; 4];
 
 /// Gathers records until a chunk ends.
 pub(super) struct Chunker {
@@ -69,14 +71,24 @@ struct ChunkRecord {
 }
 
 /// The file of these records, and what a manifest says of it.
-pub(super) fn encode(kind: DataKind, records: Vec<BulkRecord>) -> (ChunkEntry, Bytes) {
+pub(super) fn encode(
+    format: BackupFormat,
+    kind: DataKind,
+    records: Vec<BulkRecord>,
+) -> (ChunkEntry, Bytes) {
     let bytes = records.iter().map(|record| record.size() as u64).sum();
     let stored = |BulkRecord { key, value, expires_ms }| ChunkRecord { key, value, expires_ms };
     let body = ChunkBody { records: records.into_iter().map(stored).collect() };
-    let file = lz4_flex::compress_prepend_size(&body.encode_to_vec());
+    let mut plain = Vec::with_capacity(UNCOMPRESSED.len() + body.encoded_len());
+    plain.extend(UNCOMPRESSED);
+    body.encode(&mut plain).expect("a vector has room");
+    let compressed = lz4_flex::compress_prepend_size(&plain[UNCOMPRESSED.len()..]);
+    // By an eighth, as the stores have it.
+    let pays = format == BackupFormat::V1 || compressed.len() <= plain.len() / 8 * 7;
+    let file = if pays { compressed } else { plain };
     let entry = ChunkEntry {
         kind,
-        sha256: sha256(&file),
+        digest: format.digest(&file),
         first_key: body.records.first().map_or_else(Vec::new, |record| record.key.to_vec()),
         last_key: body.records.last().map_or_else(Vec::new, |record| record.key.to_vec()),
         longest_key: body.records.iter().map(|record| record.key.len()).max().unwrap_or(0),
@@ -88,17 +100,22 @@ pub(super) fn encode(kind: DataKind, records: Vec<BulkRecord>) -> (ChunkEntry, B
 }
 
 /// The records of a file, or what is wrong with it.
-pub(super) fn decode(entry: &ChunkEntry, file: &[u8]) -> Result<Vec<BulkRecord>, &'static str> {
-    if sha256(file) != entry.sha256 {
+pub(super) fn decode(entry: &ChunkEntry, file: &Bytes) -> Result<Vec<BulkRecord>, &'static str> {
+    if entry.digest.format().digest(file) != entry.digest {
         return Err("its checksum does not match");
     }
-    let body = lz4_flex::block::uncompressed_size(file)
-        .ok()
-        .filter(|(size, _)| *size <= MAX_BYTES)
-        .and_then(|(size, block)| lz4_flex::decompress(block, size).ok())
-        .and_then(|body| ChunkBody::decode(Bytes::from(body)).ok())
+    let body = decompress(file)
+        .and_then(|body| ChunkBody::decode(body).ok())
         .filter(|body| body.records.len() as u64 == entry.keys)
         .ok_or("it does not hold what the manifest says")?;
     let record = |ChunkRecord { key, value, expires_ms }| BulkRecord { key, value, expires_ms };
     Ok(body.records.into_iter().map(record).collect())
+}
+
+fn decompress(file: &Bytes) -> Option<Bytes> {
+    if file.starts_with(&UNCOMPRESSED) {
+        return Some(file.slice(UNCOMPRESSED.len()..));
+    }
+    let (size, block) = lz4_flex::block::uncompressed_size(file).ok()?;
+    (size <= MAX_BYTES).then(|| lz4_flex::decompress(block, size).ok())?.map(Bytes::from)
 }

@@ -10,7 +10,7 @@ use serde_json::json;
 use tokio::{sync::mpsc, task::JoinHandle};
 
 use super::chunk::{self, Chunker};
-use super::manifest::{BackupManifest, ChunkEntry, DataKind};
+use super::manifest::{BackupFormat, BackupManifest, ChunkEntry, DataKind};
 use super::repository::{Repository, RepositoryArgs};
 use super::restore::MARKER;
 use super::{
@@ -25,7 +25,9 @@ use crate::output::{self, OutputArgs};
 const HOLD: Duration = Duration::from_secs(20 * 60);
 const RENEW_EVERY: Duration = Duration::from_secs(30);
 /// A limited rate is read in so many pages a second, of at least so many bytes: writers wait behind each.
-const PAGES: (usize, usize) = (128, 64 << 10);
+const PAGES: (usize, usize) = (256, 64 << 10);
+/// With that, writers on a machine of two cores hardly notice a backup (`docs/benchmarks.md`).
+const CPU_PERCENT: u8 = 3;
 
 /// What `backup create` takes.
 #[derive(Debug, clap::Args)]
@@ -35,6 +37,9 @@ pub(crate) struct BackupCreateArgs {
     /// Most keys and values to read in a second; 0 for no limit
     #[arg(long, value_name = "MIB", default_value_t = 32)]
     mib_per_sec: u32,
+    /// Share of a store's cores to take while others use it [default: 3, with --mib-per-sec 0: 100]
+    #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(1..=100))]
+    cpu_percent: Option<u8>,
     /// Average size of a chunk; backups share chunks only where this is the same
     #[arg(long, value_name = "KIB", default_value_t = 4096, value_parser = clap::value_parser!(u64).range(16..=16_384))]
     chunk_kib: u64,
@@ -60,10 +65,11 @@ pub(super) async fn create(args: &BackupCreateArgs) -> CliResult {
     // It may share its processors with a store.
     background::yield_to_others();
     let deadline = Duration::from_secs(args.connection.timeout * TIMEOUTS);
+    let percent = args.cpu_percent.unwrap_or(if args.mib_per_sec == 0 { 100 } else { CPU_PERCENT });
     let job = BackupJob {
         args,
         repository: args.to.create()?,
-        client: args.connection.client().await?.with_deadline(deadline),
+        client: args.connection.client().await?.with_deadline(deadline).in_background(percent),
     };
     require_version(&job.client, TRANSACTIONS_SINCE).await?;
     if job.client.get(MARKER).await?.is_some() {
@@ -149,9 +155,10 @@ impl BackupJob<'_> {
                 }
             }
         }
+        let format = self.repository.format().await?;
         loop {
             let at = self.client.placement().timestamp().await?;
-            let manifest = BackupManifest::new(self.client.cluster_id(), at);
+            let manifest = BackupManifest::new(format, self.client.cluster_id(), at);
             if !self.hold(&manifest, HOLD).await? {
                 continue;
             }
@@ -185,7 +192,8 @@ impl BackupJob<'_> {
                     && let Ok(place) = uploads.reserve().await
                 {
                     let repository = self.repository.clone();
-                    place.send(tokio::spawn(upload(repository, kind, records, self.args.repair)));
+                    let upload = upload(repository, begun.format, kind, records, self.args.repair);
+                    place.send(tokio::spawn(upload));
                 }
             };
             let mut chunker = Chunker::new(self.args.chunk_kib << 10);
@@ -258,12 +266,13 @@ impl BackupJob<'_> {
 
 async fn upload(
     to: Repository,
+    format: BackupFormat,
     kind: DataKind,
     records: Vec<BulkRecord>,
     repair: bool,
 ) -> CliResult<(ChunkEntry, u64)> {
     let (entry, file) =
-        joined(tokio::task::spawn_blocking(move || chunk::encode(kind, records))).await?;
+        joined(tokio::task::spawn_blocking(move || chunk::encode(format, kind, records))).await?;
     let (path, size) = (entry.path(), entry.stored_bytes);
     let is_there = match repair {
         // One that cannot be read is written anew, too.

@@ -105,15 +105,15 @@ async fn problems(
     checked: &mut BTreeMap<String, Option<String>>,
 ) -> CliResult<Vec<String>> {
     let new: Vec<_> =
-        manifest.chunks.iter().filter(|chunk| !checked.contains_key(&chunk.sha256)).collect();
+        manifest.chunks.iter().filter(|chunk| !checked.contains_key(&chunk.path())).collect();
     let mut progress = FileProgress::new("verify", Some(new.iter().map(|chunk| chunk.bytes).sum()));
     let reads =
         stream::iter(new).map(|entry| async move { (entry, repository.check(entry).await) });
     let (mut reads, mut position) = (reads.buffer_unordered(TRANSFERS), 0);
     while let Some((entry, read)) = reads.next().await {
-        checked.insert(entry.sha256.clone(), read?.err().map(|failure| failure.words));
+        checked.insert(entry.path(), read?.err().map(|failure| failure.words));
         position += entry.bytes;
         progress.advance(entry.keys, position);
     }
-    Ok(manifest.chunks.iter().filter_map(|chunk| checked[&chunk.sha256].clone()).collect())
+    Ok(manifest.chunks.iter().filter_map(|chunk| checked[&chunk.path()].clone()).collect())
 }

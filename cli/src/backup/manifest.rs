@@ -6,13 +6,77 @@ use quorate_client::Timestamp;
 use quorate_proto::{KeyRange, key};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 
-/// Of manifests and chunks. Raised with every change that an older program would misread.
-const FORMAT: u32 = 1;
+/// Of manifests and chunks. There is a new one with every change that an older program would misread.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(into = "u32", try_from = "u32")]
+pub(super) enum BackupFormat {
+    /// Chunks are compressed, and named by SHA-256.
+    V1 = 1,
+    /// Chunks are compressed where that pays, and named by BLAKE3: on processors without instructions for
+    /// SHA-256, that took two fifths of a restore.
+    V2 = 2,
+}
+
+impl BackupFormat {
+    pub(super) const LATEST: Self = Self::V2;
+
+    /// The name of a chunk with that file.
+    pub(super) fn digest(self, file: &[u8]) -> ChunkDigest {
+        match self {
+            Self::V1 => ChunkDigest::Sha256(sha256(file)),
+            Self::V2 => ChunkDigest::Blake3(blake3::hash(file).to_string()),
+        }
+    }
+}
+
+impl From<BackupFormat> for u32 {
+    fn from(format: BackupFormat) -> Self {
+        format as u32
+    }
+}
+
+impl TryFrom<u32> for BackupFormat {
+    type Error = String;
+
+    fn try_from(number: u32) -> Result<Self, String> {
+        let latest = u32::from(Self::LATEST);
+        [Self::V1, Self::V2].into_iter().find(|format| u32::from(*format) == number).ok_or_else(
+            || {
+                format!(
+                    "has format {number}, and this program reads up to {latest}: use a newer one"
+                )
+            },
+        )
+    }
+}
+
+/// The checksum of a chunk's file, in hexadecimal.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum ChunkDigest {
+    Sha256(String),
+    Blake3(String),
+}
+
+impl ChunkDigest {
+    /// Of its chunk.
+    pub(super) fn format(&self) -> BackupFormat {
+        match self {
+            Self::Sha256(_) => BackupFormat::V1,
+            Self::Blake3(_) => BackupFormat::V2,
+        }
+    }
+
+    fn text(&self) -> &str {
+        let (Self::Sha256(text) | Self::Blake3(text)) = self;
+        text
+    }
+}
 
 /// One backup, or as much of one as is stored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct BackupManifest {
-    format: u32,
+    pub(super) format: BackupFormat,
     pub(super) cluster_id: u64,
     timestamp: u64,
     /// When its progress was last written down, by placement's clock.
@@ -34,8 +98,8 @@ pub(super) enum DataKind {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ChunkEntry {
     pub(super) kind: DataKind,
-    /// Of its file.
-    pub(super) sha256: String,
+    #[serde(flatten)]
+    pub(super) digest: ChunkDigest,
     #[serde(default, serialize_with = "write_key", deserialize_with = "read_key")]
     pub(super) first_key: Vec<u8>,
     #[serde(serialize_with = "write_key", deserialize_with = "read_key")]
@@ -55,9 +119,9 @@ struct ManifestFormat {
 }
 
 impl BackupManifest {
-    pub(super) fn new(cluster_id: u64, at: Timestamp) -> Self {
+    pub(super) fn new(format: BackupFormat, cluster_id: u64, at: Timestamp) -> Self {
         let (timestamp, checkpoint_ms) = (at.as_u64(), at.physical_ms);
-        Self { format: FORMAT, cluster_id, timestamp, checkpoint_ms, chunks: Vec::new() }
+        Self { format, cluster_id, timestamp, checkpoint_ms, chunks: Vec::new() }
     }
 
     /// The same unfinished backup, worked on again.
@@ -110,18 +174,14 @@ impl BackupManifest {
         }
         let unreadable = |error| format!("is no manifest: {error}");
         let ManifestFormat { format } = serde_json::from_slice(line).map_err(unreadable)?;
-        if format != FORMAT {
-            return Err(format!(
-                "has format {format}, and this program reads {FORMAT}: use a newer one"
-            ));
-        }
+        BackupFormat::try_from(format)?;
         let manifest: Self = serde_json::from_slice(line).map_err(unreadable)?;
         // They become paths.
         let is_hash =
             |text: &str| text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-        match manifest.chunks.iter().all(|chunk| is_hash(&chunk.sha256)) {
+        match manifest.chunks.iter().all(|chunk| is_hash(chunk.digest.text())) {
             true => Ok(manifest),
-            false => Err("is no manifest: a chunk's name is no SHA-256".to_owned()),
+            false => Err("is no manifest: a chunk's name is no checksum".to_owned()),
         }
     }
 }
@@ -129,7 +189,8 @@ impl BackupManifest {
 impl ChunkEntry {
     /// Where it is in a repository.
     pub(super) fn path(&self) -> String {
-        format!("chunks/{}/{}", &self.sha256[..2], self.sha256)
+        let name = self.digest.text();
+        format!("chunks/{}/{name}", &name[..2])
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! backups/NAME       a manifest; written last, and never again
-//! chunks/AB/SHA256   shared by all backups that have it
+//! chunks/AB/DIGEST   shared by all backups that have it
 //! pending/CLUSTER    the manifest so far of that cluster's unfinished backup
 //! pending/.chunk-ID  in a folder, a chunk while it is written
 //! ```
@@ -29,7 +29,7 @@ use object_store::{
 use quorate_client::bulk::BulkRecord;
 use quorate_consensus::engine::writeback;
 
-use super::manifest::{BackupManifest, ChunkEntry};
+use super::manifest::{BackupFormat, BackupManifest, ChunkEntry};
 use super::{chunk, joined};
 use crate::exit::{CliFailure, CliResult};
 
@@ -170,6 +170,23 @@ impl Repository {
         Ok(latest)
     }
 
+    /// That of its oldest intact manifest: a backup in another one would share no chunk with those before.
+    pub(super) async fn format(&self) -> CliResult<BackupFormat> {
+        for folder in ["backups", "pending"] {
+            for name in self.names(folder).await? {
+                let file = match self.get(&format!("{folder}/{name}")).await {
+                    // In a folder that is the file's fault; in a bucket most often the network's.
+                    Err(_) if self.folder.is_some() => None,
+                    file => file?,
+                };
+                if let Some(Ok(manifest)) = file.map(|file| BackupManifest::decode(&file)) {
+                    return Ok(manifest.format);
+                }
+            }
+        }
+        Ok(BackupFormat::LATEST)
+    }
+
     pub(super) async fn manifest(&self, path: &str) -> CliResult<BackupManifest> {
         let missing = || self.fault(path, "is missing: `quorate backup list` shows what there is");
         let file = self.get(path).await?.ok_or_else(missing)?;
@@ -219,6 +236,7 @@ impl Repository {
         }
         match self.store.put_opts(&path.into(), file.clone().into(), PutMode::Create.into()).await {
             Ok(_) => Ok(true),
+            // Also while the other's is still on its way, and has no size.
             Err(AlreadyExists { .. }) => Ok(false),
             // Others refuse it, as do file systems without hard links. Failing may have taken long.
             Err(_) if self.size(path).await?.is_some() => Ok(false),

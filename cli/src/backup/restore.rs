@@ -49,7 +49,7 @@ pub(crate) struct BackupRestoreArgs {
     #[arg(long, value_name = "MIB", default_value_t = 0)]
     mib_per_sec: u32,
     /// Regions that are filled at a time
-    #[arg(long, value_name = "COUNT", default_value_t = 4, value_parser = clap::value_parser!(u8).range(1..=64))]
+    #[arg(long, value_name = "COUNT", default_value_t = 8, value_parser = clap::value_parser!(u8).range(1..=64))]
     concurrency: u8,
     /// Size of the regions that are split off beforehand
     #[arg(long, value_name = "MIB", default_value_t = 48, value_parser = clap::value_parser!(u32).range(1..))]

@@ -1,10 +1,11 @@
 //! Chunks, manifests and plans.
 
+use bytes::Bytes;
 use quorate_client::{Timestamp, bulk::BulkRecord};
 use quorate_proto::{KeyRange, memcomparable};
 
 use super::chunk::{self, Chunker};
-use super::manifest::{BackupManifest, ChunkEntry, DataKind, sha256};
+use super::manifest::{BackupFormat, BackupManifest, ChunkEntry, DataKind, sha256};
 use super::plan;
 
 fn record(number: u64) -> BulkRecord {
@@ -20,11 +21,12 @@ fn chunks(kind: DataKind, numbers: impl Iterator<Item = u64>) -> Vec<ChunkEntry>
     let mut chunker = Chunker::new(16 << 10);
     let mut cut: Vec<_> = numbers.filter_map(|number| chunker.push(record(number))).collect();
     cut.extend(chunker.flush());
-    cut.into_iter().map(|records| chunk::encode(kind, records).0).collect()
+    cut.into_iter().map(|records| chunk::encode(BackupFormat::LATEST, kind, records).0).collect()
 }
 
 fn manifest(chunks: Vec<ChunkEntry>) -> BackupManifest {
-    let mut manifest = BackupManifest::new(u64::MAX, Timestamp::from_u64(u64::MAX));
+    let mut manifest =
+        BackupManifest::new(BackupFormat::LATEST, u64::MAX, Timestamp::from_u64(u64::MAX));
     manifest.chunks = chunks;
     manifest
 }
@@ -50,20 +52,43 @@ fn every_flipped_bit_and_every_cut_is_found() {
             assert!(!is_taken(&flipped) && !is_taken(&file[..bit / 8]), "bit {bit}");
         }
     }
-    let records: Vec<_> = (0..9).map(record).collect();
-    let (entry, file) = chunk::encode(DataKind::Raw, records.clone());
-    assert_eq!(chunk::decode(&entry, &file), Ok(records));
-    check(&file, |file| chunk::decode(&entry, file).is_ok());
-    let manifest = manifest(vec![entry]);
-    check(&manifest.encode(), |file| BackupManifest::decode(file).is_ok());
-    assert_eq!(BackupManifest::decode(&manifest.encode()), Ok(manifest));
+    let alike: Vec<_> = (0..9).map(record).collect();
+    let various = vec![BulkRecord { value: (0..=255).collect(), ..record(0) }];
+    for (format, records, is_compressed) in [
+        (BackupFormat::V1, &alike, true),
+        (BackupFormat::V1, &various, true),
+        (BackupFormat::V2, &alike, true),
+        (BackupFormat::V2, &various, false),
+    ] {
+        let (entry, file) = chunk::encode(format, DataKind::Raw, records.clone());
+        assert_eq!(file[..4] != [0xff; 4], is_compressed, "{format:?}");
+        assert_eq!(chunk::decode(&entry, &file).as_ref(), Ok(records));
+        check(&file, |file| chunk::decode(&entry, &Bytes::copy_from_slice(file)).is_ok());
+        let manifest = manifest(vec![entry]);
+        check(&manifest.encode(), |file| BackupManifest::decode(file).is_ok());
+        assert_eq!(BackupManifest::decode(&manifest.encode()), Ok(manifest));
+    }
+}
+
+/// A restore that an older program began knows its backup by these bytes.
+#[test]
+fn a_manifest_of_format_1_is_written_as_it_was_read() {
+    let line = format!(
+        "{{\"format\":1,\"cluster_id\":{0},\"timestamp\":7,\"checkpoint_ms\":8,\"chunks\":[{{\"kind\":\"raw\",\
+         \"sha256\":\"{1}\",\"first_key\":\"a\",\"last_key\":\"b\",\"longest_key\":1,\"keys\":2,\"bytes\":3,\
+         \"stored_bytes\":{0}}}]}}\n",
+        u64::MAX,
+        sha256(b"")
+    );
+    let file = format!("{line}{}\n", sha256(line.as_bytes())).into_bytes();
+    assert_eq!(BackupManifest::decode(&file).map(|manifest| manifest.encode()), Ok(file));
 }
 
 #[test]
 fn a_later_format_is_refused_as_such() {
-    let line = "{\"format\":2}\n";
+    let line = "{\"format\":3}\n";
     let file = format!("{line}{}\n", sha256(line.as_bytes()));
-    assert!(BackupManifest::decode(file.as_bytes()).is_err_and(|why| why.contains("format 2")));
+    assert!(BackupManifest::decode(file.as_bytes()).is_err_and(|why| why.contains("format 3")));
 }
 
 #[test]
