@@ -236,7 +236,10 @@ in_turns() {
 if wanted raw; then
     for round in $(seq "$rounds"); do
         for workload in $workloads; do
-            for count in $clients; do in_turns "$workload" "$count" "$other" quorate; done
+            systems=("$other" quorate)
+            # Like with like, where the other program is from before operation ids.
+            [ "$other/$workload" != other/put ] || systems+=(without-ids)
+            for count in $clients; do in_turns "$workload" "$count" "${systems[@]}"; done
         done
     done
 fi
@@ -333,6 +336,7 @@ fi
 
 [ -z "$csv" ] || write_csv "$csv"
 if wanted raw; then ratios quorate "$other"; fi
+if [ "$other" = other ] && [[ " $workloads " == *" put "* ]]; then ratios without-ids other; fi
 if wanted transactions; then
     ratios snapshots raw
     ratios transactions raw
