@@ -42,6 +42,7 @@ scripts!(
     changes_are_refused,
     commands_are_applied,
     commands_lose_their_place,
+    commits_are_told_in_steps,
     elections_are_staggered,
     groups_are_kept_awake,
     groups_sleep,
