@@ -68,7 +68,7 @@ impl Client {
         let transaction = self.begin().await?;
         let reserved = Tso(transaction.start().as_u64() + u64::from(RESERVED));
         let mut body = pin!(body(transaction.clone()));
-        // One that has waited for nothing has learnt of nothing that its commit would have to follow.
+        // Whoever waits may do so for another transaction, and would be surprised to commit before that.
         let (value, offer) = match futures::poll!(&mut body) {
             Poll::Ready(value) => (value?, Some(reserved)),
             Poll::Pending => (body.await?, None),

@@ -1,7 +1,8 @@
 //! What a world lives through: start, work, trouble, healing, rest.
 
 use super::{Deed, World};
-use crate::linearize::kv::{KvVerdict, check_kv};
+use crate::linearize::DEFAULT_BUDGET;
+use crate::linearize::kv::{KvVerdict, check_kv_within};
 use crate::sim::agenda::MS;
 use crate::sim::client::SimClient;
 use crate::sim::messages::{ClientOp, ClientWake, SimEvent};
@@ -143,7 +144,8 @@ impl World {
         for client in &mut self.clients {
             history.append(&mut client.scans);
         }
-        match check_kv(&history) {
+        // A dozen clients on one key need more in one seed of thousands.
+        match check_kv_within(&history, 10 * DEFAULT_BUDGET) {
             KvVerdict::Linearizable => {}
             bad @ (KvVerdict::Illegal { .. } | KvVerdict::Unknown { .. }) => {
                 self.cx.checks.fail(|| bad.to_string());
