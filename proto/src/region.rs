@@ -107,18 +107,28 @@ impl KeyRange {
     }
     /// Its first key that none of these ranges holds, which are in the order of their keys.
     pub fn first_hole<'a>(&self, ranges: impl IntoIterator<Item = &'a KeyRange>) -> Option<Bytes> {
-        let mut covered = self.start.clone();
-        for range in ranges {
-            if range.start > covered {
-                break;
+        self.holes(ranges).next().map(|hole| hole.start)
+    }
+    /// Its parts that none of these ranges holds; both in the order of their keys. Lazy.
+    pub fn holes<'a>(
+        &self,
+        ranges: impl IntoIterator<Item = &'a KeyRange>,
+    ) -> impl Iterator<Item = KeyRange> {
+        let mut ranges = ranges.into_iter();
+        // What lies behind all ranges so far.
+        let mut rest = self.intersection(self);
+        std::iter::from_fn(move || {
+            loop {
+                let open = rest.take()?;
+                let Some(range) = ranges.next() else { return Some(open) };
+                if !range.end.is_empty() {
+                    rest = open.intersection(&KeyRange::new(range.end.clone(), Bytes::new()));
+                }
+                if range.start > open.start {
+                    return open.intersection(&KeyRange::new(Bytes::new(), range.start.clone()));
+                }
             }
-            if range.end.is_empty() {
-                return None;
-            }
-            covered = covered.max(range.end.clone());
-        }
-        let complete = !self.end.is_empty() && covered >= self.end;
-        (!complete).then_some(covered)
+        })
     }
 }
 
@@ -274,5 +284,18 @@ mod tests {
             assert_eq!(KeyRange::default().first_hole(others), Some(lacking.start.clone()));
         }
         assert_eq!(KeyRange::new("a", "g").first_hole(&ranges[..1]), None);
+    }
+
+    #[test]
+    fn holes_lie_within_the_range_whatever_the_others_overlap() {
+        let ranges = |ends: &[(&'static str, &'static str)]| -> Vec<KeyRange> {
+            ends.iter().map(|(from, to)| KeyRange::new(*from, *to)).collect()
+        };
+        let held = ranges(&[("b", "e"), ("c", "d"), ("g", "h"), ("h", "k")]);
+        let holes = |from, to| Vec::from_iter(KeyRange::new(from, to).holes(&held));
+        assert_eq!(holes("", ""), ranges(&[("", "b"), ("e", "g"), ("k", "")]));
+        assert_eq!(holes("c", "f"), ranges(&[("e", "f")]));
+        assert_eq!(holes("g", "j"), []);
+        assert_eq!(holes("z", "y"), []);
     }
 }

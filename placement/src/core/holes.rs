@@ -35,7 +35,8 @@ impl Holes {
     pub fn look(&mut self, tree: &RegionTree, now: Instant) {
         let step = now.since(std::mem::replace(&mut self.looked, now)).min(LONGEST_STEP);
         let before = std::mem::take(&mut self.open);
-        for hole in holes_of(tree) {
+        let all = KeyRange::default();
+        for hole in all.holes(tree.overlapping(&all).map(|info| &info.region.range)) {
             let first =
                 before.partition_point(|(old, _)| !old.end.is_empty() && old.end <= hole.start);
             let same = before[first..].iter().take_while(|(old, _)| old.overlaps(&hole));
@@ -66,22 +67,4 @@ impl Holes {
             process: "placement".to_owned(),
         })
     }
-}
-
-/// In the order of their keys.
-fn holes_of(tree: &RegionTree) -> Vec<KeyRange> {
-    let (all, mut holes) = (KeyRange::default(), Vec::new());
-    let mut covered = &all.start;
-    for info in tree.overlapping(&all) {
-        let KeyRange { start, end } = &info.region.range;
-        if start != covered {
-            holes.push(KeyRange::new(covered.clone(), start.clone()));
-        }
-        if end.is_empty() {
-            return holes;
-        }
-        covered = end;
-    }
-    holes.push(KeyRange::new(covered.clone(), all.end.clone()));
-    holes
 }
