@@ -174,12 +174,9 @@ impl Repository {
     pub(super) async fn format(&self) -> CliResult<BackupFormat> {
         for folder in ["backups", "pending"] {
             for name in self.names(folder).await? {
-                let file = match self.get(&format!("{folder}/{name}")).await {
-                    // In a folder that is the file's fault; in a bucket most often the network's.
-                    Err(_) if self.folder.is_some() => None,
-                    file => file?,
-                };
-                if let Some(Ok(manifest)) = file.map(|file| BackupManifest::decode(&file)) {
+                if let Ok(file) = self.read(&format!("{folder}/{name}")).await?
+                    && let Ok(manifest) = BackupManifest::decode(&file)
+                {
                     return Ok(manifest.format);
                 }
             }
@@ -201,16 +198,23 @@ impl Repository {
     /// As [`Self::chunk`]. The outer failure is the repository's, the inner one that chunk's.
     pub(super) async fn check(&self, entry: &ChunkEntry) -> CliResult<CliResult<Vec<BulkRecord>>> {
         let (path, entry) = (entry.path(), entry.clone());
-        let file = match self.get(&path).await {
-            Ok(Some(file)) => file,
-            Ok(None) => return Ok(Err(self.fault(&path, "is missing"))),
-            // In a folder that is the file's fault; in a bucket most often the network's.
-            Err(failure) if self.folder.is_some() => return Ok(Err(failure)),
-            Err(failure) => return Err(failure),
+        let file = match self.read(&path).await? {
+            Ok(file) => file,
+            Err(failure) => return Ok(Err(failure)),
         };
         let records =
             joined(tokio::task::spawn_blocking(move || chunk::decode(&entry, &file))).await?;
         Ok(records.map_err(|why| self.fault(&path, format!("is damaged: {why}"))))
+    }
+
+    /// A file that should be there. The outer failure is the repository's, the inner one that file's.
+    async fn read(&self, path: &str) -> CliResult<CliResult<Bytes>> {
+        match self.get(path).await {
+            Ok(file) => Ok(file.ok_or_else(|| self.fault(path, "is missing"))),
+            // In a folder that is the file's fault; in a bucket most often the network's.
+            Err(failure) if self.folder.is_some() => Ok(Err(failure)),
+            Err(failure) => Err(failure),
+        }
     }
 
     pub(super) async fn get(&self, path: &str) -> CliResult<Option<Bytes>> {
@@ -298,5 +302,47 @@ impl Repository {
 
     fn fault(&self, path: &str, what: impl Display) -> CliFailure {
         CliFailure::error(format!("{}/{path} {what}", self.location))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use quorate_client::Timestamp;
+
+    use super::*;
+
+    fn in_folder(folder: &tempfile::TempDir) -> Repository {
+        let repository = folder.path().to_str().unwrap().to_owned();
+        RepositoryArgs { repository, s3_endpoint: None, s3_instance_credentials: false }
+            .open()
+            .unwrap()
+    }
+
+    #[tokio::test]
+    async fn the_oldest_intact_manifest_has_the_format() {
+        let folder = tempfile::tempdir().unwrap();
+        let repository = in_folder(&folder);
+        let manifest = |format| BackupManifest::new(format, 1, Timestamp::from_u64(1)).encode();
+        repository.put("backups/1", "no manifest").await.unwrap();
+        assert_eq!(repository.format().await.unwrap(), BackupFormat::LATEST);
+        repository.put("pending/1", manifest(BackupFormat::V1)).await.unwrap();
+        assert_eq!(repository.format().await.unwrap(), BackupFormat::V1);
+        repository.put("backups/3", manifest(BackupFormat::V2)).await.unwrap();
+        assert_eq!(repository.format().await.unwrap(), BackupFormat::V2);
+        repository.put("backups/2", manifest(BackupFormat::V1)).await.unwrap();
+        assert_eq!(repository.format().await.unwrap(), BackupFormat::V1);
+    }
+
+    #[tokio::test]
+    async fn a_new_file_replaces_none_and_says_where_it_cannot_be_written() {
+        let folder = tempfile::tempdir().unwrap();
+        let repository = in_folder(&folder);
+        assert!(repository.put_new("backups/1", "first").await.unwrap());
+        assert!(!repository.put_new("backups/1", "second").await.unwrap());
+        assert_eq!(repository.get("backups/1").await.unwrap().unwrap(), "first");
+        let below_a_file = repository.put_new("backups/1/2", "third").await.unwrap_err();
+        assert!(format!("{below_a_file:?}").contains("backups/1/2 cannot be"), "{below_a_file:?}");
     }
 }
