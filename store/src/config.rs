@@ -7,6 +7,7 @@ pub(crate) mod dynamic;
 mod help;
 
 use std::path::PathBuf;
+use std::sync::LazyLock;
 
 use quorate_consensus::engine::RocksOptions;
 use quorate_consensus::multi_raft::RaftOptions;
@@ -313,12 +314,12 @@ fn split_label(label: &str) -> Option<(String, String)> {
     (!key.is_empty() && !value.is_empty()).then(|| (key.to_owned(), value.to_owned()))
 }
 
+/// Those that this process may use. Counted once: that reads files.
+pub(crate) static CORES: LazyLock<usize> =
+    LazyLock::new(|| std::thread::available_parallelism().map_or(1, usize::from));
+
 fn by_cores(setting: usize) -> usize {
-    if setting > 0 {
-        return setting;
-    }
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    if cores <= 4 { 1 } else { cores / 4 }
+    if setting > 0 { setting } else { (*CORES / 4).max(1) }
 }
 
 #[cfg(test)]

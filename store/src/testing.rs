@@ -60,6 +60,8 @@ pub(crate) struct FakeRaft {
     holding: Mutex<Option<Vec<HeldRequest>>>,
     pub(crate) refusal: Mutex<Option<RaftRefusal>>,
     pub(crate) renewals: AtomicUsize,
+    /// Entries that count as applied for leaders elsewhere.
+    pub(crate) followed: AtomicU64,
 }
 
 impl FakeRaft {
@@ -135,6 +137,9 @@ impl Raft for FakeRaft {
     fn vouched(&self, _slept: Quiesced) -> Option<Vouched> {
         None
     }
+    fn applied_entries(&self) -> u64 {
+        self.followed.load(Ordering::Relaxed)
+    }
 }
 
 /// Timestamps one after the other. Transactions without a client stay as they are.
@@ -187,6 +192,7 @@ impl TestStore {
             holding: Mutex::default(),
             refusal: Mutex::default(),
             renewals: AtomicUsize::new(0),
+            followed: AtomicU64::new(0),
         });
         let metrics = Arc::new(StoreMetrics::default());
         let serving = Serving::new(Parts {

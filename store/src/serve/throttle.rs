@@ -8,6 +8,7 @@ use quorate_consensus::node::clock;
 use tokio::time::Sleep;
 
 use super::Serving;
+use crate::config::CORES;
 use crate::core::quota::BackgroundQuota;
 
 /// Of one stream.
@@ -20,8 +21,8 @@ pub(super) struct StreamThrottle {
 
 impl StreamThrottle {
     pub(super) fn new(serving: &Serving, percent: u8) -> Self {
-        let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get() as u32);
-        Self { quota: BackgroundQuota::new(percent, cores, work(serving)), own: 0, pause: None }
+        let quota = BackgroundQuota::new(percent, *CORES as u32, work(serving));
+        Self { quota, own: 0, pause: None }
     }
 
     /// Ready where further requests may be taken.

@@ -37,3 +37,15 @@ async fn a_background_stream_waits_while_others_are_served_and_goes_on_by_itself
     store.serving.end_streams(StreamEnding::Quiet);
     assert_eq!(background.poll().unwrap().request_ids, [6]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_store_that_only_follows_writes_is_in_use() {
+    let store = TestStore::new(StoreLimitsConfig::default());
+    let Client { requests, answers } = Client::new(&store);
+    let mut background = Client { requests, answers: answers.in_background(Some(0)) };
+    store.raft.followed.fetch_add(1, Ordering::Relaxed);
+    background.send(vec![(1, get("a"))]).await;
+    assert_eq!(background.next().await.request_ids, [1]);
+    background.send(vec![(2, get("a"))]).await;
+    assert!(background.poll().is_none());
+}
