@@ -82,12 +82,21 @@ impl World {
                 self.ask_placement(&PdRequest::ReplaceMember { member: node, with: *with });
             }
             None => {
-                if self.draw((0, 1)) == 0 {
+                let is_spare = voters.iter().any(|it| *it != node && self.has_grown(*it));
+                if self.draw((0, 1)) == 0 && is_spare {
                     self.lose(node);
                 }
                 self.add_a_member(0);
             }
         }
+    }
+
+    /// It has applied a configuration in which the first member is no majority by itself any more. Until
+    /// one of the others has, that member is the last majority, whatever it knows itself.
+    fn has_grown(&self, node: NodeId) -> bool {
+        let member = self.processes.get(&node).and_then(|it| it.up.as_ref()?.role.member());
+        let known = member.into_iter().flat_map(|member| member.state.members().values());
+        known.filter(|it| it.role == Role::Voter).count() > 1
     }
 
     /// Where members are missing, and nobody comes, another process joins.
