@@ -53,7 +53,7 @@ pub(super) fn ask(asked: &mut Asked, cx: &Cx) {
             ask.return_values = ask.for_update_ts == ask.start_version;
         }
         Asked::CheckTxnStatus(ask) if cx.is(Mutant::WrongPrimaryAsked) => {
-            ask.primary_key = [&ask.primary_key[..], b"!"].concat().into();
+            ask.verify_is_primary = false;
         }
         Asked::PessimisticLock(ask) if cx.is(Mutant::LeftLocksStay) => {
             ask.lock_ttl = u32::MAX.into();
@@ -108,7 +108,7 @@ pub(super) fn answer(mut answer: Response, cx: &Cx) -> Response {
         {
             it.error.get_or_insert_default().txn_not_found = Some(Default::default());
         }
-        Response::Scan(it) if cx.is(Mutant::LockedRowsDropped) => {
+        Response::BatchGet(it) if cx.is(Mutant::LockedRowsDropped) => {
             it.pairs.retain(|pair| pair.error.is_none())
         }
         _ => {}

@@ -4,13 +4,16 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use quorate_proto::wire::kvrpcpb::{GetRequest, KeyError, LockInfo, Mutation, Op, ScanRequest};
+use quorate_proto::wire::kvrpcpb::{
+    BatchGetRequest, GetRequest, KeyError, Mutation, Op, ScanRequest,
+};
 use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
 use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
 use quorate_store::core::txn::SHORT_VALUE_BYTES;
 
 use super::World;
 use super::lists::list;
+use super::lock::{changes_primary, note};
 use super::routes::{Open, Routes};
 use crate::sim::agenda::MS;
 use crate::snapshot_isolation::{Outcome, Step, Transaction};
@@ -19,6 +22,8 @@ use crate::snapshot_isolation::{Outcome, Step, Transaction};
 const FIRST: i64 = 100;
 /// How long a transaction may be silent, in milliseconds.
 pub(super) const TTL_MS: u64 = 300;
+/// So many timestamps behind its start are taken with that, as the SDK does.
+pub(super) const RESERVED: u8 = 2;
 
 pub(super) struct Client {
     number: u64,
@@ -88,7 +93,7 @@ impl Client {
 
     pub(super) async fn begin(&self, name: String) -> Work {
         let began = self.world.now();
-        let start = self.world.timestamp().await;
+        let start = self.world.timestamps(1 + RESERVED).await;
         Work {
             name,
             began,
@@ -125,9 +130,9 @@ impl Client {
 
     /// All accounts at one moment: the sum is what it was at first. False where they could not be read.
     async fn sum(&self, mut work: Work) -> bool {
-        let read = match self.world.once_in(2) {
-            true => self.scan(&mut work).await,
-            false => self.read_all(&mut work).await,
+        let read = match self.world.below(3) {
+            0 => self.read_all(&mut work).await,
+            way => self.read_regions(&mut work, way == 1).await,
         };
         let outcome = match read {
             Ok(sum) if sum == FIRST * self.accounts as i64 => Outcome::Committed(0),
@@ -183,49 +188,50 @@ impl Client {
         }
     }
 
-    /// Region by region.
-    async fn scan(&self, work: &mut Work) -> Result<i64, Open> {
+    /// One request for each region: a scan, or a read of many keys.
+    async fn read_regions(&self, work: &mut Work, scans: bool) -> Result<i64, Open> {
+        let keys = (0..self.accounts).flat_map(|it| [self.key(it), list(it), note(it)]);
+        let keys: Vec<Bytes> = keys.collect();
         let (mut from, mut found) = (b"k".to_vec(), BTreeMap::new());
         while !from.is_empty() && from.as_slice() < b"l".as_slice() {
             let end = Cell::new(Vec::new());
             let asked = self.routes.call(&self.world, &from, |route, context| {
                 end.set(route.end());
+                let (context, version) = (Some(context), work.start);
+                if !scans {
+                    let keys = keys.iter().filter(|key| route.has(key)).cloned().collect();
+                    return Asked::BatchGet(Box::new(BatchGetRequest { context, keys, version }));
+                }
                 Asked::Scan(Box::new(ScanRequest {
-                    context: Some(context),
+                    context,
                     start_key: from.clone().into(),
                     end_key: "l".into(),
                     limit: 1_000,
-                    version: work.start,
+                    version,
                     ..ScanRequest::default()
                 }))
             });
-            let Response::Scan(answer) = asked.await? else { return Err(Open) };
-            if answer.error.as_ref().is_some_and(is_too_old) {
+            let (pairs, error) = match asked.await? {
+                Response::Scan(answer) => (answer.pairs, answer.error),
+                Response::BatchGet(answer) => (answer.pairs, answer.error),
+                _ => return Err(Open),
+            };
+            if error.as_ref().is_some_and(is_too_old) {
                 return Err(Open);
             }
-            let locked: Vec<LockInfo> = answer
-                .pairs
-                .iter()
-                .filter_map(|pair| pair.error.as_ref()?.locked.clone())
-                .collect();
-            if let Some(lock) = locked.first() {
+            if let Some(lock) = pairs.iter().find_map(|pair| pair.error.as_ref()?.locked.as_ref()) {
                 self.resolve(lock).await;
                 continue;
             }
-
-            found.extend(answer.pairs.into_iter().map(|pair| (pair.key, pair.value.to_vec())));
+            found.extend(pairs.into_iter().map(|pair| (pair.key, pair.value.to_vec())));
             from = end.take();
         }
-        let mut sum = 0;
-        for account in 0..self.accounts {
-            let (key, value) = (list(account).to_vec(), found.remove(&list(account)));
-            work.steps.push(Step::Read { key, at: work.start, value });
-            let key = self.key(account);
-            let value = found.remove(&key);
-            sum += balance(value.as_deref());
+        for key in keys {
+            let value = found.get(&key).cloned();
             work.steps.push(Step::Read { key: key.to_vec(), at: work.start, value });
         }
-        Ok(sum)
+        let value = |account| found.get(&self.key(account)).map(Vec::as_slice);
+        Ok((0..self.accounts).map(|account| balance(value(account))).sum())
     }
 
     /// Moves something from one account to one or two others.
@@ -248,6 +254,14 @@ impl Client {
         let keys: Vec<Bytes> = accounts.iter().map(|account| self.key(*account)).collect();
         let (mut puts, amount) = (Vec::new(), 1 + self.world.below(9) as i64);
         let others = accounts.len() as i64 - 1;
+        if locks
+            && changes_primary(work.start)
+            && let [_, .., last] = &keys[..]
+            && let Some(spare) = (0..self.accounts).find(|account| !accounts.contains(account))
+            && self.lock(work, last, &self.key(spare)).await.is_err()
+        {
+            return Outcome::Aborted;
+        }
         for (place, key) in keys.iter().enumerate() {
             let before = match locks {
                 true => self.lock(work, &keys[0], key).await,
@@ -265,6 +279,10 @@ impl Client {
                 if self.world.once_in(6) { "-".repeat(SHORT_VALUE_BYTES) } else { String::new() };
             let value = format!("{after}:{}{tail}", work.name).into();
             puts.push(Mutation { key: key.clone(), value, ..Mutation::default() });
+        }
+        if locks && self.world.once_in(2) {
+            let (key, value) = (note(accounts[0]), work.name.clone().into());
+            puts.push(Mutation { key, value, ..Mutation::default() });
         }
         self.write(work, &puts).await
     }

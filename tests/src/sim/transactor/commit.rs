@@ -8,7 +8,8 @@ use quorate_proto::wire::kvrpcpb::{
 use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
 use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
 
-use super::client::{Client, Work};
+use super::client::{Client, RESERVED, Work};
+use super::lock::NOTE;
 use super::routes::Open;
 use crate::snapshot_isolation::Outcome;
 
@@ -124,7 +125,10 @@ impl Client {
             true => (work.start + 1, work.start + (BOUND_MS << 18)),
             // As the SDK, which may be held up before it sends.
             false if way == Way::OnePhase && work.for_update == 0 && !self.world.once_in(4) => {
-                let offered = self.world.timestamp().await;
+                let offered = match self.world.once_in(2) {
+                    true => work.start + u64::from(RESERVED),
+                    false => self.world.timestamp().await,
+                };
                 if self.world.once_in(2) {
                     self.world.sleep(self.world.below(300)).await;
                 }
@@ -133,7 +137,12 @@ impl Client {
             false => (0, 0),
         };
         let offered = min_commit_ts;
-        let (locked, checked) = (work.for_update > 0, PessimisticAction::DoPessimisticCheck.into());
+        let locked = part.iter().filter(|_| work.for_update > 0);
+        let actions = locked.map(|Mutation { key, .. }| match key.ends_with(NOTE.as_bytes()) {
+            true => PessimisticAction::SkipPessimisticCheck,
+            false => PessimisticAction::DoPessimisticCheck,
+        });
+        let actions: Vec<i32> = actions.map(i32::from).collect();
         loop {
             let asked = self.routes.call(&self.world, &part[0].key, |_, context| {
                 let is_primary = part[0].key == all[0].key;
@@ -145,7 +154,7 @@ impl Client {
                     start_version: work.start,
                     lock_ttl: self.life(work),
                     for_update_ts: work.for_update,
-                    pessimistic_actions: part.iter().filter(|_| locked).map(|_| checked).collect(),
+                    pessimistic_actions: actions.clone(),
                     txn_size: all.len() as u64,
                     use_async_commit: way == Way::Async,
                     secondaries: secondaries.filter(|_| is_primary && way == Way::Async).collect(),

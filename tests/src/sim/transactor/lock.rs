@@ -11,6 +11,20 @@ use super::client::{Client, TTL_MS, Work, balance};
 use super::routes::Open;
 use crate::snapshot_isolation::Step;
 
+/// The end of a [`note`].
+pub(super) const NOTE: &str = "/note";
+
+/// A key that is never locked: only whoever holds the lock of its account writes it, like an index of a row.
+pub(super) fn note(account: u64) -> Bytes {
+    format!("k{account:03}{NOTE}").into()
+}
+
+/// Whether the transaction with that start is like one of TiDB's whose first statement has failed: it leaves a
+/// lock behind that names a key which is a secondary in the end. Only clients that verify primaries meet those.
+pub(super) fn changes_primary(start: u64) -> bool {
+    (start >> 18).is_multiple_of(3)
+}
+
 impl Client {
     /// Locks a key, and returns what is in that account. `Err`: the transaction has to be given up.
     pub(super) async fn lock(
@@ -67,16 +81,17 @@ impl Client {
             if self.world.once_in(4) {
                 return;
             }
-            let asked = self.routes.call(&self.world, key, |_, context| {
-                Asked::PessimisticRollback(Box::new(PessimisticRollbackRequest {
-                    context: Some(context),
-                    start_version: work.start,
-                    for_update_ts: work.for_update,
-                    keys: vec![key.clone()],
-                }))
-            });
-            let _ = asked.await;
+            self.unlock_key(key, work.start, work.for_update).await;
         }
+    }
+
+    pub(super) async fn unlock_key(&self, key: &Bytes, start_version: u64, for_update_ts: u64) {
+        let asked = self.routes.call(&self.world, key, |_, context| {
+            let (context, keys) = (Some(context), vec![key.clone()]);
+            let ask = PessimisticRollbackRequest { context, start_version, for_update_ts, keys };
+            Asked::PessimisticRollback(Box::new(ask))
+        });
+        let _ = asked.await;
     }
 
     /// Takes its time, and says so.

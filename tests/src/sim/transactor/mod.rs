@@ -118,8 +118,13 @@ impl World {
 
     /// A timestamp of placement, however long it takes.
     async fn timestamp(&self) -> u64 {
+        self.timestamps(1).await
+    }
+
+    /// The first of so many in a row.
+    async fn timestamps(&self, count: u8) -> u64 {
         loop {
-            match self.wish(Wish::Placement(PdRequest::Timestamp.into())).await {
+            match self.wish(Wish::Placement(PdRequest::Timestamps(count).into())).await {
                 Heard::Told(PdReply::Timestamp(timestamp)) => return timestamp,
                 Heard::Told(_) | Heard::Answer(_) | Heard::Nothing => self.sleep(20).await,
             }

@@ -9,6 +9,7 @@ use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
 use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
 
 use super::client::Client;
+use super::lock::changes_primary;
 use super::routes::Open;
 
 /// What became of a transaction.
@@ -19,6 +20,8 @@ enum Fate {
     Alive,
     /// The same, and it commits later than the caller reads.
     Pushed,
+    /// Nothing is known, but it does not need that pessimistic lock any more.
+    Leftover,
 }
 
 impl Client {
@@ -43,6 +46,9 @@ impl Client {
     async fn resolve_at(&self, lock: &LockInfo, reader: u64, now: u64) -> Option<u64> {
         match self.fate(lock, reader, now).await {
             Ok(Fate::Pushed) => return Some(lock.lock_version),
+            Ok(Fate::Leftover) => {
+                self.unlock_key(&lock.key, lock.lock_version, lock.lock_for_update_ts).await;
+            }
             Ok(Fate::Ended(commit_version)) => {
                 let start_version = lock.lock_version;
                 // All that the region has, or this key alone.
@@ -97,7 +103,9 @@ impl Client {
         let mut force_sync_commit = false;
         let is_old = (current_ts >> 18).saturating_sub(lock.lock_version >> 18) > lock.lock_ttl;
         let is_last = current_ts == u64::MAX;
-        if is_old && !is_last && self.world.once_in(4) {
+        let verify_is_primary = changes_primary(lock.lock_version);
+        let resolving_pessimistic_lock = lock.lock_type() == Op::PessimisticLock;
+        if is_old && !is_last && !verify_is_primary && self.world.once_in(4) {
             return self.clean_up(lock).await;
         }
         // Some clients leave it to the stores to find out more.
@@ -112,12 +120,16 @@ impl Client {
                     current_ts,
                     rollback_if_not_exist: is_old && asks_all,
                     force_sync_commit,
-                    resolving_pessimistic_lock: lock.lock_type() == Op::PessimisticLock,
+                    resolving_pessimistic_lock,
+                    verify_is_primary,
                     ..CheckTxnStatusRequest::default()
                 }))
             });
             let Response::CheckTxnStatus(status) = asked.await? else { return Err(Open) };
             if let Some(error) = status.error {
+                if error.primary_mismatch.is_some() && resolving_pessimistic_lock {
+                    return Ok(Fate::Leftover);
+                }
                 self.fail(format!("the status of {} is not known: {error:?}", lock.lock_version));
                 return Err(Open);
             }

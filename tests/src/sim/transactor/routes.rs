@@ -86,12 +86,15 @@ impl Routes {
             let route = self.find(world, plain).await;
             let peers = &route.region.peers;
             let some = peers[world.below(peers.len() as u64) as usize];
-            let peer = route.leader.unwrap_or(some);
+            // Only the leader knows what is about to be committed: nobody else may answer (tikv #14715).
+            let replica_read = !self.is_raw && !is_retry_request && world.once_in(16);
+            let peer = route.leader.filter(|_| !replica_read).unwrap_or(some);
             let context = TxnContext {
                 region_id: route.region.id.0,
                 region_epoch: Some(route.region.epoch.into()),
                 peer: Some(peer.into()),
                 is_retry_request,
+                replica_read,
                 ..TxnContext::default()
             };
             let asked = make(&route, context);
@@ -126,6 +129,7 @@ impl Routes {
 fn region_error(answer: &mut Response) -> Option<Box<errorpb::Error>> {
     match answer {
         Response::Get(answer) => answer.region_error.take(),
+        Response::BatchGet(answer) => answer.region_error.take(),
         Response::Scan(answer) => answer.region_error.take(),
         Response::Prewrite(answer) => answer.region_error.take(),
         Response::Commit(answer) => answer.region_error.take(),
