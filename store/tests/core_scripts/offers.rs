@@ -40,8 +40,13 @@ impl Store {
 
     /// Takes a request to its end.
     fn carry_out(&mut self, asked: Asked) -> TxnStep {
+        self.carry_out_showing(asked, |_| {})
+    }
+
+    fn carry_out_showing(&mut self, asked: Asked, mut see: impl FnMut(&TxnStep)) -> TxnStep {
         let (mut task, mut step) = (parse(asked), TxnStep::Again);
         loop {
+            see(&step);
             step = match step {
                 TxnStep::Again => self.advance(&mut task, "task"),
                 TxnStep::Stamp => task.dated(&self.all, Some(Tso(FRESH)), 0, &mut self.called),
@@ -167,5 +172,19 @@ fn what_other_clients_send_is_no_offer() {
         let mut ask = store.offer("a", 50);
         change(&mut ask);
         assert_eq!(store.commit(ask), FRESH, "{number}");
+    }
+}
+
+#[test]
+fn a_commit_in_one_phase_takes_one_entry_and_at_most_one_timestamp() {
+    for (offered, asked_for) in [(0, 1), (50, 0)] {
+        let (mut store, mut entries, mut stamps) = (Store::dated(), 0, 0);
+        let end =
+            store.carry_out_showing(Asked::Prewrite(store.offer("a", offered).into()), |step| {
+                entries += u8::from(matches!(step, TxnStep::Propose(..)));
+                stamps += u8::from(matches!(step, TxnStep::Stamp));
+            });
+        assert_ne!(prewritten(end).one_pc_commit_ts, 0);
+        assert_eq!((entries, stamps), (1, asked_for), "with {offered} offered");
     }
 }
