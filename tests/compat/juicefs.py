@@ -16,7 +16,7 @@ import socket
 import subprocess
 import sys
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, as_completed
 
 JUICEFS, ENDPOINTS, PROGRAM, VICTIM, WORK = sys.argv[1], sys.argv[2], sys.argv[3], int(sys.argv[4]), sys.argv[5]
 PREFIX, VOLUME = "juicefs", "compat"
@@ -52,7 +52,7 @@ def quorate(*arguments):
 
 
 def ask(method, path, body=None, headers=None):
-    """One WebDAV request; what it answers. JuiceFS tries again by itself, so nothing may fail."""
+    """One WebDAV request; what it answers."""
     connection = http.client.HTTPConnection("127.0.0.1", PORT, timeout=120)
     connection.request(method, f"/{path}", body, headers or {})
     answer = connection.getresponse()
@@ -137,8 +137,17 @@ try:
 
     with ThreadPoolExecutor(8) as pool:
 
-        def write(some):
-            list(pool.map(lambda path: expect(201, "PUT", path, content(path)), some))
+        def write(some, meanwhile):
+            """Writes those files, and again and again for as long as `meanwhile` takes."""
+            first = [pool.submit(expect, 201, "PUT", path, content(path)) for path in some]
+            next(as_completed(first)).result()
+            with ThreadPoolExecutor(1) as aside:
+                trouble = aside.submit(meanwhile)
+                for put in first:
+                    put.result()
+                while not trouble.done():
+                    list(pool.map(lambda path: expect(201, "PUT", path, content(path)), some))
+                trouble.result()
 
         def compare(some):
             for path, data in zip(some, pool.map(lambda path: expect(200, "GET", path), some)):
@@ -147,27 +156,25 @@ try:
 
         for folder in FOLDERS:
             expect(201, "MKCOL", folder)
-        third = len(paths) // 3
-        write(paths[:third])
-        step(f"{third} files written")
-        split(b"A\x10", b"A\x40", b"C")
-        write(paths[third : 2 * third])
-        compare(paths[: 2 * third])
-        step("as many more after regions split; all read back")
-        os.kill(VICTIM, signal.SIGKILL)
-        write(paths[2 * third :])
+        half = len(paths) // 2
+        write(paths[:half], lambda: split(b"A\x10", b"A\x40", b"C"))
+        compare(paths[:half])
+        step(f"{half} files written while regions split; all read back")
+        write(paths[half:], lambda: os.kill(VICTIM, signal.SIGKILL))
         compare(paths)
-        step("as many more after a store was killed; all read back")
+        step("as many more while a store was killed; all read back")
 
+        splitting = pool.submit(split, b"A\x08", b"A\x20", b"D")
         expect(201, "MOVE", "texts", headers={"Destination": f"http://127.0.0.1:{PORT}/letters"})
         expect(204, "DELETE", "photos")
+        splitting.result()
         status, _ = ask("GET", paths[0])
         if status != 404:
             fail(f"a removed file is still there: {status}")
         for path in (path for path in paths if path.startswith("texts/")):
             if expect(200, "GET", path.replace("texts/", "letters/", 1)) != content(path):
                 fail(f"{path} is another one after its folder was renamed")
-        step("a folder renamed, another one removed")
+        step("a folder renamed and another one removed, while regions split")
 finally:
     server.terminate()
     server.wait()
@@ -192,6 +199,6 @@ step(f"a dump of {dumped} files")
 
 juicefs("destroy", "--yes", "--force", META, uuid)
 done = subprocess.run([JUICEFS, "--no-agent", "status", META], capture_output=True, check=False, env=ENVIRONMENT)
-if done.returncode == 0:
-    fail("the volume is still there after it was destroyed")
+if done.returncode == 0 or b"not formatted" not in done.stderr:
+    fail(f"the volume is not gone after it was destroyed: {done.stderr!r}")
 step("destroyed")
