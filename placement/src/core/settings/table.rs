@@ -203,7 +203,7 @@ pub const KNOWN: &[SettingDefinition] = &[
         "3600000",
         SettingKind::Number(1_000, 365 * DAY),
         "milliseconds for which old versions of transactional keys are kept: a transaction, or a read in \
-         the past, has at least that long",
+         the past, has that long, unless a client moves the safe point on",
     ),
     known(
         PAUSED,
