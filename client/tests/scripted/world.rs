@@ -213,7 +213,7 @@ impl State {
         self.regions.sort_by(|a, b| a.region.range.start.cmp(&b.region.range.start));
     }
 
-    /// The region that begins at `key` takes in the one before it, as stores merge them.
+    /// The region before the one that begins at `key` is merged into that, as stores do it.
     pub(crate) fn merge(&mut self, key: &str) {
         let at = self.regions.iter().position(|led| led.region.range.start == key).unwrap();
         let source = self.regions.remove(at - 1).region;

@@ -43,13 +43,13 @@ impl Stranger {
     }
 }
 
-/// Another process says that a group is gone for good: the state machine of another one has taken
-/// it in. The group may be here all the same, far behind. The caller decides what becomes of it.
+/// Another process says that a group is gone for good: it was merged into the state machine of
+/// another. The group may be here all the same, far behind. The caller decides what becomes of it.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Merged {
     /// The group that is gone.
     pub group: RegionId,
-    /// The one that took it in.
+    /// The one that it was merged into.
     pub into: RegionId,
     /// Its description when it ended, as it came from the network.
     pub region: metapb::Region,

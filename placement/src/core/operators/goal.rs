@@ -93,7 +93,7 @@ impl Goal {
         }
     }
 
-    /// The neighbour that takes the region in, or was to: pursued from both regions as reported.
+    /// The neighbour that the region is merged into, or was to be: pursued from both as reported.
     pub const fn merges_with(&self) -> Option<RegionId> {
         match self {
             Goal::MergeInto { target, .. } | Goal::RollBackMerge { target, .. } => Some(*target),

@@ -1,7 +1,7 @@
 //! What a merge means to the directory: a region that is stopped, one that has gone, and what
 //! others say about one that has not gone here yet.
 //!
-//! Whoever takes a region in is at a greater version from then on than the region ever was, while
+//! The target of a merge is at a greater version from then on than its source ever was, while
 //! before that it was at a smaller one (a region that stops is lifted above the one that it is to
 //! be merged into). So a glance at a version tells whether a replica of the target, or a snapshot
 //! of it, is from before the merge or from after it.
@@ -19,7 +19,7 @@ use super::{Conflict, LocalRegion, RegionDirectory, RegionIndex, ReplicaState, T
 pub struct PendingMerge {
     /// The neighbour.
     pub target: RegionId,
-    /// It takes the region in at exactly this epoch, or not at all.
+    /// The region is merged into it at exactly this epoch, or not at all.
     pub target_epoch: Epoch,
     /// The entry that stopped the region.
     pub frozen: LogIndex,
@@ -51,14 +51,14 @@ impl TryFrom<wire::Merging> for PendingMerge {
 /// A region that was merged: as its tombstone says, or as others say where it is here still.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Gone {
-    /// The region that took it in.
+    /// The region that it was merged into.
     pub into: RegionId,
     /// Its description when it ended.
     pub region: Arc<Region>,
 }
 
 impl RegionDirectory {
-    /// The region that took this one in, where that has happened on this store.
+    /// The region that this one was merged into, where that has happened on this store.
     pub fn merged_into(&self, region: RegionId) -> Option<Gone> {
         self.order.read().tombstones.get(&region)?.gone.clone()
     }
@@ -103,8 +103,8 @@ impl RegionDirectory {
         order.place(target, &after);
     }
 
-    /// Takes note that the local replica of a region has no future: `into` took it in, and
-    /// `region` is what it was at last. Returns the replica where nobody here needs it any more.
+    /// Takes note that the local replica of a region has no future: it was merged into `into`,
+    /// and `region` is what it was at last. Returns the replica where nobody here needs it any more.
     pub(in crate::core) fn note_merged(
         &self,
         into: RegionId,
@@ -169,8 +169,8 @@ pub(super) fn named_gone(by: &Region, old: &Region) -> Gone {
 
 impl RegionIndex {
     /// Replicas that nobody here needs any more once a snapshot of `region` is installed: those
-    /// that it took in before it was at that version, as the snapshot says (`named`) or others do,
-    /// and those that had been merged into these.
+    /// that were merged into it before it was at that version, as the snapshot says (`named`) or
+    /// others do, and those that had been merged into these.
     fn needless(&self, region: &Region, named: &[RegionId]) -> Vec<Arc<LocalRegion>> {
         let mut known: Vec<(&Arc<LocalRegion>, &Gone)> = Vec::new();
         let mut found = Vec::new();
