@@ -246,11 +246,11 @@ impl Store {
         let client = placement.client().await;
         let pages = Arc::clone(&self.pages);
         let waiting = |missing_stores| pages.set_phase(StorePhase::Waiting { missing_stores });
-        let joined = self.joiner.join(client, &mut self.identity, waiting).await?;
+        let initial_regions = self.joiner.join(client, &mut self.identity, waiting).await?;
         self.pages.set_identity(self.identity.cluster_id, self.identity.store.0);
         let (mut applier, mut groups) =
             Applier::recover(Arc::clone(&self.engine), self.identity.store)?;
-        groups.extend(applier.bootstrap(joined.initial_regions)?);
+        groups.extend(applier.bootstrap(initial_regions)?);
         Ok((applier, groups))
     }
 

@@ -167,9 +167,8 @@ pub(crate) fn begin_joining(
     joined: &JoinedMember,
 ) -> Result<(), PlacementError> {
     must_be_empty(engine, folder)?;
-    let mut batch = WriteBatch::new();
+    let mut batch = joined_batch(NodeId(0), joined, &[]);
     batch.delete(Cf::Meta, FOLDERS);
-    put_joined(NodeId(0), joined, &[], &mut batch);
     Ok(engine.write_synced(batch)?)
 }
 
@@ -183,8 +182,7 @@ pub(crate) fn joined(
     joined: &JoinedMember,
     told: &[PlacementMember],
 ) -> Result<(), PlacementError> {
-    let mut batch = WriteBatch::new();
-    put_joined(member, joined, told, &mut batch);
+    let mut batch = joined_batch(member, joined, told);
     AppliedStatus::nothing().put(&mut batch);
     Ok(engine.write_synced(batch)?)
 }
@@ -199,17 +197,10 @@ pub(crate) fn moved(
     joined: &JoinedMember,
     told: &[PlacementMember],
 ) -> Result<(), PlacementError> {
-    let mut batch = WriteBatch::new();
-    put_joined(member, joined, told, &mut batch);
-    Ok(engine.write_synced(batch)?)
+    Ok(engine.write_synced(joined_batch(member, joined, told))?)
 }
 
-fn put_joined(
-    member: NodeId,
-    joined: &JoinedMember,
-    told: &[PlacementMember],
-    batch: &mut WriteBatch,
-) {
+fn joined_batch(member: NodeId, joined: &JoinedMember, told: &[PlacementMember]) -> WriteBatch {
     let identity = wire::Identity {
         format: JOINED,
         member_id: member.0,
@@ -219,7 +210,9 @@ fn put_joined(
         name: joined.name.clone(),
         address: joined.address.clone(),
     };
+    let mut batch = WriteBatch::new();
     batch.put(Cf::Meta, IDENTITY, identity.encode_to_vec());
+    batch
 }
 
 fn is_same_group(one: &[PlacementMember], other: &[PlacementMember]) -> bool {

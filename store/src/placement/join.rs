@@ -43,12 +43,6 @@ pub(crate) struct Joiner {
     pub(crate) addresses: Arc<AddressBook>,
 }
 
-/// What placement said to a store of a bootstrapped cluster.
-pub(crate) struct JoinedStore {
-    /// The regions that this store must have from the cluster's beginning.
-    pub(crate) initial_regions: Vec<Region>,
-}
-
 impl Joiner {
     fn request(&self, identity: &StoreIdentity) -> JoinRequest {
         let label =
@@ -91,7 +85,7 @@ impl Joiner {
     }
 
     /// Joins, and waits until the cluster is bootstrapped. `waiting` is told how many stores are
-    /// missing.
+    /// missing. Returns the regions that this store must have from the cluster's beginning.
     ///
     /// # Errors
     /// Placement refuses this store, or the engine failed.
@@ -100,7 +94,7 @@ impl Joiner {
         client: &PlacementClient,
         identity: &mut StoreIdentity,
         waiting: impl Fn(u32),
-    ) -> Result<JoinedStore, StoreError> {
+    ) -> Result<Vec<Region>, StoreError> {
         let mut patience = Patience::default();
         let mut told = None;
         loop {
@@ -114,10 +108,9 @@ impl Joiner {
             patience = Patience::default();
             if answer.bootstrapped {
                 let regions = answer.initial_regions.into_iter().map(Region::try_from);
-                let initial_regions = regions.collect::<Result<_, _>>().map_err(|error| {
+                return regions.collect::<Result<_, _>>().map_err(|error| {
                     StoreError::Refused(format!("its first regions make no sense: {error}"))
-                })?;
-                return Ok(JoinedStore { initial_regions });
+                });
             }
             if told != Some(answer.missing_stores) {
                 tracing::info!(

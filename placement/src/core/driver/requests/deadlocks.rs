@@ -2,15 +2,13 @@
 
 use quorate_proto::wire::placement as wire;
 
-use crate::core::driver::{Evaluation, LeaderRequest, Leading, PlacementRefusal};
+use super::EvaluationResult;
+use crate::core::driver::{Evaluation, LeaderRequest, Leading};
 
 impl LeaderRequest for wire::DetectDeadlockRequest {
     type Answer = wire::DetectDeadlockResponse;
 
-    fn answer(
-        &mut self,
-        led: &mut Leading<'_>,
-    ) -> Result<Evaluation<Self::Answer>, PlacementRefusal> {
+    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
         led.check_cluster(self.cluster_id)?;
         let (now, all) = (led.at.now, &mut led.leader.deadlocks);
         let way = match &self.wait {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate_proto::NodeId;
 use quorate_proto::wire::placement as wire;
 
-use super::REPLICATED;
+use super::{EvaluationResult, REPLICATED};
 use crate::core::command::{Command, CommandOutcome, JoiningMember, PlacementMember};
 use crate::core::driver::call::NotLed;
 use crate::core::driver::{
@@ -23,10 +23,7 @@ const LOOK: Duration = Duration::from_millis(100);
 impl LeaderRequest for wire::JoinPlacementRequest {
     type Answer = wire::JoinPlacementResponse;
 
-    fn answer(
-        &mut self,
-        led: &mut Leading<'_>,
-    ) -> Result<Evaluation<Self::Answer>, PlacementRefusal> {
+    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
         let joining = JoiningMember {
             cluster_id: self.cluster_id,
             id: (self.member_id != 0).then_some(NodeId(self.member_id)),
@@ -72,7 +69,7 @@ impl LeaderRequest for wire::JoinPlacementRequest {
         &mut self,
         answer: &CommandOutcome,
         led: &mut Leading<'_>,
-    ) -> Result<Evaluation<Self::Answer>, PlacementRefusal> {
+    ) -> EvaluationResult<Self> {
         if let CommandOutcome::MemberJoined(id) = answer {
             tracing::info!(member = id.0, "asked to join the placement group");
         }
@@ -80,10 +77,7 @@ impl LeaderRequest for wire::JoinPlacementRequest {
     }
 
     /// Where there is no leader to ask, it counts where the others know the member.
-    fn not_led(
-        &mut self,
-        not_led: NotLed<'_>,
-    ) -> Result<Evaluation<Self::Answer>, PlacementRefusal> {
+    fn not_led(&mut self, not_led: NotLed<'_>) -> EvaluationResult<Self> {
         let NotLed { member, state, refusal, .. } = not_led;
         state.is_for_us(self.cluster_id)?;
         // Nowhere, where it has not heard of that member, or knows that it was taken out.
@@ -170,7 +164,7 @@ impl TransferPlacementLeader {
 impl LeaderRequest for TransferPlacementLeader {
     type Answer = NodeId;
 
-    fn answer(&mut self, led: &mut Leading<'_>) -> Result<Evaluation<NodeId>, PlacementRefusal> {
+    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
         if self.to == Some(led.local.me.id) {
             return Ok(Evaluation::Answer(led.local.me.id));
         }
@@ -189,7 +183,7 @@ impl LeaderRequest for TransferPlacementLeader {
     }
 
     /// It was taken.
-    fn not_led(&mut self, not_led: NotLed<'_>) -> Result<Evaluation<NodeId>, PlacementRefusal> {
+    fn not_led(&mut self, not_led: NotLed<'_>) -> EvaluationResult<Self> {
         match not_led.member.leader(not_led.state) {
             _ if self.offered.is_empty() => Err(not_led.refusal),
             Some(leader) => Ok(Evaluation::Answer(leader.id)),

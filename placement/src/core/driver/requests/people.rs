@@ -181,11 +181,7 @@ impl LeaderRequest for wire::ChangeSettingsRequest {
         Ok(Evaluation::Propose(Command::ChangeSettings(changes)))
     }
 
-    fn applied(
-        &mut self,
-        _answer: &CommandOutcome,
-        led: &mut Leading<'_>,
-    ) -> EvaluationResult<Self> {
+    fn applied(&mut self, _: &CommandOutcome, led: &mut Leading<'_>) -> EvaluationResult<Self> {
         tracing::info!(changes = ?self.settings, "settings changed");
         wire::SettingsRequest {}.answer(led)
     }

@@ -104,13 +104,10 @@ impl LeaderRequest for pdpb::AdvanceTxnSafePointRequest {
         let txn = led.state.safe_points().txn;
         let refused = led.refuse(self.header.as_ref()).or_else(|| led.refuse_change(self.target));
         let refused = refused.or_else(|| falls(led, self.target, txn));
-        match refused {
-            None => Ok(Evaluation::Propose(led.raise(Tso(self.target), Tso::ZERO))),
-            Some(header) => {
-                let header = Some(header);
-                Ok(Evaluation::Answer(Self::Answer { header, ..Default::default() }))
-            }
+        if refused.is_some() {
+            return Ok(Evaluation::Answer(Self::Answer { header: refused, ..Default::default() }));
         }
+        Ok(Evaluation::Propose(led.raise(Tso(self.target), Tso::ZERO)))
     }
 
     fn applied(
@@ -139,13 +136,10 @@ impl LeaderRequest for pdpb::AdvanceGcSafePointRequest {
             let is_beyond = self.target > txn.0;
             is_beyond.then(|| error(led.state, pdpb::ErrorType::Unknown, words))
         });
-        match refused {
-            None => Ok(Evaluation::Propose(led.raise(Tso::ZERO, Tso(self.target)))),
-            Some(header) => {
-                let header = Some(header);
-                Ok(Evaluation::Answer(Self::Answer { header, ..Default::default() }))
-            }
+        if refused.is_some() {
+            return Ok(Evaluation::Answer(Self::Answer { header: refused, ..Default::default() }));
         }
+        Ok(Evaluation::Propose(led.raise(Tso::ZERO, Tso(self.target))))
     }
 
     fn applied(

@@ -3,7 +3,7 @@
 use quorate_proto::wire::placement as wire;
 use quorate_proto::{Region, StoreId, Term};
 
-use super::convert;
+use super::{EvaluationResult, convert};
 use crate::core::command::{Command, CommandOutcome, Joining, labels_from_wire};
 use crate::core::driver::{
     DriverEffect, Evaluation, LeaderRequest, Leading, PlacementRefusal, RefusalKind, SessionStream,
@@ -34,10 +34,7 @@ impl From<wire::JoinRequest> for Joining {
 impl LeaderRequest for Joining {
     type Answer = wire::JoinResponse;
 
-    fn answer(
-        &mut self,
-        led: &mut Leading<'_>,
-    ) -> Result<Evaluation<Self::Answer>, PlacementRefusal> {
+    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
         let state = led.state;
         state.may_join(self)?;
         led.leader.may_use_address(state, self, led.at.now)?;
@@ -64,7 +61,7 @@ impl LeaderRequest for Joining {
         &mut self,
         answer: &CommandOutcome,
         led: &mut Leading<'_>,
-    ) -> Result<Evaluation<Self::Answer>, PlacementRefusal> {
+    ) -> EvaluationResult<Self> {
         if let CommandOutcome::Joined(store) = answer {
             tracing::info!(%store, "joined");
         }
@@ -136,10 +133,7 @@ impl Heartbeat {
 impl LeaderRequest for Heartbeat {
     type Answer = ReportOutcome;
 
-    fn answer(
-        &mut self,
-        led: &mut Leading<'_>,
-    ) -> Result<Evaluation<ReportOutcome>, PlacementRefusal> {
+    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
         let Some(report) = &self.report else { return Ok(Evaluation::Answer(self.answer.clone())) };
         let (store, ours) = (report.store, led.cluster_id());
         if self.cluster_id != ours {
@@ -184,10 +178,7 @@ impl LeaderRequest for Heartbeat {
 impl LeaderRequest for wire::AskSplitRequest {
     type Answer = wire::AskSplitResponse;
 
-    fn answer(
-        &mut self,
-        led: &mut Leading<'_>,
-    ) -> Result<Evaluation<Self::Answer>, PlacementRefusal> {
+    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
         let invalid = |words: String| PlacementRefusal::new(RefusalKind::InvalidArgument, words);
         let region = self.region.clone().ok_or_else(|| invalid("which region?".to_owned()))?;
         let region = Region::try_from(region).map_err(|error| invalid(error.to_string()))?;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use quorate_proto::wire::pdpb;
 
+use super::EvaluationResult;
 use crate::core::driver::{Evaluation, LeaderRequest, Leading, PlacementRefusal, RefusalKind};
 use crate::core::oracle::{GrantedTimestamp, NoTimestamp};
 
@@ -17,10 +18,7 @@ pub struct Timestamps(pub Vec<u64>);
 impl LeaderRequest for Timestamps {
     type Answer = Vec<GrantedTimestamp>;
 
-    fn answer(
-        &mut self,
-        led: &mut Leading<'_>,
-    ) -> Result<Evaluation<Self::Answer>, PlacementRefusal> {
+    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
         led.leader.gave_timestamps = true;
         let given = self.0.iter().map(|count| led.oracle.allocate(*count, led.at));
         match given.collect::<Result<_, _>>() {
@@ -51,10 +49,7 @@ impl From<GrantedTimestamp> for pdpb::Timestamp {
 impl LeaderRequest for pdpb::GetMinTsRequest {
     type Answer = pdpb::GetMinTsResponse;
 
-    fn answer(
-        &mut self,
-        led: &mut Leading<'_>,
-    ) -> Result<Evaluation<Self::Answer>, PlacementRefusal> {
+    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
         if let Some(header) = led.refuse(self.header.as_ref()) {
             return Ok(Evaluation::Answer(Self::Answer { header: Some(header), timestamp: None }));
         }
