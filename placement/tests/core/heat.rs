@@ -1,6 +1,5 @@
 //! The heat map, from stores' reports to rows and columns, and pages of the list of regions.
 
-use quorate_placement::core::command::Command;
 use quorate_placement::core::heat::{
     COLUMNS, HOTTEST, HeatHistory, HeatMap, HeatPeriod, KEY_BYTES, KeyTraffic, MAX_ROWS,
     TrafficMetric, TrafficWindows, WINDOW_MS,
@@ -9,7 +8,7 @@ use quorate_placement::core::leader::Leader;
 use quorate_placement::core::report::ReceivedReport;
 use quorate_placement::core::tree::{RegionStatus, RegionTree};
 use quorate_proto::wire::placement::{self as wire, list_regions_request::Order};
-use quorate_proto::{RegionId, StoreId, Term};
+use quorate_proto::{RegionId, Term};
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 
@@ -173,10 +172,7 @@ fn over_days_of_changing_regions_every_count_is_kept_in_bounded_memory() {
 
 #[test]
 fn ten_thousand_regions_are_filtered_sorted_and_paged() {
-    let mut machine = Machine::cluster(3, 3);
-    for number in 1..=3 {
-        machine.apply(Command::ActivateStore(StoreId(number)));
-    }
+    let machine = Machine::active(3);
     let state = &machine.state;
     let mut leader = Leader::new(Term(1), state, seconds(0));
     let mut all = regions(&numbered(10_000));

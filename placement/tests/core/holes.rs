@@ -1,6 +1,5 @@
 //! Keys of no known region are in the status once that has lasted, and only then.
 
-use quorate_placement::core::command::Command;
 use quorate_placement::core::holes::{HOLE_FOR_LONG, KEYS_WITHOUT_REGION};
 use quorate_placement::core::leader::Leader;
 use quorate_proto::limits::SENTINEL_START;
@@ -23,11 +22,7 @@ impl Placement {
     }
 
     fn new() -> Self {
-        let mut machine = Machine::cluster(3, 3);
-        for number in 1..=3 {
-            machine.apply(Command::ActivateStore(StoreId(number)));
-        }
-        Self::of(machine)
+        Self::of(Machine::active(3))
     }
 
     fn told(&mut self, region: &Region) {

@@ -226,10 +226,7 @@ fn a_new_leader_routes_at_once_and_saves_what_changes() {
 
 #[test]
 fn a_new_leader_does_not_know_who_leads_before_the_stores_have_told() {
-    let mut machine = Machine::cluster(3, 3);
-    for number in 1..=3 {
-        machine.apply(Command::ActivateStore(StoreId(number)));
-    }
+    let machine = Machine::active(3);
     let first = machine.state.initial_regions().unwrap()[0].clone();
     let stores = machine.state.stores().clone();
     let mut leader = Leader::new(Term(2), &machine.state, seconds(0));

@@ -61,6 +61,15 @@ impl Machine {
         machine.apply(Command::Bootstrap);
         machine
     }
+
+    /// A cluster that starts with three stores, all of whose stores are active.
+    pub fn active(stores: u64) -> Self {
+        let mut machine = Self::cluster(3, stores);
+        for store in 1..=stores {
+            machine.apply(Command::ActivateStore(StoreId(store)));
+        }
+        machine
+    }
 }
 
 pub fn initialize(cluster_id: u64, initial_stores: u32) -> Command {

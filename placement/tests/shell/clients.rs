@@ -6,22 +6,19 @@ use quorate_proto::wire::etcdserverpb::{RangeRequest, kv_client::KvClient};
 use quorate_proto::wire::health::health_client::HealthClient;
 use quorate_proto::wire::health::{HealthCheckRequest, health_check_response::ServingStatus};
 use quorate_proto::wire::keyspacepb::{LoadKeyspaceRequest, keyspace_client::KeyspaceClient};
-use quorate_proto::wire::{pdpb, placement as wire};
+use quorate_proto::wire::pdpb;
 use tokio_stream::StreamExt as _;
 
 use crate::support::{
-    FakeStore, Member, alone, channel, cluster_id, eventually, header, join_request, page,
+    FakeStore, Member, channel, cluster_id, eventually, header, join_request, page,
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_starts_finds_its_regions_and_gets_timestamps() {
-    let folder = tempfile::tempdir().unwrap();
-    let member = Member::start(alone(folder.path()));
-    member.ready().await;
+    let (_folder, member) = Member::lone().await;
     let mut pd = member.pd();
 
-    let members = pd.get_members(pdpb::GetMembersRequest { header: None }).await.unwrap();
-    let members = members.into_inner();
+    let members = member.members().await.unwrap();
     let id = members.header.unwrap().cluster_id;
     assert!(id > 0);
     let leader = members.leader.unwrap();
@@ -94,9 +91,7 @@ async fn a_client_starts_finds_its_regions_and_gets_timestamps() {
 /// What a transactional client asks beside PD's own lookups.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_transactional_client_finds_what_it_looks_for() {
-    let folder = tempfile::tempdir().unwrap();
-    let member = Member::start(alone(folder.path()));
-    member.ready().await;
+    let (_folder, member) = Member::lone().await;
     let _store = FakeStore::start(member.placement(), join_request(1), true).await;
     let mut pd = member.pd();
     let id = cluster_id(&mut pd).await;
@@ -141,17 +136,9 @@ async fn a_transactional_client_finds_what_it_looks_for() {
 /// The same key is asked for by a transactional client, and by a raw one on its way through all regions.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_connection_that_names_plain_keys_gets_exact_borders() {
-    let folder = tempfile::tempdir().unwrap();
-    let member = Member::start(alone(folder.path()));
-    member.ready().await;
+    let (_folder, member) = Member::lone().await;
     let mut store = FakeStore::start(member.placement(), join_request(1), true).await;
-    let split = tokio::spawn(async move {
-        store.obey().await;
-        store
-    });
-    let request = wire::SplitRegionRequest { keys: vec!["m".into()], region_id: 0 };
-    member.placement().split_region(request).await.unwrap();
-    let _store = split.await.unwrap();
+    store.split_at("m").await;
     let (mut transactional, mut raw) = (member.pd(), member.pd());
     let id = cluster_id(&mut raw).await;
     let at =
@@ -167,9 +154,7 @@ async fn a_connection_that_names_plain_keys_gets_exact_borders() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn timestamps_come_in_order_with_their_counts() {
-    let folder = tempfile::tempdir().unwrap();
-    let member = Member::start(alone(folder.path()));
-    member.ready().await;
+    let (_folder, member) = Member::lone().await;
     let mut pd = member.pd();
     let id = cluster_id(&mut pd).await;
     let counts = [1u32, 10, 3, 200_000, 200_000, 1, 262_143];
@@ -202,9 +187,7 @@ async fn timestamps_come_in_order_with_their_counts() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn health_and_pages_tell_how_it_is() {
-    let folder = tempfile::tempdir().unwrap();
-    let member = Member::start(alone(folder.path()));
-    member.ready().await;
+    let (_folder, member) = Member::lone().await;
     let mut health = HealthClient::new(channel(&member.address));
     let ask = |service: &str| HealthCheckRequest { service: service.to_owned() };
     let answer = health.check(ask("")).await.unwrap().into_inner();

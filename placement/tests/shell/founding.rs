@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use quorate_proto::wire::pdpb;
-
 use crate::support::{Member, alone, cluster_id, eventually, free_address, group, within};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -18,8 +16,7 @@ async fn a_lone_first_member_is_known_by_what_it_advertises() {
         let mut member = Member::start(config.clone());
         member.address = config.advertise.clone();
         member.ready().await;
-        let asked = member.pd().get_members(pdpb::GetMembersRequest { header: None }).await;
-        let known = asked.unwrap().into_inner().members;
+        let known = member.members().await.unwrap().members;
         assert_eq!(known.len(), 1);
         assert!(known[0].client_urls[0].ends_with(&config.advertise), "{:?}", known[0].client_urls);
         member.stop().await;
@@ -97,10 +94,8 @@ async fn a_member_that_lost_its_disk_does_not_vote_again() {
     (newcomer.listen, newcomer.id) = (free_address(), 1);
     let newcomer = Member::start(newcomer);
     within(Duration::from_secs(60), "it has joined under another number", async || {
-        let asked = newcomer.pd().get_members(pdpb::GetMembersRequest { header: None }).await;
-        asked.is_ok_and(|members| {
-            members.into_inner().header.is_some_and(|header| header.cluster_id == cluster)
-        })
+        let header = newcomer.members().await.ok().and_then(|members| members.header);
+        header.is_some_and(|header| header.cluster_id == cluster)
     })
     .await;
     for member in [newcomer, first, third] {

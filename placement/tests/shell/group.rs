@@ -11,10 +11,10 @@ use crate::support::{
     FakeStore, Member, alone, cluster_id, eventually, group, header, join_request,
 };
 
-async fn timestamp(pd: &mut PdClient<Channel>) -> Option<i64> {
+pub async fn timestamp(pd: &mut PdClient<Channel>) -> Option<i64> {
     let asked = tokio_stream::iter([pdpb::TsoRequest { header: None, count: 1 }]);
     let answer = pd.tso(asked).await.ok()?.into_inner().message().await.ok()??;
-    let timestamp = answer.timestamp?;
+    let timestamp = answer.timestamp.unwrap();
     Some((timestamp.physical << 18) | timestamp.logical)
 }
 
@@ -22,17 +22,10 @@ async fn timestamp(pd: &mut PdClient<Channel>) -> Option<i64> {
 async fn a_restart_remembers_everything_and_routes_at_once() {
     let folder = tempfile::tempdir().unwrap();
     let config = alone(folder.path());
-    let member = Member::start(config.clone());
-    member.ready().await;
+    let member = Member::serving(config.clone()).await;
     let id = cluster_id(&mut member.pd()).await;
     let mut store = FakeStore::start(member.placement(), join_request(1), true).await;
-    let splitting = tokio::spawn({
-        let mut client = member.placement();
-        let request = wire::SplitRegionRequest { keys: vec!["m".into()], region_id: 0 };
-        async move { client.split_region(request).await }
-    });
-    store.obey().await;
-    splitting.await.unwrap().unwrap();
+    store.split_at("m").await;
     let given: BTreeSet<u64> = store.regions.keys().copied().collect();
     let before = timestamp(&mut member.pd()).await.unwrap();
     // Written behind: wait for it to be on disk.
@@ -49,8 +42,7 @@ async fn a_restart_remembers_everything_and_routes_at_once() {
     eventually("more is applied", async || applied(&member).await > seen + 1).await;
     member.stop().await;
 
-    let member = Member::start(config);
-    member.ready().await;
+    let member = Member::serving(config).await;
     let mut pd = member.pd();
     assert_eq!(cluster_id(&mut pd).await, id);
     assert!(timestamp(&mut pd).await.unwrap() > before);
@@ -79,18 +71,12 @@ async fn three_members_hand_over_and_timestamps_go_on() {
     for member in members.iter().flatten() {
         member.ready().await;
     }
-    let leader_of = async |member: &Member| {
-        let asked = member.pd().get_members(pdpb::GetMembersRequest { header: None }).await;
-        asked.ok()?.into_inner().leader.map(|leader| leader.member_id)
-    };
+    let leader_of = async |member: &Member| Some(member.members().await.ok()?.leader?.member_id);
     let leader = leader_of(members[0].as_ref().unwrap()).await.unwrap();
-    let ids: BTreeSet<u64> = {
-        let mut ids = BTreeSet::new();
-        for member in members.iter().flatten() {
-            ids.insert(cluster_id(&mut member.pd()).await);
-        }
-        ids
-    };
+    let mut ids = BTreeSet::new();
+    for member in members.iter().flatten() {
+        ids.insert(cluster_id(&mut member.pd()).await);
+    }
     assert_eq!(ids.len(), 1, "one cluster");
     let id = *ids.first().unwrap();
 

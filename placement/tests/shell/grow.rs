@@ -6,12 +6,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use quorate_placement::{PlacementConfig, run};
-use quorate_proto::wire::pdpb::{self, pd_client::PdClient};
+use quorate_proto::wire::pdpb::pd_client::PdClient;
 use quorate_proto::wire::placement::change_member_request::Action;
 use quorate_proto::wire::placement::{self as wire, admin_client::AdminClient};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
+use crate::group::timestamp;
 use crate::support::{Member, alone, channel, cluster_id, eventually, free_address, within};
 
 /// How long a change of members may take on a machine that is busy with other things.
@@ -87,11 +88,7 @@ async fn ask_for_time(addresses: Vec<String>, stop: Arc<AtomicBool>) -> usize {
     let (mut last, mut given) = (0, 0);
     while !stop.load(Ordering::Relaxed) {
         for pd in &mut pds {
-            let asked = tokio_stream::iter([pdpb::TsoRequest { header: None, count: 1 }]);
-            let Ok(answers) = pd.tso(asked).await else { continue };
-            let Ok(Some(answer)) = answers.into_inner().message().await else { continue };
-            let timestamp = answer.timestamp.unwrap();
-            let timestamp = (timestamp.physical << 18) | timestamp.logical;
+            let Some(timestamp) = timestamp(pd).await else { continue };
             assert!(timestamp > last, "{timestamp} after {last}");
             (last, given) = (timestamp, given + 1);
         }
@@ -102,9 +99,7 @@ async fn ask_for_time(addresses: Vec<String>, stop: Arc<AtomicBool>) -> usize {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_group_grows_under_load_and_replaces_a_member_that_died() {
-    let folder = tempfile::tempdir().unwrap();
-    let first = Member::start(alone(folder.path()));
-    first.ready().await;
+    let (folder, first) = Member::lone().await;
     let id = cluster_id(&mut first.pd()).await;
     let configs: Vec<PlacementConfig> =
         ["b", "c", "d"].map(|name| newcomer(folder.path(), name, &[&first])).into();
@@ -124,8 +119,7 @@ async fn a_group_grows_under_load_and_replaces_a_member_that_died() {
     within(GROWN, "three vote", async || active(&all).await.len() == 3).await;
     let three = active(&all).await;
     assert_eq!(cluster_id(&mut third.pd()).await, id, "it knows the cluster");
-    let known = second.pd().get_members(pdpb::GetMembersRequest { header: None }).await.unwrap();
-    assert_eq!(known.into_inner().members.len(), 3, "every member knows all");
+    assert_eq!(second.members().await.unwrap().members.len(), 3, "every member knows all");
 
     // It dies, and another one takes its place.
     let refused = change(&all, three[1], Action::Remove, 0).await.unwrap_err();
@@ -163,8 +157,7 @@ async fn a_group_grows_under_load_and_replaces_a_member_that_died() {
 async fn eventually_listed(member: &Member, address: &str) -> u64 {
     let mut found = 0;
     eventually("the member is listed", async || {
-        let asked = member.pd().get_members(pdpb::GetMembersRequest { header: None }).await;
-        let members = asked.map(|answer| answer.into_inner().members).unwrap_or_default();
+        let members = member.members().await.unwrap_or_default().members;
         let url = format!("http://{address}");
         let of = members.iter().find(|member| member.client_urls.contains(&url));
         found = of.map_or(0, |member| member.member_id);
@@ -176,9 +169,7 @@ async fn eventually_listed(member: &Member, address: &str) -> u64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_that_cannot_join_is_told_why_in_one_sentence() {
-    let folder = tempfile::tempdir().unwrap();
-    let first = Member::start(alone(folder.path()));
-    first.ready().await;
+    let (folder, first) = Member::lone().await;
     let refused = async |config: PlacementConfig| {
         let ended = run(config, std::future::pending());
         tokio::time::timeout(crate::support::PATIENCE, ended)
@@ -189,8 +180,7 @@ async fn one_that_cannot_join_is_told_why_in_one_sentence() {
     };
     // The folder of another founding member.
     let founded = alone(&folder.path().join("founded"));
-    let other = Member::start(founded.clone());
-    other.ready().await;
+    let other = Member::serving(founded.clone()).await;
     other.stop().await;
     let mut config = founded;
     config.join = vec![first.address.clone()];

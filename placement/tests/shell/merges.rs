@@ -10,19 +10,10 @@ use crate::support::{FakeStore, Member, alone, channel, eventually, header, join
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_merge_on_request_is_followed_until_it_is_done() {
     let folder = tempfile::tempdir().unwrap();
-    let member = Member::start(PlacementConfig { replicas: 1, ..alone(folder.path()) });
-    member.ready().await;
+    let member = Member::serving(PlacementConfig { replicas: 1, ..alone(folder.path()) }).await;
     let mut store = FakeStore::start(member.placement(), join_request(1), true).await;
     let cluster = store.joined.cluster_id;
-    let split = tokio::spawn(async move {
-        store.obey().await;
-        store
-    });
-    let mut client = member.placement();
-    let keys = vec!["m".into()];
-    let request = wire::SplitRegionRequest { keys, region_id: 0 };
-    let right = client.split_region(request).await.unwrap().into_inner().regions[0].id;
-    let mut store = split.await.unwrap();
+    let right = store.split_at("m").await.regions[0].id;
     let regions: Vec<u64> = store.regions.keys().copied().collect();
     let [left, sentinel] = [regions[0], regions[1]];
 

@@ -2,16 +2,14 @@
 //! with real processes, whose connections end with them.
 
 use quorate_placement::PlacementConfig;
-use quorate_proto::wire::pdpb;
 use quorate_proto::wire::placement::change_member_request::Action;
 
 use crate::grow::{GROWN, active, change, members, newcomer};
-use crate::support::{Member, alone, cluster_id, free_address, within};
+use crate::support::{Member, cluster_id, free_address, within};
 
 /// The addresses of all members, as that one knows them.
 async fn known_to(member: &Member) -> Vec<String> {
-    let asked = member.pd().get_members(pdpb::GetMembersRequest { header: None }).await;
-    let members = asked.map(|answer| answer.into_inner().members).unwrap_or_default();
+    let members = member.members().await.unwrap_or_default().members;
     let urls = members.into_iter().flat_map(|member| member.client_urls);
     urls.map(|url| url.trim_start_matches("http://").to_owned()).collect()
 }
@@ -22,9 +20,7 @@ fn elsewhere(config: &PlacementConfig) -> PlacementConfig {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_lone_member_is_replaced_and_the_one_in_its_place_moves() {
-    let folder = tempfile::tempdir().unwrap();
-    let first = Member::start(alone(folder.path()));
-    first.ready().await;
+    let (folder, first) = Member::lone().await;
     let id = cluster_id(&mut first.pd()).await;
     let config = newcomer(folder.path(), "b", &[&first]);
     let all = [first.address.clone(), config.listen.clone()];

@@ -50,8 +50,7 @@ async fn settings_that_make_no_sense() {
 async fn folders_that_belong_elsewhere() {
     let folder = tempfile::tempdir().unwrap();
     let first = group(folder.path(), 1)[0].clone();
-    let member = Member::start(first.clone());
-    member.ready().await;
+    let member = Member::serving(first.clone()).await;
     let (listen, status_address) = (free_address(), String::new());
     let second = PlacementConfig { listen, status_address, ..first.clone() };
     let said = refused(second).await;

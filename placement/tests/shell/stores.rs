@@ -1,5 +1,6 @@
 //! Stores: joining, reporting, being told what to do.
 
+use quorate_placement::PlacementConfig;
 use quorate_proto::wire::pdpb;
 use quorate_proto::wire::placement as wire;
 use tonic::Code;
@@ -9,10 +10,8 @@ use crate::support::{FakeStore, Member, alone, cluster_id, eventually, header, j
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stores_join_once_and_the_cluster_starts_when_enough_have() {
     let folder = tempfile::tempdir().unwrap();
-    let mut config = alone(folder.path());
-    config.initial_stores = 3;
-    let member = Member::start(config);
-    member.ready().await;
+    let config = PlacementConfig { initial_stores: 3, ..alone(folder.path()) };
+    let member = Member::serving(config).await;
     let mut client = member.placement();
     for number in 1..=2 {
         let joined = client.join(join_request(number)).await.unwrap().into_inner();
@@ -50,9 +49,7 @@ async fn stores_join_once_and_the_cluster_starts_when_enough_have() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_address_of_a_living_store_is_refused_until_it_is_gone() {
-    let folder = tempfile::tempdir().unwrap();
-    let member = Member::start(alone(folder.path()));
-    member.ready().await;
+    let (_folder, member) = Member::lone().await;
     let store = FakeStore::start(member.placement(), join_request(1), true).await;
     let mut client = member.placement();
     let same = wire::JoinRequest { data_id: 99, ..join_request(1) };
@@ -66,9 +63,7 @@ async fn an_address_of_a_living_store_is_refused_until_it_is_gone() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn splits_on_request_go_to_the_leader_and_show_at_once() {
-    let folder = tempfile::tempdir().unwrap();
-    let member = Member::start(alone(folder.path()));
-    member.ready().await;
+    let (_folder, member) = Member::lone().await;
     let mut store = FakeStore::start(member.placement(), join_request(1), true).await;
     let cluster = store.joined.cluster_id;
     let obeying = tokio::spawn(async move {
@@ -120,10 +115,8 @@ async fn splits_on_request_go_to_the_leader_and_show_at_once() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leaders_move_on_request_and_the_status_tells() {
     let folder = tempfile::tempdir().unwrap();
-    let mut config = alone(folder.path());
-    config.initial_stores = 3;
-    let member = Member::start(config);
-    member.ready().await;
+    let config = PlacementConfig { initial_stores: 3, ..alone(folder.path()) };
+    let member = Member::serving(config).await;
     let mut client = member.placement();
     for number in 1..=3 {
         client.join(join_request(number)).await.unwrap();
@@ -170,9 +163,7 @@ async fn leaders_move_on_request_and_the_status_tells() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reports_that_cannot_be_are_refused() {
-    let folder = tempfile::tempdir().unwrap();
-    let member = Member::start(alone(folder.path()));
-    member.ready().await;
+    let (_folder, member) = Member::lone().await;
     let mut client = member.placement();
     let id = cluster_id(&mut member.pd()).await;
     let report = wire::StoreReport { cluster_id: id, store_id: 1, ..Default::default() };

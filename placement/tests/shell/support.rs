@@ -8,6 +8,7 @@ use quorate_placement::{PlacementConfig, PlacementError, run};
 use quorate_proto::wire::metapb;
 use quorate_proto::wire::pdpb::{self, pd_client::PdClient};
 use quorate_proto::wire::placement::{self as wire, placement_client::PlacementClient};
+use tempfile::TempDir;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio_stream::wrappers::ReceiverStream;
@@ -71,6 +72,20 @@ impl Member {
         Self { address, status_address, stop: Some(stop), running }
     }
 
+    /// Starts it, and waits until it is ready.
+    pub async fn serving(config: PlacementConfig) -> Self {
+        let member = Self::start(config);
+        member.ready().await;
+        member
+    }
+
+    /// A lone one that is ready, and its folder.
+    pub async fn lone() -> (TempDir, Self) {
+        let folder = tempfile::tempdir().unwrap();
+        let member = Self::serving(alone(folder.path())).await;
+        (folder, member)
+    }
+
     /// The graceful way.
     pub async fn stop(mut self) {
         self.stop.take().unwrap().send(()).unwrap();
@@ -88,6 +103,11 @@ impl Member {
 
     pub fn placement(&self) -> PlacementClient<Channel> {
         PlacementClient::new(channel(&self.address))
+    }
+
+    /// The members of its group, as it knows them.
+    pub async fn members(&self) -> Result<pdpb::GetMembersResponse, Status> {
+        Ok(self.pd().get_members(pdpb::GetMembersRequest { header: None }).await?.into_inner())
     }
 
     /// Waits until the member answers `/ready`.
@@ -229,6 +249,14 @@ impl FakeStore {
             }
             return step;
         }
+    }
+
+    /// Asks for a split at that key, and carries it out.
+    pub async fn split_at(&mut self, key: &'static str) -> wire::SplitRegionResponse {
+        let mut client = self.client.clone();
+        let request = wire::SplitRegionRequest { keys: vec![key.into()], region_id: 0 };
+        let (split, _) = tokio::join!(client.split_region(request), self.obey());
+        split.unwrap().into_inner()
     }
 
     async fn stop(&mut self, step: &wire::PrepareMergeStep) {

@@ -30,7 +30,7 @@ use quorate_placement::core::tree::ReportedMerge;
 use quorate_proto::limits::SENTINEL_START;
 use quorate_proto::{Peer, PeerId, Region, RegionId, Role, StoreId, Term};
 
-use crate::support::{Machine, joining, region, seconds};
+use crate::support::{Machine, joining, region, report, seconds};
 
 /// A region as its stores have it.
 pub struct Hosted {
@@ -121,10 +121,7 @@ pub const FIRST: RegionId = RegionId(100);
 impl Cluster {
     /// Regions on the stores 1 to 3, led in turn, in a cluster of that many stores.
     pub fn new(stores: u64, regions: u64) -> Self {
-        let mut machine = Machine::cluster(3, stores);
-        for store in 1..=stores {
-            machine.apply(Command::ActivateStore(StoreId(store)));
-        }
+        let mut machine = Machine::active(stores);
         // What balances by itself would blur the stories.
         let paused = "balance-leader,balance-region,hot-region".to_owned();
         let change = vec![("schedule.paused".to_owned(), paused)];
@@ -300,18 +297,12 @@ impl Cluster {
             ..StoreStats::default()
         };
         ReceivedReport {
-            store: StoreId(store),
-            incarnation: 1,
             stats,
-            regions,
-            full,
             sequence,
             answered: if self.stores[&store].old { None } else { Some(sequence - 1) },
             refusals,
-            unled: Vec::new(),
-            hosted: Vec::new(),
-            traffic: Vec::new(),
             unheard: self.stores[&store].unheard.clone(),
+            ..report(store, full, regions)
         }
     }
 

@@ -1,6 +1,6 @@
 //! How members fare when something goes wrong.
 
-use quorate_placement::core::lifecycle::{Aim, ConfChange, ConfStep, MemberRecord, MemberState};
+use quorate_placement::core::lifecycle::{Aim, ConfChange, ConfStep, MemberState};
 use quorate_proto::{LogIndex, NodeId, PeerId, Role};
 
 use super::{World, member};
@@ -309,16 +309,8 @@ fn without_a_leader_or_a_majority_everything_waits() {
 #[test]
 fn a_removed_member_that_others_removed_is_noticed() {
     let mut world = World::new(3, 5);
-    let learner = member(4, Role::Learner);
-    let aim = Aim::Vote { replacing: None };
-    let (group, now_ms) = (&world.group, world.now_ms);
-    world.records.push(MemberRecord::found(
-        group,
-        &learner,
-        aim,
-        MemberState::StandbyLearner,
-        now_ms,
-    ));
+    world.with_learner(4, Aim::Vote { replacing: None }, MemberState::StandbyLearner);
+    world.group.members.pop().unwrap();
     world.second();
     assert_eq!(
         world.state(4),
@@ -358,15 +350,8 @@ fn an_old_configuration_decides_nothing() {
 #[test]
 fn who_is_missing_where_no_leader_has_reported_was_not_removed() {
     let mut world = World::new(3, 5);
-    let learner = member(4, Role::Learner);
-    let aim = Aim::Vote { replacing: None };
-    world.records.push(MemberRecord::found(
-        &world.group,
-        &learner,
-        aim,
-        MemberState::Syncing,
-        world.now_ms,
-    ));
+    world.with_learner(4, Aim::Vote { replacing: None }, MemberState::Syncing);
+    let learner = world.group.members.pop().unwrap();
     // A new placement leader knows the group as it was last saved, which is before it came.
     world.group.leader = None;
     world.second();
