@@ -2,7 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use quorate_consensus::multi_raft::RaftOptions;
 use quorate_consensus::node::{SnapshotOptions, SnapshotProgress};
 use quorate_proto::wire::peer::peer_client::PeerClient;
 use quorate_proto::wire::peer::snapshot_answer::Answer;
@@ -23,14 +22,7 @@ const NUMBERS: u64 = 512;
 const BYTES: u64 = NUMBERS * (PADDING as u64 + 32);
 
 fn setup(snapshots: SnapshotOptions) -> Setup {
-    let raft = RaftOptions {
-        truncate_entries: 16,
-        max_log_entries: 64,
-        entry_bytes: 1,
-        sleep_after_ticks: 0,
-        ..RaftOptions::default()
-    };
-    Setup { raft, snapshots, padding: PADDING }
+    Setup { raft: crate::small_logs(), snapshots, padding: PADDING }
 }
 
 /// A transfer takes some seconds: time to do something to it.

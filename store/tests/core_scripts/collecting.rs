@@ -11,13 +11,11 @@ use quorate_store::core::agent::{AgentEffect, AgentEvent};
 use quorate_store::core::command::transact;
 use quorate_store::core::serving::RequestResult as Answered;
 use quorate_store::core::transacting::{Published, Transactions, TxnStep, TxnTask};
-use quorate_store::core::txn::{
-    Assertion, AssertionLevel, CommitMode, Mutation, MutationKind, PessimisticAction, Prewrite,
-    PrewriteStep, View, commit, prewrite,
-};
+use quorate_store::core::txn::{CommitMode, Prewrite, PrewriteStep, View, commit, prewrite};
 use quorate_store::core::{ApplyAnswer, Effort};
 
 use super::agent::{Script, reports};
+use super::transactions::puts;
 use super::world::{dump, stamp};
 
 /// A store whose chores are done at once.
@@ -98,25 +96,8 @@ impl Store {
 
     /// Locks a key in the first region, and commits it where there is a timestamp.
     fn write(&mut self, key: &'static str, start_ts: u64, commit_ts: Option<u64>) {
-        let mutation = Mutation {
-            key: key.into(),
-            kind: MutationKind::Put("v".into()),
-            assertion: Assertion::None,
-            pessimistic: PessimisticAction::Skip,
-            expected_for_update_ts: None,
-        };
-        let request = Prewrite {
-            start_ts: Tso(start_ts),
-            primary: key.into(),
-            ttl_ms: 1,
-            txn_size: 1,
-            min_commit_ts: Tso::ZERO,
-            for_update_ts: None,
-            mutations: vec![mutation],
-            mode: CommitMode::TwoPhase,
-            assertion_level: AssertionLevel::Off,
-            is_retry: false,
-        };
+        let request =
+            Prewrite { ttl_ms: 1, mode: CommitMode::TwoPhase, ..puts(start_ts, &[(key, "v")]) };
         let engine = self.script.world.engine.clone();
         let view = View { reader: &engine, safe_point: Tso::ZERO };
         let PrewriteStep::Ready(locked) = prewrite(&view, request).unwrap() else { panic!() };

@@ -1,7 +1,5 @@
 //! Times to live, operation ids and feeds over more time than a simulated world lasts.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use quorate_client::once::{WriteSession, named, wrap};
 use quorate_consensus::engine::Cf;
@@ -18,7 +16,7 @@ use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Respo
 use quorate_store::core::journal::{feed, operations};
 use quorate_store::core::read::FeedPolls;
 use quorate_store::core::serving::{ClientRequest, ReadStep, RequestKind, RequestOutput, to_wire};
-use quorate_store::core::{ApplyAnswer, Effort, ReadPath, RegionError, WriteOutput, command};
+use quorate_store::core::{ApplyAnswer, Effort, RegionError, WriteOutput, command};
 
 use super::merge::{commit_command, prepare};
 use super::world::{World, child, context, dump, region, stamp};
@@ -76,10 +74,6 @@ fn swap(from: &'static str, to: &'static str) -> impl Fn(Option<Context>) -> Ask
 
 fn increment(id: &OperationId) -> impl Fn(Option<Context>) -> Asked {
     |context| wrap(id, Asked::Increment(IncrementRequest { context, key: "a".into(), by: 1 }))
-}
-
-fn reads(world: &World) -> ReadPath {
-    ReadPath::new(world.directory(), Arc::new(world.engine.clone()))
 }
 
 #[test]
@@ -194,7 +188,7 @@ fn a_key_is_called_expired_only_once_the_log_says_so() {
         let ask =
             |context| Asked::RawGet(RawGetRequest { context, key: "a".into(), cf: String::new() });
         let ClientRequest::Read(read) = parse(world, 1, ask) else { panic!("no read") };
-        let (mut read, reads) = (read.at(time_ms), reads(world));
+        let (mut read, reads) = (read.at(time_ms), world.reads());
         read.indexed();
         let ReadStep::Look(pass) = read.next(&reads, Instant(0)) else { panic!("refused") };
         read.looked(&reads, &pass, read.look(&reads, &pass, Effort::Whole), Instant(0))
@@ -232,7 +226,7 @@ fn poll(world: &World, revision: u64) -> WatchResponse {
     let ClientRequest::Watch(poll) = parse(world, 1, watch(&cursor)) else { panic!("no poll") };
     let (mut polls, mut told) = (FeedPolls::default(), None);
     polls.push(poll, (), Instant(0));
-    polls.round(&reads(world), Instant(0), |(), answer| {
+    polls.round(&world.reads(), Instant(0), |(), answer| {
         told = Some(to_wire(RequestKind::Watch, answer))
     });
     let Some(Response::Watch(answer)) = told else { panic!("it waits") };

@@ -9,7 +9,7 @@ use quorate_proto::wire::kvrpcpb::{Context, KeyRange, KvPair, RawBatchScanReques
 use quorate_proto::{PeerId, RegionId, Term};
 use quorate_store::core::command::put_all;
 use quorate_store::core::{
-    AdmittedRead, Effort, RawScan, ReadAdmission, ReadError, ReadPath, RegionError, Unconfirmed,
+    AdmittedRead, Effort, RawScan, ReadAdmission, ReadError, RegionError, Unconfirmed,
 };
 
 use super::world::{World, child, context, peer, region, stamp};
@@ -33,12 +33,8 @@ fn world() -> World {
     world
 }
 
-fn reads(world: &World) -> ReadPath {
-    ReadPath::new(world.directory(), Arc::new(world.engine.clone()))
-}
-
 fn lease(world: &World, id: u64) -> AdmittedRead {
-    match reads(world).admit(&context(&world.region(id)), NOW).unwrap() {
+    match world.reads().admit(&context(&world.region(id)), NOW).unwrap() {
         ReadAdmission::Lease(pass) => pass,
         ReadAdmission::NeedsIndex(region) => panic!("{region} has a lease"),
     }
@@ -55,7 +51,7 @@ fn refusal<T: std::fmt::Debug>(result: Result<T, ReadError>) -> RegionError {
 #[test]
 fn a_leader_with_a_lease_reads_at_once() {
     let world = world();
-    let reads = reads(&world);
+    let reads = world.reads();
     let pass = lease(&world, 1);
     assert_eq!(reads.get(&pass, b"a", Effort::Whole).unwrap().unwrap(), "aaa");
     assert_eq!(reads.get(&pass, b"e", Effort::Whole).unwrap(), None);
@@ -70,7 +66,7 @@ fn a_leader_with_a_lease_reads_at_once() {
 fn one_reader_is_told_to_renew_the_lease() {
     let world = world();
     let context = context(&world.region(1));
-    let renew = |now| match reads(&world).admit(&context, now).unwrap() {
+    let renew = |now| match world.reads().admit(&context, now).unwrap() {
         ReadAdmission::Lease(pass) => pass.renew(),
         ReadAdmission::NeedsIndex(_) => panic!("the lease holds"),
     };
@@ -82,7 +78,7 @@ fn one_reader_is_told_to_renew_the_lease() {
 fn a_pause_between_admission_and_confirmation_voids_the_read() {
     let world = world();
     let pass = lease(&world, 1);
-    let late = reads(&world).confirm(&pass, LATE);
+    let late = world.reads().confirm(&pass, LATE);
     assert_eq!(late, Err(Unconfirmed::NeedsIndex(RegionId(1))));
 }
 
@@ -93,14 +89,14 @@ fn a_lease_that_was_taken_back_and_granted_anew_voids_the_read() {
     let local = world.local(1);
     local.view().revoke();
     local.view().grant(Instant::from_millis(9_000), Instant::from_millis(8_000));
-    let confirmed = reads(&world).confirm(&pass, SOON);
+    let confirmed = world.reads().confirm(&pass, SOON);
     assert_eq!(confirmed, Err(Unconfirmed::NeedsIndex(RegionId(1))));
 }
 
 #[test]
 fn a_split_voids_reads_of_either_kind() {
     let mut world = world();
-    let reads = reads(&world);
+    let reads = world.reads();
     let context = context(&world.region(1));
     let pass = lease(&world, 1);
     let indexed = reads.admit_at_index(&context).unwrap();
@@ -116,7 +112,7 @@ fn a_split_voids_reads_of_either_kind() {
 #[test]
 fn a_region_that_was_removed_voids_the_read() {
     let mut world = world();
-    let reads = reads(&world);
+    let reads = world.reads();
     let pass = lease(&world, 1);
     world.applier.destroy(RegionId(1)).unwrap();
     let gone = RegionError::RegionNotFound(RegionId(1));
@@ -126,7 +122,7 @@ fn a_region_that_was_removed_voids_the_read() {
 #[test]
 fn without_a_lease_the_leader_asks_its_group() {
     let world = world();
-    let reads = reads(&world);
+    let reads = world.reads();
     let context = context(&world.region(1));
     let needed = reads.admit(&context, LATE).unwrap();
     assert!(matches!(needed, ReadAdmission::NeedsIndex(RegionId(1))));
@@ -140,7 +136,7 @@ fn without_a_lease_the_leader_asks_its_group() {
 #[test]
 fn a_follower_sends_readers_to_the_leader_unless_any_replica_will_do() {
     let world = world();
-    let reads = reads(&world);
+    let reads = world.reads();
     let local = world.local(1);
     local.view().set_leader(Term(7), Some(PeerId(12)));
     local.view().revoke();
@@ -157,7 +153,7 @@ fn a_follower_sends_readers_to_the_leader_unless_any_replica_will_do() {
 #[test]
 fn a_batch_of_keys_gives_the_pairs_that_are_there() {
     let world = world();
-    let reads = reads(&world);
+    let reads = world.reads();
     let pass = lease(&world, 1);
     let keys = ["c", "e", "a", "c"].map(|key| Bytes::from_static(key.as_bytes()));
     let pairs = reads.batch_get(&pass, &keys, Effort::Whole).unwrap();
@@ -185,7 +181,7 @@ fn reverse(start: &str, end: &str, limit: u32) -> RawScan {
 
 fn scan(world: &World, id: u64, scan: &RawScan) -> Result<Vec<String>, RegionError> {
     let pass = lease(world, id);
-    match reads(world).scan(&pass, scan, Effort::Whole) {
+    match world.reads().scan(&pass, scan, Effort::Whole) {
         Ok(pairs) => Ok(shown(&pairs)),
         Err(ReadError::Region(error)) => Err(error),
         Err(ReadError::Engine(error)) => panic!("{error}"),
@@ -257,7 +253,7 @@ fn an_answer_that_is_too_large_is_refused_and_never_cut() {
     let bare = RawScan { key_only: true, ..forward("", "", 100) };
     assert_eq!(scan(&world, 1, &bare).unwrap().len(), 8);
     let keys = ["e", "f", "g", "h"].map(|key| Bytes::from_static(key.as_bytes()));
-    let refused = refusal(reads(&world).batch_get(&lease(&world, 1), &keys, Effort::Whole));
+    let refused = refusal(world.reads().batch_get(&lease(&world, 1), &keys, Effort::Whole));
     assert!(matches!(refused, RegionError::AnswerTooLarge { .. }));
 }
 
@@ -267,7 +263,7 @@ fn the_largest_value_is_read_in_every_way_and_a_key_as_often_as_it_is_asked_for(
     let value = vec![b'v'; MAX_VALUE_BYTES];
     let stamp = stamp(&world.region(1), 0);
     world.apply(1, put_all(stamp, &[("e", &value)]).unwrap());
-    let (reads, pass) = (reads(&world), lease(&world, 1));
+    let (reads, pass) = (world.reads(), lease(&world, 1));
     assert_eq!(reads.get(&pass, b"e", Effort::Whole).unwrap().unwrap().len(), MAX_VALUE_BYTES);
     assert_eq!(scan(&world, 1, &forward("e", "", 1)).unwrap().len(), 1);
     let key = |name: &'static str| Bytes::from_static(name.as_bytes());
@@ -294,23 +290,25 @@ fn a_batch_of_scans_reads_one_behind_the_other() {
     let each_limit = 2;
     let request = RawBatchScanRequest { ranges, each_limit, ..RawBatchScanRequest::default() };
     let scans = RawScan::batch(&request);
-    let pairs = reads(&world).batch_scan(&lease(&world, 1), &scans, Effort::Whole).unwrap();
+    let pairs = world.reads().batch_scan(&lease(&world, 1), &scans, Effort::Whole).unwrap();
     assert_eq!(shown(&pairs), ["c=ccc", "d=ddd", "a=aaa", "b=bbb", "c=ccc"]);
     // A range that starts behind is no end.
     let ranges = vec![range("c", ""), range("a", "b")];
     let request = RawBatchScanRequest { ranges, each_limit, ..RawBatchScanRequest::default() };
-    let pairs = reads(&world)
+    let pairs = world
+        .reads()
         .batch_scan(&lease(&world, 1), &RawScan::batch(&request), Effort::Whole)
         .unwrap();
     assert_eq!(shown(&pairs), ["c=ccc", "d=ddd", "a=aaa"]);
     let ranges = vec![range("d", ""), range("b", "")];
     let mut request = RawBatchScanRequest { ranges, each_limit: 9, ..request };
     request.reverse = true;
-    let pairs = reads(&world)
+    let pairs = world
+        .reads()
         .batch_scan(&lease(&world, 1), &RawScan::batch(&request), Effort::Whole)
         .unwrap();
     assert_eq!(shown(&pairs), ["c=ccc", "b=bbb", "a=aaa"]);
     let many = vec![forward("a", "b", 1); 10_241];
-    let refused = refusal(reads(&world).batch_scan(&lease(&world, 1), &many, Effort::Whole));
+    let refused = refusal(world.reads().batch_scan(&lease(&world, 1), &many, Effort::Whole));
     assert!(matches!(refused, RegionError::TooManyItems { .. }));
 }

@@ -1,7 +1,5 @@
 //! Requests step by step, with something happening in between.
 
-use std::sync::Arc;
-
 use quorate_consensus::time::Instant;
 use quorate_proto::wire::kvrpcpb::{Context, RawGetRequest, RawPutRequest};
 use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
@@ -22,7 +20,7 @@ fn world() -> (World, ReadPath) {
     world.put(1, "a", "old");
     world.lead(1);
     world.local(1).view().grant(Instant::from_millis(1_400), Instant::from_millis(1_300));
-    let reads = ReadPath::new(world.directory(), Arc::new(world.engine.clone()));
+    let reads = world.reads();
     (world, reads)
 }
 

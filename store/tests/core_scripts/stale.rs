@@ -7,7 +7,7 @@ use quorate_consensus::liveness::Vouched;
 use quorate_consensus::time::Instant;
 use quorate_consensus::view::Quiesced;
 use quorate_proto::{NodeId, PeerId, RegionId, Term};
-use quorate_store::core::{AdmittedRead, Effort, ReadPath, RegionError, StaleClock, Unconfirmed};
+use quorate_store::core::{AdmittedRead, Effort, RegionError, StaleClock, Unconfirmed};
 
 use super::world::{World, child, context, peer, region};
 
@@ -27,10 +27,6 @@ fn world() -> World {
     world
 }
 
-fn reads(world: &World) -> ReadPath {
-    ReadPath::new(world.directory(), Arc::new(world.engine.clone()))
-}
-
 /// A read at `now` that may be as old as `bound`.
 fn admit(world: &World, now: u64, bound: u64) -> Result<AdmittedRead, RegionError> {
     vouched(world, now, bound, &|_| None)
@@ -43,7 +39,7 @@ fn vouched(
     vouched: &dyn Fn(Quiesced) -> Option<Vouched>,
 ) -> Result<AdmittedRead, RegionError> {
     let clock = StaleClock { now: at(now), latest_ms: 100_000 + now, vouched };
-    reads(world).admit_stale(&context(&world.region(1)), millis(bound), &clock)
+    world.reads().admit_stale(&context(&world.region(1)), millis(bound), &clock)
 }
 
 fn too_old(fresh_ms: u64) -> RegionError {
@@ -56,7 +52,7 @@ fn a_replica_that_cannot_tell_its_age_serves_nothing() {
     assert_eq!(admit(&world, 1_000, 1_000_000).unwrap_err(), too_old(0));
     world.local(1).view().set_closed_timestamp(101_000, at(1_000));
     let clock = StaleClock { now: at(1_000), latest_ms: 0, vouched: &|_| None };
-    let refused = reads(&world).admit_stale(&context(&world.region(1)), millis(9_999), &clock);
+    let refused = world.reads().admit_stale(&context(&world.region(1)), millis(9_999), &clock);
     assert_eq!(refused.unwrap_err(), too_old(0), "placement's clock is not known");
     let wire = too_old(101_000).to_wire().data_is_not_ready.unwrap();
     assert_eq!((wire.region_id, wire.peer_id, wire.safe_ts >> 18), (1, 11, 101_000));
@@ -68,14 +64,14 @@ fn it_serves_up_to_its_age() {
     // At 1.0 s it hears that it had everything at 0.9 s.
     world.local(1).view().set_closed_timestamp(100_900, at(1_000));
     let pass = admit(&world, 1_200, 300).unwrap();
-    let value = reads(&world).get(&pass, b"a", Effort::Whole).unwrap();
+    let value = world.reads().get(&pass, b"a", Effort::Whole).unwrap();
     assert_eq!(value.unwrap(), "1");
-    assert_eq!(reads(&world).confirm(&pass, at(1_200)), Ok(()));
+    assert_eq!(world.reads().confirm(&pass, at(1_200)), Ok(()));
     assert_eq!(admit(&world, 1_200, 299).unwrap_err(), too_old(100_900));
     // The bound holds for the moment of the answer too, whatever happened in between.
     let pass = admit(&world, 1_200, 400).unwrap();
-    assert_eq!(reads(&world).confirm(&pass, at(1_300)), Ok(()));
-    let late = reads(&world).confirm(&pass, at(1_301));
+    assert_eq!(world.reads().confirm(&pass, at(1_300)), Ok(()));
+    let late = world.reads().confirm(&pass, at(1_301));
     assert_eq!(late, Err(Unconfirmed::Region(too_old(0))));
 }
 
@@ -135,7 +131,7 @@ fn a_region_that_changes_meanwhile_is_no_answer() {
     let old = context(&world.region(1));
     let pass = admit(&world, 1_000, 500).unwrap();
     world.split(1, vec![child(2, "m")]);
-    let reads = reads(&world);
+    let reads = world.reads();
     let Err(Unconfirmed::Region(changed)) = reads.confirm(&pass, at(1_000)) else {
         panic!("it was split")
     };

@@ -18,8 +18,8 @@ use super::world::{World, child, dump, region, stamp};
 
 const NOW: Tso = Tso(20);
 
-/// What a transaction of one phase, committed at [`NOW`] or later, writes to the log.
-fn writes(world: &World, start: u64, pairs: &[(&str, &str)]) -> WriteBatch {
+/// A transaction of one phase that puts these pairs.
+pub(crate) fn puts(start: u64, pairs: &[(&str, &str)]) -> Prewrite {
     let put = |(key, value): &(&str, &str)| Mutation {
         key: Bytes::copy_from_slice(key.as_bytes()),
         kind: MutationKind::Put(Bytes::copy_from_slice(value.as_bytes())),
@@ -27,7 +27,7 @@ fn writes(world: &World, start: u64, pairs: &[(&str, &str)]) -> WriteBatch {
         pessimistic: PessimisticAction::Skip,
         expected_for_update_ts: None,
     };
-    let request = Prewrite {
+    Prewrite {
         start_ts: Tso(start),
         primary: Bytes::copy_from_slice(pairs[0].0.as_bytes()),
         ttl_ms: 3000,
@@ -38,9 +38,13 @@ fn writes(world: &World, start: u64, pairs: &[(&str, &str)]) -> WriteBatch {
         mode: CommitMode::OnePhase { max_commit_ts: Tso::ZERO },
         assertion_level: Default::default(),
         is_retry: false,
-    };
+    }
+}
+
+/// What that one, committed at [`NOW`] or later, writes to the log.
+fn writes(world: &World, start: u64, pairs: &[(&str, &str)]) -> WriteBatch {
     let view = View { reader: &world.engine, safe_point: Tso::ZERO };
-    match prewrite(&view, request).unwrap() {
+    match prewrite(&view, puts(start, pairs)).unwrap() {
         PrewriteStep::NeedsTimestamp(undated) => undated.at(NOW).writes,
         PrewriteStep::Ready(effect) => panic!("{effect:?}"),
     }

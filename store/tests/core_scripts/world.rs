@@ -16,7 +16,7 @@ use quorate_proto::{
 };
 use quorate_store::core::command::{self, Stamp};
 use quorate_store::core::{
-    Admitted, AppliedRequest, Applier, ApplyAnswer, LocalRegion, RegionDirectory, keys,
+    Admitted, AppliedRequest, Applier, ApplyAnswer, LocalRegion, ReadPath, RegionDirectory, keys,
 };
 
 use super::disk::Disk;
@@ -98,6 +98,9 @@ impl World {
     /// A store that has these regions, just bootstrapped, in memory.
     pub(crate) fn new(regions: Vec<Region>) -> Self {
         Self::on_disk(regions)
+    }
+    pub(crate) fn reads(&self) -> ReadPath {
+        ReadPath::new(self.directory(), Arc::new(self.engine.clone()))
     }
     /// Starts again from what the engine has.
     pub(crate) fn restart(&mut self) {
