@@ -2,12 +2,11 @@
 
 use std::time::Duration;
 
-use quorate_proto::wire::placement as wire;
 use quorate_proto::{Role, StoreId};
-use quorate_tests::process::{Cluster, ClusterShape, LoadOptions, TestLoad, Witness, eventually};
+use quorate_tests::process::{Cluster, ClusterShape, Witness, eventually};
 
-use crate::membership::{CHANGE, pause_balance, region_of, settled};
-use crate::{RECOVERY, all_letters, clients};
+use crate::membership::{CHANGE, has_left, pause_balance, region_of, removal, settled};
+use crate::{RECOVERY, all_letters, retried, running_load};
 
 /// How many regions have a replica on that store.
 async fn left_on(placement: &quorate_client::PlacementClient, store: StoreId) -> usize {
@@ -26,24 +25,16 @@ async fn the_only_store_leaves_while_placement_fails_over_and_nothing_is_lost() 
     let placement = cluster.placement().await;
     pause_balance(&placement).await;
     let first = cluster.store_ids()[0];
-    let request = wire::RemoveStoreRequest {
-        store_id: first.0,
-        cancel: false,
-        dead: false,
-        with_store_id: 0,
-    };
+    let request = removal(first);
     let refused = placement.remove_store(request).await.unwrap_err().to_string();
     assert!(refused.contains("add a store first"), "{refused}");
 
     let witness = Witness::start(cluster.placement().await);
-    let load = TestLoad::start(&clients(&cluster).await, LoadOptions::default());
+    let load = running_load(&cluster).await;
     let all = all_letters();
-    load.progress(&all, 20, RECOVERY).await;
     let second = cluster.join_store(&[]);
-    let replicas = eventually("the removal begins", RECOVERY, || async {
-        placement.remove_store(request).await.map_err(|error| error.to_string())
-    })
-    .await;
+    let replicas =
+        retried("the removal begins", RECOVERY, || placement.remove_store(request)).await;
     // Twelve letters and the last region.
     assert_eq!(replicas, 13);
     eventually("some have moved", CHANGE, || async {
@@ -55,16 +46,7 @@ async fn the_only_store_leaves_while_placement_fails_over_and_nothing_is_lost() 
     .await;
     let leader = cluster.placement_leader().await;
     cluster.placements[leader].kill();
-    eventually("the store has left", CHANGE * 2, || async {
-        let status = placement.status().await.map_err(|error| error.to_string())?;
-        let is_it =
-            |one: &&wire::StoreStatus| one.store.as_ref().is_some_and(|store| store.id == first.0);
-        match status.stores.iter().find(is_it).map(|store| store.state.as_str()) {
-            Some("Left") => Ok(()),
-            other => Err(format!("{other:?}, {} operators", status.operators)),
-        }
-    })
-    .await;
+    has_left(&placement, first).await;
     cluster.placements[leader].start();
     for letter in all.iter().copied() {
         let region = settled(&placement, letter, &[second]).await;
@@ -86,10 +68,5 @@ async fn the_only_store_leaves_while_placement_fails_over_and_nothing_is_lost() 
 
     let seen = witness.stop().await;
     assert!(seen.looks > 0 && seen.even.is_empty(), "{seen:?}");
-    let accounts = load.stop().await;
-    println!(
-        "moves: longest gap {:?}",
-        accounts.longest_gap(&all, Duration::ZERO, accounts.lasted)
-    );
-    accounts.check(300);
+    load.stop().await.check(300);
 }

@@ -13,11 +13,18 @@ use quorate_tests::process::{Cluster, Ran, apart, program, until};
 
 use crate::RECOVERY;
 
-/// A line of `sh` in which `$Q` is the program.
-fn shell(cluster: &Cluster, line: &str) -> Command {
-    let mut command = apart(Command::new("sh"), cluster.home());
-    command.args(["-c", line]).env("Q", program()).env("TERM", "xterm").env_remove("NO_COLOR");
+/// A line of that shell, in which `$Q` is the program, which finds the cluster by itself.
+pub(crate) fn script(shell: &str, cluster: &Cluster, line: &str) -> Command {
+    let mut command = apart(Command::new(shell), cluster.home());
+    command.args(["-c", line]).env("Q", program());
     command.env("QUORATE_PLACEMENT", cluster.placement_addresses().join(","));
+    command
+}
+
+/// Such a line of `sh`, with colours allowed.
+fn shell(cluster: &Cluster, line: &str) -> Command {
+    let mut command = script("sh", cluster, line);
+    command.env("TERM", "xterm").env_remove("NO_COLOR");
     command
 }
 

@@ -1,16 +1,18 @@
 //! What people bring as data comes back as it was, and what the commands write is fit for pipes, files
 //! and narrow windows. One cluster for all of it.
 
-use std::process::{Command, Output};
-
 use bytes::Bytes;
 use quorate_client::Client;
 use quorate_proto::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use quorate_tests::process::tikv::{RawGetRequest, RawGetResponse, RawPutRequest, RawPutResponse};
-use quorate_tests::process::{Cluster, ClusterShape, apart, program};
+use quorate_tests::process::{Cluster, ClusterShape, Ran, finish};
 use quorate_tests::tidy::{Workspace, names};
 
+use crate::attended;
 use crate::wire::TikvClient;
+
+/// Of a narrow window.
+const COLUMNS: usize = 40;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_people_bring_comes_back_as_it_was() {
@@ -24,14 +26,8 @@ async fn what_people_bring_comes_back_as_it_was() {
     names_in_our_texts(&cluster);
 }
 
-/// A script of a shell, in which `$Q` is the program, which finds the cluster by itself.
-fn shell(cluster: &Cluster, script: &str) -> Output {
-    apart(Command::new("bash"), cluster.home())
-        .args(["-c", script])
-        .env("Q", program())
-        .env("QUORATE_PLACEMENT", cluster.placement_addresses().join(","))
-        .output()
-        .unwrap()
+fn bash(cluster: &Cluster, line: &str) -> Ran {
+    finish(&mut attended::script("bash", cluster, line), &[line])
 }
 
 async fn the_largest_are_read_back_in_every_way(cluster: &Cluster, client: &Client) {
@@ -70,7 +66,7 @@ async fn the_largest_are_read_back_in_every_way(cluster: &Cluster, client: &Clie
     let file = cluster.home().join("large");
     std::fs::write(&file, large).unwrap();
     let read_back = "$Q kv put large --file large && $Q kv get large --raw | cmp - large";
-    assert!(shell(cluster, read_back).status.success());
+    bash(cluster, read_back).with_code(0);
     std::fs::write(&file, vec![0; MAX_VALUE_BYTES + 1]).unwrap();
     cluster
         .quorate(&["kv", "put", "large", "--file", "large"])
@@ -158,12 +154,10 @@ async fn files_as_people_save_them(cluster: &Cluster, client: &Client) {
         cluster.quorate(&["kv", "import", name, "--strict"]).refused(1, &[words]);
     }
     assert_eq!(client.scan_keys("", "", 10).await.unwrap(), [""; 0], "nothing was misread");
-    let piped =
-        shell(cluster, "printf 'a\\t1\\n' | $Q kv import - && $Q kv import <(printf 'b\\t2\\n')");
-    assert!(piped.status.success(), "{}", String::from_utf8_lossy(&piped.stderr));
-    let twice = shell(cluster, "$Q kv import --verify <(printf 'c\\t3\\n')");
-    assert_eq!(twice.status.code(), Some(1));
-    assert!(String::from_utf8_lossy(&twice.stderr).contains("cannot be read twice"));
+    let piped = "printf 'a\\t1\\n' | $Q kv import - && $Q kv import <(printf 'b\\t2\\n')";
+    bash(cluster, piped).with_code(0);
+    let twice = bash(cluster, "$Q kv import --verify <(printf 'c\\t3\\n')");
+    twice.refused(1, &["cannot be read twice"]);
     assert_eq!(client.scan_keys("", "", 10).await.unwrap(), ["a", "b"]);
 }
 
@@ -193,16 +187,13 @@ fn output_for_pipes_and_narrow_windows(cluster: &Cluster) {
                 continue;
             }
             let script = format!("$Q {command} {shape} | true; exit ${{PIPESTATUS[0]}}");
-            let ran = shell(cluster, &script);
-            let said = String::from_utf8_lossy(&ran.stderr);
-            assert_eq!((ran.status.code(), said.as_ref()), (Some(0), ""), "{command} {shape}");
-            let script = format!("stty rows 30 cols 40 && $Q {command} {shape}");
-            let narrow = shell(cluster, &format!("script -qec '{script}' /dev/null"));
-            let shown = String::from_utf8_lossy(&narrow.stdout);
-            assert_eq!(narrow.status.code(), Some(0), "{command} {shape}: {shown}");
-            // Wider tables are shown as records, line by line.
-            let first = shown.lines().next().unwrap_or_default();
-            assert!(shape.contains("json") || first.chars().count() <= 80, "{command}: {first}");
+            assert_eq!(bash(cluster, &script).with_code(0).stderr, "", "{command} {shape}");
+            let script = format!("stty rows 30 cols {COLUMNS} && $Q {command} {shape}");
+            let narrow = bash(cluster, &format!("script -qec '{script}' /dev/null")).with_code(0);
+            // A row may break once. Wider tables are shown as records, line by line.
+            let first = narrow.stdout.lines().next().unwrap_or_default();
+            let fits = first.chars().count() <= 2 * COLUMNS;
+            assert!(shape.contains("json") || fits, "{command}: {first}");
         }
     }
 }

@@ -15,6 +15,7 @@ use rand::rngs::SmallRng;
 use rand::{RngCore as _, SeedableRng as _};
 
 use crate::conditions::{PATIENCE, begins, ends, event, metric};
+use crate::retried;
 
 const DISK_MIB: u64 = 320;
 const RESERVE_MIB: u64 = DISK_MIB / 4;
@@ -107,10 +108,7 @@ fn value(number: usize) -> Bytes {
 /// Writes a key once that is possible.
 async fn put(client: &Client, key: impl Into<Bytes>, value: impl Into<Bytes>) {
     let (key, value) = (key.into(), value.into());
-    eventually("a write is taken", PATIENCE, || async {
-        client.put(key.clone(), value.clone()).await.map_err(|error| error.to_string())
-    })
-    .await;
+    retried("a write is taken", PATIENCE, || client.put(key.clone(), value.clone())).await;
 }
 
 /// With that leader, values are refused for the sake of the `full` store, and all else goes on.
@@ -184,10 +182,7 @@ async fn a_full_disk_loses_nothing_that_was_acknowledged() {
     disk.kept_full(is_full).await;
 
     // Deleting makes room, without anybody's help.
-    eventually("most is deleted", PATIENCE, || async {
-        client.delete_range(key(KEPT), key(WRITES)).await.map_err(|error| error.to_string())
-    })
-    .await;
+    retried("most is deleted", PATIENCE, || client.delete_range(key(KEPT), key(WRITES))).await;
     ends(&cluster, &cluster.stores[0], "disk-full").await;
     put(&client, "more", "room").await;
 

@@ -2,27 +2,23 @@
 
 use std::time::Duration;
 
-use quorate_tests::process::{Cluster, ClusterShape, Ran, TestProcess, eventually, until};
+use quorate_tests::process::{Cluster, ClusterShape, TestProcess, eventually, until};
+
+use crate::ask;
+use crate::conditions::metric;
 
 const PATIENCE: Duration = Duration::from_secs(60);
-
-fn run(cluster: &Cluster, line: &str) -> Ran {
-    cluster.quorate(&line.split(' ').collect::<Vec<_>>())
-}
 
 #[track_caller]
 fn shows(cluster: &Cluster, line: &str, words: &str) {
     until(&format!("{line} shows {words}"), PATIENCE, || {
-        let ran = run(cluster, line);
+        let ran = ask(cluster, line);
         if ran.stdout.contains(words) { Ok(()) } else { Err(ran.stdout + &ran.stderr) }
     });
 }
 
 fn cached_mib(store: &TestProcess) -> u64 {
-    let page = until("metrics", PATIENCE, || store.page("/metrics").map_err(|e| e.to_string()));
-    let mut lines = page.body.lines();
-    let bytes = lines.find_map(|line| line.strip_prefix("quorate_engine_block_cache_bytes "));
-    bytes.unwrap().parse::<u64>().unwrap() >> 20
+    metric(store, "quorate_engine_block_cache_bytes ") >> 20
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -42,13 +38,13 @@ async fn settings_change_at_once_and_stay() {
         ("placement log.level=debgu", "is no level"),
         ("s9 log.level=debug", "no such process"),
     ] {
-        run(&cluster, &format!("config set {line}")).refused(1, &[words]);
+        ask(&cluster, &format!("config set {line}")).refused(1, &[words]);
     }
-    assert!(!run(&cluster, "config get s1").with_code(0).stdout.contains("config set"));
+    assert!(!ask(&cluster, "config get s1").with_code(0).stdout.contains("config set"));
 
     let member = &cluster.placements[0];
     assert!(!member.log_text().contains("DEBUG"));
-    run(&cluster, "config set placement/1 log.level=debug").with_code(0);
+    ask(&cluster, "config set placement/1 log.level=debug").with_code(0);
     shows(&cluster, "config reset placement log.level", "placement/1\tlog.level\tinfo\tdefault");
     assert!(member.log_text().contains("DEBUG"));
     shows(&cluster, "events", r#"placement-1 changed log.level from "info" to "debug""#);
@@ -66,7 +62,7 @@ async fn settings_change_at_once_and_stay() {
         cached_mib(&cluster.stores[0])
     };
     assert!(read_all().await < 3);
-    run(&cluster, "config set s1 engine.block_cache_mib=6").with_code(0);
+    ask(&cluster, "config set s1 engine.block_cache_mib=6").with_code(0);
     eventually("the cache grows", PATIENCE, || async {
         let mib = read_all().await;
         if mib >= 3 { Ok(()) } else { Err(format!("{mib} MiB")) }
@@ -74,7 +70,7 @@ async fn settings_change_at_once_and_stay() {
     .await;
 
     let placement = cluster.placement().await;
-    run(&cluster, "config set stores split.region_keys=100").with_code(0);
+    ask(&cluster, "config set stores split.region_keys=100").with_code(0);
     eventually("a region that nobody writes to is split", PATIENCE, || async {
         let regions = placement.scan_regions("k", "l", 10).await;
         if regions.as_ref().is_ok_and(|all| all.len() > 1) {
@@ -88,12 +84,12 @@ async fn settings_change_at_once_and_stay() {
 
     // What one store refuses, none gets; one that is away does not hold up the others.
     let second = cluster.join_store(&[]);
-    run(&cluster, "config set stores engine.block_cache_mib=100").refused(1, &["s1: "]);
+    ask(&cluster, "config set stores engine.block_cache_mib=100").refused(1, &["s1: "]);
     shows(&cluster, &format!("config get {second}"), "block_cache_mib\t64\tdefault");
     cluster.stores[0].kill();
-    run(&cluster, "config set stores snapshot.sending=1").refused(2, &["s1 at", "repeat"]);
+    ask(&cluster, "config set stores snapshot.sending=1").refused(2, &["s1 at", "repeat"]);
     shows(&cluster, &format!("config get {second}"), "sending\t1\tconfig set");
-    run(&cluster, "config get s1").refused(3, &["does not answer"]);
+    ask(&cluster, "config get s1").refused(3, &["does not answer"]);
 
     let kept = "block_cache_mib\t6\tconfig set";
     shows(&cluster, "config show store --data store-1 --origin", kept);

@@ -7,7 +7,7 @@ use quorate_tests::process::{
 };
 use serde_json::Value;
 
-use crate::RECOVERY;
+use crate::{RECOVERY, retried};
 
 /// A newcomer syncs, waits for its partner and is promoted within seconds; this machine may be slow.
 const GROWN: Duration = Duration::from_secs(90);
@@ -64,10 +64,7 @@ async fn one_placement_member_becomes_three_and_the_first_may_die() {
         all_active(&members(&cluster, &second)?, 3)
     })
     .await;
-    eventually("the client goes on", RECOVERY, || async {
-        client.put("a/after", "two of three").await.map_err(|error| error.to_string())
-    })
-    .await;
+    retried("the client goes on", RECOVERY, || client.put("a/after", "two of three")).await;
     let fresh = cluster.client().await;
     assert_eq!(fresh.get("a/before").await.unwrap().as_deref(), Some(&b"one member"[..]));
     assert_eq!(fresh.get("a/after").await.unwrap().as_deref(), Some(&b"two of three"[..]));

@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 use quorate_client::Client;
 use quorate_proto::{Peer, Region};
 use quorate_tests::process::tikv::{self, Wire};
-use quorate_tests::process::{Cluster, ClusterShape, LoadOptions, TestLoad, eventually, until};
+use quorate_tests::process::{Cluster, ClusterShape, until};
 
-use crate::{RECOVERY, all_letters, clients, led_by};
+use crate::{RECOVERY, all_letters, led_by, retried, running_load};
 
 /// How long a store may take to hand over and end.
 const DRAIN: Duration = Duration::from_secs(30);
@@ -18,10 +18,7 @@ const PAUSE: Duration = Duration::from_secs(2);
 
 /// Puts again and again until the cluster says that it did: nobody else writes this key.
 async fn put_for_certain(client: &Client, key: &str, value: &'static str) {
-    eventually("a put is acknowledged", RECOVERY, || async {
-        client.put(key.to_owned(), value).await.map_err(|error| error.to_string())
-    })
-    .await;
+    retried("a put is acknowledged", RECOVERY, || client.put(key.to_owned(), value)).await;
 }
 
 /// What a request of a TiKV client says about its region, addressed to `peer`.
@@ -40,8 +37,7 @@ async fn a_store_that_is_told_to_end_hands_over_first() {
     let mut cluster = Cluster::start(ClusterShape::default()).await;
     cluster.spread().await;
     let all = all_letters();
-    let load = TestLoad::start(&clients(&cluster).await, LoadOptions::default());
-    load.progress(&all, 20, RECOVERY).await;
+    let load = running_load(&cluster).await;
     let ids = cluster.store_ids();
     for (number, id) in ids.iter().enumerate().take(2) {
         let led = led_by(&cluster, *id).await;
@@ -64,10 +60,7 @@ async fn a_store_that_is_told_to_end_hands_over_first() {
         cluster.healthy().await;
         println!("{id} was away from {from:?} to {to:?}");
     }
-    let accounts = load.stop().await;
-    let gap = accounts.longest_gap(&all, Duration::ZERO, accounts.lasted);
-    println!("SIGTERM of two stores: longest gap {gap:?}");
-    accounts.check(500);
+    load.stop().await.check(500);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -76,8 +69,7 @@ async fn a_leader_that_stood_still_does_not_answer_with_the_past() {
     cluster.spread().await;
     let all = all_letters();
     let client = cluster.client().await;
-    let load = TestLoad::start(&clients(&cluster).await, LoadOptions::default());
-    load.progress(&all, 20, RECOVERY).await;
+    let load = running_load(&cluster).await;
     let ids = cluster.store_ids();
     let mut probed = 0;
     for (number, id) in ids.iter().enumerate().cycle().take(6) {
@@ -125,6 +117,5 @@ async fn a_leader_that_stood_still_does_not_answer_with_the_past() {
         cluster.healthy().await;
     }
     assert_eq!(probed, 2, "no store led a region for long enough");
-    let accounts = load.stop().await;
-    accounts.check(500);
+    load.stop().await.check(500);
 }

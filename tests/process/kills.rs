@@ -4,15 +4,14 @@ use std::time::Duration;
 
 use quorate_tests::process::{Cluster, ClusterShape, LoadOptions, TestLoad};
 
-use crate::{RECOVERY, all_letters, clients, led_by};
+use crate::{RECOVERY, all_letters, clients, led_by, running_load};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_store_in_turn_and_the_placement_leader() {
     let mut cluster = Cluster::start(ClusterShape::default()).await;
     cluster.spread().await;
     let all = all_letters();
-    let load = TestLoad::start(&clients(&cluster).await, LoadOptions::default());
-    load.progress(&all, 20, RECOVERY).await;
+    let load = running_load(&cluster).await;
     let ids = cluster.store_ids();
     let mut outages = Vec::new();
     for (number, id) in ids.iter().enumerate() {
@@ -62,10 +61,7 @@ async fn all_processes_at_once() {
     }
     cluster.healthy().await;
     load.progress(&all, 20, Duration::from_secs(40)).await;
-    let accounts = load.stop().await;
-    let gap = accounts.longest_gap(&all, Duration::ZERO, accounts.lasted);
-    println!("kill -9 of everything, then started again: longest gap {gap:?}");
-    accounts.check(500);
+    load.stop().await.check(500);
     // 12 letters and the sentinel.
     assert_eq!(cluster.covering_regions().await.len(), 13);
 }

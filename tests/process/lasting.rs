@@ -8,7 +8,7 @@ use quorate_client::{Client, ClientOptions};
 use quorate_tests::process::tikv::CachingClient;
 use quorate_tests::process::{Cluster, ClusterShape, eventually, free_pair, letters};
 
-use crate::RECOVERY;
+use crate::{RECOVERY, retried};
 
 /// Both of them.
 struct Clients {
@@ -22,11 +22,8 @@ impl Clients {
         for letter in letters() {
             let key = |who: &str| [&[letter], who.as_bytes()].concat();
             self.theirs.put(&key("/theirs"), when.as_bytes(), RECOVERY).await;
-            eventually(when, RECOVERY, || async {
-                let put = self.ours.put(key("/ours"), Bytes::from(when.to_owned())).await;
-                put.map_err(|error| error.to_string())
-            })
-            .await;
+            retried(when, RECOVERY, || self.ours.put(key("/ours"), Bytes::from(when.to_owned())))
+                .await;
             let read = self.ours.get(key("/theirs")).await;
             let read = read.unwrap_or_else(|error| panic!("{when}: {error}"));
             assert_eq!(read.as_deref(), Some(when.as_bytes()), "{when}");
@@ -36,8 +33,16 @@ impl Clients {
     }
 }
 
+/// How long the clients work without placement: `QUORATE_ABSENCE_SECONDS`, or 2 s.
+fn absence() -> Duration {
+    let seconds = std::env::var("QUORATE_ABSENCE_SECONDS").ok();
+    let parse = |text: String| text.parse().expect("QUORATE_ABSENCE_SECONDS is a whole number");
+    Duration::from_secs(seconds.map_or(2, parse))
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_live_through_whatever_happens_to_a_cluster() {
+    let absence = absence();
     let mut cluster = Cluster::start(ClusterShape::default()).await;
     // What a minute does to addresses that are believed, a second does here.
     let options = ClientOptions { address_ttl: Duration::from_secs(1), ..ClientOptions::default() };
@@ -85,14 +90,13 @@ async fn clients_live_through_whatever_happens_to_a_cluster() {
         node.kill();
     }
     let begun = std::time::Instant::now();
-    while begun.elapsed() < Duration::from_secs(2) {
+    while begun.elapsed() < absence {
         clients.work("placement is gone").await;
     }
     cluster.stores[1].kill();
     for letter in letters() {
-        eventually("others take over without placement", RECOVERY, || async {
-            let put = clients.ours.put(vec![letter], "without placement").await;
-            put.map_err(|error| error.to_string())
+        retried("others take over without placement", RECOVERY, || {
+            clients.ours.put(vec![letter], "without placement")
         })
         .await;
     }
@@ -101,9 +105,8 @@ async fn clients_live_through_whatever_happens_to_a_cluster() {
     cluster.stores[1].ready(RECOVERY);
     cluster.stores[2].kill();
     for letter in letters() {
-        eventually("one that was away is believed in again", RECOVERY, || async {
-            let put = clients.ours.put(vec![letter], "still without placement").await;
-            put.map_err(|error| error.to_string())
+        retried("one that was away is believed in again", RECOVERY, || {
+            clients.ours.put(vec![letter], "still without placement")
         })
         .await;
     }

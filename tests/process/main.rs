@@ -55,11 +55,12 @@ mod up;
 mod upgrade;
 mod wire;
 
+use std::fmt::Display;
 use std::time::Duration;
 
 use quorate_client::Client;
 use quorate_proto::StoreId;
-use quorate_tests::process::{Cluster, letters};
+use quorate_tests::process::{Cluster, LoadOptions, Ran, TestLoad, eventually, letters};
 
 /// How long writes may take to go on after a fault: far more than they should.
 const RECOVERY: Duration = Duration::from_secs(20);
@@ -71,6 +72,27 @@ async fn clients(cluster: &Cluster) -> Vec<Client> {
         clients.push(cluster.client().await);
     }
     clients
+}
+
+/// A load of such clients, once it has written to every letter for a while.
+async fn running_load(cluster: &Cluster) -> TestLoad {
+    let load = TestLoad::start(&clients(cluster).await, LoadOptions::default());
+    load.progress(&all_letters(), 20, RECOVERY).await;
+    load
+}
+
+/// Calls again until it succeeds.
+async fn retried<T, E: Display, F>(what: &str, patience: Duration, call: impl Fn() -> F) -> T
+where
+    F: IntoFuture<Output = Result<T, E>>,
+{
+    eventually(what, patience, || async { call().await.map_err(|error| error.to_string()) }).await
+}
+
+/// Runs a command whose arguments have no spaces.
+#[track_caller]
+fn ask(cluster: &Cluster, line: &str) -> Ran {
+    cluster.quorate(&line.split(' ').collect::<Vec<_>>())
 }
 
 fn all_letters() -> Vec<u8> {

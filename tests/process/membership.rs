@@ -6,19 +6,16 @@ use bytes::Bytes;
 use quorate_client::PlacementClient;
 use quorate_proto::wire::placement as wire;
 use quorate_proto::{Region, Role, StoreId};
-use quorate_tests::process::{Cluster, ClusterShape, LoadOptions, TestLoad, eventually};
+use quorate_tests::process::{Cluster, ClusterShape, eventually};
 
-use crate::{RECOVERY, all_letters, clients};
+use crate::{RECOVERY, all_letters, retried, running_load};
 
 /// How long a change of replicas may take on a machine with other work.
 pub(crate) const CHANGE: Duration = Duration::from_secs(90);
 
 pub(crate) async fn region_of(placement: &PlacementClient, letter: u8) -> Region {
-    eventually("a region is known", RECOVERY, || async {
-        let found = placement.get_region(Bytes::copy_from_slice(&[letter])).await;
-        found.map(|info| info.region).map_err(|error| error.to_string())
-    })
-    .await
+    let find = || placement.get_region(Bytes::copy_from_slice(&[letter]));
+    retried("a region is known", RECOVERY, find).await.region
 }
 
 async fn leader_of(placement: &PlacementClient, letter: u8) -> StoreId {
@@ -35,11 +32,7 @@ pub(crate) async fn change(
     placement: &PlacementClient,
     request: wire::ChangeReplicaRequest,
 ) -> u64 {
-    eventually("a change of replicas begins", RECOVERY, || async {
-        let begun = placement.change_replica(request).await;
-        begun.map_err(|error| error.to_string())
-    })
-    .await
+    retried("a change of replicas begins", RECOVERY, || placement.change_replica(request)).await
 }
 
 /// Waits until a region's voters are on exactly these stores, and nothing else is of it.
@@ -81,9 +74,8 @@ async fn replicas_move_to_a_fourth_store_while_placement_fails_over() {
     let placement = cluster.placement().await;
     pause_balance(&placement).await;
     let three = cluster.store_ids();
-    let load = TestLoad::start(&clients(&cluster).await, LoadOptions::default());
+    let load = running_load(&cluster).await;
     let all = all_letters();
-    load.progress(&all, 20, RECOVERY).await;
     let fourth = cluster.join_store(&[]);
 
     // One that leads hands over first.
@@ -153,19 +145,14 @@ async fn replicas_move_to_a_fourth_store_while_placement_fails_over() {
         .iter()
         .find(|text| text.starts_with(&format!("{} {fourth} promoted in place of", region.id)));
     assert!(promoted.is_some(), "{told:#?}");
-    let accounts = load.stop().await;
-    println!(
-        "moves: longest gap {:?}",
-        accounts.longest_gap(&all, Duration::ZERO, accounts.lasted)
-    );
-    accounts.check(300);
+    load.stop().await.check(300);
 }
 
-fn removal(store: StoreId) -> wire::RemoveStoreRequest {
+pub(crate) fn removal(store: StoreId) -> wire::RemoveStoreRequest {
     wire::RemoveStoreRequest { store_id: store.0, cancel: false, dead: false, with_store_id: 0 }
 }
 
-async fn has_left(placement: &PlacementClient, leaving: StoreId) {
+pub(crate) async fn has_left(placement: &PlacementClient, leaving: StoreId) {
     eventually("the store has left", CHANGE * 2, || async {
         let status = placement.status().await.map_err(|error| error.to_string())?;
         let mut stores = status.stores.iter();
@@ -190,15 +177,11 @@ async fn a_store_leaves_and_does_not_come_back() {
     let refused = placement.remove_store(request).await.unwrap_err().to_string();
     assert!(refused.contains("add a store first, or lower `replicas`"), "{refused}");
 
-    let load = TestLoad::start(&clients(&cluster).await, LoadOptions::default());
+    let load = running_load(&cluster).await;
     let all = all_letters();
-    load.progress(&all, 20, RECOVERY).await;
     let fourth = cluster.join_store(&[]);
-    let replicas = eventually("the removal begins", RECOVERY, || async {
-        let begun = placement.remove_store(request).await;
-        begun.map_err(|error| error.to_string())
-    })
-    .await;
+    let replicas =
+        retried("the removal begins", RECOVERY, || placement.remove_store(request)).await;
     // Twelve letters and the last region.
     assert_eq!(replicas, 13);
     has_left(&placement, leaving).await;
@@ -212,8 +195,7 @@ async fn a_store_leaves_and_does_not_come_back() {
     gone.ended(Duration::from_secs(60));
     gone.start();
     gone.refuses(RECOVERY, &["was taken out of this cluster", "empty data folder"]);
-    let accounts = load.stop().await;
-    accounts.check(300);
+    load.stop().await.check(300);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -222,15 +204,11 @@ async fn all_stores_are_exchanged_for_others_at_once() {
     cluster.spread().await;
     let placement = cluster.placement().await;
     let old = cluster.store_ids();
-    let load = TestLoad::start(&clients(&cluster).await, LoadOptions::default());
+    let load = running_load(&cluster).await;
     let all = all_letters();
-    load.progress(&all, 20, RECOVERY).await;
     let new: Vec<StoreId> = old.iter().map(|_| cluster.join_store(&[])).collect();
     for store in &old {
-        eventually("the removal begins", RECOVERY, || async {
-            placement.remove_store(removal(*store)).await.map_err(|error| error.to_string())
-        })
-        .await;
+        retried("the removal begins", RECOVERY, || placement.remove_store(removal(*store))).await;
     }
     for store in &old {
         has_left(&placement, *store).await;
@@ -243,6 +221,5 @@ async fn all_stores_are_exchanged_for_others_at_once() {
         gone.ended(Duration::from_secs(60));
     }
     load.progress(&all, 20, RECOVERY).await;
-    let accounts = load.stop().await;
-    accounts.check(300);
+    load.stop().await.check(300);
 }

@@ -11,7 +11,8 @@ use quorate_tests::process::{
     Cluster, ClusterShape, LoadOptions, Ran, TestLoad, eventually, letters, until,
 };
 
-use crate::{RECOVERY, all_letters, clients};
+use crate::membership::region_of;
+use crate::{RECOVERY, all_letters, clients, running_load};
 
 const RECORDS: usize = 12_000;
 /// Of so many records one is kept.
@@ -99,10 +100,7 @@ async fn regions_that_were_emptied_are_merged_by_themselves() {
     eventually("no merge is under way", MERGED, || settled(&placement)).await;
     println!("{many} regions became {few}");
     load.progress(&all, 20, RECOVERY).await;
-    let accounts = load.stop().await;
-    let gap = accounts.longest_gap(&all, Duration::ZERO, accounts.lasted);
-    println!("longest gap {gap:?}");
-    accounts.check(500);
+    load.stop().await.check(500);
 
     let mut found = BTreeMap::new();
     let mut start = Bytes::from_static(b"record/");
@@ -120,14 +118,6 @@ async fn regions_that_were_emptied_are_merged_by_themselves() {
     cluster.covering_regions().await;
     let status = cluster.healthy().await;
     assert_eq!(status.stopped, 0);
-}
-
-async fn region_of(placement: &PlacementClient, letter: u8) -> RegionId {
-    let find = || async {
-        let found = placement.get_region(Bytes::copy_from_slice(&[letter])).await;
-        found.map(|info| info.region.id).map_err(|error| error.to_string())
-    };
-    eventually("the region of a letter is known", RECOVERY, find).await
 }
 
 /// Asks for a merge, which must be taken on: at once, or as soon as placement has heard that the
@@ -149,21 +139,20 @@ async fn letters_are_merged_by_hand_while_processes_are_killed() {
     let mut cluster = Cluster::start(ClusterShape::default()).await;
     cluster.spread().await;
     let all = all_letters();
-    let load = TestLoad::start(&clients(&cluster).await, LoadOptions::default());
-    load.progress(&all, 20, RECOVERY).await;
+    let load = running_load(&cluster).await;
     let placement = cluster.placement().await;
     let before = cluster.covering_regions().await.len();
 
     let sentinel = cluster.covering_regions().await.last().unwrap().region.id.to_string();
-    let first = region_of(&placement, b'a').await.to_string();
+    let first = region_of(&placement, b'a').await.id.to_string();
     let refused = cluster.quorate(&["region", "merge", &sentinel]);
     refused.refused(1, &["the cluster's last region, which is never merged"]);
     let refused = cluster.quorate(&["region", "merge", &first, "--into", &first]);
     refused.refused(1, &["cannot be merged into itself"]);
 
     for (round, letter) in letters().skip(1).enumerate() {
-        let taken = region_of(&placement, letter).await;
-        let into = region_of(&placement, letter - 1).await;
+        let taken = region_of(&placement, letter).await.id;
+        let into = region_of(&placement, letter - 1).await.id;
         match round % 4 {
             // By the command, which waits.
             0 => {
@@ -194,7 +183,7 @@ async fn letters_are_merged_by_hand_while_processes_are_killed() {
                 eventually("the merge has ended", MERGED, || settled(&placement)).await;
                 // Rolled back, it is asked for again; at rest nothing stands in its way.
                 eventually("the regions are one", MERGED, || async {
-                    if region_of(&placement, letter).await == into {
+                    if region_of(&placement, letter).await.id == into {
                         return Ok(());
                     }
                     let begun = placement.merge_region(taken, Some(into)).await;
@@ -207,10 +196,7 @@ async fn letters_are_merged_by_hand_while_processes_are_killed() {
     }
     eventually("no merge is under way", MERGED, || settled(&placement)).await;
     load.progress(&all, 20, RECOVERY).await;
-    let accounts = load.stop().await;
-    let gap = accounts.longest_gap(&all, Duration::ZERO, accounts.lasted);
-    println!("longest gap {gap:?}");
-    accounts.check(1_000);
+    load.stop().await.check(1_000);
     let after = cluster.covering_regions().await.len();
     assert_eq!(after, before - (letters().count() - 1));
     let events = cluster.quorate(&["events", "-o", "plain"]).with_code(0);

@@ -10,7 +10,7 @@ use quorate_tests::process::{Cluster, ClusterShape, eventually, letters};
 
 use tokio::task::JoinHandle;
 
-use crate::RECOVERY;
+use crate::{RECOVERY, retried};
 
 /// One timestamp and the time in which it was asked for and given.
 struct Given {
@@ -102,10 +102,7 @@ async fn timestamps_grow_and_routes_are_there_when_leaders_are_killed() {
     let before = cluster.spread().await;
     let asking = Asking::start(&cluster, 3).await;
     let leading = cluster.placement().await;
-    eventually("timestamps are given", RECOVERY, || async {
-        leading.timestamp().await.map_err(|error| error.to_string())
-    })
-    .await;
+    retried("timestamps are given", RECOVERY, || leading.timestamp()).await;
     for _ in 0..2 {
         let leader = cluster.placement_leader().await;
         let last = leading.timestamp().await.unwrap();

@@ -6,7 +6,7 @@ use quorate_client::{Client, ClientOptions, Error, ReadOptions};
 use quorate_proto::StoreId;
 use quorate_tests::process::{Cluster, ClusterShape, eventually};
 
-use crate::RECOVERY;
+use crate::{RECOVERY, retried};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_a_quorum_writes_fail_fast_and_stale_reads_go_on() {
@@ -46,9 +46,6 @@ async fn without_a_quorum_writes_fail_fast_and_stale_reads_go_on() {
 
     // One store more is a majority.
     cluster.stores[gone[0]].start();
-    eventually("writes go on", RECOVERY, || async {
-        client.put("k", "3").await.map_err(|error| error.to_string())
-    })
-    .await;
+    retried("writes go on", RECOVERY, || client.put("k", "3")).await;
     assert_eq!(client.get("k").await.unwrap().as_deref(), Some(&b"3"[..]));
 }

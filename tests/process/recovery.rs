@@ -12,12 +12,9 @@ use quorate_tests::process::{
 };
 use serde_json::Value;
 
-const PATIENCE: Duration = Duration::from_secs(90);
+use crate::{ask, retried};
 
-#[track_caller]
-fn ask(cluster: &Cluster, line: &str) -> Ran {
-    cluster.quorate(&line.split(' ').collect::<Vec<_>>())
-}
+const PATIENCE: Duration = Duration::from_secs(90);
 
 /// Until it ends with that code and these words.
 #[track_caller]
@@ -45,13 +42,12 @@ fn recover(cluster: &Cluster, lost: &str) -> (Vec<Value>, String) {
 }
 
 async fn read(client: &Client, key: &'static str) -> Option<String> {
-    let get = || async { client.get(key).await.map_err(|error| error.to_string()) };
-    eventually(key, PATIENCE, get).await.map(|value| String::from_utf8(value.into()).unwrap())
+    let value = retried(key, PATIENCE, || client.get(key)).await;
+    value.map(|value| String::from_utf8(value.into()).unwrap())
 }
 
 async fn write(client: &Client, key: &'static str, value: &'static str) {
-    let put = || async { client.put(key, value).await.map_err(|error| error.to_string()) };
-    eventually(key, PATIENCE, put).await;
+    retried(key, PATIENCE, || client.put(key, value)).await;
 }
 
 /// Swaps the value of a transactional key.

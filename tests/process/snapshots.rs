@@ -8,7 +8,7 @@ use quorate_proto::wire::placement as wire;
 use quorate_proto::{Role, StoreId};
 use quorate_tests::process::{Cluster, ClusterShape, eventually};
 
-use crate::RECOVERY;
+use crate::membership::{change, pause_balance};
 
 /// A learner that does not get on for so long is stale: shorter than the snapshot takes.
 const STALL_MS: u64 = 4_000;
@@ -22,9 +22,7 @@ async fn a_snapshot_that_takes_longer_than_the_stall_limit_is_seen_and_waited_fo
     let mut cluster = Cluster::start(ClusterShape::default()).await;
     cluster.quorate(&["config", "set", "stores", "snapshot.send_mib_per_sec=1"]).with_code(0);
     let placement = cluster.placement().await;
-    for name in ["balance-region", "balance-leader", "hot-region"] {
-        placement.set_scheduler(name, true).await.unwrap();
-    }
+    pause_balance(&placement).await;
     let stall = vec![("lifecycle.stall_ms".to_owned(), STALL_MS.to_string())];
     placement.change_settings(stall).await.unwrap();
     let client = cluster.client().await;
@@ -46,10 +44,7 @@ async fn a_snapshot_that_takes_longer_than_the_stall_limit_is_seen_and_waited_fo
         remove_store_id: follower.0,
         analytics: false,
     };
-    let id = eventually("the move begins", RECOVERY, || async {
-        placement.change_replica(request).await.map_err(|error| error.to_string())
-    })
-    .await;
+    let id = change(&placement, request).await;
 
     let on_its_way = |told: &wire::ExplainRegionResponse| {
         let is_there = |replica: &&wire::ReplicaStatus| {

@@ -1,7 +1,5 @@
 //! A hundred splits while clients write: nothing is lost on the way from one region to the next.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use quorate_tests::process::{Cluster, ClusterShape, LoadOptions, TestLoad, letter_key, letters};
 
@@ -37,11 +35,9 @@ async fn a_hundred_splits_under_load() {
     }
     let took = load.elapsed() - begun;
     load.progress(&all, 20, RECOVERY).await;
-    let accounts = load.stop().await;
-    let gap = accounts.longest_gap(&all, Duration::ZERO, accounts.lasted);
-    println!("{splits} splits in {took:?}; longest gap {gap:?}");
+    load.stop().await.check(1_000);
+    println!("{splits} splits in {took:?}");
     assert!(splits >= 100);
-    accounts.check(1_000);
     // The first region and the sentinel are there beside those that were split off.
     assert_eq!(cluster.covering_regions().await.len(), splits + 2);
     cluster.healthy().await;

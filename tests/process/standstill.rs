@@ -10,7 +10,7 @@ use quorate_tests::process::{Cluster, ClusterShape, LoadOptions, StuckDisk, Test
 
 use crate::conditions::{PATIENCE, begins, ends, event, metric};
 use crate::handover::context_of;
-use crate::{RECOVERY, all_letters, led_by};
+use crate::{RECOVERY, all_letters, led_by, retried};
 
 /// Longer than the test: no connection is found dead by its silence.
 const LONG: Duration = Duration::from_secs(600);
@@ -97,10 +97,8 @@ async fn clients_and_stores_leave_a_placement_member_that_hangs() {
     let before = placement.timestamp().await.unwrap();
     let leader = cluster.placement_leader().await;
     cluster.placements[leader].pause();
-    let after = eventually("another member gives timestamps", RECOVERY, || async {
-        placement.timestamp().await.map_err(|error| error.to_string())
-    })
-    .await;
+    let after =
+        retried("another member gives timestamps", RECOVERY, || placement.timestamp()).await;
     assert!(after > before, "{after:?} after {before:?}");
     // A region is split only where placement gives ids, and its stores report to the new leader.
     cluster.split(&placement, vec!["m".into()]).await;

@@ -13,13 +13,14 @@ use crate::RECOVERY;
 /// A newcomer of placement syncs, waits for its partner and is promoted within seconds.
 const GROWN: Duration = Duration::from_secs(90);
 
-fn is_alive(pid: u32) -> bool {
+/// True while a process runs; its remains do not count.
+pub(crate) fn is_alive(pid: u32) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit_once(')').is_some_and(|(_, rest)| !rest.trim_start().starts_with(['Z', 'X']))
 }
 
 /// kill -9 of processes of a cluster of our own.
-fn kill_9(pids: &[u32]) {
+pub(crate) fn kill_9(pids: &[u32]) {
     for pid in pids {
         let number = libc::pid_t::try_from(*pid).unwrap();
         // SAFETY: kill has no memory effects; the pid is that of a process of our own cluster.

@@ -34,9 +34,10 @@ impl Accounts {
         let LoadTally { acknowledged, lost, violated, words, undetermined, failures, .. } =
             &self.tally;
         let answered = self.history.iter().filter(|op| op.output.is_some()).count() as u64;
+        let (gap, _) = self.timeline.longest_gap_of(|_| true, Duration::ZERO, self.lasted);
         println!(
             "{acknowledged} acknowledged, {undetermined} undetermined; {answered} of {} contended \
-             operations answered; failures {failures:?}; {:.1} s",
+             operations answered; failures {failures:?}; {:.1} s, longest gap {gap:?}",
             self.history.len(),
             self.lasted.as_secs_f64()
         );
