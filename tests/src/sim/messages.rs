@@ -1,15 +1,14 @@
 //! What travels between processes and clients of the simulated world, and what happens in it.
 
-use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use quorate_consensus::multi_raft::MakeSnapshot;
 use quorate_placement::core::command::{Joining, JoiningMember};
-use quorate_placement::core::driver::KnownGroup;
+use quorate_placement::core::driver::PlacementRefusal;
 use quorate_proto::wire::kvrpcpb::Context;
 use quorate_proto::wire::peer::{Beat, Envelope, SnapshotAnswer, SnapshotChunk, SnapshotHeader};
-use quorate_proto::wire::placement::{LockWait, SplitIds, StoreOrders, StoreReport};
+use quorate_proto::wire::placement::{self as wire, LockWait, SplitIds, StoreOrders, StoreReport};
 use quorate_proto::wire::recovery::PrepareResponse;
 use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
 use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
@@ -173,37 +172,23 @@ pub(crate) enum PdRequest {
     /// What a recovery plans from, and where to put it.
     PrepareRecovery(Arc<OnceLock<PrepareResponse>>),
     /// Ids for the parts of a region.
-    SplitIds {
-        region: Region,
-        count: usize,
-    },
+    SplitIds(wire::AskSplitRequest),
     Timestamp,
+    /// So many in a row; the answer is the lowest.
+    Timestamps(u8),
     /// One transaction waits for another.
     Deadlock(LockWait),
     Region(Bytes),
     RegionById(RegionId),
-    /// Split wherever these keys lie.
-    Split(BTreeSet<Bytes>),
+    /// Split wherever this key lies.
+    Split(Bytes),
     /// The region is to be merged into one of its neighbours.
-    Merge {
-        region: RegionId,
-    },
-    Transfer {
-        region: RegionId,
-        to: StoreId,
-    },
+    Merge(RegionId),
+    Transfer(wire::TransferLeaderRequest),
     /// A replica more, one less, or one elsewhere.
-    Replica {
-        region: RegionId,
-        add: Option<StoreId>,
-        remove: Option<StoreId>,
-    },
+    Replica(wire::ChangeReplicaRequest),
     /// A store is to leave, or to stay after all.
-    RemoveStore {
-        store: StoreId,
-        cancel: bool,
-        dead: bool,
-    },
+    RemoveStore(wire::RemoveStoreRequest),
     /// A process wants to be a member of placement, or to know whether it still is one.
     JoinMember(JoiningMember),
     /// Another member of placement is to take the place of one.
@@ -231,17 +216,11 @@ pub(crate) enum PdReply {
         member: NodeId,
         data_id: u64,
     },
-    /// Whoever asks is none, and does not become one.
-    NoMember(String),
     Done,
-    /// Certainly not done, for a reason.
-    Refused(String),
     /// Another member leads, if any.
     NotLeader(Option<NodeId>),
-    /// Nobody can say whether it was done.
-    Undetermined,
-    /// Not the leader's word, but that of one who knows the member that asks where it is.
-    Known(KnownGroup),
+    /// Any other refusal; a member that asks whether it is one gets each as it is.
+    Refused(PlacementRefusal),
 }
 
 /// Names a call that brings a snapshot: one of a run of its sender's process.

@@ -74,12 +74,7 @@ impl Stamper {
                 self.stamped += 1;
             }
             PdReply::NotLeader(hint) => self.ask_another(*hint, cx),
-            PdReply::Refused(_)
-            | PdReply::NoMember(_)
-            | PdReply::Undetermined
-            | PdReply::Known(_) => {
-                self.ask_another(None, cx);
-            }
+            PdReply::Refused(_) => self.ask_another(None, cx),
             PdReply::Joined { .. }
             | PdReply::MemberJoined { .. }
             | PdReply::Orders(_)

@@ -27,11 +27,7 @@ impl SimClient {
                 }
             }
             PdReply::NotLeader(Some(leader)) => self.placement = leader,
-            PdReply::NotLeader(None)
-            | PdReply::Undetermined
-            | PdReply::Known(_)
-            | PdReply::Refused(_)
-            | PdReply::NoMember(_) => {
+            PdReply::NotLeader(None) | PdReply::Refused(_) => {
                 self.placement = cx.next_member(self.placement);
             }
             PdReply::Region(None)

@@ -6,7 +6,7 @@ use quorate_placement::core::lifecycle::{Aim, MemberState};
 use quorate_placement::core::state::{StoreInfo, StoreLife};
 use quorate_proto::StoreId;
 
-use super::{Asked, MemberRole, PlacementWaiter};
+use super::{MemberRole, PlacementWaiter};
 use crate::sim::cx::Cx;
 use crate::sim::messages::PdRequest;
 use crate::sim::mutant::Mutant;
@@ -27,8 +27,8 @@ fn leaves(store: &StoreInfo) -> bool {
 
 impl MemberRole {
     /// A report on its way in.
-    pub(super) fn mishear(&mut self, asked: &mut Asked, cx: &Cx) {
-        let PdRequest::Report(report) = &mut asked.ask else { return };
+    pub(super) fn mishear(&mut self, ask: &mut PdRequest, cx: &Cx) {
+        let PdRequest::Report(report) = ask else { return };
         let store = StoreId(report.store_id);
         if cx.is(Mutant::LeaversNeverLead) {
             report.stopping |= self.state.stores().get(&store).is_some_and(|store| leaves(store));

@@ -18,15 +18,15 @@ use quorate_placement::core::command::{self, Command, CommandOutcome};
 use quorate_placement::core::driver::applied::AppliedStatus;
 pub(crate) use quorate_placement::core::driver::applied::GROUP;
 use quorate_placement::core::driver::{
-    CallStep, DriverEffect, DriverEvent, Moment, PlacementDriver, RaftOutcome,
+    CallStep, DriverEffect, DriverEvent, MemberAnswer, Moment, PlacementDriver, RaftOutcome,
 };
 use quorate_placement::core::settings::RETENTION;
 use quorate_placement::core::state::ClusterState;
 use quorate_proto::wire::placement as wire;
-use quorate_proto::{NodeId, Role, StoreId};
+use quorate_proto::{LogIndex, NodeId, Role, StoreId};
 
 use self::asked::PendingCall;
-pub(crate) use self::asked::{Asked, joining_member};
+pub(crate) use self::asked::joining_member;
 use crate::sim::agenda::MS;
 use crate::sim::chance::{Concern, LinkLane};
 use crate::sim::cx::Cx;
@@ -182,7 +182,9 @@ impl MemberRole {
                 DriverEffect::Ask(call, address, request) => {
                     let Some(to) = member_at(&address, host.cx) else { continue };
                     host.cx.note(format_args!("{node} asks {to} whether it is a member"));
-                    let ask = Box::new(PdRequest::JoinMember(asked::joining(&request)));
+                    let id = Some(NodeId(request.member_id));
+                    let joining = joining_member(id, request.cluster_id, request.data_id);
+                    let ask = Box::new(PdRequest::JoinMember(joining));
                     host.cx.send(node, to, LinkLane::Services, Body::Ask { call, ask });
                 }
                 DriverEffect::Enter(certainty) => {
@@ -233,14 +235,17 @@ impl MemberRole {
     }
 
     /// Somebody asks.
-    pub(crate) fn asked(&mut self, mut asked: Asked, host: &mut Host<'_>) {
-        self.mishear(&mut asked, host.cx);
-        match PendingCall::new(asked, host) {
+    pub(crate) fn asked(
+        &mut self,
+        from: NodeId,
+        call: u64,
+        mut ask: PdRequest,
+        host: &mut Host<'_>,
+    ) {
+        self.mishear(&mut ask, host.cx);
+        match PendingCall::new(from, call, ask, host) {
             Ok(asking) => self.go_on(asking, host),
-            Err(refused) => {
-                let (from, call, told) = *refused;
-                self.respond(from, call, told, host);
-            }
+            Err(refusal) => self.respond(from, call, PdReply::Refused(refusal), host),
         }
     }
 
@@ -312,11 +317,22 @@ impl MemberRole {
     pub(crate) fn leader_changed(&mut self, _change: LeaderChange) {}
 
     /// Another member answers.
-    pub(crate) fn told(&mut self, call: u64, told: &PdReply, host: &mut Host<'_>) {
-        if let Some(told) = asked::told(told, self.driver.local(), host.cx) {
-            let node = host.node;
-            host.cx.note(format_args!("{node} is told: {told:?}"));
-            self.happened(DriverEvent::Told(call, told), host);
-        }
+    pub(crate) fn told(&mut self, call: u64, told: PdReply, host: &mut Host<'_>) {
+        let told = match told {
+            PdReply::MemberJoined { .. } => MemberAnswer::Yes(LogIndex(0)),
+            PdReply::Refused(refusal) => MemberAnswer::No(refusal),
+            // In the name of a process that is down.
+            PdReply::NotLeader(_) => MemberAnswer::Silence("nobody listens".to_owned()),
+            PdReply::Joined { .. }
+            | PdReply::Orders(_)
+            | PdReply::Ids(_)
+            | PdReply::Timestamp(_)
+            | PdReply::Deadlock(_)
+            | PdReply::Region(_)
+            | PdReply::Done => return,
+        };
+        let node = host.node;
+        host.cx.note(format_args!("{node} is told: {told:?}"));
+        self.happened(DriverEvent::Told(call, told), host);
     }
 }

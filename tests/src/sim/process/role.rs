@@ -15,7 +15,7 @@ use quorate_proto::{NodeId, PeerId, RegionId};
 use crate::sim::chance::Concern;
 use crate::sim::cx::Cx;
 use crate::sim::messages::{PdReply, SimEvent, SimToken};
-use crate::sim::placement::{Asked, GROUP, MemberRole};
+use crate::sim::placement::{GROUP, MemberRole};
 use crate::sim::store::StoreRole;
 
 /// What services may do to the rest of their process and of the world.
@@ -174,14 +174,6 @@ impl SimRole {
         }
     }
 
-    /// Somebody asks placement.
-    pub(crate) fn asked(&mut self, asked: Asked, host: &mut Host<'_>) {
-        match self {
-            SimRole::Store(_) => {}
-            SimRole::Member(member) => member.asked(asked, host),
-        }
-    }
-
     /// What is published of a group that is hosted here.
     pub(crate) fn view(&self, group: RegionId) -> Option<Arc<GroupView>> {
         match self {
@@ -214,7 +206,7 @@ impl SimRole {
         match self {
             SimRole::Store(store) => store.told(call, told, host),
             SimRole::Member(member) => {
-                member.told(call, &told, host);
+                member.told(call, told, host);
                 Ok(())
             }
         }

@@ -10,8 +10,9 @@ use quorate_consensus::engine::{Engine, EngineError, WriteBatch};
 use quorate_consensus::multi_raft::{self, OutgoingMessage, Reply, Stranger};
 use quorate_consensus::time::Instant;
 use quorate_placement::core::command::Joining;
+use quorate_placement::core::driver::RefusalKind;
 use quorate_proto::wire::command::StoreIdent;
-use quorate_proto::wire::placement::{StoreOrders, StoreReport};
+use quorate_proto::wire::placement::{AskSplitRequest, StoreOrders, StoreReport};
 use quorate_proto::{Region, RegionId, StoreId};
 use quorate_store::core::agent::{AgentEffect, AgentEvent, AgentOptions, answer_merged};
 use quorate_store::core::keys;
@@ -106,8 +107,9 @@ impl StoreRole {
             }
             AgentEffect::AskSplit(region, count) => {
                 let purpose = RequestPurpose::SplitIds(region.id);
-                let region = region.as_ref().clone();
-                self.ask(PdRequest::SplitIds { region, count }, purpose, host);
+                let (region, count) = (Some(region.as_ref().into()), count as u32);
+                let request = AskSplitRequest { cluster_id: 0, region, count };
+                self.ask(PdRequest::SplitIds(request), purpose, host);
             }
             AgentEffect::Measure(measurement) => return Some(measurement.run(host.disk)),
             AgentEffect::Propose { call, region: group, command, suspends_lease } => {
@@ -237,15 +239,14 @@ impl StoreRole {
             (Some(RequestPurpose::Join), PdReply::Joined { store, regions, cluster }) => {
                 self.join(store, cluster, regions, host)?
             }
-            (Some(RequestPurpose::Join), PdReply::Refused(_))
-                if host.cx.checks.lives.is_out(self.id) =>
+            (Some(RequestPurpose::Join), PdReply::Refused(refusal))
+                if refusal.kind != RefusalKind::Undetermined =>
             {
-                host.end();
-                return Ok(());
-            }
-            (Some(RequestPurpose::Join), PdReply::Refused(words)) => {
                 let node = host.node;
-                host.cx.checks.fail(|| format!("{node} may not join: {words}"));
+                match host.cx.checks.lives.is_out(self.id) {
+                    true => host.end(),
+                    false => host.cx.checks.fail(|| format!("{node} may not join: {refusal}")),
+                }
                 return Ok(());
             }
             (Some(RequestPurpose::Timestamp(task)), PdReply::Timestamp(timestamp)) => {

@@ -1,9 +1,11 @@
 //! What trouble does to the world, one deed at a time.
 
 use quorate_consensus::multi_raft;
+use quorate_proto::wire::placement::RemoveStoreRequest;
 use quorate_proto::{NodeId, RegionId, StoreId};
 
 use super::World;
+use super::leaver::removal;
 use super::spoiler::Spoiler;
 use crate::sim::agenda::MS;
 use crate::sim::messages::{PdRequest, SimEvent};
@@ -147,7 +149,8 @@ impl World {
             Deed::JoinMember { data_id } => self.ask_to_be_a_member(data_id),
             Deed::Tend => self.tend(),
             Deed::Bury { store } => {
-                self.ask_placement(&PdRequest::RemoveStore { store, cancel: false, dead: true });
+                let request = RemoveStoreRequest { dead: true, ..removal(store) };
+                self.ask_placement(&PdRequest::RemoveStore(request));
             }
             Deed::Mend => {
                 self.cx.note(format_args!("all links are up"));

@@ -8,6 +8,7 @@
 
 use quorate_placement::core::leader::Leader;
 use quorate_placement::core::state::{ClusterState, StoreLife};
+use quorate_proto::wire::placement::RemoveStoreRequest;
 use quorate_proto::{NodeId, Region, RegionId, Role, StoreId};
 
 use super::World;
@@ -77,7 +78,7 @@ impl World {
             return self.make_room();
         }
         let store = self.one_of(&staying);
-        self.ask_placement(&PdRequest::RemoveStore { store, cancel: false, dead: false });
+        self.ask_placement(&PdRequest::RemoveStore(removal(store)));
     }
 
     /// Stores that may keep what they have.
@@ -114,7 +115,10 @@ impl World {
         let store = self.one_of(&leaving);
         let (what, down) = (self.draw((0, 5)), self.draw((5 * MS, 2_500 * MS)));
         match what {
-            0 => self.ask_placement(&PdRequest::RemoveStore { store, cancel: true, dead: false }),
+            0 => {
+                let request = RemoveStoreRequest { cancel: true, ..removal(store) };
+                self.ask_placement(&PdRequest::RemoveStore(request));
+            }
             1 => self.cut_off(store.into()),
             2 | 3 => self.perform(Deed::Kill { node: store.into(), down }),
             _ => self.kill_placement_leader(),
@@ -202,6 +206,11 @@ impl World {
             format!("{id} has {peers:?}, with {wanted} voters wanted{said}")
         })
     }
+}
+
+/// The wish that a store leaves.
+pub(super) fn removal(store: StoreId) -> RemoveStoreRequest {
+    RemoveStoreRequest { store_id: store.0, ..RemoveStoreRequest::default() }
 }
 
 /// The largest odd number up to `most`; at least 1.

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use quorate_proto::wire::placement::change_peers_step::Change;
 use quorate_proto::wire::placement::order::Step;
 use quorate_proto::wire::placement::{
-    AddLearner, ChangePeersStep, DestroyPeerStep, EnterJoint, LeaveJoint, Order, RemoveLearner,
-    StoreOrders,
+    AddLearner, ChangePeersStep, ChangeReplicaRequest, DestroyPeerStep, EnterJoint, LeaveJoint,
+    Order, RemoveLearner, StoreOrders,
 };
 use quorate_proto::{NodeId, Peer, Region, RegionId, Role, StoreId};
 
@@ -82,12 +82,14 @@ impl World {
         let Some((_, region)) = self.region_at_leader(id) else { return };
         let from = self.choose(&region.peers).store;
         let spare = self.spare(&region);
-        let (add, remove) = match self.cx.within(Concern::Mover, (0, 5)) {
-            0..=2 if !spare.is_empty() => (Some(self.choose(&spare)), Some(from)),
-            3 | 4 if !spare.is_empty() => (Some(self.choose(&spare)), None),
-            _ => (None, Some(from)),
+        let (add_store_id, remove_store_id) = match self.cx.within(Concern::Mover, (0, 5)) {
+            0..=2 if !spare.is_empty() => (self.choose(&spare).0, from.0),
+            3 | 4 if !spare.is_empty() => (self.choose(&spare).0, 0),
+            _ => (0, from.0),
         };
-        self.ask_placement(&PdRequest::Replica { region: id, add, remove });
+        let (region_id, analytics) = (id.0, false);
+        let request = ChangeReplicaRequest { region_id, add_store_id, remove_store_id, analytics };
+        self.ask_placement(&PdRequest::Replica(request));
     }
 
     /// Stores that are not lost and have no replica.

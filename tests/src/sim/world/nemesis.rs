@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use quorate_proto::wire::placement::TransferLeaderRequest;
 use quorate_proto::{NodeId, Peer, Region, Role};
 
 use super::World;
@@ -162,8 +163,8 @@ impl World {
     /// Leadership of some region goes elsewhere.
     fn transfer(&mut self) {
         let Some(region) = self.some_region() else { return };
-        let to = self.one_of(&region.peers).store;
-        self.ask_placement(&PdRequest::Transfer { region: region.id, to });
+        let (region_id, to_store) = (region.id.0, self.one_of(&region.peers).store.0);
+        self.ask_placement(&PdRequest::Transfer(TransferLeaderRequest { region_id, to_store }));
     }
 
     /// Some region splits.
@@ -171,7 +172,7 @@ impl World {
         let number = self.draw((0, self.cx.settings.keys - 1));
         let at = self.cx.settings.key(number);
         if self.cx.checks.regions().count() < MOST_REGIONS {
-            self.ask_placement(&PdRequest::Split([at].into()));
+            self.ask_placement(&PdRequest::Split(at));
         }
     }
 
@@ -253,7 +254,7 @@ impl World {
     /// Some region is merged into a neighbour.
     fn merge_somewhere(&mut self) {
         let Some(region) = self.some_region() else { return };
-        self.ask_placement(&PdRequest::Merge { region: region.id });
+        self.ask_placement(&PdRequest::Merge(region.id));
     }
 
     /// The leader of a region that is stopped for a merge, or of its target, dies, or is cut off.

@@ -11,7 +11,7 @@ use crate::sim::agenda::MS;
 use crate::sim::chance::LinkLane;
 use crate::sim::client::CLIENTS;
 use crate::sim::messages::{Body, OpFailure, Packet, PdReply, SimEvent};
-use crate::sim::placement::Asked;
+use crate::sim::process::role::SimRole;
 use crate::sim::stamper::STAMPERS;
 use crate::sim::transactor::TRANSACTORS;
 
@@ -66,7 +66,9 @@ impl World {
                 }
             }),
             Body::Ask { call, ask } => process.with_role(cx, |role, host| {
-                role.asked(Asked { from, call, ask: *ask }, host);
+                if let SimRole::Member(member) = role {
+                    member.asked(from, call, *ask, host);
+                }
             }),
             Body::Told { call, told } => {
                 let told = process.with_role(cx, |role, host| role.told(call, told, host));

@@ -63,7 +63,7 @@ impl World {
         let pair = pairs[self.cx.one_of(Concern::Nemesis, pairs.len())];
         let source = self.cx.one_of(Concern::Nemesis, 2);
         if self.cx.settings.planned {
-            self.ask_placement(&PdRequest::Merge { region: pair[source].id });
+            self.ask_placement(&PdRequest::Merge(pair[source].id));
         } else {
             self.plot(&pair[source], &pair[1 - source]);
         }
