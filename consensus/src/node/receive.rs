@@ -8,11 +8,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
-use prost::Message;
 use quorate_proto::NodeId;
-use quorate_proto::wire::peer::{
-    Envelope, SnapshotAnswer, SnapshotChunk, SnapshotHeader, StagedTransfer,
-};
+use quorate_proto::wire::peer::{Envelope, SnapshotAnswer, SnapshotChunk, SnapshotHeader};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tonic::{Status, Streaming};
 
@@ -76,12 +73,7 @@ impl Receiver {
         let mut desk = ReceiveDesk::new(options.receiving, options.resume());
         match engine.unfinished() {
             Ok(found) => {
-                for (id, note) in found {
-                    match StagedTransfer::decode(note) {
-                        Ok(staged) => desk.restore(id, &staged, clock::now()),
-                        Err(_) => remove(&*engine, &id),
-                    }
-                }
+                desk.restore_all(found, clock::now()).iter().for_each(|id| remove(&*engine, id));
             }
             Err(error) => tracing::warn!(%error, "cannot look for unfinished snapshots"),
         }

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use bytes::Bytes;
+use prost::Message;
 use quorate_proto::wire::peer::{Envelope, SnapshotAnswer, SnapshotHeader, StagedTransfer};
 use quorate_proto::{NodeId, PeerId, RegionId};
 
@@ -148,6 +150,19 @@ impl ReceiveDesk {
     /// So many at once from now on; those under way go on.
     pub fn set_places(&mut self, places: usize) {
         self.places = places;
+    }
+
+    /// Takes over the unfinished files that earlier runs of the process have left, each with its
+    /// note. Returns those that cannot be gone on with: remove them.
+    pub fn restore_all(&mut self, found: Vec<(String, Bytes)>, now: Instant) -> Vec<String> {
+        let mut unreadable = Vec::new();
+        for (id, note) in found {
+            match StagedTransfer::decode(note) {
+                Ok(staged) => self.restore(id, &staged, now),
+                Err(_) => unreadable.push(id),
+            }
+        }
+        unreadable
     }
 
     /// Found at the start of the process: an unfinished transfer.

@@ -59,13 +59,7 @@ impl<T: Send + 'static, A: ApplyListener<T>> Machine for StoreMachine<T, A> {
     }
 
     fn destroy(&mut self, group: RegionId, peer: PeerId) -> Result<(), EngineError> {
-        // Another replica of the region may have been let in since.
-        let mut applier = self.applier.lock();
-        let here = applier.directory().get(group);
-        if here.is_some_and(|here| here.peer() == peer) {
-            return applier.destroy(group);
-        }
-        applier.forget_merged(group)
+        self.applier.lock().remove_replica(group, peer).map(drop)
     }
 
     fn merged(&mut self, told: Merged) -> Result<Vec<(RegionId, PeerId)>, EngineError> {

@@ -274,6 +274,19 @@ impl Applier {
         Ok(())
     }
 
+    /// The group of `peer` is gone from its worker: [`Applier::destroy`] where that is the replica
+    /// here, and returns true; [`Applier::forget_merged`] otherwise.
+    ///
+    /// # Errors
+    /// An error of the engine stops the process.
+    pub fn remove_replica(&mut self, region: RegionId, peer: PeerId) -> Result<bool, EngineError> {
+        // Another replica of the region may have been let in since.
+        if self.directory.get(region).is_some_and(|here| here.peer() == peer) {
+            return self.destroy(region).map(|()| true);
+        }
+        self.forget_merged(region).map(|()| false)
+    }
+
     /// Takes note of a region that others know to be merged. Returns its replica here, if there
     /// is one and nobody needs it any more: stop hosting it, then [`Applier::destroy`] it.
     pub fn merged(&mut self, told: Merged) -> Option<(RegionId, PeerId)> {

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use prost::Message;
 use quorate_consensus::engine::{Engine, EngineError, MemoryEngine};
 use quorate_consensus::snapshot::{
     Arrival, ArrivalAnswer, ChunkTaken, Position, ReceiveDesk, ReceiveEnd, Staging, TokenBucket,
@@ -11,9 +10,7 @@ use quorate_consensus::snapshot::{
 };
 use quorate_consensus::time::Instant;
 use quorate_proto::NodeId;
-use quorate_proto::wire::peer::{
-    Envelope, SnapshotAnswer, SnapshotChunk, SnapshotHeader, StagedTransfer,
-};
+use quorate_proto::wire::peer::{Envelope, SnapshotAnswer, SnapshotChunk, SnapshotHeader};
 
 use super::Process;
 use super::calls::Ear;
@@ -60,15 +57,10 @@ impl Receiving {
         now: Instant,
     ) -> Result<Self, EngineError> {
         let mut desk = ReceiveDesk::new(settings.receiving, Duration::from_nanos(settings.resume));
-        let mut found = BTreeSet::new();
-        for (id, note) in disk.unfinished()? {
-            match StagedTransfer::decode(note) {
-                Ok(staged) => {
-                    desk.restore(id.clone(), &staged, now);
-                    found.insert(id);
-                }
-                Err(_) => disk.discard_staged(&id)?,
-            }
+        let unfinished = disk.unfinished()?;
+        let found = unfinished.iter().map(|(id, _)| id.clone()).collect();
+        for id in desk.restore_all(unfinished, now) {
+            disk.discard_staged(&id)?;
         }
         let bucket = TokenBucket::new(settings.rate);
         Ok(Self { desk, bucket, calls: BTreeMap::new(), waiting: Vec::new(), found })

@@ -249,14 +249,11 @@ impl StoreRole {
         peer: PeerId,
         host: &mut Host<'_>,
     ) -> Result<(), EngineError> {
-        let here = self.directory.get(group).filter(|here| here.peer() == peer);
-        if here.is_none() {
-            return self.applier.forget_merged(group);
-        }
-        if host.cx.is(Mutant::RemovedStays) {
+        let stays = host.cx.is(Mutant::RemovedStays)
+            && self.directory.get(group).is_some_and(|here| here.peer() == peer);
+        if stays || !self.applier.remove_replica(group, peer)? {
             return Ok(());
         }
-        self.applier.destroy(group)?;
         host.cx.checks.destroyed(host.node, group, peer);
         if host.cx.is(Mutant::DestroyedWithoutTombstone) {
             let mut batch = WriteBatch::new();
