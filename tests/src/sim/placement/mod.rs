@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use quorate_consensus::engine::MemoryEngine;
-use quorate_consensus::multi_raft::{self, GroupMember, LeaderChange, NewGroup, Reply};
+use quorate_consensus::multi_raft::{self, GroupMember, NewGroup, Reply};
 use quorate_consensus::view::GroupView;
 use quorate_placement::core::command::{self, Command, CommandOutcome};
 use quorate_placement::core::driver::applied::AppliedStatus;
@@ -111,7 +111,8 @@ impl MemberRole {
         host.mail.push(multi_raft::RaftEvent::Propose { group, command, token, suspends_lease });
     }
 
-    fn happened(&mut self, event: DriverEvent, host: &mut Host<'_>) {
+    /// Tells the driver, and does what it says.
+    pub(crate) fn happened(&mut self, event: DriverEvent, host: &mut Host<'_>) {
         let effects = self.driver.step(event, &self.state, self.at(host));
         self.carry_out(effects, host);
     }
@@ -312,9 +313,6 @@ impl MemberRole {
         };
         self.ended(waiting, ended, host);
     }
-
-    /// The view says so as well, and is looked at whenever anything happens.
-    pub(crate) fn leader_changed(&mut self, _change: LeaderChange) {}
 
     /// Another member answers.
     pub(crate) fn told(&mut self, call: u64, told: PdReply, host: &mut Host<'_>) {

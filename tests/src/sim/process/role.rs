@@ -9,6 +9,7 @@ use quorate_consensus::multi_raft::{
 use quorate_consensus::node::{ApplyOutcome, Installed, SnapshotSource};
 use quorate_consensus::time::Instant;
 use quorate_consensus::view::GroupView;
+use quorate_placement::core::driver::DriverEvent;
 use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{NodeId, PeerId, RegionId};
 
@@ -120,9 +121,8 @@ impl SimRole {
     ) -> Result<(), EngineError> {
         match self {
             SimRole::Store(store) => store.destroy(group, peer, host),
-            SimRole::Member(_) => {
-                // It was taken out of placement.
-                host.end();
+            SimRole::Member(member) => {
+                member.happened(DriverEvent::Removed, host);
                 Ok(())
             }
         }
@@ -142,10 +142,10 @@ impl SimRole {
         }
     }
 
-    pub(crate) fn leader_changed(&mut self, change: LeaderChange) {
+    pub(crate) fn leader_changed(&mut self, change: LeaderChange, host: &mut Host<'_>) {
         match self {
             SimRole::Store(store) => store.leader_changed(change),
-            SimRole::Member(member) => member.leader_changed(change),
+            SimRole::Member(member) => member.happened(DriverEvent::LeaderChanged, host),
         }
     }
 

@@ -69,7 +69,7 @@ impl Environment<SimToken> for SimEnvironment<'_> {
         }
         self.process.life().sending.queue.leader_changed(&change);
         self.process.look_at_queue(0, self.cx);
-        self.process.with_role(self.cx, |role, _| role.leader_changed(change));
+        self.process.with_role(self.cx, |role, host| role.leader_changed(change, host));
     }
 
     /// The services have heard of it from the state machine.
