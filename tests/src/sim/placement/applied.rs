@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use quorate_consensus::engine::{Engine, EngineError};
 use quorate_consensus::multi_raft::{ApplyTask, GroupMember, Install};
-use quorate_consensus::node::{ApplyOutcome, SnapshotSource};
+use quorate_consensus::node::{ApplyOutcome, Installed, SnapshotSource};
 use quorate_placement::core::command::Command;
 use quorate_placement::core::driver::RaftOutcome;
 use quorate_placement::core::driver::applied::{Changes, GROUP};
@@ -105,13 +105,13 @@ impl MemberRole {
         &mut self,
         install: Install,
         host: &mut Host<'_>,
-    ) -> Result<Vec<GroupMember>, EngineError> {
+    ) -> Result<Installed, EngineError> {
         let loaded = self.applied.install(&self.engine, install)?;
         self.state.replace(loaded);
         self.check_state(host)?;
         let members = self.applied.raft();
         host.cx.checks.told_members(host.node, &members);
-        Ok(members)
+        Ok(Installed { members, merged: Vec::new() })
     }
 
     /// What this member has applied is compared with what the others had there.

@@ -107,8 +107,7 @@ impl MemberRole {
     }
 
     fn propose(&mut self, command: bytes::Bytes, waiting: PlacementWaiter, host: &mut Host<'_>) {
-        let (group, token, suspends_lease) = (GROUP, self.token(waiting), false);
-        host.mail.push(multi_raft::RaftEvent::Propose { group, command, token, suspends_lease });
+        host.propose(GROUP, command, self.token(waiting), false);
     }
 
     /// Tells the driver, and does what it says.

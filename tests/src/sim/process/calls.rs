@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_consensus::engine::EngineError;
+use quorate_consensus::multi_raft::{MakeSnapshot, RaftEvent};
 use quorate_consensus::snapshot::DeliveryOutcome;
 use quorate_proto::NodeId;
 
@@ -104,7 +105,9 @@ impl Process {
             SnapshotStep::Leave(call, chunk) => self.leave(call, *chunk, cx)?,
             SnapshotStep::Write(call) => self.write(call, cx)?,
             SnapshotStep::GiveUp(call) => self.keep(call, "the call was given up", cx)?,
-            SnapshotStep::Tell(make, delivered) => self.tell(&make, delivered, cx),
+            SnapshotStep::Tell(MakeSnapshot { group, to, .. }, delivered) => {
+                self.mail(RaftEvent::SnapshotSent { group, to, delivered }, cx);
+            }
         }
         Ok(())
     }

@@ -24,6 +24,7 @@ use quorate_consensus::time::Instant;
 use quorate_consensus::worker::{Mail, Worker};
 use quorate_proto::wire::peer::{Beat, Envelope};
 use quorate_proto::{NodeId, RegionId};
+use quorate_store::core::agent::admit_snapshot;
 
 use self::receiving::Receiving;
 use self::role::{Host, SimRole};
@@ -35,6 +36,7 @@ use crate::sim::clock::SimClock;
 use crate::sim::cx::Cx;
 use crate::sim::messages::{Body, SimEvent, SimToken};
 use crate::sim::mutant::Mutant;
+use crate::sim::store::StoreRole;
 
 /// Beats stop when a worker has waited for its disk for so long (as in production).
 const STALL: u64 = 300 * MS;
@@ -143,6 +145,16 @@ impl Process {
         self.up.is_some() && self.life == life
     }
 
+    /// Where it runs, and is a store.
+    pub(crate) fn store(&self) -> Option<&StoreRole> {
+        self.up.as_ref()?.role.store()
+    }
+
+    /// Whether a snapshot may come in.
+    fn admits(&self, message: &Envelope) -> bool {
+        self.store().is_none_or(|store| admit_snapshot(&store.directory, message).is_ok())
+    }
+
     fn life(&mut self) -> &mut Life {
         self.up.as_mut().expect("only a running process is stepped")
     }
@@ -198,7 +210,10 @@ impl Process {
     pub(crate) fn duty(&mut self, cx: &mut Cx) {
         let (node, life) = (self.id, self.life);
         cx.after(self.clock.takes(DUTY), SimEvent::Duty { node, life });
-        self.with_role(cx, |role, host| role.duty(host));
+        self.with_role(cx, |role, host| match role {
+            SimRole::Store(store) => store.duty(host),
+            SimRole::Member(member) => member.duty(host),
+        });
     }
 
     /// A frame of raft messages has arrived.
@@ -249,5 +264,17 @@ impl Process {
             self.mail(event, cx);
         }
         result
+    }
+
+    /// [`Process::with_role`] where it is a store; nothing happens in a member of placement.
+    pub(crate) fn with_store<R>(
+        &mut self,
+        cx: &mut Cx,
+        act: impl FnOnce(&mut StoreRole, &mut Host<'_>) -> R,
+    ) -> Option<R> {
+        self.with_role(cx, |role, host| match role {
+            SimRole::Store(store) => Some(act(store, host)),
+            SimRole::Member(_) => None,
+        })
     }
 }

@@ -93,21 +93,15 @@ impl Process {
         header: SnapshotHeader,
         cx: &mut Cx,
     ) -> Result<(), EngineError> {
-        match Arrival::of(from, header) {
-            Ok((arrival, message))
-                if self.with_role(cx, |role, _| role.admit_snapshot(&message)) =>
-            {
-                self.let_in(call, arrival, message, cx)
+        let reason = match Arrival::of(from, header) {
+            Ok((arrival, message)) if self.admits(&message) => {
+                return self.let_in(call, arrival, message, cx);
             }
-            Ok(_) => {
-                self.reply(call, 0, result(Err("it is not wanted".to_owned())), cx);
-                Ok(())
-            }
-            Err(reason) => {
-                self.reply(call, 0, result(Err(reason)), cx);
-                Ok(())
-            }
-        }
+            Ok(_) => "it is not wanted".to_owned(),
+            Err(reason) => reason,
+        };
+        self.reply(call, 0, result(Err(reason)), cx);
+        Ok(())
     }
 
     fn reply(&self, call: SnapshotCall, number: u64, answer: SnapshotAnswer, cx: &mut Cx) {
@@ -265,7 +259,7 @@ impl Process {
         };
         let verdict = receiving.desk.ended(&id, ended, durable, now, deliver);
         if delivered {
-            if self.life().role.store().is_some() {
+            if self.store().is_some() {
                 cx.checks.described(node, &message);
             }
             self.frame(from, vec![message], cx);

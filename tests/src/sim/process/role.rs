@@ -2,20 +2,17 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use quorate_consensus::engine::{EngineError, MemoryEngine};
-use quorate_consensus::multi_raft::{
-    self, ApplyTask, Install, LeaderChange, Merged, NewGroup, OutgoingMessage, Reply, Stranger,
-};
-use quorate_consensus::node::{ApplyOutcome, Installed, SnapshotSource};
+use quorate_consensus::multi_raft::{self, NewGroup};
+use quorate_consensus::node::SnapshotSource;
 use quorate_consensus::time::Instant;
 use quorate_consensus::view::GroupView;
-use quorate_placement::core::driver::DriverEvent;
-use quorate_proto::wire::peer::Envelope;
-use quorate_proto::{NodeId, PeerId, RegionId};
+use quorate_proto::{NodeId, RegionId};
 
 use crate::sim::chance::Concern;
 use crate::sim::cx::Cx;
-use crate::sim::messages::{PdReply, SimEvent, SimToken};
+use crate::sim::messages::{SimEvent, SimToken};
 use crate::sim::placement::{GROUP, MemberRole};
 use crate::sim::store::StoreRole;
 
@@ -37,6 +34,17 @@ impl Host<'_> {
     /// The process is told that it does not belong to the cluster: it ends for good.
     pub(crate) fn end(&mut self) {
         self.cx.ended.push(self.node);
+    }
+
+    /// Mails a command to its group.
+    pub(crate) fn propose(
+        &mut self,
+        group: RegionId,
+        command: Bytes,
+        token: SimToken,
+        suspends_lease: bool,
+    ) {
+        self.mail.push(multi_raft::RaftEvent::Propose { group, command, token, suspends_lease });
     }
 
     /// Goes on with a job of the services in a moment.
@@ -69,17 +77,6 @@ impl SimRole {
         Ok((SimRole::Store(Box::new(store)), groups))
     }
 
-    pub(crate) fn apply(
-        &mut self,
-        tasks: Vec<ApplyTask<SimToken>>,
-        host: &mut Host<'_>,
-    ) -> Result<ApplyOutcome, EngineError> {
-        match self {
-            SimRole::Store(store) => store.apply(tasks, host),
-            SimRole::Member(member) => member.apply(tasks, host),
-        }
-    }
-
     pub(crate) fn snapshot(
         &mut self,
         group: RegionId,
@@ -87,90 +84,6 @@ impl SimRole {
         match self {
             SimRole::Store(store) => store.applier.snapshot(group),
             SimRole::Member(member) => Ok(member.snapshot()),
-        }
-    }
-
-    pub(crate) fn install(
-        &mut self,
-        install: Install,
-        host: &mut Host<'_>,
-    ) -> Result<Installed, EngineError> {
-        match self {
-            SimRole::Store(store) => store.install(install, host),
-            SimRole::Member(member) => {
-                let members = member.install(install, host)?;
-                Ok(Installed { members, merged: Vec::new() })
-            }
-        }
-    }
-
-    /// Somebody says that a group is gone.
-    pub(crate) fn merged(&mut self, told: Merged) -> Vec<(RegionId, PeerId)> {
-        match self {
-            SimRole::Store(store) => store.applier.merged(told).into_iter().collect(),
-            SimRole::Member(_) => Vec::new(),
-        }
-    }
-
-    /// A group is gone from here.
-    pub(crate) fn destroy(
-        &mut self,
-        group: RegionId,
-        peer: PeerId,
-        host: &mut Host<'_>,
-    ) -> Result<(), EngineError> {
-        match self {
-            SimRole::Store(store) => store.destroy(group, peer, host),
-            SimRole::Member(member) => {
-                member.happened(DriverEvent::Removed, host);
-                Ok(())
-            }
-        }
-    }
-
-    pub(crate) fn admit_snapshot(&mut self, message: &Envelope) -> bool {
-        match self {
-            SimRole::Store(store) => store.admit_snapshot(message),
-            SimRole::Member(_) => true,
-        }
-    }
-
-    pub(crate) fn reply(&mut self, token: SimToken, reply: Reply, host: &mut Host<'_>) {
-        match self {
-            SimRole::Store(store) => store.reply(token, reply, host),
-            SimRole::Member(member) => member.reply(token, reply, host),
-        }
-    }
-
-    pub(crate) fn leader_changed(&mut self, change: LeaderChange, host: &mut Host<'_>) {
-        match self {
-            SimRole::Store(store) => store.leader_changed(change),
-            SimRole::Member(member) => member.happened(DriverEvent::LeaderChanged, host),
-        }
-    }
-
-    pub(crate) fn stranger(
-        &mut self,
-        stranger: Stranger,
-        host: &mut Host<'_>,
-    ) -> Option<OutgoingMessage> {
-        match self {
-            SimRole::Store(store) => store.stranger(stranger, host),
-            SimRole::Member(_) => None,
-        }
-    }
-
-    pub(crate) fn job(&mut self, job: u64, host: &mut Host<'_>) {
-        match self {
-            SimRole::Store(store) => store.job(job, host),
-            SimRole::Member(member) => member.job(job, host),
-        }
-    }
-
-    pub(crate) fn duty(&mut self, host: &mut Host<'_>) {
-        match self {
-            SimRole::Store(store) => store.duty(host),
-            SimRole::Member(member) => member.duty(host),
         }
     }
 
@@ -195,29 +108,6 @@ impl SimRole {
             SimRole::Member(member) => Some(member),
         }
     }
-
-    /// Placement answers, or sends orders of its own accord.
-    pub(crate) fn told(
-        &mut self,
-        call: u64,
-        told: PdReply,
-        host: &mut Host<'_>,
-    ) -> Result<(), EngineError> {
-        match self {
-            SimRole::Store(store) => store.told(call, told, host),
-            SimRole::Member(member) => {
-                member.told(call, told, host);
-                Ok(())
-            }
-        }
-    }
-
-    pub(crate) fn store_mut(&mut self) -> Option<&mut StoreRole> {
-        match self {
-            SimRole::Store(store) => Some(store),
-            SimRole::Member(_) => None,
-        }
-    }
 }
 
 /// A mutant: the newest pair of data is gone, and nothing says so.
@@ -225,7 +115,7 @@ pub(crate) fn lose_data(node: NodeId, disk: &MemoryEngine, cx: &mut Cx) {
     use quorate_consensus::engine::{Cf, Direction, Engine, Reader, WriteBatch};
     let mut keys = Vec::new();
     let visit = &mut |key: &[u8], _: &[u8]| {
-        keys.push(bytes::Bytes::copy_from_slice(key));
+        keys.push(Bytes::copy_from_slice(key));
         std::ops::ControlFlow::Continue(())
     };
     let scanned = disk.scan(Cf::Data, b"", b"", Direction::Forward, visit);

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use quorate_consensus::engine::{Cf, Direction, EngineError};
-use quorate_consensus::multi_raft::{self, MakeSnapshot, durable_entries};
+use quorate_consensus::multi_raft::{MakeSnapshot, durable_entries};
 use quorate_consensus::snapshot::{
     DeliveryOutcome, OutgoingSnapshot, SendQueue, SendTask, SendTicket, TokenBucket,
 };
@@ -289,11 +289,5 @@ impl Process {
             self.say(call, SnapshotMessage::Ended("nobody wants it any more".to_owned()), cx);
             self.life().sending.calls.remove(&call);
         }
-    }
-
-    /// Raft hears whether a snapshot was delivered.
-    pub(super) fn tell(&mut self, make: &MakeSnapshot, delivered: bool, cx: &mut Cx) {
-        let (group, to) = (make.group, make.to);
-        self.mail(multi_raft::RaftEvent::SnapshotSent { group, to, delivered }, cx);
     }
 }

@@ -13,11 +13,13 @@ use quorate_consensus::node::SnapshotSource;
 use quorate_consensus::snapshot::SendTicket;
 use quorate_consensus::time::Instant;
 use quorate_consensus::worker::{ApplyOutcome, Environment, Installed, Machine};
+use quorate_placement::core::driver::DriverEvent;
 use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{NodeId, PeerId, RegionId, Role};
 use raft::eraftpb::MessageType;
 
 use super::Process;
+use super::role::SimRole;
 use crate::sim::agenda::MS;
 use crate::sim::chance::Concern;
 use crate::sim::checks::{self, data_hash};
@@ -58,7 +60,10 @@ impl Environment<SimToken> for SimEnvironment<'_> {
     }
 
     fn reply(&mut self, token: SimToken, reply: Reply) {
-        self.process.with_role(self.cx, |role, host| role.reply(token, reply, host));
+        self.process.with_role(self.cx, |role, host| match role {
+            SimRole::Store(store) => store.reply(token, reply, host),
+            SimRole::Member(member) => member.reply(token, reply, host),
+        });
     }
 
     fn leader_changed(&mut self, change: LeaderChange) {
@@ -69,7 +74,10 @@ impl Environment<SimToken> for SimEnvironment<'_> {
         }
         self.process.life().sending.queue.leader_changed(&change);
         self.process.look_at_queue(0, self.cx);
-        self.process.with_role(self.cx, |role, host| role.leader_changed(change, host));
+        self.process.with_role(self.cx, |role, host| match role {
+            SimRole::Store(store) => store.leader_changed(change),
+            SimRole::Member(member) => member.happened(DriverEvent::LeaderChanged, host),
+        });
     }
 
     /// The services have heard of it from the state machine.
@@ -79,11 +87,11 @@ impl Environment<SimToken> for SimEnvironment<'_> {
         if self.cx.is(Mutant::StrangersIgnored) {
             return None;
         }
-        self.process.with_role(self.cx, |role, host| role.stranger(stranger, host))
+        self.process.with_store(self.cx, |store, host| store.stranger(stranger, host))?
     }
 
     fn admits(&mut self, message: &Envelope) -> bool {
-        self.process.with_role(self.cx, |role, _| role.admit_snapshot(message))
+        self.process.admits(message)
     }
 
     fn pass_on(
@@ -144,7 +152,10 @@ impl Machine for SimEnvironment<'_> {
         for task in &tasks {
             self.cx.checks.entries(node, task);
         }
-        let mut outcome = self.process.with_role(self.cx, |role, host| role.apply(tasks, host))?;
+        let mut outcome = self.process.with_role(self.cx, |role, host| match role {
+            SimRole::Store(store) => store.apply(tasks, host),
+            SimRole::Member(member) => member.apply(tasks, host),
+        })?;
         for progress in &outcome.progress {
             let (group, index) = (progress.group, progress.index);
             self.cx.note(format_args!("{node} {group} applied {index}"));
@@ -187,8 +198,10 @@ impl Machine for SimEnvironment<'_> {
             self.cx.note(format_args!("{node} cannot sync"));
             disk.fail_next_sync();
         }
-        let mut installed =
-            self.process.with_role(self.cx, |role, host| role.install(install, host))?;
+        let mut installed = self.process.with_role(self.cx, |role, host| match role {
+            SimRole::Store(store) => store.install(install, host),
+            SimRole::Member(member) => member.install(install, host),
+        })?;
         self.cx.note(format_args!("{node} installed {group} at {index} after {before}"));
         let known = self.cx.checks.snapshot(&id);
         let range = known.map(|snapshot| snapshot.range.clone()).unwrap_or_default();
@@ -200,14 +213,20 @@ impl Machine for SimEnvironment<'_> {
     }
 
     fn merged(&mut self, told: Merged) -> Result<Vec<(RegionId, PeerId)>, EngineError> {
-        let gone = self.process.with_role(self.cx, |role, _| role.merged(told));
-        Ok(self.gone(gone))
+        let gone = self.process.with_store(self.cx, |store, _| store.applier.merged(told));
+        Ok(self.gone(gone.flatten().into_iter().collect()))
     }
 
     fn destroy(&mut self, group: RegionId, peer: PeerId) -> Result<(), EngineError> {
         self.cx.note(format_args!("{} removes {peer} of {group}", self.process.id));
         self.cx.checks.forget_log(self.process.id, group);
-        self.process.with_role(self.cx, |role, host| role.destroy(group, peer, host))
+        self.process.with_role(self.cx, |role, host| match role {
+            SimRole::Store(store) => store.destroy(group, peer, host),
+            SimRole::Member(member) => {
+                member.happened(DriverEvent::Removed, host);
+                Ok(())
+            }
+        })
     }
 }
 

@@ -1,6 +1,6 @@
 //! Mutants of what a store does beside serving: effects and answers that are changed on their way.
 
-use quorate_consensus::multi_raft::{self, GroupMember, is_joint};
+use quorate_consensus::multi_raft::{GroupMember, is_joint};
 use quorate_proto::wire::placement::order::Step;
 use quorate_proto::wire::placement::{CommitMergeStep, StoreOrders, StoreReport};
 use quorate_proto::{Epoch, LogIndex, Region, RegionId, Role};
@@ -114,13 +114,7 @@ impl StoreRole {
     ) {
         if let Ok(command) = command {
             // Of none of the agent's calls.
-            let token = self.proposal(0);
-            host.mail.push(multi_raft::RaftEvent::Propose {
-                group,
-                command,
-                token,
-                suspends_lease,
-            });
+            host.propose(group, command, self.proposal(0), suspends_lease);
         }
     }
 }

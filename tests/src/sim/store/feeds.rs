@@ -32,10 +32,8 @@ impl StoreRole {
             self.answer(caller, RequestKind::Watch, answer, host)
         });
         if next.latest.is_some() {
-            let job = self.number();
             self.polls.insert(region, polls);
-            self.jobs.insert(job, ServingJob::Feed(region));
-            host.job(ROUND, job);
+            self.go_on_after(ROUND, ServingJob::Feed(region), host);
         }
     }
 }

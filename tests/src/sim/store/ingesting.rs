@@ -64,10 +64,9 @@ impl StoreRole {
             return self.fail(caller, RegionError::Busy("a replica takes no files").into(), host);
         };
         host.cx.ingested += 1;
-        let (command, job) = (ingestion.plan.command(files, self.time_ms(host.now)), self.number());
-        self.jobs.insert(job, ServingJob::Ingest(caller, region, command));
+        let command = ingestion.plan.command(files, self.time_ms(host.now));
         let after = host.cx.within(Concern::Services(host.node), (0, 50 * MS));
-        host.job(after, job);
+        self.go_on_after(after, ServingJob::Ingest(caller, region, command), host);
     }
 
     /// Far more often than in production: it must never take what a log still asks for.

@@ -19,11 +19,10 @@ use quorate_consensus::multi_raft::{ApplyTask, Install, LeaderChange, NewGroup};
 use quorate_consensus::node::{ApplyOutcome, Installed};
 use quorate_consensus::time::Instant;
 use quorate_proto::limits::KNOWN_VERSION;
-use quorate_proto::wire::peer::Envelope;
 use quorate_proto::wire::placement::StoreReport;
 use quorate_proto::{Epoch, NodeId, PeerId, RegionId, StoreId, Tso};
 use quorate_store::core::agent::placement_time::PlacementTime;
-use quorate_store::core::agent::{Agent, AgentEvent, UNKNOWN, admit_snapshot};
+use quorate_store::core::agent::{Agent, AgentEvent, UNKNOWN};
 use quorate_store::core::read::FeedPolls;
 use quorate_store::core::transacting::Transactions;
 use quorate_store::core::{
@@ -262,11 +261,6 @@ impl StoreRole {
         }
         self.look_around(host);
         Ok(())
-    }
-
-    /// Whether a snapshot may come in.
-    pub(crate) fn admit_snapshot(&mut self, message: &Envelope) -> bool {
-        admit_snapshot(&self.directory, message).is_ok()
     }
 
     /// Placement should hear of it at once.

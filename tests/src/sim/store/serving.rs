@@ -15,7 +15,9 @@ use quorate_store::core::serving::{self, ReadStep, RequestKind};
 use quorate_store::core::{AdmittedRead, Effort, ReadError, RegionError, keys};
 
 use super::StoreRole;
+use super::transactions::Asker;
 use crate::sim::agenda::MS;
+use crate::sim::careless;
 use crate::sim::chance::{Concern, LinkLane, Span};
 use crate::sim::messages::{Body, ClientOp, OpFailure, OpOutput, SimToken, StoreRequest};
 use crate::sim::mutant::Mutant;
@@ -68,7 +70,7 @@ impl PendingRead {
         self.read.indexed();
     }
 
-    /// Whoever took its region in may have written since; so may whoever has the key by now.
+    /// The region that it was merged into may have been written since; so may whatever has the key by now.
     fn may_be_answered(&self, host: &mut Host<'_>) {
         let (node, region, key) = (host.node, self.read.region(), self.asked.operation.key());
         if self.late {
@@ -118,14 +120,18 @@ pub(super) enum ServingJob {
 
 impl StoreRole {
     pub(super) fn go_on(&mut self, job: ServingJob, host: &mut Host<'_>) {
-        let number = self.number();
-        self.jobs.insert(number, job);
         let services = Concern::Services(host.node);
         if host.cx.net.bad && host.cx.chance(services, host.cx.settings.pause_in_read) {
             host.pause = host.cx.within(services, PAUSE);
         }
         let slow = host.cx.chance(services, 0.05);
         let after = host.cx.within(services, (0, if slow { SLOW_STEP } else { STEP }));
+        self.go_on_after(after, job, host);
+    }
+
+    pub(super) fn go_on_after(&mut self, after: u64, job: ServingJob, host: &mut Host<'_>) {
+        let number = self.number();
+        self.jobs.insert(number, job);
         host.job(after, number);
     }
 
@@ -142,42 +148,56 @@ impl StoreRole {
     /// A client asks.
     pub(crate) fn request(&mut self, client: NodeId, asked: StoreRequest, host: &mut Host<'_>) {
         let caller = SimCaller { client, call: asked.call, kind: None };
-        if self.begin_ingestion(caller, &asked, host) {
-            return;
-        }
-        let Some((_, request)) = serving::ClientRequest::parse(wire(&asked)) else { return };
-        let proposal = match request {
-            Ok(serving::ClientRequest::Read(read)) => {
-                return self.begin_read(caller, asked, read, host);
-            }
-            Ok(serving::ClientRequest::Transaction(_) | serving::ClientRequest::Watch(_)) => return,
-            Ok(serving::ClientRequest::Write(write)) => {
-                write.propose(&self.directory, self.time_ms(host.now))
-            }
-            Err(failure) => Err(failure),
-        };
-        match proposal {
-            Ok((group, command)) => {
-                self.propose_as(TokenWaiter::Write { caller, region: group }, group, command, host);
-                if host.cx.is(Mutant::AnsweredBeforeApplied) {
-                    self.respond(caller, Ok(OpOutput::Done), host);
-                }
-            }
-            Err(failure) => self.fail(caller, failure, host),
+        if !self.begin_ingestion(caller, &asked, host) {
+            self.serve(client, asked.call, wire(&asked), Some(asked), host);
         }
     }
 
-    pub(super) fn begin_read(
+    /// A request as it came over the wire. `plain` is what a client meant by it that is answered with
+    /// an [`OpOutput`]; a transactional one gets the wire's answer.
+    pub(crate) fn serve(
         &mut self,
-        caller: SimCaller,
-        asked: StoreRequest,
-        read: serving::ReadRequest,
+        client: NodeId,
+        call: u64,
+        asked: Asked,
+        plain: Option<StoreRequest>,
         host: &mut Host<'_>,
     ) {
-        let late = host.cx.checks.is_gone(read.region());
-        let (read, looked_at, indexed) = (read.at(self.time_ms(host.now)), None, false);
-        let read = Box::new(PendingRead { caller, asked, read, looked_at, late, indexed });
-        self.go_on(ServingJob::Next(read), host);
+        let expected = host.cx.checks.promises.expect(&asked);
+        let offered = careless::offered(&asked);
+        let Some((kind, request)) = serving::ClientRequest::parse(asked) else { return };
+        let caller = SimCaller { client, call, kind: plain.is_none().then_some(kind) };
+        let time_ms = self.time_ms(host.now);
+        match request {
+            Ok(serving::ClientRequest::Read(read)) => {
+                let operation = ClientOp::Get { key: Default::default() };
+                let asked =
+                    plain.unwrap_or(StoreRequest { call, context: Default::default(), operation });
+                let late = host.cx.checks.is_gone(read.region());
+                let (read, looked_at, indexed) = (read.at(time_ms), None, false);
+                let read = Box::new(PendingRead { caller, asked, read, looked_at, late, indexed });
+                self.go_on(ServingJob::Next(read), host);
+            }
+            Ok(serving::ClientRequest::Write(write)) => {
+                match write.propose(&self.directory, time_ms) {
+                    Ok((region, command)) => {
+                        let token = self.token(TokenWaiter::Write { caller, region });
+                        host.propose(region, command, token, false);
+                        if plain.is_some() && host.cx.is(Mutant::AnsweredBeforeApplied) {
+                            self.respond(caller, Ok(OpOutput::Done), host);
+                        }
+                    }
+                    Err(failure) => self.fail(caller, failure, host),
+                }
+            }
+            Ok(serving::ClientRequest::Transaction(transaction)) => {
+                let task =
+                    self.begin_task(Asker::Client(caller, kind), expected, transaction, host);
+                self.tasks.entry(task).and_modify(|task| task.offered = offered);
+            }
+            Ok(serving::ClientRequest::Watch(poll)) => self.poll_feed(poll, caller, host),
+            Err(failure) => self.fail(caller, failure, host),
+        }
     }
 
     /// The next step of something.
@@ -206,12 +226,8 @@ impl StoreRole {
             ServingJob::Transaction(task) => return self.task(task, host),
             ServingJob::Feed(region) => return self.serve_feed(region, host),
             ServingJob::Ingest(caller, region, command) => {
-                return self.propose_as(
-                    TokenWaiter::Write { caller, region },
-                    region,
-                    command,
-                    host,
-                );
+                let token = self.token(TokenWaiter::Write { caller, region });
+                return host.propose(region, command, token, false);
             }
             ServingJob::Call(task) => return self.call(task, host),
             ServingJob::Propose(task, group, command) => {
@@ -243,7 +259,7 @@ impl StoreRole {
                 host.mail.push(multi_raft::RaftEvent::Read { group, token });
             }
             ReadStep::Tick(group, command) => {
-                self.propose_as(TokenWaiter::Read(read), group, command, host)
+                host.propose(group, command, self.token(TokenWaiter::Read(read)), false)
             }
             ReadStep::Stale => host.cx.checks.fail(|| "nobody here reads what is stale".to_owned()),
             ReadStep::Answer(answer) if let Some(kind) = read.caller.kind => {

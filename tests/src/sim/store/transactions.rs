@@ -5,8 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_consensus::multi_raft;
 use quorate_proto::wire::placement::LockWait;
-use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-use quorate_proto::{NodeId, RegionId, Term, Tso};
+use quorate_proto::{RegionId, Term, Tso};
 use quorate_store::core::Effort;
 use quorate_store::core::agent::AgentEvent;
 use quorate_store::core::serving::{self, RequestFailure, RequestKind, to_wire};
@@ -19,7 +18,7 @@ use super::upkeep::RequestPurpose;
 use crate::sim::agenda::MS;
 use crate::sim::careless;
 use crate::sim::chance::{Concern, LinkLane};
-use crate::sim::messages::{Body, ClientOp, PdRequest, StoreRequest};
+use crate::sim::messages::{Body, PdRequest};
 use crate::sim::mutant::Mutant;
 use crate::sim::process::role::Host;
 use crate::sim::promises::Expected;
@@ -37,7 +36,7 @@ pub(super) struct Task {
     /// What it waits for, where placement may know that it does so in vain.
     wait: Option<Wait>,
     /// The timestamp that its client has offered for a commit.
-    offered: Option<Tso>,
+    pub(super) offered: Option<Tso>,
 }
 
 /// How long the end of another transaction is waited for.
@@ -45,7 +44,7 @@ const ENDING: Duration = Duration::from_millis(300);
 
 /// Who waits for a request to end.
 #[derive(Debug, Clone, Copy)]
-enum Asker {
+pub(super) enum Asker {
     Client(SimCaller, RequestKind),
     /// The store's agent, under that number.
     Agent(u64),
@@ -64,37 +63,7 @@ enum Next {
 }
 
 impl StoreRole {
-    /// A transactional client asks.
-    pub(crate) fn asked(&mut self, client: NodeId, call: u64, asked: Asked, host: &mut Host<'_>) {
-        let expected = host.cx.checks.promises.expect(&asked);
-        let offered = careless::offered(&asked);
-        let Some((kind, request)) = serving::ClientRequest::parse(asked) else { return };
-        let caller = SimCaller { client, call, kind: Some(kind) };
-        match request {
-            Ok(serving::ClientRequest::Read(read)) => {
-                let operation = ClientOp::Get { key: Default::default() };
-                let asked = StoreRequest { call, context: Default::default(), operation };
-                self.begin_read(caller, asked, read, host);
-            }
-            Ok(serving::ClientRequest::Transaction(transaction)) => {
-                let task =
-                    self.begin_task(Asker::Client(caller, kind), expected, transaction, host);
-                self.tasks.entry(task).and_modify(|task| task.offered = offered);
-            }
-            Ok(serving::ClientRequest::Write(write)) => match write
-                .propose(&self.directory, self.time_ms(host.now))
-            {
-                Ok((region, command)) => {
-                    self.propose_as(TokenWaiter::Write { caller, region }, region, command, host)
-                }
-                Err(failure) => self.answer(caller, kind, Err(failure), host),
-            },
-            Ok(serving::ClientRequest::Watch(poll)) => self.poll_feed(poll, caller, host),
-            Err(failure) => self.answer(caller, kind, Err(failure), host),
-        }
-    }
-
-    fn begin_task(
+    pub(super) fn begin_task(
         &mut self,
         asker: Asker,
         expected: Expected,
@@ -205,18 +174,7 @@ impl StoreRole {
         if let Some(task) = self.tasks.get_mut(&task) {
             task.is_outdated = task.term != term;
         }
-        self.propose_as(TokenWaiter::Transaction(task, group), group, command, host);
-    }
-
-    pub(super) fn propose_as(
-        &mut self,
-        waiter: TokenWaiter,
-        group: RegionId,
-        command: Bytes,
-        host: &mut Host<'_>,
-    ) {
-        let (token, suspends_lease) = (self.token(waiter), false);
-        host.mail.push(multi_raft::RaftEvent::Propose { group, command, token, suspends_lease });
+        host.propose(group, command, self.token(TokenWaiter::Transaction(task, group)), false);
     }
 
     fn term(&self, region: RegionId) -> Term {
@@ -281,9 +239,8 @@ impl StoreRole {
                 let thread = Concern::Services(host.node);
                 if host.cx.net.bad && host.cx.chance(thread, 0.02) {
                     // Its thread stands still, while leadership may go and come back.
-                    let (job, pause) = (self.number(), host.cx.within(thread, (0, 3_000 * MS)));
-                    self.jobs.insert(job, ServingJob::Propose(number, group, command));
-                    host.job(pause, job);
+                    let pause = host.cx.within(thread, (0, 3_000 * MS));
+                    self.go_on_after(pause, ServingJob::Propose(number, group, command), host);
                 } else {
                     self.propose_for(number, group, command, host);
                 }
@@ -311,9 +268,8 @@ impl StoreRole {
             self.go_on(ServingJob::Transaction(number), host);
         }
         if let Some(until) = until {
-            let job = self.number();
-            self.jobs.insert(job, ServingJob::Call(number));
-            host.job(until.since(host.now).as_nanos() as u64, job);
+            let after = until.since(host.now).as_nanos() as u64;
+            self.go_on_after(after, ServingJob::Call(number), host);
         }
         woken.into_iter().for_each(|number| self.call(number, host));
     }

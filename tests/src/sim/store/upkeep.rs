@@ -114,13 +114,7 @@ impl StoreRole {
             AgentEffect::Measure(measurement) => return Some(measurement.run(host.disk)),
             AgentEffect::Propose { call, region: group, command, suspends_lease } => {
                 host.cx.note(format_args!("{node} proposes a change of {group}"));
-                let token = self.proposal(call);
-                host.mail.push(multi_raft::RaftEvent::Propose {
-                    group,
-                    command,
-                    token,
-                    suspends_lease,
-                });
+                host.propose(group, command, self.proposal(call), suspends_lease);
             }
             AgentEffect::ChangeMembers { call, region: group, members, command } => {
                 if self.may_change(group, &members, host.cx) {

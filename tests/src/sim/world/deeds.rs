@@ -96,9 +96,7 @@ impl World {
                 let process = self.processes.get_mut(&node).filter(|process| process.up.is_some());
                 if let Some(process) = process {
                     self.cx.note(format_args!("{node} is told to stop"));
-                    process.with_role(&mut self.cx, |role, host| {
-                        role.store_mut().into_iter().for_each(|store| store.stop(host));
-                    });
+                    process.with_store(&mut self.cx, |store, host| store.stop(host));
                 }
             }
             Deed::Pause { node, pause } => {

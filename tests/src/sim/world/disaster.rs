@@ -159,8 +159,7 @@ impl World {
         for replica in &order.retire {
             self.cx.checks.retire(replica.region_id());
         }
-        process.with_role(&mut self.cx, |role, host| {
-            let store = role.store_mut().expect("orders go to stores");
+        let carried_out = process.with_store(&mut self.cx, |store, host| {
             match store.applier.carry_out(order.clone()) {
                 Ok(groups) => {
                     let destroy = |(group, peer)| RaftEvent::Destroy { group, peer };
@@ -173,6 +172,7 @@ impl World {
                 Err(error) => host.cx.checks.fail(|| format!("{node} refuses its order: {error}")),
             }
         });
+        carried_out.expect("orders go to stores");
         if fails_after.is_some() {
             self.recovered.crashes += 1;
             self.kill(node, 10 * MS);

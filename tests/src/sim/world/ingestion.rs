@@ -19,8 +19,8 @@ impl World {
             writer.finish().ok().map(Some)
         });
         let leader = self.processes.get_mut(&ingestion.leader).expect("it has asked just now");
-        leader.with_role(&mut self.cx, |role, host| {
-            role.store_mut().expect("it is a store").staged(&ingestion, files.flatten(), host);
-        });
+        leader
+            .with_store(&mut self.cx, |store, host| store.staged(&ingestion, files.flatten(), host))
+            .expect("it is a store");
     }
 }

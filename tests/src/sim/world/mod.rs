@@ -32,6 +32,7 @@ use super::clock::SimClock;
 use super::cx::Cx;
 use super::messages::SimEvent;
 use super::process::Process;
+use super::process::role::SimRole;
 use super::settings::SimSettings;
 use super::stamper::Stamper;
 use super::transactor::Transactor;
@@ -332,7 +333,10 @@ impl World {
                 Ok(())
             }
             SimEvent::Job { job, .. } => {
-                process.with_role(cx, |role, host| role.job(job, host));
+                process.with_role(cx, |role, host| match role {
+                    SimRole::Store(store) => store.job(job, host),
+                    SimRole::Member(member) => member.job(job, host),
+                });
                 Ok(())
             }
             SimEvent::Duty { .. } => {

@@ -60,25 +60,27 @@ impl World {
             Body::Piece(piece) => {
                 process.heard(from, *piece, cx).map_err(|error| (to, error))?;
             }
-            Body::Request(request) => process.with_role(cx, |role, host| {
-                if let Some(store) = role.store_mut() {
-                    store.request(from, *request, host);
-                }
-            }),
+            Body::Request(request) => {
+                process.with_store(cx, |store, host| store.request(from, *request, host));
+            }
             Body::Ask { call, ask } => process.with_role(cx, |role, host| {
                 if let SimRole::Member(member) = role {
                     member.asked(from, call, *ask, host);
                 }
             }),
             Body::Told { call, told } => {
-                let told = process.with_role(cx, |role, host| role.told(call, told, host));
+                let told = process.with_role(cx, |role, host| match role {
+                    SimRole::Store(store) => store.told(call, told, host),
+                    SimRole::Member(member) => {
+                        member.told(call, told, host);
+                        Ok(())
+                    }
+                });
                 told.map_err(|error| (to, error))?;
             }
-            Body::Asked { call, asked } => process.with_role(cx, |role, host| {
-                if let Some(store) = role.store_mut() {
-                    store.asked(from, call, *asked, host);
-                }
-            }),
+            Body::Asked { call, asked } => {
+                process.with_store(cx, |store, host| store.serve(from, call, *asked, None, host));
+            }
             Body::Response { .. } | Body::Answered { .. } => {}
         }
         Ok(())
