@@ -324,6 +324,18 @@ impl Checks {
         self.newest.values()
     }
 
+    /// The same in the order of their keys.
+    pub(crate) fn regions_by_key(&self) -> Vec<Arc<Region>> {
+        let mut regions: Vec<Arc<Region>> = self.regions().cloned().collect();
+        regions.sort_by_key(|region| region.range.start.clone());
+        regions
+    }
+
+    /// The newest description of a region.
+    pub(crate) fn region(&self, id: RegionId) -> Option<&Arc<Region>> {
+        self.newest.get(&id)
+    }
+
     /// What a request for a timestamp must be above.
     pub(crate) fn timestamp_floor(&self) -> u64 {
         self.highest_returned

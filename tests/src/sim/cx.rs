@@ -162,8 +162,7 @@ impl Cx {
                 let step = match change {
                     Change::EnterJoint(_) => Delicate::EnterJoint,
                     Change::RemoveLearner(RemoveLearner { peer_id }) => {
-                        let mut regions = self.checks.regions();
-                        let region = regions.find(|region| region.id.0 == *id);
+                        let region = self.checks.region(RegionId(*id));
                         let peer = region.and_then(|region| region.peer(PeerId(*peer_id)));
                         let Some(peer) = peer else { return };
                         node = peer.store.into();

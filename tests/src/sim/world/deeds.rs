@@ -81,10 +81,7 @@ impl World {
         // Who joins goes on with it also when all is healed, and who was told to stop does.
         let goes_on = match deed {
             // Not a store that was told twice, and has been started again since.
-            Deed::End { node, .. } => {
-                let up = self.processes.get(&node).and_then(|process| process.up.as_ref());
-                up.and_then(|up| up.role.store()).is_none_or(|store| store.is_stopping)
-            }
+            Deed::End { node, .. } => self.store(node).is_none_or(|store| store.is_stopping),
             _ => matches!(deed, Deed::JoinStore | Deed::JoinMember { .. } | Deed::Tend),
         };
         if !self.cx.net.bad && !goes_on {

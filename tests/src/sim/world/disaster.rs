@@ -16,7 +16,7 @@ use quorate_store::core::recovery::{RecoveryOrderError, survey};
 
 use super::World;
 use crate::sim::agenda::MS;
-use crate::sim::messages::{ClientOp, PdRequest};
+use crate::sim::messages::PdRequest;
 
 /// Plans that may be made, a second apart, until one finds nothing to do.
 const PLANS: usize = 60;
@@ -73,11 +73,8 @@ impl World {
         if !left.is_empty() {
             return self.cx.checks.fail(|| format!("the recovery does not end: {left}"));
         }
-        let settings = self.cx.settings.clone();
         self.settle();
-        self.run_errands(
-            (0..settings.keys).map(|number| ClientOp::Get { key: settings.key(number) }),
-        );
+        self.read_all_keys();
     }
 
     /// Makes one plan and carries it out. Fails unless there was nothing to do.
@@ -123,7 +120,7 @@ impl World {
     fn surveys(&self) -> Option<Vec<StoreSurvey>> {
         let of = |node| {
             let process = &self.processes[&node];
-            survey(&process.disk, &process.up.as_ref()?.role.store()?.directory).ok()
+            survey(&process.disk, &process.store()?.directory).ok()
         };
         self.store_nodes().into_iter().map(of).collect()
     }

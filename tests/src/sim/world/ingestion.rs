@@ -12,7 +12,7 @@ impl World {
         let Some(ingestion) = self.cx.ingestion.take() else { return };
         let files = ingestion.plan.headers().into_iter().try_fold(None, |_, (store, header)| {
             let process = self.processes.get(&NodeId::from(store))?;
-            let directory = &process.up.as_ref()?.role.store()?.directory;
+            let directory = &process.store()?.directory;
             let mut writer =
                 IngestWriter::new(Arc::new(process.disk.clone()), directory, header).ok()?;
             writer.add(ingestion.records.clone()).ok()?;

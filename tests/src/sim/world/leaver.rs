@@ -170,9 +170,7 @@ impl World {
 
     /// What a store has left to give, as it and as placement know.
     fn what_keeps(&self, store: StoreId) -> String {
-        let up = self.processes.get(&store.into()).and_then(|process| process.up.as_ref());
-        let role = up.and_then(|up| up.role.store());
-        let hosted = role.into_iter().flat_map(|role| role.directory.hosted());
+        let hosted = self.store(store.into()).into_iter().flat_map(|role| role.directory.hosted());
         let hosted: Vec<RegionId> = hosted.map(|local| local.id()).collect();
         let listed = self.planner().into_iter().flat_map(|planner| planner.tree().iter());
         let listed = listed.filter(|info| info.region.peer_on(store).is_some());

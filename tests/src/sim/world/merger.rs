@@ -61,16 +61,15 @@ impl World {
     }
 
     fn begin_merge(&mut self) {
-        let mut all: Vec<Arc<Region>> = self.cx.checks.regions().cloned().collect();
-        all.sort_by_key(|region| region.range.start.clone());
-        let pairs: Vec<_> = all.windows(2).map(|pair| (pair[0].clone(), pair[1].clone())).collect();
-        if pairs.is_empty() {
+        let all = self.cx.checks.regions_by_key();
+        if all.len() < 2 {
             return;
         }
-        let (left, right) = pairs[self.cx.one_of(Concern::Merger, pairs.len())].clone();
+        let at = self.cx.one_of(Concern::Merger, all.len() - 1);
+        let (left, right) = (&all[at], &all[at + 1]);
         let turned = self.cx.chance(Concern::Merger, 0.5);
         let (source, target) = if turned { (right, left) } else { (left, right) };
-        self.plot(&source, &target);
+        self.plot(source, target);
     }
 
     /// A merge is pursued from now on, unless one of the two takes part in another.
@@ -143,12 +142,8 @@ impl World {
 
     /// What some store has of the target, old or new, is no proof unless it is one.
     fn offer_any_proof(&mut self, store: StoreId, region: &Region, merging: PendingMerge) {
-        let mut known = Vec::new();
-        for process in self.processes.values() {
-            let Some(other) = process.up.as_ref().and_then(|up| up.role.store()) else { continue };
-            let local = other.directory.get(merging.target);
-            known.extend(local.and_then(|local| local.replicated()));
-        }
+        let locals = self.stores().filter_map(|other| other.directory.get(merging.target));
+        let known: Vec<_> = locals.filter_map(|local| local.replicated()).collect();
         if !known.is_empty() {
             let target = known[self.cx.one_of(Concern::Merger, known.len())].clone();
             self.roll_back(store, region, merging, &target);
@@ -173,7 +168,6 @@ impl World {
 
     pub(super) fn local_at_leader(&self, id: RegionId) -> Option<(StoreId, Arc<LocalRegion>)> {
         let leader = self.leader_of(id)?;
-        let store = self.processes.get(&leader)?.up.as_ref()?.role.store()?;
-        Some((leader.into(), store.directory.get(id)?))
+        Some((leader.into(), self.store(leader)?.directory.get(id)?))
     }
 }

@@ -35,6 +35,7 @@ use super::process::Process;
 use super::process::role::SimRole;
 use super::settings::SimSettings;
 use super::stamper::Stamper;
+use super::store::StoreRole;
 use super::transactor::Transactor;
 
 /// Events after which a world counts as running in circles.
@@ -161,6 +162,16 @@ impl World {
             world.add(node, 500 * MS);
         }
         world
+    }
+
+    /// The store of that process, where it runs.
+    fn store(&self, node: NodeId) -> Option<&StoreRole> {
+        self.processes.get(&node)?.store()
+    }
+
+    /// All stores that run.
+    fn stores(&self) -> impl Iterator<Item = &StoreRole> {
+        self.processes.values().filter_map(Process::store)
     }
 
     /// A machine more; its process starts within that time.

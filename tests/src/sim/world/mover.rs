@@ -65,9 +65,8 @@ impl World {
     }
 
     fn region_at_leader(&self, id: RegionId) -> Option<(StoreId, Arc<Region>)> {
-        let leader = self.leader_of(id)?;
-        let store = self.processes.get(&leader)?.up.as_ref()?.role.store()?;
-        Some((leader.into(), store.directory.get(id)?.region()?))
+        let (leader, local) = self.local_at_leader(id)?;
+        Some((leader, local.region()?))
     }
 
     pub(super) fn order(&mut self, store: StoreId, step: Step) {
@@ -130,8 +129,8 @@ impl World {
                 Some(joint(&learners[..2], &[]))
             }
             7 if voters.len() > 3 => {
-                let mut others = voters.iter().filter(|peer| peer.store != leader).copied();
-                let pair: Vec<Peer> = others.by_ref().take(2).collect();
+                let others = voters.iter().filter(|peer| peer.store != leader);
+                let pair: Vec<Peer> = others.take(2).copied().collect();
                 Some(joint(&[], &pair))
             }
             8 if !learners.is_empty() => {
@@ -158,22 +157,15 @@ impl World {
 
     /// Some stores with a replica that the region is without are told so.
     fn destroy_leftovers(&mut self, id: RegionId) {
-        let newest = self.cx.checks.regions().find(|region| region.id == id).cloned();
-        let Some(newest) = newest else { return };
-        let mut leftovers = Vec::new();
-        for process in self.processes.values() {
-            let Some(store) = process.up.as_ref().and_then(|up| up.role.store()) else { continue };
-            let Some(local) = store.directory.get(id) else { continue };
-            if newest.peer(local.peer()).is_none() {
-                leftovers.push((process.id, local.peer()));
-            }
-        }
-        for (node, peer) in leftovers {
+        let Some(newest) = self.cx.checks.region(id).cloned() else { return };
+        let hosts = self.stores().filter_map(|it| Some((it.id, it.directory.get(id)?.peer())));
+        let leftovers: Vec<_> = hosts.filter(|(_, peer)| newest.peer(*peer).is_none()).collect();
+        for (store, peer) in leftovers {
             if self.cx.chance(Concern::Mover, self.cx.settings.destroy_orders) {
                 let (region_id, peer_id) = (id.0, peer.0);
                 let epoch = Some(newest.epoch.into());
                 let step = DestroyPeerStep { region_id, epoch, peer_id };
-                self.order(node.into(), Step::DestroyPeer(step));
+                self.order(store, Step::DestroyPeer(step));
             }
         }
     }

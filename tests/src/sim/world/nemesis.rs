@@ -214,7 +214,7 @@ impl World {
         // One at a time, and never the last majority of a region. A voter without data counts only
         // where that is wanted: it may have missed the split that made the region, and placement may
         // not have heard of the region yet.
-        let is_whole = |it: &Arc<Region>| !is_hurt(it) && self.is_everywhere(it);
+        let is_whole = |it: &Arc<Region>| !is_hurt(it) && self.has_all_replicas(it);
         if self.joining.is_some() || !self.cx.checks.regions().all(is_whole) {
             return;
         }
@@ -227,10 +227,9 @@ impl World {
     }
 
     /// All replicas of a region are up, and have its data or, where that is wanted, may lack it.
-    fn is_everywhere(&self, region: &Region) -> bool {
+    fn has_all_replicas(&self, region: &Region) -> bool {
         region.peers.iter().all(|peer| {
-            let process = self.processes.get(&NodeId::from(peer.store));
-            let store = process.and_then(|process| process.up.as_ref()?.role.store());
+            let store = self.store(peer.store.into());
             let local = store.and_then(|store| store.directory.get(region.id));
             let has_data = local.is_some_and(|local| local.region().is_some());
             has_data || (self.cx.settings.hollow && store.is_some())
@@ -259,15 +258,10 @@ impl World {
 
     /// The leader of a region that is stopped for a merge, or of its target, dies, or is cut off.
     fn trouble_a_merge(&mut self) {
-        let mut stopped = BTreeSet::new();
-        for process in self.processes.values() {
-            let Some(store) = process.up.as_ref().and_then(|up| up.role.store()) else { continue };
-            let all = store.directory.all();
-            stopped.extend(all.iter().filter_map(|local| {
-                local.merging().map(|(region, merging)| (region.id, merging.target))
-            }));
-        }
-        let stopped: Vec<_> = stopped.into_iter().collect();
+        let locals = self.stores().flat_map(|store| store.directory.all());
+        let stopped = locals.filter_map(|local| local.merging());
+        let stopped: BTreeSet<_> = stopped.map(|(region, it)| (region.id, it.target)).collect();
+        let stopped = Vec::from_iter(stopped);
         if stopped.is_empty() {
             return self.merge_somewhere();
         }

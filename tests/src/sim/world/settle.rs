@@ -84,11 +84,10 @@ impl World {
     /// Replicas that think they are awake.
     fn awake(&self) -> Vec<(NodeId, RegionId)> {
         let mut awake = Vec::new();
-        for process in self.processes.values() {
-            let Some(store) = process.up.as_ref().and_then(|up| up.role.store()) else { continue };
+        for store in self.stores() {
             let locals = store.directory.all();
             let not_asleep = locals.iter().filter(|local| !local.view().is_quiescent());
-            awake.extend(not_asleep.map(|local| (process.id, local.id())));
+            awake.extend(not_asleep.map(|local| (NodeId::from(store.id), local.id())));
         }
         awake
     }
@@ -107,8 +106,7 @@ impl World {
             }
         }
         // A store that was away may have missed the end of a region, or its own removal and that.
-        let is_one = |id: &RegionId| self.cx.checks.regions().any(|region| region.id == *id);
-        if let Some((id, on)) = hosts.iter().find(|(id, _)| !is_one(id)) {
+        if let Some((id, on)) = hosts.iter().find(|(id, _)| self.cx.checks.region(**id).is_none()) {
             return Some(format!("{id} is no region any more, and is on {on:?}"));
         }
         self.unfinished().or_else(|| self.ungrown()).or_else(|| self.uncovered()).or_else(|| {
@@ -121,10 +119,8 @@ impl World {
 
     /// A hole or an overlap between the regions.
     fn uncovered(&self) -> Option<String> {
-        let mut regions: Vec<_> = self.cx.checks.regions().collect();
-        regions.sort_by_key(|region| region.range.start.clone());
         let mut end = Some(Bytes::new());
-        for region in regions {
+        for region in self.cx.checks.regions_by_key() {
             if end.as_ref() != Some(&region.range.start) {
                 return Some(format!("{} does not begin where the one before ends", region.id));
             }
@@ -150,7 +146,7 @@ impl World {
         let mut first = None;
         for store in wanted.keys() {
             let process = self.processes.get(&NodeId::from(*store))?;
-            let here = process.up.as_ref()?.role.store()?.directory.get(id)?;
+            let here = process.store()?.directory.get(id)?;
             let Some(here) = here.region() else { return Some(format!("{id} waits on {store}")) };
             if here.is_sentinel()
                 && count_in(&process.disk, Cf::contents(&here.range.start, b"")) > 0

@@ -53,8 +53,7 @@ impl World {
 
     /// Two regions become one whose replicas are together. Where there are none, one is split.
     fn merge_neighbours(&mut self) {
-        let mut all: Vec<Arc<Region>> = self.cx.checks.regions().cloned().collect();
-        all.sort_by_key(|region| region.range.start.clone());
+        let all = self.cx.checks.regions_by_key();
         let fits = |pair: &&[Arc<Region>]| can_merge(&pair[0], &pair[1]);
         let pairs: Vec<_> = all.windows(2).filter(fits).collect();
         if pairs.is_empty() {
@@ -111,8 +110,7 @@ impl World {
     }
 
     fn cut_a_follower_off(&mut self, group: RegionId, leader: NodeId) {
-        let region = self.cx.checks.regions().find(|region| region.id == group).cloned();
-        let peers = region.iter().flat_map(|region| &region.peers);
+        let peers = self.cx.checks.region(group).into_iter().flat_map(|region| &region.peers);
         let others: Vec<NodeId> =
             peers.map(|peer| peer.store.into()).filter(|node| *node != leader).collect();
         if !others.is_empty() {

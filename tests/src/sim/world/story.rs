@@ -67,13 +67,16 @@ impl World {
         self.end_transactions();
         // A store that was told to stop just before the healing would take an errand with it.
         self.until(20_000 * MS, "the end of stores that stop", |world| {
-            let mut stores = world.processes.values().filter_map(|it| it.up.as_ref()?.role.store());
-            stores.all(|store| !store.is_stopping)
+            world.stores().all(|store| !store.is_stopping)
         });
+        self.read_all_keys();
+        self.settle();
+    }
+
+    pub(super) fn read_all_keys(&mut self) {
         let settings = self.cx.settings.clone();
         let gets = (0..settings.keys).map(|number| ClientOp::Get { key: settings.key(number) });
         self.run_errands(gets);
-        self.settle();
     }
 
     /// One client does these, each of which must be answered.
