@@ -78,21 +78,27 @@ fn live(case: Case) -> Result<SeedOutcome, String> {
 
 const REPLAY: &str = "cargo test -p quorate-tests --test sim -- --exact replay --nocapture";
 
-/// With `QUORATE_SEED`, that one alone, and all that happens in it.
-#[test]
-fn a_lost_majority_is_recovered_from() {
+/// Lives through the cases of thirty seeds that have one; none may break a promise. With
+/// `QUORATE_SEED`, that one alone, and all that happens in it.
+fn sweep(case: impl Fn(u64) -> Option<Case>) -> Vec<SeedOutcome> {
     if let Some(seed) = from_environment("QUORATE_SEED") {
-        live(Case::of(seed).with_disaster().unwrap().printed()).unwrap();
-        return;
+        return vec![live(case(seed).unwrap().printed()).unwrap()];
     }
     let first = from_environment("QUORATE_FIRST").unwrap_or(0);
     let count = from_environment("QUORATE_SEEDS").unwrap_or(30) as usize;
-    let cases: Vec<Case> =
-        (first..).filter_map(|seed| Case::of(seed).with_disaster()).take(count).collect();
+    let cases: Vec<Case> = (first..).filter_map(case).take(count).collect();
     let lived = for_all(&cases, |case| {
         live(case.clone()).map_err(|words| format!("QUORATE_SEED={}: {words}", case.seed))
     });
-    let met: Vec<_> = lived.iter().flatten().map(|outcome| outcome.recovered).collect();
+    let broken: Vec<String> = lived.iter().filter_map(|lived| lived.clone().err()).collect();
+    assert!(broken.is_empty(), "{}", broken.join("\n"));
+    lived.into_iter().flatten().collect()
+}
+
+#[test]
+fn a_lost_majority_is_recovered_from() {
+    let outcomes = sweep(|seed| Case::of(seed).with_disaster());
+    let met: Vec<_> = outcomes.iter().map(|outcome| outcome.recovered).collect();
     let whole = met.iter().filter(|it| it.ranges > 0 && !it.lossy).count();
     let counts = met.iter().map(|it| [it.ranges, it.holes, it.merging, it.crashes]);
     let [ranges, holes, merging, crashes] =
@@ -100,35 +106,22 @@ fn a_lost_majority_is_recovered_from() {
     println!(
         "{ranges} ranges, {holes} holes, {merging} merging, {crashes} crashes; {whole} without loss"
     );
-    let broken: Vec<String> = lived.into_iter().filter_map(Result::err).collect();
-    assert!(broken.is_empty(), "{}", broken.join("\n"));
     assert!(
-        count < 30 || (whole > 0 && holes > 0 && crashes > 0),
+        met.len() < 30 || (whole > 0 && holes > 0 && crashes > 0),
         "the seeds have shown too little"
     );
 }
 
-/// With `QUORATE_SEED`, that one alone, and all that happens in it.
 #[test]
 fn files_go_in_like_puts() {
     // A recovery applies what is in a log too, files included.
-    let case = |seed| {
+    let outcomes = sweep(|seed| {
         let case = Case::of(seed).with_ingestion();
-        case.clone().with_disaster().filter(|_| seed % 2 == 0).unwrap_or(case)
-    };
-    if let Some(seed) = from_environment("QUORATE_SEED") {
-        live(case(seed).printed()).unwrap();
-        return;
-    }
-    let first = from_environment("QUORATE_FIRST").unwrap_or(0);
-    let count = from_environment("QUORATE_SEEDS").unwrap_or(30);
-    let lived = for_all(&Vec::from_iter(first..first + count), |seed| {
-        live(case(*seed)).map_err(|words| format!("QUORATE_SEED={seed}: {words}"))
+        case.clone().with_disaster().filter(|_| seed % 2 == 0).or(Some(case))
     });
-    let ingested: u64 = lived.iter().flatten().map(|outcome| outcome.ingested).sum();
+    let count = outcomes.len() as u64;
+    let ingested: u64 = outcomes.iter().map(|outcome| outcome.ingested).sum();
     println!("{ingested} ingestions in {count} seeds");
-    let broken: Vec<String> = lived.into_iter().filter_map(Result::err).collect();
-    assert!(broken.is_empty(), "{}", broken.join("\n"));
     assert!(count < 30 || ingested > count, "the seeds have shown too little");
 }
 

@@ -10,9 +10,23 @@
 
 use serde::{Deserialize, Serialize};
 
-/// One bug.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Mutant {
+/// The enum and the list of its variants, so that none is left out of the tests.
+macro_rules! mutants {
+    ($($(#[$comment:meta])* $name:ident,)*) => {
+        /// One bug.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+        pub enum Mutant {
+            $($(#[$comment])* $name,)*
+        }
+
+        impl Mutant {
+            /// All of them.
+            pub const ALL: [Mutant; [$(stringify!($name)),*].len()] = [$(Mutant::$name),*];
+        }
+    };
+}
+
+mutants! {
     /// A group is told that its write is durable before it is.
     PersistedBeforeSync,
     /// Every fifth sync is skipped, and a crash loses what it stood for.
@@ -154,80 +168,4 @@ pub enum Mutant {
     FeedResumesEarly,
     /// A commit gets the timestamp that its client offers, whoever has read later (tikv #8468).
     OfferAlwaysTaken,
-}
-
-impl Mutant {
-    /// All of them.
-    pub const ALL: [Mutant; 70] = [
-        Mutant::PersistedBeforeSync,
-        Mutant::SkippedSync,
-        Mutant::AnsweredBeforeApplied,
-        Mutant::UnconfirmedRead,
-        Mutant::FollowerWithoutIndex,
-        Mutant::ForgottenPromise,
-        Mutant::AppliedWithoutData,
-        Mutant::TimestampsByClock,
-        Mutant::UnprovenPlacement,
-        Mutant::LeaseBeforeApplied,
-        Mutant::LeaseOutlivesPromise,
-        Mutant::LeaseThroughTransfer,
-        Mutant::StrangersIgnored,
-        Mutant::SnapshotWithoutAll,
-        Mutant::SnapshotWithoutJoint,
-        Mutant::ConfigurationUntold,
-        Mutant::LeaveByWhoEntered,
-        Mutant::RemovedStays,
-        Mutant::DestroyedWithoutTombstone,
-        Mutant::LostIgnored,
-        Mutant::CommitBeforeReplicated,
-        Mutant::CommitAtAnyEpoch,
-        Mutant::RollbackWithoutProof,
-        Mutant::ServedWhileStopped,
-        Mutant::SourceStaysHosted,
-        Mutant::MergedUntold,
-        Mutant::AskersIgnored,
-        Mutant::HostedUntold,
-        Mutant::UnknownUntold,
-        Mutant::NotedBeforeStaged,
-        Mutant::SnapshotTakenAnew,
-        Mutant::SnapshotUntold,
-        Mutant::LeftWhileListed,
-        Mutant::EmptyReported,
-        Mutant::UnknownRegionForgotten,
-        Mutant::RemovalUnawaited,
-        Mutant::RolledBackJoinForgotten,
-        Mutant::OldEmptinessBelieved,
-        Mutant::LeaversNeverLead,
-        Mutant::DemotedLeaderStays,
-        Mutant::MemberVotesEarly,
-        Mutant::RollbackForgotten,
-        Mutant::CommitUnsigned,
-        Mutant::TimestampAskedBefore,
-        Mutant::ReadUnsettled,
-        Mutant::AsyncCommitRolledBack,
-        Mutant::SecondaryUnlisted,
-        Mutant::PessimisticLockLost,
-        Mutant::DecidedInAnyTerm,
-        Mutant::SafePointUntold,
-        Mutant::CollectedUnsettled,
-        Mutant::FallbackAnsweredAsAsync,
-        Mutant::RollbackTakenForCommit,
-        Mutant::NewestPassesLocks,
-        Mutant::ConflictUnchecked,
-        Mutant::LockedRowsDropped,
-        Mutant::StaleValueAfterConflict,
-        Mutant::WrongPrimaryAsked,
-        Mutant::DeletionCollectedFirst,
-        Mutant::CommittedInTheFuture,
-        Mutant::AsyncLocksOrphaned,
-        Mutant::UnknownTransactionFails,
-        Mutant::LeftLocksStay,
-        Mutant::RegionRolledBack,
-        Mutant::OperationIdIgnored,
-        Mutant::OperationsLostInSplit,
-        Mutant::OperationsKeptByLeader,
-        Mutant::FeedSkipsAtSplit,
-        Mutant::FeedResumesEarly,
-        Mutant::OfferAlwaysTaken,
-    ];
 }
