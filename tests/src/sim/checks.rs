@@ -332,7 +332,7 @@ impl Checks {
     }
 
     /// The newest description of a region.
-    pub(crate) fn region(&self, id: RegionId) -> Option<&Arc<Region>> {
+    pub(crate) fn newest(&self, id: RegionId) -> Option<&Arc<Region>> {
         self.newest.get(&id)
     }
 

@@ -162,7 +162,7 @@ impl Cx {
                 let step = match change {
                     Change::EnterJoint(_) => Delicate::EnterJoint,
                     Change::RemoveLearner(RemoveLearner { peer_id }) => {
-                        let region = self.checks.region(RegionId(*id));
+                        let region = self.checks.newest(RegionId(*id));
                         let peer = region.and_then(|region| region.peer(PeerId(*peer_id)));
                         let Some(peer) = peer else { return };
                         node = peer.store.into();

@@ -242,7 +242,7 @@ impl SimEnvironment<'_> {
 
     /// True where a leader without a vote offers leadership away.
     fn abdicates(&self, message: &Envelope) -> bool {
-        let region = self.cx.checks.region(RegionId(message.group));
+        let region = self.cx.checks.newest(RegionId(message.group));
         let sender = region.and_then(|region| region.peer_on(self.process.id.into()));
         message.kind == MessageType::MsgTimeoutNow as u32
             && sender.is_some_and(|peer| peer.role == Role::Learner)

@@ -70,7 +70,7 @@ impl PendingRead {
         self.read.indexed();
     }
 
-    /// The region that it was merged into may have been written since; so may whatever has the key by now.
+    /// Whoever its region was merged into may have written since; so may whoever has the key by now.
     fn may_be_answered(&self, host: &mut Host<'_>) {
         let (node, region, key) = (host.node, self.read.region(), self.asked.operation.key());
         if self.late {

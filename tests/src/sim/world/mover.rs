@@ -157,7 +157,7 @@ impl World {
 
     /// Some stores with a replica that the region is without are told so.
     fn destroy_leftovers(&mut self, id: RegionId) {
-        let Some(newest) = self.cx.checks.region(id).cloned() else { return };
+        let Some(newest) = self.cx.checks.newest(id).cloned() else { return };
         let hosts = self.stores().filter_map(|it| Some((it.id, it.directory.get(id)?.peer())));
         let leftovers: Vec<_> = hosts.filter(|(_, peer)| newest.peer(*peer).is_none()).collect();
         for (store, peer) in leftovers {

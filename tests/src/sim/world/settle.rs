@@ -106,7 +106,7 @@ impl World {
             }
         }
         // A store that was away may have missed the end of a region, or its own removal and that.
-        if let Some((id, on)) = hosts.iter().find(|(id, _)| self.cx.checks.region(**id).is_none()) {
+        if let Some((id, on)) = hosts.iter().find(|(id, _)| self.cx.checks.newest(**id).is_none()) {
             return Some(format!("{id} is no region any more, and is on {on:?}"));
         }
         self.unfinished().or_else(|| self.ungrown()).or_else(|| self.uncovered()).or_else(|| {

@@ -110,7 +110,7 @@ impl World {
     }
 
     fn cut_a_follower_off(&mut self, group: RegionId, leader: NodeId) {
-        let peers = self.cx.checks.region(group).into_iter().flat_map(|region| &region.peers);
+        let peers = self.cx.checks.newest(group).into_iter().flat_map(|region| &region.peers);
         let others: Vec<NodeId> =
             peers.map(|peer| peer.store.into()).filter(|node| *node != leader).collect();
         if !others.is_empty() {
