@@ -106,12 +106,7 @@ fn whenever_placement_fails_over_it_has_moved_once_in_the_end() {
         let mut cluster = cluster(4, 1);
         let from = alone_on(&cluster);
         move_replica(&mut cluster, from, 4);
-        for tick in 0..300 {
-            if tick == at {
-                cluster.failover();
-            }
-            cluster.tick();
-        }
+        cluster.run_with_failover(300, at);
         has_moved(&cluster, from, 4, &format!("failover at tick {at}"));
     }
 }
@@ -165,9 +160,7 @@ fn it_waits_for_either_store_in_the_joint_configuration() {
         let mut cluster = cluster(4, 1);
         let from = alone_on(&cluster);
         move_replica(&mut cluster, from, 4);
-        while !cluster.done.iter().any(|step| step == "r100 enter +1 -1") {
-            cluster.tick();
-        }
+        cluster.until("r100 enter +1 -1");
         let dead = if dies == "the old one" { from } else { 4 };
         cluster.stores.get_mut(&dead).unwrap().dead = true;
         let steps = cluster.done.len();

@@ -129,12 +129,6 @@ fn due(cluster: &mut Cluster, millis: u64) -> Vec<StoreId> {
     cluster.leader.tick(&cluster.machine.state, cluster.now).into_iter().collect()
 }
 
-fn tells_all(cluster: &mut Cluster, store: u64) {
-    let led = cluster.regions.values().filter(|hosted| hosted.leader.0 == store);
-    let led: Vec<RegionId> = led.map(|hosted| hosted.region.id).collect();
-    cluster.report(store, &led, true, Vec::new());
-}
-
 #[test]
 fn a_hundred_regions_on_one_store_level_out_in_seconds_and_stay() {
     let mut cluster = led_by(&[1; 100]);
@@ -151,11 +145,11 @@ fn no_leader_moves_before_every_store_has_told_what_it_leads() {
     let mut cluster = led_by(&[1; 6]);
     // A new leader of placement has heard of one store only.
     cluster.leader = Leader::new(Term(2), &cluster.machine.state, cluster.now);
-    tells_all(&mut cluster, 1);
+    cluster.report_led(1, true);
     for _ in 0..10 {
         assert_eq!(due(&mut cluster, 500), []);
     }
-    tells_all(&mut cluster, 2);
+    cluster.report_led(2, true);
     assert_eq!(due(&mut cluster, 500), [StoreId(1)]);
     let to_second = |operator: &Operator| matches!(operator.goal, Goal::TransferLeader { to, .. } if to == StoreId(2));
     assert!(cluster.leader.operators().iter().all(to_second), "store 3 has not reported");
@@ -165,12 +159,12 @@ fn no_leader_moves_before_every_store_has_told_what_it_leads() {
 fn silent_and_stopping_stores_get_no_leaders() {
     let mut cluster = led_by(&[1; 30]);
     cluster.stores.get_mut(&3).unwrap().stopping = true;
-    tells_all(&mut cluster, 3);
+    cluster.report_led(3, true);
     // Store 2 falls silent for longer than the others.
     cluster.now = cluster.now + Duration::from_secs(25);
-    tells_all(&mut cluster, 1);
+    cluster.report_led(1, true);
     assert_eq!(due(&mut cluster, 1_000), []);
-    tells_all(&mut cluster, 2);
+    cluster.report_led(2, true);
     assert_eq!(due(&mut cluster, 1_000), [StoreId(1)]);
 }
 

@@ -16,8 +16,7 @@ fn told(cluster: &Cluster, kind: &str) -> Vec<String> {
 
 #[test]
 fn a_partition_between_stores_is_told_once_and_so_is_its_end() {
-    let mut cluster = Cluster::new(3, 3);
-    cluster.seconds(2);
+    let mut cluster = Cluster::settled(3, 3);
     cluster.stores.get_mut(&1).unwrap().unheard = vec![StoreId(3)];
     cluster.seconds(2);
     assert_eq!(told(&cluster, "partition-found"), [""; 0], "it may be over in a moment");
@@ -33,8 +32,7 @@ fn a_partition_between_stores_is_told_once_and_so_is_its_end() {
 
 #[test]
 fn a_store_that_dies_is_no_partition() {
-    let mut cluster = Cluster::new(3, 3);
-    cluster.seconds(2);
+    let mut cluster = Cluster::settled(3, 3);
     cluster.stores.get_mut(&3).unwrap().dead = true;
     for store in [1, 2] {
         cluster.stores.get_mut(&store).unwrap().unheard = vec![StoreId(3)];

@@ -3,13 +3,12 @@
 use std::time::Duration;
 
 use quorate_placement::core::command::{CLUSTER_VERSION, Command};
-use quorate_placement::core::leader::Leader;
 use quorate_placement::core::stores::StoreState;
-use quorate_proto::{Peer, PeerId, RegionId, Role, StoreId, Term};
+use quorate_proto::{Peer, PeerId, RegionId, Role, StoreId};
 
 use super::moves::{move_replica, request};
 use super::stores::{remove, state};
-use super::{Behaviour, Cluster, FIRST};
+use super::{Behaviour, Cluster, FIRST, Hosted};
 use crate::support::{Machine, joining, moves};
 
 #[test]
@@ -17,12 +16,7 @@ fn whenever_placement_fails_over_a_move_is_finished_once() {
     for at in 0..60 {
         let mut cluster = Cluster::new(4, 1);
         move_replica(&mut cluster, 1, 4);
-        for tick in 0..250 {
-            if tick == at {
-                cluster.failover();
-            }
-            cluster.tick();
-        }
+        cluster.run_with_failover(250, at);
         let told = format!("failover at tick {at}: {:?}", cluster.done);
         if at == 0 {
             // Nobody but the former leader knew of it.
@@ -43,12 +37,7 @@ fn whenever_placement_fails_over_growth_ends_with_five_voters() {
     for at in (1..100).step_by(7) {
         let mut cluster = Cluster::new(5, 1);
         cluster.set("replicas", "5");
-        for tick in 0..400 {
-            if tick == at {
-                cluster.failover();
-            }
-            cluster.tick();
-        }
+        cluster.run_with_failover(400, at);
         assert_eq!(cluster.voters(FIRST), [1, 2, 3, 4, 5], "failover at tick {at}");
     }
 }
@@ -144,26 +133,10 @@ fn a_split_in_the_middle_of_a_move_that_stalls_keeps_no_store_in() {
     assert_eq!(state(&cluster, 2), StoreState::Left);
 }
 
-/// The first region splits: the child takes the left part, with a peer beside each of the parent's.
+/// The first region splits, and the log of the child has only begun.
 fn split_off(cluster: &mut Cluster) -> RegionId {
-    let hosted = cluster.regions.get_mut(&FIRST).unwrap();
-    let mut child = hosted.region.clone();
-    hosted.region.range.start = "h".into();
-    hosted.region.epoch.version += 1;
-    child.id = RegionId(500);
-    child.range.end = "h".into();
-    child.epoch.version += 1;
-    for peer in &mut child.peers {
-        peer.id = PeerId(peer.id.0 + 50_000);
-    }
-    let child = super::Hosted {
-        leader: hosted.leader,
-        term: 5,
-        last: 10,
-        matched: child.peers.iter().map(|peer| (peer.id, 0)).collect(),
-        region: child,
-        ..super::Hosted::default()
-    };
+    let child = cluster.regions.get_mut(&FIRST).unwrap().split_off("h", 0);
+    let child = Hosted { term: 5, last: 10, ..child };
     let id = child.region.id;
     cluster.regions.insert(id, child);
     cluster.report_all(false);
@@ -225,9 +198,7 @@ fn routes_of_some_seconds_ago_destroy_nothing() {
 /// Another member of placement takes over, with the routes that were saved, and hears of nobody for
 /// a while.
 fn failover_in_silence(cluster: &mut Cluster) {
-    cluster.term += 1;
-    let state = cluster.machine.reloaded();
-    cluster.leader = Leader::new(Term(cluster.term), &state, cluster.now);
+    cluster.replace_leader();
     for _ in 0..20 {
         cluster.now = cluster.now + Duration::from_millis(100);
         assert!(cluster.leader.tick(&cluster.machine.state, cluster.now).is_empty());

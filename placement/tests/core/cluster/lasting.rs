@@ -1,10 +1,9 @@
 //! What takes long, or for ever: deadlines that end, lost voters that do not wait, failures that are
 //! remembered.
 
-use quorate_placement::core::leader::Leader;
 use quorate_placement::core::lifecycle::ConfChange;
 use quorate_placement::core::operators::{CHANGE_AT_MOST, Draft, End, Goal, OperatorStep, Order};
-use quorate_proto::{Peer, PeerId, Role, StoreId, Term};
+use quorate_proto::{Peer, PeerId, Role, StoreId};
 
 use super::moves::{move_replica, request};
 use super::{Behaviour, Cluster, FIRST};
@@ -128,9 +127,7 @@ fn what_the_next_leader_has_not_heard_of_yet_keeps_its_lifecycles() {
     cluster.seconds(5);
     assert_eq!(cluster.learners(FIRST), [4]);
     // Routes were never saved, and the store that leads the region is late with its report.
-    cluster.term += 1;
-    let state = cluster.machine.reloaded();
-    cluster.leader = Leader::new(Term(cluster.term), &state, cluster.now);
+    cluster.replace_leader();
     assert!(cluster.leader.tree().get(FIRST).is_none());
     let late = cluster.regions[&FIRST].leader.0;
     cluster.stores.get_mut(&late).unwrap().dead = true;
@@ -188,8 +185,7 @@ fn a_store_that_fails_again_and_again_rests_for_longer_each_time() {
 
 #[test]
 fn a_joint_configuration_that_lasts_is_told_of_whoever_is_busy_with_it() {
-    let mut cluster = Cluster::new(5, 1);
-    cluster.seconds(2);
+    let mut cluster = Cluster::settled(5, 1);
     let hosted = cluster.regions.get_mut(&FIRST).unwrap();
     for (store, peer) in [(4, PeerId(9_994)), (5, PeerId(9_995))] {
         let store = StoreId(store);

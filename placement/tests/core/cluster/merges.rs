@@ -23,17 +23,6 @@ fn ended(cluster: &Cluster, id: u64) -> Option<(Operator, End)> {
     ended.map(|ended| (ended.operator.clone(), ended.end.clone()))
 }
 
-/// Runs until that was done.
-fn until(cluster: &mut Cluster, step: &str) {
-    for _ in 0..600 {
-        if cluster.done.iter().any(|done| done == step) {
-            return;
-        }
-        cluster.tick();
-    }
-    panic!("{step} was not done: {:?}", cluster.done);
-}
-
 fn rests(cluster: &Cluster) {
     assert_eq!(cluster.leader.operators().iter().count(), 0);
     assert!(cluster.machine.state.operators().is_empty());
@@ -87,12 +76,7 @@ fn whenever_placement_fails_over_a_merge_is_finished_once() {
     for at in 1..40 {
         let mut cluster = Cluster::new(3, 3);
         merge(&mut cluster);
-        for tick in 0..200 {
-            if tick == at {
-                cluster.failover();
-            }
-            cluster.tick();
-        }
+        cluster.run_with_failover(200, at);
         let told = format!("failover at tick {at}: {:?}", cluster.done);
         assert_eq!(cluster.done, ["r101 stops for r100", "r100 takes r101 in"], "{told}");
         let events = cluster.events();
@@ -137,7 +121,7 @@ fn a_target_that_changes_lets_the_source_go() {
     // The store died unnoticed, so that the merge begins.
     cluster.regions.get_mut(&SECOND).unwrap().merging = None;
     let id = merge(&mut cluster);
-    until(&mut cluster, "r101 stops for r100");
+    cluster.until("r101 stops for r100");
     // It splits, in more parts than one.
     cluster.regions.get_mut(&FIRST).unwrap().region.epoch.version += 7;
     cluster.stores.get_mut(&3).unwrap().dead = false;
@@ -247,8 +231,7 @@ fn a_refusal_of_the_store_ends_it_and_names_the_rule() {
 
 #[test]
 fn what_cannot_be_merged_is_refused_with_the_rule() {
-    let mut cluster = Cluster::new(4, 4);
-    cluster.seconds(2);
+    let mut cluster = Cluster::settled(4, 4);
     let sentinel = RegionId(104);
     let elsewhere = cluster.regions.get_mut(&RegionId(103)).unwrap();
     elsewhere.region.peers[0].store = quorate_proto::StoreId(4);

@@ -46,18 +46,24 @@ pub struct Hosted {
     pub written: u64,
 }
 
-impl Default for Hosted {
-    fn default() -> Self {
-        Self {
-            region: region(0, "", "", 1),
-            leader: StoreId(1),
-            term: 6,
-            last: 1_000,
-            matched: BTreeMap::new(),
-            merging: None,
-            bytes: 0,
-            written: 0,
+impl Hosted {
+    /// Empty, and with the whole log on all of its replicas.
+    pub fn new(region: Region, leader: StoreId) -> Self {
+        let matched = region.peers.iter().map(|peer| (peer.id, 1_000)).collect();
+        Self { region, leader, term: 6, last: 1_000, matched, merging: None, bytes: 0, written: 0 }
+    }
+
+    /// It splits: r500 takes the left part, with a peer beside each of these that has matched so much.
+    pub fn split_off(&mut self, key: &'static str, matched: u64) -> Self {
+        self.region.epoch.version += 1;
+        let mut child = Region { id: RegionId(500), ..self.region.clone() };
+        child.range.end = key.into();
+        self.region.range.start = key.into();
+        for peer in &mut child.peers {
+            peer.id.0 += 50_000;
         }
+        let matched = child.peers.iter().map(|peer| (peer.id, matched)).collect();
+        Self { matched, ..Self::new(child, self.leader) }
     }
 }
 
@@ -138,10 +144,7 @@ impl Cluster {
                 described.range.start = SENTINEL_START.into();
                 described.range.end = Default::default();
             }
-            let matched = described.peers.iter().map(|peer| (peer.id, 1_000)).collect();
-            let leader = StoreId(1 + number % 3);
-            let one = Hosted { leader, region: described, matched, ..Hosted::default() };
-            hosted.insert(one.region.id, one);
+            hosted.insert(described.id, Hosted::new(described, StoreId(1 + number % 3)));
         }
         let leader = Leader::new(Term(1), &machine.state, seconds(0));
         let mut cluster = Self {
@@ -161,15 +164,44 @@ impl Cluster {
         cluster
     }
 
+    /// The same after two seconds, in which all stores have reported again.
+    pub fn settled(stores: u64, regions: u64) -> Self {
+        let mut cluster = Self::new(stores, regions);
+        cluster.seconds(2);
+        cluster
+    }
+
     /// Another member of placement takes over, with what is replicated. No former leader's time has
     /// reached the ceiling that it finds.
     pub fn failover(&mut self) {
-        self.term += 1;
         let ceiling_ms = self.leader.time_ms(self.now) + CEILING_AHEAD_MS + 1;
         self.machine.apply(Command::ExtendTime { ceiling_ms });
-        let state = self.machine.reloaded();
-        self.leader = Leader::new(Term(self.term), &state, self.now);
+        self.replace_leader();
         self.report_all(true);
+    }
+
+    /// The next leader of placement, which has heard of nobody yet.
+    pub fn replace_leader(&mut self) {
+        self.term += 1;
+        self.leader = Leader::new(Term(self.term), &self.machine.reloaded(), self.now);
+    }
+
+    /// So many ticks, and a failover before one of them.
+    pub fn run_with_failover(&mut self, ticks: u64, at: u64) {
+        (0..at).for_each(|_| self.tick());
+        self.failover();
+        (at..ticks).for_each(|_| self.tick());
+    }
+
+    /// Runs until that was done.
+    pub fn until(&mut self, step: &str) {
+        for _ in 0..600 {
+            if self.done.iter().any(|done| done == step) {
+                return;
+            }
+            self.tick();
+        }
+        panic!("{step} was not done: {:?}", self.done);
     }
 
     /// A tenth of a second.
@@ -251,15 +283,16 @@ impl Cluster {
     pub fn report_all(&mut self, full: bool) {
         for store in self.stores.keys().copied().collect::<Vec<_>>() {
             if !self.stores[&store].dead {
-                let led: Vec<RegionId> = self
-                    .regions
-                    .values()
-                    .filter(|hosted| hosted.leader.0 == store)
-                    .map(|hosted| hosted.region.id)
-                    .collect();
-                self.report(store, &led, full, Vec::new());
+                self.report_led(store, full);
             }
         }
+    }
+
+    /// That store reports all that it leads.
+    pub fn report_led(&mut self, store: u64, full: bool) {
+        let led = self.regions.values().filter(|hosted| hosted.leader.0 == store);
+        let led: Vec<RegionId> = led.map(|hosted| hosted.region.id).collect();
+        self.report(store, &led, full, Vec::new());
     }
 
     fn report(&mut self, store: u64, led: &[RegionId], full: bool, refusals: Vec<OrderRefusal>) {
@@ -312,6 +345,14 @@ impl Cluster {
         let mut stores: Vec<u64> = voters.map(|peer| peer.store.0).collect();
         stores.sort_unstable();
         stores
+    }
+
+    /// Every region has its voters on these stores, the last one too.
+    #[track_caller]
+    pub fn assert_all_on<const N: usize>(&self, stores: [u64; N]) {
+        for region in self.regions.keys() {
+            assert_eq!(self.voters(*region), stores, "{region}: {:?}", self.done);
+        }
     }
 
     pub fn learners(&self, region: RegionId) -> Vec<u64> {

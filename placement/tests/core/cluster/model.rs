@@ -7,9 +7,10 @@ use quorate_placement::core::lifecycle::ConfChange;
 use quorate_placement::core::operators::{OperatorStep, Order};
 use quorate_placement::core::report::OrderRefusal;
 use quorate_placement::core::tree::{RegionStats, RegionStatus, ReplicaProgress, ReportedMerge};
-use quorate_proto::{Epoch, KeyRange, LogIndex, Peer, RegionId, Role, StoreId, Term};
+use quorate_proto::{Epoch, KeyRange, LogIndex, Peer, RegionId, Role, StoreId};
 
 use super::{Cluster, Hosted};
+use crate::support::led;
 
 /// The lead that a stop gives to the version of a source.
 const LEAD: u64 = 65_536;
@@ -213,10 +214,7 @@ pub fn info(hosted: &Hosted, dead: &BTreeSet<u64>) -> RegionStatus {
     });
     let down = hosted.region.peers.iter().filter(|peer| dead.contains(&peer.store.0));
     RegionStatus {
-        leader: hosted.region.peer_on(hosted.leader).copied(),
-        term: Term(hosted.term),
         down: down.map(|peer| peer.id).collect(),
-        pending: Vec::new(),
         progress: progress.collect(),
         last_index: LogIndex(hosted.last),
         merging: hosted
@@ -228,7 +226,6 @@ pub fn info(hosted: &Hosted, dead: &BTreeSet<u64>) -> RegionStatus {
             written_keys: hosted.written,
             ..RegionStats::default()
         },
-        led: true,
-        region: hosted.region.clone(),
+        ..led(&hosted.region, hosted.leader.0, hosted.term)
     }
 }

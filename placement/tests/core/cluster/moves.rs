@@ -19,8 +19,7 @@ pub fn request(cluster: &mut Cluster, change: MemberChange) -> Result<u64, Strin
 
 #[test]
 fn a_replica_moves_on_request_step_by_step() {
-    let mut cluster = Cluster::new(4, 3);
-    cluster.seconds(2);
+    let mut cluster = Cluster::settled(4, 3);
     // Store 1 leads the region.
     let id = move_replica(&mut cluster, 1, 4);
     cluster.seconds(20);
@@ -71,9 +70,7 @@ fn five_replicas_are_reached_in_one_joint_change_and_three_again() {
     let mut cluster = Cluster::new(5, 2);
     cluster.set("replicas", "5");
     cluster.seconds(40);
-    for region in [FIRST, quorate_proto::RegionId(101), quorate_proto::RegionId(102)] {
-        assert_eq!(cluster.voters(region), [1, 2, 3, 4, 5], "{region}, the sentinel too");
-    }
+    cluster.assert_all_on([1, 2, 3, 4, 5]);
     let changes: Vec<&String> =
         cluster.done.iter().filter(|step| step.starts_with("r100 enter")).collect();
     assert_eq!(changes, ["r100 enter +2 -0"]);

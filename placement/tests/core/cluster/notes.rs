@@ -21,8 +21,7 @@ fn kept(kept: &EndedOperators) -> Vec<u64> {
 /// One move that is done, one that is given up because of its store's refusals, one that somebody
 /// cancelled.
 fn with_history() -> (Cluster, [u64; 3]) {
-    let mut cluster = Cluster::new(4, 1);
-    cluster.seconds(2);
+    let mut cluster = Cluster::settled(4, 1);
     let done = move_replica(&mut cluster, 2, 4);
     cluster.seconds(20);
     let leader = cluster.regions[&FIRST].leader.0;
@@ -98,8 +97,7 @@ fn an_entry_that_comes_twice_is_noted_once_and_only_the_last_are_kept() {
 
 #[test]
 fn long_words_are_cut_between_letters() {
-    let mut cluster = Cluster::new(4, 1);
-    cluster.seconds(2);
+    let mut cluster = Cluster::settled(4, 1);
     let words = "ä".repeat(1_000);
     let leader = cluster.regions[&FIRST].leader.0;
     cluster.stores.get_mut(&leader).unwrap().refuses = Some(words);

@@ -16,8 +16,7 @@ fn act(cluster: &mut Cluster, store: u64, action: MemberAction) -> Result<u64, S
 
 #[test]
 fn refusals_say_what_to_do() {
-    let mut cluster = Cluster::new(4, 1);
-    cluster.seconds(2);
+    let mut cluster = Cluster::settled(4, 1);
     for (change, words) in [
         (adds(9), "s9 is not known to this cluster: name a store that is up"),
         (adds(2), "s2 has a replica of r100 already"),
@@ -54,9 +53,7 @@ fn an_operator_is_cancelled_until_it_goes_only_forward() {
 
     cluster.stores.get_mut(&4).unwrap().stuck = false;
     let id = move_replica(&mut cluster, 2, 4);
-    while !cluster.done.iter().any(|step| step == "r100 enter +1 -1") {
-        cluster.tick();
-    }
+    cluster.until("r100 enter +1 -1");
     let refused = cluster.leader.cancel(id, cluster.now).unwrap_err().to_string();
     assert!(refused.ends_with("a joint configuration is always completed"), "{refused}");
     cluster.seconds(10);
@@ -65,8 +62,7 @@ fn an_operator_is_cancelled_until_it_goes_only_forward() {
 
 #[test]
 fn members_are_held_promoted_and_demoted() {
-    let mut cluster = Cluster::new(5, 1);
-    cluster.seconds(2);
+    let mut cluster = Cluster::settled(5, 1);
     let refused = act(&mut cluster, 2, MemberAction::Hold).unwrap_err();
     assert_eq!(refused, "s2 is no member on its way of r100");
     for store in [4, 5] {
@@ -111,8 +107,7 @@ fn an_operator_is_told_as_steps() {
 
 #[test]
 fn a_region_says_how_it_is() {
-    let mut cluster = Cluster::new(4, 1);
-    cluster.seconds(2);
+    let mut cluster = Cluster::settled(4, 1);
     let health = |cluster: &Cluster| {
         let info = cluster.leader.tree().get(FIRST).unwrap();
         cluster.leader.health(&cluster.machine.state, info, cluster.now)
@@ -159,8 +154,7 @@ fn settings_are_checked_before_they_are_changed() {
 
 #[test]
 fn a_forced_removal_names_who_goes_along_before_and_in_its_reason() {
-    let mut cluster = Cluster::new(3, 1);
-    cluster.seconds(2);
+    let mut cluster = Cluster::settled(3, 1);
     let (state, now) = (&cluster.machine.state, cluster.now);
     let partners =
         |leader: &Leader, change, force| leader.partners(state, FIRST, &change, force, now);

@@ -20,13 +20,6 @@ fn replace(cluster: &mut Cluster, old: u64, new: u64) -> Result<(u64, Vec<String
     Ok((replacement.replicas, told))
 }
 
-/// Stores 1 to 3 have all regions, and the third one is dead.
-fn cluster(stores: u64) -> Cluster {
-    let mut cluster = Cluster::new(stores, 6);
-    cluster.seconds(2);
-    cluster
-}
-
 fn dies(cluster: &mut Cluster, store: u64) {
     cluster.stores.get_mut(&store).unwrap().dead = true;
     cluster.seconds(30);
@@ -34,22 +27,20 @@ fn dies(cluster: &mut Cluster, store: u64) {
 
 #[test]
 fn all_its_voters_go_to_the_store_that_was_named() {
-    let mut cluster = cluster(6);
+    let mut cluster = Cluster::settled(6, 6);
     dies(&mut cluster, 3);
     assert_eq!(replace(&mut cluster, 3, 5), Ok((7, Vec::new())));
     cluster.seconds(5);
     // What people wanted is replicated.
     cluster.failover();
     cluster.seconds(120);
-    for region in 100..=106 {
-        assert_eq!(cluster.voters(RegionId(region)), [1, 2, 5], "r{region}");
-    }
+    cluster.assert_all_on([1, 2, 5]);
     assert_eq!(state(&cluster, 3), StoreState::Left);
 }
 
 #[test]
 fn one_that_has_a_replica_already_gets_no_second_one() {
-    let mut cluster = cluster(6);
+    let mut cluster = Cluster::settled(6, 6);
     move_replica(&mut cluster, 2, 5);
     cluster.seconds(20);
     dies(&mut cluster, 3);
@@ -65,7 +56,7 @@ fn one_that_has_a_replica_already_gets_no_second_one() {
 
 #[test]
 fn replicas_do_not_stand_closer_together_for_it() {
-    let mut cluster = cluster(5);
+    let mut cluster = Cluster::settled(5, 6);
     for (store, zone) in [(1, "a"), (2, "b"), (3, "c"), (4, "c"), (5, "a")] {
         label(&mut cluster, store, &[("zone", zone)]);
     }
@@ -74,14 +65,12 @@ fn replicas_do_not_stand_closer_together_for_it() {
     assert_eq!((replicas, told.len()), (7, 7));
     assert_eq!(told[0], "r100: s5 stands closer to the other replicas by zone");
     cluster.seconds(120);
-    for region in 100..=106 {
-        assert_eq!(cluster.voters(RegionId(region)), [1, 2, 4], "r{region}");
-    }
+    cluster.assert_all_on([1, 2, 4]);
 }
 
 #[test]
 fn what_finds_no_room_goes_elsewhere() {
-    let mut cluster = cluster(6);
+    let mut cluster = Cluster::settled(6, 6);
     cluster.stores.get_mut(&5).unwrap().full = true;
     dies(&mut cluster, 3);
     let (_, told) = replace(&mut cluster, 3, 5).unwrap();
@@ -96,19 +85,17 @@ fn what_finds_no_room_goes_elsewhere() {
 
 #[test]
 fn it_waits_for_a_store_that_is_only_busy() {
-    let mut cluster = cluster(6);
+    let mut cluster = Cluster::settled(6, 6);
     cluster.set("store_limit.arriving", "1");
     dies(&mut cluster, 3);
     assert_eq!(replace(&mut cluster, 3, 5), Ok((7, Vec::new())));
     cluster.seconds(300);
-    for region in 100..=106 {
-        assert_eq!(cluster.voters(RegionId(region)), [1, 2, 5], "r{region}");
-    }
+    cluster.assert_all_on([1, 2, 5]);
 }
 
 #[test]
 fn refusals_say_what_to_do() {
-    let mut cluster = cluster(6);
+    let mut cluster = Cluster::settled(6, 6);
     let alive = replace(&mut cluster, 3, 5).unwrap_err();
     assert!(alive.starts_with("s3 is alive: stop it first"), "{alive}");
     dies(&mut cluster, 3);
@@ -127,7 +114,7 @@ fn refusals_say_what_to_do() {
 
 #[test]
 fn an_older_form_of_the_cluster_names_no_store() {
-    let mut cluster = cluster(6);
+    let mut cluster = Cluster::settled(6, 6);
     cluster.machine = crate::support::Machine::older(NOTES_SINCE - 1, 6);
     cluster.set("schedule.paused", "balance-leader,balance-region,hot-region");
     cluster.failover();

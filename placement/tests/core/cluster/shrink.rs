@@ -3,7 +3,7 @@
 use quorate_placement::core::operators::{Draft, Goal};
 use quorate_proto::{RegionId, StoreId};
 
-use super::{Cluster, FIRST};
+use super::{Cluster, FIRST, Hosted};
 
 const MIB: u64 = 1024 * 1024;
 const MINUTE: u64 = 60;
@@ -102,7 +102,7 @@ fn generated_clusters_come_to_rest_balanced() {
             .stores
             .keys()
             .map(|store| {
-                let here = |one: &&super::Hosted| one.region.peer_on(StoreId(*store)).is_some();
+                let here = |one: &&Hosted| one.region.peer_on(StoreId(*store)).is_some();
                 cluster.regions.values().filter(here).count()
             })
             .collect();
@@ -123,12 +123,8 @@ fn a_region_on_other_stores_comes_closer_first_where_that_evens_them_out() {
         for peer in &mut one.peers {
             peer.id.0 += 10_000 * (number + 1);
         }
-        let matched = one.peers.iter().map(|peer| (peer.id, 1_000)).collect();
         let leader = one.peers[number as usize].store;
-        let bytes = 90 * MIB;
-        let hosted =
-            super::Hosted { leader, matched, region: one, bytes, ..super::Hosted::default() };
-        cluster.regions.insert(hosted.region.id, hosted);
+        cluster.regions.insert(one.id, Hosted { bytes: 90 * MIB, ..Hosted::new(one, leader) });
     }
     let last = cluster.regions.get_mut(&RegionId(101)).unwrap();
     last.region.range.end = "l0".into();
@@ -180,28 +176,16 @@ fn what_is_not_merged_says_why() {
 fn what_was_split_on_request_is_left_alone_for_an_hour() {
     let mut cluster = cluster(3, &[3 * MIB]);
     cluster.set("schedule.paused", "balance-leader,balance-region,hot-region");
-    let key: bytes::Bytes = "f".into();
     let info = cluster.leader.tree().get(FIRST).unwrap().clone();
-    let keys = vec![key.clone()];
     let draft = Draft {
         region: FIRST,
         epoch: info.region.epoch,
-        goal: Goal::Split { keys },
+        goal: Goal::Split { keys: vec!["f".into()] },
         by: "request",
         reason: "on request".to_owned(),
     };
     cluster.leader.split(draft, cluster.now).unwrap();
-    let parent = cluster.regions.get_mut(&FIRST).unwrap();
-    parent.region.epoch.version += 1;
-    let mut child = parent.region.clone();
-    child.id = RegionId(500);
-    child.range.end = key.clone();
-    parent.region.range.start = key;
-    for peer in &mut child.peers {
-        peer.id.0 += 50_000;
-    }
-    let (leader, matched) = (parent.leader, child.peers.iter().map(|peer| (peer.id, 9)).collect());
-    let child = super::Hosted { leader, matched, region: child, ..super::Hosted::default() };
+    let child = cluster.regions.get_mut(&FIRST).unwrap().split_off("f", 9);
     cluster.regions.insert(child.region.id, child);
     cluster.seconds(50 * MINUTE);
     let said = advice(&cluster, RegionId(500)).unwrap();

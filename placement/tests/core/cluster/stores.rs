@@ -42,9 +42,7 @@ fn a_store_that_is_silent_for_long_is_replaced() {
     assert_eq!(state(&cluster, 2), StoreState::Suspect);
     assert_eq!(cluster.voters(FIRST), [1, 2, 3], "it may come back");
     cluster.seconds(60);
-    for region in 100..=103 {
-        assert_eq!(cluster.voters(RegionId(region)), [1, 3, 4], "r{region}");
-    }
+    cluster.assert_all_on([1, 3, 4]);
     let events = cluster.events();
     for told in ["s2 is silent, suspected", "s2 is down, its replicas are replaced"] {
         assert!(events.iter().any(|event| event == told), "{told} is not among {events:?}");
@@ -57,16 +55,13 @@ fn a_store_that_is_silent_for_long_is_replaced() {
 
 #[test]
 fn a_store_leaves_leaders_first_and_its_return_is_refused() {
-    let mut cluster = Cluster::new(4, 6);
-    cluster.seconds(2);
+    let mut cluster = Cluster::settled(4, 6);
     assert_eq!(not_left_because(&cluster, 1), "");
     assert_eq!(remove(&mut cluster, 1, false, false), Ok(7));
     assert_eq!(not_left_because(&cluster, 1), "regions have replicas there, such as r100");
     cluster.seconds(60);
     assert_eq!(not_left_because(&cluster, 1), "");
-    for region in 100..=106 {
-        assert_eq!(cluster.voters(RegionId(region)), [2, 3, 4], "r{region}");
-    }
+    cluster.assert_all_on([2, 3, 4]);
     let first_add = cluster.done.iter().position(|step| step.contains("add")).unwrap();
     let leaders = cluster.done.iter().filter(|step| step.contains("leader")).count();
     let early = cluster.done[..first_add].iter().filter(|step| step.contains("leader")).count();
@@ -85,8 +80,7 @@ fn a_store_leaves_leaders_first_and_its_return_is_refused() {
 
 #[test]
 fn what_could_never_end_is_refused_up_front() {
-    let mut cluster = Cluster::new(3, 1);
-    cluster.seconds(2);
+    let mut cluster = Cluster::settled(3, 1);
     assert_eq!(
         remove(&mut cluster, 2, false, false).unwrap_err(),
         "s2 cannot leave: r100 has 3 voters, and no other store is up that could take the one on \
@@ -117,8 +111,7 @@ fn what_could_never_end_is_refused_up_front() {
 
 #[test]
 fn a_store_that_was_let_go_counts_as_leaving_at_once() {
-    let mut cluster = Cluster::new(4, 1);
-    cluster.seconds(2);
+    let mut cluster = Cluster::settled(4, 1);
     let (state, now) = (&cluster.machine.state, cluster.now);
     // Two ask at the same moment; neither command is replicated yet.
     assert!(cluster.leader.remove_store(state, StoreId(2), false, false, now).is_ok());
@@ -131,8 +124,7 @@ fn a_store_that_was_let_go_counts_as_leaving_at_once() {
 
 #[test]
 fn a_store_has_not_left_while_a_replica_is_on_its_way_to_it() {
-    let mut cluster = Cluster::new(5, 1);
-    cluster.seconds(2);
+    let mut cluster = Cluster::settled(5, 1);
     move_replica(&mut cluster, 3, 4);
     remove(&mut cluster, 4, false, false).unwrap();
     cluster.tick();
@@ -146,8 +138,7 @@ fn a_store_has_not_left_while_a_replica_is_on_its_way_to_it() {
 #[test]
 fn a_store_has_not_left_while_a_join_that_was_rolled_back_may_be_followed() {
     for late in [true, false] {
-        let mut cluster = Cluster::new(4, 1);
-        cluster.seconds(2);
+        let mut cluster = Cluster::settled(4, 1);
         let told = cluster.stores.get_mut(&1).unwrap();
         (told.holds_all, told.held) = (true, Some(Vec::new()));
         move_replica(&mut cluster, 3, 4);
@@ -180,8 +171,7 @@ fn a_store_has_not_left_while_a_join_that_was_rolled_back_may_be_followed() {
 
 #[test]
 fn a_store_has_not_left_while_half_of_a_split_is_known() {
-    let mut cluster = Cluster::new(4, 1);
-    cluster.seconds(2);
+    let mut cluster = Cluster::settled(4, 1);
     let told = cluster.stores.get_mut(&1).unwrap();
     (told.holds_all, told.held) = (true, Some(Vec::new()));
     move_replica(&mut cluster, 3, 4);
@@ -203,8 +193,7 @@ fn a_store_has_not_left_while_half_of_a_split_is_known() {
 
 #[test]
 fn a_move_under_way_does_not_keep_a_store_in() {
-    let mut cluster = Cluster::new(4, 1);
-    cluster.seconds(2);
+    let mut cluster = Cluster::settled(4, 1);
     move_replica(&mut cluster, 3, 4);
     let is_joint = |cluster: &Cluster| {
         let info = cluster.leader.tree().get(FIRST).unwrap();
@@ -225,16 +214,13 @@ fn a_move_under_way_does_not_keep_a_store_in() {
 
 #[test]
 fn all_stores_are_exchanged_for_others_at_once() {
-    let mut cluster = Cluster::new(6, 6);
-    cluster.seconds(2);
+    let mut cluster = Cluster::settled(6, 6);
     for store in 1..=3 {
         assert_eq!(remove(&mut cluster, store, false, false), Ok(7));
     }
     // Nobody of the voters shall lead for long, and one of them must.
     cluster.seconds(240);
-    for region in 100..=106 {
-        assert_eq!(cluster.voters(RegionId(region)), [4, 5, 6], "r{region}: {:?}", cluster.done);
-    }
+    cluster.assert_all_on([4, 5, 6]);
     for store in 1..=3 {
         assert_eq!(state(&cluster, store), StoreState::Left);
     }
@@ -242,8 +228,7 @@ fn all_stores_are_exchanged_for_others_at_once() {
 
 #[test]
 fn a_leaving_store_is_taken_back_in() {
-    let mut cluster = Cluster::new(4, 1);
-    cluster.seconds(2);
+    let mut cluster = Cluster::settled(4, 1);
     cluster.stores.get_mut(&4).unwrap().stuck = true;
     remove(&mut cluster, 2, false, false).unwrap();
     cluster.seconds(5);
@@ -255,8 +240,7 @@ fn a_leaving_store_is_taken_back_in() {
 
 #[test]
 fn a_dead_store_is_not_waited_for() {
-    let mut cluster = Cluster::new(4, 2);
-    cluster.seconds(2);
+    let mut cluster = Cluster::settled(4, 2);
     assert_eq!(
         remove(&mut cluster, 2, false, true).unwrap_err(),
         "s2 is alive: stop it first, or remove it without `dead` so that it serves meanwhile"
@@ -280,8 +264,7 @@ fn a_dead_store_is_not_waited_for() {
 
 #[test]
 fn a_lost_quorum_is_told_and_nothing_is_tried() {
-    let mut cluster = Cluster::new(5, 1);
-    cluster.seconds(2);
+    let mut cluster = Cluster::settled(5, 1);
     for store in [2, 3] {
         cluster.stores.get_mut(&store).unwrap().dead = true;
     }
@@ -373,8 +356,7 @@ fn a_leaving_store_gives_up_the_voter_that_is_one_too_many() {
 
 #[test]
 fn what_an_empty_store_said_before_does_not_count_however_late_it_comes() {
-    let mut cluster = Cluster::new(4, 1);
-    cluster.seconds(2);
+    let mut cluster = Cluster::settled(4, 1);
     // It has nothing yet. That is on its way for minutes.
     let late = cluster.make_report(4, &[], false, Vec::new());
     move_replica(&mut cluster, 3, 4);
