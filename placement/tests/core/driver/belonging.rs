@@ -27,11 +27,22 @@ fn question(bench: &mut Bench) -> (u64, String) {
     }
 }
 
+/// Answers the question that is asked next.
+fn answer(bench: &mut Bench, told: MemberAnswer) {
+    let (number, _) = question(bench);
+    bench.happens(DriverEvent::Told(number, told));
+}
+
+fn silence() -> MemberAnswer {
+    MemberAnswer::Silence("nobody there".to_owned())
+}
+
 /// One that does not lead, and knows whoever asks at that address.
-fn knows(address: &str) -> MemberAnswer {
+fn knows(address: &str, known_group: Option<KnownGroup>) -> MemberAnswer {
     let known_at = Some(address.to_owned());
     MemberAnswer::No(PlacementRefusal {
         known_at,
+        known_group,
         ..PlacementRefusal::new(RefusalKind::Unavailable, "no leader")
     })
 }
@@ -72,12 +83,8 @@ fn the_leader_says_whether_a_member_takes_part() {
     assert_eq!(entered(&mut bench), Some(Certainty::Confirmed(LogIndex(12))));
 
     let mut bench = Bench::new(Certainty::Asks, 5);
-    let (number, _) = question(&mut bench);
     let words = "placement-1 has moved";
-    bench.happens(DriverEvent::Told(
-        number,
-        MemberAnswer::No(PlacementRefusal::new(RefusalKind::NotFound, words)),
-    ));
+    answer(&mut bench, MemberAnswer::No(PlacementRefusal::new(RefusalKind::NotFound, words)));
     let wanted = bench.wanted();
     let left = MemberEnding::Left(words.to_owned());
     assert!(matches!(&wanted[..], [DriverEffect::End(ending)] if *ending == left), "{wanted:?}");
@@ -87,26 +94,20 @@ fn the_leader_says_whether_a_member_takes_part() {
 fn without_a_leader_a_majority_has_to_know_the_member_where_it_is() {
     let mut bench = Bench::new(Certainty::Asks, 5);
     // One is down, the other one knows it elsewhere: it may have moved since.
-    let (number, _) = question(&mut bench);
-    bench.happens(DriverEvent::Told(number, MemberAnswer::Silence("nobody there".to_owned())));
-    let (number, _) = question(&mut bench);
-    bench.happens(DriverEvent::Told(number, knows("m9:1")));
+    answer(&mut bench, silence());
+    answer(&mut bench, knows("m9:1", None));
     bench.pass(100);
     assert_eq!(entered(&mut bench), None);
     // The next round, in which the other one has caught up.
-    let (number, _) = question(&mut bench);
-    bench.happens(DriverEvent::Told(number, MemberAnswer::Silence("nobody there".to_owned())));
-    let (number, _) = question(&mut bench);
-    bench.happens(DriverEvent::Told(number, knows("m1:1")));
+    answer(&mut bench, silence());
+    answer(&mut bench, knows("m1:1", None));
     assert_eq!(entered(&mut bench), Some(Certainty::Assumed));
 
     // Once there is a leader, it has the last word. It is asked for until then: one that was taken out
     // would never hear of it.
-    let (number, _) = question(&mut bench);
-    bench.happens(DriverEvent::Told(number, MemberAnswer::Silence("nobody there".to_owned())));
+    answer(&mut bench, silence());
     bench.view.set_leader(Term(7), Some(PeerId(2)));
-    let (number, _) = question(&mut bench);
-    bench.happens(DriverEvent::Told(number, MemberAnswer::Yes(LogIndex(12))));
+    answer(&mut bench, MemberAnswer::Yes(LogIndex(12)));
     bench.pass(20_000);
     assert!(bench.wanted().iter().all(|effect| !matches!(effect, DriverEffect::Ask(..))));
 }
@@ -133,10 +134,10 @@ fn a_stranger_says_nothing_of_the_group() {
         };
         let (number, asked) = ask_stranger(&mut bench);
         assert_eq!(asked, "m3:1");
-        bench.happens(DriverEvent::Told(number, MemberAnswer::Silence("nobody there".to_owned())));
+        bench.happens(DriverEvent::Told(number, silence()));
         assert_eq!(entered(&mut bench), None);
         let (number, _) = ask_stranger(&mut bench);
-        bench.happens(DriverEvent::Told(number, knows("m1:1")));
+        bench.happens(DriverEvent::Told(number, knows("m1:1", None)));
         assert_eq!(entered(&mut bench), Some(Certainty::Assumed));
     }
 }
@@ -146,12 +147,10 @@ fn one_that_has_not_applied_its_promotion_takes_part_where_the_voters_know_it() 
     let mut bench = Bench::new(Certainty::Asks, 5);
     let members = vec![PlacementMember { role: Role::Learner, ..member(1) }, member(2)];
     initialize(&mut bench, members);
-    let (number, _) = question(&mut bench);
-    bench.happens(DriverEvent::Told(number, MemberAnswer::Silence("nobody there".to_owned())));
+    answer(&mut bench, silence());
     bench.pass(100);
     assert_eq!(entered(&mut bench), None);
-    let (number, _) = question(&mut bench);
-    bench.happens(DriverEvent::Told(number, knows("m1:1")));
+    answer(&mut bench, knows("m1:1", None));
     assert_eq!(entered(&mut bench), Some(Certainty::Assumed));
 }
 
@@ -166,13 +165,8 @@ fn one_that_was_promoted_while_it_was_away_needs_those_who_vote_by_now() {
         (KnownGroup { version: 4, votes: false, enough: 1 }, false),
         (KnownGroup { version: 4, votes: true, enough: 1 }, true),
     ] {
-        let (number, _) = question(&mut bench);
-        let silence = MemberAnswer::Silence("nobody there".to_owned());
-        bench.happens(DriverEvent::Told(number, silence));
-        let (number, _) = question(&mut bench);
-        let MemberAnswer::No(refusal) = knows("m1:1") else { panic!() };
-        let refusal = PlacementRefusal { known_group: Some(group), ..refusal };
-        bench.happens(DriverEvent::Told(number, MemberAnswer::No(refusal)));
+        answer(&mut bench, silence());
+        answer(&mut bench, knows("m1:1", Some(group)));
         assert_eq!(entered(&mut bench), enters.then_some(Certainty::Assumed), "{group:?}");
         bench.pass(100);
     }
@@ -188,20 +182,14 @@ fn a_voter_counts_that_has_not_applied_its_own_promotion() {
         bench.state.apply(Command::ChangeMembers { version, members });
     }
     // The third one is gone for good: without this one the second can elect nobody.
-    let (number, _) = question(&mut bench);
-    bench.happens(DriverEvent::Told(number, MemberAnswer::Silence("nobody there".to_owned())));
-    let (number, _) = question(&mut bench);
-    let MemberAnswer::No(refusal) = knows("m1:1") else { panic!() };
-    let known_group = Some(KnownGroup { version: 0, votes: false, enough: 1 });
-    let refusal = PlacementRefusal { known_group, ..refusal };
-    bench.happens(DriverEvent::Told(number, MemberAnswer::No(refusal)));
+    answer(&mut bench, silence());
+    answer(&mut bench, knows("m1:1", Some(KnownGroup { version: 0, votes: false, enough: 1 })));
     assert_eq!(entered(&mut bench), Some(Certainty::Assumed));
 }
 
-#[test]
-fn an_old_copy_of_a_member_that_moved_is_told_so_and_the_member_is_not() {
-    let mut bench = Bench::leader(6);
-    let at = |address: &str, known_address: &str, member_id: u64| JoinPlacementRequest {
+/// A process at that address, whose folder knows it at the other one; 0: it has no id yet.
+fn asks_at(address: &str, known_address: &str, member_id: u64) -> JoinPlacementRequest {
+    JoinPlacementRequest {
         cluster_id: 9,
         member_id,
         name: String::new(),
@@ -209,14 +197,19 @@ fn an_old_copy_of_a_member_that_moved_is_told_so_and_the_member_is_not() {
         data_id: 5,
         known_address: known_address.to_owned(),
         known_version: quorate_proto::limits::KNOWN_VERSION,
-    };
-    let id = bench.ask(at("old:1", "", 0)).unwrap().member_id;
+    }
+}
+
+#[test]
+fn an_old_copy_of_a_member_that_moved_is_told_so_and_the_member_is_not() {
+    let mut bench = Bench::leader(6);
+    let id = bench.ask(asks_at("old:1", "", 0)).unwrap().member_id;
     let voters = (1..=3).map(|id| (NodeId(id), Role::Voter));
     let members = voters.chain([(NodeId(id), Role::Learner)]).collect();
     bench.state.apply(Command::ChangeMembers { version: 0, members });
 
     // It runs there, as far as is known.
-    let refused = bench.ask(at("new:1", "old:1", id)).unwrap_err();
+    let refused = bench.ask(asks_at("new:1", "old:1", id)).unwrap_err();
     assert_eq!(refused.kind, RefusalKind::Unavailable, "{refused}");
     let silent = PeerProgress {
         peer: PeerId(id),
@@ -228,33 +221,22 @@ fn an_old_copy_of_a_member_that_moved_is_told_so_and_the_member_is_not() {
     let (last, committed) = (LogIndex(1), LogIndex(1));
     bench.view.set_replication(Some(Replication { last, committed, peers: vec![silent] }));
     bench.pass(10_000);
-    assert_eq!(bench.ask(at("new:1", "old:1", id)).unwrap().member_id, id);
+    assert_eq!(bench.ask(asks_at("new:1", "old:1", id)).unwrap().member_id, id);
     assert_eq!(bench.state.members()[&NodeId(id)].address, "new:1");
 
-    let refused = bench.ask(at("old:1", "old:1", id)).unwrap_err();
+    let refused = bench.ask(asks_at("old:1", "old:1", id)).unwrap_err();
     assert_eq!(refused.kind, RefusalKind::NotFound);
     assert!(refused.words.contains("has moved to new:1"), "{refused}");
     // The member itself may not have written down yet that it has moved, and moves on later.
-    bench.ask(at("new:1", "old:1", id)).unwrap();
-    bench.ask(at("third:1", "new:1", id)).unwrap();
+    bench.ask(asks_at("new:1", "old:1", id)).unwrap();
+    bench.ask(asks_at("third:1", "new:1", id)).unwrap();
     assert_eq!(bench.state.members()[&NodeId(id)].address, "third:1");
 }
 
 #[test]
 fn whoever_was_taken_out_is_known_nowhere() {
     let mut bench = Bench::leader(6);
-    let asks = |bench: &mut Bench, member_id: u64| {
-        let (cluster_id, address, data_id) = (9, "m9:1".to_owned(), 5);
-        let request = JoinPlacementRequest {
-            cluster_id,
-            member_id,
-            address,
-            data_id,
-            known_version: quorate_proto::limits::KNOWN_VERSION,
-            ..Default::default()
-        };
-        bench.ask(request)
-    };
+    let asks = |bench: &mut Bench, member_id| bench.ask(asks_at("m9:1", "", member_id));
     let id = asks(&mut bench, 0).unwrap().member_id;
     let voters = (1..=3).map(|id| (NodeId(id), Role::Voter));
     let members = voters.clone().chain([(NodeId(id), Role::Learner)]).collect();

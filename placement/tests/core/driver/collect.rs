@@ -1,11 +1,10 @@
 //! Old versions go once their time is over, nobody holds them, and every region is ready for it.
 
-use quorate_placement::core::command::CLUSTER_VERSION;
 use quorate_placement::core::driver::requests::stores::Heartbeat;
 use quorate_proto::Tso;
 use quorate_proto::wire::{metapb, pdpb, placement as wire};
 
-use super::{Bench, NOON};
+use super::{Bench, NOON, leading};
 use crate::support::joining;
 
 /// A store that leads all regions and has resolved their locks up to there.
@@ -13,7 +12,6 @@ fn report(
     bench: &mut Bench,
     regions: &[metapb::Region],
     resolved: &[Tso],
-    known_version: u32,
 ) -> Option<wire::SafePoints> {
     let regions = regions.iter().zip(resolved).map(|(region, resolved)| wire::RegionReport {
         region: Some(region.clone()),
@@ -22,15 +20,7 @@ fn report(
         resolved_safe_point: resolved.0,
         ..Default::default()
     });
-    let report = wire::StoreReport {
-        cluster_id: 9,
-        store_id: 1,
-        incarnation: 1,
-        known_version,
-        full: true,
-        regions: regions.collect(),
-        ..Default::default()
-    };
+    let report = wire::StoreReport { regions: regions.collect(), ..leading::report(true) };
     bench.ask(Heartbeat::new(report, 1).unwrap()).unwrap().orders.safe_points
 }
 
@@ -58,17 +48,17 @@ fn safe_points_follow_the_retention_and_stores_remove_once_all_regions_are_ready
 
     let none = [Tso::ZERO; 2];
 
-    let told = report(&mut bench, &regions, &none, CLUSTER_VERSION).unwrap();
+    let told = report(&mut bench, &regions, &none).unwrap();
     assert_eq!((told.txn, told.gc), (txn.0, 0));
     // One region is not enough: what became of its transactions may be written in the other.
-    report(&mut bench, &regions, &[txn, Tso::ZERO], CLUSTER_VERSION);
+    report(&mut bench, &regions, &[txn, Tso::ZERO]);
     bench.pass(1_100);
-    assert_eq!(report(&mut bench, &regions, &[txn, txn], CLUSTER_VERSION).unwrap().gc, 0);
+    assert_eq!(report(&mut bench, &regions, &[txn, txn]).unwrap().gc, 0);
     bench.pass(1_100);
-    let told = report(&mut bench, &regions, &[txn, txn], CLUSTER_VERSION).unwrap();
+    let told = report(&mut bench, &regions, &[txn, txn]).unwrap();
     assert_eq!(told.gc, txn.0);
     bench.pass(10_000);
-    let told = report(&mut bench, &regions, &[txn, txn], CLUSTER_VERSION).unwrap();
+    let told = report(&mut bench, &regions, &[txn, txn]).unwrap();
     assert!(told.txn > txn.0);
     assert_eq!(told.gc, txn.0, "the next step waits for the regions again");
     let status = collection(&mut bench);

@@ -1,6 +1,6 @@
 //! Safe points as clients of different ages raise them and hold them back.
 
-use quorate_placement::core::command::Command;
+use quorate_placement::core::driver::Certainty;
 use quorate_placement::core::safe_points::MAX_SERVICES;
 use quorate_proto::Tso;
 use quorate_proto::wire::pdpb;
@@ -96,13 +96,7 @@ fn services_hold_safe_points_back_until_their_time_is_over() {
 
 #[test]
 fn a_cluster_of_an_older_form_keeps_its_one_safe_point() {
-    let mut bench = Bench::new(quorate_placement::core::driver::Certainty::Known, 0);
-    bench.state.apply(match crate::support::initialize(9, 1) {
-        Command::Initialize { cluster_id, members, initial_stores, replicas, .. } => {
-            Command::Initialize { cluster_id, members, initial_stores, replicas, version: 5 }
-        }
-        other => other,
-    });
+    let mut bench = Bench::of_version(5, Certainty::Known, 0);
     bench.elect(6);
     bench.pass(10_000);
     assert_eq!(bench.state.safe_points().txn, Tso::ZERO);
