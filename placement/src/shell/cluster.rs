@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
-use quorate_consensus::multi_raft;
+use quorate_consensus::multi_raft::RaftRefusal;
 use quorate_consensus::node::security::Security;
 use quorate_consensus::node::{Monitor, Node, clock};
 use quorate_proto::{LogIndex, Term};
@@ -18,6 +18,7 @@ use super::joining;
 use super::machine::ProposalToken;
 use super::metrics::PlacementMetrics;
 use super::streams::Streams;
+use crate::config::PlacementConfig;
 use crate::core::driver::applied::GROUP;
 use crate::core::driver::{
     self, BEAT, CallStep, Certainty, DriverEffect, DriverEvent, LeaderCall, LocalMember,
@@ -63,19 +64,19 @@ impl ServiceContext {
     pub(crate) fn new(
         local: LocalMember,
         certainty: Certainty,
-        state: Arc<RwLock<ClusterState>>,
-        request_timeout: Duration,
+        state: ClusterState,
+        config: &PlacementConfig,
         security: &Arc<Security>,
     ) -> (Arc<Self>, mpsc::UnboundedReceiver<DriverEvent>) {
         let (events, happened) = mpsc::unbounded_channel();
         // That there are none is believed only with the next entry: the first may have been missed.
-        if let Some(rules) = state.read().roles().filter(|rules| !rules.is_empty()) {
+        if let Some(rules) = state.roles().filter(|rules| !rules.is_empty()) {
             security.enforce(rules);
         }
         let local = Arc::new(local);
         let cluster = Self {
             local: Arc::clone(&local),
-            state,
+            state: Arc::new(RwLock::new(state)),
             metrics: PlacementMetrics::default(),
             security: Arc::clone(security),
             transports: watch::Sender::default(),
@@ -84,7 +85,7 @@ impl ServiceContext {
             ending: watch::Sender::new(None),
             entered: watch::Sender::new(certainty),
             events,
-            request_timeout,
+            request_timeout: Duration::from_millis(config.request_timeout_ms),
             raft: OnceLock::new(),
             driver: Mutex::new(PlacementDriver::new(local, certainty)),
             leading: watch::Sender::new(Term(0)),
@@ -151,20 +152,14 @@ impl ServiceContext {
                 CallStep::Again => {}
                 CallStep::ReadIndex => {
                     let ended = self.ask_raft(|raft, token| raft.read(GROUP, token)).await;
-                    call.ended(
-                        ended
-                            .unwrap_or(RaftOutcome::Refused(multi_raft::RaftRefusal::ReadTimedOut)),
-                    );
+                    call.ended(ended.unwrap_or(RaftOutcome::Refused(RaftRefusal::ReadTimedOut)));
                 }
                 CallStep::Propose(command) => {
                     let propose = |raft: &Node<ProposalToken>, token| {
                         raft.propose(GROUP, command, token, false)
                     };
                     let ended = self.ask_raft(propose).await;
-                    call.ended(
-                        ended
-                            .unwrap_or(RaftOutcome::Refused(multi_raft::RaftRefusal::Undetermined)),
-                    );
+                    call.ended(ended.unwrap_or(RaftOutcome::Refused(RaftRefusal::Undetermined)));
                 }
                 CallStep::Wait(pause) => _ = timeout(pause, news.changed()).await,
                 CallStep::End(result) => return result.map_err(Into::into),

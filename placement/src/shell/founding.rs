@@ -16,10 +16,13 @@ use quorate_proto::wire::placement::founding_server::Founding;
 use quorate_proto::wire::placement::{FoundingRequest, FoundingResponse};
 use tonic::{Code, Request, Response, Status};
 
+use super::cluster::ServiceContext;
 use super::{disk, server, start};
 use crate::config::PlacementConfig;
 use crate::core::command::PlacementMember;
+use crate::core::driver::Certainty;
 use crate::core::founding::{Asker, Folders, FoundingVerdict, Heard, response};
+use crate::core::state::ClusterState;
 use crate::error::PlacementError;
 
 /// How long another member may take to answer.
@@ -75,8 +78,9 @@ pub(crate) async fn found(
     let asker = Asker { me: NodeId(config.id), folder, fingerprint };
     let Some(me) = group.iter().find(|member| member.id == asker.me) else { return Ok(()) };
     // Of the services' use only: nobody leads, and nothing is replicated.
-    let cluster =
-        start::waiting(config, engine.as_ref(), me, group, fingerprint, &sockets.security)?;
+    let state = ClusterState::load(&**engine)?;
+    let local = start::local(config, me, group, fingerprint);
+    let cluster = ServiceContext::new(local, Certainty::Known, state, config, &sockets.security).0;
     let own = Folders::from([(me.id, folder)]);
     let answers = FoundingService(response(me.id, fingerprint, false, &own));
     let shown = config.data.display().to_string();

@@ -37,7 +37,6 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::RwLock;
 use quorate_consensus::engine::{Engine, RocksEngine};
 use quorate_consensus::multi_raft::RaftOptions;
 use quorate_consensus::node::config::{ConfigService, ConfigSource};
@@ -138,10 +137,8 @@ async fn member(
     check_initial_stores(&config, &start.state)?;
 
     let (local, applied, fingerprint) = (start.local(&config), start.applied, start.fingerprint);
-    let state = Arc::new(RwLock::new(start.state));
-    let timeout = Duration::from_millis(config.request_timeout_ms);
     let (cluster, happened) =
-        ServiceContext::new(local, start.certainty, Arc::clone(&state), timeout, &security);
+        ServiceContext::new(local, start.certainty, start.state, &config, &security);
     let me = &cluster.local.me;
     let new_group = applied.group(&cluster.local);
     let options = NodeOptions {
@@ -157,7 +154,7 @@ async fn member(
     let node = Node::<ProposalToken>::start(
         options,
         Arc::clone(&engine),
-        StateMachine::new(Arc::clone(&engine), state, applied, &cluster),
+        StateMachine::new(Arc::clone(&engine), Arc::clone(&cluster.state), applied, &cluster),
         Arc::new(DriverReplies(cluster.events.clone())),
         Arc::new(AppliedMembers(Arc::downgrade(&cluster))),
         vec![new_group],
@@ -195,10 +192,10 @@ async fn member(
         monitor: Arc::clone(node.monitor()),
     };
     let (healthy, health) = watch::channel(true);
-    let server = server::router(&config, &cluster, answers, health)
+    let routes = server::routes(&cluster, answers, health)
         .add_service(ConfigService::server(source, Arc::new(tuning)))
-        .add_service(node.peer_service())
-        .serve_with_incoming_shutdown(incoming, server::told_to_stop(&cluster));
+        .add_service(node.peer_service());
+    let server = server::serve(&config, &cluster, routes, incoming);
     let ended = tokio::select! {
         ended = serve(&config, &cluster, &node, server, healthy, shutdown) => ended,
         never = supervisor::report(move || state.ready()) => match never {},

@@ -17,12 +17,13 @@ use quorate_proto::wire::placement::conditions_server::ConditionsServer;
 use quorate_proto::wire::placement::founding_server::FoundingServer;
 use quorate_proto::wire::placement::placement_server::PlacementServer;
 use tokio::sync::watch;
+use tonic::service::Routes;
 
 use super::access::AccessService;
 use super::cluster::ServiceContext;
 use super::founding::{FoundingService, Sockets};
 use super::pages::MemberPages;
-use super::services::Services;
+use super::services::Door;
 use super::{admin, beside, conditions, control, pd};
 use crate::config::PlacementConfig;
 use crate::error::PlacementError;
@@ -35,24 +36,18 @@ const KEEPALIVE: (Duration, Duration) = (Duration::from_secs(10), Duration::from
 const GRACE: Duration = Duration::from_millis(300);
 
 /// All services but that of Raft. `health` follows whether this member serves.
-pub(crate) fn router(
-    config: &PlacementConfig,
+pub(crate) fn routes(
     cluster: &Arc<ServiceContext>,
     founding: FoundingService,
     health: watch::Receiver<bool>,
-) -> Services {
+) -> Routes {
     let pd = PdServer::new(pd::PdService(Arc::clone(cluster)));
     let placement = PlacementServer::new(admin::PlacementService(Arc::clone(cluster)))
         .max_decoding_message_size(MAX_FRAME_BYTES)
         .max_encoding_message_size(MAX_FRAME_BYTES);
     let admin = AdminServer::new(control::AdminService(Arc::clone(cluster)))
         .max_encoding_message_size(MAX_FRAME_BYTES);
-    let server = tonic::transport::Server::builder()
-        .tcp_nodelay(true)
-        .http2_keepalive_interval(Some(KEEPALIVE.0))
-        .http2_keepalive_timeout(Some(KEEPALIVE.1))
-        .max_concurrent_streams(config.limits.streams_per_connection);
-    Services::new(server, cluster)
+    Routes::default()
         .add_service(pd)
         .add_service(AccessServer::new(AccessService(Arc::clone(cluster))))
         .add_service(KvServer::new(beside::EtcdService(Arc::clone(cluster))))
@@ -63,6 +58,26 @@ pub(crate) fn router(
         .add_service(super::recovery::server(cluster))
         .add_service(FoundingServer::new(founding))
         .add_service(HealthServer::new(HealthService::new(&SERVICES, health)))
+}
+
+/// Serves until it is told to stop and the connections have ended.
+///
+/// # Errors
+/// The server ended.
+pub(crate) async fn serve(
+    config: &PlacementConfig,
+    cluster: &Arc<ServiceContext>,
+    routes: Routes,
+    incoming: Incoming,
+) -> Result<(), tonic::transport::Error> {
+    let server = tonic::transport::Server::builder()
+        .tcp_nodelay(true)
+        .http2_keepalive_interval(Some(KEEPALIVE.0))
+        .http2_keepalive_timeout(Some(KEEPALIVE.1))
+        .max_concurrent_streams(config.limits.streams_per_connection)
+        .accept_http1(true);
+    let door = Door::new(routes, cluster);
+    server.serve_with_incoming_shutdown(door, incoming, told_to_stop(cluster)).await
 }
 
 /// Resolves once the services shall end.
@@ -98,8 +113,7 @@ pub(crate) async fn until<T>(
         })
         .map_err(|error| PlacementError::System { what: "watch the listen address", error })?;
     let (healthy, health) = watch::channel(true);
-    let server = router(config, cluster, answers, health)
-        .serve_with_incoming_shutdown(incoming, told_to_stop(cluster));
+    let server = serve(config, cluster, routes(cluster, answers, health), incoming);
     let about = MemberPages {
         cluster: Arc::clone(cluster),
         engine: Arc::clone(engine),

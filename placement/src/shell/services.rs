@@ -5,21 +5,18 @@
 //! plain HTTP at the same address; nothing else is answered there.
 
 use std::convert::Infallible;
-use std::future::Future;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use futures::future::{BoxFuture, Either, FutureExt as _};
-use quorate_consensus::node::listen::{Caller, Incoming};
+use quorate_consensus::node::listen::Caller;
 use quorate_consensus::node::security::{Authorized, authorize_page};
 use quorate_proto::access::Principal;
 use serde_json::json;
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::codegen::http::{HeaderValue, Method, Request, Response, StatusCode, Version, header};
-use tonic::server::NamedService;
 use tonic::service::Routes;
-use tonic::transport::Server;
 
 use super::cluster::ServiceContext;
 use crate::core::driver::requests::routes::CountRegions;
@@ -27,54 +24,18 @@ use crate::core::driver::requests::routes::CountRegions;
 /// Where PD tells of all regions.
 const REGIONS: &str = "/pd/api/v1/regions";
 
-/// See the module.
-pub(crate) struct Services {
-    server: Server,
-    routes: Routes,
-    cluster: Arc<ServiceContext>,
-}
-
-impl Services {
-    /// None yet.
-    pub(crate) fn new(server: Server, cluster: &Arc<ServiceContext>) -> Self {
-        let server = server.accept_http1(true);
-        Self { server, routes: Routes::default(), cluster: Arc::clone(cluster) }
-    }
-
-    /// With one more.
-    pub(crate) fn add_service<S>(mut self, service: S) -> Self
-    where
-        S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>
-            + NamedService
-            + Clone
-            + Send
-            + Sync
-            + 'static,
-        S::Future: Send + 'static,
-    {
-        self.routes = self.routes.add_service(service);
-        self
-    }
-
-    /// Serves until `stop` resolves and the connections have ended.
-    ///
-    /// # Errors
-    /// The server ended.
-    pub(crate) async fn serve_with_incoming_shutdown(
-        self,
-        incoming: Incoming,
-        stop: impl Future<Output = ()>,
-    ) -> Result<(), tonic::transport::Error> {
-        let door = Door { routes: Authorized(self.routes.prepare()), cluster: self.cluster };
-        self.server.serve_with_incoming_shutdown(door, incoming, stop).await
-    }
-}
-
 /// Lets requests in.
 #[derive(Clone)]
-struct Door {
+pub(super) struct Door {
     routes: Authorized<Routes>,
     cluster: Arc<ServiceContext>,
+}
+
+impl Door {
+    /// To these services.
+    pub(super) fn new(routes: Routes, cluster: &Arc<ServiceContext>) -> Self {
+        Self { routes: Authorized(routes.prepare()), cluster: Arc::clone(cluster) }
+    }
 }
 
 impl Service<Request<Body>> for Door {

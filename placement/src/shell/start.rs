@@ -12,10 +12,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::RwLock;
-use quorate_consensus::engine::{Engine, EngineError};
+use quorate_consensus::engine::Engine;
 use quorate_consensus::node::listen;
-use quorate_consensus::node::security::Security;
 use quorate_consensus::view::GroupView;
 use quorate_proto::wire::placement::JoinPlacementRequest;
 use quorate_proto::{NodeId, PeerId, Role};
@@ -65,7 +63,8 @@ impl Start {
     }
 }
 
-fn local(
+/// A founding member as its driver knows it.
+pub(super) fn local(
     config: &PlacementConfig,
     me: &PlacementMember,
     first: &[PlacementMember],
@@ -92,24 +91,6 @@ fn local(
         view: GroupView::new(GROUP, PeerId(me.id.0)),
         options,
     }
-}
-
-/// A founding member that waits for the others: it serves, and knows no leader.
-///
-/// # Errors
-/// The engine cannot be read.
-pub(crate) fn waiting(
-    config: &PlacementConfig,
-    engine: &dyn Engine,
-    me: &PlacementMember,
-    group: &[PlacementMember],
-    fingerprint: u64,
-    security: &Arc<Security>,
-) -> Result<Arc<ServiceContext>, EngineError> {
-    let state = Arc::new(RwLock::new(ClusterState::load(engine)?));
-    let local = local(config, me, group, fingerprint);
-    let timeout = Duration::from_millis(config.request_timeout_ms);
-    Ok(ServiceContext::new(local, Certainty::Known, state, timeout, security).0)
 }
 
 /// Finds out; joins where that is wanted, or waits for the others at the first start of a group,
@@ -244,10 +225,8 @@ async fn enter(
         );
     }
     let local = LocalMember { known_address: joined.address.clone(), ..start.local(config) };
-    let state = Arc::new(RwLock::new(start.state.clone()));
-    let timeout = Duration::from_millis(config.request_timeout_ms);
     let (cluster, happened) =
-        ServiceContext::new(local, start.certainty, state, timeout, &sockets.security);
+        ServiceContext::new(local, start.certainty, start.state.clone(), config, &sockets.security);
     // Ends with this function, however that ends.
     let mut driving = JoinSet::new();
     driving.spawn(drive(Arc::clone(&cluster), happened));
