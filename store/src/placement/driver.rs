@@ -18,7 +18,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::sample::{Sample, Sampler};
+use super::sample::{self, Sample};
 use super::{Joiner, Placement};
 use crate::answering::Nudge;
 use crate::config::SplitConfig;
@@ -68,10 +68,10 @@ struct AgentWork {
 impl AgentDriver {
     /// Runs for as long as the process lives.
     pub(crate) async fn run(self, agent: Agent, inputs: Inputs) {
-        let sampler = Sampler::new(Arc::clone(&self.joiner.engine), self.joiner.folder.clone());
-        sampler.take().await;
+        let last = watch::Sender::new(Sample::default());
+        sample::take(&self.joiner, &last).await;
         let work = AgentWork {
-            sample: sampler.last(),
+            sample: last.subscribe(),
             tasks: JoinSet::new(),
             reports: None,
             orders: futures::stream::pending().boxed(),
@@ -79,11 +79,11 @@ impl AgentDriver {
         };
         tokio::select! {
             () = self.drive(agent, inputs, work) => {}
-            () = sampler.run() => {}
+            () = sample::keep_taking(&self.joiner, &last) => {}
         }
     }
 
-    async fn drive(self, mut agent: Agent, mut inputs: Inputs, mut work: AgentWork) {
+    async fn drive(&self, mut agent: Agent, mut inputs: Inputs, mut work: AgentWork) {
         loop {
             let wait = agent.due().since(clock::now());
             let event = tokio::select! {

@@ -2,12 +2,13 @@
 //!
 //! Both look into files; reports are made in the network thread and only take the last sample.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_consensus::engine::{Engine, Space, space};
+use quorate_consensus::engine::{Space, space};
 use tokio::sync::watch;
+
+use super::Joiner;
 
 /// Between two samples.
 const EVERY: Duration = Duration::from_secs(1);
@@ -21,45 +22,26 @@ pub(super) struct Sample {
     pub(super) used: u64,
 }
 
-/// Takes samples.
-pub(super) struct Sampler {
-    engine: Arc<dyn Engine>,
-    folder: PathBuf,
-    last: watch::Sender<Sample>,
+/// Takes one, for others to see.
+pub(super) async fn take(joiner: &Joiner, last: &watch::Sender<Sample>) {
+    let (engine, folder) = (Arc::clone(&joiner.engine), joiner.folder.clone());
+    let taken = tokio::task::spawn_blocking(move || {
+        let stats = engine.stats();
+        let disk = space(&folder).unwrap_or_default();
+        Sample { disk, used: stats.sst_bytes + stats.wal_bytes }
+    });
+    match taken.await {
+        Ok(sample) => drop(last.send_replace(sample)),
+        Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+        // The process ends.
+        Err(_) => {}
+    }
 }
 
-impl Sampler {
-    /// Of the engine in this folder. Nothing is known yet.
-    pub(super) fn new(engine: Arc<dyn Engine>, folder: PathBuf) -> Self {
-        Self { engine, folder, last: watch::Sender::new(Sample::default()) }
-    }
-
-    /// The last sample, kept up to date.
-    pub(super) fn last(&self) -> watch::Receiver<Sample> {
-        self.last.subscribe()
-    }
-
-    /// Takes one, for others to see.
-    pub(super) async fn take(&self) {
-        let (engine, folder) = (Arc::clone(&self.engine), self.folder.clone());
-        let taken = tokio::task::spawn_blocking(move || {
-            let stats = engine.stats();
-            let disk = space(&folder).unwrap_or_default();
-            Sample { disk, used: stats.sst_bytes + stats.wal_bytes }
-        });
-        match taken.await {
-            Ok(sample) => drop(self.last.send_replace(sample)),
-            Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-            // The process ends.
-            Err(_) => {}
-        }
-    }
-
-    /// Goes on taking them.
-    pub(super) async fn run(&self) {
-        loop {
-            tokio::time::sleep(EVERY).await;
-            self.take().await;
-        }
+/// Goes on taking them.
+pub(super) async fn keep_taking(joiner: &Joiner, last: &watch::Sender<Sample>) {
+    loop {
+        tokio::time::sleep(EVERY).await;
+        take(joiner, last).await;
     }
 }
