@@ -1,6 +1,5 @@
 //! A placement of one member that keeps everything in memory: enough for one store.
 
-use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +11,7 @@ use quorate_proto::wire::pdpb::pd_server::{Pd, PdServer};
 use quorate_proto::wire::pdpb::*;
 use quorate_proto::wire::placement::placement_server::{Placement, PlacementServer};
 use quorate_proto::wire::placement::*;
-use tokio::sync::{broadcast, oneshot};
+use tokio::sync::broadcast;
 use tonic::{Request, Response, Status, Streaming};
 
 type Answer<T> = Result<Response<T>, Status>;
@@ -33,7 +32,6 @@ pub(crate) struct FakePlacement {
     pub(crate) address: String,
     pub(crate) known: Arc<Mutex<Known>>,
     orders: broadcast::Sender<Order>,
-    stop: Option<oneshot::Sender<()>>,
     server: tokio::task::JoinHandle<()>,
 }
 
@@ -47,30 +45,19 @@ struct Member {
 
 impl FakePlacement {
     pub(crate) async fn start(cluster_id: u64, missing: u32) -> Self {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        listener.set_nonblocking(true).unwrap();
-        let bound: SocketAddr = listener.local_addr().unwrap();
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let known = Arc::new(Mutex::new(Known { missing, last_id: 100, ..Known::default() }));
         let (orders, _) = broadcast::channel(16);
-        let address = bound.to_string();
+        let address = listener.local_addr().unwrap().to_string();
         let (known_too, orders_too) = (Arc::clone(&known), orders.clone());
         let member =
             Member { address: address.clone(), cluster_id, known: known_too, orders: orders_too };
-        let (stop, stopped) = oneshot::channel::<()>();
-        let incoming = tokio_stream::wrappers::TcpListenerStream::new(
-            tokio::net::TcpListener::from_std(listener).unwrap(),
-        );
-        let server = tokio::spawn(async move {
-            let server = tonic::transport::Server::builder()
-                .add_service(PdServer::new(member.clone()))
-                .add_service(PlacementServer::new(member))
-                .serve_with_incoming(incoming);
-            tokio::select! {
-                ended = server => ended.unwrap(),
-                _ = stopped => {}
-            }
-        });
-        Self { address, known, orders, stop: Some(stop), server }
+        let server = tonic::transport::Server::builder()
+            .add_service(PdServer::new(member.clone()))
+            .add_service(PlacementServer::new(member))
+            .serve_with_incoming(tokio_stream::wrappers::TcpListenerStream::new(listener));
+        let server = tokio::spawn(async move { server.await.unwrap() });
+        Self { address, known, orders, server }
     }
 
     /// Sends an order down the streams that are open.
@@ -88,16 +75,16 @@ impl FakePlacement {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        match tokio::time::timeout(Duration::from_secs(30), patience).await {
+        match tokio::time::timeout(crate::PATIENCE, patience).await {
             Ok(found) => found,
             Err(_) => panic!("waited in vain until {what}"),
         }
     }
 
     /// Breaks all connections.
-    pub(crate) async fn kill(mut self) {
-        drop(self.stop.take());
-        self.server.await.unwrap();
+    pub(crate) async fn kill(self) {
+        self.server.abort();
+        assert!(self.server.await.unwrap_err().is_cancelled());
     }
 }
 
@@ -119,9 +106,9 @@ impl Known {
 impl Placement for Member {
     async fn join_placement(
         &self,
-        _: Request<quorate_proto::wire::placement::JoinPlacementRequest>,
-    ) -> Answer<quorate_proto::wire::placement::JoinPlacementResponse> {
-        Err(Status::unimplemented("a store does not ask for it"))
+        _: Request<JoinPlacementRequest>,
+    ) -> Answer<JoinPlacementResponse> {
+        Err(unused())
     }
 
     async fn join(&self, request: Request<JoinRequest>) -> Answer<JoinResponse> {
@@ -218,87 +205,55 @@ fn unused() -> Status {
     Status::unimplemented("no store asks for this")
 }
 
-#[tonic::async_trait]
-impl Pd for Member {
-    async fn get_members(&self, _: Request<GetMembersRequest>) -> Answer<GetMembersResponse> {
-        let urls = vec![format!("http://{}", self.address)];
-        let member = quorate_proto::wire::pdpb::Member {
-            name: "placement-1".to_owned(),
-            member_id: 1,
-            peer_urls: urls.clone(),
-            client_urls: urls,
-        };
-        Ok(Response::new(GetMembersResponse {
-            header: Some(ResponseHeader { cluster_id: self.cluster_id, error: None }),
-            members: vec![member.clone()],
-            leader: Some(member),
-            etcd_leader: None,
-        }))
-    }
+/// The service for clients. It names its one member, and refuses the calls that are listed.
+macro_rules! pd_without {
+    ($($name:ident($request:ty) -> $answer:ty,)*) => {
+        #[tonic::async_trait]
+        impl Pd for Member {
+            async fn get_members(
+                &self,
+                _: Request<GetMembersRequest>,
+            ) -> Answer<GetMembersResponse> {
+                let urls = vec![format!("http://{}", self.address)];
+                let member = quorate_proto::wire::pdpb::Member {
+                    name: "placement-1".to_owned(),
+                    member_id: 1,
+                    peer_urls: urls.clone(),
+                    client_urls: urls,
+                };
+                Ok(Response::new(GetMembersResponse {
+                    header: Some(ResponseHeader { cluster_id: self.cluster_id, error: None }),
+                    members: vec![member.clone()],
+                    leader: Some(member),
+                    etcd_leader: None,
+                }))
+            }
 
-    type TsoStream = Answers<TsoResponse>;
+            type TsoStream = Answers<TsoResponse>;
 
-    async fn tso(&self, _: Request<Streaming<TsoRequest>>) -> Answer<Self::TsoStream> {
-        Err(unused())
-    }
-    async fn get_region(&self, _: Request<GetRegionRequest>) -> Answer<GetRegionResponse> {
-        Err(unused())
-    }
-    async fn get_prev_region(&self, _: Request<GetRegionRequest>) -> Answer<GetRegionResponse> {
-        Err(unused())
-    }
-    async fn get_region_by_id(
-        &self,
-        _: Request<GetRegionByIdRequest>,
-    ) -> Answer<GetRegionResponse> {
-        Err(unused())
-    }
-    async fn scan_regions(&self, _: Request<ScanRegionsRequest>) -> Answer<ScanRegionsResponse> {
-        Err(unused())
-    }
-    async fn batch_scan_regions(
-        &self,
-        _: Request<BatchScanRegionsRequest>,
-    ) -> Answer<BatchScanRegionsResponse> {
-        Err(unused())
-    }
-    async fn get_store(&self, _: Request<GetStoreRequest>) -> Answer<GetStoreResponse> {
-        Err(unused())
-    }
-    async fn get_all_stores(
-        &self,
-        _: Request<GetAllStoresRequest>,
-    ) -> Answer<GetAllStoresResponse> {
-        Err(unused())
-    }
-    async fn update_gc_safe_point(
-        &self,
-        _: Request<UpdateGcSafePointRequest>,
-    ) -> Answer<UpdateGcSafePointResponse> {
-        Err(unused())
-    }
-    async fn get_gc_state(&self, _: Request<GetGcStateRequest>) -> Answer<GetGcStateResponse> {
-        Err(unused())
-    }
-    async fn update_service_gc_safe_point(
-        &self,
-        _: Request<UpdateServiceGcSafePointRequest>,
-    ) -> Answer<UpdateServiceGcSafePointResponse> {
-        Err(unused())
-    }
-    async fn advance_txn_safe_point(
-        &self,
-        _: Request<AdvanceTxnSafePointRequest>,
-    ) -> Answer<AdvanceTxnSafePointResponse> {
-        Err(unused())
-    }
-    async fn advance_gc_safe_point(
-        &self,
-        _: Request<AdvanceGcSafePointRequest>,
-    ) -> Answer<AdvanceGcSafePointResponse> {
-        Err(unused())
-    }
-    async fn get_min_ts(&self, _: Request<GetMinTsRequest>) -> Answer<GetMinTsResponse> {
-        Err(unused())
-    }
+            $(
+                async fn $name(&self, _: Request<$request>) -> Answer<$answer> {
+                    Err(unused())
+                }
+            )*
+        }
+    };
+}
+
+pd_without! {
+    tso(Streaming<TsoRequest>) -> Answers<TsoResponse>,
+    get_region(GetRegionRequest) -> GetRegionResponse,
+    get_prev_region(GetRegionRequest) -> GetRegionResponse,
+    get_region_by_id(GetRegionByIdRequest) -> GetRegionResponse,
+    scan_regions(ScanRegionsRequest) -> ScanRegionsResponse,
+    batch_scan_regions(BatchScanRegionsRequest) -> BatchScanRegionsResponse,
+    get_store(GetStoreRequest) -> GetStoreResponse,
+    get_all_stores(GetAllStoresRequest) -> GetAllStoresResponse,
+    update_gc_safe_point(UpdateGcSafePointRequest) -> UpdateGcSafePointResponse,
+    get_gc_state(GetGcStateRequest) -> GetGcStateResponse,
+    update_service_gc_safe_point(UpdateServiceGcSafePointRequest)
+        -> UpdateServiceGcSafePointResponse,
+    advance_txn_safe_point(AdvanceTxnSafePointRequest) -> AdvanceTxnSafePointResponse,
+    advance_gc_safe_point(AdvanceGcSafePointRequest) -> AdvanceGcSafePointResponse,
+    get_min_ts(GetMinTsRequest) -> GetMinTsResponse,
 }
