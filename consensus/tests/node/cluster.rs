@@ -90,19 +90,11 @@ fn runtime() -> Runtime {
 
 impl Cluster {
     pub(crate) async fn start(raft: RaftOptions, groups: &[u64]) -> Self {
-        Self::start_with(raft, groups, 3).await
-    }
-
-    pub(crate) async fn start_with(raft: RaftOptions, groups: &[u64], nodes: u64) -> Self {
-        Self::set_up_with(Setup { raft, ..Setup::default() }, groups, nodes).await
-    }
-
-    pub(crate) async fn set_up(setup: Setup, groups: &[u64]) -> Self {
-        Self::set_up_with(setup, groups, 3).await
+        Self::set_up(Setup { raft, ..Setup::default() }, groups, 3).await
     }
 
     /// The groups are on the first three nodes.
-    async fn set_up_with(setup: Setup, groups: &[u64], nodes: u64) -> Self {
+    pub(crate) async fn set_up(setup: Setup, groups: &[u64], nodes: u64) -> Self {
         let rocks = Disk::Rocks(tempfile::tempdir().unwrap());
         let memory = |node| (node, Disk::Memory(MemoryEngine::new()));
         let mut cluster = Self {
@@ -253,10 +245,6 @@ impl Cluster {
 
     pub(crate) fn leads(&self, node: u64, group: u64) -> bool {
         self.nodes.get(&node).is_some_and(|running| running.views[&group].is_leader())
-    }
-
-    pub(crate) fn known_leader(&self, node: u64, group: u64) -> Option<u64> {
-        self.nodes[&node].views[&group].leader().map(|peer| peer.0)
     }
 
     pub(crate) fn count(&self, node: u64, group: u64) -> usize {

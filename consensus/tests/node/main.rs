@@ -13,7 +13,7 @@ use quorate_proto::wire::peer::peer_client::PeerClient;
 use quorate_proto::wire::peer::{Frame, Hello, Plane, SnapshotChunk, SnapshotHeader, Whereabouts};
 use quorate_proto::{NodeId, PeerId, Role};
 
-use cluster::{CLUSTER, Cluster, eventually};
+use cluster::{CLUSTER, Cluster, Setup, eventually};
 use machine::Answer;
 
 fn small_logs() -> RaftOptions {
@@ -31,13 +31,7 @@ async fn ten_thousand_commands_reach_every_replica() {
     let cluster = Cluster::start(RaftOptions::default(), &[1, 2, 3]).await;
     for group in [1, 2, 3] {
         let leader = cluster.leader(group).await;
-        let mut answers = Vec::new();
-        for number in 0..10_000 {
-            answers.push(cluster.propose(leader, group, number));
-        }
-        for answer in answers {
-            assert!(matches!(answer.await.unwrap(), Answer::Applied));
-        }
+        cluster.propose_all(leader, group, 0..10_000).await;
         for node in [1, 2, 3] {
             // A follower's read index makes it wait until it has applied what the leader has.
             assert!(matches!(cluster.read(node, group).await, Answer::Reply(Reply::ReadAt(_))));
@@ -103,7 +97,7 @@ async fn leadership_is_handed_over_and_refusals_name_the_leader() {
     let leader = cluster.leader(1).await;
     let next = 1 + leader % 3;
     cluster.hand_over(1, leader, next).await;
-    eventually("the first knows", || cluster.known_leader(leader, 1) == Some(next)).await;
+    eventually("the first knows", || cluster.view(leader, 1).leader() == Some(PeerId(next))).await;
     let refused = cluster.propose(leader, 1, 1).await.unwrap();
     let Answer::Reply(Reply::Refused(RaftRefusal::NotLeader { leader: Some(named) })) = refused
     else {
@@ -181,7 +175,8 @@ async fn a_failed_sync_stops_the_node() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_moves_to_another_node_while_commands_come() {
-    let mut cluster = Cluster::start_with(small_logs(), &[1], 4).await;
+    let setup = Setup { raft: small_logs(), ..Setup::default() };
+    let mut cluster = Cluster::set_up(setup, &[1], 4).await;
     let leader = cluster.leader(1).await;
     cluster.propose_all(leader, 1, 0..100).await;
     let goes = 1 + leader % 3;

@@ -21,8 +21,9 @@ const NUMBERS: u64 = 512;
 /// Bytes of all of them, roughly: 8 MiB, 32 chunks.
 const BYTES: u64 = NUMBERS * (PADDING as u64 + 32);
 
-fn setup(snapshots: SnapshotOptions) -> Setup {
-    Setup { raft: crate::small_logs(), snapshots, padding: PADDING }
+async fn start(snapshots: SnapshotOptions, groups: &[u64]) -> Cluster {
+    let setup = Setup { raft: crate::small_logs(), snapshots, padding: PADDING };
+    Cluster::set_up(setup, groups, 3).await
 }
 
 /// A transfer takes some seconds: time to do something to it.
@@ -50,6 +51,14 @@ async fn leave_behind(cluster: &mut Cluster, away: u64, groups: &[u64]) {
     }
 }
 
+/// One group, and `away` has just come back: it needs a snapshot.
+async fn catching_up(snapshots: SnapshotOptions, away: u64) -> Cluster {
+    let mut cluster = start(snapshots, &[1]).await;
+    leave_behind(&mut cluster, away, &[1]).await;
+    cluster.start_node(away).await;
+    cluster
+}
+
 fn receiving(cluster: &Cluster, node: u64) -> Option<SnapshotProgress> {
     cluster.node(node).snapshots().into_iter().find(|snapshot| !snapshot.sending)
 }
@@ -75,22 +84,14 @@ async fn has_everything(cluster: &Cluster, node: u64, group: u64) {
     eventually("nothing is left behind", clean).await;
 }
 
-/// The leader and its count of chunks sent.
-async fn sent(cluster: &Cluster, group: u64) -> (u64, u64) {
-    let leader = cluster.leader(group).await;
-    (leader, cluster.node(leader).counters().snapshot_chunks_sent.get())
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cut_connection_goes_on_where_it_was() {
     // Node 1 is on RocksDB, node 3 in memory.
     for away in [1, 3] {
-        let mut cluster = Cluster::set_up(setup(slow()), &[1]).await;
-        leave_behind(&mut cluster, away, &[1]).await;
-        cluster.start_node(away).await;
+        let mut cluster = catching_up(slow(), away).await;
         cluster.put_proxy_before(away).await;
         cluster.proxy(away).cut_after(BYTES / 2);
-        let (leader, _) = sent(&cluster, 1).await;
+        let leader = cluster.leader(1).await;
         has_everything(&cluster, away, 1).await;
         assert_eq!(cluster.proxy(away).done().0, 1, "the connection was cut");
         let counters = cluster.node(leader).counters();
@@ -109,9 +110,7 @@ async fn a_cut_connection_goes_on_where_it_was() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_receiver_that_is_restarted_goes_on_where_it_was() {
     for (away, killed) in [(1, false), (3, false), (3, true)] {
-        let mut cluster = Cluster::set_up(setup(slow()), &[1]).await;
-        leave_behind(&mut cluster, away, &[1]).await;
-        cluster.start_node(away).await;
+        let mut cluster = catching_up(slow(), away).await;
         let before = staged(&cluster, away, BYTES / 2).await;
         if killed {
             cluster.kill_node(away).await;
@@ -121,7 +120,7 @@ async fn a_receiver_that_is_restarted_goes_on_where_it_was() {
         cluster.start_node(away).await;
         let found = receiving(&cluster, away).expect("what was staged is remembered");
         assert!(found.bytes >= BYTES / 4, "{found:?}");
-        let (leader, _) = sent(&cluster, 1).await;
+        let leader = cluster.leader(1).await;
         has_everything(&cluster, away, 1).await;
         let counters = cluster.node(leader).counters();
         assert!(counters.snapshots_resumed.get() >= 1);
@@ -137,9 +136,7 @@ async fn a_receiver_that_is_restarted_goes_on_where_it_was() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_sender_that_is_restarted_begins_anew() {
-    let mut cluster = Cluster::set_up(setup(slow()), &[1]).await;
-    leave_behind(&mut cluster, 3, &[1]).await;
-    cluster.start_node(3).await;
+    let mut cluster = catching_up(slow(), 3).await;
     let before = staged(&cluster, 3, BYTES / 2).await;
     let old = cluster.engine(3).unfinished().unwrap();
     let leader = cluster.leader(1).await;
@@ -155,14 +152,12 @@ async fn a_sender_that_is_restarted_begins_anew() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_is_damaged_on_the_way_is_sent_again() {
-    let mut cluster = Cluster::set_up(setup(slow()), &[1]).await;
-    leave_behind(&mut cluster, 1, &[1]).await;
-    cluster.start_node(1).await;
+    let mut cluster = catching_up(slow(), 1).await;
     cluster.put_proxy_before(1).await;
     cluster.proxy(1).flip_after(BYTES / 3);
     has_everything(&cluster, 1, 1).await;
     assert_eq!(cluster.proxy(1).done().1, 1, "a byte was flipped");
-    let (leader, _) = sent(&cluster, 1).await;
+    let leader = cluster.leader(1).await;
     assert!(cluster.node(leader).counters().snapshots_broken.get() >= 1, "and noticed");
     cluster.stop().await;
 }
@@ -176,7 +171,7 @@ async fn limits_hold() {
         ..SnapshotOptions::default()
     };
     let groups = [1, 2, 3];
-    let mut cluster = Cluster::set_up(setup(limits), &groups).await;
+    let mut cluster = start(limits, &groups).await;
     leave_behind(&mut cluster, 3, &groups).await;
     // One sender of all of them.
     for group in groups {
@@ -217,9 +212,7 @@ async fn limits_hold() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_nobody_goes_on_with_is_removed() {
     let options = SnapshotOptions { resume_secs: 1, ..slow() };
-    let mut cluster = Cluster::set_up(setup(options), &[1]).await;
-    leave_behind(&mut cluster, 3, &[1]).await;
-    cluster.start_node(3).await;
+    let mut cluster = catching_up(options, 3).await;
     staged(&cluster, 3, BYTES / 3).await;
     // Nobody is left to go on.
     cluster.stop_node(1).await;
@@ -282,10 +275,13 @@ impl Sender {
         self.answers.message().await.map(|answer| answer.unwrap().answer.unwrap())
     }
 
-    async fn next_sequence(&mut self) -> u64 {
-        let answer = self.answer().await.unwrap();
+    /// One that is told to go on with that chunk.
+    async fn going_on(cluster: &Cluster, to: u64, sequence: u64) -> Self {
+        let mut sender = Self::call(cluster, to).await;
+        let answer = sender.answer().await.unwrap();
         let Answer::GoOn(go_on) = answer else { panic!("unexpected {answer:?}") };
-        go_on.next_sequence
+        assert_eq!(go_on.next_sequence, sequence);
+        sender
     }
 }
 
@@ -307,9 +303,8 @@ fn digest(chunks: u64) -> u32 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_damaged_chunk_is_refused_and_what_came_before_is_kept() {
-    let cluster = Cluster::set_up(setup(SnapshotOptions::default()), &[1]).await;
-    let mut sender = Sender::call(&cluster, 1).await;
-    assert_eq!(sender.next_sequence().await, 0);
+    let cluster = start(SnapshotOptions::default(), &[1]).await;
+    let mut sender = Sender::going_on(&cluster, 1, 0).await;
     for sequence in 0..3 {
         sender.chunks.send(chunk(sequence)).await.unwrap();
     }
@@ -320,16 +315,14 @@ async fn a_damaged_chunk_is_refused_and_what_came_before_is_kept() {
 
     // A chunk that was left out, and one that comes twice, are no better.
     for wrong in [4, 2] {
-        let mut sender = Sender::call(&cluster, 1).await;
-        assert_eq!(sender.next_sequence().await, 3);
+        let mut sender = Sender::going_on(&cluster, 1, 3).await;
         sender.chunks.send(chunk(wrong)).await.unwrap();
         let status = sender.answer().await.unwrap_err();
         assert!(status.message().contains("out of order"), "{}", status.message());
     }
 
     // The end must fit to all of it, however many calls it took.
-    let mut sender = Sender::call(&cluster, 1).await;
-    assert_eq!(sender.next_sequence().await, 3);
+    let mut sender = Sender::going_on(&cluster, 1, 3).await;
     sender.chunks.send(chunk(3)).await.unwrap();
     let end = SnapshotChunk { last: true, records: 5, digest: digest(5) ^ 1, ..chunk(4) };
     sender.chunks.send(end).await.unwrap();
@@ -337,8 +330,7 @@ async fn a_damaged_chunk_is_refused_and_what_came_before_is_kept() {
     assert!(!result.accepted && result.reason.contains("not what was sent"), "{result:?}");
 
     // That was the end of it: a new call begins anew, and is taken when everything is right.
-    let mut sender = Sender::call(&cluster, 1).await;
-    assert_eq!(sender.next_sequence().await, 0);
+    let mut sender = Sender::going_on(&cluster, 1, 0).await;
     for sequence in 0..4 {
         sender.chunks.send(chunk(sequence)).await.unwrap();
     }

@@ -17,6 +17,7 @@ use crate::host::{Host, framed, members, parse_members};
 use crate::show::describe;
 
 /// On its way between two processes.
+#[derive(Clone)]
 pub(crate) enum Wire {
     Message(Box<Envelope>),
     Beat(Box<Beat>),
@@ -32,6 +33,7 @@ pub(crate) struct Snapshot {
     message: Option<Box<Envelope>>,
 }
 
+#[derive(Default)]
 pub(crate) struct Cluster {
     pub(crate) options: RaftOptions,
     pub(crate) now: Instant,
@@ -46,7 +48,7 @@ pub(crate) struct Cluster {
     snapshots: Vec<Snapshot>,
     tickets: u64,
     pub(crate) traces: bool,
-    pub(crate) tokens: u64,
+    tokens: u64,
     /// Who led in which term, and which processes were asked for which peers.
     pub(crate) leaders: Vec<(u64, u64)>,
     pub(crate) strangers: Vec<(u64, u64)>,
@@ -56,23 +58,7 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     pub(crate) fn new(options: RaftOptions) -> Self {
-        Self {
-            options,
-            now: Instant::from_millis(10_000),
-            time_ms: 0,
-            hosts: BTreeMap::new(),
-            workers: BTreeMap::new(),
-            wires: Vec::new(),
-            cuts: BTreeSet::new(),
-            holds_snapshots: false,
-            snapshots: Vec::new(),
-            tickets: 0,
-            traces: false,
-            tokens: 0,
-            leaders: Vec::new(),
-            strangers: Vec::new(),
-            said: Vec::new(),
-        }
+        Self { options, now: Instant::from_millis(10_000), ..Self::default() }
     }
 
     pub(crate) fn say(&mut self, words: String) {
@@ -84,6 +70,16 @@ impl Cluster {
             self.start(node, MemoryEngine::new(), 1);
         }
         self.hosts.get_mut(&node).unwrap()
+    }
+
+    /// For the next request.
+    pub(crate) fn token(&mut self) -> u64 {
+        self.tokens += 1;
+        self.tokens
+    }
+
+    fn runs(&self, node: u64) -> bool {
+        self.hosts.get(&node).is_some_and(|host| host.runs)
     }
 
     fn start(&mut self, node: u64, engine: MemoryEngine, starts: u64) {
@@ -107,8 +103,7 @@ impl Cluster {
 
     /// Asks for other members; `version` as the state machine is to find it, or as it is now.
     pub(crate) fn change(&mut self, node: u64, group: u64, wanted: &str, version: Option<u64>) {
-        self.tokens += 1;
-        let token = self.tokens;
+        let token = self.token();
         let now = || self.hosts[&node].groups.get(&group).map_or(0, |h| h.applied.conf_ver);
         let version = version.unwrap_or_else(now);
         let members = parse_members(wanted);
@@ -120,8 +115,7 @@ impl Cluster {
     }
 
     pub(crate) fn propose(&mut self, node: u64, group: u64, text: &str, suspends_lease: bool) {
-        self.tokens += 1;
-        let token = self.tokens;
+        let token = self.token();
         let event = RaftEvent::Propose {
             group: RegionId(group),
             command: framed(text),
@@ -178,8 +172,7 @@ impl Cluster {
     }
 
     fn post(&mut self, from: u64, to: u64, wire: Wire) {
-        let runs = self.hosts.get(&to).is_some_and(|host| host.runs);
-        if runs && !self.cuts.contains(&(from, to)) {
+        if self.runs(to) && !self.cuts.contains(&(from, to)) {
             self.wires.push((from, to, wire));
         }
     }
@@ -233,7 +226,7 @@ impl Cluster {
                     self.host(to).heard(from_node, &beat, now)
                 }
             };
-            if self.hosts.get(&to).is_some_and(|host| host.runs) {
+            if self.runs(to) {
                 self.step(to, event);
             }
         }
@@ -334,9 +327,7 @@ impl Cluster {
             };
             let (from, make) = (snapshot.from, snapshot.make);
             let (group, peer, to) = (make.group, make.to, make.node.0);
-            let reaches = arrive
-                && !self.cuts.contains(&(from, to))
-                && self.hosts.get(&to).is_some_and(|host| host.runs);
+            let reaches = arrive && !self.cuts.contains(&(from, to)) && self.runs(to);
             if reaches {
                 self.post(from, to, Wire::Message(message));
             }

@@ -147,40 +147,36 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 /// The process under test; the others are not there.
-struct Subject(Cluster);
+fn subject() -> Cluster {
+    let options =
+        RaftOptions { sleep_after_ticks: 3, truncate_entries: 2, ..RaftOptions::default() };
+    let mut cluster = Cluster::new(options);
+    cluster.holds_snapshots = true;
+    cluster.create(1, 1, [1, 2, 3].into(), false);
+    let host = cluster.host(1);
+    (host.stalls, host.installs_slowly) = (true, true);
+    cluster
+}
 
-impl Subject {
-    fn new() -> Self {
-        let options =
-            RaftOptions { sleep_after_ticks: 3, truncate_entries: 2, ..RaftOptions::default() };
-        let mut cluster = Cluster::new(options);
-        cluster.holds_snapshots = true;
-        cluster.create(1, 1, [1, 2, 3].into(), false);
-        let host = cluster.host(1);
-        (host.stalls, host.installs_slowly) = (true, true);
-        Self(cluster)
-    }
-
-    fn run(&mut self, step: Step) {
-        let (cluster, group) = (&mut self.0, RegionId(1));
-        match step {
-            Step::Message(envelope) => {
-                let from = NodeId(envelope.from_peer);
-                cluster.step(1, RaftEvent::Message { from, envelope });
-            }
-            Step::Tick => cluster.tick(&[1]),
-            Step::Work => _ = cluster.work(1),
-            Step::GoOn => cluster.go_on(1),
-            Step::Propose => cluster.propose(1, 1, "x", false),
-            // The state machine refuses it: the members are what the snapshots say.
-            Step::Change(joint) => {
-                let wanted = if joint { "1,2d,3d" } else { "1,2,3,4l" };
-                cluster.change(1, 1, wanted, Some(99));
-            }
-            Step::Read => cluster.step(1, RaftEvent::Read { group, token: 0 }),
-            Step::Transfer => cluster.step(1, RaftEvent::TransferLeader { group, to: NodeId(2) }),
-            Step::Sent(delivered) => cluster.send_snapshots(delivered),
+fn run(cluster: &mut Cluster, step: Step) {
+    let group = RegionId(1);
+    match step {
+        Step::Message(envelope) => {
+            let from = NodeId(envelope.from_peer);
+            cluster.step(1, RaftEvent::Message { from, envelope });
         }
+        Step::Tick => cluster.tick(&[1]),
+        Step::Work => _ = cluster.work(1),
+        Step::GoOn => cluster.go_on(1),
+        Step::Propose => cluster.propose(1, 1, "x", false),
+        // The state machine refuses it: the members are what the snapshots say.
+        Step::Change(joint) => {
+            let wanted = if joint { "1,2d,3d" } else { "1,2,3,4l" };
+            cluster.change(1, 1, wanted, Some(99));
+        }
+        Step::Read => cluster.step(1, RaftEvent::Read { group, token: 0 }),
+        Step::Transfer => cluster.step(1, RaftEvent::TransferLeader { group, to: NodeId(2) }),
+        Step::Sent(delivered) => cluster.send_snapshots(delivered),
     }
 }
 
@@ -192,14 +188,14 @@ proptest! {
         quiet in 0..10usize,
         steps in vec(step(), 1..80),
     ) {
-        let mut subject = Subject::new();
+        let mut subject = subject();
         for _ in 0..quiet {
-            subject.run(Step::Tick);
-            subject.run(Step::Work);
-            subject.run(Step::GoOn);
+            run(&mut subject, Step::Tick);
+            run(&mut subject, Step::Work);
+            run(&mut subject, Step::GoOn);
         }
         for step in steps {
-            subject.run(step);
+            run(&mut subject, step);
         }
     }
 }

@@ -41,7 +41,7 @@ use std::fmt::Write as _;
 use quorate_consensus::multi_raft::{RaftEvent, RaftOptions};
 use quorate_proto::{NodeId, PeerId, RegionId};
 
-use crate::cluster::{Cluster, Wire};
+use crate::cluster::Cluster;
 
 pub(crate) fn run(name: &str) {
     let path = format!("{}/tests/raft/{name}.txt", env!("CARGO_MANIFEST_DIR"));
@@ -170,8 +170,7 @@ impl Runner {
             }
             ["fill", node, id, count] => self.fill(number(node), group(id), number(count)),
             ["read", node, id] => {
-                cluster.tokens += 1;
-                let token = cluster.tokens;
+                let token = cluster.token();
                 cluster.step(number(node), RaftEvent::Read { group: RegionId(group(id)), token });
             }
             ["renew", node, id] => {
@@ -288,15 +287,9 @@ impl Runner {
             }
             ["repeat", which @ ..] => {
                 let which = links(which);
-                let again: Vec<_> = cluster
-                    .wires
-                    .iter()
-                    .filter(|(from, to, _)| which.contains(&(*from, *to)))
-                    .map(|(from, to, wire)| match wire {
-                        Wire::Message(envelope) => (*from, *to, Wire::Message(envelope.clone())),
-                        Wire::Beat(beat) => (*from, *to, Wire::Beat(beat.clone())),
-                    })
-                    .collect();
+                let again =
+                    cluster.wires.iter().filter(|(from, to, _)| which.contains(&(*from, *to)));
+                let again: Vec<_> = again.cloned().collect();
                 cluster.wires.extend(again);
             }
             other => panic!("unknown command {other:?}"),
