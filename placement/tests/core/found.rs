@@ -22,10 +22,7 @@ struct Placement {
 
 impl Placement {
     fn new() -> Self {
-        let mut machine = Machine::cluster(3, 3);
-        for number in 1..=3 {
-            machine.apply(Command::ActivateStore(StoreId(number)));
-        }
+        let machine = Machine::active(3);
         let mut leader = Leader::new(Term(1), &machine.state, seconds(0));
         for (number, store) in (1..).zip(machine.state.stores().values()) {
             leader.report(store, report(number, true, Vec::new()), seconds(0));

@@ -342,11 +342,17 @@ impl Leader {
     }
 
     /// The routes that go into the log ahead of a plan. A replica's record ends once its region lists it,
-    /// so a next leader with the plan and an older route would know of that replica from neither.
+    /// so a next leader with the plan and an older route would know of that replica from neither. And
+    /// a region that is merged reports no more, while its last configuration is all that tells a replica
+    /// without data of its removal.
     fn routes_of(&self, plan: &Plan, state: &ClusterState) -> Vec<Command> {
         let saved = |region| state.saved_regions().get(region).map(|info| info.region.epoch);
-        let planned = plan.lifecycles.iter().filter_map(|(region, _)| self.tree.get(*region));
+        let merges = plan.operators.iter().filter(|it| it.goal.merges_with().is_some());
+        let planned: BTreeSet<RegionId> =
+            plan.lifecycles.iter().map(|it| it.0).chain(merges.map(|it| it.region)).collect();
         let routes: Vec<SavedRegion> = planned
+            .into_iter()
+            .filter_map(|region| self.tree.get(region))
             .filter(|info| saved(info.region.id) != Some(info.region.epoch))
             .map(|info| info.to_saved())
             .collect();

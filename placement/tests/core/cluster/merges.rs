@@ -72,6 +72,19 @@ fn nothing_is_ordered_before_it_is_replicated() {
 }
 
 #[test]
+fn the_next_leader_knows_the_last_configuration_of_a_region_that_was_merged() {
+    let mut cluster = Cluster::new(3, 3);
+    // A learner has come and gone since routes were written.
+    cluster.regions.get_mut(&SECOND).unwrap().region.epoch.conf_ver = 7;
+    cluster.report_all(false);
+    merge(&mut cluster);
+    cluster.until("r100 takes r101 in");
+    cluster.failover();
+    let last = cluster.leader.tree().former(SECOND).map(|info| info.region.epoch.conf_ver);
+    assert_eq!(last, Some(7));
+}
+
+#[test]
 fn whenever_placement_fails_over_a_merge_is_finished_once() {
     for at in 1..40 {
         let mut cluster = Cluster::new(3, 3);

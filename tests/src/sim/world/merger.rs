@@ -1,8 +1,9 @@
 //! Merges regions in placement's name, where placement does not plan: looks at both as their leaders
 //! have them, and orders one step.
 //!
-//! It keeps to what placement owes the stores: nobody is merged before all have the
-//! source's log, neither region takes part in another merge meanwhile, and a merge is over only when
+//! It keeps to what placement owes the stores: nobody is stopped before its last configuration is in
+//! placement's log, nor merged before all have the source's log; neither region takes part in another
+//! merge meanwhile, and a merge is over only when
 //! the source is gone, or serves at a newer epoch. Otherwise it is as bad as can be: it changes its
 //! mind, and offers whatever any store has of the target as a proof.
 
@@ -105,12 +106,20 @@ impl World {
         let (region_id, epoch) = (region.id.0, Some(region.epoch.into()));
         if self.cx.now() >= plot.since + PATIENCE {
             self.order(store, Step::RefuseMerge(RefuseMergeStep { region_id, epoch }));
-        } else {
+        } else if self.is_saved(&region) {
             let (target_id, target_epoch) = (plot.target.0, Some(plot.target_epoch.into()));
             let step = PrepareMergeStep { region_id, epoch, target_id, target_epoch };
             self.order(store, Step::PrepareMerge(step));
         }
         true
+    }
+
+    /// Placement's log tells of every replica that was removed from it.
+    fn is_saved(&self, region: &Region) -> bool {
+        let members = self.processes.values().filter_map(|it| it.up.as_ref()?.role.member());
+        let saved = members.filter_map(|member| member.state.saved_regions().get(region.id));
+        // Nobody is removed from the first configuration.
+        saved.map(|info| info.region.epoch.conf_ver).max().unwrap_or(1) >= region.epoch.conf_ver
     }
 
     fn pursue_stopped(
