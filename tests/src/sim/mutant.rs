@@ -5,8 +5,9 @@
 //!
 //! Some bugs that others had cannot be put back, since what they rest on is absent (`docs/adr/0045`):
 //! rollbacks do not lie among commits (tikv #8349), a commit lies behind its start, which is refused
-//! below a safe point (tikv #9526), and no client's clock
-//! sets a safe point ahead of placement's (juicefs #6217).
+//! below a safe point (tikv #9526), no read moves commits on (tidb #25680, #57769: their effect is a
+//! mutant), and no client's clock sets a safe point ahead of placement's (juicefs #6217; up to there it
+//! may, `docs/operations.md`).
 
 use serde::{Deserialize, Serialize};
 
@@ -113,7 +114,8 @@ mutants! {
     RollbackForgotten,
     /// A commit does not say whose it is (tikv #10600, #12369, #12615, tidb #26359).
     CommitUnsigned,
-    /// A transaction that needs a fresh timestamp gets one that was asked for before (tikv #8508, #8589).
+    /// A transaction that needs a fresh timestamp gets one that was asked for before (tikv #8508, #8589,
+    /// tidb #21900).
     TimestampAskedBefore,
     /// Readers do not wait for what is about to be committed (tikv #8589, #18117).
     ReadUnsettled,

@@ -122,7 +122,6 @@ impl Client {
                     force_sync_commit,
                     resolving_pessimistic_lock,
                     verify_is_primary,
-                    ..CheckTxnStatusRequest::default()
                 }))
             });
             let Response::CheckTxnStatus(status) = asked.await? else { return Err(Open) };
