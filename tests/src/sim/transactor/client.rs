@@ -130,8 +130,10 @@ impl Client {
 
     /// All accounts at one moment: the sum is what it was at first. False where they could not be read.
     async fn sum(&self, mut work: Work) -> bool {
+        // The last look has to meet the locks of notes, too.
+        let is_last = self.world.0.borrow().stopped;
         let read = match self.world.below(3) {
-            0 => self.read_all(&mut work).await,
+            0 if !is_last => self.read_all(&mut work).await,
             way => self.read_regions(&mut work, way == 1).await,
         };
         let outcome = match read {
