@@ -95,6 +95,14 @@ impl<T> Mailbox<T> {
         Ok(())
     }
 
+    /// Adds a hint for which the worker is not woken: it finds that with its next mail or tick.
+    fn push_quietly(&self, mail: Mail<T>) {
+        let mut queue = self.queue.lock();
+        if !queue.closed && queue.mails.len() < CAPACITY {
+            queue.mails.push(mail);
+        }
+    }
+
     /// Adds messages of another process; returns how many of them were dropped.
     fn push_messages(&self, from: NodeId, mut envelopes: Vec<Envelope>) -> usize {
         let count = envelopes.len();
@@ -177,6 +185,8 @@ pub(super) struct Mailboxes<T> {
     pub(super) workers: Vec<Arc<Mailbox<T>>>,
     pub(super) replies: Arc<dyn Replies<T>>,
     pub(super) counters: Arc<NodeCounters>,
+    /// What is left of a lease when a reader asks for more, half of it, outlasts two ticks.
+    pub(super) renewals_can_wait: bool,
 }
 
 impl<T: 'static> Mailboxes<T> {
@@ -227,6 +237,15 @@ impl<T: 'static> Mailboxes<T> {
     /// A hint that may be lost.
     pub(super) fn hint(&self, group: RegionId, event: RaftEvent<T>) {
         let _ = self.of(group).push(Mail::Event(event), false);
+    }
+
+    /// Renewals that wait for the worker's next turn share their frames, and the wake-ups of three processes.
+    pub(super) fn renew_lease(&self, group: RegionId) {
+        let event = RaftEvent::RenewLease { group };
+        match self.renewals_can_wait {
+            true => self.of(group).push_quietly(Mail::Event(event)),
+            false => self.hint(group, event),
+        }
     }
 
     pub(super) fn unreachable(&self, node: NodeId) {

@@ -97,3 +97,16 @@ fn a_closed_mailbox_takes_nothing() {
     assert!(mailbox.push(command(1), true).is_err());
     assert_eq!(mailbox.push_messages(NodeId(2), vec![message(&[]), message(&[1])]), 2);
 }
+
+#[test]
+fn a_quiet_hint_wakes_nobody_and_is_taken_with_the_next_mail() {
+    let mailbox = Mailbox::new(MOST);
+    mailbox.queue.lock().sleeping = true;
+    mailbox.push_quietly(Mail::Event(RaftEvent::RenewLease { group: RegionId(1) }));
+    assert!(mailbox.queue.lock().sleeping);
+    assert!(mailbox.push(read(), false).is_ok());
+    assert!(!mailbox.queue.lock().sleeping);
+    let mut mails = Vec::new();
+    mailbox.take(&mut mails, None);
+    assert!(matches!(mails[..], [Mail::Event(RaftEvent::RenewLease { .. }), _]), "{mails:?}");
+}

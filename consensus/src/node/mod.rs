@@ -129,6 +129,7 @@ impl<T: Send + 'static> Node<T> {
             workers: (0..workers).map(|_| Arc::new(Mailbox::new(options.mailbox_bytes))).collect(),
             replies: replies.clone(),
             counters: counters.clone(),
+            renewals_can_wait: options.raft.tick_ms <= options.raft.lease_ms / 4,
         });
         let told = mailboxes.clone();
         let links = Arc::new(Links::new(
@@ -267,7 +268,7 @@ impl<T: Send + 'static> Node<T> {
 
     /// Renews a lease that is used and about to lapse.
     pub fn renew_lease(&self, group: RegionId) {
-        self.mailboxes.hint(group, RaftEvent::RenewLease { group });
+        self.mailboxes.renew_lease(group);
     }
 
     /// Offers leadership of a group to another process.
