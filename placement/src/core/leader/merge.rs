@@ -12,7 +12,7 @@ use crate::core::command::MERGES_SINCE;
 use crate::core::events::Severity;
 use crate::core::merge::rules::{self, CannotMerge};
 use crate::core::merge::{self, MergeStep};
-use crate::core::operators::{Draft, End, Goal, Operator, Refused};
+use crate::core::operators::{Draft, End, Goal, Operator, OperatorStep, Refused};
 use crate::core::state::ClusterState;
 use crate::core::tree::{RegionStatus, ReportedMerge};
 
@@ -66,7 +66,11 @@ impl Leader {
             MergeStep::GiveUp(end) => return self.give_up_merge(region, end, now_ms),
             MergeStep::Wait(why) => self.operators.direct(region, None, why),
             MergeStep::Order { at, epoch, step } => {
-                let is_durable = state.operators().get(&operator.id) == self.operators.of(region);
+                // Its route is proposed ahead of the plan, but may have been refused.
+                let saved = state.saved_regions().get(region).map(|info| info.region.epoch);
+                let stops = matches!(step, OperatorStep::PrepareMerge { .. });
+                let is_durable = state.operators().get(&operator.id) == self.operators.of(region)
+                    && (!stops || saved.is_some_and(|saved| saved.conf_ver >= epoch.conf_ver));
                 let (step, waits) = match is_durable {
                     true => (Some((step, epoch)), String::new()),
                     false => (None, "what is planned to be replicated".to_owned()),

@@ -1,5 +1,6 @@
 //! Merges: what is ordered, what is rolled back, and what becomes of it when placement fails over.
 
+use quorate_placement::core::command::Command;
 use quorate_placement::core::operators::{End, Goal, Operator};
 use quorate_proto::RegionId;
 
@@ -82,6 +83,17 @@ fn the_next_leader_knows_the_last_configuration_of_a_region_that_was_merged() {
     cluster.failover();
     let last = cluster.leader.tree().former(SECOND).map(|info| info.region.epoch.conf_ver);
     assert_eq!(last, Some(7));
+}
+
+#[test]
+fn a_region_does_not_stop_before_its_route_is_replicated() {
+    let mut cluster = Cluster::new(3, 3);
+    cluster.saves_routes = false;
+    merge(&mut cluster);
+    cluster.seconds(3);
+    assert!(cluster.done.is_empty(), "{:?}", cluster.done);
+    cluster.machine.apply(Command::SaveRegions(cluster.leader.to_save(usize::MAX)));
+    cluster.until("r100 takes r101 in");
 }
 
 #[test]
