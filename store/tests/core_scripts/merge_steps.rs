@@ -169,7 +169,7 @@ fn a_source_goes_on_with_the_word_of_its_target_alone<D: Disk>() {
     assert!(merge::refuse(&world.local(2), &refuse, 1).is_err(), "another epoch by now");
     let other = Region { id: world.region(3).id, ..(*world.region(2)).clone() };
     assert!(matches!(rollback(&world, &other), Err(MergeError::Rule { .. })));
-    // It took the region in and split it off again, for all that can be seen.
+    // It merged the region and split it off again, for all that can be seen.
     let mut above = (*world.region(2)).clone();
     above.epoch.version = stopped.epoch.version + 2;
     assert!(matches!(rollback(&world, &above), Err(MergeError::Rule { .. })));

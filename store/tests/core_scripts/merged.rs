@@ -166,7 +166,7 @@ fn a_word_that_says_too_little_changes_nothing<D: Disk>() {
 }
 
 fn a_chain_goes_together<D: Disk>() {
-    // r2 took r1 in, and r3 took r2 in.
+    // r1 was merged into r2, and r2 into r3.
     let (mut sender, first) = sender::<D>();
     let (second, frozen) = prepare(&mut sender, 2, 3);
     let command = commit_command(&sender.region(3), &second, frozen);

@@ -68,7 +68,7 @@ pub fn check(around: MergeContext<'_>, source: &RegionStatus) -> CheckResult {
     }
     let (right, left) = neighbours(around.tree, source);
     let others = [right, left].into_iter().flatten().filter(|info| !info.never_merges());
-    // The larger one of two takes the smaller one in.
+    // The smaller one of two is merged into the larger.
     let mut others: Vec<&RegionStatus> =
         others.filter(|target| rank(source) < rank(target)).collect();
     others.sort_by_key(|target| preference(source, target));

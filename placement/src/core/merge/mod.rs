@@ -15,8 +15,8 @@
 //! where the source is reported to serve at another epoch than the one it was to stop at. Until
 //! then neither region takes part in another merge ([`Operators::begin`]).
 //!
-//! What proves that a source may go on: its target is at a newer epoch than the one it was to take
-//! the source in at, with a version below the source's, to which the stop has given a lead.
+//! What proves that a source may go on: its target is at a newer epoch than the one it was to merge
+//! the source at, with a version below the source's, to which the stop has given a lead.
 //!
 //! [`rules`] says which two regions may be merged at all, [`ages`] which are left alone for now.
 //!

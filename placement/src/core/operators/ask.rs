@@ -12,7 +12,7 @@ impl Operators {
         self.under_way.get(&region).map(|under_way| &under_way.operator)
     }
 
-    /// The merge by which that region takes another one in.
+    /// The merge of another region into that one.
     pub fn takes_in(&self, target: RegionId) -> Option<&Operator> {
         let mut sources = self.pairs.sources(target).filter_map(|source| self.of(source));
         sources.find(|operator| matches!(operator.goal, Goal::MergeInto { .. }))

@@ -239,7 +239,7 @@ pub fn prepare_merge(
     encode(Command { prepare_merge: Some(prepare), ..stamped(stamp) })
 }
 
-/// The command by which the region takes `source` in, which was stopped by its entry `frozen`.
+/// The command by which the region merges `source`, which was stopped by its entry `frozen`.
 /// Propose it with `suspends_lease`.
 ///
 /// # Errors
@@ -268,7 +268,7 @@ pub fn rollback_merge(
     encode(Command { rollback_merge: Some(rollback), ..stamped(stamp) })
 }
 
-/// The command that raises the version of the region, so that it takes nobody in that is stopped
+/// The command that raises the version of the region, so that it merges nobody that is stopped
 /// for it now.
 ///
 /// # Errors
