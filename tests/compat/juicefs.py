@@ -9,6 +9,7 @@ be killed, a folder for everything else. Everything listens and is called on 127
 
 import hashlib
 import http.client
+import itertools
 import json
 import os
 import signal
@@ -137,17 +138,26 @@ try:
 
     with ThreadPoolExecutor(8) as pool:
 
+        def put(path):
+            expect(201, "PUT", path, content(path))
+
         def write(some, meanwhile):
-            """Writes those files, and again and again for as long as `meanwhile` takes."""
-            first = [pool.submit(expect, 201, "PUT", path, content(path)) for path in some]
+            """Writes those files, and further photos for as long as `meanwhile` takes. Returns all."""
+            first = [pool.submit(put, path) for path in some]
             next(as_completed(first)).result()
             with ThreadPoolExecutor(1) as aside:
                 trouble = aside.submit(meanwhile)
-                for put in first:
-                    put.result()
+                for one in first:
+                    one.result()
                 while not trouble.done():
-                    list(pool.map(lambda path: expect(201, "PUT", path, content(path)), some))
+                    more = [f"photos/more-{next(numbers)}.dat" for _ in range(8)]
+                    list(pool.map(put, more))
+                    some = some + more
                 trouble.result()
+            return some
+
+        def rename(folder, to):
+            expect(201, "MOVE", folder, headers={"Destination": f"http://127.0.0.1:{PORT}/{to}"})
 
         def compare(some):
             for path, data in zip(some, pool.map(lambda path: expect(200, "GET", path), some)):
@@ -156,25 +166,28 @@ try:
 
         for folder in FOLDERS:
             expect(201, "MKCOL", folder)
-        half = len(paths) // 2
-        write(paths[:half], lambda: split(b"A\x10", b"A\x40", b"C"))
-        compare(paths[:half])
-        step(f"{half} files written while regions split; all read back")
-        write(paths[half:], lambda: os.kill(VICTIM, signal.SIGKILL))
-        compare(paths)
-        step("as many more while a store was killed; all read back")
+        half, numbers = len(paths) // 2, itertools.count()
+        written = write(paths[:half], lambda: split(b"A\x10", b"A\x40", b"C"))
+        compare(written)
+        step(f"{len(written)} files written while regions split; all read back")
+        written += write(paths[half:], lambda: os.kill(VICTIM, signal.SIGKILL))
+        compare(written)
+        step(f"{len(written)} in all while a store was killed; all read back")
 
         splitting = pool.submit(split, b"A\x08", b"A\x20", b"D")
-        expect(201, "MOVE", "texts", headers={"Destination": f"http://127.0.0.1:{PORT}/letters"})
         expect(204, "DELETE", "photos")
+        while not splitting.done():
+            rename("texts", "papers")
+            rename("papers", "texts")
         splitting.result()
+        rename("texts", "letters")
         status, _ = ask("GET", paths[0])
         if status != 404:
             fail(f"a removed file is still there: {status}")
         for path in (path for path in paths if path.startswith("texts/")):
             if expect(200, "GET", path.replace("texts/", "letters/", 1)) != content(path):
                 fail(f"{path} is another one after its folder was renamed")
-        step("a folder renamed and another one removed, while regions split")
+        step("a folder removed and another one renamed, while regions split")
 finally:
     server.terminate()
     server.wait()
