@@ -1,6 +1,6 @@
 //! Data of released programs opens, whole. Each archive in `tests/released` is the folder of a
 //! `quorate up` that ran the program of the commit in its name; `docs/operations.md` says which form that
-//! has.
+//! has. One that is named so has only a backup.
 
 use std::path::Path;
 use std::process::Command;
@@ -14,7 +14,7 @@ use crate::RECOVERY;
 fn unpack(commit: &str, up: &Up) {
     let archive =
         Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../released/{commit}.tar.gz"));
-    std::fs::create_dir(&up.data).unwrap();
+    std::fs::create_dir_all(&up.data).unwrap();
     let tar = Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(&up.data).status();
     assert!(tar.unwrap().success());
 }
@@ -88,6 +88,22 @@ fn a_cluster_of_version_10_goes_on_with_watched_keys_that_lie_apart() {
         assert_eq!(event, format!("put\t{key}\tanew\n"));
     }
     keeps_expiries_and_transactions_and_so_does_its_backup(&up);
+}
+
+/// Its raw keys are in a compressed chunk, its transactional ones in one that is not.
+#[test]
+fn a_backup_of_format_2_is_restored() {
+    let up = Up::new();
+    up.first(1, 3).with_code(0);
+    unpack("8b91ee6-backup", &up);
+    let printed = |arguments: &[&str]| up.run(arguments).with_code(0).stdout;
+    printed(&["backup", "restore", up.data.join("backups").to_str().unwrap(), "latest"]);
+    let pairs = printed(&["kv", "scan", "--prefix", "key/", "--limit", "1000", "-o", "plain"]);
+    assert!(pairs.lines().eq((0..600).map(|n| format!("key/{n:04}\tvalue {n}"))), "{pairs}");
+    let left = printed(&["kv", "ttl", "lease"]);
+    assert!(left.trim().parse::<u64>().is_ok_and(|seconds| seconds > 0), "{left}");
+    let versions = printed(&["txn", "show", "key0000000000003", "-o", "plain"]);
+    assert!(versions.contains("\t>\\xe8\\xdeH1"), "{versions}");
 }
 
 #[test]
