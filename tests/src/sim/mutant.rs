@@ -82,7 +82,8 @@ mutants! {
     MergedUntold,
     /// Replicas that only ask are told by nobody that their region was merged.
     AskersIgnored,
-    /// Placement is told of the replicas that a store leads, and of no others.
+    /// Placement is told of the replicas that a store leads, and of no others; nor are those that sleep
+    /// compared with what their leaders' beats say.
     HostedUntold,
     /// Placement is not told of regions that it does not know.
     UnknownUntold,

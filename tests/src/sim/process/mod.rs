@@ -198,7 +198,9 @@ impl Process {
     pub(crate) fn beat_from(&mut self, from: NodeId, beat: &Beat, cx: &mut Cx) {
         let (incarnation, now) = (beat.incarnation, self.local(cx));
         let up = self.life();
-        up.liveness.heard(from, beat, now, &up.quiescent);
+        if !cx.is(Mutant::HostedUntold) {
+            up.liveness.heard(from, beat, now, &up.quiescent);
+        }
         self.mail_all(|| multi_raft::RaftEvent::Beat { from, incarnation }, cx);
     }
 
