@@ -173,7 +173,6 @@ pub(crate) enum PdRequest {
     PrepareRecovery(Arc<OnceLock<PrepareResponse>>),
     /// Ids for the parts of a region.
     SplitIds(wire::AskSplitRequest),
-    Timestamp,
     /// So many in a row; the answer is the lowest.
     Timestamps(u8),
     /// One transaction waits for another.

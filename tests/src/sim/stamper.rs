@@ -48,7 +48,7 @@ impl Stamper {
         self.call += 1;
         self.asking = true;
         self.floor = cx.checks.timestamp_floor();
-        let body = Body::Ask { call: self.call, ask: Box::new(PdRequest::Timestamp) };
+        let body = Body::Ask { call: self.call, ask: Box::new(PdRequest::Timestamps(1)) };
         cx.send(NodeId(STAMPERS + self.number), self.placement, LinkLane::Services, body);
         cx.after(500 * MS, SimEvent::Stamp { client: self.number, call: self.call });
     }

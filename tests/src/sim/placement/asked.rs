@@ -71,12 +71,6 @@ fn done<R: LeaderRequest + 'static>(request: R, now: Instant) -> Box<dyn SimCall
     telling(request, now, |_| PdReply::Done)
 }
 
-fn timestamps(count: u64, now: Instant) -> Box<dyn SimCall> {
-    // Placement names the highest.
-    let lowest = move |highest: u64| PdReply::Timestamp(highest + 1 - count);
-    telling(Timestamps(vec![count]), now, move |given| lowest(given[0].composed()))
-}
-
 impl PendingCall {
     /// Fails where the request is refused at once.
     pub(super) fn new(
@@ -118,8 +112,12 @@ impl PendingCall {
                     PdReply::Done
                 },
             ),
-            PdRequest::Timestamp => timestamps(1, now),
-            PdRequest::Timestamps(count) => timestamps(count.into(), now),
+            PdRequest::Timestamps(count) => {
+                // Placement names the highest.
+                let count = u64::from(count);
+                let lowest = move |highest: u64| PdReply::Timestamp(highest + 1 - count);
+                telling(Timestamps(vec![count]), now, move |given| lowest(given[0].composed()))
+            }
             PdRequest::Deadlock(wait) => {
                 let request = wire::DetectDeadlockRequest { cluster_id: 0, wait: Some(wait) };
                 telling(request, now, |answer| PdReply::Deadlock(answer.way))

@@ -36,6 +36,7 @@ use crate::sim::clock::SimClock;
 use crate::sim::cx::Cx;
 use crate::sim::messages::{Body, SimEvent, SimToken};
 use crate::sim::mutant::Mutant;
+use crate::sim::placement::MemberRole;
 use crate::sim::store::StoreRole;
 
 /// Beats stop when a worker has waited for its disk for so long (as in production).
@@ -148,6 +149,11 @@ impl Process {
     /// Where it runs, and is a store.
     pub(crate) fn store(&self) -> Option<&StoreRole> {
         self.up.as_ref()?.role.store()
+    }
+
+    /// Where it runs, and is a member of placement.
+    pub(crate) fn member(&self) -> Option<&MemberRole> {
+        self.up.as_ref()?.role.member()
     }
 
     /// Whether a snapshot may come in.

@@ -231,7 +231,7 @@ impl StoreRole {
                 Next::Call
             }
             TxnStep::Stamp => {
-                self.ask(PdRequest::Timestamp, RequestPurpose::Timestamp(number), host);
+                self.ask(PdRequest::Timestamps(1), RequestPurpose::Timestamp(number), host);
                 Next::Word
             }
             TxnStep::Propose(group, command) => {

@@ -94,7 +94,7 @@ impl World {
     /// It has applied a configuration in which the first member is no majority by itself any more. Until
     /// one of the others has, that member is the last majority, whatever it knows itself.
     fn has_grown(&self, node: NodeId) -> bool {
-        let member = self.processes.get(&node).and_then(|it| it.up.as_ref()?.role.member());
+        let member = self.processes.get(&node).and_then(|it| it.member());
         let known = member.into_iter().flat_map(|member| member.state.members().values());
         known.filter(|it| it.role == Role::Voter).count() > 1
     }

@@ -34,7 +34,7 @@ impl World {
     /// What placement's leader has applied.
     pub(super) fn placement_state(&self) -> Option<&ClusterState> {
         let leader = self.leader_of(GROUP)?;
-        Some(&self.processes.get(&leader)?.up.as_ref()?.role.member()?.state)
+        Some(&self.processes.get(&leader)?.member()?.state)
     }
 
     /// Stores on their way out, which serve meanwhile.
@@ -188,7 +188,7 @@ impl World {
     /// Placement's leader.
     fn planner(&self) -> Option<&Leader> {
         let process = self.processes.get(&self.leader_of(GROUP)?)?;
-        process.up.as_ref()?.role.member()?.driver.planner()
+        process.member()?.driver.planner()
     }
 
     /// Why a region has not the replicas that it shall have on the stores that are there.

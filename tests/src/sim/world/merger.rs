@@ -3,9 +3,9 @@
 //!
 //! It keeps to what placement owes the stores: nobody is stopped before its last configuration is in
 //! placement's log, nor merged before all have the source's log; neither region takes part in another
-//! merge meanwhile, and a merge is over only when
-//! the source is gone, or serves at a newer epoch. Otherwise it is as bad as can be: it changes its
-//! mind, and offers whatever any store has of the target as a proof.
+//! merge meanwhile, and a merge is over only when the source is gone, or serves at a newer epoch.
+//! Otherwise it is as bad as can be: it changes its mind, and offers whatever any store has of the
+//! target as a proof.
 
 use std::sync::Arc;
 
@@ -116,7 +116,7 @@ impl World {
 
     /// Placement's log tells of every replica that was removed from it.
     fn is_saved(&self, region: &Region) -> bool {
-        let members = self.processes.values().filter_map(|it| it.up.as_ref()?.role.member());
+        let members = self.processes.values().filter_map(|it| it.member());
         let saved = members.filter_map(|member| member.state.saved_regions().get(region.id));
         // Nobody is removed from the first configuration.
         saved.map(|info| info.region.epoch.conf_ver).max().unwrap_or(1) >= region.epoch.conf_ver
