@@ -108,6 +108,9 @@ pub(super) fn answer(mut answer: Response, cx: &Cx) -> Response {
         {
             it.error.get_or_insert_default().txn_not_found = Some(Default::default());
         }
+        Response::Scan(it) if cx.is(Mutant::ScanSkipsLocks) => {
+            it.pairs.retain(|pair| pair.error.is_none())
+        }
         Response::BatchGet(it) if cx.is(Mutant::LockedRowsDropped) => {
             it.pairs.retain(|pair| pair.error.is_none())
         }

@@ -171,4 +171,6 @@ mutants! {
     FeedResumesEarly,
     /// A commit gets the timestamp that its client offers, whoever has read later (tikv #8468).
     OfferAlwaysTaken,
+    /// A scan leaves out the keys that are locked.
+    ScanSkipsLocks,
 }
