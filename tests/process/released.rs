@@ -1,6 +1,6 @@
 //! Data of released programs opens, whole. Each archive in `tests/released` is the folder of a
 //! `quorate up` that ran the program of the commit in its name; `docs/operations.md` says which form that
-//! has. One that is named so has only a backup.
+//! has. One whose name ends in `-backup` has only a backup of that program.
 
 use std::path::Path;
 use std::process::Command;
