@@ -241,7 +241,7 @@ impl FakeStore {
                     self.regions.remove(&transfer.region_id).unwrap();
                 }
                 wire::order::Step::PrepareMerge(step) => self.stop(step).await,
-                wire::order::Step::CommitMerge(step) => self.take_in(step).await,
+                wire::order::Step::CommitMerge(step) => self.commit_merge(step).await,
                 wire::order::Step::ChangePeers(_)
                 | wire::order::Step::DestroyPeer(_)
                 | wire::order::Step::RollbackMerge(_)
@@ -277,7 +277,7 @@ impl FakeStore {
         self.report(&[step.region_id]).await;
     }
 
-    async fn take_in(&mut self, step: &wire::CommitMergeStep) {
+    async fn commit_merge(&mut self, step: &wire::CommitMergeStep) {
         let (source, _) = self.regions.remove(&step.source.as_ref().unwrap().id).unwrap();
         assert_eq!(step.source, Some(source.clone()));
         assert!(self.merging.remove(&source.id).is_some());

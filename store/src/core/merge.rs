@@ -248,8 +248,8 @@ pub(super) fn check_proof(
     Ok(())
 }
 
-/// The command by which a region moves on, so that nothing planned before can apply: taking a source
-/// in, or being stopped.
+/// The command by which a region moves on, so that nothing planned before can apply: a source is
+/// merged into it, or it is stopped.
 ///
 /// # Errors
 /// The region changed meanwhile, or is led elsewhere.

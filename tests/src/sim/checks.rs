@@ -250,7 +250,7 @@ impl Checks {
         }
     }
 
-    /// True once some replica of a neighbour has taken the region in.
+    /// True once the region has been merged into some replica of a neighbour.
     pub(crate) fn is_gone(&self, region: RegionId) -> bool {
         self.gone.contains_key(&region)
     }

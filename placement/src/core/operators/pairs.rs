@@ -1,4 +1,4 @@
-//! Which regions are to take others in: the operators of merges, found by their targets.
+//! Which regions others are to be merged into: the operators of merges, found by their targets.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -212,7 +212,7 @@ impl<'a> Census<'a> {
         })
     }
 
-    /// A live region whose replica on the same store has yet to take this one in.
+    /// A live region into whose replica on the same store this one has yet to be merged.
     pub(super) fn needed_by(&self, source: &Survivor<'_>) -> Option<RegionId> {
         let id = source.region.id;
         self.targets.get(&id)?.iter().copied().find(|target| {

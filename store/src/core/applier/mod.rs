@@ -13,8 +13,8 @@
 //! regions. Keys that only ever ascend (an import, a log) then stay with the group whose leader and
 //! lease are in place, and it is the part that has gone quiet which elects a leader.
 //!
-//! **Merges.** See [`merge`]. A region is brought up to the entry that stopped it by whoever takes it
-//! in, through the same code as always; that may split it, or take yet another one in.
+//! **Merges.** See [`merge`]. A region is brought up to the entry that stopped it by the one it is
+//! merged into, through the same code as always; that may split it, or merge yet another one into it.
 //!
 //! A region without a slot here (removed, or waiting for its first snapshot) has its entries
 //! dropped; whoever proposed them is told that nobody can say.
@@ -127,7 +127,7 @@ enum RegionChange {
     Peers(Arc<Region>),
     /// It stops for a merge, or goes on, or has another version.
     Epoch(Arc<Region>, Option<PendingMerge>),
-    /// It has taken its neighbour in.
+    /// Its neighbour was merged into it.
     Union(Union),
 }
 
