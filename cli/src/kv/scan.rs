@@ -39,7 +39,7 @@ pub(crate) struct ScanArgs {
 pub(super) async fn scan(args: ScanArgs, cluster: &LazyClient) -> CliResult {
     let mut reader = RangeReader::new(args.range.parse()?, args.reverse, args.from.options());
     let client = cluster.client().await?;
-    let mut pages = ScanPages::new(args.shape.format());
+    let mut pages = ScanOutput::new(args.shape.format());
     let mut left = if args.all { usize::MAX } else { args.limit };
     while left > 0 && reader.rest.is_some() {
         let part = reader.next(client, left).await?;
@@ -50,14 +50,14 @@ pub(super) async fn scan(args: ScanArgs, cluster: &LazyClient) -> CliResult {
 }
 
 /// Pages as they come: memory stays bounded however long the list is.
-struct ScanPages {
+struct ScanOutput {
     format: Format,
     shown: usize,
     /// Read and not shown yet.
     waiting: Vec<KvPair>,
 }
 
-impl ScanPages {
+impl ScanOutput {
     fn new(format: Format) -> Self {
         Self { format, shown: 0, waiting: Vec::new() }
     }
@@ -134,24 +134,24 @@ mod tests {
 
     #[test]
     fn pages_join_into_one_document() {
-        let mut pages = ScanPages::new(Format::Json);
+        let mut pages = ScanOutput::new(Format::Json);
         let text = pages.show(&page(&["a", "b"])) + &pages.show(&page(&["c"])) + &pages.end();
         let parsed: serde_json::Value = serde_json::from_str(&text).unwrap();
         assert_eq!(parsed.as_array().unwrap().len(), 3);
         assert_eq!(parsed[2], json!({"key": "c", "value": "v\\x09"}));
-        assert_eq!(ScanPages::new(Format::Json).end(), "[]\n");
+        assert_eq!(ScanOutput::new(Format::Json).end(), "[]\n");
 
-        let mut pages = ScanPages::new(Format::Plain);
+        let mut pages = ScanOutput::new(Format::Plain);
         assert_eq!(pages.show(&page(&["a"])) + &pages.end(), "a\tv\\x09\n");
 
-        let mut pages = ScanPages::new(Format::Table);
+        let mut pages = ScanOutput::new(Format::Table);
         let text = pages.show(&page(&["a"])) + &pages.show(&page(&["b"]));
         assert_eq!(text, "KEY  VALUE\na    v\\x09\nb    v\\x09\n");
     }
 
     #[test]
     fn parts_are_shown_together_until_they_are_a_page() {
-        let mut pages = ScanPages::new(Format::Plain);
+        let mut pages = ScanOutput::new(Format::Plain);
         assert_eq!(pages.take(page(&["a"]), false), "");
         assert_eq!(pages.take(page(&["b"]), true), "a\tv\\x09\nb\tv\\x09\n");
         assert_eq!(pages.take(Vec::new(), true), "");
