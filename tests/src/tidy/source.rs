@@ -73,15 +73,16 @@ pub fn is_pure(path: &str, text: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// The types that a file declares, apart from those of its tests: they stand at the left edge.
+/// The types and aliases that a file declares, apart from associated types and those of its tests:
+/// they stand at the left edge.
 pub fn types(text: &str) -> impl Iterator<Item = &str> {
     text.lines().filter_map(|line| {
         let code = match line.strip_prefix("pub") {
             Some(rest) => rest.split_once(' ')?.1,
             None => line,
         };
-        let named =
-            ["struct ", "enum ", "trait "].iter().find_map(|kind| code.strip_prefix(kind))?;
+        let kinds = ["struct ", "enum ", "trait ", "type "];
+        let named = kinds.iter().find_map(|kind| code.strip_prefix(kind))?;
         named.split(|c: char| !c.is_alphanumeric()).next()
     })
 }
@@ -95,6 +96,8 @@ mod tests {
         let text =
             "pub(crate) struct One<T> {\nenum Two {\n    struct Inner;\npub trait Three: Copy {\n";
         assert_eq!(types(text).collect::<Vec<_>>(), ["One", "Two", "Three"]);
+        let text = "type Four<T> = Vec<T>;\n    type Error = ();\npub(super) type Five = u8;\n";
+        assert_eq!(types(text).collect::<Vec<_>>(), ["Four", "Five"]);
     }
 
     #[test]
