@@ -11,7 +11,7 @@ use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
 use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
 use quorate_store::core::txn::SHORT_VALUE_BYTES;
 
-use super::World;
+use super::TransactorPost;
 use super::lists::list;
 use super::lock::{changes_primary, note};
 use super::routes::{Open, Routes};
@@ -28,7 +28,7 @@ pub(super) const RESERVED: u8 = 2;
 pub(super) struct Client {
     number: u64,
     pub(super) accounts: u64,
-    pub(super) world: World,
+    pub(super) world: TransactorPost,
     pub(super) routes: Routes,
 }
 
@@ -45,7 +45,7 @@ pub(super) struct Work {
 }
 
 impl Client {
-    pub(super) fn new(number: u64, accounts: u64, world: World) -> Self {
+    pub(super) fn new(number: u64, accounts: u64, world: TransactorPost) -> Self {
         Self { number, accounts, world, routes: Routes::default() }
     }
 

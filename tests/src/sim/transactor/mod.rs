@@ -91,11 +91,11 @@ pub(crate) struct Transactor {
     task: Option<Pin<Box<dyn Future<Output = ()>>>>,
 }
 
-/// The client's side of it.
+/// The client's side of the [`Post`]: its only way to the world.
 #[derive(Clone)]
-struct World(Rc<RefCell<Post>>);
+struct TransactorPost(Rc<RefCell<Post>>);
 
-impl World {
+impl TransactorPost {
     async fn wish(&self, wish: Wish) -> Heard {
         let number = {
             let mut post = self.0.borrow_mut();
@@ -161,11 +161,11 @@ impl Transactor {
             broken: None,
         };
         let post = Rc::new(RefCell::new(post));
-        let client = Client::new(number, settings.accounts, World(Rc::clone(&post)));
+        let client = Client::new(number, settings.accounts, TransactorPost(Rc::clone(&post)));
         let run = || -> Pin<Box<dyn Future<Output = ()>>> { Box::pin(client.run()) };
         let mut task = (number <= settings.transactors).then(run);
         if number <= settings.owners {
-            task = Some(Box::pin(Owner::run(number, World(Rc::clone(&post)))));
+            task = Some(Box::pin(Owner::run(number, TransactorPost(Rc::clone(&post)))));
         }
         Self {
             number,
@@ -208,7 +208,7 @@ impl Transactor {
 
     /// Looks at all accounts once more: whatever others have left there is finished.
     pub(crate) fn sweep(&mut self, accounts: u64, cx: &mut Cx) {
-        let client = Client::new(self.number, accounts, World(Rc::clone(&self.post)));
+        let client = Client::new(self.number, accounts, TransactorPost(Rc::clone(&self.post)));
         self.task = Some(Box::pin(client.sweep()));
         self.go_on(cx);
     }
@@ -216,7 +216,7 @@ impl Transactor {
     /// Brings transactions to their end, unless it is at others.
     pub(crate) fn end_transactions(&mut self, locks: Vec<LockInfo>, cx: &mut Cx) {
         if self.task.is_none() {
-            let client = Client::new(self.number, 0, World(Rc::clone(&self.post)));
+            let client = Client::new(self.number, 0, TransactorPost(Rc::clone(&self.post)));
             self.task = Some(Box::pin(client.end_all(locks)));
             self.go_on(cx);
         }
@@ -263,7 +263,7 @@ impl Transactor {
     /// Now and then a copy of a request arrives much later: after its transaction has committed, was
     /// rolled back, or is collected. True where only the copy does.
     fn hold_back(&mut self, store: StoreId, call: u64, asked: &Asked, cx: &mut Cx) -> bool {
-        let world = World(Rc::clone(&self.post));
+        let world = TransactorPost(Rc::clone(&self.post));
         if !cx.net.bad || !world.once_in(5) {
             return false;
         }

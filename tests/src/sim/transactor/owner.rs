@@ -18,14 +18,14 @@ use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
 use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
 use quorate_proto::{KeyRange, Tso};
 
-use super::World;
+use super::TransactorPost;
 use super::routes::Routes;
 
 /// In the keys of such clients, which lie between those of others.
 pub(crate) const OWNED: u8 = b'~';
 
 pub(super) struct Owner {
-    world: World,
+    world: TransactorPost,
     routes: Routes,
     counters: Vec<Bytes>,
     /// Has a time to live.
@@ -56,7 +56,7 @@ fn text(number: i64) -> Bytes {
 }
 
 impl Owner {
-    pub(super) async fn run(number: u64, world: World) {
+    pub(super) async fn run(number: u64, world: TransactorPost) {
         let key = |at: u64| Bytes::from(format!("k{at:03}{}{number}", OWNED as char));
         let (counters, lease) = ([0, 1, 3, 9].map(key).to_vec(), key(2));
         let owner = Self {

@@ -8,7 +8,7 @@ use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
 use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
 use quorate_proto::{Peer, Region, memcomparable};
 
-use super::{Heard, Wish, World};
+use super::{Heard, TransactorPost, Wish};
 use crate::sim::agenda::MS;
 use crate::sim::messages::{PdReply, PdRequest};
 
@@ -50,7 +50,7 @@ impl Routes {
         Self { is_raw: true, ..Self::default() }
     }
 
-    pub(super) async fn find(&self, world: &World, plain: &[u8]) -> Route {
+    pub(super) async fn find(&self, world: &TransactorPost, plain: &[u8]) -> Route {
         let key = if self.is_raw { plain.to_vec() } else { memcomparable::encode(plain) };
         loop {
             let known =
@@ -77,7 +77,7 @@ impl Routes {
     /// gets the route, and whether the request was sent before.
     pub(super) async fn call(
         &self,
-        world: &World,
+        world: &TransactorPost,
         plain: &[u8],
         make: impl Fn(&Route, TxnContext) -> Asked,
     ) -> Result<Response, Open> {
