@@ -188,14 +188,44 @@ fn output_for_pipes_and_narrow_windows(cluster: &Cluster) {
             }
             let script = format!("$Q {command} {shape} | true; exit ${{PIPESTATUS[0]}}");
             assert_eq!(bash(cluster, &script).with_code(0).stderr, "", "{command} {shape}");
-            let script = format!("stty rows 30 cols {COLUMNS} && $Q {command} {shape}");
+            let script = format!("stty rows 30 cols {COLUMNS} && NO_COLOR=1 $Q {command} {shape}");
             let narrow = bash(cluster, &format!("script -qec '{script}' /dev/null")).with_code(0);
-            // A row may break once. Wider tables are shown as records, line by line.
-            let first = narrow.stdout.lines().next().unwrap_or_default();
-            let fits = first.chars().count() <= 2 * COLUMNS;
-            assert!(shape.contains("json") || fits, "{command}: {first}");
+            let shown = narrow.stdout.replace("\r\n", "\n");
+            let wide = too_wide(command, &shown);
+            assert!(shape.contains("json") || wide.is_empty(), "{command} {shape}: {wide:#?}");
         }
     }
+}
+
+/// The lines that are wider than they may be in a narrow window. Nothing is ever cut, so a line may
+/// be of any width where it has only one word of help, one part of the health, or one cell.
+fn too_wide<'a>(command: &str, shown: &'a str) -> Vec<&'a str> {
+    let mut wide = Vec::new();
+    for (number, paragraph) in shown.split("\n\n").enumerate() {
+        // The facts of a region, one a line, and the sentences about its operator are not laid out.
+        if command.starts_with("region explain")
+            && (number == 0 || paragraph.starts_with("operator "))
+        {
+            continue;
+        }
+        let fits = |line: &str| {
+            let width = line.chars().count();
+            if command.ends_with("--help") {
+                // The usage is never folded, and has whatever name the program's file has.
+                width <= COLUMNS || !line.trim().contains(' ') || line.starts_with("Usage: ")
+            } else if command == "status" && number == 0 {
+                width <= COLUMNS || !line.contains(" · ")
+            } else {
+                // A row may break once. Wider tables are shown as records: `NAME  cell`.
+                let is_cell = line.split_once("  ").is_some_and(|(name, cell)| {
+                    name == name.to_uppercase() && !cell.trim_start().contains("  ")
+                });
+                width <= 2 * COLUMNS || is_cell
+            }
+        };
+        wide.extend(paragraph.lines().filter(|line| !fits(line)));
+    }
+    wide
 }
 
 /// Metrics and pages that our pages and scripts name are there.
