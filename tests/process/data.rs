@@ -228,7 +228,8 @@ fn too_wide<'a>(command: &str, shown: &'a str) -> Vec<&'a str> {
     wide
 }
 
-/// Metrics and pages that our pages and scripts name are there.
+/// Metrics and pages that our pages and scripts name are there, and the pages that the program's
+/// messages, help and comments name.
 fn names_in_our_texts(cluster: &Cluster) {
     let nodes = || cluster.placements.iter().chain(&cluster.stores);
     let metrics: String = nodes().map(|node| node.page("/metrics").unwrap().body).collect();
@@ -236,16 +237,26 @@ fn names_in_our_texts(cluster: &Cluster) {
     let names = metrics.lines().map(|line| line.strip_prefix("# TYPE ").unwrap_or(line));
     let known: Vec<&str> = names.filter_map(|line| line.split(['{', ' ']).next()).collect();
     let workspace = Workspace::open().unwrap();
+    let is_page = |page: &str| nodes().all(|node| node.page(page).unwrap().status != 404);
     let (mut checked, mut wrong) = (0, Vec::new());
     for ending in ["md", "sh"] {
         for (path, text) in workspace.texts(ending).unwrap() {
             let missing = names::metrics(&text).into_iter().filter(|name| !known.contains(name));
             wrong.extend(missing.map(|name| format!("{path} names the metric {name}")));
             checked += names::metrics(&text).len();
-            let is_page = |page: &&str| nodes().all(|node| node.page(page).unwrap().status != 404);
             let missing = names::pages(&text).into_iter().filter(|page| !is_page(page));
             wrong.extend(missing.map(|page| format!("{path} names the page {page}")));
         }
     }
+    let mut in_sources = 0;
+    for (path, text) in workspace.texts("rs").unwrap() {
+        if path.contains("/src/") && !path.starts_with("tests/") && !path.ends_with("tests.rs") {
+            let pages = names::pages_in_source(&path, &text);
+            in_sources += pages.len();
+            let missing = pages.iter().filter(|page| !is_page(page));
+            wrong.extend(missing.map(|page| format!("{path} names the page {page}")));
+        }
+    }
+    assert!(in_sources >= 5, "only {in_sources} pages found in sources");
     assert!(checked >= 5 && wrong.is_empty(), "{checked} found; not there: {wrong:#?}");
 }

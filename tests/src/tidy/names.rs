@@ -136,11 +136,23 @@ pub fn metrics(text: &str) -> BTreeSet<&str> {
 
 /// The pages of a process that a text names: `/health`.
 pub fn pages(text: &str) -> BTreeSet<&str> {
-    let is_page = |span: &&str| {
-        let name = span.strip_prefix('/').unwrap_or("");
-        !name.is_empty() && name.chars().all(|c| c.is_ascii_lowercase())
-    };
-    spans(text).filter(is_page).collect()
+    spans(text).filter(|span| is_page(span)).collect()
+}
+
+/// The pages of a process that the sentences of a source name, with or without backticks. A literal
+/// that is only a path is said to nobody.
+pub fn pages_in_source(path: &str, text: &str) -> BTreeSet<String> {
+    let said = said(path, text);
+    let words = said.iter().filter(|part| part.contains(' ')).flat_map(|part| part.split(' '));
+    let bare = words.map(|word| {
+        word.trim_start_matches(['`', '(']).trim_end_matches(['`', ')', ',', '.', ';', ':'])
+    });
+    bare.filter(|word| is_page(word) && *word != "/proc").map(str::to_owned).collect()
+}
+
+fn is_page(word: &str) -> bool {
+    let name = word.strip_prefix('/').unwrap_or("");
+    !name.is_empty() && name.chars().all(|c| c.is_ascii_lowercase())
 }
 
 /// What stands behind the program's name, where the text begins with it.
@@ -281,5 +293,8 @@ mod tests {
             "`rate(quorate_raft_x_total[5m])` on `/metrics`, not `/a/b`, `quorate_store=debug`";
         assert_eq!(metrics(text), BTreeSet::from(["quorate_raft_x_total"]));
         assert_eq!(pages(text), BTreeSet::from(["/metrics"]));
+        let source =
+            "// See `/ready`, not /proc.\nroute(\"/heat\"); help(\"of /health, a/b or /a/b\")";
+        assert_eq!(Vec::from_iter(pages_in_source("a.rs", source)), ["/health", "/ready"]);
     }
 }
