@@ -53,6 +53,7 @@ pub(crate) use message::{MERGED, WAKE};
 use proposals::Proposals;
 use quiescence::Quiescence;
 use reads::ReadQueue;
+pub(crate) use ready::RENEW_SHARE;
 pub use records::forget_group;
 
 /// The staged file that came with a message from another process.

@@ -14,7 +14,7 @@ use crate::multi_raft::{
 use crate::time::Instant;
 
 /// A renewal of the lease is asked for when this share of it is left.
-const RENEW_SHARE: u32 = 2;
+pub(crate) const RENEW_SHARE: u32 = 2;
 /// Between heartbeats, followers hear of commits in steps of so many entries: applied together, they cost
 /// less each (`docs/adr/0004`).
 const COMMIT_STEP: u64 = 16;

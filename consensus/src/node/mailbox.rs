@@ -28,8 +28,9 @@ use quorate_proto::{NodeId, RegionId};
 use super::outbox::size_of;
 use super::transmit::TransmitterHost;
 use super::{NodeCounters, Replies};
+use crate::group::RENEW_SHARE;
 use crate::hash::FixedState;
-use crate::multi_raft::{MakeSnapshot, RaftEvent, RaftRefusal, Reply};
+use crate::multi_raft::{MakeSnapshot, RaftEvent, RaftOptions, RaftRefusal, Reply};
 use crate::snapshot::SendTicket;
 use crate::worker::Mail;
 
@@ -180,12 +181,17 @@ fn spread(group: RegionId, workers: usize) -> usize {
     (((FixedState.hash_one(group) >> 32) * workers as u64) >> 32) as usize
 }
 
+/// True where what is left of a lease when a reader asks for more outlasts two ticks.
+pub(super) fn renewals_can_wait(options: &RaftOptions) -> bool {
+    options.tick_ms <= options.lease_ms / u64::from(RENEW_SHARE) / 2
+}
+
 /// The mailboxes of all workers.
 pub(super) struct Mailboxes<T> {
     pub(super) workers: Vec<Arc<Mailbox<T>>>,
     pub(super) replies: Arc<dyn Replies<T>>,
     pub(super) counters: Arc<NodeCounters>,
-    /// What is left of a lease when a reader asks for more, half of it, outlasts two ticks.
+    /// See [`renewals_can_wait`].
     pub(super) renewals_can_wait: bool,
 }
 

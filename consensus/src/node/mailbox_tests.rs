@@ -4,6 +4,7 @@ use bytes::Bytes;
 use quorate_proto::wire::peer::Entry;
 
 use super::*;
+use crate::multi_raft::LeaderChange;
 
 #[test]
 fn groups_spread_over_workers_whatever_the_gaps_of_their_ids() {
@@ -98,15 +99,32 @@ fn a_closed_mailbox_takes_nothing() {
     assert_eq!(mailbox.push_messages(NodeId(2), vec![message(&[]), message(&[1])]), 2);
 }
 
+struct Nobody;
+
+impl Replies<u64> for Nobody {
+    fn reply(&self, _token: u64, _reply: Reply) {}
+    fn leader_changed(&self, _change: LeaderChange) {}
+}
+
 #[test]
-fn a_quiet_hint_wakes_nobody_and_is_taken_with_the_next_mail() {
-    let mailbox = Mailbox::new(MOST);
-    mailbox.queue.lock().sleeping = true;
-    mailbox.push_quietly(Mail::Event(RaftEvent::RenewLease { group: RegionId(1) }));
-    assert!(mailbox.queue.lock().sleeping);
-    assert!(mailbox.push(read(), false).is_ok());
-    assert!(!mailbox.queue.lock().sleeping);
-    let mut mails = Vec::new();
-    mailbox.take(&mut mails, None);
-    assert!(matches!(mails[..], [Mail::Event(RaftEvent::RenewLease { .. }), _]), "{mails:?}");
+fn a_renewal_wakes_its_worker_only_where_the_next_tick_may_come_too_late() {
+    let usual = RaftOptions::default();
+    let slow = RaftOptions { tick_ms: usual.lease_ms / 4 + 1, ..usual.clone() };
+    for (options, sleeps_on) in [(usual, true), (slow, false)] {
+        let mailbox = Arc::new(Mailbox::new(MOST));
+        let mailboxes = Mailboxes {
+            workers: vec![Arc::clone(&mailbox)],
+            replies: Arc::new(Nobody),
+            counters: Arc::default(),
+            renewals_can_wait: renewals_can_wait(&options),
+        };
+        mailbox.queue.lock().sleeping = true;
+        mailboxes.renew_lease(RegionId(1));
+        assert_eq!(mailbox.queue.lock().sleeping, sleeps_on, "ticks of {} ms", options.tick_ms);
+        assert!(mailbox.push(read(), false).is_ok());
+        assert!(!mailbox.queue.lock().sleeping);
+        let mut mails = Vec::new();
+        mailbox.take(&mut mails, None);
+        assert!(matches!(mails[..], [Mail::Event(RaftEvent::RenewLease { .. }), _]), "{mails:?}");
+    }
 }

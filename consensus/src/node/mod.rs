@@ -129,7 +129,7 @@ impl<T: Send + 'static> Node<T> {
             workers: (0..workers).map(|_| Arc::new(Mailbox::new(options.mailbox_bytes))).collect(),
             replies: replies.clone(),
             counters: counters.clone(),
-            renewals_can_wait: options.raft.tick_ms <= options.raft.lease_ms / 4,
+            renewals_can_wait: mailbox::renewals_can_wait(&options.raft),
         });
         let told = mailboxes.clone();
         let links = Arc::new(Links::new(
