@@ -31,6 +31,11 @@ use crate::quiescence::QuiescentGroups;
 use crate::time::Instant;
 use crate::view::Quiesced;
 
+/// Between two beats.
+pub const BEAT: Duration = Duration::from_millis(100);
+/// Beats stop when a worker has not moved for this long: it waits for the disk, or hangs, and must not
+/// vouch for the groups it leads.
+pub const STALL: Duration = Duration::from_millis(300);
 /// How long a process is answered that tells of quiescent groups with a member here.
 const ANSWERED: Duration = Duration::from_secs(2);
 /// Beats whose confirmation may still come.

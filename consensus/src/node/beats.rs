@@ -1,7 +1,6 @@
 //! Beats: "this process is alive, its raft workers move, and this is what sleeps".
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_proto::NodeId;
@@ -12,15 +11,9 @@ use super::links::{Links, NodeIdentity};
 use super::worker::Pulse;
 use super::{Monitor, clock};
 use crate::engine::EngineError;
-use crate::liveness::{StoreLiveness, Vouched};
+use crate::liveness::{BEAT, STALL, StoreLiveness, Vouched};
 use crate::quiescence::QuiescentGroups;
 use crate::view::Quiesced;
-
-/// Beats to the other processes stop when a worker has not moved for this long: it waits for the
-/// disk, or hangs, and must not vouch for the groups it leads.
-const STALL: Duration = Duration::from_millis(300);
-/// Between two beats.
-const BEAT: Duration = Duration::from_millis(100);
 
 /// What beats say, and what was heard in them.
 pub(super) struct Beats {
@@ -75,8 +68,6 @@ pub(super) async fn send_beats(
         for pulse in &pulses {
             to.extend(pulse.neighbours.lock().iter());
         }
-        to.sort_unstable();
-        to.dedup();
         // The clock first: what sleeps afterwards slept then, or nothing had happened since.
         let time_ms = placement_ms(now);
         let disk_full = beats.monitor.is_full();
