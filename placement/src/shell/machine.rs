@@ -114,10 +114,7 @@ pub(crate) struct DriverReplies(pub(crate) DriverEvents);
 
 impl Replies<ProposalToken> for DriverReplies {
     fn reply(&self, token: ProposalToken, reply: Reply) {
-        token.end(match reply {
-            Reply::ReadAt(_) => RaftOutcome::ReadAt,
-            Reply::Refused(refusal) => RaftOutcome::Refused(refusal),
-        });
+        token.end(reply.into());
     }
 
     fn leader_changed(&self, _change: LeaderChange) {

@@ -116,6 +116,15 @@ pub enum RaftOutcome {
     Refused(multi_raft::RaftRefusal),
 }
 
+impl From<multi_raft::Reply> for RaftOutcome {
+    fn from(reply: multi_raft::Reply) -> Self {
+        match reply {
+            multi_raft::Reply::ReadAt(_) => Self::ReadAt,
+            multi_raft::Reply::Refused(refusal) => Self::Refused(refusal),
+        }
+    }
+}
+
 /// What a call needs to go on.
 #[derive(Debug)]
 pub enum CallStep<A> {
