@@ -1,37 +1,37 @@
-//! Who this store is: read from its folder, or given by placement once.
+//! Who this store is: read from its folder, or given by placement once. Simulated stores find out in
+//! the same way.
 
 use std::hash::{BuildHasher, Hasher, RandomState};
 use std::path::Path;
-use std::sync::Arc;
 
 use quorate_consensus::engine::{Engine, EngineError, WriteBatch};
-use quorate_proto::StoreId;
 use quorate_proto::wire::command::StoreIdent;
 use quorate_proto::wire::placement::JoinResponse;
+use quorate_proto::{Region, StoreId};
 
 use crate::core::keys;
 use crate::error::StoreError;
 
 /// The identity in a data folder.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct StoreIdentity {
+pub struct StoreIdentity {
     /// The cluster; 0 before the first join.
-    pub(crate) cluster_id: u64,
+    pub cluster_id: u64,
     /// This store; 0 before the first join.
-    pub(crate) store: StoreId,
+    pub store: StoreId,
     /// Drawn once for the folder: tells a retry from a second store.
-    pub(crate) data_id: u64,
+    pub data_id: u64,
 }
 
 impl StoreIdentity {
-    /// The identity in the folder; a fresh folder gets its `data_id` now, synced, so that a join
-    /// whose answer is lost can be repeated.
+    /// The identity in the folder; a fresh folder gets that `data_id` now, synced, so that a join
+    /// whose answer is lost can be repeated. `folder` is for messages.
     ///
     /// # Errors
     /// A newer or damaged folder.
-    pub(crate) fn open(engine: &Arc<dyn Engine>, folder: &Path) -> Result<Self, StoreError> {
+    pub fn open(engine: &dyn Engine, folder: &Path, data_id: u64) -> Result<Self, StoreError> {
         let shown = || folder.display().to_string();
-        let ident = keys::read_ident(engine.as_ref()).map_err(|error| match error {
+        let ident = keys::read_ident(engine).map_err(|error| match error {
             EngineError::Newer { found, supported, .. } => {
                 StoreError::NewerFormat { folder: shown(), found, known: supported }
             }
@@ -42,11 +42,11 @@ impl StoreIdentity {
             let StoreIdent { cluster_id, data_id, .. } = ident;
             return Ok(Self { cluster_id, store, data_id });
         }
-        if !keys::region_states(engine.as_ref())?.is_empty() {
+        if !keys::region_states(engine)?.is_empty() {
             let what = "it has regions, but does not say of which store".to_owned();
             return Err(StoreError::Damaged { folder: shown(), what });
         }
-        let identity = Self { cluster_id: 0, store: StoreId(0), data_id: draw() };
+        let identity = Self { cluster_id: 0, store: StoreId(0), data_id };
         identity.write(engine)?;
         Ok(identity)
     }
@@ -55,10 +55,10 @@ impl StoreIdentity {
     ///
     /// # Errors
     /// Placement leads another cluster, or knows this store by another id; or the engine failed.
-    pub(crate) fn confirm(
+    pub fn confirm(
         &mut self,
         answer: &JoinResponse,
-        engine: &Arc<dyn Engine>,
+        engine: &dyn Engine,
         folder: &Path,
     ) -> Result<(), StoreError> {
         let told = StoreId(answer.store_id);
@@ -87,7 +87,7 @@ impl StoreIdentity {
         self.write(engine)
     }
 
-    fn write(&self, engine: &Arc<dyn Engine>) -> Result<(), StoreError> {
+    fn write(&self, engine: &dyn Engine) -> Result<(), StoreError> {
         let ident = StoreIdent {
             cluster_id: self.cluster_id,
             store_id: self.store.0,
@@ -98,6 +98,17 @@ impl StoreIdentity {
         keys::put_ident(&mut batch, &ident);
         Ok(engine.write_synced(batch)?)
     }
+}
+
+/// The regions that a store has from the cluster's beginning; nothing while that waits for more stores.
+///
+/// # Errors
+/// They make no sense.
+pub fn first_regions(answer: &JoinResponse) -> Result<Option<Vec<Region>>, StoreError> {
+    let regions = answer.initial_regions.iter().cloned().map(Region::try_from);
+    let regions = answer.bootstrapped.then(|| regions.collect()).transpose();
+    regions
+        .map_err(|error| StoreError::Refused(format!("its first regions make no sense: {error}")))
 }
 
 /// A number that no other folder or process start has: from the system's randomness, by way of the

@@ -20,7 +20,8 @@ fn answer(cluster_id: u64, store_id: u64) -> JoinResponse {
 }
 
 fn open(engine: &Arc<dyn Engine>) -> Result<StoreIdentity, String> {
-    StoreIdentity::open(engine, Path::new("data/s1")).map_err(|error| error.to_string())
+    StoreIdentity::open(engine.as_ref(), Path::new("data/s1"), super::draw())
+        .map_err(|error| error.to_string())
 }
 
 #[test]
@@ -33,17 +34,17 @@ fn an_identity_is_drawn_once_and_given_once() {
     assert_eq!(memory.unsynced(), 0, "a join whose answer is lost can be repeated");
     assert_eq!(open(&engine).unwrap(), fresh, "the folder keeps its data id");
 
-    fresh.confirm(&answer(7, 1), &engine, folder).unwrap();
+    fresh.confirm(&answer(7, 1), &memory, folder).unwrap();
     assert_eq!(memory.unsynced(), 0);
     let mut known = open(&engine).unwrap();
     assert_eq!((known.cluster_id, known.store, known.data_id), (7, HERE, fresh.data_id));
-    known.confirm(&answer(7, 1), &engine, folder).unwrap();
+    known.confirm(&answer(7, 1), &memory, folder).unwrap();
 
-    let other_cluster = known.confirm(&answer(8, 1), &engine, folder).unwrap_err().to_string();
+    let other_cluster = known.confirm(&answer(8, 1), &memory, folder).unwrap_err().to_string();
     assert!(other_cluster.contains("data/s1 belongs to cluster 7"), "{other_cluster}");
-    let other_store = known.confirm(&answer(7, 2), &engine, folder).unwrap_err().to_string();
+    let other_store = known.confirm(&answer(7, 2), &memory, folder).unwrap_err().to_string();
     assert!(other_store.contains("is that of s1, placement calls this store s2"), "{other_store}");
-    assert!(known.confirm(&answer(0, 0), &engine, folder).is_err());
+    assert!(known.confirm(&answer(0, 0), &memory, folder).is_err());
     assert_eq!(open(&engine).unwrap(), known, "a refusal changes nothing");
 }
 

@@ -4,7 +4,7 @@
 //!
 //! * [`run`](mod@run): a store from its start to its end; the one entry point, [`run()`].
 //! * [`config`]: every setting.
-//! * `identity`, `addresses`: who this store is and where the others are, kept in its folder.
+//! * [`identity`], `addresses`: who this store is and where the others are, kept in its folder.
 //! * `serve`: requests from the wire to their answer: the hot path.
 //! * `placement`: joining, and what the store does beside serving, as [`core::agent`] decides.
 //! * `pages`, `metrics`: what can be seen from outside.
@@ -15,6 +15,7 @@
 pub mod config;
 pub mod core;
 pub mod error;
+pub mod identity;
 pub mod roles;
 mod run;
 
@@ -22,7 +23,6 @@ mod addresses;
 mod answering;
 mod budget;
 mod fatal;
-mod identity;
 mod ingest;
 mod leaving;
 mod metrics;

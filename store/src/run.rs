@@ -85,7 +85,7 @@ fn start(
     security.advertise(&address).map_err(StoreError::Config)?;
     let rocks = RocksEngine::open(&config.data, &config.engine.options())?;
     let engine: Arc<dyn Engine> = Arc::new(rocks.clone());
-    let identity = StoreIdentity::open(&engine, &config.data)?;
+    let identity = StoreIdentity::open(engine.as_ref(), &config.data, identity::draw())?;
     crate::roles::recall(engine.as_ref(), &security)?;
     let runtime = runtime(&config)?;
     let metrics = Arc::new(StoreMetrics::default());

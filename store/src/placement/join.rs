@@ -17,7 +17,7 @@ use super::{is_final, wait};
 use crate::addresses::AddressBook;
 use crate::core::patience::Patience;
 use crate::error::StoreError;
-use crate::identity::StoreIdentity;
+use crate::identity::{StoreIdentity, first_regions};
 
 /// Pause between questions while placement waits for more stores.
 const WAITING: Duration = Duration::from_millis(300);
@@ -74,7 +74,7 @@ impl Joiner {
             Err(error) if is_final(&error) => return Err(StoreError::Refused(error.to_string())),
             Err(error) => return Ok(Err(format!("cannot join yet: {error}"))),
         };
-        identity.confirm(&answer, &self.engine, &self.folder)?;
+        identity.confirm(&answer, self.engine.as_ref(), &self.folder)?;
         if self.addresses.is_superseded(answer.last_id) {
             return Ok(Err(
                 "placement was rebuilt, and its former group answers: stop that".to_owned()
@@ -106,11 +106,8 @@ impl Joiner {
                 }
             };
             patience = Patience::default();
-            if answer.bootstrapped {
-                let regions = answer.initial_regions.into_iter().map(Region::try_from);
-                return regions.collect::<Result<_, _>>().map_err(|error| {
-                    StoreError::Refused(format!("its first regions make no sense: {error}"))
-                });
+            if let Some(regions) = first_regions(&answer)? {
+                return Ok(regions);
             }
             if told != Some(answer.missing_stores) {
                 tracing::info!(
