@@ -21,8 +21,8 @@ use super::{Serving, reply};
 use crate::budget::AnswerPlaces;
 use crate::core::read::FeedPoll;
 use crate::core::serving::{
-    self, ClientRequest, ReadRequest, ReadStep, RequestFailure, RequestKind, RequestOutput,
-    RequestResult,
+    self, ClientRequest, FirstStep, ReadRequest, ReadStep, RequestFailure, RequestKind,
+    RequestOutput, RequestResult,
 };
 use crate::core::transacting::TxnTask;
 use crate::core::{AdmittedRead, Effort, ReadError, RegionError, StaleClock};
@@ -90,32 +90,24 @@ impl Serving {
             // Not from a connection.
             None => ClientRequest::parse(asked)?,
         };
-        if let Ok(request) = &request
-            && let Err(full) = request.check_space(&self.directory, &self.raft.full_nodes())
-        {
-            return Some((kind, RequestProgress::Ended(Err(full), None)));
-        }
-        let progress = match request {
-            Ok(ClientRequest::Read(read)) if read.is_ahead(|| self.time.latest(now)) => {
-                RequestProgress::Waits(read.region(), Errand::Ahead(Box::new(read)))
-            }
-            Ok(ClientRequest::Read(read)) => {
-                self.read(read.at(self.time.at(now)), now, Effort::Brief)
-            }
-            Ok(ClientRequest::Watch(poll)) => {
-                RequestProgress::Waits(poll.region(), Errand::Watch(poll))
-            }
-            Ok(ClientRequest::Transaction(transaction)) => {
-                RequestProgress::Waits(transaction.region(), Errand::Transaction(transaction))
-            }
-            Ok(ClientRequest::Write(write)) => match write
-                .propose(&self.directory, self.time.at(now))
-            {
-                Ok((region, command)) => RequestProgress::Waits(region, Errand::Propose(command)),
+        let full = self.raft.full_nodes();
+        let progress =
+            match request.and_then(|it| it.begin(&self.directory, &full, &self.time, now)) {
+                Ok(FirstStep::Read(read)) => self.read(read, now, Effort::Brief),
+                Ok(FirstStep::AskTime(read)) => {
+                    RequestProgress::Waits(read.region(), Errand::Ahead(Box::new(read)))
+                }
+                Ok(FirstStep::Propose(region, command)) => {
+                    RequestProgress::Waits(region, Errand::Propose(command))
+                }
+                Ok(FirstStep::Transaction(task)) => {
+                    RequestProgress::Waits(task.region(), Errand::Transaction(task))
+                }
+                Ok(FirstStep::Watch(poll)) => {
+                    RequestProgress::Waits(poll.region(), Errand::Watch(poll))
+                }
                 Err(failure) => RequestProgress::Ended(Err(failure), None),
-            },
-            Err(failure) => RequestProgress::Ended(Err(failure), None),
-        };
+            };
         if let RequestProgress::Waits(region, _) = progress
             && self.raft.is_stalled()
         {

@@ -14,8 +14,10 @@ use tokio::sync::Notify;
 
 use super::Serving;
 use super::token::{RequestToken, WaitOutcome};
-use crate::core::serving::{self, ReadRequest, RequestFailure, RequestKind, RequestResult};
-use crate::core::transacting::{Chore, TxnStep, TxnTask};
+use crate::core::serving::{
+    self, ReadRequest, RequestFailure, RequestKind, RequestResult, SettleStep,
+};
+use crate::core::transacting::{TxnStep, TxnTask};
 use crate::core::txn::Wait;
 use crate::core::{Effort, RegionError};
 
@@ -153,33 +155,26 @@ impl Serving {
         let serving = Arc::clone(self);
         self.blocking.spawn(async move {
             let called = Called::default();
-            let (region, deadline) =
-                (read.region(), tokio::time::Instant::now() + serving.limits.timeout());
-            while read.is_unsettled(&serving.reads) {
-                let is_at_work = serving.transactions.watch(region, Arc::clone(&called));
-                // It may have gone before anybody knew whom to call.
-                if !read.is_unsettled(&serving.reads) {
-                    break;
-                }
-                if !is_at_work && let Some(chore) = serving.chore(region, Chore::Open) {
-                    if let Err(failure) = serving.carry_out(Box::new(chore)).await {
-                        return token.answer(WaitOutcome::Read(Box::new(Err(failure))));
+            let deadline = tokio::time::Instant::now() + serving.limits.timeout();
+            let Serving { directory, reads, transactions, .. } = &*serving;
+            let outcome = loop {
+                match read.settle(directory, reads, transactions, Arc::clone(&called)) {
+                    // Back to its stream, which bounds what is read for it at a time.
+                    SettleStep::Ready => break WaitOutcome::Ready(read),
+                    SettleStep::Wait => {
+                        if tokio::time::timeout_at(deadline, called.notified()).await.is_err() {
+                            break WaitOutcome::Lost;
+                        }
                     }
-                    continue;
+                    SettleStep::Open(chore) => {
+                        if let Err(failure) = serving.carry_out(chore).await {
+                            break WaitOutcome::Read(Box::new(Err(failure)));
+                        }
+                    }
                 }
-                let change = tokio::time::timeout_at(deadline, called.notified());
-                if change.await.is_err() {
-                    return token.answer(WaitOutcome::Lost);
-                }
-            }
-            // Back to its stream, which bounds what is read for it at a time.
-            token.answer(WaitOutcome::Ready(read));
+            };
+            token.answer(outcome);
         });
-    }
-
-    fn chore(&self, region: RegionId, chore: Chore) -> Option<TxnTask> {
-        let region = self.directory.get(region)?.region()?;
-        Some(TxnTask::chore(&region, self.directory.store(), chore))
     }
 
     /// Reads at a timestamp that is ahead of placement's clock as it is known here, if placement has

@@ -23,6 +23,7 @@ mod keyspace;
 mod kinds;
 mod space;
 mod transactional;
+mod waits;
 mod write;
 
 use std::cell::Cell;
@@ -39,6 +40,7 @@ use quorate_proto::{RegionId, Term, Tso};
 pub use self::answers::to_wire;
 pub use self::kinds::RequestKind;
 use self::kinds::What;
+pub use self::waits::{FirstStep, SettleStep};
 pub use self::write::WriteRequest;
 use super::command::CommandError;
 use super::read::{
