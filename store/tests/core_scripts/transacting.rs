@@ -13,7 +13,9 @@ use quorate_proto::wire::kvrpcpb::{
 use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
 use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
 use quorate_proto::{Term, Tso};
-use quorate_store::core::serving::{ClientRequest, ReadStep, RequestFailure, RequestOutput};
+use quorate_store::core::serving::{
+    ClientRequest, ReadStep, RequestFailure, RequestOutput, SettleStep,
+};
 use quorate_store::core::transacting::{Transactions, TxnStep, TxnTask};
 use quorate_store::core::txn::Wait;
 use quorate_store::core::{ApplyAnswer, Effort, ReadError, ReadPath, RegionError};
@@ -217,6 +219,41 @@ fn a_read_waits_for_a_commit_that_gets_its_timestamp() {
     let Ok(RequestOutput::Wire(answer)) = look(&store, 25) else { panic!() };
     let Response::Get(answer) = *answer else { panic!() };
     assert_eq!(answer.error.unwrap().locked.unwrap().min_commit_ts, 20);
+}
+
+#[test]
+fn a_read_that_waits_for_a_commit_is_called_however_that_ends() {
+    for end in ["applied", "refused", "without a timestamp", "unknown"] {
+        let mut store = Store::new();
+        let mut write = store.prewrite(10, true);
+        assert!(matches!(store.open(&mut write, "write"), TxnStep::Stamp));
+        let ask = GetRequest { context: Some(store.context()), key: "a".into(), version: 25 };
+        let Some((_, Ok(ClientRequest::Read(read)))) = ClientRequest::parse(Asked::Get(ask.into()))
+        else {
+            panic!()
+        };
+        let settle = |it: &Store| read.settle(&it.world.directory(), &it.reads, &it.all, "read");
+        assert!(matches!(settle(&store), SettleStep::Wait));
+        let timestamp = (end != "without a timestamp").then_some(Tso(20));
+        let step = write.dated(&store.all, timestamp, 0, &mut store.called);
+        let failure = match end {
+            "refused" => Some(RegionError::StaleCommand.into()),
+            "unknown" => Some(RequestFailure::Undetermined(write.region())),
+            _ => None,
+        };
+        if let Some(failure) = failure {
+            write.ended(&store.all, Err(failure), &mut store.called);
+        } else if end == "applied" {
+            store.replicate(&mut write, step);
+        }
+        assert_eq!(store.called, ["read"], "{end}");
+        match settle(&store) {
+            SettleStep::Open(_) => assert_eq!(end, "unknown"),
+            step => {
+                assert!(matches!(step, SettleStep::Ready) && end != "unknown", "{end}: {step:?}")
+            }
+        }
+    }
 }
 
 /// The next leader may commit what had its timestamp here, behind the index of the read.

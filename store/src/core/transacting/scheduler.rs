@@ -297,8 +297,17 @@ impl<W: Clone> TxnScheduler<W> {
         }
     }
 
-    pub(super) fn withdraw(&mut self, place: LatchPlace, publication: Publication) {
-        if let Some(leadership) = self.table(place).map(|table| table.leadership) {
+    /// Its keys are in nobody's way any more: readers that have met them are called, whether or not anything
+    /// was written.
+    pub(super) fn withdraw(
+        &mut self,
+        place: LatchPlace,
+        publication: Publication,
+        woken: &mut Vec<W>,
+    ) {
+        if let Some(table) = self.table(place) {
+            woken.append(&mut table.watchers);
+            let leadership = table.leadership;
             self.published.change(place.region, leadership, |locks| locks.withdraw(publication));
         }
     }

@@ -84,7 +84,7 @@ impl TxnTask {
             panic!("a request gets a timestamp while it is {phase:?}");
         };
         let Some(timestamp) = timestamp else {
-            all.scheduler.lock().withdraw(place, publication);
+            all.scheduler.lock().withdraw(place, publication, woken);
             let words = "placement gives no timestamps at the moment";
             return self.give_up(all, place, RegionError::Busy(words).into(), woken);
         };
@@ -99,7 +99,7 @@ impl TxnTask {
                 TxnStep::Propose(self.region(), command)
             }
             Err(error) => {
-                all.scheduler.lock().withdraw(place, publication);
+                all.scheduler.lock().withdraw(place, publication, woken);
                 self.give_up(all, place, error.into(), woken)
             }
         }
@@ -131,7 +131,7 @@ impl TxnTask {
                 TxnStep::Again
             }
             (Ok(()), Some(response)) => {
-                publication.into_iter().for_each(|it| scheduler.withdraw(place, it));
+                publication.into_iter().for_each(|it| scheduler.withdraw(place, it, woken));
                 scheduler.leave(place, true, woken);
                 drop(scheduler);
                 self.answer(response)
@@ -150,7 +150,7 @@ impl TxnTask {
                 TxnStep::Answer(Err(RequestFailure::Undetermined(region)))
             }
             (Err(failure), Some(_)) => {
-                publication.into_iter().for_each(|it| scheduler.withdraw(place, it));
+                publication.into_iter().for_each(|it| scheduler.withdraw(place, it, woken));
                 scheduler.leave(place, true, woken);
                 TxnStep::Answer(Err(failure))
             }
