@@ -276,18 +276,7 @@ fn noticed(mutant: Mutant, seed: u64) -> Option<String> {
 }
 
 /// Bugs that may need more seeds than a test can take. A pinned case shows each.
-const RARELY_NOTICED: [Mutant; 15] = [
-    // A read that was admitted under the lease may see what was there when it was admitted; only
-    // the removal of the replica between its steps shows it.
-    Mutant::UnconfirmedRead,
-    // Who hears no leader misses its writes, and gets no vote for its shorter log.
-    Mutant::ForgottenPromise,
-    // Its store's reports name the replica as well.
-    Mutant::LostIgnored,
-    // Two losses have to meet.
-    Mutant::AskersIgnored,
-    Mutant::HostedUntold,
-    Mutant::UnknownUntold,
+const RARELY_NOTICED: [Mutant; 8] = [
     // They need worlds where many stores leave, or many leaders die.
     Mutant::UnknownRegionForgotten,
     Mutant::RemovalUnawaited,
@@ -295,12 +284,10 @@ const RARELY_NOTICED: [Mutant; 15] = [
     Mutant::OldEmptinessBelieved,
     Mutant::LeaversNeverLead,
     Mutant::DemotedLeaderStays,
-    // The target's log, or a snapshot of it that names the source, says so as well.
-    Mutant::MergedUntold,
-    // A replica has to lack the source's last entries for longer than a merge takes.
-    Mutant::CommitBeforeReplicated,
-    // What a store still has of a region that is without it goes within milliseconds.
-    Mutant::EmptyReported,
+    // It needs one kind of last act, with a loss at the right moment.
+    Mutant::LaggardBelieved,
+    // Any later write to the region calls them.
+    Mutant::ReadersUncalled,
 ];
 
 #[test]

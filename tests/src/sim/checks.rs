@@ -3,6 +3,7 @@
 mod disks;
 mod lives;
 mod members;
+mod votes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -15,6 +16,7 @@ use quorate_store::core::{RegionDirectory, ReplicaState, keys};
 
 use self::disks::Told;
 use self::lives::Lives;
+use self::votes::Answers;
 use super::promises::Promises;
 use super::trace::fnv;
 use crate::snapshot_isolation::Version;
@@ -67,6 +69,7 @@ pub(crate) struct Checks {
     pub(crate) versions: BTreeSet<Version>,
     pub(crate) promises: Promises,
     told: Told,
+    answers: Answers,
     /// How far each replica has applied its log.
     reached: BTreeMap<(RegionId, NodeId), u64>,
 }
@@ -199,7 +202,8 @@ impl Checks {
                 self.fail(|| format!("{} was merged, and serves on {node}", region.id));
             }
             match &*state {
-                ReplicaState::Merging(region, _) => {
+                ReplicaState::Merging(region, merging) => {
+                    self.stopped(region.id, merging.frozen);
                     self.stops.entry((region.id, region.epoch.version)).or_default();
                 }
                 ReplicaState::Serving(region) if !self.stops.is_empty() => {
@@ -243,10 +247,11 @@ impl Checks {
     }
 
     /// A region was merged into its neighbour.
-    pub(crate) fn gone(&mut self, region: &Region) {
+    pub(crate) fn gone(&mut self, region: &Arc<Region>) {
         self.newest.remove(&region.id);
         if self.gone.insert(region.id, region.epoch.version).is_none() {
             self.merges += 1;
+            self.merged(region);
         }
     }
 

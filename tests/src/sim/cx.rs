@@ -99,6 +99,8 @@ pub(crate) struct Cx {
     pub(crate) members: Vec<NodeId>,
     /// Those that came later, and the data id of each.
     pub(crate) grown: BTreeMap<NodeId, u64>,
+    /// The same of stores.
+    pub(crate) data_ids: BTreeMap<NodeId, u64>,
     /// Processes that were told to end for good, until the world has ended them.
     pub(crate) ended: Vec<NodeId>,
     /// Locks of old transactions that stores want to be rid of, until somebody looks after them.
@@ -127,6 +129,7 @@ impl Cx {
             joined: 0,
             members,
             grown: BTreeMap::new(),
+            data_ids: BTreeMap::new(),
             ended: Vec::new(),
             leftovers: Vec::new(),
             ingestion: None,

@@ -166,7 +166,10 @@ pub(crate) enum Body {
 #[derive(Debug, Clone)]
 pub(crate) enum PdRequest {
     Join(Joining),
-    Report(StoreReport),
+    /// On the stream of that number.
+    Report(StoreReport, u64),
+    /// That stream is over. Nobody answers.
+    EndOfStream(StoreId, u64),
     /// These stores are out for good.
     Fence(Vec<u64>),
     /// What a recovery plans from, and where to put it.
@@ -200,11 +203,7 @@ pub(crate) enum PdRequest {
 /// What placement answers.
 #[derive(Debug, Clone)]
 pub(crate) enum PdReply {
-    Joined {
-        store: StoreId,
-        regions: Option<Vec<Region>>,
-        cluster: u64,
-    },
+    Joined(Box<wire::JoinResponse>),
     Orders(StoreOrders),
     Ids(Vec<SplitIds>),
     Timestamp(u64),

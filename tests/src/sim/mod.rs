@@ -8,7 +8,8 @@
 //! seed replays exactly: [`SeedOutcome::hash`] is over every event.
 //!
 //! One story each (`world::story`): start, work, trouble, healing; then there must be progress,
-//! equal replicas, sleep, and a linearizable history. Invariants are checked all along (`checks`).
+//! equal replicas, sleep, and a linearizable history, also after a last act (`world::last_act`).
+//! Invariants are checked all along (`checks`).
 //!
 //! [`MemoryEngine`]: quorate_consensus::engine::MemoryEngine
 

@@ -173,4 +173,11 @@ mutants! {
     OfferAlwaysTaken,
     /// A scan leaves out the keys that are locked.
     ScanSkipsLocks,
+    /// A member of placement that lags behind its promotion is believed when it says that it has no vote.
+    LaggardBelieved,
+    /// Groups that sleep take the beats of a restarted process for those of their leader, whatever these say,
+    /// and though it asks for their votes.
+    RestartUnnoticed,
+    /// Reads go on waiting for a commit that has got no timestamp.
+    ReadersUncalled,
 }

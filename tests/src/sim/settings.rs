@@ -72,6 +72,8 @@ pub(crate) struct SimSettings {
     pub(crate) hollow: bool,
     /// Part of the steps of a read after which its process stands still.
     pub(crate) pause_in_read: f64,
+    /// Part of the reads that wait long for a thread once they are admitted, while their process goes on.
+    pub(crate) stall_in_read: f64,
     /// Milliseconds of silence after which placement gives a store or a member up; its other limits
     /// are as short. Zero: all of them are longer than a world lasts.
     pub(crate) down_ms: u64,
@@ -90,6 +92,8 @@ pub(crate) struct SimSettings {
     pub(crate) retention_ms: u64,
     /// The bad times end with the loss of most stores.
     pub(crate) disaster: bool,
+    /// Once all is at rest, a process misses something that matters.
+    pub(crate) last_act: bool,
     /// In the bad times, some puts go in as files.
     pub(crate) ingestion: bool,
 }
@@ -291,6 +295,7 @@ impl SimSettings {
             } else {
                 pick(&mut of("pause in read"), &[0.0, 0.000_5, 0.003])
             },
+            stall_in_read: some("stall in read", 0.01),
             snapshots: Snapshots {
                 chunk_bytes: pick(&mut of("chunk"), &[1, 1, 30, 100]) + 20 * (bulk as usize - 1),
                 checkpoint_bytes: pick(&mut of("checkpoint"), &[1, 60, 1 << 20]),
@@ -305,6 +310,7 @@ impl SimSettings {
             down_ms: if leaving || growth { down_ms } else { 0 },
             growth,
             disaster: false,
+            last_act: moving,
             ingestion: false,
             beyond: pick(&mut of("beyond"), &[0, 0, 2, 5]),
             transactors,

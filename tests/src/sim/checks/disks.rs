@@ -5,11 +5,12 @@
 //! looked at when its process has died.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_consensus::engine::{Cf, MemoryEngine, Reader};
 use quorate_proto::wire::peer::Envelope;
-use quorate_proto::{NodeId, PeerId, RegionId};
+use quorate_proto::{LogIndex, NodeId, PeerId, Region, RegionId};
 use quorate_store::core::keys;
 use raft::eraftpb::MessageType;
 
@@ -27,6 +28,10 @@ pub(super) struct Told {
     logs: BTreeMap<(NodeId, RegionId), (u64, u64)>,
     /// The newest replica of a region that was removed from a store.
     removed: BTreeMap<(NodeId, RegionId), PeerId>,
+    /// The entry at which a region was last stopped for a merge.
+    frozen: BTreeMap<RegionId, LogIndex>,
+    /// Regions that were merged since the disks were last looked at.
+    merged: Vec<Arc<Region>>,
 }
 
 impl Checks {
@@ -56,6 +61,31 @@ impl Checks {
         self.told.removed.insert((node, group), peer);
     }
 
+    pub(super) fn stopped(&mut self, region: RegionId, at: LogIndex) {
+        let frozen = self.told.frozen.entry(region).or_insert(at);
+        *frozen = at.max(*frozen);
+    }
+
+    pub(super) fn merged(&mut self, region: &Arc<Region>) {
+        self.told.merged.push(Arc::clone(region));
+    }
+
+    /// Once a region is merged anywhere, nobody may be left to send its log: each replica has it already.
+    pub(crate) fn merged_with_all_logs<'a>(
+        &mut self,
+        disk_of: impl Fn(NodeId) -> Option<&'a MemoryEngine>,
+    ) {
+        while let Some(region) = self.told.merged.pop() {
+            let (id, frozen) = (region.id, self.told.frozen[&region.id]);
+            // One without records has merged it too.
+            let lacks = |disk| number(disk, id, HARD_STATE).is_some() && !has(disk, id, frozen.0);
+            let mut nodes = region.peers.iter().map(|peer| NodeId::from(peer.store));
+            if let Some(node) = nodes.find(|node| disk_of(*node).is_some_and(lacks)) {
+                self.fail(|| format!("{id} is merged, and {node} lacks its log up to {frozen}"));
+            }
+        }
+    }
+
     /// What a process finds that has lost power.
     pub(crate) fn survived(&mut self, node: NodeId, disk: &MemoryEngine) {
         let all = (node, RegionId(0))..=(node, RegionId(u64::MAX));
@@ -63,11 +93,8 @@ impl Checks {
             let (term, last) = *told;
             // One without records is gone, and is about to be forgotten here.
             let now = number(disk, *group, HARD_STATE)?;
-            let has_entry = disk.get(Cf::Raft, &record(*group, ENTRY, Some(last)));
-            let has_entry = has_entry.is_ok_and(|entry| entry.is_some())
-                || number(disk, *group, TRUNCATED).is_some_and(|truncated| truncated >= last);
             // In a newer term, another leader may have replaced it.
-            let keeps = now > term || (now == term && (last == 0 || has_entry));
+            let keeps = now > term || (now == term && (last == 0 || has(disk, *group, last)));
             (!keeps).then(|| format!("{node} forgot what it had of {group}: {last} in term {term}"))
         });
         let states = keys::region_states(disk).unwrap_or_default();
@@ -79,6 +106,12 @@ impl Checks {
             self.fail(|| words);
         }
     }
+}
+
+/// True where the log of a group has that entry, or has had it.
+fn has(disk: &MemoryEngine, group: RegionId, index: u64) -> bool {
+    disk.get(Cf::Raft, &record(group, ENTRY, Some(index))).is_ok_and(|entry| entry.is_some())
+        || number(disk, group, TRUNCATED).is_some_and(|truncated| truncated >= index)
 }
 
 fn record(group: RegionId, tag: u8, index: Option<u64>) -> Bytes {

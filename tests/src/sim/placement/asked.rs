@@ -12,7 +12,7 @@ use quorate_placement::core::driver::{
 };
 use quorate_placement::core::state::ClusterState;
 use quorate_proto::wire::{pdpb, placement as wire, recovery};
-use quorate_proto::{NodeId, Peer, Region, StoreId};
+use quorate_proto::{NodeId, Peer, Region};
 
 use super::{address, member_at};
 use crate::sim::cx::Cx;
@@ -81,20 +81,13 @@ impl PendingCall {
     ) -> Result<Self, PlacementRefusal> {
         let (belongs, now) = (matches!(ask, PdRequest::JoinMember(_)), host.now);
         let call = match ask {
-            PdRequest::Join(joining) => telling(joining, now, |joined| {
-                let regions = joined.initial_regions.into_iter().flat_map(Region::try_from);
-                PdReply::Joined {
-                    store: StoreId(joined.store_id),
-                    regions: joined.bootstrapped.then(|| regions.collect()),
-                    cluster: joined.cluster_id,
-                }
-            }),
-            PdRequest::Report(report) => {
+            PdRequest::Join(joining) => telling(joining, now, |it| PdReply::Joined(Box::new(it))),
+            PdRequest::EndOfStream(..) => unreachable!("it is no call"),
+            PdRequest::Report(report, stream) => {
                 let regions = report.regions.iter().filter_map(|it| it.region.as_ref());
                 let regions: Vec<u64> = regions.map(|region| region.id).collect();
                 let (full, count) = (report.full, report.region_count);
                 host.cx.note(format_args!("{from} reports {regions:?} of {count}, full: {full}"));
-                let stream = report.incarnation;
                 let heartbeat = Heartbeat::new(report, stream).inspect_err(|refusal| {
                     host.cx.checks.fail(|| format!("{from} sent a bad report: {refusal}"));
                 })?;

@@ -1,7 +1,8 @@
-//! Mutants of stores that leave: proposals and reports that are changed on their way, or made too early.
+//! Mutants of placement, most of them of stores that leave: proposals and reports that are changed on their way, or made too early.
 
 use bytes::Bytes;
 use quorate_placement::core::command::Command;
+use quorate_placement::core::driver::PlacementRefusal;
 use quorate_placement::core::lifecycle::{Aim, MemberState};
 use quorate_placement::core::state::{StoreInfo, StoreLife};
 use quorate_proto::StoreId;
@@ -28,7 +29,7 @@ fn leaves(store: &StoreInfo) -> bool {
 impl MemberRole {
     /// A report on its way in.
     pub(super) fn mishear(&mut self, ask: &mut PdRequest, cx: &Cx) {
-        let PdRequest::Report(report) = ask else { return };
+        let PdRequest::Report(report, _) = ask else { return };
         let store = StoreId(report.store_id);
         if cx.is(Mutant::LeaversNeverLead) {
             report.stopping |= self.state.stores().get(&store).is_some_and(|store| leaves(store));
@@ -36,6 +37,15 @@ impl MemberRole {
         if cx.is(Mutant::OldEmptinessBelieved) && report.region_count == 0 {
             self.once_empty.insert(store);
         }
+    }
+
+    /// What another member says of its group, on its way in.
+    pub(super) fn misread(&self, mut refusal: PlacementRefusal, cx: &Cx) -> PlacementRefusal {
+        if let Some(group) = refusal.known_group.as_mut().filter(|_| cx.is(Mutant::LaggardBelieved))
+        {
+            group.version = group.version.max(self.state.counters().members_version);
+        }
+        refusal
     }
 
     /// Says that stores have left which the leader would keep.

@@ -242,6 +242,9 @@ impl MemberRole {
         mut ask: PdRequest,
         host: &mut Host<'_>,
     ) {
+        if let PdRequest::EndOfStream(store, stream) = ask {
+            return self.happened(DriverEvent::Disconnected(store, stream), host);
+        }
         self.mishear(&mut ask, host.cx);
         match PendingCall::new(from, call, ask, host) {
             Ok(asking) => self.go_on(asking, host),
@@ -306,18 +309,14 @@ impl MemberRole {
             host.cx.checks.fail(|| format!("{node} answered {token:?} twice"));
             return;
         };
-        let ended = match reply {
-            Reply::ReadAt(_) => RaftOutcome::ReadAt,
-            Reply::Refused(refusal) => RaftOutcome::Refused(refusal),
-        };
-        self.ended(waiting, ended, host);
+        self.ended(waiting, reply.into(), host);
     }
 
     /// Another member answers.
     pub(crate) fn told(&mut self, call: u64, told: PdReply, host: &mut Host<'_>) {
         let told = match told {
             PdReply::MemberJoined { .. } => MemberAnswer::Yes(LogIndex(0)),
-            PdReply::Refused(refusal) => MemberAnswer::No(refusal),
+            PdReply::Refused(refusal) => MemberAnswer::No(self.misread(refusal, host.cx)),
             // In the name of a process that is down.
             PdReply::NotLeader(_) => MemberAnswer::Silence("nobody listens".to_owned()),
             PdReply::Joined { .. }

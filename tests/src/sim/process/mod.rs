@@ -16,15 +16,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_consensus::engine::{Engine, EngineError, MemoryEngine};
-use quorate_consensus::liveness::StoreLiveness;
+use quorate_consensus::liveness::{self, STALL, StoreLiveness};
 use quorate_consensus::multi_raft::{self, MultiRaft};
 use quorate_consensus::node::raft_logger;
 use quorate_consensus::quiescence::QuiescentGroups;
 use quorate_consensus::time::Instant;
 use quorate_consensus::worker::{Mail, Worker};
 use quorate_proto::wire::peer::{Beat, Envelope};
-use quorate_proto::{NodeId, RegionId};
+use quorate_proto::{NodeId, PeerId, RegionId};
 use quorate_store::core::agent::admit_snapshot;
+use raft::eraftpb::MessageType;
 
 use self::receiving::Receiving;
 use self::role::{Host, SimRole};
@@ -39,9 +40,7 @@ use crate::sim::mutant::Mutant;
 use crate::sim::placement::MemberRole;
 use crate::sim::store::StoreRole;
 
-/// Beats stop when a worker has waited for its disk for so long (as in production).
-const STALL: u64 = 300 * MS;
-const BEAT: u64 = 100 * MS;
+const BEAT: u64 = liveness::BEAT.as_nanos() as u64;
 const DUTY: u64 = 50 * MS;
 
 /// A process, running or not.
@@ -53,6 +52,8 @@ pub(crate) struct Process {
     pub(crate) life: u64,
     /// It stands still until then.
     pub(crate) paused_until: u64,
+    /// No sync of a Raft log ends before then.
+    pub(crate) hangs_until: u64,
     pub(crate) up: Option<Life>,
 }
 
@@ -67,10 +68,14 @@ pub(crate) struct Life {
     quiescent: Arc<QuiescentGroups>,
 }
 
+fn incarnation(node: NodeId, life: u64) -> u64 {
+    (node.0 << 32) | life
+}
+
 impl Process {
     pub(crate) fn new(id: NodeId, clock: SimClock) -> Self {
         let disk = MemoryEngine::new();
-        Self { id, clock, disk, life: 0, paused_until: 0, up: None }
+        Self { id, clock, disk, life: 0, paused_until: 0, hangs_until: 0, up: None }
     }
 
     pub(crate) fn local(&self, cx: &Cx) -> Instant {
@@ -81,7 +86,7 @@ impl Process {
     pub(crate) fn start(&mut self, cx: &mut Cx) -> Result<(), EngineError> {
         self.life += 1;
         let (node, life) = (self.id, self.life);
-        let incarnation = (node.0 << 32) | life;
+        let incarnation = incarnation(node, life);
         let mut now = self.local(cx);
         if cx.is(Mutant::ForgottenPromise) {
             now = Instant(now.0.saturating_sub(10_000 * MS).max(1));
@@ -202,9 +207,13 @@ impl Process {
     }
 
     pub(crate) fn beat_from(&mut self, from: NodeId, beat: &Beat, cx: &mut Cx) {
-        let (incarnation, now) = (beat.incarnation, self.local(cx));
+        let incarnation = match cx.is(Mutant::RestartUnnoticed) {
+            true => incarnation(from, 1),
+            false => beat.incarnation,
+        };
+        let now = self.local(cx);
         let up = self.life();
-        if !cx.is(Mutant::HostedUntold) {
+        if !cx.is(Mutant::HostedUntold) && incarnation == beat.incarnation {
             up.liveness.heard(from, beat, now, &up.quiescent);
         }
         self.mail_all(|| multi_raft::RaftEvent::Beat { from, incarnation }, cx);
@@ -227,25 +236,35 @@ impl Process {
     /// A frame of raft messages has arrived.
     pub(crate) fn frame(&mut self, from: NodeId, envelopes: Vec<Envelope>, cx: &mut Cx) {
         for envelope in envelopes {
+            if cx.is(Mutant::RestartUnnoticed) && self.sleeps_under_candidate(&envelope) {
+                continue;
+            }
             let worker = self.worker_of(RegionId(envelope.group));
             self.post(worker, Mail::Frame(from, vec![envelope]), cx);
         }
+    }
+
+    /// For a mutant: the leader that a group sleeps under asks for votes.
+    fn sleeps_under_candidate(&mut self, message: &Envelope) -> bool {
+        let view = self.life().role.view(RegionId(message.group));
+        message.kind == MessageType::MsgRequestPreVote as u32
+            && view.is_some_and(|it| {
+                it.is_quiescent() && it.leader() == Some(PeerId(message.from_peer))
+            })
     }
 
     pub(crate) fn beat(&mut self, cx: &mut Cx) {
         let (node, life, now, local) = (self.id, self.life, cx.now(), self.local(cx));
         cx.after(self.clock.takes(BEAT), SimEvent::Beat { node, life });
         let up = self.life();
-        if up.threads.iter().any(|thread| now.saturating_sub(thread.moved) >= STALL) {
+        if up.threads.iter().any(|thread| Instant(now).since(Instant(thread.moved)) >= STALL) {
             return;
         }
-        let mut to: Vec<NodeId> = up
+        let to: Vec<NodeId> = up
             .threads
             .iter()
             .flat_map(|thread| thread.worker().multi_raft().neighbours())
             .collect();
-        to.sort_unstable();
-        to.dedup();
         // Without placement's clock: nobody reads old data here.
         for (to, beat) in up.liveness.beats(&to, 0, local, &up.quiescent) {
             cx.send(node, to, LinkLane::Beats, Body::Beat(Box::new(beat)));

@@ -128,8 +128,8 @@ impl Environment<SimToken> for SimEnvironment<'_> {
             if self.cx.net.bad && self.cx.chance(disk, self.cx.settings.stall) {
                 takes += self.cx.within(disk, (100 * MS, 2_000 * MS));
             }
-            let synced_at = &mut self.process.life().threads[self.worker].synced_at;
-            synced_at.get_or_insert(self.cx.now() + takes);
+            let at = self.cx.now().max(self.process.hangs_until) + takes;
+            self.process.life().threads[self.worker].synced_at.get_or_insert(at);
         }
         Ok(())
     }
@@ -269,6 +269,8 @@ impl Process {
         for message in messages {
             let e = &message.envelope;
             cx.checks.told(self.id, e);
+            let promise = (self.local(cx), cx.settings.raft.vote_promise_ms);
+            cx.checks.keeps_promise((self.id, self.life), e, promise);
             cx.note(format_args!(
                 "{}→{} r{} kind {} t{} i{} c{} n{} {}",
                 self.id,

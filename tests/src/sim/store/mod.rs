@@ -12,6 +12,7 @@ mod upkeep;
 mod versions;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::path::Path;
 use std::sync::Arc;
 
 use quorate_consensus::engine::{Cf, Engine, EngineError, MemoryEngine, WriteBatch};
@@ -28,6 +29,7 @@ use quorate_store::core::transacting::Transactions;
 use quorate_store::core::{
     Applier, ApplyAnswer, ReadPath, RegionDirectory, keys, serving as requests,
 };
+use quorate_store::identity::StoreIdentity;
 
 pub(crate) use self::ingesting::SimIngestion;
 use self::serving::{ServingJob, SimCaller, TokenWaiter};
@@ -69,19 +71,26 @@ pub(crate) struct StoreRole {
     changed: BTreeSet<RegionId>,
     /// The agent's proposals, by token.
     proposed: BTreeMap<u64, u64>,
-    /// Drawn once for its disk.
-    data_id: u64,
-    /// It has its id on disk.
-    known: bool,
+    identity: StoreIdentity,
     /// It has its first regions.
     hosting: bool,
     incarnation: u64,
     /// The member of placement that is asked.
     placement: NodeId,
+    /// Names its stream; a later one has a greater number.
+    stream: u64,
+    /// The member that its last report went to.
+    reports_to: NodeId,
     /// Questions to it, and when they were sent.
     asked: BTreeMap<u64, (RequestPurpose, Instant)>,
     /// Reports that wait until the one before is answered: a stream keeps their order.
     reports: VecDeque<StoreReport>,
+}
+
+/// Who the store with that disk is.
+fn identity(node: NodeId, disk: &MemoryEngine, cx: &Cx) -> StoreIdentity {
+    let data_id = cx.data_ids.get(&node).copied().unwrap_or(node.0);
+    StoreIdentity::open(disk, Path::new(""), data_id).expect("the disk is that of a store")
 }
 
 impl StoreRole {
@@ -93,10 +102,8 @@ impl StoreRole {
     ) -> Result<(Self, Vec<NewGroup>), EngineError> {
         let id = StoreId::from(node);
         let engine = Arc::new(disk.clone());
+        let identity = identity(node, disk, cx);
         let (applier, groups) = Applier::recover(engine.clone(), id)?;
-        let ident = keys::read_ident(disk)?;
-        let known = ident.is_some();
-        let data_id = ident.map_or(id.0, |ident| ident.data_id);
         let directory = Arc::clone(applier.directory());
         // Placement may be told to live in an older form of the cluster, in which it does not plan.
         directory.learn_version(KNOWN_VERSION);
@@ -126,11 +133,12 @@ impl StoreRole {
             time,
             changed: BTreeSet::new(),
             proposed: BTreeMap::new(),
-            data_id,
-            known,
+            identity,
             hosting: !groups.is_empty(),
             incarnation,
             placement: NodeId(MEMBERS + 1),
+            stream: 0,
+            reports_to: NodeId(MEMBERS + 1),
             asked: BTreeMap::new(),
             reports: VecDeque::new(),
         };

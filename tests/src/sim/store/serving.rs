@@ -11,15 +11,18 @@ use quorate_proto::wire::kvrpcpb::{
 };
 use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
 use quorate_proto::{KeyRange, NodeId, RegionId};
-use quorate_store::core::serving::{self, ReadStep, RequestKind};
+use quorate_store::core::serving::{self, FirstStep, ReadStep, RequestKind};
 use quorate_store::core::{AdmittedRead, Effort, ReadError, RegionError, keys};
 
 use super::StoreRole;
 use super::transactions::Asker;
+use super::upkeep::RequestPurpose;
 use crate::sim::agenda::MS;
 use crate::sim::careless;
 use crate::sim::chance::{Concern, LinkLane, Span};
-use crate::sim::messages::{Body, ClientOp, OpFailure, OpOutput, SimToken, StoreRequest};
+use crate::sim::messages::{
+    Body, ClientOp, OpFailure, OpOutput, PdRequest, SimToken, StoreRequest,
+};
 use crate::sim::mutant::Mutant;
 use crate::sim::process::role::Host;
 use crate::sim::transactor::OWNED;
@@ -28,6 +31,8 @@ use crate::sim::transactor::OWNED;
 const STEP: u64 = MS / 20;
 /// Where its thread has to wait for a processor.
 const SLOW_STEP: u64 = 20 * MS;
+/// Where all threads that read are busy.
+const STALL: u64 = 1_000 * MS;
 /// Where its process stands still in the middle: long enough for another leader to be elected.
 const PAUSE: Span = (700 * MS, 2_500 * MS);
 
@@ -53,9 +58,9 @@ pub(crate) enum TokenWaiter {
 
 /// A read under way.
 pub(crate) struct PendingRead {
-    caller: SimCaller,
+    pub(super) caller: SimCaller,
     asked: StoreRequest,
-    read: serving::ReadRequest,
+    pub(super) read: serving::ReadRequest,
     /// What its region had when it looked; nothing where that did not serve here then.
     looked_at: Option<KeyRange>,
     /// Its region was merged into a neighbour, somewhere, before it came.
@@ -106,6 +111,8 @@ pub(super) enum ServingJob {
     Next(Box<PendingRead>),
     Look(Box<PendingRead>, AdmittedRead),
     Looked(Box<PendingRead>, AdmittedRead, Result<serving::RequestOutput, ReadError>),
+    /// It has met a commit that is about to be applied.
+    Settle(Box<PendingRead>),
     /// The next step of a task.
     Transaction(u64),
     /// A round of its watchers.
@@ -124,8 +131,10 @@ impl StoreRole {
         if host.cx.net.bad && host.cx.chance(services, host.cx.settings.pause_in_read) {
             host.pause = host.cx.within(services, PAUSE);
         }
-        let slow = host.cx.chance(services, 0.05);
-        let after = host.cx.within(services, (0, if slow { SLOW_STEP } else { STEP }));
+        let may_stall = host.cx.net.bad && matches!(job, ServingJob::Look(..));
+        let stalls = may_stall && host.cx.chance(services, host.cx.settings.stall_in_read);
+        let step = if host.cx.chance(services, 0.05) { SLOW_STEP } else { STEP };
+        let after = host.cx.within(services, (0, if stalls { STALL } else { step }));
         self.go_on_after(after, job, host);
     }
 
@@ -167,35 +176,32 @@ impl StoreRole {
         let offered = careless::offered(&asked);
         let Some((kind, request)) = serving::ClientRequest::parse(asked) else { return };
         let caller = SimCaller { client, call, kind: plain.is_none().then_some(kind) };
-        let time_ms = self.time_ms(host.now);
-        match request {
-            Ok(serving::ClientRequest::Read(read)) => {
-                let operation = ClientOp::Get { key: Default::default() };
-                let asked =
-                    plain.unwrap_or(StoreRequest { call, context: Default::default(), operation });
-                let late = host.cx.checks.is_gone(read.region());
-                let (read, looked_at, indexed) = (read.at(time_ms), None, false);
-                let read = Box::new(PendingRead { caller, asked, read, looked_at, late, indexed });
-                self.go_on(ServingJob::Next(read), host);
+        let pending = |read: serving::ReadRequest, host: &Host<'_>| {
+            let late = host.cx.checks.is_gone(read.region());
+            let (context, operation) =
+                (Default::default(), ClientOp::Get { key: Default::default() });
+            let asked = plain.clone().unwrap_or(StoreRequest { call, context, operation });
+            Box::new(PendingRead { caller, asked, read, looked_at: None, late, indexed: false })
+        };
+        // No disk is ever full here.
+        match request.and_then(|it| it.begin(&self.directory, &[], &self.time, host.now)) {
+            Ok(FirstStep::Read(read)) => self.go_on(ServingJob::Next(pending(read, host)), host),
+            Ok(FirstStep::AskTime(read)) => {
+                let token = self.token(TokenWaiter::Read(pending(read, host)));
+                self.ask(PdRequest::Timestamps(1), RequestPurpose::Time(token.0), host);
             }
-            Ok(serving::ClientRequest::Write(write)) => {
-                match write.propose(&self.directory, time_ms) {
-                    Ok((region, command)) => {
-                        let token = self.token(TokenWaiter::Write { caller, region });
-                        host.propose(region, command, token, false);
-                        if plain.is_some() && host.cx.is(Mutant::AnsweredBeforeApplied) {
-                            self.respond(caller, Ok(OpOutput::Done), host);
-                        }
-                    }
-                    Err(failure) => self.fail(caller, failure, host),
+            Ok(FirstStep::Propose(region, command)) => {
+                let token = self.token(TokenWaiter::Write { caller, region });
+                host.propose(region, command, token, false);
+                if plain.is_some() && host.cx.is(Mutant::AnsweredBeforeApplied) {
+                    self.respond(caller, Ok(OpOutput::Done), host);
                 }
             }
-            Ok(serving::ClientRequest::Transaction(transaction)) => {
-                let task =
-                    self.begin_task(Asker::Client(caller, kind), expected, transaction, host);
+            Ok(FirstStep::Transaction(task)) => {
+                let task = self.begin_task(Asker::Client(caller, kind), expected, task, host);
                 self.tasks.entry(task).and_modify(|task| task.offered = offered);
             }
-            Ok(serving::ClientRequest::Watch(poll)) => self.poll_feed(poll, caller, host),
+            Ok(FirstStep::Watch(poll)) => self.poll_feed(poll, caller, host),
             Err(failure) => self.fail(caller, failure, host),
         }
     }
@@ -219,10 +225,11 @@ impl StoreRole {
                     false => read.read.look(&self.reads, &pass, Effort::Whole),
                 };
                 if matches!(found, Err(ReadError::Unsettled)) {
-                    return self.again(pass.region(), ServingJob::Next(read), host);
+                    return self.go_on(ServingJob::Settle(read), host);
                 }
                 return self.go_on(ServingJob::Looked(read, pass, found), host);
             }
+            ServingJob::Settle(read) => return self.settle(read, host),
             ServingJob::Transaction(task) => return self.task(task, host),
             ServingJob::Feed(region) => return self.serve_feed(region, host),
             ServingJob::Ingest(caller, region, command) => {
@@ -262,7 +269,8 @@ impl StoreRole {
                 host.propose(group, command, self.token(TokenWaiter::Read(read)), false)
             }
             ReadStep::Stale => host.cx.checks.fail(|| "nobody here reads what is stale".to_owned()),
-            ReadStep::Answer(answer) if let Some(kind) = read.caller.kind => {
+            ReadStep::Answer(answer) if read.caller.kind.is_some() => {
+                let kind = read.caller.kind.expect("just seen");
                 self.answer(read.caller, kind, answer, host);
             }
             ReadStep::Answer(Err(serving::RequestFailure::Region(RegionError::Merging(_))))

@@ -8,12 +8,12 @@ use quorate_proto::wire::placement::LockWait;
 use quorate_proto::{RegionId, Term, Tso};
 use quorate_store::core::Effort;
 use quorate_store::core::agent::AgentEvent;
-use quorate_store::core::serving::{self, RequestFailure, RequestKind, to_wire};
-use quorate_store::core::transacting::{Chore, Transactions, TxnStep, TxnTask};
+use quorate_store::core::serving::{self, RequestFailure, RequestKind, SettleStep, to_wire};
+use quorate_store::core::transacting::{Transactions, TxnStep, TxnTask};
 use quorate_store::core::txn::Wait;
 
 use super::StoreRole;
-use super::serving::{ServingJob, SimCaller, TokenWaiter};
+use super::serving::{PendingRead, ServingJob, SimCaller, TokenWaiter};
 use super::upkeep::RequestPurpose;
 use crate::sim::agenda::MS;
 use crate::sim::careless;
@@ -48,7 +48,8 @@ pub(super) enum Asker {
     Client(SimCaller, RequestKind),
     /// The store's agent, under that number.
     Agent(u64),
-    Nobody,
+    /// A read that waits as the job of that number.
+    Read(u64),
 }
 
 /// What a task waits for.
@@ -148,8 +149,12 @@ impl StoreRole {
         if host.cx.is(Mutant::OfferAlwaysTaken) {
             timestamp = self.tasks.get(&number).and_then(|task| task.offered).or(timestamp);
         }
+        let forgets = host.cx.is(Mutant::ReadersUncalled) && timestamp.is_none();
+        let forgotten: Vec<u64> = self.jobs.keys().copied().filter(|_| forgets).collect();
         self.step(number, host, |transaction, all, woken| {
-            transaction.dated(all, timestamp, time_ms, woken)
+            let step = transaction.dated(all, timestamp, time_ms, woken);
+            woken.retain(|called| !forgotten.contains(called));
+            step
         });
     }
 
@@ -258,7 +263,7 @@ impl StoreRole {
                 match task.asker {
                     Asker::Client(caller, kind) => self.answer(caller, kind, answer, host),
                     Asker::Agent(call) => self.feed(AgentEvent::Chore(call, answer), host),
-                    Asker::Nobody => {}
+                    Asker::Read(read) => self.opened(read, answer, host),
                 }
                 return woken.into_iter().for_each(|number| self.call(number, host));
             }
@@ -274,18 +279,39 @@ impl StoreRole {
         woken.into_iter().for_each(|number| self.call(number, host));
     }
 
+    /// Placement has said how late it is, or cannot.
+    pub(super) fn timed(&mut self, token: u64, fresh: Option<u64>, host: &mut Host<'_>) {
+        let Some(TokenWaiter::Read(read)) = self.waiting.remove(&token) else { return };
+        match read.read.check_time(fresh.map(Tso)) {
+            Ok(()) => self.go_on(ServingJob::Next(read), host),
+            Err(failure) => self.fail(read.caller, failure, host),
+        }
+    }
+
     /// A read has met what is about to be applied: it looks again once that is over.
-    pub(super) fn again(&mut self, region: RegionId, job: ServingJob, host: &mut Host<'_>) {
+    pub(super) fn settle(&mut self, read: Box<PendingRead>, host: &mut Host<'_>) {
         let number = self.number();
-        self.jobs.insert(number, job);
-        if self.transactions.watch(region, number) {
-            return;
+        match read.read.settle(&self.directory, &self.reads, &self.transactions, number) {
+            SettleStep::Ready => return self.go_on(ServingJob::Next(read), host),
+            SettleStep::Wait => {}
+            SettleStep::Open(chore) => {
+                self.begin_task(Asker::Read(number), Expected::Anything, chore, host);
+            }
         }
-        let local = self.directory.get(region).and_then(|local| local.region());
-        if let Some(region) = local {
-            let chore = TxnTask::chore(&region, self.id, Chore::Open);
-            self.begin_task(Asker::Nobody, Expected::Anything, Box::new(chore), host);
+        self.jobs.insert(number, ServingJob::Settle(read));
+    }
+
+    /// No deadline ends such a wait here: a call that is lost shows when all else is at rest.
+    pub(crate) fn has_unsettled_reads(&self) -> bool {
+        self.jobs.values().any(|job| matches!(job, ServingJob::Settle(_)))
+    }
+
+    /// The chore is over that it has waited for.
+    fn opened(&mut self, read: u64, answer: serving::RequestResult, host: &mut Host<'_>) {
+        let Some(ServingJob::Settle(read)) = self.jobs.remove(&read) else { return };
+        match answer {
+            Ok(_) => self.go_on(ServingJob::Settle(read), host),
+            Err(failure) => self.fail(read.caller, failure, host),
         }
-        host.job(3 * MS, number);
     }
 }

@@ -4,18 +4,19 @@
 //! A call to placement is a message each way, and fails where no answer comes for a second; the
 //! stream is a call for each report, one at a time.
 
+use std::path::Path;
 use std::time::Duration;
 
-use quorate_consensus::engine::{Engine, EngineError, WriteBatch};
 use quorate_consensus::multi_raft::{self, OutgoingMessage, Reply, Stranger};
 use quorate_consensus::time::Instant;
 use quorate_placement::core::command::Joining;
 use quorate_placement::core::driver::RefusalKind;
-use quorate_proto::wire::command::StoreIdent;
-use quorate_proto::wire::placement::{AskSplitRequest, StoreOrders, StoreReport};
-use quorate_proto::{Region, RegionId, StoreId};
+use quorate_proto::wire::placement::{
+    AskSplitRequest, JoinRequest, JoinResponse, StoreOrders, StoreReport,
+};
+use quorate_proto::{NodeId, RegionId, StoreId};
 use quorate_store::core::agent::{AgentEffect, AgentEvent, AgentOptions, answer_merged};
-use quorate_store::core::keys;
+use quorate_store::identity::{StoreIdentity, first_regions};
 
 use super::{StoreRole, careless};
 use crate::sim::agenda::MS;
@@ -41,6 +42,8 @@ pub(super) enum RequestPurpose {
     SplitIds(RegionId),
     /// For a task.
     Timestamp(u64),
+    /// For the read with that token.
+    Time(u64),
     /// Of a task.
     Deadlock(u64),
 }
@@ -79,15 +82,20 @@ impl StoreRole {
         let node = host.node;
         match effect {
             // They join in order, so that each gets the id it expects.
-            AgentEffect::Connect if !self.known && host.cx.joined + 1 != self.id.0 => {
+            AgentEffect::Connect
+                if (host.cx.joined + 2..=host.cx.settings.stores).contains(&node.0) =>
+            {
                 return Some(AgentEvent::Disconnected("another store joins first".to_owned()));
             }
             AgentEffect::Connect => {
-                let store = self.known.then_some(self.id);
-                let ask = PdRequest::Join(joining(store, self.data_id, self.incarnation));
+                self.stream = self.number();
+                let StoreIdentity { store, data_id, .. } = self.identity;
+                let ask = PdRequest::Join(joining(store, data_id, self.incarnation));
                 self.ask(ask, RequestPurpose::Join, host);
             }
             AgentEffect::Disconnect => {
+                let (to, body) = self.end_of_stream();
+                host.cx.send(node, to, LinkLane::Services, body);
                 self.reports.clear();
                 self.asked.retain(|_, (purpose, _)| *purpose != RequestPurpose::Report);
             }
@@ -173,10 +181,17 @@ impl StoreRole {
         host.cx.send(host.node, self.placement, LinkLane::Services, body);
     }
 
+    /// Who finds out that the stream is over, and how.
+    pub(crate) fn end_of_stream(&self) -> (NodeId, Body) {
+        let ask = Box::new(PdRequest::EndOfStream(self.id, self.stream));
+        (self.reports_to, Body::Ask { call: 0, ask })
+    }
+
     fn send_report(&mut self, host: &mut Host<'_>) {
         let waits = self.asked.values().any(|(purpose, _)| *purpose == RequestPurpose::Report);
         if !waits && let Some(report) = self.reports.pop_front() {
-            self.ask(PdRequest::Report(report), RequestPurpose::Report, host);
+            self.reports_to = self.placement;
+            self.ask(PdRequest::Report(report, self.stream), RequestPurpose::Report, host);
         }
     }
 
@@ -209,12 +224,7 @@ impl StoreRole {
     }
 
     /// Placement answers, or (call 0) sends orders of its own accord.
-    pub(crate) fn told(
-        &mut self,
-        call: u64,
-        told: PdReply,
-        host: &mut Host<'_>,
-    ) -> Result<(), EngineError> {
+    pub(crate) fn told(&mut self, call: u64, told: PdReply, host: &mut Host<'_>) {
         let purpose = self.asked.remove(&call).map(|(purpose, _)| purpose);
         let event = match (purpose, told) {
             (Some(RequestPurpose::Report), PdReply::Orders(orders)) => {
@@ -223,16 +233,14 @@ impl StoreRole {
             }
             (None, PdReply::Orders(orders)) if call == 0 => self.ordered(orders, host),
             // Too late.
-            (None, _) => return Ok(()),
+            (None, _) => return,
             (Some(RequestPurpose::Region(id)), PdReply::Region(found)) => {
                 AgentEvent::Region(id, Ok(found.map(|(region, _)| region)))
             }
             (Some(RequestPurpose::SplitIds(id)), PdReply::Ids(ids)) => {
                 AgentEvent::SplitIds(id, Ok(ids))
             }
-            (Some(RequestPurpose::Join), PdReply::Joined { store, regions, cluster }) => {
-                self.join(store, cluster, regions, host)?
-            }
+            (Some(RequestPurpose::Join), PdReply::Joined(joined)) => self.join(*joined, host),
             (Some(RequestPurpose::Join), PdReply::Refused(refusal))
                 if refusal.kind != RefusalKind::Undetermined =>
             {
@@ -241,28 +249,26 @@ impl StoreRole {
                     true => host.end(),
                     false => host.cx.checks.fail(|| format!("{node} may not join: {refusal}")),
                 }
-                return Ok(());
+                return;
             }
             (Some(RequestPurpose::Timestamp(task)), PdReply::Timestamp(timestamp)) => {
-                self.stamped(task, Some(timestamp), host);
-                return Ok(());
+                return self.stamped(task, Some(timestamp), host);
+            }
+            (Some(RequestPurpose::Time(read)), PdReply::Timestamp(timestamp)) => {
+                return self.timed(read, Some(timestamp), host);
             }
             (Some(RequestPurpose::Deadlock(task)), PdReply::Deadlock(way)) => {
-                self.judged(task, way, host);
-                return Ok(());
+                return self.judged(task, way, host);
             }
             (Some(purpose), PdReply::NotLeader(hint)) => {
                 self.placement = hint.unwrap_or_else(|| host.cx.next_member(self.placement));
-                self.fail_to_ask(purpose, "another member leads", host);
-                return Ok(());
+                return self.fail_to_ask(purpose, "another member leads", host);
             }
             (Some(purpose), told) => {
-                self.fail_to_ask(purpose, &format!("{told:?}"), host);
-                return Ok(());
+                return self.fail_to_ask(purpose, &format!("{told:?}"), host);
             }
         };
         self.feed(event, host);
-        Ok(())
     }
 
     /// A question to placement was not answered.
@@ -273,6 +279,7 @@ impl StoreRole {
             RequestPurpose::Region(region) => AgentEvent::Region(region, Err(why)),
             RequestPurpose::SplitIds(region) => AgentEvent::SplitIds(region, Err(why)),
             RequestPurpose::Timestamp(task) => return self.stamped(task, None, host),
+            RequestPurpose::Time(read) => return self.timed(read, None, host),
             // It asks again.
             RequestPurpose::Deadlock(_) => return,
         };
@@ -289,34 +296,20 @@ impl StoreRole {
     }
 
     /// Placement knows this process, and may have the first regions of its store.
-    fn join(
-        &mut self,
-        store: StoreId,
-        cluster_id: u64,
-        regions: Option<Vec<Region>>,
-        host: &mut Host<'_>,
-    ) -> Result<AgentEvent, EngineError> {
+    fn join(&mut self, joined: JoinResponse, host: &mut Host<'_>) -> AgentEvent {
         let id = self.id;
-        if store != id {
-            host.cx.checks.fail(|| format!("{id} joined as {store}"));
+        let confirmed = self.identity.confirm(&joined, host.disk, Path::new(""));
+        if confirmed.is_err() || self.identity.store != id {
+            host.cx.checks.fail(|| format!("{id} joined as s{}: {confirmed:?}", joined.store_id));
         }
-        if !self.known {
-            let mut batch = WriteBatch::new();
-            let (store_id, format) = (id.0, keys::FORMAT);
-            let ident = StoreIdent { cluster_id, store_id, format, data_id: self.data_id };
-            keys::put_ident(&mut batch, &ident);
-            host.disk.write_synced(batch)?;
-            self.known = true;
-            host.cx.joined = host.cx.joined.max(id.0);
-        }
+        host.cx.joined = host.cx.joined.max(id.0);
         if self.hosting {
-            return Ok(AgentEvent::Connected);
+            return AgentEvent::Connected;
         }
-        let Some(regions) = regions else {
-            return Ok(AgentEvent::Disconnected("the cluster waits for more stores".to_owned()));
+        let Some(regions) = first_regions(&joined).expect("placement names real regions") else {
+            return AgentEvent::Disconnected("the cluster waits for more stores".to_owned());
         };
-        let mine = regions.into_iter().filter(|region| region.peer_on(id).is_some()).collect();
-        match self.applier.bootstrap(mine) {
+        match self.applier.bootstrap(regions) {
             Ok(groups) => {
                 let create = |group| multi_raft::RaftEvent::Create(Box::new(group));
                 host.mail.extend(groups.into_iter().map(create));
@@ -325,7 +318,7 @@ impl StoreRole {
             }
             Err(error) => host.cx.checks.fail(|| format!("{id} cannot bootstrap: {error}")),
         }
-        Ok(AgentEvent::Connected)
+        AgentEvent::Connected
     }
 
     /// Somebody speaks to a replica that is not here.
@@ -345,7 +338,7 @@ impl StoreRole {
 }
 
 /// What a store says when it joins.
-pub(crate) fn joining(store: Option<StoreId>, data_id: u64, incarnation: u64) -> Joining {
-    let address = format!("d{data_id}:1");
-    Joining { cluster_id: 0, store, address, incarnation, data_id, ..Joining::default() }
+pub(crate) fn joining(store: StoreId, data_id: u64, incarnation: u64) -> Joining {
+    let (store_id, address) = (store.0, format!("d{data_id}:1"));
+    JoinRequest { store_id, address, incarnation, data_id, ..JoinRequest::default() }.into()
 }

@@ -8,6 +8,7 @@ use super::World;
 use super::leaver::removal;
 use super::spoiler::Spoiler;
 use crate::sim::agenda::MS;
+use crate::sim::chance::LinkLane;
 use crate::sim::messages::{PdRequest, SimEvent};
 use crate::sim::store::joining;
 
@@ -51,7 +52,7 @@ pub(crate) enum Deed {
     HandOver { group: RegionId, to: NodeId },
     /// Somebody waits for a step, to strike while it is taken.
     Spoil(Spoiler),
-    /// The order to take a region in comes, when its time may be over.
+    /// The order to merge a region comes, when its time may be over.
     OrderLate { source: RegionId },
 }
 
@@ -107,13 +108,7 @@ impl World {
                 self.cx.note(format_args!("nothing gets from {from} to {to}"));
                 self.cx.net.cut(from, to);
             }
-            Deed::CutOff { node } => {
-                self.cx.note(format_args!("{node} is cut off"));
-                for other in self.nodes() {
-                    self.cx.net.cut(node, other);
-                    self.cx.net.cut(other, node);
-                }
-            }
+            Deed::CutOff { node } => self.isolate(node),
             Deed::Deafen { node } => {
                 self.cx.note(format_args!("nothing gets to {node}"));
                 for other in self.nodes() {
@@ -137,7 +132,7 @@ impl World {
             Deed::OrderLate { source } => self.order_late(source),
             Deed::JoinStore => {
                 if let Some(data_id) = self.joining {
-                    self.ask_placement(&PdRequest::Join(joining(None, data_id, 1)));
+                    self.ask_placement(&PdRequest::Join(joining(StoreId(0), data_id, 1)));
                     self.plan(JOIN_AGAIN, Deed::JoinStore);
                 }
             }
@@ -184,6 +179,14 @@ impl World {
         self.plan(1_000 * MS, Deed::Mend);
     }
 
+    pub(super) fn isolate(&mut self, node: NodeId) {
+        self.cx.note(format_args!("{node} is cut off"));
+        for other in self.nodes() {
+            self.cx.net.cut(node, other);
+            self.cx.net.cut(other, node);
+        }
+    }
+
     /// Plans a deed.
     pub(super) fn plan(&mut self, after: u64, deed: Deed) {
         self.cx.after(after, SimEvent::Deed(deed));
@@ -193,7 +196,12 @@ impl World {
     pub(super) fn kill(&mut self, node: NodeId, down: u64) {
         let Some(process) = self.processes.get_mut(&node) else { return };
         if process.up.is_some() {
+            // Its system closes its connections.
+            let stream = process.store().map(|store| store.end_of_stream());
             process.crash(&mut self.cx);
+            if let Some((to, body)) = stream {
+                self.cx.send(node, to, LinkLane::Services, body);
+            }
             self.cx.after(down, SimEvent::Start(node));
             self.hang_up_on(node);
         }

@@ -30,7 +30,7 @@ impl World {
     }
 
     /// A process begins to ask to become a member.
-    fn add_a_member(&mut self, after: u64) {
+    pub(super) fn add_a_member(&mut self, after: u64) {
         let data_id = self.next_arrival();
         self.candidates.insert(data_id);
         self.plan(after, Deed::JoinMember { data_id });
@@ -60,14 +60,16 @@ impl World {
         members.map(|member| (member.id, member.role)).collect()
     }
 
+    pub(super) fn members_as(&self, wanted: Role) -> Vec<NodeId> {
+        let members = self.own_members().into_iter();
+        members.filter(|(_, role)| *role == wanted).map(|(node, _)| node).collect()
+    }
+
     /// A member is lost for good and another one comes, or another one comes and takes the place of
     /// one on request.
     pub(super) fn replace_a_member(&mut self) {
         let members = self.own_members();
-        let having = |wanted: Role| -> Vec<NodeId> {
-            members.iter().filter(|(_, role)| *role == wanted).map(|(node, _)| *node).collect()
-        };
-        let (voters, learners) = (having(Role::Voter), having(Role::Learner));
+        let (voters, learners) = (self.members_as(Role::Voter), self.members_as(Role::Learner));
         let is_up = |(node, _): &(NodeId, Role)| {
             self.processes.get(node).is_some_and(|process| process.up.is_some())
         };

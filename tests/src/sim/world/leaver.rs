@@ -38,7 +38,7 @@ impl World {
     }
 
     /// Stores on their way out, which serve meanwhile.
-    fn leaving(&self) -> Vec<StoreId> {
+    pub(super) fn leaving(&self) -> Vec<StoreId> {
         let stores = self.placement_state().into_iter().flat_map(|state| state.stores().values());
         let leaves = stores.filter(|store| match store.life {
             StoreLife::Leaving { dead, .. } => !dead,
@@ -71,14 +71,17 @@ impl World {
         }
     }
 
-    /// Some store is to leave. Where there are too few, another one comes first.
     pub(super) fn ask_a_store_to_leave(&mut self) {
-        let staying = self.staying();
-        if self.room() <= self.cx.settings.replicas as usize {
-            return self.make_room();
+        let store = self.one_of(&self.staying());
+        self.ask_to_leave(store);
+    }
+
+    /// Where there are too few stores, another one comes first.
+    pub(super) fn ask_to_leave(&mut self, store: StoreId) {
+        match self.room() <= self.cx.settings.replicas as usize {
+            true => self.make_room(),
+            false => self.ask_placement(&PdRequest::RemoveStore(removal(store))),
         }
-        let store = self.one_of(&staying);
-        self.ask_placement(&PdRequest::RemoveStore(removal(store)));
     }
 
     /// Stores that may keep what they have.

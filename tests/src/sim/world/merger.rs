@@ -21,7 +21,6 @@ use super::World;
 use crate::sim::agenda::MS;
 use crate::sim::chance::{Concern, Span};
 use crate::sim::messages::SimEvent;
-use crate::sim::mutant::Mutant;
 
 /// Between two looks.
 const LOOK: Span = (20 * MS, 400 * MS);
@@ -44,7 +43,7 @@ pub(crate) struct Plot {
 impl World {
     /// One look.
     pub(super) fn merge_regions(&mut self) {
-        if self.cx.settings.planned || self.cx.settings.deeds.merge == 0 {
+        if self.cx.settings.planned {
             return;
         }
         let next = self.cx.within(Concern::Merger, LOOK);
@@ -140,9 +139,7 @@ impl World {
             self.roll_back(store, region, merging, &target);
         } else if wild && self.cx.chance(Concern::Merger, 0.1) {
             self.order(at, Step::RefuseMerge(RefuseMergeStep { region_id, epoch }));
-        } else if source.view().lowest_match() >= merging.frozen
-            || self.cx.is(Mutant::CommitBeforeReplicated)
-        {
+        } else if source.view().lowest_match() >= merging.frozen {
             let (source, frozen_index) = (Some(region.into()), merging.frozen.0);
             let step = CommitMergeStep { region_id, epoch, source, frozen_index };
             self.order(at, Step::CommitMerge(step));

@@ -4,11 +4,13 @@ mod deeds;
 mod disaster;
 mod grower;
 mod ingestion;
+mod last_act;
 mod leases;
 mod leaver;
 mod merger;
 mod mover;
 mod nemesis;
+mod outcome;
 mod packets;
 mod settle;
 mod spoiler;
@@ -23,10 +25,10 @@ use quorate_proto::{NodeId, StoreId};
 pub(crate) use self::deeds::Deed;
 pub use self::disaster::DisasterOutcome;
 use self::merger::Plot;
+pub use self::outcome::SeedOutcome;
 use super::agenda::MS;
 use super::case::Case;
 use super::chance::Concern;
-use super::checks::Transfers;
 use super::client::{ClientHistory, SimClient};
 use super::clock::SimClock;
 use super::cx::Cx;
@@ -69,57 +71,6 @@ pub(crate) struct World {
     /// When leases are compared next.
     pub(crate) leases_from: u64,
     recovered: DisasterOutcome,
-}
-
-/// What became of a seed.
-#[derive(Debug, Clone)]
-pub struct SeedOutcome {
-    /// Of every event; equal for equal seeds.
-    pub hash: u64,
-    /// Lines of the trace.
-    pub lines: u64,
-    /// The first broken promise.
-    pub broken: Option<String>,
-    /// Operations of clients that were answered.
-    pub completed: u64,
-    /// Transactions that committed.
-    pub transactions: u64,
-    /// Transactions that gave up since they waited for each other.
-    pub deadlocks: u64,
-    /// Commits at the timestamp that their client offered.
-    pub offers_taken: u64,
-    /// Old versions that were removed, over all replicas.
-    pub collected: u64,
-    /// Entries applied over all replicas.
-    pub applied: u64,
-    /// Elections won.
-    pub elections: u64,
-    /// Regions at the end.
-    pub regions: u64,
-    /// Puts that were staged as files on all replicas.
-    pub ingested: u64,
-    /// Snapshots installed.
-    pub installs: u64,
-    /// What became of snapshots on their way.
-    pub transfers: Transfers,
-    /// Regions that were merged into a neighbour.
-    pub merges: u64,
-    /// Regions that were stopped for a merge.
-    pub stops: u64,
-    /// Those of them that went on.
-    pub rollbacks: u64,
-    /// Steps of merges, and of changes of members, that were struck at.
-    pub spoiled: u64,
-    /// Configurations of regions, one after the other.
-    pub configurations: u64,
-    /// Stores that left.
-    pub removals: u64,
-    /// Stores and members of placement that were lost for good, where others took their place.
-    pub lost: u64,
-    /// Members of placement at the end that joined while it ran, and vote.
-    pub grown: u64,
-    /// After a lost majority.
-    pub recovered: DisasterOutcome,
 }
 
 impl World {
@@ -187,43 +138,6 @@ impl World {
         self.cx.after(delay, SimEvent::Start(node));
     }
 
-    /// Lives through the seed's whole story.
-    pub(crate) fn run(mut self) -> SeedOutcome {
-        self.story();
-        let grown = self.grown_voters();
-        (self.cx.checks.broken.is_none() && !self.recovered.lossy).then(|| self.check_history());
-        self.cx.checks.broken.is_none().then(|| self.check_transactions());
-        // In the end everybody loses power: what was promised is on the disks.
-        self.processes.values_mut().for_each(|process| process.crash(&mut self.cx));
-        let completed = self.clients.iter().map(|client| client.completed).sum();
-        let checks = &self.cx.checks;
-        SeedOutcome {
-            hash: self.cx.trace.hash(),
-            lines: self.cx.trace.lines(),
-            broken: checks.broken.clone(),
-            completed,
-            transactions: self.transactors.iter().map(Transactor::committed).sum(),
-            offers_taken: self.transactors.iter().map(Transactor::offers_taken).sum(),
-            deadlocks: self.transactors.iter().map(Transactor::deadlocks).sum(),
-            collected: checks.promises.collected,
-            applied: checks.applied,
-            elections: checks.elections,
-            regions: checks.regions().count() as u64,
-            ingested: self.cx.ingested,
-            installs: checks.installs,
-            transfers: checks.transfers,
-            merges: checks.merges,
-            stops: checks.stops.len() as u64,
-            rollbacks: checks.stops.values().filter(|went_on| **went_on).count() as u64,
-            spoiled: checks.spoiled,
-            configurations: checks.configurations,
-            removals: checks.lives.removals(),
-            lost: checks.lives.losses(),
-            recovered: self.recovered,
-            grown,
-        }
-    }
-
     fn step(&mut self) {
         let Some(event) = self.cx.agenda.pop() else { return };
         self.events += 1;
@@ -234,6 +148,7 @@ impl World {
         let happened = self.happen(event);
         self.stage_files();
         self.compare_leases();
+        self.cx.checks.merged_with_all_logs(|node| Some(&self.processes.get(&node)?.disk));
         while let Some(node) = self.cx.ended.pop() {
             self.end(node);
         }

@@ -48,16 +48,22 @@ impl World {
                 continue;
             }
             self.destroy_leftovers(id);
-            let Some((leader, region)) = self.region_at_leader(id) else { continue };
-            if let Some(change) = self.next_change(&region, leader, wild) {
-                let step = ChangePeersStep {
-                    region_id: id.0,
-                    epoch: Some(region.epoch.into()),
-                    change: Some(change),
-                };
-                self.order(leader, Step::ChangePeers(step));
-            }
+            self.take_a_step(id, wild, None);
         }
+    }
+
+    /// The store that is `away` counts as lost.
+    pub(super) fn take_a_step(&mut self, id: RegionId, wild: bool, away: Option<StoreId>) {
+        let Some((leader, region)) = self.region_at_leader(id) else { return };
+        if let Some(change) = self.next_change(&region, leader, wild, away) {
+            self.order_change(id, change);
+        }
+    }
+
+    pub(super) fn order_change(&mut self, id: RegionId, change: Change) {
+        let Some((leader, region)) = self.region_at_leader(id) else { return };
+        let (region_id, epoch, change) = (id.0, Some(region.epoch.into()), Some(change));
+        self.order(leader, Step::ChangePeers(ChangePeersStep { region_id, epoch, change }));
     }
 
     fn choose<T: Copy>(&mut self, choices: &[T]) -> T {
@@ -92,12 +98,18 @@ impl World {
     }
 
     /// Stores that are not lost and have no replica.
-    fn spare(&self, region: &Region) -> Vec<StoreId> {
+    pub(super) fn spare(&self, region: &Region) -> Vec<StoreId> {
         let stores = self.store_nodes().into_iter().map(StoreId::from);
         stores.filter(|store| region.peer_on(*store).is_none()).collect()
     }
 
-    fn next_change(&mut self, region: &Region, leader: StoreId, wild: bool) -> Option<Change> {
+    fn next_change(
+        &mut self,
+        region: &Region,
+        leader: StoreId,
+        wild: bool,
+        away: Option<StoreId>,
+    ) -> Option<Change> {
         let having = |roles: &[Role]| -> Vec<Peer> {
             region.peers.iter().filter(|peer| roles.contains(&peer.role)).copied().collect()
         };
@@ -105,7 +117,9 @@ impl World {
             return Some(Change::LeaveJoint(LeaveJoint {}));
         }
         let (voters, learners) = (having(&[Role::Voter]), having(&[Role::Learner]));
-        let is_lost = |peer: &&Peer| self.cx.checks.lives.is_lost(peer.store.into());
+        let is_lost = |peer: &&Peer| {
+            self.cx.checks.lives.is_lost(peer.store.into()) || away == Some(peer.store)
+        };
         let ready: Vec<Peer> = learners.iter().filter(|peer| !is_lost(peer)).copied().collect();
         if let Some(peer) = learners.iter().find(is_lost) {
             return Some(Change::RemoveLearner(RemoveLearner { peer_id: peer.id.0 }));
@@ -149,10 +163,13 @@ impl World {
         if spare.is_empty() {
             return None;
         }
-        let store_id = self.choose(&spare).0;
+        let store = self.choose(&spare);
+        Some(self.learner_on(store))
+    }
+
+    pub(super) fn learner_on(&mut self, store: StoreId) -> Change {
         self.made += 1;
-        let peer_id = FIRST_PEER + self.made;
-        Some(Change::AddLearner(AddLearner { store_id, peer_id }))
+        Change::AddLearner(AddLearner { store_id: store.0, peer_id: FIRST_PEER + self.made })
     }
 
     /// Some stores with a replica that the region is without are told so.

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use quorate_proto::wire::placement::TransferLeaderRequest;
 use quorate_proto::{NodeId, Peer, Region, Role};
 
@@ -29,7 +30,7 @@ const BROKEN: Span = (300 * MS, 5_000 * MS);
 const AMBUSH: Span = (500 * MS, 4_000 * MS);
 const AMBUSH_LOOK: u64 = 5 * MS;
 
-type Act = fn(&mut World);
+pub(super) type Act = fn(&mut World);
 
 impl World {
     /// One deed, then the next is planned.
@@ -39,11 +40,14 @@ impl World {
         }
         let next = self.draw(self.cx.settings.nemesis);
         self.cx.after(next, SimEvent::Nemesis);
-        let deeds = self.cx.settings.deeds;
-        let acts = acts(&deeds);
+        self.do_one_of(&acts(&self.cx.settings.deeds));
+    }
+
+    /// Each is as likely as its weight says.
+    pub(super) fn do_one_of(&mut self, acts: &[(u64, Act)]) {
         let all: u64 = acts.iter().map(|(weight, _)| weight).sum();
         let mut at = self.draw((0, all.max(1) - 1));
-        for (weight, act) in acts {
+        for &(weight, act) in acts {
             if at < weight {
                 return act(self);
             }
@@ -72,10 +76,15 @@ impl World {
         leader.unwrap_or(anybody)
     }
 
+    pub(super) fn some_key(&mut self) -> Bytes {
+        let number = self.draw((0, self.cx.settings.keys - 1));
+        self.cx.settings.key(number)
+    }
+
     /// The region of some key.
     fn some_region(&mut self) -> Option<Arc<Region>> {
-        let number = self.draw((0, self.cx.settings.keys - 1));
-        self.cx.checks.region_of(&self.cx.settings.key(number))
+        let key = self.some_key();
+        self.cx.checks.region_of(&key)
     }
 
     fn kill_somebody(&mut self) {
@@ -169,8 +178,7 @@ impl World {
 
     /// Some region splits.
     pub(super) fn split_somewhere(&mut self) {
-        let number = self.draw((0, self.cx.settings.keys - 1));
-        let at = self.cx.settings.key(number);
+        let at = self.some_key();
         if self.cx.checks.regions().count() < MOST_REGIONS {
             self.ask_placement(&PdRequest::Split(at));
         }
@@ -196,11 +204,17 @@ impl World {
         }
     }
 
-    /// A store never comes back. Another one joins; the mover gives it the replicas.
     fn replace_store(&mut self) {
+        if self.may_lose_a_store() {
+            let node = self.one_of(&self.store_nodes());
+            self.replace(node);
+        }
+    }
+
+    pub(super) fn may_lose_a_store(&self) -> bool {
         // Placement's own patience with a silent store may be longer than a world lasts.
         if self.cx.settings.planned && self.cx.settings.down_ms == 0 {
-            return;
+            return false;
         }
         let is_lost = |peer: &Peer| self.cx.checks.lives.is_lost(peer.store.into());
         let is_hurt = |region: &Arc<Region>| {
@@ -215,11 +229,11 @@ impl World {
         // where that is wanted: it may have missed the split that made the region, and placement may
         // not have heard of the region yet.
         let is_whole = |it: &Arc<Region>| !is_hurt(it) && self.has_all_replicas(it);
-        if self.joining.is_some() || !self.cx.checks.regions().all(is_whole) {
-            return;
-        }
-        let stores = self.store_nodes();
-        let node = self.one_of(&stores);
+        self.joining.is_none() && self.cx.checks.regions().all(is_whole)
+    }
+
+    /// A store never comes back. Another one joins; the mover gives it the replicas.
+    pub(super) fn replace(&mut self, node: NodeId) {
         self.lose(node);
         self.hang_up_on(node);
         self.join_a_store();

@@ -1,9 +1,7 @@
 //! Who gets what has arrived.
 
-use quorate_consensus::engine::{Engine, EngineError, WriteBatch};
-use quorate_proto::wire::command::StoreIdent;
+use quorate_consensus::engine::EngineError;
 use quorate_proto::{NodeId, StoreId};
-use quorate_store::core::keys;
 
 use super::World;
 use super::nemesis::NOBODY;
@@ -21,8 +19,8 @@ impl World {
         let Packet { from, to, .. } = *packet;
         if to.0 >= NOBODY {
             match packet.body {
-                Body::Told { told: PdReply::Joined { store, cluster, .. }, .. } => {
-                    self.has_joined(store, cluster);
+                Body::Told { told: PdReply::Joined(joined), .. } => {
+                    self.has_joined(StoreId(joined.store_id));
                 }
                 Body::Told { told: PdReply::MemberJoined { member, data_id }, .. } => {
                     self.member_has_joined(member, data_id);
@@ -68,16 +66,10 @@ impl World {
                     member.asked(from, call, *ask, host);
                 }
             }),
-            Body::Told { call, told } => {
-                let told = process.with_role(cx, |role, host| match role {
-                    SimRole::Store(store) => store.told(call, told, host),
-                    SimRole::Member(member) => {
-                        member.told(call, told, host);
-                        Ok(())
-                    }
-                });
-                told.map_err(|error| (to, error))?;
-            }
+            Body::Told { call, told } => process.with_role(cx, |role, host| match role {
+                SimRole::Store(store) => store.told(call, told, host),
+                SimRole::Member(member) => member.told(call, told, host),
+            }),
             Body::Asked { call, asked } => {
                 process.with_store(cx, |store, host| store.serve(from, call, *asked, None, host));
             }
@@ -86,20 +78,16 @@ impl World {
         Ok(())
     }
 
-    /// Placement knows the store that comes later: its process starts.
-    fn has_joined(&mut self, store: StoreId, cluster_id: u64) {
+    /// Placement knows the store that comes later: its process starts, as one whose answer was lost.
+    fn has_joined(&mut self, store: StoreId) {
         let node = NodeId::from(store);
         // The answer may be to a store that has joined before.
         if self.known.contains(&node) {
             return;
         }
         let Some(data_id) = self.joining.take() else { return };
+        self.cx.data_ids.insert(node, data_id);
         self.add(node, 200 * MS);
-        let mut batch = WriteBatch::new();
-        let (store_id, format) = (store.0, keys::FORMAT);
-        keys::put_ident(&mut batch, &StoreIdent { cluster_id, store_id, format, data_id });
-        let written = self.processes[&node].disk.write_synced(batch);
-        assert!(written.is_ok(), "a fresh disk can be written");
     }
 
     fn deliver_to_client(&mut self, packet: Packet) {

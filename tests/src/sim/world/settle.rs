@@ -101,6 +101,9 @@ impl World {
             for local in store.directory.hosted() {
                 hosts.entry(local.id()).or_default().insert(store.id, local.peer());
             }
+            if store.has_unsettled_reads() {
+                return Some(format!("a read on {} waits for a commit", process.id));
+            }
             if let Some(why) = leftovers(process, store) {
                 return Some(why);
             }

@@ -12,9 +12,7 @@ const FLOOR: u64 = 10;
 
 impl World {
     pub(super) fn story(&mut self) {
-        for client in 1..=self.clients.len() as u64 {
-            self.cx.after(1_000 * MS, SimEvent::Client { client, wake: ClientWake::Next });
-        }
+        self.start_clients(1_000 * MS);
         for stamper in &mut self.stampers {
             stamper.ask(&mut self.cx);
         }
@@ -44,24 +42,7 @@ impl World {
         // What comes late through links that were broken may hold elections up.
         let late = self.cx.net.late_until.max(self.cx.now());
         self.run_to(late);
-        let before: Vec<u64> = self.clients.iter().map(|client| client.completed).collect();
-        if !self.until(20_000 * MS, "progress of each client after all is healed", |world| {
-            let mut clients = world.clients.iter().zip(&before);
-            clients.all(|(client, before)| !client.roams() || client.completed > before + 3)
-        }) {
-            return;
-        }
-        let before: Vec<u64> = self.stampers.iter().map(|stamper| stamper.stamped).collect();
-        if !self.until(20_000 * MS, "timestamps after all is healed", |world| {
-            let mut stampers = world.stampers.iter().zip(&before);
-            stampers.all(|(stamper, before)| !stamper.roams() || stamper.stamped > *before)
-        }) {
-            return;
-        }
-        for client in &mut self.clients {
-            client.stopped = true;
-        }
-        if !self.until(10_000 * MS, "the end of all operations", World::is_idle) {
+        if !self.serves_everybody() {
             return;
         }
         self.end_transactions();
@@ -73,6 +54,35 @@ impl World {
         self.settle();
     }
 
+    pub(super) fn start_clients(&mut self, after: u64) {
+        for (client, it) in (1..).zip(&mut self.clients) {
+            it.stopped = false;
+            self.cx.after(after, SimEvent::Client { client, wake: ClientWake::Next });
+        }
+    }
+
+    /// Each client gets on, and then stops.
+    pub(super) fn serves_everybody(&mut self) -> bool {
+        let before: Vec<u64> = self.clients.iter().map(|client| client.completed).collect();
+        if !self.until(20_000 * MS, "progress of each client after all is healed", |world| {
+            let mut clients = world.clients.iter().zip(&before);
+            clients.all(|(client, before)| !client.roams() || client.completed > before + 3)
+        }) {
+            return false;
+        }
+        let before: Vec<u64> = self.stampers.iter().map(|stamper| stamper.stamped).collect();
+        if !self.until(20_000 * MS, "timestamps after all is healed", |world| {
+            let mut stampers = world.stampers.iter().zip(&before);
+            stampers.all(|(stamper, before)| !stamper.roams() || stamper.stamped > *before)
+        }) {
+            return false;
+        }
+        for client in &mut self.clients {
+            client.stopped = true;
+        }
+        self.until(10_000 * MS, "the end of all operations", World::is_idle)
+    }
+
     pub(super) fn read_all_keys(&mut self) {
         let settings = self.cx.settings.clone();
         let gets = (0..settings.keys).map(|number| ClientOp::Get { key: settings.key(number) });
@@ -81,19 +91,19 @@ impl World {
 
     /// One client does these, each of which must be answered.
     pub(crate) fn run_errands(&mut self, errands: impl Iterator<Item = ClientOp>) {
-        let before = self.clients[0].completed;
+        let wanted = self.begin_errands(errands);
+        self.until(30_000 * MS, "the end of all errands", World::is_idle);
+        let failed = wanted - self.clients[0].completed;
+        if failed > 0 {
+            self.cx.checks.fail(|| format!("{failed} of the errands in a healed world failed"));
+        }
+    }
+
+    /// Returns how many operations that client has completed once all are answered.
+    pub(super) fn begin_errands(&mut self, errands: impl Iterator<Item = ClientOp>) -> u64 {
         self.clients[0].errands = errands.collect();
-        let wanted = before + self.clients[0].errands.len() as u64;
         self.cx.after(0, SimEvent::Client { client: 1, wake: ClientWake::Next });
-        if !self.until(30_000 * MS, "the end of all errands", World::is_idle) {
-            return;
-        }
-        let completed = self.clients[0].completed;
-        if completed != wanted {
-            self.cx
-                .checks
-                .fail(|| format!("{} of the errands in a healed world failed", wanted - completed));
-        }
+        self.clients[0].completed + self.clients[0].errands.len() as u64
     }
 
     pub(super) fn is_idle(world: &World) -> bool {
