@@ -76,14 +76,14 @@ impl Machine for StateMachine {
     type Token = ProposalToken;
 
     fn apply(&mut self, tasks: Vec<ApplyTask<ProposalToken>>) -> Result<ApplyOutcome, EngineError> {
-        let changes = self.applied.apply(&mut self.state.write(), tasks)?;
-        let Changes { mut batch, answers, outcome } = changes;
+        let mut changes = self.applied.apply(&mut self.state.write(), tasks)?;
         let version = self.state.read().cluster().map_or(0, |cluster| cluster.version);
         if std::mem::replace(&mut self.version, version) != version {
-            super::disk::require_version(self.engine.as_ref(), &mut batch, version)?;
+            super::disk::require_version(self.engine.as_ref(), &mut changes.batch, version)?;
         }
         self.enforce_roles();
-        self.engine.write(batch)?;
+        changes.write(self.engine.as_ref())?;
+        let Changes { answers, outcome, .. } = changes;
         for (token, answer) in answers {
             token.end(RaftOutcome::Applied(answer));
         }

@@ -42,8 +42,8 @@ impl Replica {
         let (index, term) = (self.applied.index.next(), Term(6));
         let entry = Committed { index, term, data, changes_members: false, tokens: vec![(); 9] };
         let task = ApplyTask { group: GROUP, entries: vec![entry] };
-        let changes = self.applied.apply(&mut self.state, vec![task])?;
-        self.engine.write(changes.batch)?;
+        let mut changes = self.applied.apply(&mut self.state, vec![task])?;
+        changes.write(&self.engine)?;
         assert_eq!(changes.outcome.progress[0].index, index);
         Ok(changes.answers.into_iter().map(|((), answer)| answer).collect())
     }
@@ -98,6 +98,21 @@ fn a_crash_loses_only_what_the_log_replays() {
     assert_eq!(again.applied.index, LogIndex(INITIAL_INDEX));
     assert!(again.state.cluster().is_none());
     assert_eq!(Replica::filled().state, replica.state);
+}
+
+#[test]
+fn a_change_of_members_outlives_a_loss_of_power() {
+    let mut replica = Replica::filled();
+    let address = "127.0.0.1:44".to_owned();
+    let joining = JoiningMember { address, data_id: 8, ..JoiningMember::default() };
+    let answers = replica.apply(&[Command::JoinMember(joining)]);
+    let CommandOutcome::MemberJoined(id) = answers[0] else { panic!("not admitted: {answers:?}") };
+    let version = replica.state.counters().members_version;
+    let members =
+        (1..=3).map(|id| (NodeId(id), Role::Voter)).chain([(id, Role::Learner)]).collect();
+    let answers = replica.apply(&[Command::ChangeMembers { version, members }]);
+    assert_eq!(answers, [CommandOutcome::MembersChanged]);
+    assert_eq!(Replica::open(replica.engine.crash(|_| 0)).applied, replica.applied);
 }
 
 #[test]

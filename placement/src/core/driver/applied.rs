@@ -37,12 +37,27 @@ pub struct AppliedStatus {
 /// What applying entries led to.
 #[derive(Debug)]
 pub struct Changes<T> {
-    /// To be written, unsynced, before anybody hears of the rest.
+    /// To be written before anybody hears of the rest: [`Changes::write`].
     pub batch: WriteBatch,
     /// For whoever proposed a command here.
     pub answers: Vec<(T, CommandOutcome)>,
     /// For Raft.
     pub outcome: ApplyOutcome,
+}
+
+impl<T> Changes<T> {
+    /// Writes the batch. The log has it all, so only a change of members is synced: who forgot that a joint
+    /// configuration was left would wait for its outgoing voters, and the only one of them may be gone.
+    ///
+    /// # Errors
+    /// The engine cannot be written: the process must stop.
+    pub fn write(&mut self, engine: &dyn Engine) -> Result<(), EngineError> {
+        let batch = std::mem::take(&mut self.batch);
+        match self.outcome.reconfigured.is_empty() {
+            true => engine.write(batch),
+            false => engine.write_synced(batch),
+        }
+    }
 }
 
 impl AppliedStatus {

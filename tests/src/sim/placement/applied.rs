@@ -1,7 +1,7 @@
 //! What a member applies and proposes, looked at on its way.
 
 use bytes::Bytes;
-use quorate_consensus::engine::{Engine, EngineError};
+use quorate_consensus::engine::EngineError;
 use quorate_consensus::multi_raft::{ApplyTask, GroupMember, Install};
 use quorate_consensus::node::{ApplyOutcome, Installed, SnapshotSource};
 use quorate_placement::core::command::Command;
@@ -28,8 +28,9 @@ impl MemberRole {
                 news.extend(decode(entry.data.clone()));
             }
         }
-        let Changes { batch, answers, outcome } = self.applied.apply(&mut self.state, tasks)?;
-        self.engine.write(batch)?;
+        let mut applied = self.applied.apply(&mut self.state, tasks)?;
+        applied.write(&self.engine)?;
+        let Changes { answers, outcome, .. } = applied;
         let mut changes: Vec<&Vec<GroupMember>> =
             outcome.reconfigured.iter().map(|change| &change.members).collect();
         for members in &changes {

@@ -250,8 +250,6 @@ impl World {
         };
         self.wait(PATIENCE / 4, is_replaced);
         if is_replaced(self) {
-            // What it has applied reaches its disk.
-            self.pass(UNMISSED);
             self.lose(lost);
             self.kill(restarted, LOOK);
         }
