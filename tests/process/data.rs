@@ -191,6 +191,10 @@ fn output_for_pipes_and_narrow_windows(cluster: &Cluster) {
             let script = format!("stty rows 30 cols {COLUMNS} && NO_COLOR=1 $Q {command} {shape}");
             let narrow = bash(cluster, &format!("script -qec '{script}' /dev/null")).with_code(0);
             let shown = narrow.stdout.replace("\r\n", "\n");
+            // No exception holds for the first line.
+            let first = shown.lines().next().unwrap_or_default();
+            let fits = first.chars().count() <= 2 * COLUMNS;
+            assert!(shape.contains("json") || fits, "{command}: {first}");
             let wide = too_wide(command, &shown);
             assert!(shape.contains("json") || wide.is_empty(), "{command} {shape}: {wide:#?}");
         }
