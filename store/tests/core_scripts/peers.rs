@@ -93,6 +93,13 @@ fn a_change_is_applied_with_its_epoch_and_told_to_raft() {
 }
 
 #[test]
+fn the_end_of_a_joint_configuration_outlives_a_loss_of_power() {
+    let world = demoted();
+    let left = world.region(1);
+    assert_eq!(world.crash(0).region(1), left);
+}
+
+#[test]
 fn a_change_for_another_epoch_or_that_is_no_step_changes_nothing() {
     let mut world = World::new(vec![region(1, "", "")]);
     let twice = change(&world, 1, "1 2 3 4l");

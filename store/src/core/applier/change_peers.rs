@@ -5,11 +5,14 @@
 //! state at its start goes on with the removal ([`Applier::destroy`]). Its range stays taken until
 //! its data is gone, so that nothing that comes in meanwhile is removed with it.
 //!
+//! The end of a joint configuration is synced. The log has the entry, but not that it is committed: a
+//! replica that forgot it would wait for the outgoing voters, and the only one of them may be gone.
+//!
 //! [`Applier::destroy`]: super::Applier::destroy
 
 use std::sync::Arc;
 
-use quorate_consensus::multi_raft::{Reconfigured, check_members};
+use quorate_consensus::multi_raft::{Reconfigured, check_members, is_joint};
 use quorate_proto::wire::command::ChangePeers;
 use quorate_proto::{Epoch, Peer, Region, Role};
 
@@ -35,6 +38,7 @@ impl<T> ApplyBatch<T> {
                 && after.peer(old.id).is_some_and(|it| it.role != Role::Learner)
         };
         assert!(slot.region.peers.iter().any(votes_on), "{} changes all its voters", after.id);
+        self.must_sync |= is_joint(&members(&slot.region));
         // Also where this replica is not among them: see the module.
         slot.become_region(Arc::clone(&after));
         keys::put_region_state(&mut self.batch, after.id, &slot.state());

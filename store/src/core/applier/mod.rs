@@ -2,9 +2,9 @@
 //!
 //! Committed entries come in, writes to [`Cf::Data`] go out, and with them, in the same batch, how
 //! far each region has applied: after a crash the log is applied again from exactly there. The
-//! batches are not synced, since the log is. What many regions have to write in one call becomes
-//! one batch, cut between entries at [`BATCH_BYTES`]; what one entry does is never cut. Requests
-//! are answered after the batch that holds their effect is written.
+//! batches are not synced, since the log is (but see [`change_peers`]). What many regions have to write
+//! in one call becomes one batch, cut between entries at [`BATCH_BYTES`]; what one entry does is never
+//! cut. Requests are answered after the batch that holds their effect is written.
 //!
 //! Every command is checked against the region as it is when its turn comes: between proposal and
 //! turn a split may have moved its keys elsewhere.
@@ -92,6 +92,8 @@ struct ApplyBatch<T> {
     compacts: bool,
     /// It marks files, which are added once it is written.
     has_files: bool,
+    /// It leaves a joint configuration: see [`change_peers`].
+    must_sync: bool,
     /// What the batch stands for.
     answers: Vec<AppliedRequest<T>>,
     /// What the others are to know once the batch is written, in order.
@@ -108,6 +110,7 @@ impl<T> ApplyBatch<T> {
             overlay,
             compacts: false,
             has_files: false,
+            must_sync: false,
             answers,
             changes: Vec::new(),
         }
@@ -216,7 +219,10 @@ impl Applier {
                 continue;
             }
             slot.save(&mut work.batch);
-            self.engine.write(work.take())?;
+            match std::mem::take(&mut work.must_sync) {
+                true => self.engine.write_synced(work.take())?,
+                false => self.engine.write(work.take())?,
+            }
             if std::mem::take(&mut work.has_files) {
                 super::ingest::complete(self.engine.as_ref())?;
             }
