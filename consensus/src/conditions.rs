@@ -8,9 +8,10 @@
 #[path = "conditions_tests.rs"]
 mod tests;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use quorate_proto::NodeId;
 use quorate_proto::wire::placement::incident::Level;
 use quorate_proto::wire::placement::{Condition, Incident};
 
@@ -31,6 +32,9 @@ pub const PAUSE: Duration = Duration::from_secs(10);
 const JUMP_MS: u64 = 500;
 /// With fewer free descriptors they are low, until twice as many are free.
 const FEW_DESCRIPTORS: u64 = 128;
+/// A process whose disk was full and that is silent for so long is sent nothing any more: it does not
+/// stand in the way of writes.
+const FORGOTTEN: Duration = Duration::from_secs(5);
 
 /// One look at the machine. What the system does not say is `None`, and changes nothing.
 #[derive(Debug, Clone, Copy, Default)]
@@ -273,5 +277,27 @@ impl FaultDetector {
         self.number += 1;
         let (number, level, kind) = (self.number, level.into(), kind.to_owned());
         self.incidents.push_back(Incident { number, level, kind, text });
+    }
+}
+
+/// Processes whose disks are full, this one included, and when they said so last.
+#[derive(Debug, Default)]
+pub struct FullDisks(BTreeMap<NodeId, Instant>);
+
+impl FullDisks {
+    /// A process says whether its disk is full.
+    pub fn heard(&mut self, node: NodeId, is_full: bool, now: Instant) {
+        self.0.retain(|other, at| *other != node && now.since(*at) < FORGOTTEN);
+        self.0.extend(is_full.then_some((node, now)));
+    }
+
+    /// Who they are.
+    pub fn nodes(&self) -> Vec<NodeId> {
+        self.0.keys().copied().collect()
+    }
+
+    /// True without any.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
     }
 }

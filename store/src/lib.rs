@@ -4,7 +4,7 @@
 //!
 //! * [`run`](mod@run): a store from its start to its end; the one entry point, [`run()`].
 //! * [`config`]: every setting.
-//! * [`identity`], `addresses`: who this store is and where the others are, kept in its folder.
+//! * [`identity`], `addresses`: who this store is, and how the others are reached.
 //! * `serve`: requests from the wire to their answer: the hot path.
 //! * `placement`: joining, and what the store does beside serving, as [`core::agent`] decides.
 //! * `pages`, `metrics`: what can be seen from outside.

@@ -1,6 +1,7 @@
 //! The service by which `quorate recover` asks a store what it has, and hands it orders.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use parking_lot::Mutex;
 use quorate_consensus::engine::{Engine, EngineError};
@@ -86,7 +87,8 @@ impl StoreRecoveryService {
         (all.cluster_id, all.data_id) = (self.identity.cluster_id, self.identity.data_id);
         all.time_ms = all.time_ms.max(self.time.latest(clock::now())).max(clock::wall_ms());
         all.roles = crate::roles::kept(self.engine.as_ref())?;
-        self.addresses.complete(&mut all);
+        all.hears_placement = self.addresses.is_told.load(Ordering::Relaxed);
+        self.addresses.known.complete(&mut all);
         Ok(all)
     }
 }
@@ -107,7 +109,7 @@ impl StoreRecovery for StoreRecoveryService {
             return Err(Status::failed_precondition(format!("{} is alive", self.identity.store)));
         }
         self.blocking(move |this| {
-            this.addresses.fence(&lost, id_floor).map_err(|error| this.stop(error))?;
+            this.addresses.known.fence(&lost, id_floor).map_err(|error| this.stop(error))?;
             tracing::warn!(?lost, id_floor, "fenced for a recovery");
             Ok(RecoveryDone {})
         })

@@ -39,6 +39,7 @@ use crate::config::StoreConfig;
 use crate::config::dynamic::StoreTuning;
 use crate::core::agent::placement_time::PlacementTime;
 use crate::core::agent::{Agent, AgentOptions};
+use crate::core::known::KnownCluster;
 use crate::core::{Applier, StoreMachine};
 use crate::error::StoreError;
 use crate::fatal::Fatal;
@@ -101,7 +102,10 @@ fn start(
             labels: config.parsed_labels(),
             incarnation: identity::draw(),
             folder: config.data.clone(),
-            addresses: AddressBook::open(Arc::clone(&engine), security.dialer())?,
+            addresses: AddressBook::new(
+                KnownCluster::open(Arc::clone(&engine))?,
+                security.dialer(),
+            ),
             security: Arc::clone(&security),
             engine: Arc::clone(&engine),
         },
@@ -262,7 +266,7 @@ impl Store {
         placement: Placement,
     ) -> Result<Service, StoreError> {
         let directory = Arc::clone(applier.directory());
-        directory.learn_version(self.joiner.addresses.version());
+        directory.learn_version(self.joiner.addresses.known.version());
         let (nudge, time) = (Arc::new(Nudge::default()), Arc::new(PlacementTime::default()));
         let (missing, strangers) = mpsc::channel(answering::STRANGERS);
         let options = NodeOptions {

@@ -22,6 +22,7 @@
 //! * [`split`]: when and where a region is split, and the command for it.
 //! * [`report`]: what placement is told, changed regions only. [`hosted`]: and of replicas that
 //!   others lead, in turn.
+//! * [`known`]: what is kept of what placement says: the other stores, the version, its time.
 //! * [`agent`]: when it is told, and whatever else a store does beside serving: orders, splits,
 //!   replicas that are missing or left over, leaders that go elsewhere at the end.
 //!
@@ -39,6 +40,7 @@ pub mod hosted;
 pub mod ingest;
 pub mod journal;
 pub mod keys;
+pub mod known;
 pub mod machine;
 pub mod merge;
 pub mod patience;

@@ -125,7 +125,6 @@ impl AgentDriver {
     async fn before(&self, mut event: AgentEvent, work: &mut AgentWork) -> AgentEvent {
         match &mut event {
             AgentEvent::Connected => self.open(work).await,
-            // An order may lead to a store that is new.
             AgentEvent::Orders(orders) => self.learn(orders).await,
             AgentEvent::Measured(Err(error))
             | AgentEvent::Halved(_, Err(error))
@@ -166,25 +165,12 @@ impl AgentDriver {
             let Joiner { engine, security, .. } = self.joiner.clone();
             self.keep(move || crate::roles::learn(engine.as_ref(), &security, rules)).await;
         }
-        let (book, stores) =
-            (Arc::clone(&self.joiner.addresses), std::mem::take(&mut orders.stores));
-        let members = self.placement.client().await.known_members();
-        let version = orders.cluster_version.unwrap_or(book.version());
-        self.serving.directory().learn_version(version);
+        let book = Arc::clone(&self.joiner.addresses);
         book.is_told.store(true, Ordering::Relaxed);
-        let time_ms = orders.time_ms;
-        if book.is_ahead(time_ms)
-            || !stores.is_empty()
-            || members != book.placement()
-            || version != book.version()
-        {
-            let learn = move || {
-                book.learn(stores)?;
-                book.learn_time(time_ms)?;
-                book.learn_placement(members)?;
-                book.learn_version(version)
-            };
-            self.keep(learn).await;
+        let members = self.placement.client().await.known_members();
+        if let Some(news) = book.known.news(orders, members, clock::wall_ms()) {
+            let directory = Arc::clone(self.serving.directory());
+            self.keep(move || book.known.keep(news, &directory)).await;
         }
     }
 

@@ -75,13 +75,7 @@ impl Joiner {
             Err(error) => return Ok(Err(format!("cannot join yet: {error}"))),
         };
         identity.confirm(&answer, self.engine.as_ref(), &self.folder)?;
-        if self.addresses.is_superseded(answer.last_id) {
-            return Ok(Err(
-                "placement was rebuilt, and its former group answers: stop that".to_owned()
-            ));
-        }
-        self.addresses.learn(answer.stores.clone())?;
-        Ok(Ok(answer))
+        Ok(self.addresses.known.joined(&answer)?.map(|()| answer))
     }
 
     /// Joins, and waits until the cluster is bootstrapped. `waiting` is told how many stores are

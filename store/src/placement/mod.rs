@@ -119,7 +119,7 @@ impl Placement {
             Ok(Err(_)) | Err(_) => {}
         }
         let mut all = self.given.clone();
-        all.extend(self.addresses.placement());
+        all.extend(self.addresses.known.placement());
         let mut patience = Patience::default();
         loop {
             match to(&all).await {

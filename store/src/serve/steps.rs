@@ -109,11 +109,9 @@ impl Serving {
                 Err(failure) => RequestProgress::Ended(Err(failure), None),
             };
         if let RequestProgress::Waits(region, _) = progress
-            && self.raft.is_stalled()
+            && let Err(failure) = serving::may_wait(region, self.raft.is_stalled())
         {
-            // It would wait in vain, and the others have elected a leader that this store cannot learn of.
-            let elsewhere = RegionError::NotLeader { region, leader: None };
-            return Some((kind, RequestProgress::Ended(Err(elsewhere.into()), None)));
+            return Some((kind, RequestProgress::Ended(Err(failure), None)));
         }
         Some((kind, progress))
     }

@@ -13,6 +13,7 @@ mod directory;
 mod disk;
 mod ingest;
 mod install;
+mod known;
 mod merge;
 mod merge_steps;
 mod merged;

@@ -7,31 +7,24 @@ mod metrics;
 mod report;
 mod sample;
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_proto::NodeId;
 use quorate_proto::wire::placement::incident::Level;
 
 use super::links::NodeIdentity;
-use crate::conditions::{ConditionKind, FaultDetector, MachineSample};
+use crate::conditions::{ConditionKind, FaultDetector, FullDisks, MachineSample};
 use crate::time::Instant;
-
-/// A process whose disk was full and that is silent for so long is sent nothing any more: it does not
-/// stand in the way of writes.
-const FORGOTTEN: Duration = Duration::from_secs(5);
 
 /// See the module. Finds nothing wrong here before [`Node::watch_machine`](super::Node::watch_machine).
 pub struct Monitor {
     identity: NodeIdentity,
     folder: OnceLock<PathBuf>,
     detector: Mutex<FaultDetector>,
-    /// Processes whose disks are full, this one included, and when they said so last.
-    full: Mutex<BTreeMap<NodeId, Instant>>,
+    full: Mutex<FullDisks>,
     /// Copies for the path of requests, which takes no lock while all is well.
     any_full: AtomicBool,
     stalled: AtomicBool,
@@ -62,7 +55,7 @@ impl Monitor {
     /// Processes whose disks are full, among this one and those that share a group with it.
     pub fn full_nodes(&self) -> Vec<NodeId> {
         match self.any_full.load(Ordering::Relaxed) {
-            true => self.full.lock().keys().copied().collect(),
+            true => self.full.lock().nodes(),
             false => Vec::new(),
         }
     }
@@ -87,8 +80,7 @@ impl Monitor {
     /// A process says whether its disk is full.
     pub(super) fn heard(&self, node: NodeId, is_full: bool, now: Instant) {
         let mut full = self.full.lock();
-        full.retain(|other, at| *other != node && now.since(*at) < FORGOTTEN);
-        full.extend(is_full.then_some((node, now)));
+        full.heard(node, is_full, now);
         self.any_full.store(!full.is_empty(), Ordering::Relaxed);
     }
 

@@ -40,7 +40,7 @@ use quorate_proto::{RegionId, Term, Tso};
 pub use self::answers::to_wire;
 pub use self::kinds::RequestKind;
 use self::kinds::What;
-pub use self::waits::{FirstStep, SettleStep};
+pub use self::waits::{FirstStep, SettleStep, may_wait};
 pub use self::write::WriteRequest;
 use super::command::CommandError;
 use super::read::{

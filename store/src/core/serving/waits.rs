@@ -5,10 +5,10 @@ use quorate_consensus::time::Instant;
 use quorate_proto::{NodeId, RegionId};
 
 use super::{ClientRequest, ReadRequest, RequestFailure};
-use crate::core::RegionDirectory;
 use crate::core::agent::placement_time::PlacementTime;
 use crate::core::read::{FeedPoll, ReadPath};
 use crate::core::transacting::{Chore, Transactions, TxnTask};
+use crate::core::{RegionDirectory, RegionError};
 
 /// What is done first about a request.
 #[derive(Debug)]
@@ -23,6 +23,29 @@ pub enum FirstStep {
     Transaction(Box<TxnTask>),
     /// Wait for changes.
     Watch(Box<FeedPoll>),
+}
+
+impl FirstStep {
+    /// The region that it waits for; a read finds that out on its way.
+    pub fn waits_for(&self) -> Option<RegionId> {
+        match self {
+            Self::Read(_) => None,
+            Self::AskTime(read) => Some(read.region()),
+            Self::Propose(region, _) => Some(*region),
+            Self::Transaction(task) => Some(task.region()),
+            Self::Watch(poll) => Some(poll.region()),
+        }
+    }
+}
+
+/// Whether a request that has just come may wait for its region. While the disk here is stalled it would
+/// wait in vain, and the others have elected a leader that this store cannot learn of.
+///
+/// # Errors
+/// The client is sent elsewhere.
+#[inline]
+pub fn may_wait(region: RegionId, is_stalled: bool) -> Result<(), RequestFailure> {
+    if is_stalled { Err(RegionError::NotLeader { region, leader: None }.into()) } else { Ok(()) }
 }
 
 impl ClientRequest {
