@@ -25,6 +25,7 @@ impl<A> TxnEffect<A> {
 
 /// Sets the lock of a key; `value` is what a `Put` will put.
 pub(super) fn put_lock(batch: &mut WriteBatch, key: &Key, mut lock: Lock, value: Option<Bytes>) {
+    assert_eq!(lock.kind == LockKind::Put, value.is_some(), "a put has a value, and only a put");
     lock.value = put_value(batch, key, lock.start_ts, value);
     batch.put(Cf::Lock, key.encoded().clone(), lock.encode());
 }
@@ -76,6 +77,7 @@ pub(in crate::core) fn commit_at_once(
     kind: LockKind,
     value: Option<Bytes>,
 ) {
+    assert_eq!(kind == LockKind::Put, value.is_some(), "a put has a value, and only a put");
     let value = put_value(batch, key, start_ts, value);
     let kind = match kind {
         LockKind::Put => WriteKind::Put(value.as_deref()),

@@ -191,6 +191,8 @@ impl KeyCheck<'_> {
             is_held: held.is_some(),
         };
         if let Some(lock) = held {
+            let is_own = lock.start_ts == request.start_ts && lock.is_pessimistic();
+            assert!(is_own, "a prewrite replaces no lock but its own pessimistic one");
             // Heartbeats and readers may have moved them.
             claim.ttl_ms = claim.ttl_ms.max(lock.ttl_ms);
             claim.for_update_ts = claim.for_update_ts.max(lock.for_update_ts);

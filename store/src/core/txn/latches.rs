@@ -78,13 +78,13 @@ impl Latches {
         }
         let mut ready = Vec::new();
         for next in request.behind {
-            if let Some(request) = self.requests.get_mut(&next) {
-                request.waits_for -= 1;
-                if request.waits_for == 0 {
-                    ready.push(next);
-                }
+            let request = self.requests.get_mut(&next).expect("nobody leaves ahead of his turn");
+            request.waits_for -= 1;
+            if request.waits_for == 0 {
+                ready.push(next);
             }
         }
+        assert!(!self.is_empty() || self.last.is_empty(), "a latch outlives its request");
         ready
     }
 
@@ -119,9 +119,8 @@ impl Latches {
         let ticket = Ticket(self.next);
         self.next += 1;
         for other in &before {
-            if let Some(request) = self.requests.get_mut(other) {
-                request.behind.push(ticket);
-            }
+            let request = self.requests.get_mut(other).expect("who is waited for stands in line");
+            request.behind.push(ticket);
         }
         self.ranged.extend(range.is_some().then_some(ticket));
         let waits_for = before.len();

@@ -58,6 +58,7 @@ impl MemoryLocks {
     /// Its timestamp is known: who reads earlier need not wait.
     pub fn date(&mut self, publication: Publication, commit_ts: Tso) {
         if let Some(published) = self.published.get_mut(&publication) {
+            assert!(commit_ts >= published.commit_ts, "readers have passed what they should see");
             published.commit_ts = commit_ts;
             // A client may have pushed the one before far ahead.
             if self.floor().is_none_or(|floor| commit_ts < floor) {
@@ -82,7 +83,8 @@ impl MemoryLocks {
     pub fn withdraw(&mut self, publication: Publication) {
         let published = self.published.remove(&publication);
         for key in published.iter().flat_map(|published| &published.keys) {
-            self.keys.remove(key);
+            let owner = self.keys.remove(key);
+            assert_eq!(owner, Some(publication), "a key is withdrawn by who published it");
         }
     }
 

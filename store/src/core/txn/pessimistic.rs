@@ -179,6 +179,8 @@ impl KeyLocker<'_> {
     /// `None` where the lock is there as it should be.
     fn lock(&self, held: Option<Lock>, conflict_ts: Option<Tso>) -> Option<Lock> {
         let request = self.request;
+        let is_own = |lock: &Lock| lock.start_ts == request.start_ts && lock.is_pessimistic();
+        assert!(held.as_ref().is_none_or(is_own), "a pessimistic lock replaces only its like");
         let for_update_ts = conflict_ts.unwrap_or_default().max(request.for_update_ts);
         if held.as_ref().is_some_and(|lock| lock.for_update_ts >= for_update_ts) {
             return None;

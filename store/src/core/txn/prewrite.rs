@@ -283,6 +283,8 @@ impl Undated {
         let request = self.request;
         let mut writes = WriteBatch::with_capacity(self.claims.len());
         for claim in self.claims {
+            let promised = claim.min_commit_ts.max(self.floor);
+            assert!(async_ts.is_none_or(|at| at >= promised), "a lock takes a promise back");
             let async_commit = async_ts.map(|_| match &request.mode {
                 CommitMode::Async { secondaries, .. } if claim.is_primary => secondaries.clone(),
                 CommitMode::Async { .. } | CommitMode::TwoPhase | CommitMode::OnePhase { .. } => {
@@ -307,9 +309,12 @@ impl Undated {
     }
 
     fn commit(self, commit_ts: Tso) -> TxnEffect<Prewritten> {
+        assert!(commit_ts > self.request.start_ts, "a transaction commits after it began");
+        assert!(self.floor.is_zero(), "one phase leaves locks of an earlier attempt behind");
         let at = (self.request.start_ts, commit_ts);
         let mut writes = WriteBatch::with_capacity(self.claims.len());
         for claim in self.claims {
+            assert!(commit_ts >= claim.min_commit_ts, "readers were promised a later commit");
             commit_at_once(&mut writes, &claim.key, at, claim.kind, claim.value);
             if claim.is_held {
                 remove_lock(&mut writes, &claim.key);
