@@ -79,6 +79,7 @@ impl RunningChore {
     }
 
     fn collect(&mut self, view: &View<'_>, up_to: Tso) -> Result<Evaluated, EngineError> {
+        assert!(up_to <= view.safe_point, "versions are removed that the region still serves");
         loop {
             let at = self.at.clone();
             let (writes, next) = txn::collect(view, &self.range, up_to, at, LIMITS)?;

@@ -204,9 +204,20 @@ impl<W: Clone> TxnScheduler<W> {
         self.tables.get_mut(&place.region).filter(|table| table.number == place.table)
     }
 
+    /// The table of somebody who has his turn, unless it is closed.
+    fn held(&mut self, place: LatchPlace) -> Option<&mut LatchTable<W>> {
+        let table = self.table(place)?;
+        assert!(table.turns.contains(&place.ticket), "{place:?} acts without its latches");
+        Some(table)
+    }
+
     /// The empty command is applied: what was published before is settled.
     pub(super) fn opened(&mut self, place: LatchPlace, woken: &mut Vec<W>) {
-        if let Some(table) = self.table(place) {
+        if let Some(table) = self.held(place) {
+            // Chores that latch nothing do not wait for this.
+            let mut others = table.turns.iter().filter(|ticket| **ticket != place.ticket);
+            let are_keyless = others.all(|it| matches!(table.latches.scope(*it), ([], None)));
+            assert!(are_keyless, "somebody decides about keys before their table is open");
             let leadership = table.leadership;
             self.published.open(place.region, leadership);
             self.leave(place, true, woken);
@@ -223,7 +234,7 @@ impl<W: Clone> TxnScheduler<W> {
 
     /// His turn is over. Says whether he has `changed` anything.
     pub(super) fn leave(&mut self, place: LatchPlace, changed: bool, woken: &mut Vec<W>) {
-        let Some(table) = self.table(place) else { return };
+        let Some(table) = self.held(place) else { return };
         table.turns.remove(&place.ticket);
         if table.lost {
             if table.turns.is_empty() {
@@ -268,7 +279,7 @@ impl<W: Clone> TxnScheduler<W> {
     ) -> Option<LockWaiter> {
         self.next += 1;
         let number = before.filter(|it| it.key == key).map_or(self.next, |it| it.number);
-        let table = self.table(place)?;
+        let table = self.held(place)?;
         table.waiters.insert((key.clone(), number), called);
         Some(LockWaiter { place, key, number })
     }
@@ -287,12 +298,12 @@ impl<W: Clone> TxnScheduler<W> {
         place: LatchPlace,
         undated: &Undated,
     ) -> Option<(Publication, Option<Tso>)> {
-        let leadership = self.table(place)?.leadership;
+        let leadership = self.held(place)?.leadership;
         self.published.publish(place.region, leadership, undated)
     }
 
     pub(super) fn date(&mut self, place: LatchPlace, publication: Publication, at: Tso) {
-        if let Some(leadership) = self.table(place).map(|table| table.leadership) {
+        if let Some(leadership) = self.held(place).map(|table| table.leadership) {
             self.published.change(place.region, leadership, |locks| locks.date(publication, at));
         }
     }
@@ -305,7 +316,7 @@ impl<W: Clone> TxnScheduler<W> {
         publication: Publication,
         woken: &mut Vec<W>,
     ) {
-        if let Some(table) = self.table(place) {
+        if let Some(table) = self.held(place) {
             woken.append(&mut table.watchers);
             let leadership = table.leadership;
             self.published.change(place.region, leadership, |locks| locks.withdraw(publication));

@@ -90,6 +90,7 @@ impl TxnTask {
         };
         let effect = undated.at(timestamp);
         if let Prewritten::Async(commit_ts) | Prewritten::Committed(commit_ts) = effect.answer {
+            assert!(commit_ts >= timestamp, "a commit lies below reads that have missed it");
             all.scheduler.lock().date(place, publication, commit_ts);
         }
         let (writes, response) = dated(effect);

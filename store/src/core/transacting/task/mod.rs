@@ -328,6 +328,7 @@ impl TxnTask {
                 if !own.contains(&range.end) {
                     range.end = own.end.clone();
                 }
+                assert!(own.covers(&range), "versions of another region are deleted");
                 let stamp = admission.admitted.stamp(time_ms);
                 (command::delete_versions(stamp, admission.term, range), response)
             }
