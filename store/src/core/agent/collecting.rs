@@ -103,6 +103,7 @@ impl Agent {
             let chore = if local.resolved(version) < all.txn {
                 Chore::Settle(all.txn)
             } else if led.may_have_garbage(all.gc) {
+                assert!(all.gc <= all.txn, "{id} is collected further than it is settled");
                 local.set_collected(led.up_to);
                 Chore::Collect(all.gc)
             } else {

@@ -143,10 +143,14 @@ impl Agent {
         match keys {
             Ok(keys) if keys.is_empty() => self.end_sweep(&sweep, true, now),
             Ok(keys) => {
+                let range = &sweep.admitted.region.range;
+                let are_own = keys.iter().all(|key| range.contains(key));
+                assert!(are_own, "{region} removes keys of another region");
                 let compact = sweep.from.is_none() && sweep.expired >= sweep.stayed.max(MANY);
                 let expire = Raw::Expire(Expire { keys, compact });
                 self.propose_upkeep(&sweep.admitted, Some(expire), sweep.time_ms, now);
-                self.expiring.sweeps.insert(region, sweep);
+                let other = self.expiring.sweeps.insert(region, sweep);
+                assert!(other.is_none(), "{region} is swept twice at once");
             }
             Err(error) => {
                 tracing::warn!(%region, %error, "could not look for expired keys");
