@@ -34,6 +34,9 @@ impl IdRange {
 
     /// Goes on with another range where that one is larger. The rest of the smaller one is lost.
     pub fn refill(&mut self, range: IdRange) {
+        let end = |range: &IdRange| range.next.saturating_add(range.left);
+        let are_apart = end(self) <= range.next || end(&range) <= self.next;
+        assert!(are_apart, "ids are set aside twice: {self:?} and {range:?}");
         if range.left > self.left {
             *self = range;
         }

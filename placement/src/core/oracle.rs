@@ -144,6 +144,8 @@ impl Oracle {
             self.physical_ms = allowed;
             self.logical = 0;
         }
+        // The next leader begins at the ceiling.
+        assert!(self.physical_ms <= self.ceiling_ms, "the clock has passed its ceiling");
         if now == at.wall_ms {
             self.from = (self.physical_ms, at.now);
         }

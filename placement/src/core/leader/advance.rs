@@ -205,6 +205,7 @@ impl Leader {
             return self.operators.direct(region, None, waits);
         }
         let epoch = info.region.epoch;
+        assert_eq!(epoch.conf_ver, group.conf_ver, "{region}: a step is proven for other members");
         match next {
             ConfStep::Change(change) => {
                 self.operators.direct(

@@ -66,6 +66,7 @@ impl Leader {
             MergeStep::GiveUp(end) => return self.give_up_merge(region, end, now_ms),
             MergeStep::Wait(why) => self.operators.direct(region, None, why),
             MergeStep::Order { at, epoch, step } => {
+                self.check_merge_step(operator, at, &step);
                 // Its route is proposed ahead of the plan, but may have been refused.
                 let saved = state.saved_regions().get(region).map(|info| info.region.epoch);
                 let stops = matches!(step, OperatorStep::PrepareMerge { .. });
@@ -86,6 +87,21 @@ impl Leader {
                 operator.goal
             );
             self.tell(Severity::Critical, "merge-stuck", text, region, now_ms);
+        }
+    }
+
+    /// Two regions never have the same keys: a source is either merged, whole, or goes on.
+    fn check_merge_step(&self, operator: &Operator, at: RegionId, step: &OperatorStep) {
+        let region = operator.region;
+        let stopped = self.tree.get(region).and_then(|info| info.merging);
+        if let OperatorStep::CommitMerge { frozen, .. } = step {
+            let is_wanted = matches!(operator.goal, Goal::MergeInto { target, .. } if target == at);
+            assert!(is_wanted, "{region} is merged into {at}, which is not its goal");
+            let is_whole = stopped.is_some_and(|it| it.on_all && it.frozen == *frozen);
+            assert!(is_whole, "{region} is merged before all of its replicas have its log");
+        } else if let OperatorStep::RollbackMerge { target, .. } = step {
+            let is_past = |it: ReportedMerge| target.epoch != it.target_epoch;
+            assert!(stopped.is_some_and(is_past), "{region} goes on while it may be merged");
         }
     }
 

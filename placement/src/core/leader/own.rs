@@ -18,7 +18,8 @@ use crate::core::command::{
     Candidate, Command, JoiningMember, MEMBERS_SINCE, MemberRefusal, PlacementMember,
 };
 use crate::core::lifecycle::{
-    self, Aim, CannotBe, ConfStep, Group, LifecycleLimits, MemberChange, MemberRecord, MemberState,
+    self, Aim, CannotBe, ConfChange, ConfStep, Group, LifecycleLimits, MemberChange, MemberRecord,
+    MemberState,
 };
 use crate::core::operators::Refused;
 use crate::core::state::ClusterState;
@@ -104,6 +105,7 @@ impl Leader {
             ConfStep::TransferLeader { to, why } => Some(OwnStep::Transfer { to, why }),
             ConfStep::Change(change) => {
                 let members = members_after(state, &change);
+                check_voters(&seen, &change, &members);
                 let version = state.counters().members_version;
                 let command = Command::ChangeMembers { version, members: members.clone() };
                 Some(OwnStep::Change { members, command, what: words(&seen, &change) })
@@ -316,6 +318,22 @@ impl Leader {
         }
         self.members.put(OWN, records);
         Ok(())
+    }
+}
+
+/// Only a joint change alters how many vote in the end, and it leaves an odd number.
+fn check_voters(before: &Group, change: &ConfChange, after: &[(NodeId, Role)]) {
+    let voters =
+        after.iter().filter(|(_, role)| matches!(role, Role::Voter | Role::IncomingVoter)).count();
+    match change {
+        ConfChange::EnterJoint { .. } => {
+            assert!(voters % 2 == 1, "placement gets even voters: {after:?}");
+        }
+        ConfChange::AddLearner { .. }
+        | ConfChange::LeaveJoint
+        | ConfChange::RemoveLearner { .. } => {
+            assert_eq!(voters, before.voters().count(), "{change:?} alters placement's voters");
+        }
     }
 }
 

@@ -50,19 +50,33 @@ pub fn step(
 }
 
 /// What leaves here is ordered. Whatever the records said: a joint change leads to an odd number of voters
-/// with a live majority, and the id of a replica is given once.
+/// with a live majority, the id of a replica is given once, only learners are removed, and who leads keeps
+/// its vote.
 fn check(group: &Group, next: &ConfStep) {
+    if let ConfStep::TransferLeader { to, .. } = next {
+        let stays = group.voters().any(|member| member.node == *to);
+        assert!(stays, "{}: leadership goes to {to:?}, which is no voter that stays", group.id);
+    }
     let ConfStep::Change(change) = next else { return };
     match change {
         ConfChange::EnterJoint { promote, demote } => {
             let proven = proof(group, promote, demote);
             assert!(proven.is_ok(), "{}: {promote:?} for {demote:?}: {proven:?}", group.id);
         }
-        ConfChange::AddLearner { peer, .. } => {
+        ConfChange::AddLearner { node, peer } => {
+            assert!(group.on(*node).is_none(), "{}: {node:?} gets a second replica", group.id);
             let is_new = peer.0 != 0 && group.peer(*peer).is_none();
             assert!(is_new, "{}: {peer} is used again", group.id);
         }
-        ConfChange::LeaveJoint | ConfChange::RemoveLearner { .. } => {}
+        ConfChange::LeaveJoint => {
+            let is_demoted = group.led_by().is_some_and(|it| it.role == Role::DemotingVoter);
+            assert!(!is_demoted, "{}: the leader is left without a vote", group.id);
+        }
+        ConfChange::RemoveLearner { peer } => {
+            let learns =
+                group.members.iter().any(|it| it.peer == *peer && it.role == Role::Learner);
+            assert!(learns, "{}: {peer} is removed, and is no learner", group.id);
+        }
     }
 }
 

@@ -37,6 +37,7 @@ impl ClusterState {
         let Some(cluster) = self.cluster else { return false };
         let voters = initial_voters(self.founders().count(), cluster.replicas);
         let stores: Vec<StoreId> = self.founders().take(voters).collect();
+        assert!(stores.len() % 2 == 1, "the first regions have even voters: {stores:?}");
         let sentinel = SENTINEL_START;
         let regions: Vec<Region> =
             [KeyRange::new(&b""[..], sentinel), KeyRange::new(sentinel, &b""[..])]

@@ -40,6 +40,7 @@ impl ClusterState {
             Ok(now) => now,
             Err(words) => return CommandOutcome::Refused(words),
         };
+        assert!(now.txn >= before.txn && now.gc >= before.gc, "a safe point goes back");
         if now.gc > before.gc {
             self.counters.safe_point = now.gc.0;
             StoredRecord::Counters(self.counters).put(batch);
