@@ -293,6 +293,10 @@ fn join(look: &mut LifecycleStep<'_>) -> ConfStep {
     };
     match first.peer {
         PeerId(0) => ConfStep::Wait("an id is set aside for the new peer".to_owned()),
+        // Only a store that errs reports that. The join is rolled back in time.
+        peer if look.group.peer(peer).is_some() => {
+            ConfStep::Wait(format!("{peer} is reported on another store"))
+        }
         peer => ConfStep::Change(ConfChange::AddLearner { node: first.node, peer }),
     }
 }

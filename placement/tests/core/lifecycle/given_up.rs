@@ -112,3 +112,17 @@ fn leadership_goes_to_the_voter_whose_process_leads_least() {
     world.seconds(6);
     assert_eq!(world.group.led_by().map(|leader| leader.node), Some(NodeId(4)));
 }
+
+#[test]
+fn a_join_whose_id_is_reported_on_another_store_is_rolled_back() {
+    let mut world = World::new(3, 3);
+    world.obeys = false;
+    world.exchange(2, 4);
+    world.seconds(2);
+    let ConfStep::Change(ConfChange::AddLearner { peer, .. }) = world.next else { panic!() };
+    world.member(3).peer = peer;
+    world.second();
+    assert_eq!(world.next, ConfStep::Wait(format!("{peer} is reported on another store")));
+    world.seconds(world.limits.join_ms / 1_000);
+    assert_eq!(world.record(4).state, MemberState::Removed);
+}
