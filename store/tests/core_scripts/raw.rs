@@ -15,7 +15,9 @@ use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
 use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
 use quorate_store::core::journal::{feed, operations};
 use quorate_store::core::read::FeedPolls;
-use quorate_store::core::serving::{ClientRequest, ReadStep, RequestKind, RequestOutput, to_wire};
+use quorate_store::core::serving::{
+    ClientRequest, ReadStep, RequestFailure, RequestKind, RequestOutput, to_wire,
+};
 use quorate_store::core::{ApplyAnswer, Effort, RegionError, WriteOutput, command};
 
 use super::merge::{commit_command, prepare};
@@ -167,6 +169,15 @@ fn writes_that_had_one_name_in_two_regions_are_both_known_after_their_merge() {
         ["a", "n", "x"].map(|key| world.get(key)),
         [Some("1".into()), Some("1".into()), None]
     );
+}
+
+#[test]
+fn a_store_that_knows_no_version_does_not_say_that_the_cluster_is_too_old() {
+    let world = world();
+    let ClientRequest::Write(write) = parse(&world, 1, put("v".into(), 60)) else { panic!() };
+    world.directory().learn_version(0);
+    let refused = write.propose(&world.directory(), NOW);
+    assert!(matches!(refused, Err(RequestFailure::Region(RegionError::Busy(_)))), "{refused:?}");
 }
 
 #[test]

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use quorate_consensus::time::Instant;
+use quorate_proto::limits::OPERATIONS_SINCE;
 use quorate_proto::wire::placement::ConditionReport;
 use quorate_proto::{RegionId, StoreId};
 
@@ -25,13 +26,15 @@ pub struct Reported {
 impl Leader {
     /// The newest form that holds and that every store knows: what stores are told, so that none gives
     /// another one what it would not take. `None` while one that may have replicas has yet to report to
-    /// this leader: it may run an older program, and what the others were told before holds on.
+    /// this leader and may run an older program: what the others were told before holds on.
     pub fn common_version(&self, state: &ClusterState, now: Instant) -> Option<u32> {
         let mut version = state.cluster().map_or(0, |cluster| cluster.version);
+        // Nobody waits for a store that is down then: one that is new would know no version meanwhile.
+        let bars_older = version >= OPERATIONS_SINCE;
         for store in state.stores().values().filter(|store| !self.stores.is_lost(store, now)) {
             match self.stores.last(store.id) {
                 Some(heard) => version = version.min(heard.stats.known_version),
-                None if store.life == StoreLife::Joining => {}
+                None if bars_older || store.life == StoreLife::Joining => {}
                 None => return None,
             }
         }

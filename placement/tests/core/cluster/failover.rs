@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use quorate_placement::core::command::{CLUSTER_VERSION, Command};
 use quorate_placement::core::stores::StoreState;
+use quorate_proto::limits::OPERATIONS_SINCE;
 use quorate_proto::{Peer, PeerId, RegionId, Role, StoreId};
 
 use super::moves::{move_replica, request};
@@ -267,7 +268,10 @@ fn stores_are_told_the_newest_form_that_all_of_them_know() {
 
 #[test]
 fn no_form_is_told_while_a_store_has_yet_to_say_which_it_knows() {
-    let mut cluster = Cluster::new(4, 2);
+    let version = OPERATIONS_SINCE - 1;
+    let mut machine = Machine::older(version, 4);
+    machine.apply(Command::Bootstrap);
+    let mut cluster = Cluster::on(machine, 4, 2);
     cluster.set("store.down_ms", "60000");
     *cluster.stores.get_mut(&4).unwrap() =
         Behaviour { dead: true, old: true, ..Behaviour::default() };
@@ -284,5 +288,13 @@ fn no_form_is_told_while_a_store_has_yet_to_say_which_it_knows() {
     cluster.seconds(59);
     assert_eq!(form(&cluster), None);
     cluster.seconds(2);
+    assert_eq!(form(&cluster), Some(version));
+}
+
+#[test]
+fn a_form_that_keeps_older_programs_out_is_told_while_a_store_is_down() {
+    let mut cluster = Cluster::new(4, 2);
+    cluster.stores.get_mut(&4).unwrap().dead = true;
+    cluster.failover();
     assert_eq!(form(&cluster), Some(CLUSTER_VERSION));
 }

@@ -127,7 +127,11 @@ pub const FIRST: RegionId = RegionId(100);
 impl Cluster {
     /// Regions on the stores 1 to 3, led in turn, in a cluster of that many stores.
     pub fn new(stores: u64, regions: u64) -> Self {
-        let mut machine = Machine::active(stores);
+        Self::on(Machine::active(stores), stores, regions)
+    }
+
+    /// The same, of that state.
+    pub fn on(mut machine: Machine, stores: u64, regions: u64) -> Self {
         // What balances by itself would blur the stories.
         let paused = "balance-leader,balance-region,hot-region".to_owned();
         let change = vec![("schedule.paused".to_owned(), paused)];

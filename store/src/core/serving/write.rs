@@ -89,6 +89,9 @@ impl WriteRequest {
             Some(_) if time_ms == 0 => {
                 Err(RegionError::Busy("placement has yet to tell this store the time").into())
             }
+            Some(_) if version == 0 => {
+                Err(RegionError::Busy("placement has yet to tell this store the version").into())
+            }
             // No final word: another store may have applied a copy.
             _ if refuses_id => Err(RegionError::NoOperationIds.into()),
             Some(feature) if is_early => Err(RequestFailure::Invalid(format!(
