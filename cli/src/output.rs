@@ -57,13 +57,20 @@ impl OutputArgs {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Table {
     columns: Vec<&'static str>,
+    /// The columns whose cells may be folded.
+    sentences: &'static [&'static str],
     rows: Vec<Vec<Value>>,
 }
 
 impl Table {
     /// An empty table.
     pub(crate) fn new(columns: &[&'static str]) -> Self {
-        Self { columns: columns.to_vec(), rows: Vec::new() }
+        Self { columns: columns.to_vec(), sentences: &[], rows: Vec::new() }
+    }
+    /// Names the columns that hold our own words, which a narrow window folds. All others stay whole:
+    /// a key or a value with a break in it would be another one.
+    pub(crate) fn with_sentences(self, sentences: &'static [&'static str]) -> Self {
+        Self { sentences, ..self }
     }
     /// True without a row.
     pub(crate) fn is_empty(&self) -> bool {
@@ -109,7 +116,7 @@ impl Table {
             cells.map(|(_, cell)| cell.clone()).collect()
         };
         let columns = self.columns.iter().copied().filter(|name| !names.contains(name)).collect();
-        Self { columns, rows: self.rows.iter().map(kept).collect() }
+        Self { columns, sentences: self.sentences, rows: self.rows.iter().map(kept).collect() }
     }
 
     /// Columns, or one line for each cell where a window of that width would break every row again and
@@ -118,17 +125,18 @@ impl Table {
         let text = self.aligned();
         let widest = text.lines().map(|line| line.width()).max().unwrap_or(0);
         match columns {
-            Some(columns) if widest > 2 * columns => self.records(),
+            Some(columns) if widest > 2 * columns => self.records(columns),
             Some(_) | None => text,
         }
     }
 
-    fn records(&self) -> String {
+    fn records(&self, columns: usize) -> String {
         let names = self.columns.iter().map(|name| name.len()).max().unwrap_or(0);
         let record = |row: &Vec<Value>| {
             let cells = self.columns.iter().zip(row);
             let line = |(name, cell): (&&str, &Value)| {
-                format!("{:names$}  {}\n", name.to_uppercase(), shown(cell))
+                let room = if self.sentences.contains(name) { columns } else { usize::MAX };
+                fold_beside(&format!("{:names$}  ", name.to_uppercase()), &shown(cell), room) + "\n"
             };
             cells.map(line).collect::<String>()
         };
@@ -172,28 +180,64 @@ impl Table {
 
 /// How wide the window is that shows stdout, where there is one.
 fn columns() -> Option<usize> {
+    // The window in which unit tests run must not change what they see.
+    if cfg!(test) {
+        return None;
+    }
     let (width, _) = terminal_size::terminal_size_of(io::stdout())?;
     Some(usize::from(width.0))
 }
 
-/// A line of parts between dots. In a narrow window several, each of whole parts.
+/// A sentence, or a line of parts between dots. In a narrow window several lines, each of whole parts;
+/// a part that is too wide by itself breaks between its words. No word is cut.
 pub(crate) fn folded(line: &str) -> String {
     fold(line, columns().unwrap_or(usize::MAX))
 }
 
 /// [`folded`] for a window of that width.
 pub(crate) fn fold(line: &str, columns: usize) -> String {
+    let broken = |line: String| {
+        if line.width() <= columns {
+            return line;
+        }
+        filled(line.split_ascii_whitespace(), " ", columns).join("\n")
+    };
+    let lines = filled(line.split(" · "), " · ", columns);
+    lines.into_iter().map(broken).collect::<Vec<_>>().join("\n")
+}
+
+/// A label, and behind it a text that is [`folded`] in the room that is left.
+pub(crate) fn folded_beside(label: &str, text: &str) -> String {
+    fold_beside(label, text, columns().unwrap_or(usize::MAX))
+}
+
+fn fold_beside(label: &str, text: &str, columns: usize) -> String {
+    if label.width() + text.width() <= columns {
+        return format!("{label}{text}");
+    }
+    // A label that takes most of the window has the text below it.
+    let (label, indent) = if 2 * label.width() > columns {
+        (fold(label.trim_end(), columns) + "\n  ", 2)
+    } else {
+        (label.to_owned(), label.width())
+    };
+    let text = fold(text, columns.saturating_sub(indent));
+    format!("{label}{}", text.replace('\n', &format!("\n{}", " ".repeat(indent))))
+}
+
+/// Lines of as many pieces as fit, and of one at least.
+fn filled<'a>(pieces: impl Iterator<Item = &'a str>, gap: &str, columns: usize) -> Vec<String> {
     let mut lines: Vec<String> = Vec::new();
-    for part in line.split(" · ") {
+    for piece in pieces {
         match lines.last_mut() {
-            Some(last) if last.width() + part.width() + 3 <= columns => {
-                last.push_str(" · ");
-                last.push_str(part);
+            Some(last) if last.width() + gap.width() + piece.width() <= columns => {
+                last.push_str(gap);
+                last.push_str(piece);
             }
-            Some(_) | None => lines.push(part.to_owned()),
+            Some(_) | None => lines.push(piece.to_owned()),
         }
     }
-    lines.join("\n")
+    lines
 }
 
 /// A key, or another text of users, as a cell. One that is `-` is written out, since that stands for

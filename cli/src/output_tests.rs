@@ -56,7 +56,29 @@ fn lines_are_folded_between_their_parts() {
     let line = "HEALTHY · 2 regions · 72 op/s";
     assert_eq!(fold(line, usize::MAX), line);
     assert_eq!(fold(line, 21), "HEALTHY · 2 regions\n72 op/s");
-    assert_eq!(fold(line, 1), "HEALTHY\n2 regions\n72 op/s");
+    assert_eq!(fold(line, 9), "HEALTHY\n2 regions\n72 op/s");
+    assert_eq!(fold(line, 1), "HEALTHY\n2\nregions\n72\nop/s");
+}
+
+#[test]
+fn sentences_are_folded_between_their_words() {
+    let line = "safe point 1970-01-01T00:46:40Z: versions older than 120 min are removed";
+    assert_eq!(fold(line, usize::MAX), line);
+    let narrow = "safe point 1970-01-01T00:46:40Z:\nversions older than 120 min are removed";
+    assert_eq!(fold(line, 40), narrow);
+    assert_eq!(fold_beside("why  ", "it  is full", 16), "why  it  is full");
+    assert_eq!(fold_beside("why  ", "it is full", 12), "why  it is\n     full");
+    assert_eq!(fold_beside("the reason  ", "it is full", 10), "the reason\n  it is\n  full");
+}
+
+#[test]
+fn only_our_own_words_are_folded_in_a_table() {
+    let words = "one two three four five";
+    let mut table = Table::new(&["key", "why"]).with_sentences(&["why"]);
+    table.push(vec![written(words.as_bytes()), json!(words)]);
+    let narrow = format!("KEY  {words}\nWHY  one two three\n     four five\n");
+    assert_eq!(table.fitting(Some(20)), narrow);
+    assert_eq!(table.fitting(None), table.aligned());
 }
 
 #[test]

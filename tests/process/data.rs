@@ -5,11 +5,11 @@ use bytes::Bytes;
 use quorate_client::Client;
 use quorate_proto::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use quorate_tests::process::tikv::{RawGetRequest, RawGetResponse, RawPutRequest, RawPutResponse};
-use quorate_tests::process::{Cluster, ClusterShape, Ran, finish};
+use quorate_tests::process::{Cluster, ClusterShape, Ran, finish, until};
 use quorate_tests::tidy::{Workspace, names};
 
-use crate::attended;
 use crate::wire::TikvClient;
+use crate::{RECOVERY, attended};
 
 /// Of a narrow window.
 const COLUMNS: usize = 40;
@@ -22,7 +22,10 @@ async fn what_people_bring_comes_back_as_it_was() {
     keys_of_any_bytes(&cluster, &client).await;
     ranges_without_bounds(&client).await;
     files_as_people_save_them(&cluster, &client).await;
+    // Only a cluster that gave a timestamp has a safe point.
+    client.placement().timestamp().await.unwrap();
     output_for_pipes_and_narrow_windows(&cluster);
+    only_our_own_words_are_folded(&cluster);
     names_in_our_texts(&cluster);
 }
 
@@ -163,6 +166,10 @@ async fn files_as_people_save_them(cluster: &Cluster, client: &Client) {
 
 /// Each command that writes data, into a pipe that nobody reads, and into a narrow window.
 fn output_for_pipes_and_narrow_windows(cluster: &Cluster) {
+    until("the status has its sentence about the safe point", RECOVERY, || {
+        let status = cluster.quorate(&["status"]).stdout;
+        status.contains("safe point").then_some(()).ok_or(status)
+    });
     for command in [
         "kv scan",
         "kv get a",
@@ -188,9 +195,7 @@ fn output_for_pipes_and_narrow_windows(cluster: &Cluster) {
             }
             let script = format!("$Q {command} {shape} | true; exit ${{PIPESTATUS[0]}}");
             assert_eq!(bash(cluster, &script).with_code(0).stderr, "", "{command} {shape}");
-            let script = format!("stty rows 30 cols {COLUMNS} && NO_COLOR=1 $Q {command} {shape}");
-            let narrow = bash(cluster, &format!("script -qec '{script}' /dev/null")).with_code(0);
-            let shown = narrow.stdout.replace("\r\n", "\n");
+            let shown = in_a_narrow_window(cluster, &format!("{command} {shape}"));
             // No exception holds for the first line.
             let first = shown.lines().next().unwrap_or_default();
             let fits = first.chars().count() <= 2 * COLUMNS;
@@ -201,35 +206,69 @@ fn output_for_pipes_and_narrow_windows(cluster: &Cluster) {
     }
 }
 
+/// What a command shows there.
+fn in_a_narrow_window(cluster: &Cluster, command: &str) -> String {
+    let script = format!("stty rows 30 cols {COLUMNS} && NO_COLOR=1 $Q {command}");
+    let narrow = bash(cluster, &format!("script -qec '{script}' /dev/null")).with_code(0);
+    narrow.stdout.replace("\r\n", "\n")
+}
+
 /// The lines that are wider than they may be in a narrow window. Nothing is ever cut, so a line may
-/// be of any width where it has only one word of help, one part of the health, or one cell.
+/// be of any width where it has only one word, one key or one value.
 fn too_wide<'a>(command: &str, shown: &'a str) -> Vec<&'a str> {
     let mut wide = Vec::new();
-    for (number, paragraph) in shown.split("\n\n").enumerate() {
-        // The facts of a region, one a line, and the sentences about its operator are not laid out.
-        if command.starts_with("region explain")
-            && (number == 0 || paragraph.starts_with("operator "))
-        {
-            continue;
-        }
+    for paragraph in shown.split("\n\n") {
+        let first = paragraph.lines().next().unwrap_or_default();
+        let has_header = !first.chars().any(|it| it.is_lowercase() || it.is_ascii_digit());
         let fits = |line: &str| {
             let width = line.chars().count();
             if command.ends_with("--help") {
                 // The usage is never folded, and has whatever name the program's file has.
                 width <= COLUMNS || !line.trim().contains(' ') || line.starts_with("Usage: ")
-            } else if command == "status" && number == 0 {
-                width <= COLUMNS || !line.contains(" · ")
-            } else {
+            } else if has_header {
                 // A row may break once. Wider tables are shown as records: `NAME  cell`.
-                let is_cell = line.split_once("  ").is_some_and(|(name, cell)| {
-                    name == name.to_uppercase() && !cell.trim_start().contains("  ")
-                });
-                width <= 2 * COLUMNS || is_cell
+                width <= 2 * COLUMNS
+            } else {
+                let (name, cell) = line.split_once("  ").unwrap_or(("", line));
+                let is_data = ["start", "end", "value"].contains(&name.to_lowercase().as_str());
+                width <= COLUMNS || !cell.trim().contains(' ') || is_data
             }
         };
         wide.extend(paragraph.lines().filter(|line| !fits(line)));
     }
     wide
+}
+
+/// Sentences lose no word in a narrow window; keys and values, and the shapes for programs, stay whole.
+fn only_our_own_words_are_folded(cluster: &Cluster) {
+    let words = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
+    let settings = cluster.quorate(&["settings", "list"]).with_code(0).stdout;
+    assert_eq!(in_a_narrow_window(cluster, "settings list -o plain"), settings);
+    let narrow = words(&in_a_narrow_window(cluster, "settings list"));
+    for meaning in settings.lines().filter_map(|line| line.rsplit('\t').next()) {
+        assert!(narrow.contains(&words(meaning)), "{meaning:?} is not in {narrow}");
+    }
+
+    let text = "what  a user wrote · ".repeat(5) + "ends";
+    cluster.quorate(&["kv", "put", &text, &text]).with_code(0);
+    let split = cluster.quorate(&["region", "split", &text, "-o", "json"]).with_code(0);
+    let regions: serde_json::Value = serde_json::from_str(&split.stdout).unwrap();
+    let region = regions.as_array().unwrap().iter().find(|it| it["start"] == text.as_str());
+    let region = region.unwrap()["region"].as_str().unwrap();
+    until("both halves are listed", RECOVERY, || {
+        let list = cluster.quorate(&["region", "list"]).stdout;
+        (list.matches(text.as_str()).count() == 2).then_some(()).ok_or(list)
+    });
+    for (command, times) in [
+        (format!("kv get \"{text}\""), 1),
+        ("kv scan".to_owned(), 2),
+        ("region list".to_owned(), 2),
+    ] {
+        let shown = in_a_narrow_window(cluster, &command);
+        assert_eq!(shown.matches(text.as_str()).count(), times, "{command}: {shown}");
+    }
+    let shown = in_a_narrow_window(cluster, &format!("region explain {region}"));
+    assert!(shown.contains(&format!("\nstart      {text}\n")), "{shown}");
 }
 
 /// Metrics and pages that our pages and scripts name are there, and the pages that the program's

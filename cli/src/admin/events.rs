@@ -47,7 +47,7 @@ pub(crate) async fn events(args: &EventsArgs) -> CliResult {
         return follow(&placement, request, show).await;
     }
     let kept = kept(&placement, request).await?;
-    let mut table = Table::new(&["at", "severity", "event", "what"]);
+    let mut table = Table::new(&["at", "severity", "event", "what"]).with_sentences(&["what"]);
     kept.iter().for_each(|event| table.push(row(event)));
     output::emit(&match format {
         Format::Json => format!("{}\n", Value::Array(kept.iter().map(object).collect())),
@@ -122,7 +122,8 @@ pub(super) fn line(event: &Event, format: Format) -> String {
         }
         Format::Table => {
             let Event { at_ms, severity, kind, text, .. } = event;
-            format!("{}  {severity:<8}  {kind:<18}  {text}\n", output::moment(*at_ms))
+            let label = format!("{}  {severity:<8}  {kind:<18}  ", output::moment(*at_ms));
+            output::folded_beside(&label, text) + "\n"
         }
     }
 }

@@ -193,7 +193,8 @@ fn is_about(event: &Event, group: Option<GroupId>) -> bool {
 pub(super) fn table(members: &[MemberLifecycle], now: SystemTime) -> Table {
     let mut table = Table::new(&[
         "member", "replica", "state", "role", "match", "behind", "since", "held", "reason",
-    ]);
+    ])
+    .with_sentences(&["reason"]);
     for member in members {
         let (last, reached) = (member.last_index, member.match_index);
         table.push(vec![

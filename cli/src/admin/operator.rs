@@ -79,7 +79,8 @@ pub(crate) async fn operator(command: OperatorCommand) -> CliResult {
 
 /// Operators as rows.
 pub(super) fn table(operators: &[OperatorStatus], now: SystemTime) -> Table {
-    let mut table = Table::new(&["operator", "region", "kind", "step", "age", "state", "reason"]);
+    let mut table = Table::new(&["operator", "region", "kind", "step", "age", "state", "reason"])
+        .with_sentences(&["state", "reason"]);
     for operator in operators {
         table.push(vec![
             json!(operator.id),
@@ -107,12 +108,13 @@ fn state(operator: &OperatorStatus) -> String {
 
 /// One operator with all its steps.
 pub(super) fn story(operator: &OperatorStatus, now: SystemTime) -> String {
-    let mut text = format!(
-        "operator {} {}: {}\n",
+    let title = format!(
+        "operator {} {}: {}",
         operator.id,
         operator.kind,
         if operator.reason.is_empty() { "no reason given" } else { &operator.reason }
     );
+    let mut text = output::folded(&title) + "\n";
     let done = operator.done as usize;
     for (number, step) in operator.steps.iter().enumerate() {
         let current = number == done && operator.ended.is_empty();
@@ -123,15 +125,14 @@ pub(super) fn story(operator: &OperatorStatus, now: SystemTime) -> String {
         } else {
             '·'
         };
-        let _ = write!(text, "  {mark} {step}");
+        let mut step = step.clone();
         if current && !operator.waits_for.is_empty() {
-            let _ = write!(text, " (waits for {})", operator.waits_for);
+            let _ = write!(step, " (waits for {})", operator.waits_for);
         }
-        text.push('\n');
+        let _ = writeln!(text, "{}", output::folded_beside(&format!("  {mark} "), &step));
     }
-    let _ = writeln!(
-        text,
-        "  began {} ({} ago), deadline {}{}",
+    let times = format!(
+        "began {} ({} ago), deadline {}{}",
         output::moment(operator.began_ms),
         output::time(output::ago(operator.began_ms, now)),
         output::moment(operator.deadline_ms),
@@ -141,6 +142,7 @@ pub(super) fn story(operator: &OperatorStatus, now: SystemTime) -> String {
             format!("; ended: {}", operator.ended)
         }
     );
+    let _ = writeln!(text, "{}", output::folded_beside("  ", &times));
     text
 }
 

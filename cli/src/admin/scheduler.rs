@@ -53,7 +53,8 @@ pub(crate) async fn scheduler(command: SchedulerCommand) -> CliResult {
 
 /// Schedulers as rows.
 pub(super) fn table(schedulers: &[SchedulerStatus]) -> Table {
-    let mut table = Table::new(&["scheduler", "state", "operators", "last"]);
+    let mut table =
+        Table::new(&["scheduler", "state", "operators", "last"]).with_sentences(&["last"]);
     for one in schedulers {
         let state = if one.paused { "paused" } else { "running" };
         table.push(vec![

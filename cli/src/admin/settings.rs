@@ -58,7 +58,8 @@ pub(crate) async fn settings(command: SettingsCommand) -> CliResult {
 }
 
 fn table<'a>(settings: impl Iterator<Item = &'a Setting>) -> Table {
-    let mut table = Table::new(&["setting", "value", "default", "meaning"]);
+    let mut table =
+        Table::new(&["setting", "value", "default", "meaning"]).with_sentences(&["meaning"]);
     for setting in settings {
         let Setting { name, value, default_value, help } = setting;
         table.push([name, value, default_value, help].map(|text| json!(text)).to_vec());

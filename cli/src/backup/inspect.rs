@@ -70,7 +70,7 @@ pub(super) async fn verify(args: &BackupVerifyArgs) -> CliResult {
         Some(name) => vec![name.clone()],
         None => repository.backups().await?,
     };
-    let mut table = Table::new(&["name", "state", "problem"]);
+    let mut table = Table::new(&["name", "state", "problem"]).with_sentences(&["problem"]);
     let (mut checked, mut failed) = (BTreeMap::new(), 0);
     for name in names {
         let (name, problems) = match repository.backup(&name).await {

@@ -109,7 +109,7 @@ fn report(shape: OutputArgs, sentence: &str, fields: Vec<(&'static str, Value)>)
     let mut table = Table::new(&columns);
     table.push(row);
     output::emit(&match shape.format() {
-        Format::Table => format!("{sentence}\n"),
+        Format::Table => output::folded(sentence) + "\n",
         Format::Json => format!("{}\n", table.to_json()[0]),
         Format::Plain => table.render(Format::Plain),
     })

@@ -21,7 +21,8 @@ pub(super) fn ranges(plan: &RecoveryPlan, format: Format) -> CliResult {
         "leader index",
         "becomes",
         "at risk",
-    ]);
+    ])
+    .with_sentences(&["at risk"]);
     for range in &plan.ranges {
         let (keys, survivor) = (range.keys(), range.survivor.as_ref());
         let routed = range.known.as_ref().and_then(|it| Some(RegionId(it.region.as_ref()?.id)));

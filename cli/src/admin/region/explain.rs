@@ -57,9 +57,12 @@ fn facts(told: &ExplainRegionResponse) -> Vec<(&'static str, String)> {
 fn page(told: &ExplainRegionResponse, now: SystemTime) -> String {
     let mut text = String::new();
     for (name, value) in facts(told) {
-        let value = if value.is_empty() { "-" } else { &value };
+        let value = if value.is_empty() { "-" } else { value.as_str() };
+        let label = format!("{name:<11}");
+        let is_key = matches!(name, "start" | "end");
+        let line = if is_key { label + value } else { output::folded_beside(&label, value) };
         // Writing to a String cannot fail.
-        let _ = writeln!(text, "{name:<11}{value}");
+        let _ = writeln!(text, "{line}");
     }
     let _ = write!(text, "\n{}", replicas::peers(told).render(Format::Table));
     let _ = match &told.operator {
@@ -108,7 +111,7 @@ pub(in crate::admin) fn document(told: &ExplainRegionResponse, now: SystemTime) 
 }
 
 fn decisions(decisions: &[Decision]) -> Table {
-    let mut table = Table::new(&["at", "by", "decision"]);
+    let mut table = Table::new(&["at", "by", "decision"]).with_sentences(&["decision"]);
     for Decision { at_ms, by, what } in decisions {
         table.push(vec![json!(output::moment(*at_ms)), json!(by), json!(what)]);
     }
