@@ -10,10 +10,10 @@ use serde_json::Value;
 use crate::{RECOVERY, retried};
 
 /// A newcomer syncs, waits for its partner and is promoted within seconds; this machine may be slow.
-const GROWN: Duration = Duration::from_secs(90);
+pub(crate) const GROWN: Duration = Duration::from_secs(90);
 
 /// The members of placement as the program lists them: name and state.
-fn members(cluster: &Cluster, through: &str) -> Result<Vec<(String, String)>, String> {
+pub(crate) fn members(cluster: &Cluster, through: &str) -> Result<Vec<(String, String)>, String> {
     let given = format!("--placement={through}");
     let ran = cluster.quorate(&["member", "list", "placement", "-o", "json", &given]);
     if ran.code != 0 {
@@ -25,7 +25,7 @@ fn members(cluster: &Cluster, through: &str) -> Result<Vec<(String, String)>, St
     Ok(rows.iter().map(|row| (text(row, "member"), text(row, "state"))).collect())
 }
 
-fn all_active(members: &[(String, String)], count: usize) -> Result<(), String> {
+pub(crate) fn all_active(members: &[(String, String)], count: usize) -> Result<(), String> {
     let active = members.iter().filter(|(_, state)| state == "Active").count();
     match active == count && members.len() == count {
         true => Ok(()),

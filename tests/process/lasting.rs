@@ -6,8 +6,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_client::{Client, ClientOptions};
 use quorate_tests::process::tikv::CachingClient;
-use quorate_tests::process::{Cluster, ClusterShape, eventually, free_pair, letters};
+use quorate_tests::process::{
+    Cluster, ClusterShape, TestProcess, eventually, free_pair, letters, until,
+};
 
+use crate::grow::{GROWN, all_active, members};
 use crate::{RECOVERY, retried};
 
 /// Both of them.
@@ -31,6 +34,54 @@ impl Clients {
             assert_eq!(read.as_deref(), Some(when.as_bytes()), "{when}");
         }
     }
+
+    /// They, and the stores, find a placement member at its new address without being told, and go on.
+    async fn follow(&mut self, cluster: &mut Cluster, number: usize, when: &str) {
+        cluster.healthy().await;
+        let address = cluster.placements[number].address.as_str();
+        let placement = self.ours.placement();
+        until(when, RECOVERY, || {
+            let known = placement.known_members();
+            if known.iter().any(|it| it == address) { Ok(()) } else { Err(known.join(",")) }
+        });
+        // Reads and writes alone would do with what the clients remember.
+        retried(when, RECOVERY, || placement.timestamp()).await;
+        self.theirs.refresh(address, RECOVERY).await;
+        self.work(when).await;
+        for store in &cluster.stores {
+            until(&format!("{} keeps {address}", store.name), RECOVERY, || {
+                let log = store.log_text();
+                let kept = log.lines().rfind(|line| line.contains("keeps the placement members"));
+                let kept = kept.unwrap_or_default();
+                if kept.contains(address) { Ok(()) } else { Err(kept.to_owned()) }
+            });
+        }
+    }
+}
+
+/// A new member, on new ports, takes the place of one that was founded with `--members`.
+fn replace_founder(cluster: &mut Cluster, number: usize) {
+    let all = cluster.placement_addresses().join(",");
+    let flags = vec![format!("--join={all}")];
+    let name = cluster.placements.len() + number + 1;
+    let mut new = TestProcess::new(cluster.home(), "placement", name, flags);
+    new.start();
+    let with = until("the new member stands by", GROWN, || {
+        let members = members(cluster, &all)?;
+        let ready = members.iter().find(|(_, state)| state == "Pairing");
+        ready.map(|(name, _)| name.clone()).ok_or_else(|| format!("{members:?}"))
+    });
+    let founder = format!("placement/{}", number + 1);
+    cluster.quorate(&["member", "replace", &founder, "--with", &with]).with_code(0);
+    // Whoever was taken out ends by itself.
+    cluster.placements[number].ended(GROWN);
+    cluster.placements[number] = new;
+    let all = cluster.placement_addresses().join(",");
+    until("three members are active", GROWN, || {
+        let mut members = members(cluster, &all)?;
+        members.retain(|(_, state)| state != "Removed");
+        all_active(&members, 3)
+    });
 }
 
 /// How long the clients work without placement: `QUORATE_ABSENCE_SECONDS`, or 2 s.
@@ -83,6 +134,21 @@ async fn clients_live_through_whatever_happens_to_a_cluster() {
         cluster.placements[number].start();
         clients.work(&format!("placement {number} restarted")).await;
         cluster.healthy().await;
+    }
+    // Placement gets new ports twice over, until no address is left that anybody was given: founders
+    // stay where their list says and are replaced, and those that joined move with their folders.
+    for number in 0..cluster.placements.len() {
+        replace_founder(&mut cluster, number);
+        clients.follow(&mut cluster, number, &format!("placement {number} replaced")).await;
+    }
+    for number in 0..cluster.placements.len() {
+        let member = &mut cluster.placements[number];
+        member.terminate();
+        assert_eq!(member.ended(RECOVERY * 2).code(), Some(0));
+        member.move_to(free_pair());
+        member.start();
+        clients.work(&format!("placement {number} moves")).await;
+        clients.follow(&mut cluster, number, &format!("placement {number} moved")).await;
     }
 
     // Without placement, others take over from a store that dies, and are found.

@@ -69,6 +69,26 @@ impl CachingClient {
         (!answer.not_found).then_some(answer.value)
     }
 
+    /// What timers do in TiKV's client for Go: it forgets its regions, and asks who the members of
+    /// placement are, here until the one at `address` is among them.
+    ///
+    /// # Panics
+    /// When it is not within `patience`.
+    pub async fn refresh(&mut self, address: &str, patience: Duration) {
+        self.regions.clear();
+        let deadline = Instant::now() + patience;
+        while !self.urls.iter().any(|url| url.ends_with(address)) {
+            assert!(
+                Instant::now() < deadline,
+                "{address} is not in {:?}: {}",
+                self.urls,
+                self.last
+            );
+            self.find_leader().await;
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+
     async fn ask<Q, A>(
         &mut self,
         name: &str,
