@@ -1,16 +1,19 @@
 //! Addresses as people write them: names, IPv6, and what is none; in every flag that takes one.
 
 use std::net::TcpListener;
+use std::process::Command;
 use std::time::Duration;
 
-use quorate_tests::process::{ClusterPermit, TestProcess, free_port, run, until};
+use quorate_tests::process::{
+    ClusterPermit, HostNames, TestProcess, apart, finish, free_port, program, run, until,
+};
 
 use crate::RECOVERY;
 
 const SOON: Duration = Duration::from_secs(15);
 
 /// A member, one that joins it, a store and commands, all of which know each other by `host`.
-fn serves_at(host: &str) {
+fn serves_at(host: &str, names: Option<&HostNames>) {
     let _permit = ClusterPermit::take();
     let home = tempfile::tempdir().unwrap();
     let free = || format!("{host}:{}", free_port());
@@ -19,8 +22,22 @@ fn serves_at(host: &str) {
         let more = more.to_vec();
         let name = format!("{role}-{number}");
         let mut node = TestProcess::at(home.path(), role, &name, (listen.to_owned(), free()), more);
+        if let Some(names) = names {
+            names.give(&mut node);
+            // Else a store would tell others its number, and they would never look its name up.
+            node.replace_flag(&format!("--advertise={listen}"));
+            // The test itself does not know the name.
+            node.status_address = node.status_address.replace(host, "127.0.0.1");
+        }
         node.start();
         node
+    };
+    let ask = |arguments: &[&str]| {
+        let mut command = apart(Command::new(program()), home.path());
+        if let Some(names) = names {
+            names.give_command(&mut command);
+        }
+        finish(command.args(arguments), arguments)
     };
     let ready = |node: &TestProcess| {
         until(&format!("{} is ready at {}", node.name, node.address), RECOVERY, || {
@@ -42,18 +59,28 @@ fn serves_at(host: &str) {
         if log.lines().any(says) { Ok(log) } else { Err(log) }
     });
     assert!(!log.contains("panicked"), "{log}");
-    run(home.path(), &["kv", "put", "a", "b", "--placement", &member]).with_code(0);
+    ask(&["kv", "put", "a", "b", "--placement", &member]).with_code(0);
     let members = until("the second member is there", RECOVERY, || {
-        let ran = run(home.path(), &["status", "-o", "plain", "--placement", &member]);
+        let ran = ask(&["status", "-o", "plain", "--placement", &member]);
         if ran.stdout.contains(&second) { Ok(ran.stdout) } else { Err(ran.stdout + &ran.stderr) }
     });
     assert!(members.contains(&member), "{members}");
+    assert!(names.is_none() || members.contains(&store.address), "{members}");
     drop(joined);
 }
 
 #[test]
 fn localhost_is_an_address() {
-    serves_at("localhost");
+    serves_at("localhost", None);
+}
+
+#[test]
+fn a_host_name_is_one() {
+    let home = tempfile::tempdir().unwrap();
+    match HostNames::new(home.path()) {
+        Ok(names) => serves_at("db-1.quorate.test", Some(&names)),
+        Err(error) => println!("skipped: {error}"),
+    }
 }
 
 #[test]
@@ -62,7 +89,7 @@ fn an_address_of_ipv6_is_one() {
         println!("skipped: this machine has no IPv6");
         return;
     }
-    serves_at("[::1]");
+    serves_at("[::1]", None);
 }
 
 #[test]
