@@ -29,6 +29,7 @@ mod rocks_ingest;
 mod rocks_list;
 mod rocks_open;
 mod rocks_read;
+mod rocks_readahead;
 mod rocks_reclaim;
 mod rocks_stage;
 mod row_cache;

@@ -18,6 +18,7 @@ use super::rocks_ingest;
 use super::rocks_list;
 use super::rocks_open::{self, SYNC_KEY};
 use super::rocks_read::{self, RocksSnapshot};
+use super::rocks_readahead::{LogReadahead, RECORD_HEADER};
 use super::rocks_reclaim;
 use super::rocks_stage::{self, RocksStage};
 use super::row_cache::RowCache;
@@ -68,6 +69,8 @@ pub(super) struct RocksShared {
     syncing: Mutex<Syncing>,
     batches: AtomicU64,
     written_bytes: AtomicU64,
+    /// What the log has grown by.
+    logged_bytes: AtomicU64,
     syncs: AtomicU64,
 }
 
@@ -78,6 +81,7 @@ struct Syncing {
     number: u64,
     /// Calls of `sync` that the last one served.
     served: u64,
+    readahead: LogReadahead,
 }
 
 impl RocksEngine {
@@ -105,6 +109,7 @@ impl RocksEngine {
         for cf in Cf::ALL {
             families[cf.index()] = family(cf.name())?;
         }
+        let (file, readahead) = (opened.synced, LogReadahead::default());
         let shared = RocksShared {
             families,
             default,
@@ -122,9 +127,10 @@ impl RocksEngine {
             made_good: AtomicU64::new(0),
             poison: OnceLock::new(),
             sync_calls: AtomicU64::new(0),
-            syncing: Mutex::new(Syncing { file: opened.synced, number: opened.number, served: 0 }),
+            syncing: Mutex::new(Syncing { file, number: opened.number, served: 0, readahead }),
             batches: AtomicU64::new(0),
             written_bytes: AtomicU64::new(0),
+            logged_bytes: AtomicU64::new(0),
             syncs: AtomicU64::new(0),
         };
         Ok(Self { shared: Arc::new(shared) })
@@ -201,6 +207,8 @@ impl RocksShared {
         if let Some(number) = sync {
             converted.put_cf(&self.default, SYNC_KEY, number.to_le_bytes());
         }
+        self.logged_bytes
+            .fetch_add(converted.size_in_bytes() as u64 + RECORD_HEADER, Ordering::Relaxed);
         self.rows
             .write(batch.ops(), || self.database.write_opt(converted, &self.writes))
             .map_err(|error| self.poison(EngineError::from_rocks("writing a batch", &error)))?;
@@ -222,6 +230,7 @@ impl RocksShared {
         syncing.number = number;
         syncing.served = served;
         self.syncs.fetch_add(1, Ordering::Relaxed);
+        syncing.readahead.synced(self.database.path(), self.logged_bytes.load(Ordering::Relaxed));
         Ok(())
     }
 

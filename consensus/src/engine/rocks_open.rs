@@ -188,15 +188,15 @@ fn open_failed(path: &Path, error: &rocksdb::Error) -> EngineError {
     EngineError::from_rocks("opening the database", error)
 }
 
-/// Bytes of write-ahead log files; 0 where the folder cannot be read.
+/// The files of the write-ahead log; none where the folder cannot be read.
+pub(super) fn log_files(database_folder: &Path) -> impl Iterator<Item = fs::DirEntry> {
+    let entries = fs::read_dir(database_folder).into_iter().flatten().flatten();
+    entries.filter(|entry| entry.file_name().as_encoded_bytes().ends_with(b".log"))
+}
+
+/// Their bytes.
 pub(super) fn wal_bytes(database_folder: &Path) -> u64 {
-    let Ok(entries) = fs::read_dir(database_folder) else { return 0 };
-    entries
-        .flatten()
-        .filter(|entry| entry.path().extension().is_some_and(|extension| extension == "log"))
-        .filter_map(|entry| entry.metadata().ok())
-        .map(|metadata| metadata.len())
-        .sum()
+    log_files(database_folder).filter_map(|entry| entry.metadata().ok()).map(|it| it.len()).sum()
 }
 
 /// Why flushes and compactions fail. RocksDB tells only its own log; and while the disk is full it
