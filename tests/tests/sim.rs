@@ -159,6 +159,7 @@ fn seeds_keep_all_promises() {
         ("of them at their client's timestamp", sum(|outcome| outcome.offers_taken), count / 10),
         ("deadlocks", sum(|outcome| outcome.deadlocks), count / 50),
         ("collected versions", sum(|outcome| outcome.collected), count),
+        ("stale reads", sum(|outcome| outcome.stale), count),
         ("elections", sum(|outcome| outcome.elections), count),
         ("resumed snapshots", sum(|outcome| outcome.transfers.resumed), count / 10),
         ("of them after a restart", sum(|outcome| outcome.transfers.restored), count / 50),

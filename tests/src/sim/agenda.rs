@@ -50,7 +50,7 @@ impl<E> Agenda<E> {
         Self { now: 0, number: 0, heap: BinaryHeap::new() }
     }
 
-    /// The time of the last event taken out.
+    /// The time of the last event taken out, or of the end of a wait.
     pub(crate) fn now(&self) -> u64 {
         self.now
     }
@@ -70,8 +70,12 @@ impl<E> Agenda<E> {
         Some(slot.event)
     }
 
-    /// When the next event is due.
-    pub(crate) fn next_at(&self) -> Option<u64> {
-        self.heap.peek().map(|Reverse(slot)| slot.at)
+    /// True where the next event comes by `end`. Otherwise it is `end` now.
+    pub(crate) fn is_due_by(&mut self, end: u64) -> bool {
+        let is_due = self.heap.peek().is_some_and(|Reverse(slot)| slot.at <= end);
+        if !is_due {
+            self.now = self.now.max(end);
+        }
+        is_due
     }
 }

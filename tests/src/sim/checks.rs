@@ -1,5 +1,6 @@
 //! What must hold at every moment, whatever goes wrong.
 
+mod clock;
 mod disks;
 mod lives;
 mod members;
@@ -14,6 +15,7 @@ use quorate_consensus::multi_raft::{ApplyTask, LeaderChange};
 use quorate_proto::{Epoch, KeyRange, NodeId, Peer, PeerId, Region, RegionId, Term};
 use quorate_store::core::{RegionDirectory, ReplicaState, keys};
 
+use self::clock::ClockReadings;
 use self::disks::Told;
 use self::lives::Lives;
 use self::votes::Answers;
@@ -68,6 +70,7 @@ pub(crate) struct Checks {
     /// All that transactions have committed, before it is collected.
     pub(crate) versions: BTreeSet<Version>,
     pub(crate) promises: Promises,
+    pub(crate) clock: ClockReadings,
     told: Told,
     answers: Answers,
     /// How far each replica has applied its log.

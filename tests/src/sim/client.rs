@@ -26,6 +26,8 @@ pub(crate) type ClientHistory = Recorder<KeyedInput, KvOutput>;
 
 /// First node id of clients.
 pub(crate) const CLIENTS: u64 = 200_000;
+/// Bounds of stale reads. Most are about as short as a follower lags.
+const STALE_MS: [u64; 5] = [20, 50, 120, 300, 2_000];
 
 /// See the module.
 pub(crate) struct SimClient {
@@ -41,13 +43,16 @@ pub(crate) struct SimClient {
     sticks_to: Option<StoreId>,
     pub(crate) completed: u64,
     pub(crate) written: u64,
+    /// Gets that were answered without a lease or an index.
+    pub(crate) stale: u64,
     /// Attempts that reached nobody.
     unreached: u64,
     /// Begins no further operation of its own.
     pub(crate) stopped: bool,
     /// Operations to do before all others.
     pub(crate) errands: Vec<ClientOp>,
-    pub(crate) scans: Vec<KvOperation>,
+    /// For the history: parts of scans, and stale gets.
+    pub(crate) reads: Vec<KvOperation>,
 }
 
 struct SimRoute {
@@ -63,6 +68,8 @@ struct CurrentOp {
     /// An attempt without an answer yet.
     under_way: Option<SimAttempt>,
     follower: bool,
+    /// How old a get may be that any replica answers; zero: it is linearizable.
+    stale_ms: u64,
     /// Its first attempt goes to some replica, as if the leader were not known.
     wanders: bool,
 }
@@ -85,10 +92,11 @@ impl SimClient {
             placement: NodeId(MEMBERS + 1),
             completed: 0,
             written: 0,
+            stale: 0,
             unreached: 0,
             stopped: false,
             errands: Vec::new(),
-            scans: Vec::new(),
+            reads: Vec::new(),
         }
     }
 
@@ -140,7 +148,11 @@ impl SimClient {
         let wanders = errand.is_none() && cx.chance(me, cx.settings.wander);
         // What links kept may hold an election up for some seconds after all is healed.
         let patience = if errand.is_some() { 10_000 * MS } else { cx.settings.deadline };
+        let may_be_stale = errand.is_none();
         let operation = errand.unwrap_or_else(|| self.draw(cx));
+        let is_get = matches!(operation, ClientOp::Get { .. });
+        let is_stale = may_be_stale && is_get && cx.chance(me, cx.settings.stale);
+        let stale_ms = if is_stale { STALE_MS[cx.one_of(me, STALE_MS.len())] } else { 0 };
         let input = match &operation {
             ClientOp::Get { key } => Some((key, KvInput::Get)),
             ClientOp::Put { key, value } => Some((key, KvInput::Put(value.to_vec()))),
@@ -157,7 +169,8 @@ impl SimClient {
             begun,
             pending,
             under_way: None,
-            follower,
+            follower: follower || is_stale,
+            stale_ms,
             wanders,
         });
         let wake = ClientWake::Deadline(number);
@@ -215,7 +228,9 @@ impl SimClient {
             region_id: region.id.0,
             region_epoch: Some(region.epoch.into()),
             peer: Some(peer.into()),
-            replica_read: current.follower,
+            replica_read: current.follower && current.stale_ms == 0,
+            stale_read: current.stale_ms > 0,
+            stale_ms: current.stale_ms,
             ..Context::default()
         };
         let operation = current.operation.clone();
@@ -233,6 +248,16 @@ impl SimClient {
         let answer = match output {
             OpOutput::Done => KvOutput::Done,
             OpOutput::Value(value) => KvOutput::Value(value.map(|value| value.to_vec())),
+            // As linearizable as a get that had begun then.
+            OpOutput::Stale(value, since) => {
+                let input = KeyedInput::new(current.operation.key().to_vec(), KvInput::Get);
+                let output = Some(KvOutput::Value(value.map(|value| value.to_vec())));
+                let (client, invoke) = (self.number, since.min(current.begun));
+                self.reads.push(linearize::Operation { client, input, output, invoke, ret: now });
+                pending.into_iter().for_each(PendingOp::fail);
+                self.stale += 1;
+                return self.end(cx);
+            }
             OpOutput::Pairs(range, pairs) => {
                 let covered: BTreeSet<Vec<u8>> = (0..cx.settings.keys)
                     .map(|number| cx.settings.key(number).to_vec())
@@ -244,7 +269,7 @@ impl SimClient {
                 let (client, invoke) = (self.number, current.begun);
                 let output = Some(output);
                 let scan = linearize::Operation { client, input, output, invoke, ret: now };
-                self.scans.extend(kv::parts(scan));
+                self.reads.extend(kv::parts(scan));
                 return self.end(cx);
             }
         };

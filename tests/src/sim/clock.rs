@@ -2,6 +2,8 @@
 
 use quorate_consensus::time::Instant;
 
+/// What a wall clock that is right shows at the beginning of the world, in milliseconds.
+pub(crate) const WALL_MS: u64 = 1_700_000_000_000;
 const REAL: u128 = 1_000_000;
 
 #[derive(Debug, Clone, Copy)]

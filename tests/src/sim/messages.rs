@@ -288,6 +288,8 @@ impl ClientOp {
 pub(crate) enum OpOutput {
     Done,
     Value(Option<Bytes>),
+    /// A value that is as new as it was at that time of the world, or newer.
+    Stale(Option<Bytes>, u64),
     /// All pairs of a range.
     Pairs(KeyRange, Vec<(Bytes, Bytes)>),
 }

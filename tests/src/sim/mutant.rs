@@ -180,4 +180,8 @@ mutants! {
     RestartUnnoticed,
     /// Reads go on waiting for a commit that has got no timestamp.
     ReadersUncalled,
+    /// A replica counts as fresh as its leader says, before it has applied what the leader had then.
+    FreshBeforeApplied,
+    /// Leaders do not hear that the disk of a follower is full.
+    FullDiskUnheard,
 }

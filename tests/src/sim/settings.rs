@@ -54,6 +54,8 @@ pub(crate) struct SimSettings {
     pub(crate) writes: f64,
     /// Part of the reads that ask a follower.
     pub(crate) followers: f64,
+    /// Part of the gets that may be stale.
+    pub(crate) stale: f64,
     /// Part of the operations that ask some replica, although the leader is known.
     pub(crate) wander: f64,
     /// Part of the operations that go to the first key.
@@ -96,6 +98,8 @@ pub(crate) struct SimSettings {
     pub(crate) last_act: bool,
     /// In the bad times, some puts go in as files.
     pub(crate) ingestion: bool,
+    /// The cluster begins in an old version, which is raised at that time; zero: it begins in the newest.
+    pub(crate) raise_at: u64,
 }
 
 /// How snapshots travel.
@@ -182,6 +186,8 @@ pub(crate) struct Deeds {
     pub(crate) stop: u64,
     /// Somebody strikes while a merge, or a change of members, takes a step.
     pub(crate) spoil: u64,
+    /// A disk is full, or hangs, for a while.
+    pub(crate) disk: u64,
 }
 
 impl SimSettings {
@@ -262,6 +268,7 @@ impl SimSettings {
                 member: if growth { deed("member", &[0, 3, 6]) } else { 0 },
                 stop: deed("stop", &[0, 1, 3]),
                 spoil: if merge > 0 { deed("spoil", &[2, 6, 12]) } else { 0 },
+                disk: deed("disk", &[0, 0, 2]),
             },
             delay: pick(&mut of("delay"), &[(MS / 10, MS), (MS / 5, 5 * MS), (MS, 40 * MS)]),
             loss: some("loss", 0.08),
@@ -278,6 +285,7 @@ impl SimSettings {
             deadline: pick(&mut of("deadline"), &[800, 3_000, 6_000]) * MS,
             writes: pick(&mut of("writes"), &[0.2, 0.5, 0.9]),
             followers: pick(&mut of("followers"), &[0.0, 0.3]),
+            stale: pick(&mut of("stale"), &[0.0, 0.5]),
             hot: pick(&mut of("hot"), &[0.0, 0.3, 0.7]),
             sticking: pick(&mut of("sticking"), &[false, true, true]),
             apply_stall: some("apply stall", 0.01),
@@ -312,6 +320,10 @@ impl SimSettings {
             disaster: false,
             last_act: moving,
             ingestion: false,
+            raise_at: match planned && transactors + owners == 0 {
+                true => pick(&mut of("raise"), &[0, 3_000, 6_000, 8_000]) * MS,
+                false => 0,
+            },
             beyond: pick(&mut of("beyond"), &[0, 0, 2, 5]),
             transactors,
             owners,
@@ -332,6 +344,11 @@ impl SimSettings {
     /// Replicas move from store to store.
     pub(crate) fn moving(&self) -> bool {
         self.moves.1 > 0
+    }
+
+    /// False where placement's patience with a silent store is longer than a world lasts.
+    pub(crate) fn replaces_stores(&self) -> bool {
+        !self.planned || self.down_ms > 0
     }
 
     /// Settings of the cluster under which what takes minutes in production takes seconds.

@@ -5,7 +5,7 @@
 //! ([`StoreLiveness`]). How old that is, two clocks tell, and the greater age counts: placement's,
 //! which may be ahead of what this store believes by as much as an answer takes, so its latest
 //! possible reading is taken; and the local one, since it was heard. So a clock that jumps at
-//! placement makes nothing younger.
+//! placement hides no more than the time for which the claim was on its way.
 //!
 //! [`GroupView::closed_timestamp`]: quorate_consensus::view::GroupView::closed_timestamp
 //! [`StoreLiveness`]: quorate_consensus::liveness::StoreLiveness

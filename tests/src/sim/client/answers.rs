@@ -115,11 +115,15 @@ impl SimClient {
                 self.routes.remove(&id);
                 self.again(20 * MS, cx);
             }
+            // As the SDK does.
+            RegionError::DataIsNotReady { .. } => {
+                (current.stale_ms, current.follower) = (0, false);
+                self.again(5 * MS, cx);
+            }
             RegionError::NotInitialized(_)
             | RegionError::StaleCommand
             | RegionError::Busy(_)
             | RegionError::Merging(_)
-            | RegionError::DataIsNotReady { .. }
             | RegionError::ReadNotReady(_) => self.again(20 * MS, cx),
             error @ (RegionError::EntryTooLarge { .. }
             | RegionError::AnswerTooLarge { .. }

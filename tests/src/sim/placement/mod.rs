@@ -14,13 +14,13 @@ use std::sync::Arc;
 use quorate_consensus::engine::MemoryEngine;
 use quorate_consensus::multi_raft::{self, GroupMember, NewGroup, Reply};
 use quorate_consensus::view::GroupView;
-use quorate_placement::core::command::{self, Command, CommandOutcome};
+use quorate_placement::core::command::{self, CLUSTER_VERSION, Command, CommandOutcome};
 use quorate_placement::core::driver::applied::AppliedStatus;
 pub(crate) use quorate_placement::core::driver::applied::GROUP;
 use quorate_placement::core::driver::{
     CallStep, DriverEffect, DriverEvent, MemberAnswer, Moment, PlacementDriver, RaftOutcome,
 };
-use quorate_placement::core::settings::RETENTION;
+use quorate_placement::core::settings::{CLUSTER_VERSION_NAME, RETENTION};
 use quorate_placement::core::state::ClusterState;
 use quorate_proto::wire::placement as wire;
 use quorate_proto::{LogIndex, NodeId, Role, StoreId};
@@ -132,12 +132,20 @@ impl MemberRole {
             0 => KEPT_MS,
             retention_ms => retention_ms,
         };
-        let is_known = host.cx.settings.planned && host.cx.settings.transactors > 0;
-        if is_known && self.state.settings().number(RETENTION) != retention_ms {
-            let change = vec![(RETENTION.to_owned(), retention_ms.to_string())];
-            self.propose(Command::ChangeSettings(change).encode(), PlacementWaiter::Own(0), host);
+        let version = self.state.cluster().map(|cluster| cluster.version);
+        if version == Some(CLUSTER_VERSION) {
+            if self.state.settings().number(RETENTION) != retention_ms {
+                self.set(RETENTION, retention_ms, host);
+            }
+        } else if version.is_some() && (1..=host.cx.now()).contains(&host.cx.settings.raise_at) {
+            self.set(CLUSTER_VERSION_NAME, CLUSTER_VERSION.into(), host);
         }
         self.let_go_carelessly(host);
+    }
+
+    fn set(&mut self, name: &str, value: u64, host: &mut Host<'_>) {
+        let change = vec![(name.to_owned(), value.to_string())];
+        self.propose(Command::ChangeSettings(change).encode(), PlacementWaiter::Own(0), host);
     }
 
     fn carry_out(&mut self, effects: Vec<DriverEffect>, host: &mut Host<'_>) {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use quorate_consensus::engine::{EngineError, MemoryEngine};
 use quorate_consensus::multi_raft::NewGroup;
 use quorate_consensus::view::GroupView;
-use quorate_placement::core::command::{self, CLUSTER_VERSION, PLANS_SINCE, SAFE_POINTS_SINCE};
+use quorate_placement::core::command::{self, CLUSTER_VERSION, PLANS_SINCE};
 use quorate_placement::core::driver::applied::{AppliedStatus, GROUP};
 use quorate_placement::core::driver::starting::MemberOrigin;
 use quorate_placement::core::driver::{Certainty, DriverOptions, LocalMember, PlacementDriver};
@@ -16,8 +16,12 @@ use quorate_proto::{NodeId, PeerId, Role};
 
 use super::{MemberRole, address, data_id, founders};
 use crate::sim::chance::Concern;
+use crate::sim::clock::WALL_MS;
 use crate::sim::cx::Cx;
 use crate::sim::mutant::Mutant;
+
+/// The oldest `cluster_version` that users have.
+const FIRST_RELEASED: u32 = 5;
 
 impl MemberRole {
     pub(crate) fn start(
@@ -52,11 +56,11 @@ impl MemberRole {
             cluster_id: 7,
             initial_stores: cx.settings.stores as u32,
             replicas: cx.settings.replicas,
-            // Before that form of the cluster, nobody plans.
-            version: match (cx.settings.planned, cx.settings.transactors) {
+            version: match (cx.settings.planned, cx.settings.raise_at) {
+                // Before that form of the cluster, nobody plans.
                 (false, _) => PLANS_SINCE - 1,
-                (true, 0) => SAFE_POINTS_SINCE - 1,
-                (true, _) => CLUSTER_VERSION,
+                (true, 0) => CLUSTER_VERSION,
+                (true, _) => FIRST_RELEASED,
             },
             save_every: Duration::from_secs(1),
         };
@@ -101,7 +105,7 @@ impl MemberRole {
             asking: BTreeMap::new(),
             next: 0,
             // Wall clocks of different machines are seconds apart, and jump.
-            wall_offset: 1_700_000_000_000 + cx.within(Concern::Services(id), (0, 10_000)),
+            wall_offset: WALL_MS + cx.within(Concern::Services(id), (0, 10_000)),
             outside,
             once_empty: BTreeSet::new(),
         };

@@ -6,6 +6,7 @@
 
 mod calls;
 mod careless;
+mod monitor;
 mod receiving;
 pub(crate) mod role;
 mod sending;
@@ -27,6 +28,7 @@ use quorate_proto::{NodeId, PeerId, RegionId};
 use quorate_store::core::agent::admit_snapshot;
 use raft::eraftpb::MessageType;
 
+use self::monitor::SimMonitor;
 use self::receiving::Receiving;
 use self::role::{Host, SimRole};
 use self::sending::Sending;
@@ -54,6 +56,8 @@ pub(crate) struct Process {
     pub(crate) paused_until: u64,
     /// No sync of a Raft log ends before then.
     pub(crate) hangs_until: u64,
+    /// Its disk has no room beside the reserve until then.
+    pub(crate) full_until: u64,
     pub(crate) up: Option<Life>,
 }
 
@@ -66,6 +70,7 @@ pub(crate) struct Life {
     /// What beats say of the groups that sleep.
     liveness: StoreLiveness,
     quiescent: Arc<QuiescentGroups>,
+    monitor: SimMonitor,
 }
 
 fn incarnation(node: NodeId, life: u64) -> u64 {
@@ -75,7 +80,7 @@ fn incarnation(node: NodeId, life: u64) -> u64 {
 impl Process {
     pub(crate) fn new(id: NodeId, clock: SimClock) -> Self {
         let disk = MemoryEngine::new();
-        Self { id, clock, disk, life: 0, paused_until: 0, hangs_until: 0, up: None }
+        Self { id, clock, disk, life: 0, paused_until: 0, hangs_until: 0, full_until: 0, up: None }
     }
 
     pub(crate) fn local(&self, cx: &Cx) -> Instant {
@@ -116,7 +121,9 @@ impl Process {
         let sending = Sending::new(&snapshots, incarnation);
         let receiving = Receiving::new(&snapshots, &self.disk, self.local(cx))?;
         let liveness = StoreLiveness::new(node, incarnation);
-        self.up = Some(Life { threads, role, sending, receiving, liveness, quiescent });
+        let monitor = SimMonitor::new();
+        self.up = Some(Life { threads, role, sending, receiving, liveness, quiescent, monitor });
+        self.watch_machine(cx);
         for worker in 0..cx.settings.workers {
             self.wake(worker, cx);
         }
@@ -159,6 +166,11 @@ impl Process {
     /// Where it runs, and is a member of placement.
     pub(crate) fn member(&self) -> Option<&MemberRole> {
         self.up.as_ref()?.role.member()
+    }
+
+    /// False where a store has no address of that one.
+    fn reaches(&self, node: NodeId) -> bool {
+        self.store().is_none_or(|store| store.known.address(node).is_some())
     }
 
     /// Whether a snapshot may come in.
@@ -213,6 +225,7 @@ impl Process {
         };
         let now = self.local(cx);
         let up = self.life();
+        up.monitor.full.heard(from, beat.disk_full && !cx.is(Mutant::FullDiskUnheard), now);
         if !cx.is(Mutant::HostedUntold) && incarnation == beat.incarnation {
             up.liveness.heard(from, beat, now, &up.quiescent);
         }
@@ -227,6 +240,7 @@ impl Process {
     pub(crate) fn duty(&mut self, cx: &mut Cx) {
         let (node, life) = (self.id, self.life);
         cx.after(self.clock.takes(DUTY), SimEvent::Duty { node, life });
+        self.watch_machine(cx);
         self.with_role(cx, |role, host| match role {
             SimRole::Store(store) => store.duty(host),
             SimRole::Member(member) => member.duty(host),
@@ -235,7 +249,10 @@ impl Process {
 
     /// A frame of raft messages has arrived.
     pub(crate) fn frame(&mut self, from: NodeId, envelopes: Vec<Envelope>, cx: &mut Cx) {
-        for envelope in envelopes {
+        for mut envelope in envelopes {
+            if cx.is(Mutant::FreshBeforeApplied) {
+                envelope.fresh_commit = 0;
+            }
             if cx.is(Mutant::RestartUnnoticed) && self.sleeps_under_candidate(&envelope) {
                 continue;
             }
@@ -256,6 +273,7 @@ impl Process {
     pub(crate) fn beat(&mut self, cx: &mut Cx) {
         let (node, life, now, local) = (self.id, self.life, cx.now(), self.local(cx));
         cx.after(self.clock.takes(BEAT), SimEvent::Beat { node, life });
+        let time_ms = self.placement_ms(local, cx);
         let up = self.life();
         if up.threads.iter().any(|thread| Instant(now).since(Instant(thread.moved)) >= STALL) {
             return;
@@ -265,10 +283,24 @@ impl Process {
             .iter()
             .flat_map(|thread| thread.worker().multi_raft().neighbours())
             .collect();
-        // Without placement's clock: nobody reads old data here.
-        for (to, beat) in up.liveness.beats(&to, 0, local, &up.quiescent) {
-            cx.send(node, to, LinkLane::Beats, Body::Beat(Box::new(beat)));
+        let disk_full = up.monitor.is_full();
+        for (to, beat) in up.liveness.beats(&to, time_ms, local, &up.quiescent) {
+            if self.reaches(to) {
+                cx.send(
+                    node,
+                    to,
+                    LinkLane::Beats,
+                    Body::Beat(Box::new(Beat { disk_full, ..beat })),
+                );
+            }
         }
+    }
+
+    /// Placement's clock as a store knows it, for what it claims of its replicas.
+    fn placement_ms(&self, now: Instant, cx: &Cx) -> u64 {
+        let time_ms = self.store().map_or(0, |store| store.time_ms(now));
+        cx.checks.clock.read(time_ms, cx.now());
+        time_ms
     }
 
     /// Runs something of the process's services, then mails what they want from the groups.
@@ -280,7 +312,9 @@ impl Process {
         let now = self.local(cx);
         let (node, life) = (self.id, self.life);
         let up = self.up.as_mut().expect("only a running process is stepped");
-        let mut host = Host { node, life, now, cx, disk: &self.disk, mail: Vec::new(), pause: 0 };
+        let (disk, monitor, liveness) = (&self.disk, &up.monitor, &up.liveness);
+        let mut host =
+            Host { node, life, now, cx, disk, monitor, liveness, mail: Vec::new(), pause: 0 };
         let result = act(&mut up.role, &mut host);
         let (mail, pause) = (host.mail, host.pause);
         if pause > 0 {

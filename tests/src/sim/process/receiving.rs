@@ -93,7 +93,9 @@ impl Process {
         header: SnapshotHeader,
         cx: &mut Cx,
     ) -> Result<(), EngineError> {
+        let has_room = self.life().monitor.detector.has_room_for(header.total_bytes);
         let reason = match Arrival::of(from, header) {
+            Ok(_) if !has_room => "there is no room".to_owned(),
             Ok((arrival, message)) if self.admits(&message) => {
                 return self.let_in(call, arrival, message, cx);
             }

@@ -4,12 +4,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_consensus::engine::{EngineError, MemoryEngine};
+use quorate_consensus::liveness::StoreLiveness;
 use quorate_consensus::multi_raft::{self, NewGroup};
 use quorate_consensus::node::SnapshotSource;
 use quorate_consensus::time::Instant;
 use quorate_consensus::view::GroupView;
 use quorate_proto::{NodeId, RegionId};
 
+use super::monitor::SimMonitor;
 use crate::sim::chance::Concern;
 use crate::sim::cx::Cx;
 use crate::sim::messages::{SimEvent, SimToken};
@@ -24,6 +26,8 @@ pub(crate) struct Host<'a> {
     pub(crate) now: Instant,
     pub(crate) cx: &'a mut Cx,
     pub(crate) disk: &'a MemoryEngine,
+    pub(crate) monitor: &'a SimMonitor,
+    pub(crate) liveness: &'a StoreLiveness,
     /// For the groups of this process.
     pub(crate) mail: Vec<multi_raft::RaftEvent<SimToken>>,
     /// The process stands still for so long from now on.

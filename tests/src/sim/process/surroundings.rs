@@ -45,8 +45,8 @@ impl Environment<SimToken> for SimEnvironment<'_> {
         self.process.local(self.cx)
     }
 
-    fn placement_ms(&self, _now: Instant) -> u64 {
-        0
+    fn placement_ms(&self, now: Instant) -> u64 {
+        self.process.placement_ms(now, self.cx)
     }
 
     fn send(&mut self, mut messages: Vec<OutgoingMessage>) {
@@ -292,6 +292,7 @@ impl Process {
                 None => frames.push((key, vec![message.envelope])),
             }
         }
+        frames.retain(|((to, _), _)| self.reaches(*to));
         for ((to, plane), envelopes) in frames {
             cx.frame((self.id, self.life), to, plane, envelopes);
         }

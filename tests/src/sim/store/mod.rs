@@ -6,6 +6,7 @@
 mod careless;
 mod feeds;
 mod ingesting;
+mod reading;
 mod serving;
 mod transactions;
 mod upkeep;
@@ -19,11 +20,11 @@ use quorate_consensus::engine::{Cf, Engine, EngineError, MemoryEngine, WriteBatc
 use quorate_consensus::multi_raft::{ApplyTask, Install, LeaderChange, NewGroup};
 use quorate_consensus::node::{ApplyOutcome, Installed};
 use quorate_consensus::time::Instant;
-use quorate_proto::limits::KNOWN_VERSION;
 use quorate_proto::wire::placement::StoreReport;
 use quorate_proto::{Epoch, NodeId, PeerId, RegionId, StoreId, Tso};
 use quorate_store::core::agent::placement_time::PlacementTime;
 use quorate_store::core::agent::{Agent, AgentEvent, UNKNOWN};
+use quorate_store::core::known::KnownCluster;
 use quorate_store::core::read::FeedPolls;
 use quorate_store::core::transacting::Transactions;
 use quorate_store::core::{
@@ -72,6 +73,7 @@ pub(crate) struct StoreRole {
     /// The agent's proposals, by token.
     proposed: BTreeMap<u64, u64>,
     identity: StoreIdentity,
+    pub(crate) known: KnownCluster,
     /// It has its first regions.
     hosting: bool,
     incarnation: u64,
@@ -105,8 +107,8 @@ impl StoreRole {
         let identity = identity(node, disk, cx);
         let (applier, groups) = Applier::recover(engine.clone(), id)?;
         let directory = Arc::clone(applier.directory());
-        // Placement may be told to live in an older form of the cluster, in which it does not plan.
-        directory.learn_version(KNOWN_VERSION);
+        let known = KnownCluster::open(engine.clone())?;
+        directory.learn_version(known.version());
         let mut epochs = BTreeMap::new();
         cx.checks.directory(node, &directory, &mut epochs);
         let time = Arc::new(PlacementTime::default());
@@ -134,6 +136,7 @@ impl StoreRole {
             changed: BTreeSet::new(),
             proposed: BTreeMap::new(),
             identity,
+            known,
             hosting: !groups.is_empty(),
             incarnation,
             placement: NodeId(MEMBERS + 1),

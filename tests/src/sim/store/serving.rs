@@ -10,11 +10,12 @@ use quorate_proto::wire::kvrpcpb::{
     RawDeleteRequest, RawGetRequest, RawPutRequest, RawScanRequest,
 };
 use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-use quorate_proto::{KeyRange, NodeId, RegionId};
+use quorate_proto::{NodeId, RegionId};
 use quorate_store::core::serving::{self, FirstStep, ReadStep, RequestKind};
 use quorate_store::core::{AdmittedRead, Effort, ReadError, RegionError, keys};
 
 use super::StoreRole;
+use super::reading::PendingRead;
 use super::transactions::Asker;
 use super::upkeep::RequestPurpose;
 use crate::sim::agenda::MS;
@@ -25,7 +26,6 @@ use crate::sim::messages::{
 };
 use crate::sim::mutant::Mutant;
 use crate::sim::process::role::Host;
-use crate::sim::transactor::OWNED;
 
 /// Between two steps of a request, mostly.
 const STEP: u64 = MS / 20;
@@ -54,56 +54,6 @@ pub(crate) enum TokenWaiter {
     Read(Box<PendingRead>),
     /// The command of a task.
     Transaction(u64, RegionId),
-}
-
-/// A read under way.
-pub(crate) struct PendingRead {
-    pub(super) caller: SimCaller,
-    asked: StoreRequest,
-    pub(super) read: serving::ReadRequest,
-    /// What its region had when it looked; nothing where that did not serve here then.
-    looked_at: Option<KeyRange>,
-    /// Its region was merged into a neighbour, somewhere, before it came.
-    late: bool,
-    /// Its group has named an index.
-    indexed: bool,
-}
-
-impl PendingRead {
-    fn indexed(&mut self) {
-        self.indexed = true;
-        self.read.indexed();
-    }
-
-    /// Whoever its region was merged into may have written since; so may whoever has the key by now.
-    fn may_be_answered(&self, host: &mut Host<'_>) {
-        let (node, region, key) = (host.node, self.read.region(), self.asked.operation.key());
-        if self.late {
-            host.cx.checks.fail(|| format!("{node} is read from {region}, which was merged"));
-        }
-        if self.looked_at.as_ref().is_none_or(|range| !range.contains(key)) {
-            host.cx
-                .checks
-                .fail(|| format!("{node} has looked for {key:?} where no {region} has it"));
-        }
-    }
-
-    fn output(self, found: serving::RequestOutput) -> OpOutput {
-        match found {
-            serving::RequestOutput::Done => OpOutput::Done,
-            serving::RequestOutput::Value(value) => OpOutput::Value(value),
-            serving::RequestOutput::Pairs(mut pairs) => {
-                pairs.retain(|pair| !pair.key.contains(&OWNED));
-                let end = self.looked_at.map(|range| range.end).unwrap_or_default();
-                let range = KeyRange::new(self.asked.operation.key().clone(), end);
-                OpOutput::Pairs(
-                    range,
-                    pairs.into_iter().map(|pair| (pair.key, pair.value)).collect(),
-                )
-            }
-            serving::RequestOutput::Wire(answer) => panic!("a raw read returns {answer:?}"),
-        }
-    }
 }
 
 /// The next step of something.
@@ -176,15 +126,14 @@ impl StoreRole {
         let offered = careless::offered(&asked);
         let Some((kind, request)) = serving::ClientRequest::parse(asked) else { return };
         let caller = SimCaller { client, call, kind: plain.is_none().then_some(kind) };
-        let pending = |read: serving::ReadRequest, host: &Host<'_>| {
-            let late = host.cx.checks.is_gone(read.region());
-            let (context, operation) =
-                (Default::default(), ClientOp::Get { key: Default::default() });
-            let asked = plain.clone().unwrap_or(StoreRequest { call, context, operation });
-            Box::new(PendingRead { caller, asked, read, looked_at: None, late, indexed: false })
-        };
-        // No disk is ever full here.
-        match request.and_then(|it| it.begin(&self.directory, &[], &self.time, host.now)) {
+        let pending = |read, host: &Host<'_>| PendingRead::new(caller, plain.clone(), read, host);
+        let (full, is_stalled) = (host.monitor.full.nodes(), host.monitor.is_stalled());
+        let first = request.and_then(|it| it.begin(&self.directory, &full, &self.time, host.now));
+        let first = first.and_then(|step| match step.waits_for() {
+            Some(region) => serving::may_wait(region, is_stalled).map(|()| step),
+            None => Ok(step),
+        });
+        match first {
             Ok(FirstStep::Read(read)) => self.go_on(ServingJob::Next(pending(read, host)), host),
             Ok(FirstStep::AskTime(read)) => {
                 let token = self.token(TokenWaiter::Read(pending(read, host)));
@@ -248,6 +197,12 @@ impl StoreRole {
                 (read, next)
             }
         };
+        let next = match next {
+            ReadStep::Stale => self.stale(&mut read, host),
+            ReadStep::AskIndex(region) => serving::may_wait(region, host.monitor.is_stalled())
+                .map_or_else(|failure| ReadStep::Answer(Err(failure)), |()| next),
+            ReadStep::Look(_) | ReadStep::Tick(..) | ReadStep::Answer(_) => next,
+        };
         match next {
             ReadStep::Look(pass) => {
                 if pass.renew() {
@@ -268,7 +223,7 @@ impl StoreRole {
             ReadStep::Tick(group, command) => {
                 host.propose(group, command, self.token(TokenWaiter::Read(read)), false)
             }
-            ReadStep::Stale => host.cx.checks.fail(|| "nobody here reads what is stale".to_owned()),
+            ReadStep::Stale => unreachable!("the clocks have said how old it is"),
             ReadStep::Answer(answer) if read.caller.kind.is_some() => {
                 let kind = read.caller.kind.expect("just seen");
                 self.answer(read.caller, kind, answer, host);

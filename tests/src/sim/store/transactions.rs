@@ -13,7 +13,8 @@ use quorate_store::core::transacting::{Transactions, TxnStep, TxnTask};
 use quorate_store::core::txn::Wait;
 
 use super::StoreRole;
-use super::serving::{PendingRead, ServingJob, SimCaller, TokenWaiter};
+use super::reading::PendingRead;
+use super::serving::{ServingJob, SimCaller, TokenWaiter};
 use super::upkeep::RequestPurpose;
 use crate::sim::agenda::MS;
 use crate::sim::careless;

@@ -11,6 +11,7 @@ use quorate_consensus::multi_raft::{self, OutgoingMessage, Reply, Stranger};
 use quorate_consensus::time::Instant;
 use quorate_placement::core::command::Joining;
 use quorate_placement::core::driver::RefusalKind;
+use quorate_proto::limits::KNOWN_VERSION;
 use quorate_proto::wire::placement::{
     AskSplitRequest, JoinRequest, JoinResponse, StoreOrders, StoreReport,
 };
@@ -21,6 +22,7 @@ use quorate_store::identity::{StoreIdentity, first_regions};
 use super::{StoreRole, careless};
 use crate::sim::agenda::MS;
 use crate::sim::chance::LinkLane;
+use crate::sim::clock::WALL_MS;
 use crate::sim::cx::Cx;
 use crate::sim::messages::{Body, PdReply, PdRequest, SimToken};
 use crate::sim::mutant::Mutant;
@@ -105,8 +107,9 @@ impl StoreRole {
                     host.cx.note(format_args!("{node} refuses: {}", refusal.reason));
                 }
                 let (cluster_id, store_id) = (CLUSTER, self.id.0);
-                let incarnation = self.incarnation;
-                let report = StoreReport { cluster_id, store_id, incarnation, ..*report };
+                let (incarnation, disk_full) = (self.incarnation, host.monitor.is_full());
+                let report =
+                    StoreReport { cluster_id, store_id, incarnation, disk_full, ..*report };
                 self.reports.push_back(report);
                 self.send_report(host);
             }
@@ -288,6 +291,18 @@ impl StoreRole {
 
     fn ordered(&mut self, mut orders: StoreOrders, host: &mut Host<'_>) -> AgentEvent {
         crate::sim::careless::orders(&mut orders, host.cx);
+        if !host.cx.settings.planned {
+            // Placement lives in a form of the cluster in which nobody plans; the stores need not.
+            orders.cluster_version = Some(KNOWN_VERSION);
+        }
+        if orders.cluster_version.is_none() && host.cx.settings.raise_at == 0 {
+            let node = host.node;
+            host.cx.checks.fail(|| format!("{node} is not told the version that all stores know"));
+        }
+        if let Some(news) = self.known.news(&mut orders, Vec::new(), WALL_MS + host.cx.now() / MS) {
+            // A disk that has failed stops the process at its next write.
+            let _ = self.known.keep(news, &self.directory);
+        }
         let told = &mut host.cx.checks.promises.collected_up_to;
         *told = orders.safe_points.map_or(0, |points| points.gc).max(*told);
         let steps = orders.orders.iter().filter_map(|order| order.step.as_ref());
@@ -301,6 +316,9 @@ impl StoreRole {
         let confirmed = self.identity.confirm(&joined, host.disk, Path::new(""));
         if confirmed.is_err() || self.identity.store != id {
             host.cx.checks.fail(|| format!("{id} joined as s{}: {confirmed:?}", joined.store_id));
+        }
+        if let Ok(Err(why)) = self.known.joined(&joined) {
+            host.cx.checks.fail(|| format!("{id} does not listen: {why}"));
         }
         host.cx.joined = host.cx.joined.max(id.0);
         if self.hosting {

@@ -40,13 +40,10 @@ impl World {
     /// From the end of the bad times on.
     pub(super) fn disaster(&mut self) {
         // At a bad moment, where one comes soon.
-        let end = self.cx.now() + 3_000 * MS;
         let stops = self.cx.checks.stops.len();
-        self.until(4_000 * MS, "the disaster", |it| {
-            it.cx.now() >= end || it.cx.checks.stops.len() > stops
-        });
+        self.wait(3_000 * MS, |it| it.cx.checks.stops.len() > stops);
         let wait = self.draw((0, 20 * self.cx.settings.delay.1 + 50 * MS));
-        self.run_to(self.cx.now() + wait);
+        self.pass(wait);
 
         self.cx.checks.lives.is_disaster = true;
         let count = self.store_nodes().len() as u64;
@@ -59,12 +56,12 @@ impl World {
         }
         self.clients.iter_mut().for_each(|client| client.stopped = true);
         self.heal();
-        self.run_to(self.cx.net.late_until.max(self.cx.now()) + 4_000 * MS);
+        self.pass(self.cx.net.late_until.saturating_sub(self.cx.now()) + 4_000 * MS);
         self.until(10_000 * MS, "the end of all operations", World::is_idle);
 
         let mut left = String::new();
         for _ in 0..PLANS {
-            self.run_to(self.cx.now() + 1_000 * MS);
+            self.pass(1_000 * MS);
             left = self.recover(&lost).err().unwrap_or_default();
             if left.is_empty() {
                 break;
@@ -100,7 +97,7 @@ impl World {
                 recovery::check(&plan, &known, &surveys).map_err(|it| it.to_string())?;
                 self.carry_out(order, may_crash);
                 let wait = self.draw((0, 300 * MS));
-                self.run_to(self.cx.now() + wait);
+                self.pass(wait);
             }
         }
         Err(format!("there was something to do: {plan:?}"))
@@ -110,7 +107,7 @@ impl World {
         let answer = Arc::new(OnceLock::new());
         self.ask_placement(&PdRequest::Fence(lost.to_vec()));
         self.ask_placement(&PdRequest::PrepareRecovery(Arc::clone(&answer)));
-        self.run_to(self.cx.now() + 500 * MS);
+        self.pass(500 * MS);
         let stores = self.placement_state()?.stores();
         let is_out =
             |id: &u64| stores.get(&StoreId(*id)).is_some_and(|it| it.life == StoreLife::Left);

@@ -41,11 +41,10 @@ impl World {
     /// Plays one that suits the world; afterwards all has to hold again.
     pub(super) fn last_act(&mut self) {
         let settings = &self.cx.settings;
-        let may_lose = !settings.planned || settings.down_ms > 0;
         let is_short = settings.raft.max_log_entries <= MOST_WRITES;
         let acts: [(u64, Act); 6] = [
             (1, World::restart_unmissed),
-            (u64::from(may_lose && is_short), World::miss_a_split),
+            (u64::from(settings.replaces_stores() && is_short), World::miss_a_split),
             (2 * u64::from(settings.growth), World::miss_a_promotion),
             (4 * u64::from(!settings.planned), World::miss_a_removal),
             (2 * u64::from(settings.deeds.leave > 0), World::leave_with_a_hung_disk),
@@ -74,15 +73,6 @@ impl World {
             self.pass(LOOK);
         }
         false
-    }
-
-    fn wait(&mut self, within: u64, holds: impl Fn(&World) -> bool) {
-        let end = self.cx.now() + within;
-        self.until(within + PATIENCE, "the end of a wait", |it| it.cx.now() >= end || holds(it));
-    }
-
-    fn pass(&mut self, time: u64) {
-        self.wait(time, |_| false);
     }
 
     /// A store or two are back before their beats are missed, and lead nothing any more.
@@ -190,15 +180,14 @@ impl World {
     fn leave_with_a_hung_disk(&mut self) {
         let node = self.one_of(&self.store_nodes());
         let until = self.cx.now() + DRAIN;
-        self.cx.note(format_args!("the disk of {node} hangs"));
-        self.processes.entry(node).and_modify(|process| process.hangs_until = until);
+        self.hang(node, until);
         let store = StoreId::from(node);
         self.insist(DRAIN, |it| {
             let leaves = it.leaving().contains(&store) || it.cx.checks.lives.is_out(store);
             (!leaves).then(|| it.ask_to_leave(store));
             leaves
         });
-        self.run_to(until);
+        self.pass(until.saturating_sub(self.cx.now()));
     }
 
     /// A follower gets a snapshot of what is left of a region, and nothing of what was split off. That

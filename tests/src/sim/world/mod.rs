@@ -2,6 +2,7 @@
 
 mod deeds;
 mod disaster;
+mod disks;
 mod grower;
 mod ingestion;
 mod last_act;

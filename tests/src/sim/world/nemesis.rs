@@ -69,7 +69,7 @@ impl World {
     }
 
     /// A process to trouble: often one that leads where clients are.
-    fn victim(&mut self) -> NodeId {
+    pub(super) fn victim(&mut self) -> NodeId {
         let (region, anybody) = (self.some_region(), self.anybody());
         let aims = self.cx.chance(Concern::Nemesis, 0.5);
         let leader = region.filter(|_| aims).and_then(|region| self.leader_of(region.id));
@@ -212,8 +212,7 @@ impl World {
     }
 
     pub(super) fn may_lose_a_store(&self) -> bool {
-        // Placement's own patience with a silent store may be longer than a world lasts.
-        if self.cx.settings.planned && self.cx.settings.down_ms == 0 {
+        if !self.cx.settings.replaces_stores() {
             return false;
         }
         let is_lost = |peer: &Peer| self.cx.checks.lives.is_lost(peer.store.into());
@@ -331,7 +330,7 @@ impl World {
 }
 
 /// Newer ones come last: they change nothing of what is drawn where their weight is zero.
-fn acts(deeds: &Deeds) -> [(u64, Act); 23] {
+fn acts(deeds: &Deeds) -> [(u64, Act); 24] {
     [
         (deeds.kill, World::kill_somebody),
         (deeds.pause, World::pause_somebody),
@@ -356,5 +355,6 @@ fn acts(deeds: &Deeds) -> [(u64, Act); 23] {
         (deeds.member, World::replace_a_member),
         (deeds.stop, World::stop_somebody),
         (deeds.spoil, World::spoil),
+        (deeds.disk, World::trouble_a_disk),
     ]
 }

@@ -15,6 +15,8 @@ pub struct SeedOutcome {
     pub broken: Option<String>,
     /// Operations of clients that were answered.
     pub completed: u64,
+    /// Those of them that were stale reads.
+    pub stale: u64,
     /// Transactions that committed.
     pub transactions: u64,
     /// Transactions that gave up since they waited for each other.
@@ -79,6 +81,7 @@ impl World {
             lines: 0,
             broken: None,
             completed: self.clients.iter().map(|client| client.completed).sum(),
+            stale: self.clients.iter().map(|client| client.stale).sum(),
             transactions: self.transactors.iter().map(Transactor::committed).sum(),
             offers_taken: self.transactors.iter().map(Transactor::offers_taken).sum(),
             deadlocks: self.transactors.iter().map(Transactor::deadlocks).sum(),

@@ -52,7 +52,11 @@ impl World {
             return Ok(());
         }
         let cx = &mut self.cx;
+        let is_fenced = process.store().is_some_and(|store| store.known.is_fenced(from));
         match packet.body {
+            Body::Frame(_) | Body::Beat(_) | Body::Piece(_) if is_fenced => {
+                self.nobody_there(*packet);
+            }
             Body::Frame(envelopes) => process.frame(from, envelopes, cx),
             Body::Beat(beat) => process.beat_from(from, &beat, cx),
             Body::Piece(piece) => {

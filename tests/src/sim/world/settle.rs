@@ -6,6 +6,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use quorate_consensus::engine::{Cf, Direction, MemoryEngine, Reader};
+use quorate_proto::limits::KNOWN_VERSION;
 use quorate_proto::wire::command::{PeerState, RegionState};
 use quorate_proto::{KeyRange, NodeId, PeerId, Region, RegionId, Role, StoreId};
 
@@ -60,8 +61,7 @@ impl World {
                 return;
             }
             let before = self.cx.envelopes;
-            let end = self.cx.now() + 3_000 * MS;
-            self.run_to(end);
+            self.pass(3_000 * MS);
             sent = self.cx.envelopes - before;
             if sent == 0 {
                 break;
@@ -100,6 +100,9 @@ impl World {
             let Some(store) = up.role.store() else { continue };
             for local in store.directory.hosted() {
                 hosts.entry(local.id()).or_default().insert(store.id, local.peer());
+            }
+            if store.directory.version() != KNOWN_VERSION {
+                return Some(format!("{} has version {}", process.id, store.directory.version()));
             }
             if store.has_unsettled_reads() {
                 return Some(format!("a read on {} waits for a commit", process.id));

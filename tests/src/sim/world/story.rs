@@ -33,15 +33,13 @@ impl World {
             self.begin_growth();
             self.perform(Deed::Tend);
         }
-        let end = self.cx.now() + self.cx.settings.chaos;
-        self.run_to(end);
+        self.pass(self.cx.settings.chaos);
         if self.cx.settings.disaster {
             return self.disaster();
         }
         self.heal();
         // What comes late through links that were broken may hold elections up.
-        let late = self.cx.net.late_until.max(self.cx.now());
-        self.run_to(late);
+        self.pass(self.cx.net.late_until.saturating_sub(self.cx.now()));
         if !self.serves_everybody() {
             return;
         }
@@ -52,6 +50,9 @@ impl World {
         });
         self.read_all_keys();
         self.settle();
+        if self.cx.settings.deeds.disk > 0 && self.cx.checks.broken.is_none() {
+            self.refuses_what_does_not_fit();
+        }
     }
 
     pub(super) fn start_clients(&mut self, after: u64) {
@@ -117,26 +118,32 @@ impl World {
         let now = self.cx.now();
         for process in self.processes.values_mut() {
             process.paused_until = process.paused_until.min(now);
+            (process.hangs_until, process.full_until) = (0, 0);
             if process.up.is_none() {
                 self.cx.after(0, SimEvent::Start(process.id));
             }
         }
     }
 
-    /// Lets time pass until something holds.
+    /// [`World::wait`] for something that has to come about.
     pub(crate) fn until(
         &mut self,
         within: u64,
         what: &str,
         holds: impl Fn(&World) -> bool,
     ) -> bool {
+        let has_come = self.wait(within, holds);
+        if !has_come {
+            self.cx.checks.fail(|| format!("waited {} ms in vain for {what}", within / MS));
+        }
+        has_come
+    }
+
+    /// Lets time pass until something holds. False where time is up before, or a promise is broken.
+    pub(super) fn wait(&mut self, within: u64, holds: impl Fn(&World) -> bool) -> bool {
         let end = self.cx.now() + within;
         while !holds(self) {
-            if self.cx.checks.broken.is_some() {
-                return false;
-            }
-            if self.cx.agenda.next_at().is_none_or(|at| at > end) {
-                self.cx.checks.fail(|| format!("waited {} ms in vain for {what}", within / MS));
+            if self.cx.checks.broken.is_some() || !self.cx.agenda.is_due_by(end) {
                 return false;
             }
             self.step();
@@ -144,18 +151,14 @@ impl World {
         true
     }
 
-    pub(crate) fn run_to(&mut self, end: u64) {
-        while self.cx.checks.broken.is_none()
-            && self.cx.agenda.next_at().is_some_and(|at| at <= end)
-        {
-            self.step();
-        }
+    pub(super) fn pass(&mut self, time: u64) {
+        self.wait(time, |_| false);
     }
 
     pub(super) fn check_history(&mut self) {
         let mut history = self.history.history();
         for client in &mut self.clients {
-            history.append(&mut client.scans);
+            history.append(&mut client.reads);
         }
         // A dozen clients on one key need more in one seed of thousands.
         match check_kv_within(&history, 10 * DEFAULT_BUDGET) {

@@ -1,0 +1,54 @@
+//! What a process finds out about its disk, and hears of those of the others.
+
+use quorate_consensus::conditions::{
+    ConditionKind, FaultDetector, FullDisks, MachineSample, SAMPLE_EVERY,
+};
+use quorate_consensus::engine::Space;
+use quorate_consensus::time::Instant;
+
+use super::Process;
+use crate::sim::cx::Cx;
+
+const CAPACITY: u64 = 1 << 30;
+const RESERVE: u64 = 1 << 20;
+
+/// See the module.
+pub(crate) struct SimMonitor {
+    pub(crate) detector: FaultDetector,
+    pub(crate) full: FullDisks,
+    /// When the next sample is taken.
+    due: Instant,
+}
+
+impl SimMonitor {
+    pub(super) fn new() -> Self {
+        let detector = FaultDetector::new(RESERVE);
+        Self { detector, full: FullDisks::default(), due: Instant::default() }
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        self.detector.holds(ConditionKind::DiskFull)
+    }
+
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.detector.holds(ConditionKind::DiskStalled)
+    }
+}
+
+impl Process {
+    /// Takes a sample, where one is due. A full disk still has its reserve: no write fails.
+    pub(super) fn watch_machine(&mut self, cx: &Cx) {
+        let (node, now) = (self.id, self.local(cx));
+        let available = if cx.now() < self.full_until { RESERVE / 2 } else { CAPACITY / 2 };
+        let up = self.life();
+        if now < up.monitor.due {
+            return;
+        }
+        let space = Some(Space { capacity: CAPACITY, available });
+        let moved = up.threads.iter().map(|thread| Instant(thread.moved)).min();
+        let monitor = &mut up.monitor;
+        monitor.due = now + SAMPLE_EVERY;
+        monitor.detector.observe(MachineSample { now, space, moved, ..MachineSample::default() });
+        monitor.full.heard(node, monitor.is_full(), now);
+    }
+}
