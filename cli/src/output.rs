@@ -67,7 +67,7 @@ impl Table {
     pub(crate) fn new(columns: &[&'static str]) -> Self {
         Self { columns: columns.to_vec(), sentences: &[], rows: Vec::new() }
     }
-    /// Names the columns that hold our own words, which a narrow window folds. All others stay whole:
+    /// Names the columns that hold sentences, which a narrow window folds. All others stay whole:
     /// a key or a value with a break in it would be another one.
     pub(crate) fn with_sentences(self, sentences: &'static [&'static str]) -> Self {
         Self { sentences, ..self }
@@ -196,17 +196,16 @@ pub(crate) fn folded(line: &str) -> String {
 
 /// [`folded`] for a window of that width.
 pub(crate) fn fold(line: &str, columns: usize) -> String {
-    let broken = |line: String| {
-        if line.width() <= columns {
-            return line;
-        }
-        filled(line.split_ascii_whitespace(), " ", columns).join("\n")
-    };
     let lines = filled(line.split(" · "), " · ", columns);
-    lines.into_iter().map(broken).collect::<Vec<_>>().join("\n")
+    lines.iter().map(|line| wrap(line, columns)).collect::<Vec<_>>().join("\n")
 }
 
-/// A label, and behind it a text that is [`folded`] in the room that is left.
+/// Each break takes the place of one blank, and nothing else changes: a sentence may name a key.
+fn wrap(sentence: &str, columns: usize) -> String {
+    filled(sentence.split(' '), " ", columns).join("\n")
+}
+
+/// A label, and behind it a sentence that breaks between its words in the room that is left.
 pub(crate) fn folded_beside(label: &str, text: &str) -> String {
     fold_beside(label, text, columns().unwrap_or(usize::MAX))
 }
@@ -217,11 +216,11 @@ fn fold_beside(label: &str, text: &str, columns: usize) -> String {
     }
     // A label that takes most of the window has the text below it.
     let (label, indent) = if 2 * label.width() > columns {
-        (fold(label.trim_end(), columns) + "\n  ", 2)
+        (wrap(label.trim_end(), columns) + "\n  ", 2)
     } else {
         (label.to_owned(), label.width())
     };
-    let text = fold(text, columns.saturating_sub(indent));
+    let text = wrap(text, columns.saturating_sub(indent));
     format!("{label}{}", text.replace('\n', &format!("\n{}", " ".repeat(indent))))
 }
 

@@ -126,3 +126,11 @@ fn units_are_for_people() {
     assert_eq!(time(Duration::from_secs(125)), "2 min 5 s");
     assert_eq!((plural(1, "region"), plural(2, "region")), ("1 region".into(), "2 regions".into()));
 }
+
+#[test]
+fn a_key_in_a_sentence_keeps_its_blanks_and_dots() {
+    let sentence = "split at a  b · c";
+    for columns in 1..20 {
+        assert_eq!(fold_beside("", sentence, columns).replace('\n', " "), sentence);
+    }
+}
