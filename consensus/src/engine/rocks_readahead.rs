@@ -19,10 +19,12 @@ use super::rocks_open::log_files;
 pub(super) const RECORD_HEADER: u64 = 11;
 /// Written between two looks; also what the kernel reads at most for one hint, by default.
 const STEP: u64 = 128 << 10;
-/// A file may be a step further than it seems, and the next look comes a step later or more.
+/// While batches are small, a file is at most a step further than it seems; the next look is a step later.
 const AHEAD: u64 = 4 * STEP;
 /// With fewer syncs in a step most pages are written whole, and need not be read.
 const SMALL_SYNCS: u64 = 16;
+/// Written between two listings of the folder. A file's time moves in ticks: it may only seem to stand still.
+const LISTINGS_APART: u64 = 32 * STEP;
 
 /// See the module.
 #[derive(Debug, Default)]
@@ -30,9 +32,13 @@ pub(super) struct LogReadahead {
     file: PathBuf,
     /// Of that file, at the last look.
     modified: Option<SystemTime>,
-    /// Bytes of log since the engine was opened: when that file began, and at the last look.
+    /// Bytes of log since the engine was opened: when that file began, when it was last seen to be
+    /// written, and at the last look.
     began: u64,
+    written: u64,
     looked: u64,
+    /// The folder is not listed before so many.
+    list_from: u64,
     /// Since the last look.
     syncs: u64,
     /// Up to where in the file the kernel was asked.
@@ -56,8 +62,8 @@ impl LogReadahead {
         if logged < self.looked + STEP {
             return 0..0;
         }
-        self.find_file(folder);
         self.looked = logged;
+        self.find_file(folder);
         if std::mem::take(&mut self.syncs) < SMALL_SYNCS {
             return 0..0;
         }
@@ -70,11 +76,15 @@ impl LogReadahead {
         let modified = |file: &Path| file.metadata().and_then(|it| it.modified()).ok();
         let before = std::mem::replace(&mut self.modified, modified(&self.file));
         if self.modified.is_some() && self.modified != before {
+            self.written = self.looked;
+        }
+        if self.written == self.looked || self.looked < self.list_from {
             return;
         }
+        self.list_from = self.looked + LISTINGS_APART;
         let newest = log_files(folder).map(|entry| entry.path()).max_by_key(|it| number(it));
         if let Some(file) = newest.filter(|file| *file != self.file) {
-            (self.modified, self.began, self.asked) = (modified(&file), self.looked, 0);
+            (self.modified, self.began, self.asked) = (modified(&file), self.written, 0);
             self.file = file;
         }
     }
@@ -121,7 +131,8 @@ mod tests {
         assert_eq!(write("999999.log", 64), [5]);
         (0..10).for_each(|_| assert_eq!(write("999999.log", 8), [0; 0]));
         assert_eq!(write("999999.log", 16), [13, 14, 15, 16]);
-        assert_eq!(write("1000000.log", 64), [1, 2, 3, 4]);
+        (0..19).for_each(|_| assert_eq!(write("1000000.log", 8), [0; 0]));
+        assert_eq!(write("1000000.log", 64), [20, 21, 22, 23], "found late, and in its place");
         assert_eq!(ahead.file, folder.path().join("1000000.log"));
     }
 }
