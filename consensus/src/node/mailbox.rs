@@ -17,7 +17,6 @@
 //!
 //! Nobody is made to wait, and whatever is larger than all room is taken where nothing else waits.
 
-use std::hash::BuildHasher as _;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,10 +28,9 @@ use super::outbox::size_of;
 use super::transmit::TransmitterHost;
 use super::{NodeCounters, Replies};
 use crate::group::RENEW_SHARE;
-use crate::hash::FixedState;
 use crate::multi_raft::{MakeSnapshot, RaftEvent, RaftOptions, RaftRefusal, Reply};
 use crate::snapshot::SendTicket;
-use crate::worker::Mail;
+use crate::worker::{Mail, spread};
 
 /// Mails one worker's mailbox holds. See the module for what happens beyond.
 const CAPACITY: usize = 65_536;
@@ -173,12 +171,6 @@ impl<T> Mailbox<T> {
     pub(super) fn is_empty(&self) -> bool {
         self.queue.lock().mails.is_empty()
     }
-}
-
-/// Which of `workers` a group belongs to. Region ids have regular gaps, since their peers take ids
-/// from the same source, so that a plain remainder would leave workers without groups.
-fn spread(group: RegionId, workers: usize) -> usize {
-    (((FixedState.hash_one(group) >> 32) * workers as u64) >> 32) as usize
 }
 
 /// True where what is left of a lease when a reader asks for more outlasts two ticks.

@@ -120,11 +120,7 @@ impl Receiver {
         chunks: Streaming<SnapshotChunk>,
         answers: &AnswerSender,
     ) -> Result<SnapshotAnswer, String> {
-        // Those that are coming in have yet to take their room.
-        let coming = self.list().into_iter().filter(|it| it.running);
-        let bytes = coming
-            .map(|it| it.total_bytes.saturating_sub(it.bytes))
-            .fold(header.total_bytes, u64::saturating_add);
+        let bytes = self.state.lock().desk.room_for(header.total_bytes);
         let arrived = self.monitor.admit(bytes).and_then(|()| Arrival::of(from, header));
         let admitted = arrived
             .and_then(|(arrival, message)| (self.admit)(&message).map(|()| (arrival, message)));

@@ -376,6 +376,14 @@ impl ReceiveDesk {
         };
         all.into_iter().map(shown).collect()
     }
+
+    /// What the disk must have free for one of so many bytes: those that run have yet to take their room.
+    pub fn room_for(&self, total_bytes: u64) -> u64 {
+        let coming = self.list().into_iter().filter(|it| it.running);
+        coming
+            .map(|it| it.total_bytes.saturating_sub(it.bytes))
+            .fold(total_bytes, u64::saturating_add)
+    }
 }
 
 #[cfg(test)]

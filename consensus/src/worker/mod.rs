@@ -14,6 +14,7 @@ mod environment;
 mod order;
 
 use std::collections::VecDeque;
+use std::hash::BuildHasher as _;
 use std::time::Duration;
 
 use quorate_proto::wire::peer::Envelope;
@@ -24,6 +25,7 @@ pub use order::TurnStep;
 
 use crate::engine::EngineError;
 use crate::group::staged_file;
+use crate::hash::FixedState;
 use crate::multi_raft::{MakeSnapshot, MultiRaft, RaftEvent};
 use crate::snapshot::SendTicket;
 use crate::time::Instant;
@@ -39,6 +41,12 @@ pub enum Mail<T> {
     Snapshot(SendTicket, MakeSnapshot),
     /// Finish what is queued, and end.
     Stop,
+}
+
+/// Which of `workers` a group belongs to. Region ids have regular gaps, since their peers take ids
+/// from the same source, so that a plain remainder would leave workers without groups.
+pub fn spread(group: RegionId, workers: usize) -> usize {
+    (((FixedState.hash_one(group) >> 32) * workers as u64) >> 32) as usize
 }
 
 /// See the module.

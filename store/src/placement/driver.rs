@@ -3,6 +3,7 @@
 //! What takes time (calls to placement, reading regions, waiting for what was proposed) runs beside
 //! this task, and comes back as an event.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -109,10 +110,11 @@ impl AgentDriver {
                 }
                 () = tokio::time::sleep(wait) => AgentEvent::Tick,
             };
-            let mut next = Some(self.before(event, &mut work).await);
-            while let Some(event) = next.take() {
+            let event = self.before(event, &mut work).await;
+            let mut next = VecDeque::from([event]);
+            while let Some(event) = next.pop_front() {
                 for effect in agent.step(event, clock::now()) {
-                    next = self.carry_out(effect, &mut work).or(next);
+                    next.extend(self.carry_out(effect, &mut work));
                 }
             }
             let counts = agent.split_counts();

@@ -58,6 +58,8 @@ pub(crate) struct Checks {
     pub(crate) stops: BTreeMap<(RegionId, u64), bool>,
     /// Steps that somebody struck at.
     pub(crate) spoiled: u64,
+    /// Requests that a store with a stalled disk sent elsewhere.
+    pub(crate) sent_away: u64,
     /// Snapshots installed.
     pub(crate) installs: u64,
     /// What became of snapshots on their way.

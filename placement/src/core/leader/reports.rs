@@ -29,7 +29,8 @@ impl Leader {
     /// this leader and may run an older program: what the others were told before holds on.
     pub fn common_version(&self, state: &ClusterState, now: Instant) -> Option<u32> {
         let mut version = state.cluster().map_or(0, |cluster| cluster.version);
-        // Nobody waits for a store that is down then: one that is new would know no version meanwhile.
+        // An older program is refused at its next join then. So nobody waits for a store that is down:
+        // one that is new would know no version meanwhile.
         let bars_older = version >= OPERATIONS_SINCE;
         for store in state.stores().values().filter(|store| !self.stores.is_lost(store, now)) {
             match self.stores.last(store.id) {

@@ -25,19 +25,6 @@ pub enum FirstStep {
     Watch(Box<FeedPoll>),
 }
 
-impl FirstStep {
-    /// The region that it waits for; a read finds that out on its way.
-    pub fn waits_for(&self) -> Option<RegionId> {
-        match self {
-            Self::Read(_) => None,
-            Self::AskTime(read) => Some(read.region()),
-            Self::Propose(region, _) => Some(*region),
-            Self::Transaction(task) => Some(task.region()),
-            Self::Watch(poll) => Some(poll.region()),
-        }
-    }
-}
-
 /// Whether a request that has just come may wait for its region. While the disk here is stalled it would
 /// wait in vain, and the others have elected a leader that this store cannot learn of.
 ///

@@ -1,6 +1,6 @@
 //! One process: its disk, its clock, its raft workers, and what it is there for.
 //!
-//! Workers and transfers of snapshots are those of production (`consensus/src/{worker,transfer}`),
+//! Workers and transfers of snapshots are those of production (`consensus/src/{worker,snapshot}`),
 //! which decide what is done and in which order. Here it is done to a simulated disk and network, and
 //! takes virtual time.
 
@@ -22,7 +22,7 @@ use quorate_consensus::multi_raft::{self, MultiRaft};
 use quorate_consensus::node::raft_logger;
 use quorate_consensus::quiescence::QuiescentGroups;
 use quorate_consensus::time::Instant;
-use quorate_consensus::worker::{Mail, Worker};
+use quorate_consensus::worker::{Mail, Worker, spread};
 use quorate_proto::wire::peer::{Beat, Envelope};
 use quorate_proto::{NodeId, PeerId, RegionId};
 use quorate_store::core::agent::admit_snapshot;
@@ -183,8 +183,7 @@ impl Process {
     }
 
     fn worker_of(&self, group: RegionId) -> usize {
-        let workers = self.up.as_ref().map_or(1, |up| up.threads.len());
-        group.0 as usize % workers
+        spread(group, self.up.as_ref().map_or(1, |up| up.threads.len()))
     }
 
     /// Puts an event into the mailbox it belongs to.

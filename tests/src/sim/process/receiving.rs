@@ -93,7 +93,9 @@ impl Process {
         header: SnapshotHeader,
         cx: &mut Cx,
     ) -> Result<(), EngineError> {
-        let has_room = self.life().monitor.detector.has_room_for(header.total_bytes);
+        let up = self.life();
+        let has_room =
+            up.monitor.detector.has_room_for(up.receiving.desk.room_for(header.total_bytes));
         let reason = match Arrival::of(from, header) {
             Ok(_) if !has_room => "there is no room".to_owned(),
             Ok((arrival, message)) if self.admits(&message) => {

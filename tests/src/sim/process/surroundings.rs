@@ -80,8 +80,9 @@ impl Environment<SimToken> for SimEnvironment<'_> {
         });
     }
 
-    /// The services have heard of it from the state machine.
-    fn changed(&mut self, _group: RegionId) {}
+    fn changed(&mut self, group: RegionId) {
+        self.process.with_store(self.cx, |store, _| store.changed.insert(group));
+    }
 
     fn stranger(&mut self, stranger: Stranger) -> Option<OutgoingMessage> {
         if self.cx.is(Mutant::StrangersIgnored) {

@@ -4,9 +4,7 @@ use quorate_consensus::multi_raft::{GroupMember, is_joint};
 use quorate_proto::wire::placement::order::Step;
 use quorate_proto::wire::placement::{CommitMergeStep, StoreOrders, StoreReport};
 use quorate_proto::{Epoch, LogIndex, Region, RegionId, Role};
-use quorate_store::core::ReadPath;
 use quorate_store::core::command::{self, Stamp};
-use std::sync::Arc;
 
 use super::StoreRole;
 use crate::sim::chance::Concern;
@@ -35,11 +33,6 @@ pub(super) fn report(report: &mut StoreReport, cx: &Cx) {
 }
 
 impl StoreRole {
-    /// They know nothing of what is about to be committed.
-    pub(super) fn careless_reads(&self, host: &Host<'_>) -> ReadPath {
-        ReadPath::new(Arc::clone(&self.directory), Arc::new(host.disk.clone()))
-    }
-
     /// Stopped regions go on after a while.
     pub(super) fn lose_patience(&mut self, host: &mut Host<'_>) {
         let now_and_then = Concern::Services(host.node);

@@ -6,6 +6,7 @@
 mod careless;
 mod feeds;
 mod ingesting;
+mod misreading;
 mod reading;
 mod serving;
 mod transactions;
@@ -69,7 +70,7 @@ pub(crate) struct StoreRole {
     /// Placement's clock.
     time: Arc<PlacementTime>,
     /// Regions that the agent should hear of.
-    changed: BTreeSet<RegionId>,
+    pub(crate) changed: BTreeSet<RegionId>,
     /// The agent's proposals, by token.
     proposed: BTreeMap<u64, u64>,
     identity: StoreIdentity,
@@ -195,12 +196,14 @@ impl StoreRole {
                 }
                 TokenWaiter::Write { caller, region } => match (caller.kind, result(region)) {
                     (Some(kind), result) => self.answer(caller, kind, result, host),
-                    (None, _) if host.cx.is(Mutant::AnsweredBeforeApplied) => {}
                     (None, Ok(_)) => self.respond(caller, Ok(OpOutput::Done), host),
                     (None, Err(failure)) => self.fail(caller, failure, host),
                 },
-                // Its region's time has moved on.
-                TokenWaiter::Read(read) => self.go_on(ServingJob::Next(read), host),
+                TokenWaiter::Read(read) => match result(read.read.region()) {
+                    // Its region's time has moved on.
+                    Ok(_) => self.go_on(ServingJob::Next(read), host),
+                    Err(failure) => self.fail(read.caller, failure, host),
+                },
             }
         }
         let outcome = outcome?;
@@ -210,8 +213,6 @@ impl StoreRole {
         for new in &outcome.created {
             self.check((new.group, new.applied.0.0, true), host)?;
         }
-        self.changed.extend(outcome.reconfigured.iter().map(|change| change.group));
-        self.changed.extend(&outcome.changed);
         for (group, _) in &outcome.merged {
             if let Some(gone) = self.directory.merged_into(*group) {
                 host.cx.checks.gone(&gone.region);

@@ -21,6 +21,7 @@ pub(crate) struct PendingRead {
     late: bool,
     /// Its group has named an index.
     pub(super) indexed: bool,
+    pub(super) has_waited: bool,
     /// Where it is stale: it has to see what was acknowledged before that time of the world.
     since: Option<u64>,
 }
@@ -36,7 +37,16 @@ impl PendingRead {
         let late = host.cx.checks.is_gone(read.region());
         let (context, operation) = (Default::default(), ClientOp::Get { key: Default::default() });
         let asked = plain.unwrap_or(StoreRequest { call: caller.call, context, operation });
-        Box::new(Self { caller, asked, read, looked_at: None, late, indexed: false, since: None })
+        Box::new(Self {
+            caller,
+            asked,
+            read,
+            looked_at: None,
+            late,
+            indexed: false,
+            has_waited: false,
+            since: None,
+        })
     }
 
     pub(super) fn indexed(&mut self) {

@@ -2,9 +2,8 @@
 //!
 //! What is to be done next comes from `quorate_store::core::serving`; here it is done, in virtual
 //! time. Each step of a read is an event of its own, so that a pause, a split, a snapshot or a change
-//! of leadership can fall between any two of them. A mutant does something else than it was told.
+//! of leadership can fall between any two of them. A mutant changes a step or an answer on its way.
 
-use quorate_consensus::engine::{Cf, Reader};
 use quorate_consensus::multi_raft::{self, Reply};
 use quorate_proto::wire::kvrpcpb::{
     RawDeleteRequest, RawGetRequest, RawPutRequest, RawScanRequest,
@@ -12,7 +11,7 @@ use quorate_proto::wire::kvrpcpb::{
 use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
 use quorate_proto::{NodeId, RegionId};
 use quorate_store::core::serving::{self, FirstStep, ReadStep, RequestKind};
-use quorate_store::core::{AdmittedRead, Effort, ReadError, RegionError, keys};
+use quorate_store::core::{AdmittedRead, ReadError};
 
 use super::StoreRole;
 use super::reading::PendingRead;
@@ -24,7 +23,6 @@ use crate::sim::chance::{Concern, LinkLane, Span};
 use crate::sim::messages::{
     Body, ClientOp, OpFailure, OpOutput, PdRequest, SimToken, StoreRequest,
 };
-use crate::sim::mutant::Mutant;
 use crate::sim::process::role::Host;
 
 /// Between two steps of a request, mostly.
@@ -127,32 +125,51 @@ impl StoreRole {
         let Some((kind, request)) = serving::ClientRequest::parse(asked) else { return };
         let caller = SimCaller { client, call, kind: plain.is_none().then_some(kind) };
         let pending = |read, host: &Host<'_>| PendingRead::new(caller, plain.clone(), read, host);
-        let (full, is_stalled) = (host.monitor.full.nodes(), host.monitor.is_stalled());
-        let first = request.and_then(|it| it.begin(&self.directory, &full, &self.time, host.now));
-        let first = first.and_then(|step| match step.waits_for() {
-            Some(region) => serving::may_wait(region, is_stalled).map(|()| step),
-            None => Ok(step),
-        });
-        match first {
+        let full = host.monitor.full.nodes();
+        match request.and_then(|it| it.begin(&self.directory, &full, &self.time, host.now)) {
             Ok(FirstStep::Read(read)) => self.go_on(ServingJob::Next(pending(read, host)), host),
             Ok(FirstStep::AskTime(read)) => {
-                let token = self.token(TokenWaiter::Read(pending(read, host)));
-                self.ask(PdRequest::Timestamps(1), RequestPurpose::Time(token.0), host);
+                let mut read = pending(read, host);
+                if self.read_may_wait(&mut read, host) {
+                    let token = self.token(TokenWaiter::Read(read));
+                    self.ask(PdRequest::Timestamps(1), RequestPurpose::Time(token.0), host);
+                }
             }
             Ok(FirstStep::Propose(region, command)) => {
-                let token = self.token(TokenWaiter::Write { caller, region });
-                host.propose(region, command, token, false);
-                if plain.is_some() && host.cx.is(Mutant::AnsweredBeforeApplied) {
-                    self.respond(caller, Ok(OpOutput::Done), host);
+                if self.may_wait(caller, region, host) {
+                    let token = self.token(TokenWaiter::Write { caller, region });
+                    host.propose(region, command, token, false);
+                    self.answer_early(caller, host);
                 }
             }
             Ok(FirstStep::Transaction(task)) => {
-                let task = self.begin_task(Asker::Client(caller, kind), expected, task, host);
-                self.tasks.entry(task).and_modify(|task| task.offered = offered);
+                if self.may_wait(caller, task.region(), host) {
+                    let task = self.begin_task(Asker::Client(caller, kind), expected, task, host);
+                    self.tasks.entry(task).and_modify(|task| task.offered = offered);
+                }
             }
-            Ok(FirstStep::Watch(poll)) => self.poll_feed(poll, caller, host),
+            Ok(FirstStep::Watch(poll)) => {
+                if self.may_wait(caller, poll.region(), host) {
+                    self.poll_feed(poll, caller, host);
+                }
+            }
             Err(failure) => self.fail(caller, failure, host),
         }
+    }
+
+    /// A request is about to wait for the first time. False where it is refused instead.
+    fn may_wait(&self, caller: SimCaller, region: RegionId, host: &mut Host<'_>) -> bool {
+        let Err(failure) = serving::may_wait(region, host.monitor.is_stalled()) else {
+            return true;
+        };
+        host.cx.checks.sent_away += 1;
+        self.fail(caller, failure, host);
+        false
+    }
+
+    fn read_may_wait(&self, read: &mut PendingRead, host: &mut Host<'_>) -> bool {
+        std::mem::replace(&mut read.has_waited, true)
+            || self.may_wait(read.caller, read.read.region(), host)
     }
 
     /// The next step of something.
@@ -169,14 +186,13 @@ impl StoreRole {
             ServingJob::Look(mut read, pass) => {
                 let region = self.directory.get(pass.region()).and_then(|local| local.region());
                 read.looked_at = region.map(|region| region.range.clone());
-                let found = match host.cx.is(Mutant::ReadUnsettled) {
-                    true => read.read.look(&self.careless_reads(host), &pass, Effort::Whole),
-                    false => read.read.look(&self.reads, &pass, Effort::Whole),
-                };
-                if matches!(found, Err(ReadError::Unsettled)) {
-                    return self.go_on(ServingJob::Settle(read), host);
+                let found = self.look(&read.read, &pass, host);
+                if !matches!(found, Err(ReadError::Unsettled)) {
+                    self.go_on(ServingJob::Looked(read, pass, found), host);
+                } else if self.read_may_wait(&mut read, host) {
+                    self.go_on(ServingJob::Settle(read), host);
                 }
-                return self.go_on(ServingJob::Looked(read, pass, found), host);
+                return;
             }
             ServingJob::Settle(read) => return self.settle(read, host),
             ServingJob::Transaction(task) => return self.task(task, host),
@@ -189,32 +205,23 @@ impl StoreRole {
             ServingJob::Propose(task, group, command) => {
                 return self.propose_for(task, group, command, host);
             }
-            ServingJob::Looked(read, _, found) if host.cx.is(Mutant::UnconfirmedRead) => {
-                (read, ReadStep::Answer(found.map_err(serving::RequestFailure::from)))
-            }
             ServingJob::Looked(read, pass, found) => {
-                let next = read.read.looked(&self.reads, &pass, found, host.now);
+                let next = self.looked(&read.read, &pass, found, host);
                 (read, next)
             }
         };
-        let next = match next {
-            ReadStep::Stale => self.stale(&mut read, host),
-            ReadStep::AskIndex(region) => serving::may_wait(region, host.monitor.is_stalled())
-                .map_or_else(|failure| ReadStep::Answer(Err(failure)), |()| next),
-            ReadStep::Look(_) | ReadStep::Tick(..) | ReadStep::Answer(_) => next,
-        };
+        let next = if matches!(next, ReadStep::Stale) { self.stale(&mut read, host) } else { next };
+        let next = self.misstep(&mut read, next, host);
+        let waits = matches!(next, ReadStep::AskIndex(_) | ReadStep::Tick(..));
+        if waits && !self.read_may_wait(&mut read, host) {
+            return;
+        }
         match next {
             ReadStep::Look(pass) => {
                 if pass.renew() {
                     host.mail.push(multi_raft::RaftEvent::RenewLease { group: pass.region() });
                 }
                 self.go_on(ServingJob::Look(read, pass), host);
-            }
-            ReadStep::AskIndex(_)
-                if host.cx.is(Mutant::FollowerWithoutIndex) && read.asked.context.replica_read =>
-            {
-                read.indexed();
-                self.go_on(ServingJob::Next(read), host);
             }
             ReadStep::AskIndex(group) => {
                 let token = self.token(TokenWaiter::Read(read));
@@ -228,41 +235,11 @@ impl StoreRole {
                 let kind = read.caller.kind.expect("just seen");
                 self.answer(read.caller, kind, answer, host);
             }
-            ReadStep::Answer(Err(serving::RequestFailure::Region(RegionError::Merging(_))))
-                if host.cx.is(Mutant::ServedWhileStopped) =>
-            {
-                self.read_stopped(&read, host);
-            }
             ReadStep::Answer(Ok(found)) => {
                 read.may_be_answered(host);
                 self.respond(read.caller, Ok(read.output(found)), host);
             }
             ReadStep::Answer(Err(failure)) => self.fail(read.caller, failure, host),
-        }
-    }
-
-    fn next(&self, read: &serving::ReadRequest, host: &Host<'_>) -> ReadStep {
-        let local = self.directory.get(read.region());
-        let Some(local) = local.filter(|_| host.cx.is(Mutant::LeaseBeforeApplied)) else {
-            return read.next(&self.reads, host.now);
-        };
-        // The mutant: what is committed seems to be applied.
-        let (view, committed) = (local.view(), local.view().committed());
-        view.set_committed(view.applied());
-        let next = read.next(&self.reads, host.now);
-        view.set_committed(committed);
-        next
-    }
-
-    /// A mutant: a region that is stopped is read all the same.
-    fn read_stopped(&self, read: &PendingRead, host: &mut Host<'_>) {
-        let ClientOp::Get { key } = &read.asked.operation else { return };
-        let stored = host.disk.get(Cf::Data, key);
-        if let Ok(stored) = stored
-            && let Ok(value) = stored.map(keys::user_value).transpose()
-        {
-            read.may_be_answered(host);
-            self.respond(read.caller, Ok(OpOutput::Value(value)), host);
         }
     }
 

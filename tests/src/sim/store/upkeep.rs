@@ -12,11 +12,10 @@ use quorate_consensus::time::Instant;
 use quorate_placement::core::command::Joining;
 use quorate_placement::core::driver::RefusalKind;
 use quorate_proto::limits::KNOWN_VERSION;
-use quorate_proto::wire::placement::{
-    AskSplitRequest, JoinRequest, JoinResponse, StoreOrders, StoreReport,
-};
+use quorate_proto::wire::placement::{JoinRequest, JoinResponse, StoreOrders, StoreReport};
 use quorate_proto::{NodeId, RegionId, StoreId};
 use quorate_store::core::agent::{AgentEffect, AgentEvent, AgentOptions, answer_merged};
+use quorate_store::core::split;
 use quorate_store::identity::{StoreIdentity, first_regions};
 
 use super::{StoreRole, careless};
@@ -118,9 +117,7 @@ impl StoreRole {
             }
             AgentEffect::AskSplit(region, count) => {
                 let purpose = RequestPurpose::SplitIds(region.id);
-                let (region, count) = (Some(region.as_ref().into()), count as u32);
-                let request = AskSplitRequest { cluster_id: 0, region, count };
-                self.ask(PdRequest::SplitIds(request), purpose, host);
+                self.ask(PdRequest::SplitIds(split::ask(CLUSTER, &region, count)), purpose, host);
             }
             AgentEffect::Measure(measurement) => return Some(measurement.run(host.disk)),
             AgentEffect::Propose { call, region: group, command, suspends_lease } => {

@@ -17,6 +17,8 @@ pub struct SeedOutcome {
     pub completed: u64,
     /// Those of them that were stale reads.
     pub stale: u64,
+    /// Requests that a store with a stalled disk sent elsewhere.
+    pub sent_away: u64,
     /// Transactions that committed.
     pub transactions: u64,
     /// Transactions that gave up since they waited for each other.
@@ -86,6 +88,7 @@ impl World {
             offers_taken: self.transactors.iter().map(Transactor::offers_taken).sum(),
             deadlocks: self.transactors.iter().map(Transactor::deadlocks).sum(),
             collected: checks.promises.collected,
+            sent_away: checks.sent_away,
             applied: checks.applied,
             elections: checks.elections,
             regions: checks.regions().count() as u64,

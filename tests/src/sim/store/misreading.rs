@@ -1,0 +1,86 @@
+//! Mutants of requests: what the cores say of a read, changed on its way to whoever carries it out.
+
+use std::sync::Arc;
+
+use quorate_consensus::engine::{Cf, Reader};
+use quorate_store::core::serving::{ReadRequest, ReadStep, RequestFailure, RequestOutput};
+use quorate_store::core::{AdmittedRead, Effort, ReadError, ReadPath, RegionError, keys};
+
+use super::StoreRole;
+use super::reading::PendingRead;
+use super::serving::SimCaller;
+use crate::sim::messages::{ClientOp, OpOutput};
+use crate::sim::mutant::Mutant;
+use crate::sim::process::role::Host;
+
+type Found = Result<RequestOutput, ReadError>;
+
+impl StoreRole {
+    /// [`ReadRequest::next`], for which what is committed may seem to be applied.
+    pub(super) fn next(&self, read: &ReadRequest, host: &Host<'_>) -> ReadStep {
+        let local = self.directory.get(read.region());
+        let Some(local) = local.filter(|_| host.cx.is(Mutant::LeaseBeforeApplied)) else {
+            return read.next(&self.reads, host.now);
+        };
+        let (view, committed) = (local.view(), local.view().committed());
+        view.set_committed(view.applied());
+        let next = read.next(&self.reads, host.now);
+        view.set_committed(committed);
+        next
+    }
+
+    /// [`ReadRequest::look`], which may know nothing of what is about to be committed.
+    pub(super) fn look(&self, read: &ReadRequest, pass: &AdmittedRead, host: &Host<'_>) -> Found {
+        let unaware = || ReadPath::new(Arc::clone(&self.directory), Arc::new(host.disk.clone()));
+        let unaware = host.cx.is(Mutant::ReadUnsettled).then(unaware);
+        read.look(unaware.as_ref().unwrap_or(&self.reads), pass, Effort::Whole)
+    }
+
+    /// [`ReadRequest::looked`], or what was found as it is.
+    pub(super) fn looked(
+        &self,
+        read: &ReadRequest,
+        pass: &AdmittedRead,
+        found: Found,
+        host: &Host<'_>,
+    ) -> ReadStep {
+        match host.cx.is(Mutant::UnconfirmedRead) {
+            true => ReadStep::Answer(found.map_err(RequestFailure::from)),
+            false => read.looked(&self.reads, pass, found, host.now),
+        }
+    }
+
+    /// The step that is taken in the place of `next`.
+    pub(super) fn misstep(
+        &self,
+        read: &mut PendingRead,
+        next: ReadStep,
+        host: &Host<'_>,
+    ) -> ReadStep {
+        let is_follower = read.caller.kind.is_none() && read.asked.context.replica_read;
+        if host.cx.is(Mutant::FollowerWithoutIndex)
+            && is_follower
+            && matches!(next, ReadStep::AskIndex(_))
+        {
+            read.indexed();
+            return read.read.next(&self.reads, host.now);
+        }
+        if host.cx.is(Mutant::ServedWhileStopped)
+            && read.caller.kind.is_none()
+            && let ReadStep::Answer(Err(RequestFailure::Region(RegionError::Merging(_)))) = next
+            && let ClientOp::Get { key } = &read.asked.operation
+            && let Ok(stored) = host.disk.get(Cf::Data, key)
+            && let Ok(value) = stored.map(keys::user_value).transpose()
+        {
+            return ReadStep::Answer(Ok(RequestOutput::Value(value)));
+        }
+        next
+    }
+
+    /// A write has just been proposed.
+    pub(super) fn answer_early(&self, caller: SimCaller, host: &mut Host<'_>) {
+        if caller.kind.is_none() && host.cx.is(Mutant::AnsweredBeforeApplied) {
+            self.respond(caller, Ok(OpOutput::Done), host);
+        }
+    }
+}
