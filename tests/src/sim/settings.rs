@@ -21,7 +21,6 @@ pub(crate) struct SimSettings {
     pub(crate) stores: u64,
     pub(crate) members: u64,
     pub(crate) replicas: u32,
-    #[serde(rename = "shards")]
     pub(crate) workers: usize,
     pub(crate) clients: u64,
     pub(crate) keys: u64,
@@ -237,7 +236,7 @@ impl SimSettings {
             stores,
             members: if growth { 1 } else { pick(&mut of("members"), &[1, 3, 3, 3]) },
             replicas: pick(&mut of("replicas"), &[1, 3, 3, 3, 5, 5]),
-            workers: of("shards").random_range(1..=3),
+            workers: of("workers").random_range(1..=3),
             clients: of("clients").random_range(2..=6),
             keys: pick(&mut of("keys"), &[1, 2, 4, 12, 40, 80]),
             raft,
