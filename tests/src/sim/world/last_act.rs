@@ -34,7 +34,7 @@ enum Removed {
     Empty,
     Learner,
     /// A learner that is back at once. It stays in the other half, so the beats of its leader's process go on.
-    Sleeper,
+    Quiescent,
 }
 
 impl World {
@@ -98,17 +98,17 @@ impl World {
         };
         self.pass(UNMISSED);
         let removed =
-            self.one_of(&[Removed::Any, Removed::Empty, Removed::Learner, Removed::Sleeper]);
+            self.one_of(&[Removed::Any, Removed::Empty, Removed::Learner, Removed::Quiescent]);
         match removed {
             Removed::Any => store = self.one_of(&region.peers).store,
             Removed::Empty => self.join_as_a_learner(region.id, store, false),
-            Removed::Learner | Removed::Sleeper => {
+            Removed::Learner | Removed::Quiescent => {
                 self.join_as_a_learner(other, store, true);
                 self.join_as_a_learner(region.id, store, true);
             }
         }
         self.isolate(store.into());
-        let is_brief = removed == Removed::Sleeper;
+        let is_brief = removed == Removed::Quiescent;
         let halves = if is_brief { &[region.id][..] } else { &[region.id, other] };
         let is_out = self.insist(if is_brief { UNMISSED } else { PATIENCE }, |it| {
             let names = |id: &RegionId| it.cx.checks.newest(*id)?.peer_on(store).map(|_| *id);
