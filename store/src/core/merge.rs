@@ -223,7 +223,9 @@ pub fn rollback(
     let target = Region::try_from(step.target.clone().unwrap_or_default());
     let target = target.map_err(|error| rule(&error.to_string()))?;
     if target.id != merging.target {
-        return Err(rule("only the target itself can prove that it never takes the region in"));
+        return Err(rule(
+            "only the target itself can prove that the region is never merged into it",
+        ));
     }
     check_proof(&region, &merging, target.epoch).map_err(rule)?;
     Ok(command::rollback_merge(Stamp::of(&region, time_ms), merging.frozen, target.epoch)?)

@@ -19,7 +19,7 @@ crate::on_both!(
     a_source_stops_only_where_all_is_well,
     replicas_must_be_on_the_same_stores,
     one_merge_at_a_time_for_each_target,
-    a_target_takes_in_what_it_knows_to_be_stopped_for_it,
+    a_target_merges_what_it_knows_to_be_stopped_for_it,
     a_source_goes_on_with_the_word_of_its_target_alone,
     a_stopped_region_is_reported_until_it_is_not,
 );
@@ -128,7 +128,7 @@ fn one_merge_at_a_time_for_each_target<D: Disk>() {
     assert!(refused.contains("waits to be merged into it"), "{refused}");
 }
 
-fn a_target_takes_in_what_it_knows_to_be_stopped_for_it<D: Disk>() {
+fn a_target_merges_what_it_knows_to_be_stopped_for_it<D: Disk>() {
     let mut world = led::<D>();
     let target = world.region(2);
     let commit = |world: &World<D>, step| {
