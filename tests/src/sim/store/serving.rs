@@ -15,7 +15,7 @@ use quorate_store::core::{AdmittedRead, ReadError};
 
 use super::StoreRole;
 use super::reading::PendingRead;
-use super::transactions::Asker;
+use super::transactions::TaskOrigin;
 use super::upkeep::RequestPurpose;
 use crate::sim::agenda::MS;
 use crate::sim::careless;
@@ -144,7 +144,8 @@ impl StoreRole {
             }
             Ok(FirstStep::Transaction(task)) => {
                 if self.may_wait(caller, task.region(), host) {
-                    let task = self.begin_task(Asker::Client(caller, kind), expected, task, host);
+                    let task =
+                        self.begin_task(TaskOrigin::Client(caller, kind), expected, task, host);
                     self.tasks.entry(task).and_modify(|task| task.offered = offered);
                 }
             }

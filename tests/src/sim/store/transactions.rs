@@ -26,7 +26,7 @@ use crate::sim::promises::Expected;
 
 /// A request under way.
 pub(super) struct Task {
-    asker: Asker,
+    asker: TaskOrigin,
     transaction: Box<TxnTask>,
     next: Next,
     expected: Expected,
@@ -45,7 +45,7 @@ const ENDING: Duration = Duration::from_millis(300);
 
 /// Who waits for a request to end.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Asker {
+pub(super) enum TaskOrigin {
     Client(SimCaller, RequestKind),
     /// The store's agent, under that number.
     Agent(u64),
@@ -67,7 +67,7 @@ enum Next {
 impl StoreRole {
     pub(super) fn begin_task(
         &mut self,
-        asker: Asker,
+        asker: TaskOrigin,
         expected: Expected,
         transaction: Box<TxnTask>,
         host: &mut Host<'_>,
@@ -93,7 +93,7 @@ impl StoreRole {
     /// The store itself wants something of its regions.
     pub(super) fn chore(&mut self, call: u64, chore: Box<TxnTask>, host: &mut Host<'_>) {
         let expected = Expected::LocksAfter(host.cx.checks.promises.collected_up_to);
-        self.begin_task(Asker::Agent(call), expected, chore, host);
+        self.begin_task(TaskOrigin::Agent(call), expected, chore, host);
     }
 
     pub(super) fn answer(
@@ -262,9 +262,9 @@ impl StoreRole {
                     host.cx.checks.fail(|| words);
                 }
                 match task.asker {
-                    Asker::Client(caller, kind) => self.answer(caller, kind, answer, host),
-                    Asker::Agent(call) => self.feed(AgentEvent::Chore(call, answer), host),
-                    Asker::Read(read) => self.opened(read, answer, host),
+                    TaskOrigin::Client(caller, kind) => self.answer(caller, kind, answer, host),
+                    TaskOrigin::Agent(call) => self.feed(AgentEvent::Chore(call, answer), host),
+                    TaskOrigin::Read(read) => self.opened(read, answer, host),
                 }
                 return woken.into_iter().for_each(|number| self.call(number, host));
             }
@@ -296,7 +296,7 @@ impl StoreRole {
             SettleStep::Ready => return self.go_on(ServingJob::Next(read), host),
             SettleStep::Wait => {}
             SettleStep::Open(chore) => {
-                self.begin_task(Asker::Read(number), Expected::Anything, chore, host);
+                self.begin_task(TaskOrigin::Read(number), Expected::Anything, chore, host);
             }
         }
         self.jobs.insert(number, ServingJob::Settle(read));

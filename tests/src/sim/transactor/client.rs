@@ -25,7 +25,7 @@ pub(super) const TTL_MS: u64 = 300;
 /// So many timestamps behind its start are taken with that, as the SDK does.
 pub(super) const RESERVED: u8 = 2;
 
-pub(super) struct Client {
+pub(super) struct TransactorClient {
     number: u64,
     pub(super) accounts: u64,
     pub(super) world: TransactorPost,
@@ -44,7 +44,7 @@ pub(super) struct Work {
     pub(super) sets_bounds: bool,
 }
 
-impl Client {
+impl TransactorClient {
     pub(super) fn new(number: u64, accounts: u64, world: TransactorPost) -> Self {
         Self { number, accounts, world, routes: Routes::default() }
     }

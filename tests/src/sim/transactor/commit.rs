@@ -8,7 +8,7 @@ use quorate_proto::wire::kvrpcpb::{
 use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
 use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
 
-use super::client::{Client, RESERVED, Work};
+use super::client::{RESERVED, TransactorClient, Work};
 use super::lock::NOTE;
 use super::routes::Open;
 use crate::snapshot_isolation::Outcome;
@@ -25,7 +25,7 @@ enum Way {
 }
 
 /// What came of a prewrite.
-enum Prewritten {
+enum PrewriteOutcome {
     Locked,
     /// It commits at that timestamp or later, as soon as all keys are locked.
     Async(u64),
@@ -33,7 +33,7 @@ enum Prewritten {
     Refused,
 }
 
-impl Client {
+impl TransactorClient {
     pub(super) async fn commit(&self, work: &Work, puts: &[Mutation]) -> Outcome {
         let route = self.routes.find(&self.world, &puts[0].key).await;
         let is_one_region = puts.iter().all(|Mutation { key, .. }| route.has(key));
@@ -48,10 +48,10 @@ impl Client {
             let route = self.routes.find(&self.world, first).await;
             let part = rest.iter().take_while(|Mutation { key, .. }| route.has(key)).count();
             match self.prewrite(work, puts, &rest[..part], way).await {
-                Ok(Prewritten::Locked) => is_async = false,
-                Ok(Prewritten::Async(at)) => least = least.max(at),
-                Ok(Prewritten::Committed(at)) => return Outcome::Committed(at),
-                Ok(Prewritten::Refused) => return self.rollback(work, puts).await,
+                Ok(PrewriteOutcome::Locked) => is_async = false,
+                Ok(PrewriteOutcome::Async(at)) => least = least.max(at),
+                Ok(PrewriteOutcome::Committed(at)) => return Outcome::Committed(at),
+                Ok(PrewriteOutcome::Refused) => return self.rollback(work, puts).await,
                 Err(Open) => return Outcome::Unknown,
             }
             rest = &rest[part..];
@@ -119,7 +119,7 @@ impl Client {
         all: &[Mutation],
         part: &[Mutation],
         way: Way,
-    ) -> Result<Prewritten, Open> {
+    ) -> Result<PrewriteOutcome, Open> {
         // As Go's client: readers may push the commit, and one that would be late takes two phases.
         let (min_commit_ts, max_commit_ts) = match work.sets_bounds {
             true => (work.start + 1, work.start + (BOUND_MS << 18)),
@@ -170,13 +170,13 @@ impl Client {
                 None if one_pc_commit_ts > 0 => {
                     let is_taken = !work.sets_bounds && one_pc_commit_ts == offered;
                     self.world.0.borrow_mut().offers_taken += u64::from(is_taken);
-                    return Ok(Prewritten::Committed(one_pc_commit_ts));
+                    return Ok(PrewriteOutcome::Committed(one_pc_commit_ts));
                 }
-                None if min_commit_ts > 0 => return Ok(Prewritten::Async(min_commit_ts)),
-                None => return Ok(Prewritten::Locked),
+                None if min_commit_ts > 0 => return Ok(PrewriteOutcome::Async(min_commit_ts)),
+                None => return Ok(PrewriteOutcome::Locked),
                 Some(error) => match &error.locked {
                     Some(lock) => self.resolve(lock).await,
-                    None => return Ok(Prewritten::Refused),
+                    None => return Ok(PrewriteOutcome::Refused),
                 },
             }
         }

@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use quorate_proto::wire::kvrpcpb::{Mutation, Op};
 
-use super::client::{Client, Work};
+use super::client::{TransactorClient, Work};
 use super::routes::Open;
 use crate::snapshot_isolation::Outcome;
 
@@ -16,7 +16,7 @@ pub(super) fn list(number: u64) -> Bytes {
     format!("k{number:03}/list").into()
 }
 
-impl Client {
+impl TransactorClient {
     pub(super) async fn edit_lists(&self, name: String) {
         let mut work = self.begin(name).await;
         let outcome = self.edit(&mut work).await.unwrap_or(Outcome::Aborted);

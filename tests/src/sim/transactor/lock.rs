@@ -7,7 +7,7 @@ use quorate_proto::wire::kvrpcpb::{
 use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
 use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
 
-use super::client::{Client, TTL_MS, Work, balance};
+use super::client::{TTL_MS, TransactorClient, Work, balance};
 use super::routes::Open;
 use crate::snapshot_isolation::Step;
 
@@ -25,7 +25,7 @@ pub(super) fn changes_primary(start: u64) -> bool {
     (start >> 18).is_multiple_of(3)
 }
 
-impl Client {
+impl TransactorClient {
     /// Locks a key, and returns what is in that account. `Err`: the transaction has to be given up.
     pub(super) async fn lock(
         &self,

@@ -26,7 +26,7 @@ use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Respo
 use quorate_proto::{NodeId, StoreId};
 use rand::rngs::SmallRng;
 
-use self::client::Client;
+use self::client::TransactorClient;
 pub(crate) use self::owner::OWNED;
 use self::owner::Owner;
 use super::agenda::MS;
@@ -52,7 +52,7 @@ enum Wish {
 }
 
 /// What came of a wish.
-enum Heard {
+enum TransactorNews {
     Told(PdReply),
     Answer(Box<Response>),
     /// Nobody has answered, or time has passed.
@@ -65,7 +65,7 @@ struct Post {
     now: u64,
     wishes: Vec<(u64, Wish)>,
     waits: BTreeSet<u64>,
-    heard: BTreeMap<u64, Heard>,
+    heard: BTreeMap<u64, TransactorNews>,
     next: u64,
     /// It begins no further transaction.
     stopped: bool,
@@ -96,7 +96,7 @@ pub(crate) struct Transactor {
 struct TransactorPost(Rc<RefCell<Post>>);
 
 impl TransactorPost {
-    async fn wish(&self, wish: Wish) -> Heard {
+    async fn wish(&self, wish: Wish) -> TransactorNews {
         let number = {
             let mut post = self.0.borrow_mut();
             post.next += 1;
@@ -125,8 +125,10 @@ impl TransactorPost {
     async fn timestamps(&self, count: u8) -> u64 {
         loop {
             match self.wish(Wish::Placement(PdRequest::Timestamps(count).into())).await {
-                Heard::Told(PdReply::Timestamp(timestamp)) => return timestamp,
-                Heard::Told(_) | Heard::Answer(_) | Heard::Nothing => self.sleep(20).await,
+                TransactorNews::Told(PdReply::Timestamp(timestamp)) => return timestamp,
+                TransactorNews::Told(_) | TransactorNews::Answer(_) | TransactorNews::Nothing => {
+                    self.sleep(20).await
+                }
             }
         }
     }
@@ -161,7 +163,8 @@ impl Transactor {
             broken: None,
         };
         let post = Rc::new(RefCell::new(post));
-        let client = Client::new(number, settings.accounts, TransactorPost(Rc::clone(&post)));
+        let client =
+            TransactorClient::new(number, settings.accounts, TransactorPost(Rc::clone(&post)));
         let run = || -> Pin<Box<dyn Future<Output = ()>>> { Box::pin(client.run()) };
         let mut task = (number <= settings.transactors).then(run);
         if number <= settings.owners {
@@ -208,7 +211,8 @@ impl Transactor {
 
     /// Looks at all accounts once more: whatever others have left there is finished.
     pub(crate) fn sweep(&mut self, accounts: u64, cx: &mut Cx) {
-        let client = Client::new(self.number, accounts, TransactorPost(Rc::clone(&self.post)));
+        let client =
+            TransactorClient::new(self.number, accounts, TransactorPost(Rc::clone(&self.post)));
         self.task = Some(Box::pin(client.sweep()));
         self.go_on(cx);
     }
@@ -216,7 +220,8 @@ impl Transactor {
     /// Brings transactions to their end, unless it is at others.
     pub(crate) fn end_transactions(&mut self, locks: Vec<LockInfo>, cx: &mut Cx) {
         if self.task.is_none() {
-            let client = Client::new(self.number, 0, TransactorPost(Rc::clone(&self.post)));
+            let client =
+                TransactorClient::new(self.number, 0, TransactorPost(Rc::clone(&self.post)));
             self.task = Some(Box::pin(client.end_all(locks)));
             self.go_on(cx);
         }
@@ -278,7 +283,7 @@ impl Transactor {
         matches!(asked, Asked::Prewrite(_) | Asked::Commit(_) | Asked::Once(_)) && world.once_in(3)
     }
 
-    fn hear(&mut self, call: u64, heard: Heard, cx: &mut Cx) {
+    fn hear(&mut self, call: u64, heard: TransactorNews, cx: &mut Cx) {
         let waits = self.post.borrow_mut().waits.remove(&call);
         if waits {
             self.post.borrow_mut().heard.insert(call, heard);
@@ -301,18 +306,18 @@ impl Transactor {
         if self.asked_placement == call && self.post.borrow().waits.contains(&call) {
             self.placement = cx.next_member(self.placement);
         }
-        self.hear(call, Heard::Nothing, cx);
+        self.hear(call, TransactorNews::Nothing, cx);
     }
 
     pub(crate) fn told(&mut self, call: u64, told: PdReply, cx: &mut Cx) {
         if let PdReply::NotLeader(hint) = &told {
             self.placement = hint.unwrap_or_else(|| cx.next_member(self.placement));
         }
-        self.hear(call, Heard::Told(told), cx);
+        self.hear(call, TransactorNews::Told(told), cx);
     }
 
     /// `None`: nobody listens there.
     pub(crate) fn answered(&mut self, call: u64, answer: Option<Box<Response>>, cx: &mut Cx) {
-        self.hear(call, answer.map_or(Heard::Nothing, Heard::Answer), cx);
+        self.hear(call, answer.map_or(TransactorNews::Nothing, TransactorNews::Answer), cx);
     }
 }

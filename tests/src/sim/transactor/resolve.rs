@@ -8,7 +8,7 @@ use quorate_proto::wire::kvrpcpb::{
 use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
 use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
 
-use super::client::Client;
+use super::client::TransactorClient;
 use super::lock::changes_primary;
 use super::routes::Open;
 
@@ -24,7 +24,7 @@ enum Fate {
     Leftover,
 }
 
-impl Client {
+impl TransactorClient {
     /// Makes way, or waits a little. What fails is tried again by whoever meets the lock again.
     pub(super) async fn resolve(&self, lock: &LockInfo) {
         self.pass(lock, 0).await;

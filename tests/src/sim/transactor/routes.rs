@@ -8,7 +8,7 @@ use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
 use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
 use quorate_proto::{Peer, Region, memcomparable};
 
-use super::{Heard, TransactorPost, Wish};
+use super::{TransactorNews, TransactorPost, Wish};
 use crate::sim::agenda::MS;
 use crate::sim::messages::{PdReply, PdRequest};
 
@@ -17,12 +17,12 @@ const PATIENCE: u64 = 5_000 * MS;
 
 /// A region and its leader, as the client knows them.
 #[derive(Clone)]
-pub(super) struct Route {
+pub(super) struct TransactorRoute {
     pub(super) region: Region,
     leader: Option<Peer>,
 }
 
-impl Route {
+impl TransactorRoute {
     pub(super) fn has(&self, plain: &[u8]) -> bool {
         self.region.range.contains(&memcomparable::encode(plain))
     }
@@ -41,7 +41,7 @@ pub(super) struct Open;
 /// The regions that a client knows.
 #[derive(Default)]
 pub(super) struct Routes {
-    known: RefCell<Vec<Route>>,
+    known: RefCell<Vec<TransactorRoute>>,
     is_raw: bool,
 }
 
@@ -50,7 +50,7 @@ impl Routes {
         Self { is_raw: true, ..Self::default() }
     }
 
-    pub(super) async fn find(&self, world: &TransactorPost, plain: &[u8]) -> Route {
+    pub(super) async fn find(&self, world: &TransactorPost, plain: &[u8]) -> TransactorRoute {
         let key = if self.is_raw { plain.to_vec() } else { memcomparable::encode(plain) };
         loop {
             let known =
@@ -60,11 +60,13 @@ impl Routes {
             }
             let ask = PdRequest::Region(key.clone().into());
             match world.wish(Wish::Placement(ask.into())).await {
-                Heard::Told(PdReply::Region(Some((region, leader)))) => {
+                TransactorNews::Told(PdReply::Region(Some((region, leader)))) => {
                     self.forget(&region);
-                    self.known.borrow_mut().push(Route { region, leader });
+                    self.known.borrow_mut().push(TransactorRoute { region, leader });
                 }
-                Heard::Told(_) | Heard::Answer(_) | Heard::Nothing => world.sleep(20).await,
+                TransactorNews::Told(_) | TransactorNews::Answer(_) | TransactorNews::Nothing => {
+                    world.sleep(20).await
+                }
             }
         }
     }
@@ -79,7 +81,7 @@ impl Routes {
         &self,
         world: &TransactorPost,
         plain: &[u8],
-        make: impl Fn(&Route, TxnContext) -> Asked,
+        make: impl Fn(&TransactorRoute, TxnContext) -> Asked,
     ) -> Result<Response, Open> {
         let (until, mut is_retry_request) = (world.now() + PATIENCE, false);
         while world.now() < until {
@@ -100,7 +102,7 @@ impl Routes {
             let asked = make(&route, context);
             let heard = world.wish(Wish::Store(peer.store, Box::new(asked))).await;
             is_retry_request = true;
-            let Heard::Answer(mut answer) = heard else {
+            let TransactorNews::Answer(mut answer) = heard else {
                 self.forget(&route.region);
                 world.sleep(10).await;
                 continue;
@@ -116,12 +118,12 @@ impl Routes {
         Err(Open)
     }
 
-    fn learn(&self, route: &Route, error: &errorpb::Error) {
+    fn learn(&self, route: &TransactorRoute, error: &errorpb::Error) {
         self.forget(&route.region);
         let leader = error.not_leader.as_ref().and_then(|told| told.leader);
         if let Some(leader) = leader.and_then(|leader| Peer::try_from(leader).ok()) {
             let region = route.region.clone();
-            self.known.borrow_mut().push(Route { region, leader: Some(leader) });
+            self.known.borrow_mut().push(TransactorRoute { region, leader: Some(leader) });
         }
     }
 }
