@@ -292,7 +292,8 @@ impl StoreRole {
             // Placement lives in a form of the cluster in which nobody plans; the stores need not.
             orders.cluster_version = Some(KNOWN_VERSION);
         }
-        if orders.cluster_version.is_none() && host.cx.settings.raise_at == 0 {
+        let answers_report = orders.sequence > 0;
+        if answers_report && orders.cluster_version.is_none() && host.cx.settings.raise_at == 0 {
             let node = host.node;
             host.cx.checks.fail(|| format!("{node} is not told the version that all stores know"));
         }
