@@ -150,7 +150,12 @@ impl Leader {
     fn may_make_way(&self, info: &RegionStatus, lost: &BTreeSet<StoreId>) -> bool {
         let region = info.region.id;
         let Some(operator) = self.operators.of(region) else { return false };
-        let makes_better = operator.by != "request" && operator.goal.moves_replica().0.is_some();
+        let is_lost = |store: StoreId| lost.contains(&store);
+        let votes = |store| info.region.peer_on(store).is_some_and(|peer| peer.role == Role::Voter);
+        // Of two lost voters, the second would overtake the repair of the first at every patrol.
+        let repairs = |from| is_lost(from) && votes(from);
+        let from = operator.goal.moves_replica().0;
+        let makes_better = operator.by != "request" && from.is_some_and(|from| !repairs(from));
         let leaves = |store: StoreId| {
             let records = self.members.of(region).iter();
             let mut of = records.filter(|record| StoreId::from(record.node) == store);
@@ -160,7 +165,7 @@ impl Leader {
         makes_better
             && !info.is_joint()
             && !self.operators.may_be_entering(region)
-            && voters.any(|peer| lost.contains(&peer.store) && !leaves(peer.store))
+            && voters.any(|peer| is_lost(peer.store) && !leaves(peer.store))
     }
 
     /// Leaving stores that lead a region which evict-leader will move.

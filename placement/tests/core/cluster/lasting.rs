@@ -87,6 +87,27 @@ fn a_lost_voter_does_not_wait_for_a_move_that_only_makes_things_better() {
 }
 
 #[test]
+fn a_second_lost_voter_waits_for_the_replacement_of_the_first() {
+    let mut cluster = Cluster::new(7, 1);
+    cluster.set("store.down_ms", "60000");
+    cluster.set("replicas", "5");
+    cluster.seconds(40);
+    let (voters, leader) = (cluster.voters(FIRST), cluster.regions[&FIRST].leader.0);
+    let lost: Vec<u64> = voters.iter().copied().filter(|store| *store != leader).take(2).collect();
+    for (store, behaviour) in &mut cluster.stores {
+        (behaviour.dead, behaviour.slow) = (lost.contains(store), !voters.contains(store));
+    }
+    cluster.seconds(100);
+    let ends: Vec<&End> = cluster.leader.operators().ended().map(|ended| &ended.end).collect();
+    assert!(!ends.contains(&&End::Overtaken), "{ends:?}");
+    assert_eq!(cluster.learners(FIRST).len(), 1);
+    cluster.stores.values_mut().for_each(|behaviour| behaviour.slow = false);
+    cluster.seconds(100);
+    let alive: Vec<u64> = (1..=7).filter(|store| !lost.contains(store)).collect();
+    assert_eq!(cluster.voters(FIRST), alive);
+}
+
+#[test]
 fn what_a_person_asked_for_is_not_overtaken() {
     let mut cluster = Cluster::new(5, 1);
     cluster.set("store.down_ms", "60000");
