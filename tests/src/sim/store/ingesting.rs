@@ -40,7 +40,8 @@ impl StoreRole {
         }
         let header = IngestHeader {
             context: Some(asked.context),
-            start_ts: cx.now(),
+            // It names the files. No two have the same, as with placement's timestamps.
+            start_ts: cx.ingested + 1,
             ..IngestHeader::default()
         };
         let Ok(plan) = IngestPlan::new(&self.directory, header) else { return false };
