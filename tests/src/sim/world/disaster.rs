@@ -56,6 +56,8 @@ impl World {
         }
         self.clients.iter_mut().for_each(|client| client.stopped = true);
         self.heal();
+        // No further versions become old, or regions would never sleep.
+        self.cx.settings.retention_ms = 0;
         self.pass(self.cx.net.late_until.saturating_sub(self.cx.now()) + 4_000 * MS);
         self.until(10_000 * MS, "the end of all operations", World::is_idle);
 

@@ -31,9 +31,27 @@ impl World {
         self.processes.entry(node).and_modify(|process| process.hangs_until = until);
     }
 
-    /// In a world at rest: while one replica's disk is full its region is read and deleted from, and a put
+    /// In a world at rest, one disk has its trouble alone.
+    pub(super) fn bears_a_bad_disk(&mut self) {
+        self.do_one_of(&[(2, World::refuses_what_does_not_fit), (1, World::outlasts_a_stall)]);
+    }
+
+    /// The disk of a leader hangs for long enough to count as stalled, while clients work.
+    fn outlasts_a_stall(&mut self) {
+        let key = self.some_key();
+        let region = self.cx.checks.region_of(&key);
+        let Some(node) = region.and_then(|region| self.leader_of(region.id)) else { return };
+        self.hang(node, self.cx.now() + TROUBLE.1);
+        self.start_clients(0);
+        self.pass(TROUBLE.1);
+        if self.serves_everybody() {
+            self.settle();
+        }
+    }
+
+    /// While one replica's disk is full its region is read and deleted from, and a put
     /// waits until there is room again.
-    pub(super) fn refuses_what_does_not_fit(&mut self) {
+    fn refuses_what_does_not_fit(&mut self) {
         let key = self.some_key();
         let Some(region) = self.cx.checks.region_of(&key) else { return };
         let node = NodeId::from(self.one_of(&region.peers).store);

@@ -51,7 +51,7 @@ impl World {
         self.read_all_keys();
         self.settle();
         if self.cx.settings.deeds.disk > 0 && self.cx.checks.broken.is_none() {
-            self.refuses_what_does_not_fit();
+            self.bears_a_bad_disk();
         }
     }
 
