@@ -5,6 +5,8 @@
 mod lone;
 #[path = "own_moves.rs"]
 mod moves;
+#[path = "own_standby.rs"]
+mod standby;
 #[path = "own_watched.rs"]
 mod watched;
 
@@ -32,6 +34,8 @@ struct Group {
     last: u64,
     /// Since when members are dead.
     dead: BTreeMap<NodeId, Instant>,
+    /// Members that answer, and get no further than this in the log.
+    stuck: BTreeMap<NodeId, u64>,
     /// What was done, in words.
     done: Vec<String>,
 }
@@ -74,6 +78,7 @@ impl Group {
             now: seconds(0),
             last: 1_000,
             dead: BTreeMap::new(),
+            stuck: BTreeMap::new(),
             done: Vec::new(),
         }
     }
@@ -87,10 +92,11 @@ impl Group {
 
     fn standing(&self) -> PeerStanding {
         let others = self.machine.state.members().values().filter(|member| member.id != self.me);
+        let reached = |member| LogIndex(self.stuck.get(&member).copied().unwrap_or(self.last));
         let other = |member: &PlacementMember| Other {
             member: member.id,
-            matched: LogIndex(self.last),
-            applied: Some(LogIndex(self.last)),
+            matched: reached(member.id),
+            applied: Some(reached(member.id)),
             snapshot: None,
             silent_ms: self
                 .dead
@@ -344,28 +350,6 @@ fn a_leader_that_is_replaced_hands_over_first() {
     group.until("it is out", |group| !group.machine.state.members().contains_key(&me));
     assert!(group.done.iter().any(|what| what == "lead 2"), "{:?}", group.done);
     assert_eq!(group.voters(), [NodeId(2), NodeId(3), new].into());
-}
-
-#[test]
-fn a_voter_that_is_lost_for_long_is_replaced_by_one_that_stands_by() {
-    let mut group = Group::founded(3);
-    let change = vec![("store.down_ms".to_owned(), "60000".to_owned())];
-    assert_eq!(group.machine.apply(Command::ChangeSettings(change)), CommandOutcome::Done);
-    let new = group.ask(4);
-    group.until("it stands by", |group| group.state_of(new) == Some("StandbyLearner"));
-    group.dead.insert(NodeId(3), group.now);
-    group.until("it votes", |group| group.voters().contains(&new));
-    group.until("the lost one is out", |group| {
-        !group.machine.state.members().contains_key(&NodeId(3))
-    });
-    // The next one does not wait until that one is forgotten, ten minutes later.
-    let next = group.ask(5);
-    group.until("it is ready", |group| group.state_of(next) == Some("Pairing"));
-    group.dead.insert(NodeId(2), group.now);
-    for _ in 0..500 {
-        group.look();
-    }
-    assert!(group.voters().contains(&next), "waits: {}", group.leader.own_waits());
 }
 
 #[test]

@@ -152,6 +152,7 @@ impl Leader {
         let stands_by = |record: &&MemberRecord| {
             record.aim == (Aim::Vote { replacing: None })
                 && !record.held
+                && !record.stale
                 && group.on(record.node).is_some_and(|member| member.alive)
                 && matches!(
                     record.state,

@@ -1,0 +1,44 @@
+//! Members of placement that stand by take the place of voters that are lost.
+
+use quorate_placement::core::command::{Command, CommandOutcome};
+use quorate_proto::NodeId;
+
+use super::Group;
+
+#[test]
+fn a_voter_that_is_lost_for_long_is_replaced_by_one_that_stands_by() {
+    let mut group = Group::founded(3);
+    let change = vec![("store.down_ms".to_owned(), "60000".to_owned())];
+    assert_eq!(group.machine.apply(Command::ChangeSettings(change)), CommandOutcome::Done);
+    let new = group.ask(4);
+    group.until("it stands by", |group| group.state_of(new) == Some("StandbyLearner"));
+    group.dead.insert(NodeId(3), group.now);
+    group.until("it votes", |group| group.voters().contains(&new));
+    group.until("the lost one is out", |group| {
+        !group.machine.state.members().contains_key(&NodeId(3))
+    });
+    // The next one does not wait until that one is forgotten, ten minutes later.
+    let next = group.ask(5);
+    group.until("it is ready", |group| group.state_of(next) == Some("Pairing"));
+    group.dead.insert(NodeId(2), group.now);
+    for _ in 0..500 {
+        group.look();
+    }
+    assert!(group.voters().contains(&next), "waits: {}", group.leader.own_waits());
+}
+
+#[test]
+fn one_that_does_not_get_on_is_not_chosen_again() {
+    let mut group = Group::founded(3);
+    let change = vec![("store.down_ms".to_owned(), "60000".to_owned())];
+    assert_eq!(group.machine.apply(Command::ChangeSettings(change)), CommandOutcome::Done);
+    let stuck = group.ask(4);
+    group.until("it stands by", |group| group.state_of(stuck) == Some("StandbyLearner"));
+    group.stuck.insert(stuck, group.last);
+    group.last += 100_000;
+    group.dead.insert(NodeId(3), group.now);
+    group.until("it is stale", |group| group.told().iter().any(|told| told.contains("is stale")));
+    let healthy = group.ask(5);
+    group.until("the other one votes", |group| group.voters().contains(&healthy));
+    assert_eq!(group.voters(), [NodeId(1), NodeId(2), healthy].into());
+}
