@@ -52,8 +52,9 @@ pub fn check(around: ReplicaContext<'_>, info: &RegionStatus) -> CheckResult {
             voters.len()
         ));
     }
-    if let Some(gone) = voters.iter().find(is_lost) {
-        return replace(around, info, gone.store, "which is lost");
+    let lost: Vec<StoreId> = voters.iter().filter(is_lost).map(|peer| peer.store).collect();
+    if let Some(verdict) = replace_lost(around, info, &lost, voters.len()) {
+        return verdict;
     }
     let learners = || region.peers.iter().filter(|peer| peer.role == Role::Learner);
     if let Some(gone) = learners().find(|peer| around.lost.contains(&peer.store)) {
@@ -137,6 +138,28 @@ fn is_coming(record: &MemberRecord) -> bool {
                 | MemberState::Zombie
                 | MemberState::Removed
         )
+}
+
+/// Any of the `lost` voters for which there is a store. Without one they go, where fewer are wanted.
+fn replace_lost(
+    around: ReplicaContext<'_>,
+    info: &RegionStatus,
+    lost: &[StoreId],
+    voters: usize,
+) -> Option<CheckResult> {
+    let (&first, mut stuck) = (lost.first()?, None);
+    for &from in lost {
+        match replace(around, info, from, "which is lost") {
+            repair @ CheckResult::Repair(_) => return Some(repair),
+            other @ (CheckResult::Fine | CheckResult::Stuck(_)) => stuck = stuck.or(Some(other)),
+        }
+    }
+    let wanted = around.view.policy.rules.voters_at(&info.region.range.start) as usize;
+    if voters <= wanted {
+        return stuck;
+    }
+    let reason = format!("{voters} voters, {wanted} are wanted, and {first} is lost");
+    Some(repair(info, Goal::remove_replica(first), reason))
 }
 
 /// A standby learner is the first choice; then any store that may have a replica.

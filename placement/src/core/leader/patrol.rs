@@ -144,18 +144,16 @@ impl Leader {
         }
     }
 
-    /// A lost voter does not wait for what only makes a region better: that is given up for it. What
+    /// A lost voter does not wait for a move that only makes a region better: that is given up. What
     /// people asked for stays, and what replaces a lost voter already, or has come to its joint
     /// change.
     fn may_make_way(&self, info: &RegionStatus, lost: &BTreeSet<StoreId>) -> bool {
         let region = info.region.id;
         let Some(operator) = self.operators.of(region) else { return false };
         let is_lost = |store: StoreId| lost.contains(&store);
-        let votes = |store| info.region.peer_on(store).is_some_and(|peer| peer.role == Role::Voter);
         // Of two lost voters, the second would overtake the repair of the first at every patrol.
-        let repairs = |from| is_lost(from) && votes(from);
         let from = operator.goal.moves_replica().0;
-        let makes_better = operator.by != "request" && from.is_some_and(|from| !repairs(from));
+        let makes_better = operator.by != "request" && from.is_some_and(|from| !is_lost(from));
         let leaves = |store: StoreId| {
             let records = self.members.of(region).iter();
             let mut of = records.filter(|record| StoreId::from(record.node) == store);

@@ -98,13 +98,28 @@ fn a_second_lost_voter_waits_for_the_replacement_of_the_first() {
         (behaviour.dead, behaviour.slow) = (lost.contains(store), !voters.contains(store));
     }
     cluster.seconds(100);
-    let ends: Vec<&End> = cluster.leader.operators().ended().map(|ended| &ended.end).collect();
-    assert!(!ends.contains(&&End::Overtaken), "{ends:?}");
     assert_eq!(cluster.learners(FIRST).len(), 1);
     cluster.stores.values_mut().for_each(|behaviour| behaviour.slow = false);
     cluster.seconds(100);
     let alive: Vec<u64> = (1..=7).filter(|store| !lost.contains(store)).collect();
     assert_eq!(cluster.voters(FIRST), alive);
+    let ends: Vec<&End> = cluster.leader.operators().ended().map(|ended| &ended.end).collect();
+    assert!(!ends.contains(&&End::Overtaken), "{ends:?}");
+}
+
+#[test]
+fn a_lost_voter_that_nobody_can_replace_goes_where_fewer_are_wanted() {
+    let mut cluster = Cluster::new(5, 1);
+    cluster.set("store.down_ms", "60000");
+    cluster.set("replicas", "5");
+    cluster.seconds(40);
+    cluster.stores.get_mut(&5).unwrap().dead = true;
+    cluster.seconds(100);
+    assert_eq!(cluster.voters(FIRST), [1, 2, 3, 4, 5]);
+    cluster.set("replicas", "3");
+    cluster.seconds(40);
+    let voters = cluster.voters(FIRST);
+    assert!(voters.len() == 3 && !voters.contains(&5), "{voters:?}");
 }
 
 #[test]
