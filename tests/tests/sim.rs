@@ -160,7 +160,7 @@ fn seeds_keep_all_promises() {
         ("deadlocks", sum(|outcome| outcome.deadlocks), count / 50),
         ("collected versions", sum(|outcome| outcome.collected), count),
         ("stale reads", sum(|outcome| outcome.stale), count),
-        ("refusals of a stalled store", sum(|outcome| outcome.sent_away), count / 50),
+        ("refusals of a stalled store", sum(|outcome| outcome.sent_away), count),
         ("elections", sum(|outcome| outcome.elections), count),
         ("resumed snapshots", sum(|outcome| outcome.transfers.resumed), count / 10),
         ("of them after a restart", sum(|outcome| outcome.transfers.restored), count / 50),

@@ -71,7 +71,7 @@ impl LogReadahead {
         std::mem::replace(&mut self.asked, at + AHEAD).max(at)..at + AHEAD
     }
 
-    /// The folder may have very many files: it is listed only once the known one is written no more.
+    /// The folder may have very many files: it is listed only where the known one seems to stand still.
     fn find_file(&mut self, folder: &Path) {
         let modified = |file: &Path| file.metadata().and_then(|it| it.modified()).ok();
         let before = std::mem::replace(&mut self.modified, modified(&self.file));

@@ -40,7 +40,7 @@ impl StoreRole {
         }
         let header = IngestHeader {
             context: Some(asked.context),
-            // It names the files. No two have the same, as with placement's timestamps.
+            // It names the files. No two that are proposed have the same, as with placement's timestamps.
             start_ts: cx.ingested + 1,
             ..IngestHeader::default()
         };

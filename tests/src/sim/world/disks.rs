@@ -7,8 +7,8 @@ use crate::sim::agenda::MS;
 use crate::sim::chance::Span;
 use crate::sim::messages::ClientOp;
 
-/// Most are long enough to count as stalled.
-const TROUBLE: Span = (3_000 * MS, 9_000 * MS);
+/// From less than an election takes to long enough to count as stalled.
+const TROUBLE: Span = (500 * MS, 9_000 * MS);
 /// For a process to find its disk full, and for its beats to tell the others.
 const NOTICED: u64 = 1_000 * MS;
 
