@@ -14,6 +14,9 @@ esac
 # The program as this checkout calls it: a link into the build folder.
 QUORATE="$QUORATE_ROOT/quorate"
 
+# shellcheck source=scripts/rocksdb-lib.sh
+. "$QUORATE_ROOT/scripts/rocksdb-lib.sh"
+
 # An option that takes a value has one. $1: the option, $2: how many arguments are left, with it.
 needs_value() {
     case "$1" in
@@ -96,11 +99,7 @@ set_up() {
     fi
     mkdir -p "$CARGO_TARGET_DIR"
     own_build
-    if compgen -G "$CARGO_TARGET_DIR/debug/deps/*rocksdb_sys-*.rlib" >/dev/null; then
-        say "RocksDB is compiled already; building what changed ($CARGO_TARGET_DIR)"
-    else
-        say "RocksDB compiles once, which takes 11 to 30 minutes on 2 cores; later builds reuse it ($CARGO_TARGET_DIR)"
-    fi
+    set_up_rocksdb
 }
 
 # The console is tested in a real browser.
@@ -173,25 +172,14 @@ page() {
     [[ "$line" == *" 200 "* ]]
 } 2>/dev/null
 
-# Builds the program and links it into the checkout. What is run is what is tested.
-# QUORATE_PROGRAM names one that is built already.
+# Builds the release program and links it into the checkout. Tests, benchmarks and packages all use
+# this build. QUORATE_PROGRAM names a program to use instead.
 build() {
     if [ -n "${QUORATE_PROGRAM:-}" ]; then
         ln -sfn "$(realpath -- "$QUORATE_PROGRAM")" "$QUORATE"
         return
     fi
-    compile
-    ln -sfn "$CARGO_TARGET_DIR/debug/quorate" "$QUORATE"
-}
-
-# An example brings the features that tests ask of dependencies: else the tests would compile all anew.
-compile() { (cd "$QUORATE_ROOT" && cargo build --locked --workspace --bin quorate --example counter "$@"); }
-
-# Has builds in other folders link the RocksDB that is compiled already. False where there is none.
-reuse_rocksdb() {
-    local found library=""
-    for found in "$CARGO_TARGET_DIR"/debug/build/librocksdb-sys-*/out/librocksdb.a; do
-        if [ "$found" -nt "$library" ]; then library="$found"; fi
-    done
-    [ -n "$library" ] && export ROCKSDB_LIB_DIR="${library%/*}" ROCKSDB_STATIC=1
+    set_up_rocksdb
+    (cd "$QUORATE_ROOT" && cargo build --locked --release -p quorate-cli --bin quorate)
+    ln -sfn "$CARGO_TARGET_DIR/release/quorate" "$QUORATE"
 }

@@ -1,0 +1,10 @@
+#!/usr/bin/env bash
+# Runs cargo with the target directory and the RocksDB library that the other scripts use.
+#
+#   scripts/cargo.sh test --workspace --test raft leases_are_granted
+set -euo pipefail
+# shellcheck source=scripts/lib.sh
+. "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
+
+set_up
+exec cargo "$@"
