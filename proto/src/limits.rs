@@ -9,7 +9,7 @@ use thiserror::Error;
 
 /// The newest form of commands and records that this program knows (`cluster_version`): placement
 /// uses a form only once every member and every store knows it.
-pub const KNOWN_VERSION: u32 = 10;
+pub const KNOWN_VERSION: u32 = 11;
 /// Since when a region records only the keys that are watched: older stores would record those between
 /// them too, and count other revisions.
 pub const SPARSE_FEEDS_SINCE: u32 = 10;

@@ -7,7 +7,7 @@ use super::{
 
 use crate::core::command::CLUSTER_VERSION;
 
-const _: () = assert!(CLUSTER_VERSION == 10, "the default below names the newest version");
+const _: () = assert!(CLUSTER_VERSION == 11, "the default below names the newest version");
 
 const fn known(
     name: &'static str,
@@ -28,7 +28,7 @@ pub const KNOWN: &[SettingDefinition] = &[
     known(REPLICAS, "3", SettingKind::Odd, "voters of each region: 1, 3, 5 or 7"),
     known(
         CLUSTER_VERSION_NAME,
-        "10",
+        "11",
         SettingKind::Number(1, CLUSTER_VERSION as u64),
         "form of what the cluster replicates; raise it once every member of placement and every \
          store runs the newer program",
