@@ -1,6 +1,8 @@
-//! Compiles `proto/*.proto` with protox, so that no protoc is needed.
+//! Compiles `proto/*.proto` with protox, so that no protoc is needed, and finds the git commit.
 
 use std::error::Error;
+use std::path::Path;
+use std::process::Command;
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");
@@ -10,5 +12,30 @@ fn main() -> Result<(), Box<dyn Error>> {
         .build_server(false)
         .emit_rerun_if_changed(false)
         .compile_fds(descriptors)?;
+
+    // The variable serves builds without a repository, such as that of the container image.
+    println!("cargo:rerun-if-env-changed=QUORATE_COMMIT");
+    let given = std::env::var("QUORATE_COMMIT").ok().filter(|commit| !commit.is_empty());
+    let commit = given.or_else(checked_out_commit).unwrap_or_else(|| "unknown".to_owned());
+    println!("cargo:rustc-env=QUORATE_BUILD_COMMIT={commit}");
     Ok(())
+}
+
+/// Returns the commit of this checkout, and has cargo run this script again when it changes.
+fn checked_out_commit() -> Option<String> {
+    // An unpacked source archive may lie inside some other repository.
+    git(&["ls-files", "--error-unmatch", "build.rs"])?;
+    for name in ["HEAD", "logs/HEAD"] {
+        let path = git(&["rev-parse", "--git-path", name])?;
+        if Path::new(&path).exists() {
+            println!("cargo:rerun-if-changed={path}");
+        }
+    }
+    git(&["rev-parse", "--short=7", "HEAD"])
+}
+
+fn git(arguments: &[&str]) -> Option<String> {
+    let output = Command::new("git").args(arguments).output().ok()?;
+    let text = String::from_utf8(output.stdout).ok().filter(|_| output.status.success())?;
+    Some(text.trim().to_owned())
 }

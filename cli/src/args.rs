@@ -101,7 +101,7 @@ enum PlacementCommand {
 /// The whole command line.
 pub(crate) fn command() -> Command {
     let root = Command::new("quorate")
-        .version(env!("CARGO_PKG_VERSION"))
+        .version(concat!(env!("CARGO_PKG_VERSION"), " (", env!("QUORATE_BUILD_COMMIT"), ")"))
         .about("A sharded, replicated key-value database that speaks TiKV's protocol")
         .after_help(
             "Exit codes: 0 healthy or done, 1 error, 2 degraded or not known yet, 3 unavailable, \

@@ -33,6 +33,7 @@ use std::process::ExitCode;
 
 /// Runs the command line of this process and gives its exit code.
 pub fn run() -> ExitCode {
+    quorate_consensus::build_info::set_commit(env!("QUORATE_BUILD_COMMIT"));
     process::panics::install();
     match args::parse().and_then(|matches| args::run(&matches)) {
         Ok(()) => ExitCode::SUCCESS,

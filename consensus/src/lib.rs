@@ -5,6 +5,7 @@
 //! that decides is a plain value without IO (see `docs/ARCHITECTURE.md`); only
 //! [`node`], the production shell, knows threads, sockets and clocks.
 
+pub mod build_info;
 pub mod conditions;
 pub mod engine;
 mod group;

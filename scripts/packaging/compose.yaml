@@ -5,6 +5,7 @@ x-process: &process
   build:
     context: ../..
     dockerfile: scripts/packaging/Dockerfile
+    args: [QUORATE_COMMIT]
   environment:
     QUORATE_DATA: /var/lib/quorate/data
     QUORATE_STATUS_ADDRESS: 0.0.0.0:2380

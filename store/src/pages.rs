@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
 use parking_lot::RwLock;
+use quorate_consensus::build_info;
 use quorate_consensus::engine::Engine;
 use quorate_consensus::node::status::{Exposition, StatusPages};
 use quorate_proto::key;
@@ -109,7 +110,8 @@ impl StatusPages for StorePages {
             "id": state.store_id,
             "cluster_id": state.cluster_id,
             "address": self.address,
-            "version": env!("CARGO_PKG_VERSION"),
+            "version": build_info::VERSION,
+            "commit": build_info::commit(),
             "state": state.phase.name(),
             "uptime_seconds": self.started.elapsed().as_secs(),
             "regions": all.len(),

@@ -1,6 +1,7 @@
 //! The machine in numbers, the same for both roles.
 
 use super::Monitor;
+use crate::build_info;
 use crate::conditions::ConditionKind;
 use crate::node::clock;
 use crate::node::status::Exposition;
@@ -8,6 +9,9 @@ use crate::node::status::Exposition;
 impl Monitor {
     /// Writes its metrics.
     pub fn write(&self, page: &mut Exposition) {
+        let name = "quorate_build_info";
+        page.family(name, "gauge", "Always 1; the labels identify the program.");
+        page.sample(name, &[("version", build_info::VERSION), ("commit", build_info::commit())], 1);
         let detector = self.detector.lock();
         let name = "quorate_condition";
         page.family(name, "gauge", "1 while it holds: disk-full, disk-stalled, descriptors-low.");
