@@ -82,7 +82,7 @@ have_libclang() {
 
 # Everything a build needs.
 set_up() {
-    cd "$QUORATE_ROOT"
+    cd "$QUORATE_ROOT" || exit
     if ! command -v cargo >/dev/null; then
         fail "Rust is missing: install it from https://rustup.rs (1.88 or newer) and run this again"
     fi
@@ -100,6 +100,19 @@ set_up() {
     mkdir -p "$CARGO_TARGET_DIR"
     own_build
     set_up_rocksdb
+}
+
+# Checks the format and runs the linters.
+lint() {
+    local part
+    for part in fmt clippy; do
+        cargo "$part" --version >/dev/null 2>&1 ||
+            fail "cargo $part is missing: rustup component add rustfmt clippy"
+    done
+    command -v shellcheck >/dev/null || install_packages "ShellCheck" shellcheck
+    cargo fmt --all --check
+    shellcheck --external-sources scripts/{cargo,check,lib,rocksdb-lib,test}.sh
+    cargo clippy --locked --workspace --all-targets -- -D warnings
 }
 
 # The console is tested in a real browser.

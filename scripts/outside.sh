@@ -13,7 +13,6 @@ case "${1:-}" in
 esac
 set_up
 commit="$(git -C "$QUORATE_ROOT" rev-parse HEAD)" || fail "this is no clone of the repository"
-reuse_rocksdb || say "RocksDB is compiled for this, which takes 11 to 30 minutes on 2 cores"
 
 # Not below the checkout, where cargo would find its workspace and its settings.
 work="$(mktemp -d)"

@@ -15,4 +15,4 @@ case "${1:-}" in
 esac
 set_up
 build
-QUORATE_PROGRAM="$QUORATE" cargo run --quiet -p quorate-tests --example snapshot_impact -- "$@"
+QUORATE_PROGRAM="$QUORATE" cargo run --locked --release --quiet -p quorate-tests --example snapshot_impact -- "$@"

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Sets up as up.sh does, then every check and every test: format, lints, unit and golden tests,
-# seeds of the simulator, processes on the real binary, JuiceFS on a cluster. Arguments go to
-# `cargo test`, and JuiceFS is left out then.
+# Every check and every test: format, lints, unit and core tests in the dev profile, then seed sweeps,
+# process tests and JuiceFS on the release build. Installs what is missing.
+# With arguments, runs `cargo test --workspace` with them instead of all tests.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
@@ -9,16 +9,19 @@ set -euo pipefail
 set_up
 set_up_browser
 set_up_s3
-cd "$QUORATE_ROOT"
-for part in fmt clippy; do
-    cargo "$part" --version >/dev/null 2>&1 ||
-        fail "cargo $part is missing: rustup component add rustfmt clippy"
-done
 set_up_packaging
-cargo fmt --all --check
-cargo clippy --locked --workspace --all-targets -- -D warnings
-# The process tests run the program itself, and the SDK's examples.
-compile --example lease --example configuration --example transfer
-export QUORATE_PROGRAM="$CARGO_TARGET_DIR/debug/quorate"
-cargo test --locked --workspace --no-fail-fast "$@"
-[ $# -gt 0 ] || scripts/compat.sh juicefs
+lint
+build
+QUORATE_PROGRAM="$(realpath "$QUORATE")"
+export QUORATE_PROGRAM
+# The process tests also run the SDK's examples.
+cargo build --locked --workspace --example counter --example lease --example configuration --example transfer
+if [ $# -gt 0 ]; then
+    exec cargo test --locked --workspace --no-fail-fast "$@"
+fi
+
+status=0
+cargo test --locked --workspace --exclude quorate-tests --no-fail-fast || status=$?
+cargo test --locked --release -p quorate-tests --no-fail-fast || status=$?
+scripts/compat.sh juicefs || status=$?
+exit "$status"

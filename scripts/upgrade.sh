@@ -22,16 +22,16 @@ commit="$(git -C "$QUORATE_ROOT" rev-parse --quiet --verify "$name^{commit}" 2>/
     fail "this checkout has no commit $name: clone the repository with its history, or run 'git fetch --unshallow'"
 older="$QUORATE_CACHE/released/$commit/quorate"
 
-rocksdb_version() { grep -A1 '^name = "librocksdb-sys"' "$1/Cargo.lock"; }
-
 # Unoptimised, and linked against today's RocksDB where that is the same: minutes, not half an hour.
 build_older() (
     folder="$(dirname "$older")/build"
     mkdir -p "$folder"
     git -C "$QUORATE_ROOT" archive "$commit" | tar -x -C "$folder"
-    if [ "$(rocksdb_version "$folder")" = "$(rocksdb_version "$QUORATE_ROOT")" ] && reuse_rocksdb; then
-        say "building $name with the RocksDB that is compiled already"
+    if [ "$(rocksdb_crate_version "$folder")" = "$(rocksdb_crate_version "$QUORATE_ROOT")" ]; then
+        set_up_rocksdb
+        say "building $name with the cached RocksDB"
     else
+        unset ROCKSDB_LIB_DIR ROCKSDB_STATIC
         say "building $name with a RocksDB of its own, which takes 11 to 30 minutes on 2 cores"
     fi
     cd "$folder"

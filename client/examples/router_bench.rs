@@ -1,7 +1,7 @@
 //! How long a routing lookup takes, as the client does it: under the lock, with a counted handle
 //! to the region. Prints nanoseconds per lookup for several numbers of regions.
 //!
-//! `cargo run -p quorate-client --example router_bench`
+//! `cargo run --release -p quorate-client --example router_bench`
 
 use std::{hint::black_box, time::Instant};
 

@@ -2,7 +2,7 @@
 //! each side on a thread of its own. Prints operations a second, CPU-µs per operation of either
 //! side, and requests per message.
 //!
-//! `cargo run -p quorate-client --example stream_bench [SECONDS [CLIENTS]]`
+//! `cargo run --release -p quorate-client --example stream_bench [SECONDS [CLIENTS]]`
 
 use std::{
     fs,

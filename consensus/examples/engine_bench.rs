@@ -1,7 +1,7 @@
 //! What the storage engine costs on this machine: microseconds and CPU-microseconds per operation.
 //!
 //! ```text
-//! cargo run -p quorate-consensus --example engine_bench [name=value ...]
+//! cargo run --release -p quorate-consensus --example engine_bench [name=value ...]
 //! ```
 //! Names: `seconds` per line, `pipelined` (0, 1), `log_prefix` (bytes), `recycled` (log files), `memtable` (MiB),
 //! `sync_bytes` (KiB), `dir` (where to put the data), `reads` (0: only writes). CPU time includes RocksDB's own threads.

@@ -1,6 +1,6 @@
 //! What consensus itself costs: three workers in one thread, without network, closed loop.
 //!
-//! `cargo run -p quorate-consensus --example multi_raft_bench -- [--rocks] [--groups N] [--value BYTES]`
+//! `cargo run --release -p quorate-consensus --example multi_raft_bench -- [--rocks] [--groups N] [--value BYTES]`
 //!
 //! The first process leads all groups. In each round, a number of commands is spread over the
 //! groups, and everybody works until all are applied. Printed is CPU time for each command, by who

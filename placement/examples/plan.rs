@@ -1,6 +1,6 @@
 //! How long placement takes to see and to plan: 10,000 regions on three stores, a fourth one new.
 //!
-//! `cargo run -p quorate-placement --example plan [REGIONS [STORES]]` prints the time to take the
+//! `cargo run --release -p quorate-placement --example plan [REGIONS [STORES]]` prints the time to take the
 //! view of the cluster and to plan from it, each as the median and the maximum of many rounds,
 //! and what the regions, their rates and one view take in memory.
 #![allow(clippy::unwrap_used)]

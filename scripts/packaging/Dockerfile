@@ -2,7 +2,10 @@ FROM rust:1-bookworm AS build
 RUN apt-get update && apt-get install -y --no-install-recommends libclang-dev
 WORKDIR /src
 COPY . .
-RUN --mount=type=cache,target=/src/target cargo install --locked --path cli --root /out
+ARG QUORATE_COMMIT
+# The same command and profile as in scripts/lib.sh, whose result the tests run.
+RUN --mount=type=cache,target=/src/target cargo build --locked --release -p quorate-cli --bin quorate \
+    && install -D target/release/quorate /out/bin/quorate
 
 FROM debian:bookworm-slim
 RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates curl \

@@ -7,7 +7,7 @@
 //! to it as a snapshot, and writes are measured until the last one is installed.
 //!
 //! ```text
-//! cargo run -p quorate-tests --example snapshot_impact -- [--rounds N] [--seconds N] [--mib N]
+//! cargo run --release -p quorate-tests --example snapshot_impact -- [--rounds N] [--seconds N] [--mib N]
 //!     [--rate N] [--store-flag --NAME=VALUE]…
 //! ```
 #![allow(clippy::unwrap_used)]

@@ -5,7 +5,7 @@
 //! its replay a name and a sentence: `QUORATE_PIN=name QUORATE_STORY='What the bug was.'`.
 //!
 //! The mutation score, how many seeds notice which bug that was put back on purpose:
-//! `cargo test -p quorate-tests --test sim -- --ignored mutation_score --nocapture`
+//! `scripts/cargo.sh test --release -p quorate-tests --test sim -- --ignored mutation_score --nocapture`
 //! (`QUORATE_SEEDS=200` seeds for each instead of a hundred).
 #![allow(clippy::unwrap_used)]
 
@@ -76,7 +76,8 @@ fn live(case: Case) -> Result<SeedOutcome, String> {
     }
 }
 
-const REPLAY: &str = "cargo test -p quorate-tests --test sim -- --exact replay --nocapture";
+const REPLAY: &str =
+    "scripts/cargo.sh test --release -p quorate-tests --test sim -- --exact replay --nocapture";
 
 /// Lives through the cases of thirty seeds that have one; none may break a promise. With
 /// `QUORATE_SEED`, that one alone, and all that happens in it.

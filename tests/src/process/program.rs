@@ -11,7 +11,7 @@ const PATIENCE: Duration = Duration::from_secs(90);
 /// Between two looks at whether a command has ended.
 const POLL: Duration = Duration::from_millis(5);
 
-/// The program: what `QUORATE_PROGRAM` names, else the one beside this test's own build.
+/// Returns the program that `QUORATE_PROGRAM` names, else the release build in this target directory.
 ///
 /// # Panics
 /// When it was not built.
@@ -22,12 +22,12 @@ pub fn program() -> PathBuf {
         return path;
     }
     let own = std::env::current_exe().expect("a test knows its own path");
-    // target/debug/deps/process-0123 → target/debug/quorate
-    let path = own.parent().and_then(Path::parent).map(|folder| folder.join("quorate"));
+    // target/debug/deps/process-0123 → target/release/quorate
+    let path = own.ancestors().nth(3).map(|target| target.join("release/quorate"));
     path.filter(|path| path.is_file()).unwrap_or_else(|| {
         panic!(
-            "the program is not built: run `cargo build -p quorate-cli` with the same profile \
-             first, or name it with QUORATE_PROGRAM (looked beside {})",
+            "the program is not built: run `cargo build --release -p quorate-cli` first, \
+             or name it with QUORATE_PROGRAM (looked beside {})",
             own.display()
         )
     })

@@ -20,7 +20,8 @@ pub struct CliCommand {
 }
 
 /// Flags of `cargo test` that our texts name.
-const OTHERS: [&str; 6] = ["--workspace", "--test", "--lib", "--exact", "--ignored", "--nocapture"];
+const OTHERS: [&str; 7] =
+    ["--release", "--workspace", "--test", "--lib", "--exact", "--ignored", "--nocapture"];
 /// What [`joined`] puts before a comment.
 const COMMENT: &str = "// ";
 /// Endings of files, which are no settings.
