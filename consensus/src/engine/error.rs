@@ -2,6 +2,8 @@
 
 use thiserror::Error;
 
+use super::Cf;
+
 /// Why an engine could not do what it was asked for.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum EngineError {
@@ -27,6 +29,19 @@ pub enum EngineError {
         /// Which file or part.
         what: String,
         /// What the check said.
+        reason: String,
+    },
+    /// A read met a damaged SST block of a column family of [`Cf::REGIONAL`]. The engine stays
+    /// usable; [`Engine::damage`](super::Engine::damage) lists the affected range.
+    #[error(
+        "an SST file of column family {} is damaged: {reason}; the affected replicas must be \
+         rebuilt from intact ones",
+        cf.name()
+    )]
+    Damaged {
+        /// The column family.
+        cf: Cf,
+        /// What the check reported.
         reason: String,
     },
     /// The disk, or a quota on it, is full.
@@ -133,7 +148,8 @@ impl EngineError {
             | EngineError::Newer { .. }
             | EngineError::LostWrites { .. }
             | EngineError::Closed => true,
-            EngineError::Incomplete
+            EngineError::Damaged { .. }
+            | EngineError::Incomplete
             | EngineError::TooMuch
             | EngineError::NotStaged { .. }
             | EngineError::BadStaged { .. }

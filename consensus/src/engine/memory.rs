@@ -12,7 +12,7 @@
 //! [`RocksEngine`]: super::RocksEngine
 
 use std::collections::BTreeMap;
-use std::ops::{Bound, ControlFlow};
+use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -21,32 +21,30 @@ use parking_lot::Mutex;
 use super::memory_stage::{MemoryStage, StagedRecord};
 use super::versions::{Entry, Versions};
 use super::{
-    Cf, Direction, Engine, EngineError, EngineStats, Op, Reader, Resumed, Stage, Visit, WriteBatch,
-    check_staged_name,
+    Cf, Damage, Direction, Engine, EngineError, EngineStats, Op, Reader, Resumed, ScrubStep, Stage,
+    WriteBatch, check_staged_name,
 };
-
-/// Entries that a scan copies out under the lock before it calls the visitor: few at first, since
-/// most visitors stop early.
-const PAGES: (usize, usize) = (16, 1024);
 
 /// A sorted store in memory with a simulated disk. Clones are handles of the same engine.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryEngine {
-    state: Arc<Mutex<MemoryState>>,
+    pub(super) state: Arc<Mutex<MemoryState>>,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct MemoryState {
-    families: [Versions; Cf::ALL.len()],
+    pub(super) families: [Versions; Cf::ALL.len()],
     /// Number of the last batch.
     pub(super) number: u64,
     /// Open snapshots: number → how many.
-    snapshots: BTreeMap<u64, usize>,
+    pub(super) snapshots: BTreeMap<u64, usize>,
     /// Per unsynced batch, oldest first: what each change replaced.
     unsynced: Vec<Vec<(Cf, Entry)>>,
     pub(super) staged: BTreeMap<String, Arc<Vec<StagedRecord>>>,
     /// As of their last checkpoint, with its note.
     pub(super) unfinished: BTreeMap<String, (Vec<StagedRecord>, Bytes)>,
+    /// Ranges that cannot be read; see [`MemoryEngine::corrupt`].
+    pub(super) damage: Vec<Damage>,
     /// Set by a crash or a failure: what every later write returns.
     dead: Option<EngineError>,
     /// Set by a crash: reads fail as well.
@@ -90,6 +88,7 @@ impl MemoryEngine {
             number,
             staged: state.staged,
             unfinished: state.unfinished,
+            damage: state.damage,
             ..MemoryState::default()
         };
         MemoryEngine { state: Arc::new(Mutex::new(restarted)) }
@@ -110,13 +109,6 @@ impl MemoryEngine {
     pub fn fail_after(&self, changes: usize) {
         self.state.lock().changes_left = Some(changes);
     }
-
-    fn view(&self) -> MemoryView {
-        let mut state = self.state.lock();
-        let number = state.number;
-        *state.snapshots.entry(number).or_default() += 1;
-        MemoryView { state: Arc::clone(&self.state), number }
-    }
 }
 
 impl MemoryState {
@@ -124,7 +116,7 @@ impl MemoryState {
         self.dead.clone().map_or(Ok(()), Err)
     }
 
-    fn readable(&self) -> Result<(), EngineError> {
+    pub(super) fn readable(&self) -> Result<(), EngineError> {
         if self.crashed { Err(EngineError::Closed) } else { Ok(()) }
     }
 
@@ -276,8 +268,23 @@ impl Engine for MemoryEngine {
     fn approximate_size(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<u64, EngineError> {
         let state = self.state.lock();
         state.readable()?;
+        if let Some((_, error)) = state.intact_part(cf, start, end, Direction::Forward) {
+            return Err(error);
+        }
         let (start, end) = bounds(start, end);
         Ok(state.families[cf.index()].bytes(start, end))
+    }
+
+    fn damage(&self) -> Vec<Damage> {
+        self.state.lock().damage.iter().filter(|it| it.cf.number().is_some()).cloned().collect()
+    }
+
+    fn excise(&self, damage: &Damage) -> Result<(), EngineError> {
+        self.state.lock().excise(damage)
+    }
+
+    fn scrub(&self, budget_bytes: u64) -> Result<ScrubStep, EngineError> {
+        self.state.lock().scrub(budget_bytes)
     }
 
     fn stats(&self) -> EngineStats {
@@ -290,101 +297,7 @@ impl Engine for MemoryEngine {
     }
 }
 
-impl Reader for MemoryEngine {
-    fn get(&self, cf: Cf, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        let state = self.state.lock();
-        state.readable()?;
-        Ok(state.families[cf.index()].get(key, u64::MAX).cloned())
-    }
-
-    fn multi_get(&self, cf: Cf, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, EngineError> {
-        let state = self.state.lock();
-        state.readable()?;
-        let family = &state.families[cf.index()];
-        Ok(keys.iter().map(|key| family.get(key, u64::MAX).cloned()).collect())
-    }
-
-    fn scan(
-        &self,
-        cf: Cf,
-        start: &[u8],
-        end: &[u8],
-        direction: Direction,
-        visit: Visit<'_>,
-    ) -> Result<(), EngineError> {
-        self.view().scan(cf, start, end, direction, visit)
-    }
-}
-
-/// The engine as of one batch.
-struct MemoryView {
-    state: Arc<Mutex<MemoryState>>,
-    number: u64,
-}
-
-impl Drop for MemoryView {
-    fn drop(&mut self) {
-        let mut state = self.state.lock();
-        // After a crash the count went with the state.
-        let Some(count) = state.snapshots.get_mut(&self.number) else { return };
-        *count -= 1;
-        if *count == 0 {
-            state.snapshots.remove(&self.number);
-        }
-        if state.snapshots.is_empty() {
-            state.families.iter_mut().for_each(Versions::forget_stale);
-        }
-    }
-}
-
-impl Reader for MemoryView {
-    fn get(&self, cf: Cf, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        let state = self.state.lock();
-        state.readable()?;
-        Ok(state.families[cf.index()].get(key, self.number).cloned())
-    }
-
-    fn multi_get(&self, cf: Cf, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, EngineError> {
-        keys.iter().map(|key| self.get(cf, key)).collect()
-    }
-
-    fn scan(
-        &self,
-        cf: Cf,
-        start: &[u8],
-        end: &[u8],
-        direction: Direction,
-        visit: Visit<'_>,
-    ) -> Result<(), EngineError> {
-        let mut last: Option<Bytes> = None;
-        let mut limit = PAGES.0;
-        loop {
-            let (mut low, mut high) = bounds(start, end);
-            match (&last, direction) {
-                (Some(last), Direction::Forward) => low = Bound::Excluded(last),
-                (Some(last), Direction::Reverse) => high = Bound::Excluded(last),
-                (None, _) => {}
-            }
-            let page = {
-                let state = self.state.lock();
-                state.readable()?;
-                state.families[cf.index()].page(low, high, direction, self.number, limit)
-            };
-            for (key, value) in &page {
-                if let ControlFlow::Break(()) = visit(key, value) {
-                    return Ok(());
-                }
-            }
-            if page.len() < limit {
-                return Ok(());
-            }
-            last = page.into_iter().next_back().map(|(key, _)| key);
-            limit = (limit * 4).min(PAGES.1);
-        }
-    }
-}
-
-fn bounds<'a>(start: &'a [u8], end: &'a [u8]) -> (Bound<&'a [u8]>, Bound<&'a [u8]>) {
+pub(super) fn bounds<'a>(start: &'a [u8], end: &'a [u8]) -> (Bound<&'a [u8]>, Bound<&'a [u8]>) {
     let end = if end.is_empty() { Bound::Unbounded } else { Bound::Excluded(end) };
     (Bound::Included(start), end)
 }

@@ -19,9 +19,12 @@
 
 mod batch;
 mod brief;
+mod damage;
 mod error;
 mod family;
 mod memory;
+mod memory_damage;
+mod memory_read;
 mod memory_stage;
 mod options;
 mod rocks;
@@ -44,6 +47,7 @@ use bytes::Bytes;
 
 pub use self::batch::{Op, WriteBatch};
 pub use self::brief::Brief;
+pub use self::damage::{Damage, ScrubStep};
 pub use self::error::EngineError;
 pub use self::family::Cf;
 pub use self::memory::MemoryEngine;
@@ -271,6 +275,30 @@ pub trait Engine: Reader + Send + Sync + 'static {
     /// a second, from a thread that does not write.
     fn stuck(&self) -> Option<EngineError> {
         None
+    }
+
+    /// Lists the damaged ranges that reads, compactions and the scrub have found. Cheap if there are
+    /// none; otherwise it may block while it examines files. Poll it from a background thread.
+    fn damage(&self) -> Vec<Damage> {
+        Vec::new()
+    }
+
+    /// Makes a range listed by [`Engine::damage`] readable again, with arbitrary contents, and leaves
+    /// all other keys unchanged. First record durably that the range must not be served. May block.
+    ///
+    /// # Errors
+    /// [`EngineError::Damaged`]: retry with the current list. Otherwise as [`Engine::write`].
+    fn excise(&self, _damage: &Damage) -> Result<(), EngineError> {
+        Ok(())
+    }
+
+    /// Verifies the checksums of about `budget_bytes` of SST files on disk, continuing where the
+    /// last call ended. Findings in [`Cf::REGIONAL`] appear in [`Engine::damage`].
+    ///
+    /// # Errors
+    /// [`EngineError::Corrupt`] if another column family has lost data.
+    fn scrub(&self, _budget_bytes: u64) -> Result<ScrubStep, EngineError> {
+        Ok(ScrubStep { bytes: 0, pass_complete: true })
     }
 
     /// Counters and gauges. Cheap enough for a scrape, not for the hot path.

@@ -151,6 +151,7 @@ impl Applier {
                     ),
                     error @ (EngineError::Fatal { .. }
                     | EngineError::Corrupt { .. }
+                    | EngineError::Damaged { .. }
                     | EngineError::Full { .. }
                     | EngineError::Locked { .. }
                     | EngineError::Unusable { .. }
