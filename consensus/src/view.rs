@@ -27,6 +27,9 @@ pub struct GroupView {
     quiescent: AtomicU64,
     lowest_match: AtomicU64,
     kept_awake: AtomicBool,
+    /// Counts the starts and ends of quarantines, so it is odd during one.
+    quarantine_changes: AtomicU64,
+    lost_entries: AtomicBool,
     /// Locked for a claim that counts, about ten times a second, and for a stale read.
     age: Mutex<(ClosedTimestamp, Quiesced)>,
     /// Since when its leader is silent; 0: it is not.
@@ -139,6 +142,8 @@ impl GroupView {
             quiescent: AtomicU64::new(0),
             lowest_match: AtomicU64::new(0),
             kept_awake: AtomicBool::new(false),
+            quarantine_changes: AtomicU64::new(0),
+            lost_entries: AtomicBool::new(false),
             age: Mutex::default(),
             silent_since: AtomicU64::new(0),
             lost_quorum: Mutex::new(None),
@@ -189,7 +194,29 @@ impl GroupView {
     }
     /// True where the group must not fall asleep.
     pub fn is_kept_awake(&self) -> bool {
-        self.kept_awake.load(Ordering::Acquire)
+        self.kept_awake.load(Ordering::Acquire) || self.is_quarantined()
+    }
+    /// Returns true if the replica's data must not be served or sent until a snapshot replaces it.
+    pub fn is_quarantined(&self) -> bool {
+        self.quarantine_changes() % 2 == 1
+    }
+    /// Returns a number that changes whenever a quarantine starts or ends.
+    pub fn quarantine_changes(&self) -> u64 {
+        self.quarantine_changes.load(Ordering::Acquire)
+    }
+    /// Starts or ends a quarantine. Only the state machine calls this. A quiescent group must be woken.
+    pub fn set_quarantined(&self, quarantined: bool) {
+        if quarantined != self.is_quarantined() {
+            self.quarantine_changes.fetch_add(1, Ordering::SeqCst);
+        }
+    }
+    /// Returns true if the replica is quarantined or its log has lost acknowledged entries.
+    pub fn needs_rebuild(&self) -> bool {
+        self.is_quarantined() || self.lost_entries.load(Ordering::Relaxed)
+    }
+    /// Owner only: whether the log has lost acknowledged entries.
+    pub fn set_lost_entries(&self, lost: bool) {
+        self.lost_entries.store(lost, Ordering::Relaxed);
     }
     /// The state machine wants the group kept awake from now on, or does not any more: it has
     /// something to hear of the others, or to say to them. One that sleeps is not woken.

@@ -75,6 +75,7 @@ impl<T> RaftGroup<T> {
     pub(super) fn may_vote(&self, context: &GroupContext<'_>) -> bool {
         let promise = context.options.vote_promise();
         context.now >= context.votes_from
+            && !self.has_lost_entries()
             && self.contact.is_none_or(|contact| context.now.since(contact) >= promise)
     }
 
@@ -92,6 +93,7 @@ impl<T> RaftGroup<T> {
         if self.quiescence.is_quiescent() || self.is_installing() {
             return false;
         }
+        self.request_rebuild(context, effects);
         self.abdicate(context);
         self.ask_around(context, effects);
         if self.propose_quiescence(context, effects) {
@@ -116,6 +118,9 @@ impl<T> RaftGroup<T> {
     /// may be fewer than the time that has passed (a quiescent group does not count at all).
     pub(super) fn may_answer(&mut self, envelope: &Envelope, context: &GroupContext<'_>) -> bool {
         let asks = message::asks_for_vote(envelope.kind);
+        if asks && self.has_lost_entries() {
+            return false;
+        }
         if !asks || envelope.context == CAMPAIGN_TRANSFER || self.is_leader() {
             return true;
         }
@@ -218,12 +223,13 @@ impl<T> RaftGroup<T> {
 
     /// A leader without a vote hands over: it was elected while it was being demoted, and its
     /// predecessor had proposed to complete that. raft-rs would let it lead on, though nobody else
-    /// could reach it with a request for a vote.
+    /// could reach it with a request for a vote. A quarantined leader hands over too.
     fn abdicate(&mut self, context: &GroupContext<'_>) {
-        if !self.is_leader() || self.votes() || self.node.raft.lead_transferee.is_some() {
+        let may_lead = self.votes() && !self.view.is_quarantined();
+        if !self.is_leader() || may_lead || self.node.raft.lead_transferee.is_some() {
             return;
         }
-        let voters = self.members.iter().filter(|member| member.role == Role::Voter);
+        let voters = self.others().filter(|member| member.is_incoming());
         let able = voters.filter(|member| self.may_take_over(member, context));
         let behind =
             |member: &&GroupMember| (self.behind(member.peer), self.unapplied(member.peer));

@@ -25,9 +25,6 @@ pub(super) fn check(message: &Message, raft: &Raft<GroupLog>) -> Result<(), BadE
         return Err(BadEnvelope::SecondLeader { term, leader, claims: message.from });
     }
     match message.msg_type {
-        MessageType::MsgHeartbeat if message.term >= raft.term && message.commit > last => {
-            Err(BadEnvelope::BeyondOurLog { last, claimed: message.commit })
-        }
         MessageType::MsgAppendResponse if message.index > last && message.term >= raft.term => {
             Err(BadEnvelope::BeyondOurLog { last, claimed: message.index })
         }

@@ -6,7 +6,7 @@ use raft::eraftpb::MessageType;
 
 use super::asking::disowned;
 use super::closed_timestamp::ClosedTimestampClaim;
-use super::message::{BadEnvelope, HIBERNATE, HIBERNATE_ACK};
+use super::message::{BadEnvelope, HIBERNATE, HIBERNATE_ACK, REBUILD};
 use super::{GroupContext, RaftGroup, guard, message};
 use crate::multi_raft::Effects;
 
@@ -44,6 +44,7 @@ impl<T> RaftGroup<T> {
                 self.disown(&envelope, effects);
                 return self.quiescence_acknowledged(envelope, context);
             }
+            REBUILD => return self.rebuild_requested(&envelope, context),
             _ => {}
         }
         self.count_beats(context);
@@ -64,7 +65,7 @@ impl<T> RaftGroup<T> {
             ClosedTimestampClaim { time_ms: envelope.fresh_ms, commit: envelope.fresh_commit };
         let checked = message::unpack(envelope)
             .and_then(|message| guard::check(&message, &self.node.raft).map(|()| message));
-        let message = match checked {
+        let mut message = match checked {
             Ok(message) => message,
             // Late answers, of which a restart with many groups makes many.
             Err(error @ BadEnvelope::Unasked) => {
@@ -93,6 +94,7 @@ impl<T> RaftGroup<T> {
         if self.is_installing() {
             return;
         }
+        self.check_for_lost_entries(&mut message);
         let is_answer = kind == MessageType::MsgHeartbeatResponse;
         let quiet = kind == MessageType::MsgHeartbeat || is_answer;
         if is_answer && self.quiescence.is_quiescent() && message.term <= self.node.raft.term {
@@ -106,7 +108,7 @@ impl<T> RaftGroup<T> {
         if !is_over && (self.quiescence.is_quiescent() || !quiet) {
             self.wake();
         }
-        if let Err(error) = self.node.step(message) {
+        if let Err(error) = self.step_raft(message) {
             tracing::debug!(group = %self.id, %error, "raft refused a message");
         }
         self.stagger();

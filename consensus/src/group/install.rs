@@ -105,6 +105,7 @@ impl<T> RaftGroup<T> {
         };
         self.members = members;
         self.callers.clear();
+        self.rebuilds.installed();
         self.node.mut_store().set_applied(index, installing.term);
         self.node.on_persist_ready(installing.ready);
         self.node.advance_apply_to(index);
@@ -156,5 +157,9 @@ impl<T> RaftGroup<T> {
         let status =
             if delivered { raft::SnapshotStatus::Finish } else { raft::SnapshotStatus::Failure };
         self.node.report_snapshot(to.0, status);
+        // raft-rs keeps a request for a rebuild if the receiver's response overtook this report.
+        if let Some(progress) = self.node.raft.mut_prs().get_mut(to.0) {
+            progress.pending_request_snapshot = raft::INVALID_INDEX;
+        }
     }
 }

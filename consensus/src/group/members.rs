@@ -170,7 +170,8 @@ impl<T> RaftGroup<T> {
             return Err(RaftRefusal::NotLeader { leader: self.leader() });
         }
         let raft = &self.node.raft;
-        if raft.lead_transferee.is_some() {
+        // A quarantined leader could otherwise remove the last intact replica.
+        if raft.lead_transferee.is_some() || self.view.is_quarantined() {
             return Err(MembersRefusal::HandingOver.into());
         }
         if !raft.apply_to_current_term() {

@@ -16,6 +16,7 @@ pub(crate) const HIBERNATE: u32 = 100;
 pub(crate) const HIBERNATE_ACK: u32 = 101;
 pub(crate) const WAKE: u32 = 102;
 pub(crate) const MERGED: u32 = 103;
+pub(crate) const REBUILD: u32 = 104;
 
 /// Why an envelope from the network was dropped.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]

@@ -24,6 +24,7 @@ mod quiescence;
 mod quorum;
 mod reads;
 mod ready;
+mod rebuild;
 pub(crate) mod records;
 mod truncate;
 
@@ -54,6 +55,7 @@ use proposals::Proposals;
 use quiescence::Quiescence;
 use reads::ReadQueue;
 pub(crate) use ready::RENEW_SHARE;
+use rebuild::Rebuilds;
 pub use records::forget_group;
 
 /// The staged file that came with a message from another process.
@@ -114,6 +116,7 @@ pub(crate) struct RaftGroup<T> {
     missed: bool,
     installing: Option<Box<Installing>>,
     incoming: Option<Staged>,
+    rebuilds: Rebuilds,
     /// Snapshots on their way: up to where each receiver will have the log.
     transfers: BTreeMap<u64, u64>,
     /// Messages that must wait for the write under way, and the number of its `Ready`.
@@ -203,6 +206,7 @@ impl<T> RaftGroup<T> {
             missed: false,
             installing: None,
             incoming: None,
+            rebuilds: Rebuilds::default(),
             transfers: BTreeMap::new(),
             held: Vec::new(),
             writing: None,
@@ -287,6 +291,8 @@ impl<T> RaftGroup<T> {
         let bound = context.options.max_uncommitted_bytes;
         let refusal = if !self.is_leader() {
             RaftRefusal::NotLeader { leader: self.leader() }
+        } else if self.view.is_quarantined() {
+            RaftRefusal::Busy { reason: "the leader's replica of this region is damaged" }
         } else if let Some(lost) = self.without_quorum(context) {
             RaftRefusal::NoQuorum(lost)
         } else if command.len() > quorate_proto::limits::MAX_ENTRY_BYTES {

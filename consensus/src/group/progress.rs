@@ -81,7 +81,7 @@ impl<T> RaftGroup<T> {
     fn replication(&self, context: &GroupContext<'_>) -> Option<Replication> {
         let last = self.node.raft.raft_log.last_index();
         let lags = |member: &GroupMember, progress: &Progress| {
-            progress.state == ProgressState::Snapshot
+            self.needs_snapshot(member.peer, progress)
                 || progress.matched + MAX_BEHIND < last
                 || self.unapplied(member.peer) > MAX_BEHIND
         };
@@ -99,11 +99,15 @@ impl<T> RaftGroup<T> {
             peer: member.peer,
             matched: LogIndex(progress.matched),
             applied: self.applied_there.get(&member.peer.0).copied().map(LogIndex),
-            snapshot: progress.state == ProgressState::Snapshot,
+            snapshot: self.needs_snapshot(member.peer, progress),
             silent_since: self.silent_since(member, context),
         };
         let committed = LogIndex(self.node.raft.raft_log.committed);
         Some(Replication { last: LogIndex(last), committed, peers: others().map(peer).collect() })
+    }
+
+    fn needs_snapshot(&self, peer: PeerId, progress: &Progress) -> bool {
+        progress.state == ProgressState::Snapshot || self.rebuilds.is_needed_by(peer)
     }
 
     /// A member has answered in this term: it has applied up to there, or (0) does not say.
@@ -139,7 +143,7 @@ impl<T> RaftGroup<T> {
     pub(super) fn behind(&self, peer: PeerId) -> Option<u64> {
         let raft = &self.node.raft;
         let progress = raft.prs().get(peer.0)?;
-        let follows = progress.state != ProgressState::Snapshot
+        let follows = !self.needs_snapshot(peer, progress)
             && progress.matched > 0
             && progress.matched >= self.node.store().truncated_index();
         follows.then(|| raft.raft_log.last_index().saturating_sub(progress.matched))

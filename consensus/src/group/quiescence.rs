@@ -59,7 +59,7 @@ impl<T> RaftGroup<T> {
         context: &GroupContext<'_>,
         effects: &mut Effects<T>,
     ) -> bool {
-        let stays_awake = self.view.is_kept_awake();
+        let stays_awake = self.view.is_kept_awake() || self.rebuilds.is_needed();
         if !self.is_leader() || context.options.sleep_after_ticks == 0 || stays_awake {
             return false;
         }
@@ -231,7 +231,7 @@ impl<T> RaftGroup<T> {
     }
 
     /// While asleep, the beats of the leader's process are as good as word from the leader.
-    pub(super) fn count_beats(&mut self, context: &GroupContext<'_>) {
+    pub(crate) fn count_beats(&mut self, context: &GroupContext<'_>) {
         if self.quiescence.is_quiescent()
             && let Some(beat) = self.leader_node().and_then(|node| context.nodes.last_beat(node))
         {

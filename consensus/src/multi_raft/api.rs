@@ -87,6 +87,11 @@ pub enum RaftEvent<T> {
         /// Of which group.
         group: RegionId,
     },
+    /// End a group's quiescence, because its local replica was quarantined.
+    Wake {
+        /// The group.
+        group: RegionId,
+    },
     /// Hand leadership over.
     TransferLeader {
         /// Of which group.

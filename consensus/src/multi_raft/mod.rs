@@ -166,6 +166,10 @@ impl<T> MultiRaft<T> {
             RaftEvent::RenewLease { group } => {
                 self.with(group, now, |group, _, _| group.renew_lease())
             }
+            RaftEvent::Wake { group } => self.with(group, now, |group, context, _| {
+                group.count_beats(context);
+                group.wake();
+            }),
             RaftEvent::TransferLeader { group, to } => {
                 self.with(group, now, |group, context, _| group.transfer(to, context));
             }

@@ -276,6 +276,11 @@ impl<T: Send + 'static> Node<T> {
         self.mailboxes.hint(group, RaftEvent::TransferLeader { group, to });
     }
 
+    /// Ends the quiescence of a group whose local replica was quarantined.
+    pub fn wake(&self, group: RegionId) {
+        self.mailboxes.tell(group, RaftEvent::Wake { group });
+    }
+
     /// Hosts a group from now on.
     pub fn create(&self, group: NewGroup) {
         self.mailboxes.tell(group.group, RaftEvent::Create(Box::new(group)));

@@ -82,7 +82,8 @@ impl Machine for Host {
 
     /// All that it says is in its description.
     fn snapshot(&mut self, group: RegionId) -> Result<Option<SnapshotSource>, EngineError> {
-        Ok(self.groups.get(&group.0).map(|hosted| SnapshotSource {
+        let intact = self.groups.get(&group.0).filter(|hosted| !hosted.view.is_quarantined());
+        Ok(intact.map(|hosted| SnapshotSource {
             index: LogIndex(hosted.applied.index),
             term: Term(hosted.applied.term),
             members: hosted.applied.members.clone(),
@@ -98,6 +99,7 @@ impl Machine for Host {
         self.say(format!("{group} gets a snapshot at {index}"));
         let hosted = self.groups.get_mut(&group.0).unwrap();
         hosted.applied = parse(&state);
+        hosted.view.set_quarantined(false);
         assert_eq!((hosted.applied.index, hosted.applied.term), (index.0, term.0));
         let members = hosted.applied.members.clone();
         batch.put(Cf::Meta, group.0.to_be_bytes().to_vec(), state);

@@ -83,7 +83,7 @@ fn snapshot() -> impl Strategy<Value = Option<SnapshotMeta>> {
 
 prop_compose! {
     fn envelope()(
-        kind in prop_oneof![4 => 0..20u32, 1 => 99..103u32],
+        kind in prop_oneof![4 => 0..20u32, 1 => 99..105u32],
         (from_peer, to_peer) in (0..5u64, prop_oneof![9 => Just(1u64), 1 => 0..4u64]),
         (term, log_term) in (term(), term()),
         (index, commit, commit_term, reject_hint) in (number(), number(), term(), number()),

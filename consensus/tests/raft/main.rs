@@ -24,10 +24,12 @@ macro_rules! scripts {
 
 scripts!(
     a_committed_change_is_not_forgotten,
+    a_damaged_replica_keeps_its_log_and_vote,
     a_demoted_leader_hands_over,
     a_destroyed_group_answers,
     a_leader_is_lost_in_a_joint_configuration,
     a_learner_asks_for_its_leader,
+    a_log_that_lost_entries_is_rebuilt,
     a_lost_quorum_is_told,
     a_pair_is_promoted,
     a_process_is_back_before_the_group_sleeps,
@@ -43,6 +45,7 @@ scripts!(
     commands_are_applied,
     commands_lose_their_place,
     commits_are_told_in_steps,
+    damaged_replicas_are_rebuilt,
     elections_are_staggered,
     groups_are_kept_awake,
     groups_sleep,

@@ -28,6 +28,8 @@
 //! hold snapshots · take snapshots · send snapshots · lose snapshots · slow installs N · install N
 //! slow applying N · apply N           entries are applied only at `apply`, and N waits for that
 //! flow N                              writes and entries wait no more
+//! quarantine N rG                     the state machine has found its data damaged
+//! copy-disk N · restore-disk N        the disk goes back to a copy, while N is stopped
 //! older N                             it does not say how far it has applied
 //! manual · auto              nothing moves by itself · everything comes to rest after each command
 //! work N · deliver [1->2 …] · deliver-one 1->2 · drop 1->2 … · repeat 1->2
@@ -37,7 +39,9 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
+use std::ops::ControlFlow;
 
+use quorate_consensus::engine::{Cf, Engine, MemoryEngine, Reader, WriteBatch};
 use quorate_consensus::multi_raft::{RaftEvent, RaftOptions};
 use quorate_proto::{NodeId, PeerId, RegionId};
 
@@ -47,7 +51,8 @@ pub(crate) fn run(name: &str) {
     let path = format!("{}/tests/raft/{name}.txt", env!("CARGO_MANIFEST_DIR"));
     let script = std::fs::read_to_string(&path).unwrap();
     let mut written = String::new();
-    let mut runner = Runner { cluster: Cluster::new(RaftOptions::default()), manual: false };
+    let mut runner =
+        Runner { cluster: Cluster::new(RaftOptions::default()), manual: false, copy: None };
     for line in script.lines() {
         if line.starts_with('=') {
             continue;
@@ -79,6 +84,20 @@ pub(crate) fn run(name: &str) {
 struct Runner {
     cluster: Cluster,
     manual: bool,
+    copy: Option<MemoryEngine>,
+}
+
+fn copy_of(engine: &MemoryEngine) -> MemoryEngine {
+    let (copy, mut batch) = (MemoryEngine::new(), WriteBatch::new());
+    for cf in Cf::ALL {
+        let visit = &mut |key: &[u8], value: &[u8]| {
+            batch.put(cf, key.to_vec(), value.to_vec());
+            ControlFlow::Continue(())
+        };
+        engine.sweep(cf, b"", b"", visit).unwrap();
+    }
+    copy.write_synced(batch).unwrap();
+    copy
 }
 
 fn group(word: &str) -> u64 {
@@ -201,6 +220,12 @@ impl Runner {
             ["lose", "snapshots"] => cluster.send_snapshots(false),
             ["slow", "installs", node] => cluster.host(number(node)).installs_slowly = true,
             ["slow", "applying", node] => cluster.host(number(node)).applies_slowly = true,
+            ["quarantine", node, id] => {
+                cluster.host(number(node)).groups[&group(id)].view.set_quarantined(true);
+                cluster.step(number(node), RaftEvent::Wake { group: RegionId(group(id)) });
+            }
+            ["copy-disk", node] => self.copy = Some(copy_of(&cluster.host(number(node)).engine)),
+            ["restore-disk", node] => cluster.host(number(node)).engine = self.copy.take().unwrap(),
             ["older", node] => cluster.host(number(node)).is_older = true,
             ["trace", switch] => cluster.traces = *switch == "on",
             ["clock", millis] => cluster.time_ms = number(millis),

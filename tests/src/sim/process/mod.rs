@@ -195,6 +195,7 @@ impl Process {
             | E::ChangeMembers { group, .. }
             | E::Read { group, .. }
             | E::RenewLease { group }
+            | E::Wake { group }
             | E::TransferLeader { group, .. }
             | E::Destroy { group, .. }
             | E::Applied { group, .. }

@@ -1,0 +1,145 @@
+//! Rebuilding a replica in place from a snapshot of its leader.
+//!
+//! A replica needs a rebuild in two cases:
+//!
+//! * The state machine has quarantined it because its data is damaged. Its log, term and vote are
+//!   intact, so it still votes and acknowledges entries. It may win an election, because it may have
+//!   the longest log, but it takes no proposals and transfers leadership to an intact voter.
+//! * A heartbeat proves that its log has lost entries that it had acknowledged, for example because its
+//!   data directory was restored from an older copy. It neither votes nor campaigns until it has them.
+//!
+//! Either way it tells all other members periodically. The leader pauses replication to it and sends a
+//! snapshot that covers every entry sent so far, so replacing the log drops no acknowledged entry.
+//!
+//! raft-rs's `request_snapshot` is not used on the follower: from that call on it rejects all appends,
+//! and two such followers would keep the leader from committing the index that the snapshot needs.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use quorate_proto::PeerId;
+use quorate_proto::wire::peer::Envelope;
+use raft::eraftpb::{Message, MessageType};
+use raft::{INVALID_INDEX, ProgressState};
+
+use super::message::{self, REBUILD};
+use super::{GroupContext, RaftGroup};
+use crate::multi_raft::Effects;
+use crate::time::Instant;
+
+/// Interval between two requests for a rebuild.
+const REQUEST_INTERVAL: Duration = Duration::from_millis(500);
+/// A member counts as intact again if it has not repeated its request for this long.
+const REQUEST_EXPIRY: Duration = Duration::from_millis(1_500);
+
+/// What a peer knows about rebuilds in its group.
+#[derive(Debug, Default)]
+pub(super) struct Rebuilds {
+    /// Other members that need a rebuild, and when each last said so.
+    requests: BTreeMap<PeerId, Instant>,
+    /// When this peer last asked for its own rebuild.
+    requested: Option<Instant>,
+    /// The highest index that a leader knew to be in the local log when it was missing.
+    acknowledged: u64,
+}
+
+impl Rebuilds {
+    /// Returns true if that member has recently asked for a rebuild.
+    pub(super) fn is_needed_by(&self, peer: PeerId) -> bool {
+        self.requests.contains_key(&peer)
+    }
+
+    /// Returns true if any other member has recently asked for a rebuild.
+    pub(super) fn is_needed(&self) -> bool {
+        !self.requests.is_empty()
+    }
+
+    /// Records that a snapshot has replaced the local log.
+    pub(super) fn installed(&mut self) {
+        (self.requested, self.acknowledged) = (None, 0);
+    }
+}
+
+impl<T> RaftGroup<T> {
+    /// Returns true if the local log lacks entries that this peer has acknowledged.
+    pub(super) fn has_lost_entries(&self) -> bool {
+        self.node.raft.raft_log.last_index() < self.rebuilds.acknowledged
+    }
+
+    /// Expires the requests of other members and repeats this peer's own. Called once per tick.
+    pub(super) fn request_rebuild(&mut self, context: &GroupContext<'_>, effects: &mut Effects<T>) {
+        let now = context.now;
+        self.rebuilds.requests.retain(|_, at| now.since(*at) < REQUEST_EXPIRY);
+        self.view.set_lost_entries(self.has_lost_entries());
+        let is_due = self.rebuilds.requested.is_none_or(|at| now.since(at) >= REQUEST_INTERVAL);
+        if !is_due || !self.view.needs_rebuild() {
+            return;
+        }
+        self.rebuilds.requested = Some(now);
+        let (term, last) = (self.node.raft.term, self.node.raft.raft_log.last_index());
+        for to in self.others() {
+            self.send(message::own(self.id, REBUILD, self.peer, to.peer, term, last), effects);
+        }
+    }
+
+    /// Handles another member's request for a rebuild.
+    pub(super) fn rebuild_requested(&mut self, request: &Envelope, context: &GroupContext<'_>) {
+        let from = PeerId(request.from_peer);
+        if self.others().all(|member| member.peer != from) {
+            return;
+        }
+        self.rebuilds.requests.insert(from, context.now);
+        if !self.is_leader() {
+            return;
+        }
+        self.wake();
+        let (applied, last) =
+            (self.node.store().applied_index(), self.node.raft.raft_log.last_index());
+        let Some(progress) = self.node.raft.mut_prs().get_mut(from.0) else { return };
+        if progress.state == ProgressState::Snapshot || self.view.is_quarantined() {
+            return;
+        }
+        progress.pending_request_snapshot = if progress.pending_request_snapshot > applied {
+            // That index may not commit without this member: replicate until the next request.
+            INVALID_INDEX
+        } else {
+            let sent = progress.matched.max(progress.next_idx.saturating_sub(1));
+            sent.max(request.index).min(last)
+        };
+        self.node.raft.send_append(from.0);
+    }
+
+    /// A leader's heartbeat carries no commit index above what this peer has acknowledged. If the log
+    /// ends below it, records the loss and lowers the index, on which raft-rs would panic.
+    pub(super) fn check_for_lost_entries(&mut self, message: &mut Message) {
+        let log = &self.node.raft.raft_log;
+        let (last, committed) = (log.last_index(), log.committed);
+        if message.msg_type != MessageType::MsgHeartbeat
+            || message.term < self.node.raft.term
+            || message.commit <= last
+        {
+            return;
+        }
+        if !self.has_lost_entries() {
+            let acknowledged = message.commit;
+            tracing::error!(group = %self.id, last, acknowledged, "the log has lost acknowledged entries");
+        }
+        self.rebuilds.acknowledged = self.rebuilds.acknowledged.max(message.commit);
+        message.commit = committed;
+    }
+
+    /// Hands a message to raft-rs, which ignores a snapshot whose last entry is in the log unless it has
+    /// asked for one. A quarantined replica accepts any snapshot that covers its whole log.
+    pub(super) fn step_raft(&mut self, message: Message) -> raft::Result<()> {
+        if message.msg_type != MessageType::MsgSnapshot || !self.view.is_quarantined() {
+            return self.node.step(message);
+        }
+        let index = message.get_snapshot().get_metadata().index;
+        if index >= self.node.raft.raft_log.last_index() {
+            self.node.raft.pending_request_snapshot = index;
+        }
+        let result = self.node.step(message);
+        self.node.raft.pending_request_snapshot = INVALID_INDEX;
+        result
+    }
+}
