@@ -69,11 +69,14 @@ pub enum ConditionKind {
     DiskStalled,
     /// Few more files can be opened.
     DescriptorsLow,
+    /// Stored data is damaged and not repaired yet.
+    DataDamaged,
 }
 
 impl ConditionKind {
     /// All of them.
-    pub const ALL: [Self; 3] = [Self::DiskFull, Self::DiskStalled, Self::DescriptorsLow];
+    pub const ALL: [Self; 4] =
+        [Self::DiskFull, Self::DiskStalled, Self::DescriptorsLow, Self::DataDamaged];
 
     /// In events and metrics.
     pub const fn name(self) -> &'static str {
@@ -81,6 +84,7 @@ impl ConditionKind {
             Self::DiskFull => "disk-full",
             Self::DiskStalled => "disk-stalled",
             Self::DescriptorsLow => "descriptors-low",
+            Self::DataDamaged => "data-damaged",
         }
     }
 }
@@ -92,6 +96,8 @@ pub struct FaultDetector {
     /// The newest of everything that is known.
     last: MachineSample,
     holds: [bool; ConditionKind::ALL.len()],
+    /// Descriptions of unrepaired damage, by the component that found it.
+    damage: BTreeMap<&'static str, String>,
     still: u32,
     moving: u32,
     incidents: VecDeque<Incident>,
@@ -126,11 +132,22 @@ impl FaultDetector {
         if self.still >= STALLED_SAMPLES {
             self.moving = 0;
         }
-        for kind in ConditionKind::ALL {
-            let holds = self.judge(kind);
-            if std::mem::replace(&mut self.holds[kind as usize], holds) != holds {
-                self.tell_change(kind);
-            }
+        ConditionKind::ALL.into_iter().for_each(|kind| self.update(kind));
+    }
+
+    /// Sets or clears the damage that one component knows of. The text follows the name of the process.
+    pub fn set_damage(&mut self, source: &'static str, text: Option<String>) {
+        match text {
+            Some(text) => self.damage.insert(source, text),
+            None => self.damage.remove(source),
+        };
+        self.update(ConditionKind::DataDamaged);
+    }
+
+    fn update(&mut self, kind: ConditionKind) {
+        let holds = self.judge(kind);
+        if std::mem::replace(&mut self.holds[kind as usize], holds) != holds {
+            self.tell_change(kind);
         }
     }
 
@@ -205,6 +222,7 @@ impl FaultDetector {
                 let wanted = if held { self.enough() } else { self.reserve() };
                 self.last.space.is_some_and(|space| space.available < wanted)
             }
+            ConditionKind::DataDamaged => !self.damage.is_empty(),
             ConditionKind::DiskStalled if held => self.moving < MOVING_SAMPLES,
             ConditionKind::DiskStalled => self.still >= STALLED_SAMPLES,
             ConditionKind::DescriptorsLow => {
@@ -225,6 +243,10 @@ impl FaultDetector {
             (ConditionKind::DiskFull, false) => format!("has room again ({free} MiB free)"),
             (ConditionKind::DiskStalled, true) => "has a disk that does not answer".to_owned(),
             (ConditionKind::DiskStalled, false) => "has a disk that answers again".to_owned(),
+            (ConditionKind::DataDamaged, true) => {
+                Vec::from_iter(self.damage.values().map(String::as_str)).join("; ")
+            }
+            (ConditionKind::DataDamaged, false) => "has no damaged data any more".to_owned(),
             (ConditionKind::DescriptorsLow, _) => {
                 format!("uses {open} of its {limit} file descriptors")
             }
@@ -235,7 +257,9 @@ impl FaultDetector {
         let (name, text) = (kind.name(), self.describe(kind));
         let (level, advice) = match kind {
             ConditionKind::DiskFull => (Level::Critical, "free some space or grow the disk"),
-            ConditionKind::DiskStalled => (Level::Critical, "check the disk"),
+            ConditionKind::DiskStalled | ConditionKind::DataDamaged => {
+                (Level::Critical, "check the disk")
+            }
             ConditionKind::DescriptorsLow => (Level::Warning, "raise its limit on open files"),
         };
         match self.holds(kind) {

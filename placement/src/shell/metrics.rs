@@ -15,8 +15,14 @@ use crate::core::operators::{End, Goal};
 use crate::core::stores::StoreState;
 
 /// Kinds of events that alerts look for: there from the beginning, so that the first one is growth.
-const ALERTED: [&str; 5] =
-    ["disk-failed", "partition-found", "quorum-lost", "store-down", "store-suspect"];
+const ALERTED: [&str; 6] = [
+    "data-damaged",
+    "disk-failed",
+    "partition-found",
+    "quorum-lost",
+    "store-down",
+    "store-suspect",
+];
 
 /// Everything that is counted.
 #[derive(Default)]

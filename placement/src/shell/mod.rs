@@ -164,6 +164,7 @@ async fn member(
     security.report_to(node.monitor());
     node.watch_machine(&engine, &config.data, conditions::RESERVE_BYTES)
         .map_err(|error| PlacementError::System { what: "watch the machine", error })?;
+    tokio::spawn(conditions::watch_for_damage(Arc::downgrade(&engine), Arc::clone(node.monitor())));
     cluster.attach(Arc::clone(&node));
     tracing::info!(member = %me.name, address = %me.address, "placement member started");
 

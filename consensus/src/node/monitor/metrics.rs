@@ -1,5 +1,7 @@
 //! The machine in numbers, the same for both roles.
 
+use std::sync::atomic::Ordering;
+
 use super::Monitor;
 use crate::build_info;
 use crate::conditions::ConditionKind;
@@ -14,7 +16,11 @@ impl Monitor {
         page.sample(name, &[("version", build_info::VERSION), ("commit", build_info::commit())], 1);
         let detector = self.detector.lock();
         let name = "quorate_condition";
-        page.family(name, "gauge", "1 while it holds: disk-full, disk-stalled, descriptors-low.");
+        page.family(
+            name,
+            "gauge",
+            "1 while it holds: disk-full, disk-stalled, descriptors-low, data-damaged.",
+        );
         for kind in ConditionKind::ALL {
             page.sample(name, &[("kind", kind.name())], u8::from(detector.holds(kind)));
         }
@@ -35,5 +41,11 @@ impl Monitor {
         page.single("quorate_clock_jumps_total", "counter", help, detector.clock_jumps);
         let help = "Times that the process did not run for ten seconds or more.";
         page.single("quorate_pauses_total", "counter", help, detector.pauses);
+        for (name, help, count) in [
+            ("quorate_scrub_bytes_total", "Bytes of SST files verified.", &self.scrubbed_bytes),
+            ("quorate_scrub_passes_total", "Complete scrubs of all SST files.", &self.scrub_passes),
+        ] {
+            page.single(name, "counter", help, count.load(Ordering::Relaxed));
+        }
     }
 }

@@ -6,10 +6,11 @@
 mod metrics;
 mod report;
 mod sample;
+mod scrub;
 
 use std::path::PathBuf;
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use quorate_proto::NodeId;
@@ -28,6 +29,8 @@ pub struct Monitor {
     /// Copies for the path of requests, which takes no lock while all is well.
     any_full: AtomicBool,
     stalled: AtomicBool,
+    scrubbed_bytes: AtomicU64,
+    scrub_passes: AtomicU64,
 }
 
 impl Monitor {
@@ -39,6 +42,8 @@ impl Monitor {
             full: Mutex::default(),
             any_full: AtomicBool::new(false),
             stalled: AtomicBool::new(false),
+            scrubbed_bytes: AtomicU64::new(0),
+            scrub_passes: AtomicU64::new(0),
         }
     }
 
@@ -75,6 +80,11 @@ impl Monitor {
     /// Logs something, and makes an event of it. The text follows this process's name.
     pub fn tell(&self, level: Level, kind: &str, text: String) {
         self.detector.lock().tell(level, kind, text);
+    }
+
+    /// See [`FaultDetector::set_damage`].
+    pub fn set_damage(&self, source: &'static str, text: Option<String>) {
+        self.detector.lock().set_damage(source, text);
     }
 
     /// A process says whether its disk is full.

@@ -49,6 +49,8 @@ impl<T> Node<T> {
         let thread = std::thread::Builder::new().name("monitor".to_owned());
         thread.spawn(move || keep_probing(folder, &probes))?;
         tokio::spawn(reclaim(Arc::clone(&monitor), Arc::downgrade(engine)));
+        let (scrubbed, files) = (Arc::clone(&monitor), Arc::downgrade(engine));
+        drop(background::spawn("scrub", move || super::scrub::run(&scrubbed, &files)));
         let (pulses, workers) = (self.pulses.clone(), self.failed.clone());
         tokio::spawn(async move {
             while workers.has_changed().is_ok() {

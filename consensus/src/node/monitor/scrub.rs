@@ -1,0 +1,81 @@
+//! The background scrub: reads every SST file at a limited rate and verifies its checksums.
+//!
+//! The engine lists damage to region data in [`Engine::damage`], where the store finds it. Damage to
+//! the Raft log or to metadata cannot be repaired in place and becomes a condition of the process.
+
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
+use std::thread::sleep;
+use std::time::Duration;
+
+use super::Monitor;
+use crate::engine::{Engine, EngineError, ScrubStep};
+
+/// Delay of the first pass, which leaves the disk to log replay after a start.
+const FIRST_PASS: Duration = Duration::from_secs(10);
+/// Bytes verified in one step.
+const STEP_BYTES: u64 = 1 << 20;
+/// The rate limit within a pass.
+const BYTES_PER_SECOND: u64 = 8 << 20;
+/// The pause after a pass is this many times as long as the pass, but at least [`MIN_PAUSE`].
+const PAUSE_FACTOR: u32 = 20;
+const MIN_PAUSE: Duration = Duration::from_secs(60);
+
+/// Scrubs until the engine is closed. Blocks the calling thread.
+pub(super) fn run(monitor: &Arc<Monitor>, engine: &Weak<dyn Engine>) {
+    let mut pace = ScrubPace::default();
+    sleep(FIRST_PASS);
+    while let Some(result) = engine.upgrade().map(|engine| engine.scrub(STEP_BYTES)) {
+        match result {
+            Ok(step) => {
+                monitor.scrubbed_bytes.fetch_add(step.bytes, Ordering::Relaxed);
+                monitor.scrub_passes.fetch_add(step.pass_complete.into(), Ordering::Relaxed);
+                sleep(pace.pause_after(&step));
+            }
+            Err(EngineError::Closed) => return,
+            Err(EngineError::Corrupt { what, reason }) => {
+                let text =
+                    format!("has damage that it cannot repair ({what}: {reason}); replace it");
+                monitor.set_damage("scrub", Some(text));
+                sleep(MIN_PAUSE);
+            }
+            Err(error) => {
+                tracing::warn!(%error, "a scrub step failed");
+                sleep(MIN_PAUSE);
+            }
+        }
+    }
+}
+
+/// Decides how long the scrub pauses.
+#[derive(Debug, Default)]
+struct ScrubPace {
+    /// Duration of the current pass so far, at the rate limit.
+    pass: Duration,
+}
+
+impl ScrubPace {
+    fn pause_after(&mut self, step: &ScrubStep) -> Duration {
+        let pause = Duration::from_secs_f64(step.bytes as f64 / BYTES_PER_SECOND as f64);
+        self.pass += pause;
+        if step.pass_complete {
+            (std::mem::take(&mut self.pass) * PAUSE_FACTOR).max(MIN_PAUSE)
+        } else {
+            pause
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pass_keeps_to_the_rate_and_a_longer_pass_is_followed_by_a_longer_pause() {
+        let mut pace = ScrubPace::default();
+        let mut pause = |mib: u64, pass_complete| {
+            pace.pause_after(&ScrubStep { bytes: mib << 20, pass_complete }).as_secs()
+        };
+        assert_eq!([pause(80, false), pause(80, true), pause(1, true)], [10, 400, 60]);
+    }
+}
