@@ -95,6 +95,19 @@ groups:
         annotations:
           summary: "A process has ended because its storage failed"
 
+      - alert: QuorateDamageFound
+        expr: max(delta(quorate_placement_events_total{kind="data-damaged"}[15m])) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "A process has found damaged data"
+
+      - alert: QuorateDataDamaged
+        expr: quorate_condition{kind="data-damaged"} == 1
+        for: 15m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} has damaged data that is not repaired"
+
       - alert: QuorateDiskStalled
         expr: quorate_condition{kind="disk-stalled"} == 1
         labels: { severity: critical }

@@ -41,6 +41,7 @@ use crate::core::agent::placement_time::PlacementTime;
 use crate::core::agent::{Agent, AgentOptions};
 use crate::core::known::KnownCluster;
 use crate::core::{Applier, StoreMachine};
+use crate::damage::DamageHandler;
 use crate::error::StoreError;
 use crate::fatal::Fatal;
 use crate::identity::{self, StoreIdentity};
@@ -317,6 +318,7 @@ impl Store {
             fatal: self.fatal.clone(),
         };
         let conditions = ConditionReporter::start(&driver, &self.config)?;
+        DamageHandler::start(&driver, Arc::clone(&applier));
         let recovery = StoreRecoveryService::new(&driver, applier, &time);
         let ingest = IngestService::start(&driver, &time);
         let split = &self.config.split;

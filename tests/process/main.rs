@@ -38,6 +38,7 @@ mod once;
 mod pages;
 mod placement;
 mod quorum;
+mod rebuild;
 mod recovery;
 mod released;
 mod sdk;

@@ -1,8 +1,8 @@
 //! Where things lie in the engine.
 //!
 //! [`Cf::Meta`] holds, each under one letter, the identity of the store (`i`), and for each region
-//! its state (`r`, then the region id) and what it has applied (`a`, then the id). Ids are eight
-//! bytes, big-endian, so that one scan finds them in order.
+//! its state (`r`, then the region id), what it has applied (`a`) and a quarantine marker (`q`). Ids are
+//! eight bytes, big-endian, so that one scan finds them in order.
 //!
 //! [`Cf::Data`] holds users' keys as they are. For its values see [`super::value`], for the other
 //! families [`super::txn`] and [`super::journal`].
@@ -25,6 +25,7 @@ pub const PLAIN: u8 = 0;
 const IDENT: &[u8] = b"i";
 const REGION: u8 = b'r';
 const APPLY: u8 = b'a';
+const QUARANTINE: u8 = b'q';
 
 /// Length of a key that names a region.
 const REGION_KEY: usize = 9;
@@ -43,6 +44,17 @@ pub fn region_state(region: RegionId) -> Bytes {
 /// Where a region's [`ApplyState`] lies in [`Cf::Meta`].
 pub fn apply_state(region: RegionId) -> Bytes {
     region_key(APPLY, region)
+}
+
+/// Returns the key in [`Cf::Meta`] that marks a replica as quarantined.
+pub fn quarantine(region: RegionId) -> Bytes {
+    region_key(QUARANTINE, region)
+}
+
+/// Adds the removal of a replica's applied state and quarantine marker to a batch.
+pub(super) fn delete_apply_state(batch: &mut WriteBatch, region: RegionId) {
+    batch.delete(Cf::Meta, apply_state(region));
+    batch.delete(Cf::Meta, quarantine(region));
 }
 
 /// The identity of the store, if its folder has one.

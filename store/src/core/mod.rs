@@ -10,6 +10,7 @@
 //! * [`applier`]: the state machine of all regions. [`machine`] fits it into the production shell.
 //! * [`journal`]: what regions remember of raw writes, to apply each once and to tell watchers.
 //! * [`snapshot`]: what leaves as a snapshot and what a received one does, crash by crash.
+//! * [`quarantine`]: replicas with damaged data, until a snapshot rebuilds them.
 //! * [`ingest`]: records that come as files, beside the log.
 //! * [`recover`]: what a store finds at its start, and its first regions.
 //! * [`recovery`]: new regions on the data of those that have lost their majority.
@@ -45,6 +46,7 @@ pub mod machine;
 pub mod merge;
 pub mod patience;
 pub mod peers;
+pub mod quarantine;
 pub(crate) mod quota;
 pub mod read;
 pub mod recover;

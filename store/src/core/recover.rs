@@ -1,6 +1,6 @@
 //! What a store finds at its start, and its first regions.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorate_consensus::engine::{Engine, EngineError, WriteBatch};
@@ -11,10 +11,10 @@ use quorate_proto::{PeerId, Region, RegionId, StoreId};
 use thiserror::Error;
 
 use super::applier::Applier;
-use super::directory::{Conflict, Gone, PendingMerge, RegionDirectory, ReplicaState};
-use super::ingest;
+use super::directory::{Conflict, Gone, PendingMerge, ReplicaState};
 use super::keys::{self, corrupt};
 use super::snapshot::serving;
+use super::{ingest, quarantine};
 
 /// Why a store could not create its first regions.
 #[derive(Debug, Error)]
@@ -43,8 +43,7 @@ impl Applier {
     ) -> Result<(Self, Vec<NewGroup>), EngineError> {
         ingest::complete(engine.as_ref())?;
         super::recovery::resume(&engine, store)?;
-        let directory = Arc::new(RegionDirectory::new(store));
-        let mut applier = Self { engine, directory, slots: HashMap::default() };
+        let mut applier = Self::empty(engine, store);
         let states = keys::region_states(applier.engine.as_ref())?;
         let applied: BTreeMap<_, _> =
             keys::apply_states(applier.engine.as_ref())?.into_iter().collect();
@@ -117,6 +116,7 @@ impl Applier {
                     .directory
                     .insert(peer, ReplicaState::Serving(Arc::clone(&region)))
                     .map_err(|conflict| corrupt(&what, &conflict))?;
+                local.view().set_quarantined(quarantine::has_marker(self.engine.as_ref(), id)?);
                 if merging.is_some() {
                     self.directory.set_merging(&local, Arc::clone(&region), merging);
                 }

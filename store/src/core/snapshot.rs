@@ -36,6 +36,7 @@ use quorate_proto::{KeyRange, PeerId, Region, RegionId};
 use super::applier::{AppliedRegion, Applier};
 use super::directory::{Gone, LocalRegion, PendingMerge, ReplicaState, members};
 use super::keys::{self, corrupt};
+use super::quarantine::IntactReader;
 
 /// The stored state of a region that serves.
 pub(super) fn serving(region: &Region, peer: PeerId) -> RegionState {
@@ -113,12 +114,15 @@ fn decode_state(state: Bytes) -> Result<SnapshotState, EngineError> {
 }
 
 impl Applier {
-    /// A snapshot of a region as applied now; `None` where it has no data here.
+    /// A snapshot of a region as applied now; `None` if it has no intact data here.
     ///
     /// # Errors
     /// None so far; an engine may have some.
     pub fn snapshot(&self, group: RegionId) -> Result<Option<SnapshotSource>, EngineError> {
         let Some(slot) = self.slots.get(&group) else { return Ok(None) };
+        let Some(reader) = IntactReader::new(self.engine.snapshot(), slot.local.view()) else {
+            return Ok(None);
+        };
         let state = SnapshotState {
             region: Some(slot.region.as_ref().into()),
             time_ms: slot.time_ms,
@@ -134,7 +138,7 @@ impl Applier {
             start: slot.region.range.start.clone(),
             end: slot.region.range.end.clone(),
             state: Bytes::from(state.encode_to_vec()),
-            reader: self.engine.snapshot(),
+            reader: Box::new(reader),
         }))
     }
 
@@ -191,7 +195,7 @@ impl Applier {
             self.slots.remove(&other.id());
             let state = tombstone(None, other.peer(), Some(&gone));
             keys::put_region_state(&mut batch, other.id(), &state);
-            batch.delete(Cf::Meta, keys::apply_state(other.id()));
+            keys::delete_apply_state(&mut batch, other.id());
             delete_outside(&mut batch, &old.range, &region.range);
             merged.push((other.id(), other.peer()));
         }
@@ -216,7 +220,14 @@ impl Applier {
         let state = replicated(region, local.peer(), merging, &merged_regions);
         keys::put_region_state(&mut batch, region.id, &state);
         keys::put_apply_state(&mut batch, region.id, applied);
+        let stays_quarantined = self.is_being_excised(region);
+        if stays_quarantined {
+            self.mark_quarantined(local, &mut batch)?;
+        } else {
+            batch.delete(Cf::Meta, keys::quarantine(region.id));
+        }
         self.engine.write_synced(batch)?;
+        local.view().set_quarantined(stays_quarantined);
 
         let slot = AppliedRegion::new(
             Arc::clone(local),

@@ -20,6 +20,7 @@ mod merged;
 mod offers;
 mod peers;
 mod plan;
+mod quarantine;
 mod raw;
 mod read;
 mod recovery;

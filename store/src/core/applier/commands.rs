@@ -84,6 +84,10 @@ impl<T> ApplyBatch<T> {
         } else if let Some(files) = command.ingest {
             // Where that has failed for another region, its mark must stay for the next start.
             ingest::complete(applier.engine.as_ref())?;
+            if slot.local.view().is_quarantined() {
+                let raised = self.raise_version(slot, conf_ver);
+                return Ok(raised.map_or_else(ApplyAnswer::Refused, |()| ApplyAnswer::Undetermined));
+            }
             self.ingest(slot, conf_ver, &files, written)
         } else if let Some(split) = command.split {
             self.split(slot, applier, conf_ver, split)?
@@ -91,8 +95,11 @@ impl<T> ApplyBatch<T> {
             Err(refused)
         } else {
             slot.raise_safe_point(command.safe_point);
-            slot.journal.trim(slot.time_ms, applier.engine.as_ref(), &mut self.batch)?;
-            return DataWriter { work: self, slot, applier, written }.apply(command);
+            let answer = applier.if_intact(slot, self, |slot, work| {
+                slot.journal.trim(slot.time_ms, applier.engine.as_ref(), &mut work.batch)?;
+                DataWriter { work, slot, applier, written }.apply(command)
+            })?;
+            return Ok(answer.unwrap_or(ApplyAnswer::Undetermined));
         };
         Ok(done.map_or_else(ApplyAnswer::Refused, |()| ApplyAnswer::Done))
     }

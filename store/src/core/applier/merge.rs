@@ -13,12 +13,13 @@
 
 use std::sync::Arc;
 
-use quorate_consensus::engine::{Cf, EngineError, WriteBatch};
+use quorate_consensus::engine::{EngineError, WriteBatch};
 use quorate_consensus::multi_raft::{durable_entries, is_joint};
 use quorate_consensus::node::ApplyOutcome;
 use quorate_proto::wire::command::{CommitMerge, PrepareMerge, RollbackMerge};
 use quorate_proto::{Epoch, LogIndex, Region, RegionId, StoreId};
 
+use super::damage::empty_journals;
 use super::{AppliedRegion, Applier, ApplyBatch, BATCH_BYTES, RegionChange};
 use crate::core::directory::{Gone, LocalRegion, PendingMerge, RegionDirectory, members};
 use crate::core::error::RegionError;
@@ -151,17 +152,22 @@ impl<T> ApplyBatch<T> {
         let gone = Gone { into: target.id, region };
         let state = tombstone(None, peer, Some(&gone));
         keys::put_region_state(&mut self.batch, source.id, &state);
-        self.batch.delete(Cf::Meta, keys::apply_state(source.id));
+        keys::delete_apply_state(&mut self.batch, source.id);
         let after = Arc::new(after);
         // By its version everybody tells that the source is gone.
         let (above, below) = (after.epoch.version, source.epoch.version);
         assert!(above > below, "{} takes {} in and stays below it", after.id, source.id);
         slot.time_ms = slot.time_ms.max(taken.time_ms);
         slot.raise_safe_point(taken.safe_point);
-        let both = &mut [&mut slot.journal, &mut taken.journal];
+        if taken.local.view().is_quarantined() {
+            applier.mark_quarantined(&slot.local, &mut self.batch)?;
+        }
         let (range, engine) = (std::slice::from_ref(&after.range), applier.engine.as_ref());
-        slot.journal =
-            RegionJournal::regroup(both, range, slot.time_ms, engine, &mut self.batch)?.remove(0);
+        let journals = applier.if_intact(slot, self, |slot, work| {
+            let both = &mut [&mut slot.journal, &mut taken.journal];
+            RegionJournal::regroup(both, range, slot.time_ms, engine, &mut work.batch)
+        })?;
+        slot.journal = journals.unwrap_or_else(|| empty_journals(range)).remove(0);
         slot.become_region(Arc::clone(&after));
         slot.merged_regions.extend(taken.merged_regions);
         slot.merged_regions.push(source.id);

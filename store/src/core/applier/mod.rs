@@ -23,6 +23,7 @@
 
 mod change_peers;
 mod commands;
+mod damage;
 mod delete_range;
 mod merge;
 mod overlay;
@@ -33,12 +34,12 @@ mod split;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use quorate_consensus::engine::{Cf, Engine, EngineError, WriteBatch};
+use quorate_consensus::engine::{Cf, Damage, Engine, EngineError, WriteBatch};
 use quorate_consensus::hash::FixedState;
 use quorate_consensus::multi_raft::{ApplyTask, Committed, Merged, NewGroup, forget_group};
 use quorate_consensus::node::{ApplyOutcome, ApplyProgress};
 use quorate_proto::wire::command::ApplyState;
-use quorate_proto::{LogIndex, PeerId, Region, RegionId, Term};
+use quorate_proto::{LogIndex, PeerId, Region, RegionId, StoreId, Term};
 
 use self::merge::Union;
 use self::overlay::Overlay;
@@ -80,6 +81,8 @@ pub struct Applier {
     pub(super) engine: Arc<dyn Engine>,
     pub(super) directory: Arc<RegionDirectory>,
     pub(super) slots: HashMap<RegionId, AppliedRegion, FixedState>,
+    /// Damaged ranges that the engine is excising now.
+    pub(super) excising: Vec<Damage>,
 }
 
 /// What one call of [`Applier::apply`] has gathered and not written yet.
@@ -135,6 +138,12 @@ enum RegionChange {
 }
 
 impl Applier {
+    /// Creates an applier without regions.
+    pub(super) fn empty(engine: Arc<dyn Engine>, store: StoreId) -> Self {
+        let directory = Arc::new(RegionDirectory::new(store));
+        Self { engine, directory, slots: HashMap::default(), excising: Vec::new() }
+    }
+
     /// What this applier keeps up to date.
     pub fn directory(&self) -> &Arc<RegionDirectory> {
         &self.directory
@@ -338,7 +347,7 @@ impl Applier {
     ) -> Result<(), EngineError> {
         let mut batch = WriteBatch::new();
         keys::put_region_state(&mut batch, id, &super::snapshot::tombstone(region, peer, gone));
-        batch.delete(Cf::Meta, keys::apply_state(id));
+        keys::delete_apply_state(&mut batch, id);
         if let Some(region) = region {
             keys::delete_data(&mut batch, &region.range);
         }

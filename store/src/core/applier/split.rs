@@ -8,12 +8,13 @@ use quorate_proto::limits::INITIAL_INDEX;
 use quorate_proto::wire::command::{ApplyState, Split};
 use quorate_proto::{Epoch, KeyRange, LogIndex, Peer, PeerId, Region, RegionId, Term};
 
+use super::damage::empty_journals;
 use super::{AppliedRegion, Applier, ApplyBatch, RegionChange};
 use crate::core::directory::{LocalRegion, RegionDirectory, ReplicaState, new_group};
 use crate::core::error::RegionError;
 use crate::core::journal::RegionJournal;
-use crate::core::keys;
 use crate::core::snapshot::serving;
+use crate::core::{keys, quarantine};
 
 /// A split whose batch is being written.
 pub(super) struct Division {
@@ -51,13 +52,11 @@ impl<T> ApplyBatch<T> {
         assert!(ranges.windows(2).all(touch), "the parts of {id} do not touch");
         let spans = ranges[0].start == whole.start && rest.range.end == whole.end;
         assert!(spans, "the parts of {id} are not all of it");
-        let mut journals = RegionJournal::regroup(
-            &mut [&mut slot.journal],
-            &ranges,
-            slot.time_ms,
-            engine,
-            &mut self.batch,
-        )?;
+        let journals = applier.if_intact(slot, self, |slot, work| {
+            let old = &mut [&mut slot.journal];
+            RegionJournal::regroup(old, &ranges, slot.time_ms, engine, &mut work.batch)
+        })?;
+        let mut journals = journals.unwrap_or_else(|| empty_journals(&ranges));
         slot.journal = journals.pop().expect("one for each range");
         let (mut hosted, mut applied) = (Vec::new(), Vec::new());
         for (child, journal) in children.into_iter().zip(journals) {
@@ -68,6 +67,9 @@ impl<T> ApplyBatch<T> {
                     let (index, term, raw) = (INITIAL_INDEX, INITIAL_INDEX, journal.state());
                     let state = ApplyState { index, term, raw, ..slot.apply_state() };
                     keys::put_apply_state(&mut self.batch, child.id, &state);
+                    if slot.local.view().is_quarantined() {
+                        quarantine::put_marker(&mut self.batch, child.id);
+                    }
                     applied.push(state);
                     hosted.push((Arc::new(child), peer));
                 }

@@ -59,7 +59,7 @@ impl RegionDirectory {
             let asked = PeerId(peer);
             return Err(RegionError::MismatchPeer { asked, actual: local.peer() });
         }
-        let Some(region) = local.region() else {
+        let Some(region) = local.region().filter(|_| !local.view().is_quarantined()) else {
             return Err(without_data(&local, context.replica_read || context.stale_read));
         };
         let version = context.region_epoch.map_or(0, |epoch| epoch.version);
@@ -185,6 +185,9 @@ fn without_data(local: &LocalRegion, any_replica: bool) -> RegionError {
         ReplicaState::Uninitialized { .. }
         | ReplicaState::Installing(_)
         | ReplicaState::Serving(_) => {}
+    }
+    if local.view().is_quarantined() && local.view().is_leader() {
+        return RegionError::Busy("the leader's replica of this region is damaged");
     }
     match local.leader() {
         Some(leader) if !any_replica => RegionError::NotLeader { region, leader: Some(leader) },

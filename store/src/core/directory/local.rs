@@ -175,7 +175,7 @@ impl LocalRegion {
     /// True where `region` is still what the local replica serves: the very same description.
     pub(in crate::core) fn serves(&self, region: &Arc<Region>) -> bool {
         match &**self.state.load() {
-            ReplicaState::Serving(now) => Arc::ptr_eq(now, region),
+            ReplicaState::Serving(now) => Arc::ptr_eq(now, region) && !self.view.is_quarantined(),
             ReplicaState::Uninitialized { .. }
             | ReplicaState::Merging(..)
             | ReplicaState::Installing(_)

@@ -214,15 +214,18 @@ impl RegionDirectory {
         parent.stats().estimate(share);
         order.place(parent, &rest);
         let mut created = Vec::with_capacity(children.len());
+        let quarantined = parent.view().is_quarantined();
         for (region, peer) in children {
             let serving = ReplicaState::Serving(Arc::clone(&region));
             let local = match order.waiting.remove(&region.id) {
                 Some(local) => {
+                    local.view().set_quarantined(quarantined);
                     local.set(serving);
                     local
                 }
                 None => {
                     let view = GroupView::new(region.id, peer);
+                    view.set_quarantined(quarantined);
                     let local = LocalRegion::new(region.id, peer, view, serving);
                     self.map(region.id).write().insert(region.id, Arc::clone(&local));
                     local

@@ -4,7 +4,7 @@
 //! that it has not applied. All of it is applied, by an applier of its own that knows the retired replicas
 //! only: what they split off or merge exists for nobody else, and ends with them.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use super::survey::changes_epoch;
 use super::{ORDER, Succession};
 use crate::core::applier::{AppliedRegion, Applier, BATCH_BYTES};
 use crate::core::command::Commands;
-use crate::core::directory::{PendingMerge, RegionDirectory};
+use crate::core::directory::PendingMerge;
 use crate::core::journal::RegionJournal;
 use crate::core::keys;
 use crate::core::snapshot::{serving, tombstone};
@@ -29,8 +29,7 @@ pub(super) fn finish(
     store: StoreId,
     order: &Succession,
 ) -> Result<(), EngineError> {
-    let directory = Arc::new(RegionDirectory::new(store));
-    let mut old = Applier { engine: Arc::clone(engine), directory, slots: HashMap::default() };
+    let mut old = Applier::empty(Arc::clone(engine), store);
     // By range: an attempt before a crash may have split them.
     for (id, state) in keys::region_states(engine.as_ref())? {
         let has_data = state.state() != PeerState::Tombstone;
@@ -73,6 +72,9 @@ pub(super) fn finish(
     }
     for region in &order.create {
         let before = &slots[overlapping(&regions, &region.range)];
+        if before.iter().any(|slot| slot.local.view().is_quarantined()) {
+            tracing::error!(region = %region.id, "recovered from a damaged replica: keys may be missing");
+        }
         let journals: Vec<_> = before.iter().map(|it| &it.journal).collect();
         let (range, reader) = (&region.range, engine.as_ref());
         let journal =
@@ -94,7 +96,7 @@ pub(super) fn finish(
 /// Removes a region's records, its journal, and what no new region keeps of its data.
 fn erase(old: &Region, create: &[Region], batch: &mut WriteBatch) {
     batch.delete(Cf::Meta, keys::region_state(old.id));
-    batch.delete(Cf::Meta, keys::apply_state(old.id));
+    keys::delete_apply_state(batch, old.id);
     for (cf, range) in Cf::region(&old.range.start, &old.range.end) {
         if cf == Cf::Journal {
             keys::delete_range(batch, cf, range);

@@ -9,7 +9,7 @@ use quorate_proto::{LogIndex, RegionId};
 use crate::core::applier::BATCH_BYTES;
 use crate::core::command::Commands;
 use crate::core::directory::RegionDirectory;
-use crate::core::keys;
+use crate::core::{keys, quarantine};
 
 /// The replicas of a store, from a snapshot of its engine. What only the process knows is left out.
 ///
@@ -91,6 +91,10 @@ pub(super) fn replica(
                 }
             }
         }
+    }
+    if quarantine::has_marker(reader, id)? {
+        // Its data is incomplete, so the plan must prefer any intact survivor.
+        (replica.last_term, replica.last_index) = (0, 0);
     }
     Ok(Some(replica))
 }

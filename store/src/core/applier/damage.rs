@@ -1,0 +1,36 @@
+//! Applying entries to a replica whose data cannot be read (see [`crate::core::quarantine`]).
+
+use quorate_consensus::engine::EngineError;
+use quorate_proto::KeyRange;
+
+use super::{AppliedRegion, Applier, ApplyBatch};
+use crate::core::journal::RegionJournal;
+use crate::core::quarantine::can_rebuild;
+
+impl Applier {
+    /// Runs a step that reads the region's data. Returns `None` if the replica is quarantined, or if the
+    /// step meets damage, which quarantines it in the same batch as whatever the step has written.
+    pub(super) fn if_intact<T, R>(
+        &self,
+        slot: &mut AppliedRegion,
+        work: &mut ApplyBatch<T>,
+        step: impl FnOnce(&mut AppliedRegion, &mut ApplyBatch<T>) -> Result<R, EngineError>,
+    ) -> Result<Option<R>, EngineError> {
+        if slot.local.view().is_quarantined() {
+            return Ok(None);
+        }
+        match step(slot, work) {
+            Err(error @ EngineError::Damaged { .. }) if can_rebuild(&slot.region) => {
+                tracing::error!(region = %slot.region.id, %error, "quarantined a replica");
+                self.mark_quarantined(&slot.local, &mut work.batch)?;
+                Ok(None)
+            }
+            result => result.map(Some),
+        }
+    }
+}
+
+/// Returns the journals of quarantined regions, which a snapshot will replace.
+pub(super) fn empty_journals(ranges: &[KeyRange]) -> Vec<RegionJournal> {
+    ranges.iter().map(|range| RegionJournal::new(range, None)).collect()
+}

@@ -1,0 +1,184 @@
+//! Replicas whose data is damaged or differs from that of the other replicas.
+//!
+//! A quarantined replica serves no request and sends no snapshot. It stays in its Raft group and applies
+//! splits, merges and membership changes, but no data. Regions that split off it or absorb it are
+//! quarantined too. Installing a snapshot ends the quarantine; the group asks for one by itself
+//! (`docs/adr/0055-damaged-replicas-are-rebuilt-in-place.md`).
+//!
+//! Invariant: a marker in [`Cf::Meta`] is written before, or together with, the first change that makes
+//! the replica's data readable but wrong.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorate_consensus::engine::{Cf, Damage, Direction, EngineError, Reader, Visit, WriteBatch};
+use quorate_consensus::view::GroupView;
+use quorate_proto::{KeyRange, Region, RegionId};
+
+use super::applier::Applier;
+use super::directory::{LocalRegion, RegionDirectory};
+use super::keys;
+
+/// The first directory format whose programs know the marker. Older ones would serve the replica.
+const MARKER_SINCE: u32 = 11;
+
+/// What has to happen next about damaged storage.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Containment {
+    /// These replicas are quarantined. Wake their groups, excise the damage, then call
+    /// [`Applier::excised`].
+    Quarantined(Vec<RegionId>),
+    /// This region has no other replica. Nothing was changed, so that its intact keys stay readable.
+    OnlyReplica(RegionId),
+}
+
+impl Applier {
+    /// Durably quarantines a replica. Returns false, and changes nothing, if the replica has no data
+    /// here or is the only one of its region.
+    ///
+    /// # Errors
+    /// An engine error: stop the process.
+    pub fn quarantine(&mut self, region: RegionId) -> Result<bool, EngineError> {
+        let Some(slot) = self.slots.get(&region).filter(|slot| can_rebuild(&slot.region)) else {
+            return Ok(false);
+        };
+        let mut batch = WriteBatch::new();
+        self.mark_quarantined(&slot.local, &mut batch)?;
+        self.engine.write_synced(batch)?;
+        Ok(true)
+    }
+
+    /// Durably quarantines every replica that has keys in a damaged range.
+    ///
+    /// # Errors
+    /// An engine error: stop the process.
+    pub fn contain(&mut self, damage: &Damage) -> Result<Containment, EngineError> {
+        let mut affected: Vec<_> =
+            self.slots.values().filter(|slot| overlaps(damage, &slot.region)).collect();
+        affected.sort_by_key(|slot| slot.region.id);
+        if let Some(slot) = affected.iter().find(|slot| !can_rebuild(&slot.region)) {
+            return Ok(Containment::OnlyReplica(slot.region.id));
+        }
+        let mut batch = WriteBatch::new();
+        for slot in &affected {
+            self.mark_quarantined(&slot.local, &mut batch)?;
+        }
+        self.engine.write_synced(batch)?;
+        let regions = affected.iter().map(|slot| slot.region.id).collect();
+        self.excising.push(damage.clone());
+        Ok(Containment::Quarantined(regions))
+    }
+
+    /// Records that the engine has finished excising a range, so that snapshots can repair it.
+    pub fn excised(&mut self, damage: &Damage) {
+        self.excising.retain(|other| other != damage);
+    }
+
+    /// Stops a replica from serving, and adds its marker to a batch.
+    pub(super) fn mark_quarantined(
+        &self,
+        local: &LocalRegion,
+        batch: &mut WriteBatch,
+    ) -> Result<(), EngineError> {
+        local.view().set_quarantined(true);
+        put_marker(batch, local.id());
+        keys::require_version(self.engine.as_ref(), batch, MARKER_SINCE)
+    }
+
+    /// Returns true if an excision in progress may still change keys of the region.
+    pub(super) fn is_being_excised(&self, region: &Region) -> bool {
+        self.excising.iter().any(|damage| overlaps(damage, region))
+    }
+}
+
+/// Returns the local replicas that wait for a rebuild, in key order.
+pub fn rebuilding(directory: &RegionDirectory) -> Vec<RegionId> {
+    let locals = directory.all().into_iter();
+    locals.filter(|local| local.view().needs_rebuild()).map(|local| local.id()).collect()
+}
+
+/// Returns true if the region has another replica to rebuild from.
+pub(super) fn can_rebuild(region: &Region) -> bool {
+    region.peers.len() > 1
+}
+
+/// Returns true if the replica has a marker.
+pub(super) fn has_marker(reader: &dyn Reader, region: RegionId) -> Result<bool, EngineError> {
+    Ok(reader.get(Cf::Meta, &keys::quarantine(region))?.is_some())
+}
+
+pub(super) fn put_marker(batch: &mut WriteBatch, region: RegionId) {
+    batch.put(Cf::Meta, keys::quarantine(region), Bytes::new());
+}
+
+fn overlaps(damage: &Damage, region: &Region) -> bool {
+    let damaged = KeyRange::new(damage.start.clone(), damage.end.clone());
+    let mut parts = Cf::region(&region.range.start, &region.range.end).into_iter();
+    parts.any(|(cf, range)| cf == damage.cf && range.overlaps(&damaged))
+}
+
+/// An engine snapshot whose reads fail once its replica has been quarantined. An excision also changes
+/// what older engine snapshots see, and a divergent replica must not finish a transfer.
+pub(super) struct IntactReader {
+    reader: Box<dyn Reader + Send>,
+    view: Arc<GroupView>,
+    quarantines: u64,
+}
+
+impl IntactReader {
+    /// Returns `None` if the replica is quarantined already.
+    pub(super) fn new(reader: Box<dyn Reader + Send>, view: &Arc<GroupView>) -> Option<Self> {
+        let quarantines = view.quarantine_changes();
+        (!view.is_quarantined()).then(|| Self { reader, view: Arc::clone(view), quarantines })
+    }
+
+    fn check(&self, cf: Cf) -> Result<(), EngineError> {
+        if self.view.quarantine_changes() == self.quarantines {
+            return Ok(());
+        }
+        let reason = format!("the replica of {} was quarantined", self.view.group());
+        Err(EngineError::Damaged { cf, reason })
+    }
+
+    /// Checks before each entry, because the visitor may send it at once.
+    fn checked_scan(
+        &self,
+        cf: Cf,
+        visit: Visit<'_>,
+        scan: impl FnOnce(Visit<'_>) -> Result<(), EngineError>,
+    ) -> Result<(), EngineError> {
+        scan(&mut |key, value| match self.check(cf) {
+            Ok(()) => visit(key, value),
+            Err(_) => ControlFlow::Break(()),
+        })?;
+        self.check(cf)
+    }
+}
+
+impl Reader for IntactReader {
+    fn get(&self, cf: Cf, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        let value = self.reader.get(cf, key)?;
+        self.check(cf).map(|()| value)
+    }
+
+    fn multi_get(&self, cf: Cf, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, EngineError> {
+        let values = self.reader.multi_get(cf, keys)?;
+        self.check(cf).map(|()| values)
+    }
+
+    fn scan(
+        &self,
+        cf: Cf,
+        start: &[u8],
+        end: &[u8],
+        direction: Direction,
+        visit: Visit<'_>,
+    ) -> Result<(), EngineError> {
+        self.checked_scan(cf, visit, |visit| self.reader.scan(cf, start, end, direction, visit))
+    }
+
+    fn sweep(&self, cf: Cf, start: &[u8], end: &[u8], visit: Visit<'_>) -> Result<(), EngineError> {
+        self.checked_scan(cf, visit, |visit| self.reader.sweep(cf, start, end, visit))
+    }
+}
