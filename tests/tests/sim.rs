@@ -127,6 +127,15 @@ fn files_go_in_like_puts() {
 }
 
 #[test]
+fn damaged_replicas_are_rebuilt() {
+    let outcomes = sweep(|seed| Some(Case::of(seed).with_damage()));
+    let count = outcomes.len() as u64;
+    let quarantined: u64 = outcomes.iter().map(|outcome| outcome.quarantined).sum();
+    println!("{quarantined} quarantines in {count} seeds");
+    assert!(count < 30 || quarantined > count, "the seeds have shown too little");
+}
+
+#[test]
 fn seeds_keep_all_promises() {
     let first = from_environment("QUORATE_FIRST").unwrap_or(0);
     let count = from_environment("QUORATE_SEEDS").unwrap_or(50);

@@ -66,6 +66,13 @@ impl Case {
         self
     }
 
+    /// The same world, in which the files of one store get damaged again and again.
+    #[must_use]
+    pub fn with_damage(mut self) -> Self {
+        self.settings.deeds.damage = 6;
+        self
+    }
+
     /// Reads what [`Case::to_text`] wrote.
     ///
     /// # Errors
@@ -97,7 +104,9 @@ impl Case {
     #[must_use]
     pub fn with(mut self, mutant: Mutant) -> Self {
         self.mutant = Some(mutant);
-        self
+        let needs_damage =
+            matches!(mutant, Mutant::ExcisedWithoutQuarantine | Mutant::QuarantineNotDurable);
+        if needs_damage { self.with_damage() } else { self }
     }
 
     /// Printing everything that happens.

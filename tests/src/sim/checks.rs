@@ -365,6 +365,14 @@ impl Checks {
     }
 }
 
+/// Returns `None` for a read that met injected damage.
+pub(crate) fn unless_damaged<T>(read: Result<T, EngineError>) -> Result<Option<T>, EngineError> {
+    match read {
+        Err(EngineError::Damaged { .. }) => Ok(None),
+        read => read.map(Some),
+    }
+}
+
 /// A hash of all data in a range.
 pub(crate) fn data_hash(reader: &dyn Reader, range: &KeyRange) -> Result<u64, EngineError> {
     add_data(0, reader, range)

@@ -109,6 +109,8 @@ pub(crate) struct Cx {
     pub(crate) ingestion: Option<Box<super::store::SimIngestion>>,
     /// Those that all of them have staged.
     pub(crate) ingested: u64,
+    /// Replicas that were quarantined.
+    pub(crate) quarantined: u64,
 }
 
 impl Cx {
@@ -134,6 +136,7 @@ impl Cx {
             leftovers: Vec::new(),
             ingestion: None,
             ingested: 0,
+            quarantined: 0,
         }
     }
 

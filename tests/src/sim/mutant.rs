@@ -184,4 +184,8 @@ mutants! {
     FreshBeforeApplied,
     /// Leaders do not hear that the disk of a follower is full.
     FullDiskUnheard,
+    /// A damaged range is excised while its replicas keep serving.
+    ExcisedWithoutQuarantine,
+    /// A restart ends a quarantine.
+    QuarantineNotDurable,
 }

@@ -187,6 +187,8 @@ pub(crate) struct Deeds {
     pub(crate) spoil: u64,
     /// A disk is full, or hangs, for a while.
     pub(crate) disk: u64,
+    /// Damage to the files of a store; only in worlds that ask for it.
+    pub(crate) damage: u64,
 }
 
 impl SimSettings {
@@ -268,6 +270,7 @@ impl SimSettings {
                 stop: deed("stop", &[0, 1, 3]),
                 spoil: if merge > 0 { deed("spoil", &[2, 6, 12]) } else { 0 },
                 disk: deed("disk", &[0, 0, 2]),
+                damage: 0,
             },
             delay: pick(&mut of("delay"), &[(MS / 10, MS), (MS / 5, 5 * MS), (MS, 40 * MS)]),
             loss: some("loss", 0.08),

@@ -124,8 +124,10 @@ impl Process {
             let source = &mut snapshot.source;
             let (group, index) = (make.group, source.index.0);
             let range = KeyRange { start: source.start.clone(), end: source.end.clone() };
-            let hash = data_hash(&*source.reader, &range)?;
-            cx.checks.snapshot_taken(&id, checks::SnapshotContent { group, index, range, hash });
+            if let Some(hash) = checks::unless_damaged(data_hash(&*source.reader, &range))? {
+                cx.checks
+                    .snapshot_taken(&id, checks::SnapshotContent { group, index, range, hash });
+            }
             if cx.is(Mutant::SnapshotWithoutAll) {
                 let (start, end) = (source.start.clone(), source.end.clone());
                 let visit = &mut |last: &[u8], _: &[u8]| {
@@ -196,10 +198,16 @@ impl Process {
         let Some(outgoing) = sending.calls.get_mut(&call) else { return Ok(()) };
         let Some(sequence) = outgoing.next else { return Ok(()) };
         let mut read = None;
-        outgoing.snapshot.read(sequence, cx.settings.snapshots.chunk_bytes, &mut |chunk, _| {
+        let chunk_bytes = cx.settings.snapshots.chunk_bytes;
+        let result = outgoing.snapshot.read(sequence, chunk_bytes, &mut |chunk, _| {
             read = Some(chunk);
             false
-        })?;
+        });
+        if checks::unless_damaged(result)?.is_none() {
+            cx.hang_up(call, &[outgoing.make.node]);
+            self.ended(call, DeliveryOutcome::Refused("the data is damaged".to_owned()), cx);
+            return Ok(());
+        }
         let Some(chunk) = read else { return Ok(()) };
         outgoing.next = Some(sequence + 1);
         let wait = sending.bucket.take(chunk.data.len() as u64, now);

@@ -206,9 +206,10 @@ impl Machine for SimEnvironment<'_> {
         self.cx.note(format_args!("{node} installed {group} at {index} after {before}"));
         let known = self.cx.checks.snapshot(&id);
         let range = known.map(|snapshot| snapshot.range.clone()).unwrap_or_default();
-        let hash = data_hash(&disk, &range)?;
-        let found = checks::SnapshotContent { group, index: index.0, range, hash };
-        self.cx.checks.installed(node, &id, &found);
+        if let Some(hash) = checks::unless_damaged(data_hash(&disk, &range))? {
+            let found = checks::SnapshotContent { group, index: index.0, range, hash };
+            self.cx.checks.installed(node, &id, &found);
+        }
         installed.merged = self.gone(installed.merged);
         Ok(installed)
     }

@@ -4,6 +4,7 @@
 //! beside them.
 
 mod careless;
+mod damage;
 mod feeds;
 mod ingesting;
 mod misreading;
@@ -17,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::Path;
 use std::sync::Arc;
 
-use quorate_consensus::engine::{Cf, Engine, EngineError, MemoryEngine, WriteBatch};
+use quorate_consensus::engine::{Cf, Damage, Engine, EngineError, MemoryEngine, WriteBatch};
 use quorate_consensus::multi_raft::{ApplyTask, Install, LeaderChange, NewGroup};
 use quorate_consensus::node::{ApplyOutcome, Installed};
 use quorate_consensus::time::Instant;
@@ -38,7 +39,7 @@ use self::serving::{ServingJob, SimCaller, TokenWaiter};
 use self::transactions::Task;
 use self::upkeep::RequestPurpose;
 pub(crate) use self::upkeep::joining;
-use crate::sim::checks::region_hash;
+use crate::sim::checks::{region_hash, unless_damaged};
 use crate::sim::cx::Cx;
 use crate::sim::messages::{OpOutput, SimToken};
 use crate::sim::mutant::Mutant;
@@ -88,6 +89,8 @@ pub(crate) struct StoreRole {
     asked: BTreeMap<u64, (RequestPurpose, Instant)>,
     /// Reports that wait until the one before is answered: a stream keeps their order.
     reports: VecDeque<StoreReport>,
+    /// Damage whose replicas are quarantined and that is excised next.
+    excising: Option<Damage>,
 }
 
 /// Who the store with that disk is.
@@ -145,6 +148,7 @@ impl StoreRole {
             reports_to: NodeId(MEMBERS + 1),
             asked: BTreeMap::new(),
             reports: VecDeque::new(),
+            excising: None,
         };
         Ok((role, groups))
     }
@@ -168,7 +172,10 @@ impl StoreRole {
         let mut answers = Vec::new();
         let committed = self::versions::committed(&tasks, host);
         let outcome = self.applier.apply(tasks, &mut answers);
-        self::versions::note(&committed, host)?;
+        // Intact replicas note the same versions.
+        if !committed.is_empty() && !self.is_damaged(host.disk) {
+            self::versions::note(&committed, host)?;
+        }
         for answered in answers {
             if let Some(call) = self.proposed.remove(&answered.token.0) {
                 let result = match answered.answer {
@@ -227,8 +234,10 @@ impl StoreRole {
         (group, index, is_new): (RegionId, u64, bool),
         host: &mut Host<'_>,
     ) -> Result<(), EngineError> {
-        if let Some(region) = self.directory.get(group).and_then(|local| local.replicated()) {
-            let hash = region_hash(host.disk, &region)?;
+        let local = self.directory.get(group).filter(|local| !local.view().is_quarantined());
+        if let Some(region) = local.and_then(|local| local.replicated())
+            && let Some(hash) = unless_damaged(region_hash(host.disk, &region))?
+        {
             host.cx.checks.state(host.node, group, index, hash);
         }
         let committed = self.directory.get(group).map(|local| local.view().committed());

@@ -4,6 +4,7 @@
 //! time. Each step of a read is an event of its own, so that a pause, a split, a snapshot or a change
 //! of leadership can fall between any two of them. A mutant changes a step or an answer on its way.
 
+use quorate_consensus::engine::EngineError;
 use quorate_consensus::multi_raft::{self, Reply};
 use quorate_proto::wire::kvrpcpb::{
     RawDeleteRequest, RawGetRequest, RawPutRequest, RawScanRequest,
@@ -259,6 +260,9 @@ impl StoreRole {
             serving::RequestFailure::Undetermined(_) => OpFailure::Undetermined,
             serving::RequestFailure::Invalid(words) => {
                 return host.cx.checks.fail(|| format!("{node} does not take a request: {words}"));
+            }
+            serving::RequestFailure::Engine(EngineError::Damaged { .. }) => {
+                OpFailure::Region(quorate_store::core::RegionError::Busy("the data is damaged"))
             }
             serving::RequestFailure::Engine(error) => {
                 return host.cx.checks.fail(|| format!("{node} cannot read: {error}"));

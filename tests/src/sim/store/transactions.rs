@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_consensus::engine::EngineError;
 use quorate_consensus::multi_raft;
 use quorate_proto::wire::placement::LockWait;
 use quorate_proto::{RegionId, Term, Tso};
@@ -103,7 +104,9 @@ impl StoreRole {
         answer: serving::RequestResult,
         host: &mut Host<'_>,
     ) {
-        if let Err(failure @ (RequestFailure::Invalid(_) | RequestFailure::Engine(_))) = &answer {
+        if let Err(failure @ (RequestFailure::Invalid(_) | RequestFailure::Engine(_))) = &answer
+            && !matches!(failure, RequestFailure::Engine(EngineError::Damaged { .. }))
+        {
             host.cx.checks.fail(|| format!("{kind:?} fails: {failure:?}"));
         }
         let answer = Some(Box::new(careless::answer(to_wire(kind, answer), host.cx)));

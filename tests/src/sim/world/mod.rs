@@ -1,5 +1,6 @@
 //! The world of one seed: processes, clients, trouble, and the order in which all of it happens.
 
+mod damage;
 mod deeds;
 mod disaster;
 mod disks;
@@ -268,7 +269,8 @@ impl World {
             }
             SimEvent::Duty { .. } => {
                 process.duty(cx);
-                process.expire(cx)
+                let repaired = process.with_store(cx, StoreRole::repair).unwrap_or(Ok(()));
+                repaired.and_then(|()| process.expire(cx))
             }
             SimEvent::Transfer { step, .. } => process.transfer(step, cx),
             SimEvent::HungUp { call, .. } => process.hung_up(call, cx),

@@ -330,7 +330,7 @@ impl World {
 }
 
 /// Newer ones come last: they change nothing of what is drawn where their weight is zero.
-fn acts(deeds: &Deeds) -> [(u64, Act); 24] {
+fn acts(deeds: &Deeds) -> [(u64, Act); 25] {
     [
         (deeds.kill, World::kill_somebody),
         (deeds.pause, World::pause_somebody),
@@ -356,5 +356,6 @@ fn acts(deeds: &Deeds) -> [(u64, Act); 24] {
         (deeds.stop, World::stop_somebody),
         (deeds.spoil, World::spoil),
         (deeds.disk, World::trouble_a_disk),
+        (deeds.damage, World::damage_a_replica),
     ]
 }

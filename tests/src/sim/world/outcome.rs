@@ -35,6 +35,8 @@ pub struct SeedOutcome {
     pub regions: u64,
     /// Puts that were staged as files on all replicas.
     pub ingested: u64,
+    /// Replicas that were quarantined because of damage.
+    pub quarantined: u64,
     /// Snapshots installed.
     pub installs: u64,
     /// What became of snapshots on their way.
@@ -93,6 +95,7 @@ impl World {
             elections: checks.elections,
             regions: checks.regions().count() as u64,
             ingested: self.cx.ingested,
+            quarantined: self.cx.quarantined,
             installs: checks.installs,
             transfers: checks.transfers,
             merges: checks.merges,

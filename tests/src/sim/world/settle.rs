@@ -104,6 +104,9 @@ impl World {
             if store.directory.version() != KNOWN_VERSION {
                 return Some(format!("{} has version {}", process.id, store.directory.version()));
             }
+            if store.is_damaged(&process.disk) {
+                return Some(format!("{} has damaged data", process.id));
+            }
             if store.has_unsettled_reads() {
                 return Some(format!("a read on {} waits for a commit", process.id));
             }

@@ -1,0 +1,47 @@
+//! Quarantines replicas with damaged data and excises the damage, one step per call, so that anything can
+//! happen in between.
+
+use quorate_consensus::engine::{Cf, Engine, EngineError, WriteBatch};
+use quorate_consensus::multi_raft::RaftEvent;
+use quorate_store::core::keys;
+use quorate_store::core::quarantine::{Containment, rebuilding};
+
+use super::StoreRole;
+use crate::sim::chance::Concern;
+use crate::sim::mutant::Mutant;
+use crate::sim::process::role::Host;
+
+impl StoreRole {
+    /// Returns true if the store has damage, or replicas that wait for a rebuild.
+    pub(crate) fn is_damaged(&self, disk: &dyn Engine) -> bool {
+        !disk.damage().is_empty() || !rebuilding(&self.directory).is_empty()
+    }
+
+    pub(crate) fn repair(&mut self, host: &mut Host<'_>) -> Result<(), EngineError> {
+        let Some(damage) = host.disk.damage().into_iter().next() else { return Ok(()) };
+        if !host.cx.chance(Concern::Disk(host.node), 0.3) {
+            return Ok(());
+        }
+        if host.cx.is(Mutant::ExcisedWithoutQuarantine) {
+            return host.disk.excise(&damage);
+        }
+        if let Some(damage) = self.excising.take() {
+            host.disk.excise(&damage)?;
+            self.applier.excised(&damage);
+            return Ok(());
+        }
+        let Containment::Quarantined(regions) = self.applier.contain(&damage)? else {
+            return Ok(());
+        };
+        host.cx.note(format_args!("{} quarantines {regions:?}", host.node));
+        host.cx.quarantined += regions.len() as u64;
+        if host.cx.is(Mutant::QuarantineNotDurable) {
+            let mut batch = WriteBatch::new();
+            regions.iter().for_each(|region| batch.delete(Cf::Meta, keys::quarantine(*region)));
+            host.disk.write_synced(batch)?;
+        }
+        host.mail.extend(regions.into_iter().map(|group| RaftEvent::Wake { group }));
+        self.excising = Some(damage);
+        Ok(())
+    }
+}
