@@ -157,6 +157,14 @@ impl EngineError {
         }
     }
 
+    /// Returns the error for a read that met damage in a column family.
+    pub(super) fn unreadable(cf: Cf, reason: String) -> Self {
+        match cf.number() {
+            Some(_) => EngineError::Damaged { cf, reason },
+            None => EngineError::Corrupt { what: format!("column family {}", cf.name()), reason },
+        }
+    }
+
     /// An input or output error of our own files, met `during` something.
     pub(super) fn from_io(during: &str, error: &std::io::Error) -> Self {
         use std::io::ErrorKind;

@@ -76,9 +76,5 @@ fn is_below(key: &[u8], end: &[u8]) -> bool {
 }
 
 fn read_error(damage: &Damage) -> EngineError {
-    let (cf, reason) = (damage.cf, damage.reason.clone());
-    match cf.number() {
-        Some(_) => EngineError::Damaged { cf, reason },
-        None => EngineError::Corrupt { what: format!("column family {}", cf.name()), reason },
-    }
+    EngineError::unreadable(damage.cf, damage.reason.clone())
 }

@@ -28,15 +28,24 @@ mod memory_read;
 mod memory_stage;
 mod options;
 mod rocks;
+mod rocks_damage;
+mod rocks_excise;
+mod rocks_ffi;
 mod rocks_ingest;
 mod rocks_list;
 mod rocks_open;
 mod rocks_read;
 mod rocks_readahead;
 mod rocks_reclaim;
+mod rocks_scrub;
+mod rocks_size;
 mod rocks_stage;
+mod rocks_suspects;
+mod rocks_view;
 mod row_cache;
 mod space;
+mod sst;
+mod sst_empty;
 mod synced;
 mod versions;
 pub mod writeback;
@@ -279,27 +288,21 @@ pub trait Engine: Reader + Send + Sync + 'static {
 
     /// Lists the damaged ranges that reads, compactions and the scrub have found. Cheap if there are
     /// none; otherwise it may block while it examines files. Poll it from a background thread.
-    fn damage(&self) -> Vec<Damage> {
-        Vec::new()
-    }
+    fn damage(&self) -> Vec<Damage>;
 
-    /// Makes a range listed by [`Engine::damage`] readable again, with arbitrary contents, and leaves
+    /// Makes a range listed by [`Engine::damage`] readable again, by deleting its keys, and leaves
     /// all other keys unchanged. First record durably that the range must not be served. May block.
     ///
     /// # Errors
     /// [`EngineError::Damaged`]: retry with the current list. Otherwise as [`Engine::write`].
-    fn excise(&self, _damage: &Damage) -> Result<(), EngineError> {
-        Ok(())
-    }
+    fn excise(&self, damage: &Damage) -> Result<(), EngineError>;
 
     /// Verifies the checksums of about `budget_bytes` of SST files on disk, continuing where the
     /// last call ended. Findings in [`Cf::REGIONAL`] appear in [`Engine::damage`].
     ///
     /// # Errors
     /// [`EngineError::Corrupt`] if another column family has lost data.
-    fn scrub(&self, _budget_bytes: u64) -> Result<ScrubStep, EngineError> {
-        Ok(ScrubStep { bytes: 0, pass_complete: true })
-    }
+    fn scrub(&self, budget_bytes: u64) -> Result<ScrubStep, EngineError>;
 
     /// Counters and gauges. Cheap enough for a scrape, not for the hot path.
     fn stats(&self) -> EngineStats;

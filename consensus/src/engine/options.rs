@@ -22,12 +22,15 @@
 //! Of what a writing thread burns, the skip list takes a third, checksums a fifth as long as
 //! RocksDB is compiled without SSE 4.2, and making RocksDB's batch out of ours less than 4 %.
 
+use std::sync::Arc;
+
 use rocksdb::{
     BlockBasedOptions, BlockBasedTablePinningTier, Cache, ColumnFamilyDescriptor,
     DBCompressionType, DBRecoveryMode, Env, LogLevel, Options, SliceTransform,
 };
 
-use super::{Cf, RocksEngine};
+use super::rocks_suspects::Suspects;
+use super::{Cf, RocksEngine, rocks_ffi};
 
 /// Bytes of a sorted file, before compression.
 const FILE_BYTES: u64 = 8 << 20;
@@ -110,6 +113,7 @@ pub(super) struct Prepared {
     pub(super) cache: Cache,
     /// For each family of [`Cf::REGIONAL`].
     pub(super) staged: Vec<StagedOptions>,
+    pub(super) suspects: Arc<Suspects>,
 }
 
 /// Options of files that are to be ingested into a family.
@@ -123,10 +127,7 @@ pub(super) struct StagedOptions {
 impl RocksOptions {
     pub(super) fn prepare(&self) -> Prepared {
         let cache = Cache::new_hyper_clock_cache(self.block_cache_bytes, 0);
-        let mut families = vec![ColumnFamilyDescriptor::new(DEFAULT_FAMILY, self.small(&cache))];
-        for cf in Cf::ALL {
-            families.push(ColumnFamilyDescriptor::new(cf.name(), self.family(cf, &cache)));
-        }
+        let families = self.families(&cache);
         let staged = |cf| {
             let mut options = self.family(cf, &cache);
             if let Some(env) = &self.env {
@@ -137,7 +138,17 @@ impl RocksOptions {
             StagedOptions { cf, usual: options, uncompressed }
         };
         let staged = Cf::REGIONAL.into_iter().map(staged).collect();
-        Prepared { database: self.database(), families, cache, staged }
+        let (mut database, suspects) = (self.database(), Arc::default());
+        rocks_ffi::tolerate_damage(&mut database, &suspects);
+        Prepared { database, families, cache, staged, suspects }
+    }
+
+    pub(super) fn families(&self, cache: &Cache) -> Vec<ColumnFamilyDescriptor> {
+        let mut families = vec![ColumnFamilyDescriptor::new(DEFAULT_FAMILY, self.small(cache))];
+        for cf in Cf::ALL {
+            families.push(ColumnFamilyDescriptor::new(cf.name(), self.family(cf, cache)));
+        }
+        families
     }
 
     fn family(&self, cf: Cf, cache: &Cache) -> Options {
@@ -299,6 +310,7 @@ fn table(cache: &Cache, block_bytes: usize) -> BlockBasedOptions {
     let mut table = BlockBasedOptions::default();
     table.set_block_cache(cache);
     table.set_block_size(block_bytes);
+    // The module `sst` reads this version, with the default checksum and index type.
     table.set_format_version(6);
     // Indexes and filters count against the cache, and are pinned, so that a read does not have
     // to look them up.

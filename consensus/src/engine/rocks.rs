@@ -14,24 +14,21 @@ use parking_lot::Mutex;
 use rocksdb::{Cache, ColumnFamily, DB, ReadOptions, ReadTier, WriteOptions, properties};
 
 use super::options::{DEFAULT_FAMILY, StagedOptions};
-use super::rocks_ingest;
-use super::rocks_list;
+use super::rocks_damage::{self, DamageTracker};
 use super::rocks_open::{self, SYNC_KEY};
 use super::rocks_read::{self, RocksSnapshot};
 use super::rocks_readahead::{LogReadahead, RECORD_HEADER};
-use super::rocks_reclaim;
 use super::rocks_stage::{self, RocksStage};
 use super::row_cache::RowCache;
 use super::synced::SyncedFile;
 use super::{
-    Cf, Direction, Engine, EngineError, EngineStats, Op, Reader, Resumed, RocksOptions, Stage,
-    WriteBatch, check_staged_name,
+    Cf, Damage, Engine, EngineError, EngineStats, Op, Reader, Resumed, RocksOptions, ScrubStep,
+    Stage, WriteBatch, check_staged_name, rocks_excise, rocks_ingest, rocks_list, rocks_reclaim,
+    rocks_scrub, rocks_size,
 };
 
 /// Bytes that RocksDB adds to a change of a batch, at most: tag, family and two lengths.
 const OP_OVERHEAD: usize = 12;
-/// Entries that [`Engine::approximate_size`] counts one by one before it asks for estimates.
-const COUNTED_ENTRIES: usize = 256;
 
 /// A sorted store on disk. Clones are handles of the same engine; the folder is released with the
 /// last of them and of their snapshots.
@@ -44,7 +41,7 @@ pub struct RocksEngine {
 pub(super) struct RocksShared {
     /// Point into `database`; by [`Cf::index`].
     families: [&'static ColumnFamily; Cf::ALL.len()],
-    default: &'static ColumnFamily,
+    pub(super) default: &'static ColumnFamily,
     database: Box<DB>,
     pub(super) reads: ReadOptions,
     /// For reads of keys that must not wait for the disk.
@@ -52,6 +49,7 @@ pub(super) struct RocksShared {
     writes: WriteOptions,
     pub(super) cache: Cache,
     pub(super) rows: RowCache,
+    pub(super) damage: DamageTracker,
     /// Of files to be ingested, for each family of [`Cf::REGIONAL`].
     staged_options: Vec<StagedOptions>,
     staged_folder: PathBuf,
@@ -61,7 +59,7 @@ pub(super) struct RocksShared {
     /// Finished staged files whose segments this process wrote or has checked.
     verified: Mutex<BTreeSet<String>>,
     /// Flushes and compactions that had failed when there was nothing left to be done.
-    made_good: AtomicU64,
+    pub(super) made_good: AtomicU64,
     /// The first failure; what every later write returns.
     poison: OnceLock<EngineError>,
     /// Calls of `sync` so far.
@@ -119,6 +117,7 @@ impl RocksEngine {
             writes: WriteOptions::default(),
             cache: opened.cache,
             rows: RowCache::new(options.block_cache_bytes / 2),
+            damage: DamageTracker { suspects: opened.suspects, ..DamageTracker::default() },
             staged_options: opened.staged_options,
             staged_folder: opened.staged_folder,
             can_link: options.env.is_none(),
@@ -133,7 +132,8 @@ impl RocksEngine {
             logged_bytes: AtomicU64::new(0),
             syncs: AtomicU64::new(0),
         };
-        Ok(Self { shared: Arc::new(shared) })
+        let engine = Self { shared: Arc::new(shared) };
+        rocks_damage::check_at_start(&engine).map(|()| engine)
     }
 
     /// Writes memtables to sorted files. For tests and for a backup; the engine does so by itself.
@@ -192,6 +192,15 @@ impl RocksShared {
 
     /// Writes the batch and, before a sync, the number of that sync.
     fn write(&self, batch: &WriteBatch, sync: Option<u64>) -> Result<(), EngineError> {
+        let _shared = self.damage.write_gate.read();
+        self.write_ungated(batch, sync)
+    }
+
+    pub(super) fn write_ungated(
+        &self,
+        batch: &WriteBatch,
+        sync: Option<u64>,
+    ) -> Result<(), EngineError> {
         self.writable()?;
         let room = batch.bytes() + OP_OVERHEAD * (batch.len() + 3);
         let mut converted = rocksdb::WriteBatch::with_capacity_bytes(room);
@@ -234,7 +243,7 @@ impl RocksShared {
         Ok(())
     }
 
-    fn gauge(&self, name: &properties::PropName) -> u64 {
+    pub(super) fn gauge(&self, name: &properties::PropName) -> u64 {
         let of = |family: &&ColumnFamily| self.database.property_int_value_cf(family, name);
         self.families.iter().chain([&self.default]).filter_map(|family| of(family).ok()?).sum()
     }
@@ -335,28 +344,19 @@ impl Engine for RocksEngine {
     }
 
     fn approximate_size(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<u64, EngineError> {
-        let (mut counted, mut entries) = (0, 0);
-        self.scan(cf, start, end, Direction::Forward, &mut |key, value| {
-            counted += (key.len() + value.len()) as u64;
-            entries += 1;
-            if entries < COUNTED_ENTRIES {
-                std::ops::ControlFlow::Continue(())
-            } else {
-                std::ops::ControlFlow::Break(())
-            }
-        })?;
-        if entries < COUNTED_ENTRIES {
-            return Ok(counted);
-        }
-        let last = if end.is_empty() {
-            rocks_read::last_key(&self.shared, cf, start, end, ReadTier::All)?
-        } else {
-            None
-        };
-        let range = rocksdb::Range::new(start, last.as_deref().unwrap_or(end));
-        let family = self.shared.family(cf);
-        let files = self.shared.database.get_approximate_sizes_cf(&family, &[range]);
-        Ok(files.into_iter().sum::<u64>().max(counted))
+        rocks_size::approximate_size(self, cf, start, end)
+    }
+
+    fn damage(&self) -> Vec<Damage> {
+        rocks_damage::list(self)
+    }
+
+    fn excise(&self, damage: &Damage) -> Result<(), EngineError> {
+        rocks_excise::excise(self, damage)
+    }
+
+    fn scrub(&self, budget_bytes: u64) -> Result<ScrubStep, EngineError> {
+        rocks_scrub::scrub(self, budget_bytes)
     }
 
     fn stuck(&self) -> Option<EngineError> {

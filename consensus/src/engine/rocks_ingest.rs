@@ -8,6 +8,7 @@ use quorate_proto::KeyRange;
 use rocksdb::{IngestExternalFileOptions, ReadTier, SstFileWriter};
 
 use super::rocks::RocksShared;
+use super::rocks_damage::{names_live_file, read_failed};
 use super::rocks_list::{StagedFamily, StagedSegment, segment_path};
 use super::rocks_stage::{WRITING, failed, finished, open, remove};
 use super::{Cf, Engine, EngineError, RocksEngine, check_staged_name, rocks_read};
@@ -95,6 +96,7 @@ fn add(
         result = try_add(shared, cf, paths, moved, true);
     }
     result.map_err(|error| match error.kind() {
+        _ if names_live_file(shared, &error) => read_failed(shared, cf, &error),
         rocksdb::ErrorKind::Corruption | rocksdb::ErrorKind::InvalidArgument => {
             EngineError::BadStaged { name: name.to_owned(), reason: error.to_string() }
         }

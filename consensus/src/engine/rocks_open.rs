@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use rocksdb::{Cache, DB};
 
 use super::options::StagedOptions;
+use super::rocks_ffi::open_despite;
 use super::rocks_list;
 use super::space::space;
 use super::synced::SyncedFile;
@@ -33,6 +34,7 @@ const SCARCE_BYTES: u64 = 64 << 20;
 pub(super) struct OpenedDatabase {
     pub(super) database: DB,
     pub(super) cache: Cache,
+    pub(super) suspects: std::sync::Arc<super::rocks_suspects::Suspects>,
     pub(super) staged_options: Vec<StagedOptions>,
     pub(super) staged_folder: PathBuf,
     /// Above the numbers of all segments of staged files.
@@ -52,6 +54,10 @@ pub(super) fn open(path: &Path, options: &RocksOptions) -> Result<OpenedDatabase
 
     let prepared = options.prepare();
     let database = DB::open_cf_descriptors(&prepared.database, &database_folder, prepared.families)
+        .or_else(|error| {
+            let families = options.families(&prepared.cache);
+            open_despite(error, &prepared.database, &database_folder, families, &prepared.suspects)
+        })
         .map_err(|error| open_failed(path, &error))?;
     // Everything below holds RocksDB's lock on the folder.
     sync_folder(path).map_err(io)?;
@@ -70,6 +76,7 @@ pub(super) fn open(path: &Path, options: &RocksOptions) -> Result<OpenedDatabase
     Ok(OpenedDatabase {
         database,
         cache,
+        suspects: prepared.suspects,
         staged_options,
         staged_folder,
         next_segment,

@@ -4,10 +4,11 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use rocksdb::{ColumnFamily, DB, ReadOptions, ReadTier, SnapshotWithThreadMode};
+use rocksdb::{DB, ReadOptions, ReadTier, SnapshotWithThreadMode};
 
 use super::options::without_version;
 use super::rocks::{RocksEngine, RocksShared};
+use super::rocks_view::ReadView;
 use super::{BRIEF_BYTES, Cf, Direction, EngineError, Reader, Visit, row_cache};
 
 /// Bytes that a long pass reads ahead.
@@ -22,6 +23,8 @@ pub(super) struct RocksSnapshot {
     options: ReadOptions,
     snapshot: SnapshotWithThreadMode<'static, DB>,
     shared: Arc<RocksShared>,
+    /// See [`ReadView`].
+    excised: usize,
 }
 
 impl RocksSnapshot {
@@ -30,10 +33,15 @@ impl RocksSnapshot {
         // not change, and is neither dropped nor mutably borrowed while this struct holds `shared`;
         // `snapshot` is dropped before it and the extended lifetime never leaves the struct.
         let database: &'static DB = unsafe { &*std::ptr::from_ref(shared.database()) };
+        let excised = shared.damage.excised.count();
         let snapshot = database.snapshot();
         let mut options = ReadOptions::default();
         options.set_snapshot(&snapshot);
-        Self { options, snapshot, shared }
+        Self { options, snapshot, shared, excised }
+    }
+
+    fn view(&self) -> ReadView<'_> {
+        ReadView { shared: &self.shared, excised: self.excised }
     }
 
     fn brief(&self) -> ReadOptions {
@@ -45,21 +53,20 @@ impl RocksSnapshot {
 
 impl Reader for RocksSnapshot {
     fn get(&self, cf: Cf, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        get(self.shared.database(), self.shared.family(cf), key, &self.options)
+        get(self.view(), cf, key, &self.options)
     }
 
     fn multi_get(&self, cf: Cf, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, EngineError> {
-        multi_get(self.shared.database(), self.shared.family(cf), keys, &self.options)
+        multi_get(self.view(), cf, keys, &self.options)
     }
 
     fn get_briefly(&self, cf: Cf, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        get_brief(self.shared.database(), self.shared.family(cf), key, &self.brief(), &mut 0)
+        get_brief(self.view(), cf, key, &self.brief(), &mut 0)
     }
 
     fn multi_get_briefly(&self, cf: Cf, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, EngineError> {
-        let (database, family) = (self.shared.database(), self.shared.family(cf));
         let options = self.brief();
-        keys.iter().map(|key| get(database, family, key, &options)).collect()
+        keys.iter().map(|key| get(self.view(), cf, key, &options)).collect()
     }
 
     fn scan(
@@ -72,7 +79,7 @@ impl Reader for RocksSnapshot {
     ) -> Result<(), EngineError> {
         let mut options = ReadOptions::default();
         options.set_snapshot(&self.snapshot);
-        scan(&self.shared, cf, (start, end), direction, options, visit)
+        scan(self.view(), cf, (start, end), direction, options, visit)
     }
 
     fn scan_briefly(
@@ -85,7 +92,7 @@ impl Reader for RocksSnapshot {
     ) -> Result<(), EngineError> {
         let mut options = brief();
         options.set_snapshot(&self.snapshot);
-        scan_brief(&self.shared, cf, (start, end), direction, options, visit)
+        scan_brief(self.view(), cf, (start, end), direction, options, visit)
     }
 
     fn sweep(&self, cf: Cf, start: &[u8], end: &[u8], visit: Visit<'_>) -> Result<(), EngineError> {
@@ -93,11 +100,15 @@ impl Reader for RocksSnapshot {
         options.set_snapshot(&self.snapshot);
         options.fill_cache(false);
         options.set_readahead_size(SWEEP_READAHEAD);
-        scan(&self.shared, cf, (start, end), Direction::Forward, options, visit)
+        scan(self.view(), cf, (start, end), Direction::Forward, options, visit)
     }
 }
 
 impl RocksEngine {
+    fn view(&self) -> ReadView<'_> {
+        ReadView::now(&self.shared)
+    }
+
     /// `scan_from` the start; but among the versions of one key, the newest comes from the row cache.
     fn scan_cached(
         &self,
@@ -140,29 +151,27 @@ impl RocksEngine {
 
 impl Reader for RocksEngine {
     fn get(&self, cf: Cf, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        let read = || get(self.shared.database(), self.shared.family(cf), key, &self.shared.reads);
+        let read = || get(self.view(), cf, key, &self.shared.reads);
         if cf == Cf::Lock { self.shared.rows.lock(key, read) } else { read() }
     }
 
     fn multi_get(&self, cf: Cf, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, EngineError> {
-        let family = self.shared.family(cf);
-        multi_get(self.shared.database(), family, keys, &self.shared.reads)
+        multi_get(self.view(), cf, keys, &self.shared.reads)
     }
 
     fn get_briefly(&self, cf: Cf, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        let (database, family) = (self.shared.database(), self.shared.family(cf));
-        let read = || get_brief(database, family, key, &self.shared.brief_reads, &mut 0);
+        let read = || get_brief(self.view(), cf, key, &self.shared.brief_reads, &mut 0);
         if cf == Cf::Lock { self.shared.rows.lock(key, read) } else { read() }
     }
 
     fn multi_get_briefly(&self, cf: Cf, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, EngineError> {
         // One by one: RocksDB's own call for several keys asks the disk all the same.
-        let (database, family) = (self.shared.database(), self.shared.family(cf));
-        let snapshot = database.snapshot();
+        let view = self.view();
+        let snapshot = self.shared.database().snapshot();
         let mut options = from_memory();
         options.set_snapshot(&snapshot);
         let mut bytes = 0;
-        keys.iter().map(|key| get_brief(database, family, key, &options, &mut bytes)).collect()
+        keys.iter().map(|key| get_brief(view, cf, key, &options, &mut bytes)).collect()
     }
 
     fn scan(
@@ -174,7 +183,7 @@ impl Reader for RocksEngine {
         visit: Visit<'_>,
     ) -> Result<(), EngineError> {
         self.scan_cached(cf, (start, end), direction, visit, |start, visit| {
-            scan(&self.shared, cf, (start, end), direction, ReadOptions::default(), visit)
+            scan(self.view(), cf, (start, end), direction, ReadOptions::default(), visit)
         })
     }
 
@@ -187,7 +196,7 @@ impl Reader for RocksEngine {
         visit: Visit<'_>,
     ) -> Result<(), EngineError> {
         self.scan_cached(cf, (start, end), direction, visit, |start, visit| {
-            scan_brief(&self.shared, cf, (start, end), direction, brief(), visit)
+            scan_brief(self.view(), cf, (start, end), direction, brief(), visit)
         })
     }
 }
@@ -209,25 +218,25 @@ fn brief() -> ReadOptions {
     options
 }
 
-pub(super) fn get(
-    database: &DB,
-    family: &ColumnFamily,
+fn get(
+    view: ReadView<'_>,
+    cf: Cf,
     key: &[u8],
     options: &ReadOptions,
 ) -> Result<Option<Bytes>, EngineError> {
-    let found = database.get_pinned_cf_opt(&family, key, options).map_err(failed)?;
+    let found = view.get(cf, key, options)?;
     Ok(found.map(|value| Bytes::copy_from_slice(&value)))
 }
 
 /// [`get`], unless that makes it more than [`BRIEF_BYTES`] in all.
 fn get_brief(
-    database: &DB,
-    family: &ColumnFamily,
+    view: ReadView<'_>,
+    cf: Cf,
     key: &[u8],
     options: &ReadOptions,
     bytes: &mut usize,
 ) -> Result<Option<Bytes>, EngineError> {
-    let found = database.get_pinned_cf_opt(&family, key, options).map_err(failed)?;
+    let found = view.get(cf, key, options)?;
     *bytes += found.as_ref().map_or(0, |value| value.len());
     match found {
         Some(_) if *bytes > BRIEF_BYTES => Err(EngineError::TooMuch),
@@ -235,13 +244,16 @@ fn get_brief(
     }
 }
 
-pub(super) fn multi_get(
-    database: &DB,
-    family: &ColumnFamily,
+fn multi_get(
+    view: ReadView<'_>,
+    cf: Cf,
     keys: &[&[u8]],
     options: &ReadOptions,
 ) -> Result<Vec<Option<Bytes>>, EngineError> {
+    let (database, family) = (view.shared.database(), view.shared.family(cf));
     let found = database.batched_multi_get_cf_opt(&family, keys.iter().copied(), false, options);
+    view.check_keys(cf, keys)?;
+    let failed = |error| view.failed(cf, &error);
     let copied = |value: Option<rocksdb::DBPinnableSlice<'_>>| {
         value.map(|value| Bytes::copy_from_slice(&value))
     };
@@ -250,7 +262,7 @@ pub(super) fn multi_get(
 
 /// [`scan`], which gives up where there is more than [`BRIEF_BYTES`].
 fn scan_brief(
-    shared: &RocksShared,
+    view: ReadView<'_>,
     cf: Cf,
     range: (&[u8], &[u8]),
     direction: Direction,
@@ -262,12 +274,12 @@ fn scan_brief(
         bytes += key.len() + value.len();
         if bytes > BRIEF_BYTES { ControlFlow::Break(()) } else { visit(key, value) }
     };
-    scan(shared, cf, range, direction, options, &mut bounded)?;
+    scan(view, cf, range, direction, options, &mut bounded)?;
     if bytes > BRIEF_BYTES { Err(EngineError::TooMuch) } else { Ok(()) }
 }
 
 fn scan(
-    shared: &RocksShared,
+    mut view: ReadView<'_>,
     cf: Cf,
     (start, end): (&[u8], &[u8]),
     direction: Direction,
@@ -287,12 +299,13 @@ fn scan(
         let is_one = direction == Direction::Forward && is_one_key(start, end);
         options.set_total_order_seek(!is_one);
     }
-    let mut cursor = shared.database().raw_iterator_cf_opt(&shared.family(cf), options);
+    let mut cursor = view.shared.database().raw_iterator_cf_opt(&view.shared.family(cf), options);
     match direction {
         Direction::Forward => cursor.seek(start),
         Direction::Reverse => cursor.seek_to_last(),
     }
     while let Some((key, value)) = cursor.item() {
+        view.check_range(cf, start, end)?;
         if let ControlFlow::Break(()) = visit(key, value) {
             return Ok(());
         }
@@ -302,7 +315,8 @@ fn scan(
         }
     }
     // The cursor also ends at what it cannot read.
-    cursor.status().map_err(failed)
+    cursor.status().map_err(|error| view.failed(cf, &error))?;
+    view.check_range(cf, start, end)
 }
 
 /// True for the versions of one key, up to the last possible one: then the filters, which know whole
@@ -310,10 +324,6 @@ fn scan(
 /// have an equal beginning as well, and no filter knows that; but no key ends like a last version.
 fn is_one_key(start: &[u8], end: &[u8]) -> bool {
     end.ends_with(&[0xff; 8]) && without_version(start) == without_version(end)
-}
-
-fn failed(error: rocksdb::Error) -> EngineError {
-    EngineError::from_rocks("reading", &error)
 }
 
 /// The greatest key of a family below `end`, where there is one at or above `start`, as far as `tier`
@@ -332,6 +342,6 @@ pub(super) fn last_key(
         last = Some(key.to_vec());
         ControlFlow::Break(())
     };
-    scan(shared, cf, (start, end), Direction::Reverse, options, visit)?;
+    scan(ReadView::now(shared), cf, (start, end), Direction::Reverse, options, visit)?;
     Ok(last)
 }

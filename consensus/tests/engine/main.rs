@@ -4,6 +4,8 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod compression;
+mod damage;
+mod damage_model;
 mod disk;
 mod formats;
 mod memory;
