@@ -104,9 +104,10 @@ impl<T> RaftGroup<T> {
         let missing: BTreeSet<PeerId> = live.iter().map(|member| member.peer).collect();
         self.missed = !silent.is_empty();
         let term = raft.term;
+        let safe_truncate = self.truncation_for_quiescence();
         for to in &missing {
             let envelope = message::own(self.id, HIBERNATE, self.peer, *to, term, last);
-            self.send(envelope, effects);
+            self.send(Envelope { safe_truncate, ..envelope }, effects);
         }
         if missing.is_empty() {
             self.quiesce();
@@ -176,6 +177,7 @@ impl<T> RaftGroup<T> {
         let from = PeerId(envelope.from_peer);
         self.contact = Some(context.now);
         self.end_silence();
+        self.safe_truncate = self.safe_truncate.max(envelope.safe_truncate);
         self.quiesce();
         let answer = message::own(self.id, HIBERNATE_ACK, self.peer, from, term, index);
         self.send(answer, effects);

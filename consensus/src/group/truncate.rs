@@ -3,7 +3,8 @@
 //! The leader tells, on its appends and heartbeats, up to where every member has the log; each
 //! peer truncates up to there on its own, in steps. A member that lags or is down is spared: the
 //! log it will need is kept, up to a bound of entries and bytes. Beyond that bound it gets a
-//! snapshot.
+//! snapshot. A group that becomes quiescent does not wait for a full step: its log would keep a copy of
+//! data that may have been deleted.
 //!
 //! From the moment a snapshot's data was read until its receiver has caught up with it, the log
 //! behind it is kept; the bound then counts from there. Otherwise the receiver would find, once
@@ -15,7 +16,15 @@ use super::{GroupContext, RaftGroup};
 use crate::engine::WriteBatch;
 use crate::multi_raft::Effects;
 
+/// Maximum bytes of log that a quiescent group keeps, if all members have that log.
+const QUIESCENT_BYTES: u64 = 64 << 10;
+
 impl<T> RaftGroup<T> {
+    /// Returns the truncation index that a leader sends with its request to become quiescent.
+    pub(super) fn truncation_for_quiescence(&self) -> u64 {
+        if self.node.store().bytes() > QUIESCENT_BYTES { self.lowest_match() } else { 0 }
+    }
+
     /// The smallest index up to which every member has the log, or will once a snapshot that is
     /// under way is there.
     fn lowest_match(&self) -> u64 {
@@ -63,9 +72,11 @@ impl<T> RaftGroup<T> {
         let (applied, first, bytes) = (log.applied_index(), log.truncated_index(), log.bytes());
         let tail_is_long = log.tail_bytes() as u64 > options.max_append_bytes * 4;
         let span = applied.saturating_sub(first);
-        let due = |span: u64| {
-            span >= options.truncate_entries || (span > 0 && bytes > options.truncate_bytes)
+        let max_bytes = match self.quiescence.is_quiescent() {
+            true => options.truncate_bytes.min(QUIESCENT_BYTES),
+            false => options.truncate_bytes,
         };
+        let due = |span: u64| span >= options.truncate_entries || (span > 0 && bytes > max_bytes);
         if !due(span) && !tail_is_long {
             return;
         }
