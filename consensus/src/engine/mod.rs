@@ -20,6 +20,8 @@
 mod batch;
 mod brief;
 mod damage;
+mod deletions;
+mod directory_lock;
 mod error;
 mod family;
 mod memory;
@@ -28,11 +30,14 @@ mod memory_read;
 mod memory_stage;
 mod options;
 mod rocks;
+mod rocks_chain;
 mod rocks_damage;
 mod rocks_excise;
 mod rocks_ffi;
+mod rocks_idle;
 mod rocks_ingest;
 mod rocks_list;
+mod rocks_manifest;
 mod rocks_open;
 mod rocks_read;
 mod rocks_readahead;
@@ -41,6 +46,7 @@ mod rocks_scrub;
 mod rocks_size;
 mod rocks_stage;
 mod rocks_suspects;
+mod rocks_verify;
 mod rocks_view;
 mod row_cache;
 mod space;
@@ -278,6 +284,16 @@ pub trait Engine: Reader + Send + Sync + 'static {
     /// Gives the disk back what deleted keys take, a range at a time as far as `room` (free bytes; 0: stop)
     /// allows. Blocks for as long as compactions take.
     fn reclaim_space(&self, _room: &dyn Fn() -> u64) {}
+
+    /// Does the periodic work. Call it every few seconds from a background thread. Once writes have nearly
+    /// stopped for four calls, it compacts deleted data as far as `room` (free bytes) allows, and blocks
+    /// meanwhile.
+    ///
+    /// # Errors
+    /// A file cannot be read or written. A failure that poisons the engine also fails the next write.
+    fn maintain(&self, _room: &dyn Fn() -> u64) -> Result<(), EngineError> {
+        Ok(())
+    }
 
     /// Writers wait, and something that the engine does by itself (it flushes and compacts) has
     /// failed. Where that lasts they wait in vain, and the process must stop. To be asked about once

@@ -40,7 +40,7 @@ const DELETED: (usize, usize) = (4_096, 2_048);
 /// Files of the first level at which a family that mostly grows at its ends is compacted: twice RocksDB's
 /// default, since each such compaction rewrites all of the next level.
 const APPENDED_FILES: i32 = 8;
-/// The column family that RocksDB insists on. It holds the number of the last sync.
+/// The column family that RocksDB insists on. It holds the sync chain and the MANIFEST's checksum.
 pub(super) const DEFAULT_FAMILY: &str = "default";
 
 /// What can be tuned. The defaults suit a small machine that also runs other things.
@@ -190,6 +190,8 @@ impl RocksOptions {
         // like a torn tail. The file `SYNCED` tells such a tail from synced entries that vanished.
         options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
         options.set_recycle_log_file_num(self.recycled_logs);
+        // Otherwise recovery skips a closed WAL file that is missing or ends early.
+        options.set_track_and_verify_wals_in_manifest(true);
         // Records wait in memory until the next sync writes them out, with one system call for all.
         // What is applied needs no more: the log, which is synced, brings it back.
         options.set_manual_wal_flush(true);

@@ -13,9 +13,13 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use rocksdb::{Cache, ColumnFamily, DB, ReadOptions, ReadTier, WriteOptions, properties};
 
+use super::directory_lock::DirectoryLock;
 use super::options::{DEFAULT_FAMILY, StagedOptions};
+use super::rocks_chain::SyncChain;
 use super::rocks_damage::{self, DamageTracker};
-use super::rocks_open::{self, SYNC_KEY};
+use super::rocks_idle::{self, IdleReclaimer};
+use super::rocks_manifest::{self, ManifestPrefix};
+use super::rocks_open;
 use super::rocks_read::{self, RocksSnapshot};
 use super::rocks_readahead::{LogReadahead, RECORD_HEADER};
 use super::rocks_stage::{self, RocksStage};
@@ -43,6 +47,10 @@ pub(super) struct RocksShared {
     families: [&'static ColumnFamily; Cf::ALL.len()],
     pub(super) default: &'static ColumnFamily,
     database: Box<DB>,
+    /// Released after `database` is closed: fields drop in this order.
+    _lock: DirectoryLock,
+    pub(super) manifest: Mutex<ManifestPrefix>,
+    pub(super) idle: IdleReclaimer,
     pub(super) reads: ReadOptions,
     /// For reads of keys that must not wait for the disk.
     pub(super) brief_reads: ReadOptions,
@@ -66,7 +74,7 @@ pub(super) struct RocksShared {
     sync_calls: AtomicU64,
     syncing: Mutex<Syncing>,
     batches: AtomicU64,
-    written_bytes: AtomicU64,
+    pub(super) written_bytes: AtomicU64,
     /// What the log has grown by.
     logged_bytes: AtomicU64,
     syncs: AtomicU64,
@@ -75,8 +83,7 @@ pub(super) struct RocksShared {
 /// Held during a sync.
 struct Syncing {
     file: SyncedFile,
-    /// Number of the last sync.
-    number: u64,
+    chain: SyncChain,
     /// Calls of `sync` that the last one served.
     served: u64,
     readahead: LogReadahead,
@@ -112,6 +119,9 @@ impl RocksEngine {
             families,
             default,
             database,
+            _lock: opened.lock,
+            manifest: Mutex::default(),
+            idle: IdleReclaimer::default(),
             reads: ReadOptions::default(),
             brief_reads: rocks_read::from_memory(),
             writes: WriteOptions::default(),
@@ -126,28 +136,16 @@ impl RocksEngine {
             made_good: AtomicU64::new(0),
             poison: OnceLock::new(),
             sync_calls: AtomicU64::new(0),
-            syncing: Mutex::new(Syncing { file, number: opened.number, served: 0, readahead }),
+            syncing: Mutex::new(Syncing { file, chain: opened.chain, served: 0, readahead }),
             batches: AtomicU64::new(0),
             written_bytes: AtomicU64::new(0),
             logged_bytes: AtomicU64::new(0),
             syncs: AtomicU64::new(0),
         };
+        rocks_manifest::record(&shared)?;
+        shared.write_synced(&WriteBatch::new(), &mut shared.syncing.lock())?;
         let engine = Self { shared: Arc::new(shared) };
         rocks_damage::check_at_start(&engine).map(|()| engine)
-    }
-
-    /// Writes memtables to sorted files. For tests and for a backup; the engine does so by itself.
-    ///
-    /// # Errors
-    /// As [`Engine::write`].
-    pub fn flush(&self) -> Result<(), EngineError> {
-        for family in self.shared.families.iter().chain([&self.shared.default]) {
-            let flushed = self.shared.database.flush_cf(family);
-            flushed.map_err(|error| {
-                self.shared.poison(EngineError::from_rocks("flushing memtables", &error))
-            })?;
-        }
-        Ok(())
     }
 }
 
@@ -191,7 +189,7 @@ impl RocksShared {
     }
 
     /// Writes the batch and, before a sync, the number of that sync.
-    fn write(&self, batch: &WriteBatch, sync: Option<u64>) -> Result<(), EngineError> {
+    fn write(&self, batch: &WriteBatch, sync: Option<&SyncChain>) -> Result<(), EngineError> {
         let _shared = self.damage.write_gate.read();
         self.write_ungated(batch, sync)
     }
@@ -199,10 +197,10 @@ impl RocksShared {
     pub(super) fn write_ungated(
         &self,
         batch: &WriteBatch,
-        sync: Option<u64>,
+        sync: Option<&SyncChain>,
     ) -> Result<(), EngineError> {
         self.writable()?;
-        let room = batch.bytes() + OP_OVERHEAD * (batch.len() + 3);
+        let room = batch.bytes() + OP_OVERHEAD * (batch.len() + 8);
         let mut converted = rocksdb::WriteBatch::with_capacity_bytes(room);
         for op in batch.ops() {
             match op {
@@ -213,8 +211,8 @@ impl RocksShared {
                 }
             }
         }
-        if let Some(number) = sync {
-            converted.put_cf(&self.default, SYNC_KEY, number.to_le_bytes());
+        if let Some(chain) = sync {
+            chain.append_to(&mut converted);
         }
         self.logged_bytes
             .fetch_add(converted.size_in_bytes() as u64 + RECORD_HEADER, Ordering::Relaxed);
@@ -222,7 +220,8 @@ impl RocksShared {
             .write(batch.ops(), || self.database.write_opt(converted, &self.writes))
             .map_err(|error| self.poison(EngineError::from_rocks("writing a batch", &error)))?;
         self.batches.fetch_add(1, Ordering::Relaxed);
-        self.written_bytes.fetch_add(batch.bytes() as u64, Ordering::Relaxed);
+        let written = self.written_bytes.fetch_add(batch.bytes() as u64, Ordering::Relaxed);
+        self.idle.note(batch.ops(), written);
         Ok(())
     }
 
@@ -230,13 +229,11 @@ impl RocksShared {
     fn write_synced(&self, batch: &WriteBatch, syncing: &mut Syncing) -> Result<(), EngineError> {
         // Who has called `sync` by now has had its writes returned, so they precede this one.
         let served = self.sync_calls.load(Ordering::Acquire);
-        let number = syncing.number + 1;
-        self.write(batch, Some(number))?;
+        self.write(batch, Some(&syncing.chain))?;
         self.database
             .flush_wal(true)
             .map_err(|error| self.poison(EngineError::from_rocks("syncing the log", &error)))?;
-        syncing.file.set(number);
-        syncing.number = number;
+        syncing.file.set(syncing.chain.advance());
         syncing.served = served;
         self.syncs.fetch_add(1, Ordering::Relaxed);
         syncing.readahead.synced(self.database.path(), self.logged_bytes.load(Ordering::Relaxed));
@@ -341,6 +338,10 @@ impl Engine for RocksEngine {
 
     fn reclaim_space(&self, room: &dyn Fn() -> u64) {
         rocks_reclaim::reclaim_space(&self.shared, room);
+    }
+
+    fn maintain(&self, room: &dyn Fn() -> u64) -> Result<(), EngineError> {
+        rocks_idle::maintain(self, room)
     }
 
     fn approximate_size(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<u64, EngineError> {

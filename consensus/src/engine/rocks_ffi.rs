@@ -80,11 +80,16 @@ pub(super) fn open_despite(
     suspects.report(error.as_ref());
     // The error names only the first damaged file.
     suspects.add(None, error.as_ref());
+    DB::open_cf_descriptors(&without_opening_files(options), folder, families)
+}
+
+/// Returns options with which the database opens without opening its SST files first.
+pub(super) fn without_opening_files(options: &Options) -> Options {
     let mut options = options.clone();
     // SAFETY: `options` is owned here.
     unsafe { ffi::rocksdb_options_set_open_files_async(options.as_raw_ptr(), 1) };
     options.set_skip_stats_update_on_db_open(true);
-    DB::open_cf_descriptors(&options, folder, families)
+    options
 }
 
 /// Rewrites one live file within its level, on the calling thread. Returns RocksDB's error message.

@@ -11,7 +11,7 @@ use super::rocks::RocksShared;
 use super::rocks_damage::{names_live_file, read_failed};
 use super::rocks_list::{StagedFamily, StagedSegment, segment_path};
 use super::rocks_stage::{WRITING, failed, finished, open, remove};
-use super::{Cf, Engine, EngineError, RocksEngine, check_staged_name, rocks_read};
+use super::{Cf, Engine, EngineError, RocksEngine, check_staged_name, rocks_manifest, rocks_read};
 
 /// Empties the `replaced` ranges, and adds the file.
 pub(super) fn ingest(
@@ -35,7 +35,10 @@ pub(super) fn ingest(
             }
         }
         list.parts.iter().try_for_each(|part| add_part(shared, name, part))
-    })
+    })?;
+    // Only the MANIFEST records an ingest. Without its checksum, losing that record would go unnoticed.
+    rocks_manifest::record(shared)?;
+    engine.sync()
 }
 
 /// Removes the keys from `start` up to `end` from a family.

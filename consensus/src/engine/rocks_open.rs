@@ -7,25 +7,26 @@
 //! db/       RocksDB, with its lock file
 //! staged/   files to be ingested (see the module `rocks_stage`)
 //! ```
+//!
+//! The module `rocks_verify` refuses a folder that has lost durable writes.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use rocksdb::{Cache, DB};
+use rocksdb::{Cache, DB, ErrorKind};
 
+use super::directory_lock::DirectoryLock;
 use super::options::StagedOptions;
+use super::rocks_chain::SyncChain;
 use super::rocks_ffi::open_despite;
-use super::rocks_list;
 use super::space::space;
 use super::synced::SyncedFile;
-use super::{EngineError, RocksOptions};
+use super::{EngineError, RocksOptions, rocks_list, rocks_verify};
 
 /// Version of the layout and of the meaning of what RocksDB holds. 2: the families of transactions,
 /// 3: the journal. An older folder gets them when it is opened; an older program could not open it any more.
 pub(super) const FORMAT: u32 = 3;
-/// Key of the last sync's number in the default column family.
-pub(super) const SYNC_KEY: &[u8] = b"sync";
 
 /// With less on the disk, that is why a flush or a compaction failed: more than any of their files.
 const SCARCE_BYTES: u64 = 64 << 20;
@@ -40,15 +41,19 @@ pub(super) struct OpenedDatabase {
     /// Above the numbers of all segments of staged files.
     pub(super) next_segment: u64,
     pub(super) synced: SyncedFile,
-    /// Number of the last sync.
-    pub(super) number: u64,
+    pub(super) chain: SyncChain,
+    pub(super) lock: DirectoryLock,
 }
 
 pub(super) fn open(path: &Path, options: &RocksOptions) -> Result<OpenedDatabase, EngineError> {
     let io = |error: io::Error| refused(path, "opening the data folder", &error);
     create_folder(path).map_err(io)?;
+    let lock = DirectoryLock::acquire(path).map_err(io)?;
+    let lock = lock.ok_or_else(|| EngineError::Locked { path: path.display().to_string() })?;
     let database_folder = path.join("db");
     let found = check_format(path, &database_folder)?;
+    let (synced, acknowledged) = SyncedFile::open(&path.join("SYNCED")).map_err(io)?;
+    rocks_verify::verify(path, options, found, acknowledged)?;
     let staged_folder = path.join("staged");
     create_folder(&staged_folder).map_err(io)?;
 
@@ -59,20 +64,13 @@ pub(super) fn open(path: &Path, options: &RocksOptions) -> Result<OpenedDatabase
             open_despite(error, &prepared.database, &database_folder, families, &prepared.suspects)
         })
         .map_err(|error| open_failed(path, &error))?;
-    // Everything below holds RocksDB's lock on the folder.
+    let chain = rocks_verify::recover_chain(path, &database, acknowledged)?;
     sync_folder(path).map_err(io)?;
     if found < FORMAT {
         write_format(path)?;
     }
     let next_segment = rocks_list::tidy_up(&staged_folder).map_err(io)?;
-    let (synced, acknowledged) = SyncedFile::open(&path.join("SYNCED")).map_err(io)?;
-    let recovered = recovered_sync(&database)?;
-    if recovered < acknowledged {
-        let path = path.display().to_string();
-        return Err(EngineError::LostWrites { path, synced: acknowledged, recovered });
-    }
     let (cache, staged_options) = (prepared.cache, prepared.staged);
-    let number = recovered;
     Ok(OpenedDatabase {
         database,
         cache,
@@ -81,7 +79,8 @@ pub(super) fn open(path: &Path, options: &RocksOptions) -> Result<OpenedDatabase
         staged_folder,
         next_segment,
         synced,
-        number,
+        chain,
+        lock,
     })
 }
 
@@ -115,7 +114,7 @@ fn check_format(path: &Path, database_folder: &Path) -> Result<u32, EngineError>
     let file = path.join("FORMAT");
     let corrupt = |reason: &str| EngineError::Corrupt {
         what: file.display().to_string(),
-        reason: reason.to_owned(),
+        reason: format!("{reason} (to repair it, copy this file from a node of the same release)"),
     };
     match fs::read_to_string(&file) {
         Ok(text) => {
@@ -155,19 +154,8 @@ pub fn write_durably(path: &Path, bytes: &[u8]) -> io::Result<()> {
     sync_folder(path.parent().unwrap_or(Path::new(".")))
 }
 
-fn recovered_sync(database: &DB) -> Result<u64, EngineError> {
-    let during = "reading the number of the last sync";
-    let stored = database.get(SYNC_KEY).map_err(|error| EngineError::from_rocks(during, &error))?;
-    let Some(stored) = stored else { return Ok(0) };
-    let bytes = stored.try_into().map_err(|_| EngineError::Corrupt {
-        what: during.to_owned(),
-        reason: "not eight bytes".to_owned(),
-    })?;
-    Ok(u64::from_le_bytes(bytes))
-}
-
 /// What the system says of the folder `path`, met `during` something.
-fn refused(path: &Path, during: &str, error: &io::Error) -> EngineError {
+pub(super) fn refused(path: &Path, during: &str, error: &io::Error) -> EngineError {
     match error.kind() {
         io::ErrorKind::PermissionDenied
         | io::ErrorKind::ReadOnlyFilesystem
@@ -180,7 +168,7 @@ fn unusable(path: &Path, reason: &str) -> EngineError {
     EngineError::Unusable { path: path.display().to_string(), reason: reason.to_owned() }
 }
 
-fn open_failed(path: &Path, error: &rocksdb::Error) -> EngineError {
+pub(super) fn open_failed(path: &Path, error: &rocksdb::Error) -> EngineError {
     let text = error.to_string();
     // RocksDB has no code of its own for these.
     if text.contains("While lock file") || text.contains("lock hold by current process") {
@@ -189,7 +177,12 @@ fn open_failed(path: &Path, error: &rocksdb::Error) -> EngineError {
     if text.contains("Permission denied") || text.contains("Read-only file system") {
         return unusable(path, &text);
     }
-    if text.contains("No such file") {
+    // RocksDB reports a damaged MANIFEST or SST footer under any of these.
+    let is_damage = matches!(
+        error.kind(),
+        ErrorKind::Corruption | ErrorKind::NotFound | ErrorKind::NotSupported
+    );
+    if is_damage || text.contains("No such file") {
         return EngineError::Corrupt { what: path.display().to_string(), reason: text };
     }
     EngineError::from_rocks("opening the database", error)

@@ -4,11 +4,30 @@ use std::collections::BTreeSet;
 
 use rocksdb::{FlushOptions, LiveFile};
 
-use super::Cf;
 use super::rocks::RocksShared;
+use super::{Cf, EngineError, RocksEngine};
 
 /// RocksDB compacts a range in steps, and removes what each has read: 25 files, or the first two levels.
-const STEP_BYTES: u64 = 512 << 20;
+pub(super) const STEP_BYTES: u64 = 512 << 20;
+
+impl RocksEngine {
+    /// Flushes all memtables atomically. For tests and for a backup; the engine does so by itself.
+    ///
+    /// # Errors
+    /// As [`Engine::write`](super::Engine::write).
+    pub fn flush(&self) -> Result<(), EngineError> {
+        flush_all(&self.shared).map_err(|error| {
+            self.shared.poison(EngineError::from_rocks("flushing memtables", &error))
+        })
+    }
+}
+
+/// Includes the default family, so that the sync chain is lost if this flush is.
+fn flush_all(shared: &RocksShared) -> Result<(), rocksdb::Error> {
+    let mut families = Cf::ALL.map(|cf| shared.family(cf)).to_vec();
+    families.push(shared.default);
+    shared.database().flush_cfs_opt(&families, &FlushOptions::default())
+}
 
 /// See [`Engine::purge_deletions`](super::Engine::purge_deletions).
 pub(super) fn purge_deletions(shared: &RocksShared, cf: Cf) {
@@ -21,9 +40,8 @@ pub(super) fn purge_deletions(shared: &RocksShared, cf: Cf) {
 /// See [`Engine::reclaim_space`](super::Engine::reclaim_space).
 pub(super) fn reclaim_space(shared: &RocksShared, room: &dyn Fn() -> u64) {
     let database = shared.database();
-    let families = Cf::ALL.map(|cf| shared.family(cf));
     // A failure shows with the next write.
-    if database.flush_cfs_opt(&families, &FlushOptions::default()).is_err() {
+    if flush_all(shared).is_err() {
         return;
     }
     let with_deletions = || {

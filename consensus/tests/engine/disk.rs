@@ -27,23 +27,33 @@ fn has(engine: &RocksEngine, number: u32) -> bool {
 }
 
 /// What the disk holds at this moment, as another folder.
-fn copy(from: &Path) -> TempDir {
-    let folder = tempfile::tempdir().unwrap();
-    copy_into(from, folder.path());
-    folder
-}
-
-fn copy_into(from: &Path, to: &Path) {
-    for item in fs::read_dir(from).unwrap() {
-        let item = item.unwrap();
-        let target = to.join(item.file_name());
-        if item.file_type().unwrap().is_dir() {
-            fs::create_dir(&target).unwrap();
-            copy_into(&item.path(), &target);
-        } else {
-            fs::copy(item.path(), target).unwrap();
+pub(crate) fn copy(from: &Path) -> TempDir {
+    let sizes = || -> Vec<_> {
+        let files = fs::read_dir(from.join("db")).unwrap().flatten();
+        files.map(|file| (file.path(), file.metadata().ok().map(|it| it.len()))).collect()
+    };
+    // Retry if a flush or compaction changed the files during the copy.
+    loop {
+        let (folder, before) = (tempfile::tempdir().unwrap(), sizes());
+        let copied = copy_into(from, folder.path());
+        if sizes() == before {
+            return copied.map(|()| folder).unwrap();
         }
     }
+}
+
+fn copy_into(from: &Path, to: &Path) -> std::io::Result<()> {
+    for item in fs::read_dir(from)? {
+        let item = item?;
+        let target = to.join(item.file_name());
+        if item.file_type()?.is_dir() {
+            fs::create_dir(&target)?;
+            copy_into(&item.path(), &target)?;
+        } else {
+            fs::copy(item.path(), target)?;
+        }
+    }
+    Ok(())
 }
 
 /// The live write-ahead log.
@@ -52,11 +62,11 @@ fn log_file(path: &Path) -> PathBuf {
     files.filter(|path| path.extension().is_some_and(|name| name == "log")).max().unwrap()
 }
 
-fn length(path: &Path) -> u64 {
+pub(crate) fn length(path: &Path) -> u64 {
     fs::metadata(path).unwrap().len()
 }
 
-fn truncate(path: &Path, length: u64) {
+pub(crate) fn truncate(path: &Path, length: u64) {
     OpenOptions::new().write(true).open(path).unwrap().set_len(length).unwrap();
 }
 
@@ -120,7 +130,7 @@ fn synced_entries_that_vanish_are_noticed() {
         for _ in 0..2 {
             // The refusal must not have repaired anything.
             let error = open(damaged.path()).err().expect("entries are gone");
-            assert!(matches!(error, EngineError::LostWrites { synced: 3, .. }), "{error}");
+            assert!(matches!(error, EngineError::LostWrites { synced: 4, .. }), "{error}");
             assert!(error.to_string().contains("quorate store replace"), "{error}");
         }
     }

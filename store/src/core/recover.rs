@@ -145,10 +145,14 @@ impl Applier {
                 let installed =
                     self.finish_install(&local, &region, history.clone(), &snapshot.id, &applied);
                 installed.map_err(|error| match error {
-                    EngineError::NotStaged { name } => corrupt(
-                        &what,
-                        &format!("its snapshot {name} was being installed and is gone"),
-                    ),
+                    EngineError::NotStaged { name } | EngineError::BadStaged { name, .. } => {
+                        corrupt(
+                            &what,
+                            &format!(
+                                "its snapshot {name} was being installed and is gone or damaged"
+                            ),
+                        )
+                    }
                     error @ (EngineError::Fatal { .. }
                     | EngineError::Corrupt { .. }
                     | EngineError::Damaged { .. }
@@ -160,8 +164,7 @@ impl Applier {
                     | EngineError::Closed
                     | EngineError::Incomplete
                     | EngineError::TooMuch
-                    | EngineError::Unordered { .. }
-                    | EngineError::BadStaged { .. }) => error,
+                    | EngineError::Unordered { .. }) => error,
                 })?;
                 Ok(Some(self.host(local, region, history, &applied)))
             }

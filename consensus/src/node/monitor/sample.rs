@@ -16,8 +16,8 @@ use crate::time::Instant;
 
 /// Two clocks that were read further apart than this are not compared.
 const AT_ONCE: Duration = Duration::from_millis(50);
-/// Between two rounds of compactions on a full disk.
-const RECLAIM_EVERY: Duration = Duration::from_secs(3);
+/// Interval between calls of [`Engine::maintain`], and between rounds of compactions on a full disk.
+const MAINTAIN_EVERY: Duration = Duration::from_secs(3);
 /// Descriptors are counted with one sample in so many: older kernels have to list them.
 const COUNT_EVERY: u64 = 4;
 
@@ -48,9 +48,11 @@ impl<T> Node<T> {
         let (probes, probed) = watch::channel(first);
         let thread = std::thread::Builder::new().name("monitor".to_owned());
         thread.spawn(move || keep_probing(folder, &probes))?;
-        tokio::spawn(reclaim(Arc::clone(&monitor), Arc::downgrade(engine)));
         let (scrubbed, files) = (Arc::clone(&monitor), Arc::downgrade(engine));
         drop(background::spawn("scrub", move || super::scrub::run(&scrubbed, &files)));
+        let (shared, engine) = (Arc::clone(&monitor), Arc::downgrade(engine));
+        let thread = std::thread::Builder::new().name("reclaim".to_owned());
+        thread.spawn(move || keep_maintaining(&shared, &engine))?;
         let (pulses, workers) = (self.pulses.clone(), self.failed.clone());
         tokio::spawn(async move {
             while workers.has_changed().is_ok() {
@@ -87,29 +89,28 @@ fn with_clocks(sample: MachineSample) -> MachineSample {
     MachineSample { now, wall_offset_ms, ..sample }
 }
 
-/// Deletions free nothing until they are compacted, and without writes no compaction comes by itself.
-async fn reclaim(monitor: Arc<Monitor>, engine: Weak<dyn Engine>) {
-    let mut reclaimed_at = None;
+/// Runs the engine's periodic work until the engine is dropped. Deletions free nothing until they are
+/// compacted, and without writes RocksDB starts no compaction.
+fn keep_maintaining(monitor: &Monitor, engine: &Weak<dyn Engine>) {
+    background::yield_to_others();
+    let room = || monitor.detector.lock().last().space.map_or(0, |space| space.available);
+    let room_if_full = || {
+        let is_due = monitor.detector.lock().should_reclaim();
+        if is_due { room() } else { 0 }
+    };
+    let (mut reclaimed_at, mut last_result) = (None, Ok(()));
     loop {
-        tokio::time::sleep(RECLAIM_EVERY).await;
+        std::thread::sleep(MAINTAIN_EVERY);
         let Some(engine) = engine.upgrade() else { return };
-        let monitor = Arc::clone(&monitor);
-        let room = move || {
-            let detector = monitor.detector.lock();
-            let space = detector.last().space.filter(|_| detector.should_reclaim());
-            space.map_or(0, |space| space.available)
-        };
-        if room() == 0 {
-            reclaimed_at = None;
-            continue;
+        let written = (room_if_full() > 0).then(|| engine.stats().written_bytes);
+        if written.is_some() && written != reclaimed_at {
+            engine.reclaim_space(&room_if_full);
         }
-        let round = background::spawn("reclaim", move || {
-            let written = engine.stats().written_bytes;
-            if reclaimed_at != Some(written) {
-                engine.reclaim_space(&room);
-            }
-            written
-        });
-        reclaimed_at = round.await.ok();
+        reclaimed_at = written;
+        let result = engine.maintain(&|| if monitor.is_full() { room_if_full() } else { room() });
+        if let (Err(error), true) = (&result, result != last_result) {
+            tracing::warn!(%error, "engine maintenance failed");
+        }
+        last_result = result;
     }
 }

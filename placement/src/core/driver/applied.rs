@@ -193,7 +193,13 @@ impl AppliedStatus {
     }
 
     fn finish_install(&self, engine: &dyn Engine, file: &str) -> Result<(), EngineError> {
-        engine.ingest(file, b"", b"")?;
+        engine.ingest(file, b"", b"").map_err(|error| {
+            // The log was replaced with the mark, so the snapshot cannot simply be discarded.
+            let is_lost =
+                matches!(error, EngineError::NotStaged { .. } | EngineError::BadStaged { .. });
+            let reason = "it was being installed and is gone or damaged";
+            if is_lost { corrupt(&format!("snapshot {file}"), reason) } else { error }
+        })?;
         let mut batch = WriteBatch::new();
         self.put(&mut batch);
         batch.delete(Cf::Meta, INSTALLING);
