@@ -249,6 +249,7 @@ impl GroupLog {
         Err(raft::Error::Store(StorageError::Other(words.into())))
     }
 
+    /// Reads `low..high` from the engine. Returns a prefix only if `limit` bytes are exceeded.
     fn read(&self, low: u64, high: u64, limit: u64) -> raft::Result<Vec<Entry>> {
         let mut entries = Vec::new();
         let mut size = 0;
@@ -284,8 +285,9 @@ impl GroupLog {
         if let Some(error) = bad {
             return self.fail(corrupt(self.group, error));
         }
-        if entries.is_empty() {
-            return self.fail(corrupt(self.group, format!("entry {low} is missing")));
+        let next = low + entries.len() as u64;
+        if next < high && size <= limit {
+            return self.fail(corrupt(self.group, format!("entry {next} is missing")));
         }
         Ok(entries)
     }
@@ -314,13 +316,18 @@ impl Storage for GroupLog {
         }
         let limit = max_size.into().unwrap_or(u64::MAX);
         let tail_first = self.tail.front().map_or(u64::MAX, |entry| entry.index);
-        if low < tail_first {
-            return self.read(low, high.min(tail_first), limit);
+        // Without a limit raft-rs needs the whole range: it reads once to find membership changes.
+        let mut entries = match low < tail_first {
+            true => self.read(low, high.min(tail_first), limit)?,
+            // Mostly it is one, for which a vector that grows would take room for four.
+            false => Vec::with_capacity(1),
+        };
+        let next = low + entries.len() as u64;
+        if next == high || next < tail_first {
+            return Ok(entries);
         }
-        let mut size = 0;
-        // Mostly it is one, for which a vector that grows would take room for four.
-        let mut entries = Vec::with_capacity(1);
-        let range = (low - tail_first) as usize..(high - tail_first) as usize;
+        let mut size: u64 = entries.iter().map(|entry| size_of(entry) as u64).sum();
+        let range = (next - tail_first) as usize..(high - tail_first) as usize;
         for entry in self.tail.range(range) {
             size += size_of(entry) as u64;
             if !entries.is_empty() && size > limit {

@@ -59,6 +59,7 @@ scripts!(
     members_come_and_go,
     messages_wait_for_their_group,
     one_voter_is_enough,
+    no_campaign_during_a_long_replay,
     quiescent_groups_truncate_their_logs,
     reads_find_their_index,
     replicas_know_how_fresh_they_are,
