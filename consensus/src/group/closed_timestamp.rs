@@ -73,10 +73,7 @@ impl ClosedTimestampTracker {
 impl<T> RaftGroup<T> {
     /// What may be claimed now, as the leader: to be called before anything leaves.
     pub(super) fn make_claim(&mut self, context: &GroupContext<'_>) {
-        let applied = self.node.store().applied_index();
-        let holds = self.is_leader()
-            && self.node.raft.apply_to_current_term()
-            && self.lease.valid_until(applied).is_some_and(|until| until > context.now);
+        let holds = self.lease_until(context.now).is_some();
         self.closed_timestamp.claim = ClosedTimestampClaim::default();
         if holds && context.time_ms > 0 {
             let commit = self.node.raft.raft_log.committed;

@@ -94,6 +94,10 @@ impl<T> RaftGroup<T> {
         if self.is_installing() {
             return;
         }
+        // With a single voter raft-rs confirms a read at once, even if the leader is not that voter.
+        if kind == MessageType::MsgReadIndex && self.is_leader() && !self.votes() {
+            return;
+        }
         self.check_for_lost_entries(&mut message);
         let is_answer = kind == MessageType::MsgHeartbeatResponse;
         let quiet = kind == MessageType::MsgHeartbeat || is_answer;

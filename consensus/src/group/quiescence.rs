@@ -92,13 +92,14 @@ impl<T> RaftGroup<T> {
             && self.node.store().applied_index() == last
             && raft.raft_log.persisted == last
             && raft.lead_transferee.is_none()
+            && self.votes()
             && !joint;
         let (silent, live): (Vec<&GroupMember>, Vec<&GroupMember>) =
             self.others().partition(|member| context.nodes.is_silent(member.node));
         let voters = self.members.iter().filter(|m| m.role == Role::Voter).count();
         let live_voters = live.iter().filter(|m| m.role == Role::Voter).count();
-        let live_voters = live_voters + usize::from(self.votes());
-        if !settled || !self.is_level(context) || live_voters <= voters / 2 {
+        // The leader is a live voter too.
+        if !settled || !self.is_level(context) || live_voters < voters / 2 {
             return false;
         }
         let missing: BTreeSet<PeerId> = live.iter().map(|member| member.peer).collect();

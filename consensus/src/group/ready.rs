@@ -138,18 +138,14 @@ impl<T> RaftGroup<T> {
         if self.reads.is_idle() {
             return;
         }
-        let applied = self.node.store().applied_index();
-        if self.is_leader()
-            && let Some(until) = self.lease.valid_until(applied)
-            && until > context.now
-        {
+        if let Some(until) = self.lease_until(context.now) {
             self.reads.confirm_waiting(self.node.raft.raft_log.committed);
             if until.since(context.now) * RENEW_SHARE < self.lease.length() {
                 self.reads.renew();
             }
         }
         let can = if self.is_leader() {
-            self.node.raft.commit_to_current_term()
+            self.votes() && self.node.raft.commit_to_current_term()
         } else {
             self.node.raft.leader_id != 0
         };
@@ -280,13 +276,16 @@ impl<T> RaftGroup<T> {
         }
     }
 
+    /// Returns when the lease ends, if this peer holds one at `now`.
+    pub(super) fn lease_until(&self, now: Instant) -> Option<Instant> {
+        let until = self.lease.valid_until(self.node.store().applied_index())?;
+        // An entry of an earlier term may demote this leader, so all of them must be applied.
+        let leads = self.is_leader() && self.node.raft.apply_to_current_term();
+        (until > now && leads && self.votes()).then_some(until)
+    }
+
     fn publish_lease(&mut self, context: &GroupContext<'_>) {
-        if !self.is_leader() || !self.node.raft.apply_to_current_term() {
-            return;
-        }
-        if let Some(until) = self.lease.valid_until(self.node.store().applied_index())
-            && until > context.now
-        {
+        if let Some(until) = self.lease_until(context.now) {
             let renew_at = until.0 - self.lease.length().as_nanos() as u64 / u64::from(RENEW_SHARE);
             self.view.grant(until, Instant(renew_at));
         }
