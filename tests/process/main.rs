@@ -32,6 +32,7 @@ mod kills;
 mod kv;
 mod lasting;
 mod membership;
+mod log_rotation;
 mod merges;
 mod metrics;
 mod once;

@@ -2,8 +2,10 @@
 //!
 //! Settings in, logging on, then the node runs until it fails or is told to end:
 //! SIGTERM or SIGINT let it hand over and drain; a second one ends it at once.
+//! SIGHUP reopens the log file.
 
 mod joined;
+mod log_file;
 pub(crate) mod panics;
 mod processor;
 pub(crate) mod telemetry;
@@ -84,17 +86,15 @@ async fn shutdown() {
     let listen = || {
         let terminate = signal(SignalKind::terminate())?;
         let interrupt = signal(SignalKind::interrupt())?;
-        io::Result::Ok((terminate, interrupt, signal(SignalKind::hangup())?))
+        io::Result::Ok((terminate, interrupt))
     };
-    let (mut terminate, mut interrupt, mut hangup) = match listen() {
+    let (mut terminate, mut interrupt) = match listen() {
         Ok(signals) => signals,
         Err(error) => {
             error!(%error, "signals cannot be listened to, ending");
             return;
         }
     };
-    // A terminal that closes does not end the process.
-    tokio::spawn(async move { while hangup.recv().await.is_some() {} });
     let name = either(&mut terminate, &mut interrupt).await;
     supervisor::stopping();
     info!(signal = name, "told to end, draining; a second signal ends at once");

@@ -1,14 +1,14 @@
 //! Structured logs: to a file or to stderr, as text or as JSON lines.
 
-use std::fs::OpenOptions;
 use std::io;
-use std::sync::Mutex;
+use std::sync::Arc;
 
 use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::fmt::writer::BoxMakeWriter;
 use tracing_subscriber::prelude::*;
 use tracing_subscriber::{EnvFilter, Registry, reload};
 
+use super::log_file::{LogFile, reopen_on_hangup};
 use crate::exit::{CliFailure, CliResult};
 use crate::settings::LogSettings;
 
@@ -64,19 +64,17 @@ pub(crate) fn start(settings: &LogSettings) -> CliResult<LogFilter> {
     let (filter, handle) = reload::Layer::new(filter(&settings.level)?);
     let filtered = tracing_subscriber::registry().with(filter);
     let to_terminal = settings.file.is_empty();
-    let writer = if to_terminal {
-        BoxMakeWriter::new(io::stderr)
-    } else {
-        let file =
-            OpenOptions::new().create(true).append(true).open(&settings.file).map_err(|error| {
-                CliFailure::error(format!(
-                    "cannot open the log file {}: {error}; set log.file to a path that can be \
-                     written, or leave it empty for stderr",
-                    settings.file
-                ))
-            })?;
-        BoxMakeWriter::new(Mutex::new(file))
-    };
+    let file = (!to_terminal).then(|| LogFile::open(settings.file.as_ref()).map(Arc::new));
+    let file = file.transpose().map_err(|error| {
+        CliFailure::error(format!(
+            "cannot open the log file {}: {error}; set log.file to a path that can be \
+             written, or leave it empty for stderr",
+            settings.file
+        ))
+    })?;
+    let writer = file.clone().map_or_else(|| BoxMakeWriter::new(io::stderr), BoxMakeWriter::new);
+    reopen_on_hangup(file)
+        .map_err(|error| CliFailure::error(format!("cannot handle SIGHUP: {error}")))?;
     // A line that cannot be written (the disk is full, nobody reads stderr) is lost. To complain
     // about it on stderr would end the process: that is what a failed `eprintln!` does.
     let logs = tracing_subscriber::fmt::layer().with_writer(writer).log_internal_errors(false);

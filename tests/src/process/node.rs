@@ -178,6 +178,14 @@ impl TestProcess {
         self.signal(libc::SIGTERM);
     }
 
+    /// Sends SIGHUP.
+    ///
+    /// # Panics
+    /// If it is not running.
+    pub fn hang_up(&self) {
+        self.signal(libc::SIGHUP);
+    }
+
     /// Takes its processor away.
     ///
     /// # Panics
