@@ -9,7 +9,9 @@ use std::time::Duration;
 use futures::future::try_join_all;
 use parking_lot::Mutex;
 use quorate_consensus::engine::Engine;
+use quorate_consensus::node::listen::Caller;
 use quorate_consensus::node::{Addresses as _, Monitor, background, clock};
+use quorate_proto::access::Requirement;
 use quorate_proto::limits::MAX_FRAME_BYTES;
 use quorate_proto::wire::command::IngestFiles;
 use quorate_proto::wire::ingest::ingest_chunk::Part;
@@ -207,6 +209,7 @@ impl Ingest for IngestService {
         &self,
         request: Request<Streaming<IngestChunk>>,
     ) -> Result<Response<IngestResponse>, Status> {
+        let caller = Caller::of(request.extensions())?.clone();
         let mut chunks = request.into_inner();
         let Part::Header(mut header) = next(&mut chunks).await? else { return Err(broken()) };
         let region = RegionId(header.context.as_ref().map_or(0, |context| context.region_id));
@@ -222,6 +225,11 @@ impl Ingest for IngestService {
         }
         let plan = IngestPlan::new(self.serving.directory(), *header).map_err(refused)?;
         let files = self.stage_all(plan.headers(), chunks).await?;
+        // The role may have been revoked during the upload.
+        if let Err(denial) = caller.permissions().check(Requirement::Admin) {
+            caller.security().denied(&caller, &denial);
+            return Err(Status::permission_denied(denial.to_string()));
+        }
         match self.serving.replicate(region, plan.command(files, self.time_ms())).await {
             Ok(()) => Ok(Response::new(IngestResponse {})),
             Err(RequestFailure::Region(error)) => Err(refused(error)),

@@ -4,9 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::join_all;
 use quorate_consensus::node::listen::Caller;
 use quorate_proto::StoreId;
 use quorate_proto::access::{AccessRole, Permissions, Principal};
+use quorate_proto::wire::access::access_client::AccessClient;
 use quorate_proto::wire::access::access_server::Access;
 use quorate_proto::wire::access::{
     RoleBindings, RoleChange, RolesRequest, RolesResponse, TransportRequest, TransportStatus,
@@ -19,8 +21,10 @@ use super::cluster::ServiceContext;
 use crate::core::driver::LeaderRequest;
 use crate::core::driver::requests::audit::{AdminAct, AuditEntry};
 
-/// How long a change waits for the stores to confirm it.
+/// How long a change waits for the stores and the other members to confirm it.
 const CONFIRMED: Duration = Duration::from_secs(3);
+/// Pause between two queries for the rules that another member enforces.
+const MEMBER_POLL: Duration = Duration::from_millis(20);
 
 /// What each store has reported to this member last.
 pub(crate) type StoreTransports = BTreeMap<StoreId, TransportStatus>;
@@ -44,7 +48,8 @@ impl Access for AccessService {
         }
         self.check_first(&request)?;
         let rules = self.0.administer(request, |change| change).await?.into_inner();
-        let behind_store_ids = self.0.spread(&rules).await;
+        let (behind_store_ids, ()) =
+            tokio::join!(self.0.spread(&rules), self.0.await_members(rules.revision));
         Ok(Response::new(RolesResponse { rules: Some(rules), behind_store_ids }))
     }
 
@@ -112,6 +117,25 @@ impl ServiceContext {
         self.transports.send_modify(|all| drop(all.insert(store, told)));
         let rules = self.state.read().roles().cloned()?;
         (revision < Some(rules.revision())).then(|| rules.as_ref().into())
+    }
+
+    /// Waits until the other members enforce `revision`. They apply it after the leader does, and serve
+    /// pages and settings on their own. A member that cannot be reached is skipped.
+    async fn await_members(&self, revision: u64) {
+        let members = self.state.read().members().clone().into_values();
+        let others = members.filter(|member| member.id != self.local.me.id);
+        let confirmations = others.map(|member| async move {
+            let channel = self.security.dialer().dial(&member.address).await.ok()?;
+            let mut client = AccessClient::new(channel);
+            loop {
+                let status = client.transport(TransportRequest {}).await.ok()?.into_inner();
+                if status.rules_revision >= Some(revision) {
+                    return Some(());
+                }
+                tokio::time::sleep(MEMBER_POLL).await;
+            }
+        });
+        let _ = tokio::time::timeout(CONFIRMED, join_all(confirmations)).await;
     }
 
     /// Sends new rules to all stores. Returns those that do not confirm them in time.

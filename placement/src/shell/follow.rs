@@ -43,12 +43,14 @@ pub(super) async fn send_events(
         if cluster.leads_in() != term || *cluster.stopping.borrow() {
             return Err(cluster.not_leader());
         }
-        // The stream does not outlast the role.
+        {
+            let state = cluster.state.read();
+            if state.events().last() > after {
+                events = state.events().after(after, 0);
+            }
+        }
+        // Checked after the read, so that no event from after a revocation is sent.
         let allowed = caller.permissions().check(Requirement::Monitor);
         allowed.map_err(|denial| Status::permission_denied(denial.to_string()))?;
-        let state = cluster.state.read();
-        if state.events().last() > after {
-            events = state.events().after(after, 0);
-        }
     }
 }

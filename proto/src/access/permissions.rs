@@ -156,6 +156,13 @@ impl Permissions {
         if let PermissionScope::Granted { read, .. } = &self.reach { read } else { &[] }
     }
 
+    /// Returns true if these permissions allow reading every key that `other` allows.
+    pub fn reads_all_of(&self, other: &Self) -> bool {
+        let covers = |range: &KeyRange| self.covers(AccessRole::Read, &range.start, &range.end);
+        self.has(AccessRole::Read)
+            || (!other.has(AccessRole::Read) && other.readable().iter().all(covers))
+    }
+
     fn covers(&self, role: AccessRole, start: &[u8], end: &[u8]) -> bool {
         self.end_of(role, start)
             .is_some_and(|limit| limit.is_empty() || (!end.is_empty() && end <= limit))

@@ -84,6 +84,25 @@ fn rules_have_an_administrator_or_are_cleared() {
 }
 
 #[test]
+fn only_a_smaller_readable_range_is_a_loss_of_read_access() {
+    let of = |grants: &str| {
+        let rules = granted(bindings(&format!("root=admin {grants}"))).unwrap();
+        Permissions::new(client("a"), Some(&rules))
+    };
+    for (before, after, is_kept) in [
+        ("a=write:x/", "a=read:x", true),
+        ("a=read:x/ a=monitor", "a=read:x/ b=read", true),
+        ("a=admin", "a=read", true),
+        ("a=read:x/ a=read:y/", "a=read:x/", false),
+        ("a=read:x", "a=read:x/", false),
+        ("a=admin", "a=read:x/", false),
+        ("a=read", "", false),
+    ] {
+        assert_eq!(of(after).reads_all_of(&of(before)), is_kept, "{before} to {after}");
+    }
+}
+
+#[test]
 fn grants_are_read_as_they_are_written() {
     for text in ["a=read", r"spiffe://a/b=write:k=:\x00"] {
         assert_eq!(text.parse::<RoleGrant>().unwrap().to_string(), text);

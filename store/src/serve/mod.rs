@@ -43,7 +43,7 @@ use tokio::sync::Semaphore;
 
 use crate::budget::{AnswerPlaces, Budget};
 use crate::config::StoreLimitsConfig;
-use crate::core::serving::to_wire;
+use crate::core::serving::{access::after_revocation, to_wire};
 use crate::core::transacting::Transactions;
 use crate::core::{ReadPath, RegionDirectory, RegionError};
 use crate::fatal::Fatal;
@@ -196,11 +196,12 @@ impl Serving {
     async fn call_from(
         self: &Arc<Self>,
         lines: &AnswerPlaces,
-        from: Option<&mut LivePermissions>,
+        mut from: Option<&mut LivePermissions>,
         asked: Asked,
     ) -> Response {
         let since = clock::now();
-        let Some((kind, mut progress)) = self.begin(asked, from, since) else {
+        let revocations = from.as_mut().map_or(0, |from| from.revocations());
+        let Some((kind, mut progress)) = self.begin(asked, from.as_deref_mut(), since) else {
             // A call always asks for something.
             return Response::Empty(BatchCommandsEmptyResponse::default());
         };
@@ -225,6 +226,9 @@ impl Serving {
             holds_room = matches!(verdict, WaitOutcome::Read(_));
             progress = self.resume(kind, region, verdict);
         };
+        if from.is_some_and(|from| from.revocations() != revocations) {
+            answer = after_revocation(kind, answer);
+        }
         if !holds_room {
             self.budget.charge(&mut answer, lines);
         }

@@ -22,6 +22,8 @@ pub(super) struct WaitingRequest {
     pub(super) region: RegionId,
     /// When it came in.
     pub(super) since: Instant,
+    /// Its caller's count of revocations before it was authorized.
+    pub(super) revocations: u64,
 }
 
 #[derive(Debug)]
@@ -90,7 +92,13 @@ mod tests {
 
     fn waiting(request_id: u64, since_ms: u64) -> WaitingRequest {
         let since = Instant::from_millis(since_ms);
-        WaitingRequest { request_id, kind: RequestKind::Put, region: RegionId(1), since }
+        WaitingRequest {
+            request_id,
+            kind: RequestKind::Put,
+            region: RegionId(1),
+            since,
+            revocations: 0,
+        }
     }
 
     #[test]

@@ -43,7 +43,7 @@ use super::throttle::StreamThrottle;
 use super::token::{Inbox, RequestToken, StreamPlace, WaitOutcome};
 use super::{Serving, StreamEnding, reply};
 use crate::budget::{AnswerPlaces, RequestPermit};
-use crate::core::serving::to_wire;
+use crate::core::serving::{access::after_revocation, to_wire};
 
 /// Bytes after which a message is sent before more is done.
 const SOFT_BYTES: usize = 256 * 1024;
@@ -150,7 +150,10 @@ impl BatchStream {
         out: &mut OutgoingBatch,
     ) {
         match progress {
-            RequestProgress::Ended(answer, at) => {
+            RequestProgress::Ended(mut answer, at) => {
+                if self.from.as_mut().is_some_and(|it| it.revocations() != waiting.revocations) {
+                    answer = after_revocation(waiting.kind, answer);
+                }
                 let took = at.map(|at| at.since(waiting.since));
                 self.serving.metrics.ended(waiting.kind, reply::outcome(&answer), took);
                 self.put(out, waiting.request_id, Some(to_wire(waiting.kind, answer)));
@@ -216,9 +219,11 @@ impl BatchStream {
             }
             Some(_) | None => None,
         };
+        let revocations = self.from.as_mut().map_or(0, LivePermissions::revocations);
         match request.cmd.and_then(|asked| self.serving.begin(asked, self.from.as_mut(), now)) {
             Some((kind, progress)) => {
-                let waiting = WaitingRequest { request_id, kind, region: RegionId(0), since: now };
+                let region = RegionId(0);
+                let waiting = WaitingRequest { request_id, kind, region, since: now, revocations };
                 self.go_on(waiting, progress, out);
             }
             None => self.put(out, request_id, echo),

@@ -140,6 +140,7 @@ pub struct LivePermissions {
     pub caller: Caller,
     generation: u64,
     permissions: Permissions,
+    revocations: u64,
 }
 
 impl LivePermissions {
@@ -148,6 +149,7 @@ impl LivePermissions {
         Self {
             generation: caller.security().generation(),
             permissions: caller.permissions(),
+            revocations: 0,
             caller,
         }
     }
@@ -155,8 +157,17 @@ impl LivePermissions {
     /// As they are now.
     pub fn now(&mut self) -> &Permissions {
         if self.generation != self.caller.security().generation() {
-            *self = Self::new(self.caller.clone());
+            let current = Self::new(self.caller.clone());
+            let is_revoked = !current.permissions.reads_all_of(&self.permissions);
+            *self = Self { revocations: self.revocations + u64::from(is_revoked), ..current };
         }
         &self.permissions
+    }
+
+    /// Returns how often the caller has lost read access to some keys, up to now. A request that was
+    /// authorized at a lower count may no longer be allowed.
+    pub fn revocations(&mut self) -> u64 {
+        self.now();
+        self.revocations
     }
 }

@@ -15,7 +15,7 @@ use quorate_proto::wire::kvrpcpb::{self, Context};
 use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
 
 use super::keyspace::API_V2;
-use super::{ClientRequest, RequestFailure, RequestKind};
+use super::{ClientRequest, RequestFailure, RequestKind, RequestResult};
 use crate::core::RegionError;
 
 type AccessVerdict = Result<(), AccessDenial>;
@@ -46,6 +46,18 @@ impl ClientRequest {
             }
         }
         Some((kind, request))
+    }
+}
+
+/// Returns the response for a request whose caller lost read access to some keys while it was running.
+///
+/// The result may contain data that was written after the revocation, so it is replaced by an error that
+/// clients retry. The retry is authorized again. A write keeps its result, which tells its outcome.
+pub(crate) fn after_revocation(kind: RequestKind, result: RequestResult) -> RequestResult {
+    // A pessimistic lock waits for other transactions and returns their values. Repeating it is safe.
+    match result.is_ok() && (kind.is_read() || kind == RequestKind::PessimisticLock) {
+        true => Err(RegionError::Busy("the caller's roles have changed").into()),
+        false => result,
     }
 }
 

@@ -1,0 +1,121 @@
+//! Once `role revoke` has returned, the role is gone for running calls and on every process.
+
+use futures::StreamExt as _;
+use prost::Message as _;
+use quorate_client::{WatchEvent, prefix};
+use quorate_proto::wire::ingest::ingest_chunk::Part;
+use quorate_proto::wire::ingest::ingest_client::IngestClient;
+use quorate_proto::wire::ingest::{IngestChunk, IngestHeader, IngestRecord, IngestRecords};
+use quorate_proto::wire::kvrpcpb::Context;
+use quorate_tests::process::ClusterPermit;
+use tempfile::TempDir;
+
+use super::*;
+
+/// Placement members and one store with TLS, and the clients `admin` and `shop`.
+struct TlsCluster {
+    members: Vec<TestProcess>,
+    store: TestProcess,
+    admin: Client,
+    shop: Client,
+    home: TempDir,
+    _permit: ClusterPermit,
+}
+
+impl TlsCluster {
+    async fn start(members: usize) -> Self {
+        let permit = tokio::task::spawn_blocking(ClusterPermit::take).await.unwrap();
+        let home = tempfile::tempdir().unwrap();
+        let certs = &home.path().join("certs");
+        make_certificates(home.path());
+        quorate(home.path(), "cert client shop").with_code(0);
+        let flags =
+            |id| vec![format!("--id={id}"), "--initial-stores=1".into(), "--replicas=1".into()];
+        let member = |id| TestProcess::new(home.path(), "placement", id, flags(id));
+        let mut members: Vec<_> = (1..=members).map(member).collect();
+        let addresses: Vec<_> = members.iter().map(|member| member.address.clone()).collect();
+        let list: Vec<_> = (1..).zip(&addresses).map(|(id, at)| format!("{id}={at}")).collect();
+        members.iter_mut().for_each(|it| it.replace_flag(&format!("--members={}", list.join(","))));
+        let placement = vec![format!("--placement={}", addresses.join(","))];
+        let mut store = TestProcess::new(home.path(), "store", 1, placement);
+        for process in members.iter_mut().chain([&mut store]) {
+            give_certificates(process, certs);
+            process.start();
+        }
+        shows("200 OK", || https(&dialer(certs, "admin"), &store.status_address, "/ready"));
+        let admin = connect(dialer(certs, "admin"), &addresses).await;
+        let shop = connect(dialer(certs, "shop"), &addresses).await;
+        admin.put("first", "write").await.unwrap();
+        Self { members, store, admin, shop, home, _permit: permit }
+    }
+
+    fn role(&self, line: &str) {
+        let tls = "--tls-ca=certs/ca.crt --tls-cert=certs/admin.crt --tls-key=certs/admin.key";
+        let line = format!("role {line} --placement={} {tls}", self.members[0].address);
+        quorate(self.home.path(), &line).with_code(0);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_waiting_watch_gets_no_later_write() {
+    let cluster = TlsCluster::start(1).await;
+    for _ in 0..3 {
+        cluster.role("grant admin=admin shop=read:shop/ shop=read:news/");
+        let mut watches = Vec::new();
+        for watched in ["shop/", "news/"] {
+            let mut watcher = cluster.shop.watch(prefix(watched)).await.unwrap();
+            watches.push(tokio::spawn(async move { watcher.next().await.unwrap() }));
+        }
+        cluster.role("revoke shop=read:shop/");
+        for key in ["shop/1", "news/1"] {
+            cluster.admin.put(key, "later").await.unwrap();
+        }
+        let (key, value) = ("news/1".into(), "later".into());
+        assert_eq!(watches.pop().unwrap().await.unwrap(), Ok(WatchEvent::Put { key, value }));
+        let error = watches.pop().unwrap().await.unwrap().unwrap_err();
+        assert!(error.to_string().contains("lacks the role read"), "{error}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_open_upload_is_not_applied() {
+    let cluster = TlsCluster::start(1).await;
+    cluster.role("grant admin=admin shop=admin");
+    let found = cluster.admin.placement().get_region("k").await.unwrap();
+    let context = Some(Context {
+        region_id: found.region.id.0,
+        region_epoch: Some(found.region.epoch.into()),
+        peer: Some(found.region.peers[0].into()),
+        ..Context::default()
+    });
+    let (parts, queued) = futures::channel::mpsc::unbounded();
+    let send = |part| parts.unbounded_send(IngestChunk { part: Some(part) });
+    send(Part::Header(Box::new(IngestHeader { context, ..IngestHeader::default() }))).unwrap();
+    let channel = cluster.shop.placement().dialer().dial(&cluster.store.address).await.unwrap();
+    let upload = tokio::spawn(async move { IngestClient::new(channel).load(queued).await });
+
+    cluster.role("revoke shop=admin");
+    let records = vec![IngestRecord { key: "k".into(), value: "v".into(), expires_ms: None }];
+    // These fail if the call itself arrived after the revocation.
+    let _ = send(Part::Records(IngestRecords { records }.encode_to_vec().into()));
+    let _ = send(Part::End(true));
+    let status = upload.await.unwrap().unwrap_err();
+    assert_eq!(status.code(), tonic::Code::PermissionDenied, "{status}");
+    assert_eq!(cluster.admin.get("k").await, Ok(None));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_member_enforces_the_revocation() {
+    let cluster = TlsCluster::start(3).await;
+    let page = |member: &TestProcess| {
+        https(cluster.shop.placement().dialer(), &member.status_address, "/metrics")
+    };
+    for _ in 0..5 {
+        cluster.role("grant admin=admin shop=monitor");
+        cluster.members.iter().for_each(|member| shows("200 OK", || page(member)));
+        cluster.role("revoke shop=monitor");
+        for member in &cluster.members {
+            assert!(page(member).contains("lacks the role monitor"), "{}", member.name);
+        }
+    }
+}
