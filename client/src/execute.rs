@@ -25,7 +25,7 @@ use crate::{
     backoff::{Backoff, BackoffKind},
     client::Inner,
     command::{self, StoreResponse},
-    lane::Outcome,
+    lane::{AttemptDeadline, Outcome},
     once::{self, WriteTicket},
     refusal::RegionRefusal,
     router::Route,
@@ -275,7 +275,10 @@ impl Inner {
             let bytes = command::size(&request);
             let outcome = match self.stores.lane(peer.store, bytes) {
                 Ok(lane) => {
-                    let deadline = self.attempt_deadline(attempt, bytes);
+                    let deadline = AttemptDeadline {
+                        attempt: self.attempt_deadline(attempt, bytes),
+                        operation: attempt.deadline,
+                    };
                     match lane.send(request, bytes, deadline) {
                         Ok(outcome) => outcome.await.unwrap_or_else(|_| Outcome::runtime_ended()),
                         Err(held) => lane.send_later(held).await,

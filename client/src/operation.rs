@@ -22,7 +22,7 @@ use crate::{
     client::check_key,
     command::{self, StoreResponse},
     execute::{RegionLookup, RequestMode},
-    lane::Outcome,
+    lane::{AttemptDeadline, Outcome},
     once, only,
     single::seconds,
 };
@@ -177,7 +177,8 @@ impl Operation {
             let answers = route.region.peers.iter().map(|peer| {
                 let request = ask(command::context(&route, *peer, RequestMode::Stale(wait)));
                 async move {
-                    let (bytes, deadline) = (command::size(&request), Instant::now() + wait);
+                    let (bytes, end) = (command::size(&request), Instant::now() + wait);
+                    let deadline = AttemptDeadline { attempt: end, operation: end };
                     let sent =
                         inner.stores.lane(peer.store, bytes).ok()?.send(request, bytes, deadline);
                     let Outcome::Answer(answer) = sent.ok()?.await.ok()? else { return None };

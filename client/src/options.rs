@@ -10,7 +10,8 @@ pub struct ClientOptions {
     /// How long one operation may take in all, with its retries. Default: 10 s.
     pub deadline: Duration,
     /// How long one attempt may stay unanswered before it is sent again on a fresh
-    /// route. A write waits longer for each MiB and each attempt before. Default: 2 s.
+    /// route. A write waits longer for each MiB and each attempt before. No attempt ends while a
+    /// large message is in transit on its connection. Default: 2 s.
     pub read_attempt: Duration,
     /// Batched streams, and connections, to each store. One is best for a client that shares its
     /// machine with others; more help only when one stream's CPU core is full. 1 to 64. Default: 1.
@@ -26,10 +27,10 @@ pub struct ClientOptions {
     pub batch_concurrency: usize,
     /// Most pairs asked for in one request of a scan, at most 10,240. Default: 1,024.
     pub scan_page: u32,
-    /// How long a connection may take to open. Default: 1 s.
+    /// How long a connection may take to open, after name resolution. Default: 1 s.
     pub connect_timeout: Duration,
     /// How long a connection may be silent before it is probed; a probe not answered for as long
-    /// again closes it. Default: 2 s.
+    /// again closes it, unless the probe is queued behind a large message. Default: 2 s.
     pub keepalive: Duration,
     /// How long a store's address is believed without asking placement again. Default: 60 s.
     pub address_ttl: Duration,

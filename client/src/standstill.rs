@@ -5,6 +5,9 @@
 //! and nothing comes, the store is asked for a word beside them ([`watch`]). One that has none to say
 //! gets no new requests, nor those that wait to be sent: others lead its regions by now, or are about
 //! to. What it was sent before is waited for as long as the connection stands, since it may go on.
+//!
+//! On a slow link the health check is queued behind large messages. The store therefore also counts as
+//! alive if any bytes arrive, or if it responds on a new connection while an upload may be in transit.
 
 use std::{
     sync::{Arc, Weak},
@@ -13,6 +16,7 @@ use std::{
 
 use quorate_proto::{
     StoreId,
+    tls::LinkActivity,
     wire::health::{HealthCheckRequest, health_client::HealthClient},
 };
 use tonic::transport::Channel;
@@ -38,6 +42,7 @@ pub(crate) async fn answers(channel: &Channel, within: Duration) -> bool {
 pub(crate) async fn watch(
     lane: Weak<Lane>,
     channel: Channel,
+    activity: Arc<LinkActivity>,
     store: StoreId,
     directory: Arc<StoreDirectory>,
 ) {
@@ -55,7 +60,23 @@ pub(crate) async fn watch(
             }
             continue;
         }
-        if !is_silent || has_a_word(&channel).await {
+        if !is_silent {
+            continue;
+        }
+        let received = activity.received();
+        let is_uploading = async {
+            tokio::time::sleep(LOOK).await;
+            activity.has_backlog() && directory.dial(store).await.is_ok()
+        };
+        let is_alive = tokio::select! {
+            biased;
+            answered = has_a_word(&channel) => answered || activity.received() != received,
+            true = is_uploading => {
+                lane.upload_continues();
+                true
+            }
+        };
+        if is_alive {
             continue;
         }
         let why = format!("{store} does not answer, though its connection is open");

@@ -17,7 +17,12 @@ use std::{
 use arc_swap::{ArcSwap, ArcSwapOption};
 use moka::sync::Cache;
 use parking_lot::Mutex;
-use quorate_proto::{StoreId, tls, wire::metapb};
+use quorate_proto::{
+    StoreId,
+    limits::STREAM_WINDOW_BYTES,
+    tls::{self, LinkActivity},
+    wire::metapb,
+};
 use tokio::runtime::Handle;
 use tonic::transport::{Channel, Endpoint};
 use tracing::debug;
@@ -119,19 +124,20 @@ impl StoreDirectory {
     }
 
     /// Opens a connection on which somebody answers.
-    pub(crate) async fn dial(&self, store: StoreId) -> Result<Channel, String> {
+    pub(crate) async fn dial(
+        &self,
+        store: StoreId,
+    ) -> Result<(Channel, Arc<LinkActivity>), String> {
         let address = self.address(store).await?;
         let within = self.options.connect_timeout;
         let endpoint = endpoint(&address, within, self.options.keepalive)
             .map_err(|why| format!("{store} has a bad address, {address}: {why}"))?;
-        let connecting = self.placement.dialer().connect(&endpoint);
-        let channel = match tokio::time::timeout(within, connecting).await {
-            Ok(Ok(channel)) => channel,
-            Ok(Err(why)) => return Err(format!("{store} at {address}: {why}")),
-            Err(_) => return Err(format!("{store} at {address}: no connection within {within:?}")),
-        };
+        let dialer = self.placement.dialer();
+        let connected = dialer.connect_monitored(&endpoint, self.options.keepalive).await;
+        let (channel, activity) =
+            connected.map_err(|why| format!("{store} at {address}: {why}"))?;
         match answers(&channel, within).await {
-            true => Ok(channel),
+            true => Ok((channel, activity)),
             false => {
                 Err(format!("{store} at {address}: connected, and no answer within {within:?}"))
             }
@@ -325,7 +331,7 @@ pub(crate) fn endpoint(
         .user_agent(quorate_proto::USER_AGENT)?
         .connect_timeout(connect_timeout)
         .tcp_nodelay(true)
-        .initial_stream_window_size(8 * 1024 * 1024)
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(16 * 1024 * 1024)
         .max_frame_size(256 * 1024)
         .http2_keep_alive_interval(keepalive)

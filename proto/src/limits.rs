@@ -60,6 +60,13 @@ pub const PAIR_OVERHEAD: usize = 15;
 /// requests into one, however large they are. A store takes the next one of a stream once it has begun
 /// all of the last, and counts what waits.
 pub const MAX_REQUEST_BYTES: usize = 128 * 1024 * 1024;
+/// HTTP/2 receive window of one stream. A link carries at most this many bytes per round trip.
+pub const STREAM_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
+/// The slowest link (1 Mbit/s) on which timeouts allow for the largest messages.
+pub const SLOWEST_LINK_BYTES_PER_SEC: u64 = 128 * 1024;
+/// The time that a full window or the largest value takes on the slowest link, plus a margin.
+pub const SLOWEST_TRANSFER: std::time::Duration =
+    std::time::Duration::from_secs(STREAM_WINDOW_BYTES as u64 / SLOWEST_LINK_BYTES_PER_SEC + 6);
 /// Where a fresh cluster's sentinel begins, its last region, which is kept empty
 /// ([`Region::is_sentinel`](crate::Region::is_sentinel)): the memcomparable form of `ff` (one group, seven
 /// bytes of padding), so that transactional clients can decode it. Once there are keys behind it, the

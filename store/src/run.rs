@@ -29,7 +29,6 @@ use quorate_proto::wire::tikvpb::tikv_server::TikvServer;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
-use tonic::transport::Server;
 
 use self::entry::runtime;
 pub use self::entry::{run, run_with};
@@ -56,14 +55,10 @@ use crate::serve::{ApplyNotifier, ClusterServices, Parts, RequestToken, Serving,
 
 /// What the health service knows by name.
 const SERVICES: [&str; 2] = ["tikvpb.Tikv", "quorate.peer.Peer"];
-/// HTTP/2 windows of one stream and of one connection, in bytes.
-const WINDOWS: (u32, u32) = (2 << 20, 8 << 20);
 /// Largest HTTP/2 frame we send or take, in bytes.
 const FRAME: u32 = 64 << 10;
 /// Largest list of HTTP/2 headers we take, in bytes.
 const HEADERS: u32 = 16 << 10;
-/// Silence after which a connection is probed, and how long the probe may stay unanswered.
-const KEEPALIVE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(5));
 
 /// What ends a store, boxed: all of it is compiled here, not again in each caller.
 type Shutdown = Pin<Box<dyn Future<Output = ()> + Send>>;
@@ -344,14 +339,9 @@ impl Store {
         health: watch::Receiver<bool>,
     ) -> (watch::Sender<bool>, tokio::task::JoinHandle<Result<(), tonic::transport::Error>>) {
         let (stop_accepting, mut stopping) = watch::channel(false);
-        let server = Server::builder()
-            .initial_stream_window_size(WINDOWS.0)
-            .initial_connection_window_size(WINDOWS.1)
+        let server = listen::grpc_server(self.config.limits.streams_per_connection)
             .max_frame_size(FRAME)
             .http2_max_header_list_size(HEADERS)
-            .max_concurrent_streams(self.config.limits.streams_per_connection)
-            .http2_keepalive_interval(Some(KEEPALIVE.0))
-            .http2_keepalive_timeout(Some(KEEPALIVE.1))
             .layer(Authorized::layer())
             .add_service(
                 TikvServer::new(TikvService::new(Arc::clone(&service.serving)))

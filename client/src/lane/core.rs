@@ -15,9 +15,24 @@ pub(crate) struct LaneRequest<C, R> {
     /// About how many bytes it takes.
     pub(crate) bytes: usize,
     /// When nobody waits for it any more.
-    pub(crate) deadline: Instant,
+    pub(crate) deadline: AttemptDeadline,
     /// Where the answer goes.
     pub(crate) reply: R,
+}
+
+/// When a request expires.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct AttemptDeadline {
+    /// The end of this attempt.
+    pub(crate) attempt: Instant,
+    /// The end of the operation, which applies while a large message is in transit on the lane.
+    pub(crate) operation: Instant,
+}
+
+impl AttemptDeadline {
+    fn has_passed(self, now: Instant, is_transferring: bool) -> bool {
+        now >= if is_transferring { self.operation } else { self.attempt }
+    }
 }
 
 /// How far a request came that will get no answer.
@@ -54,7 +69,7 @@ pub(crate) enum NotQueued<C, R> {
 pub(crate) struct LaneQueue<C, R> {
     bounds: LaneLimits,
     queue: VecDeque<LaneRequest<C, R>>,
-    sent: IdTable<(Instant, R)>,
+    sent: IdTable<(AttemptDeadline, R)>,
     closed: bool,
 }
 
@@ -110,17 +125,19 @@ impl<C, R> LaneQueue<C, R> {
     }
 
     /// Takes out every request whose deadline has passed.
-    pub(crate) fn expire(&mut self, now: Instant) -> Vec<(R, RequestFate)> {
+    pub(crate) fn expire(&mut self, now: Instant, is_transferring: bool) -> Vec<(R, RequestFate)> {
         let mut expired = Vec::new();
-        if self.queue.iter().any(|call| call.deadline <= now) {
-            let (late, waiting): (VecDeque<_>, VecDeque<_>) =
-                self.queue.drain(..).partition(|call| call.deadline <= now);
+        if self.queue.iter().any(|call| call.deadline.has_passed(now, is_transferring)) {
+            let (late, waiting): (VecDeque<_>, VecDeque<_>) = self
+                .queue
+                .drain(..)
+                .partition(|call| call.deadline.has_passed(now, is_transferring));
             self.queue = waiting;
             expired.extend(late.into_iter().map(|call| (call.reply, RequestFate::NotSent)));
         }
         expired.extend(
             self.sent
-                .take_if(|(deadline, _)| *deadline <= now)
+                .take_if(|(deadline, _)| deadline.has_passed(now, is_transferring))
                 .into_iter()
                 .map(|(_, reply)| (reply, RequestFate::Sent)),
         );

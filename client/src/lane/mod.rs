@@ -26,7 +26,7 @@ use parking_lot::Mutex;
 use quorate_proto::{
     StoreId,
     limits::BACKGROUND_PERCENT,
-    tls::with_causes,
+    tls::{LinkActivity, with_causes},
     wire::tikvpb::{
         BatchCommandsResponse,
         batch_commands_request::{Request, request::Cmd as Command},
@@ -47,9 +47,12 @@ mod outbound;
 mod table;
 #[cfg(test)]
 mod tests;
+mod transfer;
 mod unary;
 
+pub(crate) use self::core::AttemptDeadline;
 use self::core::{LaneLimits, LaneRequest, NotQueued, RequestFate};
+use self::transfer::TransferDetector;
 
 /// How often overdue requests are looked for; deadlines are kept to this precision.
 const SWEEP: Duration = Duration::from_millis(50);
@@ -106,6 +109,9 @@ pub(crate) struct Lane {
     unary: OnceLock<TikvClient<Channel>>,
     /// Messages that have come.
     heard: AtomicU64,
+    /// Byte counters of the connection, once it is open.
+    activity: OnceLock<Arc<LinkActivity>>,
+    transfer: Mutex<TransferDetector>,
 }
 
 impl Lane {
@@ -124,6 +130,8 @@ impl Lane {
             retired: OnceLock::new(),
             unary: OnceLock::new(),
             heard: AtomicU64::new(0),
+            activity: OnceLock::new(),
+            transfer: Mutex::default(),
         }
     }
 
@@ -146,10 +154,10 @@ impl Lane {
         &self,
         command: Command,
         bytes: usize,
-        deadline: Instant,
+        deadline: AttemptDeadline,
     ) -> Result<oneshot::Receiver<Outcome>, Box<Held>> {
         if let Some(client) = self.unary.get() {
-            return Err(Box::new(Held::Unary(client.clone(), command, deadline)));
+            return Err(Box::new(Held::Unary(client.clone(), command, deadline.attempt)));
         }
         let (reply, outcome) = oneshot::channel();
         let command = Request { cmd: Some(command) };
@@ -173,7 +181,7 @@ impl Lane {
                     NotQueued::Closed(_) => return Outcome::NotSent(self.reason()),
                     NotQueued::Full(call) => call,
                 };
-                let deadline = call.deadline;
+                let deadline = call.deadline.attempt;
                 let mut room = pin!(self.room.notified());
                 room.as_mut().enable();
                 match self.push(call) {
@@ -224,6 +232,11 @@ impl Lane {
         (self.queue.lock().in_flight(), self.heard.load(Ordering::Relaxed))
     }
 
+    /// Records that a large request is still being uploaded.
+    pub(crate) fn upload_continues(&self) {
+        self.transfer.lock().extend(Instant::now());
+    }
+
     /// True unless it is closed or retired.
     pub(crate) fn takes_requests(&self) -> bool {
         !self.is_closed() && self.retired.get().is_none()
@@ -271,7 +284,11 @@ impl Lane {
     }
 
     fn sweep(&self, now: Instant) {
-        let expired = self.queue.lock().expire(now);
+        let received = self.activity.get().map_or(0, |activity| activity.received());
+        let mut transfer = self.transfer.lock();
+        transfer.observe(received, self.heard.load(Ordering::Relaxed), now);
+        let expired = self.queue.lock().expire(now, transfer.is_active(now));
+        drop(transfer);
         if !expired.is_empty() {
             self.room.notify_waiters();
         }
@@ -343,8 +360,9 @@ async fn open(
     store: StoreId,
     directory: &Arc<StoreDirectory>,
 ) -> Result<Option<Streaming<BatchCommandsResponse>>, String> {
-    let channel = directory.dial(store).await?;
-    let look = watch(Arc::downgrade(lane), channel.clone(), store, Arc::clone(directory));
+    let (channel, activity) = directory.dial(store).await?;
+    let activity = Arc::clone(lane.activity.get_or_init(|| activity));
+    let look = watch(Arc::downgrade(lane), channel.clone(), activity, store, Arc::clone(directory));
     directory.runtime().spawn(look);
     let mut client = TikvClient::new(channel)
         .max_decoding_message_size(DECODE_BYTES)

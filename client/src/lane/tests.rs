@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use proptest::prelude::*;
 
 use super::{
-    core::{LaneLimits, LaneQueue, LaneRequest, NotQueued, RequestFate},
+    core::{AttemptDeadline, LaneLimits, LaneQueue, LaneRequest, NotQueued, RequestFate},
     table::IdTable,
 };
 
@@ -22,7 +22,8 @@ impl Script {
         Self { lane: LaneQueue::new(BOUNDS), now: Instant::now() }
     }
     fn push(&mut self, name: &'static str, bytes: usize, deadline_ms: u64) -> Result<bool, &str> {
-        let deadline = self.now + Duration::from_millis(deadline_ms);
+        let attempt = self.now + Duration::from_millis(deadline_ms);
+        let deadline = AttemptDeadline { attempt, operation: self.now + Duration::from_secs(1) };
         self.lane.push(LaneRequest { command: name, bytes, deadline, reply: name }).map_err(
             |refused| match refused {
                 NotQueued::Full(_) => "full",
@@ -84,6 +85,16 @@ fn the_abandoned_are_not_sent() {
 }
 
 #[test]
+fn during_a_transfer_requests_wait_until_their_operation_ends() {
+    let mut script = Script::new();
+    script.push("sent", 1, 5).unwrap();
+    script.drain();
+    script.push("queued", 1, 5).unwrap();
+    assert!(script.lane.expire(script.now + Duration::from_millis(999), true).is_empty());
+    assert_eq!(script.lane.expire(script.now + Duration::from_secs(1), true).len(), 2);
+}
+
+#[test]
 fn overdue_requests_learn_whether_they_were_sent() {
     let mut script = Script::new();
     script.push("sent", 1, 5).unwrap();
@@ -91,8 +102,8 @@ fn overdue_requests_learn_whether_they_were_sent() {
     script.drain();
     script.push("queued", 1, 5).unwrap();
     script.push("later", 1, 50).unwrap();
-    assert!(script.lane.expire(script.now + Duration::from_millis(4)).is_empty());
-    let expired = script.lane.expire(script.now + Duration::from_millis(5));
+    assert!(script.lane.expire(script.now + Duration::from_millis(4), false).is_empty());
+    let expired = script.lane.expire(script.now + Duration::from_millis(5), false);
     assert_eq!(expired, [("queued", RequestFate::NotSent), ("sent", RequestFate::Sent)]);
     assert_eq!((script.lane.next_message(), script.lane.in_flight()), (1, 1));
 }

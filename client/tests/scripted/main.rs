@@ -9,6 +9,7 @@ mod placement;
 mod placement_calls;
 mod proxy;
 mod quorum;
+mod slow_links;
 mod stale;
 mod standstill;
 mod store;

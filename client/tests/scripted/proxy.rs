@@ -1,13 +1,18 @@
-//! A TCP proxy that can go silent without closing anything: a half-open connection.
+//! A TCP proxy that can go silent without closing anything: a half-open connection. It can also
+//! limit the rate, behind an unbounded buffer like that of a tunnel.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering},
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
 };
 
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
+    sync::mpsc,
 };
 
 /// Forwards to one address until it is frozen.
@@ -18,6 +23,11 @@ pub(crate) struct Proxy {
 
 impl Proxy {
     pub(crate) async fn start(target: String) -> Self {
+        Self::with_rate(target, None).await
+    }
+
+    /// Forwards at most `rate` bytes per second in each direction of each connection.
+    pub(crate) async fn with_rate(target: String, rate: Option<u64>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let frozen = Arc::new(AtomicBool::new(false));
@@ -27,8 +37,8 @@ impl Proxy {
                 let outbound = TcpStream::connect(&target).await.unwrap();
                 let (from_client, to_client) = inbound.into_split();
                 let (from_server, to_server) = outbound.into_split();
-                tokio::spawn(pump(from_client, to_server, Arc::clone(&ice)));
-                tokio::spawn(pump(from_server, to_client, Arc::clone(&ice)));
+                tokio::spawn(pump(from_client, to_server, Arc::clone(&ice), rate));
+                tokio::spawn(pump(from_server, to_client, Arc::clone(&ice), rate));
             }
         });
         Self { address, frozen }
@@ -44,8 +54,19 @@ async fn pump(
     mut from: tokio::net::tcp::OwnedReadHalf,
     mut to: tokio::net::tcp::OwnedWriteHalf,
     ice: Arc<AtomicBool>,
+    rate: Option<u64>,
 ) {
-    let mut buffer = vec![0; 64 * 1024];
+    let (queue, mut queued) = mpsc::unbounded_channel::<Vec<u8>>();
+    tokio::spawn(async move {
+        while let Some(bytes) = queued.recv().await
+            && to.write_all(&bytes).await.is_ok()
+        {
+            if let Some(rate) = rate {
+                tokio::time::sleep(Duration::from_secs_f64(bytes.len() as f64 / rate as f64)).await;
+            }
+        }
+    });
+    let mut buffer = vec![0; 16 * 1024];
     while let Ok(count) = from.read(&mut buffer).await {
         if ice.load(Ordering::SeqCst) {
             // Keeps both ends open, swallowing what comes.
@@ -54,7 +75,7 @@ async fn pump(
             }
             continue;
         }
-        if count == 0 || to.write_all(&buffer[..count]).await.is_err() {
+        if count == 0 || queue.send(buffer[..count].to_vec()).is_err() {
             return;
         }
     }

@@ -26,7 +26,8 @@ const LAST_RETRY: Duration = Duration::from_millis(500);
 const LASTING: Duration = Duration::from_secs(1);
 /// Most messages for which room is made in advance, for each process and plane.
 const ROOM: usize = 32;
-const WINDOW_BYTES: u32 = 8 * 1024 * 1024;
+/// Silence after which the peer is pinged.
+const KEEPALIVE: Duration = Duration::from_secs(2);
 
 /// Who this process is to the others.
 #[derive(Debug, Clone, Copy)]
@@ -140,18 +141,11 @@ impl Links {
     }
 }
 
-/// Opens a connection to a process.
+/// Opens a connection to a process. Data flows towards the server, so the server's window applies.
 pub(super) async fn connect(dialer: &Dialer, address: &str) -> Result<Channel, String> {
-    let endpoint = endpoint(address)
-        .map_err(|error| error.to_string())?
-        .connect_timeout(CONNECT_TIMEOUT)
-        .tcp_nodelay(true)
-        .http2_keep_alive_interval(Duration::from_secs(2))
-        .keep_alive_timeout(Duration::from_secs(2))
-        .keep_alive_while_idle(true)
-        .initial_stream_window_size(WINDOW_BYTES)
-        .initial_connection_window_size(WINDOW_BYTES);
-    dialer.connect(&endpoint).await
+    let endpoint =
+        endpoint(address).map_err(|error| error.to_string())?.connect_timeout(CONNECT_TIMEOUT);
+    Ok(dialer.connect_monitored(&endpoint, KEEPALIVE).await?.0)
 }
 
 async fn keep_link(

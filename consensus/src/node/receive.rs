@@ -20,8 +20,8 @@ use crate::snapshot::{
     Staging, TokenBucket, busy, go_on, result,
 };
 
-/// A sender that is silent for longer has gone.
-const CHUNK_TIMEOUT: Duration = Duration::from_secs(20);
+/// A sender that is silent for longer has gone. One chunk may contain the largest value.
+const CHUNK_TIMEOUT: Duration = quorate_proto::limits::SLOWEST_TRANSFER;
 /// Chunks between the network and the disk.
 const QUEUE: usize = 4;
 /// How long a call that was given up may take to notice.

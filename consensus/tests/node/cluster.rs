@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use quorate_consensus::engine::{Engine, MemoryEngine, RocksEngine, RocksOptions};
 use quorate_consensus::multi_raft::{GroupMember, NewGroup, RaftOptions, Stranger};
+use quorate_consensus::node::listen::grpc_server;
 use quorate_consensus::node::{Addresses, MAILBOX_BYTES, Node, NodeOptions, SnapshotOptions};
 use quorate_consensus::view::GroupView;
 use quorate_proto::wire::peer::Whereabouts;
@@ -18,7 +19,6 @@ use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
 use tokio_stream::wrappers::TcpListenerStream;
-use tonic::transport::Server;
 
 use crate::machine::{Answer, Answers, Numbers, Token, applied, change_members, checksum, count};
 use crate::proxy::Proxy;
@@ -166,7 +166,7 @@ impl Cluster {
             Some(proxy) => proxy.lead_to(address),
             None => drop(self.book.0.lock().insert(NodeId(node), address)),
         }
-        let serving = Server::builder()
+        let serving = grpc_server(16)
             .add_service(running.peer_service())
             .serve_with_incoming(TcpListenerStream::new(listener));
         runtime.spawn(serving);

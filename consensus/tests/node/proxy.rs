@@ -1,6 +1,7 @@
-//! A TCP proxy before a node: it cuts connections and flips bytes on demand.
+//! A TCP proxy before a node: it cuts connections, flips bytes and limits the rate on demand.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -13,6 +14,8 @@ struct Orders {
     cut_after: Option<u64>,
     /// Flip a byte of the next connection that has carried so many bytes.
     flip_after: Option<u64>,
+    /// Bytes per second that each connection carries to the node.
+    rate: Option<u64>,
     cuts: usize,
     flips: usize,
 }
@@ -58,6 +61,11 @@ impl Proxy {
         self.orders.lock().flip_after = Some(bytes);
     }
 
+    /// Limits each connection to so many bytes per second towards the node.
+    pub(crate) fn limit_rate(&self, rate: u64) {
+        self.orders.lock().rate = Some(rate);
+    }
+
     /// Connections cut, bytes flipped.
     pub(crate) fn done(&self) -> (usize, usize) {
         let orders = self.orders.lock();
@@ -98,6 +106,10 @@ async fn carry(caller: TcpStream, orders: Arc<Mutex<Orders>>) {
         }
         if to_node.write_all(&buffer[..read]).await.is_err() {
             break;
+        }
+        let rate = orders.lock().rate;
+        if let Some(rate) = rate {
+            tokio::time::sleep(Duration::from_secs_f64(read as f64 / rate as f64)).await;
         }
     }
     // Both halves go, so both sides notice.

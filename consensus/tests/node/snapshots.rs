@@ -346,3 +346,16 @@ async fn a_damaged_chunk_is_refused_and_what_came_before_is_kept() {
     eventually("it is removed", || cluster.engine(1).staged().unwrap().is_empty()).await;
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_slow_link_does_not_break_the_transfer() {
+    let mut cluster = start(SnapshotOptions::default(), &[1]).await;
+    cluster.put_proxy_before(3).await;
+    leave_behind(&mut cluster, 3, &[1]).await;
+    // Keepalive pings wait for seconds behind the chunks in the socket buffers.
+    cluster.proxy(3).limit_rate(640 * 1024);
+    cluster.start_node(3).await;
+    has_everything(&cluster, 3, 1).await;
+    assert_eq!([1, 2].map(|node| cluster.node(node).counters().snapshots_resumed.get()), [0, 0]);
+    cluster.stop().await;
+}

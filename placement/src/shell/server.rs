@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_consensus::engine::Engine;
-use quorate_consensus::node::listen::{Incoming, ListenerLimits};
+use quorate_consensus::node::listen::{Incoming, ListenerLimits, grpc_server};
 use quorate_consensus::node::status::{HealthService, serve_pages};
 use quorate_proto::limits::MAX_FRAME_BYTES;
 use quorate_proto::wire::access::access_server::AccessServer;
@@ -30,8 +30,6 @@ use crate::error::PlacementError;
 
 /// What the health service knows by name.
 const SERVICES: [&str; 2] = ["pdpb.PD", "quorate.placement.Placement"];
-/// How often connections are asked whether somebody is still there, and how long that may take.
-const KEEPALIVE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(10));
 /// How long calls may take to end before Raft begins.
 const GRACE: Duration = Duration::from_millis(300);
 
@@ -70,12 +68,7 @@ pub(crate) async fn serve(
     routes: Routes,
     incoming: Incoming,
 ) -> Result<(), tonic::transport::Error> {
-    let server = tonic::transport::Server::builder()
-        .tcp_nodelay(true)
-        .http2_keepalive_interval(Some(KEEPALIVE.0))
-        .http2_keepalive_timeout(Some(KEEPALIVE.1))
-        .max_concurrent_streams(config.limits.streams_per_connection)
-        .accept_http1(true);
+    let server = grpc_server(config.limits.streams_per_connection).accept_http1(true);
     let door = Door::new(routes, cluster);
     server.serve_with_incoming_shutdown(door, incoming, told_to_stop(cluster)).await
 }

@@ -3,6 +3,7 @@
 use std::error::Error;
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
 use tokio::io::BufReader;
@@ -12,12 +13,18 @@ use tokio_rustls::client::TlsStream;
 use tonic::transport::{self, Channel, Endpoint, Uri};
 use tower::service_fn;
 
+use super::keepalive::{DialedStream, LinkActivity, MonitoredStream};
+use super::resolve::{RESOLVE_TIMEOUT, SYSTEM_RESOLVER};
 use super::{
-    CertificateError, CertificateInfo, Certificates, ReloadOutcome, TlsFiles, server_name,
+    CertificateError, CertificateInfo, Certificates, ReloadOutcome, TlsFiles, server_name, tcp,
 };
 
 /// Under each TLS connection: rustls by itself asks the system for 4 KiB at a time.
 pub const READ_BUFFER_BYTES: usize = 32 << 10;
+/// Disables hyper's ping timeout, which cannot be switched off.
+const NO_PING_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3_600);
+/// Minimum time for which a peer may accept no data before a monitored connection is closed.
+const MIN_USER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Opens connections: plain ones by default. One with certificates never falls back to those.
 #[derive(Clone, Debug, Default)]
@@ -51,29 +58,102 @@ impl Dialer {
         self.connect(&endpoint(address).map_err(|error| error.to_string())?).await
     }
 
-    /// Connects to an [`endpoint`], whose `connect_timeout` covers the handshake.
+    /// Connects to an [`endpoint`]. Its `connect_timeout` starts after name resolution and covers the
+    /// handshake.
     ///
     /// # Errors
     /// Why not, with all causes.
     pub async fn connect(&self, endpoint: &Endpoint) -> Result<Channel, String> {
-        let connected = match self.0.clone() {
-            Some(own) => {
-                endpoint
-                    .connect_with_connector(service_fn(move |uri| open(Arc::clone(&own), uri)))
-                    .await
-            }
-            None => endpoint.connect().await,
-        };
+        let (endpoint, opener) = self.opener(endpoint);
+        let connector = service_fn(move |uri| opener.clone().open_io(uri));
+        let connected = endpoint.connect_with_connector(connector).await;
         connected.map_err(|error| with_causes(error.to_string(), &error))
+    }
+
+    /// Connects like [`Self::connect`], with a keepalive that tolerates large messages on slow links.
+    ///
+    /// The peer is pinged after `keepalive` without a response. After twice that time the connection
+    /// is closed, unless an upload may still be in transit and the peer responds on a new connection.
+    ///
+    /// # Errors
+    /// As for [`Self::connect`].
+    pub async fn connect_monitored(
+        &self,
+        endpoint: &Endpoint,
+        keepalive: Duration,
+    ) -> Result<(Channel, Arc<LinkActivity>), String> {
+        let (endpoint, mut opener) = self.opener(endpoint);
+        let endpoint = endpoint
+            .http2_keep_alive_interval(keepalive)
+            .keep_alive_timeout(NO_PING_TIMEOUT)
+            .keep_alive_while_idle(true);
+        let timeout = keepalive.saturating_mul(2);
+        // Detects a connection whose packets are dropped while new connections work.
+        opener.user_timeout = Some(timeout.max(MIN_USER_TIMEOUT));
+        let activity = Arc::new(LinkActivity::default());
+        let shared = Arc::clone(&activity);
+        let connector = service_fn(move |uri: Uri| {
+            let (opener, activity) = (opener.clone(), Arc::clone(&shared));
+            async move {
+                let stream = opener.clone().open(uri.clone()).await?;
+                let opener = StreamOpener { timeout, ..opener };
+                let redial = move || opener.clone().open(uri.clone());
+                let stream = MonitoredStream::new(stream, activity, timeout, redial);
+                Ok::<_, DialError>(TokioIo::new(stream))
+            }
+        });
+        match endpoint.connect_with_connector(connector).await {
+            Ok(channel) => Ok((channel, activity)),
+            Err(error) => Err(with_causes(error.to_string(), &error)),
+        }
     }
 
     /// A channel that connects when it is used. Needs a runtime.
     pub fn connect_lazy(&self, endpoint: &Endpoint) -> Channel {
-        match self.0.clone() {
-            Some(own) => endpoint
-                .connect_with_connector_lazy(service_fn(move |uri| open(Arc::clone(&own), uri))),
-            None => endpoint.connect_lazy(),
-        }
+        let (endpoint, opener) = self.opener(endpoint);
+        endpoint.connect_with_connector_lazy(service_fn(move |uri| opener.clone().open_io(uri)))
+    }
+
+    /// Moves the connect timeout from the endpoint to an opener: tonic's would include name resolution.
+    fn opener(&self, endpoint: &Endpoint) -> (Endpoint, StreamOpener) {
+        let timeout = endpoint.get_connect_timeout().unwrap_or(Duration::MAX);
+        let endpoint = endpoint.clone().connect_timeout(timeout.saturating_add(RESOLVE_TIMEOUT));
+        (endpoint, StreamOpener { certificates: self.0.clone(), timeout, user_timeout: None })
+    }
+}
+
+/// Opens the byte stream under a channel.
+#[derive(Clone)]
+struct StreamOpener {
+    certificates: Option<Arc<Certificates>>,
+    /// For the TCP and TLS handshakes together.
+    timeout: Duration,
+    user_timeout: Option<Duration>,
+}
+
+impl StreamOpener {
+    async fn open_io(self, uri: Uri) -> Result<TokioIo<Box<dyn DialedStream>>, DialError> {
+        self.open(uri).await.map(TokioIo::new)
+    }
+
+    async fn open(self, uri: Uri) -> Result<Box<dyn DialedStream>, DialError> {
+        let (host, port) = (uri.host().unwrap_or_default(), uri.port_u16().unwrap_or(80));
+        let addresses = SYSTEM_RESOLVER.resolve(host, port).await?;
+        let Self { certificates, timeout, user_timeout } = self;
+        let opening = async {
+            let stream = tcp::connect(&addresses, timeout).await?;
+            if let Some(Err(error)) = user_timeout.map(|it| tcp::set_user_timeout(&stream, it)) {
+                tracing::debug!(%error, "cannot set TCP_USER_TIMEOUT");
+            }
+            let stream: Box<dyn DialedStream> = match certificates {
+                Some(own) => Box::new(handshake(own, &uri, stream).await?),
+                None => Box::new(stream),
+            };
+            Ok::<_, DialError>(stream)
+        };
+        tokio::time::timeout(timeout, opening).await.map_err(|_| {
+            io::Error::new(io::ErrorKind::TimedOut, format!("no connection within {timeout:?}"))
+        })?
     }
 }
 
@@ -93,13 +173,12 @@ struct HandshakeError(String);
 
 type DialError = Box<dyn Error + Send + Sync>;
 
-async fn open(
+async fn handshake(
     own: Arc<Certificates>,
-    uri: Uri,
-) -> Result<TokioIo<TlsStream<BufReader<TcpStream>>>, DialError> {
+    uri: &Uri,
+    stream: TcpStream,
+) -> Result<TlsStream<BufReader<TcpStream>>, DialError> {
     let address = uri.authority().map_or("", |authority| authority.as_str());
-    let stream = TcpStream::connect(address).await?;
-    stream.set_nodelay(true)?;
     // A node watches its files all the time.
     let is_node = !own.node_names().is_empty();
     if !is_node {
@@ -122,7 +201,7 @@ async fn open(
             );
         }
     }
-    Ok(TokioIo::new(stream))
+    Ok(stream)
 }
 
 fn explained(error: io::Error) -> DialError {

@@ -1,19 +1,26 @@
 //! TLS for every connection: [`Certificates`] that follow their files, and the one way to dial.
 //!
-//! Nothing here is global: a process may speak to several clusters, each under a name of its own.
+//! No certificate is global: a process may speak to several clusters, each under a name of its own.
 //! Absent on purpose: the system's authorities, a switch that skips verification, and resumed sessions
 //! (they would outlive the certificate that they began with).
 
 mod certificates;
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod connect_tests;
 mod dial;
 mod inspect;
+mod keepalive;
 mod load;
+mod resolve;
+mod tcp;
 
 use std::path::{Path, PathBuf};
 
 pub use certificates::{Certificates, RELOAD_EVERY, ReloadOutcome};
 pub use dial::{Dialer, READ_BUFFER_BYTES, endpoint, is_handshake_failure, with_causes};
 pub use inspect::CertificateInfo;
+pub use keepalive::LinkActivity;
 pub use load::{TlsConfigs, read_certificates, server_name};
 
 /// The name that makes a certificate a node's, unless `tls.node_names` says otherwise.

@@ -7,6 +7,7 @@
 mod address;
 mod caller;
 mod descriptors;
+mod grpc;
 mod incoming;
 mod transport;
 
@@ -14,4 +15,5 @@ pub use address::{ListenError, advertised, bind, dialable, host_and_port, resolv
 pub use caller::{Caller, LivePermissions};
 pub(super) use descriptors::count_descriptors;
 pub use descriptors::reserve_descriptors;
+pub use grpc::grpc_server;
 pub use incoming::{Connection, Incoming, ListenerLimits};

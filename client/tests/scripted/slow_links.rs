@@ -1,0 +1,49 @@
+//! Large values on a link that needs longer for them than an attempt or the keepalive allows.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_client::{Client, ClientOptions};
+use quorate_proto::StoreId;
+
+use crate::{proxy::Proxy, world::World};
+
+/// The value takes five seconds at this rate.
+const BYTES_PER_SEC: u64 = 400_000;
+
+fn large_value() -> Bytes {
+    Bytes::from(vec![7; 2_000_000])
+}
+
+async fn client_on_slow_link(world: &World) -> Client {
+    let store = world.stores[&StoreId(1)].address.to_string();
+    let proxy = Proxy::with_rate(store, Some(BYTES_PER_SEC)).await;
+    world.state().addresses.insert(StoreId(1), proxy.address);
+    let (deadline, keepalive) = (Duration::from_secs(30), Duration::from_secs(1));
+    world.client_with(ClientOptions { deadline, keepalive, ..ClientOptions::default() }).await
+}
+
+#[tokio::test]
+async fn a_slow_download_is_not_retried() {
+    let world = World::new(&[]);
+    world.state().data.insert(Bytes::from("k"), large_value());
+    let client = client_on_slow_link(&world).await;
+    assert!(client.get("k").await.unwrap() == Some(large_value()));
+    assert_eq!(world.state().requests, 1);
+}
+
+#[tokio::test]
+async fn a_slow_upload_keeps_its_connection() {
+    let world = World::new(&[]);
+    let client = client_on_slow_link(&world).await;
+    client.put("k", large_value()).await.unwrap();
+    assert_eq!(world.state().applied, 1);
+}
+
+#[tokio::test]
+async fn a_transaction_commits_a_large_value() {
+    let world = World::new(&[]);
+    let transaction = client_on_slow_link(&world).await.begin().await.unwrap();
+    transaction.put("k", large_value()).unwrap();
+    transaction.commit().await.unwrap();
+}

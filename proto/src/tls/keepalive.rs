@@ -1,0 +1,189 @@
+//! Keepalive that tells a slow link from a dead peer.
+//!
+//! An HTTP/2 ping is queued behind the data that was sent before it, so hyper's ping timeout closes a
+//! healthy connection in the middle of a large upload. Here hyper still sends the pings, but the timeout
+//! is ours: any received byte resets it. If it expires while sent data may still be in transit, the
+//! connection stays open as long as the peer responds on a second connection.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
+
+use crate::limits::{SLOWEST_LINK_BYTES_PER_SEC, STREAM_WINDOW_BYTES};
+
+/// Maximum time between two checks of a connection.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// A smaller backlog delays a ping by less than a quarter of a second.
+const MIN_BACKLOG_BYTES: u64 = SLOWEST_LINK_BYTES_PER_SEC / 4;
+/// The HTTP/2 client preface and an empty SETTINGS frame. A server responds with its own SETTINGS.
+const PROBE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+
+/// A connection with or without TLS.
+pub(super) trait DialedStream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> DialedStream for T {}
+
+/// Byte counters of a connection opened by [`Dialer::connect_monitored`](super::Dialer::connect_monitored).
+#[derive(Debug, Default)]
+pub struct LinkActivity {
+    received: AtomicU64,
+    /// Sent bytes that the slowest supported link would not have delivered yet.
+    backlog: AtomicU64,
+}
+
+impl LinkActivity {
+    /// Returns the number of bytes received so far.
+    pub fn received(&self) -> u64 {
+        self.received.load(Relaxed)
+    }
+
+    /// Returns true if a slow link may still be delivering data that was sent.
+    pub fn has_backlog(&self) -> bool {
+        self.backlog.load(Relaxed) >= MIN_BACKLOG_BYTES
+    }
+
+    fn drain_backlog(&self, elapsed: Duration) {
+        let delivered = SLOWEST_LINK_BYTES_PER_SEC * elapsed.as_millis() as u64 / 1_000;
+        let backlog = self.backlog.load(Relaxed);
+        // Flow control allows no more than one window in transit.
+        let left = backlog.min(STREAM_WINDOW_BYTES.into()).saturating_sub(delivered);
+        self.backlog.fetch_sub(backlog - left, Relaxed);
+    }
+}
+
+/// A stream whose reads and writes fail once its peer is considered dead.
+pub(super) struct MonitoredStream {
+    stream: Box<dyn DialedStream>,
+    activity: Arc<LinkActivity>,
+    /// `None` after the timeout.
+    watchdog: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
+}
+
+impl MonitoredStream {
+    /// Monitors `stream`, which may be silent for `timeout`. `redial` opens another connection to its peer.
+    pub(super) fn new<F, E: 'static>(
+        stream: Box<dyn DialedStream>,
+        activity: Arc<LinkActivity>,
+        timeout: Duration,
+        redial: impl Fn() -> F + Send + 'static,
+    ) -> Self
+    where
+        F: Future<Output = Result<Box<dyn DialedStream>, E>> + Send + 'static,
+    {
+        let probe = move || {
+            let dialing = redial();
+            async move {
+                let mut stream = dialing.await.ok()?;
+                stream.write_all(PROBE).await.ok()?;
+                stream.flush().await.ok()?;
+                stream.read_u8().await.ok()
+            }
+        };
+        let watchdog = Box::pin(until_dead(Arc::clone(&activity), timeout, probe));
+        Self { stream, activity, watchdog: Some(watchdog) }
+    }
+
+    /// Replaces a pending result with an error if the peer is dead.
+    fn checked<T>(
+        &mut self,
+        cx: &mut Context<'_>,
+        result: Poll<io::Result<T>>,
+    ) -> Poll<io::Result<T>> {
+        if result.is_ready()
+            || self.watchdog.as_mut().is_some_and(|it| it.as_mut().poll(cx).is_pending())
+        {
+            return result;
+        }
+        self.watchdog = None;
+        Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "keepalive timed out")))
+    }
+
+    fn sent(
+        &mut self,
+        cx: &mut Context<'_>,
+        result: Poll<io::Result<usize>>,
+    ) -> Poll<io::Result<usize>> {
+        if let Poll::Ready(Ok(bytes)) = result {
+            self.activity.backlog.fetch_add(bytes as u64, Relaxed);
+        }
+        self.checked(cx, result)
+    }
+}
+
+/// Completes when the peer is considered dead.
+async fn until_dead<F: Future<Output = Option<u8>>>(
+    activity: Arc<LinkActivity>,
+    timeout: Duration,
+    probe: impl Fn() -> F,
+) {
+    let interval = (timeout / 8).clamp(Duration::from_millis(1), CHECK_INTERVAL);
+    let (mut received, mut silence) = (activity.received(), Duration::ZERO);
+    loop {
+        // Intervals are counted, not measured: a pause of this process is not silence of the peer.
+        tokio::time::sleep(interval).await;
+        activity.drain_backlog(interval);
+        let before = std::mem::replace(&mut received, activity.received());
+        silence = if received == before { silence + interval } else { Duration::ZERO };
+        if silence < timeout {
+            continue;
+        }
+        let is_slow = activity.has_backlog()
+            && matches!(tokio::time::timeout(timeout, probe()).await, Ok(Some(_)));
+        if !is_slow && activity.received() == received {
+            return;
+        }
+        silence = Duration::ZERO;
+    }
+}
+
+impl AsyncRead for MonitoredStream {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let before = buffer.filled().len();
+        let result = Pin::new(&mut self.stream).poll_read(cx, buffer);
+        self.activity.received.fetch_add((buffer.filled().len() - before) as u64, Relaxed);
+        self.checked(cx, result)
+    }
+}
+
+impl AsyncWrite for MonitoredStream {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let result = Pin::new(&mut self.stream).poll_write(cx, bytes);
+        self.sent(cx, result)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        parts: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let result = Pin::new(&mut self.stream).poll_write_vectored(cx, parts);
+        self.sent(cx, result)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let result = Pin::new(&mut self.stream).poll_flush(cx);
+        self.checked(cx, result)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let result = Pin::new(&mut self.stream).poll_shutdown(cx);
+        self.checked(cx, result)
+    }
+}
