@@ -13,6 +13,7 @@ use tokio::sync::mpsc;
 use super::formats::FileFormat;
 use super::lines::{BadLine, Line, LineReader, LineSyntax, Oddity};
 use super::rows::{CsvColumns, rows};
+use super::tsv_header::TsvColumns;
 use crate::exit::{CliFailure, CliResult};
 
 /// Pairs of a batch.
@@ -33,7 +34,7 @@ pub(super) struct Dialect {
     /// TSV: take the double quotes off that spreadsheets put around some keys and values
     #[arg(long)]
     unquote: bool,
-    /// CSV: there is no header, and every row is KEY,VALUE
+    /// There is no header: every row is KEY,VALUE, or with --format tsv KEY TAB VALUE
     #[arg(long)]
     no_header: bool,
 }
@@ -107,6 +108,12 @@ pub(super) fn records<'a>(
     let format = match dialect.format {
         Some(format) => format,
         None if dialect.no_header => FileFormat::Csv,
+        // TSV has neither quoting nor base64.
+        None if !dialect.unquote
+            && TsvColumns::of(first).is_some_and(|it| named == FileFormat::Csv || it.is_csv()) =>
+        {
+            FileFormat::Csv
+        }
         None if head.contains(&b'\t') => FileFormat::Tsv,
         None if first.starts_with(b"{") => FileFormat::Jsonl,
         None if columns.is_some() => FileFormat::Csv,
@@ -126,7 +133,8 @@ pub(super) fn records<'a>(
             return Ok(Box::new(rows(source, columns)));
         }
     };
-    let mut lines = LineReader::new(source, syntax);
+    let lines = LineReader::new(source, syntax);
+    let mut lines = if dialect.no_header { lines.without_header() } else { lines };
     Ok(Box::new(move || lines.next()))
 }
 

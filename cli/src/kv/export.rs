@@ -16,7 +16,7 @@ use serde_json::json;
 
 use super::LazyClient;
 use super::checkpoint::FileCheckpoint;
-use super::formats::FileFormat;
+use super::formats::{FileFormat, Formulas};
 use super::progress::FileProgress;
 use super::range::{self, RangeArgs, RangeReader};
 use crate::cluster::lock::lock;
@@ -37,6 +37,9 @@ pub(crate) struct ExportArgs {
     /// Format of the file [default: as its name ends, else tsv]
     #[arg(long, value_enum)]
     format: Option<FileFormat>,
+    /// Do not escape text that a spreadsheet would evaluate: it starts with =, +, - or @
+    #[arg(long)]
+    allow_formulas: bool,
     /// Go on where the same export was interrupted
     #[arg(long)]
     resume: bool,
@@ -147,7 +150,8 @@ impl ExportArgs {
         }
         let about = file.metadata().map_err(failed)?;
         let (keys, cluster) = (range::named(&range), client.cluster_id());
-        let job = format!("{keys} of cluster {cluster} as {}", self.file_format().name());
+        let formulas = if self.allow_formulas { " with --allow-formulas" } else { "" };
+        let job = format!("{keys} of cluster {cluster} as {}{formulas}", self.file_format().name());
         let mut checkpoint = FileCheckpoint::new("export", &about, job);
         let done = match checkpoint.begin::<Exported>(self.resume)? {
             Some(done) if done.bytes <= about.len() => {
@@ -186,9 +190,11 @@ impl ExportArgs {
     ) -> CliResult<Exported> {
         let failed = |error| self.unwritable(error);
         let mut reader = RangeReader::new(range, false, self.from.options());
+        let formulas = if self.allow_formulas { Formulas::Allow } else { Formulas::Escape };
         loop {
             let part = reader.next(client, usize::MAX).await?;
-            let text = self.file_format().encode(&part, done.bytes == 0).map_err(failed)?;
+            let text =
+                self.file_format().encode(&part, done.bytes == 0, formulas).map_err(failed)?;
             file.write_all(&text).map_err(failed)?;
             done.bytes += text.len() as u64;
             done.records += part.len() as u64;

@@ -2,6 +2,10 @@
 //!
 //! TSV has the escapes of the command line. CSV and JSON lines are for other programs and have quoting
 //! of their own: text stands in them as it is, and a record that is no text is in base64 and says so.
+//!
+//! A spreadsheet evaluates a cell that starts with `=`, `+`, `-` or `@`. TSV and CSV hide such cells with
+//! the escapes that they already have, so every reader of these formats gets the same bytes back. The usual
+//! remedy, a leading apostrophe, would change the data.
 
 use std::borrow::Cow;
 use std::io::{self, Write as _};
@@ -14,6 +18,7 @@ use quorate_proto::limits::{check_key, check_value};
 use serde::{Deserialize, Serialize};
 
 use super::lines::BadLine;
+use super::tsv_header::TsvColumns;
 
 /// How records stand in a file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
@@ -26,6 +31,32 @@ pub(super) enum FileFormat {
     /// A JSON object a line, with the same fields
     #[value(alias = "ndjson")]
     Jsonl,
+}
+
+/// What an export does with text that a spreadsheet would evaluate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Formulas {
+    /// Writes it with the format's escapes.
+    Escape,
+    /// Writes it as it is.
+    Allow,
+}
+
+impl Formulas {
+    /// Returns whether a field that starts with `text` needs escaping.
+    fn escapes_start(self, text: &str) -> bool {
+        // Spreadsheets may trim spaces and quotes first; East Asian ones accept full-width signs.
+        let signs = ['=', '+', '-', '@', '＝', '＋', '－', '＠'];
+        let trimmed = text.trim_start_matches(|c: char| c.is_whitespace() || c == '"');
+        self == Self::Escape && trimmed.starts_with(signs)
+    }
+
+    /// Returns whether a CSV field needs escaping. Depending on its locale, a spreadsheet also starts a
+    /// cell after a semicolon, a TAB or a line end.
+    fn escapes_csv(self, text: &str) -> bool {
+        let starts_cell = |cell: &str| !cell.starts_with(' ') && self.escapes_start(cell);
+        self.escapes_start(text) || text.split([';', '\t', '\n']).skip(1).any(starts_cell)
+    }
 }
 
 impl FileFormat {
@@ -47,12 +78,20 @@ impl FileFormat {
     }
 
     /// Records as text; `first`: at the top of a file.
-    pub(super) fn encode(self, pairs: &[KvPair], first: bool) -> io::Result<Vec<u8>> {
+    pub(super) fn encode(
+        self,
+        pairs: &[KvPair],
+        first: bool,
+        formulas: Formulas,
+    ) -> io::Result<Vec<u8>> {
         let mut text = Vec::new();
         match self {
             Self::Tsv => {
                 for (key, value) in pairs {
-                    writeln!(text, "{}\t{}", tsv_field(key), tsv_field(value))?;
+                    let (key, value) = (tsv_field(key, formulas), tsv_field(value, formulas));
+                    let line = format!("{key}\t{value}");
+                    let is_header = TsvColumns::of(line.as_bytes()).is_some();
+                    writeln!(text, "{}", if is_header { escape_first(&line) } else { line })?;
                 }
             }
             Self::Csv => {
@@ -60,7 +99,8 @@ impl FileFormat {
                 if first {
                     rows.write_record(["key", "value", "encoding"])?;
                 }
-                for record in pairs.iter().map(TextRecord::of) {
+                for pair in pairs {
+                    let record = TextRecord::for_csv(pair, formulas);
                     rows.write_record([&*record.key, &*record.value, &*record.encoding])?;
                 }
                 rows.flush()?;
@@ -76,12 +116,17 @@ impl FileFormat {
     }
 }
 
-/// Also escapes what an import would take for an empty line, or for a spreadsheet's quotes.
-fn tsv_field(bytes: &[u8]) -> String {
-    match bytes {
-        [first @ (b' ' | b'"'), rest @ ..] => format!("\\x{first:02x}{}", key::display(rest)),
-        _ => key::display(bytes),
-    }
+/// Also escapes what an import would take for an empty line, or a spreadsheet for quotes or a formula.
+fn tsv_field(bytes: &[u8], formulas: Formulas) -> String {
+    let text = key::display(bytes);
+    let is_special = text.starts_with([' ', '"']) || formulas.escapes_start(&text);
+    if is_special { escape_first(&text) } else { text }
+}
+
+/// Writes the first character as `\xNN`. It must not be a backslash.
+fn escape_first(text: &str) -> String {
+    let (first, rest) = text.split_at(text.chars().next().map_or(0, char::len_utf8));
+    first.bytes().map(|byte| format!("\\x{byte:02x}")).collect::<String>() + rest
 }
 
 /// A record of CSV or of JSON lines.
@@ -103,12 +148,28 @@ impl<'a> TextRecord<'a> {
             Some((key, value)) => {
                 Self { key: key.into(), value: value.into(), encoding: "".into() }
             }
-            None => Self {
-                key: BASE64_STANDARD.encode(key).into(),
-                value: BASE64_STANDARD.encode(value).into(),
-                encoding: "base64".into(),
-            },
+            None => Self::base64(key, value),
         }
+    }
+
+    fn base64(key: &[u8], value: &[u8]) -> Self {
+        let (key, value) = (BASE64_STANDARD.encode(key), BASE64_STANDARD.encode(value));
+        Self { key: key.into(), value: value.into(), encoding: "base64".into() }
+    }
+
+    fn for_csv(pair: &'a KvPair, formulas: Formulas) -> Self {
+        let record = Self::of(pair);
+        if !formulas.escapes_csv(&record.key) && !formulas.escapes_csv(&record.value) {
+            return record;
+        }
+        let mut record = Self::base64(&pair.0, &pair.1);
+        for field in [&mut record.key, &mut record.value] {
+            // Base64 itself can start with a plus sign. Readers trim the space.
+            if field.starts_with('+') {
+                field.to_mut().insert(0, ' ');
+            }
+        }
+        record
     }
 
     /// The bytes that it stands for.

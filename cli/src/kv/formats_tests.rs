@@ -40,7 +40,7 @@ fn any_bytes_come_back_and_the_format_is_recognised() {
         fields.iter().flat_map(|key| [(key.clone(), key.clone()), (key.clone(), "".into())]);
     let pairs: Vec<KvPair> = pairs.collect();
     for format in [FileFormat::Tsv, FileFormat::Csv, FileFormat::Jsonl] {
-        let text = format.encode(&pairs, true).unwrap();
+        let text = format.encode(&pairs, true, Formulas::Escape).unwrap();
         assert!(!text.contains(&0x1b), "{format:?} would reach a terminal");
         let mut next = records(&text[..], Dialect::default(), FileFormat::Tsv).unwrap();
         let lines =
@@ -56,8 +56,57 @@ fn a_spreadsheet_is_read_by_its_header() {
     assert!(read("a.CSV", &b"id,name\n1,a\n"[..])[0].contains("--no-header"));
     assert_eq!(read("tabs.csv", &b"a\t1,2\n"[..]), ["1 a=1,2"]);
     assert_eq!(read("-", &b"key, value\na, 1"[..]), ["2 a= 1", "Spaces"]);
-    assert_eq!(read("-", &b"key\tvalue"[..]), ["1 key=value", "Header"]);
     assert_eq!(read("empty.csv", io::empty()), [""; 0]);
+}
+
+#[test]
+fn a_header_with_tabs_names_the_columns() {
+    let read = |name, text: &str| read(name, text.as_bytes());
+    for header in ["value\tkey", "\n\t\n Value\tKEY \r", "value\tkey\t"] {
+        let seen = read("a.tsv", &format!("{header}\n\\x00\ta\n"));
+        assert!(seen[0].ends_with(r" a=\x00"), "{header:?}: {seen:?}");
+    }
+    assert_eq!(read("-", "key\tvalue\na\t1\n"), ["2 a=1", "SkippedHeader"]);
+    assert_eq!(read("-", "id\tvalue\tkey\n7\t1\ta\n"), ["2 a=1", "Columns"]);
+    assert_eq!(read("-", "A title\nvalue\tkey\n1\ta\n")[1], "3 a=1");
+    assert_eq!(read("-", "a\t1\nvalue\tkey\n"), ["1 a=1", "2 value=key", "Header"]);
+    for line in ["1", "1\t2\ta"] {
+        assert!(read("-", &format!("value\tkey\n{line}"))[0].starts_with("2 2 fields expected"));
+    }
+    // CSV with TABs has quotes and base64 instead of escapes.
+    assert_eq!(read("a.csv", "value\tkey\n\"\\\t\"\ta\n"), [r"2 a=\\\x09"]);
+    assert_eq!(read("-", "\"value\"\t\"key\"\n\"1\"\t\"a\"\n"), ["2 a=1"]);
+    let encoded = "key\tvalue\tencoding\na\t1\t\nYg==\t/w==\tbase64\n";
+    assert_eq!(read("-", encoded), ["2 a=1", r"3 b=\xff"]);
+    assert_eq!(read("-", &format!("A title\n{encoded}"))[1..], ["3 a=1", r"4 b=\xff"]);
+}
+
+#[test]
+fn an_exported_record_is_never_taken_for_a_header() {
+    for (key, value) in [("key", "value"), ("Value", "key"), ("key", "value ")] {
+        let text = FileFormat::Tsv.encode(&[(key.into(), value.into())], true, Formulas::Allow);
+        assert_eq!(read("-", &text.unwrap()[..]), [format!("1 {key}={value}")]);
+    }
+}
+
+#[test]
+fn formulas_are_escaped_and_come_back_unchanged() {
+    let encode = |format: FileFormat, value: &'static [u8], formulas| {
+        let pairs = [("k".into(), Bytes::from_static(value))];
+        let text = format.encode(&pairs, true, formulas).unwrap();
+        let mut next = records(&text[..], Dialect::default(), format).unwrap();
+        assert_eq!(next().unwrap().unwrap().pair.unwrap(), pairs[0]);
+        text.strip_prefix(b"key,value,encoding\n").unwrap_or(&text).escape_ascii().to_string()
+    };
+    for value in ["=1", "+1", "-1", "@a", " =1", "\t=1", "\"=1", "＝1", "a;=1", "a\n=1"] {
+        let row = encode(FileFormat::Csv, value.as_bytes(), Formulas::Escape);
+        assert!(row.ends_with(",base64\\n"), "{value:?}: {row}");
+    }
+    assert_eq!(encode(FileFormat::Csv, b"\xfb", Formulas::Escape), r"aw==, +w==,base64\n");
+    assert_eq!(encode(FileFormat::Csv, b"a=1; -b", Formulas::Escape), r"k,a=1; -b,\n");
+    assert_eq!(encode(FileFormat::Csv, b"-1", Formulas::Allow), r"k,-1,\n");
+    assert_eq!(encode(FileFormat::Tsv, b"=1", Formulas::Escape), r"k\t\\x3d1\n");
+    assert_eq!(encode(FileFormat::Tsv, b"=1", Formulas::Allow), r"k\t=1\n");
 }
 
 #[test]

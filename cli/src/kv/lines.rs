@@ -10,6 +10,8 @@ use quorate_proto::key::{self, InvalidKey};
 use quorate_proto::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES, OutOfBounds, check_key, check_value};
 use thiserror::Error;
 
+use super::tsv_header::TsvColumns;
+
 /// Longest line in bytes: JSON may write a byte of key or value in six, and names stand around them.
 pub(super) const MAX_LINE_BYTES: usize = 6 * (MAX_KEY_BYTES + MAX_VALUE_BYTES) + 1024;
 
@@ -55,6 +57,14 @@ pub(crate) enum BadLine {
         /// In the header.
         expected: usize,
     },
+    /// A line of TSV does not fit its header.
+    #[error("{expected} fields expected, not {found}: write a TAB in a key or value as \\x09")]
+    TabFields {
+        /// In the line.
+        found: usize,
+        /// In the header.
+        expected: usize,
+    },
     /// What the parser of JSON says.
     #[error(r#"{0}: write one {{"key": "…", "value": "…"}} a line"#)]
     Json(String),
@@ -82,15 +92,18 @@ pub(crate) enum Oddity {
     #[error("spaces beside a delimiter are taken as part of the key or value")]
     Spaces,
     /// A line of TSV looks like the names of its columns.
-    #[error("this is taken as a record: if it is a header, use --format csv, which knows TABs too")]
+    #[error("this looks like a header but is taken as a record: a header must be the first line")]
     Header,
+    /// The header of a TSV file could also be a record.
+    #[error("the header above is skipped: if it is a record, use --format tsv --no-header")]
+    SkippedHeader,
 }
 
 impl Oddity {
     fn of(line: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(line).ok()?;
         let (key, value) = text.split_once('\t')?;
-        if text.eq_ignore_ascii_case("key\tvalue") {
+        if TsvColumns::of(line).is_some() {
             return Some(Self::Header);
         }
         if unquoted(key).or(unquoted(value)).is_some() {
@@ -155,6 +168,18 @@ pub(super) struct LineReader<R> {
     position: u64,
     buffer: Vec<u8>,
     syntax: LineSyntax,
+    header: TsvHeader,
+    /// Reported with the next record that has no oddity of its own.
+    pending: Option<Oddity>,
+}
+
+/// What is known about the header of a TSV file.
+#[derive(Clone, Copy)]
+enum TsvHeader {
+    /// No line with a TAB was read yet.
+    Possible,
+    Absent,
+    Present(TsvColumns),
 }
 
 /// What a line holds.
@@ -168,10 +193,35 @@ pub(super) enum LineSyntax {
     Json,
 }
 
+/// The record in a line, and what may have been meant otherwise.
+pub(super) type LineContent = (Result<(Bytes, Bytes), BadLine>, Option<Oddity>);
+
+impl LineSyntax {
+    /// Reads one line, without its end.
+    pub(super) fn read(self, line: &[u8]) -> LineContent {
+        match self {
+            Self::Tsv => (parse(line), Oddity::of(line)),
+            Self::QuotedTsv => {
+                (parse_unquoted(line), Oddity::of(line).filter(|odd| *odd != Oddity::Quoted))
+            }
+            Self::Json => (super::formats::parse_json(line), None),
+        }
+    }
+}
+
 impl<R: BufRead> LineReader<R> {
     /// From the start of a file.
     pub(super) fn new(source: R, syntax: LineSyntax) -> Self {
-        Self { source, number: 0, position: 0, buffer: Vec::new(), syntax }
+        let header = match syntax {
+            LineSyntax::Tsv | LineSyntax::QuotedTsv => TsvHeader::Possible,
+            LineSyntax::Json => TsvHeader::Absent,
+        };
+        Self { source, number: 0, position: 0, buffer: Vec::new(), syntax, header, pending: None }
+    }
+
+    /// Takes the first line as a record even if it looks like a header.
+    pub(super) fn without_header(self) -> Self {
+        Self { header: TsvHeader::Absent, ..self }
     }
 
     /// The next line that is not empty; `None` at the end.
@@ -187,15 +237,19 @@ impl<R: BufRead> LineReader<R> {
             if whole && line.iter().all(|byte| b" \t".contains(byte)) {
                 continue;
             }
-            let (pair, odd) = match self.syntax {
-                _ if !whole => (Err(BadLine::LongLine), None),
-                LineSyntax::Tsv => (parse(line), Oddity::of(line)),
-                LineSyntax::QuotedTsv => {
-                    (parse_unquoted(line), Oddity::of(line).filter(|odd| *odd != Oddity::Quoted))
+            if matches!(self.header, TsvHeader::Possible) && line.contains(&b'\t') {
+                self.header = TsvColumns::of(line).map_or(TsvHeader::Absent, TsvHeader::Present);
+                if let TsvHeader::Present(columns) = self.header {
+                    self.pending = columns.could_be_record().then_some(Oddity::SkippedHeader);
+                    continue;
                 }
-                LineSyntax::Json => (super::formats::parse_json(line), None),
+            }
+            let (pair, odd) = match self.header {
+                _ if !whole => (Err(BadLine::LongLine), None),
+                TsvHeader::Present(columns) => columns.read(line, self.syntax),
+                TsvHeader::Possible | TsvHeader::Absent => self.syntax.read(line),
             };
-            let odd = odd.filter(|_| pair.is_ok());
+            let odd = if pair.is_ok() { odd.or_else(|| self.pending.take()) } else { None };
             let (number, position) = (self.number, self.position);
             return Ok(Some(Line { number, position, pair, odd }));
         }

@@ -15,6 +15,7 @@ mod range;
 mod rows;
 mod scan;
 mod shell;
+mod tsv_header;
 mod verify;
 mod watch;
 mod write;
