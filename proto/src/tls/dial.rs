@@ -16,7 +16,8 @@ use tower::service_fn;
 use super::keepalive::{DialedStream, LinkActivity, MonitoredStream};
 use super::resolve::{RESOLVE_TIMEOUT, SYSTEM_RESOLVER};
 use super::{
-    CertificateError, CertificateInfo, Certificates, ReloadOutcome, TlsFiles, server_name, tcp,
+    CertificateError, CertificateInfo, Certificates, ReloadOutcome, TlsFiles, diagnose, server_name,
+    tcp,
 };
 
 /// Under each TLS connection: rustls by itself asks the system for 4 KiB at a time.
@@ -211,6 +212,9 @@ fn explained(error: io::Error) -> DialError {
         Some(rustls::Error::InvalidCertificate(UnknownIssuer | BadSignature)) => {
             "its certificate is of an unknown authority; use the ca.crt of that cluster".to_owned()
         }
+        Some(error @ rustls::Error::InvalidCertificate(_)) => {
+            format!("its certificate {}", diagnose::rejection(error))
+        }
         Some(other) => other.to_string(),
         None => return error.into(),
     };
@@ -235,5 +239,8 @@ pub fn with_causes(mut words: String, error: &dyn Error) -> String {
         }
         source = cause.source();
     }
-    words
+    match diagnose::alert(&words) {
+        Some(meaning) if !words.contains(meaning) => format!("{words} ({meaning})"),
+        Some(_) | None => words,
+    }
 }

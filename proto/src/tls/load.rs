@@ -14,14 +14,15 @@ use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 
-use super::{CertificateError, CertificateInfo, TlsFiles};
+use super::chain::{ParsedCertificate, chain_expiry};
+use super::{CertificateError, CertificateInfo, TlsFiles, diagnose};
 
 /// Longest file; all public authorities together take a quarter of it.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 const H2: &[u8] = b"h2";
 const HTTP1: &[u8] = b"http/1.1";
 
-type Listed = Vec<(CertificateDer<'static>, CertificateInfo)>;
+type Listed = Vec<ParsedCertificate>;
 
 /// What one reading of the files gave.
 #[derive(Debug)]
@@ -33,7 +34,7 @@ pub struct TlsConfigs {
     pub grpc: Option<Arc<ServerConfig>>,
     /// Of a node: for its status pages.
     pub pages: Option<Arc<ServerConfig>>,
-    /// When the first of its chain expires, the authority included; 0 without a certificate.
+    /// The earliest expiry on the path from its certificate to the root authority; 0 without a certificate.
     pub expires_ms: u64,
 }
 
@@ -76,19 +77,22 @@ impl PemTexts {
         client.resumption = Resumption::disabled();
         let (mut server, mut expires_ms) = (None, 0);
         if let Some((cert, key)) = &files.identity {
-            let (chain, infos): (Vec<_>, Vec<_>) =
-                certificates(cert, &self.cert)?.into_iter().unzip();
-            expires_ms = expiry(&infos, &authorities);
-            if infos[0].expires_ms / 1_000 < UnixTime::now().as_secs() {
+            let mut chain = certificates(cert, &self.cert)?;
+            let own = Arc::new(self.certified(&mut chain, cert, key, &provider)?);
+            expires_ms = chain_expiry(&chain, &authorities);
+            if chain[0].1.expires_ms / 1_000 < UnixTime::now().as_secs() {
                 return Err(CertificateError::new(
                     cert,
                     "has expired; renew it (`quorate cert --help`)",
                 ));
             }
-            let own = Arc::new(self.certified(chain, cert, key, &provider)?);
+            if let Some(fault) = diagnose::leaf_fault(&chain[0].0) {
+                return Err(CertificateError::new(cert, fault));
+            }
             client.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(Arc::clone(&own)));
             if !node_names.is_empty() {
-                let node = NodeCertificate { path: cert, info: &infos[0], own, roots, provider };
+                let (chain, authorities) = (&chain[..], &authorities[..]);
+                let node = NodeCertificate { path: cert, chain, authorities, own, roots, provider };
                 server = Some(node.server(node_names, address)?);
             }
         }
@@ -101,37 +105,54 @@ impl PemTexts {
         Ok(TlsConfigs { client: Arc::new(client), grpc, pages, expires_ms })
     }
 
+    /// Pairs the key with its certificate, and moves that certificate to the front of `chain`.
     fn certified(
         &self,
-        chain: Vec<CertificateDer<'static>>,
+        chain: &mut [ParsedCertificate],
         cert: &Path,
         key: &Path,
         provider: &CryptoProvider,
     ) -> Result<CertifiedKey, CertificateError> {
         // Without the parser's words: they may quote the key.
-        let secret = PrivateKeyDer::from_pem_slice(&self.key).map_err(|_| {
-            CertificateError::new(
-                key,
-                "holds no private key; give one in PEM, without a passphrase",
-            )
+        let secret = PrivateKeyDer::from_pem_slice(&self.key)
+            .map_err(|_| CertificateError::new(key, diagnose::missing_key(&self.key)))?;
+        let secret = provider.key_provider.load_private_key(secret).map_err(|_| {
+            let is_issuer = |name| chain.iter().any(|(_, info)| info.issuer == name);
+            let leaf = chain.iter().find(|(_, info)| !is_issuer(info.subject.as_str()));
+            CertificateError::new(key, diagnose::unusable_key(&leaf.unwrap_or(&chain[0]).0))
         })?;
-        CertifiedKey::from_der(chain, secret, provider).map_err(|error| match error {
-            rustls::Error::InconsistentKeys(_) => {
+        let has_key = |(_, info): &ParsedCertificate| {
+            secret.public_key().is_some_and(|spki| spki.ends_with(&info.public_key))
+        };
+        if let Some(leaf) = chain.iter().position(has_key) {
+            chain[..=leaf].rotate_right(1);
+        }
+        let own = CertifiedKey::new(chain.iter().map(|(der, _)| der.clone()).collect(), secret);
+        match own.keys_match() {
+            Ok(()) => Ok(own),
+            Err(rustls::Error::InconsistentKeys(_)) => {
                 let reason = format!(
                     "is not the key of {}; give the two that were made together",
                     cert.display()
                 );
-                CertificateError::new(key, reason)
+                Err(CertificateError::new(key, reason))
             }
-            rustls::Error::InvalidCertificate(_) => unusable(cert)(error),
-            error => unusable(key)(error),
-        })
+            Err(error) => {
+                let fault = diagnose::leaf_fault(&chain[0].0);
+                Err(CertificateError::new(
+                    cert,
+                    fault.unwrap_or_else(|| diagnose::rejection(&error)),
+                ))
+            }
+        }
     }
 }
 
 struct NodeCertificate<'a> {
     path: &'a Path,
-    info: &'a CertificateInfo,
+    /// The node's own certificate first.
+    chain: &'a [ParsedCertificate],
+    authorities: &'a [ParsedCertificate],
     own: Arc<CertifiedKey>,
     roots: Arc<RootCertStore>,
     provider: Arc<CryptoProvider>,
@@ -143,17 +164,20 @@ impl NodeCertificate<'_> {
         node_names: &[String],
         address: Option<&str>,
     ) -> Result<ServerConfig, CertificateError> {
-        let Self { path, info, own, roots, provider } = self;
+        let Self { path, chain, authorities, own, roots, provider } = self;
+        let info = &chain[0].1;
         if !info.is_named(node_names) {
             let reason = format!(
                 "is no node's certificate: it names {:?}, tls.node_names has {node_names:?}; make one \
-                 with `quorate cert node`",
+                 with `quorate cert node`, or add its name to tls.node_names",
                 info.names
             );
             return Err(CertificateError::new(path, reason));
         }
-        let refused =
-            |error| CertificateError::new(path, refusal(&error, info, address.unwrap_or_default()));
+        let refused = |error| {
+            let address = address.unwrap_or_default();
+            CertificateError::new(path, diagnose::node_fault(&error, chain, authorities, address))
+        };
         let (leaf, rest, now) = (&own.cert[0], &own.cert[1..], UnixTime::now());
         // Whoever lacks a certificate is refused after the handshake, where words can be sent.
         let clients =
@@ -175,35 +199,6 @@ impl NodeCertificate<'_> {
         server.send_tls13_tickets = 0;
         Ok(server)
     }
-}
-
-fn refusal(error: &rustls::Error, info: &CertificateInfo, address: &str) -> String {
-    use rustls::CertificateError::{
-        BadSignature, NotValidForName, NotValidForNameContext, UnknownIssuer,
-    };
-    match error {
-        rustls::Error::InvalidCertificate(NotValidForName | NotValidForNameContext { .. }) => {
-            format!(
-                "lacks the host of the advertised address {address}: it is valid for {:?}; make one that \
-             has it with `quorate cert node`",
-                info.hosts
-            )
-        }
-        rustls::Error::InvalidCertificate(UnknownIssuer | BadSignature) => {
-            format!(
-                "is signed by {:?}, which tls.ca does not hold; add that authority first",
-                info.issuer
-            )
-        }
-        error => format!("would be refused by other nodes: {error}"),
-    }
-}
-
-fn expiry(chain: &[CertificateInfo], authorities: &Listed) -> u64 {
-    let signed = |by: &&CertificateInfo| chain.iter().any(|one| one.issuer == by.subject);
-    let issuers = authorities.iter().map(|(_, info)| info).filter(signed);
-    let authority = issuers.map(|info| info.expires_ms).max();
-    chain.iter().map(|info| info.expires_ms).chain(authority).min().unwrap_or(0)
 }
 
 /// What a certificate has to hold for `HOST:PORT`.
@@ -232,10 +227,7 @@ fn certificates(path: &Path, pem: &[u8]) -> Result<Listed, CertificateError> {
     });
     match parsed.collect::<Option<Listed>>() {
         Some(all) if !all.is_empty() => Ok(all),
-        Some(_) => Err(CertificateError::new(
-            path,
-            "holds no certificate; give one in PEM (BEGIN CERTIFICATE)",
-        )),
+        Some(_) => Err(CertificateError::new(path, diagnose::missing_certificate(pem))),
         None => Err(CertificateError::new(path, "holds a damaged certificate; copy it again")),
     }
 }

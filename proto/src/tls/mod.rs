@@ -5,9 +5,11 @@
 //! (they would outlive the certificate that they began with).
 
 mod certificates;
+mod chain;
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod connect_tests;
+mod diagnose;
 mod dial;
 mod inspect;
 mod keepalive;
@@ -18,6 +20,8 @@ mod tcp;
 use std::path::{Path, PathBuf};
 
 pub use certificates::{Certificates, RELOAD_EVERY, ReloadOutcome};
+pub use chain::{chain_expiry, is_signed_by};
+pub use diagnose::rejection;
 pub use dial::{Dialer, READ_BUFFER_BYTES, endpoint, is_handshake_failure, with_causes};
 pub use inspect::CertificateInfo;
 pub use keepalive::LinkActivity;

@@ -1,0 +1,78 @@
+//! Which certificate signed which, and when the chain that a peer verifies expires.
+//!
+//! rustls alone decides whether a chain is trusted. It ignores the dates of the authorities in the CA
+//! file, but OpenSSL and Go check them, so they count here.
+
+use rustls::pki_types::CertificateDer;
+use x509_parser::prelude::{FromDer as _, X509Certificate};
+
+use super::CertificateInfo;
+
+/// A certificate as [`super::read_certificates`] returns it.
+pub(super) type ParsedCertificate = (CertificateDer<'static>, CertificateInfo);
+
+/// Maximum number of signatures checked for one chain; the limit of rustls.
+const MAX_SIGNATURES: usize = 100;
+
+/// Returns whether `issuer`'s name and key signed `certificate` with a supported algorithm. Both are DER.
+pub fn is_signed_by(certificate: &[u8], issuer: &[u8]) -> bool {
+    let (Ok((_, certificate)), Ok((_, issuer))) =
+        (X509Certificate::from_der(certificate), X509Certificate::from_der(issuer))
+    else {
+        return false;
+    };
+    #[allow(deprecated, reason = "only its signature algorithms are used")]
+    let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms;
+    let key = &issuer.public_key().subject_public_key.data;
+    let (signed, signature) = (certificate.tbs_certificate.as_ref(), &certificate.signature_value);
+    certificate.issuer().as_raw() == issuer.subject().as_raw()
+        && algorithms.all.iter().any(|it| it.verify_signature(key, signed, &signature.data).is_ok())
+}
+
+/// Returns when the first certificate of `chain` stops being verifiable, in milliseconds since the Unix
+/// epoch: the earliest expiry on its longest-lived path to a root in `authorities`.
+///
+/// Certificates that are on no such path do not count. If there is no path, as for a client whose
+/// authority only the servers know, this is the earliest expiry in `chain`; 0 if that is empty.
+pub fn chain_expiry(chain: &[ParsedCertificate], authorities: &[ParsedCertificate]) -> u64 {
+    let Some((leaf, intermediates)) = chain.split_first() else { return 0 };
+    let mut search =
+        PathSearch { intermediates, authorities, path: Vec::new(), budget: MAX_SIGNATURES };
+    let earliest = || chain.iter().map(|(_, info)| info.expires_ms).min();
+    search.expiry(leaf, false).or_else(earliest).unwrap_or(0)
+}
+
+struct PathSearch<'a> {
+    intermediates: &'a [ParsedCertificate],
+    authorities: &'a [ParsedCertificate],
+    /// The issuers on the current path; cross-signed authorities form cycles.
+    path: Vec<&'a ParsedCertificate>,
+    budget: usize,
+}
+
+impl<'a> PathSearch<'a> {
+    /// Returns `None` if no path leads from `certificate` to an authority.
+    fn expiry(&mut self, certificate: &'a ParsedCertificate, is_trusted: bool) -> Option<u64> {
+        let (der, info) = certificate;
+        if is_trusted && info.subject == info.issuer {
+            return Some(info.expires_ms);
+        }
+        // Above a trusted intermediate, only the CA file is searched.
+        let untrusted = if is_trusted { &[] } else { self.intermediates };
+        let trusted = self.authorities.iter().map(|issuer| (issuer, true));
+        let mut latest = None;
+        for (issuer, trusted) in trusted.chain(untrusted.iter().map(|issuer| (issuer, false))) {
+            let is_visited = self.path.iter().any(|visited| std::ptr::eq(*visited, issuer));
+            if issuer.1.subject != info.issuer || is_visited || self.budget == 0 {
+                continue;
+            }
+            self.budget -= 1;
+            if is_signed_by(der, &issuer.0) {
+                self.path.push(issuer);
+                latest = latest.max(self.expiry(issuer, trusted));
+                self.path.pop();
+            }
+        }
+        latest.or(is_trusted.then_some(u64::MAX)).map(|above| above.min(info.expires_ms))
+    }
+}

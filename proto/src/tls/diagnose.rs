@@ -1,0 +1,317 @@
+//! Plain-language causes for rejected certificates and keys.
+//!
+//! rustls reports most faults as the name of an enum variant or as a list of DER bytes. The functions here
+//! look at the files again to name the cause and the remedy. They never accept what rustls rejects.
+
+use rustls::CertificateError as Rejected;
+use rustls::pki_types::UnixTime;
+use x509_parser::asn1_rs::Tag;
+use x509_parser::prelude::{ASN1Time, FromDer as _, X509Certificate, X509Version};
+use x509_parser::public_key::PublicKey;
+
+use super::chain::{ParsedCertificate, is_signed_by};
+
+const KEYS: &str = "use ECDSA P-256 or P-384, Ed25519, or RSA with 2048 to 4096 bits";
+const DIGESTS: &str = "sign with SHA-256 or SHA-384";
+/// Size limits of RSA keys in ring, in bits.
+const RSA_MIN: usize = 2048;
+const RSA_MAX_SIGNING: usize = 4096;
+const RSA_MAX_VERIFYING: usize = 8192;
+
+/// Explains why a file that should hold a certificate has none.
+pub(super) fn missing_certificate(file: &[u8]) -> &'static str {
+    if contains(file, "CERTIFICATE REQUEST-----") {
+        "holds no certificate but a signing request (CSR); have the authority sign it"
+    } else if contains(file, "BEGIN TRUSTED CERTIFICATE") {
+        "holds no certificate in plain PEM but a TRUSTED CERTIFICATE; convert it with `openssl x509`"
+    } else if contains(file, "BEGIN PKCS7") {
+        "holds no certificate but a PKCS #7 bundle; convert it with `openssl pkcs7 -print_certs`"
+    } else if contains(file, "PRIVATE KEY-----") {
+        "holds no certificate but a private key; give one in PEM (BEGIN CERTIFICATE)"
+    } else if is_der(file) {
+        "holds no certificate in PEM but binary data (DER or PKCS #12); convert it with `openssl x509 \
+         -inform der` or `openssl pkcs12 -nokeys`"
+    } else {
+        "holds no certificate; give one in PEM (BEGIN CERTIFICATE)"
+    }
+}
+
+/// Explains why a file that should hold a private key has none. Never quotes the file.
+pub(super) fn missing_key(file: &[u8]) -> &'static str {
+    if contains(file, "BEGIN ENCRYPTED PRIVATE KEY") || contains(file, "Proc-Type: 4,ENCRYPTED") {
+        "is encrypted with a passphrase, which is not supported; decrypt it with `openssl pkey -in OLD \
+         -out NEW`"
+    } else if is_der(file) {
+        "holds no private key in PEM but binary data (DER or PKCS #12); convert it with `openssl pkey \
+         -inform der` or `openssl pkcs12 -nocerts -nodes`"
+    } else {
+        "holds no private key; give one in PEM (PKCS #8, PKCS #1 or SEC 1), without a passphrase"
+    }
+}
+
+/// Explains why rustls cannot sign with the private key of `leaf`.
+pub(super) fn unusable_key(leaf: &[u8]) -> String {
+    match parse(leaf).and_then(|leaf| unsupported_key(&leaf, RSA_MAX_SIGNING)) {
+        Some(kind) => format!("is {kind}, which is not supported; {KEYS}"),
+        None => format!("is damaged, lacks its public part or is of an unsupported type; {KEYS}"),
+    }
+}
+
+/// Returns the fault for which every server would reject `leaf` as a client's certificate, if any.
+pub(super) fn leaf_fault(leaf: &[u8]) -> Option<String> {
+    let leaf = parse(leaf)?;
+    let usage = leaf.extended_key_usage().ok().flatten();
+    if leaf.version() != X509Version::V3 {
+        Some(
+            "is an X.509 version 1 certificate, and version 3 is required; sign it again with \
+             extensions (`openssl x509 -req -extfile FILE`)"
+                .to_owned(),
+        )
+    } else if leaf.is_ca() {
+        Some(
+            "is an authority's certificate (CA:TRUE, the default of `openssl req -x509`); issue one \
+             with basicConstraints=CA:FALSE"
+                .to_owned(),
+        )
+    } else if usage.is_some_and(|usage| !usage.value.client_auth) {
+        Some(missing_usage("client"))
+    } else {
+        let digest = unsupported_signature(&leaf)?;
+        Some(format!("is signed with {digest}, which is not supported; {DIGESTS}"))
+    }
+}
+
+/// Explains why other nodes would reject a node's `chain`, which is not empty, at `address`.
+pub(super) fn node_fault(
+    error: &rustls::Error,
+    chain: &[ParsedCertificate],
+    authorities: &[ParsedCertificate],
+    address: &str,
+) -> String {
+    let specific = match error {
+        rustls::Error::InvalidCertificate(
+            Rejected::NotValidForName | Rejected::NotValidForNameContext { .. },
+        ) => Some(missing_host(&chain[0].1.hosts, address)),
+        rustls::Error::InvalidCertificate(_) => path_fault(chain, authorities),
+        _ => None,
+    };
+    specific.unwrap_or_else(|| format!("would be refused by other nodes: it {}", rejection(error)))
+}
+
+/// Follows the issuers of the leaf, and describes the first one that breaks the chain.
+fn path_fault(chain: &[ParsedCertificate], authorities: &[ParsedCertificate]) -> Option<String> {
+    let mut current = &chain[0];
+    for _ in chain {
+        let (der, info) = current;
+        let name = &info.issuer;
+        let named = |issuer: &&ParsedCertificate| issuer.1.subject == *name;
+        let signs = |issuer: &&ParsedCertificate| is_signed_by(der, &issuer.0);
+        if authorities.iter().filter(named).any(|issuer| signs(&issuer)) {
+            return None;
+        }
+        let sent = || chain[1..].iter().filter(named).filter(|issuer| issuer.0 != *der);
+        let Some(issuer) = sent().find(signs) else {
+            let Some(namesake) = authorities.iter().find(named).or(sent().next()) else {
+                return Some(format!(
+                    "is signed by {name:?}, which tls.ca does not hold; add that authority first, or \
+                     append it to this file if it is an intermediate"
+                ));
+            };
+            return Some(match unsupported_key(&parse(&namesake.0)?, RSA_MAX_VERIFYING) {
+                Some(kind) => {
+                    format!("is signed by {name:?} with {kind}, which is not supported; {KEYS}")
+                }
+                None => match unsupported_signature(&parse(der)?) {
+                    Some(digest) => format!(
+                        "has the intermediate {:?}, signed with {digest}, which is not supported; \
+                         {DIGESTS}",
+                        info.subject
+                    ),
+                    None => format!(
+                        "is signed by an authority {name:?} that tls.ca does not hold: the one of that \
+                         name has a different key, or the signature algorithm is not supported"
+                    ),
+                },
+            });
+        };
+        let parsed = parse(&issuer.0)?;
+        let end = parsed.validity().not_after;
+        if issuer.1.subject != issuer.1.issuer && end < ASN1Time::now() {
+            return Some(format!(
+                "has the intermediate {name:?}, which expired on {end}; renew it"
+            ));
+        }
+        if issuer.1.subject != issuer.1.issuer && !parsed.is_ca() {
+            return Some(format!(
+                "has the intermediate {name:?}, which is not an authority; issue that with \
+                 basicConstraints=CA:TRUE"
+            ));
+        }
+        current = issuer;
+    }
+    None
+}
+
+fn missing_host(hosts: &[String], address: &str) -> String {
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
+    let cause = if hosts.is_empty() {
+        "it has no subject alternative name (subjectAltName), and the common name does not count"
+            .to_owned()
+    } else if hosts.iter().any(|listed| listed == host) {
+        "its subjectAltName lists that IP address as DNS: instead of IP:".to_owned()
+    } else {
+        format!("it is valid for {hosts:?}")
+    };
+    format!(
+        "lacks the host of the advertised address {address}: {cause}; make one that has it with \
+         `quorate cert node`"
+    )
+}
+
+fn missing_usage(side: &str) -> String {
+    format!(
+        "does not allow {side} authentication; add {side}Auth to its extended key usage \
+         (extendedKeyUsage; in cfssl, \"{side} auth\")"
+    )
+}
+
+/// Describes why rustls rejected a certificate, as a phrase that follows "the certificate".
+pub fn rejection(error: &rustls::Error) -> String {
+    let rustls::Error::InvalidCertificate(error) = error else {
+        return format!("cannot be used: {error}");
+    };
+    match error {
+        Rejected::UnknownIssuer | Rejected::BadSignature => "is of an unknown authority".to_owned(),
+        Rejected::ExpiredContext { not_after, .. } => {
+            format!("expired on {} (or an intermediate did); renew it", date(*not_after))
+        }
+        Rejected::NotValidYetContext { not_before, .. } => {
+            format!("is not valid before {}; check the clocks", date(*not_before))
+        }
+        Rejected::Expired => "has expired; renew it".to_owned(),
+        Rejected::NotValidForNameContext { expected, presented } => format!(
+            "is not valid for the host {}: its subject alternative names are [{}]",
+            expected.to_str(),
+            presented.join(", ")
+        ),
+        Rejected::InvalidPurposeContext { required, .. } => {
+            let is_server = *required == rustls::ExtendedKeyPurpose::ServerAuth;
+            missing_usage(if is_server { "server" } else { "client" })
+        }
+        Rejected::UnsupportedSignatureAlgorithmContext { .. }
+        | Rejected::UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => format!(
+            "is signed with an unsupported algorithm, such as SHA-1, P-521 or ECDSA with SHA-512; {DIGESTS}"
+        ),
+        Rejected::BadEncoding => "is malformed".to_owned(),
+        // rustls exports no type for these errors of webpki.
+        Rejected::Other(other) => match other.to_string().as_str() {
+            "CaUsedAsEndEntity" => {
+                "is an authority's certificate (CA:TRUE); issue one with CA:FALSE".to_owned()
+            }
+            "EndEntityUsedAsCa" => "has an intermediate that lacks CA:TRUE".to_owned(),
+            "UnsupportedCertVersion" => {
+                "is not X.509 version 3 (or an intermediate is not)".to_owned()
+            }
+            "UnsupportedCriticalExtension" => "has an unsupported critical extension".to_owned(),
+            "PathLenConstraintViolated" => {
+                "has more intermediates than the path length (pathlen) of one of them allows"
+                    .to_owned()
+            }
+            "NameConstraintViolation" => {
+                "has a name that the name constraints of its authority forbid".to_owned()
+            }
+            other => format!("is invalid: {other}"),
+        },
+        other => format!("is invalid: {other}"),
+    }
+}
+
+/// Explains the TLS alert in an error text, if it concerns the certificate that we presented.
+pub(super) fn alert(text: &str) -> Option<&'static str> {
+    let (_, rest) = text.split_once("received fatal alert: ")?;
+    Some(match rest.split(|c: char| !c.is_ascii_alphabetic()).next()? {
+        "UnknownCA" => {
+            "the server does not trust the authority of this client's certificate, or an intermediate \
+             is missing from the certificate file"
+        }
+        "DecryptError" => {
+            "the server cannot verify the signature on this client's certificate: its authority of \
+             that name has a different key, or an unsupported algorithm"
+        }
+        "CertificateExpired" => {
+            "by the server's clock, this client's certificate or an intermediate has expired or is \
+             not valid yet"
+        }
+        "BadCertificate" | "UnsupportedCertificate" | "CertificateUnknown" => {
+            "the server rejects this client's certificate or an intermediate; its log has the cause"
+        }
+        _ => return None,
+    })
+}
+
+/// Names the type of the certificate's public key if ring does not support it.
+fn unsupported_key(certificate: &X509Certificate<'_>, max_rsa_bits: usize) -> Option<String> {
+    let key = certificate.public_key();
+    let kind = match key.algorithm.algorithm.to_id_string().as_str() {
+        "1.2.840.113549.1.1.1" => {
+            let Ok(PublicKey::RSA(rsa)) = key.parsed() else { return None };
+            let bits = rsa.modulus.iter().skip_while(|byte| **byte == 0).count() * 8;
+            let is_supported = (RSA_MIN..=max_rsa_bits).contains(&bits);
+            return (!is_supported).then(|| format!("an RSA key of {bits} bits"));
+        }
+        "1.2.840.10045.2.1" => {
+            // `as_oid` does not check the tag.
+            let named = key.algorithm.parameters.as_ref().filter(|curve| curve.tag() == Tag::Oid);
+            let curve = named.and_then(|curve| curve.as_oid().ok());
+            match curve.map(|curve| curve.to_id_string()).as_deref() {
+                Some("1.2.840.10045.3.1.7" | "1.3.132.0.34") => {
+                    if key.subject_public_key.data.first() == Some(&4) {
+                        return None;
+                    }
+                    "an ECDSA key with a compressed point"
+                }
+                Some("1.3.132.0.35") => "an ECDSA P-521 key",
+                Some("1.3.132.0.33") => "an ECDSA P-224 key",
+                Some("1.3.132.0.10") => "an ECDSA secp256k1 key",
+                Some(curve) => return Some(format!("an ECDSA key on the curve {curve}")),
+                None => "an ECDSA key with explicit curve parameters instead of a named curve",
+            }
+        }
+        "1.3.101.112" => return None,
+        "1.3.101.113" => "an Ed448 key",
+        "1.2.840.113549.1.1.10" => "an RSA-PSS key",
+        "1.2.840.10040.4.1" => "a DSA key",
+        other => return Some(format!("a key of the type {other}")),
+    };
+    Some(kind.to_owned())
+}
+
+/// Names the algorithm that signed the certificate if it is a common one that ring does not support.
+fn unsupported_signature(certificate: &X509Certificate<'_>) -> Option<&'static str> {
+    Some(match certificate.signature_algorithm.algorithm.to_id_string().as_str() {
+        "1.2.840.113549.1.1.4" => "MD5",
+        "1.2.840.113549.1.1.5" | "1.2.840.10045.4.1" => "SHA-1",
+        "1.2.840.113549.1.1.14" | "1.2.840.10045.4.3.1" => "SHA-224",
+        "1.2.840.10045.4.3.4" => "ECDSA and SHA-512 (the default of a P-521 authority)",
+        "1.3.101.113" => "Ed448",
+        _ => return None,
+    })
+}
+
+fn parse(der: &[u8]) -> Option<X509Certificate<'_>> {
+    X509Certificate::from_der(der).ok().map(|(_, certificate)| certificate)
+}
+
+fn date(time: UnixTime) -> String {
+    let date = ASN1Time::from_timestamp(time.as_secs().cast_signed());
+    date.map_or_else(|_| time.as_secs().to_string(), |date| date.to_string())
+}
+
+fn contains(file: &[u8], text: &str) -> bool {
+    file.windows(text.len()).any(|window| window == text.as_bytes())
+}
+
+/// Returns whether the file starts like an ASN.1 sequence and is not text.
+fn is_der(file: &[u8]) -> bool {
+    file.first() == Some(&0x30) && str::from_utf8(file).is_err()
+}

@@ -1,0 +1,125 @@
+//! Certificates made by `openssl`: each one works, or the error names the cause.
+
+use std::process::Command;
+
+use quorate_proto::tls::Certificates;
+
+use super::*;
+
+/// `key NAME [OPTIONS]`, `root NAME DAYS` and `sign NAME ISSUER DAYS EXTENSIONS [OPTIONS]` write
+/// `NAME.key` and `NAME.crt`. The script starts with the authority `ca` and the node `n`.
+const PRELUDE: &str = r#"
+set -e
+key() { local n=$1; shift; openssl genpkey -out $n.key ${@:--algorithm EC -pkeyopt ec_paramgen_curve:P-256}; }
+root() { openssl req -x509 -new -key $1.key -subj /CN=$1 -days $2 -addext basicConstraints=critical,CA:TRUE -config /dev/null -out $1.crt; }
+sign() {
+    local cn=${1/#n/quorate-node}
+    openssl req -new -key $1.key -subj /CN=$cn |
+        openssl x509 -req -CA $2.crt -CAkey $2.key -set_serial $RANDOM -days $3 -extfile <(printf "$4") ${@:5} -out $1.crt
+}
+SAN='subjectAltName=IP:127.0.0.1\n' CA='basicConstraints=CA:TRUE\n'
+node() { sign n ${1:-ca} 300 "$SAN" ${@:2}; }
+mid() { key mid; sign mid ca $1 "${2:-$CA}" ${@:3}; node mid; }
+key ca; root ca 900; key n; node
+"#;
+
+fn made(script: &str) -> tempfile::TempDir {
+    let folder = tempfile::tempdir().unwrap();
+    let mut shell = Command::new("bash");
+    let ran =
+        shell.arg("-c").arg([PRELUDE, script].concat()).current_dir(&folder).output().unwrap();
+    assert!(ran.status.success(), "{script}: {}", String::from_utf8_lossy(&ran.stderr));
+    folder
+}
+
+/// Loads the files as a node does, and returns the days until they expire.
+fn days_left(script: &str) -> u64 {
+    let folder = made(script);
+    let names = vec!["quorate-node".to_owned()];
+    let own = Certificates::open(TlsFiles::in_folder(&folder, "n"), names);
+    let own = own.and_then(|own| own.advertise("127.0.0.1:1").map(|()| own));
+    let expires_ms = own.unwrap_or_else(|error| panic!("{script}: {error}")).current().expires_ms;
+    (expires_ms / 1_000 - std::time::UNIX_EPOCH.elapsed().unwrap().as_secs()).div_ceil(86_400)
+}
+
+#[test]
+fn common_formats_load() {
+    for script in [
+        "openssl genrsa -traditional -out n.key 2048; node",
+        "key ca -algorithm RSA; root ca 900; node ca -sha512",
+        "key n -algorithm ED25519; node",
+        "openssl ecparam -genkey -name secp384r1 -out n.key; node",
+        "openssl x509 -in n.crt -text -out t; cat n.key t | sed 's/$/\\r/' | tee n.crt > t2; mv t2 n.key",
+        "mid 800; cat mid.crt >> n.crt",
+        "mid 800; cat ca.crt mid.crt n.crt > t; mv t n.crt",
+        "mid 800; cp mid.crt ca.crt",
+    ] {
+        assert_eq!(days_left(script), 300, "{script}");
+    }
+}
+
+#[test]
+fn expiry_is_that_of_the_verified_path() {
+    for (days, script) in [
+        (20, "root ca 20"),
+        (20, "mid 20; cat mid.crt >> n.crt"),
+        (20, "root ca 20; mid 800; cat mid.crt >> ca.crt"),
+        // An authority of the same name with another key signs nothing here.
+        (20, "root ca 20; cp ca.crt t; key ca; root ca 900; cat t >> ca.crt"),
+        // A renewed authority or intermediate replaces the old one beside it.
+        (300, "cp ca.crt t; root ca 20; cat t >> ca.crt"),
+        (300, "mid 20; cat mid.crt >> n.crt; sign mid ca 800 $CA; cat mid.crt >> n.crt"),
+        (300, "key old; root old 20; cat old.crt | tee -a n.crt >> ca.crt"),
+    ] {
+        assert_eq!(days_left(script), days, "{script}");
+    }
+}
+
+#[test]
+fn a_refusal_names_the_cause() {
+    let p521 = "-algorithm EC -pkeyopt ec_paramgen_curve:P-521";
+    for (cause, script) in [
+        ("is encrypted", "openssl pkey -in n.key -aes128 -passout pass:abcd -out t; mv t n.key"),
+        ("is encrypted", "openssl ec -in n.key -aes128 -passout pass:abcd -out t; mv t n.key"),
+        ("DER", "openssl pkey -in n.key -outform der -out t; mv t n.key"),
+        ("DER", "openssl x509 -in n.crt -outform der -out t; mv t n.crt"),
+        ("signing request", "openssl req -new -key n.key -subj /CN=n -out n.crt"),
+        ("is an ECDSA P-521 key", &format!("key n {p521}; node")),
+        ("with an ECDSA P-521 key", &format!("key ca {p521}; root ca 900; node")),
+        (
+            "explicit curve",
+            "openssl ecparam -genkey -name prime256v1 -param_enc explicit -out n.key; node",
+        ),
+        ("RSA key of 1024 bits", "openssl genrsa -out n.key 1024; node"),
+        ("RSA key of 1024 bits", "openssl genrsa -out ca.key 1024; root ca 900; node"),
+        ("Ed448", "key n -algorithm ED448; node"),
+        ("ECDSA and SHA-512", "node ca -sha512"),
+        ("signed with ECDSA and SHA-512", "mid 800 $CA -sha512; cat mid.crt >> n.crt"),
+        ("CA:TRUE", "sign n ca 300 $SAN$CA"),
+        ("no subject alternative name", "sign n ca 300 basicConstraints=CA:FALSE"),
+        ("DNS: instead of IP:", "sign n ca 300 subjectAltName=DNS:127.0.0.1"),
+        ("add clientAuth", "sign n ca 300 ${SAN}extendedKeyUsage=serverAuth"),
+        ("add serverAuth", "sign n ca 300 ${SAN}extendedKeyUsage=clientAuth"),
+        ("critical extension", "sign n ca 300 ${SAN}1.2.3.4=critical,DER:0500"),
+        ("\"CN=mid\", which tls.ca does not hold", "mid 800"),
+        (
+            "\"CN=ca\", which tls.ca does not hold",
+            "mid 800; cat mid.crt >> n.crt; key x; root x 9; mv x.crt ca.crt",
+        ),
+        ("not an authority", "mid 800 basicConstraints=CA:FALSE; cat mid.crt >> n.crt"),
+        ("different key", "key ca; root ca 900"),
+    ] {
+        let start = "placement --listen=127.0.0.1:0 --status-address= --data=never";
+        let files = "--tls-ca=ca.crt --tls-cert=n.crt --tls-key=n.key";
+        quorate(made(script).path(), &format!("{start} {files}")).refused(1, &[cause]);
+    }
+}
+
+#[test]
+fn a_client_certificate_is_refused_only_if_no_server_could_accept_it() {
+    let load = |script| Dialer::tls(TlsFiles::in_folder(made(script).path(), "n"));
+    let server_only = load("sign n ca 300 extendedKeyUsage=serverAuth").unwrap_err();
+    assert!(server_only.to_string().contains("add clientAuth"), "{server_only}");
+    // Servers may trust an authority that the client does not.
+    load("key other; root other 900; node other").unwrap();
+}
