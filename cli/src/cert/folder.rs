@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use quorate_proto::tls::{CertificateInfo, NODE_NAME, read_certificates};
+use quorate_proto::tls::{CertificateInfo, NODE_NAME, chain_expiry, read_certificates};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose,
@@ -50,6 +50,12 @@ impl CertificateFolder<'_> {
         Ok(read_certificates(&self.cert(name))?.swap_remove(0).1)
     }
 
+    /// Returns when the certificate or an authority above it expires, whichever is first.
+    pub(super) fn expiry(self, name: &str) -> CliResult<u64> {
+        let authorities = read_certificates(&self.cert(AUTHORITY))?;
+        Ok(chain_expiry(&read_certificates(&self.cert(name))?, &authorities))
+    }
+
     /// True where it is missing or expires soon.
     pub(crate) fn is_due(self, name: &str) -> CliResult<bool> {
         Ok(!self.cert(name).exists()
@@ -73,9 +79,13 @@ impl CertificateFolder<'_> {
         self.write(&self.key(AUTHORITY), &key.serialize_pem(), SECRET)
     }
 
-    /// Only the authority that signs stays.
-    pub(super) fn retire_authorities(self) -> CliResult {
-        self.write(&self.cert(AUTHORITY), &pem(&self.authority()?.0), PUBLIC)
+    /// Writes certificates to a file in this folder.
+    pub(super) fn write_certificates<'d>(
+        self,
+        path: &Path,
+        certificates: impl IntoIterator<Item = &'d CertificateDer<'static>>,
+    ) -> CliResult {
+        self.write(path, &certificates.into_iter().map(|der| pem(der)).collect::<String>(), PUBLIC)
     }
 
     /// Signs a certificate, for the key of that name where there is one.
@@ -96,7 +106,8 @@ impl CertificateFolder<'_> {
         self.write(&self.cert(name), &params.signed_by(&self.key_of(name)?, &issuer)?.pem(), PUBLIC)
     }
 
-    fn authority(self) -> CliResult<(CertificateDer<'static>, KeyPair)> {
+    /// Returns the authority that signs, with its key.
+    pub(super) fn authority(self) -> CliResult<(CertificateDer<'static>, KeyPair)> {
         let path = self.key(AUTHORITY);
         let wrong = |words| CliFailure::error(format!("{} {words}", path.display()));
         if !path.exists() {
@@ -119,7 +130,8 @@ impl CertificateFolder<'_> {
         match fs::read_to_string(&path) {
             Ok(text) => KeyPair::from_pem(&text).map_err(|_| {
                 CliFailure::error(format!(
-                    "{} is no private key in PKCS #8 PEM; restore it",
+                    "{} is not an unencrypted PKCS #8 key of a supported type; convert it with `openssl \
+                     pkcs8 -topk8 -nocrypt`, or restore it",
                     path.display()
                 ))
             }),

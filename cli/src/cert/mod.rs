@@ -1,6 +1,7 @@
 //! `quorate cert`: an authority of one's own, and certificates signed by it. Needs no cluster.
 
 mod folder;
+mod retire;
 
 use std::path::PathBuf;
 use std::time::SystemTime;
@@ -44,6 +45,9 @@ enum CertCommand {
         /// Remove the former ones from ca.crt, once all that they signed is renewed
         #[arg(long, conflicts_with_all = ["rotate", "days"])]
         retire: bool,
+        /// With --retire: go ahead although certificates in the folder would no longer be trusted
+        #[arg(long, requires = "retire")]
+        force: bool,
         /// How long it lasts
         #[arg(long, default_value_t = AUTHORITY_DAYS, value_parser = days())]
         days: u32,
@@ -108,7 +112,9 @@ pub(crate) fn run(args: &CertArgs) -> CliResult {
     let certs = CertificateFolder(&args.dir);
     let name = match &args.command {
         CertCommand::List(shape) => return output::emit(&list(certs)?.render(shape.format())),
-        CertCommand::Ca { retire: true, .. } => certs.retire_authorities().map(|()| AUTHORITY)?,
+        CertCommand::Ca { retire: true, force, .. } => {
+            retire::retire(certs, *force).map(|()| AUTHORITY)?
+        }
         CertCommand::Ca { rotate, days, .. } => {
             replaces(certs, AUTHORITY, *rotate, "--rotate")?;
             certs.add_authority(*days).map(|()| AUTHORITY)?
@@ -116,7 +122,11 @@ pub(crate) fn run(args: &CertArgs) -> CliResult {
         CertCommand::Node { issue, hosts } => issue.run(certs, CertificateHolder::Node(hosts))?,
         CertCommand::Client(issue) => issue.run(certs, CertificateHolder::Client)?,
     };
-    let until = output::moment(certs.info(name)?.expires_ms);
+    let expires_ms = certs.expiry(name)?;
+    if expires_ms < certs.info(name)?.expires_ms {
+        output::note("its authority expires first: replace that with `quorate cert ca --rotate`");
+    }
+    let until = output::moment(expires_ms);
     output::emit(&format!(
         "{} is valid until {until}; its key is {}\n",
         certs.cert(name).display(),
