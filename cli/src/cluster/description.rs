@@ -105,6 +105,9 @@ pub(crate) struct ClusterDescription {
     tls: bool,
     #[serde(skip)]
     certificates: Option<PathBuf>,
+    /// The node certificate that its settings files name, if `up --tls` did not set TLS up.
+    #[serde(skip)]
+    pub(super) configured_tls: Option<quorate_client::TlsFiles>,
     /// Placement members first.
     #[serde(rename = "member")]
     pub(crate) members: Vec<ProcessDescription>,
@@ -128,6 +131,7 @@ impl ClusterDescription {
             joined,
             tls: false,
             certificates: None,
+            configured_tls: None,
         };
         cluster.complete();
         cluster
@@ -262,7 +266,7 @@ impl ClusterDescription {
     /// # Errors
     /// A certificate cannot be used.
     pub(crate) fn dialer(&self) -> CliResult<Dialer> {
-        tls::TlsArgs::default().dialer(self.certificates())
+        tls::local_dialer(self)
     }
 
     /// The folder of its certificates, where it has TLS.

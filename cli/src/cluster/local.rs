@@ -55,10 +55,11 @@ impl LocalCluster {
     /// A cluster whose lock is taken already.
     pub(super) fn new(
         folder: PathBuf,
-        cluster: ClusterDescription,
+        mut cluster: ClusterDescription,
         bond: Bond,
         lock: FolderLock,
     ) -> Self {
+        cluster.configured_tls = super::tls::configured(&folder);
         Self { folder, cluster, bond, _lock: lock }
     }
 

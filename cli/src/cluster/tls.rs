@@ -1,12 +1,19 @@
 //! The certificates that a command shows, and those of a local cluster.
 
+use std::io;
 use std::path::{Path, PathBuf};
 
 use quorate_client::{CertificateError, Dialer, TlsFiles};
+use quorate_consensus::node::security::TlsMode;
+use quorate_placement::PlacementConfig;
+use quorate_store::StoreConfig;
 
+use super::config::OfRole;
 use super::description::ClusterDescription;
+use super::probe;
 use crate::cert::{self, CertificateFolder, CertificateHolder};
 use crate::exit::{CliFailure, CliResult};
+use crate::settings::Layers;
 
 /// In the data folder.
 pub(super) const FOLDER: &str = "certs";
@@ -57,6 +64,41 @@ impl From<CertificateError> for CliFailure {
     fn from(error: CertificateError) -> Self {
         Self::error(error.to_string())
     }
+}
+
+/// Returns the files with which the settings kept in a data `folder` make processes dial, if any.
+pub(super) fn configured(folder: &Path) -> Option<TlsFiles> {
+    // A process that starts with invalid settings reports them itself.
+    fn kept<S: OfRole>(folder: &Path) -> Option<S> {
+        let layers = Layers::of_file(&folder.join(format!("{}.toml", S::ROLE))).ok()?;
+        Some(layers.apply::<S>().ok()?.node)
+    }
+    let placement = kept::<PlacementConfig>(folder).map(|settings| settings.tls);
+    let stores = kept::<StoreConfig>(folder).map(|settings| settings.tls);
+    // In the round that introduces `allow`, some processes do not serve TLS yet.
+    let mut all = placement.into_iter().chain(stores);
+    let tls = all.find(|tls| !tls.ca.is_empty() && tls.mode != TlsMode::Allow)?;
+    Some(TlsFiles::new(tls.ca).with_identity(tls.cert, tls.key))
+}
+
+/// Returns the dialer of commands that start and stop the processes of a local cluster: with the
+/// administrator's certificate of `up --tls`, or else as the processes themselves dial.
+///
+/// # Errors
+/// A certificate cannot be used.
+pub(super) fn local_dialer(cluster: &ClusterDescription) -> CliResult<Dialer> {
+    let (None, Some(files)) = (cluster.certificates(), &cluster.configured_tls) else {
+        return TlsArgs::default().dialer(cluster.certificates());
+    };
+    let dialer = Dialer::tls(files.clone())?;
+    // Settings apply from the next start, so running processes may still be without certificates.
+    let running = cluster.members.iter().find(|member| member.running().is_some());
+    let is_plain = running.is_some_and(|member| {
+        let ready = |dialer| probe::page(dialer, &member.status_address, "/ready");
+        ready(&dialer).is_err_and(|error| error.kind() == io::ErrorKind::InvalidData)
+            && ready(&Dialer::default()).is_ok_and(|page| page.status != 403)
+    });
+    Ok(if is_plain { Dialer::default() } else { dialer })
 }
 
 /// Makes the certificates that a local cluster lacks, and renews those that expire soon.
