@@ -14,6 +14,7 @@ mod backup;
 mod batches;
 mod bench;
 mod browser;
+mod bucket;
 mod bursts;
 mod cache;
 mod clocks;

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use quorate_client::Client;
 use quorate_client::bulk::{BulkRecord, BulkScan};
 use quorate_consensus::node::background;
+use quorate_proto::access::{BACKUP_HOLD, BACKUP_SERVICE};
 use quorate_proto::limits::{EXPIRY_CF, TRANSACTIONS_SINCE};
 use serde_json::json;
 use tokio::{sync::mpsc, task::JoinHandle};
@@ -22,7 +23,7 @@ use crate::kv::progress::FileProgress;
 use crate::output::{self, OutputArgs};
 
 /// For how long a backup that was killed keeps old versions, and is resumed.
-const HOLD: Duration = Duration::from_secs(20 * 60);
+const HOLD: Duration = BACKUP_HOLD;
 const RENEW_EVERY: Duration = Duration::from_secs(30);
 /// A limited rate is read in so many pages a second, of at least so many bytes: writers wait behind each.
 const PAGES: (usize, usize) = (256, 64 << 10);
@@ -255,7 +256,7 @@ impl BackupJob<'_> {
 
     /// False where it is too late.
     async fn hold(&self, manifest: &BackupManifest, ttl: Duration) -> CliResult<bool> {
-        let (service, at) = (format!("backup {}", manifest.name()), manifest.at());
+        let (service, at) = (format!("{BACKUP_SERVICE}{}", manifest.name()), manifest.at());
         Ok(self.client.placement().hold_safe_point(&service, at, ttl).await? <= at)
     }
 

@@ -40,7 +40,12 @@ pub(super) async fn list(args: &BackupListArgs) -> CliResult {
         Table::new(&["name", "state", "cluster", "timestamp", "keys", "bytes", "stored_bytes"]);
     let mut outcome = Ok(());
     for (folder, state) in [("backups", "complete"), ("pending", "unfinished")] {
-        for file in repository.names(folder).await? {
+        let (files, strays) = repository.listing(folder).await?;
+        for stray in strays {
+            let stray = quorate_proto::key::display(stray.as_bytes());
+            output::note(&format!("ignoring {folder}/{stray}: not the name of a backup"));
+        }
+        for file in files {
             let name = output::written(file.as_bytes());
             table.push(match repository.manifest(&format!("{folder}/{file}")).await {
                 // Numbers of 64 bits as texts: readers of JSON would round them.

@@ -6,8 +6,10 @@
 //! Invariants: a manifest names only chunks that are durable. No record leaves a chunk before all of that
 //! chunk was checked. Progress is recorded behind the work, and all work may be done twice.
 
+mod bucket;
 mod chunk;
 mod create;
+mod http;
 mod inspect;
 mod manifest;
 mod plan;
@@ -19,7 +21,7 @@ mod tests;
 use std::time::Duration;
 
 use quorate_client::Client;
-use quorate_proto::limits::KNOWN_VERSION;
+use quorate_proto::limits::{KNOWN_VERSION, OPERATIONS_SINCE};
 use serde_json::Value;
 use tokio::{task::JoinHandle, time::Instant};
 
@@ -85,7 +87,17 @@ impl ByteThrottle {
 }
 
 async fn require_version(client: &Client, needed: u32) -> CliResult {
-    match client.placement().status().await?.cluster_version {
+    let version = match client.placement().status().await {
+        Ok(status) => status.cluster_version,
+        // The status needs the role `monitor`. A cluster that enforces roles has at least this version.
+        Err(error)
+            if error.to_string().contains("lacks the role") && needed <= OPERATIONS_SINCE =>
+        {
+            OPERATIONS_SINCE
+        }
+        Err(error) => return Err(error.into()),
+    };
+    match version {
         version if version >= needed => Ok(()),
         version => Err(CliFailure::error(format!(
             "this needs cluster version {needed}, not {version}: upgrade every process, then \

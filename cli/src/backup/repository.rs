@@ -7,30 +7,22 @@
 //! pending/.chunk-ID  in a folder, a chunk while it is written
 //! ```
 //!
-//! A file appears whole and durable, or not at all.
+//! A file appears whole and durable, or not at all. Files with other names are ignored.
 
-use std::{
-    fmt::Display,
-    fs,
-    path::PathBuf,
-    sync::Arc,
-    time::{Duration, SystemTime},
-};
+use std::{error::Error, fmt::Display, fs, io, path::PathBuf, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::{
     Error::{AlreadyExists, NotFound},
-    ObjectStore, ObjectStoreExt as _, PutMode, RetryConfig,
+    ObjectStore, ObjectStoreExt as _, PutMode,
     local::LocalFileSystem,
-    path::Path,
-    prefix::PrefixStore,
 };
 use quorate_client::bulk::BulkRecord;
 use quorate_consensus::engine::writeback;
 
+use super::bucket::BucketArgs;
 use super::manifest::{BackupFormat, BackupManifest, ChunkEntry};
-use super::{chunk, joined};
+use super::{chunk, http, joined};
 use crate::exit::{CliFailure, CliResult};
 
 /// How the name of a chunk begins while it is written.
@@ -42,12 +34,8 @@ pub(super) struct RepositoryArgs {
     /// A folder, or s3://BUCKET/PREFIX (with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION)
     #[arg(value_hint = clap::ValueHint::DirPath, value_parser = clap::builder::NonEmptyStringValueParser::new())]
     repository: String,
-    /// An S3-compatible server instead of Amazon's
-    #[arg(long, value_name = "URL", env = "AWS_ENDPOINT_URL")]
-    s3_endpoint: Option<reqwest::Url>,
-    /// Without an access key, ask the cloud for the credentials of this machine or pod
-    #[arg(long)]
-    s3_instance_credentials: bool,
+    #[command(flatten)]
+    bucket: BucketArgs,
 }
 
 /// An open one. Cheap to clone.
@@ -60,9 +48,13 @@ pub(super) struct Repository {
 }
 
 impl RepositoryArgs {
-    /// Opens it, and makes its folder where there is none.
+    /// Opens it, and makes its folder where there is none. From now on, only the owner has access to the
+    /// files and folders that this process creates.
     pub(super) fn create(&self) -> CliResult<Repository> {
         if !self.repository.contains("://") {
+            // object_store has no option for the mode of what it creates.
+            // SAFETY: umask has no preconditions and cannot fail.
+            unsafe { libc::umask(0o077) };
             std::fs::create_dir_all(&self.repository).map_err(|error| self.unusable(error))?;
         }
         self.open()
@@ -70,7 +62,7 @@ impl RepositoryArgs {
 
     pub(super) fn open(&self) -> CliResult<Repository> {
         let store = match self.repository.split_once("://") {
-            Some(("s3", rest)) => self.bucket(rest)?,
+            Some(("s3", rest)) => self.bucket.open(rest).map_err(|why| self.unusable(why))?,
             Some(_) => return Err(self.unusable("name a folder, or s3://BUCKET/PREFIX")),
             None => {
                 std::fs::read_dir(&self.repository).map_err(|error| self.unusable(error))?;
@@ -83,65 +75,49 @@ impl RepositoryArgs {
         Ok(Repository { store, location, folder })
     }
 
-    fn bucket(&self, address: &str) -> CliResult<Arc<dyn ObjectStore>> {
-        use AmazonS3ConfigKey::{AccessKeyId, Client, Region, S3Endpoint, SecretAccessKey, Token};
-
-        let (bucket, prefix) = address.split_once('/').unwrap_or((address, ""));
-        if bucket.is_empty()
-            || !bucket.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c))
-        {
-            return Err(self.unusable("that is no name of a bucket; write s3://BUCKET/PREFIX"));
-        }
-        let mut builder = AmazonS3Builder::from_env().with_bucket_name(bucket);
-        let given = [AccessKeyId, SecretAccessKey, Token, Region]
-            .map(|key| builder.get_config_value(&key).unwrap_or_default());
-        // The library would turn to the cloud's metadata address unasked.
-        if given[..2].iter().any(String::is_empty) && !self.s3_instance_credentials {
-            return Err(self.unusable(
-                "no credentials; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or pass --s3-instance-credentials",
-            ));
-        }
-        // They go into headers.
-        if !given.concat().bytes().all(|byte| byte.is_ascii_graphic()) {
-            return Err(
-                self.unusable("the credentials or the region hold a space, a line end or the like")
-            );
-        }
-        if let Some(url) = &self.s3_endpoint {
-            if !["http", "https"].contains(&url.scheme()) {
-                return Err(self.unusable("--s3-endpoint begins with https:// or http://"));
-            }
-            builder = builder
-                .with_config(S3Endpoint, url.as_str())
-                .with_allow_http(url.scheme() == "http");
-        }
-        // It fails where there is one already.
-        #[allow(deprecated, reason = "reqwest takes the provider of the process")]
-        let _ = rustls::crypto::ring::default_provider().install_default();
-        // Several chunks share what may be a slow line.
-        let builder = builder.with_config(Client(object_store::ClientConfigKey::Timeout), "5m");
-        let retry =
-            RetryConfig { retry_timeout: Duration::from_secs(30), ..RetryConfig::default() };
-        let store = builder.with_retry(retry).build().map_err(|error| self.unusable(error))?;
-        let prefix = Path::parse(prefix).map_err(|error| self.unusable(error))?;
-        Ok(Arc::new(PrefixStore::new(store, prefix)))
-    }
-
     fn unusable(&self, why: impl Display) -> CliFailure {
         CliFailure::error(format!("{} cannot be used: {why}", self.repository))
     }
 }
 
+/// Returns whether `name` has the form of [`BackupManifest::name`].
+fn is_backup_name(name: &str) -> bool {
+    let form = name.bytes().map(|byte| if byte.is_ascii_digit() { b'0' } else { byte });
+    form.eq(*b"00000000T000000.000Z")
+}
+
 impl Repository {
-    /// The files in `folder`, sorted, without the hidden ones that other programs leave.
+    /// Returns the names of the manifests in `backups` or `pending`, sorted.
     pub(super) async fn names(&self, folder: &str) -> CliResult<Vec<String>> {
-        let listed = self.store.list_with_delimiter(Some(&folder.into())).await;
-        let files = listed.map_err(|error| self.failed(folder, "listed", &error))?.objects;
-        let names = files.iter().filter_map(|file| file.location.filename());
-        let mut names: Vec<_> =
-            names.filter(|name| !name.starts_with('.')).map(str::to_owned).collect();
+        Ok(self.listing(folder).await?.0)
+    }
+
+    /// Returns the manifests in `backups` or `pending`, and the other files that are not hidden; sorted.
+    pub(super) async fn listing(&self, folder: &str) -> CliResult<(Vec<String>, Vec<String>)> {
+        let mut names = self.files(folder).await?;
+        names.retain(|name| !name.starts_with('.'));
         names.sort();
-        Ok(names)
+        Ok(names.into_iter().partition(|name| match folder {
+            "pending" => name.parse::<u64>().is_ok(),
+            _ => is_backup_name(name),
+        }))
+    }
+
+    async fn files(&self, folder: &str) -> CliResult<Vec<String>> {
+        let Some(root) = &self.folder else {
+            let listed = self.store.list_with_delimiter(Some(&folder.into())).await;
+            let files = listed.map_err(|error| self.failed(folder, "listed", &error))?.objects;
+            // A folder marker is listed under the path of the folder itself.
+            let files = files.iter().filter(|file| file.location.as_ref() != folder);
+            return Ok(files.filter_map(|file| file.location.filename()).map(Into::into).collect());
+        };
+        // object_store fails a whole listing if one file name has a control character or is not UTF-8.
+        let name = |entry: fs::DirEntry| entry.file_name().to_string_lossy().into_owned();
+        let entries = fs::read_dir(root.join(folder));
+        match entries.and_then(|entries| entries.map(|entry| entry.map(name)).collect()) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+            names => names.map_err(|error| self.failed(folder, "listed", &error)),
+        }
     }
 
     /// The names of all complete backups, oldest first; at least one.
@@ -268,11 +244,12 @@ impl Repository {
 
     /// Removes the chunks that runs have left half written, at least so long ago.
     pub(super) async fn sweep(&self, age: Duration) -> CliResult {
-        let listed = self.store.list_with_delimiter(Some(&"pending".into())).await;
-        for file in listed.map_err(|error| self.failed("pending", "listed", &error))?.objects {
-            let is_old = SystemTime::from(file.last_modified).elapsed().is_ok_and(|it| it > age);
-            if is_old && file.location.filename().is_some_and(|name| name.starts_with(PARTIAL)) {
-                self.delete(file.location.as_ref()).await?;
+        let Some(folder) = &self.folder else { return Ok(()) };
+        for name in self.files("pending").await?.iter().filter(|name| name.starts_with(PARTIAL)) {
+            let path = format!("pending/{name}");
+            let modified = fs::metadata(folder.join(&path)).and_then(|file| file.modified());
+            if modified.is_ok_and(|at| at.elapsed().is_ok_and(|elapsed| elapsed > age)) {
+                self.delete(&path).await?;
             }
         }
         Ok(())
@@ -295,9 +272,8 @@ impl Repository {
         }
     }
 
-    fn failed(&self, path: &str, verb: &str, error: &dyn Display) -> CliFailure {
-        // Servers answer in lines of XML.
-        self.fault(path, format!("cannot be {verb}: {error}").replace(char::is_control, " "))
+    fn failed(&self, path: &str, verb: &str, error: &(dyn Error + 'static)) -> CliFailure {
+        self.fault(path, format!("cannot be {verb}: {}", http::describe(error)))
     }
 
     fn fault(&self, path: &str, what: impl Display) -> CliFailure {
@@ -315,9 +291,7 @@ mod tests {
 
     fn in_folder(folder: &tempfile::TempDir) -> Repository {
         let repository = folder.path().to_str().unwrap().to_owned();
-        RepositoryArgs { repository, s3_endpoint: None, s3_instance_credentials: false }
-            .open()
-            .unwrap()
+        RepositoryArgs { repository, bucket: BucketArgs::default() }.open().unwrap()
     }
 
     #[tokio::test]
@@ -325,14 +299,29 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let repository = in_folder(&folder);
         let manifest = |format| BackupManifest::new(format, 1, Timestamp::from_u64(1)).encode();
-        repository.put("backups/1", "no manifest").await.unwrap();
+        repository.put("backups/20260101T000000.000Z", "no manifest").await.unwrap();
         assert_eq!(repository.format().await.unwrap(), BackupFormat::LATEST);
         repository.put("pending/1", manifest(BackupFormat::V1)).await.unwrap();
         assert_eq!(repository.format().await.unwrap(), BackupFormat::V1);
-        repository.put("backups/3", manifest(BackupFormat::V2)).await.unwrap();
+        repository.put("backups/20260301T000000.000Z", manifest(BackupFormat::V2)).await.unwrap();
         assert_eq!(repository.format().await.unwrap(), BackupFormat::V2);
-        repository.put("backups/2", manifest(BackupFormat::V1)).await.unwrap();
+        repository.put("backups/20260201T000000.000Z", manifest(BackupFormat::V1)).await.unwrap();
         assert_eq!(repository.format().await.unwrap(), BackupFormat::V1);
+    }
+
+    #[tokio::test]
+    async fn stray_files_are_not_backups() {
+        let folder = tempfile::tempdir().unwrap();
+        let repository = in_folder(&folder);
+        let manifest = BackupManifest::new(BackupFormat::LATEST, 1, Timestamp::from_u64(1));
+        let name = manifest.name();
+        repository.put(&format!("backups/{name}"), manifest.encode()).await.unwrap();
+        let strays = [format!("{name}.bak"), "Icon\r".to_owned(), "Thumbs.db".to_owned()];
+        for stray in strays.iter().map(String::as_str).chain([".DS_Store"]) {
+            fs::write(folder.path().join("backups").join(stray), "").unwrap();
+        }
+        assert_eq!(repository.listing("backups").await.unwrap(), (vec![name], strays.to_vec()));
+        assert_eq!(repository.backup("latest").await.unwrap(), manifest);
     }
 
     #[tokio::test]

@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 
 use futures::Stream;
 use quorate_consensus::node::listen::Caller;
+use quorate_proto::access::authorize_hold;
 use quorate_proto::wire::pdpb::{self, pd_server::Pd};
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt as _;
@@ -137,8 +138,13 @@ impl Pd for PdService {
 
     async fn update_service_gc_safe_point(
         &self,
-        request: Request<pdpb::UpdateServiceGcSafePointRequest>,
+        mut request: Request<pdpb::UpdateServiceGcSafePointRequest>,
     ) -> GrpcResult<pdpb::UpdateServiceGcSafePointResponse> {
+        let caller = Caller::of(request.extensions())?.clone();
+        authorize_hold(&caller.permissions(), request.get_mut()).map_err(|denial| {
+            caller.security().denied(&caller, &denial);
+            Status::permission_denied(denial.to_string())
+        })?;
         self.0.answer(request).await
     }
 

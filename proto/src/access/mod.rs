@@ -2,6 +2,7 @@
 //! for the [`Permissions`] of whoever is at the other end of a connection
 //! (`docs/adr/0048-roles-are-bound-to-certificate-names.md`).
 
+mod hold;
 mod permissions;
 mod rules;
 mod table;
@@ -10,6 +11,7 @@ mod tests;
 
 use std::fmt;
 
+pub use hold::{BACKUP_HOLD, BACKUP_SERVICE, authorize_hold};
 pub use permissions::{AccessDenial, Permissions};
 pub use rules::{AccessRole, AccessRules, MAX_GRANTS, RoleGrant};
 pub use table::{Requirement, audited_as, page_requirement, rpc_requirement};

@@ -32,7 +32,7 @@ impl AccessDenial {
 /// See the module.
 #[derive(Clone, Debug)]
 pub struct Permissions {
-    who: Principal,
+    pub(super) who: Principal,
     reach: PermissionScope,
 }
 

@@ -24,7 +24,7 @@ pub enum Requirement {
 
 /// Of the call at `/SERVICE/METHOD`.
 pub fn rpc_requirement(path: &str) -> Option<Requirement> {
-    use Requirement::{Admin, AnyRole, Authenticated, Connected, Monitor, Node, WriteAll};
+    use Requirement::{Admin, AnyRole, Authenticated, Connected, Monitor, Node, Reader, WriteAll};
     Some(match path.strip_prefix('/')?.split_once('/')? {
         // The store goes on to check the keys of each request.
         (
@@ -71,13 +71,9 @@ pub fn rpc_requirement(path: &str) -> Option<Requirement> {
             "GetRegion" | "GetPrevRegion" | "GetRegionByID" | "ScanRegions" | "BatchScanRegions",
         ) => AnyRole,
         // They decide which versions everybody can read.
-        (
-            "pdpb.PD",
-            "UpdateGCSafePoint"
-            | "UpdateServiceGCSafePoint"
-            | "AdvanceTxnSafePoint"
-            | "AdvanceGCSafePoint",
-        ) => WriteAll,
+        ("pdpb.PD", "UpdateGCSafePoint" | "AdvanceTxnSafePoint" | "AdvanceGCSafePoint") => WriteAll,
+        // Placement goes on to check the request with `authorize_hold`.
+        ("pdpb.PD", "UpdateServiceGCSafePoint") => Reader,
         ("quorate.peer.Peer", "Stream" | "Snapshot") => Node,
         ("quorate.placement.Founding", "Compare") => Node,
         ("quorate.placement.Conditions", "Report") => Node,

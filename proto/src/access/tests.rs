@@ -72,6 +72,34 @@ fn who_meets_which_requirement() {
 }
 
 #[test]
+fn a_reader_of_all_keys_holds_the_safe_point_only_for_its_own_backup() {
+    let rules = granted(bindings("a=admin w=write r=read p=write:p m=monitor")).unwrap();
+    let hold = |who, service: &str, ttl| {
+        let service_id = service.to_owned().into();
+        let mut request = crate::wire::pdpb::UpdateServiceGcSafePointRequest {
+            service_id,
+            ttl,
+            ..Default::default()
+        };
+        let verdict = authorize_hold(&Permissions::new(client(who), Some(&rules)), &mut request);
+        verdict.ok().map(|()| String::from_utf8(request.service_id.to_vec()).unwrap())
+    };
+    assert_eq!(hold("w", "gc_worker", i64::MAX).unwrap(), "gc_worker");
+    assert_eq!(hold("a", "backup 1", 1_200).unwrap(), "backup 1");
+    for ttl in [0, 1_200] {
+        assert_eq!(hold("r", "backup 1", ttl).unwrap(), "backup 1 by \"common name\"");
+    }
+    for (who, service, ttl) in [
+        ("r", "gc_worker", 1),
+        ("r", "backup 1", 1_201),
+        ("p", "backup 1", 1),
+        ("m", "backup 1", 1),
+    ] {
+        assert_eq!(hold(who, service, ttl), None, "{who} {service} {ttl}");
+    }
+}
+
+#[test]
 fn rules_have_an_administrator_or_are_cleared() {
     assert!(granted(bindings("r=read")).unwrap_err().contains("NAME=admin"));
     let rules = granted(bindings("a=admin")).unwrap();

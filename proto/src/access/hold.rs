@@ -1,0 +1,36 @@
+//! Who may hold back garbage collection with a service safe point.
+//!
+//! `write` on all keys allows any hold. `read` on all keys allows what a backup needs: a hold that lapses
+//! unless it is renewed, under a name that includes the caller's. So a reader can neither advance the safe
+//! point nor release the hold of a writer.
+
+use std::time::Duration;
+
+use super::{AccessDenial, AccessRole, Permissions, Requirement};
+use crate::wire::pdpb::UpdateServiceGcSafePointRequest;
+
+/// The prefix of the service name under which a backup holds the safe point.
+pub const BACKUP_SERVICE: &str = "backup ";
+/// How long a backup's hold lasts without renewal.
+pub const BACKUP_HOLD: Duration = Duration::from_secs(20 * 60);
+/// Characters of the caller's name in a service name, which placement limits to 256 bytes.
+const NAME_CHARS: usize = 48;
+
+/// Checks a request for a hold, and appends the caller's name to the service name if it is a reader.
+///
+/// # Errors
+/// The caller lacks the role for this hold.
+pub fn authorize_hold(
+    may: &Permissions,
+    request: &mut UpdateServiceGcSafePointRequest,
+) -> Result<(), AccessDenial> {
+    let is_backup = request.service_id.starts_with(BACKUP_SERVICE.as_bytes())
+        && request.ttl <= BACKUP_HOLD.as_secs().cast_signed();
+    if !is_backup || may.has(AccessRole::Write) {
+        return may.check(Requirement::WriteAll);
+    }
+    may.check_range(AccessRole::Read, b"", b"")?;
+    let name: String = may.who.to_string().chars().take(NAME_CHARS).collect();
+    request.service_id = [&request.service_id[..], b" by ", name.as_bytes()].concat().into();
+    Ok(())
+}

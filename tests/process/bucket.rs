@@ -1,0 +1,150 @@
+//! Backups in a mock S3 bucket on loopback that has stray keys, Object Lock, outages or a private CA.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io::{self, BufRead as _, BufReader, Read, Write};
+use std::net::TcpListener;
+use std::path::Path;
+use std::process::Command;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use quorate_proto::tls::{Certificates, TlsFiles};
+use quorate_tests::process::{Cluster, ClusterShape, Ran, apart, finish, program, run};
+use rustls::{ServerConfig, ServerConnection, StreamOwned};
+
+#[derive(Default)]
+struct MockBucket {
+    objects: BTreeMap<String, Vec<u8>>,
+    /// The status and error code for each of the next requests; status 0 closes the connection.
+    faults: VecDeque<(u16, &'static str)>,
+}
+
+impl MockBucket {
+    /// Serves the bucket `vault` until the test process ends; returns it and its endpoint.
+    fn start(tls: Option<Arc<ServerConfig>>) -> (Arc<Mutex<Self>>, String) {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let scheme = if tls.is_some() { "https" } else { "http" };
+        let endpoint = format!("{scheme}://{}", listener.local_addr().unwrap());
+        let bucket = Arc::new(Mutex::new(Self::default()));
+        let served = Arc::clone(&bucket);
+        std::thread::spawn(move || {
+            for socket in listener.incoming().flatten() {
+                // The client reports what goes wrong.
+                let _ = match tls.clone().map(|tls| ServerConnection::new(tls).unwrap()) {
+                    Some(tls) => Self::serve(&served, StreamOwned::new(tls, socket)),
+                    None => Self::serve(&served, socket),
+                };
+            }
+        });
+        (bucket, endpoint)
+    }
+
+    fn serve(bucket: &Mutex<Self>, stream: impl Read + Write) -> io::Result<()> {
+        let (mut stream, mut head) = (BufReader::new(stream), String::new());
+        while stream.read_line(&mut head)? > 2 {}
+        let length = head.lines().find_map(|line| line.strip_prefix("content-length: "));
+        let mut body = vec![0; length.map_or(0, |length| length.parse().unwrap())];
+        stream.read_exact(&mut body)?;
+        let Some((status, body)) = bucket.lock().respond(&head, body) else { return Ok(()) };
+        let stream = stream.get_mut();
+        write!(
+            stream,
+            "HTTP/1.1 {status} -\r\nConnection: close\r\nETag: \"1\"\r\nContent-Length: {}\r\n\
+             Last-Modified: Thu, 01 Jan 2026 00:00:00 GMT\r\n\r\n",
+            body.len()
+        )?;
+        stream.write_all(if head.starts_with("HEAD") { &[] } else { &body })?;
+        stream.flush()
+    }
+
+    fn respond(&mut self, head: &str, body: Vec<u8>) -> Option<(u16, Vec<u8>)> {
+        let error = |status, code| {
+            let text = format!("<Error><Code>{code}</Code><Message>mock</Message></Error>");
+            (status != 0).then(|| (status, text.into_bytes()))
+        };
+        if let Some((status, code)) = self.faults.pop_front() {
+            return error(status, code);
+        }
+        let mut request = head.split(' ');
+        let (method, target) = (request.next()?, request.next()?);
+        let key = target.trim_start_matches("/vault/");
+        if let Some(prefix) = target.split(['?', '&']).find_map(|it| it.strip_prefix("prefix=")) {
+            let prefix = prefix.replace("%2F", "/");
+            let keys = self.objects.keys().filter(|key| key.starts_with(&prefix));
+            let about = "<Size>0</Size><LastModified>2026-01-01T00:00:00Z</LastModified>";
+            let all: String =
+                keys.map(|key| format!("<Contents><Key>{key}</Key>{about}</Contents>")).collect();
+            return Some((200, format!("<ListBucketResult>{all}</ListBucketResult>").into()));
+        }
+        match method {
+            "PUT" if !head.contains("x-amz-checksum-sha256: ") => error(400, "InvalidRequest"),
+            "PUT" => {
+                self.objects.insert(key.to_owned(), body);
+                Some((200, Vec::new()))
+            }
+            "POST" => {
+                let text = String::from_utf8(body).unwrap();
+                let key = text.split_once("<Key>")?.1.split_once("</Key>")?.0;
+                self.objects.remove(key);
+                let deleted = format!("<Deleted><Key>{key}</Key></Deleted>");
+                Some((200, format!("<DeleteResult>{deleted}</DeleteResult>").into()))
+            }
+            _ => self.objects.get(key).map(|it| (200, it.clone())).or(error(404, "NoSuchKey")),
+        }
+    }
+}
+
+fn backup(home: &Path, endpoint: &str, line: &str, variables: &[(&str, &str)]) -> Ran {
+    let mut command = Command::new(program());
+    command.env_clear().arg("backup").args(line.split(' ')).args(["--s3-endpoint", endpoint]);
+    command.envs([("AWS_ACCESS_KEY_ID", "test"), ("AWS_SECRET_ACCESS_KEY", "test")]);
+    finish(apart(command, home).envs(variables.iter().copied()), &[line])
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_outlasts_outages_and_ignores_stray_keys() {
+    let cluster = Cluster::start(ClusterShape::small()).await;
+    let client = cluster.client().await;
+    client.put("a", "1").await.unwrap();
+    let ((bucket, endpoint), placement) = (MockBucket::start(None), cluster.placement_addresses());
+    let backup = |line: &str| {
+        backup(cluster.home(), &endpoint, line, &[("QUORATE_PLACEMENT", &placement[0])])
+    };
+    for folder in ["backups", "pending"] {
+        for stray in ["", "README", "Icon&#13;", "/x", "20990101T000000.000Z.bak"] {
+            bucket.lock().objects.insert(format!("p/{folder}/{stray}"), Vec::new());
+        }
+    }
+    // More failures in a row than the ten that object_store retries by default.
+    let outage = [(503, "SlowDown"), (0, ""), (429, "TooManyRequests"), (400, "RequestTimeout")];
+    bucket.lock().faults.extend(outage.repeat(3));
+    assert!(backup("create s3://vault/p").with_code(0).stderr.contains("retrying"));
+    let listed = backup("list s3://vault/p -o plain").with_code(0);
+    assert_eq!(listed.stdout.lines().count(), 1, "{listed:?}");
+    assert!(listed.stderr.contains("ignoring backups/README"), "{listed:?}");
+    backup("verify s3://vault/p").with_code(0);
+    backup("restore s3://vault/p latest --into-prefix old/").with_code(0);
+    assert_eq!(client.get("old/a").await.unwrap().unwrap(), "1");
+
+    bucket.lock().faults.push_back((403, "AccessDenied"));
+    backup("list s3://vault/p").refused(1, &["AccessDenied: mock"]);
+    bucket.lock().faults.push_back((503, "SlowDown"));
+    backup("list s3://vault/p --s3-retry 0").refused(1, &["SlowDown: mock"]);
+}
+
+#[test]
+fn a_private_authority_is_trusted_through_aws_ca_bundle() {
+    let home = tempfile::tempdir().unwrap();
+    for line in ["cert ca", "cert node s3 127.0.0.1", "cert ca --dir other"] {
+        run(home.path(), &line.split(' ').collect::<Vec<_>>()).with_code(0);
+    }
+    let files = TlsFiles::in_folder(home.path().join("certs"), "s3");
+    let server = Certificates::open(files, vec!["quorate-node".to_owned()]).unwrap();
+    let (_, endpoint) = MockBucket::start(server.current().pages.clone());
+    let list = |endpoint: &str, bundle| {
+        backup(home.path(), endpoint, "list s3://vault/p", &[("AWS_CA_BUNDLE", bundle)])
+    };
+    list(&endpoint, "certs/ca.crt").with_code(0);
+    list(&endpoint, "other/ca.crt").refused(1, &["unknown authority", "AWS_CA_BUNDLE"]);
+    list(&endpoint, "absent").refused(1, &["AWS_CA_BUNDLE: absent cannot be read"]);
+}
