@@ -48,7 +48,8 @@ pub fn check(around: ReplicaContext<'_>, info: &RegionStatus) -> CheckResult {
     let count = voters.iter().filter(is_lost).count();
     if count * 2 >= voters.len().max(1) {
         return CheckResult::Stuck(format!(
-            "{count} of {} voters are on lost stores: without a majority nothing can be changed",
+            "{count} of {} voters are on lost stores: without a majority nothing can be changed; \
+             see `quorate recover plan`",
             voters.len()
         ));
     }
@@ -162,14 +163,15 @@ fn replace_lost(
     Some(repair(info, Goal::remove_replica(first), reason))
 }
 
-/// A standby learner is the first choice; then any store that may have a replica.
+/// Chooses the successor of a voter: a learner that has caught up, else any store that may have a
+/// replica, else a learner that is still catching up, which may be slow.
 fn replace(
     around: ReplicaContext<'_>,
     info: &RegionStatus,
     from: StoreId,
     why: &str,
 ) -> CheckResult {
-    let stands_by = around.records.iter().find(|record| {
+    let learners = around.records.iter().filter(|record| {
         let store = StoreId::from(record.node);
         let there = info.region.peer_on(store).is_some_and(|peer| peer.role == Role::Learner);
         there
@@ -178,15 +180,20 @@ fn replace(
             && !around.lost.contains(&store)
             && !around.leaving.contains(&store)
     });
+    let is_behind = |record: &MemberRecord| {
+        matches!(record.state, MemberState::Joining { .. } | MemberState::Syncing)
+            || info.pending.contains(&record.peer)
+    };
     let reason = format!("a voter is on {from}, {why}");
-    if let Some(record) = stands_by {
-        let to = StoreId::from(record.node);
-        let reason = format!("{reason}; {to} stands by");
-        return repair(info, Goal::move_replica(from, to), reason);
-    }
-    match replacement::select(around.view, info, from) {
-        Ok(to) => repair(info, Goal::move_replica(from, to), reason),
-        Err(why) => {
+    let standby = learners.min_by_key(|record| is_behind(record));
+    let fresh = replacement::select(around.view, info, from);
+    match (standby.filter(|record| !is_behind(record) || fresh.is_err()), fresh) {
+        (Some(record), _) => {
+            let to = StoreId::from(record.node);
+            repair(info, Goal::move_replica(from, to), format!("{reason}; {to} stands by"))
+        }
+        (None, Ok(to)) => repair(info, Goal::move_replica(from, to), reason),
+        (None, Err(why)) => {
             CheckResult::Stuck(format!("{reason}; no store for another: {}", in_words(&why)))
         }
     }

@@ -263,22 +263,7 @@ impl Leader {
         if let Some(info) = self.tree.get(region)
             && operator.goal.changes_members()
         {
-            let keeps = match (&operator.goal, &end) {
-                // A stale learner stands by: it may catch up yet.
-                (Goal::Members(MemberChange::Add { to, .. }), End::Failed(_)) => Some(*to),
-                (_, _) => None,
-            };
-            let votes = |node: NodeId| {
-                info.region.peer_on(node.into()).is_some_and(|peer| peer.role != Role::Learner)
-            };
-            let mut records = self.members.of(region).to_vec();
-            for record in &mut records {
-                if Some(record.node) == keeps {
-                    record.operator = 0;
-                }
-            }
-            let why = format!("operator {} was given up: {end}", operator.id);
-            let records = lifecycle::cancel(&records, votes, operator.id, &why, now_ms);
+            let records = self.records_after(info, &operator, &end, now_ms);
             self.members.put(region, records);
         }
         self.history.note(region, &operator.by, what.clone(), now_ms);
@@ -287,6 +272,37 @@ impl Leader {
             self.tell(Severity::Warning, "operator-failed", text, region, now_ms);
         }
         self.operators.end(region, end, now_ms);
+    }
+
+    /// Returns the records of a region as they are once its change of members is given up.
+    pub(super) fn records_after(
+        &self,
+        info: &RegionStatus,
+        operator: &Operator,
+        end: &End,
+        now_ms: u64,
+    ) -> Vec<MemberRecord> {
+        let is_kept = |record: &MemberRecord| match (&operator.goal, end) {
+            // A stale learner stands by: it may catch up yet.
+            (Goal::Members(MemberChange::Add { to, .. }), End::Failed(_)) => record.node == *to,
+            // The change is still wanted, and the lifecycle completes it after the repair.
+            (
+                Goal::Members(MemberChange::Add { .. } | MemberChange::Promote { .. }),
+                End::Overtaken,
+            ) => record.operator == operator.id,
+            // A copy that has caught up is the fastest replacement for the lost voter.
+            (Goal::Members(MemberChange::Move { to, .. }), End::Overtaken) => {
+                record.node == *to && record.state.ready_since().is_some()
+            }
+            (_, _) => false,
+        };
+        let votes = |node: NodeId| {
+            info.region.peer_on(node.into()).is_some_and(|peer| peer.role != Role::Learner)
+        };
+        let mut records = self.members.of(info.region.id).to_vec();
+        records.iter_mut().filter(|record| is_kept(record)).for_each(|record| record.operator = 0);
+        let why = format!("operator {} was given up: {end}", operator.id);
+        lifecycle::cancel(&records, votes, operator.id, &why, now_ms)
     }
 
     /// What lifecycles want done while no operator is under way becomes one: a joint

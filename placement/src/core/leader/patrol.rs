@@ -7,8 +7,8 @@ use quorate_proto::{RegionId, Role, StoreId};
 
 use super::Leader;
 use crate::core::checker::{CheckResult, Checker, merge, replica};
-use crate::core::lifecycle::Aim;
-use crate::core::operators::{Draft, End};
+use crate::core::lifecycle::{Aim, MemberChange};
+use crate::core::operators::{Draft, End, Goal};
 use crate::core::schedule::{SchedulerStatus, evict_leader};
 use crate::core::state::{ClusterState, StoreInfo, StoreLife};
 use crate::core::tree::RegionStatus;
@@ -92,12 +92,16 @@ impl Leader {
             if busy && !self.may_make_way(&info, &lost) {
                 continue;
             }
+            // A repair that overtakes an operator is planned with the records that this leaves.
+            let overtaken = self.operators.of(region);
+            let records =
+                overtaken.map(|it| self.records_after(&info, it, &End::Overtaken, now_ms));
             let around = replica::ReplicaContext {
                 view,
                 lost: &lost,
                 leaving: &leaving,
                 leading: &leading,
-                records: self.members.of(region),
+                records: records.as_deref().unwrap_or(self.members.of(region)),
             };
             let on_its_way = |region| self.is_on_its_way(region);
             let merging = merge::MergeContext {
@@ -144,9 +148,9 @@ impl Leader {
         }
     }
 
-    /// A lost voter does not wait for a move that only makes a region better: that is given up. What
-    /// people asked for stays, and what replaces a lost voter already, or has come to its joint
-    /// change.
+    /// Returns whether the repair of a lost voter overtakes the region's operator. A move that only
+    /// improves the region is given up; an addition or a promotion continues after the repair. A
+    /// requested move, another repair and a change that has reached its joint step are not overtaken.
     fn may_make_way(&self, info: &RegionStatus, lost: &BTreeSet<StoreId>) -> bool {
         let region = info.region.id;
         let Some(operator) = self.operators.of(region) else { return false };
@@ -154,13 +158,17 @@ impl Leader {
         // Of two lost voters, the second would overtake the repair of the first at every patrol.
         let from = operator.goal.moves_replica().0;
         let makes_better = operator.by != "request" && from.is_some_and(|from| !is_lost(from));
+        let grows = matches!(
+            operator.goal,
+            Goal::Members(MemberChange::Add { .. } | MemberChange::Promote { .. })
+        );
         let leaves = |store: StoreId| {
             let records = self.members.of(region).iter();
             let mut of = records.filter(|record| StoreId::from(record.node) == store);
             of.any(|record| matches!(record.aim, Aim::Leave { .. }))
         };
         let mut voters = info.region.peers.iter().filter(|peer| peer.role == Role::Voter);
-        makes_better
+        (makes_better || grows)
             && !info.is_joint()
             && !self.operators.may_be_entering(region)
             && voters.any(|peer| is_lost(peer.store) && !leaves(peer.store))

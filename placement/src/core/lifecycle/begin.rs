@@ -167,7 +167,12 @@ impl WishWork<'_> {
         }
         let leave = Aim::Leave { replaced_by: Some(to) };
         let state = if votes { MemberState::Active } else { MemberState::StandbyLearner };
-        self.put(MemberRecord::found(self.group, &old, leave, state, now_ms));
+        // If the move is given up, a learner keeps its copy and its purpose.
+        let former = (!votes).then_some(aim);
+        self.put(MemberRecord {
+            former,
+            ..MemberRecord::found(self.group, &old, leave, state, now_ms)
+        });
         Ok(())
     }
 

@@ -214,8 +214,8 @@ pub struct MemberRecord {
     pub since_ms: u64,
     /// When it began to join: the stall clock runs from here, and the order of arrival is this.
     pub joined_ms: u64,
-    /// Where it was going before somebody asked for its promotion: it goes on so where that is
-    /// cancelled.
+    /// The aim of a learner before its promotion or its move began. It is restored if that operator
+    /// is given up.
     pub former: Option<Aim>,
     /// Behind, and without progress for too long: nobody counts on it until it gets on again.
     pub stale: bool,

@@ -11,6 +11,7 @@ mod merges;
 mod model;
 mod moves;
 mod notes;
+mod overtaking;
 mod people;
 mod replace;
 mod shrink;
