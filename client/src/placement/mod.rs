@@ -23,6 +23,7 @@ mod leader;
 mod manage;
 mod recovery;
 mod regions;
+mod resilience;
 mod roles;
 mod tso;
 

@@ -47,6 +47,7 @@ pub mod record;
 pub mod recovery;
 pub mod replacement;
 pub mod report;
+pub mod responsiveness;
 pub mod rule;
 pub mod safe_points;
 pub mod schedule;

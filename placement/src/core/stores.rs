@@ -27,7 +27,7 @@ pub enum StoreState {
     Up,
     /// Silent for [`SUSPECT_AFTER`].
     Suspect,
-    /// Silent for [`DOWN_AFTER`].
+    /// Silent for [`DOWN_AFTER`], or another store has taken its address.
     Down,
     /// Its replicas go elsewhere, on request.
     Leaving,
@@ -195,7 +195,7 @@ impl StoreContacts {
             StoreLife::Joining | StoreLife::Active => {}
         }
         let silence = self.silence(store.id, now);
-        if silence >= self.down_after {
+        if silence >= self.down_after || self.is_displaced(store) {
             StoreState::Down
         } else if silence >= self.suspect_after {
             StoreState::Suspect
@@ -208,13 +208,21 @@ impl StoreContacts {
 
     /// True where the store serves: not suspected, not out.
     pub fn serves(&self, store: &StoreInfo, now: Instant) -> bool {
-        !store.life.is_gone() && self.silence(store.id, now) < self.suspect_after
+        !self.is_lost(store, now) && self.silence(store.id, now) < self.suspect_after
     }
 
     /// True where the store will not come back, or has been silent for so long that it counts as
     /// lost: its replicas are replaced.
     pub fn is_lost(&self, store: &StoreInfo, now: Instant) -> bool {
-        store.life.is_gone() || self.silence(store.id, now) >= self.down_after
+        store.life.is_gone()
+            || self.is_displaced(store)
+            || self.silence(store.id, now) >= self.down_after
+    }
+
+    /// Returns whether another store has taken this store's address, which happens if its process
+    /// restarts with an empty disk. Nobody can reach its replicas, so repair does not wait for them.
+    pub fn is_displaced(&self, store: &StoreInfo) -> bool {
+        store.address.is_empty() && self.heard.get(&store.id).is_none_or(|heard| !heard.connected)
     }
 
     /// True where the store is connected and has been heard of lately.

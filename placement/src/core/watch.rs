@@ -271,9 +271,4 @@ impl Watch {
     pub fn unsteady_ms(&self, region: RegionId) -> Option<u64> {
         self.unsteady.get(&region).copied()
     }
-
-    /// Regions without a live majority.
-    pub fn without_quorum(&self) -> &BTreeSet<RegionId> {
-        &self.no_quorum
-    }
 }

@@ -10,6 +10,8 @@ use quorate_proto::Term;
 
 use super::cluster::ServiceContext;
 use crate::core::events::EventLog;
+use crate::core::leader::PeerStanding;
+use crate::core::leader::availability::SILENT;
 use crate::core::lifecycle::MemberState;
 use crate::core::operators::{End, Goal};
 use crate::core::stores::StoreState;
@@ -67,7 +69,8 @@ pub(super) fn write(cluster: &ServiceContext, engine: &dyn Engine, page: &mut Ex
         let leader = driver.planner();
         let counts = leader.map(|leader| leader.counts(state, at.now)).unwrap_or_default();
         let regions = leader.map_or(state.saved_regions().len() as u64, |_| counts.regions);
-        let without_quorum = leader.map_or(0, |leader| leader.without_quorum() as u64);
+        let unsatisfiable = leader.map_or(0, |leader| leader.rule_conditions(state, at.now).len());
+        let standing = PeerStanding::of(cluster.local.me.id, view, |_| None, at.now);
         let operators = || leader.into_iter().flat_map(|leader| leader.operators().iter());
         for (name, help, value) in [
             ("leading", "1 where this member leads placement", leads.into()),
@@ -103,7 +106,22 @@ pub(super) fn write(cluster: &ServiceContext, engine: &dyn Engine, page: &mut Ex
             (
                 "regions_without_quorum",
                 "regions without a live majority of their voters, at the leader",
-                without_quorum,
+                counts.without_quorum,
+            ),
+            (
+                "tolerated_store_failures",
+                "stores that may fail before some region loses its majority, at the leader",
+                counts.tolerated_failures.into(),
+            ),
+            (
+                "silent_members",
+                "placement members that do not respond, at the leader",
+                standing.silent().count() as u64,
+            ),
+            (
+                "unsatisfiable_rules",
+                "placement rules with too few matching stores, at the leader",
+                unsatisfiable as u64,
             ),
             ("last_event", "number of the last event", state.events().last()),
             (
@@ -116,10 +134,11 @@ pub(super) fn write(cluster: &ServiceContext, engine: &dyn Engine, page: &mut Ex
         }
 
         let states = leader.into_iter().flat_map(|leader| {
-            state.stores().values().map(|store| (leader.stores().state(store, at.now).name(), 1))
+            state.stores().values().map(|store| (leader.state_name(store, at.now), 1))
         });
         let help = "stores by the state of their life, at the leader";
-        tally(page, "stores_by_state", help, "state", &StoreState::NAMES, states);
+        let names = [&StoreState::NAMES[..], &[SILENT]].concat();
+        tally(page, "stores_by_state", help, "state", &names, states);
         let members = leader.into_iter().flat_map(|leader| leader.members().iter());
         let states = members.map(|(_, record)| (record.state.name(), 1));
         let help = "replicas on their way by the state of their lifecycle, at the leader";

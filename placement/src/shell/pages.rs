@@ -65,7 +65,7 @@ impl StatusPages for MemberPages {
         let led = cluster.look(|leader, state| {
             let counts = leader.counts(state, now);
             let states = state.stores().values().map(|store| {
-                let word = leader.stores().state(store, now).name();
+                let word = leader.state_name(store, now);
                 (store.id.0.to_string(), Value::from(word))
             });
             let states: serde_json::Map<String, Value> = states.collect();
@@ -75,6 +75,7 @@ impl StatusPages for MemberPages {
             page.insert("regions".to_owned(), counts.regions.into());
             page.insert("under_replicated".to_owned(), counts.under_replicated.into());
             page.insert("leaderless".to_owned(), counts.leaderless.into());
+            page.insert("without_quorum".to_owned(), counts.without_quorum.into());
             page.insert("unreported".to_owned(), counts.unreported.into());
             page.insert("reported_stores".to_owned(), counts.reported_stores.into());
             page.insert("reporting_stores".to_owned(), counts.reporting_stores.into());

@@ -16,6 +16,7 @@ use quorate_proto::wire::placement::admin_server::AdminServer;
 use quorate_proto::wire::placement::conditions_server::ConditionsServer;
 use quorate_proto::wire::placement::founding_server::FoundingServer;
 use quorate_proto::wire::placement::placement_server::PlacementServer;
+use quorate_proto::wire::placement::resilience_server::ResilienceServer;
 use tokio::sync::watch;
 use tonic::service::Routes;
 
@@ -24,6 +25,7 @@ use super::cluster::ServiceContext;
 use super::founding::{FoundingService, Sockets};
 use super::pages::MemberPages;
 use super::services::Door;
+use super::status::ResilienceService;
 use super::{admin, beside, conditions, control, pd};
 use crate::config::PlacementConfig;
 use crate::error::PlacementError;
@@ -53,6 +55,7 @@ pub(crate) fn routes(
         .add_service(placement)
         .add_service(admin)
         .add_service(ConditionsServer::new(conditions::ConditionsService(Arc::clone(cluster))))
+        .add_service(ResilienceServer::new(ResilienceService(Arc::clone(cluster))))
         .add_service(super::recovery::server(cluster))
         .add_service(FoundingServer::new(founding))
         .add_service(HealthServer::new(HealthService::new(&SERVICES, health)))

@@ -1,5 +1,6 @@
 //! How the cluster is: what the leader knows, and whether the other members are well.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -8,12 +9,14 @@ use quorate_proto::wire::access::{TransportRequest, TransportStatus, access_clie
 use quorate_proto::wire::health::health_client::HealthClient;
 use quorate_proto::wire::health::{HealthCheckRequest, health_check_response::ServingStatus};
 use quorate_proto::wire::placement as wire;
-use tonic::Status;
+use quorate_proto::wire::placement::resilience_server::Resilience;
+use tonic::{Request, Response, Status};
 
+use super::GrpcResult;
 use super::cluster::ServiceContext;
 
 /// How long another member may take to say that it is well.
-const PATIENCE: Duration = Duration::from_millis(500);
+const PATIENCE: Duration = Duration::from_secs(1);
 
 /// The answer to a request for the status.
 ///
@@ -24,6 +27,29 @@ pub(crate) async fn status(
     request: wire::StatusRequest,
 ) -> Result<wire::StatusResponse, Status> {
     let mut status = cluster.ask(request).await?;
+    probe_members(cluster, &mut status).await;
+    Ok(status)
+}
+
+/// The service that adds the tolerated failures to the status.
+pub(crate) struct ResilienceService(pub(crate) Arc<ServiceContext>);
+
+#[tonic::async_trait]
+impl Resilience for ResilienceService {
+    async fn measure(
+        &self,
+        request: Request<wire::ResilienceRequest>,
+    ) -> GrpcResult<wire::ResilienceResponse> {
+        let mut response = self.0.ask(request.into_inner()).await?;
+        if let Some(status) = &mut response.status {
+            probe_members(&self.0, status).await;
+        }
+        Ok(Response::new(response))
+    }
+}
+
+/// Adds the health of the other members' processes, and the state of TLS.
+async fn probe_members(cluster: &ServiceContext, status: &mut wire::StatusResponse) {
     let members = status.members.iter_mut().map(|member| async move {
         let (is_well, transport) = match member.leader {
             true => (true, Some(cluster.security.status())),
@@ -42,7 +68,6 @@ pub(crate) async fn status(
         let store = StoreId(entry.store.as_ref()?.id);
         Some(TransportStatus { process: store.to_string(), ..told.get(&store)?.clone() })
     }));
-    Ok(status)
 }
 
 /// Asks a member whether it is well, and about its TLS, of which an older one says nothing.

@@ -58,7 +58,8 @@ pub enum RegionError {
     /// No majority of the voters can be heard: nothing is written until one more is back.
     #[error(
         "{region} has lost its quorum: {} of its {voters} voters are silent ({}); start those \
-         stores again, or wait until one is back; stale reads go on",
+         stores again, or wait until one is back; stale reads go on. If they are lost for good, \
+         see `quorate recover plan`",
         silent.len(), stores(silent)
     )]
     NoQuorum {

@@ -5,6 +5,7 @@ use thiserror::Error;
 use super::belonging::KnownGroup;
 use crate::core::command::{CommandOutcome, JoinRefusal, MemberRefusal};
 use crate::core::leader::{RemoveRefusal, TransferRefusal};
+use crate::core::lifecycle::{CannotBe, NoProof};
 use crate::core::operators::Refused;
 use crate::core::report::BadReport;
 use crate::core::settings::BadSetting;
@@ -188,7 +189,15 @@ impl From<Refused> for PlacementRefusal {
             | Refused::LoneMember
             | Refused::Forward(..) => RefusalKind::FailedPrecondition,
         };
-        Self::new(kind, refused.to_string())
+        let lacks_majority = matches!(
+            refused,
+            Refused::NoLeader(_) | Refused::Rule(CannotBe::NoProof(NoProof::OldQuorum { .. }))
+        );
+        let advice = match lacks_majority {
+            true => "; if most of its voters are lost for good, see `quorate recover plan`",
+            false => "",
+        };
+        Self::new(kind, format!("{refused}{advice}"))
     }
 }
 
@@ -202,6 +211,7 @@ impl From<RemoveRefusal> for PlacementRefusal {
             | RemoveRefusal::NoRoom { .. }
             | RemoveRefusal::NoPlace { .. }
             | RemoveRefusal::Needed { .. }
+            | RemoveRefusal::NoMajority { .. }
             | RemoveRefusal::NotUp(_)
             | RemoveRefusal::OldReplace
             | RemoveRefusal::Alive(_) => RefusalKind::FailedPrecondition,

@@ -7,7 +7,6 @@ use quorate_proto::wire::placement::{self as wire, list_regions_request::Order};
 use quorate_proto::{KeyRange, StoreId};
 
 use super::Leader;
-use super::look::is_led;
 use crate::core::heat::{TrafficMetric, WINDOW_MS};
 use crate::core::state::ClusterState;
 use crate::core::tree::RegionStatus;
@@ -30,10 +29,10 @@ impl Leader {
         now: Instant,
     ) -> wire::ListRegionsResponse {
         self.traffic.advance(self.time_ms(now));
-        let serving = self.serving(state, now);
+        let stores = self.live_stores(state, now);
         let is_unhealthy = |info: &RegionStatus| {
-            self.is_under_replicated(info, &serving)
-                || !is_led(info, &serving)
+            self.is_under_replicated(info, &stores)
+                || !self.is_led(info, &stores)
                 || info.merging.is_some()
         };
         let range = KeyRange::new(request.start_key.clone(), request.end_key.clone());

@@ -8,6 +8,7 @@ use quorate_proto::wire::placement::Condition;
 use quorate_proto::{LogIndex, Peer, RegionId, Role, StoreId};
 
 use super::Leader;
+use super::availability::ReplicaHealth;
 use crate::core::lifecycle::{Group, MemberStatus};
 use crate::core::operators::UnderWay;
 use crate::core::state::{ClusterState, StoreInfo};
@@ -24,6 +25,10 @@ pub struct StatusCounts {
     pub under_replicated: u64,
     /// Those that nobody known to be alive leads.
     pub leaderless: u64,
+    /// Those without a live majority of their voters.
+    pub without_quorum: u64,
+    /// Stores that may fail before the worst region has no majority of live, caught-up voters.
+    pub tolerated_failures: u32,
     /// Those that a merge has stopped for longer than one takes.
     pub stopped: u64,
     /// Pairs of stores that do not hear each other.
@@ -114,16 +119,27 @@ impl Leader {
     pub fn health(&self, state: &ClusterState, info: &RegionStatus, now: Instant) -> String {
         let group = self.group(state, info, now);
         let (voters, target) = (group.voters().count(), group.target);
-        let alive = group.voters().filter(|member| member.alive).count();
+        let stores = self.live_stores(state, now);
+        let with_health = |health: ReplicaHealth| {
+            let peers = group.voters().filter_map(|member| info.region.peer(member.peer));
+            peers.filter(|peer| self.replica_health(info, peer, &stores) == health).count()
+        };
+        let alive = voters - with_health(ReplicaHealth::Away);
         let mut wrong = Vec::new();
         if alive * 2 <= voters {
-            wrong.push(format!("no quorum: {alive} of {voters} voters are alive"));
+            wrong.push(format!(
+                "no quorum: {alive} of {voters} voters are alive (start their stores, or see \
+                 `quorate recover plan`)"
+            ));
         } else if alive < voters {
             wrong.push(format!("{alive} of {voters} voters are alive"));
         }
-        if group.leader.is_none() {
-            let serving = self.serving(state, now);
-            wrong.push(match self.may_be_led(info, &self.unheard(&serving)) {
+        let lagging = with_health(ReplicaHealth::Lagging);
+        if lagging > 0 {
+            wrong.push(format!("{lagging} of {voters} voters are catching up"));
+        }
+        if !self.is_led(info, &stores) {
+            wrong.push(match self.may_be_led(info, &stores.unreported) {
                 true => "its leader has not reported to this leader of placement yet".to_owned(),
                 false => "no leader that reports".to_owned(),
             });
@@ -162,13 +178,6 @@ impl Leader {
         state.stores().values().filter(serves).map(|store| store.id).collect()
     }
 
-    /// Those of them that have not told this leader yet which regions they lead.
-    fn unheard(&self, serving: &BTreeSet<StoreId>) -> BTreeSet<StoreId> {
-        let is_unheard =
-            |store: &&StoreId| self.stores.last(**store).is_none_or(|heard| !heard.complete);
-        serving.iter().filter(is_unheard).copied().collect()
-    }
-
     /// Whether one of the stores that are still to be heard of could lead the region.
     fn may_be_led(&self, info: &RegionStatus, unheard: &BTreeSet<StoreId>) -> bool {
         info.region.peers.iter().any(|peer| match peer.role {
@@ -179,20 +188,6 @@ impl Leader {
         })
     }
 
-    /// True with fewer live voters than wanted.
-    pub(super) fn is_under_replicated(
-        &self,
-        info: &RegionStatus,
-        serving: &BTreeSet<StoreId>,
-    ) -> bool {
-        let healthy = info.region.peers.iter().filter(|peer| {
-            serving.contains(&peer.store)
-                && !info.down.contains(&peer.id)
-                && peer.role == Role::Voter
-        });
-        healthy.count() < self.target(info)
-    }
-
     /// What is wrong and lasts: keys of no known region, then what processes say of their machines.
     pub fn conditions(&self, now: Instant) -> Vec<Condition> {
         self.holes.condition().into_iter().chain(self.conditions.holding(now)).collect()
@@ -200,8 +195,8 @@ impl Leader {
 
     /// Numbers for the status page: linear in the number of regions.
     pub fn counts(&self, state: &ClusterState, now: Instant) -> StatusCounts {
-        let serving = self.serving(state, now);
-        let unheard = self.unheard(&serving);
+        let stores = self.live_stores(state, now);
+        let (serving, unheard) = (&stores.live, &stores.unreported);
         let number = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
         let mut counts = StatusCounts {
             regions: self.tree.len() as u64,
@@ -210,12 +205,18 @@ impl Leader {
             ..StatusCounts::default()
         };
         for info in self.tree.iter() {
-            counts.under_replicated += u64::from(self.is_under_replicated(info, &serving));
-            match is_led(info, &serving) {
+            counts.under_replicated += u64::from(self.is_under_replicated(info, &stores));
+            counts.without_quorum += u64::from(!self.has_quorum(info, &stores));
+            match self.is_led(info, &stores) {
                 true => {}
-                false if self.may_be_led(info, &unheard) => counts.unreported += 1,
+                false if self.may_be_led(info, unheard) => counts.unreported += 1,
                 false => counts.leaderless += 1,
             }
+        }
+        // Nothing is known about the replicas of keys without a region.
+        if self.holes.condition().is_none() {
+            let spare = self.tree.iter().map(|info| self.spare_voters(info, &stores));
+            counts.tolerated_failures = number(spare.min().unwrap_or(0));
         }
         counts.partitions = self.partitions.told() as u64;
         counts.stopped = self.watch.stopped_for_long(self.time_ms(now)) as u64;
@@ -226,11 +227,6 @@ impl Leader {
             .sum();
         counts
     }
-}
-
-/// True where a store that serves has said that it leads the region.
-pub(super) fn is_led(info: &RegionStatus, serving: &BTreeSet<StoreId>) -> bool {
-    info.led && info.leader.is_some_and(|leader| serving.contains(&leader.store))
 }
 
 /// How many of a region's voters are alive, and of how many. In a joint configuration both sides

@@ -30,6 +30,7 @@
 
 mod advance;
 mod around;
+pub mod availability;
 mod found;
 mod leavers;
 mod listing;
@@ -69,6 +70,7 @@ use super::operators::{Operators, Order};
 use super::oracle::CEILING_AHEAD_MS;
 use super::partition::Partitions;
 use super::policy::Policy;
+use super::responsiveness::Responsiveness;
 use super::schedule::Schedulers;
 use super::settings::ClusterSettings;
 use super::state::ClusterState;
@@ -97,6 +99,7 @@ pub struct Leader {
     began: (Instant, u64),
     tree: RegionTree,
     stores: StoreContacts,
+    responsiveness: Responsiveness,
     operators: Operators,
     members: Lifecycles,
     journal: Journal,
@@ -152,6 +155,7 @@ impl Leader {
             began: (now, now_ms),
             tree: state.saved_regions().clone(),
             stores: StoreContacts::new(now),
+            responsiveness: Responsiveness::new(now),
             operators: Operators::new(
                 term,
                 state.operators().values(),
@@ -223,10 +227,6 @@ impl Leader {
     pub fn loads(&self) -> &Loads {
         &self.loads
     }
-    /// How many regions have no live majority, as of the last look.
-    pub fn without_quorum(&self) -> usize {
-        self.watch.without_quorum().len()
-    }
     /// Placement time, for deadlines: milliseconds that never go backwards, not across leaders
     /// either.
     pub fn time_ms(&self, now: Instant) -> u64 {
@@ -246,6 +246,7 @@ impl Leader {
     /// Lets time pass: takes regions on their way a step further, ends what is overdue and plans.
     /// Returns the stores that have orders waiting.
     pub fn tick(&mut self, state: &ClusterState, now: Instant) -> BTreeSet<StoreId> {
+        self.responsiveness.tick(now);
         let now_ms = self.time_ms(now);
         let regions = self.operators.iter().map(|operator| operator.region);
         let gone: BTreeSet<RegionId> = regions.filter(|region| self.is_gone(*region)).collect();

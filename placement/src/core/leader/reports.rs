@@ -49,6 +49,7 @@ impl Leader {
         self.stores.heard(&report, now);
         let ReceivedReport { regions, full, refusals, unled, hosted, unheard, .. } = report;
         self.partitions.reported(store.id, &unheard, now);
+        self.responsiveness.store_reported(store.id, &unheard, now);
         let mut reported =
             Reported { activate: store.life == StoreLife::Joining, ..Reported::default() };
         if full {
@@ -75,6 +76,7 @@ impl Leader {
                         self.watch.forget(evicted);
                         self.history.forget(evicted);
                         self.ages.forget(evicted);
+                        self.responsiveness.forget(evicted);
                         self.touched.insert(evicted);
                     }
                     if offered.routes {
@@ -83,6 +85,7 @@ impl Leader {
                     }
                     if let Some(info) = self.tree.get(id) {
                         self.ages.seen(info, now_ms);
+                        self.responsiveness.region_reported(info, full, now);
                         self.operators.observe(info, now_ms);
                         if let Some(leader) = info.leader {
                             self.watch.leader(id, leader.store, info.term);
@@ -138,5 +141,6 @@ impl Leader {
     /// A store's stream ended.
     pub fn disconnected(&mut self, store: StoreId) {
         self.stores.disconnected(store);
+        self.responsiveness.disconnected(store);
     }
 }

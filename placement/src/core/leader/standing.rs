@@ -4,6 +4,8 @@ use quorate_consensus::time::Instant;
 use quorate_consensus::view::{GroupView, PeerProgress};
 use quorate_proto::{LogIndex, NodeId, PeerId};
 
+use crate::core::responsiveness::UNREACHABLE_AFTER;
+
 /// What this leader knows of the other members, as Raft does.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerStanding {
@@ -58,5 +60,12 @@ impl PeerStanding {
         };
         let others = replication.iter().flat_map(|known| &known.peers).map(other).collect();
         Self { me, last, committed, others }
+    }
+
+    /// Returns the members that have stopped responding to the leader.
+    pub fn silent(&self) -> impl Iterator<Item = NodeId> + '_ {
+        let is_silent =
+            |other: &&Other| u128::from(other.silent_ms) >= UNREACHABLE_AFTER.as_millis();
+        self.others.iter().filter(is_silent).map(|other| other.member)
     }
 }

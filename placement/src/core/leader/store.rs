@@ -8,6 +8,7 @@ use quorate_proto::{NodeId, Peer, RegionId, Role, StoreId};
 use thiserror::Error;
 
 use super::Leader;
+use super::availability::has_majority;
 use crate::core::command::{Command, JoinRefusal, Joining, NOTES_SINCE};
 use crate::core::filter::{Filtered, hindrance, in_words};
 use crate::core::lifecycle::Aim;
@@ -48,6 +49,11 @@ pub enum RemoveRefusal {
          no other place to go; add a store first"
     )]
     Needed { store: StoreId, other: StoreId, region: RegionId },
+    #[error(
+        "{store} cannot leave: {region} has no live majority, so its replicas cannot be changed. Start \
+         the stores that are away; if they are lost for good, see `quorate recover plan`"
+    )]
+    NoMajority { store: StoreId, region: RegionId },
     #[error("{0} is alive: stop it first, or remove it without `dead` so that it serves meanwhile")]
     Alive(StoreId),
     #[error("{0} is not up, or is the one that goes: name a store that is up")]
@@ -148,6 +154,7 @@ impl Leader {
         if dead && self.stores.is_alive(id, now) {
             return Err(RemoveRefusal::Alive(id));
         }
+        self.check_majorities(state, id, dead, now)?;
         self.let_go.retain(|_, at| now.since(*at) < LET_GO);
         let (mut others, mut going) = (BTreeSet::new(), BTreeSet::new());
         for other in state.stores().values().filter(|other| other.id != id) {
@@ -183,6 +190,26 @@ impl Leader {
         }
         self.let_go.insert(id, now);
         Ok((life(StoreLife::Leaving { dead, to }), replicas))
+    }
+
+    /// Refuses a removal that waits for a region without a live majority. A store that is declared
+    /// dead can never return, so that case does not wait until the others are suspected.
+    fn check_majorities(
+        &self,
+        state: &ClusterState,
+        store: StoreId,
+        dead: bool,
+        now: Instant,
+    ) -> Result<(), RemoveRefusal> {
+        let is_live = |peer: &Peer| {
+            state.stores().get(&peer.store).is_some_and(|it| self.stores.serves(it, now))
+                && !(dead && (peer.store == store || self.is_silent(peer.store, now)))
+        };
+        let mut hosted = self.tree.iter().filter(|info| info.region.peer_on(store).is_some());
+        match hosted.find(|info| !has_majority(info, is_live)) {
+            Some(info) => Err(RemoveRefusal::NoMajority { store, region: info.region.id }),
+            None => Ok(()),
+        }
     }
 
     /// Whether all voters on a store could ever go to `others`.

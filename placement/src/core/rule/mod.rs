@@ -14,6 +14,7 @@
 
 pub mod fit;
 pub mod text;
+pub mod unmet;
 
 use std::collections::{BTreeMap, BTreeSet};
 

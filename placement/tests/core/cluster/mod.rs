@@ -6,6 +6,7 @@ mod balance;
 mod chaos;
 mod events;
 mod failover;
+mod health;
 mod lasting;
 mod merges;
 mod model;

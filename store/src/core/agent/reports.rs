@@ -27,6 +27,9 @@ const BYTES_A_MESSAGE: usize = MAX_FRAME_BYTES / 2;
 /// Shortest time between two reports of nudged regions: many leaders may come at once, and one that
 /// is stopped is looked at until all its replicas have its log.
 const GATHERING: Duration = Duration::from_millis(20);
+/// Longest time without any report, whatever the report interval: placement detects a paused store
+/// by missing reports.
+const KEEPALIVE: Duration = Duration::from_secs(1);
 /// Refusals kept for the next report; beyond, placement finds out by its deadlines.
 const REFUSALS: usize = 1_024;
 
@@ -60,6 +63,8 @@ pub(super) struct Reports {
     /// Of the last report. Counted on from one stream to the next, so that no late answer is taken for
     /// another.
     sequence: u64,
+    /// When the last report was sent.
+    sent: Instant,
     /// Of the last report that was answered.
     answered: u64,
     nudged: BTreeSet<RegionId>,
@@ -97,7 +102,7 @@ impl Reports {
             ReportStream::Broken(again) => again,
             ReportStream::Opening => Instant(u64::MAX),
             ReportStream::Open { heard, next, soonest, .. } => {
-                let next = next.min(heard + silence(options));
+                let next = next.min(heard + silence(options)).min(self.sent + KEEPALIVE);
                 if self.has_news() { next.min(soonest) } else { next }
             }
         }
@@ -177,6 +182,9 @@ impl Agent {
         if nudged {
             self.tell_news(now);
         }
+        if now >= self.reports.sent + KEEPALIVE {
+            self.send(Regions::default(), now);
+        }
     }
 
     /// The regions that were nudged.
@@ -214,6 +222,7 @@ impl Agent {
             let sequence = self.reports.sequence;
             self.time.ask(sequence, now);
             self.reports.urgent = false;
+            self.reports.sent = now;
             self.effects.push(AgentEffect::Report(Box::new(StoreReport {
                 region_count: all.len() as u32,
                 leader_count: leaders as u32,

@@ -14,6 +14,7 @@ pub mod group;
 mod people;
 mod recovery;
 pub mod regions;
+mod resilience;
 mod roles;
 pub mod routes;
 mod safe_points;

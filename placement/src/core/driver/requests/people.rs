@@ -9,7 +9,7 @@ use super::EvaluationResult;
 use super::{convert, explain};
 use crate::core::command::{Command, CommandOutcome, PlacementMember};
 use crate::core::driver::{Evaluation, LeaderRequest, Leading, PlacementRefusal, RefusalKind};
-use crate::core::leader::Replacement;
+use crate::core::leader::{Replacement, StatusCounts};
 use crate::core::settings::PAUSED;
 use crate::core::stores::StoreContact;
 use quorate_proto::RegionId;
@@ -17,14 +17,21 @@ use quorate_proto::RegionId;
 /// Regions that are named in an answer, each with its sentence.
 const SENTENCES: usize = 8;
 
-/// `healthy` of a member: it does not stand still while it lags. Whether its process is well, only that
-/// one can say.
 impl LeaderRequest for wire::StatusRequest {
     type Answer = wire::StatusResponse;
 
     fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
-        let collection = Some(led.collection());
-        let (leader, state, now) = (&*led.leader, led.state, led.at.now);
+        let counts = led.leader.counts(led.state, led.at.now);
+        Ok(Evaluation::Answer(led.status(counts)))
+    }
+}
+
+impl Leading<'_> {
+    /// Returns the status. A member is `healthy` if it responds in Raft and does not stand still while
+    /// it lags; the shell also probes its process.
+    pub(super) fn status(&mut self, counts: StatusCounts) -> wire::StatusResponse {
+        let collection = Some(self.collection());
+        let (leader, state, now) = (&*self.leader, self.state, self.at.now);
         let millis = |span: Duration| u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
         let stores = state.stores().values().map(|store| wire::StoreStatus {
             store: Some(convert::store(store)),
@@ -33,18 +40,23 @@ impl LeaderRequest for wire::StatusRequest {
             silent_ms: millis(leader.stores().silence(store.id, now)),
             not_left_because: leader.not_left_because(state, store, now).unwrap_or_default(),
         });
-        let me = led.local.me.id;
-        let members = led.local.members(state).map(|member: &PlacementMember| wire::MemberStatus {
-            id: member.id.0,
-            name: member.name.clone(),
-            address: member.address.clone(),
-            leader: member.id == me,
-            learner: !member.votes(),
-            healthy: !led.stalled.contains(&member.id),
-        });
-        let (counts, about) = (leader.counts(state, now), state.cluster());
-        Ok(Evaluation::Answer(wire::StatusResponse {
-            cluster_id: led.cluster_id(),
+        let (me, standing) = (self.local.me.id, self.standing());
+        let members =
+            self.local.members(state).map(|member: &PlacementMember| wire::MemberStatus {
+                id: member.id.0,
+                name: member.name.clone(),
+                address: member.address.clone(),
+                leader: member.id == me,
+                learner: !member.votes(),
+                healthy: !self.stalled.contains(&member.id)
+                    && standing.silent().all(|id| id != member.id),
+            });
+        let about = state.cluster();
+        let mut conditions = leader.conditions(now);
+        conditions.extend(leader.store_conditions(state, now));
+        conditions.extend(leader.rule_conditions(state, now));
+        wire::StatusResponse {
+            cluster_id: self.cluster_id(),
             bootstrapped: state.initial_regions().is_some(),
             cluster_version: about.map_or(0, |about| about.version),
             members: members.collect(),
@@ -61,10 +73,10 @@ impl LeaderRequest for wire::StatusRequest {
             missing_stores: state.missing_stores(),
             operations_per_second: counts.operations_per_second,
             stopped: counts.stopped,
-            without_quorum: leader.without_quorum() as u64,
+            without_quorum: counts.without_quorum,
             collection,
-            conditions: leader.conditions(now),
-        }))
+            conditions,
+        }
     }
 }
 
@@ -183,6 +195,8 @@ impl LeaderRequest for wire::ChangeSettingsRequest {
 
     fn applied(&mut self, _: &CommandOutcome, led: &mut Leading<'_>) -> EvaluationResult<Self> {
         tracing::info!(changes = ?self.settings, "settings changed");
+        // The next status already judges the new placement rules.
+        led.leader.settle(led.state);
         wire::SettingsRequest {}.answer(led)
     }
 }

@@ -1,0 +1,263 @@
+//! What clients experience now: which voters are live and caught up, and what follows for each region.
+//!
+//! Everything here is derived from [`Responsiveness`](crate::core::responsiveness::Responsiveness) and
+//! the last report of each region. No scheduler or checker reads it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use quorate_consensus::time::Instant;
+use quorate_proto::wire::placement::{Condition, NeededStore};
+use quorate_proto::{Peer, Role, StoreId};
+
+use super::Leader;
+use crate::core::responsiveness::is_unreachable;
+use crate::core::rule::unmet::unmet_rules;
+use crate::core::state::{ClusterState, StoreInfo, StoreLife};
+use crate::core::stores::StoreState;
+use crate::core::tree::RegionStatus;
+
+/// The state that is shown for a store that has stopped responding and is not suspected yet.
+pub const SILENT: &str = "Silent";
+/// The condition of a store that has stopped responding and is not suspected yet.
+pub const STORE_SILENT: &str = "store-silent";
+/// The condition of a store with replicas whose address another store has taken.
+pub const STORE_DATA_LOST: &str = "store-data-lost";
+/// The condition of a live store with voters that their leaders do not hear.
+pub const VOTERS_UNREACHABLE: &str = "voters-unreachable";
+/// The condition of a live store with voters that are catching up.
+pub const VOTERS_LAGGING: &str = "voters-lagging";
+/// The condition of a placement rule that the stores cannot satisfy.
+pub const RULE_UNSATISFIABLE: &str = "rule-unsatisfiable";
+
+/// Time after the last report of a leader's store in which the other voters elect a new leader.
+/// Clients retry meanwhile, so the region does not count as leaderless.
+const ELECTION: Duration = Duration::from_secs(3);
+
+/// The stores that count as live at one moment.
+#[derive(Debug)]
+pub(super) struct LiveStores {
+    /// Stores that are in service, respond, and whose disk does not hang.
+    pub(super) live: BTreeSet<StoreId>,
+    /// Those of them that have not yet told this leader which regions they lead.
+    pub(super) unreported: BTreeSet<StoreId>,
+    now: Instant,
+}
+
+/// How much a replica can be relied on, from worst to best.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum ReplicaHealth {
+    /// Its store is not live, or its leader does not hear it.
+    Away,
+    /// It has been behind for more than a moment.
+    Lagging,
+    /// Nothing lasting is wrong, but it is pending, its store is stopping, or a report is missing.
+    Unconfirmed,
+    /// It is live and has the log.
+    CaughtUp,
+}
+
+/// Returns the voters of the new configuration and those of the old one. They differ only in a joint
+/// configuration, which needs a majority of both.
+fn halves(info: &RegionStatus) -> [impl Iterator<Item = &Peer> + Clone; 2] {
+    [Role::IncomingVoter, Role::DemotingVoter].map(|role| {
+        info.region.peers.iter().filter(move |peer| peer.role == Role::Voter || peer.role == role)
+    })
+}
+
+fn majority(voters: usize) -> usize {
+    voters / 2 + 1
+}
+
+/// Returns whether a majority of the voters passes the test, in both halves of a joint configuration.
+pub(super) fn has_majority(info: &RegionStatus, counts: impl Fn(&Peer) -> bool) -> bool {
+    let mut halves = halves(info).into_iter();
+    halves.all(|half| half.clone().filter(|peer| counts(peer)).count() >= majority(half.count()))
+}
+
+impl Leader {
+    pub(super) fn live_stores(&self, state: &ClusterState, now: Instant) -> LiveStores {
+        let conditions = self.conditions.holding(now);
+        let is_stalled = |store: &StoreId| {
+            conditions.iter().any(|it| it.kind == "disk-stalled" && it.process == store.to_string())
+        };
+        let mut live = self.serving(state, now);
+        live.retain(|store| !self.responsiveness.is_silent(*store, now) && !is_stalled(store));
+        let is_unreported =
+            |store: &&StoreId| self.stores.last(**store).is_none_or(|heard| !heard.complete);
+        let unreported = live.iter().filter(is_unreported).copied().collect();
+        LiveStores { live, unreported, now }
+    }
+
+    /// Returns whether a store has stopped responding, long before it is suspected.
+    pub(super) fn is_silent(&self, store: StoreId, now: Instant) -> bool {
+        self.responsiveness.is_silent(store, now)
+    }
+
+    /// Returns the name of a store's state, with [`SILENT`] between `Up` and `Suspect`.
+    pub fn state_name(&self, store: &StoreInfo, now: Instant) -> &'static str {
+        let state = self.stores.state(store, now);
+        if state == StoreState::Up && self.is_silent(store.id, now) { SILENT } else { state.name() }
+    }
+
+    pub(super) fn replica_health(
+        &self,
+        info: &RegionStatus,
+        peer: &Peer,
+        stores: &LiveStores,
+    ) -> ReplicaHealth {
+        let leader = info.leader.filter(|leader| info.led && stores.live.contains(&leader.store));
+        // A quiescent leader reports nothing about a follower, but its store does.
+        let is_cut_off =
+            leader.is_some_and(|it| self.responsiveness.is_link_broken(it.store, peer.store));
+        let is_stopping = self.stores.last(peer.store).is_some_and(|heard| heard.stats.stopping);
+        if !stores.live.contains(&peer.store) || is_unreachable(info, peer) || is_cut_off {
+            ReplicaHealth::Away
+        } else if self.responsiveness.is_lagging(info, peer.id, stores.now) {
+            ReplicaHealth::Lagging
+        } else if !info.led
+            || info.pending.contains(&peer.id)
+            || stores.unreported.contains(&peer.store)
+            || is_stopping
+        {
+            ReplicaHealth::Unconfirmed
+        } else {
+            ReplicaHealth::CaughtUp
+        }
+    }
+
+    /// Returns whether a majority of a region's voters is live.
+    pub(super) fn has_quorum(&self, info: &RegionStatus, stores: &LiveStores) -> bool {
+        has_majority(info, |peer| self.replica_health(info, peer, stores) > ReplicaHealth::Away)
+    }
+
+    /// Returns whether a live store leads the region, or its voters are electing a successor.
+    pub(super) fn is_led(&self, info: &RegionStatus, stores: &LiveStores) -> bool {
+        let Some(leader) = info.leader.filter(|_| info.led) else { return false };
+        stores.live.contains(&leader.store)
+            || (self.responsiveness.silence(leader.store, stores.now) < ELECTION
+                && self.responsiveness.is_silent(leader.store, stores.now)
+                && self.has_quorum(info, stores))
+    }
+
+    /// Returns whether a region has fewer healthy voters than the rules want.
+    pub(super) fn is_under_replicated(&self, info: &RegionStatus, stores: &LiveStores) -> bool {
+        let [voters, _] = halves(info);
+        let healthy =
+            voters.filter(|peer| self.replica_health(info, peer, stores) > ReplicaHealth::Lagging);
+        healthy.count() < self.target(info)
+    }
+
+    /// Returns how many caught-up voters a region has beyond a majority.
+    pub(super) fn spare_voters(&self, info: &RegionStatus, stores: &LiveStores) -> usize {
+        let spare = halves(info).map(|half| {
+            let is_caught_up =
+                |peer: &&Peer| self.replica_health(info, peer, stores) == ReplicaHealth::CaughtUp;
+            half.clone().filter(is_caught_up).count().saturating_sub(majority(half.count()))
+        });
+        spare[0].min(spare[1])
+    }
+
+    /// Returns the stores without which some region has no majority of caught-up voters.
+    pub fn needed_stores(&self, state: &ClusterState, now: Instant) -> Vec<NeededStore> {
+        let stores = self.live_stores(state, now);
+        let mut needed: BTreeMap<StoreId, NeededStore> = BTreeMap::new();
+        for info in self.tree.iter() {
+            let is_caught_up =
+                |peer: &Peer| self.replica_health(info, peer, &stores) == ReplicaHealth::CaughtUp;
+            for half in halves(info) {
+                let voters = half.clone().count();
+                let caught_up = half.clone().filter(|peer| is_caught_up(peer)).count();
+                for peer in half {
+                    let remaining = caught_up - usize::from(is_caught_up(peer));
+                    let is_new = needed.get(&peer.store).is_none_or(|known| known.voters == 1);
+                    if remaining < majority(voters) && is_new {
+                        let entry = NeededStore {
+                            store_id: peer.store.0,
+                            region_id: info.region.id.0,
+                            voters: voters as u32,
+                            remaining_voters: remaining as u32,
+                        };
+                        needed.insert(peer.store, entry);
+                    }
+                }
+            }
+        }
+        needed.into_values().collect()
+    }
+
+    /// Describes the stores that are silent or have lost their data, and those with unhealthy voters.
+    pub fn store_conditions(&self, state: &ClusterState, now: Instant) -> Vec<Condition> {
+        let stores = self.live_stores(state, now);
+        let mut hosting = BTreeSet::new();
+        let mut voters: BTreeMap<(StoreId, ReplicaHealth), u64> = BTreeMap::new();
+        for info in self.tree.iter() {
+            for peer in &info.region.peers {
+                hosting.insert(peer.store);
+                if peer.role != Role::Learner && stores.live.contains(&peer.store) {
+                    let health = self.replica_health(info, peer, &stores);
+                    *voters.entry((peer.store, health)).or_default() += 1;
+                }
+            }
+        }
+        let mut conditions = Vec::new();
+        for store in state.stores().values() {
+            let id = store.id;
+            let mut add = |kind: &str, text: String| {
+                conditions.push(Condition { kind: kind.to_owned(), text, process: id.to_string() });
+            };
+            let is_silent = match self.stores.state(store, now) {
+                StoreState::Up => self.is_silent(id, now),
+                StoreState::Leaving => {
+                    hosting.contains(&id)
+                        && (self.is_silent(id, now) || !self.stores.serves(store, now))
+                }
+                // The state says it all.
+                StoreState::Joining | StoreState::Suspect | StoreState::Down | StoreState::Left => {
+                    false
+                }
+            };
+            if self.stores.is_displaced(store) && hosting.contains(&id) {
+                add(STORE_DATA_LOST, "has lost its data: another store has its address".to_owned());
+            } else if is_silent {
+                add(STORE_SILENT, format!("silent ({} s)", self.stores.silence(id, now).as_secs()));
+            }
+            if let Some(count) = voters.get(&(id, ReplicaHealth::Away)) {
+                add(
+                    VOTERS_UNREACHABLE,
+                    format!("is cut off from the leader in {}", regions(*count)),
+                );
+            }
+            if let Some(count) = voters.get(&(id, ReplicaHealth::Lagging)) {
+                add(VOTERS_LAGGING, format!("is catching up in {}", regions(*count)));
+            }
+        }
+        conditions
+    }
+
+    /// Describes the placement rules for which there are too few matching stores.
+    pub fn rule_conditions(&self, state: &ClusterState, now: Instant) -> Vec<Condition> {
+        if state.initial_regions().is_none() {
+            return Vec::new();
+        }
+        let stay = state.stores().values().filter(|store| {
+            matches!(store.life, StoreLife::Joining | StoreLife::Active)
+                && !self.stores.is_lost(store, now)
+        });
+        let labels = stay.map(|store| (store.id, store.labels.clone())).collect();
+        let unmet = unmet_rules(&self.policy.rules, &labels).into_iter();
+        let condition = |(rule, missing)| Condition {
+            kind: RULE_UNSATISFIABLE.to_owned(),
+            text: format!(
+                "cannot satisfy the rule `{rule}`: add {missing} matching {} or change the rule",
+                if missing == 1 { "store" } else { "stores" }
+            ),
+            process: "placement".to_owned(),
+        };
+        unmet.map(condition).collect()
+    }
+}
+
+fn regions(count: u64) -> String {
+    format!("{count} {}", if count == 1 { "region" } else { "regions" })
+}

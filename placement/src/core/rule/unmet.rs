@@ -1,0 +1,33 @@
+//! Which rules the stores of a cluster cannot satisfy, wherever replicas are moved.
+
+use std::collections::BTreeMap;
+
+use quorate_proto::{Peer, PeerId, Role, StoreId};
+
+use super::fit::fit;
+use super::{Rule, RuleRole, RuleSet};
+
+/// Returns the rules that lack stores, each once, with the number of stores that it lacks.
+///
+/// A store holds at most one replica of a region, so all rules of a key range compete for the same
+/// stores. The matching therefore ignores roles.
+pub fn unmet_rules<'a>(
+    rules: &'a RuleSet,
+    stores: &BTreeMap<StoreId, BTreeMap<String, String>>,
+) -> Vec<(&'a Rule, u32)> {
+    let candidate = |store: &StoreId| Peer { id: PeerId(0), store: *store, role: Role::Voter };
+    let candidates: Vec<Peer> = stores.keys().map(candidate).collect();
+    let mut unmet: Vec<(&Rule, u32)> = Vec::new();
+    for segment in &rules.segments {
+        let as_voters = |rule: &Rule| Rule { role: RuleRole::Voters, ..rule.clone() };
+        let places: Vec<Rule> = segment.rules.iter().map(as_voters).collect();
+        for (rule, (_, peers)) in segment.rules.iter().zip(fit(&places, &candidates, stores).served)
+        {
+            let missing = rule.count.saturating_sub(peers.len() as u32);
+            if missing > 0 && unmet.iter().all(|(known, _)| *known != rule) {
+                unmet.push((rule, missing));
+            }
+        }
+    }
+    unmet
+}

@@ -1,0 +1,189 @@
+//! Health follows what stores report within seconds, long before a store is suspected.
+
+use quorate_placement::core::command::{Command, CommandOutcome, Joining};
+use quorate_placement::core::tree::RegionStatus;
+use quorate_proto::{PeerId, StoreId};
+
+use super::moves::move_replica;
+use super::stores::remove;
+use super::{Cluster, FIRST};
+use crate::support::{joining, led, report};
+
+impl Cluster {
+    /// Returns the regions without a quorum, the under-replicated ones, and the tolerated failures.
+    fn measured(&self) -> (u64, u64, u32) {
+        let counts = self.leader.counts(&self.machine.state, self.now);
+        (counts.without_quorum, counts.under_replicated, counts.tolerated_failures)
+    }
+
+    fn troubles(&self) -> Vec<String> {
+        let mut all = self.leader.store_conditions(&self.machine.state, self.now);
+        all.extend(self.leader.rule_conditions(&self.machine.state, self.now));
+        all.iter().map(|it| format!("{} {}", it.process, it.kind)).collect()
+    }
+
+    fn needed(&self) -> Vec<u64> {
+        let needed = self.leader.needed_stores(&self.machine.state, self.now);
+        needed.iter().map(|it| it.store_id).collect()
+    }
+
+    /// Lets a second pass in which these stores report and say nothing about their quiescent regions.
+    fn idle_second(&mut self, reporting: &[u64]) {
+        for _ in 0..10 {
+            self.now = self.now + std::time::Duration::from_millis(100);
+            self.leader.tick(&self.machine.state, self.now);
+        }
+        for store in reporting {
+            let report = self.make_report(*store, &[], false, Vec::new());
+            self.take_report(report);
+        }
+    }
+
+    fn report_pending(&mut self, pending: &[PeerId]) {
+        let region = led(&self.regions[&FIRST].region, 1, 6);
+        let region = RegionStatus { pending: pending.to_vec(), ..region };
+        self.take_report(report(1, false, vec![region]));
+    }
+}
+
+#[test]
+fn killed_stores_count_as_soon_as_their_streams_end() {
+    let mut cluster = Cluster::settled(3, 1);
+    assert_eq!((cluster.measured(), cluster.needed()), ((0, 0, 1), vec![]));
+    cluster.leader.disconnected(StoreId(1));
+    assert_eq!((cluster.measured(), cluster.needed()), ((0, 2, 0), vec![2, 3]));
+    let leaderless = cluster.leader.counts(&cluster.machine.state, cluster.now).leaderless;
+    assert_eq!(leaderless, 0, "an election is no outage");
+    cluster.leader.disconnected(StoreId(2));
+    assert_eq!(cluster.measured(), (2, 2, 0));
+    assert_eq!(cluster.troubles(), ["s1 store-silent", "s2 store-silent"]);
+    cluster.idle_second(&[1, 2, 3]);
+    assert_eq!(cluster.measured(), (0, 0, 1));
+}
+
+#[test]
+fn paused_stores_count_within_three_seconds_and_one_late_report_does_not() {
+    let mut cluster = Cluster::settled(3, 1);
+    cluster.idle_second(&[1]);
+    cluster.idle_second(&[1]);
+    assert_eq!(cluster.measured(), (0, 0, 1));
+    cluster.idle_second(&[1]);
+    assert_eq!(cluster.measured(), (2, 2, 0));
+}
+
+#[test]
+fn a_store_that_its_peers_do_not_hear_either_counts_sooner() {
+    let mut cluster = Cluster::settled(3, 1);
+    cluster.stores.get_mut(&1).unwrap().unheard = vec![StoreId(3)];
+    cluster.idle_second(&[1, 2]);
+    assert_eq!(cluster.troubles(), [""; 0]);
+    cluster.idle_second(&[1, 2]);
+    assert_eq!(cluster.troubles(), ["s3 store-silent"]);
+}
+
+#[test]
+fn a_pause_of_the_placement_leader_is_not_the_silence_of_stores() {
+    let mut cluster = Cluster::settled(3, 1);
+    cluster.now = cluster.now + std::time::Duration::from_secs(4);
+    assert_eq!(cluster.measured(), (0, 0, 1));
+}
+
+#[test]
+fn a_voter_that_is_cut_off_from_its_leader_does_not_count() {
+    let mut cluster = Cluster::settled(3, 1);
+    cluster.stores.get_mut(&1).unwrap().unheard = vec![StoreId(3)];
+    cluster.idle_second(&[1, 2, 3]);
+    assert_eq!(cluster.measured(), (0, 0, 1), "one report is a hiccup");
+    cluster.idle_second(&[1, 2, 3]);
+    assert_eq!((cluster.measured(), cluster.needed()), ((0, 1, 0), vec![1, 2]));
+    assert_eq!(cluster.troubles(), ["s3 voters-unreachable"]);
+}
+
+#[test]
+fn a_pending_voter_costs_the_reserve_at_once_and_degrades_if_that_lasts() {
+    let mut cluster = Cluster::settled(3, 1);
+    let peer = cluster.regions[&FIRST].region.peer_on(StoreId(2)).unwrap().id;
+    cluster.report_pending(&[peer]);
+    assert_eq!((cluster.measured(), cluster.needed()), ((0, 0, 0), vec![1, 3]));
+    cluster.idle_second(&[1, 2, 3]);
+    cluster.report_pending(&[peer]);
+    cluster.idle_second(&[1, 2, 3]);
+    assert_eq!(cluster.measured(), (0, 1, 0));
+    assert_eq!(cluster.troubles(), ["s2 voters-lagging"]);
+    cluster.report_pending(&[]);
+    assert_eq!(cluster.measured(), (0, 0, 1));
+}
+
+#[test]
+fn the_worst_region_decides_and_not_the_setting() {
+    let mut cluster = Cluster::settled(6, 1);
+    cluster.leader.disconnected(StoreId(6));
+    assert_eq!(cluster.measured().2, 1, "s6 has no replica");
+    cluster.set("replicas", "5");
+    assert_eq!(cluster.measured().2, 1);
+    cluster.seconds(60);
+    assert_eq!(cluster.measured(), (0, 0, 2));
+    cluster.set("placement.rules", "1 voter to \"\\xff\\x00\\x00\\x00\\x00\\x00\\x00\\x00\\xf8\"");
+    cluster.seconds(120);
+    assert_eq!((cluster.measured(), cluster.needed()), ((0, 0, 0), cluster.voters(FIRST)));
+}
+
+#[test]
+fn a_move_raises_no_alarm_at_any_step() {
+    let mut cluster = Cluster::settled(4, 1);
+    move_replica(&mut cluster, 1, 4);
+    for _ in 0..200 {
+        cluster.tick();
+        assert_eq!(cluster.measured(), (0, 0, 1), "{:?}", cluster.done);
+    }
+    assert_eq!(cluster.voters(FIRST), [2, 3, 4]);
+}
+
+#[test]
+fn a_store_that_returns_with_an_empty_disk_is_repaired_at_once() {
+    let mut cluster = Cluster::settled(3, 1);
+    cluster.stores.get_mut(&3).unwrap().dead = true;
+    cluster.leader.disconnected(StoreId(3));
+    let wiped = Joining { data_id: 9_999, ..joining(3) };
+    let CommandOutcome::Joined(id) = cluster.machine.apply(Command::JoinStore(wiped)) else {
+        panic!("the store was refused")
+    };
+    cluster.machine.apply(Command::ActivateStore(id));
+    cluster.stores.insert(id.0, Default::default());
+    cluster.report_led(id.0, true);
+    assert_eq!(cluster.troubles(), ["s3 store-data-lost"]);
+    assert_eq!(cluster.measured(), (0, 2, 0));
+    cluster.seconds(15);
+    cluster.assert_all_on([1, 2, id.0]);
+    assert_eq!((cluster.measured(), cluster.troubles()), ((0, 0, 1), vec![]));
+}
+
+#[test]
+fn rules_that_lack_stores_are_reported() {
+    for (rules, is_unmet) in [
+        ("3 voters where zone=nowhere", true),
+        ("5 voters from \"a\" to \"b\"", true),
+        ("3 voters; 2 learners", true),
+        ("3 voters; 1 learner", false),
+    ] {
+        let mut cluster = Cluster::settled(4, 1);
+        cluster.set("placement.rules", rules);
+        cluster.failover();
+        let expected = ["placement rule-unsatisfiable"];
+        assert_eq!(cluster.troubles(), expected[..usize::from(is_unmet)], "{rules}");
+    }
+}
+
+#[test]
+fn a_store_is_not_removed_without_a_majority() {
+    let mut cluster = Cluster::settled(5, 1);
+    for store in [2, 3] {
+        cluster.stores.get_mut(&store).unwrap().dead = true;
+        cluster.leader.disconnected(StoreId(store));
+    }
+    let refused = remove(&mut cluster, 2, false, true).unwrap_err();
+    assert!(refused.contains("`quorate recover plan`"), "{refused}");
+    cluster.seconds(25);
+    let refused = remove(&mut cluster, 1, false, false).unwrap_err();
+    assert!(refused.contains("`quorate recover plan`"), "{refused}");
+}
