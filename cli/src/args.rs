@@ -32,6 +32,8 @@ enum Remote {
     Backup(backup::BackupCommand),
     /// One line of health, then who is there; exit code 0 healthy, 2 degraded or not known yet, 3 unavailable
     Status(admin::StatusArgs),
+    /// Whether a store or placement member can be stopped now; exit code 0 yes, 2 no, 3 no answer
+    MayStop(admin::MayStopArgs),
     /// A live view of stores, regions and hot ranges
     Top(admin::TopArgs),
     /// Restart every process of the local cluster, one after the other, while it serves
@@ -170,6 +172,7 @@ pub(crate) fn run(matches: &ArgMatches) -> CliResult {
             Remote::Txn(command) => wait(txn::run(command)),
             Remote::Backup(command) => wait(backup::run(command)),
             Remote::Status(args) => wait(admin::status(&args)),
+            Remote::MayStop(args) => wait(admin::may_stop(&args)),
             Remote::Region(command) => wait(admin::region(command)),
             Remote::RollingRestart(args) => wait(cluster::restart(&args)),
             Remote::Operator(command) => wait(admin::operator(command)),

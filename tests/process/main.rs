@@ -28,6 +28,7 @@ mod disk;
 mod dynamic;
 mod grow;
 mod handover;
+mod health;
 mod import;
 mod install;
 mod kills;

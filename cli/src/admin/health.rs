@@ -3,8 +3,12 @@
 use std::fmt;
 
 use quorate_placement::core::holes::KEYS_WITHOUT_REGION;
-use quorate_proto::wire::placement::{StatusResponse, StoreStatus};
+use quorate_placement::core::leader::availability::{RULE_UNSATISFIABLE, SILENT, STORE_SILENT};
+use quorate_proto::StoreId;
+use quorate_proto::wire::metapb;
+use quorate_proto::wire::placement::{MemberStatus, StoreStatus};
 
+use super::report::ClusterReport;
 use crate::exit::Code;
 use crate::output;
 
@@ -51,8 +55,12 @@ pub(crate) struct Health {
     pub(crate) level: Level,
     /// What is wrong, gravest first.
     pub(crate) troubles: Vec<String>,
-    /// Stores that may fail now without any key becoming unavailable, as far as is known.
+    /// Stores that may fail before the worst region has no majority of live, caught-up voters.
     pub(crate) survives: u64,
+    /// The same for the members of placement.
+    pub(crate) placement_survives: u64,
+    /// How many of the troubles are placement rules that the stores cannot satisfy.
+    unsatisfiable_rules: usize,
     /// Regions, with the sentinel.
     pub(crate) regions: u64,
     /// Regions with fewer live replicas than wanted.
@@ -69,6 +77,11 @@ impl Health {
     /// True where nothing is wrong.
     pub(crate) fn is_healthy(&self) -> bool {
         self.level == Level::Healthy
+    }
+
+    /// Returns whether nothing is wrong that waiting could fix. An unsatisfiable rule needs a person.
+    pub(crate) fn is_settled(&self) -> bool {
+        self.troubles.len() == self.unsatisfiable_rules
     }
 }
 
@@ -96,7 +109,8 @@ impl fmt::Display for Health {
 }
 
 /// Judges what placement says.
-pub(crate) fn judge(status: &StatusResponse) -> Health {
+pub(crate) fn judge(report: &ClusterReport) -> Health {
+    let status = &report.status;
     let mut grave = Vec::new();
     let mut unknown = Vec::new();
     let mut mild = Vec::new();
@@ -110,7 +124,7 @@ pub(crate) fn judge(status: &StatusResponse) -> Health {
     if status.leaderless > 0 {
         grave.push(format!("{} regions without a leader", status.leaderless));
     }
-    if status.without_quorum > 0 && status.stores.iter().any(|store| store.state != "Up") {
+    if status.without_quorum > 0 {
         let regions = output::plural(status.without_quorum, "region");
         grave.push(format!(
             "{regions} without a majority: start their stores, or see `quorate recover plan`"
@@ -124,23 +138,30 @@ pub(crate) fn judge(status: &StatusResponse) -> Health {
         let (told, of) = (status.reported_stores, status.reporting_stores);
         unknown.push(format!("recent: {told} of {of} stores have reported to the new leader"));
     }
-    let counted = status.stores.iter().filter(|store| store.state != "Left");
-    let away: Vec<&StoreStatus> = counted.filter(|store| !is_serving(store)).collect();
-    for store in &away {
-        let id = store.store.as_ref().map_or(0, |store| store.id);
-        let silent = store.silent_ms / 1000;
-        mild.push(format!("s{id} {} (silent {silent} s)", store.state.to_lowercase()));
-    }
-    for member in status.members.iter().filter(|member| !member.healthy) {
-        mild.push(format!("{} is away", member.name));
-    }
+    mild.extend(status.stores.iter().filter_map(|store| store_trouble(report, store)));
+    let mut rules = Vec::new();
     for condition in &status.conditions {
-        let troubles = if condition.kind == KEYS_WITHOUT_REGION { &mut grave } else { &mut mild };
+        let troubles = match condition.kind.as_str() {
+            KEYS_WITHOUT_REGION => &mut grave,
+            RULE_UNSATISFIABLE => &mut rules,
+            // The store's state has already said so.
+            STORE_SILENT if is_shown_as_silent(report, &condition.process) => continue,
+            _ => &mut mild,
+        };
         troubles.push(format!("{} {}", condition.process, condition.text));
     }
-    if status.under_replicated > 0 && away.is_empty() {
+    if status.under_replicated > 0 && mild.is_empty() {
         mild.push("replicas are missing".to_owned());
     }
+    for member in &status.members {
+        if !member.healthy {
+            mild.push(format!("{} is away", member.name));
+        } else if !member.learner && is_lagging(report, member) {
+            mild.push(format!("{} is catching up", member.name));
+        }
+    }
+    let unsatisfiable_rules = rules.len();
+    mild.extend(rules);
     let level = match (grave.is_empty(), unknown.is_empty(), mild.is_empty()) {
         (false, _, _) => Level::Unavailable,
         (true, false, _) => Level::Unknown,
@@ -149,17 +170,19 @@ pub(crate) fn judge(status: &StatusResponse) -> Health {
     };
     grave.extend(unknown);
     grave.extend(mild);
-    let tolerated = u64::from(status.replicas.saturating_sub(1) / 2);
-    // One that has yet to report may be away.
-    let unheard = status.reporting_stores.saturating_sub(status.reported_stores);
-    // One whose disk hangs reports, and does not vote.
-    let stalled =
-        status.stores.iter().filter(|store| is_serving(store) && is_stalled(status, store));
-    let missing = (away.len() + stalled.count()) as u64 + u64::from(unheard);
+    let voters = status.members.iter().filter(|member| !member.learner);
+    let caught_up = voters.clone().filter(|member| member.healthy && !is_lagging(report, member));
     Health {
         level,
         troubles: grave,
-        survives: tolerated.saturating_sub(missing),
+        survives: match &report.resilience {
+            Some(measured) => measured.tolerated_store_failures.into(),
+            // An older leader does not measure it: claim a reserve only if nothing is wrong.
+            None if level == Level::Healthy => (status.replicas.saturating_sub(1) / 2).into(),
+            None => 0,
+        },
+        placement_survives: caught_up.count().saturating_sub(voters.count() / 2 + 1) as u64,
+        unsatisfiable_rules,
         regions: status.regions,
         under_replicated: status.under_replicated,
         moving: status.operators,
@@ -168,14 +191,40 @@ pub(crate) fn judge(status: &StatusResponse) -> Health {
     }
 }
 
+/// Describes what is wrong with a store according to its state, if anything.
+fn store_trouble(report: &ClusterReport, entry: &StoreStatus) -> Option<String> {
+    let (id, silent) = (store_id(entry), entry.silent_ms / 1000);
+    if entry.store.as_ref().is_some_and(|store| store.state() == metapb::StoreState::Offline) {
+        // A leader of this release reports a condition for as long as replicas remain there.
+        return report
+            .resilience
+            .is_none()
+            .then(|| format!("another store has the address of {id}"));
+    }
+    match entry.state.as_str() {
+        "Up" | "Leaving" | "Left" => None,
+        SILENT => Some(format!("{id} silent ({silent} s)")),
+        state => Some(format!("{id} {} (silent {silent} s)", state.to_lowercase())),
+    }
+}
+
+fn is_shown_as_silent(report: &ClusterReport, name: &str) -> bool {
+    report.status.stores.iter().any(|it| it.state == SILENT && store_id(it).to_string() == name)
+}
+
+/// Returns the id of a listed store.
+pub(super) fn store_id(entry: &StoreStatus) -> StoreId {
+    StoreId(entry.store.as_ref().map_or(0, |store| store.id))
+}
+
 /// True for a store that does its work.
-fn is_serving(store: &StoreStatus) -> bool {
+pub(super) fn is_serving(store: &StoreStatus) -> bool {
     matches!(store.state.as_str(), "Up" | "Leaving")
 }
 
-fn is_stalled(status: &StatusResponse, store: &StoreStatus) -> bool {
-    let name = format!("s{}", store.store.as_ref().map_or(0, |store| store.id));
-    status.conditions.iter().any(|it| it.process == name && it.kind == "disk-stalled")
+/// Returns whether a placement member is far behind its leader.
+pub(super) fn is_lagging(report: &ClusterReport, member: &MemberStatus) -> bool {
+    report.resilience.as_ref().is_some_and(|it| it.lagging_member_ids.contains(&member.id))
 }
 
 /// Share of its disk that is used, in percent.
@@ -188,9 +237,16 @@ pub(crate) fn used_percent(store: &StoreStatus) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use quorate_proto::wire::metapb::Store;
-    use quorate_proto::wire::placement::{Condition, MemberStatus, StoreReport};
+    use quorate_proto::wire::placement::{
+        Condition, ResilienceResponse, StatusResponse, StoreReport,
+    };
 
     use super::*;
+
+    /// Judges the status as that of an older leader.
+    fn judge(status: &StatusResponse) -> Health {
+        super::judge(&ClusterReport::new(status.clone(), None))
+    }
 
     fn store(id: u64, state: &str) -> StoreStatus {
         StoreStatus {
@@ -201,7 +257,7 @@ mod tests {
                 available_bytes: 50 + id,
                 ..StoreReport::default()
             }),
-            silent_ms: 12_000,
+            silent_ms: if state == "Up" { 500 } else { 12_000 },
             ..StoreStatus::default()
         }
     }
@@ -244,6 +300,26 @@ mod tests {
         let line = health.to_string();
         assert!(line.starts_with("DEGRADED · s2 down (silent 12 s) · survives no store failure"));
         assert!(line.contains("24 under-replicated"), "{line}");
+    }
+
+    #[test]
+    fn an_older_leader_is_not_believed_that_a_silent_store_is_up() {
+        let mut status = status();
+        status.stores[1].silent_ms = 3_000;
+        let health = judge(&status);
+        assert_eq!((health.level, health.survives), (Level::Degraded, 0));
+        assert_eq!(health.troubles, ["s2 silent (3 s)"]);
+    }
+
+    #[test]
+    fn an_unsatisfiable_rule_degrades_but_is_not_waited_for() {
+        let mut status = status();
+        let kind = RULE_UNSATISFIABLE.to_owned();
+        status.conditions.push(Condition { kind, ..Condition::default() });
+        let measured = ResilienceResponse { tolerated_store_failures: 2, ..Default::default() };
+        let health = super::judge(&ClusterReport::new(status, Some(measured)));
+        assert_eq!((health.level, health.survives), (Level::Degraded, 2));
+        assert!(health.is_settled());
     }
 
     #[test]

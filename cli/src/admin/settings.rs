@@ -48,7 +48,9 @@ pub(crate) async fn settings(command: SettingsCommand) -> CliResult {
         }
         SettingsCommand::Set { settings, common } => {
             let placement = common.connection.placement_client().await?;
-            (placement.change_settings(settings.clone()).await?, Some(settings), common)
+            let all = placement.change_settings(settings.clone()).await?;
+            super::report::warn_of_unsatisfiable_rules(&placement).await;
+            (all, Some(settings), common)
         }
     };
     let is_meant = |setting: &&Setting| {

@@ -4,6 +4,8 @@ use quorate_proto::wire::placement::{CollectionStatus, MemberStatus, StatusRespo
 use serde_json::{Value, json};
 
 use super::health::{self, Health, Level};
+use super::recover::without_placement;
+use super::report::ClusterReport;
 use super::store::stores;
 use super::transport;
 use crate::cluster::find::ConnectArgs;
@@ -25,10 +27,11 @@ pub(crate) struct StatusArgs {
 /// # Errors
 /// Nobody answers, or the cluster is not healthy.
 pub(crate) async fn status(args: &StatusArgs) -> CliResult {
-    let placement = args.connection.placement_client().await;
-    let status = placement.map_err(super::recover::without_placement)?.status().await?;
-    let health = health::judge(&status);
-    output::emit(&render(&status, &health, args.shape.format()))?;
+    let placement = args.connection.placement_client().await.map_err(without_placement)?;
+    let report = ClusterReport::fetch(&placement).await;
+    let report = report.map_err(|error| without_placement(error.into()))?;
+    let health = health::judge(&report);
+    output::emit(&render(&report.status, &health, args.shape.format()))?;
     match health.level {
         Level::Healthy => Ok(()),
         Level::Degraded | Level::Unknown | Level::Unavailable => {
@@ -66,11 +69,13 @@ pub(super) fn document(status: &StatusResponse, health: &Health) -> Value {
         "health": health.level.to_string(),
         "troubles": health.troubles,
         "survives_store_failures": health.survives,
+        "survives_placement_failures": health.placement_survives,
         "regions": status.regions,
         "tls": transport::document(&status.transports),
         "replicas": status.replicas,
         "under_replicated": status.under_replicated,
         "leaderless": status.leaderless,
+        "without_quorum": status.without_quorum,
         "stopped": status.stopped,
         "unreported": status.unreported,
         "reported_stores": status.reported_stores,
@@ -139,6 +144,10 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
+    fn judge(status: &StatusResponse) -> Health {
+        health::judge(&ClusterReport::new(status.clone(), None))
+    }
+
     fn example() -> StatusResponse {
         StatusResponse {
             cluster_id: u64::MAX,
@@ -160,7 +169,7 @@ mod tests {
     #[test]
     fn plain_lines_say_what_they_are_about() {
         let status = example();
-        let text = render(&status, &health::judge(&status), Format::Plain);
+        let text = render(&status, &judge(&status), Format::Plain);
         let kinds: Vec<&str> = text.lines().filter_map(|line| line.split('\t').next()).collect();
         assert_eq!(kinds, ["health", "placement"]);
         assert!(text.contains("placement-1\t127.0.0.1:2379\tleader\tup"));
@@ -178,7 +187,7 @@ mod tests {
         };
         let shown = |collection, format| {
             let status = StatusResponse { collection: Some(collection), ..example() };
-            render(&status, &health::judge(&status), format)
+            render(&status, &judge(&status), format)
         };
         let line = |collection| shown(collection, Format::Plain).lines().nth(1).unwrap().to_owned();
         let point =
@@ -205,7 +214,7 @@ mod tests {
     #[test]
     fn json_keeps_large_ids_whole() {
         let status = example();
-        let text = render(&status, &health::judge(&status), Format::Json);
+        let text = render(&status, &judge(&status), Format::Json);
         let document: Value = serde_json::from_str(&text).unwrap();
         assert_eq!(document["cluster_id"], u64::MAX.to_string());
         assert_eq!(document["placement"][0]["role"], "leader");

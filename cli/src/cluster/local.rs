@@ -18,6 +18,7 @@ use super::pid::ProcessIdentity;
 use super::spawn::{Bond, Launch};
 use super::{members, ports, probe};
 use crate::admin::health;
+use crate::admin::report::ClusterReport;
 use crate::exit::{CliFailure, CliResult, Code};
 use crate::output;
 
@@ -242,10 +243,18 @@ impl LocalCluster {
     /// # Errors
     /// Nobody answers until then.
     pub(crate) async fn status(&self, deadline: Instant) -> CliResult<StatusResponse> {
+        Ok(self.report(deadline).await?.status)
+    }
+
+    /// [`Self::status`] with the failures that the cluster tolerates.
+    ///
+    /// # Errors
+    /// Nobody answers until then.
+    pub(crate) async fn report(&self, deadline: Instant) -> CliResult<ClusterReport> {
         let placement = self.placement(deadline).await?;
-        let status = placement.status().await?;
+        let report = ClusterReport::fetch(&placement).await?;
         members::keep(&self.folder, &self.cluster, &placement);
-        Ok(status)
+        Ok(report)
     }
 
     async fn placement(&self, deadline: Instant) -> CliResult<PlacementClient> {
@@ -322,10 +331,10 @@ impl LocalCluster {
     /// That is not so in time.
     pub(crate) async fn healthy(&mut self, deadline: Instant) -> CliResult<StatusResponse> {
         loop {
-            let status = self.status(deadline).await?;
+            let report = self.report(deadline).await?;
             let stores = self.cluster.of(ProcessRole::Store).count();
-            let health = health::judge(&status);
-            let is_well = health.is_healthy() && status.stores.len() >= stores;
+            let (health, status) = (health::judge(&report), report.status);
+            let is_well = health.is_settled() && status.stores.len() >= stores;
             if is_well && self.knows_all_regions(deadline).await? {
                 if self.cluster.cluster_id.is_none() {
                     self.cluster.cluster_id = Some(status.cluster_id);

@@ -2,16 +2,14 @@
 //!
 //! A process is told to end, hands its leaders over, and is started again; the next one's turn
 //! comes when the cluster is whole: every process ready, every region with all its replicas and a
-//! leader, every replica caught up. Where that is not so, ending one more could cost a quorum, so
+//! leader, and `quorate may-stop` agrees. If that is not so, ending one more could cost a quorum, so
 //! the command stops and says what is missing. Placement members come last: stores that leave need
 //! placement.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use quorate_client::{PlacementClient, PlacementOptions};
-use quorate_proto::wire::placement::ReplicaStatus;
 
 use super::description::ProcessRole;
 use super::end;
@@ -19,16 +17,12 @@ use super::find;
 use super::local::LocalCluster;
 use super::probe;
 use super::spawn::Bond;
-use crate::admin::health;
+use crate::admin::{StopVerdict, health, stop_verdict};
 use crate::exit::{CliFailure, CliResult, Code};
 use crate::output;
 
 /// Between two looks at whether a process has caught up.
 const POLL: Duration = Duration::from_millis(200);
-/// How far behind a replica may be to count as caught up, in log entries: what is on its way.
-const BEHIND: u64 = 1_000;
-/// Most regions that are looked at.
-const REGIONS: usize = 1_000_000;
 
 /// Restarts every process, one after the other.
 #[derive(Clone, Debug, clap::Args)]
@@ -136,7 +130,7 @@ async fn client(local: &LocalCluster, deadline: Instant) -> CliResult<PlacementC
 /// Waits until one more process may be ended without harm.
 async fn whole(local: &LocalCluster, next: &str, deadline: Instant) -> CliResult {
     loop {
-        let Some(why) = in_the_way(local, deadline).await? else { return Ok(()) };
+        let Some(why) = in_the_way(local, next, deadline).await? else { return Ok(()) };
         if Instant::now() >= deadline {
             return Err(CliFailure {
                 code: Code::Degraded,
@@ -150,9 +144,12 @@ async fn whole(local: &LocalCluster, next: &str, deadline: Instant) -> CliResult
     }
 }
 
-/// Why no process may be ended now, in words; `None` where one may.
-async fn in_the_way(local: &LocalCluster, deadline: Instant) -> CliResult<Option<String>> {
-    // Placement believes in a store for a while after its last word: look at the processes first.
+/// Returns why the process `next` must not be stopped now, if there is a reason.
+async fn in_the_way(
+    local: &LocalCluster,
+    next: &str,
+    deadline: Instant,
+) -> CliResult<Option<String>> {
     let members = &local.cluster().members;
     if let Some(away) = members.iter().find(|member| member.running().is_none()) {
         return Ok(Some(format!("{} does not run", away.name())));
@@ -163,51 +160,18 @@ async fn in_the_way(local: &LocalCluster, deadline: Instant) -> CliResult<Option
     if let Some(busy) = members.iter().find(|member| !is_ready(&member.status_address)) {
         return Ok(Some(format!("{} is not ready", busy.name())));
     }
-    let health = health::judge(&local.status(deadline).await?);
-    if health.is_healthy() {
-        return behind(local, deadline).await;
+    let health = health::judge(&local.report(deadline).await?);
+    if !health.is_settled() {
+        return Ok(health.troubles.first().cloned());
     }
-    Ok(Some(health.troubles.first().cloned().unwrap_or_else(|| health.level.to_string())))
-}
-
-/// A replica that has not caught up, in words. Only regions with a replica that is away or behind
-/// are reported with their progress, so that others need no look.
-async fn behind(local: &LocalCluster, deadline: Instant) -> CliResult<Option<String>> {
     let placement = client(local, deadline).await?;
-    let regions = placement.scan_regions(Bytes::new(), Bytes::new(), REGIONS).await?;
-    for info in &regions {
-        let told = match placement.explain_region(info.region.id).await {
-            Ok(told) => told,
-            // It was merged or split since the look.
-            Err(quorate_client::Error::Refused { .. }) => continue,
-            Err(error) => return Err(error.into()),
-        };
-        let lagging = told.replicas.iter().find(|replica| lags(replica, told.last_index));
-        if let Some(peer) = lagging.and_then(|replica| replica.peer) {
-            return Ok(Some(format!("{} has not caught up on s{}", info.region.id, peer.store_id)));
+    match stop_verdict(&placement, &local.member(next)?.address).await? {
+        StopVerdict::Safe(_) => Ok(None),
+        // No better moment will come.
+        StopVerdict::OnlyVoter(reason) => {
+            output::note(&format!("{reason}: requests to it wait until {next} is back"));
+            Ok(None)
         }
-    }
-    Ok(None)
-}
-
-/// Nothing is reported of one that has caught up. One that needs a snapshot has no match either,
-/// after a change of the leader: it is pending.
-fn lags(replica: &ReplicaStatus, last_index: u64) -> bool {
-    let match_index = replica.match_index;
-    replica.pending || (match_index > 0 && match_index + BEHIND < last_index)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_replica_that_needs_a_snapshot_has_not_caught_up() {
-        let caught_up = ReplicaStatus::default();
-        assert!(!lags(&caught_up, 50_000));
-        let near = ReplicaStatus { match_index: 49_500, ..caught_up.clone() };
-        assert!(!lags(&near, 50_000));
-        assert!(lags(&ReplicaStatus { match_index: 40_000, ..caught_up.clone() }, 50_000));
-        assert!(lags(&ReplicaStatus { pending: true, ..caught_up }, 50_000), "its match is 0");
+        StopVerdict::Unsafe(reason) => Ok(Some(reason)),
     }
 }

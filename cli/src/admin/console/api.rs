@@ -22,7 +22,7 @@ use crate::admin::{events, id, region};
 use crate::output;
 
 /// How long all browsers get the same overview.
-const SHARED_FOR: Duration = Duration::from_secs(1);
+const SHARED_FOR: Duration = Duration::from_millis(250);
 /// Regions of one page.
 const PAGE: u32 = 50;
 

@@ -10,6 +10,7 @@ use quorate_placement::core::heat::{HeatHistory, WINDOW_MS};
 use quorate_proto::wire::placement::EventsRequest;
 use serde_json::{Value, json};
 
+use crate::admin::report::ClusterReport;
 use crate::admin::{events, health, operator, scheduler, status};
 use crate::exit::{CliFailure, CliResult};
 
@@ -92,12 +93,15 @@ impl ConsoleSource {
 
     async fn cluster(&self) -> CliResult<Value> {
         let client = self.client().await?;
-        let (status, schedulers, operators) =
-            tokio::try_join!(client.status(), client.schedulers(), client.operators(0, true))?;
+        let (report, schedulers, operators) = tokio::try_join!(
+            ClusterReport::fetch(client),
+            client.schedulers(),
+            client.operators(0, true)
+        )?;
         let newest = EventsRequest { limit: EVENTS, ..EventsRequest::default() };
         let newest = events::kept(client, newest).await?;
         Ok(json!({
-            "status": status::document(&status, &health::judge(&status)),
+            "status": status::document(&report.status, &health::judge(&report)),
             "schedulers": scheduler::table(&schedulers).to_json(),
             "operators": operators.iter().map(operator::object).collect::<Value>(),
             "events": newest.iter().map(events::object).collect::<Value>(),

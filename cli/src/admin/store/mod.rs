@@ -11,6 +11,7 @@ use quorate_proto::wire::placement::StoreStatus;
 use serde_json::{Value, json};
 
 use super::health::used_percent;
+use super::report::ClusterReport;
 use crate::cluster::find::ConnectArgs;
 use crate::exit::CliResult;
 use crate::output::{self, Table};
@@ -29,8 +30,8 @@ pub(crate) struct ListArgs {
 /// # Errors
 /// Nobody answers.
 pub(crate) async fn list(args: &ListArgs) -> CliResult {
-    let status = args.connection.placement_client().await?.status().await?;
-    output::emit(&stores(&status.stores).render(args.shape.format()))
+    let report = ClusterReport::fetch(&args.connection.placement_client().await?).await?;
+    output::emit(&stores(&report.status.stores).render(args.shape.format()))
 }
 
 /// Stores as a table.

@@ -7,6 +7,7 @@ use quorate_proto::wire::placement::{
 use serde_json::json;
 
 use super::super::id::store_id;
+use super::super::report::ClusterReport;
 use super::watch::watch;
 use crate::cluster::find::ConnectArgs;
 use crate::exit::{CliFailure, CliResult};
@@ -79,7 +80,7 @@ pub(crate) async fn remove(args: &RemoveArgs) -> CliResult {
 /// The old store is alive, the new one is not up, or placement refuses.
 pub(crate) async fn replace(args: &ReplaceArgs) -> CliResult {
     let placement = args.connection.placement_client().await?;
-    let silent = check(&placement.status().await?, args.store, args.with)?;
+    let silent = check(&ClusterReport::fetch(&placement).await?.status, args.store, args.with)?;
     let request = RemoveStoreRequest {
         store_id: args.store.get(),
         cancel: false,

@@ -6,8 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures::{StreamExt as _, stream};
 use quorate_client::{Error, PlacementClient, RegionInfo, Result};
-use quorate_proto::wire::placement::{OperatorStatus, StatusResponse};
+use quorate_proto::wire::placement::OperatorStatus;
 use quorate_proto::{KeyRange, RegionId, StoreId};
+
+use crate::admin::report::ClusterReport;
 
 /// Regions that are asked about out of turn.
 const BUSIEST: usize = 32;
@@ -17,7 +19,7 @@ const CONCURRENCY: usize = 16;
 /// The cluster at one moment.
 #[derive(Default)]
 pub(super) struct TopSample {
-    pub(super) status: StatusResponse,
+    pub(super) report: ClusterReport,
     pub(super) operators: Vec<OperatorStatus>,
     pub(super) regions: Vec<TopRegion>,
 }
@@ -87,9 +89,9 @@ impl TopSampler {
     /// Gives `count` more regions their turn.
     pub(super) async fn sample(&mut self, count: usize) -> Result<TopSample> {
         let placement = &self.placement;
-        let (status, operators) =
-            tokio::try_join!(placement.status(), placement.operators(0, false))?;
-        if self.waiting.is_empty() && status.bootstrapped {
+        let (report, operators) =
+            tokio::try_join!(ClusterReport::fetch(placement), placement.operators(0, false))?;
+        if self.waiting.is_empty() && report.status.bootstrapped {
             let regions = placement.scan_regions("", "", 0).await?;
             let ids: BTreeSet<RegionId> = regions.iter().map(|info| info.region.id).collect();
             self.known.retain(|id, _| ids.contains(id));
@@ -117,6 +119,6 @@ impl TopSampler {
                 Err(error) => return Err(error),
             };
         }
-        Ok(TopSample { status, operators, regions: self.known.values().cloned().collect() })
+        Ok(TopSample { report, operators, regions: self.known.values().cloned().collect() })
     }
 }

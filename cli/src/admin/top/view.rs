@@ -60,7 +60,7 @@ impl TopView {
     /// All of it, with whole keys.
     pub(super) fn report(&mut self, format: Format, now: SystemTime) -> String {
         self.order.sort(&mut self.sample.regions);
-        let health = health::judge(&self.sample.status);
+        let health = health::judge(&self.sample.report);
         let tables = [
             ("store", self.stores(format)),
             ("operator", operator::table(&self.sample.operators, now)),
@@ -94,7 +94,7 @@ impl TopView {
         now: SystemTime,
     ) -> Vec<StyledContent<String>> {
         self.order.sort(&mut self.sample.regions);
-        let health = health::judge(&self.sample.status);
+        let health = health::judge(&self.sample.report);
         let (headline, colour) = match (&self.trouble, health.level) {
             (Some(why), _) => (format!("NO ANSWER · these figures are old · {why}"), Color::Red),
             (None, Level::Healthy) => (health.to_string(), Color::Green),
@@ -139,7 +139,7 @@ impl TopView {
             "store", "state", reads, writes, "load", "regions", "leaders", "data", "disk",
             "address",
         ]);
-        let mut entries: Vec<_> = self.sample.status.stores.iter().collect();
+        let mut entries: Vec<_> = self.sample.report.status.stores.iter().collect();
         // Where not all fit, those in trouble are seen.
         entries.retain(|entry| entry.state != "Left");
         entries.sort_by_key(|entry| entry.state == "Up");

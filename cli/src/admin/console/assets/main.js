@@ -8,7 +8,7 @@ import { regions } from "./regions.js";
 import { badge, clock, empty, route } from "./widgets.js";
 
 const VIEWS = new Map(Object.entries({ overview, heat, regions, scheduling, events }));
-const REFRESH_MS = 2000;
+const REFRESH_MS = 1000;
 const TIMEOUT_MS = 10000;
 
 /** By name: `{ url, data, at, error }`. A failure keeps what the same URL answered before. */

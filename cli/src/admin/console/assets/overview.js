@@ -77,10 +77,23 @@ function health(status, outage) {
 function advice(status) {
   const command = (text) => h("code.command", `quorate ${text}`);
   const steps = [];
-  for (const { store, address, state } of status.stores) {
-    if (state !== "suspect" && state !== "down") continue;
-    const replace = command(`store replace ${store} --with STORE`);
-    steps.push([`Start ${store} at ${address}. If it is lost for good: `, replace]);
+  const away = status.stores.filter(({ state }) => ["silent", "suspect", "down"].includes(state));
+  for (const { store, address } of away) {
+    if (status.without_quorum) {
+      // Without a majority no replica can be replaced.
+      if (address) steps.push(`Start ${store} at ${address}.`);
+    } else if (address) {
+      const replace = command(`store replace ${store} --with STORE`);
+      steps.push([`Start ${store} at ${address}. If it is lost for good: `, replace]);
+    } else {
+      const remove = command(`store remove ${store} --dead`);
+      steps.push([`Another store has the address of ${store}. Take it off the list: `, remove]);
+    }
+  }
+  if (status.without_quorum) {
+    const lost = away.map(({ store }) => store).join(",") || "STORES";
+    const reason = `Without a majority: ${plural(status.without_quorum, "region")}. `;
+    steps.push([reason, "If the stores are lost for good: ", command(`recover plan --lost ${lost}`)]);
   }
   for (const { placement, address, state } of status.placement) {
     if (state !== "up") steps.push(`Start ${placement} at ${address}, or repair its network.`);

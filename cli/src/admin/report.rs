@@ -1,0 +1,60 @@
+//! What placement reports about the cluster's health, from a leader of this release or an older one.
+
+use quorate_client::{Error, PlacementClient};
+use quorate_placement::core::leader::availability::{RULE_UNSATISFIABLE, SILENT, STORE_SILENT};
+use quorate_placement::core::responsiveness::SILENT_AFTER;
+use quorate_proto::wire::placement::{ResilienceResponse, StatusResponse};
+
+use crate::output;
+
+/// The cluster at one moment.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ClusterReport {
+    /// The status. A store that has stopped responding has the state [`SILENT`] instead of `Up`.
+    pub(crate) status: StatusResponse,
+    /// The tolerated failures, without the status. `None` if the leader runs an older release.
+    pub(crate) resilience: Option<ResilienceResponse>,
+}
+
+impl ClusterReport {
+    /// Asks the placement leader.
+    ///
+    /// # Errors
+    /// No leader responds, or it refuses.
+    pub(crate) async fn fetch(placement: &PlacementClient) -> Result<Self, Error> {
+        match placement.resilience().await {
+            Ok(mut resilience) => {
+                Ok(Self::new(resilience.status.take().unwrap_or_default(), Some(resilience)))
+            }
+            // An older leader does not know the call. Any other refusal is repeated by this one.
+            Err(Error::Refused { .. }) => Ok(Self::new(placement.status().await?, None)),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Marks the silent stores. An older leader does not name them, so their last report decides.
+    pub(crate) fn new(mut status: StatusResponse, resilience: Option<ResilienceResponse>) -> Self {
+        for entry in status.stores.iter_mut().filter(|entry| entry.state == "Up") {
+            let name = format!("s{}", entry.store.as_ref().map_or(0, |store| store.id));
+            let is_silent = match resilience {
+                Some(_) => {
+                    status.conditions.iter().any(|it| it.process == name && it.kind == STORE_SILENT)
+                }
+                None => u128::from(entry.silent_ms) >= SILENT_AFTER.as_millis(),
+            };
+            if is_silent {
+                SILENT.clone_into(&mut entry.state);
+            }
+        }
+        Self { status, resilience }
+    }
+}
+
+/// Prints a warning for each placement rule that the stores cannot satisfy. The caller's change is
+/// already made, so a failure to ask is not an error.
+pub(super) async fn warn_of_unsatisfiable_rules(placement: &PlacementClient) {
+    let conditions = placement.status().await.map(|status| status.conditions).unwrap_or_default();
+    for condition in conditions.iter().filter(|it| it.kind == RULE_UNSATISFIABLE) {
+        output::note(&format!("warning: {} {}", condition.process, condition.text));
+    }
+}

@@ -1,0 +1,103 @@
+//! `status`, the metrics and `may-stop` follow killed, paused and wiped processes.
+//!
+//! Stores are suspected only after an hour here, so whatever these tests see comes from the fast
+//! failure detector.
+
+use std::time::Duration;
+
+use quorate_tests::process::{Cluster, ClusterShape, TestProcess, until};
+
+const PATIENCE: Duration = Duration::from_secs(60);
+
+async fn start(placements: usize) -> Cluster {
+    let cluster = Cluster::start(ClusterShape { placements, ..ClusterShape::default() }).await;
+    let never = ["settings", "set", "store.suspect_ms=3600000", "store.down_ms=7200000"];
+    cluster.quorate(&never).with_code(0);
+    cluster
+}
+
+/// Waits until the command exits with that code and prints all of the words.
+fn says(cluster: &Cluster, command: &str, code: i32, words: &[&str]) {
+    let arguments: Vec<&str> = command.split(' ').collect();
+    until(&format!("{command} says {words:?}"), PATIENCE, || {
+        let ran = cluster.quorate(&arguments);
+        let text = format!("{}{}", ran.stdout, ran.stderr);
+        let is_expected = ran.code == code && words.iter().all(|word| text.contains(word));
+        if is_expected { Ok(()) } else { Err(format!("exit code {}: {text}", ran.code)) }
+    });
+}
+
+fn has_metric(member: &TestProcess, sample: &str) {
+    until(sample, PATIENCE, || {
+        let page = member.page("/metrics").map_err(|error| error.to_string())?.body;
+        if page.lines().any(|line| line == sample) { Ok(()) } else { Err(page) }
+    });
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn health_follows_paused_and_killed_stores() {
+    let mut cluster = start(1).await;
+    let ids = cluster.store_ids();
+    let may_stop = format!("may-stop {}", ids[0]);
+    says(&cluster, &may_stop, 0, &["yes"]);
+    says(&cluster, "may-stop placement/1", 2, &["no", "only voter"]);
+    cluster.quorate(&["may-stop", "s999"]).refused(1, &["no store or placement member"]);
+
+    cluster.stores[1].pause();
+    // Asked once: the answer must not rest on a report from before the pause.
+    let refused = cluster.quorate(&["may-stop", &ids[0].to_string()]).with_code(2);
+    assert!(refused.stdout.contains("no majority"), "{}", refused.stdout);
+    let silent = format!("{} silent", ids[1]);
+    says(&cluster, "status", 2, &["DEGRADED", &silent, "survives no store failure"]);
+    says(&cluster, &format!("may-stop {}", cluster.stores[1].address), 0, &["yes"]);
+    has_metric(&cluster.placements[0], "quorate_placement_tolerated_store_failures 0");
+
+    cluster.stores[2].kill();
+    says(&cluster, "status", 3, &["UNAVAILABLE", "quorate recover plan"]);
+    has_metric(&cluster.placements[0], "quorate_placement_regions_without_quorum 2");
+    has_metric(&cluster.placements[0], "quorate_placement_stores_by_state{state=\"Silent\"} 2");
+    says(&cluster, &format!("store remove {} --dead", ids[2]), 1, &["quorate recover plan"]);
+
+    cluster.stores[1].resume();
+    cluster.stores[2].start();
+    cluster.quorate(&["may-stop", &ids[0].to_string(), "--wait", "50"]).with_code(0);
+    says(&cluster, "status", 0, &["HEALTHY · survives 1 store failure"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn health_returns_only_when_a_wiped_store_is_repaired() {
+    let mut cluster = start(1).await;
+    let ids = cluster.store_ids();
+    cluster.quorate(&["kv", "put", "a", "1"]).with_code(0);
+    cluster.quorate(&["scheduler", "pause", "replica-checker"]).with_code(0);
+    cluster.stores[2].kill();
+    std::fs::remove_dir_all(&cluster.stores[2].data).unwrap();
+    cluster.stores[2].start();
+    let lost = format!("{} has lost its data", ids[2]);
+    says(&cluster, "status", 2, &[&lost, "survives no store failure"]);
+    cluster.quorate(&["may-stop", &ids[0].to_string()]).with_code(2);
+
+    cluster.quorate(&["scheduler", "resume", "replica-checker"]).with_code(0);
+    says(&cluster, "status", 0, &["HEALTHY · survives 1 store failure"]);
+    cluster.stores[0].kill();
+    says(&cluster, "kv get a", 0, &["1"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn health_covers_placement_members_and_rules() {
+    let mut cluster = start(3).await;
+    let rule = "placement.rules=3 voters where zone=nowhere";
+    let warned = cluster.quorate(&["settings", "set", rule]).with_code(0).stderr;
+    assert!(warned.contains("cannot satisfy the rule"), "{warned}");
+    says(&cluster, "status", 2, &["zone=nowhere", "add 3 matching stores"]);
+
+    let leader = cluster.placement_leader().await;
+    let (away, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    let may_stop = format!("may-stop {}", cluster.placements[other].address);
+    says(&cluster, &may_stop, 0, &["2 of 3 voters"]);
+    cluster.placements[away].kill();
+    says(&cluster, &may_stop, 2, &["no majority", "is away"]);
+    let leader = cluster.placement_leader().await;
+    has_metric(&cluster.placements[leader], "quorate_placement_silent_members 1");
+    has_metric(&cluster.placements[leader], "quorate_placement_unsatisfiable_rules 1");
+}
