@@ -35,14 +35,35 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: Half of the placement members or more are away
-          description: Start them again. Nothing can be decided until a majority is back.
+          description: >
+            Start them again: nothing can be decided until a majority is back. If they are lost for good,
+            see `quorate recover placement`.
+
+      - alert: QuoratePlacementMemberMissing
+        # Either Prometheus or the leader of placement does not reach it.
+        expr: up{job="quorate-placement"} == 0 or quorate_placement_silent_members > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: A placement member has been away for five minutes
+          description: Placement tolerates one failure less. `quorate status` names the member.
+
+      - alert: QuorateStoreMissing
+        expr: up{job="quorate-store"} == 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has been away for five minutes"
+          description: Start the store again, or replace it.
 
       - alert: QuorateRegionQuorumLost
         expr: max(quorate_placement_regions_without_quorum * quorate_placement_leading) > 0
         labels: { severity: critical }
         annotations:
           summary: "{{ $value }} regions have lost their quorum"
-          description: Half of their voters or more are away. Start the stores again.
+          description: >
+            Half of their voters or more are away. Start the stores again; if they are lost for good,
+            see `quorate recover plan`.
 
       - alert: QuorateUnderReplicated
         expr: max(quorate_placement_under_replicated_regions * quorate_placement_leading) > 0
@@ -51,6 +72,14 @@ groups:
         annotations:
           summary: "{{ $value }} regions have fewer live voters than wanted"
           description: See `quorate operator list`, and `quorate region explain` for what one waits for.
+
+      - alert: QuorateRuleUnsatisfiable
+        expr: max(quorate_placement_unsatisfiable_rules) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} placement rules have too few matching stores"
+          description: "`quorate status` names them. Add stores, or change the rules."
 
       - alert: QuoratePartition
         # More are silent for placement than Prometheus finds away.
@@ -156,6 +185,18 @@ groups:
         annotations:
           summary: "99 % of writes take up to {{ $value }} s"
           description: A write is answered when a majority has synced it. Look for a slow disk.
+
+      - alert: QuorateRequestsAreSlow
+        # Each kind on its own, so that fast gets do not hide slow commits. A watch waits for changes
+        # on purpose.
+        expr: >
+          histogram_quantile(0.99, sum by (le, kind) (rate(
+          quorate_store_request_seconds_bucket{kind!="watch"}[5m]))) > 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "1 % of {{ $labels.kind }} requests take more than {{ $value | humanizeDuration }}"
+          description: Look for a slow disk, an overloaded store, large scans or contended locks.
 
       - alert: QuorateCertificateExpires
         expr: (quorate_tls_certificate_expiry_timestamp_seconds > 0) - time() < 30 * 86400
