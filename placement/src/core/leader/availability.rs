@@ -140,12 +140,12 @@ impl Leader {
                 && self.has_quorum(info, stores))
     }
 
-    /// Returns whether a region has fewer healthy voters than the rules want.
+    /// Returns whether a region has fewer healthy voters than the rules want, in either half of a joint
+    /// configuration.
     pub(super) fn is_under_replicated(&self, info: &RegionStatus, stores: &LiveStores) -> bool {
-        let [voters, _] = halves(info);
-        let healthy =
-            voters.filter(|peer| self.replica_health(info, peer, stores) > ReplicaHealth::Lagging);
-        healthy.count() < self.target(info)
+        let is_healthy =
+            |peer: &&Peer| self.replica_health(info, peer, stores) > ReplicaHealth::Lagging;
+        halves(info).into_iter().any(|half| half.filter(is_healthy).count() < self.target(info))
     }
 
     /// Returns how many caught-up voters a region has beyond a majority.
