@@ -24,7 +24,7 @@ enum Remote {
     /// Who may read, write, monitor and administer
     #[command(subcommand, after_help = admin::ROLE_HELP)]
     Role(admin::RoleCommand),
-    /// Transactions: a key's versions, and who holds which keys
+    /// Transactions: a key's versions, who holds which keys, and ending a stuck one
     #[command(subcommand)]
     Txn(txn::Txn),
     /// Backups in a folder or an S3 bucket: create, list, verify, restore

@@ -1,4 +1,5 @@
-//! `quorate txn`: what transactions have committed under a key, and what they hold at the moment.
+//! `quorate txn`: what transactions have committed under a key, what they hold at the moment, and how
+//! to end one that is stuck.
 
 use std::time::SystemTime;
 
@@ -39,9 +40,20 @@ pub(crate) enum Txn {
         #[command(flatten)]
         options: Options,
     },
+    /// End the transaction that locks a key: complete it if its primary has committed, else roll it back
+    Resolve {
+        /// A key that `quorate txn locks` lists
+        #[arg(allow_negative_numbers = true)]
+        key: String,
+        /// Also if its TTL has not expired; the commit of a client that is still running then fails
+        #[arg(long)]
+        force: bool,
+        #[command(flatten)]
+        options: Options,
+    },
 }
 
-/// What both take.
+/// What all of them take.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct Options {
     #[command(flatten)]
@@ -92,7 +104,35 @@ pub(crate) async fn run(command: Txn) -> CliResult {
             let waits = waits(&client, &locks).await?;
             output::emit(&held(&locks, &waits, SystemTime::now()).render(options.shape.format()))
         }
+        Txn::Resolve { key, force, options } => resolve(&key, force, &options).await,
     }
+}
+
+/// Ends the transaction that locks the key written as `text`, and prints its outcome.
+async fn resolve(text: &str, force: bool, options: &Options) -> CliResult {
+    let key = written(text, "key")?;
+    let client = options.connection.client().await?;
+    let behind = [key.as_ref(), &[0]].concat();
+    let Some(lock) = client.txn_locks(key, behind, 1).await?.pop() else {
+        let words = format!("no transaction holds {text}; `quorate txn locks` lists the locks");
+        return Err(CliFailure::error(words));
+    };
+    let start = lock.start.as_u64();
+    let resolved = match client.resolve_transaction(&lock, force).await {
+        Err(TxnError::Blocked { .. }) => {
+            return Err(CliFailure::error(format!(
+                "transaction {start} may still be running: its TTL of {} has not expired; --force \
+                 ends it anyway",
+                output::time(lock.life)
+            )));
+        }
+        resolved => resolved?,
+    };
+    let outcome = if resolved.committed.is_some() { "committed" } else { "rolled back" };
+    let committed = resolved.committed.map(|at| at.as_u64());
+    let mut table = Table::new(&["transaction", "outcome", "commit", "locks"]);
+    table.push(vec![json!(start), json!(outcome), json!(committed), json!(resolved.locks)]);
+    output::emit(&table.render(options.shape.format()))
 }
 
 /// Who waits for these locks.

@@ -87,7 +87,7 @@ pub use range::{IntoKeyRange, only, prefix};
 pub use raw_kv::{RawKv, WatchStream};
 pub use single::{Swap, Ttl};
 pub use stream::Scan;
-pub use txn::{KeyVersion, Transaction, TxnError, TxnLock, TxnResult};
+pub use txn::{KeyVersion, ResolvedTransaction, Transaction, TxnError, TxnLock, TxnResult};
 
 /// The code of the manual is tested with that of the comments.
 #[cfg(doctest)]

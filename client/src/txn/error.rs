@@ -22,7 +22,7 @@ pub enum TxnError {
     /// Another transaction that has not ended holds the key.
     #[error(
         "{} is held by the transaction that began at {}, which has not ended; run this one again, or see \
-         `quorate txn locks`",
+         `quorate txn locks` and `quorate txn resolve`",
         display(key), by.as_u64()
     )]
     Blocked {

@@ -120,7 +120,7 @@ impl Client {
         Ok(locks.into_iter().map(|lock| described(lock, now)).collect())
     }
 
-    async fn scan_locks(
+    pub(super) async fn scan_locks(
         &self,
         mut cursor: Bytes,
         end: Bytes,

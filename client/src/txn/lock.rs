@@ -34,9 +34,10 @@ pub(super) enum StatusVerdict {
     Forbid,
 }
 
-/// True where the client of a lock has been silent for too long.
+/// True where the client of a lock has been silent for too long. At [`Tso::MAX`] every lock has expired.
 pub(super) fn is_expired(lock: &LockInfo, now: Tso) -> bool {
-    Tso(lock.lock_version).physical_ms().saturating_add(lock.lock_ttl) < now.physical_ms()
+    now.is_max()
+        || Tso(lock.lock_version).physical_ms().saturating_add(lock.lock_ttl) < now.physical_ms()
 }
 
 /// True for a lock that was taken ahead of the commit.

@@ -32,6 +32,7 @@ mod run;
 mod writes;
 
 pub use self::{
+    end::ResolvedTransaction,
     error::{TxnError, TxnResult},
     inspect::{KeyVersion, TxnLock},
 };

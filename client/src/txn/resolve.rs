@@ -1,6 +1,6 @@
 //! Locks of others that are in the way: asks what became of their transactions, and releases them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -9,8 +9,8 @@ use quorate_proto::{
     Tso,
     wire::{
         kvrpcpb::{
-            CheckSecondaryLocksRequest, CheckTxnStatusRequest, Context, LockInfo,
-            PessimisticRollbackRequest, ResolveLockRequest, TxnContext,
+            CheckSecondaryLocksRequest, CheckTxnStatusRequest, CheckTxnStatusResponse, Context,
+            LockInfo, PessimisticRollbackRequest, ResolveLockRequest, TxnContext,
         },
         tikvpb::batch_commands_request::request::Cmd as Command,
     },
@@ -133,19 +133,29 @@ impl Client {
                 None => force_sync_commit = true,
             }
         }
+        let (mut primary, mut visited) = (lock.primary_lock.clone(), BTreeSet::new());
         loop {
             let request = CheckTxnStatusRequest {
-                primary_key: lock.primary_lock.clone(),
+                primary_key: primary.clone(),
                 lock_ts: lock.lock_version,
                 caller_start_ts: reader.0,
                 current_ts: now.0,
                 rollback_if_not_exist,
                 force_sync_commit,
                 resolving_pessimistic_lock: is_pessimistic(lock),
-                verify_is_primary: true,
+                verify_is_primary: !visited.contains(&primary),
                 ..CheckTxnStatusRequest::default()
             };
-            let answer = self.inner.call_one(attempt, &lock.primary_lock, request).await?;
+            let answer = self.inner.call_one(attempt, &primary, request).await?;
+            // A faulty client can name a primary whose lock names another key. To end its transaction
+            // anyway, follow the chain; in a cycle, the first key that is reached twice decides.
+            if now.is_max()
+                && !is_pessimistic(lock)
+                && let Some(named) = other_primary(&answer)
+            {
+                visited.insert(std::mem::replace(&mut primary, named));
+                continue;
+            }
             match judge(lock, now, answer)? {
                 StatusVerdict::Known(fate) => return Ok(fate),
                 StatusVerdict::Forbid => rollback_if_not_exist = true,
@@ -259,11 +269,18 @@ impl Client {
     }
 }
 
-/// Locks that are released in one way: those of one transaction, the pessimistic ones apart.
+/// Returns the primary that the queried key's lock names, if that is another key.
+fn other_primary(answer: &CheckTxnStatusResponse) -> Option<Bytes> {
+    let mismatch = answer.error.as_ref()?.primary_mismatch.as_ref()?;
+    Some(mismatch.lock_info.as_ref()?.primary_lock.clone())
+}
+
+/// Groups locks that share an outcome: same transaction and primary, the pessimistic ones apart.
 pub(super) fn by_transaction(locks: Vec<LockInfo>) -> impl Iterator<Item = Vec<LockInfo>> {
-    let mut transactions: BTreeMap<(u64, bool), Vec<LockInfo>> = BTreeMap::new();
+    let mut transactions: BTreeMap<(u64, bool, Bytes), Vec<LockInfo>> = BTreeMap::new();
     for lock in locks {
-        transactions.entry((lock.lock_version, is_pessimistic(&lock))).or_default().push(lock);
+        let group = (lock.lock_version, is_pessimistic(&lock), lock.primary_lock.clone());
+        transactions.entry(group).or_default().push(lock);
     }
     transactions.into_values()
 }
@@ -278,6 +295,14 @@ fn unlock(locks: &[LockInfo], commit_version: u64, context: Context) -> Command 
             PessimisticRollbackRequest { start_version, for_update_ts, keys, context: None };
         return request.command(context);
     }
-    let request = ResolveLockRequest { start_version, commit_version, keys, ..Default::default() };
+    // Tells the store that the commit was read from the primary, so it accepts any timestamp.
+    let committed_locks = Vec::from_iter((commit_version != 0).then_some(start_version));
+    let request = ResolveLockRequest {
+        context: Some(TxnContext { committed_locks, ..TxnContext::default() }),
+        start_version,
+        commit_version,
+        keys,
+        ..Default::default()
+    };
     request.command(context)
 }

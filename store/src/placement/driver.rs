@@ -140,6 +140,7 @@ impl AgentDriver {
             | AgentEvent::Swept(_, Ok(_))
             | AgentEvent::Ended(..)
             | AgentEvent::Chore(..)
+            | AgentEvent::TransactionsEnded(_)
             | AgentEvent::Changed(_)
             | AgentEvent::Stranger(_)
             | AgentEvent::Stop(_) => {}
@@ -239,10 +240,10 @@ impl AgentDriver {
                     async move { AgentEvent::Chore(call, serving.carry_out(transaction).await) };
                 work.tasks.spawn(chore);
             }
-            AgentEffect::EndTransactions(locks) => {
+            AgentEffect::EndTransactions(region, locks) => {
                 work.tasks.spawn(async move {
                     placement.end_transactions(locks).await;
-                    AgentEvent::Tick
+                    AgentEvent::TransactionsEnded(region)
                 });
             }
             AgentEffect::TransferLeader(region, to) => self.node.transfer_leader(region, to),

@@ -118,7 +118,7 @@ pub(crate) fn reports(effects: &[AgentEffect]) -> Vec<&StoreReport> {
 pub(crate) fn words(effects: &[AgentEffect]) -> Vec<String> {
     let word = |effect: &AgentEffect| match effect {
         AgentEffect::Chore(..) => "chore".to_owned(),
-        AgentEffect::EndTransactions(_) => "end transactions".to_owned(),
+        AgentEffect::EndTransactions(..) => "end transactions".to_owned(),
         AgentEffect::Connect => "connect".to_owned(),
         AgentEffect::Disconnect => "disconnect".to_owned(),
         AgentEffect::Report(report) => {

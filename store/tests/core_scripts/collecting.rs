@@ -58,7 +58,7 @@ impl Store {
                     let answer = self.carry_out(*chore);
                     effects.extend(self.script.step(AgentEvent::Chore(call, answer)));
                 }
-                AgentEffect::EndTransactions(locks) => self.old.extend(locks),
+                AgentEffect::EndTransactions(_, locks) => self.old.extend(locks),
                 _ => {}
             }
         }

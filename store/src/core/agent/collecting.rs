@@ -3,7 +3,8 @@
 //! Of each region that this store leads, and a few at a time:
 //!
 //! 1. It is *settled* up to the transaction safe point: it refuses what is older, whoever leads it, and what
-//!    older transactions have locked is brought to its end, until nothing of that is left.
+//!    older transactions have locked is brought to its end, until nothing of that is left. Locks are resolved
+//!    in batches; a full batch is followed by the next as soon as it has finished.
 //! 2. Placement hears of it with the next report. Once all regions are so far, it raises the safe point of
 //!    collection.
 //! 3. Up to that the region is *collected*.
@@ -14,18 +15,21 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use bytes::Bytes;
 use quorate_consensus::time::Instant;
 use quorate_proto::wire::placement::SafePoints;
 use quorate_proto::{RegionId, Term, Tso};
 
 use super::{Agent, AgentEffect};
 use crate::core::serving::RequestResult;
-use crate::core::transacting::{Chore, TxnTask, found};
+use crate::core::transacting::{Chore, LOCK_BATCH, TxnTask, found};
 
 /// Regions that are looked after at once.
 const AT_ONCE: usize = 4;
 /// Until a region is looked at again that was not finished.
 const PAUSE: Duration = Duration::from_millis(500);
+/// Longest wait for a full batch of locks to be resolved before the region is scanned again.
+const BATCH_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What is known, and under way.
 #[derive(Debug, Default)]
@@ -48,6 +52,10 @@ struct CollectedRegion {
     /// Its version, term and written bytes as last seen, and since when they are so, by placement's clock.
     seen: (u64, Term, u64),
     seen_ms: u64,
+    /// The last key of the latest batch of locks, if that batch was full.
+    batch_end: Option<Bytes>,
+    /// The batch being resolved is full and differs from the one before: the next follows at once.
+    has_backlog: bool,
 }
 
 impl CollectedRegion {
@@ -135,11 +143,25 @@ impl Agent {
                 all.round.push_back(id);
             }
             Chore::Settle(_) => {
-                all.paused.insert(id, now + PAUSE);
-                self.effects.push(AgentEffect::EndTransactions(locks));
+                let led = all.led.entry(id).or_default();
+                let batch_end = locks.get(LOCK_BATCH - 1).map(|lock| lock.key.clone());
+                // The same batch again means that none of it could be resolved: do not spin on it.
+                led.has_backlog = batch_end.is_some() && batch_end != led.batch_end;
+                led.batch_end = batch_end;
+                all.paused.insert(id, now + if led.has_backlog { BATCH_TIMEOUT } else { PAUSE });
+                self.effects.push(AgentEffect::EndTransactions(id, locks));
             }
             Chore::Collect(up_to) => all.led.entry(id).or_default().up_to = up_to,
             Chore::Open => {}
+        }
+    }
+
+    /// Schedules the next scan of a region whose batch of locks has been processed.
+    pub(super) fn transactions_ended(&mut self, id: RegionId) {
+        let all = &mut self.collecting;
+        all.paused.remove(&id);
+        if all.led.get_mut(&id).is_some_and(|led| std::mem::take(&mut led.has_backlog)) {
+            all.round.push_back(id);
         }
     }
 }

@@ -75,6 +75,8 @@ pub enum AgentEvent {
     Ended(u64, Result<(), String>),
     /// What came of [`AgentEffect::Chore`] of that number.
     Chore(u64, RequestResult),
+    /// An [`AgentEffect::EndTransactions`] of that region has finished, successfully or not.
+    TransactionsEnded(RegionId),
     /// A region was split, changed its replicas, or is led from here now.
     Changed(RegionId),
     /// Somebody speaks to a replica that is not here.
@@ -124,8 +126,8 @@ pub enum AgentEffect {
     /// Take a request of the store itself through its steps: [`AgentEvent::Chore`].
     Chore(u64, Box<TxnTask>),
     /// Find out what became of the transactions that have these locks, whose time is over, and release them.
-    /// Nobody waits for that: what is left is found again.
-    EndTransactions(Vec<LockInfo>),
+    /// [`AgentEvent::TransactionsEnded`] starts the region's next batch; what is left is found again.
+    EndTransactions(RegionId, Vec<LockInfo>),
     /// Hand leadership of a region over.
     TransferLeader(RegionId, NodeId),
     /// Host a group from now on.
@@ -231,6 +233,7 @@ impl Agent {
             AgentEvent::Swept(sweep, keys) => self.swept(sweep, keys, now),
             AgentEvent::Ended(call, result) => self.ended(call, result, now),
             AgentEvent::Chore(call, answer) => self.collected(call, answer, now),
+            AgentEvent::TransactionsEnded(region) => self.transactions_ended(region),
             AgentEvent::Changed(region) => self.reports.nudge(region),
             AgentEvent::Stranger(stranger) => self.meet(&stranger),
             AgentEvent::Stop(deadline) => self.stop(deadline, now),

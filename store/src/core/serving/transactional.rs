@@ -17,7 +17,8 @@ use crate::core::command::CommandError;
 use crate::core::read::TxnRead;
 use crate::core::transacting::{Locked, TxnCommand, TxnTask};
 use crate::core::txn::wire::{
-    keys_of, outcomes_of, pessimistic_lock_of, prewrite_of, read_at, region_context, status_of,
+    keys_of, lock_ttl_of, outcomes_of, pessimistic_lock_of, prewrite_of, read_at, region_context,
+    status_of,
 };
 use crate::core::txn::{Key, MvccError, encoded_range};
 
@@ -77,12 +78,10 @@ pub(super) fn parse(asked: Asked) -> (RequestKind, Result<ClientRequest, Request
         Asked::TxnHeartBeat(ask) => {
             let ask = *ask;
             let key = std::slice::from_ref(&ask.primary_lock);
-            let heart_beat =
-                keys_of(ask.start_version, key).map(|start_ts| TxnCommand::HeartBeat {
-                    start_ts,
-                    primary: ask.primary_lock,
-                    ttl_ms: ask.advise_lock_ttl,
-                });
+            let heart_beat = keys_of(ask.start_version, key).and_then(|start_ts| {
+                let ttl_ms = lock_ttl_of(ask.advise_lock_ttl)?;
+                Ok(TxnCommand::HeartBeat { start_ts, primary: ask.primary_lock, ttl_ms })
+            });
             (RequestKind::HeartBeat, write(ask.context, heart_beat))
         }
         Asked::CheckTxnStatus(mut ask) => {
@@ -196,7 +195,8 @@ fn patient(
     let context = context.unwrap_or_default();
     keyspace::check_version(context.api_version)?;
     let ask = ask.map_err(|error| RequestFailure::Invalid(error.to_string()))?;
-    let transaction = TxnTask::new(region_context(&context), ask, patience);
+    let mut transaction = TxnTask::new(region_context(&context), ask, patience);
+    transaction.note_timestamps(&context.committed_locks);
     Ok(ClientRequest::Transaction(Box::new(transaction)))
 }
 

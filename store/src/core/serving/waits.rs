@@ -56,7 +56,10 @@ impl ClientRequest {
                 let (region, command) = write.propose(directory, time.at(now))?;
                 FirstStep::Propose(region, command)
             }
-            Self::Transaction(task) => FirstStep::Transaction(task),
+            Self::Transaction(mut task) => {
+                task.compare_with_clock(time.latest(now));
+                FirstStep::Transaction(task)
+            }
             Self::Watch(poll) => FirstStep::Watch(poll),
         })
     }

@@ -19,8 +19,8 @@ use crate::core::serving::{RequestOutput, RequestResult};
 use crate::core::txn::wire::scanned_locks;
 use crate::core::txn::{self, CollectLimits, Collected, View};
 
-/// Locks that are told in one go.
-const LOCKS: usize = 256;
+/// Maximum number of locks that one [`Chore::Settle`] returns.
+pub const LOCK_BATCH: usize = 2_048;
 /// One command deletes few records: their keys may be long.
 const LIMITS: CollectLimits = CollectLimits { records: 16_384, deletions: 128 };
 
@@ -67,7 +67,7 @@ impl RunningChore {
         match self.chore {
             Chore::Open => Ok(Evaluated::Done(WriteBatch::new(), nothing())),
             Chore::Settle(up_to) => {
-                let locks = scan_locks(view, up_to, &self.range, LOCKS)?;
+                let locks = scan_locks(view, up_to, &self.range, LOCK_BATCH)?;
                 let response = Response::ScanLock(Box::new(scanned_locks(locks)));
                 Ok(match view.safe_point < up_to {
                     true => Evaluated::Raise(up_to, response),

@@ -37,8 +37,8 @@ use quorate_proto::RegionId;
 use quorate_proto::wire::kvrpcpb::LockInfo;
 
 pub(super) use self::ask::{Locked, TxnCommand};
-pub use self::chores::Chore;
 pub(super) use self::chores::found;
+pub use self::chores::{Chore, LOCK_BATCH};
 pub use self::published::Published;
 pub use self::scheduler::Leadership;
 use self::scheduler::TxnScheduler;

@@ -158,13 +158,20 @@ pub fn resolve_locks(
 ) -> Result<TxnEffect<()>, TxnFailure> {
     let mut writes = WriteBatch::with_capacity(2 * keys.len());
     for key in keys {
-        let Some(lock) = view.lock(key)? else { continue };
+        let Some(mut lock) = view.lock(key)? else { continue };
         match outcomes.get(&lock.start_ts) {
             None => {}
             Some(None) => roll_back(&mut writes, key, lock.start_ts, Some(&lock)),
             Some(Some(commit_ts)) => {
                 check_order(lock.start_ts, *commit_ts)?;
-                check_promise(&key.plain(), &lock, *commit_ts)?;
+                let plain = key.plain();
+                // A client can commit its primary below the `min_commit_ts` of a secondary. The
+                // primary decides, so behind the safe point that lock must not block collection.
+                let is_secondary = lock.async_commit.is_none() && lock.primary != plain;
+                if is_secondary && *commit_ts <= view.safe_point {
+                    lock.min_commit_ts = Tso::ZERO;
+                }
+                check_promise(&plain, &lock, *commit_ts)?;
                 commit_lock(&mut writes, key, &lock, *commit_ts);
             }
         }

@@ -64,7 +64,9 @@ pub use self::prewrite::{
 };
 pub use self::read::{Found, ReadAt, Row, VersionOf, batch_get, get, versions_of};
 pub(super) use self::read_timestamps::ReadTimestamps;
-pub use self::record::{Lock, LockKind, SHORT_VALUE_BYTES, WriteKind, WriteRecord};
+pub use self::record::{
+    Lock, LockKind, MAX_LOCK_TTL_MS, SHORT_VALUE_BYTES, WriteKind, WriteRecord,
+};
 pub use self::scan::{TxnScan, scan};
 pub use self::status::{
     CheckTxnStatus, SecondaryLocks, TxnStatus, check_secondary_locks, check_txn_status, heart_beat,

@@ -17,6 +17,10 @@ use quorate_proto::wire::command::{StoredLock, stored_lock};
 
 use crate::core::keys::corrupt;
 
+/// Longest TTL of a lock, in milliseconds: 400 days. A TTL counts from the start of the transaction,
+/// which may run for as long as the longest `gc.retention_ms`, a year.
+pub const MAX_LOCK_TTL_MS: u64 = 400 * 86_400_000;
+
 /// Longest value that lies in the records themselves, in bytes. Four times what TiKV has: a second
 /// lookup costs a read more than copying as much does.
 pub const SHORT_VALUE_BYTES: usize = 1_024;
@@ -66,7 +70,9 @@ impl Lock {
 
     /// True once others may roll the transaction back.
     pub fn is_expired(&self, current_ts: Tso) -> bool {
-        self.start_ts.physical_ms().saturating_add(self.ttl_ms) < current_ts.physical_ms()
+        // Garbage collection asks at `Tso::MAX`, which no start and no TTL may outlast.
+        current_ts.is_max()
+            || self.start_ts.physical_ms().saturating_add(self.ttl_ms) < current_ts.physical_ms()
     }
 
     /// True where the value lies in a record of its own.
@@ -112,7 +118,8 @@ impl Lock {
             kind,
             primary: stored.primary,
             start_ts: Tso(stored.start_ts),
-            ttl_ms: stored.ttl_ms,
+            // Earlier releases stored any TTL, and clients overflow on the largest ones.
+            ttl_ms: stored.ttl_ms.min(MAX_LOCK_TTL_MS),
             for_update_ts: Tso(stored.for_update_ts),
             min_commit_ts: Tso(stored.min_commit_ts),
             txn_size: stored.txn_size,

@@ -137,7 +137,7 @@ impl StoreRole {
                 }
             }
             AgentEffect::Chore(call, chore) => self.chore(call, chore, host),
-            AgentEffect::EndTransactions(locks) => host.cx.leftovers.extend(locks),
+            AgentEffect::EndTransactions(_, locks) => host.cx.leftovers.extend(locks),
             AgentEffect::TransferLeader(group, to) => {
                 host.mail.push(multi_raft::RaftEvent::TransferLeader { group, to });
             }

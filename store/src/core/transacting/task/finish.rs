@@ -80,6 +80,9 @@ impl TxnTask {
         woken: &mut Vec<W>,
     ) -> TxnStep {
         let phase = std::mem::replace(&mut self.phase, TxnPhase::Over);
+        if matches!(phase, TxnPhase::Ahead) {
+            return self.compare_with_fresh(timestamp);
+        }
         let TxnPhase::Stamping(admission, place, publication, undated) = phase else {
             panic!("a request gets a timestamp while it is {phase:?}");
         };

@@ -1,6 +1,7 @@
 //! One request, from its arrival until it is evaluated. [`finish`] has the rest.
 
 mod finish;
+mod future;
 
 use std::time::Duration;
 
@@ -44,10 +45,14 @@ pub struct TxnTask {
     waiter: Option<LockWaiter>,
     /// It has asked for the end of another one, once.
     has_ended_other: bool,
+    /// The newest timestamp that the request would store: see [`future`].
+    newest: Tso,
 }
 
 #[derive(Debug)]
 enum TxnPhase {
+    /// One of its timestamps may be in the future; a fresh one from placement decides.
+    Ahead,
     /// Nothing is decided.
     Arriving,
     /// It waits for its turn, or has it.
@@ -111,6 +116,7 @@ impl TxnTask {
             blocked: None,
             waiter: None,
             has_ended_other: false,
+            newest: Tso::ZERO,
         }
     }
 
@@ -164,6 +170,9 @@ impl TxnTask {
         called: &W,
         woken: &mut Vec<W>,
     ) -> TxnStep {
+        if matches!(self.phase, TxnPhase::Ahead) {
+            return TxnStep::Stamp;
+        }
         if let Some(waiter) = &self.waiter {
             all.scheduler.lock().stop_waiting(waiter);
         }

@@ -14,8 +14,8 @@ use quorate_proto::wire::kvrpcpb::{
 use quorate_proto::{KeyRange, Tso, memcomparable};
 
 use crate::core::txn::{
-    Assertion, AssertionLevel, CheckTxnStatus, CommitMode, Mutation, MutationKind, MvccError,
-    PessimisticAction, PessimisticLock, Prewrite, ReadAt, TxnScan, Wants, encoded_range,
+    Assertion, AssertionLevel, CheckTxnStatus, CommitMode, MAX_LOCK_TTL_MS, Mutation, MutationKind,
+    MvccError, PessimisticAction, PessimisticLock, Prewrite, ReadAt, TxnScan, Wants, encoded_range,
 };
 
 /// What names the region, as of any request.
@@ -106,7 +106,7 @@ pub fn prewrite_of(request: PrewriteRequest) -> Result<Prewrite, MvccError> {
     Ok(Prewrite {
         start_ts: start(request.start_version)?,
         primary: request.primary_lock,
-        ttl_ms: request.lock_ttl,
+        ttl_ms: lock_ttl_of(request.lock_ttl)?,
         txn_size: request.txn_size,
         min_commit_ts: Tso(request.min_commit_ts),
         for_update_ts,
@@ -169,6 +169,19 @@ fn start(version: u64) -> Result<Tso, MvccError> {
     }
 }
 
+/// Checks the TTL that a request gives to a lock, in milliseconds.
+///
+/// # Errors
+/// It exceeds [`MAX_LOCK_TTL_MS`].
+pub fn lock_ttl_of(ttl_ms: u64) -> Result<u64, MvccError> {
+    if ttl_ms > MAX_LOCK_TTL_MS {
+        let reason =
+            "a lock's TTL is at most 400 days: send a short one and extend it by heartbeats";
+        return Err(MvccError::Invalid(reason));
+    }
+    Ok(ttl_ms)
+}
+
 /// A request for pessimistic locks.
 ///
 /// # Errors
@@ -192,7 +205,7 @@ pub fn pessimistic_lock_of(request: PessimisticLockRequest) -> Result<Pessimisti
         start_ts: start(request.start_version)?,
         primary: request.primary_lock,
         keys,
-        ttl_ms: request.lock_ttl,
+        ttl_ms: lock_ttl_of(request.lock_ttl)?,
         for_update_ts: Tso(request.for_update_ts),
         min_commit_ts: Tso(request.min_commit_ts),
         wants,
