@@ -8,7 +8,9 @@ use std::path::PathBuf;
 
 use quorate_consensus::engine::RocksOptions;
 use quorate_consensus::node::listen;
+use quorate_consensus::node::ranges::{DAY_MS, SettingRange, TEBIBYTE_MIB, UNLIMITED};
 use quorate_consensus::node::security::{TLS_HELP, TlsConfig};
+use quorate_consensus::setting_ranges;
 use quorate_proto::{NodeId, Role};
 use serde::{Deserialize, Serialize};
 
@@ -167,6 +169,22 @@ pub const HELP: &[(&str, &str)] = &[
 /// The settings that can be changed while a member runs.
 pub const DYNAMIC: &[&str] = &["engine.block_cache_mib"];
 
+/// The range of every numeric setting but `initial_stores` and `replicas`, which
+/// [`PlacementConfig::check`] explains separately.
+pub const RANGES: &[SettingRange<PlacementConfig>] = setting_ranges! {
+    id: 1, UNLIMITED;
+    shutdown_secs: 1, 3_600;
+    request_timeout_ms: 100, DAY_MS;
+    save_interval_ms: 1, DAY_MS;
+    limits.connections: 1, UNLIMITED;
+    limits.streams_per_connection: 1, u32::MAX as u64;
+    engine.block_cache_mib: 1, TEBIBYTE_MIB;
+    engine.memtable_mib: 1, TEBIBYTE_MIB;
+    engine.wal_mib: 0, TEBIBYTE_MIB;
+    // An election takes six ticks, which must cover the vote promise of 600 ms.
+    raft.tick_ms: 100, 10_000;
+};
+
 /// Sorted files that the engine keeps open.
 pub(crate) const OPEN_FILES: u32 = 128;
 /// Members of a placement group that it can start with.
@@ -182,19 +200,7 @@ impl PlacementConfig {
     /// # Errors
     /// A setting that is zero where zero means "never", or out of its range.
     pub fn check(&self) -> Result<(), String> {
-        let positive: [(&str, u64); 8] = [
-            ("id", self.id),
-            ("shutdown_secs", self.shutdown_secs),
-            ("request_timeout_ms", self.request_timeout_ms),
-            ("save_interval_ms", self.save_interval_ms),
-            ("limits.connections", self.limits.connections as u64),
-            ("limits.streams_per_connection", u64::from(self.limits.streams_per_connection)),
-            ("engine.memtable_mib", self.engine.memtable_mib),
-            ("raft.tick_ms", self.raft.tick_ms),
-        ];
-        if let Some((key, _)) = positive.iter().find(|(_, value)| *value == 0) {
-            return Err(format!("{key} is 0; set it to 1 or more"));
-        }
+        RANGES.iter().try_for_each(|range| range.check(self))?;
         if !matches!(self.replicas, 1 | 3 | 5) {
             return Err(format!(
                 "replicas is {}; set it to 1, 3 or 5: an even number costs more and survives no \

@@ -5,6 +5,7 @@
 
 pub(crate) mod dynamic;
 mod help;
+mod ranges;
 
 use std::path::PathBuf;
 use std::sync::LazyLock;
@@ -16,11 +17,11 @@ use quorate_consensus::node::security::TlsConfig;
 use quorate_consensus::node::{MAILBOX_BYTES, SnapshotOptions};
 use serde::{Deserialize, Serialize};
 
-use crate::budget::LEAST_ANSWER_BYTES;
 use crate::core::SplitOptions;
 
 pub use dynamic::DYNAMIC;
 pub use help::HELP;
+pub use ranges::RANGES;
 
 /// Settings of a store node. Keys that nobody knows are refused.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -190,9 +191,6 @@ impl Default for StoreEngineConfig {
     }
 }
 
-/// Threads of one kind, at most: more only wait for each other.
-const MAX_THREADS: u64 = 1_024;
-
 impl StoreConfig {
     /// Threads that serve the network, from the setting or from the number of cores.
     pub fn effective_network_threads(&self) -> usize {
@@ -214,53 +212,7 @@ impl StoreConfig {
     /// # Errors
     /// A setting that is zero where zero means "never", or out of its range.
     pub fn check(&self) -> Result<(), String> {
-        let positive: [(&str, u64); 15] = [
-            ("raft_mailbox_mib", self.raft_mailbox_mib),
-            ("shutdown_secs", self.shutdown_secs),
-            ("report_interval_ms", self.report_interval_ms),
-            ("split.region_bytes", self.split.region_bytes),
-            ("split.region_keys", self.split.region_keys),
-            ("split.check_interval_ms", self.split.check_interval_ms),
-            ("split.concurrent", self.split.concurrent as u64),
-            ("limits.connections", self.limits.connections as u64),
-            ("limits.streams_per_connection", u64::from(self.limits.streams_per_connection)),
-            ("limits.requests_per_stream", self.limits.requests_per_stream as u64),
-            ("limits.request_timeout_ms", self.limits.request_timeout_ms),
-            ("limits.concurrent_scans", self.limits.concurrent_scans as u64),
-            ("limits.concurrent_disk_reads", self.limits.concurrent_disk_reads as u64),
-            ("engine.memtable_mib", self.engine.memtable_mib),
-            // RocksDB does not run without one.
-            ("engine.block_cache_mib", self.engine.block_cache_mib),
-        ];
-        if let Some((key, _)) = positive.iter().find(|(_, value)| *value == 0) {
-            return Err(format!("{key} is 0; set it to 1 or more"));
-        }
-        let (hour, day, tebibyte) = (3_600, 24 * 3_600_000, 1 << 20);
-        let bounded: [(&str, u64, u64); 13] = [
-            ("network_threads", self.network_threads as u64, MAX_THREADS),
-            ("raft_workers", self.raft_workers as u64, MAX_THREADS),
-            ("raft_mailbox_mib", self.raft_mailbox_mib, tebibyte),
-            ("limits.concurrent_scans", self.limits.concurrent_scans as u64, MAX_THREADS),
-            ("limits.concurrent_disk_reads", self.limits.concurrent_disk_reads as u64, MAX_THREADS),
-            ("engine.background_jobs", u64::from(self.engine.background_jobs), MAX_THREADS),
-            ("shutdown_secs", self.shutdown_secs, hour),
-            ("report_interval_ms", self.report_interval_ms, day),
-            ("split.check_interval_ms", self.split.check_interval_ms, day),
-            ("limits.request_timeout_ms", self.limits.request_timeout_ms, day),
-            ("engine.block_cache_mib", self.engine.block_cache_mib, tebibyte),
-            ("engine.memtable_mib", self.engine.memtable_mib, tebibyte),
-            ("engine.reserve_mib", self.engine.reserve_mib, tebibyte),
-        ];
-        if let Some((key, value, most)) = bounded.iter().find(|(_, value, most)| value > most) {
-            return Err(format!("{key} is {value}; set it to {most} or less"));
-        }
-        if self.limits.answer_bytes < LEAST_ANSWER_BYTES {
-            return Err(format!(
-                "limits.answer_bytes is {}; set it to {LEAST_ANSWER_BYTES} or more: the \
-                 largest answer takes that",
-                self.limits.answer_bytes
-            ));
-        }
+        RANGES.iter().try_for_each(|range| range.check(self))?;
         self.raft.validate().map_err(|reason| format!("raft: {reason}"))?;
         self.snapshot.validate().map_err(|reason| format!("snapshot: {reason}"))?;
         if self.placement.is_empty() {

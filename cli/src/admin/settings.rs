@@ -1,13 +1,14 @@
-//! `quorate settings list|set`: what can be changed for the whole cluster while it runs.
+//! `quorate settings list|set|reset`: what can be changed for the whole cluster while it runs.
 //!
 //! The settings of one process are another matter: files, variables and flags, shown by
 //! `quorate config show`.
 
+use quorate_placement::core::settings::{BadSetting, CLUSTER_VERSION_NAME};
 use quorate_proto::wire::placement::Setting;
 use serde_json::json;
 
 use super::common::AdminArgs;
-use crate::exit::CliResult;
+use crate::exit::{CliFailure, CliResult};
 use crate::output::{self, Table};
 
 /// Settings of the cluster.
@@ -20,12 +21,33 @@ pub(crate) enum SettingsCommand {
     },
     /// Change some, all or none of them; at once and for good
     Set {
-        /// Such as replicas=5
+        /// Such as replicas=5, gc.retention_ms=2h or merge.max_bytes=10MiB
         #[arg(required = true, value_name = "NAME=VALUE", value_parser = assignment)]
         settings: Vec<(String, String)>,
         #[command(flatten)]
         common: AdminArgs,
     },
+    /// Set some back to their defaults
+    Reset {
+        /// Such as gc.retention_ms
+        #[arg(required = true, value_name = "NAME")]
+        names: Vec<String>,
+        #[command(flatten)]
+        common: AdminArgs,
+    },
+}
+
+/// Pairs each name with its default, as the cluster's own program lists it in `known`.
+fn defaults(names: Vec<String>, known: &[Setting]) -> CliResult<Vec<(String, String)>> {
+    let default = |name: String| match known.iter().find(|setting| setting.name == name) {
+        // Its default is the newest version, and raising it cannot be undone.
+        Some(_) if name == CLUSTER_VERSION_NAME => Err(CliFailure::error(
+            "cluster_version cannot be reset; raise it with `quorate settings set`",
+        )),
+        Some(setting) => Ok((name, setting.default_value.clone())),
+        None => Err(CliFailure::error(BadSetting::Unknown(name).to_string())),
+    };
+    names.into_iter().map(default).collect()
 }
 
 fn assignment(text: &str) -> Result<(String, String), String> {
@@ -51,6 +73,11 @@ pub(crate) async fn settings(command: SettingsCommand) -> CliResult {
             let all = placement.change_settings(settings.clone()).await?;
             super::report::warn_of_unsatisfiable_rules(&placement).await;
             (all, Some(settings), common)
+        }
+        SettingsCommand::Reset { names, common } => {
+            let placement = common.connection.placement_client().await?;
+            let settings = defaults(names, &placement.settings().await?)?;
+            (placement.change_settings(settings.clone()).await?, Some(settings), common)
         }
     };
     let is_meant = |setting: &&Setting| {

@@ -38,6 +38,8 @@ use crate::output;
 const OWN_SYNCS: &str = "quorate_engine_syncs_total";
 /// The counter of syncs in etcd's metrics.
 const ETCD_SYNCS: &str = "etcd_disk_wal_fsync_duration_seconds_count";
+/// Longest phase of a run: its end must be a time that the clock can represent.
+const MAX_SECONDS: f64 = 31_536_000.0;
 /// Pause between the load and the run, for what the load left to do.
 const SETTLE: Duration = Duration::from_secs(1);
 /// Most memory for the pairs that clients remember in order to swap them.
@@ -159,6 +161,9 @@ pub(crate) async fn bench(args: BenchArgs) -> CliResult {
     let (workload, reads, usual) = args.workload.shape(args.reads);
     let distribution = args.distribution.unwrap_or(usual);
     let length = |seconds: f64, flag: &str| {
+        if seconds > MAX_SECONDS {
+            return Err(CliFailure::error(format!("--{flag} is at most {MAX_SECONDS}, a year")));
+        }
         Duration::try_from_secs_f64(seconds)
             .map_err(|error| CliFailure::error(format!("--{flag} {seconds}: {error}")))
     };

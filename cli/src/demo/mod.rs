@@ -59,7 +59,8 @@ pub(crate) struct DemoArgs {
     #[arg(long, value_name = "COUNT", default_value_t = 100_000)]
     count: usize,
     /// Seconds after which the demo has failed
-    #[arg(long, value_name = "SECONDS", default_value_t = 180)]
+    #[arg(long, value_name = "SECONDS", default_value_t = 180,
+          value_parser = clap::value_parser!(u64).range(..=31_536_000))]
     limit: u64,
     /// Keep the folder with data and logs
     #[arg(long)]

@@ -31,7 +31,8 @@ pub(crate) struct RebalanceArgs {
           value_parser = clap::value_parser!(u16).range(3..=1_000))]
     regions: u16,
     /// Seconds, after all has come to rest and the load has ended, in which nothing may begin
-    #[arg(long, value_name = "SECONDS", default_value_t = 0)]
+    #[arg(long, value_name = "SECONDS", default_value_t = 0,
+          value_parser = clap::value_parser!(u64).range(..=31_536_000))]
     still: u64,
     /// Leave all settings as they are by default
     #[arg(long)]

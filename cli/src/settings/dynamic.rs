@@ -16,6 +16,7 @@ use toml::Value;
 use super::{Layered, Layers, Setting, Settings};
 use super::{assign, defaults, file, flag, get, help, variable, written};
 use crate::exit::{CliFailure, CliResult};
+use crate::output;
 use crate::process::telemetry::{self, LogFilter};
 
 /// In the data folder.
@@ -49,8 +50,23 @@ pub(super) fn load<S: Settings>(folder: &Path) -> CliResult<BTreeMap<String, Val
         .map_err(|failure| damaged(failure.words.trim_end_matches(file::ADVICE)))?;
     match found.iter().find(|(key, _)| !is_dynamic::<S>(key)) {
         Some((key, _)) => Err(damaged(&format!("{} cannot set {key}", path.display()))),
-        None => Ok(found.into_iter().collect()),
+        None => Ok(found.into_iter().map(|setting| clamp::<S>(&path, setting)).collect()),
     }
+}
+
+/// Moves a stored number into its range: an earlier release accepted it, so the process must start.
+fn clamp<S: Settings>(path: &Path, (key, value): (String, Value)) -> (String, Value) {
+    let range = S::RANGES.iter().find(|range| range.key == key);
+    let stored = value.as_integer().and_then(|number| u64::try_from(number).ok());
+    let (Some(range), Some(stored)) = (range, stored) else { return (key, value) };
+    let used = stored.clamp(range.least, range.most);
+    if used != stored {
+        output::note(&format!(
+            "{}: {key} = {stored} is out of range; using {used}",
+            path.display()
+        ));
+    }
+    (key, i64::try_from(used).map_or(value, Value::Integer))
 }
 
 fn save(folder: &Path, overrides: &BTreeMap<String, Value>) -> CliResult {
@@ -139,9 +155,6 @@ fn changed<S: Settings>(mut layers: Layers, changes: &[ConfigChange]) -> CliResu
         }
         layers.overrides.remove(key);
         let Some(text) = value else { continue };
-        if key == LEVEL {
-            telemetry::check_levels(text)?;
-        }
         assign(&mut table, key, text, key)?;
         layers.overrides.extend(get(&table, key).map(|value| (key.clone(), value.clone())));
     }

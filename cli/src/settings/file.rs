@@ -6,7 +6,8 @@ use std::path::Path;
 use toml::de::{DeTable, DeValue};
 use toml::{Spanned, Table, Value};
 
-use super::flatten;
+use super::value::{integer, integer_form};
+use super::{flatten, get};
 use crate::exit::{CliFailure, CliResult};
 
 /// Ends what is said of a file that is no TOML.
@@ -43,7 +44,17 @@ pub(super) fn parse(path: &Path, text: &str, known: &Table) -> CliResult<Vec<(St
     let names: Vec<String> = flatten(known).into_iter().map(|(key, _)| key).collect();
     check(path, text, document.get_ref(), known, "", &names)?;
     let table: Table = toml::from_str(text).map_err(|error| syntax(path, text, &error))?;
-    Ok(flatten(&table))
+    let converted = flatten(&table).into_iter().map(|(key, value)| {
+        let is_number = get(known, &key).is_some_and(Value::is_integer);
+        let number = value.as_str().filter(|_| is_number).and_then(|text| with_unit(&key, text));
+        (key, number.map_or(value, Value::Integer))
+    });
+    Ok(converted.collect())
+}
+
+/// Reads a duration or a size. Plain numbers are written without quotes.
+fn with_unit(key: &str, text: &str) -> Option<i64> {
+    integer(key, text).filter(|_| text.contains(char::is_alphabetic))
 }
 
 fn check(
@@ -72,8 +83,10 @@ fn check(
             (Some(Value::Table(section)), DeValue::Table(inner)) => {
                 check(path, text, inner, section, &format!("{name}."), names)?;
             }
+            (Some(Value::Integer(_)), DeValue::String(text))
+                if with_unit(&name, text).is_some() => {}
             (Some(default), found) => {
-                let wanted = kind(default);
+                let wanted = kind(&name, default);
                 if !fits(default, found) {
                     return Err(CliFailure::error(format!(
                         "{} line {}: `{name}` must be {wanted}",
@@ -88,16 +101,17 @@ fn check(
 }
 
 /// What the default's type is called.
-fn kind(default: &Value) -> &'static str {
-    match default {
+fn kind(key: &str, default: &Value) -> String {
+    let name = match default {
         Value::String(_) => "a text in quotes",
-        Value::Integer(_) => "a whole number",
+        Value::Integer(_) => return integer_form(key),
         Value::Float(_) => "a number",
         Value::Boolean(_) => "true or false",
         Value::Array(_) => "a list of texts in quotes",
         Value::Datetime(_) => "a date",
         Value::Table(_) => "a section",
-    }
+    };
+    name.to_owned()
 }
 
 fn fits(default: &Value, found: &DeValue<'_>) -> bool {

@@ -14,29 +14,34 @@ mod page_tests;
 pub(crate) mod show;
 #[cfg(test)]
 mod tests;
+mod value;
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
 use clap::{Arg, ArgMatches};
+use quorate_consensus::node::ranges::SettingRange;
 use quorate_placement::PlacementConfig;
 use quorate_store::StoreConfig;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
 
+use self::value::assign;
 use crate::exit::{CliFailure, CliResult};
 
 /// What else of the environment the program reads.
 const OTHER_VARIABLES: [&str; 3] = ["QUORATE_CONFIG", "QUORATE_CLUSTER", "QUORATE_RECORDS"];
 
 /// A set of settings with defaults.
-pub(crate) trait Settings: Default + Serialize + DeserializeOwned {
+pub(crate) trait Settings: Default + Serialize + DeserializeOwned + 'static {
     /// What each key means, with units and bounds. Covers every key (a test checks it).
     const HELP: &'static [(&'static str, &'static str)];
     /// The keys that can be changed while the process runs.
     const DYNAMIC: &'static [&'static str];
+    /// The ranges of the numeric settings.
+    const RANGES: &'static [SettingRange<Self>];
     /// The data folder.
     fn folder(&self) -> &Path;
     /// Names the first value that is out of bounds.
@@ -46,6 +51,7 @@ pub(crate) trait Settings: Default + Serialize + DeserializeOwned {
 impl Settings for StoreConfig {
     const HELP: &'static [(&'static str, &'static str)] = quorate_store::config::HELP;
     const DYNAMIC: &'static [&'static str] = quorate_store::config::DYNAMIC;
+    const RANGES: &'static [SettingRange<Self>] = quorate_store::config::RANGES;
     fn folder(&self) -> &Path {
         &self.data
     }
@@ -57,6 +63,7 @@ impl Settings for StoreConfig {
 impl Settings for PlacementConfig {
     const HELP: &'static [(&'static str, &'static str)] = quorate_placement::config::HELP;
     const DYNAMIC: &'static [&'static str] = quorate_placement::config::DYNAMIC;
+    const RANGES: &'static [SettingRange<Self>] = quorate_placement::config::RANGES;
     fn folder(&self) -> &Path {
         &self.data
     }
@@ -206,7 +213,7 @@ impl Layers {
     /// Applies the layers to the defaults.
     ///
     /// # Errors
-    /// An unknown key in the file, or a value of the wrong type, with where and what to write.
+    /// An unknown key in the file, or a malformed value, with where and what to write.
     pub(crate) fn apply<S: Settings>(self) -> CliResult<Layered<S>> {
         let mut table = defaults::<S>()?;
         let mut origins = BTreeMap::new();
@@ -240,11 +247,7 @@ impl Layers {
                 Setting { key, value, origin }
             })
             .collect();
-        // Every number is a size, a count or a time.
-        let negative = |setting: &&Setting| setting.value.as_integer().is_some_and(|n| n < 0);
-        if let Some(Setting { key, value, origin }) = settings.iter().find(negative) {
-            return Err(CliFailure::error(format!("{key} is {value} ({origin}); write 0 or more")));
-        }
+        settings.iter().try_for_each(value::check)?;
         let invalid = |error: toml::de::Error| {
             let words = error.to_string().trim().replace('\n', " ");
             CliFailure::error(format!("the settings are not valid: {words}; see --help for bounds"))
@@ -341,25 +344,4 @@ fn set(table: &mut Table, key: &str, value: Value) {
             table.insert(key.to_owned(), value);
         }
     }
-}
-
-/// Sets a value from text, read as the type that the default has.
-fn assign(table: &mut Table, key: &str, text: &str, whence: &str) -> CliResult {
-    let Some(default) = get(table, key) else { return Ok(()) };
-    let wanted = |what: &str| {
-        CliFailure::error(format!("{whence}={text:?} is not {what}: give {key} as {what}"))
-    };
-    let value = match default {
-        Value::String(_) => Value::String(text.to_owned()),
-        Value::Integer(_) => Value::Integer(text.parse().map_err(|_| wanted("a whole number"))?),
-        Value::Float(_) => Value::Float(text.parse().map_err(|_| wanted("a number"))?),
-        Value::Boolean(_) => Value::Boolean(text.parse().map_err(|_| wanted("true or false"))?),
-        Value::Array(_) => {
-            let parts = text.split(',').map(str::trim).filter(|part| !part.is_empty());
-            Value::Array(parts.map(|part| Value::String(part.to_owned())).collect())
-        }
-        Value::Datetime(_) | Value::Table(_) => return Err(wanted("settable from text")),
-    };
-    set(table, key, value);
-    Ok(())
 }

@@ -32,7 +32,7 @@ fn of_cluster() -> String {
     for known in KNOWN {
         let takes = match known.kind {
             SettingKind::Odd => "1, 3, 5 or 7".to_owned(),
-            SettingKind::Number(least, most) => format!("{least} to {most}"),
+            SettingKind::Number(_, most) => format!("{} to {most}", known.minimum),
             SettingKind::Switch => "`on` or `off`".to_owned(),
             SettingKind::Text(most) => format!("a text of up to {most} bytes"),
         };
@@ -56,6 +56,20 @@ fn of_process<S: Settings>() -> String {
     table
 }
 
+/// The settings that do not take every number.
+fn of_ranges<S: Settings>() -> String {
+    let mut table = "| Key | At least | At most |\n|---|---|---|\n".to_owned();
+    for SettingRange { key, least, most, .. } in S::RANGES {
+        let is_capped = ![u64::MAX, u32::MAX.into()].contains(most);
+        if *least > 0 || is_capped {
+            let most = if is_capped { shown(key, &most.to_string()) } else { "any".to_owned() };
+            let (name, least) = (format!("`{key}`"), shown(key, &least.to_string()));
+            table += &tables::row([name.as_str(), &least, &most]);
+        }
+    }
+    table
+}
+
 fn of_dynamic() -> String {
     fn keys<S: Settings>() -> String {
         dynamic::keys::<S>().map(|key| format!("`{key}`")).collect::<Vec<_>>().join(", ")
@@ -72,6 +86,8 @@ fn the_page_of_settings_has_them_all() {
         ("dynamic", of_dynamic()),
         ("store", of_process::<StoreConfig>()),
         ("placement", of_process::<PlacementConfig>()),
+        ("store ranges", of_ranges::<StoreConfig>()),
+        ("placement ranges", of_ranges::<PlacementConfig>()),
     ];
     let command = "cargo test -p quorate-cli the_page_of_settings";
     let held = tables::hold(&Workspace::open().unwrap(), "docs/settings.md", &tables, command);

@@ -33,6 +33,10 @@ pub(crate) fn show<S: Settings>(matches: &ArgMatches) -> CliResult {
         output::note(&format!("{variable} sets nothing: did you mean {meant}?"));
     }
     let layered = layers.apply::<S>()?;
+    // Still shown: the origins tell where to correct it.
+    if let Err(reason) = layered.node.validate() {
+        output::note(&format!("a process would refuse these settings: {reason}"));
+    }
     let format = Format::choose(matches.get_one::<Format>("output").copied());
     let table = table(layered.settings, matches.get_flag("origin"));
     output::emit(&table.render(format))

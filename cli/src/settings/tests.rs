@@ -31,6 +31,7 @@ impl Default for Raft {
 }
 impl Settings for TestSettings {
     const DYNAMIC: &'static [&'static str] = &[];
+    const RANGES: &'static [SettingRange<Self>] = &[];
     fn folder(&self) -> &Path {
         Path::new("data")
     }

@@ -17,6 +17,7 @@ mod logger;
 mod mailbox;
 mod monitor;
 mod outbox;
+pub mod ranges;
 mod receive;
 pub mod security;
 mod service;

@@ -220,7 +220,10 @@ fn governing(given: &[Rule], role: RuleRole, key: &[u8]) -> Vec<Rule> {
 }
 
 fn check_counts(start: &[u8], rules: &[Rule]) -> Result<(), BadRules> {
-    let total = |role| rules.iter().filter(|rule| rule.role == role).map(|rule| rule.count).sum();
+    let total = |role| {
+        let counts = rules.iter().filter(|rule| rule.role == role).map(|rule| rule.count);
+        counts.fold(0, u32::saturating_add)
+    };
     let place = || match start {
         [] => "every region".to_owned(),
         start => format!("the region that begins at {}", key::display(start)),

@@ -2,6 +2,8 @@
 //!
 //! Only what was changed is replicated; everything else has its default, so that a later version
 //! may choose better ones. A value is checked before it is proposed and again when it is applied.
+//! All releases must apply a change alike, so what only newer ones accept (units) or refuse (a raised
+//! minimum) is handled before the proposal, by [`SettingDefinition::parse`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,8 +13,10 @@ use super::lifecycle::{LifecycleLimits, MAX_LAG};
 
 mod build;
 mod table;
+mod units;
 
 pub use table::KNOWN;
+pub use units::SettingUnit;
 
 /// What a value must be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,6 +40,8 @@ pub struct SettingDefinition {
     pub default: &'static str,
     /// What a value must be.
     pub kind: SettingKind,
+    /// The smallest number that can be set now. Stored values may be as small as `kind` allows.
+    pub minimum: u64,
     /// What it is for.
     pub help: &'static str,
 }
@@ -83,6 +89,25 @@ pub fn find(name: &str) -> Result<&'static SettingDefinition, BadSetting> {
 }
 
 impl SettingDefinition {
+    /// Converts a value as a user writes it, such as `2h`, to the form that is replicated.
+    ///
+    /// # Errors
+    /// What it must be.
+    pub fn parse(&self, value: &str) -> Result<String, BadSetting> {
+        let SettingKind::Number(_, most) = self.kind else {
+            return self.check(value).map(|()| value.to_owned());
+        };
+        let (least, unit) = (self.minimum, SettingUnit::of(self.name));
+        match unit.parse(value) {
+            Some(number) if (least..=most).contains(&number) => Ok(number.to_string()),
+            Some(_) | None => Err(BadSetting::Value {
+                name: self.name.to_owned(),
+                wanted: format!("a whole number from {least} to {most}{}", unit.hint()),
+                value: value.to_owned(),
+            }),
+        }
+    }
+
     /// Checks a value of this setting.
     ///
     /// # Errors

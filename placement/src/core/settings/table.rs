@@ -15,7 +15,18 @@ const fn known(
     kind: SettingKind,
     help: &'static str,
 ) -> SettingDefinition {
-    SettingDefinition { name, default, kind, help }
+    let minimum = if let SettingKind::Number(least, _) = kind { least } else { 0 };
+    SettingDefinition { name, default, kind, minimum, help }
+}
+
+/// A limit in milliseconds on something that placement learns from reports. Stores report once a
+/// second, so a shorter limit would expire on healthy stores and replicas.
+const fn timeout(
+    name: &'static str,
+    default: &'static str,
+    help: &'static str,
+) -> SettingDefinition {
+    SettingDefinition { minimum: 1_000, ..known(name, default, MILLIS, help) }
 }
 
 /// A day, in milliseconds.
@@ -33,10 +44,9 @@ pub const KNOWN: &[SettingDefinition] = &[
         "form of what the cluster replicates; raise it once every member of placement and every \
          store runs the newer program",
     ),
-    known(
+    timeout(
         "lifecycle.join_ms",
         "30000",
-        MILLIS,
         "milliseconds for a new replica to be seen in the applied configuration",
     ),
     known(
@@ -45,22 +55,19 @@ pub const KNOWN: &[SettingDefinition] = &[
         MILLIS,
         "milliseconds that a ready learner waits for a partner before it stands by",
     ),
-    known(
+    timeout(
         "lifecycle.promotion_ms",
         "300000",
-        MILLIS,
         "milliseconds that a learner may be ready without being promoted before it stands by",
     ),
-    known(
+    timeout(
         "lifecycle.stall_ms",
         "60000",
-        MILLIS,
         "milliseconds without progress after which a learner that is behind is stale",
     ),
-    known(
+    timeout(
         "lifecycle.zombie_ms",
         "600000",
-        MILLIS,
         "milliseconds without contact after which a learner is removed",
     ),
     known(
@@ -75,10 +82,9 @@ pub const KNOWN: &[SettingDefinition] = &[
         SettingKind::Number(0, 10_000_000),
         "log entries that a ready learner may lack, or have and not have applied; more count as 1024, beyond which stores promote none",
     ),
-    known(
+    timeout(
         "lifecycle.contact_ms",
         "5000",
-        MILLIS,
         "a ready learner was heard of within so many milliseconds",
     ),
     known(
@@ -87,16 +93,14 @@ pub const KNOWN: &[SettingDefinition] = &[
         SettingKind::Number(0, DAY),
         "milliseconds for which all that must hold before a learner counts as ready",
     ),
-    known(
+    timeout(
         "store.suspect_ms",
         "20000",
-        MILLIS,
         "milliseconds of silence after which a store is suspected",
     ),
-    known(
+    timeout(
         "store.down_ms",
         "1800000",
-        MILLIS,
         "milliseconds of silence after which a store is given up and its replicas are replaced",
     ),
     known(

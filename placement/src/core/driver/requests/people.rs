@@ -10,7 +10,7 @@ use super::{convert, explain};
 use crate::core::command::{Command, CommandOutcome, PlacementMember};
 use crate::core::driver::{Evaluation, LeaderRequest, Leading, PlacementRefusal, RefusalKind};
 use crate::core::leader::{Replacement, StatusCounts};
-use crate::core::settings::PAUSED;
+use crate::core::settings::{self, BadSetting, PAUSED};
 use crate::core::stores::StoreContact;
 use quorate_proto::RegionId;
 
@@ -120,17 +120,22 @@ impl LeaderRequest for wire::SchedulersRequest {
     }
 }
 
+/// Refuses a name that is neither a scheduler nor a checker.
+fn check_scheduler(led: &Leading<'_>, name: &str) -> Result<(), PlacementRefusal> {
+    let known = explain::schedulers(led.leader, led.state);
+    if known.iter().any(|scheduler| scheduler.name == name) {
+        return Ok(());
+    }
+    let names: Vec<String> = known.into_iter().map(|scheduler| scheduler.name).collect();
+    let words = format!("there is no scheduler {name}; there are {}", names.join(", "));
+    Err(PlacementRefusal::new(RefusalKind::NotFound, words))
+}
+
 impl LeaderRequest for wire::SetSchedulerRequest {
     type Answer = wire::SetSchedulerResponse;
 
     fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
-        let known = explain::schedulers(led.leader, led.state);
-        if known.iter().all(|scheduler| scheduler.name != self.name) {
-            let names: Vec<String> = known.into_iter().map(|scheduler| scheduler.name).collect();
-            let words =
-                format!("there is no scheduler {}; there are {}", self.name, names.join(", "));
-            return Err(PlacementRefusal::new(RefusalKind::NotFound, words));
-        }
+        check_scheduler(led, &self.name)?;
         let mut paused = led.state.settings().paused_schedulers();
         match self.paused {
             true => paused.insert(self.name.clone()),
@@ -181,8 +186,15 @@ impl LeaderRequest for wire::ChangeSettingsRequest {
     type Answer = wire::SettingsResponse;
 
     fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
-        let change = |set: &wire::Setting| (set.name.clone(), set.value.clone());
-        let changes: Vec<(String, String)> = self.settings.iter().map(change).collect();
+        let change = |set: &wire::Setting| {
+            Ok((set.name.clone(), settings::find(&set.name)?.parse(&set.value)?))
+        };
+        let changes: Vec<(String, String)> =
+            self.settings.iter().map(change).collect::<Result<_, BadSetting>>()?;
+        for (_, names) in changes.iter().filter(|(name, _)| name == PAUSED) {
+            let mut names = names.split(',').map(str::trim).filter(|name| !name.is_empty());
+            names.try_for_each(|name| check_scheduler(led, name))?;
+        }
         if changes.is_empty() {
             return Err(PlacementRefusal::new(
                 RefusalKind::InvalidArgument,

@@ -1,0 +1,56 @@
+//! The ranges that the numeric settings of a process must lie in.
+//!
+//! A minimum excludes values at which the process makes no progress, such as a size or a time written in
+//! the wrong unit. A maximum keeps arithmetic and allocations from overflowing.
+
+/// The maximum of a setting that is only ever compared.
+pub const UNLIMITED: u64 = u64::MAX;
+/// Maximum number of threads of one kind.
+pub const MAX_THREADS: u64 = 1_024;
+/// A tebibyte, in MiB.
+pub const TEBIBYTE_MIB: u64 = 1 << 20;
+/// An hour, in milliseconds.
+pub const HOUR_MS: u64 = 3_600_000;
+/// A day, in milliseconds.
+pub const DAY_MS: u64 = 24 * HOUR_MS;
+
+/// The range of one setting of the configuration `C`.
+#[derive(Debug)]
+pub struct SettingRange<C> {
+    /// Such as `raft.tick_ms`.
+    pub key: &'static str,
+    /// The smallest value.
+    pub least: u64,
+    /// The largest value.
+    pub most: u64,
+    /// Reads the value.
+    pub get: fn(&C) -> u64,
+}
+
+impl<C> SettingRange<C> {
+    /// Checks this setting of `config`.
+    ///
+    /// # Errors
+    /// The key, its value, and the bound that it violates.
+    pub fn check(&self, config: &C) -> Result<(), String> {
+        let Self { key, least, most, get } = self;
+        match get(config) {
+            value if value < *least => Err(format!("{key} is {value}; set it to {least} or more")),
+            value if value > *most => Err(format!("{key} is {value}; set it to {most} or less")),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Builds a slice of [`SettingRange`] from lines of `section.field: least, most;`.
+#[macro_export]
+macro_rules! setting_ranges {
+    ($($first:ident $(. $rest:ident)*: $least:expr, $most:expr;)*) => {
+        &[$($crate::node::ranges::SettingRange {
+            key: concat!(stringify!($first) $(, ".", stringify!($rest))*),
+            least: $least,
+            most: $most,
+            get: |config| config.$first $(.$rest)* as u64,
+        }),*]
+    };
+}
