@@ -6,12 +6,14 @@ use quorate_consensus::engine::{Cf, WriteBatch};
 use quorate_consensus::time::Instant;
 use quorate_proto::wire::kvrpcpb::LockInfo;
 use quorate_proto::wire::placement::{SafePoints, StoreOrders};
-use quorate_proto::{Term, Tso};
+use quorate_proto::{RegionId, Term, Tso};
 use quorate_store::core::agent::{AgentEffect, AgentEvent};
 use quorate_store::core::command::transact;
 use quorate_store::core::serving::RequestResult as Answered;
-use quorate_store::core::transacting::{Published, Transactions, TxnStep, TxnTask};
-use quorate_store::core::txn::{CommitMode, Prewrite, PrewriteStep, View, commit, prewrite};
+use quorate_store::core::transacting::{LOCK_BATCH, Published, Transactions, TxnStep, TxnTask};
+use quorate_store::core::txn::{
+    CommitMode, Mutation, Prewrite, PrewriteStep, View, batch_rollback, commit, prewrite,
+};
 use quorate_store::core::{ApplyAnswer, Effort};
 
 use super::agent::{Script, reports};
@@ -136,7 +138,7 @@ fn old_versions_go_once_every_region_is_settled() {
     store.old.clear();
     let engine = store.script.world.engine.clone();
     let view = View { reader: &engine, safe_point: Tso::ZERO };
-    let end = quorate_store::core::txn::batch_rollback(&view, Tso(12), &["b".into()]);
+    let end = batch_rollback(&view, Tso(12), &["b".into()]);
     store.apply(&end.unwrap().writes);
     store.hear(28, 0);
     assert_eq!((store.old.len(), store.told(1), store.versions()), (0, 28, 3));
@@ -166,4 +168,37 @@ fn data_at_rest_is_not_read_again() {
     assert_eq!(std::mem::take(&mut store.chores), 4, "two regions are settled and collected");
     store.hear(at(2), at(2));
     assert_eq!(store.chores, 2, "they are only settled");
+}
+
+#[test]
+fn a_full_batch_of_locks_is_followed_at_once_unless_none_was_resolved() {
+    let mut store = Store::new();
+    let mut request = Prewrite { mode: CommitMode::TwoPhase, ..puts(12, &[("a", "v")]) };
+    let put = request.mutations[0].clone();
+    let numbered = |number| Mutation { key: format!("a{number:05}").into(), ..put.clone() };
+    request.mutations = (0..2 * LOCK_BATCH + 1).map(numbered).collect();
+    let engine = store.script.world.engine.clone();
+    let view = View { reader: &engine, safe_point: Tso::ZERO };
+    let PrewriteStep::Ready(locked) = prewrite(&view, request).unwrap() else { panic!() };
+    store.apply(&locked.writes);
+    // Reports the end of a batch without letting time pass; returns the size of the next.
+    let finish = |store: &mut Store, succeeds: bool| {
+        let keys: Vec<_> = store.old.drain(..).map(|lock| lock.key).collect();
+        if succeeds {
+            store.apply(&batch_rollback(&view, Tso(12), &keys).unwrap().writes);
+        }
+        let effects = store.script.step(AgentEvent::TransactionsEnded(RegionId(1)));
+        store.work(effects);
+        store.old.len()
+    };
+
+    store.hear(28, 0);
+    store.hear(28, 0);
+    assert_eq!(store.old.len(), LOCK_BATCH, "a batch under way is not started twice");
+    assert_eq!(finish(&mut store, false), LOCK_BATCH);
+    assert_eq!(finish(&mut store, false), 0, "without progress, the region waits for its turn");
+    store.hear(28, 0);
+    assert_eq!(finish(&mut store, true), 0);
+    store.hear(28, 0);
+    assert_eq!(finish(&mut store, true), 1);
 }

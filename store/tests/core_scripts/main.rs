@@ -11,6 +11,7 @@ mod collecting;
 mod crash;
 mod directory;
 mod disk;
+mod extremes;
 mod ingest;
 mod install;
 mod known;

@@ -11,7 +11,7 @@ use super::Bench;
 use crate::support::joining;
 
 /// A leader of a map with these borders. Its regions are numbered from 100 on.
-fn with_borders(borders: &[Vec<u8>]) -> Bench {
+pub(super) fn with_borders(borders: &[Vec<u8>]) -> Bench {
     let mut bench = Bench::leader(7);
     let joined = bench.ask(joining(1)).unwrap();
     let store_id = joined.store_id;

@@ -3,6 +3,7 @@
 mod belonging;
 mod borders;
 mod collect;
+mod extremes;
 mod leading;
 mod safe_points;
 mod splits;

@@ -1,0 +1,180 @@
+//! Requests, rules and settings with extreme numbers are answered or refused, and the leader goes on.
+
+use proptest::prelude::*;
+use prost::Message;
+use prost::encoding::{WireType, encode_key, encode_varint};
+use quorate_placement::core::command::Command;
+use quorate_placement::core::driver::requests::borders::{KeyForm, Lookup};
+use quorate_placement::core::driver::requests::regions::{SplitRegions, TransferRegionLeader};
+use quorate_placement::core::driver::requests::time::Timestamps;
+use quorate_placement::core::rule::{MAX_LEARNERS, MAX_VOTERS, RuleSet};
+use quorate_placement::core::settings::{KNOWN, SettingKind, SettingUnit};
+use quorate_proto::wire::{pdpb, placement as wire, recovery};
+
+use super::Bench;
+use super::borders::with_borders;
+
+/// The edges of the integer types, beside the ids of a store and of two regions.
+const EXTREMES: [u64; 11] = [
+    0,
+    1,
+    100,
+    101,
+    i32::MAX as u64,
+    u32::MAX as u64,
+    1 << 46,
+    i64::MAX as u64,
+    1 << 63,
+    u64::MAX - 1,
+    u64::MAX,
+];
+
+fn extreme() -> impl Strategy<Value = u64> {
+    prop::sample::select(&EXTREMES[..])
+}
+
+/// Makes a message whose numeric fields have these values, in the order of their tags.
+fn of<M: Message + Default + Clone>(numbers: &[u64]) -> M {
+    let mut message = M::default();
+    for (tag, number) in (1..).zip(numbers) {
+        let (mut bytes, mut changed) = (Vec::new(), message.clone());
+        encode_key(tag, WireType::Varint, &mut bytes);
+        encode_varint(*number, &mut bytes);
+        if changed.merge(&bytes[..]).is_ok() {
+            message = changed;
+        }
+    }
+    message
+}
+
+fn set(bench: &mut Bench, name: &str, value: &str) -> Result<(), String> {
+    let setting = wire::Setting { name: name.into(), value: value.into(), ..Default::default() };
+    let request = wire::ChangeSettingsRequest { settings: vec![setting] };
+    bench.ask(request).map(drop).map_err(|refusal| format!("{refusal:?}"))
+}
+
+/// Sends every request of clients and operators that has a number. Any answer will do.
+fn ask_all(bench: &mut Bench, numbers: &[u64]) {
+    macro_rules! ask {
+        ($($request:expr),* $(,)?) => { $(let _ = bench.ask($request);)* };
+    }
+    let (service_id, form) = ("service".into(), KeyForm::Plain);
+    ask!(
+        Timestamps(numbers.to_vec()),
+        of::<pdpb::GetStoreRequest>(numbers),
+        Lookup { request: of::<pdpb::GetRegionByIdRequest>(numbers), form },
+        Lookup { request: of::<pdpb::ScanRegionsRequest>(numbers), form },
+        Lookup { request: of::<pdpb::BatchScanRegionsRequest>(numbers), form },
+        pdpb::UpdateServiceGcSafePointRequest { service_id, ..of(numbers) },
+        of::<pdpb::UpdateGcSafePointRequest>(numbers),
+        of::<pdpb::AdvanceTxnSafePointRequest>(numbers),
+        of::<pdpb::AdvanceGcSafePointRequest>(numbers),
+        of::<wire::EventsRequest>(numbers),
+        of::<wire::TrafficRequest>(numbers),
+        of::<wire::ListRegionsRequest>(numbers),
+        of::<wire::MembersRequest>(numbers),
+        of::<wire::OperatorsRequest>(numbers),
+        of::<wire::ExplainRegionRequest>(numbers),
+        SplitRegions::from(of::<wire::SplitRegionRequest>(numbers)),
+        TransferRegionLeader::from(of::<wire::TransferLeaderRequest>(numbers)),
+        of::<wire::ChangeReplicaRequest>(numbers),
+        of::<wire::MergeRegionRequest>(numbers),
+        of::<wire::ChangeMemberRequest>(numbers),
+        of::<wire::CancelOperatorRequest>(numbers),
+        of::<wire::RemoveStoreRequest>(numbers),
+        of::<recovery::PrepareRequest>(numbers),
+    );
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(96))]
+
+    #[test]
+    fn the_leader_survives_any_number_in_requests_and_settings(
+        numbers in prop::collection::vec(extreme(), 8),
+        picks in prop::collection::vec((0..3_usize, extreme()), KNOWN.len()),
+    ) {
+        let mut bench = with_borders(&[b"m".to_vec()]);
+        for (known, (pick, number)) in KNOWN.iter().zip(picks) {
+            let value = match known.kind {
+                SettingKind::Number(_, most) => [known.minimum, most, number][pick].to_string(),
+                SettingKind::Text(_) => format!("{number} learners; {pick} learners"),
+                SettingKind::Odd | SettingKind::Switch => number.to_string(),
+            };
+            let _ = set(&mut bench, known.name, &value);
+        }
+        ask_all(&mut bench, &numbers);
+        bench.pass(2_000);
+        prop_assert!(bench.ask(wire::StatusRequest::default()).is_ok());
+        prop_assert!(bench.ask(Timestamps(vec![1])).is_ok());
+    }
+
+    #[test]
+    fn rules_never_ask_for_more_replicas_than_a_region_can_have(
+        rules in prop::collection::vec(
+            ("1|3|2147483648|4294967295|4294967296", "voters|learners", r#"( from "b")?( to "y")?"#),
+            1..4,
+        ),
+    ) {
+        let rules = rules.iter().map(|(count, role, range)| format!("{count} {role}{range}"));
+        if let Ok(set) = RuleSet::parse(&rules.collect::<Vec<_>>().join(";"), 3) {
+            for key in [b"a", b"m", b"z"] {
+                let replicas: u64 = set.at(key).iter().map(|rule| u64::from(rule.count)).sum();
+                prop_assert!(replicas <= u64::from(MAX_VOTERS + MAX_LEARNERS));
+            }
+        }
+    }
+
+    #[test]
+    fn a_unit_multiplies_exactly_or_is_refused(number in extreme(), text in "[0-9. a-zéMB+-]{0,60}") {
+        let (millis, mib) = (SettingUnit::of("a_ms"), SettingUnit::of("a_mib"));
+        prop_assert_eq!(millis.parse(&format!("{number}h")), number.checked_mul(3_600_000));
+        prop_assert_eq!(millis.parse(&format!("{number}ms1ms")), number.checked_add(1));
+        prop_assert_eq!(mib.parse(&number.to_string()), Some(number));
+        prop_assert_eq!(SettingUnit::Count.parse(&text), text.trim().parse().ok());
+        let _ = (millis.parse(&text), mib.parse(&text));
+    }
+}
+
+#[test]
+fn durations_and_sizes_are_converted_to_the_unit_of_the_setting() {
+    for (name, text, number) in [
+        ("a_ms", "1h30m", Some(5_400_000)),
+        ("a_ms", "2 min", Some(120_000)),
+        ("a_ms", "0.25s", Some(250)),
+        ("a_secs", "1d", Some(86_400)),
+        ("a_bytes", "10MiB", Some(10 << 20)),
+        ("a_bytes", "10 mb", Some(10_000_000)),
+        ("a_mib", "1.5GiB", Some(1_536)),
+        ("a_mib_per_sec", "1GiB", Some(1_024)),
+        ("a_secs", "1500ms", None),
+        ("a_mib", "1KiB", None),
+        ("a_ms", "0.5ms", None),
+        ("a_ms", "1h30", None),
+        ("a_ms", "1M", None),
+        ("a_ms", "-1s", None),
+        ("a_ms", "1.2.3s", None),
+        ("a_ms", "h", None),
+        ("a_ms", "", None),
+        ("a_bytes", "2h", None),
+        ("a_keys", "1KiB", None),
+    ] {
+        assert_eq!(SettingUnit::of(name).parse(text), number, "{name} = {text}");
+    }
+}
+
+#[test]
+fn only_plain_numbers_are_replicated_and_stored_ones_stay_valid() {
+    let mut bench = Bench::leader(7);
+    set(&mut bench, "gc.retention_ms", "2h").unwrap();
+    assert_eq!(bench.state.settings().text("gc.retention_ms"), "7200000");
+    set(&mut bench, "gc.retention_ms", "1h").unwrap();
+    assert!(bench.state.settings().changed().is_empty(), "a default is not stored");
+    assert!(set(&mut bench, "schedule.paused", "balance").unwrap_err().contains("no scheduler"));
+
+    assert!(set(&mut bench, "store.suspect_ms", "20").unwrap_err().contains("from 1000 to"));
+    // An earlier release may have put that into the log.
+    bench.state.apply(Command::ChangeSettings(vec![("store.suspect_ms".into(), "20".into())]));
+    assert_eq!(bench.state.settings().number("store.suspect_ms"), 20);
+    set(&mut bench, "merge.max_bytes", "10MiB").unwrap();
+}

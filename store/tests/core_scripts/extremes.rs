@@ -1,0 +1,270 @@
+//! Requests with extreme numbers are answered, and leave nothing that cannot be read or collected.
+
+use bytes::Bytes;
+use proptest::prelude::*;
+use prost::Message;
+use prost::encoding::{WireType, encode_key, encode_varint};
+use quorate_consensus::engine::Engine;
+use quorate_proto::wire::kvrpcpb::*;
+use quorate_proto::wire::raw::{
+    Cursor, IncrementRequest, OperationId, OperationRequest, WatchRequest,
+};
+use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+use quorate_proto::wire::tikvpb::{OnceRequest, batch_commands_request};
+use quorate_proto::{KeyRange, Tso};
+use quorate_store::core::Effort;
+use quorate_store::core::agent::placement_time::PlacementTime;
+use quorate_store::core::serving::{
+    ClientRequest, FirstStep, ReadStep, RequestFailure, RequestOutput,
+};
+use quorate_store::core::transacting::{TxnStep, TxnTask};
+use quorate_store::core::txn::{
+    CommitMode, Lock, MAX_LOCK_TTL_MS, Prewrite, PrewriteStep, ReadAt, View, get, prewrite,
+    scan_locks,
+};
+
+use super::transacting::{NOW, Store, parse};
+use super::world::context;
+
+const PRESENT_MS: u64 = 1_800_000_000_000;
+const START: u64 = Tso::of_ms(PRESENT_MS - 1_000).0;
+const PRESENT: u64 = Tso::of_ms(PRESENT_MS).0;
+const TOMORROW: u64 = Tso::of_ms(PRESENT_MS + 86_400_000).0;
+const EXTREMES: [u64; 13] = [
+    0,
+    1,
+    u32::MAX as u64,
+    1 << 46,
+    PRESENT_MS,
+    START - 1,
+    START,
+    PRESENT,
+    TOMORROW,
+    i64::MAX as u64,
+    1 << 63,
+    u64::MAX - 1,
+    u64::MAX,
+];
+
+/// The number of request kinds that [`Store::request`] makes.
+const KINDS: usize = 24;
+
+/// Sets those numeric fields of a message whose tags are listed; other tags are ignored.
+fn with<M: Message + Clone>(mut message: M, numbers: &[(u32, u64)]) -> M {
+    for (tag, number) in numbers {
+        let (mut bytes, mut changed) = (Vec::new(), message.clone());
+        encode_key(*tag, WireType::Varint, &mut bytes);
+        encode_varint(*number, &mut bytes);
+        if changed.merge(&bytes[..]).is_ok() {
+            message = changed;
+        }
+    }
+    message
+}
+
+impl Store {
+    /// Makes a plausible request about the key `a`, then overwrites some of its numbers.
+    fn request(&self, kind: usize, numbers: &[(u32, u64)]) -> Asked {
+        let (txn, raw) = (Some(self.context()), Some(context(&self.world.region(1))));
+        let (key, keys) = (Bytes::from("a"), vec![Bytes::from("a")]);
+        let mutations = vec![Mutation { key: key.clone(), value: "1".into(), ..<_>::default() }];
+        macro_rules! ask {
+            ($kind:ident $message:ident $context:ident $($field:ident: $value:expr),*) => {{
+                let mut request = $message::default();
+                request.context = $context;
+                $(request.$field = $value;)*
+                Asked::$kind(with(request, numbers).into())
+            }};
+        }
+        match kind {
+            0..=2 => ask!(Prewrite PrewriteRequest txn mutations: mutations, primary_lock: key,
+                start_version: START, try_one_pc: kind == 1, use_async_commit: kind == 2),
+            3 => ask!(PessimisticLock PessimisticLockRequest txn mutations: mutations,
+                primary_lock: key, start_version: START, for_update_ts: START),
+            4 => ask!(Commit CommitRequest txn keys: keys, start_version: START,
+                commit_version: PRESENT),
+            5 => ask!(ResolveLock ResolveLockRequest txn start_version: START),
+            6 => ask!(TxnHeartBeat TxnHeartBeatRequest txn primary_lock: key, start_version: START),
+            7 => ask!(CheckTxnStatus CheckTxnStatusRequest txn primary_key: key, lock_ts: START),
+            8 => ask!(CheckSecondaryLocks CheckSecondaryLocksRequest txn keys: keys,
+                start_version: START),
+            9 => ask!(BatchRollback BatchRollbackRequest txn keys: keys, start_version: START),
+            10 => ask!(Cleanup CleanupRequest txn key: key, start_version: START),
+            11 => ask!(PessimisticRollback PessimisticRollbackRequest txn start_version: START),
+            12 => ask!(ScanLock ScanLockRequest txn max_version: PRESENT),
+            13 => ask!(Get GetRequest txn key: key, version: PRESENT),
+            14 => ask!(BatchGet BatchGetRequest txn keys: keys, version: PRESENT),
+            15 => ask!(Scan ScanRequest txn limit: 1, version: PRESENT),
+            16 => ask!(RawPut RawPutRequest raw key: key, value: "1".into()),
+            17 => ask!(RawCas RawCasRequest raw key: key, value: "1".into()),
+            18 => ask!(RawScan RawScanRequest raw limit: 1),
+            19 => ask!(RawBatchScan RawBatchScanRequest raw ranges: vec![<_>::default()]),
+            20 => ask!(RawGetKeyTtl RawGetKeyTtlRequest raw key: key),
+            21 => ask!(Operation OperationRequest raw client: key),
+            22 => ask!(Watch WatchRequest raw cursor: Some(with(Cursor::default(), numbers))),
+            _ => {
+                let id =
+                    OperationId { client: "c".into(), issued_ms: PRESENT_MS, ..<_>::default() };
+                let cmd = Some(ask!(Increment IncrementRequest raw key: key));
+                let write = batch_commands_request::Request { cmd };
+                let (id, write) = (Some(with(id, numbers)), Some(write.into()));
+                Asked::Once(Box::new(OnceRequest { id, write }))
+            }
+        }
+    }
+
+    /// Serves a request as the shell does, with placement's clock at `PRESENT_MS`.
+    fn serve(&mut self, asked: Asked) -> Result<(), RequestFailure> {
+        let time = PlacementTime::default();
+        time.ask(1, NOW);
+        time.learn(1, PRESENT_MS, NOW);
+        let (_, request) = ClientRequest::parse(asked).unwrap();
+        let read = match request?.begin(&self.world.directory(), &[], &time, NOW)? {
+            FirstStep::Transaction(task) => {
+                return self.finish(*task, Some(Tso(PRESENT))).map(drop);
+            }
+            FirstStep::Propose(region, command) => {
+                self.world.apply(region.0, command);
+                return Ok(());
+            }
+            FirstStep::Watch(poll) => {
+                let mut polls = quorate_store::core::read::FeedPolls::default();
+                polls.push(poll, (), NOW);
+                polls.round(&self.reads, NOW, |(), _| {});
+                return Ok(());
+            }
+            FirstStep::AskTime(read) => read.check_time(Some(Tso(PRESENT))).map(|()| read)?,
+            FirstStep::Read(read) => read,
+        };
+        if let ReadStep::Look(pass) = read.next(&self.reads, NOW) {
+            read.look(&self.reads, &pass, Effort::Whole)?;
+        }
+        Ok(())
+    }
+
+    fn finish(
+        &mut self,
+        mut task: TxnTask,
+        fresh: Option<Tso>,
+    ) -> Result<RequestOutput, RequestFailure> {
+        let mut step = TxnStep::Again;
+        loop {
+            step = match step {
+                TxnStep::Again | TxnStep::End(_) => self.advance(&mut task, "task"),
+                TxnStep::Stamp => task.dated(&self.all, fresh, 0, &mut self.called),
+                TxnStep::Confirm(_) => task.confirmed(&self.all, (NOW, 0), &mut self.called),
+                TxnStep::Propose(..) => self.replicate(&mut task, step),
+                TxnStep::WaitUntil(until, _) => {
+                    task.advance(&self.all, (until, 0), Effort::Whole, &"task", &mut self.called)
+                }
+                TxnStep::Answer(answer) => return answer,
+                TxnStep::Wait | TxnStep::Elsewhere => panic!("nothing else runs: {step:?}"),
+            };
+        }
+    }
+
+    fn lock_of_a(&self) -> Option<Lock> {
+        let view = View { reader: &self.world.engine, safe_point: Tso::ZERO };
+        let found = scan_locks(&view, &KeyRange::default(), 1, |_| true).unwrap();
+        found.locks.into_iter().map(|(_, lock)| lock).next()
+    }
+
+    /// Asks for the status of a transaction as garbage collection does.
+    fn collect_lock(&mut self, start: Tso) {
+        let numbers = [(3, start.0), (5, u64::MAX)];
+        let Asked::CheckTxnStatus(mut ask) = self.request(7, &numbers) else { unreachable!() };
+        ask.force_sync_commit = true;
+        self.serve(Asked::CheckTxnStatus(ask)).unwrap();
+    }
+
+    fn newest_commit(&self) -> Tso {
+        let view = View { reader: &self.world.engine, safe_point: Tso::ZERO };
+        let at = ReadAt { ts: Tso::MAX, ..<_>::default() };
+        let found = get(&view, &at, &"a".into()).unwrap();
+        found.map_or(Tso::ZERO, |found| found.commit_ts)
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(512))]
+
+    #[test]
+    fn no_number_panics_hides_a_value_or_outlasts_collection(
+        first in 0..4_usize,
+        requests in prop::collection::vec(
+            (0..KINDS, prop::collection::vec((2..15_u32, prop::sample::select(&EXTREMES[..])), 0..8)),
+            1..12,
+        ),
+    ) {
+        let mut store = Store::new();
+        for (index, (kind, numbers)) in requests.iter().enumerate() {
+            let kind = if index == 0 { first } else { *kind };
+            // A refusal is as good as an answer.
+            let _ = store.serve(store.request(kind, numbers));
+        }
+        if let Some(lock) = store.lock_of_a() {
+            prop_assert!(lock.start_ts.max(lock.min_commit_ts) < Tso(TOMORROW), "{lock:?}");
+            store.collect_lock(lock.start_ts);
+            prop_assert_eq!(store.lock_of_a(), None);
+        }
+        prop_assert!(store.newest_commit() < Tso(TOMORROW));
+    }
+}
+
+#[test]
+fn future_timestamps_and_endless_ttls_are_refused() {
+    let mut store = Store::new();
+    store.serve(store.request(0, &[(5, MAX_LOCK_TTL_MS), (10, START + 1)])).unwrap();
+    let before = store.lock_of_a();
+    let future = [(0, 4), (0, 9), (1, 10), (3, 4), (3, 6), (3, 11), (4, 4), (5, 3), (7, 4)];
+    let future = future.map(|(kind, tag)| (kind, tag, TOMORROW, "in the future"));
+    let ttls =
+        [(0, 5), (3, 5), (6, 4)].map(|(kind, tag)| (kind, tag, MAX_LOCK_TTL_MS + 1, "400 days"));
+    for (kind, tag, number, reason) in future.into_iter().chain(ttls) {
+        let result = store.serve(store.request(kind, &[(tag, number)]));
+        let is_refused = matches!(&result, Err(RequestFailure::Invalid(it)) if it.contains(reason));
+        assert!(is_refused, "kind {kind}, tag {tag}: {result:?}");
+    }
+    assert_eq!(store.lock_of_a(), before);
+}
+
+#[test]
+fn a_commit_after_a_jump_of_the_clock_is_accepted() {
+    let mut store = Store::new();
+    store.serve(store.request(0, &[])).unwrap();
+    let commit = |store: &Store| {
+        let (_, request) = ClientRequest::parse(store.request(4, &[(4, TOMORROW)])).unwrap();
+        let time = PlacementTime::default();
+        match request.unwrap().begin(&store.world.directory(), &[], &time, NOW) {
+            Ok(FirstStep::Transaction(task)) => *task,
+            other => panic!("{other:?}"),
+        }
+    };
+    let unknown = store.finish(commit(&store), None);
+    assert!(matches!(unknown, Err(RequestFailure::Region(_))), "it can be retried: {unknown:?}");
+    store.finish(commit(&store), Some(Tso(TOMORROW))).unwrap();
+    assert_eq!(store.newest_commit(), Tso(TOMORROW));
+}
+
+#[test]
+fn locks_that_earlier_releases_accepted_can_be_ended() {
+    let mut store = Store::new();
+    for start in [START, u64::MAX - 1] {
+        let puts = super::transactions::puts(start, &[("a", "1")]);
+        let request = Prewrite { ttl_ms: u64::MAX, mode: CommitMode::TwoPhase, ..puts };
+        let view = View { reader: &store.world.engine, safe_point: Tso::ZERO };
+        let PrewriteStep::Ready(locked) = prewrite(&view, request).unwrap() else { panic!() };
+        store.world.engine.write(locked.writes).unwrap();
+        assert_eq!(store.lock_of_a().unwrap().ttl_ms, MAX_LOCK_TTL_MS);
+        store.collect_lock(Tso(start));
+        assert_eq!(store.lock_of_a(), None);
+    }
+
+    // A secondary follows a primary that was committed in the future.
+    let mut store = Store::new();
+    store.finish(*parse(store.request(0, &[])), None).unwrap();
+    let Asked::ResolveLock(mut ask) = store.request(5, &[(3, TOMORROW)]) else { unreachable!() };
+    ask.context.as_mut().unwrap().committed_locks.push(START);
+    store.serve(Asked::ResolveLock(ask)).unwrap();
+    assert_eq!(store.newest_commit(), Tso(TOMORROW));
+}
