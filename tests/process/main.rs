@@ -38,6 +38,7 @@ mod log_rotation;
 mod membership;
 mod merges;
 mod metrics;
+mod numbers;
 mod once;
 mod pages;
 mod placement;

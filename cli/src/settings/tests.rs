@@ -160,3 +160,74 @@ fn every_setting_of_every_process_is_explained() {
     explains_itself::<StoreConfig>();
     explains_itself::<PlacementConfig>();
 }
+
+/// Applies and validates one value of a store from the file, the environment and a flag, which must agree.
+fn from_every_layer(key: &str, text: &str) -> Option<Value> {
+    let in_file = if text.parse::<i64>().is_ok() { text.to_owned() } else { format!("'{text}'") };
+    let results = [
+        layers(&format!("{key} = {in_file}"), &[], &[]),
+        layers("", &[(&variable(key), text)], &[]),
+        layers("", &[], &[(key, text)]),
+    ]
+    .map(|layers| {
+        let layered = layers.apply::<StoreConfig>().ok()?;
+        layered.node.validate().ok()?;
+        layered.settings.into_iter().find(|setting| setting.key == key).map(|found| found.value)
+    });
+    assert!(results.iter().all(|result| *result == results[0]), "{key} = {text}: {results:?}");
+    results[0].clone()
+}
+
+#[test]
+fn every_layer_accepts_and_refuses_the_same() {
+    for (key, text, value) in [
+        ("split.region_bytes", "10MiB", Some(Value::Integer(10 << 20))),
+        ("engine.block_cache_mib", "2GiB", Some(Value::Integer(2_048))),
+        ("shutdown_secs", "2m", Some(Value::Integer(120))),
+        ("log.level", "warn,audit=off", Some("warn,audit=off".into())),
+        ("split.region_bytes", "96", None),
+        ("split.region_bytes", "2h", None),
+        ("split.concurrent", "1KiB", None),
+        ("log.level", "warning", None),
+        ("log.level", "", None),
+        ("log.format", "jsno", None),
+    ] {
+        assert_eq!(from_every_layer(key, text), value, "{key} = {text}");
+    }
+}
+
+#[test]
+fn no_extreme_number_panics_or_passes_its_range() {
+    let extremes =
+        ["-1", "0", "4294967296", "9223372036854775807", "18446744073709551615", "9999999TiB"];
+    for range in StoreConfig::RANGES {
+        for text in extremes {
+            let accepted = from_every_layer(range.key, text).and_then(|value| value.as_integer());
+            let allowed = range.least..=range.most;
+            assert!(accepted.is_none_or(|it| allowed.contains(&(it as u64))), "{}", range.key);
+        }
+    }
+}
+
+#[test]
+fn every_number_has_a_range() {
+    fn unbounded<S: Settings>() -> Vec<String> {
+        let all = flatten(&defaults::<S>().unwrap()).into_iter();
+        let numbers = all.filter(|(_, value)| value.is_integer()).map(|(key, _)| key);
+        numbers.filter(|key| S::RANGES.iter().all(|range| range.key != key)).collect()
+    }
+    assert_eq!(unbounded::<StoreConfig>(), [""; 0]);
+    assert_eq!(unbounded::<PlacementConfig>(), ["initial_stores", "replicas"]);
+}
+
+#[test]
+fn an_override_that_an_earlier_release_stored_is_clamped() {
+    let folder = tempfile::tempdir().unwrap();
+    let stored = "split.region_bytes = 96\nsnapshot.sending = 5000\nsplit.concurrent = 7\n";
+    std::fs::write(folder.path().join("overrides.toml"), stored).unwrap();
+    let overrides = dynamic::load::<StoreConfig>(folder.path()).unwrap();
+    let node = Layers { overrides, ..Layers::default() }.apply::<StoreConfig>().unwrap().node;
+    assert_eq!(node.check(), Ok(()));
+    let values = (node.split.region_bytes, node.snapshot.sending, node.split.concurrent);
+    assert_eq!(values, (64 << 10, 1_024, 7));
+}
