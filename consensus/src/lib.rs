@@ -7,6 +7,7 @@
 
 pub mod build_info;
 pub mod conditions;
+pub mod consistency;
 pub mod engine;
 mod group;
 pub mod hash;

@@ -52,6 +52,10 @@ pub mod quorate {
     pub mod ingest {
         tonic::include_proto!("quorate.ingest");
     }
+    /// Consistency checks.
+    pub mod consistency {
+        tonic::include_proto!("quorate.consistency");
+    }
     /// Recovery after a lost majority.
     pub mod recovery {
         tonic::include_proto!("quorate.recovery");
@@ -69,4 +73,5 @@ pub mod quorate {
         tonic::include_proto!("quorate.placement_state");
     }
 }
+pub use quorate::consistency;
 pub use quorate::{access, command, ingest, peer, placement, placement_state, raw, recovery};

@@ -9,6 +9,7 @@ pub mod background;
 mod beats;
 pub mod clock;
 pub mod config;
+pub mod consistency;
 mod counters;
 mod guard;
 mod links;

@@ -105,6 +105,8 @@ pub fn rpc_requirement(path: &str) -> Option<Requirement> {
         ("quorate.recovery.PlacementRecovery", "Prepare" | "Fence" | "Announce") => Admin,
         ("quorate.ingest.Ingest", "Load") => Admin,
         ("quorate.ingest.Ingest", "Stage") => Node,
+        ("quorate.consistency.Consistency", "Check") => Admin,
+        ("quorate.consistency.Consistency", "CheckScheduled" | "Participate") => Node,
         _ => return None,
     })
 }

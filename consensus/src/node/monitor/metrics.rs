@@ -14,6 +14,9 @@ impl Monitor {
         let name = "quorate_build_info";
         page.family(name, "gauge", "Always 1; the labels identify the program.");
         page.sample(name, &[("version", build_info::VERSION), ("commit", build_info::commit())], 1);
+        if let Some(checks) = self.checks.get() {
+            checks.write_metrics(page);
+        }
         let detector = self.detector.lock();
         let name = "quorate_condition";
         page.family(

@@ -9,13 +9,14 @@ mod sample;
 mod scrub;
 
 use std::path::PathBuf;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 use quorate_proto::NodeId;
 use quorate_proto::wire::placement::incident::Level;
 
+use super::consistency::LocalChecks;
 use super::links::NodeIdentity;
 use crate::conditions::{ConditionKind, FaultDetector, FullDisks, MachineSample};
 use crate::time::Instant;
@@ -24,6 +25,7 @@ use crate::time::Instant;
 pub struct Monitor {
     identity: NodeIdentity,
     folder: OnceLock<PathBuf>,
+    checks: OnceLock<Arc<LocalChecks>>,
     detector: Mutex<FaultDetector>,
     full: Mutex<FullDisks>,
     /// Copies for the path of requests, which takes no lock while all is well.
@@ -38,6 +40,7 @@ impl Monitor {
         Self {
             identity,
             folder: OnceLock::new(),
+            checks: OnceLock::new(),
             detector: Mutex::default(),
             full: Mutex::default(),
             any_full: AtomicBool::new(false),
@@ -85,6 +88,11 @@ impl Monitor {
     /// See [`FaultDetector::set_damage`].
     pub fn set_damage(&self, source: &'static str, text: Option<String>) {
         self.detector.lock().set_damage(source, text);
+    }
+
+    /// Includes the results of consistency checks in reports and metrics from now on.
+    pub(super) fn watch_checks(&self, checks: Arc<LocalChecks>) {
+        assert!(self.checks.set(checks).is_ok(), "a node has one consistency service");
     }
 
     /// A process says whether its disk is full.

@@ -74,10 +74,11 @@ impl Monitor {
 
     /// True where placement knows all there is to tell.
     async fn report<F: Future<Output = bool>>(&self, send: &impl Fn(ConditionReport) -> F) -> bool {
-        let (conditions, incidents) = {
+        let (mut conditions, incidents) = {
             let detector = self.detector.lock();
             (detector.conditions(), detector.incidents())
         };
+        conditions.extend(self.checks.get().and_then(|checks| checks.history.lock().condition()));
         if conditions.is_empty() && incidents.is_empty() {
             return true;
         }

@@ -1,0 +1,73 @@
+//! What a process remembers of past checks, in memory only.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_proto::RegionId;
+use quorate_proto::wire::placement::Condition;
+
+use super::ConsistencyVerdict;
+
+/// The kind of the condition, and of the event, for replicas that differ without a majority.
+pub const UNRESOLVED: &str = "replicas-differ";
+/// Maximum number of regions that the condition names.
+const NAMED: usize = 5;
+
+/// Counts verdicts, and tracks the local replicas whose last conclusive check found no majority.
+#[derive(Debug, Default)]
+pub struct CheckHistory {
+    verdicts: BTreeMap<&'static str, u64>,
+    unresolved: BTreeSet<RegionId>,
+}
+
+impl CheckHistory {
+    /// Counts a check that this process led.
+    pub fn count(&mut self, verdict: &ConsistencyVerdict) {
+        *self.verdicts.entry(verdict.name()).or_default() += 1;
+    }
+
+    /// Returns how many checks led by this process had the verdict of that name.
+    pub fn counted(&self, verdict: &str) -> u64 {
+        self.verdicts.get(verdict).copied().unwrap_or(0)
+    }
+
+    /// Records the verdict for a local replica. Returns true if the group became unresolved, or ceased to be.
+    pub fn record(&mut self, group: RegionId, verdict: &ConsistencyVerdict) -> bool {
+        match verdict {
+            ConsistencyVerdict::Unresolved => self.unresolved.insert(group),
+            ConsistencyVerdict::Consistent | ConsistencyVerdict::Divergent { .. } => {
+                self.unresolved.remove(&group)
+            }
+            // The replica that differed may be the one that did not answer.
+            ConsistencyVerdict::Incomplete => false,
+        }
+    }
+
+    /// Forgets a replica that was removed from this process.
+    pub fn forget(&mut self, group: RegionId) {
+        self.unresolved.remove(&group);
+    }
+
+    /// Returns the number of unresolved groups.
+    pub fn unresolved(&self) -> usize {
+        self.unresolved.len()
+    }
+
+    /// Returns the condition that `status` shows while any group is unresolved.
+    pub fn condition(&self) -> Option<Condition> {
+        let names = self.unresolved.iter().take(NAMED).map(|group| Self::group_name(*group));
+        let mut names = names.collect::<Vec<_>>().join(", ");
+        if self.unresolved.len() > NAMED {
+            names += &format!(" and {} more", self.unresolved.len() - NAMED);
+        }
+        (!self.unresolved.is_empty()).then(|| Condition {
+            kind: UNRESOLVED.to_owned(),
+            text: format!("has replicas that differ without a majority ({names})"),
+            process: String::new(),
+        })
+    }
+
+    /// Returns the name of a group in events and output: `r7`, or `placement`.
+    pub fn group_name(group: RegionId) -> String {
+        if group == RegionId(0) { "placement".to_owned() } else { group.to_string() }
+    }
+}

@@ -1,0 +1,126 @@
+//! The leader's part in a check: announce it, propose the marker, collect checksums, send the report.
+
+use std::hash::{BuildHasher as _, RandomState};
+use std::num::NonZeroU64;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::future::join_all;
+use quorate_proto::RegionId;
+use quorate_proto::limits::CONSISTENCY_SINCE;
+use quorate_proto::wire::consistency::check_step::Step;
+use quorate_proto::wire::consistency::{CheckBegin, CheckReport, CheckStep, StateChecksum};
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+
+use super::{
+    CALL_TIMEOUT, CHECK_TIMEOUT, ChecksumStream, ConsistencyService, MARKER_TIMEOUT, connect,
+};
+use crate::consistency::{CheckHistory, CheckId, checked_replica, judge};
+use crate::multi_raft::GroupMember;
+
+/// The leader's end of the stream to one replica.
+struct CheckSession {
+    steps: mpsc::Sender<CheckStep>,
+    checksums: ChecksumStream,
+}
+
+impl ConsistencyService {
+    /// Checks a group that this process leads.
+    ///
+    /// # Errors
+    /// `FAILED_PRECONDITION` if the cluster version is too low. `UNAVAILABLE` if the group is not led
+    /// here, or changed before the marker was applied.
+    pub async fn lead(&self, group: RegionId) -> Result<CheckReport, Status> {
+        let name = CheckHistory::group_name(group);
+        let Some(members) = self.host.led_members(group) else {
+            return Err(Status::unavailable(format!(
+                "{name} has another leader, or is being merged"
+            )));
+        };
+        match self.host.cluster_version() {
+            0 => return Err(Status::unavailable("the cluster version is not known yet")),
+            1..CONSISTENCY_SINCE => {
+                return Err(Status::failed_precondition(format!(
+                    "consistency checks need cluster_version {CONSISTENCY_SINCE}: upgrade every \
+                     process, then run `quorate settings set cluster_version={CONSISTENCY_SINCE}`"
+                )));
+            }
+            _ => {}
+        }
+        // Random, so that the marker of an earlier check or process is never taken for this one.
+        let id = CheckId(NonZeroU64::MIN | RandomState::new().hash_one(group));
+        let invite = |member| within(CALL_TIMEOUT, self.invite(group, member, id));
+        let mut sessions = join_all(members.iter().map(invite)).await;
+
+        let proposed = timeout(MARKER_TIMEOUT, self.host.propose_marker(group, id)).await;
+        let proposed = proposed.unwrap_or_else(|_| Err("no commit in time".to_owned()));
+        proposed.map_err(|why| Status::unavailable(format!("cannot start the check: {why}")))?;
+        // The verdict must count the voters of the checked index.
+        if self.host.led_members(group).as_ref() != Some(&members) {
+            return Err(Status::unavailable(format!("{name} changed during the check")));
+        }
+
+        let checksums = join_all(sessions.iter_mut().map(receive)).await;
+        let replicas = members.iter().zip(checksums).map(|(it, sum)| checked_replica(it, sum));
+        let report = CheckReport { region_id: group.0, replicas: replicas.collect() };
+        self.checks.history.lock().count(&judge(&report));
+
+        // The local replica comes last: a placement member that diverged stops.
+        let (mut local, mut remote) = (Vec::new(), Vec::new());
+        for (member, session) in members.iter().zip(sessions) {
+            if member.node == self.host.node() { &mut local } else { &mut remote }.extend(session);
+        }
+        for sessions in [remote, local] {
+            join_all(sessions.into_iter().map(|session| deliver(session, &report))).await;
+        }
+        Ok(report)
+    }
+
+    async fn invite(
+        &self,
+        group: RegionId,
+        member: &GroupMember,
+        id: CheckId,
+    ) -> Result<CheckSession, Status> {
+        let begin = CheckBegin { region_id: group.0, peer_id: member.peer.0, check_id: id.0.get() };
+        let (steps, receiver) = mpsc::channel(1);
+        let first = tokio_stream::once(CheckStep { step: Some(Step::Begin(begin)) });
+        let requests = first.chain(ReceiverStream::new(receiver));
+        let checksums = if member.node == self.host.node() {
+            self.join(requests.map(Ok).boxed()).await?
+        } else {
+            let address = self.addresses.address(member.node);
+            let address = address.ok_or_else(|| Status::unavailable("its address is not known"))?;
+            let mut client = connect(&self.addresses.dialer(), &address).await?;
+            client.participate(requests).await?.into_inner().boxed()
+        };
+        Ok(CheckSession { steps, checksums })
+    }
+}
+
+async fn receive(session: &mut Result<CheckSession, String>) -> Result<StateChecksum, String> {
+    let checksums = &mut session.as_mut().map_err(|why| why.clone())?.checksums;
+    let ended = || Err(Status::aborted("the replica ended the check"));
+    within(CHECK_TIMEOUT, async { checksums.next().await.unwrap_or_else(ended) }).await
+}
+
+/// Sends the report and waits until the replica has handled it. If it is lost, the next check finds the same.
+async fn deliver(mut session: CheckSession, report: &CheckReport) {
+    let step = CheckStep { step: Some(Step::Report(report.clone())) };
+    if session.steps.try_send(step).is_ok() {
+        let _ = timeout(CALL_TIMEOUT, session.checksums.next()).await;
+    }
+}
+
+async fn within<T>(
+    limit: Duration,
+    call: impl Future<Output = Result<T, Status>>,
+) -> Result<T, String> {
+    match timeout(limit, call).await {
+        Ok(result) => result.map_err(|status| status.message().to_owned()),
+        Err(_) => Err(format!("no response in {} s", limit.as_secs())),
+    }
+}

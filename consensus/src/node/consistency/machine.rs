@@ -1,0 +1,156 @@
+//! The checks that local replicas take part in, and the state machine's side of them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use quorate_proto::{LogIndex, PeerId, RegionId};
+use tokio::sync::oneshot;
+use tonic::Status;
+
+use crate::consistency::{
+    CheckHistory, CheckId, ConsistencyVerdict, PendingCheck, apply_with_markers,
+};
+use crate::engine::EngineError;
+use crate::multi_raft::{ApplyTask, Install, Merged};
+use crate::node::status::Exposition;
+use crate::node::{ApplyOutcome, Installed, Machine, SnapshotSource, clock};
+use crate::snapshot::TokenBucket;
+
+/// Maximum number of concurrent checks in a process. Each holds one engine snapshot and one thread; a
+/// further one gets no checksum from this process.
+const MAX_CHECKS: usize = 8;
+/// Bytes per second that all checks of a process read together.
+const READ_RATE: u64 = 32 << 20;
+
+/// The state that all checks of a process share.
+pub struct LocalChecks {
+    open: Mutex<BTreeMap<CheckId, OpenCheck>>,
+    bucket: Mutex<TokenBucket>,
+    pub(in crate::node) history: Mutex<CheckHistory>,
+}
+
+struct OpenCheck {
+    group: RegionId,
+    /// Taken when the marker is applied.
+    snapshot: Option<oneshot::Sender<SnapshotSource>>,
+}
+
+/// Closes a check when dropped, which also cancels its computation.
+pub(super) struct CheckGuard(Arc<LocalChecks>, CheckId);
+
+impl Drop for CheckGuard {
+    fn drop(&mut self) {
+        self.0.open.lock().remove(&self.1);
+    }
+}
+
+impl Default for LocalChecks {
+    fn default() -> Self {
+        let bucket = Mutex::new(TokenBucket::new(READ_RATE));
+        Self { open: Mutex::default(), bucket, history: Mutex::default() }
+    }
+}
+
+impl LocalChecks {
+    /// Starts to watch for a marker. The receiver gets the snapshot that is taken there.
+    pub(super) fn open(
+        self: &Arc<Self>,
+        PendingCheck { group, id }: PendingCheck,
+    ) -> Result<(CheckGuard, oneshot::Receiver<SnapshotSource>), Status> {
+        let mut open = self.open.lock();
+        if open.len() >= MAX_CHECKS || open.contains_key(&id) {
+            let message = format!("{MAX_CHECKS} checks are running there; retry later");
+            return Err(Status::resource_exhausted(message));
+        }
+        let (sender, receiver) = oneshot::channel();
+        open.insert(id, OpenCheck { group, snapshot: Some(sender) });
+        Ok((CheckGuard(Arc::clone(self), id), receiver))
+    }
+
+    /// Returns false once the check has ended, or its replica was replaced or removed.
+    pub(super) fn is_open(&self, id: CheckId) -> bool {
+        self.open.lock().contains_key(&id)
+    }
+
+    /// Returns how long to pause after reading so many bytes.
+    pub(super) fn pause_for(&self, bytes: u64) -> Duration {
+        self.bucket.lock().take(bytes, clock::now())
+    }
+
+    pub(in crate::node) fn write_metrics(&self, page: &mut Exposition) {
+        let history = self.history.lock();
+        let name = "quorate_consistency_checks_total";
+        page.family(name, "counter", "Consistency checks that this process led, by verdict.");
+        for verdict in ConsistencyVerdict::NAMES {
+            page.sample(name, &[("verdict", verdict)], history.counted(verdict));
+        }
+        let help = "Local replicas of groups whose replicas differ without a majority.";
+        page.single("quorate_consistency_unresolved", "gauge", help, history.unresolved());
+    }
+
+    fn pending(&self) -> Vec<PendingCheck> {
+        let open = self.open.lock();
+        let waiting = open.iter().filter(|(_, check)| check.snapshot.is_some());
+        waiting.map(|(id, check)| PendingCheck { group: check.group, id: *id }).collect()
+    }
+
+    fn cancel(&self, group: RegionId) {
+        self.open.lock().retain(|_, check| check.group != group);
+    }
+}
+
+/// A state machine that takes a snapshot at the marker of each open check.
+pub struct CheckedMachine<M> {
+    machine: M,
+    checks: Arc<LocalChecks>,
+}
+
+impl<M: Machine> CheckedMachine<M> {
+    /// Wraps `machine`.
+    pub fn new(machine: M, checks: &Arc<LocalChecks>) -> Self {
+        Self { machine, checks: Arc::clone(checks) }
+    }
+
+    fn reached(&mut self, PendingCheck { group, id }: PendingCheck, index: LogIndex) {
+        let sender = self.checks.open.lock().get_mut(&id).and_then(|check| check.snapshot.take());
+        // A replica that dropped the entry, or cannot take a snapshot, contributes no checksum.
+        if let Some(sender) = sender
+            && let Ok(Some(source)) = self.machine.snapshot(group)
+            && source.index == index
+        {
+            let _ = sender.send(source);
+        }
+    }
+}
+
+impl<M: Machine> Machine for CheckedMachine<M> {
+    type Token = M::Token;
+
+    fn apply(&mut self, tasks: Vec<ApplyTask<M::Token>>) -> Result<ApplyOutcome, EngineError> {
+        let pending = self.checks.pending();
+        let apply = |this: &mut Self, tasks| this.machine.apply(tasks);
+        apply_with_markers(self, &pending, tasks, apply, Self::reached)
+    }
+
+    fn snapshot(&mut self, group: RegionId) -> Result<Option<SnapshotSource>, EngineError> {
+        self.machine.snapshot(group)
+    }
+
+    fn install(&mut self, install: Install) -> Result<Installed, EngineError> {
+        // A verdict on the old data says nothing about the new.
+        self.checks.cancel(install.group);
+        self.machine.install(install)
+    }
+
+    fn merged(&mut self, told: Merged) -> Result<Vec<(RegionId, PeerId)>, EngineError> {
+        self.machine.merged(told)
+    }
+
+    fn destroy(&mut self, group: RegionId, peer: PeerId) -> Result<(), EngineError> {
+        self.checks.cancel(group);
+        self.checks.history.lock().forget(group);
+        self.machine.destroy(group, peer)
+    }
+}
