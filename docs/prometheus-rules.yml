@@ -65,6 +65,20 @@ groups:
             Half of their voters or more are away. Start the stores again; if they are lost for good,
             see `quorate recover plan`.
 
+      - alert: QuorateReplicasDiffer
+        expr: quorate_consistency_unresolved > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} has replicas that differ from the others without a majority"
+          description: Nothing is rebuilt. `quorate status` names the regions; see docs/consistency.md.
+
+      - alert: QuorateReplicaDiverged
+        expr: increase(quorate_consistency_checks_total{verdict="divergent"}[1h]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: A consistency check found a replica that differs from the majority
+          description: "`quorate events` names it. Test the memory and the disk of its machine."
+
       - alert: QuorateUnderReplicated
         expr: max(quorate_placement_under_replicated_regions * quorate_placement_leading) > 0
         for: 10m

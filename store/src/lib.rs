@@ -22,6 +22,7 @@ mod run;
 mod addresses;
 mod answering;
 mod budget;
+mod consistency;
 mod damage;
 mod fatal;
 mod ingest;

@@ -16,6 +16,7 @@ use std::time::Duration;
 use quorate_consensus::engine::{Engine, RocksEngine};
 use quorate_consensus::multi_raft::NewGroup;
 use quorate_consensus::node::config::{ConfigService, ConfigSource};
+use quorate_consensus::node::consistency::{CheckedMachine, ConsistencyService};
 use quorate_consensus::node::listen::{self, Incoming, ListenerLimits};
 use quorate_consensus::node::security::{Authorized, Security};
 use quorate_consensus::node::status::{
@@ -155,6 +156,7 @@ struct Service {
     conditions: ConditionReporter,
     recovery: StoreRecoveryService,
     ingest: IngestServer<IngestService>,
+    consistency: ConsistencyService,
 }
 
 impl Store {
@@ -275,11 +277,11 @@ impl Store {
             snapshots: self.config.snapshot.clone(),
         };
         let machine = StoreMachine::new(applier, ApplyNotifier::new(Handle::current()));
-        let applier = machine.applier();
+        let (applier, checks) = (machine.applier(), Arc::default());
         let node = Node::start(
             options,
             Arc::clone(&self.engine),
-            machine,
+            CheckedMachine::new(machine, &checks),
             Arc::new(Answering {
                 nudge: Arc::clone(&nudge),
                 strangers: missing,
@@ -316,6 +318,7 @@ impl Store {
         DamageHandler::start(&driver, Arc::clone(&applier));
         let recovery = StoreRecoveryService::new(&driver, applier, &time);
         let ingest = IngestService::start(&driver, &time);
+        let consistency = crate::consistency::service(&driver, &time, checks);
         let split = &self.config.split;
         let options = AgentOptions {
             report_interval: Duration::from_millis(self.config.report_interval_ms),
@@ -328,7 +331,7 @@ impl Store {
         let (hand_over, hand_overs) = mpsc::channel(1);
         let agent = Agent::new(directory, time, options);
         self.fatal.spawn(driver.run(agent, Inputs { nudge, strangers, hand_overs, split }));
-        Ok(Service { node, serving, tuning, hand_over, conditions, recovery, ingest })
+        Ok(Service { node, serving, tuning, hand_over, conditions, recovery, ingest, consistency })
     }
 
     /// Opens for clients and other stores. Returns what stops the accepting, and the server.
@@ -352,6 +355,7 @@ impl Store {
             .add_service(HealthServer::new(HealthService::new(&SERVICES, health)))
             .add_service(service.recovery.server())
             .add_service(service.ingest.clone())
+            .add_service(service.consistency.server())
             .add_service(service.node.peer_service());
         let server = server.serve_with_incoming_shutdown(incoming, async move {
             // An error means that the sender has gone: stop as well.

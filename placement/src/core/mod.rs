@@ -21,6 +21,7 @@
 pub mod checker;
 pub mod command;
 pub mod conditions;
+pub mod consistency;
 pub mod deadlocks;
 pub mod driver;
 pub mod ended;

@@ -180,7 +180,7 @@ impl ServiceContext {
     }
 
     /// How it ended; nothing where nobody can say.
-    async fn ask_raft(
+    pub(super) async fn ask_raft(
         &self,
         ask: impl FnOnce(&Node<ProposalToken>, ProposalToken),
     ) -> Option<RaftOutcome> {

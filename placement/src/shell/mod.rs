@@ -10,6 +10,7 @@ mod admin;
 mod beside;
 mod cluster;
 mod conditions;
+mod consistency;
 mod control;
 mod disk;
 mod follow;
@@ -40,6 +41,7 @@ use std::time::Duration;
 use quorate_consensus::engine::{Engine, RocksEngine};
 use quorate_consensus::multi_raft::RaftOptions;
 use quorate_consensus::node::config::{ConfigService, ConfigSource};
+use quorate_consensus::node::consistency::CheckedMachine;
 use quorate_consensus::node::listen::{self, Incoming, ListenerLimits};
 use quorate_consensus::node::security::Security;
 use quorate_consensus::node::status::{StatusPages as _, serve_pages, supervisor};
@@ -121,6 +123,7 @@ async fn member(
     let sockets = Sockets { serving, pages, extra, security: Arc::clone(&security) };
     let rocks = RocksEngine::open(&config.data, &config.engine.options())?;
     let engine: Arc<dyn Engine> = Arc::new(rocks.clone());
+    consistency::refuse_diverged(engine.as_ref())?;
     let start = tokio::select! {
         start = start::start(&config, &engine, bound, &sockets) => start?,
         never = supervisor::report(|| Err("waiting for the other members".into())) => match never {},
@@ -151,10 +154,13 @@ async fn member(
         snapshots: SnapshotOptions::default(),
     };
     options.raft.validate().map_err(PlacementError::Config)?;
+    let machine =
+        StateMachine::new(Arc::clone(&engine), Arc::clone(&cluster.state), applied, &cluster);
+    let checks = Arc::default();
     let node = Node::<ProposalToken>::start(
         options,
         Arc::clone(&engine),
-        StateMachine::new(Arc::clone(&engine), Arc::clone(&cluster.state), applied, &cluster),
+        CheckedMachine::new(machine, &checks),
         Arc::new(DriverReplies(cluster.events.clone())),
         Arc::new(AppliedMembers(Arc::downgrade(&cluster))),
         vec![new_group],
@@ -166,6 +172,7 @@ async fn member(
         .map_err(|error| PlacementError::System { what: "watch the machine", error })?;
     tokio::spawn(conditions::watch_for_damage(Arc::downgrade(&engine), Arc::clone(node.monitor())));
     cluster.attach(Arc::clone(&node));
+    let checks = consistency::MemberChecks::new(&cluster, &engine, checks, node.monitor());
     tracing::info!(member = %me.name, address = %me.address, "placement member started");
 
     let duties = tokio::spawn(drive(Arc::clone(&cluster), happened));
@@ -195,10 +202,12 @@ async fn member(
     let (healthy, health) = watch::channel(true);
     let routes = server::routes(&cluster, answers, health)
         .add_service(ConfigService::server(source, Arc::new(tuning)))
+        .add_service(checks.service.server())
         .add_service(node.peer_service());
     let server = server::serve(&config, &cluster, routes, incoming);
     let ended = tokio::select! {
         ended = serve(&config, &cluster, &node, server, healthy, shutdown) => ended,
+        error = checks.run() => Err(error.into()),
         never = supervisor::report(move || state.ready()) => match never {},
     };
     if let Err(PlacementError::Engine(error)) = &ended {

@@ -1,5 +1,6 @@
 //! `quorate region …`: where regions are, why they are as they are, and requests about one.
 
+mod check;
 pub(super) mod explain;
 mod merge;
 mod replicas;
@@ -55,6 +56,8 @@ pub(crate) enum RegionCommand {
     },
     /// Have a region merged into its neighbour; waits until it is done
     Merge(merge::MergeArgs),
+    /// Compare the checksums of replicas; a divergent minority is rebuilt
+    Check(check::RegionCheckArgs),
     /// Let another store lead a region
     TransferLeader {
         /// Its id: 17 or r17
@@ -158,6 +161,7 @@ pub(crate) async fn region(command: RegionCommand) -> CliResult {
             output::emit(&table(&regions).render(common.shape.format()))
         }
         RegionCommand::Merge(args) => merge::merge(args).await,
+        RegionCommand::Check(args) => check::check(args).await,
         RegionCommand::TransferLeader { region, store, common } => {
             let placement = common.connection.placement_client().await?;
             placement.transfer_leader(region, store).await?;

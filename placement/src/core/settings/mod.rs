@@ -59,6 +59,8 @@ pub const LEVELS: &str = "placement.levels";
 pub const ON: &str = "on";
 /// How long old versions are kept.
 pub const RETENTION: &str = "gc.retention_ms";
+/// How often each region gets a consistency check.
+pub const CHECK_INTERVAL: &str = "consistency.interval_ms";
 /// Schedulers that are paused, by name.
 pub const PAUSED: &str = "schedule.paused";
 

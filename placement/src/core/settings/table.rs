@@ -210,6 +210,13 @@ pub const KNOWN: &[SettingDefinition] = &[
          the past, has that long, unless a client moves the safe point on",
     ),
     known(
+        super::CHECK_INTERVAL,
+        "86400000",
+        SettingKind::Number(0, 365 * DAY),
+        "milliseconds between two consistency checks of each region and of placement; 0: only on \
+         request",
+    ),
+    known(
         PAUSED,
         "",
         SettingKind::Text(256),

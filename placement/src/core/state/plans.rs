@@ -79,6 +79,11 @@ impl ClusterState {
             if name == CLUSTER_VERSION_NAME && falls {
                 return Err(BadSetting::Falls { now });
             }
+            // An older member would reject the unknown name, and its state would then differ.
+            let since = quorate_proto::limits::CONSISTENCY_SINCE;
+            if name == crate::core::settings::CHECK_INTERVAL && now < since {
+                return Err(BadSetting::Conflict(format!("{name} needs cluster_version {since}")));
+            }
         }
         Ok(())
     }

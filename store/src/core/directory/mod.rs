@@ -297,7 +297,7 @@ impl RegionDirectory {
 }
 
 /// The members of a region's group.
-pub(super) fn members(region: &Region) -> Vec<GroupMember> {
+pub(crate) fn members(region: &Region) -> Vec<GroupMember> {
     let member = |peer: &quorate_proto::Peer| GroupMember {
         peer: peer.id,
         node: peer.store.into(),

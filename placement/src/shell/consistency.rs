@@ -1,0 +1,183 @@
+//! Runs the schedule of consistency checks while this member leads, and checks placement's own state.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use quorate_consensus::consistency::{CheckId, Pace, mark};
+use quorate_consensus::engine::{Cf, Engine, EngineError, WriteBatch};
+use quorate_consensus::multi_raft::GroupMember;
+use quorate_consensus::node::consistency::{CheckHost, ConsistencyService, LocalChecks, connect};
+use quorate_consensus::node::{Monitor, SnapshotSource, clock};
+use quorate_proto::limits::CONSISTENCY_SINCE;
+use quorate_proto::wire::consistency::{CheckRequest, StateChecksum};
+use quorate_proto::{NodeId, PeerId, RegionId};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+use tonic::Status;
+
+use super::cluster::ServiceContext;
+use super::machine::AppliedMembers;
+use crate::core::command::{Command, PlacementMember};
+use crate::core::consistency::{CheckSchedule, state_checksum};
+use crate::core::driver::RaftOutcome;
+use crate::core::driver::applied::GROUP;
+use crate::core::settings::CHECK_INTERVAL;
+
+/// Maximum number of concurrent scheduled checks in the cluster.
+const CONCURRENT: usize = 2;
+/// How often the schedule advances.
+const TICK: Duration = Duration::from_secs(1);
+/// Attempts to start a check, a tick apart. A region that still has no leader waits for its next turn.
+const ATTEMPTS: usize = 3;
+/// In the meta family of a member that diverged: the reason. It keeps a restart from serving that state.
+const DIVERGED: &[u8] = b"diverged";
+
+/// The consistency checks of one member.
+pub(super) struct MemberChecks {
+    pub(super) service: ConsistencyService,
+    cluster: Arc<ServiceContext>,
+    engine: Arc<dyn Engine>,
+    divergence: mpsc::Receiver<String>,
+}
+
+impl MemberChecks {
+    pub(super) fn new(
+        cluster: &Arc<ServiceContext>,
+        engine: &Arc<dyn Engine>,
+        checks: Arc<LocalChecks>,
+        monitor: &Arc<Monitor>,
+    ) -> Self {
+        let (diverged, divergence) = mpsc::channel(1);
+        let host = Arc::new(MemberCheckHost { cluster: Arc::clone(cluster), diverged });
+        let addresses = Arc::new(AppliedMembers(Arc::downgrade(cluster)));
+        let service = ConsistencyService::new(host, checks, addresses, Arc::clone(monitor));
+        Self { service, cluster: Arc::clone(cluster), engine: Arc::clone(engine), divergence }
+    }
+
+    /// Runs the schedule until this member is found to have diverged. Returns the error to stop with.
+    pub(super) async fn run(mut self) -> EngineError {
+        let (mut schedule, mut running) = (CheckSchedule::default(), JoinSet::new());
+        let reason = loop {
+            tokio::select! {
+                Some(reason) = self.divergence.recv() => break reason,
+                Some(_) = running.join_next() => {}
+                () = sleep(TICK) => {}
+            }
+            let leads = self.cluster.look(|leader, state| {
+                let is_allowed = state.cluster().is_some_and(|it| it.version >= CONSISTENCY_SINCE);
+                let interval = if is_allowed { state.settings().number(CHECK_INTERVAL) } else { 0 };
+                let regions = leader.tree().iter().map(|info| info.region.id);
+                schedule.advance(clock::wall_ms(), interval, regions.chain([GROUP]));
+            });
+            if leads.is_none() {
+                schedule = CheckSchedule::default();
+            }
+            while running.len() < CONCURRENT
+                && let Some(group) = schedule.pop()
+            {
+                running.spawn(check(Arc::clone(&self.cluster), self.service.clone(), group));
+            }
+        };
+        let (engine, mut batch) = (self.engine, WriteBatch::new());
+        batch.put(Cf::Meta, DIVERGED, reason.clone());
+        if let Ok(Err(error)) =
+            tokio::task::spawn_blocking(move || engine.write_synced(batch)).await
+        {
+            tracing::error!(%error, "cannot record that this member diverged");
+        }
+        diverged(reason)
+    }
+}
+
+/// Refuses a data directory whose state was found to differ from the majority's.
+pub(super) fn refuse_diverged(engine: &dyn Engine) -> Result<(), EngineError> {
+    match engine.get(Cf::Meta, DIVERGED)? {
+        Some(reason) => Err(diverged(String::from_utf8_lossy(&reason).into_owned())),
+        None => Ok(()),
+    }
+}
+
+fn diverged(reason: String) -> EngineError {
+    EngineError::Corrupt { what: "placement's replicated state".to_owned(), reason }
+}
+
+/// Starts one scheduled check. The replicas themselves report what it finds.
+async fn check(cluster: Arc<ServiceContext>, own: ConsistencyService, group: RegionId) {
+    for attempt in 1..=ATTEMPTS {
+        let result = match group {
+            GROUP => own.lead(group).await.map(drop),
+            region => check_region(&cluster, region).await,
+        };
+        match result {
+            Ok(()) => return,
+            Err(_) if attempt < ATTEMPTS => sleep(TICK).await,
+            Err(status) => {
+                tracing::info!(%group, reason = status.message(), "skipped a consistency check");
+            }
+        }
+    }
+}
+
+async fn check_region(cluster: &ServiceContext, region: RegionId) -> Result<(), Status> {
+    let address = cluster.look(|leader, state| {
+        let store = leader.tree().get(region)?.leader?.store;
+        Some(state.stores().get(&store)?.address.clone())
+    });
+    let address = address.flatten().ok_or_else(|| Status::unavailable("no leader is known"))?;
+    let mut store = connect(&cluster.security.dialer(), &address).await?;
+    store.check_scheduled(CheckRequest { region_id: region.0 }).await.map(drop)
+}
+
+struct MemberCheckHost {
+    cluster: Arc<ServiceContext>,
+    diverged: mpsc::Sender<String>,
+}
+
+impl CheckHost for MemberCheckHost {
+    fn node(&self) -> NodeId {
+        self.cluster.local.me.id
+    }
+
+    fn cluster_version(&self) -> u32 {
+        self.cluster.state.read().cluster().map_or(0, |cluster| cluster.version)
+    }
+
+    fn peer(&self, group: RegionId) -> Option<PeerId> {
+        (group == GROUP).then(|| self.cluster.local.view.peer())
+    }
+
+    fn led_members(&self, group: RegionId) -> Option<Vec<GroupMember>> {
+        let (local, state) = (&self.cluster.local, self.cluster.state.read());
+        let leads = group == GROUP && local.view.is_leader();
+        leads.then(|| local.members(&state).map(PlacementMember::raft).collect())
+    }
+
+    fn propose_marker(&self, group: RegionId, id: CheckId) -> BoxFuture<'_, Result<(), String>> {
+        // Saving no routes changes no record.
+        let command = mark(Command::SaveRegions(Vec::new()).encode(), id);
+        Box::pin(async move {
+            let ended =
+                self.cluster.ask_raft(|raft, token| raft.propose(group, command, token, false));
+            match ended.await {
+                Some(RaftOutcome::Applied(_)) => Ok(()),
+                Some(RaftOutcome::Refused(refusal)) => Err(refusal.to_string()),
+                Some(RaftOutcome::ReadAt) | None => Err("no commit in time".to_owned()),
+            }
+        })
+    }
+
+    fn checksum(
+        &self,
+        source: SnapshotSource,
+        pace: Pace<'_>,
+    ) -> Result<Option<StateChecksum>, EngineError> {
+        state_checksum(source, pace)
+    }
+
+    fn diverged(&self, _: RegionId, _: PeerId, reason: String) {
+        // If the channel is full or closed, the member is stopping already.
+        let _ = self.diverged.try_send(reason);
+    }
+}

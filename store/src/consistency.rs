@@ -1,0 +1,80 @@
+//! Connects [consistency checks](quorate_consensus::consistency) to the regions of this store.
+
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use quorate_consensus::consistency::{CheckId, Pace, checksum, mark};
+use quorate_consensus::engine::EngineError;
+use quorate_consensus::multi_raft::GroupMember;
+use quorate_consensus::node::consistency::{CheckHost, ConsistencyService, LocalChecks};
+use quorate_consensus::node::{SnapshotSource, clock};
+use quorate_proto::wire::consistency::StateChecksum;
+use quorate_proto::{NodeId, PeerId, RegionId};
+
+use crate::core::command::{self, Stamp};
+use crate::core::directory::members;
+use crate::core::serving::RequestFailure;
+use crate::placement::AgentDriver;
+use crate::placement_time::PlacementTime;
+use crate::serve::Serving;
+
+/// Creates the store's service. `checks` are those of its state machine.
+pub(crate) fn service(
+    store: &AgentDriver,
+    time: &Arc<PlacementTime>,
+    checks: Arc<LocalChecks>,
+) -> ConsistencyService {
+    let host = StoreCheckHost { serving: Arc::clone(&store.serving), time: Arc::clone(time) };
+    let (addresses, monitor) = (store.joiner.addresses.clone(), Arc::clone(store.node.monitor()));
+    ConsistencyService::new(Arc::new(host), checks, addresses, monitor)
+}
+
+struct StoreCheckHost {
+    serving: Arc<Serving>,
+    time: Arc<PlacementTime>,
+}
+
+impl CheckHost for StoreCheckHost {
+    fn node(&self) -> NodeId {
+        self.serving.directory().store().into()
+    }
+
+    fn cluster_version(&self) -> u32 {
+        self.serving.directory().version()
+    }
+
+    fn peer(&self, region: RegionId) -> Option<PeerId> {
+        let local = self.serving.directory().get(region)?;
+        local.replicated().map(|_| local.peer())
+    }
+
+    fn led_members(&self, region: RegionId) -> Option<Vec<GroupMember>> {
+        let local = self.serving.directory().get(region).filter(|it| it.view().is_leader())?;
+        local.region().map(|region| members(&region))
+    }
+
+    fn propose_marker(&self, region: RegionId, id: CheckId) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(async move {
+            let current = self.serving.directory().get(region).and_then(|local| local.region());
+            let current = current.ok_or_else(|| format!("{region} is not served here"))?;
+            let tick = command::tick(Stamp::of(&current, self.time.at(clock::now())));
+            match self.serving.replicate(region, mark(tick, id)).await {
+                Ok(()) => Ok(()),
+                Err(RequestFailure::Region(error)) => Err(error.to_string()),
+                Err(_) => Err(format!("{region} has lost its leader")),
+            }
+        })
+    }
+
+    fn checksum(
+        &self,
+        source: SnapshotSource,
+        pace: Pace<'_>,
+    ) -> Result<Option<StateChecksum>, EngineError> {
+        checksum(&source, |_| true, pace)
+    }
+
+    fn diverged(&self, region: RegionId, peer: PeerId, reason: String) {
+        tracing::error!(%region, %peer, reason, "a divergent replica must be rebuilt");
+    }
+}
