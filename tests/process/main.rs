@@ -20,6 +20,7 @@ mod cache;
 mod clocks;
 mod commands;
 mod conditions;
+mod consistency;
 mod console;
 mod copies;
 mod data;

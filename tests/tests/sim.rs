@@ -136,6 +136,19 @@ fn damaged_replicas_are_rebuilt() {
 }
 
 #[test]
+fn consistency_checks_find_divergence_and_raise_no_false_alarm() {
+    let outcomes = sweep(|seed| {
+        let case = Case::of(seed).with_consistency_checks();
+        Some(if seed % 3 == 0 { case.with_ingestion() } else { case })
+    });
+    let count = outcomes.len() as u64;
+    let compared: u64 = outcomes.iter().map(|outcome| outcome.compared).sum();
+    let found: u64 = outcomes.iter().map(|outcome| outcome.divergences).sum();
+    println!("{compared} comparisons and {found} divergences in {count} seeds");
+    assert!(count < 30 || (compared > 5 * count && found > count / 3), "too few checks ran");
+}
+
+#[test]
 fn seeds_keep_all_promises() {
     let first = from_environment("QUORATE_FIRST").unwrap_or(0);
     let count = from_environment("QUORATE_SEEDS").unwrap_or(50);

@@ -73,6 +73,13 @@ impl Case {
         self
     }
 
+    /// The same world with consistency checks, and with a replica that diverges at the end.
+    #[must_use]
+    pub fn with_consistency_checks(mut self) -> Self {
+        self.settings.consistency = true;
+        self
+    }
+
     /// Reads what [`Case::to_text`] wrote.
     ///
     /// # Errors
@@ -104,6 +111,8 @@ impl Case {
     #[must_use]
     pub fn with(mut self, mutant: Mutant) -> Self {
         self.mutant = Some(mutant);
+        self.settings.consistency |=
+            matches!(mutant, Mutant::ChecksumAfterBatch | Mutant::ChecksumOfRawOnly);
         let needs_damage =
             matches!(mutant, Mutant::ExcisedWithoutQuarantine | Mutant::QuarantineNotDurable);
         if needs_damage { self.with_damage() } else { self }

@@ -111,6 +111,7 @@ pub(crate) struct Cx {
     pub(crate) ingested: u64,
     /// Replicas that were quarantined.
     pub(crate) quarantined: u64,
+    pub(crate) consistency: super::world::SimConsistency,
 }
 
 impl Cx {
@@ -137,6 +138,7 @@ impl Cx {
             ingestion: None,
             ingested: 0,
             quarantined: 0,
+            consistency: Default::default(),
         }
     }
 

@@ -159,6 +159,10 @@ mutants! {
     LeftLocksStay,
     /// Whoever meets a pessimistic lock rolls back all that a region has of its transaction (client-rust #561).
     RegionRolledBack,
+    /// A consistency check takes its snapshot after the batch of entries that holds its marker.
+    ChecksumAfterBatch,
+    /// A consistency check compares raw data only.
+    ChecksumOfRawOnly,
     /// A write is applied whenever it arrives.
     OperationIdIgnored,
     /// Operations are forgotten where a region is split or merged.

@@ -97,6 +97,8 @@ pub(crate) struct SimSettings {
     pub(crate) last_act: bool,
     /// In the bad times, some puts go in as files.
     pub(crate) ingestion: bool,
+    /// Consistency checks run, and a replica diverges at the end.
+    pub(crate) consistency: bool,
     /// The cluster begins in an old version, which is raised at that time; zero: it begins in the newest.
     pub(crate) raise_at: u64,
 }
@@ -322,6 +324,7 @@ impl SimSettings {
             disaster: false,
             last_act: moving,
             ingestion: false,
+            consistency: false,
             raise_at: match planned && transactors + owners == 0 {
                 true => pick(&mut of("raise"), &[0, 3_000, 6_000, 8_000]) * MS,
                 false => 0,

@@ -4,6 +4,7 @@
 //! beside them.
 
 mod careless;
+mod consistency;
 mod damage;
 mod feeds;
 mod ingesting;
@@ -171,7 +172,7 @@ impl StoreRole {
     ) -> Result<ApplyOutcome, EngineError> {
         let mut answers = Vec::new();
         let committed = self::versions::committed(&tasks, host);
-        let outcome = self.applier.apply(tasks, &mut answers);
+        let outcome = self.apply_checked(tasks, &mut answers, host);
         // Intact replicas note the same versions.
         if !committed.is_empty() && !self.is_damaged(host.disk) {
             self::versions::note(&committed, host)?;
@@ -236,6 +237,7 @@ impl StoreRole {
     ) -> Result<(), EngineError> {
         let local = self.directory.get(group).filter(|local| !local.view().is_quarantined());
         if let Some(region) = local.and_then(|local| local.replicated())
+            && host.cx.consistency.injected != Some((host.node, group))
             && let Some(hash) = unless_damaged(region_hash(host.disk, &region))?
         {
             host.cx.checks.state(host.node, group, index, hash);

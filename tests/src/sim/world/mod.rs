@@ -1,5 +1,6 @@
 //! The world of one seed: processes, clients, trouble, and the order in which all of it happens.
 
+mod consistency;
 mod damage;
 mod deeds;
 mod disaster;
@@ -24,6 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_consensus::engine::EngineError;
 use quorate_proto::{NodeId, StoreId};
 
+pub(crate) use self::consistency::SimConsistency;
 pub(crate) use self::deeds::Deed;
 pub use self::disaster::DisasterOutcome;
 use self::merger::Plot;
@@ -149,6 +151,7 @@ impl World {
         }
         let happened = self.happen(event);
         self.stage_files();
+        self.run_consistency_checks();
         self.compare_leases();
         self.cx.checks.merged_with_all_logs(|node| Some(&self.processes.get(&node)?.disk));
         while let Some(node) = self.cx.ended.pop() {

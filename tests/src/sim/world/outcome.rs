@@ -37,6 +37,10 @@ pub struct SeedOutcome {
     pub ingested: u64,
     /// Replicas that were quarantined because of damage.
     pub quarantined: u64,
+    /// Consistency checks that compared two or more checksums.
+    pub compared: u64,
+    /// Injected divergences that a check found.
+    pub divergences: u64,
     /// Snapshots installed.
     pub installs: u64,
     /// What became of snapshots on their way.
@@ -96,6 +100,8 @@ impl World {
             regions: checks.regions().count() as u64,
             ingested: self.cx.ingested,
             quarantined: self.cx.quarantined,
+            compared: self.cx.consistency.compared,
+            divergences: self.cx.consistency.found,
             installs: checks.installs,
             transfers: checks.transfers,
             merges: checks.merges,

@@ -50,6 +50,9 @@ impl World {
         });
         self.read_all_keys();
         self.settle();
+        if self.cx.settings.consistency && self.cx.checks.broken.is_none() {
+            self.finds_divergence();
+        }
         if self.cx.settings.deeds.disk > 0 && self.cx.checks.broken.is_none() {
             self.bears_a_bad_disk();
         }

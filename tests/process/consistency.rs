@@ -1,0 +1,143 @@
+//! Consistency checks on real processes. Replicas are made to diverge by editing a stopped process's engine.
+
+use prost::Message as _;
+use quorate_consensus::engine::{Cf, Engine as _, RocksEngine, RocksOptions, WriteBatch};
+use quorate_proto::memcomparable;
+use quorate_proto::wire::placement_state::{ChangedSettings, Record, Setting, record::Kind};
+use quorate_tests::process::{Cluster, ClusterShape, TestProcess, eventually, until};
+use serde_json::{Value, json};
+
+use crate::ask;
+use crate::conditions::{PATIENCE, event, metric};
+
+const UNRESOLVED: &str = "quorate_consistency_unresolved";
+
+/// Stops a process, puts or deletes one entry in its engine, and starts it again.
+fn tamper(node: &mut TestProcess, cf: Cf, key: &[u8], value: Option<&[u8]>) {
+    node.terminate();
+    assert_eq!(node.ended(PATIENCE).code(), Some(0));
+    let mut batch = WriteBatch::new();
+    match value {
+        Some(value) => batch.put(cf, key.to_vec(), value.to_vec()),
+        None => batch.delete(cf, key.to_vec()),
+    }
+    let engine = RocksEngine::open(&node.data, &RocksOptions::default()).unwrap();
+    engine.write_synced(batch).unwrap();
+    drop(engine);
+    node.start();
+    node.ready(PATIENCE);
+}
+
+/// Repeats a check until `replicas` checksums were compared in every row. Returns exit code and rows.
+fn check(cluster: &Cluster, target: &str, replicas: usize) -> (i32, Vec<Value>) {
+    until(&format!("{target} is checked"), PATIENCE, || {
+        let ran = ask(cluster, &format!("region check {target} -o json"));
+        let rows: Vec<Value> = serde_json::from_str(&ran.stdout).map_err(|_| ran.stderr)?;
+        let is_whole = rows.iter().all(|row| row["checked"].as_array().unwrap().len() == replicas);
+        if is_whole { Ok((ran.code, rows)) } else { Err(ran.stdout) }
+    })
+}
+
+/// Returns the first row of a check, after comparing its exit code and verdict.
+#[track_caller]
+fn expect(cluster: &Cluster, target: &str, code: i32, verdict: &str) -> Value {
+    let (found, rows) = check(cluster, target, 3);
+    assert!(found == code && rows.iter().all(|row| row["verdict"] == verdict), "{found}: {rows:?}");
+    rows[0].clone()
+}
+
+async fn cluster_with_data(placements: usize) -> Cluster {
+    let cluster = Cluster::start(ClusterShape { placements, ..ClusterShape::default() }).await;
+    ask(&cluster, "region split g p").with_code(0);
+    let client = cluster.client().await;
+    let _watcher = client.watch("a".."z").await.unwrap();
+    for key in ["a", "h", "q"] {
+        crate::retried("a put", PATIENCE, || client.put(key, "value")).await;
+        let write = || async {
+            let transaction = client.begin().await?;
+            transaction.put(key, vec![7; 4_096])?;
+            transaction.commit().await
+        };
+        crate::retried("a commit", PATIENCE, write).await;
+    }
+    expect(&cluster, "all", 0, "consistent");
+    cluster
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_divergent_minority_is_found_in_every_kind_of_data() {
+    let mut cluster = cluster_with_data(1).await;
+    ask(&cluster, "region check").refused(1, &["required"]);
+    ask(&cluster, "region check r999999").refused(1, &["there is no region r999999"]);
+    let (ids, placement) = (cluster.store_ids(), cluster.placement().await);
+    let stray = |key: &[u8]| [memcomparable::encode(key), b"strayed!".to_vec()].concat();
+    for (victim, (key, cf, stored, value, part)) in [
+        ("a", Cf::Data, b"a".to_vec(), None, "raw data"),
+        ("h", Cf::Value, stray(b"h"), Some(&b"x"[..]), "transactional data"),
+        ("q", Cf::Journal, stray(b"q"), Some(&b"x"[..]), "journal"),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        tamper(&mut cluster.stores[victim], cf, &stored, value);
+        let store = ids[victim];
+        // The first victim leads its region.
+        eventually("the victim leads", PATIENCE, || async {
+            let info = placement.get_region(key).await.map_err(|error| error.to_string())?;
+            if victim > 0 || info.leader.is_some_and(|leader| leader.store == store) {
+                return Ok(());
+            }
+            Err(format!("{:?}", placement.transfer_leader(info.region.id, store).await))
+        })
+        .await;
+        let row = expect(&cluster, &format!("--key {key}"), 2, "divergent");
+        assert_eq!(row["divergent"], json!([store.to_string()]));
+        assert!(row["note"].as_str().unwrap().contains(&format!("({part})")), "{row}");
+        let region = format!("of {} ", row["region"].as_str().unwrap());
+        event(&cluster, "replica-diverged", &[&format!("{store} "), &region, part]).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_schedule_raises_an_alert_for_replicas_without_a_majority() {
+    let mut cluster = cluster_with_data(1).await;
+    tamper(&mut cluster.stores[0], Cf::Data, b"b", Some(b"one\0"));
+    tamper(&mut cluster.stores[1], Cf::Data, b"b", Some(b"two\0"));
+    ask(&cluster, "settings set consistency.interval_ms=2000").with_code(0);
+    let events = event(&cluster, "replicas-differ", &["without a majority"]).await;
+    assert!(events.iter().all(|event| event.kind != "replica-diverged"), "{events:?}");
+    ask(&cluster, "settings set consistency.interval_ms=0").with_code(0);
+    let region = expect(&cluster, "--key b", 2, "unresolved")["region"].clone();
+    assert!(cluster.stores.iter().all(|store| metric(store, UNRESOLVED) == 1));
+    until("the status names the region", PATIENCE, || {
+        let ran = ask(&cluster, "status -o plain");
+        let named = format!("without a majority ({})", region.as_str().unwrap());
+        if ran.code == 2 && ran.stdout.contains(&named) { Ok(()) } else { Err(ran.stdout) }
+    });
+
+    // Overwriting the key makes the replicas equal again.
+    let client = cluster.client().await;
+    crate::retried("a put", PATIENCE, || client.put("b", "three")).await;
+    expect(&cluster, "--key b", 0, "consistent");
+    assert!(cluster.stores.iter().all(|store| metric(store, UNRESOLVED) == 0));
+    event(&cluster, "replicas-differ-ended", &["agrees again"]).await;
+
+    cluster.stores[2].kill();
+    let (code, rows) = check(&cluster, "--key b", 2);
+    assert_eq!((code, &rows[0]["verdict"]), (2, &json!("incomplete")));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_divergent_placement_member_stops_and_stays_stopped() {
+    let mut cluster = cluster_with_data(3).await;
+    let settings = vec![Setting { name: "merge.at_once".to_owned(), value: "1".to_owned() }];
+    let record = Record { version: 2, kind: Some(Kind::Settings(ChangedSettings { settings })) };
+    tamper(&mut cluster.placements[1], Cf::Data, b"settings", Some(&record.encode_to_vec()));
+    let row = expect(&cluster, "placement", 2, "divergent");
+    assert_eq!(row["divergent"], json!(["placement/2"]));
+    let (member, advice) = (&mut cluster.placements[1], ["majority", "quorate member replace"]);
+    member.refuses(PATIENCE, &advice);
+    member.start();
+    member.refuses(PATIENCE, &advice);
+    event(&cluster, "replica-diverged", &["placement-2 "]).await;
+}

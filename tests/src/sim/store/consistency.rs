@@ -1,0 +1,65 @@
+//! A store's part in a consistency check: the marker, and the checksum that is computed there.
+
+use std::ops::ControlFlow;
+
+use quorate_consensus::consistency::{PendingCheck, apply_with_markers, checksum, mark};
+use quorate_consensus::engine::EngineError;
+use quorate_consensus::multi_raft::ApplyTask;
+use quorate_consensus::node::ApplyOutcome;
+use quorate_proto::wire::consistency::StateChecksum;
+use quorate_proto::{LogIndex, Region};
+use quorate_store::core::command::{self, Stamp};
+use quorate_store::core::{AppliedRequest, Applier};
+
+use super::StoreRole;
+use crate::sim::messages::SimToken;
+use crate::sim::mutant::Mutant;
+use crate::sim::process::role::Host;
+
+impl StoreRole {
+    pub(crate) fn propose_marker(
+        &mut self,
+        region: &Region,
+        check: PendingCheck,
+        host: &mut Host<'_>,
+    ) {
+        let tick = command::tick(Stamp::of(region, self.time_ms(host.now)));
+        // 0 is none of the agent's calls.
+        host.propose(region.id, mark(tick, check.id), self.proposal(0), false);
+    }
+
+    /// Applies entries, and computes a checksum at the marker of the running check.
+    pub(super) fn apply_checked(
+        &mut self,
+        tasks: Vec<ApplyTask<SimToken>>,
+        answers: &mut Vec<AppliedRequest<SimToken>>,
+        host: &mut Host<'_>,
+    ) -> Result<ApplyOutcome, EngineError> {
+        let pending = host.cx.consistency.running;
+        let mut found = None;
+        let outcome = apply_with_markers(
+            &mut self.applier,
+            pending.as_slice(),
+            tasks,
+            |applier, tasks| applier.apply(tasks, answers),
+            |applier, check, index| found = sum(applier, check, Some(index)),
+        )?;
+        if let (Some(check), Some(mut found)) = (pending, found) {
+            if host.cx.is(Mutant::ChecksumAfterBatch) {
+                let late = sum(&self.applier, check, None).unwrap_or(found);
+                found = StateChecksum { index: found.index, ..late };
+            }
+            if host.cx.is(Mutant::ChecksumOfRawOnly) {
+                found = StateChecksum { index: found.index, raw: found.raw, ..Default::default() };
+            }
+            host.cx.consistency.checksums.insert(host.node, found);
+        }
+        Ok(outcome)
+    }
+}
+
+fn sum(applier: &Applier, check: PendingCheck, at: Option<LogIndex>) -> Option<StateChecksum> {
+    let source = applier.snapshot(check.group).ok()??;
+    let source = at.is_none_or(|index| index == source.index).then_some(source)?;
+    checksum(&source, |_| true, &mut |_| ControlFlow::Continue(())).ok()?
+}

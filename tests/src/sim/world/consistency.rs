@@ -1,0 +1,170 @@
+//! Consistency checks. They run one after another through all the trouble, and none may find a
+//! difference. At rest one replica is then made to diverge, and exactly that one must be found.
+//!
+//! Markers go through the simulated logs; checksums reach the verdict without a network.
+
+use std::collections::BTreeMap;
+use std::num::NonZeroU64;
+use std::sync::Arc;
+
+use quorate_consensus::consistency::{
+    CheckId, ConsistencyVerdict, PendingCheck, checked_replica, judge,
+};
+use quorate_consensus::engine::{Cf, Engine as _, WriteBatch};
+use quorate_consensus::multi_raft::GroupMember;
+use quorate_proto::wire::consistency::{CheckReport, StateChecksum};
+use quorate_proto::{NodeId, Peer, Region, RegionId, Role};
+use quorate_store::core::keys::PLAIN;
+
+use super::World;
+use crate::sim::agenda::MS;
+
+/// How long a check waits for checksums.
+const TIMEOUT: u64 = 500 * MS;
+/// Minimum time between the starts of two checks.
+const PAUSE: u64 = 50 * MS;
+/// Checks that may be incomplete in a world at rest before one has to reach a verdict.
+const ATTEMPTS: usize = 20;
+
+/// The running check, and what all checks have found.
+#[derive(Debug, Default)]
+pub(crate) struct SimConsistency {
+    pub(crate) running: Option<PendingCheck>,
+    pub(crate) checksums: BTreeMap<NodeId, StateChecksum>,
+    /// The replica that differs on purpose.
+    pub(crate) injected: Option<(NodeId, RegionId)>,
+    /// Checks in which two or more checksums were compared.
+    pub(crate) compared: u64,
+    /// Injected divergences that were found.
+    pub(crate) found: u64,
+    peers: Vec<Peer>,
+    started: u64,
+    count: u64,
+    verdict: Option<ConsistencyVerdict>,
+}
+
+impl World {
+    /// Ends the running check when it is due, and starts the next one during the trouble.
+    pub(super) fn run_consistency_checks(&mut self) {
+        if !self.cx.settings.consistency {
+            return;
+        }
+        let state = &self.cx.consistency;
+        let age = self.cx.now() - state.started;
+        let has_all = state.peers.iter().all(|it| state.checksums.contains_key(&it.store.into()));
+        match state.running {
+            Some(check) if has_all || age >= TIMEOUT => self.conclude(check),
+            None if self.cx.net.bad && age >= PAUSE => {
+                let led = self.led_regions();
+                if !led.is_empty() {
+                    let (node, region) = &led[self.draw((0, led.len() as u64 - 1)) as usize];
+                    self.begin_check(*node, region);
+                }
+            }
+            Some(_) | None => {}
+        }
+    }
+
+    /// Adds a stray entry to one replica, expects a check to name it, and removes the entry again.
+    pub(super) fn finds_divergence(&mut self) {
+        let mut led = self.led_regions();
+        led.retain(|(_, region)| {
+            let voters = region.peers.iter().filter(|peer| peer.role == Role::Voter);
+            voters.count() >= 3 && !region.is_sentinel()
+        });
+        if led.is_empty() {
+            return;
+        }
+        let region = Arc::clone(&led[self.draw((0, led.len() as u64 - 1)) as usize].1);
+        let victim = self.one_of(&region.peers);
+        // Nothing but a check reads a stray entry in these.
+        let family = self.one_of(&[Cf::Data, Cf::Value, Cf::Journal]);
+        let stray = Cf::region(&region.range.start, &region.range.end).into_iter().find_map(
+            |(cf, range)| {
+                let key = [&range.start[..], b"\0divergent"].concat();
+                (cf == family && range.contains(&key)).then_some(key)
+            },
+        );
+        let Some(key) = stray else { return };
+        let (node, mut put, mut delete) =
+            (victim.store.into(), WriteBatch::new(), WriteBatch::new());
+        put.put(family, key.clone(), vec![b'x', PLAIN]);
+        delete.delete(family, key);
+
+        self.until(2 * TIMEOUT, "the end of a check", |it| it.cx.consistency.running.is_none());
+        self.cx.note(format_args!("{} of {} diverges in {family:?}", victim.id, region.id));
+        self.cx.consistency.injected = Some((node, region.id));
+        self.processes[&node].disk.write_synced(put).expect("a healed disk takes writes");
+        match self.check_at_rest(region.id) {
+            Some(ConsistencyVerdict::Divergent { minority, .. }) if minority == [victim.id] => {
+                self.cx.consistency.found += 1;
+            }
+            other => self.cx.checks.fail(|| format!("{} diverged; found {other:?}", victim.id)),
+        }
+        self.processes[&node].disk.write_synced(delete).expect("a healed disk takes writes");
+        self.cx.consistency.injected = None;
+        let verdict = self.check_at_rest(region.id);
+        if verdict != Some(ConsistencyVerdict::Consistent) {
+            self.cx.checks.fail(|| format!("{} is repaired; found {verdict:?}", region.id));
+        }
+    }
+
+    fn check_at_rest(&mut self, id: RegionId) -> Option<ConsistencyVerdict> {
+        for _ in 0..ATTEMPTS {
+            match self.led_regions().into_iter().find(|(_, region)| region.id == id) {
+                Some((node, region)) => self.begin_check(node, &region),
+                None => self.pass(TIMEOUT),
+            }
+            self.wait(2 * TIMEOUT, |world| world.cx.consistency.running.is_none());
+            match self.cx.consistency.verdict.take() {
+                Some(ConsistencyVerdict::Incomplete) | None => {}
+                verdict => return verdict,
+            }
+        }
+        None
+    }
+
+    fn led_regions(&self) -> Vec<(NodeId, Arc<Region>)> {
+        let mut led = Vec::new();
+        for store in self.stores() {
+            let locals = store.directory.all().into_iter().filter(|it| it.view().is_leader());
+            led.extend(locals.filter_map(|local| Some((store.id.into(), local.region()?))));
+        }
+        led
+    }
+
+    fn begin_check(&mut self, leader: NodeId, region: &Region) {
+        let now = self.cx.now();
+        let state = &mut self.cx.consistency;
+        let id = CheckId(NonZeroU64::MIN.saturating_add(state.count));
+        let check = PendingCheck { group: region.id, id };
+        (state.running, state.verdict) = (Some(check), None);
+        (state.peers, state.started, state.count) = (region.peers.clone(), now, state.count + 1);
+        state.checksums.clear();
+        let process = self.processes.get_mut(&leader).expect("it leads a region");
+        process.with_store(&mut self.cx, |store, host| store.propose_marker(region, check, host));
+    }
+
+    fn conclude(&mut self, check: PendingCheck) {
+        let state = &mut self.cx.consistency;
+        let replica = |peer: &Peer| {
+            let member = GroupMember { peer: peer.id, node: peer.store.into(), role: peer.role };
+            checked_replica(
+                &member,
+                state.checksums.get(&member.node).copied().ok_or_else(String::new),
+            )
+        };
+        let replicas = state.peers.iter().map(replica).collect();
+        let report = CheckReport { region_id: check.group.0, replicas };
+        let verdict = judge(&report);
+        let is_alarm = match verdict {
+            ConsistencyVerdict::Consistent | ConsistencyVerdict::Incomplete => false,
+            ConsistencyVerdict::Divergent { .. } | ConsistencyVerdict::Unresolved => true,
+        };
+        state.compared += u64::from(state.checksums.len() > 1);
+        (state.running, state.verdict) = (None, Some(verdict));
+        if is_alarm && state.injected.is_none() {
+            self.cx.checks.fail(|| format!("a consistency check raised a false alarm: {report:?}"));
+        }
+    }
+}
