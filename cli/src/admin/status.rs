@@ -1,5 +1,6 @@
 //! `quorate status`: one line of health, then who is there.
 
+use quorate_consensus::build_info;
 use quorate_proto::wire::placement::{CollectionStatus, MemberStatus, StatusResponse};
 use serde_json::{Value, json};
 
@@ -44,18 +45,20 @@ fn render(status: &StatusResponse, health: &Health, format: Format) -> String {
     let (members, stores) = (members(&status.members), stores(&status.stores));
     let kept = status.collection.as_ref().and_then(kept);
     let tls = transport::lines(&status.transports, crate::cert::now_ms());
+    let program = format!("quorate {} ({})", build_info::VERSION, build_info::commit());
     match format {
         Format::Table => {
             let health = output::folded(&health.to_string());
             let kept = kept.map(|words| output::folded(&words) + "\n").unwrap_or_default();
             let tls: String = tls.iter().map(|line| output::folded(line) + "\n").collect();
-            format!("{health}\n{tls}{kept}\n{}\n{}", members.render(format), stores.render(format))
+            let (members, stores) = (members.render(format), stores.render(format));
+            format!("{health}\n{tls}{kept}\n{members}\n{stores}\n{program}\n")
         }
         Format::Plain => {
             let kept = kept.map(|words| format!("collection\t{words}\n")).unwrap_or_default();
             let (members, stores) = (members.labelled("placement"), stores.labelled("store"));
             let tls: String = tls.iter().map(|line| format!("tls\t{line}\n")).collect();
-            format!("health\t{health}\n{tls}{kept}{members}{stores}")
+            format!("health\t{health}\n{tls}{kept}program\t{program}\n{members}{stores}")
         }
         Format::Json => format!("{}\n", document(status, health)),
     }
@@ -66,6 +69,8 @@ pub(super) fn document(status: &StatusResponse, health: &Health) -> Value {
     json!({
         "cluster_id": status.cluster_id.to_string(),
         "cluster_version": status.cluster_version,
+        "version": build_info::VERSION,
+        "commit": build_info::commit(),
         "health": health.level.to_string(),
         "troubles": health.troubles,
         "survives_store_failures": health.survives,
@@ -171,7 +176,7 @@ mod tests {
         let status = example();
         let text = render(&status, &judge(&status), Format::Plain);
         let kinds: Vec<&str> = text.lines().filter_map(|line| line.split('\t').next()).collect();
-        assert_eq!(kinds, ["health", "placement"]);
+        assert_eq!(kinds, ["health", "program", "placement"]);
         assert!(text.contains("placement-1\t127.0.0.1:2379\tleader\tup"));
     }
 

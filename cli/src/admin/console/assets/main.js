@@ -117,7 +117,7 @@ function notice({ title, advice, error }, asOf) {
 function footer(status, member, asOf) {
   return [
     h("span", `Cluster ${status.cluster_id}, version ${status.cluster_version}`),
-    h("span", `Served by ${member}`),
+    h("span", `Served by ${member}, Quorate ${status.version} (${status.commit})`),
     h("span", { id: "as-of" }, `As of ${asOf}`),
   ];
 }
