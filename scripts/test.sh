@@ -10,6 +10,7 @@ set_up
 set_up_browser
 set_up_s3
 set_up_packaging
+command -v openssl >/dev/null || install_packages "OpenSSL" openssl
 lint
 build
 QUORATE_PROGRAM="$(realpath "$QUORATE")"

@@ -52,6 +52,7 @@ mod row_cache;
 mod space;
 mod sst;
 mod sst_empty;
+mod stats;
 mod synced;
 mod versions;
 pub mod writeback;
@@ -69,6 +70,7 @@ pub use self::memory::MemoryEngine;
 pub use self::options::RocksOptions;
 pub use self::rocks::RocksEngine;
 pub use self::space::{Space, space};
+pub use self::stats::EngineStats;
 pub use rocks_open::write_durably;
 
 /// Which way a scan goes.
@@ -365,31 +367,6 @@ pub struct StagedFile {
     pub entries: u64,
     /// Bytes of its keys and values.
     pub bytes: u64,
-}
-
-/// What an engine says about itself. Counters start at zero with the process.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct EngineStats {
-    /// Syncs of the write-ahead log that reached the disk.
-    pub syncs: u64,
-    /// Batches written.
-    pub batches: u64,
-    /// Bytes of keys and values in those batches.
-    pub written_bytes: u64,
-    /// Bytes of memory that hold what is not flushed to sorted files yet.
-    pub memtable_bytes: u64,
-    /// Bytes in the block cache.
-    pub block_cache_bytes: u64,
-    /// Bytes of memory for open files' indexes and filters outside of the block cache.
-    pub table_reader_bytes: u64,
-    /// Bytes of live sorted files.
-    pub sst_bytes: u64,
-    /// Bytes of write-ahead log files, preallocated and recycled ones included.
-    pub wal_bytes: u64,
-    /// Estimate of the bytes that compaction still has to rewrite.
-    pub pending_compaction_bytes: u64,
-    /// Snapshots that are held.
-    pub snapshots: u64,
 }
 
 /// Panics unless `name` can be a file name on every system. Names come from our own code.
