@@ -14,6 +14,7 @@ use quorate_proto::{NodeId, PeerId, RegionId};
 use crate::core::command::{self, Stamp};
 use crate::core::directory::members;
 use crate::core::serving::RequestFailure;
+use crate::damage::DamageHandler;
 use crate::placement::AgentDriver;
 use crate::placement_time::PlacementTime;
 use crate::serve::Serving;
@@ -23,8 +24,10 @@ pub(crate) fn service(
     store: &AgentDriver,
     time: &Arc<PlacementTime>,
     checks: Arc<LocalChecks>,
+    damage: DamageHandler,
 ) -> ConsistencyService {
-    let host = StoreCheckHost { serving: Arc::clone(&store.serving), time: Arc::clone(time) };
+    let host =
+        StoreCheckHost { serving: Arc::clone(&store.serving), time: Arc::clone(time), damage };
     let (addresses, monitor) = (store.joiner.addresses.clone(), Arc::clone(store.node.monitor()));
     ConsistencyService::new(Arc::new(host), checks, addresses, monitor)
 }
@@ -32,6 +35,7 @@ pub(crate) fn service(
 struct StoreCheckHost {
     serving: Arc<Serving>,
     time: Arc<PlacementTime>,
+    damage: DamageHandler,
 }
 
 impl CheckHost for StoreCheckHost {
@@ -75,6 +79,7 @@ impl CheckHost for StoreCheckHost {
     }
 
     fn diverged(&self, region: RegionId, peer: PeerId, reason: String) {
-        tracing::error!(%region, %peer, reason, "a divergent replica must be rebuilt");
+        tracing::error!(%region, %peer, reason, "rebuilding a divergent replica");
+        self.damage.rebuild(region, peer);
     }
 }

@@ -7,11 +7,12 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quorate_consensus::engine::{Engine, EngineError};
 use quorate_consensus::node::Node;
-use quorate_proto::RegionId;
 use quorate_proto::wire::placement::incident::Level;
+use quorate_proto::{PeerId, RegionId};
 
 use crate::core::quarantine::{Containment, rebuilding};
 use crate::core::{Applier, RegionDirectory};
+use crate::fatal::Fatal;
 use crate::placement::AgentDriver;
 use crate::serve::RequestToken;
 
@@ -27,6 +28,7 @@ pub(crate) struct DamageHandler {
     directory: Arc<RegionDirectory>,
     applier: Arc<Mutex<Applier>>,
     node: Arc<Node<RequestToken>>,
+    fatal: Fatal,
 }
 
 impl DamageHandler {
@@ -34,7 +36,7 @@ impl DamageHandler {
     pub(crate) fn start(store: &AgentDriver, applier: Arc<Mutex<Applier>>) -> Self {
         let directory = Arc::clone(applier.lock().directory());
         let (engine, node) = (Arc::clone(&store.joiner.engine), Arc::clone(&store.node));
-        let handler = Self { engine, directory, applier, node };
+        let handler = Self { engine, directory, applier, node, fatal: store.fatal.clone() };
         let (task, fatal) = (handler.clone(), store.fatal.clone());
         store.fatal.spawn(async move {
             loop {
@@ -49,6 +51,21 @@ impl DamageHandler {
         handler
     }
 
+    /// Quarantines a replica whose data differs from that of the others. Does not block.
+    pub(crate) fn rebuild(&self, region: RegionId, peer: PeerId) {
+        let handler = self.clone();
+        tokio::task::spawn_blocking(move || {
+            let mut applier = handler.applier.lock();
+            if handler.directory.get(region).is_some_and(|local| local.peer() == peer)
+                && let Err(error) = applier.quarantine(region)
+            {
+                handler.fatal.report(error.into());
+            }
+            drop(applier);
+            handler.report_rebuilds();
+        });
+    }
+
     fn poll(&self) -> Result<(), EngineError> {
         let mut unrepairable = None;
         for damage in self.engine.damage() {
@@ -60,8 +77,14 @@ impl DamageHandler {
                         &format!("found a damaged file ({})", damage.reason),
                     );
                     self.report_rebuilds();
-                    self.engine.excise(&damage)?;
+                    let result = self.engine.excise(&damage);
                     self.applier.lock().excised(&damage);
+                    match result {
+                        Err(error) if !error.is_fatal() => {
+                            tracing::warn!(%error, "could not excise damage; will retry");
+                        }
+                        result => result?,
+                    }
                 }
                 Containment::OnlyReplica(region) => {
                     unrepairable = Some(format!(
@@ -76,9 +99,8 @@ impl DamageHandler {
         Ok(())
     }
 
-    /// Wakes the groups of newly quarantined replicas and records an event.
+    /// Records an event about newly quarantined replicas.
     fn quarantined(&self, regions: &[RegionId], cause: &str) {
-        regions.iter().for_each(|region| self.node.wake(*region));
         let effect = match regions {
             [] => "no replica has keys there".to_owned(),
             regions => format!("it rebuilds its replicas of {}", list(regions)),
@@ -86,8 +108,10 @@ impl DamageHandler {
         self.node.monitor().tell(Level::Warning, "damage-found", format!("{cause}; {effect}"));
     }
 
+    /// Updates the condition, and wakes the groups so that they ask for snapshots.
     fn report_rebuilds(&self) {
         let regions = rebuilding(&self.directory);
+        regions.iter().for_each(|region| self.node.wake(*region));
         let text = || format!("has damaged replicas that wait for a rebuild: {}", list(&regions));
         self.node.monitor().set_damage("replicas", (!regions.is_empty()).then(text));
     }

@@ -315,10 +315,10 @@ impl Store {
             fatal: self.fatal.clone(),
         };
         let conditions = ConditionReporter::start(&driver, &self.config)?;
-        DamageHandler::start(&driver, Arc::clone(&applier));
+        let damage = DamageHandler::start(&driver, Arc::clone(&applier));
         let recovery = StoreRecoveryService::new(&driver, applier, &time);
         let ingest = IngestService::start(&driver, &time);
-        let consistency = crate::consistency::service(&driver, &time, checks);
+        let consistency = crate::consistency::service(&driver, &time, checks, damage);
         let split = &self.config.split;
         let options = AgentOptions {
             report_interval: Duration::from_millis(self.config.report_interval_ms),

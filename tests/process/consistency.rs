@@ -95,6 +95,7 @@ async fn a_divergent_minority_is_found_in_every_kind_of_data() {
         assert!(row["note"].as_str().unwrap().contains(&format!("({part})")), "{row}");
         let region = format!("of {} ", row["region"].as_str().unwrap());
         event(&cluster, "replica-diverged", &[&format!("{store} "), &region, part]).await;
+        expect(&cluster, &format!("--key {key}"), 0, "consistent");
     }
 }
 

@@ -16,8 +16,8 @@ use tower::service_fn;
 use super::keepalive::{DialedStream, LinkActivity, MonitoredStream};
 use super::resolve::{RESOLVE_TIMEOUT, SYSTEM_RESOLVER};
 use super::{
-    CertificateError, CertificateInfo, Certificates, ReloadOutcome, TlsFiles, diagnose, server_name,
-    tcp,
+    CertificateError, CertificateInfo, Certificates, ReloadOutcome, TlsFiles, diagnose,
+    server_name, tcp,
 };
 
 /// Under each TLS connection: rustls by itself asks the system for 4 KiB at a time.

@@ -72,7 +72,9 @@ impl Applier {
 
     /// Records that the engine has finished excising a range, so that snapshots can repair it.
     pub fn excised(&mut self, damage: &Damage) {
-        self.excising.retain(|other| other != damage);
+        if let Some(at) = self.excising.iter().position(|other| other == damage) {
+            self.excising.swap_remove(at);
+        }
     }
 
     /// Stops a replica from serving, and adds its marker to a batch.
@@ -84,6 +86,28 @@ impl Applier {
         local.view().set_quarantined(true);
         put_marker(batch, local.id());
         keys::require_version(self.engine.as_ref(), batch, MARKER_SINCE)
+    }
+
+    /// Ingests a snapshot's file. An installation cannot be taken back, so damage in its way is excised
+    /// at once.
+    pub(super) fn ingest_despite_damage(
+        &mut self,
+        name: &str,
+        region: &Region,
+    ) -> Result<(), EngineError> {
+        let KeyRange { start, end } = &region.range;
+        match self.engine.ingest(name, start, end) {
+            Err(EngineError::Damaged { .. }) => {}
+            result => return result,
+        }
+        for damage in self.engine.damage() {
+            if let Containment::Quarantined(_) = self.contain(&damage)? {
+                let result = self.engine.excise(&damage);
+                self.excised(&damage);
+                result?;
+            }
+        }
+        self.engine.ingest(name, start, end)
     }
 
     /// Returns true if an excision in progress may still change keys of the region.

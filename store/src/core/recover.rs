@@ -44,13 +44,16 @@ impl Applier {
         ingest::complete(engine.as_ref())?;
         super::recovery::resume(&engine, store)?;
         let mut applier = Self::empty(engine, store);
-        let states = keys::region_states(applier.engine.as_ref())?;
+        let mut states = keys::region_states(applier.engine.as_ref())?;
+        // Installations come last: one that meets damage must find every replica to quarantine.
+        states.sort_by_key(|(_, state)| state.state() == PeerState::Installing);
         let applied: BTreeMap<_, _> =
             keys::apply_states(applier.engine.as_ref())?.into_iter().collect();
         let mut groups = Vec::with_capacity(states.len());
         for (id, state) in states {
             groups.extend(applier.recover_region(id, state, applied.get(&id))?);
         }
+        groups.sort_by_key(|new| new.group);
         let mut staged = applier.engine.staged()?;
         // The log may yet ask for those.
         staged.retain(|name| ingest::staged_for(name).is_none());

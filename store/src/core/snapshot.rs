@@ -215,7 +215,7 @@ impl Applier {
         id: &str,
         applied: &ApplyState,
     ) -> Result<(), EngineError> {
-        self.engine.ingest(id, &region.range.start, &region.range.end)?;
+        self.ingest_despite_damage(id, region)?;
         let mut batch = WriteBatch::new();
         let state = replicated(region, local.peer(), merging, &merged_regions);
         keys::put_region_state(&mut batch, region.id, &state);
