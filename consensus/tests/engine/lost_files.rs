@@ -1,4 +1,4 @@
-//! A directory with a damaged, truncated or missing file is refused, or has everything.
+//! A directory with a damaged, truncated or missing file is refused, reports the damage, or has everything.
 
 use std::fs;
 use std::path::Path;
@@ -59,7 +59,7 @@ fn seeded_damage_is_refused_or_harmless() {
         match open(damaged.path()) {
             Ok(engine) => KEYS.iter().for_each(|key| match engine.get(Cf::Data, key.as_bytes()) {
                 Ok(value) => assert_eq!(value.as_deref(), Some(key.as_bytes()), "seed {seed}"),
-                Err(error) => assert!(matches!(error, EngineError::Corrupt { .. }), "{error}"),
+                Err(error) => assert!(matches!(error, EngineError::Damaged { .. }), "{error}"),
             }),
             Err(error) => {
                 assert!(error.to_string().contains("store replace"), "seed {seed}: {error}");

@@ -18,9 +18,11 @@ const BANNED_IN_CORES: [(&str, &str); 10] = [
 ];
 
 /// Parts of `consensus` that are shells: threads, sockets, disks.
-const SHELLS_OF_CONSENSUS: [&str; 4] = [
+const SHELLS_OF_CONSENSUS: [&str; 6] = [
     "consensus/src/node",
+    "consensus/src/engine/directory_lock",
     "consensus/src/engine/rocks",
+    "consensus/src/engine/sst.rs",
     "consensus/src/engine/synced",
     "consensus/src/engine/writeback",
 ];
