@@ -29,7 +29,7 @@ use rocksdb::{
     DBCompressionType, DBRecoveryMode, Env, LogLevel, Options, SliceTransform,
 };
 
-use super::rocks_suspects::SuspectFiles;
+use super::rocks_suspects::SuspectQueue;
 use super::{Cf, RocksEngine, rocks_ffi};
 
 /// Bytes of a sorted file, before compression.
@@ -113,7 +113,7 @@ pub(super) struct Prepared {
     pub(super) cache: Cache,
     /// For each family of [`Cf::REGIONAL`].
     pub(super) staged: Vec<StagedOptions>,
-    pub(super) suspects: Arc<SuspectFiles>,
+    pub(super) suspects: Arc<SuspectQueue>,
 }
 
 /// Options of files that are to be ingested into a family.

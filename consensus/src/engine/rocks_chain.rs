@@ -34,7 +34,7 @@ impl SyncChain {
     /// # Errors
     /// [`EngineError::Corrupt`] if the chain has a gap or cannot be read.
     pub(super) fn recover(database: &DB) -> Result<Self, EngineError> {
-        let failed = |error| EngineError::from_rocks("reading the sync chain", &error);
+        let failed = |error| super::rocks_open::open_failed(database.path(), &error);
         let corrupt = |reason: String| EngineError::Corrupt {
             what: database.path().display().to_string(),
             reason,

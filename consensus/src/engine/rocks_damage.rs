@@ -16,7 +16,7 @@ use tracing::warn;
 use super::rocks::RocksShared;
 use super::rocks_excise::{self, ExcisedRanges};
 use super::rocks_scrub::ScrubCursor;
-use super::rocks_suspects::{self, SuspectFiles, named_file};
+use super::rocks_suspects::{self, SuspectQueue, named_file};
 use super::sst::{self, DataBlock, SstFile};
 use super::{Cf, Damage, EngineError, RocksEngine};
 
@@ -36,7 +36,7 @@ const UNSTALLED_FILES: u64 = 20;
 /// What an engine knows about damage. Lock order: `scrub`, `findings`, `write_gate`.
 #[derive(Default)]
 pub(super) struct DamageTracker {
-    pub(super) suspects: Arc<SuspectFiles>,
+    pub(super) suspects: Arc<SuspectQueue>,
     pub(super) scrub: Mutex<ScrubCursor>,
     /// Held while files are examined or excised.
     pub(super) findings: Mutex<DamageFindings>,

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use librocksdb_sys as ffi;
 use rocksdb::{AsColumnFamilyRef, AsRawPtr, ColumnFamily, ColumnFamilyDescriptor, DB, Options};
 
-use super::rocks_suspects::{SuspectFiles, is_file_damage};
+use super::rocks_suspects::{SuspectQueue, is_file_damage};
 
 /// Values of RocksDB's `BackgroundErrorReason`.
 const COMPACTION: u32 = 1;
@@ -16,12 +16,12 @@ const ASYNC_FILE_OPEN: u32 = 7;
 
 /// Makes a compaction that meets a damaged file report it to `suspects` and retry later, instead of
 /// stopping all writes. Every other background error keeps its effect.
-pub(super) fn tolerate_damage(options: &mut Options, suspects: &Arc<SuspectFiles>) {
+pub(super) fn tolerate_damage(options: &mut Options, suspects: &Arc<SuspectQueue>) {
     unsafe extern "C" fn ignore<T>(_: *mut c_void, _: *const T) {}
     unsafe extern "C" fn ignore_job<T>(_: *mut c_void, _: *mut ffi::rocksdb_t, _: *const T) {}
     unsafe extern "C" fn release(state: *mut c_void) {
         // SAFETY: `state` comes from `Arc::into_raw` below, and the listener is destroyed once.
-        drop(unsafe { Arc::from_raw(state.cast::<SuspectFiles>()) });
+        drop(unsafe { Arc::from_raw(state.cast::<SuspectQueue>()) });
     }
     // SAFETY: `options` is borrowed exclusively and takes ownership of the listener, which owns
     // `state`. RocksDB calls every callback unconditionally, so none is null.
@@ -51,7 +51,7 @@ unsafe extern "C" fn on_background_error(
     reason: u32,
     status: *mut ffi::rocksdb_status_ptr_t,
 ) {
-    // SAFETY: `state` is the listener's `SuspectFiles`, and `status` is valid during this call.
+    // SAFETY: `state` is the listener's `SuspectQueue`, and `status` is valid during this call.
     unsafe {
         let mut error = null_mut();
         ffi::rocksdb_status_ptr_get_error(status, &raw mut error);
@@ -59,7 +59,7 @@ unsafe extern "C" fn on_background_error(
             && matches!(reason, COMPACTION | ASYNC_FILE_OPEN)
             && is_file_damage(&message)
         {
-            (*state.cast::<SuspectFiles>()).report(&message);
+            (*state.cast::<SuspectQueue>()).report(&message);
             ffi::rocksdb_reset_status(status);
         }
     }
@@ -72,7 +72,7 @@ pub(super) fn open_despite(
     options: &Options,
     folder: &Path,
     families: Vec<ColumnFamilyDescriptor>,
-    suspects: &SuspectFiles,
+    suspects: &SuspectQueue,
 ) -> Result<DB, rocksdb::Error> {
     if !is_file_damage(error.as_ref()) {
         return Err(error);

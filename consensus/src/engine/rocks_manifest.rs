@@ -17,7 +17,7 @@ use rocksdb::DB;
 
 use super::EngineError;
 use super::rocks::RocksShared;
-use super::rocks_open::sync_folder;
+use super::rocks_open::{open_failed, sync_folder};
 
 /// In the default column family.
 const KEY: &[u8] = b"manifest";
@@ -93,7 +93,7 @@ pub(super) fn record(shared: &RocksShared) -> Result<(), EngineError> {
 /// Compares the MANIFEST of a database that was opened read-only with the recorded checksum.
 pub(super) fn verify(database: &DB) -> Result<(), EngineError> {
     let (folder, during) = (database.path(), "verifying the MANIFEST");
-    let stored = database.get(KEY).map_err(|error| EngineError::from_rocks(during, &error))?;
+    let stored = database.get(KEY).map_err(|error| open_failed(database.path(), &error))?;
     // An earlier release wrote the directory.
     let Some(stored) = stored else { return Ok(()) };
     let io = |error| EngineError::from_io(during, &error);

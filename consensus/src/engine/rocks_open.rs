@@ -35,7 +35,7 @@ const SCARCE_BYTES: u64 = 64 << 20;
 pub(super) struct OpenedDatabase {
     pub(super) database: DB,
     pub(super) cache: Cache,
-    pub(super) suspects: std::sync::Arc<super::rocks_suspects::SuspectFiles>,
+    pub(super) suspects: std::sync::Arc<super::rocks_suspects::SuspectQueue>,
     pub(super) staged_options: Vec<StagedOptions>,
     pub(super) staged_folder: PathBuf,
     /// Above the numbers of all segments of staged files.

@@ -11,9 +11,9 @@ pub(super) type SuspectFiles = BTreeMap<Option<u64>, String>;
 
 /// See the module. Reporting never blocks for long.
 #[derive(Default)]
-pub(super) struct SuspectFiles(Mutex<SuspectFiles>);
+pub(super) struct SuspectQueue(Mutex<SuspectFiles>);
 
-impl SuspectFiles {
+impl SuspectQueue {
     /// Records an error message of RocksDB.
     pub(super) fn report(&self, message: &str) {
         self.add(named_file(message), message);
