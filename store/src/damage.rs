@@ -88,7 +88,7 @@ impl DamageHandler {
                 }
                 Containment::OnlyReplica(region) => {
                     unrepairable = Some(format!(
-                        "has damaged data in {region}, which has no other replica ({}); restore a backup",
+                        "has damaged data in {region}, which has no other voter ({}); restore a backup",
                         damage.reason
                     ));
                 }

@@ -128,7 +128,7 @@ async fn a_single_replica_reports_its_damage_and_serves_the_other_keys() {
     let damaged = format!("a{:04}", KEYS_PER_REGION / 2);
     let read = cluster.quorate(&["kv", "get", &damaged, "--timeout", "3"]);
     assert!(read.code > 1 && read.stdout.is_empty(), "{read:?}");
-    event(&cluster, "data-damaged", &["no other replica"]).await;
+    event(&cluster, "data-damaged", &["no other voter"]).await;
     let (key, value) = pairs().remove(0);
     assert!(cluster.client().await.get(key).await.unwrap() == Some(value));
     assert_ne!(cluster.quorate(&["status"]).code, 0);

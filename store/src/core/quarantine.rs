@@ -14,9 +14,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_consensus::engine::{Cf, Damage, Direction, EngineError, Reader, Visit, WriteBatch};
 use quorate_consensus::view::GroupView;
-use quorate_proto::{KeyRange, Region, RegionId};
+use quorate_proto::{KeyRange, Region, RegionId, Role};
 
-use super::applier::Applier;
+use super::applier::{AppliedRegion, Applier};
 use super::directory::{LocalRegion, RegionDirectory};
 use super::keys;
 
@@ -29,18 +29,18 @@ pub enum Containment {
     /// These replicas are quarantined. Wake their groups, excise the damage, then call
     /// [`Applier::excised`].
     Quarantined(Vec<RegionId>),
-    /// This region has no other replica. Nothing was changed, so that its intact keys stay readable.
+    /// This region has no other voter. Nothing was changed, so that its intact keys stay readable.
     OnlyReplica(RegionId),
 }
 
 impl Applier {
     /// Durably quarantines a replica. Returns false, and changes nothing, if the replica has no data
-    /// here or is the only one of its region.
+    /// here or is the only voter of its region.
     ///
     /// # Errors
     /// An engine error: stop the process.
     pub fn quarantine(&mut self, region: RegionId) -> Result<bool, EngineError> {
-        let Some(slot) = self.slots.get(&region).filter(|slot| can_rebuild(&slot.region)) else {
+        let Some(slot) = self.slots.get(&region).filter(|slot| can_rebuild(slot)) else {
             return Ok(false);
         };
         let mut batch = WriteBatch::new();
@@ -57,7 +57,7 @@ impl Applier {
         let mut affected: Vec<_> =
             self.slots.values().filter(|slot| overlaps(damage, &slot.region)).collect();
         affected.sort_by_key(|slot| slot.region.id);
-        if let Some(slot) = affected.iter().find(|slot| !can_rebuild(&slot.region)) {
+        if let Some(slot) = affected.iter().find(|slot| !can_rebuild(slot)) {
             return Ok(Containment::OnlyReplica(slot.region.id));
         }
         let mut batch = WriteBatch::new();
@@ -84,8 +84,7 @@ impl Applier {
         batch: &mut WriteBatch,
     ) -> Result<(), EngineError> {
         local.view().set_quarantined(true);
-        put_marker(batch, local.id());
-        keys::require_version(self.engine.as_ref(), batch, MARKER_SINCE)
+        put_first_marker(self.engine.as_ref(), batch, local.id())
     }
 
     /// Ingests a snapshot's file. An installation cannot be taken back, so damage in its way is excised
@@ -96,18 +95,25 @@ impl Applier {
         region: &Region,
     ) -> Result<(), EngineError> {
         let KeyRange { start, end } = &region.range;
-        match self.engine.ingest(name, start, end) {
-            Err(EngineError::Damaged { .. }) => {}
-            result => return result,
-        }
-        for damage in self.engine.damage() {
-            if let Containment::Quarantined(_) = self.contain(&damage)? {
-                let result = self.engine.excise(&damage);
-                self.excised(&damage);
-                result?;
+        // Each attempt reveals only the first damaged file.
+        loop {
+            let error = match self.engine.ingest(name, start, end) {
+                Err(error @ EngineError::Damaged { .. }) => error,
+                result => return result,
+            };
+            let mut has_excised = false;
+            for damage in self.engine.damage() {
+                if let Containment::Quarantined(_) = self.contain(&damage)? {
+                    let result = self.engine.excise(&damage);
+                    self.excised(&damage);
+                    result?;
+                    has_excised = true;
+                }
+            }
+            if !has_excised {
+                return Err(error);
             }
         }
-        self.engine.ingest(name, start, end)
     }
 
     /// Returns true if an excision in progress may still change keys of the region.
@@ -122,9 +128,9 @@ pub fn rebuilding(directory: &RegionDirectory) -> Vec<RegionId> {
     locals.filter(|local| local.view().needs_rebuild()).map(|local| local.id()).collect()
 }
 
-/// Returns true if the region has another replica to rebuild from.
-pub(super) fn can_rebuild(region: &Region) -> bool {
-    region.peers.len() > 1
+/// Returns true if another voter can lead the region and send a snapshot.
+fn can_rebuild(slot: &AppliedRegion) -> bool {
+    slot.region.peers.iter().any(|peer| peer.id != slot.local.peer() && peer.role != Role::Learner)
 }
 
 /// Returns true if the replica has a marker.
@@ -132,6 +138,17 @@ pub(super) fn has_marker(reader: &dyn Reader, region: RegionId) -> Result<bool, 
     Ok(reader.get(Cf::Meta, &keys::quarantine(region))?.is_some())
 }
 
+/// Adds a marker to a batch, and makes older programs refuse the directory.
+pub(super) fn put_first_marker(
+    reader: &dyn Reader,
+    batch: &mut WriteBatch,
+    region: RegionId,
+) -> Result<(), EngineError> {
+    put_marker(batch, region);
+    keys::require_version(reader, batch, MARKER_SINCE)
+}
+
+/// Adds a marker to a batch in a directory that has one already.
 pub(super) fn put_marker(batch: &mut WriteBatch, region: RegionId) {
     batch.put(Cf::Meta, keys::quarantine(region), Bytes::new());
 }

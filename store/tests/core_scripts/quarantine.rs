@@ -102,9 +102,10 @@ fn a_command_that_meets_damage_quarantines_its_replica() {
 }
 
 #[test]
-fn the_only_replica_of_a_region_keeps_serving_its_intact_keys() {
+fn the_only_voter_of_a_region_keeps_serving_its_intact_keys() {
     let mut alone = region(1, "a", "m");
-    alone.peers.retain(|peer| peer.store == super::world::STORE);
+    let others = alone.peers.iter_mut().filter(|peer| peer.store != super::world::STORE);
+    others.for_each(|peer| peer.role = quorate_proto::Role::Learner);
     let mut world = World::new(vec![alone]);
     world.engine.corrupt(Cf::Data, b"g", b"h");
     let damage = world.engine.damage().remove(0);

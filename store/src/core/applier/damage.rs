@@ -5,11 +5,11 @@ use quorate_proto::KeyRange;
 
 use super::{AppliedRegion, Applier, ApplyBatch};
 use crate::core::journal::RegionJournal;
-use crate::core::quarantine::can_rebuild;
 
 impl Applier {
     /// Runs a step that reads the region's data. Returns `None` if the replica is quarantined, or if the
-    /// step meets damage, which quarantines it in the same batch as whatever the step has written.
+    /// step meets damage, which quarantines it in the same batch as whatever the step has written. That
+    /// includes an only replica: stopping instead would fail again on the same entry at every start.
     pub(super) fn if_intact<T, R>(
         &self,
         slot: &mut AppliedRegion,
@@ -20,7 +20,7 @@ impl Applier {
             return Ok(None);
         }
         match step(slot, work) {
-            Err(error @ EngineError::Damaged { .. }) if can_rebuild(&slot.region) => {
+            Err(error @ EngineError::Damaged { .. }) => {
                 tracing::error!(region = %slot.region.id, %error, "quarantined a replica");
                 self.mark_quarantined(&slot.local, &mut work.batch)?;
                 Ok(None)

@@ -232,8 +232,9 @@ impl Applier {
                 true => self.engine.write_synced(work.take())?,
                 false => self.engine.write(work.take())?,
             }
-            if std::mem::take(&mut work.has_files) {
-                super::ingest::complete(self.engine.as_ref())?;
+            if std::mem::take(&mut work.has_files) && super::ingest::complete(self.engine.as_ref())?
+            {
+                slot.local.view().set_quarantined(true);
             }
             slot.written();
             answers.append(&mut work.answers);

@@ -47,22 +47,29 @@ pub(super) fn mark(batch: &mut WriteBatch, files: &IngestFiles) {
     batch.put(Cf::Meta, MARK, files.encode_to_vec());
 }
 
-/// Adds the files that are marked, if any. Can be repeated after a crash.
-pub(super) fn complete(engine: &dyn Engine) -> Result<(), EngineError> {
+/// Adds the files that are marked, if any. Can be repeated after a crash. Returns true if damaged data was
+/// in their way; their replica then has a quarantine marker.
+pub(super) fn complete(engine: &dyn Engine) -> Result<bool, EngineError> {
     let what = "the files of a restore";
-    let Some(mark) = engine.get(Cf::Meta, MARK)? else { return Ok(()) };
+    let Some(mark) = engine.get(Cf::Meta, MARK)? else { return Ok(false) };
     let names = IngestFiles::decode(mark).map_err(|error| corrupt(what, &error))?.names;
+    let (mut batch, mut met_damage) = (WriteBatch::new(), false);
     for name in &names {
-        engine.ingest_over(name).map_err(|error| {
-            let is_lost =
-                matches!(error, EngineError::NotStaged { .. } | EngineError::BadStaged { .. });
-            if is_lost { corrupt(what, &format!("{name} is gone or damaged")) } else { error }
-        })?;
+        match (engine.ingest_over(name), staged_for(name)) {
+            (Err(EngineError::Damaged { .. }), Some((region, _))) => {
+                super::quarantine::put_first_marker(engine, &mut batch, region)?;
+                met_damage = true;
+            }
+            (Err(EngineError::NotStaged { .. } | EngineError::BadStaged { .. }), _) => {
+                return Err(corrupt(what, &format!("{name} is gone or damaged")));
+            }
+            (result, _) => result?,
+        }
     }
-    let mut batch = WriteBatch::new();
     batch.delete(Cf::Meta, MARK);
     engine.write_synced(batch)?;
-    names.iter().try_for_each(|name| engine.discard_staged(name))
+    names.iter().try_for_each(|name| engine.discard_staged(name))?;
+    Ok(met_damage)
 }
 
 /// Removes the files that no command can ask for any more, and returns the regions for which others wait.
