@@ -33,7 +33,10 @@ fn check(cluster: &Cluster, target: &str, replicas: usize) -> (i32, Vec<Value>) 
     until(&format!("{target} is checked"), PATIENCE, || {
         let ran = ask(cluster, &format!("region check {target} -o json"));
         let rows: Vec<Value> = serde_json::from_str(&ran.stdout).map_err(|_| ran.stderr)?;
-        let is_whole = rows.iter().all(|row| row["checked"].as_array().unwrap().len() == replicas);
+        let members = cluster.placements.len();
+        let expected = |row: &Value| if row["region"] == "placement" { members } else { replicas };
+        let is_whole =
+            rows.iter().all(|row| row["checked"].as_array().unwrap().len() == expected(row));
         if is_whole { Ok((ran.code, rows)) } else { Err(ran.stdout) }
     })
 }

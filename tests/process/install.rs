@@ -122,7 +122,7 @@ fn the_package_is_installed_serves_and_is_purged() {
     fs::create_dir_all(root.join("var/lib/dpkg")).unwrap();
     assert!(dpkg(root, &["--install", package.trim()]).contains("systemctl enable"));
     assert!(fs::read_to_string(root.join("etc/passwd")).unwrap().contains("quorate:"));
-    assert!(fs::read_to_string(root.join("var/lib/dpkg/status")).unwrap().contains("libstdc++6"));
+    assert!(fs::read_to_string(root.join("var/lib/dpkg/status")).unwrap().contains("libgcc-s1"));
     for file in [
         "man/man1/quorate-store.1.gz",
         "man/man1/quorate-config-set.1.gz",

@@ -23,6 +23,7 @@ mod conditions;
 mod consistency;
 mod console;
 mod copies;
+mod damaged_files;
 mod data;
 mod demos;
 mod disk;

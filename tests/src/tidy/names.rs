@@ -19,9 +19,20 @@ pub struct CliCommand {
     pub runs: bool,
 }
 
-/// Flags of `cargo test` that our texts name.
-const OTHERS: [&str; 7] =
-    ["--release", "--workspace", "--test", "--lib", "--exact", "--ignored", "--nocapture"];
+/// Flags of `cargo test`, git and systemctl that our texts name.
+const OTHERS: [&str; 11] = [
+    "--release",
+    "--workspace",
+    "--test",
+    "--lib",
+    "--exact",
+    "--ignored",
+    "--nocapture",
+    "--short",
+    "--git-path",
+    "--error-unmatch",
+    "--signal",
+];
 /// What [`joined`] puts before a comment.
 const COMMENT: &str = "// ";
 /// Endings of files, which are no settings.
