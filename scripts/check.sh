@@ -18,6 +18,9 @@ declare -A core_tests=(
     [store]="--test core_scripts --test txn"
 )
 
+# This model takes minutes; scripts/test.sh runs it.
+skip=(--skip ten_thousand_regions_get_a_fourth_store)
+
 if [ $# -gt 0 ]; then
     case "$1" in -h | --help) sed -n '2,8s/^# \{0,1\}//p' "$0" && exit ;; esac
     [[ -n "$1" && -n "${core_tests[$1]+known}" ]] || fail "unknown crate '$1': see --help"
@@ -26,11 +29,12 @@ if [ $# -gt 0 ]; then
     set_up
     read -ra targets <<<"${core_tests[$crate]}"
     # With the second package, dependencies get the same features as in a run of the whole workspace.
-    exec cargo test --locked -p "quorate-$crate" -p quorate-process-tests --lib "${targets[@]}" -- "$@"
+    exec cargo test --locked -p "quorate-$crate" -p quorate-process-tests --lib "${targets[@]}" \
+        -- "${skip[@]}" "$@"
 fi
 
 set_up
 lint
 read -ra targets <<<"${core_tests[*]}"
-cargo test --locked --workspace --no-fail-fast --lib "${targets[@]}" --test tidy
+cargo test --locked --workspace --no-fail-fast --lib "${targets[@]}" --test tidy -- "${skip[@]}"
 QUORATE_SEEDS="${QUORATE_SEEDS:-4}" cargo test --locked --workspace --test sim seeds_keep_all_promises
