@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::ops::ControlFlow;
+use std::os::unix::fs::MetadataExt as _;
 
 use quorate_consensus::engine::{
     Cf, Direction, Engine, EngineError, Reader, RocksEngine, WriteBatch,
@@ -121,12 +122,17 @@ fn run(seed: u64) -> usize {
     loop {
         scrub(&engine).unwrap();
         let Some(damage) = engine.damage().pop() else { break };
+        let inode = || fs::metadata(damage.reason.split(':').next()?).ok().map(|file| file.ino());
+        let before = inode();
         engine.excise(&damage).unwrap();
+        // RocksDB keeps reading a replaced file that it had open, if it could not be compacted away.
+        // That needs a restart (`docs/damage.md`).
+        let needs_restart = inode().is_some_and(|after| Some(after) != before);
         model.retain(|key, _| !covers(&damage, key));
         excised += 1;
         assert!(excised < 30, "{damage:?} remains");
         write(&engine, cf, &mut model, &mut dice);
-        if dice.below(4) == 0 {
+        if dice.below(4) == 0 || needs_restart {
             drop(engine);
             engine = open(folder.path()).unwrap();
         }
