@@ -31,8 +31,9 @@ use toml::{Table, Value};
 use self::value::assign;
 use crate::exit::{CliFailure, CliResult};
 
-/// What else of the environment the program reads.
-const OTHER_VARIABLES: [&str; 3] = ["QUORATE_CONFIG", "QUORATE_CLUSTER", "QUORATE_RECORDS"];
+/// Other variables that the program, its build or its scripts read.
+const OTHER_VARIABLES: [&str; 5] =
+    ["QUORATE_CONFIG", "QUORATE_CLUSTER", "QUORATE_RECORDS", "QUORATE_COMMIT", "QUORATE_ROCKSDB"];
 
 /// A set of settings with defaults.
 pub(crate) trait Settings: Default + Serialize + DeserializeOwned + 'static {
