@@ -22,7 +22,7 @@ use crate::output::{self, Format};
 
 /// Time between two questions to placement.
 const POLL: Duration = Duration::from_millis(200);
-/// A store that has not reported for this long is already known to be silent; nobody waits for it.
+/// A store that has not reported for this long is already known to be silent and is not awaited.
 const LONGEST_WAIT_MS: u64 = 5_000;
 
 /// Checks whether one process may be stopped now.

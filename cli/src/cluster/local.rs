@@ -249,7 +249,7 @@ impl LocalCluster {
     /// [`Self::status`] with the failures that the cluster tolerates.
     ///
     /// # Errors
-    /// Nobody answers until then.
+    /// No placement member responds before the deadline.
     pub(crate) async fn report(&self, deadline: Instant) -> CliResult<ClusterReport> {
         let placement = self.placement(deadline).await?;
         let report = ClusterReport::fetch(&placement).await?;

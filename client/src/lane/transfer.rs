@@ -11,7 +11,7 @@ const GRACE: Duration = Duration::from_secs(2);
 /// Received bytes that indicate a partial response. Pings and health checks are smaller.
 const PARTIAL_BYTES: u64 = 1_024;
 
-/// See the module.
+/// Detects whether a large message is in transit on a lane.
 #[derive(Default)]
 pub(super) struct TransferDetector {
     bytes: u64,

@@ -13,7 +13,7 @@ const PACE_BYTES: u64 = 256 << 10;
 /// Bytes charged for each entry on top of its size, so that small entries are rate-limited too.
 const ENTRY_COST: u64 = 32;
 
-/// Is told how many bytes were read. It may block to limit the rate, or cancel the computation.
+/// A callback that receives the number of bytes read. It may block to limit the rate, or cancel the computation.
 pub type Pace<'a> = &'a mut dyn FnMut(u64) -> ControlFlow<()>;
 
 /// Computes the checksum of a snapshot in constant memory, over the entries whose keys `includes` accepts.

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 /// The first error message per file number; `None` for messages that name no file.
 pub(super) type SuspectFiles = BTreeMap<Option<u64>, String>;
 
-/// See the module. Reporting never blocks for long.
+/// The SST files that wait for an examination. Reporting never blocks for long.
 #[derive(Default)]
 pub(super) struct SuspectQueue(Mutex<SuspectFiles>);
 

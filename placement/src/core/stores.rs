@@ -220,7 +220,7 @@ impl StoreContacts {
     }
 
     /// Returns whether another store has taken this store's address, which happens if its process
-    /// restarts with an empty disk. Nobody can reach its replicas, so repair does not wait for them.
+    /// restarts with an empty disk. Its replicas are unreachable, so repair does not wait for them.
     pub fn is_displaced(&self, store: &StoreInfo) -> bool {
         store.address.is_empty() && self.heard.get(&store.id).is_none_or(|heard| !heard.connected)
     }
