@@ -98,12 +98,16 @@ async fn two_of_three_stores_with_damaged_blocks_rebuild_their_replicas() {
     damage(&mut cluster.stores[1], KEYS_PER_REGION * 3 / 2);
     let pids: Vec<_> = cluster.stores.iter().map(TestProcess::pid).collect();
 
-    // No client reads the damaged blocks: the scrub finds them.
+    // No client reads the damaged blocks: the scrub or a compaction finds them.
     for id in &cluster.store_ids()[..2] {
         event(&cluster, "damage-found", &[&format!("{id} "), ".sst"]).await;
         event(&cluster, "data-damaged-ended", &[&format!("{id} ")]).await;
     }
-    assert!(metric(&cluster.stores[0], "quorate_scrub_bytes_total") > 0);
+    // A compaction may have found the damage before the first pass of the scrub.
+    until("the scrub has run", PATIENCE, || {
+        let bytes = metric(&cluster.stores[0], "quorate_scrub_bytes_total");
+        (bytes > 0).then_some(()).ok_or("no bytes verified".to_owned())
+    });
     cluster.healthy().await;
     for store in 0..2 {
         read_all_from(&cluster, store).await;
