@@ -3,7 +3,7 @@
 #
 #   scripts/check.sh                     all of that
 #   scripts/check.sh CRATE [FILTER...]   only the unit and core tests of one crate:
-#                                        proto, consensus, placement, store, client or cli
+#                                        proto, wire, consensus, placement, store, client or cli
 #
 # scripts/test.sh adds the seed sweeps and the tests on real processes.
 set -euo pipefail
@@ -12,7 +12,7 @@ set -euo pipefail
 
 # Test targets that need no other process and no network.
 declare -A core_tests=(
-    [proto]="" [client]="" [cli]=""
+    [proto]="" [wire]="" [client]="" [cli]=""
     [consensus]="--test raft --test engine"
     [placement]="--test core"
     [store]="--test core_scripts --test txn"

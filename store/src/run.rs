@@ -25,8 +25,8 @@ use quorate_consensus::node::status::{
 use quorate_consensus::node::{Addresses, Node, NodeOptions};
 use quorate_proto::limits::{MAX_FRAME_BYTES, MAX_REQUEST_BYTES};
 use quorate_proto::wire::health::health_server::HealthServer;
-use quorate_proto::wire::ingest::ingest_server::IngestServer;
-use quorate_proto::wire::tikvpb::tikv_server::TikvServer;
+use quorate_wire::ingest::ingest_server::IngestServer;
+use quorate_wire::tikvpb::tikv_server::TikvServer;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;

@@ -18,15 +18,16 @@ use quorate_consensus::multi_raft::{ApplyTask, Committed, RaftRefusal, Reply};
 use quorate_consensus::node::{Machine, clock};
 use quorate_consensus::view::Quiesced;
 use quorate_proto::limits::{INITIAL_INDEX, KNOWN_VERSION};
-use quorate_proto::wire::command::Command;
-use quorate_proto::wire::kvrpcpb::LockInfo;
-use quorate_proto::wire::tikvpb::BatchCommandsRequest;
-use quorate_proto::wire::tikvpb::batch_commands_request::Request;
-use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-use quorate_proto::wire::{kvrpcpb, metapb};
+use quorate_proto::wire::metapb;
 use quorate_proto::{
     Epoch, KeyRange, LogIndex, Peer, PeerId, Region, RegionId, Role, StoreId, Term, Tso,
 };
+use quorate_wire::command::Command;
+use quorate_wire::kvrpcpb;
+use quorate_wire::kvrpcpb::LockInfo;
+use quorate_wire::tikvpb::BatchCommandsRequest;
+use quorate_wire::tikvpb::batch_commands_request::Request;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
 use tonic::Status;
 
 use crate::config::StoreLimitsConfig;

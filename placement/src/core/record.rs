@@ -12,8 +12,8 @@ use bytes::Bytes;
 use prost::Message;
 use quorate_consensus::engine::{Cf, Direction, EngineError, Reader, WriteBatch};
 use quorate_proto::access::AccessRules;
-use quorate_proto::wire::placement_state::{self as wire, record::Kind};
 use quorate_proto::{NodeId, Region, RegionId, Role, StoreId, Tso};
+use quorate_wire::placement_state::{self as wire, record::Kind};
 
 use super::command::{
     BadCommand, CLUSTER_VERSION, Candidate, MEMBERS_SINCE, NOTES_SINCE, PLANS_SINCE,

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use quorate_proto::wire::etcdserverpb::{self, kv_server::Kv};
-use quorate_proto::wire::keyspacepb::{self, keyspace_server::Keyspace};
+use quorate_wire::etcdserverpb::{self, kv_server::Kv};
+use quorate_wire::keyspacepb::{self, keyspace_server::Keyspace};
 use tonic::{Request, Response, Status};
 
 use super::cluster::ServiceContext;

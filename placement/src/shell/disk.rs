@@ -15,7 +15,7 @@ use prost::Message;
 use quorate_consensus::engine::{Cf, Direction, Engine, EngineError, WriteBatch};
 use quorate_proto::NodeId;
 use quorate_proto::limits::{KNOWN_VERSION, OPERATIONS_SINCE};
-use quorate_proto::wire::placement_state as wire;
+use quorate_wire::placement_state as wire;
 
 use crate::core::command::PlacementMember;
 use crate::core::driver::applied::AppliedStatus;

@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use futures::Stream;
 use quorate_consensus::node::listen::Caller;
 use quorate_proto::access::authorize_hold;
-use quorate_proto::wire::pdpb::{self, pd_server::Pd};
+use quorate_wire::pdpb::{self, pd_server::Pd};
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;

@@ -8,15 +8,15 @@ use quorate_consensus::node::listen::{Incoming, ListenerLimits, grpc_server};
 use quorate_consensus::node::status::{HealthService, serve_pages};
 use quorate_proto::limits::MAX_FRAME_BYTES;
 use quorate_proto::wire::access::access_server::AccessServer;
-use quorate_proto::wire::etcdserverpb::kv_server::KvServer;
 use quorate_proto::wire::health::health_server::HealthServer;
-use quorate_proto::wire::keyspacepb::keyspace_server::KeyspaceServer;
-use quorate_proto::wire::pdpb::pd_server::PdServer;
 use quorate_proto::wire::placement::admin_server::AdminServer;
 use quorate_proto::wire::placement::conditions_server::ConditionsServer;
 use quorate_proto::wire::placement::founding_server::FoundingServer;
 use quorate_proto::wire::placement::placement_server::PlacementServer;
 use quorate_proto::wire::placement::resilience_server::ResilienceServer;
+use quorate_wire::etcdserverpb::kv_server::KvServer;
+use quorate_wire::keyspacepb::keyspace_server::KeyspaceServer;
+use quorate_wire::pdpb::pd_server::PdServer;
 use tokio::sync::watch;
 use tonic::service::Routes;
 

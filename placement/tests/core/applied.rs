@@ -13,8 +13,8 @@ use quorate_placement::core::command::{
 use quorate_placement::core::driver::applied::{AppliedStatus, GROUP};
 use quorate_placement::core::state::ClusterState;
 use quorate_proto::limits::INITIAL_INDEX;
-use quorate_proto::wire::placement_state as wire;
 use quorate_proto::{LogIndex, NodeId, Role, StoreId, Term};
+use quorate_wire::placement_state as wire;
 
 use crate::support::{initialize, joining};
 

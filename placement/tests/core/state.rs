@@ -204,7 +204,7 @@ fn routes_are_saved_by_the_rules_of_the_tree_and_loaded_as_they_were() {
 #[test]
 fn what_a_newer_member_wrote_is_told_from_damage() {
     use prost::Message;
-    use quorate_proto::wire::placement_state as wire;
+    use quorate_wire::placement_state as wire;
     let newer = wire::Command { version: CLUSTER_VERSION + 1, kind: None };
     let mut bytes = newer.encode_length_delimited_to_vec().into();
     let refused = Command::decode(&mut bytes);

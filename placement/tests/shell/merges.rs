@@ -1,8 +1,8 @@
 //! Merges on request: refused with the rule, or told until the neighbour has the keys.
 
 use quorate_placement::PlacementConfig;
-use quorate_proto::wire::pdpb;
 use quorate_proto::wire::placement::{self as wire, admin_client::AdminClient};
+use quorate_wire::pdpb;
 use tonic::Code;
 
 use crate::support::{FakeStore, Member, alone, channel, eventually, header, join_request, page};

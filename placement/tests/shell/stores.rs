@@ -1,8 +1,8 @@
 //! Stores: joining, reporting, being told what to do.
 
 use quorate_placement::PlacementConfig;
-use quorate_proto::wire::pdpb;
 use quorate_proto::wire::placement as wire;
+use quorate_wire::pdpb;
 use tonic::Code;
 
 use crate::support::{FakeStore, Member, alone, cluster_id, eventually, header, join_request};

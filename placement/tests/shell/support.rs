@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use quorate_placement::{PlacementConfig, PlacementError, run};
 use quorate_proto::wire::metapb;
-use quorate_proto::wire::pdpb::{self, pd_client::PdClient};
 use quorate_proto::wire::placement::{self as wire, placement_client::PlacementClient};
+use quorate_wire::pdpb::{self, pd_client::PdClient};
 use tempfile::TempDir;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;

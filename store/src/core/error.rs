@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_consensus::view::LostQuorum;
-use quorate_proto::wire::{errorpb, metapb};
+use quorate_proto::wire::metapb;
 use quorate_proto::{Peer, PeerId, Region, RegionId, StoreId, key};
+use quorate_wire::errorpb;
 use thiserror::Error;
 
 /// A refusal that means: certainly not done. Travels as `region_error` of an answer.

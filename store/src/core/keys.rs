@@ -14,8 +14,8 @@ use prost::Message;
 use quorate_consensus::engine::{Cf, Direction, EngineError, Reader, WriteBatch};
 use quorate_proto::limits::{KNOWN_VERSION, MAX_KEY_BYTES, OPERATIONS_SINCE};
 use quorate_proto::memcomparable::encoded_len;
-use quorate_proto::wire::command::{ApplyState, RegionState, StoreIdent};
 use quorate_proto::{KeyRange, RegionId};
+use quorate_wire::command::{ApplyState, RegionState, StoreIdent};
 
 /// Format of a data folder until [`require_version`] raises it.
 pub const FORMAT: u32 = 1;

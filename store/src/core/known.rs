@@ -11,9 +11,10 @@ use parking_lot::{Mutex, RwLock};
 use prost::Message;
 use quorate_consensus::engine::{Cf, Engine, EngineError, WriteBatch};
 use quorate_proto::NodeId;
+use quorate_proto::wire::metapb;
 use quorate_proto::wire::placement::{JoinResponse, StoreOrders};
 use quorate_proto::wire::recovery::StoreSurvey;
-use quorate_proto::wire::{metapb, pdpb};
+use quorate_wire::pdpb;
 
 use super::{RegionDirectory, keys};
 

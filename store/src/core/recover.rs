@@ -6,8 +6,8 @@ use std::sync::Arc;
 use quorate_consensus::engine::{Engine, EngineError, WriteBatch};
 use quorate_consensus::multi_raft::{NewGroup, has_records};
 use quorate_proto::limits::INITIAL_INDEX;
-use quorate_proto::wire::command::{ApplyState, PeerState, RegionState};
 use quorate_proto::{PeerId, Region, RegionId, StoreId};
+use quorate_wire::command::{ApplyState, PeerState, RegionState};
 use thiserror::Error;
 
 use super::applier::Applier;

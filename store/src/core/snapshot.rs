@@ -28,10 +28,8 @@ use prost::Message;
 use quorate_consensus::engine::{Cf, EngineError, WriteBatch};
 use quorate_consensus::multi_raft::Install;
 use quorate_consensus::node::{Installed, SnapshotSource};
-use quorate_proto::wire::command::{
-    ApplyState, PeerState, RegionState, SnapshotRef, SnapshotState,
-};
 use quorate_proto::{KeyRange, PeerId, Region, RegionId};
+use quorate_wire::command::{ApplyState, PeerState, RegionState, SnapshotRef, SnapshotState};
 
 use super::applier::{AppliedRegion, Applier};
 use super::directory::{Gone, LocalRegion, PendingMerge, ReplicaState, members};

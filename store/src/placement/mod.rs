@@ -18,7 +18,7 @@ use futures::future::BoxFuture;
 use quorate_client::{Client, ClientOptions, Error, PlacementClient, PlacementOptions};
 use quorate_consensus::node::{Addresses as _, clock};
 use quorate_proto::Tso;
-use quorate_proto::wire::kvrpcpb::LockInfo;
+use quorate_wire::kvrpcpb::LockInfo;
 use tokio::sync::OnceCell;
 
 use crate::addresses::AddressBook;

@@ -7,11 +7,11 @@ use std::time::Duration;
 use futures::{SinkExt, StreamExt};
 use quorate_proto::StoreId;
 use quorate_proto::limits::MAX_ANSWER_BYTES;
-use quorate_proto::wire::kvrpcpb::RawPutResponse;
-use quorate_proto::wire::tikvpb::batch_commands_request::Request;
-use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
-use quorate_proto::wire::tikvpb::{BatchCommandsEmptyRequest, BatchCommandsRequest};
+use quorate_wire::kvrpcpb::RawPutResponse;
+use quorate_wire::tikvpb::batch_commands_request::Request;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::{BatchCommandsEmptyRequest, BatchCommandsRequest};
 use tonic::Code;
 
 use super::StreamEnding;

@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use futures::{FutureExt, StreamExt};
 use quorate_consensus::engine::{RocksEngine, RocksOptions};
-use quorate_proto::wire::kvrpcpb::{KvPair, RawBatchDeleteRequest, RawBatchPutRequest};
-use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::kvrpcpb::{KvPair, RawBatchDeleteRequest, RawBatchPutRequest};
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
 
 use crate::config::StoreLimitsConfig;
 use crate::testing::{LEFT, TestStore, ask, context, scan};

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use futures::{FutureExt, StreamExt};
 use quorate_consensus::engine::{RocksEngine, RocksOptions};
-use quorate_proto::wire::kvrpcpb::RawBatchGetRequest;
-use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::kvrpcpb::RawBatchGetRequest;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
 
 use crate::config::StoreLimitsConfig;
 use crate::testing::{LEFT, TestStore, ask, context, get as get_key, put};

@@ -35,9 +35,9 @@ use parking_lot::Mutex;
 use quorate_consensus::engine::Engine;
 use quorate_consensus::node::clock;
 use quorate_consensus::node::listen::LivePermissions;
-use quorate_proto::wire::tikvpb::BatchCommandsEmptyResponse;
-use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::BatchCommandsEmptyResponse;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 

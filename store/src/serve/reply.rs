@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use quorate_proto::limits::PAIR_OVERHEAD;
-use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
 
 use crate::budget::{AnswerPlaces, Budget, Room};
 use crate::core::RegionError;

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use quorate_consensus::node::listen::{Caller, LivePermissions};
 use quorate_proto::access::{AccessDenial, AccessRole};
 use quorate_proto::limits::BACKGROUND_PERCENT;
-use quorate_proto::wire::kvrpcpb::*;
-use quorate_proto::wire::tikvpb::BatchCommandsRequest;
-use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
-use quorate_proto::wire::tikvpb::tikv_server::Tikv;
+use quorate_wire::kvrpcpb::*;
+use quorate_wire::tikvpb::BatchCommandsRequest;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::tikv_server::Tikv;
 use tonic::{Request, Response as Reply, Status, Streaming};
 
 use super::Serving;

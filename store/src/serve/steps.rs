@@ -14,7 +14,7 @@ use quorate_consensus::node::clock;
 use quorate_consensus::node::listen::LivePermissions;
 use quorate_consensus::time::Instant;
 use quorate_proto::RegionId;
-use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
 
 use super::token::{RequestToken, WaitOutcome};
 use super::{Serving, reply};

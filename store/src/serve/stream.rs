@@ -27,11 +27,11 @@ use quorate_consensus::node::listen::LivePermissions;
 use quorate_consensus::time::Instant;
 use quorate_proto::RegionId;
 use quorate_proto::limits::MAX_ANSWER_BYTES;
-use quorate_proto::wire::tikvpb::batch_commands_request::Request;
-use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-use quorate_proto::wire::tikvpb::batch_commands_response::Response as WireResponse;
-use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
-use quorate_proto::wire::tikvpb::{
+use quorate_wire::tikvpb::batch_commands_request::Request;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+use quorate_wire::tikvpb::batch_commands_response::Response as WireResponse;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::{
     BatchCommandsEmptyRequest, BatchCommandsEmptyResponse, BatchCommandsRequest,
     BatchCommandsResponse,
 };

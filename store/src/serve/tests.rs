@@ -6,12 +6,12 @@ use futures::{SinkExt, StreamExt};
 use quorate_consensus::multi_raft::{MembersRefusal, RaftRefusal};
 use quorate_consensus::view::LostQuorum;
 use quorate_proto::limits::{LARGE_SINCE, MAX_KEY_BYTES, MAX_VALUE_BYTES, SizeLimits};
-use quorate_proto::wire::kvrpcpb::*;
-use quorate_proto::wire::tikvpb::batch_commands_request::Request;
-use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
-use quorate_proto::wire::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
 use quorate_proto::{NodeId, PeerId, StoreId};
+use quorate_wire::kvrpcpb::*;
+use quorate_wire::tikvpb::batch_commands_request::Request;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
 use tonic::Status;
 
 use super::stream::BatchStream;
@@ -235,7 +235,7 @@ async fn what_is_large_is_refused_for_good_only_once_placement_has_said_which_ve
 async fn all_kinds_of_requests_are_served() {
     let store = TestStore::new(StoreLimitsConfig::default());
     let key = |key: &'static str| bytes::Bytes::from_static(key.as_bytes());
-    let pair = |name, value| KvPair { error: None, key: key(name), value: key(value) };
+    let pair = |name, value| KvPair { key: key(name), value: key(value), ..KvPair::default() };
     let keys = |pairs: &[KvPair]| -> Vec<String> {
         pairs.iter().map(|pair| String::from_utf8(pair.key.to_vec()).unwrap()).collect()
     };

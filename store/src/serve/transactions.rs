@@ -8,8 +8,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use quorate_consensus::node::clock;
-use quorate_proto::wire::kvrpcpb::LockInfo;
 use quorate_proto::{RegionId, Tso};
+use quorate_wire::kvrpcpb::LockInfo;
 use tokio::sync::Notify;
 
 use super::Serving;

@@ -8,9 +8,9 @@ use futures::future::join_all;
 use futures::stream::select_all;
 use futures::{FutureExt, StreamExt};
 use quorate_consensus::node::clock;
-use quorate_proto::wire::kvrpcpb::RawCasRequest;
-use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::kvrpcpb::RawCasRequest;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
 
 use crate::budget::LEAST_ANSWER_BYTES;
 use crate::config::StoreLimitsConfig;

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use quorate_consensus::engine::{Cf, WriteBatch};
 use quorate_consensus::time::Instant;
-use quorate_proto::wire::kvrpcpb::LockInfo;
 use quorate_proto::wire::placement::{SafePoints, StoreOrders};
 use quorate_proto::{RegionId, Term, Tso};
 use quorate_store::core::agent::{AgentEffect, AgentEvent};
@@ -15,6 +14,7 @@ use quorate_store::core::txn::{
     CommitMode, Mutation, Prewrite, PrewriteStep, View, batch_rollback, commit, prewrite,
 };
 use quorate_store::core::{ApplyAnswer, Effort};
+use quorate_wire::kvrpcpb::LockInfo;
 
 use super::agent::{Script, reports};
 use super::transactions::puts;

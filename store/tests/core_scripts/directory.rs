@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
-use quorate_proto::wire::{kvrpcpb::Context, metapb};
+use quorate_proto::wire::metapb;
 use quorate_proto::{Epoch, PeerId, Region, RegionId, StoreId, Term};
 use quorate_store::core::directory::Conflict;
 use quorate_store::core::peers::was_removed;
 use quorate_store::core::{PeerAdmission, RegionError, ReplicaState};
+use quorate_wire::kvrpcpb::Context;
 
 use super::world::{World, child, context, peer, region};
 

@@ -5,12 +5,6 @@ use proptest::prelude::*;
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint};
 use quorate_consensus::engine::Engine;
-use quorate_proto::wire::kvrpcpb::*;
-use quorate_proto::wire::raw::{
-    Cursor, IncrementRequest, OperationId, OperationRequest, WatchRequest,
-};
-use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-use quorate_proto::wire::tikvpb::{OnceRequest, batch_commands_request};
 use quorate_proto::{KeyRange, Tso};
 use quorate_store::core::Effort;
 use quorate_store::core::agent::placement_time::PlacementTime;
@@ -22,6 +16,10 @@ use quorate_store::core::txn::{
     CommitMode, Lock, MAX_LOCK_TTL_MS, Prewrite, PrewriteStep, ReadAt, View, get, prewrite,
     scan_locks,
 };
+use quorate_wire::kvrpcpb::*;
+use quorate_wire::raw::{Cursor, IncrementRequest, OperationId, OperationRequest, WatchRequest};
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+use quorate_wire::tikvpb::{OnceRequest, batch_commands_request};
 
 use super::transacting::{NOW, Store, parse};
 use super::world::context;

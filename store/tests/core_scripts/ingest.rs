@@ -7,10 +7,10 @@ use prost::Message as _;
 use quorate_consensus::engine::{Cf, Engine, EngineError, MemoryEngine};
 use quorate_proto::RegionId;
 use quorate_proto::limits::{KNOWN_VERSION, MAX_KEY_BYTES};
-use quorate_proto::wire::command::{Command, command::Raw};
-use quorate_proto::wire::ingest::{IngestHeader, IngestRecord, IngestRecords};
 use quorate_store::core::ingest::{self, IngestError, IngestPlan, IngestWriter};
 use quorate_store::core::{Applier, ApplyAnswer, RegionError, command};
+use quorate_wire::command::{Command, command::Raw};
+use quorate_wire::ingest::{IngestHeader, IngestRecord, IngestRecords};
 
 use super::disk::Disk;
 use super::world::{STORE, World, context, dump, peer, stamp, task};

@@ -3,12 +3,12 @@
 use bytes::Bytes;
 use quorate_consensus::engine::{Cf, EngineError};
 use quorate_consensus::node::ApplyOutcome;
-use quorate_proto::wire::command::PeerState;
 use quorate_proto::{Epoch, LogIndex, PeerId, Region, RegionId, Role};
 use quorate_store::core::command::{self, Stamp, put};
 use quorate_store::core::directory::PendingMerge;
 use quorate_store::core::merge::MERGE_LEAP;
 use quorate_store::core::{ApplyAnswer, RegionError, ReplicaState, keys};
+use quorate_wire::command::PeerState;
 
 use super::disk::Disk;
 use super::world::{World, child, context, dump, region, stamp};

@@ -130,7 +130,7 @@ fn a_replica_goes_at_once_where_nobody_needs_it<D: Disk>() {
     assert_eq!(admit(&world, &install, false), Ok(()));
     let described = parse_state(install.state.clone()).unwrap();
     assert_eq!(described.merged_regions, [RegionId(1)]);
-    let mut unnamed = quorate_proto::wire::command::SnapshotState {
+    let mut unnamed = quorate_wire::command::SnapshotState {
         region: Some((&described.region).into()),
         time_ms: described.time_ms,
         ..Default::default()

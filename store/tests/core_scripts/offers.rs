@@ -1,13 +1,13 @@
 //! When a commit gets the timestamp that its client offers, and when placement is asked.
 
 use quorate_proto::Tso;
-use quorate_proto::wire::kvrpcpb::{
-    BatchGetRequest, GetRequest, Mutation, Op, PessimisticLockRequest, PrewriteRequest, ScanRequest,
-};
-use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
 use quorate_store::core::serving::{ClientRequest, ReadStep};
 use quorate_store::core::transacting::TxnStep;
 use quorate_store::core::{Effort, ReadError};
+use quorate_wire::kvrpcpb::{
+    BatchGetRequest, GetRequest, Mutation, Op, PessimisticLockRequest, PrewriteRequest, ScanRequest,
+};
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
 
 use super::transacting::{NOW, Store, parse, prewritten};
 use super::world::child;

@@ -209,7 +209,7 @@ fn a_split_passes_the_roles_on() {
     let mut world = World::new(vec![region(1, "", "")]);
     apply(&mut world, 1, "1 2 3 4l");
     apply(&mut world, 1, "1 2d 3 4i");
-    let split = |key: &str, stores: [u64; 4]| quorate_proto::wire::command::SplitTo {
+    let split = |key: &str, stores: [u64; 4]| quorate_wire::command::SplitTo {
         key: Bytes::copy_from_slice(key.as_bytes()),
         region_id: 9,
         peer_ids: stores.map(|store| 90 + store).to_vec(),

@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 use quorate_proto::limits::SENTINEL_START;
-use quorate_proto::wire::command::SplitTo;
 use quorate_proto::wire::placement::SplitIds;
 use quorate_proto::{KeyRange, Region};
 use quorate_store::core::command::{Commands, delete_all, put_all};
@@ -10,6 +9,7 @@ use quorate_store::core::split::{
     self, MAX_PARTS, SplitError, SplitOptions, check, due, plan_half, plan_split, requested,
 };
 use quorate_store::core::{ApplyAnswer, RegionError};
+use quorate_wire::command::SplitTo;
 
 use super::world::{World, child, region, stamp};
 

@@ -1,29 +1,34 @@
 //! Times to live, operation ids and feeds over more time than a simulated world lasts.
 
 use bytes::Bytes;
-use quorate_client::once::{WriteSession, named, wrap};
+use quorate_client::once::{WriteSession, named};
 use quorate_consensus::engine::Cf;
 use quorate_consensus::time::Instant;
 use quorate_proto::limits::KNOWN_VERSION;
-use quorate_proto::wire::kvrpcpb::{
-    Context, RawCasRequest, RawDeleteRangeRequest, RawGetRequest, RawPutRequest,
-};
-use quorate_proto::wire::raw::{
-    Cursor, IncrementRequest, OperationId, WatchRequest, WatchResponse,
-};
-use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
 use quorate_store::core::journal::{feed, operations};
 use quorate_store::core::read::FeedPolls;
 use quorate_store::core::serving::{
     ClientRequest, ReadStep, RequestFailure, RequestKind, RequestOutput, to_wire,
 };
 use quorate_store::core::{ApplyAnswer, Effort, RegionError, WriteOutput, command};
+use quorate_wire::kvrpcpb::{
+    Context, RawCasRequest, RawDeleteRangeRequest, RawGetRequest, RawPutRequest,
+};
+use quorate_wire::raw::{Cursor, IncrementRequest, OperationId, WatchRequest, WatchResponse};
+use quorate_wire::tikvpb::OnceRequest;
+use quorate_wire::tikvpb::batch_commands_request::Request;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
 
 use super::merge::{commit_command, prepare};
 use super::world::{World, child, context, dump, region, stamp};
 
 const NOW: u64 = 1_800_000_000_000;
+
+fn wrap(id: &OperationId, write: Asked) -> Asked {
+    let write = Some(Box::new(Request { cmd: Some(write) }));
+    Asked::Once(Box::new(OnceRequest { id: Some(id.clone()), write }))
+}
 
 fn world() -> World {
     World::new(vec![region(1, "", "")])

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_consensus::time::Instant;
 use quorate_proto::limits::{MAX_READ_BYTES, MAX_SCAN_LIMIT, MAX_VALUE_BYTES};
-use quorate_proto::wire::kvrpcpb::{Context, KeyRange, KvPair, RawBatchScanRequest};
 use quorate_proto::{PeerId, RegionId, Term};
 use quorate_store::core::command::put_all;
 use quorate_store::core::{
     AdmittedRead, Effort, RawScan, ReadAdmission, ReadError, RegionError, Unconfirmed,
 };
+use quorate_wire::kvrpcpb::{Context, KeyRange, KvPair, RawBatchScanRequest};
 
 use super::world::{World, child, context, peer, region, stamp};
 

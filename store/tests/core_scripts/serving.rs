@@ -1,13 +1,13 @@
 //! Requests step by step, with something happening in between.
 
 use quorate_consensus::time::Instant;
-use quorate_proto::wire::kvrpcpb::{Context, RawGetRequest, RawPutRequest};
-use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
 use quorate_proto::{PeerId, RegionId, Term};
 use quorate_store::core::serving::{
     ClientRequest, ReadRequest, ReadStep, RequestFailure, RequestOutput,
 };
 use quorate_store::core::{AdmittedRead, ApplyAnswer, Effort, ReadPath, RegionError, StaleClock};
+use quorate_wire::kvrpcpb::{Context, RawGetRequest, RawPutRequest};
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
 
 use super::world::{World, child, context, region};
 

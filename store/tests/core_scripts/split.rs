@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_consensus::engine::Cf;
-use quorate_proto::wire::command::SplitTo;
 use quorate_proto::{Epoch, LogIndex, PeerId, RegionId, Term};
 use quorate_store::core::command::{self, Stamp, put};
 use quorate_store::core::{ApplyAnswer, PeerAdmission, RegionError, ReplicaState, keys};
+use quorate_wire::command::SplitTo;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 

@@ -5,13 +5,6 @@ use std::time::Duration;
 
 use quorate_consensus::time::Instant;
 use quorate_proto::limits::KNOWN_VERSION;
-use quorate_proto::wire::kvrpcpb::{
-    CheckTxnStatusRequest, GetRequest, Mutation, Op, PessimisticLockRequest,
-    PessimisticLockResponse, PessimisticRollbackRequest, PrewriteRequest, PrewriteResponse,
-    TxnContext,
-};
-use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
 use quorate_proto::{Term, Tso};
 use quorate_store::core::serving::{
     ClientRequest, ReadStep, RequestFailure, RequestOutput, SettleStep,
@@ -19,6 +12,13 @@ use quorate_store::core::serving::{
 use quorate_store::core::transacting::{Transactions, TxnStep, TxnTask};
 use quorate_store::core::txn::Wait;
 use quorate_store::core::{ApplyAnswer, Effort, ReadError, ReadPath, RegionError};
+use quorate_wire::kvrpcpb::{
+    CheckTxnStatusRequest, GetRequest, Mutation, Op, PessimisticLockRequest,
+    PessimisticLockResponse, PessimisticRollbackRequest, PrewriteRequest, PrewriteResponse,
+    TxnContext,
+};
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
 
 use super::world::{World, child, context, region};
 

@@ -3,7 +3,6 @@
 use bytes::Bytes;
 use quorate_consensus::engine::{Cf, Engine, WriteBatch};
 use quorate_consensus::multi_raft::Install;
-use quorate_proto::wire::command::Command;
 use quorate_proto::{KeyRange, Region, RegionId, Term, Tso, memcomparable};
 use quorate_store::core::command::{CommandError, delete_range, delete_versions, transact};
 use quorate_store::core::split::{SplitOptions, plan_half, plan_split};
@@ -12,6 +11,7 @@ use quorate_store::core::txn::{
     ReadAt, View, encoded_range, get, prewrite,
 };
 use quorate_store::core::{ApplyAnswer, RegionError, keys};
+use quorate_wire::command::Command;
 
 use super::merge;
 use super::world::{World, child, dump, region, stamp};
@@ -224,7 +224,7 @@ fn a_region_with_transactions_is_cut_at_borders_that_their_clients_know() {
 fn a_write_to_an_unknown_family_stops_the_store() {
     use prost::Message;
     let mut world = World::new(vec![region(1, "", "")]);
-    let write = quorate_proto::wire::command::Write { family: 99, ..Default::default() };
+    let write = quorate_wire::command::Write { family: 99, ..Default::default() };
     let command = Command { version: 1, writes: vec![write], ..Command::default() };
     let task = world.task(1, &[command.encode_length_delimited_to_vec().into()]);
     let error = world.try_apply(vec![task]).0.err().unwrap();

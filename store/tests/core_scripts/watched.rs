@@ -6,12 +6,12 @@ use quorate_client::only;
 use quorate_consensus::engine::Cf;
 use quorate_proto::KeyRange;
 use quorate_proto::limits::{KNOWN_VERSION, SPARSE_FEEDS_SINCE};
-use quorate_proto::wire::kvrpcpb::RawPutRequest;
-use quorate_proto::wire::raw::{Cursor, WatchRequest};
-use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
 use quorate_store::core::ApplyAnswer;
 use quorate_store::core::journal::{feed, watched};
 use quorate_store::core::serving::ClientRequest;
+use quorate_wire::kvrpcpb::RawPutRequest;
+use quorate_wire::raw::{Cursor, WatchRequest};
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
 
 use super::merge::{commit_command, prepare};
 use super::world::{World, child, context, dump, region};

@@ -9,8 +9,6 @@ use quorate_consensus::engine::{Cf, Direction, Engine, EngineError, MemoryEngine
 use quorate_consensus::multi_raft::{ApplyTask, Committed};
 use quorate_consensus::node::ApplyOutcome;
 use quorate_consensus::view::{PeerProgress, Replication};
-use quorate_proto::wire::command::{Command, SplitTo};
-use quorate_proto::wire::kvrpcpb::Context;
 use quorate_proto::{
     Epoch, KeyRange, LogIndex, Peer, PeerId, Region, RegionId, Role, StoreId, Term,
 };
@@ -18,6 +16,8 @@ use quorate_store::core::command::{self, Stamp};
 use quorate_store::core::{
     Admitted, AppliedRequest, Applier, ApplyAnswer, LocalRegion, ReadPath, RegionDirectory, keys,
 };
+use quorate_wire::command::{Command, SplitTo};
+use quorate_wire::kvrpcpb::Context;
 
 use super::disk::Disk;
 

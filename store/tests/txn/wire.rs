@@ -1,10 +1,10 @@
 //! What clients of TiKV rely on in the answers they get.
 
 use bytes::Bytes;
-use quorate_proto::wire::kvrpcpb::{self, Op, TxnContext};
 use quorate_proto::{KeyRange, Tso, memcomparable};
 use quorate_store::core::txn::wire::*;
 use quorate_store::core::txn::*;
+use quorate_wire::kvrpcpb::{self, Op, TxnContext};
 
 use crate::pessimistic::request;
 use crate::world::{Txn, World, key, ts};

@@ -5,12 +5,12 @@ use bytes::{Bytes, BytesMut};
 use prost::Message;
 use quorate_consensus::engine::Cf;
 use quorate_proto::Tso;
-use quorate_proto::wire::command::{Command, StoredLock, Write, stored_lock};
-use quorate_proto::wire::kvrpcpb::{Action, IsolationLevel, ResolveLockRequest};
 use quorate_proto::wire::placement::StoreOrders;
-use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
 use quorate_store::core::command::Commands;
+use quorate_wire::command::{Command, StoredLock, Write, stored_lock};
+use quorate_wire::kvrpcpb::{Action, IsolationLevel, ResolveLockRequest};
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
 
 use super::cx::Cx;
 use super::mutant::Mutant;

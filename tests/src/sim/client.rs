@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quorate_proto::wire::kvrpcpb::Context;
 use quorate_proto::{NodeId, Peer, Region, RegionId, StoreId};
+use quorate_wire::kvrpcpb::Context;
 
 use super::agenda::MS;
 use super::chance::{Concern, LinkLane};

@@ -6,14 +6,14 @@ use bytes::Bytes;
 use quorate_consensus::multi_raft::MakeSnapshot;
 use quorate_placement::core::command::{Joining, JoiningMember};
 use quorate_placement::core::driver::PlacementRefusal;
-use quorate_proto::wire::kvrpcpb::Context;
 use quorate_proto::wire::peer::{Beat, Envelope, SnapshotAnswer, SnapshotChunk, SnapshotHeader};
 use quorate_proto::wire::placement::{self as wire, LockWait, SplitIds, StoreOrders, StoreReport};
 use quorate_proto::wire::recovery::PrepareResponse;
-use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
 use quorate_proto::{KeyRange, NodeId, Peer, Region, RegionId, StoreId};
 use quorate_store::core::RegionError;
+use quorate_wire::kvrpcpb::Context;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
 
 use super::chance::{Concern, LinkLane};
 use super::network::Link;

@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
 
 /// See the module.
 #[derive(Debug, Default)]

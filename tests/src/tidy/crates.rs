@@ -1,15 +1,16 @@
 //! Dependencies point down only.
 
 /// Each crate with those of ours that it may use.
-const ARROWS: [(&str, &[&str]); 8] = [
+const ARROWS: [(&str, &[&str]); 9] = [
     ("proto", &[]),
+    ("wire", &["proto"]),
     ("consensus", &["proto"]),
     ("client", &["proto"]),
-    ("placement", &["consensus", "proto"]),
-    ("store", &["client", "consensus", "proto"]),
+    ("placement", &["consensus", "proto", "wire"]),
+    ("store", &["client", "consensus", "proto", "wire"]),
     ("cli", &["client", "consensus", "placement", "proto", "store"]),
-    ("tests", &["cli", "client", "consensus", "placement", "proto", "store"]),
-    ("tests/process", &["client", "consensus", "proto", "tests"]),
+    ("tests", &["cli", "client", "consensus", "placement", "proto", "store", "wire"]),
+    ("tests/process", &["client", "consensus", "proto", "tests", "wire"]),
 ];
 
 /// What is wrong with the dependencies in `FOLDER/Cargo.toml`.

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use prost::Message;
 use quorate_proto::wire::metapb;
-use quorate_proto::wire::placement_state::{self as wire, command::Kind};
 use quorate_proto::{InvalidRegion, Peer, PeerId, Region, RegionId, StoreId, Term};
+use quorate_wire::placement_state::{self as wire, command::Kind};
 
 use super::{
     BadCommand, CLUSTER_VERSION, Command, Joining, JoiningMember, MAX_IDS, MAX_SAVED_REGIONS,

@@ -2,8 +2,8 @@
 
 use quorate_consensus::multi_raft;
 use quorate_proto::wire::metapb::PeerRole;
-use quorate_proto::wire::placement_state as wire;
 use quorate_proto::{NodeId, PeerId, Role};
+use quorate_wire::placement_state as wire;
 use thiserror::Error;
 
 use super::BadCommand;

@@ -2,7 +2,7 @@
 //! leaves should go. And which version a plan needs.
 
 use quorate_proto::StoreId;
-use quorate_proto::wire::placement_state as wire;
+use quorate_wire::placement_state as wire;
 
 use super::{BadCommand, NOTES_SINCE, PLANS_SINCE, Plan};
 use crate::core::lifecycle::MemberRecord;

@@ -1,8 +1,8 @@
 //! Operators, lifecycles and events on the wire: the same form in commands and in records.
 
-use quorate_proto::wire::placement_state::goal::{self, Kind};
-use quorate_proto::wire::placement_state::{self as wire, LifecycleState as Stage};
 use quorate_proto::{Epoch, NodeId, PeerId, RegionId, StoreId, Term};
+use quorate_wire::placement_state::goal::{self, Kind};
+use quorate_wire::placement_state::{self as wire, LifecycleState as Stage};
 
 use super::notes::{ended_from_wire, ended_to_wire};
 use super::{BadCommand, MERGES_SINCE, PLANS_SINCE, Plan};

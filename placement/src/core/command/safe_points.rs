@@ -1,7 +1,7 @@
 //! Safe points on the wire.
 
 use quorate_proto::Tso;
-use quorate_proto::wire::placement_state as wire;
+use quorate_wire::placement_state as wire;
 
 use crate::core::safe_points::{SafePointChange, SafePoints, ServiceSafePoint, ServiceSafePoints};
 

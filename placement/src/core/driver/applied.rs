@@ -11,8 +11,8 @@ use quorate_consensus::engine::{Cf, Engine, EngineError, WriteBatch};
 use quorate_consensus::multi_raft::{self, ApplyTask, Install, Reconfigured};
 use quorate_consensus::node::{ApplyOutcome, ApplyProgress, SnapshotSource};
 use quorate_proto::limits::INITIAL_INDEX;
-use quorate_proto::wire::placement_state as wire;
 use quorate_proto::{LogIndex, RegionId, Term};
+use quorate_wire::placement_state as wire;
 
 use crate::core::command::{BadCommand, CLUSTER_VERSION, Command, CommandOutcome, PlacementMember};
 use crate::core::state::ClusterState;

@@ -5,7 +5,8 @@ use quorate_placement::core::driver::requests::borders::{ByKey, KeyForm, Lookup}
 use quorate_placement::core::driver::requests::routes::{FoundRegions, Previous};
 use quorate_placement::core::driver::requests::stores::Heartbeat;
 use quorate_proto::memcomparable::{decode, encode};
-use quorate_proto::wire::{metapb, pdpb, placement as wire};
+use quorate_proto::wire::{metapb, placement as wire};
+use quorate_wire::pdpb;
 
 use super::Bench;
 use crate::support::joining;

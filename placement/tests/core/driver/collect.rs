@@ -2,7 +2,8 @@
 
 use quorate_placement::core::driver::requests::stores::Heartbeat;
 use quorate_proto::Tso;
-use quorate_proto::wire::{metapb, pdpb, placement as wire};
+use quorate_proto::wire::{metapb, placement as wire};
+use quorate_wire::pdpb;
 
 use super::{Bench, NOON, leading};
 use crate::support::joining;

@@ -9,7 +9,8 @@ use quorate_placement::core::driver::requests::regions::{SplitRegions, TransferR
 use quorate_placement::core::driver::requests::time::Timestamps;
 use quorate_placement::core::rule::{MAX_LEARNERS, MAX_VOTERS, RuleSet};
 use quorate_placement::core::settings::{KNOWN, SettingKind, SettingUnit};
-use quorate_proto::wire::{pdpb, placement as wire, recovery};
+use quorate_proto::wire::{placement as wire, recovery};
+use quorate_wire::pdpb;
 
 use super::Bench;
 use super::borders::with_borders;

@@ -11,8 +11,9 @@ use quorate_placement::core::driver::{
     CallStep, DriverEffect, DriverEvent, LeaderCall, RaftOutcome, RefusalKind,
 };
 use quorate_placement::core::oracle::CEILING_AHEAD_MS;
-use quorate_proto::wire::{pdpb, placement as wire};
+use quorate_proto::wire::placement as wire;
 use quorate_proto::{NodeId, PeerId, Term};
+use quorate_wire::pdpb;
 
 use super::{Bench, NOON};
 use crate::support::joining;

@@ -3,7 +3,7 @@
 use quorate_placement::core::driver::Certainty;
 use quorate_placement::core::safe_points::MAX_SERVICES;
 use quorate_proto::Tso;
-use quorate_proto::wire::pdpb;
+use quorate_wire::pdpb;
 
 use super::{Bench, NOON};
 

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use quorate_consensus::engine::{Cf, EngineError, Reader};
 use quorate_consensus::time::Instant;
 use quorate_proto::RegionId;
-use quorate_proto::wire::command::{Command, Expire, command::Raw};
+use quorate_wire::command::{Command, Expire, command::Raw};
 
 use super::orders::ProposalPurpose;
 use super::{Agent, AgentEffect, Measurement};

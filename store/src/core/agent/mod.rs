@@ -27,9 +27,9 @@ use bytes::Bytes;
 use quorate_consensus::engine::EngineError;
 use quorate_consensus::multi_raft::{GroupMember, NewGroup, Stranger};
 use quorate_consensus::time::Instant;
-use quorate_proto::wire::kvrpcpb::LockInfo;
 use quorate_proto::wire::placement::{SplitIds, StoreOrders, StoreReport};
 use quorate_proto::{NodeId, PeerId, Region, RegionId};
+use quorate_wire::kvrpcpb::LockInfo;
 
 use self::collecting::Collecting;
 use self::expiring::Expiring;

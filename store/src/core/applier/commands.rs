@@ -5,8 +5,8 @@ use std::sync::Arc;
 use quorate_consensus::engine::{Cf, EngineError};
 use quorate_consensus::multi_raft::Committed;
 use quorate_consensus::node::ApplyOutcome;
-use quorate_proto::wire::command::{Command, IngestFiles, Write, command::Raw};
 use quorate_proto::{Region, Term};
+use quorate_wire::command::{Command, IngestFiles, Write, command::Raw};
 
 use super::raw::DataWriter;
 use super::{AppliedRegion, AppliedRequest, Applier, ApplyAnswer, ApplyBatch, undetermined};

@@ -16,8 +16,8 @@ use std::sync::Arc;
 use quorate_consensus::engine::{EngineError, WriteBatch};
 use quorate_consensus::multi_raft::{durable_entries, is_joint};
 use quorate_consensus::node::ApplyOutcome;
-use quorate_proto::wire::command::{CommitMerge, PrepareMerge, RollbackMerge};
 use quorate_proto::{Epoch, LogIndex, Region, RegionId, StoreId};
+use quorate_wire::command::{CommitMerge, PrepareMerge, RollbackMerge};
 
 use super::damage::empty_journals;
 use super::{AppliedRegion, Applier, ApplyBatch, BATCH_BYTES, RegionChange};

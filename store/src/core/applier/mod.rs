@@ -38,8 +38,8 @@ use quorate_consensus::engine::{Cf, Damage, Engine, EngineError, WriteBatch};
 use quorate_consensus::hash::FixedState;
 use quorate_consensus::multi_raft::{ApplyTask, Committed, Merged, NewGroup, forget_group};
 use quorate_consensus::node::{ApplyOutcome, ApplyProgress};
-use quorate_proto::wire::command::ApplyState;
 use quorate_proto::{LogIndex, PeerId, Region, RegionId, StoreId, Term};
+use quorate_wire::command::ApplyState;
 
 use self::merge::Union;
 use self::overlay::Overlay;

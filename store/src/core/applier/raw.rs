@@ -6,10 +6,10 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use quorate_consensus::engine::{Cf, EngineError};
 use quorate_proto::KeyRange;
-use quorate_proto::wire::command::{
+use quorate_wire::command::{
     Command, Expire, Increment, OperationRecord, Write, command::Raw, operation_record::Outcome,
 };
-use quorate_proto::wire::raw::{Cursor, change::Kind};
+use quorate_wire::raw::{Cursor, change::Kind};
 
 use super::{AppliedRegion, Applier, ApplyAnswer, ApplyBatch};
 use crate::core::directory::RegionWrites;

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_consensus::engine::{Cf, WriteBatch};
-use quorate_proto::wire::command::{ApplyState, RegionState};
 use quorate_proto::{LogIndex, Region, RegionId, Term};
+use quorate_wire::command::{ApplyState, RegionState};
 
 use crate::core::directory::{LocalRegion, PendingMerge};
 use crate::core::journal::RegionJournal;

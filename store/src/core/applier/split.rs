@@ -5,8 +5,8 @@ use std::sync::Arc;
 use quorate_consensus::engine::EngineError;
 use quorate_consensus::multi_raft::NewGroup;
 use quorate_proto::limits::INITIAL_INDEX;
-use quorate_proto::wire::command::{ApplyState, Split};
 use quorate_proto::{Epoch, KeyRange, LogIndex, Peer, PeerId, Region, RegionId, Term};
+use quorate_wire::command::{ApplyState, Split};
 
 use super::damage::empty_journals;
 use super::{AppliedRegion, Applier, ApplyBatch, RegionChange};

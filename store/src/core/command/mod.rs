@@ -16,11 +16,11 @@ use quorate_consensus::engine::{Cf, Op, WriteBatch};
 use quorate_proto::limits::{
     LARGE_SINCE, MAX_BATCH_ITEMS, MAX_ENTRY_BYTES, OutOfBounds, SizeLimits, check_bound, check_key,
 };
-use quorate_proto::wire::command::{
+use quorate_proto::{Epoch, KeyRange, LogIndex, Peer, Region, RegionId, Term, Tso};
+use quorate_wire::command::{
     ChangePeers, Command, CommitMerge, DeleteRange, PrepareMerge, RefuseMerge, RollbackMerge,
     Split, SplitTo, Write,
 };
-use quorate_proto::{Epoch, KeyRange, LogIndex, Peer, Region, RegionId, Term, Tso};
 use thiserror::Error;
 
 pub(super) use self::writes::encode_writes;

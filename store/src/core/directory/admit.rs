@@ -5,8 +5,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_consensus::multi_raft::NewGroup;
 use quorate_consensus::view::GroupView;
-use quorate_proto::wire::kvrpcpb::Context;
 use quorate_proto::{LogIndex, Peer, PeerId, Region, RegionId, StoreId, Term};
+use quorate_wire::kvrpcpb::Context;
 
 use super::merging::named_gone;
 use super::{Conflict, LocalRegion, RegionDirectory, ReplicaState};

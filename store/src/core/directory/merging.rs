@@ -9,8 +9,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use quorate_proto::wire::command as wire;
 use quorate_proto::{Epoch, LogIndex, PeerId, Region, RegionId};
+use quorate_wire::command as wire;
 
 use super::{Conflict, LocalRegion, RegionDirectory, RegionIndex, ReplicaState, Tombstone};
 

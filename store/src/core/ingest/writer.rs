@@ -8,10 +8,10 @@ use bytes::Bytes;
 use prost::Message;
 use quorate_consensus::engine::{Cf, Engine, EngineError, Op, Stage, WriteBatch};
 use quorate_proto::limits::{self, OPERATIONS_SINCE, OutOfBounds};
-use quorate_proto::wire::command::{Command, IngestFiles};
-use quorate_proto::wire::ingest::{IngestHeader, IngestRecord, IngestRecords};
-use quorate_proto::wire::kvrpcpb::Context;
 use quorate_proto::{Peer, StoreId, Term, Tso};
+use quorate_wire::command::{Command, IngestFiles};
+use quorate_wire::ingest::{IngestHeader, IngestRecord, IngestRecords};
+use quorate_wire::kvrpcpb::Context;
 use thiserror::Error;
 
 use super::{WATCHED, file_name};

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use prost::Message;
 use quorate_consensus::engine::{Cf, Direction, EngineError, Reader, WriteBatch};
 use quorate_proto::KeyRange;
-use quorate_proto::wire::command::{FeedRecord, FeedState, feed_state::Segment};
-use quorate_proto::wire::raw::{Change, Cursor, change::Kind};
+use quorate_wire::command::{FeedRecord, FeedState, feed_state::Segment};
+use quorate_wire::raw::{Change, Cursor, change::Kind};
 
 use super::watched::WatchedKeys;
 use crate::core::keys::corrupt;

@@ -13,8 +13,8 @@ mod signals;
 pub mod watched;
 
 use quorate_consensus::engine::{EngineError, Reader, WriteBatch};
-use quorate_proto::wire::command::{FeedState, RawState};
 use quorate_proto::{KeyRange, memcomparable};
+use quorate_wire::command::{FeedState, RawState};
 
 use self::feed::Feed;
 use self::operations::Operations;

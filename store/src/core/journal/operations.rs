@@ -13,8 +13,8 @@ use bytes::Bytes;
 use prost::Message;
 use quorate_consensus::engine::{Cf, EngineError, Reader, WriteBatch};
 use quorate_proto::KeyRange;
-use quorate_proto::wire::command::{OperationLog, OperationRecord};
-use quorate_proto::wire::raw::OperationId;
+use quorate_wire::command::{OperationLog, OperationRecord};
+use quorate_wire::raw::OperationId;
 
 use crate::core::error::RegionError;
 use crate::core::keys::corrupt;

@@ -10,7 +10,7 @@ use prost::Message;
 use quorate_consensus::engine::{Cf, EngineError, Reader, WriteBatch};
 use quorate_consensus::hash::FixedState;
 use quorate_proto::KeyRange;
-use quorate_proto::wire::kvrpcpb;
+use quorate_wire::kvrpcpb;
 
 use crate::core::keys::corrupt;
 

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use quorate_proto::RegionId;
 use quorate_proto::limits::{MAX_READ_BYTES, PAIR_OVERHEAD};
-use quorate_proto::wire::kvrpcpb::KvPair;
+use quorate_wire::kvrpcpb::KvPair;
 
 use crate::core::error::RegionError;
 
@@ -72,7 +72,7 @@ impl Collector {
         let pair = |(key_end, end): (usize, usize)| {
             let (key, value) = (bytes.slice(start..key_end), bytes.slice(key_end..end));
             start = end;
-            KvPair { error: None, key, value }
+            KvPair { error: None, key, value, commit_ts: 0 }
         };
         self.ends.into_iter().map(pair).collect()
     }

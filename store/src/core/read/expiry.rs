@@ -6,8 +6,8 @@
 //! log's time on first; other replicas send the reader there. Stale reads promise no order, and just hide it.
 
 use bytes::Bytes;
-use quorate_proto::wire::kvrpcpb::RawGetKeyTtlResponse;
-use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::kvrpcpb::RawGetKeyTtlResponse;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
 
 use super::{AdmittedRead, Effort, Grant, ReadError, ReadPath, RegionError, stale};
 use crate::core::command;

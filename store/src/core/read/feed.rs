@@ -13,10 +13,10 @@ use quorate_consensus::time::Instant;
 use quorate_proto::KeyRange;
 use quorate_proto::RegionId;
 use quorate_proto::limits::PAIR_OVERHEAD;
-use quorate_proto::wire::command::FeedRecord;
-use quorate_proto::wire::kvrpcpb::Context;
-use quorate_proto::wire::raw::{Change, Cursor, WatchResponse, change::Kind};
-use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::command::FeedRecord;
+use quorate_wire::kvrpcpb::Context;
+use quorate_wire::raw::{Change, Cursor, WatchResponse, change::Kind};
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
 
 use super::{ReadError, ReadPath};
 use crate::core::journal::feed;

@@ -7,11 +7,11 @@ use quorate_consensus::engine::{Cf, Reader};
 use quorate_consensus::multi_raft::{durable_entries, last_entry};
 use quorate_proto::checksum::Checksum;
 use quorate_proto::limits::MAX_BATCH_ITEMS;
-use quorate_proto::wire::command::{ApplyState, RegionState, operation_record::Outcome};
-use quorate_proto::wire::kvrpcpb::RawChecksumResponse;
-use quorate_proto::wire::raw::{OperationId, OperationResponse, operation_response::Status};
-use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
 use quorate_proto::{KeyRange, LogIndex, Term, memcomparable};
+use quorate_wire::command::{ApplyState, RegionState, operation_record::Outcome};
+use quorate_wire::kvrpcpb::RawChecksumResponse;
+use quorate_wire::raw::{OperationId, OperationResponse, operation_response::Status};
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
 
 use super::{AdmittedRead, ReadError, ReadPath, RegionError};
 use crate::core::applier::BATCH_BYTES;

@@ -35,7 +35,7 @@ use quorate_consensus::time::Instant;
 use quorate_consensus::view::Lease;
 use quorate_proto::RegionId;
 use quorate_proto::limits::MAX_BATCH_ITEMS;
-use quorate_proto::wire::kvrpcpb::{Context, KvPair};
+use quorate_wire::kvrpcpb::{Context, KvPair};
 use thiserror::Error;
 
 use self::collect::Collector;
@@ -277,7 +277,7 @@ impl ReadPath {
                 let Some((value, _)) = pass.live(&stored)? else { continue };
                 let value = stored.slice(..value.len());
                 size.add(key.len() + value.len())?;
-                pairs.push(KvPair { error: None, key: key.clone(), value });
+                pairs.push(KvPair { error: None, key: key.clone(), value, commit_ts: 0 });
             }
         }
         pass.admitted.local.stats().record_read(keys.len() as u64);

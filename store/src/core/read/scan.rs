@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quorate_consensus::engine::{Cf, Direction, Reader};
 use quorate_proto::limits::MAX_SCAN_LIMIT;
 use quorate_proto::region::lower_end;
-use quorate_proto::wire::kvrpcpb::{KeyRange, RawBatchScanRequest, RawScanRequest};
+use quorate_wire::kvrpcpb::{KeyRange, RawBatchScanRequest, RawScanRequest};
 
 use super::collect::Collector;
 use super::{Admitted, AdmittedRead, Effort, ReadError};

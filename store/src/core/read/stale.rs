@@ -15,8 +15,8 @@ use std::time::Duration;
 use quorate_consensus::liveness::{Vouched, agreed};
 use quorate_consensus::time::Instant;
 use quorate_consensus::view::{ClosedTimestamp, Quiesced};
-use quorate_proto::wire::kvrpcpb::Context;
 use quorate_proto::{NodeId, Role};
+use quorate_wire::kvrpcpb::Context;
 
 use super::{Admitted, AdmittedRead, Grant, ReadPath, RegionError};
 

@@ -3,9 +3,9 @@
 use bytes::Bytes;
 use quorate_consensus::engine::{Brief, EngineError, Reader};
 use quorate_proto::limits::{MAX_READ_BYTES, OutOfBounds, PAIR_OVERHEAD, check_bound};
-use quorate_proto::wire::kvrpcpb::ScanRequest;
-use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
 use quorate_proto::{RegionId, Term, Tso};
+use quorate_wire::kvrpcpb::ScanRequest;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
 
 use super::{AdmittedRead, Effort, ReadError, ReadPath};
 

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use quorate_consensus::engine::{Cf, Engine, EngineError, WriteBatch};
 use quorate_consensus::multi_raft::{ApplyTask, Committed, durable_entries, last_entry};
 use quorate_proto::limits::INITIAL_INDEX;
-use quorate_proto::wire::command::{ApplyState, PeerState, RegionState};
 use quorate_proto::{KeyRange, LogIndex, Region, RegionId, StoreId};
+use quorate_wire::command::{ApplyState, PeerState, RegionState};
 
 use super::survey::changes_epoch;
 use super::{ORDER, Succession};

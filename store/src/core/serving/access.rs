@@ -11,8 +11,8 @@ mod tests;
 use bytes::Bytes;
 use quorate_proto::access::AccessRole::{self, Read, Write};
 use quorate_proto::access::{AccessDenial, Permissions, Requirement};
-use quorate_proto::wire::kvrpcpb::{self, Context};
-use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+use quorate_wire::kvrpcpb::{self, Context};
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
 
 use super::keyspace::API_V2;
 use super::{ClientRequest, RequestFailure, RequestKind, RequestResult};

@@ -2,14 +2,14 @@
 
 use bytes::Bytes;
 use quorate_proto::RegionId;
-use quorate_proto::wire::errorpb;
-use quorate_proto::wire::kvrpcpb::{
+use quorate_wire::errorpb;
+use quorate_wire::kvrpcpb::{
     KeyError, KvPair, RawBatchDeleteResponse, RawBatchGetResponse, RawBatchPutResponse,
     RawBatchScanResponse, RawCasResponse, RawChecksumResponse, RawDeleteRangeResponse,
     RawDeleteResponse, RawGetKeyTtlResponse, RawGetResponse, RawPutResponse, RawScanResponse,
 };
-use quorate_proto::wire::raw::{IncrementResponse, OperationResponse, WatchResponse};
-use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::raw::{IncrementResponse, OperationResponse, WatchResponse};
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
 
 use super::{RequestFailure, RequestKind, RequestOutput, RequestResult, transactional};
 use crate::core::{RegionError, WriteOutput};

@@ -6,10 +6,10 @@
 use bytes::Bytes;
 use quorate_proto::KeyRange;
 use quorate_proto::limits::{self, MAX_OPERATION_NAME_BYTES, OutOfBounds};
-use quorate_proto::wire::kvrpcpb::{Context, KvPair, RawBatchPutRequest, RawChecksumRequest};
-use quorate_proto::wire::raw::{OperationId, WatchRequest};
-use quorate_proto::wire::tikvpb::OnceRequest;
-use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+use quorate_wire::kvrpcpb::{Context, KvPair, RawBatchPutRequest, RawChecksumRequest};
+use quorate_wire::raw::{OperationId, WatchRequest};
+use quorate_wire::tikvpb::OnceRequest;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
 
 use super::write::{RawPair, RawWrite};
 use super::{

@@ -33,9 +33,9 @@ use bytes::Bytes;
 use quorate_consensus::engine::EngineError;
 use quorate_consensus::multi_raft::RaftRefusal;
 use quorate_consensus::time::Instant;
-use quorate_proto::wire::kvrpcpb::{Context, KvPair};
-use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
 use quorate_proto::{RegionId, Term, Tso};
+use quorate_wire::kvrpcpb::{Context, KvPair};
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
 
 pub use self::answers::to_wire;
 pub use self::kinds::RequestKind;

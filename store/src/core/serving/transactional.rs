@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_proto::limits::check_bound;
-use quorate_proto::wire::kvrpcpb::{KeyError, KvPair, TxnContext};
-use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
-use quorate_proto::wire::{errorpb, metapb};
+use quorate_proto::wire::metapb;
 use quorate_proto::{KeyRange, Tso, memcomparable};
+use quorate_wire::errorpb;
+use quorate_wire::kvrpcpb::{KeyError, KvPair, TxnContext};
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
 
 use super::kinds::What;
 use super::{ClientRequest, ReadRequest, RequestFailure, RequestKind, keyspace};
@@ -219,7 +220,7 @@ pub(super) fn refusal(
     });
     macro_rules! answer {
         ($kind:ident $($field:ident: $value:expr),*) => {{
-            let mut answer = Box::<quorate_proto::wire::kvrpcpb::$kind>::default();
+            let mut answer = Box::<quorate_wire::kvrpcpb::$kind>::default();
             answer.region_error = region_error;
             $(answer.$field = $value;)*
             answer

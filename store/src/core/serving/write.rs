@@ -3,9 +3,9 @@
 use bytes::Bytes;
 use quorate_proto::RegionId;
 use quorate_proto::limits::{self, MAX_BATCH_ITEMS, SPARSE_FEEDS_SINCE, WHOLE_RAW_SINCE};
-use quorate_proto::wire::command::{Command, Expected, Increment, Write, command::Raw};
-use quorate_proto::wire::kvrpcpb::Context;
-use quorate_proto::wire::raw::{Cursor, OperationId};
+use quorate_wire::command::{Command, Expected, Increment, Write, command::Raw};
+use quorate_wire::kvrpcpb::Context;
+use quorate_wire::raw::{Cursor, OperationId};
 
 use super::{RequestFailure, keyspace};
 use crate::core::command::{self, CommandError, Stamp};

@@ -12,9 +12,9 @@ mod plan;
 
 use bytes::Bytes;
 use quorate_consensus::engine::{Engine, EngineError};
-use quorate_proto::wire::command::SplitTo;
 use quorate_proto::wire::placement::{AskSplitRequest, SplitIds};
 use quorate_proto::{Region, RegionId, key};
+use quorate_wire::command::SplitTo;
 use thiserror::Error;
 
 pub use self::plan::{MAX_PARTS, SplitPlan, plan_half, plan_split};

@@ -6,8 +6,8 @@
 //! the transaction ends, before it answers.
 
 use quorate_proto::Tso;
-use quorate_proto::wire::kvrpcpb::{KeyError, LockInfo};
-use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::kvrpcpb::{KeyError, LockInfo};
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
 
 use super::TxnCommand;
 use crate::core::txn::{

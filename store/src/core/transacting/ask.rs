@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use quorate_consensus::engine::{EngineError, Reader, WriteBatch};
-use quorate_proto::wire::kvrpcpb::{
+use quorate_proto::{KeyRange, Tso};
+use quorate_wire::kvrpcpb::{
     BatchRollbackResponse, CleanupResponse, DeleteRangeResponse, PessimisticRollbackResponse,
     ResolveLockResponse, ScanLockResponse,
 };
-use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
-use quorate_proto::{KeyRange, Tso};
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
 
 use super::abandoned;
 use super::chores::{self, RunningChore};

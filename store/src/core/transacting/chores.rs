@@ -8,9 +8,9 @@
 //! plans, or replicas would differ.
 
 use quorate_consensus::engine::{EngineError, WriteBatch};
-use quorate_proto::wire::kvrpcpb::LockInfo;
-use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
 use quorate_proto::{KeyRange, Tso};
+use quorate_wire::kvrpcpb::LockInfo;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
 
 use super::ask::Evaluated;
 use super::lock_pages::scan_locks;

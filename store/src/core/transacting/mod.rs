@@ -34,7 +34,7 @@ use parking_lot::Mutex;
 use quorate_consensus::engine::Engine;
 use quorate_consensus::time::Instant;
 use quorate_proto::RegionId;
-use quorate_proto::wire::kvrpcpb::LockInfo;
+use quorate_wire::kvrpcpb::LockInfo;
 
 pub(super) use self::ask::{Locked, TxnCommand};
 pub(super) use self::chores::found;

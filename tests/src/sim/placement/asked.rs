@@ -11,8 +11,9 @@ use quorate_placement::core::driver::{
     RefusalKind,
 };
 use quorate_placement::core::state::ClusterState;
-use quorate_proto::wire::{pdpb, placement as wire, recovery};
+use quorate_proto::wire::{placement as wire, recovery};
 use quorate_proto::{NodeId, Peer, Region};
+use quorate_wire::pdpb;
 
 use super::{address, member_at};
 use crate::sim::cx::Cx;

@@ -6,13 +6,11 @@
 
 use quorate_consensus::engine::EngineError;
 use quorate_consensus::multi_raft::{self, Reply};
-use quorate_proto::wire::kvrpcpb::{
-    RawDeleteRequest, RawGetRequest, RawPutRequest, RawScanRequest,
-};
-use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
 use quorate_proto::{NodeId, RegionId};
 use quorate_store::core::serving::{self, FirstStep, ReadStep, RequestKind};
 use quorate_store::core::{AdmittedRead, ReadError};
+use quorate_wire::kvrpcpb::{RawDeleteRequest, RawGetRequest, RawPutRequest, RawScanRequest};
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
 
 use super::StoreRole;
 use super::reading::PendingRead;

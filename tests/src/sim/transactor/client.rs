@@ -4,12 +4,10 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use quorate_proto::wire::kvrpcpb::{
-    BatchGetRequest, GetRequest, KeyError, Mutation, Op, ScanRequest,
-};
-use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
 use quorate_store::core::txn::SHORT_VALUE_BYTES;
+use quorate_wire::kvrpcpb::{BatchGetRequest, GetRequest, KeyError, Mutation, Op, ScanRequest};
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
 
 use super::TransactorPost;
 use super::lists::list;

@@ -1,12 +1,12 @@
 //! How a transaction ends.
 
 use bytes::Bytes;
-use quorate_proto::wire::kvrpcpb::prewrite_request::PessimisticAction;
-use quorate_proto::wire::kvrpcpb::{
+use quorate_wire::kvrpcpb::prewrite_request::PessimisticAction;
+use quorate_wire::kvrpcpb::{
     BatchRollbackRequest, CommitRequest, Mutation, PrewriteRequest, PrewriteResponse,
 };
-use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
 
 use super::client::{RESERVED, TransactorClient, Work};
 use super::lock::NOTE;

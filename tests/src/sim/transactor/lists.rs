@@ -5,7 +5,7 @@
 //! transaction reads one list and writes another, which is write skew, and allowed.
 
 use bytes::Bytes;
-use quorate_proto::wire::kvrpcpb::{Mutation, Op};
+use quorate_wire::kvrpcpb::{Mutation, Op};
 
 use super::client::{TransactorClient, Work};
 use super::routes::Open;

@@ -1,11 +1,11 @@
 //! Transactions that lock keys before they read them, and tell that they are alive.
 
 use bytes::Bytes;
-use quorate_proto::wire::kvrpcpb::{
+use quorate_wire::kvrpcpb::{
     Mutation, Op, PessimisticLockRequest, PessimisticRollbackRequest, TxnHeartBeatRequest,
 };
-use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
 
 use super::client::{TTL_MS, TransactorClient, Work, balance};
 use super::routes::Open;

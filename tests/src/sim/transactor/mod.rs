@@ -20,10 +20,10 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
-use quorate_proto::wire::kvrpcpb::LockInfo;
-use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
 use quorate_proto::{NodeId, StoreId};
+use quorate_wire::kvrpcpb::LockInfo;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
 use rand::rngs::SmallRng;
 
 use self::client::TransactorClient;

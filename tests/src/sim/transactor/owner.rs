@@ -8,15 +8,13 @@ use bytes::Bytes;
 use futures::future::{join_all, try_join, try_join_all};
 use quorate_client::feed::{Cursors, WatchEvent};
 use quorate_client::once::{self, WriteSession};
-use quorate_proto::wire::kvrpcpb::{
+use quorate_proto::{KeyRange, Tso};
+use quorate_wire::kvrpcpb::{
     Context, KvPair, RawBatchPutRequest, RawCasRequest, RawDeleteRequest, RawGetRequest,
 };
-use quorate_proto::wire::raw::{
-    Cursor, IncrementRequest, OperationId, WatchRequest, WatchResponse,
-};
-use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
-use quorate_proto::{KeyRange, Tso};
+use quorate_wire::raw::{Cursor, IncrementRequest, OperationId, WatchRequest, WatchResponse};
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
 
 use super::TransactorPost;
 use super::routes::Routes;
@@ -74,7 +72,7 @@ impl Owner {
         for keys in [KeyRange::new("k", "k002"), lease, KeyRange::new("k003", "k010")] {
             let mut cursors = Cursors::new(keys.clone());
             while let Some(rest) = { cursors.positions().find(|it| it.revision == 0).cloned() } {
-                cursors.answered(&rest, owner.poll(&rest).await);
+                cursors.answered(&rest, convert(&owner.poll(&rest).await));
                 cursors.next_event();
             }
             watches.push(owner.watch(keys, cursors));
@@ -117,7 +115,7 @@ impl Owner {
         make: impl Fn(&KeyRange, Option<Context>) -> Asked,
     ) -> Result<Response, String> {
         let id = || OperationId { issued_ms: self.time_ms.get(), ..id.clone() };
-        let send = || self.call(key, |region, context| once::wrap(&id(), make(region, context)));
+        let send = || self.call(key, |region, context| wrap(&id(), make(region, context)));
         let first = send().await;
         if self.world.once_in(3) {
             self.world.sleep(self.world.below(800)).await;
@@ -203,6 +201,7 @@ impl Owner {
                         self.once(&id, key, |region, context| {
                             let inside = self.counters.iter().filter(|key| region.contains(key));
                             let pairs = inside.map(|key| KvPair {
+                                commit_ts: 0,
                                 error: None,
                                 key: key.clone(),
                                 value: text(fresh),
@@ -268,7 +267,7 @@ impl Owner {
             for (cursor, answer) in
                 due.iter().zip(join_all(due.iter().map(|cursor| self.poll(cursor))).await)
             {
-                cursors.answered(cursor, answer);
+                cursors.answered(cursor, convert(&answer));
                 while let Some(event) = cursors.next_event() {
                     let (key, value) = match event {
                         WatchEvent::Put { key, value } => (key, Some(value)),
@@ -303,4 +302,19 @@ impl Owner {
         }
         Ok(())
     }
+}
+
+/// Converts a message between the SDK's type and the server's, as the network would.
+fn convert<To: prost::Message + Default>(message: &impl prost::Message) -> To {
+    quorate_wire::transcode(message).expect("both types are the same message")
+}
+
+/// Wraps a write with an operation id, using the SDK's code.
+fn wrap(id: &OperationId, write: Asked) -> Asked {
+    use quorate_proto::wire::tikvpb::batch_commands_request::Request as SdkRequest;
+    use quorate_wire::tikvpb::batch_commands_request::Request;
+
+    let write: SdkRequest = convert(&Request { cmd: Some(write) });
+    let once: Request = convert(&SdkRequest { cmd: write.cmd.map(|write| once::wrap(id, write)) });
+    once.cmd.expect("a wrapped write is a command")
 }

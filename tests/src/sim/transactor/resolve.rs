@@ -1,12 +1,12 @@
 //! Whoever meets a lock finds out what became of its transaction, and finishes it where its client is gone.
 
 use bytes::Bytes;
-use quorate_proto::wire::kvrpcpb::{
+use quorate_wire::kvrpcpb::{
     Action, CheckSecondaryLocksRequest, CheckTxnStatusRequest, CleanupRequest, LockInfo, Op,
     ResolveLockRequest,
 };
-use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
 
 use super::client::TransactorClient;
 use super::lock::changes_primary;

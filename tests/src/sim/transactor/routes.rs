@@ -2,11 +2,11 @@
 
 use std::cell::RefCell;
 
-use quorate_proto::wire::errorpb;
-use quorate_proto::wire::kvrpcpb::TxnContext;
-use quorate_proto::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
 use quorate_proto::{Peer, Region, memcomparable};
+use quorate_wire::errorpb;
+use quorate_wire::kvrpcpb::TxnContext;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
 
 use super::{TransactorNews, TransactorPost, Wish};
 use crate::sim::agenda::MS;

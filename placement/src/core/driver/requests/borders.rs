@@ -10,8 +10,8 @@
 
 use std::sync::Arc;
 
-use quorate_proto::wire::pdpb;
 use quorate_proto::{KeyRange, memcomparable};
+use quorate_wire::pdpb;
 
 use crate::core::tree::{RegionStatus, RegionTree};
 

@@ -1,6 +1,7 @@
 //! Domain values on their way to the wire.
 
-use quorate_proto::wire::{metapb, pdpb};
+use quorate_proto::wire::metapb;
+use quorate_wire::pdpb;
 
 use crate::core::command::{PlacementMember, labels_to_wire};
 use crate::core::state::{StoreInfo, StoreLife};

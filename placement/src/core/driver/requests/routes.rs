@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use prost::Message as _;
 use quorate_proto::limits::MAX_ANSWER_BYTES;
-use quorate_proto::wire::{keyspacepb, pdpb};
 use quorate_proto::{KeyRange, StoreId};
+use quorate_wire::{keyspacepb, pdpb};
 
 use super::EvaluationResult;
 use super::borders::{ByKey, Lookup};

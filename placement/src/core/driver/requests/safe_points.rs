@@ -5,7 +5,7 @@
 //! earlier. A safe point that lies ahead of the clock is refused: no transaction could begin.
 
 use quorate_proto::Tso;
-use quorate_proto::wire::pdpb;
+use quorate_wire::pdpb;
 
 use super::EvaluationResult;
 use super::routes::error;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_proto::wire::pdpb;
+use quorate_wire::pdpb;
 
 use super::EvaluationResult;
 use crate::core::driver::{Evaluation, LeaderRequest, Leading, PlacementRefusal, RefusalKind};

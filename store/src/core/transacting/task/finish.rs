@@ -2,7 +2,7 @@
 
 use quorate_consensus::view::Lease;
 use quorate_proto::Tso;
-use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
 
 use super::{TxnAdmission, TxnClock, TxnPhase, TxnTask};
 use crate::core::error::RegionError;

@@ -10,9 +10,9 @@ use quorate_consensus::engine::{Brief, EngineError, Reader, WriteBatch};
 use quorate_consensus::time::Instant;
 use quorate_consensus::view::Lease;
 use quorate_proto::limits::TRANSACTIONS_SINCE;
-use quorate_proto::wire::kvrpcpb::Context;
-use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
 use quorate_proto::{KeyRange, Region, RegionId, StoreId, Term, Tso, memcomparable};
+use quorate_wire::kvrpcpb::Context;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
 
 use super::abandoned::abandoned;
 use super::ask::{Evaluated, TxnCommand};

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use quorate_proto::Tso;
-use quorate_proto::wire::kvrpcpb::{
+use quorate_wire::kvrpcpb::{
     self, Action, BatchGetResponse, CheckSecondaryLocksResponse, CheckTxnStatusResponse,
     CleanupResponse, CommitResponse, GetResponse, KeyError, KvPair, Op, PessimisticLockKeyResult,
     PessimisticLockResponse, PrewriteResponse, ScanLockResponse, ScanResponse,
@@ -179,7 +179,7 @@ fn pairs(rows: Result<Vec<Row>, MvccError>) -> (Vec<KvPair>, Option<KeyError>) {
         Ok(found) => KvPair { key, value: found.value, ..KvPair::default() },
         Err(lock) => {
             let error = Some(Box::new(key_error(MvccError::Locked(lock))));
-            KvPair { error, key, value: Bytes::new() }
+            KvPair { error, key, value: Bytes::new(), commit_ts: 0 }
         }
     };
     match rows {

@@ -6,12 +6,12 @@ use bytes::Bytes;
 use quorate_proto::limits::{
     MAX_ENTRY_BYTES, MAX_KEY_BYTES, OutOfBounds, check_bound, check_value,
 };
-use quorate_proto::wire::kvrpcpb::{
+use quorate_proto::{KeyRange, Tso, memcomparable};
+use quorate_wire::kvrpcpb::{
     self, CheckTxnStatusRequest, Context, IsolationLevel, Op, PessimisticLockRequest,
     PrewriteRequest, ResolveLockRequest, ScanRequest, TxnContext, pessimistic_lock_request,
     prewrite_request,
 };
-use quorate_proto::{KeyRange, Tso, memcomparable};
 
 use crate::core::txn::{
     Assertion, AssertionLevel, CheckTxnStatus, CommitMode, MAX_LOCK_TTL_MS, Mutation, MutationKind,

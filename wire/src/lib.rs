@@ -1,0 +1,61 @@
+//! Wire messages as the servers see them. Internal: this crate is not a stable API.
+//!
+//! The structs and enums of [`quorate_proto::wire`] are public and exhaustive, so they cannot gain
+//! fields. A line that is added to a released definition in `proto/proto` is marked `// [server]`
+//! and exists only here. A type without such a line, directly or in a member, is the same type in
+//! both crates. ADR 0057 has the reasons.
+
+use prost::Message;
+
+/// Declares the module of a protobuf package. Generated items shadow the re-exported ones.
+macro_rules! package {
+    ($module:ident, $package:literal) => {
+        #[doc = concat!("The protobuf package `", $package, "`.")]
+        #[allow(missing_docs, unreachable_pub, unused_imports, clippy::all)]
+        pub mod $module {
+            pub use quorate_proto::wire::$module::*;
+            tonic::include_proto!($package);
+        }
+    };
+}
+
+package!(errorpb, "errorpb");
+package!(etcdserverpb, "etcdserverpb");
+package!(keyspacepb, "keyspacepb");
+package!(kvrpcpb, "kvrpcpb");
+package!(pdpb, "pdpb");
+package!(tikvpb, "tikvpb");
+
+/// Quorate's own packages, nested as in protobuf so that generated relative paths resolve.
+mod quorate {
+    package!(command, "quorate.command");
+    package!(ingest, "quorate.ingest");
+    package!(placement_state, "quorate.placement_state");
+    package!(raw, "quorate.raw");
+}
+pub use quorate::{command, ingest, placement_state, raw};
+
+/// Converts a message between its public and its server type by encoding and decoding it.
+/// Fields that `To` lacks are dropped.
+///
+/// # Errors
+/// The two types are not the same protobuf message.
+pub fn transcode<To: Message + Default>(from: &impl Message) -> Result<To, prost::DecodeError> {
+    To::decode(from.encode_to_vec().as_slice())
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_proto::wire::kvrpcpb as public;
+
+    use super::*;
+
+    #[test]
+    fn server_only_fields_are_absent_from_the_public_types() {
+        let server = kvrpcpb::KvPair { key: "k".into(), commit_ts: 7, ..Default::default() };
+        // An exhaustive literal, as a user of an earlier release may have written it.
+        let public = public::KvPair { error: None, key: "k".into(), value: "".into() };
+        assert_eq!(transcode(&server), Ok(public.clone()));
+        assert_eq!(transcode(&public), Ok(kvrpcpb::KvPair { commit_ts: 0, ..server }));
+    }
+}
