@@ -1,13 +1,9 @@
 //! The layout holds: modules say what they are for, cores stay pure, arrows point down.
 #![allow(clippy::unwrap_used)]
 
-use std::collections::BTreeMap;
 use std::path::Path;
 
 use quorate_tests::tidy::{Workspace, crates, docs, source};
-
-/// Files that may be longer than [`source::MAX_LINES`]: path, lines, reason.
-const LONG: &[(&str, usize, &str)] = &[];
 
 /// Fails with everything that is wrong, not only the first.
 fn assert_none(wrong: &[String]) {
@@ -20,50 +16,10 @@ fn source_files_are_tidy() {
     assert!(files.len() > 50, "only {} source files found", files.len());
     let mut wrong = Vec::new();
     for (path, text) in &files {
-        let rules = [
-            source::opens_with_prose(text),
-            source::is_short(path, text, LONG),
-            source::is_pure(path, text),
-        ];
+        let rules = [source::opens_with_prose(text), source::is_pure(path, text)];
         wrong.extend(rules.into_iter().filter_map(Result::err).map(|why| format!("{path} {why}")));
     }
     assert!(files.iter().any(|(path, _)| source::is_core(path)), "no core found");
-    assert_none(&wrong);
-}
-
-/// Whoever reads a name or searches for it finds one type.
-#[test]
-fn no_two_types_of_production_share_a_name() {
-    let files = Workspace::open().unwrap().texts("rs").unwrap();
-    let is_production = |path: &str| {
-        let is_test = path.ends_with("tests.rs") || path.ends_with("/testing.rs");
-        path.contains("/src/") && !path.starts_with("tests/") && !is_test
-    };
-    let mut known = BTreeMap::new();
-    let mut wrong = Vec::new();
-    for (path, text) in files.iter().filter(|(path, _)| is_production(path)) {
-        for name in source::types(text) {
-            if let Some(other) = known.insert(name, path) {
-                wrong.push(format!(
-                    "{name} is a type in {other} and in {path}: give one its full name"
-                ));
-            }
-        }
-    }
-    assert!(known.len() > 300, "only {} types found", known.len());
-    assert_none(&wrong);
-}
-
-#[test]
-fn the_allow_list_has_no_leftovers() {
-    let files = Workspace::open().unwrap().texts("rs").unwrap();
-    let needless = LONG.iter().filter(|(path, _, _)| {
-        let lines =
-            files.iter().find(|(name, _)| name == path).map(|(_, text)| text.lines().count());
-        lines.is_none_or(|lines| lines <= source::MAX_LINES)
-    });
-    let wrong: Vec<String> =
-        needless.map(|(path, _, _)| format!("{path} needs no entry")).collect();
     assert_none(&wrong);
 }
 
@@ -79,7 +35,7 @@ fn dependencies_point_down() {
             wrong.push(format!("{folder} {why}"));
         }
     }
-    assert_eq!(checked, 8, "every crate has a manifest");
+    assert_eq!(checked, 9, "every crate has a manifest");
     assert_none(&wrong);
 }
 

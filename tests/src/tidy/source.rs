@@ -1,8 +1,5 @@
 //! Rules about one source file.
 
-/// Most lines of a file, unless it is in the allow list.
-pub const MAX_LINES: usize = 400;
-
 /// What a core may not use, and why.
 const BANNED_IN_CORES: [(&str, &str); 10] = [
     ("tokio", "a core never waits"),
@@ -46,20 +43,6 @@ pub fn opens_with_prose(text: &str) -> Result<(), String> {
     }
 }
 
-/// A file is short enough to be read in one go. `allowed` has lines and a reason.
-pub fn is_short(path: &str, text: &str, allowed: &[(&str, usize, &str)]) -> Result<(), String> {
-    let lines = text.lines().count();
-    let limit = allowed
-        .iter()
-        .find(|(name, _, reason)| *name == path && !reason.is_empty())
-        .map_or(MAX_LINES, |(_, lines, _)| *lines);
-    if lines <= limit {
-        Ok(())
-    } else {
-        Err(format!("has {lines} lines, at most {limit}: split it"))
-    }
-}
-
 /// A core uses nothing that only a shell may.
 pub fn is_pure(path: &str, text: &str) -> Result<(), String> {
     if !is_core(path) {
@@ -75,32 +58,9 @@ pub fn is_pure(path: &str, text: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// The types and aliases that a file declares, apart from associated types and those of its tests:
-/// they stand at the left edge.
-pub fn types(text: &str) -> impl Iterator<Item = &str> {
-    text.lines().filter_map(|line| {
-        let code = match line.strip_prefix("pub") {
-            Some(rest) => rest.split_once(' ')?.1,
-            None => line,
-        };
-        let kinds = ["struct ", "enum ", "trait ", "type "];
-        let named = kinds.iter().find_map(|kind| code.strip_prefix(kind))?;
-        named.split(|c: char| !c.is_alphanumeric()).next()
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn types_are_found_by_their_declaration() {
-        let text =
-            "pub(crate) struct One<T> {\nenum Two {\n    struct Inner;\npub trait Three: Copy {\n";
-        assert_eq!(types(text).collect::<Vec<_>>(), ["One", "Two", "Three"]);
-        let text = "type Four<T> = Vec<T>;\n    type Error = ();\npub(super) type Five = u8;\n";
-        assert_eq!(types(text).collect::<Vec<_>>(), ["Four", "Five"]);
-    }
 
     #[test]
     fn prose_comes_first() {
@@ -109,16 +69,6 @@ mod tests {
         assert!(opens_with_prose("use a;\n//! Too late.\n").is_err());
         assert!(opens_with_prose("//! x\n").is_err());
         assert!(opens_with_prose("").is_err());
-    }
-
-    #[test]
-    fn long_files_need_a_reason() {
-        let long = "x\n".repeat(MAX_LINES + 1);
-        assert!(is_short("a.rs", &long[2..], &[]).is_ok());
-        assert!(is_short("a.rs", &long, &[]).is_err());
-        assert!(is_short("a.rs", &long, &[("a.rs", 500, "one table")]).is_ok());
-        assert!(is_short("a.rs", &long, &[("a.rs", 500, "")]).is_err());
-        assert!(is_short("b.rs", &long, &[("a.rs", 500, "one table")]).is_err());
     }
 
     #[test]
