@@ -1,7 +1,7 @@
 //! The topmost layer: what `quorate config set` changes in a running process.
 //!
 //! It lies in the data folder and is durable before it takes effect, so a restart changes nothing
-//! (`docs/adr/0051-dynamic-settings-stay-with-the-data-folder.md`).
+//! (`docs/adr/0051-dynamic-settings.md`).
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -1,6 +1,6 @@
 //! Who may do what. Plain values: placement replicates the [`AccessRules`], and every process asks them
 //! for the [`Permissions`] of whoever is at the other end of a connection
-//! (`docs/adr/0048-roles-are-bound-to-certificate-names.md`).
+//! (`docs/adr/0048-certificate-roles.md`).
 
 mod hold;
 mod permissions;

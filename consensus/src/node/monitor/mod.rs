@@ -1,7 +1,7 @@
 //! Watches the machine under a node, for all who act on its [conditions](crate::conditions).
 //!
 //! A full disk also travels in the beats: leaders hear of a full follower within a moment, with or without
-//! placement (`docs/adr/0052-a-full-disk-stops-writes-to-its-regions.md`).
+//! placement (`docs/adr/0052-full-disks.md`).
 
 mod metrics;
 mod report;

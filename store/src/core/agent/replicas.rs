@@ -10,7 +10,7 @@
 //! asked; where the region has a newer configuration without it, it is removed. Peer ids are never
 //! used again, so what was removed once never comes back. Where placement does not know the region,
 //! it is told: its leader may have been lost before it ever reported
-//! (docs/adr/0041-replicas-tell-of-themselves.md). A replica that sleeps hears no silence; it is told
+//! (docs/adr/0041-follower-reports.md). A replica that sleeps hears no silence; it is told
 //! to placement in its turn ([`Reporter`](crate::core::Reporter)).
 
 use std::collections::BTreeMap;

@@ -1,5 +1,5 @@
 //! Sorted records that go into a region as files, so that each replica writes them once
-//! (`docs/adr/0053-a-restore-ingests-files.md`).
+//! (`docs/adr/0053-restore-by-ingestion.md`).
 //!
 //! 1. **Every** replica stages the records at one epoch of the region: [`IngestWriter`].
 //! 2. The leader proposes a command that names the files. It counts at that epoch only, and raises the

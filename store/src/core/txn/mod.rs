@@ -16,7 +16,7 @@
 //! * [`Latches`], [`MemoryLocks`]: what is under way.
 //! * [`wire`]: from and to the messages of clients.
 //!
-//! `docs/adr/0045-transactions-are-evaluated-by-plain-functions.md` says how a store runs them, and why
+//! `docs/adr/0045-transactions.md` says how a store runs them, and why
 //! it is like this. What is stored where, the module `record` has.
 //!
 //! Invariants:
