@@ -111,7 +111,8 @@ lint() {
     done
     command -v shellcheck >/dev/null || install_packages "ShellCheck" shellcheck
     cargo fmt --all --check
-    shellcheck --external-sources scripts/{cargo,check,lib,rocksdb-lib,test}.sh
+    shellcheck --external-sources scripts/{cargo,check,lib,licences,rocksdb-lib,test}.sh
+    scripts/licences.sh
     cargo clippy --locked --workspace --all-targets -- -D warnings
 }
 
