@@ -6,7 +6,7 @@ use std::error::Error;
 use std::path::Path;
 
 fn main() -> Result<(), Box<dyn Error>> {
-    let public = codegen::compile(Path::new("proto"), |line| !line.contains(codegen::SERVER_ONLY))?;
+    let public = codegen::compile(Path::new("proto"), codegen::is_public)?;
     codegen::generator("crate::codec::Messages").compile_fds(public)?;
     Ok(())
 }

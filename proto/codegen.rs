@@ -10,10 +10,12 @@ use protox::file::{File, FileResolver};
 use protox::prost_reflect::prost_types::FileDescriptorSet;
 use tonic_prost_build::Builder;
 
-/// Marks a line (a field, an enum value or a method) that was added to a released definition.
-/// `quorate-proto` omits such lines, because they would break users' struct literals, matches and
-/// service implementations.
-pub(crate) const SERVER_ONLY: &str = "// [server]";
+/// Returns false for a line (a field, an enum value or a method) that is marked as added to a
+/// released definition. `quorate-proto` omits such lines, because they would break users' struct
+/// literals, matches and service implementations.
+pub(crate) fn is_public(line: &str) -> bool {
+    !line.contains("// [server]")
+}
 
 /// Members of `BatchCommands` that are large.
 const BOXED: [&str; 17] = [

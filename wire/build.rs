@@ -13,7 +13,7 @@ use protox::prost_reflect::prost_types::{DescriptorProto, FileDescriptorSet};
 
 fn main() -> Result<(), Box<dyn Error>> {
     let directory = Path::new("../proto/proto");
-    let public = codegen::compile(directory, |line| !line.contains(codegen::SERVER_ONLY))?;
+    let public = codegen::compile(directory, codegen::is_public)?;
     let mut full = codegen::compile(directory, |_| true)?;
     let extended = extended_types(&public, &full);
 
