@@ -103,7 +103,6 @@ async fn two_of_three_stores_with_damaged_blocks_rebuild_their_replicas() {
         event(&cluster, "damage-found", &[&format!("{id} "), ".sst"]).await;
         event(&cluster, "data-damaged-ended", &[&format!("{id} ")]).await;
     }
-    // A compaction may have found the damage before the first pass of the scrub.
     until("the scrub has run", PATIENCE, || {
         let bytes = metric(&cluster.stores[0], "quorate_scrub_bytes_total");
         (bytes > 0).then_some(()).ok_or("no bytes verified".to_owned())

@@ -6,6 +6,9 @@
 //! both crates. ADR 0057 has the reasons.
 
 use prost::Message;
+use quorate_proto::wire::tikvpb::batch_commands_request as public_request;
+
+use crate::tikvpb::batch_commands_request::{Request, request::Cmd};
 
 /// Declares the module of a protobuf package. Generated items shadow the re-exported ones.
 macro_rules! package {
@@ -42,6 +45,20 @@ pub use quorate::{command, ingest, placement_state, raw};
 /// The two types are not the same protobuf message.
 pub fn transcode<To: Message + Default>(from: &impl Message) -> Result<To, prost::DecodeError> {
     To::decode(from.encode_to_vec().as_slice())
+}
+
+/// Passes a command through SDK code, which works on the public type. For tests and the simulator.
+///
+/// # Panics
+/// Panics if the command is server-only.
+pub fn map_as_public(
+    command: Cmd,
+    map: impl FnOnce(public_request::request::Cmd) -> public_request::request::Cmd,
+) -> Cmd {
+    const SAME: &str = "both types are the same message";
+    let public: public_request::Request = transcode(&Request { cmd: Some(command) }).expect(SAME);
+    let mapped = public_request::Request { cmd: public.cmd.map(map) };
+    transcode::<Request>(&mapped).expect(SAME).cmd.expect("the command exists in both types")
 }
 
 #[cfg(test)]

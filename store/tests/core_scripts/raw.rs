@@ -1,7 +1,7 @@
 //! Times to live, operation ids and feeds over more time than a simulated world lasts.
 
 use bytes::Bytes;
-use quorate_client::once::{WriteSession, named};
+use quorate_client::once::{self, WriteSession, named};
 use quorate_consensus::engine::Cf;
 use quorate_consensus::time::Instant;
 use quorate_proto::limits::KNOWN_VERSION;
@@ -15,8 +15,6 @@ use quorate_wire::kvrpcpb::{
     Context, RawCasRequest, RawDeleteRangeRequest, RawGetRequest, RawPutRequest,
 };
 use quorate_wire::raw::{Cursor, IncrementRequest, OperationId, WatchRequest, WatchResponse};
-use quorate_wire::tikvpb::OnceRequest;
-use quorate_wire::tikvpb::batch_commands_request::Request;
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
 
@@ -26,8 +24,7 @@ use super::world::{World, child, context, dump, region, stamp};
 const NOW: u64 = 1_800_000_000_000;
 
 fn wrap(id: &OperationId, write: Asked) -> Asked {
-    let write = Some(Box::new(Request { cmd: Some(write) }));
-    Asked::Once(Box::new(OnceRequest { id: Some(id.clone()), write }))
+    quorate_wire::map_as_public(write, |write| once::wrap(id, write))
 }
 
 fn world() -> World {

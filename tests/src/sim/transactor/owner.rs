@@ -311,10 +311,5 @@ fn convert<To: prost::Message + Default>(message: &impl prost::Message) -> To {
 
 /// Wraps a write with an operation id, using the SDK's code.
 fn wrap(id: &OperationId, write: Asked) -> Asked {
-    use quorate_proto::wire::tikvpb::batch_commands_request::Request as SdkRequest;
-    use quorate_wire::tikvpb::batch_commands_request::Request;
-
-    let write: SdkRequest = convert(&Request { cmd: Some(write) });
-    let once: Request = convert(&SdkRequest { cmd: write.cmd.map(|write| once::wrap(id, write)) });
-    once.cmd.expect("a wrapped write is a command")
+    quorate_wire::map_as_public(write, |write| once::wrap(id, write))
 }
