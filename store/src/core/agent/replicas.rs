@@ -8,10 +8,10 @@
 //! **Lost replicas.** A replica that was away while its region went on without it never hears of its
 //! removal from the others: they have forgotten it. After a long silence of its leader placement is
 //! asked; where the region has a newer configuration without it, it is removed. Peer ids are never
-//! used again, so what was removed once never comes back. Where placement does not know the region,
-//! it is told: its leader may have been lost before it ever reported
-//! (docs/adr/0041-follower-reports.md). A replica that sleeps hears no silence; it is told
-//! to placement in its turn ([`Reporter`](crate::core::Reporter)).
+//! used again, so what was removed once never comes back. If placement does not know the region,
+//! the store reports it, because its leader may have been lost before its first report
+//! (docs/adr/0041-follower-reports.md). A quiescent replica has no election timeout, so the store
+//! reports it to placement in rotation ([`Reporter`](crate::core::Reporter)).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
