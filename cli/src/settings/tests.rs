@@ -229,5 +229,5 @@ fn an_override_that_an_earlier_release_stored_is_clamped() {
     let node = Layers { overrides, ..Layers::default() }.apply::<StoreConfig>().unwrap().node;
     assert_eq!(node.check(), Ok(()));
     let values = (node.split.region_bytes, node.snapshot.sending, node.split.concurrent);
-    assert_eq!(values, (64 << 10, 1_024, 7));
+    assert_eq!(values, (4 << 10, 1_024, 7));
 }

@@ -20,8 +20,8 @@ pub const RANGES: &[SettingRange<StoreConfig>] = setting_ranges! {
     // Placement gives up on a store that reports too rarely.
     report_interval_ms: 10, 60_000;
     // Smaller regions multiply until their Raft groups exhaust the memory.
-    split.region_bytes: 64 << 10, UNLIMITED;
-    split.region_keys: 100, UNLIMITED;
+    split.region_bytes: 4 << 10, UNLIMITED;
+    split.region_keys: 10, UNLIMITED;
     split.check_interval_ms: 10, DAY_MS;
     split.concurrent: 1, UNLIMITED;
     limits.connections: 1, UNLIMITED;
