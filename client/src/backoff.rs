@@ -1,21 +1,21 @@
-//! How long to wait between two attempts of one operation.
+//! Backoff between the attempts of one operation.
 
 use std::time::Duration;
 
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 
-/// Why one waits.
+/// The reason for a retry, which sets the maximum delay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BackoffKind {
-    /// A region has no leader: elections take well under a second, and asking is cheap, so that
-    /// no more than some 20 ms are added to the gap. 2 → 20 ms.
+    /// The region has no leader: 2 to 20 ms. Elections take well under a second and retries are
+    /// cheap, so this adds at most 20 ms to the outage.
     Election,
-    /// Anything else. 2 → 200 ms.
+    /// Any other reason: 2 to 200 ms.
     Ordinary,
 }
 
-/// Exponential, with jitter: each wait is drawn from the upper half of its step, so that
-/// operations that failed together do not come back together.
+/// Exponential backoff with jitter. Each delay is drawn from the upper half of its step, so that
+/// operations that failed together do not retry together.
 #[derive(Debug)]
 pub(crate) struct Backoff {
     step: u32,
@@ -25,12 +25,12 @@ pub(crate) struct Backoff {
 const FIRST_MS: u64 = 2;
 
 impl Backoff {
-    /// From the start, with the chance of this seed.
+    /// Creates a backoff whose jitter is seeded with `seed`.
     pub(crate) fn new(seed: u64) -> Self {
         Self { step: 0, random: SmallRng::seed_from_u64(seed) }
     }
 
-    /// The next wait; at least `floor`, where a store asked for that.
+    /// Returns the next delay, which is at least `floor` (the backoff that a store requested).
     pub(crate) fn next(&mut self, pace: BackoffKind, floor: Duration) -> Duration {
         let most_ms = match pace {
             BackoffKind::Election => 20,

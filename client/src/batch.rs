@@ -1,6 +1,6 @@
 //! Operations on many keys, in any number of regions.
 //!
-//! They run in parts ([`parts`](crate::parts)). **Not atomic**: each part is, the whole is not, and
+//! A batch is split into [`parts`](crate::parts). Each part is atomic, but **the batch is not**:
 //! other clients may see some parts before others.
 
 use std::{collections::HashMap, time::Duration};
@@ -17,22 +17,22 @@ use crate::{
     single::seconds,
 };
 
-/// Most keys of one part that reads. Where the answer is still too large, the part is halved.
+/// Maximum keys per read request. A part whose response is still too large is halved.
 const READ_ITEMS: usize = 256;
-/// Most items of one call.
+/// Maximum items per call.
 const MAX_ITEMS: usize = 10_000_000;
 
 impl Client {
-    /// The values of many keys, in the order of `keys`. Each is linearizable, all together are no
-    /// snapshot.
+    /// Returns the values of `keys`, in the same order. Each read is linearizable, but together they
+    /// are not a snapshot.
     ///
     /// # Errors
-    /// As [`Client::get`]; all or nothing.
+    /// As for [`Client::get`]. There are no partial results.
     pub async fn batch_get(&self, keys: Vec<Bytes>) -> Result<Vec<(Bytes, Option<Bytes>)>> {
         self.batch_get_with(keys, self.inner.reads).await
     }
 
-    /// As [`Self::batch_get`], from the replicas that `options` names.
+    /// Like [`Self::batch_get`], but reads from the replicas that `options` selects.
     ///
     /// # Errors
     /// As [`Self::batch_get`].
@@ -84,16 +84,16 @@ impl Client {
             .collect())
     }
 
-    /// Sets many pairs; of pairs with one key the last counts. Not atomic across regions, nor
-    /// across the parts (of at most 1,024 pairs and 512 KiB) that one region's pairs are cut into.
+    /// Writes many pairs. If a key is repeated, its last value wins. The batch is not atomic across
+    /// regions, or across the parts (at most 1,024 pairs and 512 KiB) of one region.
     ///
     /// # Errors
-    /// As [`Client::put`], and [`Error::Partial`] where some parts were applied and others not.
+    /// As for [`Client::put`], and [`Error::Partial`] if only some parts were applied.
     pub async fn batch_put(&self, pairs: Vec<KvPair>) -> Result<()> {
         self.put_all(pairs, 0).await
     }
 
-    /// As [`Self::batch_put`], for so long, rounded up to whole seconds.
+    /// Like [`Self::batch_put`], with a TTL that is rounded up to whole seconds.
     ///
     /// # Errors
     /// As [`Self::batch_put`].
@@ -132,7 +132,7 @@ impl Client {
         })
     }
 
-    /// Removes many keys, whether they were there or not. Not atomic, as [`Self::batch_put`].
+    /// Deletes many keys; absent keys are ignored. Like [`Self::batch_put`], it is not atomic.
     ///
     /// # Errors
     /// As [`Self::batch_put`].
@@ -188,9 +188,9 @@ impl Inner {
     }
 }
 
-/// Sorted by key; of equal keys the last.
+/// Sorts `items` by key and keeps the last item of each key.
 pub(crate) fn last_of_each<T>(mut items: Vec<T>, key: fn(&T) -> &Bytes) -> Vec<T> {
-    // Stable, so that equal keys keep their order; then the last of each comes first.
+    // The sort is stable, so reversing puts the last item of each key first.
     items.sort_by(|a, b| key(a).cmp(key(b)));
     items.reverse();
     items.dedup_by(|later, kept| key(later) == key(kept));

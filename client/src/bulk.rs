@@ -1,6 +1,6 @@
-//! All that is stored, out of a cluster and into one: what backups are made of.
+//! Bulk export and import, on which backup and restore are built.
 //!
-//! Keys are as stores have them, so those of API V2 come and go like any others.
+//! Keys are in their stored form, so API V2 keys need no special handling.
 
 use bytes::{Buf as _, Bytes};
 use quorate_proto::{
@@ -18,25 +18,25 @@ use crate::{
     txn::bulk::SnapshotPaging,
 };
 
-/// A key with all that is stored of it.
+/// A key with its value and expiry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BulkRecord {
     /// The key.
     pub key: Bytes,
-    /// Its value.
+    /// The value.
     pub value: Bytes,
     /// When a raw key expires, in milliseconds since the Unix epoch by placement's clock.
     pub expires_ms: Option<u64>,
 }
 
 impl BulkRecord {
-    /// Bytes of key and value.
+    /// Returns the size of the key and value in bytes.
     pub fn size(&self) -> usize {
         self.key.len() + self.value.len()
     }
 }
 
-/// A range on its way out, in the order of its keys.
+/// A paged scan of a range, in key order.
 pub struct BulkScan {
     client: Client,
     paging: BulkPaging,
@@ -48,10 +48,10 @@ enum BulkPaging {
 }
 
 impl BulkScan {
-    /// Of raw keys, with their expiry. Each page is of a moment of its own.
+    /// Creates a scan of raw keys with their expiry. Each page is read at a different time.
     ///
     /// # Errors
-    /// [`Error::InvalidArgument`] for a range that is none.
+    /// [`Error::InvalidArgument`] if the range is invalid.
     pub fn raw(client: &Client, KeyRange { start, end }: KeyRange) -> Result<Self> {
         let scan = ScanRequest {
             start,
@@ -64,7 +64,7 @@ impl BulkScan {
         Ok(Self { client: client.clone(), paging: BulkPaging::Raw(client.inner.paging(scan)?) })
     }
 
-    /// Of transactional keys as of `at`. A long one needs
+    /// Creates a scan of transactional keys as of `at`. A long scan must hold back GC with
     /// [`hold_safe_point`](crate::PlacementClient::hold_safe_point).
     ///
     /// # Errors
@@ -74,8 +74,8 @@ impl BulkScan {
         Ok(Self { client: client.clone(), paging })
     }
 
-    /// Aims at pages of so many bytes, up to the usual 1 MiB. With smaller ones other requests wait less,
-    /// and the scan takes more round trips.
+    /// Sets the target page size, up to the default of 1 MiB. Smaller pages delay other requests
+    /// less and take more round trips.
     #[must_use]
     pub fn with_page_bytes(mut self, bytes: usize) -> Self {
         let (BulkPaging::Raw(Paging { page_bytes, .. })
@@ -84,10 +84,11 @@ impl BulkScan {
         self
     }
 
-    /// The next records: about 1 MiB, 16 at most, and perhaps none. `None` at the end.
+    /// Returns the next page, or `None` at the end. A page has about 1 MiB, at most 16 MiB, and may
+    /// be empty.
     ///
     /// # Errors
-    /// As any read; each page has a deadline of its own.
+    /// As for any read. Each page has its own deadline.
     pub async fn next_page(&mut self) -> TxnResult<Option<Vec<BulkRecord>>> {
         let paging = match &mut self.paging {
             BulkPaging::Raw(paging) => paging,
@@ -112,8 +113,8 @@ impl BulkScan {
 }
 
 impl Client {
-    /// Sets raw keys, each with the time that it has left, rounded up to whole seconds. Returns how many
-    /// have expired and are left out. Not atomic, as [`Client::batch_put`].
+    /// Writes raw keys with their remaining TTL, rounded up to whole seconds, and returns the number
+    /// of expired records that were skipped. Like [`Client::batch_put`], it is not atomic.
     ///
     /// # Errors
     /// As [`Client::batch_put`].

@@ -1,4 +1,4 @@
-//! Reads that ask each region of a range once.
+//! Checksums, and other reads that send one request to each region of a range.
 
 use quorate_proto::{
     KeyRange, Region,
@@ -20,8 +20,8 @@ use crate::{
 };
 
 impl Client {
-    /// The checksum of a range's pairs, made by the stores. Each region is read at its own moment, and has
-    /// the whole deadline.
+    /// Returns the checksum of a range's pairs, computed by the stores. Each region is read at a
+    /// different time and gets the full deadline.
     ///
     /// # Errors
     /// As [`Client::get`].
@@ -41,7 +41,7 @@ impl Client {
             sum += Checksum { crc64: part.checksum, keys: part.total_kvs, bytes: part.total_bytes };
             Some(())
         };
-        // A whole region may take long, and would not be read faster for being asked again.
+        // Reading a whole region can be slow, and a retry would not be faster.
         let patient = self.with(|inner| inner.options.read_attempt = inner.options.deadline / 2);
         patient.inner.read_regions("checksum", self.inner.reads, &keys, ask, read).await?;
         Ok(sum)
@@ -49,7 +49,8 @@ impl Client {
 }
 
 impl Inner {
-    /// `ask` gets the keys that are left; `read` says `None` to an answer of another kind.
+    /// Sends one request to each region of `keys`. `ask` builds it for the remaining range; `read`
+    /// consumes the response, and returns `None` if it is of the wrong kind.
     pub(crate) async fn read_regions(
         &self,
         operation: &'static str,

@@ -1,4 +1,4 @@
-//! The client: what an application holds.
+//! The [`Client`] handle and the state that its clones share.
 
 use std::{
     collections::BTreeSet,
@@ -31,41 +31,41 @@ use crate::{
 /// A key and its value.
 pub type KvPair = (Bytes, Bytes);
 
-/// Questions to placement about regions that are not cached, at the same time.
+/// Maximum concurrent lookups of uncached regions.
 const LEARNING: usize = 4;
-/// Requests of watches that wait at the same time: half of what a store takes on one stream.
+/// Maximum concurrent watch polls: half of a store's request limit per stream.
 const POLLING: usize = 2_048;
 
 /// A key-value client of one cluster. Cheap to clone; all clones share connections and caches.
 ///
 /// It runs its connections on the tokio runtime it was connected on and must not outlive that.
 ///
-/// # What a failure means
-/// Calls are repeated until their deadline. Each write carries an id, so it is applied **once** however
-/// often it is sent. Where one was sent and the deadline passes without an answer, it ends as
-/// [`Error::Undetermined`]: it may have been applied, or may yet be. Below `cluster_version` 8 there are
-/// no ids, and a write ends so as soon as its answer is lost.
+/// # Retries
+/// Calls are retried until their deadline. Each write carries an operation id, so it is applied
+/// **once** however often it is sent. If a write was sent and the deadline passes without a
+/// response, it fails with [`Error::Undetermined`]: it may have been applied, or may still be. Below
+/// `cluster_version` 8 there are no ids, and a write fails that way as soon as its response is lost.
 #[derive(Clone)]
 pub struct Client {
     pub(crate) inner: Arc<Inner>,
 }
 
-/// Where a key lives.
+/// The location of a key.
 #[derive(Clone, Debug)]
 pub struct RegionRoute {
-    /// The region that holds it.
+    /// The region that contains the key.
     pub region: Region,
-    /// The peer that leads it, as far as is known.
+    /// The region's last known leader.
     pub leader: Peer,
     /// HOST:PORT of the leader's store.
     pub address: String,
 }
 
-/// How calls are made, and what all clones share.
+/// A client's options and its handles to shared state.
 #[derive(Clone)]
 pub(crate) struct Inner {
     pub(crate) options: ClientOptions,
-    /// Of reads that name none.
+    /// Default options of reads.
     pub(crate) reads: ReadOptions,
     pub(crate) has_operation_ids: bool,
     pub(crate) placement: PlacementClient,
@@ -79,17 +79,17 @@ pub(crate) struct Inner {
     turn: Arc<AtomicUsize>,
 }
 
-/// Regions that placement is being asked about, so that each is asked about once at a time.
+/// Regions with a lookup in flight, which deduplicates concurrent lookups.
 #[derive(Default)]
 pub(crate) struct Refreshing(Mutex<BTreeSet<RegionId>>);
 
-/// Ends one question when dropped.
+/// Marks a lookup as finished when dropped.
 pub(crate) struct RefreshGuard<'a>(&'a Refreshing, RegionId);
 
 impl Refreshing {
-    /// None where somebody is asking already.
+    /// Registers a lookup of `region`, or returns `None` if one is in flight.
     pub(crate) fn start(&self, region: RegionId) -> Option<RefreshGuard<'_>> {
-        // Made only once the lock is free again: dropping it takes the lock.
+        // Create the guard after releasing the lock, because dropping it takes the lock.
         let first = self.0.lock().insert(region);
         first.then(|| RefreshGuard(self, region))
     }
@@ -116,7 +116,7 @@ impl Inner {
         RetryState::new(operation, OperationKind::Write, self.options.deadline)
     }
 
-    /// One request that fits any region which holds `key`.
+    /// Sends a single-key request to the region that contains `key`.
     pub(crate) async fn single(
         &self,
         attempt: &mut RetryState,
@@ -135,21 +135,22 @@ impl Inner {
 }
 
 impl Client {
-    /// Connects to the cluster whose placement members listen at `placement` (HOST:PORT each; one
-    /// that answers is enough).
+    /// Connects to the cluster whose placement members listen at `placement` (HOST:PORT each). One
+    /// reachable member is enough.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] where no member answers within the deadline,
-    /// [`Error::WrongCluster`] where members of different clusters do, and
-    /// [`Error::InvalidArgument`] for an address that is none.
+    /// [`Error::Unavailable`] if no member responds within the deadline,
+    /// [`Error::WrongCluster`] if the members belong to different clusters, and
+    /// [`Error::InvalidArgument`] if an address is invalid.
     pub async fn connect(placement: &[String], options: ClientOptions) -> Result<Client> {
         Self::connect_with(crate::Dialer::default(), placement, options).await
     }
 
-    /// [`Self::connect`] through a dialer, such as [`Dialer::tls`](crate::Dialer::tls).
+    /// Like [`Self::connect`], with a dialer such as [`Dialer::tls`](crate::Dialer::tls).
     ///
     /// # Errors
-    /// As there; [`Error::Refused`], at once, where one side does not accept the other's certificate.
+    /// As for [`Self::connect`], and [`Error::Refused`] at once if either side rejects the other's
+    /// certificate.
     pub async fn connect_with(
         dialer: crate::Dialer,
         placement: &[String],
@@ -165,7 +166,7 @@ impl Client {
         Self::with_placement(placement, options).await
     }
 
-    /// A client on a placement client that is connected already. To be called on a tokio runtime.
+    /// Creates a client from a connected placement client. Must be called on a tokio runtime.
     ///
     /// # Errors
     /// [`Error::InvalidArgument`] outside a tokio runtime.
@@ -198,32 +199,33 @@ impl Client {
         })
     }
 
-    /// A clone whose calls may take so long, with their retries. Cheap enough for a single call.
+    /// Returns a clone with another deadline per call, including retries. It is cheap enough to
+    /// create for a single call.
     #[must_use]
     pub fn with_deadline(&self, deadline: Duration) -> Client {
         self.with(|inner| inner.options.deadline = deadline)
     }
 
-    /// A clone whose raw reads are answered by those replicas, unless a call names others.
+    /// Returns a clone whose raw reads go to the replicas that `from` selects by default.
     #[must_use]
     pub fn with_consistency(&self, from: ReadFrom) -> Client {
         self.with(|inner| inner.reads.from = from)
     }
 
-    /// A clone that sends each write at most once, as to an older cluster: a little cheaper, and
-    /// [`Error::Undetermined`] whenever an answer is lost.
+    /// Returns a clone that sends each write at most once, without an operation id. That is slightly
+    /// cheaper, but every lost response becomes [`Error::Undetermined`].
     #[must_use]
     pub fn without_operation_ids(&self) -> Client {
         self.with(|inner| inner.has_operation_ids = false)
     }
 
-    /// A clone for reads that can wait, such as long scans. While others use a store, that pauses between the
-    /// clone's requests, so that they take `percent` (1 to 100) of the time of its cores. It has connections
-    /// and routes of its own: make it once. Each connection has that share, and takes the others, and any
-    /// write, for somebody else.
+    /// Returns a clone for low-priority reads, such as long scans. While a store has foreground load,
+    /// it limits the clone's requests to `percent` (1 to 100) of its CPU time. The quota is per
+    /// connection; other connections and all writes count as foreground load. The clone has its own
+    /// connections and route cache, so create it once.
     #[must_use]
     pub fn in_background(&self, percent: u8) -> Client {
-        // Routes know which stores are down, and only the lanes that found so take that back.
+        // A route cache marks stores as down, and only its own connections clear that mark.
         let routers = Arc::<Routers>::default();
         let directory = self.inner.stores.directory();
         let directory = directory.in_background(percent.clamp(1, 100), Arc::clone(&routers));
@@ -239,10 +241,10 @@ impl Client {
         Client { inner: Arc::new(inner) }
     }
 
-    /// Where `key` lives, from the cache where it is there.
+    /// Returns the region and leader of `key`, from the route cache if possible.
     ///
     /// # Errors
-    /// As [`Self::get`]; [`Error::Unavailable`] while the region has no leader that is known.
+    /// As for [`Self::get`], and [`Error::Unavailable`] while the region has no known leader.
     pub async fn locate(&self, key: impl Into<Bytes>) -> Result<RegionRoute> {
         let key = key.into();
         check_end(&key)?;
@@ -255,25 +257,25 @@ impl Client {
         Ok(RegionRoute { region, leader, address })
     }
 
-    /// The client of this cluster's placement.
+    /// Returns the placement client.
     pub fn placement(&self) -> &PlacementClient {
         &self.inner.placement
     }
 
-    /// The cluster's id; 0 until the cluster is bootstrapped.
+    /// Returns the cluster id, which is 0 until the cluster is bootstrapped.
     pub fn cluster_id(&self) -> u64 {
         self.inner.placement.cluster_id()
     }
 }
 
-/// How long an operation may take by default.
+/// The default deadline of an operation.
 pub(crate) const DEFAULT_DEADLINE: Duration = Duration::from_secs(10);
 
 pub(crate) fn check_key(key: &[u8]) -> Result<()> {
     limits::check_key(key).map_err(|why| invalid(key, why))
 }
 
-/// For the ends of ranges: empty, any key, or the first one behind any key, which is a byte longer.
+/// Validates a range bound. It may be empty, or one byte longer than the longest key.
 pub(crate) fn check_end(key: &[u8]) -> Result<()> {
     limits::check_bound(key).map_err(|why| invalid(key, why))
 }
@@ -283,7 +285,7 @@ pub(crate) fn check_pair(key: &[u8], value: &[u8]) -> Result<()> {
     limits::check_value(value).map_err(|why| invalid(key, why))
 }
 
-/// Names the key: there may be many.
+/// Builds an error that names the key, since a batch has many.
 fn invalid(key: &[u8], why: OutOfBounds) -> Error {
     let begin = key::display(&key[..key.len().min(64)]);
     Error::InvalidArgument(match key {
@@ -292,13 +294,13 @@ fn invalid(key: &[u8], why: OutOfBounds) -> Error {
     })
 }
 
-/// An answer of another kind than the request: a broken server.
+/// Builds the error for a response of the wrong kind, which indicates a broken server.
 pub(crate) fn unexpected(attempt: &RetryState, answer: &StoreResponse) -> Error {
     let operation = attempt.operation;
     let reason = format!("the store answered as if to a {}; is it a store?", answer.kind());
     match attempt.kind {
         OperationKind::Read(_) => Error::Refused { operation, reason },
-        // Whatever it did with it.
+        // The server may have applied the write.
         OperationKind::Write | OperationKind::Transactional => {
             Error::Undetermined { operation, cause: reason }
         }
@@ -315,7 +317,7 @@ mod refreshing_tests {
         let asking = refreshing.start(RegionId(7));
         assert!(asking.is_some());
         assert!(refreshing.start(RegionId(7)).is_none());
-        assert!(refreshing.start(RegionId(7)).is_none(), "a refusal does not end the question");
+        assert!(refreshing.start(RegionId(7)).is_none(), "a duplicate does not end the lookup");
         assert!(refreshing.start(RegionId(8)).is_some());
         drop(asking);
         assert!(refreshing.start(RegionId(7)).is_some());

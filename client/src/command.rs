@@ -1,4 +1,4 @@
-//! What the wire's commands and answers have in common.
+//! Request contexts, request sizes and response parsing, for all request kinds.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -16,10 +16,10 @@ use quorate_proto::{
 
 use crate::{execute::RequestMode, refusal::RegionRefusal, router::Route};
 
-/// The context of a request to `peer` of `route`.
+/// Builds the context of a request to `peer` of `route`.
 pub(crate) fn context(route: &Route, peer: Peer, ask: RequestMode) -> kvrpcpb::Context {
     let stale_ms = match ask {
-        // A store takes 0 for a bound of its own choice.
+        // 0 would select the store's default bound.
         RequestMode::Stale(bound) => (bound.as_millis() as u64).max(1),
         RequestMode::Leader | RequestMode::Replica => 0,
     };
@@ -35,7 +35,7 @@ pub(crate) fn context(route: &Route, peer: Peer, ask: RequestMode) -> kvrpcpb::C
     }
 }
 
-/// About how many bytes a request takes on the wire.
+/// Estimates the encoded size of a request in bytes.
 pub(crate) fn size(command: &Command) -> usize {
     /// Context, ids and tags.
     const OVERHEAD: usize = 64;
@@ -80,24 +80,24 @@ pub(crate) fn size(command: &Command) -> usize {
         }
 }
 
-/// What a store said, parsed once and small: it is moved between tasks for every operation.
+/// A parsed response. It is kept small, because every operation moves it between tasks.
 #[derive(Debug)]
 pub(crate) enum StoreResponse {
-    /// To a get: the value, if there is one.
+    /// The result of a get.
     Value(Option<Bytes>),
-    /// To a write: it was applied.
+    /// A write was applied.
     Done,
-    /// To a scan or a batch get.
+    /// The result of a scan or batch get.
     Pairs(Vec<kvrpcpb::KvPair>),
-    /// To a transactional request, whole: those who ask look at more than one field.
+    /// The complete response to a transactional request.
     Transactional(Box<Wire>),
-    /// To another raw request, whole.
+    /// The complete response to any other raw request.
     Other(Box<Wire>),
-    /// The store does not know the request, and has done nothing.
+    /// The store does not support the request and has not executed it.
     Nothing,
-    /// The region refused.
+    /// A region error.
     Refused(Box<RegionRefusal>),
-    /// The store refused, in its own words.
+    /// A request error, with the store's message.
     Failed(Box<str>),
 }
 
@@ -106,7 +106,7 @@ impl StoreResponse {
         if let Self::Other(wire) = self { Some(wire) } else { None }
     }
 
-    /// What it is an answer to, in words.
+    /// Returns the name of the request kind that this responds to.
     pub(crate) fn kind(&self) -> &'static str {
         match self {
             Self::Value(_) => "get",
@@ -120,7 +120,7 @@ impl StoreResponse {
     }
 }
 
-/// An answer of many pairs has no text of its own: its first pair carries a refusal.
+/// Returns the error message of a multi-pair response, which its first pair carries.
 fn refusal(pairs: &[kvrpcpb::KvPair]) -> String {
     pairs
         .first()
@@ -142,7 +142,7 @@ impl From<Wire> for StoreResponse {
                 None => answer(),
             }
         }
-        /// The region's refusal has been taken out of `wire`.
+        /// `region_error` has already been taken out of `wire`.
         fn transactional(region_error: Option<Box<errorpb::Error>>, wire: Wire) -> StoreResponse {
             match region_error {
                 Some(error) => StoreResponse::Refused(Box::new((*error).into())),

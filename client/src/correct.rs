@@ -1,6 +1,6 @@
-//! What an operation learns when it is not answered as it hoped, and when it goes on.
+//! Error handling between attempts: route cache updates, backoff and the decision to retry.
 //!
-//! All of it is off the hot path, and boxed by its callers so that the future of an operation that
+//! This is off the hot path. Callers box these futures, so that the future of an operation that
 //! succeeds at once stays small.
 
 use std::{
@@ -23,15 +23,16 @@ use crate::{
     routers::KeyMode,
 };
 
-/// How long placement may take to say who leads a region that has lost its quorum…
+/// Timeout for asking placement for the leader of a region that has lost its quorum.
 const QUORUM_LOOK: Duration = Duration::from_millis(500);
-/// …and how long one waits before the second look, which is the last.
+/// Delay before the second and last attempt on such a region.
 const QUORUM_PAUSE: Duration = Duration::from_millis(300);
-/// Regions asked for at once where one is missing.
+/// Number of regions fetched on a cache miss.
 const PREFETCH: usize = 64;
 
 impl RetryState {
-    /// The next attempt gets another id, or none: unless one under this id may have been applied.
+    /// Drops the operation id before the next attempt. Fails if an attempt with that id may have
+    /// been applied.
     fn give_up_id(&mut self) -> Result<Advice> {
         if self.open {
             return Err(self.undetermined(&self.last));
@@ -42,7 +43,7 @@ impl RetryState {
 }
 
 impl Inner {
-    /// The region at `place`, from the cache or from placement.
+    /// Returns the route for `place`, from the cache or from placement.
     pub(crate) async fn route(
         &self,
         attempt: &mut RetryState,
@@ -54,7 +55,7 @@ impl Inner {
         }
     }
 
-    /// The region that holds `key`, and the peer that leads it.
+    /// Returns the region that contains `key`, and its leader.
     pub(crate) async fn find_leader(
         &self,
         attempt: &mut RetryState,
@@ -72,7 +73,7 @@ impl Inner {
         }
     }
 
-    /// Learns from a refusal, and waits where that is due.
+    /// Handles a region error: updates the route cache and backs off if necessary.
     pub(crate) async fn refused(
         &self,
         attempt: &mut RetryState,
@@ -89,7 +90,7 @@ impl Inner {
         let id = route.region.id;
         let advice = match refusal {
             RegionRefusal::NotLeader(hint) if ask != RequestMode::Leader => {
-                // The replica itself found no leader to ask for a read index.
+                // The replica has no leader to send its ReadIndex request to.
                 let _ = hint;
                 attempt.replicas_tried += 1;
                 Advice::Pause
@@ -97,7 +98,7 @@ impl Inner {
             RegionRefusal::NotLeader(hint) => {
                 // Without a leader, another replica may still be fresh enough.
                 attempt.replicas_tried += usize::from(hint.is_none());
-                // One that was down is dialled again, so that it is believed to lead once it is back.
+                // Reconnect to a store marked as down, so that the hint is trusted once it is back.
                 hint.iter().for_each(|hint| drop(self.stores.lane(hint.store, 0)));
                 self.routers.of(attempt.keys()).write().not_leader(id, peer, hint)
             }
@@ -154,9 +155,9 @@ impl Inner {
         self.follow(attempt, advice, &route.region).await
     }
 
-    /// A store says that the region has lost its quorum. It may be the one that is cut off: so
-    /// placement is asked once who leads, and where that is nobody else, or it says the same, the
-    /// operation ends.
+    /// Handles a store's report that the region has lost its quorum. That store may itself be
+    /// partitioned, so this asks placement for the leader and retries once. A second report fails
+    /// the operation.
     async fn without_quorum(
         &self,
         attempt: &mut RetryState,
@@ -169,7 +170,7 @@ impl Inner {
         attempt.replicas_tried +=
             usize::from(attempt.is_stale_read() || ask != RequestMode::Leader);
         if attempt.is_stale_read() && attempt.replicas_tried <= route.region.peers.len() + 1 {
-            // A replica may be fresh enough; those that have not been asked yet are.
+            // Another replica may be fresh enough, so try the remaining ones.
             return self.follow(attempt, Advice::Now, &route.region).await;
         }
         if attempt.without_quorum > 1 {
@@ -182,15 +183,15 @@ impl Inner {
             let leader = router.by_id(route.region.id).and_then(|route| route.known_leader());
             let elsewhere = |leader: &Peer| leader.id != peer.id && !silent.contains(&leader.store);
             if !leader.is_some_and(|leader| elsewhere(&leader)) {
-                // Nobody is sent to a store that is known to be silent: there, a write might be
-                // lost on its way and its outcome with it.
+                // Avoid stores that are known to be unreachable: a write sent there could end with an
+                // unknown outcome.
                 router.ask_first(route.region.id, peer.store);
             }
         }
         attempt.pause(BackoffKind::Ordinary, QUORUM_PAUSE).await
     }
 
-    /// Decides about a request that got no answer.
+    /// Handles a request that got no response.
     pub(crate) async fn unanswered(
         &self,
         attempt: &mut RetryState,
@@ -203,13 +204,13 @@ impl Inner {
             Outcome::NotSent(reason) => (false, false, reason.to_string()),
             Outcome::Lost(reason) => (true, false, reason.to_string()),
             Outcome::Expired { sent } => {
-                (sent, true, format!("no answer from {} in time", peer.store))
+                (sent, true, format!("no response from {} in time", peer.store))
             }
-            Outcome::Answer(_) => unreachable!("an answer is no request without one"),
+            Outcome::Answer(_) => unreachable!("the caller handles responses"),
         };
         attempt.open |= sent;
         if sent && !attempt.may_repeat() {
-            // Whoever writes next asks another one.
+            // Send the next write to another peer.
             self.routers.of(attempt.keys()).write().unreachable(route.region.id, peer);
             return Err(attempt.undetermined(&cause));
         }
@@ -226,7 +227,7 @@ impl Inner {
         self.gone(attempt, route, peer, ask).await
     }
 
-    /// `peer`'s store is gone or silent: on to another.
+    /// Fails over from `peer`, whose store is unreachable or unresponsive.
     async fn gone(
         &self,
         attempt: &mut RetryState,
@@ -271,9 +272,8 @@ impl Inner {
         }
     }
 
-    /// Asks placement who holds the start of `region` by now. Where somebody else is asking
-    /// already, or placement is away, nothing happens: the caller pauses and goes on with what the
-    /// stores say.
+    /// Looks up the region that now contains the start key of `region`. Does nothing if a lookup is
+    /// in flight or placement is down; the caller then backs off and relies on the stores' hints.
     async fn refresh(&self, region: &Region, keys: KeyMode, deadline: Instant) {
         let Some(_asking) = self.refreshing.start(region.id) else { return };
         let deadline = deadline.min(Instant::now() + self.options.connect_timeout);
@@ -285,7 +285,7 @@ impl Inner {
         }
     }
 
-    /// Asks placement for a region that is not cached, and for some of its neighbours.
+    /// Fetches an uncached region and some of its neighbours from placement.
     pub(crate) fn learn<'a>(
         &'a self,
         attempt: &'a mut RetryState,
@@ -293,7 +293,7 @@ impl Inner {
     ) -> BoxFuture<'a, Result<Arc<Route>>> {
         Box::pin(async move {
             loop {
-                // A few ask at a time; the others find the answer in the cache.
+                // Limit concurrent lookups. Waiters often find the result in the cache.
                 let _permit =
                     tokio::time::timeout_at(attempt.deadline.into(), self.learning.acquire())
                         .await
@@ -332,8 +332,8 @@ impl Inner {
                 if let Some(route) = self.cached(attempt.keys(), place) {
                     return Ok(route);
                 }
-                // Placement answered with a region that does not hold the key, or that is older than
-                // what is cached: it is about to learn of a split.
+                // Placement returned a region that lacks the key or is older than the cached one,
+                // because it has not yet learned of a split.
                 attempt.last = match place {
                     RegionLookup::At(key) => {
                         let key = attempt.keys().plain(key);

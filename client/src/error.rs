@@ -1,24 +1,24 @@
-//! What can go wrong for a caller, in words that say what to do next.
+//! The SDK's error type.
 
 use std::time::Duration;
 
 use thiserror::Error as ThisError;
 
-/// Why an operation did not succeed. Small and cheap to clone; ask it what to do with
-/// [`Error::is_undetermined`] and [`Error::is_retryable`].
+/// The error of an operation. It is cheap to clone. Use [`Error::is_undetermined`] and
+/// [`Error::is_retryable`] to decide how to handle it.
 #[derive(Clone, Debug, ThisError, PartialEq, Eq)]
 pub enum Error {
-    /// A write that was sent and never answered: it may have been applied, may still be, or never
-    /// will. The client has sent it again for as long as that was safe. A write that has a name
-    /// ([`Client::operation`](crate::Client::operation)) can be repeated, or asked about.
+    /// A write was sent but got no response, so it may have been applied or may still be. The client
+    /// has retried it for as long as that was safe. A named write
+    /// ([`Client::operation`](crate::Client::operation)) can be retried or queried.
     #[error(
-        "{operation}: nobody can say whether it was applied ({cause}); \
-         read the key to find out, or write again if writing twice is harmless"
+        "{operation}: outcome unknown, the write may have been applied ({cause}); \
+         read the key to find out, or retry if the write is idempotent"
     )]
     Undetermined {
-        /// The operation, as the caller knows it: `put`, `delete_range`…
+        /// The name of the operation, such as `put` or `delete_range`.
         operation: &'static str,
-        /// What was lost: a connection, an answer.
+        /// The failure, such as a lost connection or a timeout.
         cause: String,
     },
     /// The deadline passed and the operation was certainly **not** applied.
@@ -26,20 +26,20 @@ pub enum Error {
         "{operation}: not done within {after:?}; last reason: {last}; try again, or allow a longer deadline"
     )]
     Timeout {
-        /// The operation, as the caller knows it.
+        /// The name of the operation.
         operation: &'static str,
         /// The deadline that passed.
         after: Duration,
         /// Why the last attempt failed.
         last: String,
     },
-    /// The caller's argument can never work: a key that is empty or too long, a value too large…
+    /// An argument is invalid, such as an empty or oversized key.
     #[error("invalid argument: {0}")]
     InvalidArgument(String),
-    /// Nobody could be reached; nothing was applied.
+    /// A server was unreachable. Nothing was applied.
     #[error("{what} unreachable: {last}; check that it runs and that the addresses are right")]
     Unavailable {
-        /// Who: `placement at 127.0.0.1:2379`, `s2 at …`.
+        /// The server, such as `placement at 127.0.0.1:2379` or `s2 at …`.
         what: String,
         /// Why the last attempt failed.
         last: String,
@@ -49,40 +49,40 @@ pub enum Error {
         "{address} belongs to another cluster ({found}, not {expected}); check the placement addresses"
     )]
     WrongCluster {
-        /// Who answered.
+        /// The address that responded.
         address: String,
         /// The cluster id this client started with.
         expected: u64,
-        /// The cluster id that was answered.
+        /// The cluster id in the response.
         found: u64,
     },
-    /// The region of the key has lost its quorum: nothing can be written to it, and nothing but stale
-    /// reads be answered, until one of its stores is back. Nothing was applied.
+    /// The key's region has lost its quorum, and serves only stale reads until one of its stores
+    /// returns. Nothing was applied.
     #[error("{operation} refused: {reason}")]
     NoQuorum {
-        /// The operation, as the caller knows it.
+        /// The name of the operation.
         operation: &'static str,
-        /// In the words of a store that holds the region: which stores are silent, and what to do.
+        /// A store's message, which names the unreachable stores and the remedy.
         reason: String,
     },
-    /// The cluster refused for a reason that trying again does not change soon; nothing was applied.
+    /// The cluster rejected the request, and a retry would not help. Nothing was applied.
     #[error("{operation} refused: {reason}")]
     Refused {
-        /// The operation, as the caller knows it.
+        /// The name of the operation.
         operation: &'static str,
-        /// The cluster's words.
+        /// The cluster's error message.
         reason: String,
     },
-    /// A batch that was applied in part: parts in different regions are not atomic.
+    /// Only some parts of a batch were applied. Batches are not atomic across regions.
     #[error("{operation}: {done} of {total} done, the rest failed: {first}")]
     Partial {
-        /// The operation, as the caller knows it.
+        /// The name of the operation.
         operation: &'static str,
-        /// Items that were certainly applied.
+        /// The number of items that were definitely applied.
         done: usize,
-        /// Items of the whole batch.
+        /// The number of items in the batch.
         total: usize,
-        /// The gravest failure among the parts: an undetermined one where there is one.
+        /// The most severe error among the parts: an undetermined one, if any.
         first: Box<Error>,
     },
 }
@@ -91,7 +91,7 @@ pub enum Error {
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 impl Error {
-    /// True where the write, or a part of it, may have been applied.
+    /// Returns true if the outcome of the write, or of a part of it, is unknown.
     pub fn is_undetermined(&self) -> bool {
         match self {
             Self::Undetermined { .. } => true,
@@ -105,13 +105,13 @@ impl Error {
         }
     }
 
-    /// False where nothing at all was applied, nor will be. Unlike [`Self::is_undetermined`], also true for a
-    /// batch of which some parts certainly were.
+    /// Returns false if nothing was or will be applied. Unlike [`Self::is_undetermined`], this is
+    /// also true for a batch of which some parts were definitely applied.
     pub fn may_have_written(&self) -> bool {
         self.is_undetermined() || matches!(self, Self::Partial { done: 1.., .. })
     }
 
-    /// What kind of failure it is, in a word or two: for counting.
+    /// Returns a short label for the kind of error, for statistics.
     pub fn kind(&self) -> &'static str {
         match self {
             Self::Undetermined { .. } => "undetermined",
@@ -125,7 +125,7 @@ impl Error {
         }
     }
 
-    /// True where nothing was applied by what failed and the same call may succeed later.
+    /// Returns true if the failed part applied nothing and the same call may succeed later.
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Timeout { .. } | Self::Unavailable { .. } | Self::NoQuorum { .. } => true,

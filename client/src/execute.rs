@@ -1,11 +1,10 @@
-//! One operation on one region: route, send, learn from the answer, and decide.
+//! The retry loop of one operation on one region: route, send, and handle the response.
 //!
-//! The rule for trying again: a **definite** refusal, and whatever was never sent, is tried again
-//! on a corrected route until the operation's deadline. A **read** is tried again whatever
-//! happened. So is a **write**, under its id ([`once`](crate::once)); one that was sent and is
-//! never answered ends as [`Error::Undetermined`], at once if it has no id.
-//! A **transactional** request is sent again like a read: stores tell
-//! repeats from first attempts by the transaction's start.
+//! A request that was **definitely rejected** or never sent is retried on a corrected route until
+//! the deadline. A **read** is retried after any failure. So is a **write** that has an operation id
+//! ([`once`](crate::once)). A write that never gets a response fails with [`Error::Undetermined`],
+//! immediately if it has no id. A **transactional** request is retried like a read, because stores
+//! deduplicate it by its start timestamp.
 
 use std::{
     sync::Arc,
@@ -32,29 +31,29 @@ use crate::{
     routers::KeyMode,
 };
 
-/// Whether a lost request may be sent again.
+/// The kind of an operation, which decides whether a lost request may be retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OperationKind {
-    /// It changes nothing.
+    /// Changes nothing.
     Read(ReadFrom),
-    /// It must not be applied twice.
+    /// Must not be applied twice.
     Write,
-    /// A store tells a repeated one from the first: sent again until it is answered.
+    /// Is idempotent, and is retried until there is a response.
     Transactional,
 }
 
-/// What a peer is asked as.
+/// How a peer is to serve a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RequestMode {
-    /// The leader.
+    /// As the leader.
     Leader,
-    /// A replica, which asks its leader up to where to read.
+    /// As any replica, by ReadIndex.
     Replica,
-    /// A replica that asks nobody, if it is not older than this.
+    /// As any replica, from local state that is at most this stale.
     Stale(Duration),
 }
 
-/// How a region is found.
+/// Identifies the region to route to.
 #[derive(Clone, Debug)]
 pub(crate) enum RegionLookup {
     /// The region that holds this key.
@@ -63,38 +62,38 @@ pub(crate) enum RegionLookup {
     Below(Bytes),
 }
 
-/// What is left for the last look at a lock: three round trips.
+/// Time reserved for the last check of a lock: three round trips.
 const LAST_LOOK: Duration = Duration::from_millis(200);
-/// As good as for ever: a clock cannot show a later time than it has numbers for.
+/// Upper bound on timeouts, which keeps `Instant` from overflowing.
 const LONGEST: Duration = Duration::from_secs(365 * 24 * 3_600);
 
-/// One operation as a whole: its deadline and its memory over all attempts.
+/// The deadline of an operation and its state across attempts.
 pub(crate) struct RetryState {
     pub(crate) operation: &'static str,
     pub(crate) kind: OperationKind,
     pub(crate) deadline: Instant,
     allowed: Duration,
-    /// Made only once it is needed.
+    /// Created on the first retry.
     backoff: Option<Box<Backoff>>,
-    /// Peers that could not serve a read which another may serve.
+    /// Number of replicas that could not serve this read.
     pub(crate) replicas_tried: usize,
-    /// Moves without a pause since the last one.
+    /// Redirects since the last backoff.
     pub(crate) hops: u32,
-    /// Answers that the region has lost its quorum.
+    /// Number of responses saying that the region has lost its quorum.
     pub(crate) without_quorum: usize,
-    /// An attempt was sent and not answered: it may have been carried out.
+    /// True if an attempt got no response, and so may have been applied.
     pub(crate) open: bool,
-    /// Attempts that were not answered in time.
+    /// Number of attempts that timed out.
     pub(crate) expired: u32,
-    /// The id of a write, from its first attempt on.
+    /// The operation id of a write, assigned at its first attempt.
     pub(crate) ticket: Option<WriteTicket>,
-    /// What the user calls the write.
+    /// The id derived from the user's name for the write.
     pub(crate) name: Option<Box<OperationId>>,
     /// Why the last attempt failed.
     pub(crate) last: String,
 }
 
-/// Moves without a pause before one is forced: two stores may name each other as the leader.
+/// Maximum redirects without a backoff. Two stores may name each other as the leader.
 pub(crate) const MAX_HOPS: u32 = 6;
 
 impl RetryState {
@@ -116,14 +115,14 @@ impl RetryState {
         }
     }
 
-    /// A part of this operation that goes its own way, under the same deadline.
+    /// Returns a fresh state for one part of this operation, with the same deadline.
     pub(crate) fn part(&self) -> Self {
         Self { deadline: self.deadline, ..Self::new(self.operation, self.kind, self.allowed) }
     }
 
     pub(crate) fn timeout(&self) -> Error {
         let last = match self.last.as_str() {
-            "" => "no answer",
+            "" => "no response",
             last => last,
         };
         Error::Timeout { operation: self.operation, after: self.allowed, last: last.to_owned() }
@@ -133,16 +132,16 @@ impl RetryState {
         Error::Undetermined { operation: self.operation, cause: cause.to_owned() }
     }
 
-    /// Whatever ends a write says nothing about an earlier attempt that was never answered.
+    /// Turns the final error of a write into `Undetermined` if an earlier attempt got no response.
     pub(crate) fn conclude(&self, error: Error) -> Error {
         match self.kind == OperationKind::Write && self.open && !error.is_undetermined() {
-            true => self.undetermined(&format!("an answer was lost, and then: {}", self.last)),
+            true => self.undetermined(&format!("a response was lost, and then: {}", self.last)),
             false => error,
         }
     }
 
-    /// A store's refusal in words. Every copy of a write gets the same one, unless it is for a missing
-    /// right: that may have been there for an earlier copy.
+    /// Converts a store's error message. Every attempt of a write gets the same error, except for a
+    /// missing permission: an earlier attempt may still have had it.
     fn failed(&mut self, reason: String) -> Error {
         if !AccessDenial::is_told_by(&reason) {
             return Error::Refused { operation: self.operation, reason };
@@ -156,8 +155,8 @@ impl RetryState {
         self.pause_before(self.deadline, pace, floor).await
     }
 
-    /// Waits for somebody's lock. Gives up where the next look at it might not end in time: that would be a
-    /// time-out that names no lock.
+    /// Waits for another transaction's lock. Gives up if the next check might not finish in time,
+    /// because that timeout would not name the lock.
     pub(crate) async fn pause_for_lock(&mut self) -> Result<()> {
         let look = (self.allowed / 2).min(LAST_LOOK);
         self.pause_before(self.deadline - look, BackoffKind::Ordinary, Duration::ZERO).await
@@ -188,7 +187,7 @@ impl RetryState {
         }
     }
 
-    /// Which map it is routed by.
+    /// Returns the key mode, which selects the route cache.
     pub(crate) fn keys(&self) -> KeyMode {
         match self.kind {
             OperationKind::Read(_) | OperationKind::Write => KeyMode::Raw,
@@ -196,7 +195,7 @@ impl RetryState {
         }
     }
 
-    /// Whether it is sent again after it was sent and not answered.
+    /// Returns true if a request that got no response may be sent again.
     pub(crate) fn may_repeat(&self) -> bool {
         match self.kind {
             OperationKind::Read(_) | OperationKind::Transactional => true,
@@ -205,25 +204,25 @@ impl RetryState {
     }
 }
 
-/// Builds a request for a region; none where it does not fit that one.
+/// Builds the request for a region, or returns `None` if it does not fit that region.
 type RequestMaker<'a> = dyn Fn(&Region, kvrpcpb::Context) -> Option<Command> + Sync + 'a;
 
-/// What one region had to say.
+/// The result of a request to one region.
 pub(crate) enum Exchange {
-    /// The answer, and the route it came by.
+    /// The response, and the route that it came by.
     Answered(StoreResponse, Arc<Route>),
-    /// The region at that place does not fit the request any more: cut it anew.
+    /// The request no longer fits the region and must be partitioned again.
     Moved,
-    /// The answer to this read would be too large, in the store's words: ask for less.
+    /// The response would be too large, so the read must be smaller. Holds the store's message.
     TooLarge(String),
 }
 
 impl Inner {
-    /// Sends one request to the region at `place`, until it is answered. `make` builds it for a
-    /// region, or says that it does not fit that region.
+    /// Sends a request to the region at `place`, retrying until there is a response. `make` builds
+    /// the request for a region.
     ///
-    /// Boxed, as are other large futures of this crate: an `async fn` is compiled anew, with all that it
-    /// awaits, by every crate that awaits it.
+    /// Like other large futures of this crate it is boxed, because every crate that awaits an
+    /// `async fn` compiles it again.
     pub(crate) fn exchange<'a>(
         &'a self,
         attempt: &'a mut RetryState,
@@ -321,18 +320,18 @@ impl Inner {
         }
     }
 
-    /// Until when one attempt of so many bytes is waited for.
+    /// Returns the deadline of one attempt with a request of `bytes` bytes.
     fn attempt_deadline(&self, attempt: &RetryState, bytes: usize) -> Instant {
         let times = match attempt.kind {
             OperationKind::Write if attempt.ticket.is_none() => return attempt.deadline,
-            // Copies of what is merely slow would make it slower.
+            // Retrying a write that is merely slow would slow it further.
             OperationKind::Write => (1 + (bytes >> 20) as u32) << attempt.expired.min(8),
             OperationKind::Read(_) | OperationKind::Transactional => 1,
         };
         attempt.deadline.min(Instant::now() + self.options.read_attempt.min(LONGEST) * times)
     }
 
-    /// The cached region at `place`.
+    /// Returns the cached route for `place`.
     pub(crate) fn cached(&self, keys: KeyMode, place: &RegionLookup) -> Option<Arc<Route>> {
         let router = self.routers.of(keys).read();
         match place {
@@ -341,7 +340,7 @@ impl Inner {
         }
     }
 
-    /// Which peer to ask, and as what.
+    /// Selects the peer and the request mode for the next attempt.
     fn choose(&self, attempt: &RetryState, route: &Route) -> Option<(Peer, RequestMode)> {
         let leader = route.target();
         let as_leader = leader.map(|peer| (peer, RequestMode::Leader));
@@ -353,7 +352,7 @@ impl Inner {
             OperationKind::Read(ReadFrom::Learner) => {
                 self.replica(attempt, route, |peer| peer.role == Role::Learner)
             }
-            // A replica, the leader where that one is too old, then the other replicas.
+            // Try one replica, then the leader if that one is too stale, then the other replicas.
             OperationKind::Read(ReadFrom::Stale(bound)) => {
                 let order = self.nearby.order(&route.region.peers, self.replica_turn());
                 match attempt.replicas_tried % (order.len() + 1) {
@@ -366,8 +365,8 @@ impl Inner {
         }
     }
 
-    /// One of the replicas that count, the quickest first; once all of them have refused, the
-    /// leader, then they again. The leader where there is none.
+    /// Selects among the replicas that `counts` accepts, fastest first. After all have failed it
+    /// selects the leader and starts over. Without such replicas it selects the leader.
     fn replica(
         &self,
         attempt: &RetryState,

@@ -1,4 +1,4 @@
-//! What an operation concludes from its attempts.
+//! Tests of the final error of an operation after several attempts.
 
 use super::*;
 

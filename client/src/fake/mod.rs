@@ -1,5 +1,5 @@
-//! A stand-in for a cluster, for the tests of applications. Arguments pass the client's own checks;
-//! [`state`] does what stores would.
+//! An in-memory fake of a cluster, for application tests. Arguments pass the real client's
+//! validation, and [`state`] models the stores.
 
 mod calls;
 mod state;
@@ -24,8 +24,8 @@ use quorate_proto::{
 use self::state::FakeState;
 use crate::{Error, Result, Revision, WatchEvent, WatchStream};
 
-/// A [`RawKv`](crate::RawKv) in memory. Its time stands still until [`Fake::advance`], and it fails
-/// when told to. Clones share everything. It behaves as one region would, so batches are atomic.
+/// An in-memory [`RawKv`](crate::RawKv) with a manual clock ([`Fake::advance`]) and fault injection.
+/// Clones share their state. It behaves like one region, so batches are atomic.
 ///
 /// ```
 /// # futures::executor::block_on(async {
@@ -50,33 +50,33 @@ struct FakeShared {
 }
 
 impl Fake {
-    /// An empty one.
+    /// Creates an empty fake.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Lets time pass: keys expire, and watchers are told.
+    /// Advances the clock, expiring keys and notifying watchers.
     pub fn advance(&self, by: Duration) {
         self.change(|shared| shared.state.advance(by));
     }
 
-    /// The next call with valid arguments, or the next item of a scan, fails with `error` and
-    /// changes nothing. Several are used up in their order.
+    /// Makes the next call with valid arguments, or the next item of a scan, fail with `error` and
+    /// change nothing. Several errors are used in order.
     pub fn fail_next(&self, error: Error) {
         self.0.lock().failures.push_back(error);
     }
 
-    /// The next write is applied, and yet fails with [`Error::Undetermined`].
+    /// Makes the next write fail with [`Error::Undetermined`] after it is applied.
     pub fn lose_next_answer(&self) {
         self.0.lock().answers_to_lose += 1;
     }
 
-    /// Forgets the changes so far: watchers that are behind get [`WatchEvent::Missed`].
+    /// Discards the change history, so that lagging watchers get [`WatchEvent::Missed`].
     pub fn forget_changes(&self) {
         self.0.lock().state.forget_changes();
     }
 
-    /// Lets other tasks run first, as a network would, so that races between calls can happen.
+    /// Yields to other tasks, as a network call would, so that calls can race.
     async fn arrive(&self) -> Result<()> {
         tokio::task::yield_now().await;
         self.0.lock().failures.pop_front().map_or(Ok(()), Err)
@@ -99,7 +99,7 @@ impl Fake {
                 return Ok(answer);
             }
             shared.answers_to_lose -= 1;
-            Err(Error::Undetermined { operation, cause: "the fake lost the answer".to_owned() })
+            Err(Error::Undetermined { operation, cause: "the fake lost the response".to_owned() })
         })
     }
 
@@ -119,11 +119,11 @@ impl Fake {
     }
 }
 
-/// The watch of a [`Fake`].
+/// A watch on a [`Fake`].
 pub struct FakeWatch {
     fake: Fake,
     range: KeyRange,
-    /// Changes of any key that lie behind it.
+    /// Number of changes, of any key, that the watch has passed.
     seen: u64,
     waker: Arc<AtomicWaker>,
 }

@@ -1,4 +1,4 @@
-//! What a fake holds: pairs, a clock, and its latest changes. A plain value.
+//! The fake's state: pairs, a clock and recent changes.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -17,11 +17,11 @@ const HISTORY_BYTES: usize = 64 << 20;
 #[derive(Default)]
 pub(super) struct FakeState {
     now: Duration,
-    /// Values, and when they expire; none of them has.
+    /// Unexpired values with their expiry times.
     pairs: BTreeMap<Bytes, (Bytes, Option<Duration>)>,
     history: VecDeque<WatchEvent>,
     history_bytes: usize,
-    /// Changes before the first of `history`.
+    /// Number of changes before the start of `history`.
     forgotten: u64,
 }
 
@@ -43,7 +43,7 @@ impl FakeState {
         pairs.map(|(key, (value, _))| (key.clone(), value.clone()))
     }
 
-    /// `ttl` in seconds; 0: for ever.
+    /// Writes a pair. `ttl` is in seconds, and 0 means no expiry.
     pub(super) fn put(&mut self, key: Bytes, value: Bytes, ttl: u64) {
         self.set(key, value, (ttl > 0).then(|| self.now.saturating_add(Duration::from_secs(ttl))));
     }
@@ -91,7 +91,7 @@ impl FakeState {
         }
     }
 
-    /// How many changes there have been.
+    /// Returns the total number of changes so far.
     pub(super) fn changes(&self) -> u64 {
         self.forgotten + self.history.len() as u64
     }
@@ -101,7 +101,7 @@ impl FakeState {
         self.history.clear();
     }
 
-    /// The first change of `watched` after those that are `seen`, which it counts on.
+    /// Returns the next change in `watched` after position `seen`, and advances `seen`.
     pub(super) fn next_change(&self, watched: &KeyRange, seen: &mut u64) -> Option<WatchEvent> {
         if !(self.forgotten..=self.changes()).contains(seen) {
             *seen = self.changes();

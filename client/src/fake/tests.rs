@@ -1,4 +1,4 @@
-//! What only the fake does. What it shares with a cluster is in `tests/process/sdk.rs`.
+//! Tests of the fake's own features. `tests/process/sdk.rs` checks that it matches a cluster.
 
 use futures::{StreamExt, TryStreamExt};
 

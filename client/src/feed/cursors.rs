@@ -1,4 +1,4 @@
-//! How far a watch has come in each part of its range. A plain value: requests out, answers in, events out.
+//! The position of a watch in each part of its range, as a state machine without IO.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -10,36 +10,37 @@ use quorate_proto::{
 
 use super::WatchEvent;
 
-/// Cursors that cover a range without overlaps. They move with each event that is taken, and no sooner.
+/// Disjoint cursors that cover a range. A cursor advances only when its event is consumed.
 #[derive(Debug, Default)]
 pub struct Cursors {
-    /// By their first keys.
+    /// All cursors, by start key.
     all: BTreeMap<Bytes, Cursor>,
-    /// Those that are not being asked for.
+    /// Start keys of the cursors without a poll in flight.
     idle: BTreeSet<Bytes>,
-    /// The answer whose events are being taken: whose it is, its changes, and what follows them.
+    /// The response being consumed: its cursor's start key, its changes, and the successor cursors.
     reading: Option<(Bytes, VecDeque<Change>, Vec<Cursor>)>,
 }
 
 impl Cursors {
-    /// Of a range that has missed everything so far.
+    /// Creates cursors for a range that is not subscribed yet.
     pub fn new(KeyRange { start, end }: KeyRange) -> Self {
         Self::resume([Cursor { feed_start: start.clone(), start, end, ..Cursor::default() }])
     }
 
-    /// Goes on from [`Self::positions`].
+    /// Resumes from [`Self::positions`].
     pub fn resume(positions: impl IntoIterator<Item = Cursor>) -> Self {
         let mut cursors = Self::default();
         positions.into_iter().for_each(|cursor| cursors.insert(cursor));
         cursors
     }
 
-    /// Just behind the events that were taken.
+    /// Returns the positions just after the consumed events.
     pub fn positions(&self) -> impl ExactSizeIterator<Item = &Cursor> + DoubleEndedIterator {
         self.all.values()
     }
 
-    /// What is to be asked for now, each of the region at its `feed_start`, until it is [`Self::answered`].
+    /// Returns the cursors to poll now, each at the region that contains its `feed_start`. A cursor
+    /// is not returned again until it is [`Self::answered`].
     pub fn due(&mut self) -> Vec<Cursor> {
         let idle = self.idle.iter().map(|start| &self.all[start]);
         let due: Vec<Cursor> = idle.filter(|cursor| !self.is_ahead(cursor)).cloned().collect();
@@ -49,14 +50,14 @@ impl Cursors {
         due
     }
 
-    /// Takes the answer to `asked`, unless that has been overtaken.
+    /// Accepts the response to the poll of `asked`, unless that cursor is obsolete.
     ///
     /// # Panics
-    /// The answer before still has events.
+    /// Panics if the previous response still has events.
     pub fn answered(&mut self, asked: &Cursor, mut answer: WatchResponse) {
-        assert!(self.reading.is_none(), "events are taken before the next answer is");
+        assert!(self.reading.is_none(), "the previous response still has events");
         if self.all.get(&asked.start) == Some(asked) {
-            // It stops at a neighbour that waits in the same feed, or the two might never meet.
+            // Stop at a neighbour that waits in the same feed, or the two might never merge.
             let is_further = |it: &Cursor| {
                 (&it.feed_start, &it.feed_end) == (&asked.feed_start, &asked.feed_end)
                     && it.revision > asked.revision
@@ -74,7 +75,7 @@ impl Cursors {
         }
     }
 
-    /// The next event of the last answer.
+    /// Returns the next event of the last response.
     pub fn next_event(&mut self) -> Option<WatchEvent> {
         let (start, changes, _) = self.reading.as_mut()?;
         if let Some(change) = changes.pop_front() {
@@ -89,14 +90,14 @@ impl Cursors {
         }
         let (start, _, next) = self.reading.take()?;
         let before = self.all.remove(&start)?;
-        // Told only once changes are recorded again: whoever reads the range now misses no more.
+        // Report the gap only after recording has resumed, so that a re-read misses nothing more.
         let anew = next.first().filter(|_| before.revision == 0);
         let range = anew.map(|cursor| KeyRange::new(cursor.start.clone(), cursor.end.clone()));
         next.into_iter().for_each(|cursor| self.insert(cursor));
         range.map(|range| WatchEvent::Missed { range })
     }
 
-    /// Neighbours that have come to the same place become one.
+    /// Inserts a cursor and merges it with neighbours at the same position.
     fn insert(&mut self, mut cursor: Cursor) {
         let is_level = |other: &&Cursor| {
             (&other.feed_start, other.revision) == (&cursor.feed_start, cursor.revision)
@@ -115,7 +116,8 @@ impl Cursors {
         self.all.insert(cursor.start.clone(), cursor);
     }
 
-    /// After a merge, who comes first waits for the rest of the region: its log is told in one order.
+    /// Returns true if `cursor` must wait for the rest of its region after a merge, so that the
+    /// region's changes are delivered in log order.
     fn is_ahead(&self, cursor: &Cursor) -> bool {
         let region = KeyRange::new(cursor.feed_start.clone(), cursor.feed_end.clone());
         self.neighbours(cursor).any(|other| {
