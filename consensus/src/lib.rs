@@ -15,6 +15,7 @@ pub mod liveness;
 pub mod multi_raft;
 pub mod node;
 pub mod quiescence;
+mod run_history;
 pub mod snapshot;
 pub mod time;
 pub mod view;

@@ -22,7 +22,7 @@ use quorate_consensus::node::security::{Authorized, Security};
 use quorate_consensus::node::status::{
     Exposition, HealthService, StatusPages as _, serve_pages, supervisor,
 };
-use quorate_consensus::node::{Addresses, Node, NodeOptions};
+use quorate_consensus::node::{Addresses, Node, NodeOptions, refuse_stale};
 use quorate_proto::limits::{MAX_FRAME_BYTES, MAX_REQUEST_BYTES};
 use quorate_proto::wire::health::health_server::HealthServer;
 use quorate_wire::ingest::ingest_server::IngestServer;
@@ -84,6 +84,7 @@ fn start(
     let rocks = RocksEngine::open(&config.data, &config.engine.options())?;
     let engine: Arc<dyn Engine> = Arc::new(rocks.clone());
     let identity = StoreIdentity::open(engine.as_ref(), &config.data, identity::draw())?;
+    refuse_stale(engine.as_ref(), &config.data)?;
     crate::roles::recall(engine.as_ref(), &security)?;
     let runtime = runtime(&config)?;
     let metrics = Arc::new(StoreMetrics::default());

@@ -41,6 +41,7 @@ mod membership;
 mod merges;
 mod metrics;
 mod numbers;
+mod older_copies;
 mod once;
 mod pages;
 mod placement;

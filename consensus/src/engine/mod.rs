@@ -70,7 +70,7 @@ pub use self::memory::MemoryEngine;
 pub use self::options::RocksOptions;
 pub use self::rocks::RocksEngine;
 pub use self::space::{Space, space};
-pub use self::stats::EngineStats;
+pub use self::stats::{EngineStats, SyncNumbers};
 pub use rocks_open::write_durably;
 
 /// Which way a scan goes.
@@ -302,6 +302,12 @@ pub trait Engine: Reader + Send + Sync + 'static {
     /// a second, from a thread that does not write.
     fn stuck(&self) -> Option<EngineError> {
         None
+    }
+
+    /// Returns how far the syncs of the data directory have come. Does not block. All zero for an engine
+    /// that cannot be copied.
+    fn sync_numbers(&self) -> SyncNumbers {
+        SyncNumbers::default()
     }
 
     /// Lists the damaged ranges that reads, compactions and the scrub have found. Cheap if there are

@@ -27,8 +27,8 @@ use super::row_cache::RowCache;
 use super::synced::SyncedFile;
 use super::{
     Cf, Damage, Engine, EngineError, EngineStats, Op, Reader, Resumed, RocksOptions, ScrubStep,
-    Stage, WriteBatch, check_staged_name, rocks_excise, rocks_ingest, rocks_list, rocks_reclaim,
-    rocks_scrub, rocks_size,
+    Stage, SyncNumbers, WriteBatch, check_staged_name, rocks_excise, rocks_ingest, rocks_list,
+    rocks_reclaim, rocks_scrub, rocks_size,
 };
 
 /// Bytes that RocksDB adds to a change of a batch, at most: tag, family and two lengths.
@@ -73,6 +73,9 @@ pub(super) struct RocksShared {
     /// Calls of `sync` so far.
     sync_calls: AtomicU64,
     syncing: Mutex<Syncing>,
+    /// See [`SyncNumbers`].
+    recovered_sync: u64,
+    durable_sync: AtomicU64,
     batches: AtomicU64,
     pub(super) written_bytes: AtomicU64,
     /// What the log has grown by.
@@ -137,6 +140,8 @@ impl RocksEngine {
             poison: OnceLock::new(),
             sync_calls: AtomicU64::new(0),
             syncing: Mutex::new(Syncing { file, chain: opened.chain, served: 0, readahead }),
+            recovered_sync: opened.chain.number,
+            durable_sync: AtomicU64::new(opened.chain.number),
             batches: AtomicU64::new(0),
             written_bytes: AtomicU64::new(0),
             logged_bytes: AtomicU64::new(0),
@@ -234,6 +239,7 @@ impl RocksShared {
             .flush_wal(true)
             .map_err(|error| self.poison(EngineError::from_rocks("syncing the log", &error)))?;
         syncing.file.set(syncing.chain.advance());
+        self.durable_sync.store(syncing.chain.number, Ordering::Release);
         syncing.served = served;
         self.syncs.fetch_add(1, Ordering::Relaxed);
         syncing.readahead.synced(self.database.path(), self.logged_bytes.load(Ordering::Relaxed));
@@ -346,6 +352,11 @@ impl Engine for RocksEngine {
 
     fn approximate_size(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<u64, EngineError> {
         rocks_size::approximate_size(self, cf, start, end)
+    }
+
+    fn sync_numbers(&self) -> SyncNumbers {
+        let durable = self.shared.durable_sync.load(Ordering::Acquire);
+        SyncNumbers { recovered: self.shared.recovered_sync, durable }
     }
 
     fn damage(&self) -> Vec<Damage> {

@@ -24,3 +24,12 @@ pub struct EngineStats {
     /// Snapshots that are held.
     pub snapshots: u64,
 }
+
+/// Positions in the sequence of all syncs of a data directory. No crash takes one back.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SyncNumbers {
+    /// The last sync before the engine was opened.
+    pub recovered: u64,
+    /// The last completed sync.
+    pub durable: u64,
+}

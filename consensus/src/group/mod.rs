@@ -156,6 +156,7 @@ impl<T> RaftGroup<T> {
     ) -> Result<Self, EngineError> {
         let options = context.options;
         let applied = (new.applied.0.0, new.applied.1.0);
+        let rebuilds = Rebuilds::load(engine.as_ref(), new.group)?;
         let log = GroupLog::load(
             engine,
             new.group,
@@ -206,7 +207,7 @@ impl<T> RaftGroup<T> {
             missed: false,
             installing: None,
             incoming: None,
-            rebuilds: Rebuilds::default(),
+            rebuilds,
             transfers: BTreeMap::new(),
             held: Vec::new(),
             writing: None,

@@ -54,7 +54,7 @@ impl<T> RaftGroup<T> {
         });
         self.publish_lease(context);
         self.truncate(context, effects, batch);
-        sync
+        self.rebuilds.save(self.id, batch) || sync
     }
 
     /// True where [`RaftGroup::collect`] has more to hand out.

@@ -6,7 +6,7 @@
 //!   intact, so it still votes and acknowledges entries. It may win an election, because it may have
 //!   the longest log, but it takes no proposals and transfers leadership to an intact voter.
 //! * A heartbeat proves that its log has lost entries that it had acknowledged, for example because its
-//!   data directory was restored from an older copy. It neither votes nor campaigns until it has them.
+//!   disk ignored a sync. It neither votes nor campaigns until it has them, also after a restart.
 //!
 //! Either way it tells all other members periodically. The leader pauses replication to it and sends a
 //! snapshot that covers every entry sent so far, so replacing the log drops no acknowledged entry.
@@ -17,13 +17,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_proto::PeerId;
 use quorate_proto::wire::peer::Envelope;
+use quorate_proto::{PeerId, RegionId};
 use raft::eraftpb::{Message, MessageType};
 use raft::{INVALID_INDEX, ProgressState};
 
 use super::message::{self, REBUILD};
-use super::{GroupContext, RaftGroup};
+use super::{GroupContext, RaftGroup, records};
+use crate::engine::{Cf, Engine, EngineError, WriteBatch};
 use crate::multi_raft::Effects;
 use crate::time::Instant;
 
@@ -41,9 +42,30 @@ pub(super) struct Rebuilds {
     requested: Option<Instant>,
     /// The highest index that a leader knew to be in the local log when it was missing.
     acknowledged: u64,
+    /// The value of `acknowledged` in the engine.
+    saved: u64,
 }
 
 impl Rebuilds {
+    pub(super) fn load(engine: &dyn Engine, group: RegionId) -> Result<Self, EngineError> {
+        let Some(value) = engine.get(Cf::Raft, &records::acknowledged_key(group))? else {
+            return Ok(Self::default());
+        };
+        let acknowledged = records::parse_acknowledged(group, &value).map_err(|error| {
+            EngineError::Corrupt { what: format!("log of {group}"), reason: error.to_string() }
+        })?;
+        Ok(Self { acknowledged, saved: acknowledged, ..Self::default() })
+    }
+
+    /// Adds a newly found loss of entries to a batch. Returns true if it did; the batch must be synced.
+    pub(super) fn save(&mut self, group: RegionId, batch: &mut WriteBatch) -> bool {
+        let is_new = std::mem::replace(&mut self.saved, self.acknowledged) != self.acknowledged;
+        if is_new {
+            records::put_acknowledged(group, self.acknowledged, batch);
+        }
+        is_new
+    }
+
     /// Returns true if that member has recently asked for a rebuild.
     pub(super) fn is_needed_by(&self, peer: PeerId) -> bool {
         self.requests.contains_key(&peer)
@@ -56,7 +78,7 @@ impl Rebuilds {
 
     /// Records that a snapshot has replaced the local log.
     pub(super) fn installed(&mut self) {
-        (self.requested, self.acknowledged) = (None, 0);
+        self.requested = None;
     }
 }
 

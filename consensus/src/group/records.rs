@@ -13,6 +13,7 @@ const HARD_STATE: u8 = 1;
 const TRUNCATED: u8 = 2;
 const ENTRY: u8 = 3;
 const END: u8 = 4;
+const ACKNOWLEDGED: u8 = 5;
 
 const VERSION: u8 = 1;
 const HAS_CONTEXT: u8 = 0x80;
@@ -94,6 +95,20 @@ pub(crate) fn put_truncated(group: RegionId, index: u64, term: u64, batch: &mut 
 pub(crate) fn parse_truncated(group: RegionId, value: &[u8]) -> Result<(u64, u64), BadRecord> {
     let [index, term] = numbers(value).ok_or(BadRecord { group, what: "truncated state" })?;
     Ok((index, term))
+}
+
+pub(crate) fn acknowledged_key(group: RegionId) -> Bytes {
+    tagged(group, ACKNOWLEDGED)
+}
+
+/// Records an index that the replica has acknowledged and then lost.
+pub(crate) fn put_acknowledged(group: RegionId, index: u64, batch: &mut WriteBatch) {
+    batch.put(Cf::Raft, acknowledged_key(group), [&[VERSION][..], &index.to_be_bytes()].concat());
+}
+
+pub(crate) fn parse_acknowledged(group: RegionId, value: &[u8]) -> Result<u64, BadRecord> {
+    let [index] = numbers(value).ok_or(BadRecord { group, what: "acknowledged index" })?;
+    Ok(index)
 }
 
 fn numbers<const N: usize>(value: &[u8]) -> Option<[u64; N]> {

@@ -8,6 +8,7 @@ use quorate_proto::wire::peer::Beat;
 use tokio::sync::watch;
 
 use super::links::{Links, NodeIdentity};
+use super::witness::Witness;
 use super::worker::Pulse;
 use super::{Monitor, clock};
 use crate::engine::EngineError;
@@ -52,6 +53,7 @@ impl Beats {
 pub(super) async fn send_beats(
     beats: Arc<Beats>,
     links: Arc<Links>,
+    witness: Arc<Witness>,
     pulses: Vec<Arc<Pulse>>,
     placement_ms: impl Fn(crate::time::Instant) -> u64 + Send,
     failed: watch::Receiver<Option<Arc<EngineError>>>,
@@ -71,7 +73,8 @@ pub(super) async fn send_beats(
         // The clock first: what sleeps afterwards slept then, or nothing had happened since.
         let time_ms = placement_ms(now);
         let disk_full = beats.monitor.is_full();
-        for (node, beat) in beats.make(&to, time_ms) {
+        for (node, mut beat) in beats.make(&to, time_ms) {
+            beat.vouches.push(witness.progress());
             links.beat(node, Beat { disk_full, ..beat });
         }
     }

@@ -13,6 +13,7 @@ use tokio::runtime::Handle;
 use tonic::transport::Channel;
 
 use super::outbox::{Frames, MOST_BYTES, Outbox};
+use super::witness::Witness;
 use super::{Addresses, NodeCounters};
 use crate::hash::FixedState;
 use crate::multi_raft::{LeaseTiming, OutgoingMessage, Plane};
@@ -64,6 +65,7 @@ pub(super) struct Links {
     runtime: Handle,
     addresses: Arc<dyn Addresses>,
     counters: Arc<NodeCounters>,
+    witness: Arc<Witness>,
     outboxes: RwLock<HashMap<(NodeId, Plane), Arc<Outbox>, FixedState>>,
     unreachable: Arc<dyn Fn(NodeId) + Send + Sync>,
 }
@@ -74,10 +76,11 @@ impl Links {
         runtime: Handle,
         addresses: Arc<dyn Addresses>,
         counters: Arc<NodeCounters>,
+        witness: Arc<Witness>,
         unreachable: Arc<dyn Fn(NodeId) + Send + Sync>,
     ) -> Self {
         let outboxes = RwLock::new(HashMap::default());
-        Self { identity, runtime, addresses, counters, outboxes, unreachable }
+        Self { identity, runtime, addresses, counters, witness, outboxes, unreachable }
     }
 
     fn outbox(&self, to: NodeId, plane: Plane) -> Arc<Outbox> {
@@ -92,10 +95,10 @@ impl Links {
                 self.runtime.spawn(keep_link(
                     outbox.clone(),
                     self.identity,
-                    to,
-                    plane,
+                    (to, plane),
                     self.addresses.clone(),
                     self.counters.clone(),
+                    self.witness.clone(),
                     self.unreachable.clone(),
                 ));
                 outbox
@@ -151,10 +154,10 @@ pub(super) async fn connect(dialer: &Dialer, address: &str) -> Result<Channel, S
 async fn keep_link(
     outbox: Arc<Outbox>,
     identity: NodeIdentity,
-    to: NodeId,
-    plane: Plane,
+    (to, plane): (NodeId, Plane),
     addresses: Arc<dyn Addresses>,
     counters: Arc<NodeCounters>,
+    witness: Arc<Witness>,
     unreachable: Arc<dyn Fn(NodeId) + Send + Sync>,
 ) {
     let mut wait = FIRST_RETRY;
@@ -178,7 +181,7 @@ async fn keep_link(
                         counters: counters.clone(),
                     };
                     let mut client = PeerClient::new(channel).max_encoding_message_size(MOST_BYTES);
-                    let ended = client.stream(frames).await;
+                    let ended = client.stream(witness.introduce(frames)).await;
                     if since.elapsed() >= LASTING {
                         wait = FIRST_RETRY;
                         known.clear();
@@ -186,7 +189,10 @@ async fn keep_link(
                     match ended {
                         // The server only ends the stream when it goes down; so do we when closed.
                         Ok(_) => "the other side closed the stream".to_owned(),
-                        Err(status) => status.message().to_owned(),
+                        Err(status) => {
+                            witness.refused(to, &status).await;
+                            status.message().to_owned()
+                        }
                     }
                 }
             },

@@ -25,6 +25,7 @@ mod service;
 pub mod status;
 mod transmit;
 mod usage;
+mod witness;
 mod worker;
 
 use std::collections::BTreeSet;
@@ -46,6 +47,7 @@ pub use logger::raft_logger;
 pub use monitor::Monitor;
 pub use service::PeerService;
 pub use usage::processor_time;
+pub use witness::refuse_stale;
 
 pub use crate::snapshot::{SnapshotOptions, SnapshotProgress, SnapshotSource};
 pub use crate::worker::{ApplyOutcome, ApplyProgress, Installed, Machine};
@@ -61,6 +63,7 @@ use links::{Links, NodeIdentity};
 use mailbox::{Mailbox, Mailboxes};
 use receive::Receiver;
 use transmit::Transmitter;
+use witness::Witness;
 use worker::{Pulse, WorkerContext};
 
 /// How a node runs.
@@ -97,6 +100,7 @@ pub struct Node<T> {
     transmitter: Arc<Transmitter>,
     beats: Arc<Beats>,
     monitor: Arc<Monitor>,
+    witness: Arc<Witness>,
     identity: NodeIdentity,
     counters: Arc<NodeCounters>,
     pulses: Vec<Arc<Pulse>>,
@@ -108,7 +112,7 @@ impl<T: Send + 'static> Node<T> {
     /// Starts workers and links. Groups are opened on the workers.
     ///
     /// # Errors
-    /// Threads that cannot be started.
+    /// A thread cannot be started, or the engine failed.
     #[allow(clippy::too_many_arguments)]
     pub fn start<M: Machine<Token = T> + Send + 'static>(
         options: NodeOptions,
@@ -133,12 +137,18 @@ impl<T: Send + 'static> Node<T> {
             counters: counters.clone(),
             renewals_can_wait: mailbox::renewals_can_wait(&options.raft),
         });
+        let (report, failed) = watch::channel(None);
+        let report = Arc::new(report);
+        let witness = Witness::open(&engine, options.incarnation, Arc::downgrade(&report));
+        let witness = Arc::new(witness.map_err(std::io::Error::other)?);
+        runtime.spawn(witness.clone().keep_saving());
         let told = mailboxes.clone();
         let links = Arc::new(Links::new(
             identity,
             runtime.clone(),
             addresses.clone(),
             counters.clone(),
+            witness.clone(),
             Arc::new(move |node| told.unreachable(node)),
         ));
         let transmitter = Transmitter::new(
@@ -164,8 +174,6 @@ impl<T: Send + 'static> Node<T> {
         let quiescent = Arc::new(QuiescentGroups::default());
         let beats = Arc::new(Beats::new(identity, quiescent.clone(), monitor.clone()));
         let machine = Arc::new(Mutex::new(machine));
-        let (report, failed) = watch::channel(None);
-        let report = Arc::new(report);
         runtime.spawn(guard::watch_engine(Arc::downgrade(&engine), Arc::downgrade(&report)));
         let now = clock::now();
         let mut parts: Vec<Vec<NewGroup>> = (0..workers).map(|_| Vec::new()).collect();
@@ -224,6 +232,7 @@ impl<T: Send + 'static> Node<T> {
         runtime.spawn(send_beats(
             beats.clone(),
             links.clone(),
+            witness.clone(),
             pulses.clone(),
             move |now| replies.placement_ms(now),
             failed.clone(),
@@ -235,6 +244,7 @@ impl<T: Send + 'static> Node<T> {
             transmitter,
             beats,
             monitor,
+            witness,
             identity,
             counters,
             pulses,
@@ -301,6 +311,7 @@ impl<T: Send + 'static> Node<T> {
             mailboxes: self.mailboxes.clone(),
             receiver: self.receiver.clone(),
             beats: self.beats.clone(),
+            witness: self.witness.clone(),
         };
         PeerServer::new(service).max_decoding_message_size(outbox::MOST_BYTES)
     }
@@ -369,5 +380,6 @@ impl<T: Send + 'static> Node<T> {
             let _ = thread.join();
         }
         self.links.close();
+        self.witness.save();
     }
 }

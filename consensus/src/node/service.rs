@@ -15,6 +15,7 @@ use super::links::{NodeIdentity, PROTOCOL};
 use super::listen::{self, Caller};
 use super::mailbox::Mailboxes;
 use super::receive::Receiver;
+use super::witness::Witness;
 use crate::multi_raft::LeaseTiming;
 
 /// Answers of one call: where to go on, and how it ended.
@@ -27,6 +28,7 @@ pub struct PeerService<T> {
     pub(super) mailboxes: Arc<Mailboxes<T>>,
     pub(super) receiver: Arc<Receiver>,
     pub(super) beats: Arc<Beats>,
+    pub(super) witness: Arc<Witness>,
 }
 
 /// Checks who is calling.
@@ -83,11 +85,12 @@ impl<T> PeerService<T> {
 impl<T: Send + 'static> Peer for PeerService<T> {
     async fn stream(&self, request: Request<Streaming<Frame>>) -> Result<Response<Closed>, Status> {
         let caller = request.extensions().get::<Caller>().cloned();
-        let mut frames = request.into_inner();
+        let (metadata, _, mut frames) = request.into_parts();
         let Some(first) = frames.message().await? else {
             return Ok(Response::new(Closed {}));
         };
         let from = check(&self.identity, first.hello)?;
+        let run = self.witness.admit(from, &metadata)?;
         welcome(caller);
         if let Some(at) = first.at.filter(|at| listen::dialable(&at.address).is_ok()) {
             self.addresses.learn(from, at);
@@ -96,7 +99,10 @@ impl<T: Send + 'static> Peer for PeerService<T> {
             self.check_fence(from)?;
             // Snapshots come by their own way, once their data is here.
             frame.envelopes.retain(|envelope| envelope.snapshot.is_none());
-            if let Some(beat) = frame.beat {
+            if let Some(mut beat) = frame.beat {
+                if let Some(run) = run {
+                    self.witness.observe(from, run, &mut beat);
+                }
                 self.beats.heard(from, &beat);
                 self.mailboxes.beat(from, beat.incarnation);
             }

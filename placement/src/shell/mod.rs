@@ -124,6 +124,7 @@ async fn member(
     let rocks = RocksEngine::open(&config.data, &config.engine.options())?;
     let engine: Arc<dyn Engine> = Arc::new(rocks.clone());
     consistency::refuse_diverged(engine.as_ref())?;
+    quorate_consensus::node::refuse_stale(engine.as_ref(), &config.data)?;
     let start = tokio::select! {
         start = start::start(&config, &engine, bound, &sockets) => start?,
         never = supervisor::report(|| Err("waiting for the other members".into())) => match never {},

@@ -1,0 +1,145 @@
+//! Detects a data directory that was restored from an older copy (`docs/adr/0055`).
+//!
+//! Such a directory is consistent in itself, so only other processes can tell. A *run* lasts from the start
+//! of a process to its end. Each directory lists its latest runs and the last sync of each. A peer remembers
+//! how far it has seen the directory get, and the list of an older copy does not include that point.
+//!
+//! Invariant: a process announces a run, or a sync number, only after it is durable. A crash therefore never
+//! makes a directory look stale.
+
+use bytes::{BufMut, Bytes};
+
+/// Runs that a directory remembers.
+const MAX_RUNS: usize = 64;
+const POINT_BYTES: usize = 24;
+
+/// A point in the life of a data directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct RunPoint {
+    /// Counts the runs of the directory.
+    pub(crate) generation: u64,
+    /// Random. Tells apart two runs of one generation, of which one began on a copy.
+    pub(crate) incarnation: u64,
+    /// The engine's sync number.
+    pub(crate) synced: u64,
+}
+
+impl RunPoint {
+    pub(crate) fn is_same_run(&self, other: &Self) -> bool {
+        (self.generation, self.incarnation) == (other.generation, other.incarnation)
+    }
+
+    pub(crate) fn encode(&self) -> Bytes {
+        let mut bytes = Vec::with_capacity(POINT_BYTES);
+        [self.generation, self.incarnation, self.synced]
+            .into_iter()
+            .for_each(|it| bytes.put_u64(it));
+        bytes.into()
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+        let ([generation, incarnation, synced], []) = bytes.as_chunks::<8>() else { return None };
+        let [generation, incarnation, synced] =
+            [*generation, *incarnation, *synced].map(u64::from_be_bytes);
+        Some(Self { generation, incarnation, synced })
+    }
+}
+
+/// The ends of a directory's latest runs, oldest first. The current run has not ended, so it includes every
+/// sync number.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct RunHistory(Vec<RunPoint>);
+
+impl RunHistory {
+    /// Ends the previous run at the sync number that the engine has `recovered`, and begins a new one.
+    pub(crate) fn begin(&mut self, incarnation: u64, recovered: u64) {
+        if let Some(previous) = self.0.last_mut() {
+            previous.synced = recovered;
+        }
+        self.0.push(RunPoint { generation: self.next_generation(), incarnation, synced: u64::MAX });
+        self.0.drain(..self.0.len().saturating_sub(MAX_RUNS));
+    }
+
+    /// Drops all runs, so that no point of a generation below `generation` counts as missing.
+    pub(crate) fn forget_before(&mut self, generation: u64) {
+        let generation = generation.max(self.next_generation());
+        self.0 = vec![RunPoint { generation, incarnation: 0, synced: 0 }];
+    }
+
+    /// Returns the beginning of the current run.
+    pub(crate) fn current(&self) -> Option<RunPoint> {
+        self.0.last().map(|run| RunPoint { synced: 0, ..*run })
+    }
+
+    /// Returns true if the directory has provably lost a point that a peer has `seen`.
+    pub(crate) fn lacks(&self, seen: &RunPoint) -> bool {
+        self.0.first().is_some_and(|oldest| oldest.generation <= seen.generation)
+            && !self.0.iter().any(|run| run.is_same_run(seen) && run.synced >= seen.synced)
+    }
+
+    pub(crate) fn encode(&self) -> Bytes {
+        self.0.iter().flat_map(RunPoint::encode).collect()
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+        bytes.chunks(POINT_BYTES).map(RunPoint::decode).collect::<Option<_>>().map(Self)
+    }
+
+    fn next_generation(&self) -> u64 {
+        self.0.last().map_or(1, |run| run.generation.saturating_add(1))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+
+    fn restarted(history: &RunHistory, incarnation: u64, recovered: u64) -> RunHistory {
+        let mut history = RunHistory::decode(&history.encode()).unwrap();
+        history.begin(incarnation, recovered);
+        history
+    }
+
+    fn at(history: &RunHistory, synced: u64) -> RunPoint {
+        RunPoint { synced, ..history.current().unwrap() }
+    }
+
+    #[test]
+    fn restarts_never_raise_an_alarm() {
+        let mut history = restarted(&RunHistory::default(), 7, 0);
+        let mut seen = Vec::new();
+        for run in 1..3 * MAX_RUNS as u64 {
+            seen.push(at(&history, run * 10));
+            assert!(!seen.iter().any(|point| history.lacks(point)), "in run {run}");
+            history = restarted(&history, 100 + run, run * 10);
+        }
+        assert_eq!(history.encode().len(), MAX_RUNS * POINT_BYTES);
+    }
+
+    #[test]
+    fn a_copy_lacks_later_syncs_and_runs_however_far_it_gets_afterwards() {
+        let first = restarted(&RunHistory::default(), 7, 0);
+        let second = restarted(&first, 8, 50);
+        let third = restarted(&second, 9, 60);
+        // The copy was made in the first run, after sync 40.
+        let mut copy = restarted(&first, 20, 40);
+        for run in 1..5 {
+            assert!(!copy.lacks(&at(&first, 40)));
+            for seen in [at(&first, 41), at(&second, 0), at(&third, 0)] {
+                assert!(copy.lacks(&seen), "{copy:?} includes {seen:?}");
+            }
+            copy = restarted(&copy, 20 + run, run * 1_000);
+        }
+        copy.forget_before(1_000);
+        let accepted = restarted(&copy, 30, 5_000);
+        assert!(!accepted.lacks(&at(&third, 0)));
+        assert!(restarted(&accepted, 31, 5_001).lacks(&at(&accepted, 5_002)));
+    }
+
+    #[test]
+    fn a_partial_point_is_not_decoded() {
+        assert_eq!(RunHistory::decode(&[0; POINT_BYTES + 8]), None);
+    }
+}

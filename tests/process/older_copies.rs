@@ -1,0 +1,72 @@
+//! A data directory that was restored from an older copy is refused, whoever leads.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use quorate_tests::process::{Cluster, ClusterShape, TestProcess, copy_folder, until};
+
+use crate::conditions::PATIENCE;
+use crate::{ask, retried};
+
+const REFUSAL: [&str; 2] = ["older copy", "replace"];
+
+fn stop(process: &mut TestProcess) {
+    process.terminate();
+    assert_eq!(process.ended(PATIENCE).code(), Some(0), "{}", process.log_text());
+}
+
+/// Copies the directory of a process between a crash and a restart.
+fn copy(process: &mut TestProcess) -> PathBuf {
+    process.kill();
+    let copy = process.data.with_extension("copy");
+    copy_folder(&process.data, &copy);
+    process.start();
+    copy
+}
+
+fn restore(process: &mut TestProcess, copy: &Path) {
+    fs::remove_dir_all(&process.data).unwrap();
+    copy_folder(copy, &process.data);
+    process.start();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_and_a_member_on_older_copies_stop_and_stay_stopped() {
+    let mut cluster =
+        Cluster::start(ClusterShape { placements: 3, ..ClusterShape::default() }).await;
+    let copies = [copy(&mut cluster.stores[0]), copy(&mut cluster.placements[0])];
+    // Only the first two of each kind acknowledge the writes.
+    cluster.stores[2].kill();
+    cluster.placements[2].kill();
+    let client = cluster.client().await;
+    retried("a put", PATIENCE, || client.put("key", "value")).await;
+    until("a setting", PATIENCE, || {
+        let ran = ask(&cluster, "settings set merge.min_age_ms=7000000");
+        if ran.code == 0 { Ok(()) } else { Err(ran.stderr) }
+    });
+
+    // No leader survives, and the witnesses know only what they have stored.
+    for (processes, copy) in [&mut cluster.stores, &mut cluster.placements].into_iter().zip(&copies)
+    {
+        let [stale, witness, _] = &mut processes[..] else { panic!("three processes") };
+        stale.kill();
+        stop(witness);
+        witness.start();
+        restore(stale, copy);
+        stale.refuses(PATIENCE, &REFUSAL);
+        // Without a witness, it would now elect the third process, which lacks the writes too.
+        witness.kill();
+        stale.start();
+        stale.refuses(PATIENCE, &REFUSAL);
+        processes[1..].iter_mut().for_each(TestProcess::start);
+    }
+    let found = retried("a read", PATIENCE, || client.get("key")).await;
+    assert_eq!(found.as_deref(), Some(&b"value"[..]));
+
+    for stale in [&mut cluster.stores[0], &mut cluster.placements[0]] {
+        fs::write(stale.data.join("ACCEPT_STALE"), "").unwrap();
+        stale.start();
+    }
+    cluster.healthy().await;
+    assert!(!cluster.stores[0].data.join("ACCEPT_STALE").exists());
+}
