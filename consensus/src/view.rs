@@ -27,8 +27,7 @@ pub struct GroupView {
     quiescent: AtomicU64,
     lowest_match: AtomicU64,
     kept_awake: AtomicBool,
-    /// Counts the starts and ends of quarantines, so it is odd during one.
-    quarantine_changes: AtomicU64,
+    quarantined: AtomicBool,
     lost_entries: AtomicBool,
     /// Locked for a claim that counts, about ten times a second, and for a stale read.
     age: Mutex<(ClosedTimestamp, Quiesced)>,
@@ -142,7 +141,7 @@ impl GroupView {
             quiescent: AtomicU64::new(0),
             lowest_match: AtomicU64::new(0),
             kept_awake: AtomicBool::new(false),
-            quarantine_changes: AtomicU64::new(0),
+            quarantined: AtomicBool::new(false),
             lost_entries: AtomicBool::new(false),
             age: Mutex::default(),
             silent_since: AtomicU64::new(0),
@@ -198,17 +197,11 @@ impl GroupView {
     }
     /// Returns true if the replica's data must not be served or sent until a snapshot replaces it.
     pub fn is_quarantined(&self) -> bool {
-        self.quarantine_changes() % 2 == 1
-    }
-    /// Returns a number that changes whenever a quarantine starts or ends.
-    pub fn quarantine_changes(&self) -> u64 {
-        self.quarantine_changes.load(Ordering::Acquire)
+        self.quarantined.load(Ordering::Acquire)
     }
     /// Starts or ends a quarantine. Only the state machine calls this. A quiescent group must be woken.
     pub fn set_quarantined(&self, quarantined: bool) {
-        if quarantined != self.is_quarantined() {
-            self.quarantine_changes.fetch_add(1, Ordering::SeqCst);
-        }
+        self.quarantined.store(quarantined, Ordering::SeqCst);
     }
     /// Returns true if the replica is quarantined or its log has lost acknowledged entries.
     pub fn needs_rebuild(&self) -> bool {

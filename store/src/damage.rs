@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorate_consensus::engine::{Engine, EngineError};
+use quorate_consensus::engine::EngineError;
 use quorate_consensus::node::Node;
 use quorate_proto::wire::placement::incident::Level;
 use quorate_proto::{PeerId, RegionId};
 
-use crate::core::quarantine::{Containment, rebuilding};
+use crate::core::quarantine::{DamageFinding, rebuilding, repair};
 use crate::core::{Applier, RegionDirectory};
 use crate::fatal::Fatal;
 use crate::placement::AgentDriver;
@@ -24,7 +24,6 @@ const MAX_NAMED: usize = 8;
 /// Repairs the replicas of one store.
 #[derive(Clone)]
 pub(crate) struct DamageHandler {
-    engine: Arc<dyn Engine>,
     directory: Arc<RegionDirectory>,
     applier: Arc<Mutex<Applier>>,
     node: Arc<Node<RequestToken>>,
@@ -35,8 +34,8 @@ impl DamageHandler {
     /// Watches the engine for as long as the process lives.
     pub(crate) fn start(store: &AgentDriver, applier: Arc<Mutex<Applier>>) -> Self {
         let directory = Arc::clone(applier.lock().directory());
-        let (engine, node) = (Arc::clone(&store.joiner.engine), Arc::clone(&store.node));
-        let handler = Self { engine, directory, applier, node, fatal: store.fatal.clone() };
+        let node = Arc::clone(&store.node);
+        let handler = Self { directory, applier, node, fatal: store.fatal.clone() };
         let (task, fatal) = (handler.clone(), store.fatal.clone());
         store.fatal.spawn(async move {
             loop {
@@ -67,45 +66,32 @@ impl DamageHandler {
     }
 
     fn poll(&self) -> Result<(), EngineError> {
-        let mut unrepairable = None;
-        for damage in self.engine.damage() {
-            let containment = self.applier.lock().contain(&damage)?;
-            match containment {
-                Containment::Quarantined(regions) => {
-                    self.quarantined(
-                        &regions,
-                        &format!("found a damaged file ({})", damage.reason),
-                    );
-                    self.report_rebuilds();
-                    let result = self.engine.excise(&damage);
-                    self.applier.lock().excised(&damage);
-                    match result {
-                        Err(error) if !error.is_fatal() => {
-                            tracing::warn!(%error, "could not excise damage; will retry");
-                        }
-                        result => result?,
-                    }
-                }
-                Containment::OnlyReplica(region) => {
-                    unrepairable = Some(format!(
-                        "has damaged data in {region}, which has no other voter ({}); restore a backup",
-                        damage.reason
-                    ));
-                }
-            }
-        }
-        self.node.monitor().set_damage("only-replica", unrepairable);
-        self.report_rebuilds();
+        let report = || {
+            self.report_findings();
+            self.report_rebuilds();
+        };
+        let unrepairable = repair(&self.applier, None, report)?.unrepairable;
+        let text = |(region, reason)| {
+            format!(
+                "has damaged data in {region}, which has no other voter ({reason}); restore a backup"
+            )
+        };
+        self.node.monitor().set_damage("only-replica", unrepairable.map(text));
+        report();
         Ok(())
     }
 
-    /// Records an event about newly quarantined replicas.
-    fn quarantined(&self, regions: &[RegionId], cause: &str) {
-        let effect = match regions {
-            [] => "no replica has keys there".to_owned(),
-            regions => format!("it rebuilds its replicas of {}", list(regions)),
-        };
-        self.node.monitor().tell(Level::Warning, "damage-found", format!("{cause}; {effect}"));
+    /// Records an event for each damaged range that was contained, here or while installing a snapshot.
+    fn report_findings(&self) {
+        let findings = self.applier.lock().take_findings();
+        for DamageFinding { reason, regions } in findings {
+            let effect = match &regions[..] {
+                [] => "no serving replica has keys there".to_owned(),
+                regions => format!("it rebuilds its replicas of {}", list(regions)),
+            };
+            let text = format!("found a damaged file ({reason}); {effect}");
+            self.node.monitor().tell(Level::Warning, "damage-found", text);
+        }
     }
 
     /// Updates the condition, and wakes the groups so that they ask for snapshots.

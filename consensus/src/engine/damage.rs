@@ -1,6 +1,7 @@
 //! Damaged key ranges, and the progress of the scrub that looks for them.
 
 use bytes::Bytes;
+use quorate_proto::KeyRange;
 
 use super::Cf;
 
@@ -15,6 +16,33 @@ pub struct Damage {
     pub end: Bytes,
     /// What is wrong, with the name of the file.
     pub reason: String,
+}
+
+impl Damage {
+    /// Returns the damaged keys.
+    pub fn range(&self) -> KeyRange {
+        KeyRange::new(self.start.clone(), self.end.clone())
+    }
+
+    /// Returns the part of this damage inside a range of a column family, if any.
+    pub fn inside(&self, cf: Cf, range: &KeyRange) -> Option<Self> {
+        self.range().intersection(range).filter(|_| cf == self.cf).map(|part| self.part(part))
+    }
+
+    /// Returns what remains of this damage without the keys of `other`.
+    pub(super) fn without(&self, other: &Self) -> Vec<Self> {
+        let (range, removed) = (self.range(), (other.cf == self.cf).then(|| other.range()));
+        range.holes(&removed).map(|part| self.part(part)).collect()
+    }
+
+    /// Returns true if this was cut out of `whole`, and is smaller.
+    pub(super) fn is_part_of(&self, whole: &Self) -> bool {
+        self != whole && whole.inside(self.cf, &self.range()).as_ref() == Some(self)
+    }
+
+    fn part(&self, KeyRange { start, end }: KeyRange) -> Self {
+        Self { cf: self.cf, start, end, reason: self.reason.clone() }
+    }
 }
 
 /// The result of one call of [`Engine::scrub`](super::Engine::scrub).

@@ -51,13 +51,16 @@ impl MemoryState {
     }
 
     pub(super) fn excise(&mut self, damage: &Damage) -> Result<(), EngineError> {
-        if !self.damage.contains(damage) {
+        let listed = self.damage.iter().position(|it| it == damage);
+        let Some(at) = listed.or_else(|| self.damage.iter().position(|it| damage.is_part_of(it)))
+        else {
             return self.writable();
-        }
+        };
         self.sync()?;
         self.number += 1;
         self.clear_range(damage.cf, &damage.start, &damage.end, &mut Vec::new());
-        self.damage.retain(|it| it != damage);
+        let rest = self.damage.remove(at).without(damage);
+        self.damage.extend(rest);
         Ok(())
     }
 

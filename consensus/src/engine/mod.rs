@@ -37,6 +37,7 @@ mod rocks_ffi;
 mod rocks_idle;
 mod rocks_ingest;
 mod rocks_list;
+mod rocks_lost;
 mod rocks_manifest;
 mod rocks_open;
 mod rocks_read;
@@ -316,6 +317,9 @@ pub trait Engine: Reader + Send + Sync + 'static {
 
     /// Makes a range listed by [`Engine::damage`] readable again, by deleting its keys, and leaves
     /// all other keys unchanged. First record durably that the range must not be served. May block.
+    ///
+    /// Given a part of a listed range ([`Damage::inside`]), it deletes only that part. The rest stays listed,
+    /// and from then on every read of it fails.
     ///
     /// # Errors
     /// [`EngineError::Damaged`]: retry with the current list. Otherwise as [`Engine::write`].

@@ -15,6 +15,7 @@ use tracing::warn;
 
 use super::rocks::RocksShared;
 use super::rocks_excise::{self, ExcisedRanges};
+use super::rocks_lost::{self, LostRanges};
 use super::rocks_scrub::ScrubCursor;
 use super::rocks_suspects::{self, SuspectQueue, named_file};
 use super::sst::{self, DataBlock, SstFile};
@@ -41,6 +42,7 @@ pub(super) struct DamageTracker {
     /// Held while files are examined or excised.
     pub(super) findings: Mutex<DamageFindings>,
     pub(super) excised: ExcisedRanges,
+    pub(super) lost: LostRanges,
     /// Shared by writers; exclusive while a range is copied forward.
     pub(super) write_gate: RwLock<()>,
 }
@@ -177,6 +179,7 @@ pub(super) fn names_live_file(shared: &RocksShared, error: &rocksdb::Error) -> b
 /// Examines the files that are missing, have the wrong size, or kept the database from opening.
 pub(super) fn check_at_start(engine: &RocksEngine) -> Result<(), EngineError> {
     let shared = &*engine.shared;
+    rocks_lost::load(shared)?;
     for file in live_files(shared)?.values().filter(|_| shared.can_link()) {
         if !file.path.metadata().is_ok_and(|found| found.len() == file.size) {
             shared.damage.suspects.add(Some(file.number), "missing or of the wrong size");
@@ -190,7 +193,12 @@ pub(super) fn list(engine: &RocksEngine) -> Vec<Damage> {
     let mut findings = engine.shared.damage.findings.lock();
     // An error has poisoned the engine, so the next write returns it.
     let _ = examine(engine, &mut findings);
-    findings.files.values().flat_map(DamagedFile::ranges).collect()
+    findings
+        .files
+        .values()
+        .flat_map(DamagedFile::ranges)
+        .chain(engine.shared.damage.lost.list())
+        .collect()
 }
 
 /// Brings the findings up to date. An error poisons the engine.

@@ -1,7 +1,7 @@
 //! Removes damage from SST files while the database stays open. See `docs/adr/0054`.
 //!
-//! A range is always deleted durably before its blocks are blanked. Otherwise the older versions
-//! that they shadowed would reappear, and at an unpredictable time if a block is still cached.
+//! A range is always deleted, or recorded as lost, durably before its blocks are blanked. Otherwise the
+//! older versions that they shadowed would reappear, and at an unpredictable time if a block is still cached.
 
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -14,7 +14,7 @@ use super::rocks_damage::{self, DamagedFile, DamagedPart, LiveSst, live_files};
 use super::sst::{self, DataBlock, SstFile};
 use super::{
     Cf, Damage, Direction, Engine, EngineError, Reader, RocksEngine, WriteBatch, rocks_ffi,
-    sst_empty,
+    rocks_lost, sst_empty,
 };
 
 const DURING: &str = "excising a damaged SST file";
@@ -52,7 +52,7 @@ impl ExcisedRanges {
         met.map_or(Ok(()), |range| Err(EngineError::unreadable(cf, range.reason.clone())))
     }
 
-    fn add(&self, added: Vec<Damage>) {
+    pub(super) fn add(&self, added: Vec<Damage>) {
         let mut ranges = self.ranges.lock();
         ranges.extend(added);
         self.count.store(ranges.len(), Ordering::SeqCst);
@@ -65,6 +65,16 @@ pub(super) fn excise(engine: &RocksEngine, damage: &Damage) -> Result<(), Engine
     shared.writable()?;
     let mut findings = shared.damage.findings.lock();
     rocks_damage::examine(engine, &mut findings)?;
+    let is_cut = |file: &DamagedFile| file.ranges().iter().any(|range| damage.is_part_of(range));
+    if let Some(number) = findings.files.values().find(|it| is_cut(it)).map(|it| it.file.number) {
+        rocks_lost::add(engine, findings.files[&number].ranges())?;
+        findings.unexplained.remove(&Some(number));
+        if let Some(damaged) = findings.files.remove(&number) {
+            patch(shared, &damaged)
+                .inspect_err(|_| shared.damage.suspects.add(Some(number), &damage.reason))?;
+        }
+        rewrite(shared, number)?;
+    }
     let covers = |start: &[u8], end: &[u8]| {
         *damage.start <= *start && (damage.end.is_empty() || *end <= *damage.end)
     };
@@ -97,7 +107,7 @@ pub(super) fn excise(engine: &RocksEngine, damage: &Damage) -> Result<(), Engine
         }
         result?;
     }
-    Ok(())
+    rocks_lost::delete(engine, damage)
 }
 
 /// Removes a damaged part; `is_all` if the file has no other damage.
@@ -110,16 +120,7 @@ fn remove(engine: &RocksEngine, damaged: &DamagedFile, is_all: bool) -> Result<(
     }
     shared.damage.excised.add(ranges);
     engine.write_synced(batch)?;
-    match &damaged.part {
-        DamagedPart::Blocks(blocks) => blank(shared, file, blocks)?,
-        DamagedPart::Whole(_) => {
-            if let Err(error) = sst_empty::replace(&file.path, file.number, file.size)
-                && live_files(shared)?.contains_key(&file.number)
-            {
-                return Err(shared.poison(EngineError::from_io(DURING, &error)));
-            }
-        }
-    }
+    patch(shared, damaged)?;
     // The file is valid now. If this rewrite fails, an ordinary compaction replaces it later.
     if is_all && !rewrite(shared, file.number)? && matches!(damaged.part, DamagedPart::Whole(_)) {
         // RocksDB may still have the old file open. All keys of the range are deleted, so the files
@@ -130,6 +131,22 @@ fn remove(engine: &RocksEngine, damaged: &DamagedFile, is_all: bool) -> Result<(
         dropped.map_err(|error| shared.poison(EngineError::from_rocks(DURING, &error)))?;
     }
     Ok(())
+}
+
+/// Makes a file valid by dropping its damaged part.
+fn patch(
+    shared: &RocksShared,
+    DamagedFile { file, part }: &DamagedFile,
+) -> Result<(), EngineError> {
+    match part {
+        DamagedPart::Blocks(blocks) => blank(shared, file, blocks),
+        DamagedPart::Whole(_) => match sst_empty::replace(&file.path, file.number, file.size) {
+            Err(error) if live_files(shared)?.contains_key(&file.number) => {
+                Err(shared.poison(EngineError::from_io(DURING, &error)))
+            }
+            Ok(_) | Err(_) => Ok(()),
+        },
+    }
 }
 
 fn blank(shared: &RocksShared, file: &LiveSst, blocks: &[DataBlock]) -> Result<(), EngineError> {

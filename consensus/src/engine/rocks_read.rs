@@ -9,7 +9,7 @@ use rocksdb::{DB, ReadOptions, ReadTier, SnapshotWithThreadMode};
 use super::options::without_version;
 use super::rocks::{RocksEngine, RocksShared};
 use super::rocks_view::ReadView;
-use super::{BRIEF_BYTES, Cf, Direction, EngineError, Reader, Visit, row_cache};
+use super::{BRIEF_BYTES, Cf, Damage, Direction, EngineError, Reader, Visit, row_cache};
 
 /// Bytes that a long pass reads ahead.
 const SWEEP_READAHEAD: usize = 1 << 20;
@@ -304,7 +304,13 @@ fn scan(
         Direction::Forward => cursor.seek(start),
         Direction::Reverse => cursor.seek_to_last(),
     }
+    let is_inside = |it: &Damage| *start < *it.end && (end.is_empty() || *it.start < *end);
     while let Some((key, value)) = cursor.item() {
+        let is_reached = |it: &Damage| match direction {
+            Direction::Forward => *it.start <= *key,
+            Direction::Reverse => *key < *it.end,
+        };
+        view.check_passed(cf, |it| is_inside(it) && is_reached(it))?;
         view.check_range(cf, start, end)?;
         if let ControlFlow::Break(()) = visit(key, value) {
             return Ok(());
@@ -316,6 +322,7 @@ fn scan(
     }
     // The cursor also ends at what it cannot read.
     cursor.status().map_err(|error| view.failed(cf, &error))?;
+    view.check_passed(cf, is_inside)?;
     view.check_range(cf, start, end)
 }
 

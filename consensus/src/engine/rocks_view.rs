@@ -1,5 +1,5 @@
 //! What every read from RocksDB does about damage: it reports the files that it fails on, and it
-//! fails if its keys were excised after it, or its snapshot, began.
+//! fails if its keys are lost, or were excised after it, or its snapshot, began.
 
 use rocksdb::{DBPinnableSlice, ReadOptions};
 
@@ -34,7 +34,18 @@ impl<'a> ReadView<'a> {
     pub(super) fn check_keys(self, cf: Cf, keys: &[&[u8]]) -> Result<(), EngineError> {
         let overlaps =
             |it: &Damage| keys.iter().any(|key| (&it.start[..]..&it.end[..]).contains(key));
+        self.shared.damage.lost.check(cf, overlaps)?;
         self.shared.damage.excised.check(self.excised, cf, overlaps)
+    }
+
+    /// Call after each step of a scan, before [`Self::check_range`], with a test for the ranges that it has
+    /// reached. A scan that ends before a lost range succeeds.
+    pub(super) fn check_passed(
+        self,
+        cf: Cf,
+        passed: impl Fn(&Damage) -> bool,
+    ) -> Result<(), EngineError> {
+        self.shared.damage.lost.check(cf, passed)
     }
 
     /// Call after each step of a scan. Each excised range is compared only once.

@@ -240,6 +240,61 @@ fn a_database_opens_without_a_files_metadata() {
 }
 
 #[test]
+fn the_rest_of_a_partly_excised_range_stays_unreadable() {
+    for is_whole_file in [false, true] {
+        // An older version of every key lies below the damaged file.
+        let (folder, engine, _) = one_file(Cf::Data);
+        put(&engine, Cf::Data, 0..KEYS);
+        engine.flush().unwrap();
+        drop(engine);
+        let file = files(folder.path(), Cf::Data).pop().unwrap();
+        if is_whole_file {
+            truncate(&file)
+        } else {
+            flip(&file, |size| size / 2)
+        }
+        let engine = open(folder.path()).unwrap();
+        scrub(&engine).unwrap();
+        let damage = engine.damage().remove(0);
+        let lost: Vec<_> = (0..KEYS).filter(|it| covers(&damage, &key(*it))).collect();
+        let (first, border) = (key(lost[0]), key(lost[lost.len() / 2]));
+        let left = quorate_proto::KeyRange::new(Vec::new(), border.clone());
+        engine.excise(&damage.inside(Cf::Data, &left).unwrap()).unwrap();
+        wait_until(|| !file.exists());
+        put(&engine, Cf::Data, lost[..1].iter().copied());
+
+        let check = |engine: &RocksEngine| {
+            assert_eq!(engine.get(Cf::Data, &first).unwrap().unwrap(), value(lost[0]));
+            assert_eq!(engine.get(Cf::Data, &key(lost[1])), Ok(None));
+            assert_damaged(engine.get(Cf::Data, &border));
+            assert_damaged(engine.multi_get(Cf::Data, &[&first, &border]));
+            for direction in [Direction::Forward, Direction::Reverse] {
+                assert_damaged(engine.scan(Cf::Data, b"", b"", direction, &mut |key, _| {
+                    assert!(*key < *border || !covers(&damage, key), "{key:?} is lost");
+                    ControlFlow::Continue(())
+                }));
+            }
+            let stop = &mut |_: &[u8], _: &[u8]| ControlFlow::Break(());
+            engine.scan(Cf::Data, b"", b"", Direction::Forward, stop).unwrap();
+            engine.sweep(Cf::Data, b"", &border, &mut |_, _| ControlFlow::Continue(())).unwrap();
+            assert_eq!(
+                engine.damage(),
+                [Damage { start: border.clone().into(), ..damage.clone() }]
+            );
+        };
+        check(&engine);
+        drop(engine);
+        let engine = open(folder.path()).unwrap();
+        check(&engine);
+
+        engine.excise(&engine.damage()[0]).unwrap();
+        drop(engine);
+        let left = count(&open(folder.path()).unwrap(), Cf::Data, Direction::Forward);
+        assert_eq!(left, Ok(KEYS + 1 - lost.len() as u32));
+    }
+}
+
+#[test]
 fn damaged_metadata_of_an_open_file_is_repaired_from_memory() {
     for cf in [Cf::Data, Cf::Meta] {
         let (_folder, engine, file) = one_file(cf);

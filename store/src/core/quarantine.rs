@@ -8,12 +8,11 @@
 //! Invariant: a marker in [`Cf::Meta`] is written before, or together with, the first change that makes
 //! the replica's data readable but wrong.
 
-use std::ops::ControlFlow;
-use std::sync::Arc;
+use std::borrow::BorrowMut;
 
 use bytes::Bytes;
-use quorate_consensus::engine::{Cf, Damage, Direction, EngineError, Reader, Visit, WriteBatch};
-use quorate_consensus::view::GroupView;
+use parking_lot::Mutex;
+use quorate_consensus::engine::{Cf, Damage, EngineError, Reader, WriteBatch};
 use quorate_proto::{KeyRange, Region, RegionId, Role};
 
 use super::applier::{AppliedRegion, Applier};
@@ -23,14 +22,68 @@ use super::keys;
 /// The first directory format whose programs know the marker. Older ones would serve the replica.
 const MARKER_SINCE: u32 = 11;
 
-/// What has to happen next about damaged storage.
+/// Findings that wait to be reported. Further ones are only logged.
+const MAX_FINDINGS: usize = 64;
+
+/// What was done about a damaged range, and what has to happen next.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Containment {
+    /// The replicas that are quarantined. Their groups must be woken.
+    pub quarantined: Vec<RegionId>,
+    /// The ranges to excise. Call [`Applier::excised`] after each.
+    pub excise: Vec<Damage>,
+    /// An affected region that has no other voter. It keeps its data, so that its intact keys stay readable.
+    pub only_replica: Option<RegionId>,
+}
+
+/// Damage that was contained, for an event.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Containment {
-    /// These replicas are quarantined. Wake their groups, excise the damage, then call
-    /// [`Applier::excised`].
-    Quarantined(Vec<RegionId>),
-    /// This region has no other voter. Nothing was changed, so that its intact keys stay readable.
-    OnlyReplica(RegionId),
+pub struct DamageFinding {
+    /// What is wrong, with the name of the file.
+    pub reason: String,
+    /// The replicas that were quarantined.
+    pub regions: Vec<RegionId>,
+}
+
+/// The result of [`repair`].
+#[derive(Debug, Default)]
+pub struct RepairOutcome {
+    /// True if any range was excised.
+    pub has_excised: bool,
+    /// A region whose only voter has damage, and the reason.
+    pub unrepairable: Option<(RegionId, String)>,
+}
+
+/// Contains and excises all damage that the engine lists. The applier is not locked during an excision,
+/// which may block; `on_quarantine` is called before it. See [`Applier::contain`] for `installing`.
+///
+/// # Errors
+/// An engine error: stop the process.
+pub fn repair<A: BorrowMut<Applier>>(
+    applier: &Mutex<A>,
+    installing: Option<&Region>,
+    on_quarantine: impl Fn(),
+) -> Result<RepairOutcome, EngineError> {
+    let lock = || parking_lot::MutexGuard::map(applier.lock(), A::borrow_mut);
+    let engine = lock().engine.clone();
+    let mut outcome = RepairOutcome::default();
+    for damage in engine.damage() {
+        let Containment { excise, only_replica, .. } = lock().contain(&damage, installing)?;
+        if let Some(region) = only_replica {
+            outcome.unrepairable = Some((region, damage.reason));
+        }
+        for part in excise {
+            on_quarantine();
+            let result = engine.excise(&part);
+            lock().excised(&part);
+            match result {
+                Ok(()) => outcome.has_excised = true,
+                Err(error) if error.is_fatal() => return Err(error),
+                Err(error) => tracing::warn!(%error, "could not excise damage; will retry"),
+            }
+        }
+    }
+    Ok(outcome)
 }
 
 impl Applier {
@@ -49,25 +102,52 @@ impl Applier {
         Ok(true)
     }
 
-    /// Durably quarantines every replica that has keys in a damaged range.
+    /// Durably quarantines every replica that has keys in a damaged range and can be rebuilt. `installing` is
+    /// a region whose data is being replaced, so that its part of the range can be excised too.
     ///
     /// # Errors
     /// An engine error: stop the process.
-    pub fn contain(&mut self, damage: &Damage) -> Result<Containment, EngineError> {
-        let mut affected: Vec<_> =
-            self.slots.values().filter(|slot| overlaps(damage, &slot.region)).collect();
+    pub fn contain(
+        &mut self,
+        damage: &Damage,
+        installing: Option<&Region>,
+    ) -> Result<Containment, EngineError> {
+        let affected = self.slots.values().filter(|slot| part_in(damage, &slot.region).is_some());
+        let mut affected: Vec<_> = affected.collect();
         affected.sort_by_key(|slot| slot.region.id);
-        if let Some(slot) = affected.iter().find(|slot| !can_rebuild(slot)) {
-            return Ok(Containment::OnlyReplica(slot.region.id));
+        let only_replica = affected.iter().find(|it| !can_rebuild(it)).map(|it| it.region.id);
+        affected.retain(|slot| can_rebuild(slot));
+        let regions = affected.iter().map(|slot| &*slot.region).chain(installing);
+        let excise: Vec<_> = match only_replica {
+            Some(_) => regions.filter_map(|region| part_in(damage, region)).collect(),
+            None => vec![damage.clone()],
+        };
+        if excise.is_empty() {
+            return Ok(Containment { only_replica, ..Containment::default() });
         }
         let mut batch = WriteBatch::new();
+        if only_replica.is_some() {
+            // An older program would serve the part that stays damaged.
+            keys::require_version(self.engine.as_ref(), &mut batch, MARKER_SINCE)?;
+        }
         for slot in &affected {
             self.mark_quarantined(&slot.local, &mut batch)?;
         }
         self.engine.write_synced(batch)?;
-        let regions = affected.iter().map(|slot| slot.region.id).collect();
-        self.excising.push(damage.clone());
-        Ok(Containment::Quarantined(regions))
+        let quarantined: Vec<_> = affected.iter().map(|slot| slot.region.id).collect();
+        let finding = DamageFinding { reason: damage.reason.clone(), regions: quarantined.clone() };
+        if self.findings.len() < MAX_FINDINGS {
+            self.findings.push(finding);
+        } else {
+            tracing::warn!(?finding, "found a damaged file");
+        }
+        self.excising.extend(excise.iter().cloned());
+        Ok(Containment { quarantined, excise, only_replica })
+    }
+
+    /// Returns the damage that was contained since the last call.
+    pub fn take_findings(&mut self) -> Vec<DamageFinding> {
+        std::mem::take(&mut self.findings)
     }
 
     /// Records that the engine has finished excising a range, so that snapshots can repair it.
@@ -101,16 +181,7 @@ impl Applier {
                 Err(error @ EngineError::Damaged { .. }) => error,
                 result => return result,
             };
-            let mut has_excised = false;
-            for damage in self.engine.damage() {
-                if let Containment::Quarantined(_) = self.contain(&damage)? {
-                    let result = self.engine.excise(&damage);
-                    self.excised(&damage);
-                    result?;
-                    has_excised = true;
-                }
-            }
-            if !has_excised {
+            if !repair(&Mutex::new(&mut *self), Some(region), || ())?.has_excised {
                 return Err(error);
             }
         }
@@ -118,7 +189,7 @@ impl Applier {
 
     /// Returns true if an excision in progress may still change keys of the region.
     pub(super) fn is_being_excised(&self, region: &Region) -> bool {
-        self.excising.iter().any(|damage| overlaps(damage, region))
+        self.excising.iter().any(|damage| part_in(damage, region).is_some())
     }
 }
 
@@ -153,73 +224,8 @@ pub(super) fn put_marker(batch: &mut WriteBatch, region: RegionId) {
     batch.put(Cf::Meta, keys::quarantine(region), Bytes::new());
 }
 
-fn overlaps(damage: &Damage, region: &Region) -> bool {
-    let damaged = KeyRange::new(damage.start.clone(), damage.end.clone());
+/// Returns the part of the damage that lies in a region.
+fn part_in(damage: &Damage, region: &Region) -> Option<Damage> {
     let mut parts = Cf::region(&region.range.start, &region.range.end).into_iter();
-    parts.any(|(cf, range)| cf == damage.cf && range.overlaps(&damaged))
-}
-
-/// An engine snapshot whose reads fail once its replica has been quarantined. An excision also changes
-/// what older engine snapshots see, and a divergent replica must not finish a transfer.
-pub(super) struct IntactReader {
-    reader: Box<dyn Reader + Send>,
-    view: Arc<GroupView>,
-    quarantines: u64,
-}
-
-impl IntactReader {
-    /// Returns `None` if the replica is quarantined already.
-    pub(super) fn new(reader: Box<dyn Reader + Send>, view: &Arc<GroupView>) -> Option<Self> {
-        let quarantines = view.quarantine_changes();
-        (!view.is_quarantined()).then(|| Self { reader, view: Arc::clone(view), quarantines })
-    }
-
-    fn check(&self, cf: Cf) -> Result<(), EngineError> {
-        if self.view.quarantine_changes() == self.quarantines {
-            return Ok(());
-        }
-        let reason = format!("the replica of {} was quarantined", self.view.group());
-        Err(EngineError::Damaged { cf, reason })
-    }
-
-    /// Checks before each entry, because the visitor may send it at once.
-    fn checked_scan(
-        &self,
-        cf: Cf,
-        visit: Visit<'_>,
-        scan: impl FnOnce(Visit<'_>) -> Result<(), EngineError>,
-    ) -> Result<(), EngineError> {
-        scan(&mut |key, value| match self.check(cf) {
-            Ok(()) => visit(key, value),
-            Err(_) => ControlFlow::Break(()),
-        })?;
-        self.check(cf)
-    }
-}
-
-impl Reader for IntactReader {
-    fn get(&self, cf: Cf, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        let value = self.reader.get(cf, key)?;
-        self.check(cf).map(|()| value)
-    }
-
-    fn multi_get(&self, cf: Cf, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, EngineError> {
-        let values = self.reader.multi_get(cf, keys)?;
-        self.check(cf).map(|()| values)
-    }
-
-    fn scan(
-        &self,
-        cf: Cf,
-        start: &[u8],
-        end: &[u8],
-        direction: Direction,
-        visit: Visit<'_>,
-    ) -> Result<(), EngineError> {
-        self.checked_scan(cf, visit, |visit| self.reader.scan(cf, start, end, direction, visit))
-    }
-
-    fn sweep(&self, cf: Cf, start: &[u8], end: &[u8], visit: Visit<'_>) -> Result<(), EngineError> {
-        self.checked_scan(cf, visit, |visit| self.reader.sweep(cf, start, end, visit))
-    }
+    parts.find_map(|(cf, range)| damage.inside(cf, &range))
 }

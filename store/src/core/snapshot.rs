@@ -34,7 +34,6 @@ use quorate_wire::command::{ApplyState, PeerState, RegionState, SnapshotRef, Sna
 use super::applier::{AppliedRegion, Applier};
 use super::directory::{Gone, LocalRegion, PendingMerge, ReplicaState, members};
 use super::keys::{self, corrupt};
-use super::quarantine::IntactReader;
 
 /// The stored state of a region that serves.
 pub(super) fn serving(region: &Region, peer: PeerId) -> RegionState {
@@ -118,9 +117,9 @@ impl Applier {
     /// None so far; an engine may have some.
     pub fn snapshot(&self, group: RegionId) -> Result<Option<SnapshotSource>, EngineError> {
         let Some(slot) = self.slots.get(&group) else { return Ok(None) };
-        let Some(reader) = IntactReader::new(self.engine.snapshot(), slot.local.view()) else {
+        if slot.local.view().is_quarantined() {
             return Ok(None);
-        };
+        }
         let state = SnapshotState {
             region: Some(slot.region.as_ref().into()),
             time_ms: slot.time_ms,
@@ -136,7 +135,7 @@ impl Applier {
             start: slot.region.range.start.clone(),
             end: slot.region.range.end.clone(),
             state: Bytes::from(state.encode_to_vec()),
-            reader: Box::new(reader),
+            reader: self.engine.snapshot(),
         }))
     }
 

@@ -1,12 +1,10 @@
 //! Replicas with damaged data: they stop serving, stay quarantined, and are rebuilt by a snapshot.
 
-use std::ops::ControlFlow;
-
-use quorate_consensus::engine::{Cf, Damage, Engine, EngineError};
+use quorate_consensus::engine::{Cf, Damage, Engine, EngineError, Reader};
 use quorate_proto::RegionId;
 use quorate_store::core::ApplyAnswer;
 use quorate_store::core::command::delete_range;
-use quorate_store::core::quarantine::{Containment, rebuilding};
+use quorate_store::core::quarantine::{Containment, rebuilding, repair};
 
 use super::install::receive;
 use super::world::{World, child, context, region, stamp};
@@ -24,7 +22,7 @@ fn filled() -> World {
 fn contain(world: &mut World) -> Damage {
     world.engine.corrupt(Cf::Data, b"g", b"h");
     let damage = world.engine.damage().remove(0);
-    assert_eq!(world.applier.contain(&damage), Ok(Containment::Quarantined(vec![RegionId(1)])));
+    assert_eq!(world.applier.contain(&damage, None).unwrap().quarantined, [RegionId(1)]);
     damage
 }
 
@@ -61,14 +59,13 @@ fn only_the_damaged_replica_stops_serving_until_it_is_rebuilt() {
 }
 
 #[test]
-fn a_snapshot_in_transit_fails_once_its_replica_is_quarantined() {
+fn damage_that_an_installation_meets_is_excised_and_reported() {
     let mut world = filled();
-    let source = world.applier.snapshot(RegionId(1)).unwrap().unwrap();
-    let damage = contain(&mut world);
-    excise(&mut world, &damage);
+    world.engine.corrupt(Cf::Data, b"g", b"n");
     rebuild(&mut world);
-    let read = source.reader.sweep(Cf::Data, b"a", b"m", &mut |_, _| ControlFlow::Continue(()));
-    assert!(matches!(read, Err(EngineError::Damaged { .. })), "{read:?}");
+    assert_eq!((serves(&world, 1), serves(&world, 9)), (true, false));
+    let [finding] = &world.applier.take_findings()[..] else { panic!("one finding") };
+    assert_eq!(finding.regions, [RegionId(9)]);
 }
 
 #[test]
@@ -101,15 +98,41 @@ fn a_command_that_meets_damage_quarantines_its_replica() {
     assert_eq!(rebuilding(&world.crash(usize::MAX).directory()), [RegionId(1)]);
 }
 
-#[test]
-fn the_only_voter_of_a_region_keeps_serving_its_intact_keys() {
-    let mut alone = region(1, "a", "m");
+/// Returns a store with r1 and the only voter of r9.
+fn beside_an_only_voter() -> World {
+    let mut alone = region(9, "m", "");
     let others = alone.peers.iter_mut().filter(|peer| peer.store != super::world::STORE);
     others.for_each(|peer| peer.role = quorate_proto::Role::Learner);
-    let mut world = World::new(vec![alone]);
-    world.engine.corrupt(Cf::Data, b"g", b"h");
+    let mut world = World::new(vec![region(1, "a", "m"), alone]);
+    world.put(9, "x", "value");
+    world
+}
+
+#[test]
+fn the_only_voter_of_a_region_keeps_serving_its_intact_keys() {
+    let mut world = beside_an_only_voter();
+    world.engine.corrupt(Cf::Data, b"n", b"p");
     let damage = world.engine.damage().remove(0);
-    assert_eq!(world.applier.contain(&damage), Ok(Containment::OnlyReplica(RegionId(1))));
-    assert_eq!(world.applier.quarantine(RegionId(1)), Ok(false));
-    assert!(serves(&world, 1));
+    let untouched = Containment { only_replica: Some(RegionId(9)), ..Containment::default() };
+    assert_eq!(world.applier.contain(&damage, None), Ok(untouched));
+    assert_eq!(world.applier.quarantine(RegionId(9)), Ok(false));
+    assert!(serves(&world, 9));
+}
+
+#[test]
+fn damage_in_an_only_voter_does_not_block_the_rebuild_of_its_neighbour() {
+    for is_found_before_the_snapshot in [true, false] {
+        let mut world = beside_an_only_voter();
+        world.engine.corrupt(Cf::Data, b"g", b"p");
+        if is_found_before_the_snapshot {
+            let outcome = repair(&parking_lot::Mutex::new(&mut world.applier), None, || ());
+            assert_eq!(outcome.unwrap().unrepairable.map(|it| it.0), Some(RegionId(9)));
+            assert_eq!(rebuilding(&world.directory()), [RegionId(1)]);
+        }
+        rebuild(&mut world);
+        assert!(serves(&world, 1) && serves(&world, 9));
+        assert_eq!([world.get("g"), world.get("x")].map(Option::unwrap), ["value", "value"]);
+        let lost = world.engine.get(Cf::Data, b"n");
+        assert!(matches!(lost, Err(EngineError::Damaged { .. })), "{lost:?}");
+    }
 }

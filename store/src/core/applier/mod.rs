@@ -83,6 +83,8 @@ pub struct Applier {
     pub(super) slots: HashMap<RegionId, AppliedRegion, FixedState>,
     /// Damaged ranges that the engine is excising now.
     pub(super) excising: Vec<Damage>,
+    /// Contained damage that is not reported yet.
+    pub(super) findings: Vec<super::quarantine::DamageFinding>,
 }
 
 /// What one call of [`Applier::apply`] has gathered and not written yet.
@@ -141,7 +143,13 @@ impl Applier {
     /// Creates an applier without regions.
     pub(super) fn empty(engine: Arc<dyn Engine>, store: StoreId) -> Self {
         let directory = Arc::new(RegionDirectory::new(store));
-        Self { engine, directory, slots: HashMap::default(), excising: Vec::new() }
+        Self {
+            engine,
+            directory,
+            slots: HashMap::default(),
+            excising: Vec::new(),
+            findings: Vec::new(),
+        }
     }
 
     /// What this applier keeps up to date.

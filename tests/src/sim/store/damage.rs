@@ -25,14 +25,17 @@ impl StoreRole {
         if host.cx.is(Mutant::ExcisedWithoutQuarantine) {
             return host.disk.excise(&damage);
         }
-        if let Some(damage) = self.excising.take() {
+        if let Some(damage) = self.excising.pop() {
             host.disk.excise(&damage)?;
             self.applier.excised(&damage);
             return Ok(());
         }
-        let Containment::Quarantined(regions) = self.applier.contain(&damage)? else {
+        let Containment { quarantined: regions, excise, .. } =
+            self.applier.contain(&damage, None)?;
+        self.applier.take_findings();
+        if excise.is_empty() {
             return Ok(());
-        };
+        }
         host.cx.note(format_args!("{} quarantines {regions:?}", host.node));
         host.cx.quarantined += regions.len() as u64;
         if host.cx.is(Mutant::QuarantineNotDurable) {
@@ -41,7 +44,7 @@ impl StoreRole {
             host.disk.write_synced(batch)?;
         }
         host.mail.extend(regions.into_iter().map(|group| RaftEvent::Wake { group }));
-        self.excising = Some(damage);
+        self.excising = excise;
         Ok(())
     }
 }

@@ -91,7 +91,7 @@ pub(crate) struct StoreRole {
     /// Reports that wait until the one before is answered: a stream keeps their order.
     reports: VecDeque<StoreReport>,
     /// Damage whose replicas are quarantined and that is excised next.
-    excising: Option<Damage>,
+    excising: Vec<Damage>,
 }
 
 /// Who the store with that disk is.
@@ -149,7 +149,7 @@ impl StoreRole {
             reports_to: NodeId(MEMBERS + 1),
             asked: BTreeMap::new(),
             reports: VecDeque::new(),
-            excising: None,
+            excising: Vec::new(),
         };
         Ok((role, groups))
     }
