@@ -1,11 +1,11 @@
 //! Reports of what is wrong with a machine: those that come in, and this member's own.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use quorate_consensus::engine::{Engine, EngineError};
+use quorate_consensus::engine::EngineError;
 use quorate_consensus::node::Monitor;
 use quorate_proto::wire::placement::conditions_client::ConditionsClient;
 use quorate_proto::wire::placement::conditions_server::Conditions;
@@ -20,8 +20,6 @@ use super::cluster::ServiceContext;
 pub(super) const RESERVE_BYTES: u64 = 64 << 20;
 /// How long a report may take.
 const PATIENCE: Duration = Duration::from_secs(4);
-/// Interval between two looks at the damage that the engine has met.
-const DAMAGE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The service.
 pub(crate) struct ConditionsService(pub(crate) Arc<ServiceContext>);
@@ -39,19 +37,6 @@ impl Conditions for ConditionsService {
 /// Tells the leader whatever there is to tell. Never ends.
 pub(super) async fn keep_reporting(cluster: Arc<ServiceContext>, monitor: Arc<Monitor>) {
     monitor.keep_reporting(|report| send(&cluster, report, true)).await;
-}
-
-/// Reports damaged files as a condition. The member keeps serving from its state in memory, which is
-/// intact, so that it can be replaced without losing the quorum.
-pub(super) async fn watch_for_damage(engine: Weak<dyn Engine>, monitor: Arc<Monitor>) {
-    while let Some(engine) = engine.upgrade() {
-        let Ok(found) = tokio::task::spawn_blocking(move || engine.damage()).await else { return };
-        let text = found.first().map(|damage| {
-            format!("has a damaged file ({}); run `quorate member replace`", damage.reason)
-        });
-        monitor.set_damage("files", text);
-        tokio::time::sleep(DAMAGE_INTERVAL).await;
-    }
 }
 
 /// Tells the other members why this one ends: its own log takes nothing any more.

@@ -10,6 +10,7 @@ use quorate_consensus::node::security::Security;
 use quorate_consensus::node::{
     Addresses, ApplyOutcome, Installed, Machine, Replies, SnapshotSource,
 };
+use quorate_consensus::view::GroupView;
 use quorate_proto::tls::Dialer;
 use quorate_proto::wire::peer::Whereabouts;
 use quorate_proto::{NodeId, PeerId, RegionId};
@@ -51,6 +52,7 @@ pub(crate) struct StateMachine {
     applied: AppliedStatus,
     events: DriverEvents,
     security: Arc<Security>,
+    view: Arc<GroupView>,
 }
 
 impl StateMachine {
@@ -62,7 +64,8 @@ impl StateMachine {
         cluster: &ServiceContext,
     ) -> Self {
         let (events, security) = (cluster.events.clone(), Arc::clone(&cluster.security));
-        Self { engine, state, version: 0, applied, events, security }
+        let view = Arc::clone(&cluster.local.view);
+        Self { engine, state, version: 0, applied, events, security, view }
     }
 
     fn enforce_roles(&self) {
@@ -98,6 +101,7 @@ impl Machine for StateMachine {
     fn install(&mut self, install: Install) -> Result<Installed, EngineError> {
         let loaded = self.applied.install(self.engine.as_ref(), install)?;
         self.state.write().replace(loaded);
+        self.view.set_quarantined(false);
         self.enforce_roles();
         Ok(Installed { members: self.applied.raft(), merged: Vec::new() })
     }

@@ -12,6 +12,7 @@ mod cluster;
 mod conditions;
 mod consistency;
 mod control;
+mod damage;
 mod disk;
 mod follow;
 mod founding;
@@ -171,7 +172,8 @@ async fn member(
     security.report_to(node.monitor());
     node.watch_machine(&engine, &config.data, conditions::RESERVE_BYTES)
         .map_err(|error| PlacementError::System { what: "watch the machine", error })?;
-    tokio::spawn(conditions::watch_for_damage(Arc::downgrade(&engine), Arc::clone(node.monitor())));
+    let (files, raft) = (Arc::downgrade(&engine), Arc::downgrade(&node));
+    tokio::spawn(damage::watch(files, Arc::downgrade(&cluster), raft));
     cluster.attach(Arc::clone(&node));
     let checks = consistency::MemberChecks::new(&cluster, &engine, checks, node.monitor());
     tracing::info!(member = %me.name, address = %me.address, "placement member started");

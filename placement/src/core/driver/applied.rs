@@ -86,7 +86,11 @@ impl AppliedStatus {
         }
         let Some(bytes) = engine.get(Cf::Meta, APPLIED)? else { return Ok(None) };
         let applied = Self::from_wire(decode("the record of what is applied", bytes)?)?;
-        Ok(Some((applied, ClusterState::load(engine)?)))
+        match ClusterState::load(engine) {
+            // Without its state a member cannot apply entries, so it cannot wait for a snapshot either.
+            Err(EngineError::Damaged { reason, .. }) => Err(corrupt("placement's state", reason)),
+            state => Ok(Some((applied, state?))),
+        }
     }
 
     /// Adds the record of it to a batch.
@@ -193,7 +197,7 @@ impl AppliedStatus {
     }
 
     fn finish_install(&self, engine: &dyn Engine, file: &str) -> Result<(), EngineError> {
-        engine.ingest(file, b"", b"").map_err(|error| {
+        replace_state(engine, file).map_err(|error| {
             // The log was replaced with the mark, so the snapshot cannot simply be discarded.
             let is_lost =
                 matches!(error, EngineError::NotStaged { .. } | EngineError::BadStaged { .. });
@@ -219,6 +223,21 @@ impl AppliedStatus {
         let members = members(wire.members);
         let members = members.map_err(|error| corrupt("its list of members", error))?;
         Ok(Self { index: LogIndex(wire.index), term: Term(wire.term), members })
+    }
+}
+
+/// Ingests a snapshot's file. It replaces all keys, so damaged ones can be excised.
+fn replace_state(engine: &dyn Engine, file: &str) -> Result<(), EngineError> {
+    let mut damaged = engine.damage();
+    // Each attempt reveals only the first damaged file.
+    loop {
+        damaged.iter().try_for_each(|damage| engine.excise(damage))?;
+        let result = engine.ingest(file, b"", b"");
+        let excised = std::mem::replace(&mut damaged, engine.damage());
+        let can_retry = !damaged.is_empty() && damaged != excised;
+        if !can_retry || !matches!(result, Err(EngineError::Damaged { .. })) {
+            return result;
+        }
     }
 }
 
