@@ -64,7 +64,7 @@ use bytes::Bytes;
 
 pub use self::batch::{Op, WriteBatch};
 pub use self::brief::Brief;
-pub use self::damage::{Damage, ScrubStep};
+pub use self::damage::{Damage, LogDamageHandler, ScrubStep};
 pub use self::error::EngineError;
 pub use self::family::Cf;
 pub use self::memory::MemoryEngine;
@@ -324,6 +324,9 @@ pub trait Engine: Reader + Send + Sync + 'static {
     /// # Errors
     /// [`EngineError::Damaged`]: retry with the current list. Otherwise as [`Engine::write`].
     fn excise(&self, damage: &Damage) -> Result<(), EngineError>;
+
+    /// Sets the handler for damaged blocks of [`Cf::Raft`]. Only the first call has an effect.
+    fn on_log_damage(&self, _handler: LogDamageHandler) {}
 
     /// Verifies the checksums of about `budget_bytes` of SST files on disk, continuing where the
     /// last call ended. Findings in [`Cf::REGIONAL`] appear in [`Engine::damage`].

@@ -26,9 +26,9 @@ use super::rocks_stage::{self, RocksStage};
 use super::row_cache::RowCache;
 use super::synced::SyncedFile;
 use super::{
-    Cf, Damage, Engine, EngineError, EngineStats, Op, Reader, Resumed, RocksOptions, ScrubStep,
-    Stage, SyncNumbers, WriteBatch, check_staged_name, rocks_excise, rocks_ingest, rocks_list,
-    rocks_reclaim, rocks_scrub, rocks_size,
+    Cf, Damage, Engine, EngineError, EngineStats, LogDamageHandler, Op, Reader, Resumed,
+    RocksOptions, ScrubStep, Stage, SyncNumbers, WriteBatch, check_staged_name, rocks_excise,
+    rocks_ingest, rocks_list, rocks_reclaim, rocks_scrub, rocks_size,
 };
 
 /// Bytes that RocksDB adds to a change of a batch, at most: tag, family and two lengths.
@@ -365,6 +365,10 @@ impl Engine for RocksEngine {
 
     fn excise(&self, damage: &Damage) -> Result<(), EngineError> {
         rocks_excise::excise(self, damage)
+    }
+
+    fn on_log_damage(&self, handler: LogDamageHandler) {
+        let _ = self.shared.damage.log_handler.set(handler);
     }
 
     fn scrub(&self, budget_bytes: u64) -> Result<ScrubStep, EngineError> {

@@ -6,8 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
 use rocksdb::{ColumnFamily, LiveFile, properties};
@@ -19,7 +20,7 @@ use super::rocks_lost::{self, LostRanges};
 use super::rocks_scrub::ScrubCursor;
 use super::rocks_suspects::{self, SuspectQueue, named_file};
 use super::sst::{self, DataBlock, SstFile};
-use super::{Cf, Damage, EngineError, RocksEngine};
+use super::{Cf, Damage, EngineError, LogDamageHandler, RocksEngine};
 
 /// Examinations that may find nothing in a file on which RocksDB keeps failing, before the engine
 /// gives up. Only a restart makes RocksDB open a file anew.
@@ -34,6 +35,10 @@ const STALL_LIMITS: [(&str, &str, &str); 4] = [
 /// Below so many files in level 0, the default limits do not slow writers down.
 const UNSTALLED_FILES: u64 = 20;
 
+/// How often, and how far apart, the owner of the Raft log is asked to replace a damaged block's keys.
+const LOG_ATTEMPTS: u32 = 50;
+const LOG_PAUSE: Duration = Duration::from_millis(100);
+
 /// What an engine knows about damage. Lock order: `scrub`, `findings`, `write_gate`.
 #[derive(Default)]
 pub(super) struct DamageTracker {
@@ -43,6 +48,7 @@ pub(super) struct DamageTracker {
     pub(super) findings: Mutex<DamageFindings>,
     pub(super) excised: ExcisedRanges,
     pub(super) lost: LostRanges,
+    pub(super) log_handler: OnceLock<LogDamageHandler>,
     /// Shared by writers; exclusive while a range is copied forward.
     pub(super) write_gate: RwLock<()>,
 }
@@ -285,6 +291,7 @@ fn record(
         (DamagedPart::Whole(_), _) => rocks_excise::rewrite(shared, file.number)?,
         (DamagedPart::Blocks(blocks), Some(cf)) if !is_regional => {
             rocks_excise::copy_forward(engine, cf, file, blocks)?
+                || (cf == Cf::Raft && drop_log_blocks(engine, file, blocks)?)
         }
         (DamagedPart::Blocks(_), _) => false,
     };
@@ -300,6 +307,23 @@ fn record(
         return Err(EngineError::Corrupt { what: file.path.display().to_string(), reason });
     }
     Ok(())
+}
+
+/// Has the owner of the Raft log replace the keys of damaged blocks, then drops those. Returns whether it did.
+fn drop_log_blocks(
+    engine: &RocksEngine,
+    file: &LiveSst,
+    blocks: &[DataBlock],
+) -> Result<bool, EngineError> {
+    let Some(handler) = engine.shared.damage.log_handler.get() else { return Ok(false) };
+    for _ in 0..LOG_ATTEMPTS {
+        blocks.iter().for_each(|block| handler(&block.start));
+        std::thread::sleep(LOG_PAUSE);
+        if rocks_excise::copy_forward(engine, Cf::Raft, file, blocks)? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Restores the limits of the families that have no damage and whose compactions have caught up.

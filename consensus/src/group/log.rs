@@ -216,6 +216,19 @@ impl GroupLog {
         Ok(())
     }
 
+    /// Truncates all applied entries and writes the other records before them again, so that no stored key
+    /// below the first unapplied entry is needed any more. Reads nothing.
+    pub(crate) fn rewrite_applied(&mut self, batch: &mut WriteBatch) {
+        if self.applied.0 == 0 || self.truncate(self.applied.0, batch).is_err() {
+            return;
+        }
+        let (group, (index, term)) = (self.group, self.truncated);
+        let (start, end) = (records::group_bounds(group).0, records::entry_key(group, index + 1));
+        batch.delete_range(Cf::Raft, start, end);
+        records::put_truncated(group, index, term, batch);
+        records::put_hard_state(group, &self.hard, batch);
+    }
+
     /// Replaces the whole log by "everything up to the snapshot".
     pub(crate) fn restore(
         &mut self,

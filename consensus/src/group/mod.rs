@@ -127,6 +127,7 @@ pub(crate) struct RaftGroup<T> {
     awaited: u64,
     /// From the leader: every member has the log up to here.
     safe_truncate: u64,
+    is_log_damaged: bool,
     /// Members that have been quiet, and since when; of a leader only.
     quiet: BTreeMap<u64, Instant>,
     /// What members have applied, as each of them said last; of a leader only. Who is missing has
@@ -213,6 +214,7 @@ impl<T> RaftGroup<T> {
             writing: None,
             awaited: 0,
             safe_truncate: 0,
+            is_log_damaged: false,
             quiet: BTreeMap::new(),
             applied_there: BTreeMap::new(),
             opened: context.now,

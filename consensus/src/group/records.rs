@@ -185,6 +185,11 @@ pub(crate) fn entry_term(group: RegionId, value: &[u8]) -> Result<u64, BadRecord
         .ok_or(BadRecord { group, what: "log entry" })
 }
 
+/// Returns the group that a key belongs to.
+pub(crate) fn group_of(key: &[u8]) -> Option<RegionId> {
+    key.first_chunk().map(|id| RegionId(u64::from_be_bytes(*id)))
+}
+
 /// The index in an entry's key.
 pub(crate) fn entry_index(key: &[u8]) -> Option<u64> {
     Some(u64::from_be_bytes(key.get(9..17)?.try_into().ok()?))

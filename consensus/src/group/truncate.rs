@@ -25,6 +25,11 @@ impl<T> RaftGroup<T> {
         if self.node.store().bytes() > QUIESCENT_BYTES { self.lowest_match() } else { 0 }
     }
 
+    /// Has the next write truncate all applied entries. A member that still needs them gets a snapshot.
+    pub(crate) fn log_damaged(&mut self) {
+        self.is_log_damaged = true;
+    }
+
     /// The smallest index up to which every member has the log, or will once a snapshot that is
     /// under way is there.
     fn lowest_match(&self) -> u64 {
@@ -67,6 +72,10 @@ impl<T> RaftGroup<T> {
         effects: &mut Effects<T>,
         batch: &mut WriteBatch,
     ) {
+        // During an installation the log in memory is ahead of the engine.
+        if std::mem::take(&mut self.is_log_damaged) && !self.is_installing() {
+            self.node.mut_store().rewrite_applied(batch);
+        }
         let options = context.options;
         let log = self.node.store();
         let (applied, first, bytes) = (log.applied_index(), log.truncated_index(), log.bytes());

@@ -92,6 +92,12 @@ pub enum RaftEvent<T> {
         /// The group.
         group: RegionId,
     },
+    /// A block of the group's log is damaged on disk: truncate all applied entries, and write the hard state
+    /// again from memory.
+    LogDamaged {
+        /// The group.
+        group: RegionId,
+    },
     /// Hand leadership over.
     TransferLeader {
         /// Of which group.

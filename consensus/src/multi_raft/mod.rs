@@ -170,6 +170,9 @@ impl<T> MultiRaft<T> {
                 group.count_beats(context);
                 group.wake();
             }),
+            RaftEvent::LogDamaged { group } => {
+                self.with(group, now, |group, _, _| group.log_damaged());
+            }
             RaftEvent::TransferLeader { group, to } => {
                 self.with(group, now, |group, context, _| group.transfer(to, context));
             }

@@ -53,6 +53,7 @@ pub use crate::snapshot::{SnapshotOptions, SnapshotProgress, SnapshotSource};
 pub use crate::worker::{ApplyOutcome, ApplyProgress, Installed, Machine};
 
 use crate::engine::{Engine, EngineError};
+use crate::group::records;
 use crate::liveness::Vouched;
 use crate::multi_raft::{GroupMember, MultiRaft, NewGroup, RaftEvent, RaftOptions};
 use crate::quiescence::QuiescentGroups;
@@ -142,6 +143,12 @@ impl<T: Send + 'static> Node<T> {
         let witness = Witness::open(&engine, options.incarnation, Arc::downgrade(&report));
         let witness = Arc::new(witness.map_err(std::io::Error::other)?);
         runtime.spawn(witness.clone().keep_saving());
+        let owners = Arc::downgrade(&mailboxes);
+        engine.on_log_damage(Box::new(move |key| {
+            if let Some((owners, group)) = owners.upgrade().zip(records::group_of(key)) {
+                owners.hint(group, RaftEvent::LogDamaged { group });
+            }
+        }));
         let told = mailboxes.clone();
         let links = Arc::new(Links::new(
             identity,

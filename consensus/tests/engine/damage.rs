@@ -354,6 +354,24 @@ fn damage_in_a_truncated_part_of_the_log_is_harmless() {
 }
 
 #[test]
+fn a_damaged_block_of_the_log_is_dropped_once_its_owner_has_truncated_it() {
+    let (_folder, engine, file) = one_file(Cf::Raft);
+    let (sender, damaged) = std::sync::mpsc::channel();
+    engine.on_log_damage(Box::new(move |key| _ = sender.send(key.to_vec())));
+    flip(&file, |size| size / 2);
+    std::thread::scope(|scope| {
+        let scrubbed = scope.spawn(|| scrub(&engine));
+        let first = damaged.recv_timeout(Duration::from_secs(60)).unwrap();
+        assert!((key(400)..key(600)).contains(&first));
+        let mut batch = WriteBatch::new();
+        batch.delete_range(Cf::Raft, key(0), key(900));
+        engine.write(batch).unwrap();
+        scrubbed.join().unwrap().unwrap();
+    });
+    assert_eq!(count(&engine, Cf::Raft, Direction::Reverse), Ok(100));
+}
+
+#[test]
 fn a_pass_of_the_scrub_covers_all_files_and_bypasses_the_cache() {
     let (_folder, engine, _) = one_file(Cf::Data);
     Cf::ALL[..2].iter().chain(&Cf::ALL[3..]).for_each(|cf| put(&engine, *cf, 0..KEYS));

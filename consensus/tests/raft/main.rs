@@ -30,6 +30,7 @@ scripts!(
     a_leader_is_lost_in_a_joint_configuration,
     a_leader_without_a_vote_confirms_no_read,
     a_learner_asks_for_its_leader,
+    a_damaged_log_is_truncated_to_the_applied_index,
     a_log_that_lost_entries_is_rebuilt,
     a_lost_quorum_is_told,
     a_pair_is_promoted,

@@ -29,6 +29,7 @@
 //! slow applying N · apply N           entries are applied only at `apply`, and N waits for that
 //! flow N                              writes and entries wait no more
 //! quarantine N rG                     the state machine has found its data damaged
+//! damage-log N rG                     the engine has found a damaged block in the log
 //! copy-disk N · restore-disk N        the disk goes back to a copy, while N is stopped
 //! older N                             it does not say how far it has applied
 //! manual · auto              nothing moves by itself · everything comes to rest after each command
@@ -220,6 +221,9 @@ impl Runner {
             ["lose", "snapshots"] => cluster.send_snapshots(false),
             ["slow", "installs", node] => cluster.host(number(node)).installs_slowly = true,
             ["slow", "applying", node] => cluster.host(number(node)).applies_slowly = true,
+            ["damage-log", node, id] => {
+                cluster.step(number(node), RaftEvent::LogDamaged { group: RegionId(group(id)) });
+            }
             ["quarantine", node, id] => {
                 cluster.host(number(node)).groups[&group(id)].view.set_quarantined(true);
                 cluster.step(number(node), RaftEvent::Wake { group: RegionId(group(id)) });

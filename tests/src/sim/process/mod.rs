@@ -196,6 +196,7 @@ impl Process {
             | E::Read { group, .. }
             | E::RenewLease { group }
             | E::Wake { group }
+            | E::LogDamaged { group }
             | E::TransferLeader { group, .. }
             | E::Destroy { group, .. }
             | E::Applied { group, .. }
