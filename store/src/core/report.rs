@@ -8,6 +8,8 @@
 //! counts as known; a broken stream starts anew with [`Reporter::restart`]. Of the replicas that
 //! others lead, a few are named each time.
 //!
+//! A quarantined replica serves nothing, so it is not reported as a leader.
+//!
 //! How far snapshots are only the sending side of the process knows: [`add_snapshots`].
 
 use std::collections::BTreeMap;
@@ -107,12 +109,20 @@ impl Reporter {
 
     /// What to send now. Costs a look at every region: call it on a timer.
     pub fn report(&mut self, directory: &RegionDirectory, now: Instant) -> Regions {
-        let full = !std::mem::replace(&mut self.started, true);
+        let all = directory.all();
+        // Only a full report withdraws a claim to lead, and no intact replica may be left to make a new one.
+        let withdraws =
+            all.iter().any(|it| it.view().is_quarantined() && self.sent.contains_key(&it.id()));
+        let full = !std::mem::replace(&mut self.started, true) || withdraws;
         let mut led = BTreeMap::new();
         let mut reports = Vec::new();
-        let all = directory.all();
         for local in &all {
             let before = self.sent.remove(&local.id());
+            if local.view().is_quarantined() {
+                // If the quarantine has only just begun, the next report withdraws the claim.
+                led.extend(before.filter(|_| !full).map(|before| (local.id(), before)));
+                continue;
+            }
             let Some((sent, report)) = look(local, before, full, now) else { continue };
             led.insert(local.id(), sent);
             reports.extend(report);
@@ -131,7 +141,7 @@ impl Reporter {
     /// What to send at once about one region: it was split, or its leader or its replicas changed. Nothing before
     /// the first full report, which will have it.
     pub fn report_one(&mut self, local: &LocalRegion, now: Instant) -> Option<RegionReport> {
-        if !self.started {
+        if !self.started || local.view().is_quarantined() {
             return None;
         }
         let before = self.sent.remove(&local.id());

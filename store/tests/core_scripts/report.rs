@@ -58,6 +58,21 @@ fn a_stream_starts_with_everything_and_goes_on_with_changes() {
 }
 
 #[test]
+fn a_quarantined_leader_withdraws_its_claim_to_lead() {
+    let mut world = World::new(vec![region(1, "", "m"), region(2, "m", "")]);
+    let (directory, mut reporter) = (world.directory(), Reporter::new());
+    world.lead(1);
+    world.lead(2);
+    assert_eq!(ids(&reporter.report(&directory, NOW).reports), [1, 2]);
+    assert_eq!(world.applier.quarantine(RegionId(1)), Ok(true));
+    assert_eq!(reporter.report_one(&world.local(1), NOW), None);
+    let withdrawal = reporter.report(&directory, NOW);
+    assert_eq!((withdrawal.full, ids(&withdrawal.reports)), (true, vec![2]));
+    let next = reporter.report(&directory, NOW);
+    assert!(!next.full && next.reports.is_empty());
+}
+
+#[test]
 fn the_least_traffic_is_reported_once_and_writes_by_the_leader_alone() {
     let mut world = World::new(vec![region(1, "", "m"), region(2, "m", "")]);
     let directory = world.directory();

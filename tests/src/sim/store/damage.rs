@@ -3,6 +3,7 @@
 
 use quorate_consensus::engine::{Cf, Engine, EngineError, WriteBatch};
 use quorate_consensus::multi_raft::RaftEvent;
+use quorate_proto::RegionId;
 use quorate_store::core::keys;
 use quorate_store::core::quarantine::{Containment, rebuilding};
 
@@ -15,6 +16,12 @@ impl StoreRole {
     /// Returns true if the store has damage, or replicas that wait for a rebuild.
     pub(crate) fn is_damaged(&self, disk: &dyn Engine) -> bool {
         !disk.damage().is_empty() || !rebuilding(&self.directory).is_empty()
+    }
+
+    /// Quarantines a replica that a consistency check has found to differ.
+    pub(crate) fn rebuild(&mut self, group: RegionId, host: &mut Host<'_>) {
+        self.applier.quarantine(group).expect("a healed disk takes writes");
+        host.mail.push(RaftEvent::Wake { group });
     }
 
     pub(crate) fn repair(&mut self, host: &mut Host<'_>) -> Result<(), EngineError> {

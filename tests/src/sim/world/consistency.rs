@@ -1,5 +1,5 @@
 //! Consistency checks. They run one after another through all the trouble, and none may find a
-//! difference. At rest one replica is then made to diverge, and exactly that one must be found.
+//! difference. At rest one replica is then made to diverge, and exactly that one must be found and rebuilt.
 //!
 //! Markers go through the simulated logs; checksums reach the verdict without a network.
 
@@ -15,12 +15,15 @@ use quorate_consensus::multi_raft::GroupMember;
 use quorate_proto::wire::consistency::{CheckReport, StateChecksum};
 use quorate_proto::{NodeId, Peer, Region, RegionId, Role};
 use quorate_store::core::keys::PLAIN;
+use quorate_store::core::quarantine::rebuilding;
 
 use super::World;
 use crate::sim::agenda::MS;
 
 /// How long a check waits for checksums.
 const TIMEOUT: u64 = 500 * MS;
+/// How long a rebuild may take in a world at rest.
+const REBUILD_TIMEOUT: u64 = 60_000 * MS;
 /// Minimum time between the starts of two checks.
 const PAUSE: u64 = 50 * MS;
 /// Checks that may be incomplete in a world at rest before one has to reach a verdict.
@@ -65,7 +68,7 @@ impl World {
         }
     }
 
-    /// Adds a stray entry to one replica, expects a check to name it, and removes the entry again.
+    /// Adds a stray entry to one replica, expects a check to name it, and has it rebuilt.
     pub(super) fn finds_divergence(&mut self) {
         let mut led = self.led_regions();
         led.retain(|(_, region)| {
@@ -86,10 +89,8 @@ impl World {
             },
         );
         let Some(key) = stray else { return };
-        let (node, mut put, mut delete) =
-            (victim.store.into(), WriteBatch::new(), WriteBatch::new());
-        put.put(family, key.clone(), vec![b'x', PLAIN]);
-        delete.delete(family, key);
+        let (node, mut put) = (victim.store.into(), WriteBatch::new());
+        put.put(family, key, vec![b'x', PLAIN]);
 
         self.until(2 * TIMEOUT, "the end of a check", |it| it.cx.consistency.running.is_none());
         self.cx.note(format_args!("{} of {} diverges in {family:?}", victim.id, region.id));
@@ -101,7 +102,11 @@ impl World {
             }
             other => self.cx.checks.fail(|| format!("{} diverged; found {other:?}", victim.id)),
         }
-        self.processes[&node].disk.write_synced(delete).expect("a healed disk takes writes");
+        let process = self.processes.get_mut(&node).expect("it has a replica");
+        process.with_store(&mut self.cx, |store, host| store.rebuild(region.id, host));
+        self.until(REBUILD_TIMEOUT, "the rebuild of a divergent replica", |world| {
+            world.stores().all(|store| rebuilding(&store.directory).is_empty())
+        });
         self.cx.consistency.injected = None;
         let verdict = self.check_at_rest(region.id);
         if verdict != Some(ConsistencyVerdict::Consistent) {
