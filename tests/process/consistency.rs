@@ -67,6 +67,14 @@ async fn cluster_with_data(placements: usize) -> Cluster {
     cluster
 }
 
+/// Waits until every store counts so many unresolved regions. Followers hear a verdict after the command.
+fn await_unresolved(cluster: &Cluster, regions: u64) {
+    until("all stores know the verdict", PATIENCE, || {
+        let counts: Vec<_> = cluster.stores.iter().map(|store| metric(store, UNRESOLVED)).collect();
+        counts.iter().all(|count| *count == regions).then_some(()).ok_or(format!("{counts:?}"))
+    });
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_divergent_minority_is_found_in_every_kind_of_data() {
     let mut cluster = cluster_with_data(1).await;
@@ -98,7 +106,13 @@ async fn a_divergent_minority_is_found_in_every_kind_of_data() {
         assert!(row["note"].as_str().unwrap().contains(&format!("({part})")), "{row}");
         let region = format!("of {} ", row["region"].as_str().unwrap());
         event(&cluster, "replica-diverged", &[&format!("{store} "), &region, part]).await;
-        expect(&cluster, &format!("--key {key}"), 0, "consistent");
+        // The event precedes the quarantine, so one more check can find the same difference.
+        until("the replica is rebuilt", PATIENCE, || {
+            match check(&cluster, &format!("--key {key}"), 3) {
+                (0, _) => Ok(()),
+                (_, rows) => Err(format!("{rows:?}")),
+            }
+        });
     }
 }
 
@@ -112,7 +126,7 @@ async fn the_schedule_raises_an_alert_for_replicas_without_a_majority() {
     assert!(events.iter().all(|event| event.kind != "replica-diverged"), "{events:?}");
     ask(&cluster, "settings set consistency.interval_ms=0").with_code(0);
     let region = expect(&cluster, "--key b", 2, "unresolved")["region"].clone();
-    assert!(cluster.stores.iter().all(|store| metric(store, UNRESOLVED) == 1));
+    await_unresolved(&cluster, 1);
     until("the status names the region", PATIENCE, || {
         let ran = ask(&cluster, "status -o plain");
         let named = format!("without a majority ({})", region.as_str().unwrap());
@@ -123,7 +137,7 @@ async fn the_schedule_raises_an_alert_for_replicas_without_a_majority() {
     let client = cluster.client().await;
     crate::retried("a put", PATIENCE, || client.put("b", "three")).await;
     expect(&cluster, "--key b", 0, "consistent");
-    assert!(cluster.stores.iter().all(|store| metric(store, UNRESOLVED) == 0));
+    await_unresolved(&cluster, 0);
     event(&cluster, "replicas-differ-ended", &["agrees again"]).await;
 
     cluster.stores[2].kill();

@@ -191,10 +191,12 @@ async fn no_damaged_file_causes_a_wrong_answer_or_a_lost_write() {
         subject.verify(&trial).await;
 
         let victim = subject.victim(is_store);
+        // In this order, the log of a process that has ended is complete.
+        let is_running = !has_ended(pid);
         let log = victim.log_text().split_off(log_length);
         assert!(!log.contains("panicked"), "{trial}: {log}");
         let has_served = log.contains("serving") || log.contains("member started");
-        let outcome = if !has_ended(pid) {
+        let outcome = if is_running {
             if log.contains("damage") { "reported" } else { "served" }
         } else if refused && !has_served {
             assert_eq!(victim.ended(PATIENCE).code(), Some(1), "{trial}: {log}");

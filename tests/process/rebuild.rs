@@ -1,5 +1,7 @@
 //! Damaged SST files cost only the affected replicas, which are rebuilt in place.
 
+use std::fs::OpenOptions;
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use bytes::Bytes;
@@ -8,6 +10,7 @@ use rand::rngs::SmallRng;
 use rand::{RngCore as _, SeedableRng as _};
 
 use crate::conditions::{PATIENCE, event, metric};
+use crate::retried;
 
 const KEYS_PER_REGION: usize = 600;
 
@@ -30,6 +33,11 @@ async fn filled(stores: usize) -> Cluster {
     cluster.quorate(&["scheduler", "pause", "balance-leader"]).with_code(0);
     cluster.client().await.batch_put(pairs()).await.unwrap();
     cluster.quorate(&["region", "split", "b"]).with_code(0);
+    // A store that is stopped before it has the data could get it as a snapshot of either region.
+    until("all replicas have the data", PATIENCE, || {
+        let ran = cluster.quorate(&["region", "check", "all"]);
+        if ran.code == 0 { Ok(()) } else { Err(ran.stdout + &ran.stderr) }
+    });
     cluster
 }
 
@@ -38,19 +46,19 @@ fn stop(store: &mut TestProcess) {
     assert!(store.ended(PATIENCE).success());
 }
 
-/// Flips one bit in the stored value of that pair, in every SST file of user data that has it.
-fn flip_bit(folder: &Path, pair: usize) -> usize {
-    let value = &pairs()[pair].1[100..132];
+/// Flips the first bit of `value` in place, in every SST file of a column family that has it.
+fn flip_bit(folder: &Path, family: &str, value: &[u8]) -> usize {
     let find = |bytes: &[u8], part: &[u8]| bytes.windows(part.len()).position(|it| it == part);
     let mut flipped = 0;
     for entry in std::fs::read_dir(folder.join("db")).unwrap() {
         let path = entry.unwrap().path();
-        let Ok(mut bytes) = std::fs::read(&path) else { continue };
+        let Ok(bytes) = std::fs::read(&path) else { continue };
         let is_sst = path.extension().is_some_and(|it| it == "sst");
-        let is_data = is_sst && find(&bytes, b"namedata").is_some();
-        if let Some(at) = find(&bytes, value).filter(|_| is_data) {
-            bytes[at] ^= 1;
-            std::fs::write(&path, bytes).unwrap();
+        let is_of_family = is_sst && find(&bytes, format!("name{family}").as_bytes()).is_some();
+        if let Some(at) = find(&bytes, value).filter(|_| is_of_family)
+            && let Ok(file) = OpenOptions::new().write(true).open(&path)
+        {
+            file.write_all_at(&[bytes[at] ^ 1], at as u64).unwrap();
             flipped += 1;
         }
     }
@@ -58,14 +66,15 @@ fn flip_bit(folder: &Path, pair: usize) -> usize {
 }
 
 /// Restarts a store with a damaged block around that pair.
-fn damage(store: &mut TestProcess, pair: usize) {
+fn damage(store: &mut TestProcess, family: &str, pair: usize) {
+    let value = &pairs()[pair].1[100..132];
     stop(store);
     // A start flushes what it has replayed to SST files.
     until("the pair is in an SST file", PATIENCE, || {
         store.start();
         store.ready(PATIENCE);
         stop(store);
-        (flip_bit(&store.data, pair) > 0).then_some(()).ok_or("not yet".to_owned())
+        (flip_bit(&store.data, family, value) > 0).then_some(()).ok_or("not yet".to_owned())
     });
     store.start();
     store.ready(PATIENCE);
@@ -94,8 +103,8 @@ async fn read_all_from(cluster: &Cluster, store: usize) {
 #[tokio::test(flavor = "multi_thread")]
 async fn two_of_three_stores_with_damaged_blocks_rebuild_their_replicas() {
     let mut cluster = filled(3).await;
-    damage(&mut cluster.stores[0], KEYS_PER_REGION / 2);
-    damage(&mut cluster.stores[1], KEYS_PER_REGION * 3 / 2);
+    damage(&mut cluster.stores[0], "data", KEYS_PER_REGION / 2);
+    damage(&mut cluster.stores[1], "data", KEYS_PER_REGION * 3 / 2);
     let pids: Vec<_> = cluster.stores.iter().map(TestProcess::pid).collect();
 
     // No client reads the damaged blocks: the scrub or a compaction finds them.
@@ -110,7 +119,8 @@ async fn two_of_three_stores_with_damaged_blocks_rebuild_their_replicas() {
     cluster.healthy().await;
     for store in 0..2 {
         read_all_from(&cluster, store).await;
-        assert_eq!(metric(&cluster.stores[store], "quorate_raft_snapshots_received_total"), 1);
+        // A request that crosses the snapshot, or a change of leader, can cause a second one.
+        assert!(metric(&cluster.stores[store], "quorate_raft_snapshots_received_total") >= 1);
     }
     assert_eq!(pids, cluster.stores.iter().map(TestProcess::pid).collect::<Vec<_>>());
 }
@@ -118,7 +128,7 @@ async fn two_of_three_stores_with_damaged_blocks_rebuild_their_replicas() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_that_reads_a_damaged_block_hands_over_and_no_read_fails() {
     let mut cluster = filled(3).await;
-    damage(&mut cluster.stores[0], KEYS_PER_REGION / 2);
+    damage(&mut cluster.stores[0], "data", KEYS_PER_REGION / 2);
     read_all_from(&cluster, 0).await;
     event(&cluster, "data-damaged-ended", &[]).await;
     read_all_from(&cluster, 0).await;
@@ -127,12 +137,60 @@ async fn a_leader_that_reads_a_damaged_block_hands_over_and_no_read_fails() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_single_replica_reports_its_damage_and_serves_the_other_keys() {
     let mut cluster = filled(1).await;
-    damage(&mut cluster.stores[0], KEYS_PER_REGION / 2);
+    damage(&mut cluster.stores[0], "data", KEYS_PER_REGION / 2);
     let damaged = format!("a{:04}", KEYS_PER_REGION / 2);
     let read = cluster.quorate(&["kv", "get", &damaged, "--timeout", "3"]);
     assert!(read.code > 1 && read.stdout.is_empty(), "{read:?}");
     event(&cluster, "data-damaged", &["no other voter"]).await;
     let (key, value) = pairs().remove(0);
     assert!(cluster.client().await.get(key).await.unwrap() == Some(value));
-    assert_ne!(cluster.quorate(&["status"]).code, 0);
+    until("the status names the damage", PATIENCE, || {
+        let ran = cluster.quorate(&["status"]);
+        if ran.code == 2 && ran.stdout.contains("no other voter") {
+            Ok(())
+        } else {
+            Err(ran.stdout)
+        }
+    });
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_damaged_placement_leader_is_rebuilt_and_a_damaged_applied_log_costs_nothing() {
+    let mut cluster =
+        Cluster::start(ClusterShape { placements: 3, ..ClusterShape::default() }).await;
+    // The log is kept for a store that is away.
+    stop(&mut cluster.stores[2]);
+    let client = cluster.client().await;
+    for (key, value) in pairs().into_iter().take(20) {
+        retried("a put", PATIENCE, || client.put(key.clone(), value.clone())).await;
+    }
+
+    // A start flushes the member's state to an SST file, which begins with a data block.
+    let member = &mut cluster.placements[0];
+    stop(member);
+    member.start();
+    member.ready(PATIENCE);
+    until("the state is in an SST file", PATIENCE, || {
+        (flip_bit(&member.data, "data", b"cluster") > 0).then_some(()).ok_or("not yet".to_owned())
+    });
+    damage(&mut cluster.stores[0], "raft", 10);
+    let _ = cluster.quorate(&["placement", "transfer-leader", "1"]);
+
+    event(&cluster, "data-damaged", &["placement-1 ", "waits for a snapshot"]).await;
+    event(&cluster, "data-damaged-ended", &["placement-1 "]).await;
+    assert_ne!(cluster.placement_leader().await, 0);
+    until("the store has dropped the block", PATIENCE, || {
+        let log = cluster.stores[0].log_text();
+        log.contains("replaced a damaged SST file without loss").then_some(()).ok_or(log)
+    });
+    for process in [&mut cluster.placements[0], &mut cluster.stores[0]] {
+        stop(process);
+        process.start();
+    }
+    cluster.stores[2].start();
+    cluster.healthy().await;
+    until("all replicas agree", PATIENCE, || {
+        let ran = cluster.quorate(&["region", "check", "all"]);
+        if ran.code == 0 { Ok(()) } else { Err(ran.stdout + &ran.stderr) }
+    });
 }
