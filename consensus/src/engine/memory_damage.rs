@@ -1,6 +1,7 @@
 //! Simulated damage to the files of a [`MemoryEngine`].
 
 use bytes::Bytes;
+use quorate_proto::KeyRange;
 
 use super::memory::MemoryState;
 use super::{Cf, Damage, Direction, EngineError, MemoryEngine, ScrubStep};
@@ -25,6 +26,12 @@ impl MemoryState {
         self.readable()?;
         let covers = |it: &&Damage| it.cf == cf && *it.start <= *key && is_below(key, &it.end);
         self.damage.iter().find(covers).map_or(Ok(()), |damage| Err(read_error(damage)))
+    }
+
+    /// Fails if damage covers the end of a range, where an ingestion into RocksDB looks for the last key.
+    pub(super) fn check_end(&self, cf: Cf, range: &KeyRange) -> Result<(), EngineError> {
+        let mut inside = self.damage.iter().filter_map(|it| it.inside(cf, range));
+        inside.find(|it| it.end == range.end).map_or(Ok(()), |damage| Err(read_error(&damage)))
     }
 
     /// If a scan of the range meets damage, returns the near edge of that damage and the error.

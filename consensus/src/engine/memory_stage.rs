@@ -76,6 +76,7 @@ impl MemoryState {
         if !parts.is_empty() && !file.iter().all(inside) {
             return Err(EngineError::Unordered { name: name.to_owned() });
         }
+        parts.iter().try_for_each(|(cf, range)| self.check_end(*cf, range))?;
         self.sync()?;
         self.number += 1;
         let mut replaced = Vec::new();

@@ -25,7 +25,13 @@ impl StoreRole {
     }
 
     pub(crate) fn repair(&mut self, host: &mut Host<'_>) -> Result<(), EngineError> {
-        let Some(damage) = host.disk.damage().into_iter().next() else { return Ok(()) };
+        // These include what the installation of a snapshot has met.
+        let found = self.applier.take_findings().into_iter().flat_map(|finding| finding.regions);
+        host.mail.extend(found.map(|group| RaftEvent::Wake { group }));
+        let Some(damage) = host.disk.damage().into_iter().next().or(self.excising.last().cloned())
+        else {
+            return Ok(());
+        };
         if !host.cx.chance(Concern::Disk(host.node), 0.3) {
             return Ok(());
         }
@@ -39,7 +45,6 @@ impl StoreRole {
         }
         let Containment { quarantined: regions, excise, .. } =
             self.applier.contain(&damage, None)?;
-        self.applier.take_findings();
         if excise.is_empty() {
             return Ok(());
         }
@@ -50,7 +55,6 @@ impl StoreRole {
             regions.iter().for_each(|region| batch.delete(Cf::Meta, keys::quarantine(*region)));
             host.disk.write_synced(batch)?;
         }
-        host.mail.extend(regions.into_iter().map(|group| RaftEvent::Wake { group }));
         self.excising = excise;
         Ok(())
     }
