@@ -24,6 +24,9 @@ enum Remote {
     /// Who may read, write, monitor and administer
     #[command(subcommand, after_help = admin::ROLE_HELP)]
     Role(admin::RoleCommand),
+    /// Named keyspaces for clients of API V2: create, list, remove
+    #[command(subcommand)]
+    Keyspace(admin::KeyspaceCommand),
     /// Transactions: a key's versions, who holds which keys, and ending a stuck one
     #[command(subcommand)]
     Txn(txn::Txn),
@@ -169,6 +172,7 @@ pub(crate) fn run(matches: &ArgMatches) -> CliResult {
             Remote::Kv(command) => wait(kv::run(command)),
             Remote::Cert(args) => cert::run(&args),
             Remote::Role(command) => wait(admin::role(command)),
+            Remote::Keyspace(command) => wait(admin::keyspace(command)),
             Remote::Txn(command) => wait(txn::run(command)),
             Remote::Backup(command) => wait(backup::run(command)),
             Remote::Status(args) => wait(admin::status(&args)),

@@ -13,6 +13,7 @@ pub mod checksum;
 pub mod codec;
 pub mod ids;
 pub mod key;
+pub mod keyspace;
 pub mod limits;
 pub mod memcomparable;
 mod recovery;

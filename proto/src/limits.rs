@@ -15,6 +15,8 @@ pub const KNOWN_VERSION: u32 = 11;
 pub const SPARSE_FEEDS_SINCE: u32 = 10;
 /// The first cluster version with consistency checks: older processes compute no checksums.
 pub const CONSISTENCY_SINCE: u32 = 11;
+/// The first cluster version with named keyspaces: older placement members cannot apply their commands.
+pub const KEYSPACES_SINCE: u32 = 11;
 /// Since when there are roles, restores and recovery: older stores would serve whoever asks, and older
 /// members of placement would drop the rules.
 pub const OPERATIONS_SINCE: u32 = 9;

@@ -1,12 +1,15 @@
 //! `quorate role`: who may do what.
 
 use quorate_proto::access::RoleGrant;
+use quorate_proto::keyspace;
 use quorate_proto::wire::access::{RoleBinding, RoleChange};
+use quorate_proto::wire::placement::KeyspaceEntry;
+use quorate_proto::wire::placement::keyspace_entry::State;
 use serde_json::json;
 
 use super::common::AdminArgs;
 use crate::exit::{CliFailure, CliResult, Code};
-use crate::output::{self, Table};
+use crate::output::{self, Format, Table};
 
 pub(crate) const ROLE_HELP: &str = "\
 A grant is NAME=ROLE or NAME=ROLE:PREFIX, where NAME stands in a client's certificate:
@@ -15,7 +18,9 @@ A grant is NAME=ROLE or NAME=ROLE:PREFIX, where NAME stands in a client's certif
   monitor  see status, events, metrics and the console
   admin    everything
 Without grants, every client may do everything. From the first one on, only what is granted:
-  quorate role grant admin=admin shop=write:shop/";
+  quorate role grant admin=admin shop=write:shop/
+With --keyspace, a grant covers the raw and the transactional keys of that keyspace:
+  quorate role grant shop=write --keyspace shop";
 
 #[derive(Clone, Debug, clap::Subcommand)]
 pub(crate) enum RoleCommand {
@@ -41,8 +46,34 @@ pub(crate) struct GrantArgs {
     /// Such as shop=write:shop/
     #[arg(required = true, value_name = "NAME=ROLE[:PREFIX]")]
     grants: Vec<RoleGrant>,
+    /// Apply the grants to this keyspace; a PREFIX is then one within it
+    #[arg(long, value_name = "NAME")]
+    keyspace: Option<String>,
     #[command(flatten)]
     common: AdminArgs,
+}
+
+impl GrantArgs {
+    /// Returns the grants as they are stored: one in a keyspace is two, one for each of its prefixes.
+    fn expanded(&self, keyspaces: &[KeyspaceEntry], is_grant: bool) -> CliResult<Vec<RoleGrant>> {
+        let Some(name) = &self.keyspace else { return Ok(self.grants.clone()) };
+        let entry = super::keyspace::find(keyspaces, name)?;
+        if is_grant && entry.state() != State::Enabled {
+            return Err(CliFailure::error(format!("the keyspace {name} is being removed")));
+        }
+        let mut expanded = Vec::new();
+        for grant in &self.grants {
+            let binding = RoleBinding::from(grant);
+            for outer in keyspace::prefixes(entry.id) {
+                let prefix = [outer, binding.prefix.clone()].concat().into();
+                let inner = RoleGrant::try_from(RoleBinding { prefix, ..binding.clone() });
+                expanded.push(inner.map_err(|reason| {
+                    CliFailure::error(format!("{grant} cannot have --keyspace: {reason}"))
+                })?);
+            }
+        }
+        Ok(expanded)
+    }
 }
 
 /// Runs the command.
@@ -56,28 +87,38 @@ pub(crate) async fn role(command: RoleCommand) -> CliResult {
     };
     let placement = common.connection.placement_client().await?;
     let mut answer = placement.roles().await?;
+    let keyspaces = placement.keyspaces().await?;
     let mut change = RoleChange::default();
     match &command {
         RoleCommand::List(_) => {}
         RoleCommand::Clear { yes, .. } => change.clear = *yes,
-        RoleCommand::Grant(args) => change.grant.extend(args.grants.iter().map(Into::into)),
+        RoleCommand::Grant(args) => {
+            change.grant.extend(args.expanded(&keyspaces, true)?.iter().map(Into::into));
+        }
         RoleCommand::Revoke(args) => {
+            let grants = args.expanded(&keyspaces, false)?;
             // A slip of the pen must not pass for a right that is gone.
             let known = &answer.rules.get_or_insert_default().bindings;
-            if let Some(grant) = args.grants.iter().find(|it| !known.contains(&(*it).into())) {
+            if let Some(grant) = grants.iter().find(|it| !known.contains(&(*it).into())) {
                 return Err(CliFailure::error(format!(
                     "there is no grant {grant}; see `quorate role list`"
                 )));
             }
-            change.revoke.extend(args.grants.iter().map(Into::into));
+            change.revoke.extend(grants.iter().map(Into::into));
         }
     }
     if change != RoleChange::default() {
         answer = placement.change_roles(&change).await?;
     }
-    let mut table = Table::new(&["name", "role", "prefix"]);
+    let mut table = Table::new(&["name", "role", "prefix", "keyspace"]);
     for RoleBinding { name, role, prefix } in answer.rules.unwrap_or_default().bindings {
-        table.push(vec![json!(name), json!(role), output::written(&prefix)]);
+        let id = keyspace::id_of(&prefix);
+        let keyspace = keyspaces.iter().find(|it| Some(it.id) == id).map(|it| &it.name);
+        table.push(vec![json!(name), json!(role), output::written(&prefix), json!(keyspace)]);
+    }
+    // Scripts read the prefix as the last field of a plain line.
+    if common.shape.format() == Format::Plain {
+        table = table.without(&["keyspace"]);
     }
     output::emit(&table.render(common.shape.format()))?;
     if table.is_empty() {

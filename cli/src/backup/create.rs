@@ -159,7 +159,8 @@ impl BackupJob<'_> {
         let format = self.repository.format().await?;
         loop {
             let at = self.client.placement().timestamp().await?;
-            let manifest = BackupManifest::new(format, self.client.cluster_id(), at);
+            let mut manifest = BackupManifest::new(format, self.client.cluster_id(), at);
+            manifest.keyspaces = super::keyspaces::read(&self.client).await?;
             if !self.hold(&manifest, HOLD).await? {
                 continue;
             }

@@ -6,6 +6,8 @@ use quorate_client::Timestamp;
 use quorate_proto::{KeyRange, key};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 
+use super::keyspaces::SavedKeyspace;
+
 /// Of manifests and chunks. There is a new one with every change that an older program would misread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "u32", try_from = "u32")]
@@ -82,6 +84,9 @@ pub(super) struct BackupManifest {
     /// When its progress was last written down, by placement's clock.
     #[serde(default)]
     pub(super) checkpoint_ms: u64,
+    /// The named keyspaces at the start of the backup.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) keyspaces: Vec<SavedKeyspace>,
     /// By kind, then by key.
     pub(super) chunks: Vec<ChunkEntry>,
 }
@@ -121,7 +126,14 @@ struct ManifestFormat {
 impl BackupManifest {
     pub(super) fn new(format: BackupFormat, cluster_id: u64, at: Timestamp) -> Self {
         let (timestamp, checkpoint_ms) = (at.as_u64(), at.physical_ms);
-        Self { format, cluster_id, timestamp, checkpoint_ms, chunks: Vec::new() }
+        Self {
+            format,
+            cluster_id,
+            timestamp,
+            checkpoint_ms,
+            keyspaces: Vec::new(),
+            chunks: Vec::new(),
+        }
     }
 
     /// The same unfinished backup, worked on again.

@@ -11,6 +11,7 @@ mod chunk;
 mod create;
 mod http;
 mod inspect;
+mod keyspaces;
 mod manifest;
 mod plan;
 mod repository;

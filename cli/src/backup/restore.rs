@@ -117,6 +117,9 @@ pub(super) async fn restore(args: &BackupRestoreArgs) -> CliResult {
             "the backup's longest key leaves {room} bytes for a prefix: shorten it"
         )));
     }
+    // Behind a prefix, keys are in no keyspace.
+    let saved_keyspaces = if prefix.is_empty() { &manifest.keyspaces[..] } else { &[] };
+    super::keyspaces::check(&client, saved_keyspaces).await?;
     let job = RestoreJob {
         args,
         client,
@@ -130,6 +133,7 @@ pub(super) async fn restore(args: &BackupRestoreArgs) -> CliResult {
 
     let started = std::time::Instant::now();
     let checkpoint = job.begin(&manifest).await?;
+    super::keyspaces::create(&job.client, saved_keyspaces).await.map_err(resumable)?;
     let (resumed, done) = (checkpoint.chunks, Cell::new((checkpoint.chunks, checkpoint.expired)));
     let expired = tokio::select! {
         written = job.write_all(&manifest, &done) => written.map_err(resumable)?,

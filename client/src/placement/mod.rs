@@ -19,6 +19,7 @@ mod calls;
 mod config;
 mod discovery;
 mod judge;
+mod keyspaces;
 mod leader;
 mod manage;
 mod recovery;

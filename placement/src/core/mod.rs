@@ -33,6 +33,7 @@ pub mod history;
 pub mod holes;
 pub mod ids;
 pub mod journal;
+pub mod keyspaces;
 pub mod labels;
 pub mod leader;
 pub mod lifecycle;

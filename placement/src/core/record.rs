@@ -2,7 +2,7 @@
 //!
 //! One record for each thing that changes on its own, so that a command writes little:
 //! `cluster`, `counters`, `initial`, `settings`, `roles`, `safe_points`, `member/ID`, `candidate/ID`, `store/ID`, `region/ID`,
-//! `operator/ID`, `ended/NUMBER`, `lifecycle/REGION`, `event/NUMBER` (ids big-endian). The whole column family is
+//! `operator/ID`, `ended/NUMBER`, `lifecycle/REGION`, `keyspace/ID`, `event/NUMBER` (ids big-endian). The whole column family is
 //! what a snapshot of the group carries. Every record is versioned as commands are: by the cluster
 //! version that introduced its form.
 
@@ -12,6 +12,7 @@ use bytes::Bytes;
 use prost::Message;
 use quorate_consensus::engine::{Cf, Direction, EngineError, Reader, WriteBatch};
 use quorate_proto::access::AccessRules;
+use quorate_proto::wire::placement::KeyspaceEntry;
 use quorate_proto::{NodeId, Region, RegionId, Role, StoreId, Tso};
 use quorate_wire::placement_state::{self as wire, record::Kind};
 
@@ -45,6 +46,7 @@ pub(crate) enum StoredRecord {
     Lifecycle(RegionId, Vec<MemberRecord>),
     Event(ClusterEvent),
     Roles(AccessRules),
+    Keyspace(KeyspaceEntry),
     Settings(ClusterSettings),
     /// That of transactions, and what services still read.
     SafePoints(Tso, ServiceSafePoints),
@@ -67,6 +69,7 @@ impl StoredRecord {
             StoredRecord::Lifecycle(region, _) => lifecycle_key(*region),
             StoredRecord::Event(event) => event_key(event.sequence),
             StoredRecord::Roles(_) => Bytes::from_static(b"roles"),
+            StoredRecord::Keyspace(entry) => numbered(b"keyspace/", entry.id.into()),
             StoredRecord::Settings(_) => Bytes::from_static(b"settings"),
             StoredRecord::SafePoints(..) => Bytes::from_static(b"safe_points"),
         }
@@ -97,6 +100,7 @@ impl StoredRecord {
             StoredRecord::Store(store) => notes::life_since(store.life),
             StoredRecord::Operator(operator) => operator.since(),
             StoredRecord::Roles(_) => quorate_proto::limits::OPERATIONS_SINCE,
+            StoredRecord::Keyspace(_) => quorate_proto::limits::KEYSPACES_SINCE,
             StoredRecord::Ended(..) => NOTES_SINCE,
             StoredRecord::Lifecycle(_, records) => notes::lifecycle_since(records),
             StoredRecord::Event(_) | StoredRecord::Settings(_) => PLANS_SINCE,
@@ -136,6 +140,7 @@ impl StoredRecord {
             }
             StoredRecord::Event(event) => Kind::Event(plan::event_to_wire(event)),
             StoredRecord::Roles(rules) => Kind::Roles(rules.into()),
+            StoredRecord::Keyspace(entry) => Kind::Keyspace(entry.clone()),
             StoredRecord::Settings(settings) => {
                 let settings = settings.changed().iter().map(plan::setting_to_wire).collect();
                 Kind::Settings(wire::ChangedSettings { settings })
@@ -189,6 +194,7 @@ impl StoredRecord {
             }
             Kind::Event(wire) => StoredRecord::Event(plan::event_from_wire(wire)?),
             Kind::Roles(wire) => StoredRecord::Roles(wire.try_into().map_err(BadCommand::Decode)?),
+            Kind::Keyspace(entry) => StoredRecord::Keyspace(entry),
             Kind::Settings(wire) => {
                 let settings = wire.settings.into_iter().map(|set| (set.name, set.value));
                 StoredRecord::Settings(ClusterSettings::new(settings.collect()))

@@ -139,7 +139,7 @@ impl ServiceContext {
     }
 
     /// Sends new rules to all stores. Returns those that do not confirm them in time.
-    async fn spread(&self, rules: &RoleBindings) -> Vec<u64> {
+    pub(super) async fn spread(&self, rules: &RoleBindings) -> Vec<u64> {
         let stores = self.state.read().stores().clone().into_values();
         let mut behind: Vec<StoreId> =
             stores.filter(|it| !it.life.is_gone()).map(|it| it.id).collect();

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use quorate_wire::etcdserverpb::{self, kv_server::Kv};
-use quorate_wire::keyspacepb::{self, keyspace_server::Keyspace};
 use tonic::{Request, Response, Status};
 
 use super::cluster::ServiceContext;
@@ -27,18 +26,5 @@ impl Kv for EtcdService {
             raft_term: view.term().0,
         };
         Ok(Response::new(etcdserverpb::RangeResponse { header: Some(header) }))
-    }
-}
-
-/// The keyspaces that there are.
-pub(crate) struct KeyspaceService(pub(crate) Arc<ServiceContext>);
-
-#[tonic::async_trait]
-impl Keyspace for KeyspaceService {
-    async fn load_keyspace(
-        &self,
-        request: Request<keyspacepb::LoadKeyspaceRequest>,
-    ) -> Result<Response<keyspacepb::LoadKeyspaceResponse>, Status> {
-        self.0.answer(request).await
     }
 }

@@ -17,6 +17,7 @@ mod disk;
 mod follow;
 mod founding;
 mod joining;
+mod keyspaces;
 mod machine;
 mod metrics;
 mod orders;

@@ -12,6 +12,7 @@ use quorate_proto::wire::health::health_server::HealthServer;
 use quorate_proto::wire::placement::admin_server::AdminServer;
 use quorate_proto::wire::placement::conditions_server::ConditionsServer;
 use quorate_proto::wire::placement::founding_server::FoundingServer;
+use quorate_proto::wire::placement::keyspaces_server::KeyspacesServer;
 use quorate_proto::wire::placement::placement_server::PlacementServer;
 use quorate_proto::wire::placement::resilience_server::ResilienceServer;
 use quorate_wire::etcdserverpb::kv_server::KvServer;
@@ -23,6 +24,7 @@ use tonic::service::Routes;
 use super::access::AccessService;
 use super::cluster::ServiceContext;
 use super::founding::{FoundingService, Sockets};
+use super::keyspaces::KeyspaceService;
 use super::pages::MemberPages;
 use super::services::Door;
 use super::status::ResilienceService;
@@ -51,7 +53,8 @@ pub(crate) fn routes(
         .add_service(pd)
         .add_service(AccessServer::new(AccessService(Arc::clone(cluster))))
         .add_service(KvServer::new(beside::EtcdService(Arc::clone(cluster))))
-        .add_service(KeyspaceServer::new(beside::KeyspaceService(Arc::clone(cluster))))
+        .add_service(KeyspaceServer::new(KeyspaceService(Arc::clone(cluster))))
+        .add_service(KeyspacesServer::new(KeyspaceService(Arc::clone(cluster))))
         .add_service(placement)
         .add_service(admin)
         .add_service(ConditionsServer::new(conditions::ConditionsService(Arc::clone(cluster))))

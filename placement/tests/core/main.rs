@@ -8,6 +8,7 @@ mod encoding;
 mod found;
 mod heat;
 mod holes;
+mod keyspaces;
 mod labels;
 mod lifecycle;
 mod limits;

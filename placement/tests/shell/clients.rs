@@ -105,7 +105,7 @@ async fn a_transactional_client_finds_what_it_looks_for() {
     let known = keyspaces.load_keyspace(load("DEFAULT")).await.unwrap().into_inner();
     assert_eq!(known.keyspace.map(|keyspace| (keyspace.id, keyspace.state)), Some((0, 0)));
     let unknown = keyspaces.load_keyspace(load("mine")).await.unwrap().into_inner();
-    assert!(unknown.header.unwrap().error.unwrap().message.contains("only \"DEFAULT\""));
+    assert!(unknown.header.unwrap().error.unwrap().message.contains("does not exist"));
 
     let least = pd.get_min_ts(pdpb::GetMinTsRequest { header: header(id) }).await.unwrap();
     let least = least.into_inner().timestamp.unwrap();

@@ -99,6 +99,9 @@ pub fn rpc_requirement(path: &str) -> Option<Requirement> {
         ) => Admin,
         ("quorate.placement.Config", "Get") => Monitor,
         ("quorate.placement.Config", "Change") => Admin,
+        ("keyspacepb.Keyspace", "GetAllKeyspaces") => AnyRole,
+        ("quorate.placement.Keyspaces", "List") => AnyRole,
+        ("quorate.placement.Keyspaces", "Change") => Admin,
         ("quorate.access.Access", "Transport") => Node,
         ("quorate.access.Access", "Roles" | "ChangeRoles") => Admin,
         ("quorate.recovery.StoreRecovery", "Survey" | "Fence" | "Recover") => Admin,
@@ -115,7 +118,7 @@ pub fn rpc_requirement(path: &str) -> Option<Requirement> {
 /// records itself, with their arguments.
 pub fn audited_as(path: &str) -> Option<&str> {
     let call = path.rsplit('.').next()?;
-    (!matches!(call.split_once('/')?.0, "Placement" | "Admin" | "Access" | "Config"))
+    (!matches!(call.split_once('/')?.0, "Placement" | "Admin" | "Access" | "Config" | "Keyspaces"))
         .then_some(call)
 }
 

@@ -30,6 +30,7 @@ impl Command {
             Command::SavePlan(plan) => plan.since(),
             Command::ChangeStore { life, .. } => notes::life_since(*life).max(PLANS_SINCE),
             Command::ChangeRoles(_) => quorate_proto::limits::OPERATIONS_SINCE,
+            Command::ChangeKeyspace(_) => quorate_proto::limits::KEYSPACES_SINCE,
             Command::ChangeSettings(_) => PLANS_SINCE,
             Command::JoinMember(_) | Command::ChangeMembers { .. } => MEMBERS_SINCE,
             Command::ChangeSafePoints(_) => SAFE_POINTS_SINCE,
@@ -53,6 +54,7 @@ impl Command {
                 Kind::ActivateStore(wire::ActivateStore { store_id: store.0 })
             }
             Command::ChangeRoles(change) => Kind::ChangeRoles(change.clone()),
+            Command::ChangeKeyspace(change) => Kind::ChangeKeyspace(change.clone()),
             Command::Bootstrap => Kind::Bootstrap(wire::Bootstrap {}),
             Command::AllocateIds { count } => {
                 Kind::AllocateIds(wire::AllocateIds { count: *count })
@@ -144,6 +146,7 @@ impl Command {
             }
             Kind::RaiseSafePoint(wire) => Command::RaiseSafePoint(wire.safe_point),
             Kind::ChangeRoles(change) => Command::ChangeRoles(change),
+            Kind::ChangeKeyspace(change) => Command::ChangeKeyspace(change),
             Kind::ChangeSafePoints(wire) => Command::ChangeSafePoints(wire.into()),
             wire::command::Kind::ChangeStore(wire) => Command::ChangeStore {
                 store: StoreId(wire.store_id),

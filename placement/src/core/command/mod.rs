@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use quorate_proto::wire::access::RoleChange;
+use quorate_proto::wire::placement::KeyspaceChange;
 use quorate_proto::{InvalidRegion, NodeId, Peer, Region, RegionId, Role, StoreId, Term};
 use thiserror::Error;
 
@@ -128,6 +129,8 @@ pub enum Command {
     SavePlan(Plan),
     /// Grant and revoke roles.
     ChangeRoles(RoleChange),
+    /// Create a keyspace, or record a step of its removal.
+    ChangeKeyspace(KeyspaceChange),
     /// Change settings, by their names.
     ChangeSettings(Vec<(String, String)>),
     /// A process asks to become a member of the placement group.

@@ -152,7 +152,7 @@ impl PlacementRemains {
         }
         let from = match self.state.cluster() {
             Some(_) => "a former member's folder",
-            None => "the stores alone: its settings are the defaults",
+            None => "the stores alone: its settings are the defaults, and keyspace names are lost",
         };
         let text = format!("placement was rebuilt from {from}");
         let news = News::new(Severity::Critical, "placement-recovered", text, time_ms);

@@ -20,6 +20,7 @@ use quorate_proto::{NodeId, Region, RegionId, StoreId, Tso};
 use super::command::{Candidate, Command, CommandOutcome, PlacementMember, SavedRegion};
 use super::ended::EndedOperators;
 use super::events::EventLog;
+use super::keyspaces::KeyspaceRegistry;
 use super::lifecycle::MemberRecord;
 use super::operators::Operator;
 use super::record::{self, StoredRecord};
@@ -29,6 +30,7 @@ use super::tree::{RegionStatus, RegionTree};
 
 mod founding;
 mod join;
+mod keyspaces;
 mod members;
 mod plans;
 mod retention;
@@ -121,6 +123,7 @@ pub struct ClusterState {
     lifecycles: BTreeMap<RegionId, Vec<MemberRecord>>,
     events: EventLog,
     roles: Arc<AccessRules>,
+    keyspaces: KeyspaceRegistry,
     settings: ClusterSettings,
     txn_safe_point: Tso,
     services: ServiceSafePoints,
@@ -162,6 +165,7 @@ impl ClusterState {
                 state.lifecycles.insert(region, records);
             }
             StoredRecord::Roles(rules) => state.roles = Arc::new(rules),
+            StoredRecord::Keyspace(entry) => state.keyspaces.insert(entry),
             StoredRecord::Event(event) => state.events.load(event),
             StoredRecord::Settings(settings) => state.settings = settings,
             StoredRecord::SafePoints(txn, services) => {
@@ -218,6 +222,7 @@ impl ClusterState {
                 }
             }
             Command::ChangeRoles(change) => self.change_roles(&change, &mut batch),
+            Command::ChangeKeyspace(change) => self.change_keyspace(&change, &mut batch),
             Command::SavePlan(plan) => {
                 self.save_plan(plan, &mut batch);
                 CommandOutcome::Done

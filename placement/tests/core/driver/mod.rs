@@ -4,6 +4,7 @@ mod belonging;
 mod borders;
 mod collect;
 mod extremes;
+mod keyspaces;
 mod leading;
 mod safe_points;
 mod splits;

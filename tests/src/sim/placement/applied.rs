@@ -72,6 +72,7 @@ impl MemberRole {
                 | Command::RaiseSafePoint(_)
                 | Command::ChangeSafePoints(_)
                 | Command::ChangeRoles(_)
+                | Command::ChangeKeyspace(_)
                 | Command::ChangeSettings(_)
                 | Command::JoinMember(_) => {}
             }

@@ -11,6 +11,7 @@ mod convert;
 mod deadlocks;
 mod explain;
 pub mod group;
+mod keyspaces;
 mod people;
 mod recovery;
 pub mod regions;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use prost::Message as _;
 use quorate_proto::limits::MAX_ANSWER_BYTES;
 use quorate_proto::{KeyRange, StoreId};
-use quorate_wire::{keyspacepb, pdpb};
+use quorate_wire::pdpb;
 
 use super::EvaluationResult;
 use super::borders::{ByKey, Lookup};
@@ -22,8 +22,6 @@ use crate::core::tree::{RegionStatus, first_hole};
 const MAX_SCANNED: usize = 16_384;
 /// Most ranges of one batched scan.
 const MAX_RANGES: usize = 1_024;
-/// The keyspace that clients of API V2 use where they are told no other.
-const KEYSPACE: &str = "DEFAULT";
 
 pub(super) fn error(
     state: &ClusterState,
@@ -301,22 +299,5 @@ impl LeaderRequest for CountRegions {
 
     fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
         Ok(Evaluation::Answer(led.leader.tree().len()))
-    }
-}
-
-/// There is one keyspace, which every cluster of TiKV has.
-impl LeaderRequest for keyspacepb::LoadKeyspaceRequest {
-    type Answer = keyspacepb::LoadKeyspaceResponse;
-
-    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
-        let is_known = self.name == KEYSPACE;
-        let refused = led.refuse(self.header.as_ref()).or_else(|| {
-            let words = format!("there is no keyspace {:?}, only {KEYSPACE:?}", self.name);
-            (!is_known).then(|| error(led.state, pdpb::ErrorType::Unknown, words))
-        });
-        let state = keyspacepb::KeyspaceState::Enabled.into();
-        let keyspace = keyspacepb::KeyspaceMeta { id: 0, name: KEYSPACE.to_owned(), state };
-        let keyspace = refused.is_none().then_some(keyspace);
-        Ok(Evaluation::Answer(Self::Answer { header: refused.or_else(|| led.header()), keyspace }))
     }
 }

@@ -1,0 +1,61 @@
+//! The names and ids of keyspaces in a backup. Their keys are in the chunks, like all others.
+
+use quorate_client::Client;
+use quorate_proto::limits::KEYSPACES_SINCE;
+use quorate_proto::wire::placement::KeyspaceChange;
+use quorate_proto::wire::placement::keyspace_entry::State;
+use serde::{Deserialize, Serialize};
+
+use super::require_version;
+use crate::exit::{CliFailure, CliResult};
+
+/// A keyspace in a manifest.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct SavedKeyspace {
+    id: u32,
+    name: String,
+}
+
+/// Returns the keyspaces that a backup records: the enabled ones, without the default keyspace.
+pub(super) async fn read(client: &Client) -> CliResult<Vec<SavedKeyspace>> {
+    let all = client.placement().keyspaces().await?.into_iter();
+    let named = all.filter(|entry| entry.id != 0 && entry.state() == State::Enabled);
+    Ok(named.map(|entry| SavedKeyspace { id: entry.id, name: entry.name }).collect())
+}
+
+/// Refuses a cluster in which the keys of a saved keyspace would appear under another name, or not
+/// under their own. Changes nothing.
+pub(super) async fn check(client: &Client, saved: &[SavedKeyspace]) -> CliResult {
+    if saved.is_empty() {
+        return Ok(());
+    }
+    require_version(client, KEYSPACES_SINCE).await?;
+    for existing in client.placement().keyspaces().await? {
+        let conflicts = |it: &&SavedKeyspace| match (it.id == existing.id, it.name == existing.name)
+        {
+            (true, true) => existing.state() == State::Removing,
+            (true, false) => true,
+            (false, true) => existing.state() != State::Removed,
+            (false, false) => false,
+        };
+        if let Some(SavedKeyspace { id, name }) = saved.iter().find(conflicts) {
+            return Err(CliFailure::error(format!(
+                "the backup has the keyspace {name:?} with id {id}, and this cluster has {:?} with \
+                 id {} ({}): restore into a new cluster, or --into-prefix",
+                existing.name,
+                existing.id,
+                existing.state().as_str_name().to_lowercase()
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Creates the saved keyspaces. Safe to repeat.
+pub(super) async fn create(client: &Client, saved: &[SavedKeyspace]) -> CliResult {
+    for SavedKeyspace { id, name } in saved.iter().cloned() {
+        let change = KeyspaceChange { id, name, state: State::Enabled.into(), at_ms: 0 };
+        client.placement().change_keyspace(&change).await?;
+    }
+    Ok(())
+}

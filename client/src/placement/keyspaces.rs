@@ -1,0 +1,50 @@
+//! Named keyspaces of API V2: for administrators and backups.
+
+use std::time::Duration;
+
+use quorate_proto::keyspace::DEFAULT_NAME;
+use quorate_proto::wire::placement::keyspaces_client::KeyspacesClient;
+use quorate_proto::wire::placement::{
+    KeyspaceChange, KeyspaceChangeResponse, KeyspaceEntry, ListKeyspacesRequest,
+    ListKeyspacesResponse,
+};
+use tonic::{Code, Response};
+
+use super::PlacementClient;
+use super::calls::DECODE_BYTES;
+use crate::Result;
+
+/// How long one attempt at a change may take: placement waits for the stores to drop grants.
+const CHANGE: Duration = Duration::from_secs(8);
+
+impl PlacementClient {
+    /// Returns all keyspaces by id, including the tombstones of removed ones.
+    ///
+    /// # Errors
+    /// As [`Self::join`].
+    pub async fn keyspaces(&self) -> Result<Vec<KeyspaceEntry>> {
+        let call = |channel| async move {
+            let mut client = KeyspacesClient::new(channel).max_decoding_message_size(DECODE_BYTES);
+            match client.list(ListKeyspacesRequest {}).await {
+                // An older release has the default keyspace only.
+                Err(status) if status.code() == Code::Unimplemented => {
+                    let only = KeyspaceEntry { name: DEFAULT_NAME.into(), ..Default::default() };
+                    Ok(Response::new(ListKeyspacesResponse { keyspaces: vec![only] }))
+                }
+                response => response,
+            }
+        };
+        Ok(self.core.call("keyspaces", self.deadline(), call).await?.keyspaces)
+    }
+
+    /// Creates a keyspace, or records a step of its removal. Neither reads nor deletes any key.
+    ///
+    /// # Errors
+    /// As [`Self::join`]. [`Error::Refused`](crate::Error::Refused) if the name or the id is invalid
+    /// or taken, or below `cluster_version` 11.
+    pub async fn change_keyspace(&self, change: &KeyspaceChange) -> Result<KeyspaceChangeResponse> {
+        let call =
+            |channel| async move { KeyspacesClient::new(channel).change(change.clone()).await };
+        self.core.call_patiently("change_keyspace", CHANGE, self.deadline(), call).await
+    }
+}

@@ -1,0 +1,119 @@
+//! Keyspaces: clients of API V2 look them up, and administrators list and change them.
+
+use quorate_proto::keyspace::MAX_NAME_BYTES;
+use quorate_proto::limits::KEYSPACES_SINCE;
+use quorate_proto::wire::placement::keyspace_entry::State;
+use quorate_proto::wire::placement::{
+    KeyspaceChange, KeyspaceChangeResponse, KeyspaceEntry, ListKeyspacesRequest,
+    ListKeyspacesResponse,
+};
+use quorate_wire::keyspacepb::{self, KeyspaceMeta, KeyspaceState};
+use quorate_wire::pdpb;
+
+use super::EvaluationResult;
+use super::audit::AdminAct;
+use super::routes::error;
+use crate::core::command::{Command, CommandOutcome};
+use crate::core::driver::{Evaluation, LeaderRequest, Leading, PlacementRefusal, RefusalKind};
+
+impl LeaderRequest for keyspacepb::LoadKeyspaceRequest {
+    type Answer = keyspacepb::LoadKeyspaceResponse;
+
+    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
+        let name = bounded(&self.name);
+        // The Go and Rust clients do not check the state, so only an error keeps them out.
+        let found = match led.state.keyspaces().named(&self.name) {
+            Some(entry) if entry.state() == State::Enabled => Ok(meta(entry)),
+            Some(_) => Err(format!("keyspace {name:?} is being removed")),
+            None => Err(format!("keyspace {name:?} does not exist; see `quorate keyspace list`")),
+        };
+        let (header, keyspace) = match (led.refuse(self.header.as_ref()), found) {
+            (Some(refused), _) => (Some(refused), None),
+            (None, Err(reason)) => (Some(error(led.state, pdpb::ErrorType::Unknown, reason)), None),
+            (None, Ok(keyspace)) => (led.header(), Some(keyspace)),
+        };
+        Ok(Evaluation::Answer(Self::Answer { header, keyspace }))
+    }
+}
+
+impl LeaderRequest for keyspacepb::GetAllKeyspacesRequest {
+    type Answer = keyspacepb::GetAllKeyspacesResponse;
+
+    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
+        if let Some(refused) = led.refuse(self.header.as_ref()) {
+            return Ok(Evaluation::Answer(Self::Answer {
+                header: Some(refused),
+                keyspaces: Vec::new(),
+            }));
+        }
+        let limit = if self.limit == 0 { usize::MAX } else { self.limit as usize };
+        let entries = led.state.keyspaces().starting_at(self.start_id);
+        let existing = entries.filter(|entry| entry.state() != State::Removed);
+        let keyspaces = existing.take(limit).map(meta).collect();
+        Ok(Evaluation::Answer(Self::Answer { header: led.header(), keyspaces }))
+    }
+}
+
+impl LeaderRequest for ListKeyspacesRequest {
+    type Answer = ListKeyspacesResponse;
+
+    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
+        let keyspaces = led.state.keyspaces().starting_at(0).cloned().collect();
+        Ok(Evaluation::Answer(ListKeyspacesResponse { keyspaces }))
+    }
+}
+
+impl LeaderRequest for KeyspaceChange {
+    type Answer = KeyspaceChangeResponse;
+
+    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
+        let refusal = |reason| PlacementRefusal::new(RefusalKind::FailedPrecondition, reason);
+        if led.state.cluster().is_none_or(|cluster| cluster.version < KEYSPACES_SINCE) {
+            return Err(refusal(format!(
+                "keyspaces need cluster_version {KEYSPACES_SINCE}: finish the upgrade first"
+            )));
+        }
+        // Keeps invalid changes out of the log. Applying the command checks again.
+        led.state.keyspaces().changed(self).map_err(refusal)?;
+        self.at_ms = led.clock_ms();
+        Ok(Evaluation::Propose(Command::ChangeKeyspace(self.clone())))
+    }
+
+    fn applied(&mut self, _: &CommandOutcome, led: &mut Leading<'_>) -> EvaluationResult<Self> {
+        let keyspace = led.state.keyspaces().get(self.id).cloned();
+        Ok(Evaluation::Answer(KeyspaceChangeResponse { keyspace, behind_store_ids: Vec::new() }))
+    }
+}
+
+impl AdminAct for KeyspaceChange {
+    fn words(&self) -> String {
+        let verb = match self.state() {
+            State::Enabled => "create",
+            State::Removing => "remove",
+            State::Removed => "finish removing",
+        };
+        format!("{verb} the keyspace {:?} (id {})", bounded(&self.name), self.id)
+    }
+}
+
+/// Cuts an unchecked name for a message.
+fn bounded(name: &str) -> String {
+    name.chars().take(MAX_NAME_BYTES + 1).collect()
+}
+
+/// Describes a keyspace as PD does. An empty `config` means cluster-wide garbage collection.
+fn meta(entry: &KeyspaceEntry) -> KeyspaceMeta {
+    let state = match entry.state() {
+        State::Enabled => KeyspaceState::Enabled,
+        State::Removing => KeyspaceState::Archived,
+        State::Removed => KeyspaceState::Tombstone,
+    };
+    let seconds = |ms: u64| (ms / 1_000).cast_signed();
+    KeyspaceMeta {
+        id: entry.id,
+        name: entry.name.clone(),
+        state: state.into(),
+        created_at: seconds(entry.created_ms),
+        state_changed_at: seconds(entry.state_changed_ms),
+    }
+}

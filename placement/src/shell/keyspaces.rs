@@ -1,0 +1,58 @@
+//! The keyspace services: PD's for clients of API V2, and ours for administrators.
+
+use std::sync::Arc;
+
+use quorate_proto::wire::access::RolesRequest;
+use quorate_proto::wire::placement::keyspace_entry::State;
+use quorate_proto::wire::placement::keyspaces_server::Keyspaces;
+use quorate_proto::wire::placement::{
+    KeyspaceChange, KeyspaceChangeResponse, ListKeyspacesRequest, ListKeyspacesResponse,
+};
+use quorate_wire::keyspacepb::{self, keyspace_server::Keyspace};
+use tonic::Request;
+
+use super::GrpcResult;
+use super::cluster::ServiceContext;
+
+/// Both services.
+pub(crate) struct KeyspaceService(pub(crate) Arc<ServiceContext>);
+
+#[tonic::async_trait]
+impl Keyspace for KeyspaceService {
+    async fn load_keyspace(
+        &self,
+        request: Request<keyspacepb::LoadKeyspaceRequest>,
+    ) -> GrpcResult<keyspacepb::LoadKeyspaceResponse> {
+        self.0.answer(request).await
+    }
+
+    async fn get_all_keyspaces(
+        &self,
+        request: Request<keyspacepb::GetAllKeyspacesRequest>,
+    ) -> GrpcResult<keyspacepb::GetAllKeyspacesResponse> {
+        self.0.answer(request).await
+    }
+}
+
+#[tonic::async_trait]
+impl Keyspaces for KeyspaceService {
+    async fn list(
+        &self,
+        request: Request<ListKeyspacesRequest>,
+    ) -> GrpcResult<ListKeyspacesResponse> {
+        self.0.answer(request).await
+    }
+
+    async fn change(&self, request: Request<KeyspaceChange>) -> GrpcResult<KeyspaceChangeResponse> {
+        let begins_removal = request.get_ref().state() == State::Removing;
+        let mut response = self.0.administer(request, |change| change).await?;
+        if begins_removal {
+            // The caller deletes the data next, so the stores must refuse the revoked writers by then.
+            let rules = self.0.ask(RolesRequest {}).await?;
+            if !rules.bindings.is_empty() {
+                response.get_mut().behind_store_ids = self.0.spread(&rules).await;
+            }
+        }
+        Ok(response)
+    }
+}

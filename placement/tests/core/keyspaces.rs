@@ -1,0 +1,109 @@
+//! The replicated registry of keyspaces: names, ids, removal and its grants.
+
+use quorate_placement::core::command::{CLUSTER_VERSION, Command, CommandOutcome};
+use quorate_placement::core::state::ClusterState;
+use quorate_proto::access::RoleGrant;
+use quorate_proto::keyspace::{MAX_ID, MAX_KEYSPACES};
+use quorate_proto::wire::access::{RoleBindings, RoleChange};
+use quorate_proto::wire::placement::KeyspaceChange;
+use quorate_proto::wire::placement::keyspace_entry::State::{self, Enabled, Removed, Removing};
+
+use crate::support::Machine;
+
+fn command(name: &str, id: u32, state: State) -> Command {
+    let name = name.to_owned();
+    Command::ChangeKeyspace(KeyspaceChange { id, name, state: state.into(), at_ms: 5 })
+}
+
+/// Applies a change twice, as after a lost response, and checks that a restart keeps it.
+#[track_caller]
+fn change(machine: &mut Machine, name: &str, id: u32, state: State) {
+    for _ in 0..2 {
+        assert_eq!(machine.apply(command(name, id, state)), CommandOutcome::Done);
+    }
+    let loaded = ClusterState::load(&machine.engine).unwrap();
+    assert_eq!(loaded.keyspaces(), machine.state.keyspaces());
+    assert_eq!(loaded.roles(), machine.state.roles());
+}
+
+#[track_caller]
+fn refused(machine: &mut Machine, name: &str, id: u32, state: State, expected: &str) {
+    let before = machine.state.keyspaces().clone();
+    let outcome = machine.apply(command(name, id, state));
+    let is_expected = matches!(&outcome, CommandOutcome::Refused(why) if why.contains(expected));
+    assert!(is_expected, "{name:?} {id}: {outcome:?}");
+    assert_eq!(*machine.state.keyspaces(), before);
+}
+
+#[test]
+fn invalid_names_and_ids_are_refused() {
+    let machine = &mut Machine::older(CLUSTER_VERSION, 1);
+    for name in ["", "-a", "a b", "a/b", "é", "a\n", &"a".repeat(65)] {
+        refused(machine, name, 1, Enabled, "1 to 64");
+    }
+    refused(machine, "default", 1, Enabled, "reserved");
+    refused(machine, "DEFAULT", 0, Removing, "built in");
+    for id in [0, MAX_ID + 1, u32::MAX] {
+        refused(machine, "a", id, Enabled, "between 1 and");
+    }
+    change(machine, &"a".repeat(64), MAX_ID, Enabled);
+}
+
+#[test]
+fn an_id_never_goes_to_another_name() {
+    let machine = &mut Machine::older(CLUSTER_VERSION, 1);
+    refused(machine, "shop", 2, Removing, "there is no keyspace");
+    change(machine, "shop", 2, Enabled);
+    refused(machine, "shop", 3, Enabled, "exists already");
+    refused(machine, "bank", 2, Removing, "was given to the keyspace shop");
+    refused(machine, "shop", 2, Removed, "has not begun");
+    change(machine, "shop", 2, Removing);
+    refused(machine, "shop", 2, Enabled, "is being removed");
+    change(machine, "shop", 2, Removed);
+    assert_eq!(machine.state.keyspaces().named("shop"), None);
+    refused(machine, "bank", 2, Enabled, "ids are not reused");
+
+    // Late copies of the first removal, and its tombstone, leave a successor with that name alone.
+    change(machine, "shop", 1, Enabled);
+    change(machine, "shop", 2, Removing);
+    change(machine, "shop", 2, Removed);
+    let successor = machine.state.keyspaces().named("shop").unwrap();
+    assert_eq!((successor.id, successor.state()), (1, Enabled));
+
+    // A restore brings the first one back.
+    refused(machine, "shop", 2, Enabled, "exists already");
+    change(machine, "shop", 1, Removing);
+    change(machine, "shop", 1, Removed);
+    change(machine, "shop", 2, Enabled);
+}
+
+#[test]
+fn a_removal_revokes_the_grants_within_the_keyspace_only() {
+    let machine = &mut Machine::older(CLUSTER_VERSION, 1);
+    let bindings = |texts: &[&str]| -> Vec<_> {
+        texts.iter().map(|text| (&text.parse::<RoleGrant>().unwrap()).into()).collect()
+    };
+    let kept = bindings(&["a=admin", "b=read", r"c=read:r\x00\x00", r"d=write:x\x00\x00\x02"]);
+    let own = bindings(&[r"s=write:r\x00\x00\x01", r"s=read:x\x00\x00\x01news/"]);
+    let grant = [kept.clone(), own].concat();
+    machine.apply(Command::ChangeRoles(RoleChange { grant, ..Default::default() }));
+    let rules = |machine: &Machine| RoleBindings::from(machine.state.roles().unwrap().as_ref());
+    let before = rules(machine);
+    change(machine, "shop", 1, Enabled);
+    assert_eq!(rules(machine), before);
+    change(machine, "shop", 1, Removing);
+    assert_eq!(rules(machine).bindings, kept);
+    assert!(rules(machine).revision > before.revision, "stores take only newer rules");
+}
+
+#[test]
+fn the_number_of_keyspaces_is_bounded() {
+    let machine = &mut Machine::older(CLUSTER_VERSION, 1);
+    for id in 1..MAX_KEYSPACES as u32 {
+        assert_eq!(machine.apply(command(&format!("k{id}"), id, Enabled)), CommandOutcome::Done);
+    }
+    refused(machine, "more", MAX_ID, Enabled, "at most 10000");
+    change(machine, "k1", 1, Removing);
+    change(machine, "k1", 1, Removed);
+    change(machine, "more", MAX_ID, Enabled);
+}

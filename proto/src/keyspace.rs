@@ -1,0 +1,47 @@
+//! Keyspaces of API V2: their names, their ids, and the key prefixes that an id stands for.
+
+use bytes::Bytes;
+
+/// The keyspace that always exists. Its id is 0.
+pub const DEFAULT_NAME: &str = "DEFAULT";
+/// The largest id. Up to it, a keyspace and its exclusive end begin with `r\x00` or `x\x00`, which
+/// textual keys of API V1 do not. The stores' role check relies on that.
+pub const MAX_ID: u32 = 0xfffe;
+/// The most keyspaces that exist at once, so that a list of them fits into any client's response.
+pub const MAX_KEYSPACES: usize = 10_000;
+/// The longest name, in bytes.
+pub const MAX_NAME_BYTES: usize = 64;
+
+/// Returns the prefixes of a keyspace's raw keys and of its transactional keys, in that order.
+pub fn prefixes(id: u32) -> [Bytes; 2] {
+    let [_, high, middle, low] = id.to_be_bytes();
+    [b'r', b'x'].map(|mode| Bytes::copy_from_slice(&[mode, high, middle, low]))
+}
+
+/// Returns the id of the keyspace in which all keys with this prefix lie, if any.
+pub fn id_of(prefix: &[u8]) -> Option<u32> {
+    match *prefix {
+        [b'r' | b'x', high, middle, low, ..] => Some(u32::from_be_bytes([0, high, middle, low])),
+        _ => None,
+    }
+}
+
+/// Checks the name of a new keyspace.
+///
+/// # Errors
+/// The rule that the name breaks.
+pub fn check_name(name: &str) -> Result<(), String> {
+    let is_valid = name.len() <= MAX_NAME_BYTES
+        && name.starts_with(|first: char| first.is_ascii_alphanumeric())
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
+    if !is_valid {
+        return Err(format!(
+            "a keyspace name has 1 to {MAX_NAME_BYTES} ASCII letters, digits, `-` and `_`, and \
+             begins with a letter or a digit"
+        ));
+    }
+    if name.eq_ignore_ascii_case(DEFAULT_NAME) {
+        return Err(format!("the keyspace {DEFAULT_NAME} is built in, and its name is reserved"));
+    }
+    Ok(())
+}
