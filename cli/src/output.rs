@@ -109,6 +109,19 @@ impl Table {
         self.render(Format::Plain).lines().map(|line| format!("{label}\t{line}\n")).collect()
     }
 
+    /// Returns the table with one more column, whose cells are derived from each row's first cell.
+    pub(crate) fn with_column(
+        mut self,
+        name: &'static str,
+        cell: impl Fn(&Value) -> Value,
+    ) -> Self {
+        self.columns.push(name);
+        for row in &mut self.rows {
+            row.push(row.first().map_or(Value::Null, &cell));
+        }
+        self
+    }
+
     /// The same table without these columns.
     pub(crate) fn without(&self, names: &[&str]) -> Self {
         let kept = |row: &Vec<Value>| {

@@ -19,3 +19,8 @@ pub fn set_commit(commit: &'static str) {
 pub fn commit() -> &'static str {
     COMMIT.get().copied().unwrap_or("unknown")
 }
+
+/// Returns the version with the commit as semver build metadata, such as `0.1.1+1a2b3c4`.
+pub fn version_with_commit() -> String {
+    format!("{VERSION}+{}", commit())
+}

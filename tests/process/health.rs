@@ -86,6 +86,16 @@ async fn health_returns_only_when_a_wiped_store_is_repaired() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn health_covers_placement_members_and_rules() {
     let mut cluster = start(3).await;
+    let program = quorate_tests::process::run(&std::env::temp_dir(), &["--version"]).stdout;
+    until("every process has its version", PATIENCE, || {
+        let status = cluster.quorate(&["status", "-o", "json"]).stdout;
+        let document: serde_json::Value = serde_json::from_str(&status).unwrap_or_default();
+        let processes = ["placement", "stores"].map(|kind| document[kind].as_array());
+        let builds = processes.into_iter().flatten().flatten().filter_map(|process| {
+            Some(format!("{} ({})", process["version"].as_str()?, process["commit"].as_str()?))
+        });
+        if builds.filter(|it| program.contains(it)).count() == 6 { Ok(()) } else { Err(status) }
+    });
     let rule = "placement.rules=3 voters where zone=nowhere";
     let warned = cluster.quorate(&["settings", "set", rule]).with_code(0).stderr;
     assert!(warned.contains("cannot satisfy the rule"), "{warned}");

@@ -1,7 +1,7 @@
 //! `quorate status`: one line of health, then who is there.
 
 use quorate_consensus::build_info;
-use quorate_proto::wire::placement::{CollectionStatus, MemberStatus, StatusResponse};
+use quorate_proto::wire::placement::{CollectionStatus, MemberStatus, ProcessBuild};
 use serde_json::{Value, json};
 
 use super::health::{self, Health, Level};
@@ -32,7 +32,7 @@ pub(crate) async fn status(args: &StatusArgs) -> CliResult {
     let report = ClusterReport::fetch(&placement).await;
     let report = report.map_err(|error| without_placement(error.into()))?;
     let health = health::judge(&report);
-    output::emit(&render(&report.status, &health, args.shape.format()))?;
+    output::emit(&render(&report, &health, args.shape.format()))?;
     match health.level {
         Level::Healthy => Ok(()),
         Level::Degraded | Level::Unknown | Level::Unavailable => {
@@ -41,7 +41,8 @@ pub(crate) async fn status(args: &StatusArgs) -> CliResult {
     }
 }
 
-fn render(status: &StatusResponse, health: &Health, format: Format) -> String {
+fn render(report: &ClusterReport, health: &Health, format: Format) -> String {
+    let (status, builds) = (&report.status, builds(report));
     let (members, stores) = (members(&status.members), stores(&status.stores));
     let kept = status.collection.as_ref().and_then(kept);
     let tls = transport::lines(&status.transports, crate::cert::now_ms());
@@ -51,21 +52,28 @@ fn render(status: &StatusResponse, health: &Health, format: Format) -> String {
             let health = output::folded(&health.to_string());
             let kept = kept.map(|words| output::folded(&words) + "\n").unwrap_or_default();
             let tls: String = tls.iter().map(|line| output::folded(line) + "\n").collect();
-            let (members, stores) = (members.render(format), stores.render(format));
+            let [members, stores] =
+                [members, stores].map(|it| with_builds(it, builds).render(format));
             format!("{health}\n{tls}{kept}\n{members}\n{stores}\n{program}\n")
         }
         Format::Plain => {
             let kept = kept.map(|words| format!("collection\t{words}\n")).unwrap_or_default();
             let (members, stores) = (members.labelled("placement"), stores.labelled("store"));
             let tls: String = tls.iter().map(|line| format!("tls\t{line}\n")).collect();
-            format!("health\t{health}\n{tls}{kept}program\t{program}\n{members}{stores}")
+            // Lines of their own, so that the others keep their fields.
+            let line = |it: &ProcessBuild| {
+                format!("build\t{}\t{}\t{}\n", it.process, it.version, it.commit)
+            };
+            let builds: String = builds.iter().map(line).collect();
+            format!("health\t{health}\n{tls}{kept}program\t{program}\n{members}{stores}{builds}")
         }
-        Format::Json => format!("{}\n", document(status, health)),
+        Format::Json => format!("{}\n", document(report, health)),
     }
 }
 
 /// For programs, and for the console.
-pub(super) fn document(status: &StatusResponse, health: &Health) -> Value {
+pub(super) fn document(report: &ClusterReport, health: &Health) -> Value {
+    let (status, builds) = (&report.status, builds(report));
     json!({
         "cluster_id": status.cluster_id.to_string(),
         "cluster_version": status.cluster_version,
@@ -89,9 +97,24 @@ pub(super) fn document(status: &StatusResponse, health: &Health) -> Value {
         "fullest_store_percent": health.fullest_percent,
         "operations_per_second": status.operations_per_second,
         "collection": status.collection.as_ref().map(collection),
-        "placement": members(&status.members).to_json(),
-        "stores": stores(&status.stores).to_json(),
+        "placement": with_builds(members(&status.members), builds).to_json(),
+        "stores": with_builds(stores(&status.stores), builds).to_json(),
     })
+}
+
+fn builds(report: &ClusterReport) -> &[ProcessBuild] {
+    report.resilience.as_ref().map_or(&[], |measured| &measured.builds)
+}
+
+/// Adds version and commit to a table whose first column names processes. They are null if unknown.
+fn with_builds(table: Table, builds: &[ProcessBuild]) -> Table {
+    let cell = |process: &Value, field: fn(&ProcessBuild) -> &String| {
+        let build = builds.iter().find(|build| *process == build.process);
+        json!(build.map(field).filter(|text| !text.is_empty()))
+    };
+    table
+        .with_column("version", |process| cell(process, |build| &build.version))
+        .with_column("commit", |process| cell(process, |build| &build.commit))
 }
 
 /// Up to when old versions go, and what holds that back, for a person.
@@ -147,7 +170,13 @@ fn members(members: &[MemberStatus]) -> Table {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use quorate_proto::wire::placement::{ResilienceResponse, StatusResponse};
+
     use super::*;
+
+    fn render(status: &StatusResponse, health: &Health, format: Format) -> String {
+        super::render(&ClusterReport::new(status.clone(), None), health, format)
+    }
 
     fn judge(status: &StatusResponse) -> Health {
         health::judge(&ClusterReport::new(status.clone(), None))
@@ -214,6 +243,22 @@ mod tests {
         let document: Value = serde_json::from_str(&text).unwrap();
         assert_eq!(document["collection"]["held_by"], "cdc");
         assert_eq!(document["collection"]["held_until_ms"], Value::Null);
+    }
+
+    #[test]
+    fn each_process_is_shown_with_its_own_version() {
+        let mut status = example();
+        status.members.push(MemberStatus { name: "placement-2".into(), ..Default::default() });
+        let (version, commit) = ("9.8.7".to_owned(), "abc1234".to_owned());
+        let builds = vec![ProcessBuild { process: "placement-2".into(), version, commit }];
+        let report =
+            ClusterReport::new(status, Some(ResilienceResponse { builds, ..Default::default() }));
+        let shown = |format| super::render(&report, &health::judge(&report), format);
+        assert!(shown(Format::Table).contains("9.8.7    abc1234\n"));
+        assert!(shown(Format::Plain).ends_with("\taway\nbuild\tplacement-2\t9.8.7\tabc1234\n"));
+        let document: Value = serde_json::from_str(&shown(Format::Json)).unwrap();
+        assert_eq!(document["placement"][0]["version"], Value::Null);
+        assert_eq!(document["placement"][1]["commit"], "abc1234");
     }
 
     #[test]

@@ -4,11 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use quorate_consensus::build_info;
 use quorate_proto::StoreId;
 use quorate_proto::wire::access::{TransportRequest, TransportStatus, access_client::AccessClient};
 use quorate_proto::wire::health::health_client::HealthClient;
 use quorate_proto::wire::health::{HealthCheckRequest, health_check_response::ServingStatus};
 use quorate_proto::wire::placement as wire;
+use quorate_proto::wire::placement::resilience_client::ResilienceClient;
 use quorate_proto::wire::placement::resilience_server::Resilience;
 use tonic::{Request, Response, Status};
 
@@ -42,42 +44,76 @@ impl Resilience for ResilienceService {
     ) -> GrpcResult<wire::ResilienceResponse> {
         let mut response = self.0.ask(request.into_inner()).await?;
         if let Some(status) = &mut response.status {
-            probe_members(&self.0, status).await;
+            response.builds.extend(probe_members(&self.0, status).await);
         }
         Ok(Response::new(response))
     }
+
+    async fn build(&self, _: Request<wire::BuildRequest>) -> GrpcResult<wire::ProcessBuild> {
+        Ok(Response::new(own_build()))
+    }
 }
 
-/// Adds the health of the other members' processes, and the state of TLS.
-async fn probe_members(cluster: &ServiceContext, status: &mut wire::StatusResponse) {
+fn own_build() -> wire::ProcessBuild {
+    let (version, commit) = (build_info::VERSION.to_owned(), build_info::commit().to_owned());
+    wire::ProcessBuild { process: String::new(), version, commit }
+}
+
+/// What a member reports about itself. An older release omits the optional parts.
+#[derive(Default)]
+struct MemberProbe {
+    is_well: bool,
+    transport: Option<TransportStatus>,
+    build: Option<wire::ProcessBuild>,
+}
+
+/// Adds the health of the other members' processes, and the state of TLS. Returns the members' versions.
+async fn probe_members(
+    cluster: &ServiceContext,
+    status: &mut wire::StatusResponse,
+) -> Vec<wire::ProcessBuild> {
     let members = status.members.iter_mut().map(|member| async move {
-        let (is_well, transport) = match member.leader {
-            true => (true, Some(cluster.security.status())),
+        let MemberProbe { is_well, transport, build } = match member.leader {
+            true => MemberProbe {
+                is_well: true,
+                transport: Some(cluster.security.status()),
+                build: Some(own_build()),
+            },
             false => {
                 let asked = tokio::time::timeout(PATIENCE, ask(cluster, &member.address)).await;
                 asked.ok().flatten().unwrap_or_default()
             }
         };
         member.healthy &= is_well;
-        Some(TransportStatus { process: member.name.clone(), ..transport? })
+        (
+            transport.map(|it| TransportStatus { process: member.name.clone(), ..it }),
+            build.map(|it| wire::ProcessBuild { process: member.name.clone(), ..it }),
+        )
     });
-    status.transports = join_all(members).await.into_iter().flatten().collect();
+    let (transports, builds): (Vec<_>, Vec<_>) = join_all(members).await.into_iter().unzip();
+    status.transports = transports.into_iter().flatten().collect();
     let told = cluster.transports.borrow();
     let reporting = status.stores.iter().filter(|it| it.last.is_some() && it.state != "Left");
     status.transports.extend(reporting.filter_map(|entry| {
         let store = StoreId(entry.store.as_ref()?.id);
         Some(TransportStatus { process: store.to_string(), ..told.get(&store)?.clone() })
     }));
+    builds.into_iter().flatten().collect()
 }
 
-/// Asks a member whether it is well, and about its TLS, of which an older one says nothing.
-async fn ask(cluster: &ServiceContext, address: &str) -> Option<(bool, Option<TransportStatus>)> {
+/// Asks a member about its health, its TLS and its version.
+async fn ask(cluster: &ServiceContext, address: &str) -> Option<MemberProbe> {
     let channel = cluster.security.dialer().dial(address).await.ok()?;
+    let mut resilience = ResilienceClient::new(channel.clone());
     let (mut health, mut access) = (HealthClient::new(channel.clone()), AccessClient::new(channel));
-    let (health, transport) = tokio::join!(
+    let (health, transport, build) = tokio::join!(
         health.check(HealthCheckRequest::default()),
-        access.transport(TransportRequest {})
+        access.transport(TransportRequest {}),
+        resilience.build(wire::BuildRequest {})
     );
-    let is_well = health.ok()?.into_inner().status() == ServingStatus::Serving;
-    Some((is_well, transport.ok().map(tonic::Response::into_inner)))
+    Some(MemberProbe {
+        is_well: health.ok()?.into_inner().status() == ServingStatus::Serving,
+        transport: transport.ok().map(Response::into_inner),
+        build: build.ok().map(Response::into_inner),
+    })
 }

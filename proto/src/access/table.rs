@@ -82,7 +82,7 @@ pub fn rpc_requirement(path: &str) -> Option<Requirement> {
             "Join" | "JoinPlacement" | "Heartbeat" | "AskSplit" | "DetectDeadlock",
         ) => Node,
         ("quorate.placement.Placement", "Status") => Monitor,
-        ("quorate.placement.Resilience", "Measure") => Monitor,
+        ("quorate.placement.Resilience", "Measure" | "Build") => Monitor,
         (
             "quorate.placement.Placement",
             "SplitRegion" | "TransferLeader" | "TransferPlacementLeader",

@@ -53,7 +53,7 @@ impl Joiner {
             address: self.address.clone(),
             status_address: self.status_address.clone(),
             labels: self.labels.iter().map(label).collect(),
-            version: env!("CARGO_PKG_VERSION").to_owned(),
+            version: quorate_consensus::build_info::version_with_commit(),
             incarnation: self.incarnation,
             data_id: identity.data_id,
             known_version: KNOWN_VERSION,

@@ -101,7 +101,7 @@ impl ConsoleSource {
         let newest = EventsRequest { limit: EVENTS, ..EventsRequest::default() };
         let newest = events::kept(client, newest).await?;
         Ok(json!({
-            "status": status::document(&report.status, &health::judge(&report)),
+            "status": status::document(&report, &health::judge(&report)),
             "schedulers": scheduler::table(&schedulers).to_json(),
             "operators": operators.iter().map(operator::object).collect::<Value>(),
             "events": newest.iter().map(events::object).collect::<Value>(),

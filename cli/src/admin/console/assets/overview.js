@@ -25,6 +25,7 @@ const TONES = { up: "good", down: "bad", away: "bad", left: "idle" };
 
 export const verdict = (status) => VERDICTS[status.health];
 export const processState = (state) => badge(TONES[state] ?? "warn", state);
+const build = ({ version, commit }) => (commit ? `${version} (${commit})` : version);
 
 export const overview = {
   title: "Overview",
@@ -120,6 +121,7 @@ function stores(all) {
     ["Store", ({ store }) => link(address("#regions", { store }), store)],
     ["State", (one) => processState(one.state)],
     ["Address", (one) => h("code", one.address)],
+    ["Version", build],
     ["Regions", beside("regions")],
     ["Leaders", beside("leaders")],
     ["Disk", (one) => bar(one.disk, parseInt(one.disk))],
@@ -151,6 +153,7 @@ function members(all) {
     ["Member", (one) => one.placement],
     ["State", (one) => processState(one.state)],
     ["Role", (one) => one.role],
+    ["Version", build],
     ["Address", (one) => h("code", one.address)],
   ]);
 }

@@ -15,7 +15,13 @@ impl LeaderRequest for wire::ResilienceRequest {
         let lagging = standing.others.iter().filter(|other| {
             other.snapshot.is_some() || other.matched.0 + MAX_BEHIND < standing.last.0
         });
+        let builds = led.state.stores().values().map(|store| {
+            let (version, commit) = store.version.split_once('+').unwrap_or((&store.version, ""));
+            let (version, commit) = (version.to_owned(), commit.to_owned());
+            wire::ProcessBuild { process: store.id.to_string(), version, commit }
+        });
         Ok(Evaluation::Answer(wire::ResilienceResponse {
+            builds: builds.collect(),
             status: Some(led.status(counts)),
             tolerated_store_failures: counts.tolerated_failures,
             needed_stores: led.leader.needed_stores(led.state, led.at.now),
