@@ -11,6 +11,7 @@ use std::time::Duration;
 use quorate_proto::{NodeId, RegionId, StoreId, Term};
 
 use super::events::{News, Severity};
+use super::leader::availability::RULE_UNSATISFIABLE;
 use super::partition::names;
 use super::report::StoreStats;
 use super::state::{ClusterState, StoreLife};
@@ -47,6 +48,8 @@ pub struct Watch {
     stopped: BTreeMap<RegionId, u64>,
     /// Regions in a joint configuration: since when, and whether that was told.
     joint: BTreeMap<RegionId, (u64, bool)>,
+    /// The descriptions of the placement rules that were unsatisfiable at the last look.
+    unmet_rules: Vec<String>,
 }
 
 /// A region that is in a joint configuration for longer is told of, in milliseconds: leaving one
@@ -139,6 +142,19 @@ impl Watch {
             (true, true) | (false, false) => return None,
         };
         Some(News::new(severity, kind, format!("{name} {what}"), at_ms).about(member))
+    }
+
+    /// Reports each placement rule that has become unsatisfiable, and that none is left. A new
+    /// leader repeats the warning: its predecessor may not have replicated it.
+    pub fn rules(&mut self, unmet: Vec<String>, at_ms: u64) -> Vec<News> {
+        let before = std::mem::replace(&mut self.unmet_rules, unmet);
+        if self.unmet_rules.is_empty() && !before.is_empty() {
+            let text = "all placement rules can be satisfied again".to_owned();
+            return vec![News::new(Severity::Info, "rules-satisfiable", text, at_ms)];
+        }
+        let new = self.unmet_rules.iter().filter(|text| !before.contains(text));
+        new.map(|text| News::new(Severity::Warning, RULE_UNSATISFIABLE, text.clone(), at_ms))
+            .collect()
     }
 
     /// Members of placement that are no more.

@@ -25,6 +25,9 @@ impl Leader {
             }
         }
         news.extend(self.watch.leaders(now_ms));
+        let unmet = self.rule_conditions(state, now).into_iter();
+        let unmet = unmet.map(|rule| format!("{} {}", rule.process, rule.text)).collect();
+        news.extend(self.watch.rules(unmet, now_ms));
         let mut heard_at = BTreeMap::new();
         for store in state.stores().values() {
             let up = match self.stores.state(store, now) {

@@ -31,6 +31,21 @@ fn a_partition_between_stores_is_told_once_and_so_is_its_end() {
 }
 
 #[test]
+fn an_unsatisfiable_rule_raises_one_event_and_so_does_its_end() {
+    let mut cluster = Cluster::settled(3, 1);
+    assert_eq!(told(&cluster, "rule-unsatisfiable"), [""; 0]);
+    cluster.set("placement.rules", "3 voters where zone=nowhere");
+    cluster.seconds(10);
+    let raised = told(&cluster, "rule-unsatisfiable");
+    assert!(matches!(&raised[..], [text] if text.contains("zone=nowhere")), "{raised:?}");
+    assert_eq!(told(&cluster, "rules-satisfiable"), [""; 0]);
+    cluster.set("placement.rules", "3 voters");
+    cluster.seconds(10);
+    assert_eq!(told(&cluster, "rule-unsatisfiable"), raised);
+    assert_eq!(told(&cluster, "rules-satisfiable").len(), 1);
+}
+
+#[test]
 fn a_store_that_dies_is_no_partition() {
     let mut cluster = Cluster::settled(3, 3);
     cluster.stores.get_mut(&3).unwrap().dead = true;
