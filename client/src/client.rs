@@ -178,6 +178,7 @@ impl Client {
         let runtime = Handle::try_current().map_err(|_| {
             Error::InvalidArgument("a client has to be connected on a tokio runtime".to_owned())
         })?;
+        let options = options.clamped();
         let routers = Arc::new(Routers::default());
         let directory =
             StoreDirectory::new(options.clone(), placement.clone(), Arc::clone(&routers), runtime);

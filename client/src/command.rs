@@ -20,7 +20,7 @@ use crate::{execute::RequestMode, refusal::RegionRefusal, router::Route};
 pub(crate) fn context(route: &Route, peer: Peer, ask: RequestMode) -> kvrpcpb::Context {
     let stale_ms = match ask {
         // 0 would select the store's default bound.
-        RequestMode::Stale(bound) => (bound.as_millis() as u64).max(1),
+        RequestMode::Stale(bound) => u64::try_from(bound.as_millis()).unwrap_or(u64::MAX).max(1),
         RequestMode::Leader | RequestMode::Replica => 0,
     };
     kvrpcpb::Context {

@@ -26,6 +26,7 @@ use crate::{
     command::{self, StoreResponse},
     lane::{AttemptDeadline, Outcome},
     once::{self, WriteTicket},
+    options::LONGEST,
     refusal::RegionRefusal,
     router::Route,
     routers::KeyMode,
@@ -64,8 +65,6 @@ pub(crate) enum RegionLookup {
 
 /// Time reserved for the last check of a lock: three round trips.
 const LAST_LOOK: Duration = Duration::from_millis(200);
-/// Upper bound on timeouts, which keeps `Instant` from overflowing.
-const LONGEST: Duration = Duration::from_secs(365 * 24 * 3_600);
 
 /// The deadline of an operation and its state across attempts.
 pub(crate) struct RetryState {

@@ -4,7 +4,12 @@ use std::time::Duration;
 
 use crate::client::DEFAULT_DEADLINE;
 
+/// The longest time that is waited for. Adding more to an `Instant` could overflow.
+pub(crate) const LONGEST: Duration = Duration::from_secs(365 * 24 * 3_600);
+
 /// How a [`Client`](crate::Client) behaves. Start from [`Default`] and change what matters.
+///
+/// A duration of more than a year, such as [`Duration::MAX`], counts as a year.
 #[derive(Clone, Debug)]
 pub struct ClientOptions {
     /// How long one operation may take in all, with its retries. Default: 10 s.
@@ -50,6 +55,20 @@ impl Default for ClientOptions {
             connect_timeout: Duration::from_secs(1),
             keepalive: Duration::from_secs(2),
             address_ttl: Duration::from_secs(60),
+        }
+    }
+}
+
+impl ClientOptions {
+    /// Limits every duration to [`LONGEST`].
+    pub(crate) fn clamped(self) -> Self {
+        Self {
+            deadline: self.deadline.min(LONGEST),
+            read_attempt: self.read_attempt.min(LONGEST),
+            connect_timeout: self.connect_timeout.min(LONGEST),
+            keepalive: self.keepalive.min(LONGEST),
+            address_ttl: self.address_ttl.min(LONGEST),
+            ..self
         }
     }
 }

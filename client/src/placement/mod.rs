@@ -13,7 +13,7 @@ use std::{
 
 use quorate_proto::{Peer, Region};
 
-use crate::{Dialer, Error, Result, client::DEFAULT_DEADLINE};
+use crate::{Dialer, Error, Result, client::DEFAULT_DEADLINE, options::LONGEST};
 
 mod calls;
 mod config;
@@ -34,7 +34,7 @@ pub use recovery::RecoveryLink;
 /// How often the leader is asked who the members are.
 pub const LEARN_EVERY: Duration = Duration::from_secs(3);
 
-/// How a [`PlacementClient`] behaves.
+/// How a [`PlacementClient`] behaves. A duration of more than a year counts as a year.
 #[derive(Clone, Debug)]
 pub struct PlacementOptions {
     /// How long one call may take in all, with its retries. Default: 10 s.
@@ -52,6 +52,17 @@ impl Default for PlacementOptions {
             deadline: DEFAULT_DEADLINE,
             connect_timeout: Duration::from_secs(1),
             keepalive: Duration::from_secs(2),
+        }
+    }
+}
+
+impl PlacementOptions {
+    /// Limits every duration to [`LONGEST`].
+    fn clamped(self) -> Self {
+        Self {
+            deadline: self.deadline.min(LONGEST),
+            connect_timeout: self.connect_timeout.min(LONGEST),
+            keepalive: self.keepalive.min(LONGEST),
         }
     }
 }
@@ -139,6 +150,7 @@ impl PlacementClient {
                 "no placement address; give HOST:PORT of at least one placement member".to_owned(),
             ));
         }
+        let options = options.clamped();
         let deadline = Instant::now() + options.deadline;
         let core = Arc::new(Core::new(endpoints, options, dialer)?.of_cluster(cluster_id));
         core.greet(deadline).await?;

@@ -64,6 +64,7 @@ impl RecoveryLink {
     /// # Errors
     /// [`Error::InvalidArgument`] for what is no address.
     pub fn new(dialer: &Dialer, address: &str, options: PlacementOptions) -> Result<Self> {
+        let options = options.clamped();
         let endpoint = endpoint(address, options.connect_timeout, options.keepalive)
             .map_err(|_| Error::InvalidArgument(format!("{address:?} is no HOST:PORT")))?;
         Ok(Self { channel: dialer.connect_lazy(&endpoint), options })

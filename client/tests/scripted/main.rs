@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::large_enum_variant, clippy::result_large_err)]
 //! The client against real gRPC servers on loopback whose answers are scripted.
 
+mod durations;
 mod failures;
 mod mvcc;
 mod operations;

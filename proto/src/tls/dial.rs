@@ -85,7 +85,7 @@ impl Dialer {
     ) -> Result<(Channel, Arc<LinkActivity>), String> {
         let (endpoint, mut opener) = self.opener(endpoint);
         let endpoint = endpoint
-            .http2_keep_alive_interval(keepalive)
+            .http2_keep_alive_interval(keepalive.min(NO_PING_TIMEOUT))
             .keep_alive_timeout(NO_PING_TIMEOUT)
             .keep_alive_while_idle(true);
         let timeout = keepalive.saturating_mul(2);

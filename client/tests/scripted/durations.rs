@@ -1,0 +1,42 @@
+//! `Duration::MAX` means "no limit" in every option, and overflows nothing.
+
+use std::time::Duration;
+
+use quorate_client::placement::RecoveryLink;
+use quorate_client::{ClientOptions, Dialer, PlacementOptions, ReadOptions};
+
+use crate::world::{CLUSTER, World};
+
+const MAX: Duration = Duration::MAX;
+
+async fn use_every_duration() {
+    let world = World::new(&["m"]);
+    let options = ClientOptions {
+        deadline: MAX,
+        read_attempt: MAX,
+        connect_timeout: MAX,
+        keepalive: MAX,
+        address_ttl: MAX,
+        ..ClientOptions::default()
+    };
+    for client in [world.client_with(options).await, world.client().await.with_deadline(MAX)] {
+        client.put("a", "1").await.unwrap();
+        // A stale route is corrected through placement.
+        world.lead(1, Some(2));
+        let stale = ReadOptions { deadline: Some(MAX), ..ReadOptions::stale(MAX) };
+        for options in [ReadOptions::default(), stale] {
+            assert_eq!(client.scan_with("a", "z", 1, options).await.unwrap().len(), 1);
+        }
+        client.transaction(|txn| async move { txn.put("t", "1") }).await.unwrap();
+        client.placement().get_region("a").await.unwrap();
+    }
+    let options = PlacementOptions { deadline: MAX, connect_timeout: MAX, keepalive: MAX };
+    let link = RecoveryLink::new(&Dialer::default(), &world.endpoints()[0], options).unwrap();
+    assert_eq!(link.member_of().await, Some(CLUSTER));
+}
+
+#[tokio::test]
+async fn the_longest_durations_do_not_panic() {
+    // After a panic in a background task, an operation without a deadline would never end.
+    tokio::time::timeout(Duration::from_secs(60), use_every_duration()).await.unwrap();
+}
