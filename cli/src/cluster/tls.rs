@@ -2,6 +2,7 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Once;
 
 use quorate_client::{CertificateError, Dialer, TlsFiles};
 use quorate_consensus::node::security::TlsMode;
@@ -13,6 +14,7 @@ use super::description::ClusterDescription;
 use super::probe;
 use crate::cert::{self, CertificateFolder, CertificateHolder};
 use crate::exit::{CliFailure, CliResult};
+use crate::output;
 use crate::settings::Layers;
 
 /// In the data folder.
@@ -54,9 +56,29 @@ impl TlsArgs {
             }
             (Some(ca), None) => Dialer::tls(TlsFiles::new(ca))?,
             (Some(ca), Some((cert, key))) => {
-                Dialer::tls(TlsFiles::new(ca).with_identity(cert, key))?
+                let dialer = Dialer::tls(TlsFiles::new(ca).with_identity(&cert, key))?;
+                warn_of_expiry(&dialer, &cert);
+                dialer
             }
         })
+    }
+}
+
+/// Warns, once in a process, if the certificate in the file `cert` or an authority above it expires soon.
+fn warn_of_expiry(dialer: &Dialer, cert: &Path) {
+    static WARNING: Once = Once::new();
+    let Some(expires_ms) = dialer.certificates().map(|own| own.current().expires_ms) else {
+        return;
+    };
+    if cert::days_left(expires_ms, cert::now_ms()) < cert::RENEW_DAYS {
+        WARNING.call_once(|| {
+            output::note(&format!(
+                "warning: the certificate {} or its authority expires at {}; renew it \
+                 (`quorate cert --help`)",
+                cert.display(),
+                output::moment(expires_ms)
+            ));
+        });
     }
 }
 

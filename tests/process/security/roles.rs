@@ -94,6 +94,12 @@ async fn everybody_may_do_what_is_granted_and_no_more() {
     run("admin", "role revoke admin=admin").refused(1, &["last administrator"]);
     run("admin", "role revoke shop=write").refused(1, &["there is no grant"]);
 
+    assert!(!run("shop", "kv get shop/1").with_code(0).stderr.contains("expires"));
+    quorate(home, "cert client shop --renew --days 29").with_code(0);
+    let warned = run("shop", "kv get shop/1").with_code(0);
+    assert_eq!(warned.stderr.matches("certs/shop.crt or its authority expires").count(), 1);
+    assert_eq!(warned.stdout.trim(), "tea");
+
     // It holds for a stream that is open.
     run("admin", "role revoke shop=write:shop/");
     answers_put(&shop, false).await;
