@@ -165,6 +165,14 @@ impl ClusterServices for Counting {
     fn detect_deadlock(&self, _wait: Wait) -> BoxFuture<'_, Vec<Wait>> {
         Box::pin(std::future::ready(Vec::new()))
     }
+
+    fn report_raw_client(&self, _connection: u32) -> BoxFuture<'_, ()> {
+        Box::pin(std::future::ready(()))
+    }
+
+    fn split(&self, _: Bytes, _: Vec<Bytes>) -> BoxFuture<'_, Result<Vec<Region>, String>> {
+        Box::pin(std::future::ready(Err("this store has no placement".to_owned())))
+    }
 }
 
 /// A store with two regions, both led from here under a lease of an hour.

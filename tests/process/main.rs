@@ -33,6 +33,7 @@ mod handover;
 mod health;
 mod import;
 mod install;
+mod key_forms;
 mod kills;
 mod kv;
 mod lasting;

@@ -5,6 +5,8 @@
 //! and exists only here. A type without such a line, directly or in a member, is the same type in
 //! both crates. ADR 0057 has the reasons.
 
+pub mod route;
+
 use prost::Message;
 use quorate_proto::wire::tikvpb::batch_commands_request as public_request;
 

@@ -54,6 +54,17 @@ impl PlacementClient {
         self.core.once("report_conditions", call).await.map(drop)
     }
 
+    /// Reports, for a store, that a connection to placement belongs to a raw API V1 client. Not retried.
+    ///
+    /// # Errors
+    /// As [`Self::join`].
+    pub async fn report_raw_client(&self, report: wire::RawClientReport) -> Result<()> {
+        let call = |channel| async move {
+            wire::routes_client::RoutesClient::new(channel).report_raw_client(report).await
+        };
+        self.core.once("report_raw_client", call).await.map(drop)
+    }
+
     /// Ids for the children of a split.
     ///
     /// # Errors

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use quorate_consensus::node::listen::Caller;
 use quorate_wire::etcdserverpb::{self, kv_server::Kv};
 use tonic::{Request, Response, Status};
 

@@ -15,6 +15,7 @@ use tonic::{Request, Response, Status};
 
 use super::access::StoreTransports;
 use super::joining;
+use super::key_forms::NumberedConnections;
 use super::machine::ProposalToken;
 use super::metrics::PlacementMetrics;
 use super::streams::Streams;
@@ -41,6 +42,8 @@ pub(crate) struct ServiceContext {
     pub(crate) transports: watch::Sender<StoreTransports>,
     /// Streams of stores that report to this member.
     pub(crate) streams: Streams,
+    /// Client connections that were given rounded borders.
+    pub(crate) connections: NumberedConnections,
     /// Set once the process is told to end.
     pub(crate) stopping: watch::Sender<bool>,
     /// Why it ends by itself, once it does.
@@ -81,6 +84,7 @@ impl ServiceContext {
             security: Arc::clone(security),
             transports: watch::Sender::default(),
             streams: Streams::default(),
+            connections: NumberedConnections::default(),
             stopping: watch::Sender::new(false),
             ending: watch::Sender::new(None),
             entered: watch::Sender::new(certainty),

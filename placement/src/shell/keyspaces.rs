@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use quorate_consensus::node::listen::Caller;
 use quorate_proto::wire::access::RolesRequest;
 use quorate_proto::wire::placement::keyspace_entry::State;
 use quorate_proto::wire::placement::keyspaces_server::Keyspaces;
@@ -23,6 +24,7 @@ impl Keyspace for KeyspaceService {
         &self,
         request: Request<keyspacepb::LoadKeyspaceRequest>,
     ) -> GrpcResult<keyspacepb::LoadKeyspaceResponse> {
+        super::key_forms::note_decoder(Caller::of(request.extensions())?);
         self.0.answer(request).await
     }
 

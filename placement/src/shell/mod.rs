@@ -18,6 +18,7 @@ mod follow;
 mod founding;
 mod joining;
 mod keyspaces;
+mod key_forms;
 mod machine;
 mod metrics;
 mod orders;

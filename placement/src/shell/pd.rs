@@ -5,7 +5,6 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use futures::Stream;
 use quorate_consensus::node::listen::Caller;
@@ -18,9 +17,10 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::GrpcResult;
 use super::cluster::ServiceContext;
+use super::key_forms::{key_form, note_decoder};
 use super::server::told_to_stop;
 use crate::core::driver::PlacementRefusal;
-use crate::core::driver::requests::borders::{ByKey, KeyForm, Lookup};
+use crate::core::driver::requests::borders::{ByKey, Lookup};
 use crate::core::driver::requests::routes::Previous;
 use crate::core::driver::requests::time::Timestamps;
 
@@ -56,10 +56,11 @@ impl Pd for PdService {
     ) -> GrpcResult<Self::TsoStream> {
         let cluster = Arc::clone(&self.0);
         cluster.may_lead()?;
+        let caller = Caller::of(request.extensions())?.clone();
         let (sender, receiver) = mpsc::channel(TSO_BATCH);
         tokio::spawn(async move {
             let requests = request.into_inner();
-            if let Err(status) = serve_tso(&cluster, requests, &sender).await {
+            if let Err(status) = serve_tso(&cluster, &caller, requests, &sender).await {
                 // Nobody may be listening any more.
                 let _ = sender.send(Err(status)).await;
             }
@@ -72,7 +73,7 @@ impl Pd for PdService {
         request: Request<pdpb::GetRegionRequest>,
     ) -> GrpcResult<pdpb::GetRegionResponse> {
         self.0.metrics.lookups.add(1);
-        self.0.answer(lookup(request)).await
+        self.0.answer(lookup(&self.0, request)).await
     }
 
     async fn get_prev_region(
@@ -80,7 +81,7 @@ impl Pd for PdService {
         request: Request<pdpb::GetRegionRequest>,
     ) -> GrpcResult<pdpb::GetRegionResponse> {
         self.0.metrics.lookups.add(1);
-        self.0.answer(lookup(request.map(Previous))).await
+        self.0.answer(lookup(&self.0, request.map(Previous))).await
     }
 
     async fn get_region_by_id(
@@ -88,7 +89,7 @@ impl Pd for PdService {
         request: Request<pdpb::GetRegionByIdRequest>,
     ) -> GrpcResult<pdpb::GetRegionResponse> {
         self.0.metrics.lookups.add(1);
-        let form = known_form(&request);
+        let form = key_form(&self.0, &request, []);
         self.0.answer(request.map(|request| Lookup { request, form })).await
     }
 
@@ -97,7 +98,7 @@ impl Pd for PdService {
         request: Request<pdpb::ScanRegionsRequest>,
     ) -> GrpcResult<pdpb::ScanRegionsResponse> {
         self.0.metrics.lookups.add(1);
-        Ok(self.0.answer(lookup(request)).await?.map(Into::into))
+        Ok(self.0.answer(lookup(&self.0, request)).await?.map(Into::into))
     }
 
     async fn batch_scan_regions(
@@ -105,7 +106,7 @@ impl Pd for PdService {
         request: Request<pdpb::BatchScanRegionsRequest>,
     ) -> GrpcResult<pdpb::BatchScanRegionsResponse> {
         self.0.metrics.lookups.add(request.get_ref().ranges.len() as u64);
-        Ok(self.0.answer(lookup(request)).await?.map(Into::into))
+        Ok(self.0.answer(lookup(&self.0, request)).await?.map(Into::into))
     }
 
     async fn get_store(
@@ -170,34 +171,16 @@ impl Pd for PdService {
     }
 }
 
-/// In which form that connection has named keys so far.
-fn known_form<R>(request: &Request<R>) -> KeyForm {
-    let agent = request.metadata().get("user-agent");
-    if agent.is_some_and(|agent| agent.as_bytes().starts_with(quorate_proto::USER_AGENT.as_bytes()))
-    {
-        return KeyForm::Plain;
-    }
-    match request.extensions().get::<Caller>().map(|caller| caller.note.load(Ordering::Relaxed)) {
-        None | Some(0) => KeyForm::Unknown,
-        Some(1) => KeyForm::Memcomparable,
-        Some(_) => KeyForm::Plain,
-    }
-}
-
-/// In the form in which that connection names keys.
-fn lookup<R: ByKey>(request: Request<R>) -> Request<Lookup<R>> {
-    let before = known_form(&request);
-    let lookup = request.map(|request| Lookup::new(request, before));
-    if let Some(caller) = lookup.extensions().get::<Caller>() {
-        // Of two requests at once, the one with a plain key counts.
-        caller.note.fetch_max(lookup.get_ref().form as u8, Ordering::Relaxed);
-    }
-    lookup
+/// Adds the form in which the request names keys.
+fn lookup<R: ByKey>(cluster: &ServiceContext, request: Request<R>) -> Request<Lookup<R>> {
+    let form = key_form(cluster, &request, [request.get_ref().key()]);
+    request.map(|request| Lookup { request, form })
 }
 
 /// Answers requests for timestamps, those that are there together at once.
 async fn serve_tso(
     cluster: &ServiceContext,
+    caller: &Caller,
     requests: Streaming<pdpb::TsoRequest>,
     sender: &mpsc::Sender<Result<pdpb::TsoResponse, Status>>,
 ) -> Result<(), Status> {
@@ -211,6 +194,8 @@ async fn serve_tso(
         };
         let Some(batch) = batch else { return Ok(()) };
         let batch = batch.into_iter().collect::<Result<Vec<_>, _>>()?;
+        // Raw clients open this stream too, but send nothing on it.
+        note_decoder(caller);
         let counts: Vec<u64> = batch.iter().map(|request| u64::from(request.count)).collect();
         let given = counts.iter().sum();
         let timestamps = cluster.ask(Timestamps(counts)).await?;

@@ -15,6 +15,7 @@ use quorate_proto::wire::placement::founding_server::FoundingServer;
 use quorate_proto::wire::placement::keyspaces_server::KeyspacesServer;
 use quorate_proto::wire::placement::placement_server::PlacementServer;
 use quorate_proto::wire::placement::resilience_server::ResilienceServer;
+use quorate_proto::wire::placement::routes_server::RoutesServer;
 use quorate_wire::etcdserverpb::kv_server::KvServer;
 use quorate_wire::keyspacepb::keyspace_server::KeyspaceServer;
 use quorate_wire::pdpb::pd_server::PdServer;
@@ -25,6 +26,7 @@ use super::access::AccessService;
 use super::cluster::ServiceContext;
 use super::founding::{FoundingService, Sockets};
 use super::keyspaces::KeyspaceService;
+use super::key_forms::RoutesService;
 use super::pages::MemberPages;
 use super::services::Door;
 use super::status::ResilienceService;
@@ -58,6 +60,7 @@ pub(crate) fn routes(
         .add_service(placement)
         .add_service(admin)
         .add_service(ConditionsServer::new(conditions::ConditionsService(Arc::clone(cluster))))
+        .add_service(RoutesServer::new(RoutesService(Arc::clone(cluster))))
         .add_service(ResilienceServer::new(ResilienceService(Arc::clone(cluster))))
         .add_service(super::recovery::server(cluster))
         .add_service(FoundingServer::new(founding))

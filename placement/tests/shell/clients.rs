@@ -4,9 +4,11 @@ use quorate_proto::limits::SENTINEL_START;
 use quorate_proto::memcomparable;
 use quorate_proto::wire::health::health_client::HealthClient;
 use quorate_proto::wire::health::{HealthCheckRequest, health_check_response::ServingStatus};
+use quorate_proto::wire::placement::{RawClientReport, routes_client::RoutesClient};
 use quorate_wire::etcdserverpb::{RangeRequest, kv_client::KvClient};
 use quorate_wire::keyspacepb::{LoadKeyspaceRequest, keyspace_client::KeyspaceClient};
 use quorate_wire::pdpb;
+use quorate_wire::route::RouteTag;
 use tokio_stream::StreamExt as _;
 
 use crate::support::{
@@ -148,7 +150,21 @@ async fn a_connection_that_names_plain_keys_gets_exact_borders() {
     let exact = raw.get_region(at(&shared)).await.unwrap().into_inner().region.unwrap();
     assert_eq!(exact.end_key, "m");
     let seen = transactional.get_region(at(&shared)).await.unwrap().into_inner().region.unwrap();
-    assert_eq!((seen.id, seen.end_key), (exact.id, memcomparable::encode(b"m").into()));
+    assert_eq!(seen.end_key, memcomparable::encode(b"m"));
+    let (region, Some(RouteTag::Rounded { connection })) = RouteTag::detach(seen.id) else {
+        panic!("{seen:?} has no tag")
+    };
+    assert_eq!(region.0, exact.id);
+
+    // A store's report corrects the guess, unless a client on the connection uses timestamps.
+    let mut routes = RoutesClient::new(channel(&member.address));
+    routes.report_raw_client(RawClientReport { connection }).await.unwrap();
+    let corrected = transactional.get_region(at(&shared)).await.unwrap().into_inner().region;
+    assert_eq!(corrected, Some(exact));
+    let asked = tokio_stream::iter([pdpb::TsoRequest { header: header(id), count: 1 }]);
+    transactional.tso(asked).await.unwrap().into_inner().message().await.unwrap();
+    let mixed = transactional.get_region(at(&shared)).await.unwrap().into_inner().region;
+    assert_eq!(mixed, Some(seen));
     member.stop().await;
 }
 

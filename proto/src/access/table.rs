@@ -59,6 +59,8 @@ pub fn rpc_requirement(path: &str) -> Option<Requirement> {
             | "UnsafeDestroyRange"
             | "BatchCommands",
         ) => Authenticated,
+        // The store requires `admin` and refuses in the response, because clients retry a status.
+        ("tikvpb.Tikv", "SplitRegion") => Authenticated,
         ("grpc.health.v1.Health", "Check" | "Watch") => Connected,
         // Clients repeat these for long, whatever the answer; they tell nothing of keys.
         (
@@ -77,6 +79,7 @@ pub fn rpc_requirement(path: &str) -> Option<Requirement> {
         ("quorate.peer.Peer", "Stream" | "Snapshot") => Node,
         ("quorate.placement.Founding", "Compare") => Node,
         ("quorate.placement.Conditions", "Report") => Node,
+        ("quorate.placement.Routes", "ReportRawClient") => Node,
         (
             "quorate.placement.Placement",
             "Join" | "JoinPlacement" | "Heartbeat" | "AskSplit" | "DetectDeadlock",

@@ -17,7 +17,8 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use quorate_client::{Client, ClientOptions, Error, PlacementClient, PlacementOptions};
 use quorate_consensus::node::{Addresses as _, clock};
-use quorate_proto::Tso;
+use quorate_proto::wire::placement::{RawClientReport, SplitRegionRequest};
+use quorate_proto::{Region, Tso};
 use quorate_wire::kvrpcpb::LockInfo;
 use tokio::sync::OnceCell;
 
@@ -33,6 +34,9 @@ use crate::serve::ClusterServices;
 const PAUSES: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
 /// How long the members that the store was given may take to say of which cluster they are.
 const GREETING: Duration = Duration::from_secs(2);
+/// Keys in one split request to placement, which takes at most 1,024. A group of this size completes
+/// well within the deadline of a call.
+const SPLIT_KEYS_PER_CALL: usize = 256;
 
 /// Waits before the next attempt.
 pub(crate) async fn wait(patience: &mut Patience, trouble: &str) {
@@ -178,5 +182,31 @@ impl ClusterServices for Placement {
             let way = way.inspect_err(|error| tracing::debug!(%error, "a wait is not known"));
             way.unwrap_or_default().into_iter().map(Wait::from).collect()
         })
+    }
+
+    fn report_raw_client(&self, connection: u32) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let report = RawClientReport { connection };
+            if let Err(error) = self.client().await.report_raw_client(report).await {
+                tracing::debug!(%error, "failed to report a raw client");
+            }
+        })
+    }
+
+    fn split(
+        &self,
+        start: Bytes,
+        borders: Vec<Bytes>,
+    ) -> BoxFuture<'_, Result<Vec<Region>, String>> {
+        let split = async move {
+            let (placement, mut regions) = (self.client().await, Vec::new());
+            for keys in borders.chunks(SPLIT_KEYS_PER_CALL) {
+                let request = SplitRegionRequest { keys: keys.to_vec(), region_id: 0 };
+                regions.extend(placement.split_region(request).await?);
+            }
+            regions.insert(0, placement.get_region(start).await?.region);
+            Ok(regions)
+        };
+        Box::pin(async { split.await.map_err(|error: Error| error.to_string()) })
     }
 }

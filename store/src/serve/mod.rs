@@ -9,6 +9,7 @@
 //! * [`elsewhere`]: reading outside of the network thread; [`disk`]: when that is a help.
 //! * [`token`]: how the answer of a request that had to wait finds its way back; [`slots`]: what
 //!   waits on one stream.
+//! * [`routes`]: calls to placement that requests cause.
 //! * [`reply`]: how answers are counted, and the room that they take.
 //!
 //! Every request is answered: by the state machine, by raft, by its deadline, or, where its group
@@ -19,6 +20,7 @@ mod disk;
 mod elsewhere;
 mod limits;
 mod reply;
+mod routes;
 mod service;
 mod slots;
 mod steps;
@@ -43,7 +45,7 @@ use tokio::sync::Semaphore;
 
 use crate::budget::{AnswerPlaces, Budget};
 use crate::config::StoreLimitsConfig;
-use crate::core::serving::{access::after_revocation, to_wire};
+use crate::core::serving::{access::after_revocation, route, to_wire};
 use crate::core::transacting::Transactions;
 use crate::core::{ReadPath, RegionDirectory, RegionError};
 use crate::fatal::Fatal;
@@ -59,6 +61,7 @@ pub(crate) use self::transactions::ClusterServices;
 
 use self::disk::Disk;
 use self::limits::RequestLimits;
+use self::routes::PlacementCalls;
 use self::steps::RequestProgress;
 use self::token::Inbox;
 use self::transactions::Called;
@@ -69,6 +72,7 @@ pub(crate) struct Serving {
     reads: ReadPath,
     transactions: Transactions<Called>,
     cluster: Arc<dyn ClusterServices>,
+    placement_calls: PlacementCalls,
     directory: Arc<RegionDirectory>,
     raft: Arc<dyn Raft>,
     budget: Arc<Budget>,
@@ -131,6 +135,7 @@ impl Serving {
             reads,
             transactions: Transactions::new(Arc::clone(&directory), engine, published),
             cluster: parts.cluster,
+            placement_calls: PlacementCalls::default(),
             directory,
             raft,
             budget: Budget::new(limits.requests, limits.write_bytes, limits.answer_bytes),
@@ -201,6 +206,7 @@ impl Serving {
     ) -> Response {
         let since = clock::now();
         let revocations = from.as_mut().map_or(0, |from| from.revocations());
+        let is_raw_v2 = route::is_raw_v2(&asked);
         let Some((kind, mut progress)) = self.begin(asked, from.as_deref_mut(), since) else {
             // A call always asks for something.
             return Response::Empty(BatchCommandsEmptyResponse::default());
@@ -233,7 +239,11 @@ impl Serving {
             self.budget.charge(&mut answer, lines);
         }
         self.metrics.ended(kind, reply::outcome(&answer), at.map(|at| at.since(since)));
-        to_wire(kind, answer)
+        let mut response = to_wire(kind, answer);
+        if is_raw_v2 {
+            route::round_raw_error(&mut response);
+        }
+        response
     }
 }
 

@@ -125,6 +125,14 @@ macro_rules! calls {
                 Ok(Reply::new(UnsafeDestroyRangeResponse { region_error: None, error }))
             }
 
+            async fn split_region(
+                &self,
+                request: Request<SplitRegionRequest>,
+            ) -> Result<Reply<SplitRegionResponse>, Status> {
+                let (_, extensions, ask) = request.into_parts();
+                Ok(Reply::new(self.serving.split_region(Caller::of(&extensions)?, ask).await))
+            }
+
             type BatchCommandsStream = BatchStream;
 
             async fn batch_commands(

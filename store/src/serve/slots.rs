@@ -24,6 +24,8 @@ pub(super) struct WaitingRequest {
     pub(super) since: Instant,
     /// Its caller's count of revocations before it was authorized.
     pub(super) revocations: u64,
+    /// True if the borders in its region error must be rounded.
+    pub(super) is_raw_v2: bool,
 }
 
 #[derive(Debug)]
@@ -98,6 +100,7 @@ mod tests {
             region: RegionId(1),
             since,
             revocations: 0,
+            is_raw_v2: false,
         }
     }
 

@@ -78,6 +78,7 @@ impl Serving {
         from: Option<&mut LivePermissions>,
         now: Instant,
     ) -> Option<(RequestKind, RequestProgress)> {
+        let misjudged = serving::route::misjudged_connection(&asked);
         let (kind, request) = match from {
             Some(from) => {
                 let mut denied = None;
@@ -90,6 +91,9 @@ impl Serving {
             // Not from a connection.
             None => ClientRequest::parse(asked)?,
         };
+        if let (Some(connection), Ok(_)) = (misjudged, &request) {
+            self.report_raw_client(connection);
+        }
         let full = self.raft.full_nodes();
         let progress =
             match request.and_then(|it| it.begin(&self.directory, &full, &self.time, now)) {

@@ -43,7 +43,7 @@ use super::throttle::StreamThrottle;
 use super::token::{Inbox, RequestToken, StreamPlace, WaitOutcome};
 use super::{Serving, StreamEnding, reply};
 use crate::budget::{AnswerPlaces, RequestPermit};
-use crate::core::serving::{access::after_revocation, to_wire};
+use crate::core::serving::{access::after_revocation, route, to_wire};
 
 /// Bytes after which a message is sent before more is done.
 const SOFT_BYTES: usize = 256 * 1024;
@@ -156,7 +156,11 @@ impl BatchStream {
                 }
                 let took = at.map(|at| at.since(waiting.since));
                 self.serving.metrics.ended(waiting.kind, reply::outcome(&answer), took);
-                self.put(out, waiting.request_id, Some(to_wire(waiting.kind, answer)));
+                let mut response = to_wire(waiting.kind, answer);
+                if waiting.is_raw_v2 {
+                    route::round_raw_error(&mut response);
+                }
+                self.put(out, waiting.request_id, Some(response));
             }
             RequestProgress::Waits(region, errand) => {
                 let place = self.slots.insert(WaitingRequest { region, ..waiting });
@@ -220,10 +224,12 @@ impl BatchStream {
             Some(_) | None => None,
         };
         let revocations = self.from.as_mut().map_or(0, LivePermissions::revocations);
+        let is_raw_v2 = request.cmd.as_ref().is_some_and(route::is_raw_v2);
         match request.cmd.and_then(|asked| self.serving.begin(asked, self.from.as_mut(), now)) {
             Some((kind, progress)) => {
                 let region = RegionId(0);
-                let waiting = WaitingRequest { request_id, kind, region, since: now, revocations };
+                let waiting =
+                    WaitingRequest { request_id, kind, region, since: now, revocations, is_raw_v2 };
                 self.go_on(waiting, progress, out);
             }
             None => self.put(out, request_id, echo),

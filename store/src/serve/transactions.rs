@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use quorate_consensus::node::clock;
-use quorate_proto::{RegionId, Tso};
+use quorate_proto::{Region, RegionId, Tso};
 use quorate_wire::kvrpcpb::LockInfo;
 use tokio::sync::Notify;
 
@@ -37,6 +37,16 @@ pub(crate) trait ClusterServices: Send + Sync + 'static {
 
     /// How the holder of a lock waits for the one who wants it; nothing where he does not, as far as is known.
     fn detect_deadlock(&self, wait: Wait) -> BoxFuture<'_, Vec<Wait>>;
+
+    /// Tells placement that its connection with this number belongs to a raw API V1 client.
+    fn report_raw_client(&self, connection: u32) -> BoxFuture<'_, ()>;
+    /// Has placement split at the ascending `borders`. Returns the region at `start`, then the region
+    /// at each border. After an error, some of the borders may exist.
+    fn split(
+        &self,
+        start: Bytes,
+        borders: Vec<Bytes>,
+    ) -> BoxFuture<'_, Result<Vec<Region>, String>>;
 }
 
 impl Serving {

@@ -76,6 +76,7 @@ async fn everybody_may_do_what_is_granted_and_no_more() {
     the_sdk_keeps_to_its_prefix(&shop).await;
     tikvs_client_does_too(certs, &members).await;
     a_reader_releases_only_its_own_locks(&admin, &shop, &address).await;
+    only_an_administrator_splits(&as_admin, &as_shop, &address).await;
 
     for address in [&store.address, &member.address] {
         let mut peer = PeerClient::new(as_admin.dial(address).await.unwrap());
@@ -107,6 +108,19 @@ async fn everybody_may_do_what_is_granted_and_no_more() {
     answers_put(&shop, true).await;
     for act in ["asked to revoke shop=write:shop/", "failed to revoke admin=admin"] {
         shows(&format!("\"admin\" at 127.0.0.1 {act}"), || run("admin", "events").stdout);
+    }
+}
+
+async fn only_an_administrator_splits(as_admin: &Dialer, as_shop: &Dialer, store: &str) {
+    use quorate_wire::kvrpcpb::SplitRegionRequest;
+    use quorate_wire::tikvpb::tikv_client::TikvClient;
+    // The administrator passes the role check and fails on the missing route.
+    for (dialer, is_denied) in [(as_shop, true), (as_admin, false)] {
+        let request = SplitRegionRequest { split_key: "shop/m".into(), ..Default::default() };
+        let mut store = TikvClient::new(dialer.dial(store).await.unwrap());
+        let error = store.split_region(request).await.unwrap().into_inner().region_error.unwrap();
+        assert_eq!(error.message.contains("lacks the role admin"), is_denied, "{error:?}");
+        assert_eq!(error.raft_entry_too_large.is_some(), is_denied, "{error:?}");
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::net::IpAddr;
-use std::sync::atomic::{AtomicU8, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
@@ -33,7 +33,7 @@ enum ConnectionClass {
 pub struct Caller {
     shared: Arc<CallerState>,
     /// What its services want to remember of it; 0 at first.
-    pub note: Arc<AtomicU8>,
+    pub note: Arc<AtomicU32>,
 }
 
 #[derive(Debug)]

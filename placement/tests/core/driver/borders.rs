@@ -1,15 +1,26 @@
 //! Raw and transactional clients on one map of regions.
 
 use quorate_placement::core::driver::LeaderRequest;
-use quorate_placement::core::driver::requests::borders::{ByKey, KeyForm, Lookup};
+use quorate_placement::core::driver::requests::borders::{ByKey, FormHints, KeyForm, Lookup};
 use quorate_placement::core::driver::requests::routes::{FoundRegions, Previous};
 use quorate_placement::core::driver::requests::stores::Heartbeat;
 use quorate_proto::memcomparable::{decode, encode};
 use quorate_proto::wire::{metapb, placement as wire};
 use quorate_wire::pdpb;
+use quorate_wire::route::RouteTag;
 
 use super::Bench;
 use crate::support::joining;
+
+/// A new connection to a cluster without route tags.
+fn fresh() -> KeyForm {
+    KeyForm::Guessed(FormHints::default())
+}
+
+/// The same after it has named a memcomparable key.
+fn memcomparable() -> KeyForm {
+    fresh().after(&encode(b"k"))
+}
 
 /// A leader of a map with these borders. Its regions are numbered from 100 on.
 pub(super) fn with_borders(borders: &[Vec<u8>]) -> Bench {
@@ -76,7 +87,7 @@ fn mixed() -> Vec<Vec<u8>> {
 #[test]
 fn transactional_clients_decode_every_border_and_miss_no_key() {
     let mut bench = with_borders(&mixed());
-    let txn = KeyForm::Unknown;
+    let txn = fresh();
     let regions = ranges(ask(&mut bench, scan(&encode(b""), b"", 0), txn));
     // 100 ends below the first key, 104 holds none.
     let ids: Vec<u64> = regions.iter().map(|(id, ..)| *id).collect();
@@ -105,7 +116,7 @@ fn transactional_clients_decode_every_border_and_miss_no_key() {
     let none = ask(&mut bench, Previous(at(&encode(b""))), txn);
     assert_eq!((none.header.unwrap().error, none.region), (None, None));
     // Newer clients name the beginning by an empty key.
-    let first = ask(&mut bench, at(b""), KeyForm::Memcomparable).region.unwrap();
+    let first = ask(&mut bench, at(b""), memcomparable()).region.unwrap();
     assert_eq!(first.id, 101);
     // The limit counts what is shown, and the range ends where its regions do.
     let some = ranges(ask(&mut bench, scan(&encode(b"b"), &encode(b"d"), 2), txn));
@@ -131,7 +142,7 @@ fn transactional_clients_decode_every_border_and_miss_no_key() {
 fn raw_clients_get_exact_borders_also_where_they_ask_for_a_memcomparable_one() {
     let mut bench = with_borders(&mixed());
     // From region to region, as a scan goes.
-    let (mut key, mut form, mut seen) = (Vec::new(), KeyForm::Unknown, Vec::new());
+    let (mut key, mut form, mut seen) = (Vec::new(), fresh(), Vec::new());
     loop {
         let lookup = Lookup::new(at(&key), form);
         form = lookup.form;
@@ -145,12 +156,43 @@ fn raw_clients_get_exact_borders_also_where_they_ask_for_a_memcomparable_one() {
     }
     assert_eq!(seen, (100..=106).collect::<Vec<u64>>());
     assert_eq!(form, KeyForm::Plain);
-    assert_eq!(ranges(ask(&mut bench, scan(b"", b"", 0), KeyForm::Unknown)).len(), 7);
+    assert_eq!(ranges(ask(&mut bench, scan(b"", b"", 0), fresh())).len(), 7);
     // One plain key tells, whatever was asked before.
-    assert_eq!(KeyForm::Memcomparable.after(b"k"), KeyForm::Plain);
+    assert_eq!(memcomparable().after(b"k"), KeyForm::Plain);
     let by_id = pdpb::GetRegionByIdRequest { header: None, region_id: 105 };
     let mut start =
         |form| bench.ask(Lookup { request: by_id, form }).unwrap().region.unwrap().start_key;
     assert_eq!(start(KeyForm::Plain), &b"c\0"[..]);
-    assert_eq!(start(KeyForm::Memcomparable), encode(b"c"), "which others decode");
+    assert_eq!(start(memcomparable()), encode(b"c"), "which others decode");
+}
+
+#[test]
+fn a_route_is_tagged_if_a_wrong_guess_could_go_unnoticed() {
+    let misread = [encode(b"e"), b"x".to_vec()].concat();
+    let mut bench = with_borders(&[b"a".to_vec(), encode(b"b"), encode(b"c"), misread]);
+    let new = FormHints { connection: 5, tags: true, ..FormHints::default() };
+    let (raw, mixed) =
+        (FormHints { raw: true, ..new }, FormHints { raw: true, decodes: true, ..new });
+    let rounded = Some(RouteTag::Rounded { connection: 5 });
+    for (hints, key, region, tag) in [
+        (new, encode(b"a"), 101, rounded),
+        (mixed, encode(b"a"), 101, rounded),
+        (new, encode(b"b"), 102, None),
+        (mixed, b"aa".to_vec(), 101, None),
+        (raw, encode(b"a"), 101, None),
+        (raw, encode(b"c"), 103, Some(RouteTag::Exact)),
+        (raw, b"d".to_vec(), 103, None),
+        (FormHints { tags: false, ..new }, encode(b"a"), 101, None),
+    ] {
+        let found = ask(&mut bench, at(&key), KeyForm::Guessed(hints)).region.unwrap();
+        assert_eq!(RouteTag::detach(found.id), (region.into(), tag), "{hints:?}, {key:?}");
+        if tag.is_some() {
+            let request = pdpb::GetRegionByIdRequest { header: None, region_id: found.id };
+            let again = bench.ask(Lookup { request, form: KeyForm::Guessed(hints) }).unwrap();
+            assert_eq!(again.region, Some(found));
+        }
+    }
+    // Without tags no store would notice, so a connection with a raw client is never rounded for.
+    let old = KeyForm::Guessed(FormHints { tags: false, ..mixed });
+    assert_eq!(ask(&mut bench, at(&encode(b"a")), old).region.unwrap().start_key, "a");
 }

@@ -13,7 +13,7 @@ use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
 
 use super::write::{RawPair, RawWrite};
 use super::{
-    ClientRequest, ReadRequest, RequestFailure, RequestOutput, WriteRequest, keyspace,
+    ClientRequest, ReadRequest, RequestFailure, RequestOutput, WriteRequest, keyspace, route,
     transactional,
 };
 use crate::core::command::CommandError;
@@ -225,7 +225,7 @@ fn admissible(context: Option<Context>, cf: &str) -> Result<Context, RequestFail
     let context = context.unwrap_or_default();
     keyspace::check_version(context.api_version)?;
     match cf {
-        "" | "default" => Ok(context),
+        "" | "default" => Ok(route::resolve(context, context.api_version == keyspace::API_V2)),
         _ => Err(RequestFailure::Invalid(format!(
             "column family {cf:?} is not served: use \"default\", or leave it empty"
         ))),

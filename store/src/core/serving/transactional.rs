@@ -5,15 +5,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_proto::limits::check_bound;
-use quorate_proto::wire::metapb;
-use quorate_proto::{KeyRange, Tso, memcomparable};
+use quorate_proto::{KeyRange, Tso};
 use quorate_wire::errorpb;
 use quorate_wire::kvrpcpb::{KeyError, KvPair, TxnContext};
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
 
 use super::kinds::What;
-use super::{ClientRequest, ReadRequest, RequestFailure, RequestKind, keyspace};
+use super::{ClientRequest, ReadRequest, RequestFailure, RequestKind, keyspace, route};
 use crate::core::command::CommandError;
 use crate::core::read::TxnRead;
 use crate::core::transacting::{Locked, TxnCommand, TxnTask};
@@ -210,7 +209,7 @@ pub(super) fn refusal(
     region_error: Option<Box<errorpb::Error>>,
     words: String,
 ) -> Response {
-    let region_error = region_error.map(rounded);
+    let region_error = region_error.map(route::rounded);
     let abort = || KeyError { abort: words.clone(), ..KeyError::default() };
     let error = (!words.is_empty()).then(abort);
     // The Rust client looks at pairs alone.
@@ -280,23 +279,4 @@ pub(super) fn refusal(
         | RequestKind::Scan
         | RequestKind::BatchScan => panic!("{kind:?} is not transactional"),
     }
-}
-
-/// Borders as transactional clients take them, who decode each. Regions without such keys are left out.
-fn rounded(mut error: Box<errorpb::Error>) -> Box<errorpb::Error> {
-    if let Some(changed) = &mut error.epoch_not_match {
-        changed.current_regions.retain_mut(|region: &mut metapb::Region| {
-            let range = KeyRange::new(region.start_key.clone(), region.end_key.clone());
-            let rounded = memcomparable::round(&range);
-            if let Some(range) = &rounded {
-                (region.start_key, region.end_key) = (range.start.clone(), range.end.clone());
-            }
-            rounded.is_some()
-        });
-    }
-    if let Some(outside) = &mut error.key_not_in_region {
-        outside.start_key = memcomparable::up(&outside.start_key).into();
-        outside.end_key = memcomparable::up(&outside.end_key).into();
-    }
-    error
 }

@@ -1,45 +1,103 @@
 //! Lookups by keys, in the form in which the caller names them.
 //!
-//! TiKV's transactional clients ask for the memcomparable form of a key and decode the borders in the
-//! answer; raw clients use keys as they are. Both share one map of regions (see
-//! [`memcomparable`]), so the former get rounded borders, and the latter exact ones: with a rounded one,
-//! a raw scan from region to region would pass over what lies between the two.
+//! Transactional and API V2 clients look up the memcomparable form of a key and decode the borders in
+//! the response, so they need rounded borders (see [`memcomparable`]). Raw API V1 clients use keys as
+//! they are and need exact borders. A raw key can be a valid memcomparable form, so a lookup does not
+//! always reveal which kind of client made it, and placement has to guess.
 //!
-//! A raw caller that goes from border to border may name a memcomparable key, too. So what a
-//! connection has asked for before counts: see [`KeyForm::after`].
+//! Correctness does not depend on the guess. If a wrong guess could go unnoticed, the region's id
+//! carries a [`RouteTag`], and the store refuses a request of the other kind (ADR 0058).
 
 use std::sync::Arc;
 
 use quorate_proto::{KeyRange, memcomparable};
 use quorate_wire::pdpb;
+use quorate_wire::route::RouteTag;
 
 use crate::core::tree::{RegionStatus, RegionTree};
 
-/// In which form a caller names keys, as far as it has shown.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+/// The form in which a request names keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyForm {
-    /// It has named none.
-    #[default]
-    Unknown,
-    /// All of them memcomparable so far.
-    Memcomparable,
-    /// As they are.
+    /// The caller certainly wants exact borders: it is the SDK, or a key is not memcomparable.
     Plain,
+    /// The request could come from either kind of client.
+    Guessed(FormHints),
+}
+
+/// What a connection has revealed so far. All flags are false for a connection that clients share.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct FormHints {
+    /// It has named a plain key, or a store has seen a raw API V1 request on one of its routes.
+    pub raw: bool,
+    /// It has named a memcomparable key.
+    pub memcomparable: bool,
+    /// It has requested a timestamp or a keyspace, so one of its clients decodes borders.
+    pub decodes: bool,
+    /// Its number, by which a store can report it; 0 if it has none.
+    pub connection: u32,
+    /// All stores understand route tags.
+    pub tags: bool,
+}
+
+impl FormHints {
+    /// Returns true if the guess is a client that decodes borders.
+    ///
+    /// With both kinds on one connection, rounding wins: a raw client recovers from the store's
+    /// refusal, but a decoding client fails on an exact border. Without tags, nothing would refuse.
+    pub fn rounds(self) -> bool {
+        (self.decodes && self.tags) || (self.memcomparable && !self.raw)
+    }
 }
 
 impl KeyForm {
-    /// After it has asked for `key`. One key that is not memcomparable tells for good. The empty one
-    /// stands for the beginning of the map, in either form.
+    /// Returns the form of a request that also names `key`.
     #[must_use]
     pub fn after(self, key: &[u8]) -> Self {
-        let is_memcomparable = memcomparable::decode(key).is_ok();
         match self {
             Self::Plain => Self::Plain,
-            Self::Memcomparable if key.is_empty() || is_memcomparable => Self::Memcomparable,
-            Self::Unknown if is_memcomparable => Self::Memcomparable,
-            Self::Memcomparable | Self::Unknown => Self::Plain,
+            // Both kinds may name the start of the key space by the empty key. As a first lookup, it
+            // suggests a raw client.
+            Self::Guessed(hints) if key.is_empty() => {
+                Self::Guessed(FormHints { raw: hints.raw || !hints.rounds(), ..hints })
+            }
+            Self::Guessed(hints) if memcomparable::decode(key).is_ok() => {
+                Self::Guessed(FormHints { memcomparable: true, ..hints })
+            }
+            Self::Guessed(_) => Self::Plain,
         }
     }
+
+    /// Returns the region as the caller sees it, or `None` if it can hold none of the caller's keys.
+    fn show(self, info: &Arc<RegionStatus>) -> Option<Arc<RegionStatus>> {
+        let Self::Guessed(hints) = self else { return Some(Arc::clone(info)) };
+        let exact = &info.region.range;
+        let (range, tag) = if hints.rounds() {
+            let range = memcomparable::round(exact)?;
+            // A region that starts at the lowest form also stands in for those before it.
+            let differs = range != *exact || exact.start == memcomparable::encode(&[]);
+            (range, differs.then_some(RouteTag::Rounded { connection: hints.connection }))
+        } else {
+            let is_misread = decodes_to_other_key(&exact.start) || decodes_to_other_key(&exact.end);
+            (exact.clone(), is_misread.then_some(RouteTag::Exact))
+        };
+        let Some(tag) = tag else { return Some(Arc::clone(info)) };
+        let mut shown = RegionStatus::clone(info);
+        shown.region.range = range;
+        if hints.tags {
+            shown.region.id = tag.attach(info.region.id)?;
+        }
+        Some(shown.into())
+    }
+}
+
+/// Returns true if `border` is a memcomparable form followed by more bytes. Clients ignore those bytes
+/// and get a border that is one key too low. Every other malformed border fails to decode.
+fn decodes_to_other_key(border: &[u8]) -> bool {
+    let group = memcomparable::encoded_len(0);
+    let mut ends = (group..border.len()).step_by(group);
+    let end = ends.find(|end| border[end - 1] != 0xff);
+    end.is_some_and(|end| memcomparable::decode(&border[..end]).is_ok())
 }
 
 /// A request that names keys.
@@ -64,32 +122,35 @@ impl<R: ByKey> Lookup<R> {
         Self { request, form }
     }
 
-    /// The region that holds the key.
-    pub(super) fn find(&self, tree: &RegionTree) -> Option<Arc<RegionStatus>> {
+    /// Returns the region that holds the key.
+    pub fn find(&self, tree: &RegionTree) -> Option<Arc<RegionStatus>> {
         let key = self.request.key();
         let found = match self.form {
-            KeyForm::Memcomparable if key.is_empty() => tree.find(&memcomparable::encode(key)),
-            KeyForm::Memcomparable | KeyForm::Unknown | KeyForm::Plain => tree.find(key),
+            KeyForm::Guessed(hints) if key.is_empty() && hints.rounds() => {
+                tree.find(&memcomparable::encode(key))
+            }
+            KeyForm::Guessed(_) | KeyForm::Plain => tree.find(key),
         };
         found.and_then(|info| self.seen(info))
     }
 }
 
 impl<R> Lookup<R> {
-    /// The region as the caller shall see it; nothing where none of its keys lie in it.
+    /// Returns the region as the caller sees it, or `None` if it can hold none of the caller's keys.
     pub(super) fn seen(&self, info: &Arc<RegionStatus>) -> Option<Arc<RegionStatus>> {
-        match self.form {
-            KeyForm::Unknown | KeyForm::Plain => Some(Arc::clone(info)),
-            KeyForm::Memcomparable => {
-                let range = memcomparable::round(&info.region.range)?;
-                if range == info.region.range {
-                    return Some(Arc::clone(info));
-                }
-                let mut rounded = RegionStatus::clone(info);
-                rounded.region.range = range;
-                Some(rounded.into())
+        self.form.show(info)
+    }
+
+    /// Returns the region with an id that may carry a tag. The result may carry another tag.
+    pub fn find_by_id(&self, tree: &RegionTree, id: u64) -> Option<Arc<RegionStatus>> {
+        let (region, tag) = RouteTag::detach(id);
+        let form = match (self.form, tag) {
+            (KeyForm::Guessed(hints), Some(RouteTag::Rounded { .. })) => {
+                KeyForm::Guessed(FormHints { memcomparable: true, ..hints })
             }
-        }
+            (form, Some(RouteTag::Rounded { .. } | RouteTag::Exact) | None) => form,
+        };
+        form.show(tree.get(region)?)
     }
 
     /// The first regions of the range.

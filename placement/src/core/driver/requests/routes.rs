@@ -16,7 +16,7 @@ use crate::core::driver::{
     Evaluation, LeaderRequest, Leading, PlacementDriver, PlacementRefusal, RefusalKind,
 };
 use crate::core::state::{ClusterState, StoreInfo, StoreLife};
-use crate::core::tree::{RegionStatus, first_hole};
+use crate::core::tree::{RegionStatus, RegionTree, first_hole};
 
 /// Most regions that one scan returns.
 const MAX_SCANNED: usize = 16_384;
@@ -127,12 +127,18 @@ impl LeaderRequest for Lookup<Previous> {
     type Answer = pdpb::GetRegionResponse;
 
     fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
-        let (tree, Previous(request)) = (led.leader.tree(), &self.request);
+        let found = self.find_previous(led.leader.tree());
+        led.region(self.request.0.header.as_ref(), found.as_ref())
+    }
+}
+
+impl Lookup<Previous> {
+    /// Returns the region before the one that holds the key.
+    pub fn find_previous(&self, tree: &RegionTree) -> Option<Arc<RegionStatus>> {
         let before = |info: &&Arc<RegionStatus>| tree.before(&info.region.range.start);
-        let nearest = tree.before(&request.region_key);
+        let nearest = tree.before(&self.request.0.region_key);
         // The caller knows nothing of those between that hold none of its keys.
-        let seen = std::iter::successors(nearest, before).find_map(|info| self.seen(info));
-        led.region(request.header.as_ref(), seen.as_ref())
+        std::iter::successors(nearest, before).find_map(|info| self.seen(info))
     }
 }
 
@@ -140,8 +146,8 @@ impl LeaderRequest for Lookup<pdpb::GetRegionByIdRequest> {
     type Answer = pdpb::GetRegionResponse;
 
     fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
-        let found = led.leader.tree().get(self.request.region_id.into());
-        led.region(self.request.header.as_ref(), found.and_then(|info| self.seen(info)).as_ref())
+        let found = self.find_by_id(led.leader.tree(), self.request.region_id);
+        led.region(self.request.header.as_ref(), found.as_ref())
     }
 }
 

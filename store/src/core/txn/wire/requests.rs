@@ -13,6 +13,7 @@ use quorate_wire::kvrpcpb::{
     prewrite_request,
 };
 
+use crate::core::serving::route;
 use crate::core::txn::{
     Assertion, AssertionLevel, CheckTxnStatus, CommitMode, MAX_LOCK_TTL_MS, Mutation, MutationKind,
     MvccError, PessimisticAction, PessimisticLock, Prewrite, ReadAt, TxnScan, Wants, encoded_range,
@@ -23,7 +24,7 @@ pub fn region_context(context: &TxnContext) -> Context {
     let &TxnContext { region_id, region_epoch, peer, term, .. } = context;
     let &TxnContext { replica_read, stale_read, api_version, .. } = context;
     let context = Context { region_id, region_epoch, peer, term, ..Context::default() };
-    Context { replica_read, stale_read, api_version, ..context }
+    route::resolve(Context { replica_read, stale_read, api_version, ..context }, true)
 }
 
 /// When a request reads, and what it knows of locks.

@@ -1,0 +1,122 @@
+//! What each connection has revealed about its key form, and the service by which stores correct it.
+//!
+//! The state of a connection is one word in its [`Caller`]: three flags, and above them its number. A
+//! connection gets a number with its first rounded route. None of this is replicated, and losing it
+//! costs a client one retry. [`borders`](crate::core::driver::requests::borders) makes the decisions.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
+use quorate_consensus::node::listen::Caller;
+use quorate_proto::wire::placement::routes_server::Routes;
+use quorate_proto::wire::placement::{RawClientReport, RawClientReportResponse};
+use quorate_wire::route::{MAX_CONNECTION, TAGS_SINCE};
+use tonic::{Request, Response};
+
+use super::GrpcResult;
+use super::cluster::ServiceContext;
+use crate::core::driver::requests::borders::{FormHints, KeyForm};
+
+const RAW: u32 = 1;
+const MEMCOMPARABLE: u32 = 1 << 1;
+const DECODES: u32 = 1 << 2;
+const FLAG_BITS: u32 = 3;
+
+/// Returns the form in which to answer a lookup of `keys`, and records what they reveal about the
+/// connection. Every call that returns regions to a client gets its form here.
+pub(super) fn key_form<'k, R>(
+    cluster: &ServiceContext,
+    request: &Request<R>,
+    keys: impl IntoIterator<Item = &'k [u8]>,
+) -> KeyForm {
+    let agent = request.metadata().get("user-agent");
+    if agent.is_some_and(|agent| agent.as_bytes().starts_with(quorate_proto::USER_AGENT.as_bytes()))
+    {
+        // The SDK rounds borders itself.
+        return KeyForm::Plain;
+    }
+    let note = request.extensions().get::<Caller>().map(|caller| &caller.note);
+    let state = note.map_or(0, |note| note.load(Relaxed));
+    let hints = FormHints {
+        raw: state & RAW != 0,
+        memcomparable: state & MEMCOMPARABLE != 0,
+        decodes: state & DECODES != 0,
+        connection: state >> FLAG_BITS,
+        tags: cluster.state.read().cluster().is_some_and(|it| it.version >= TAGS_SINCE),
+    };
+    let mut form = keys.into_iter().fold(KeyForm::Guessed(hints), KeyForm::after);
+    let Some(note) = note else { return form };
+    let flags = match &mut form {
+        KeyForm::Plain => RAW,
+        KeyForm::Guessed(hints) => {
+            if hints.connection == 0 && hints.rounds() {
+                hints.connection = cluster.connections.number(note);
+            }
+            (u32::from(hints.raw) * RAW) | (u32::from(hints.memcomparable) * MEMCOMPARABLE)
+        }
+    };
+    note.fetch_or(flags, Relaxed);
+    form
+}
+
+/// Records that the connection has requested a timestamp or a keyspace. Raw API V1 clients do neither.
+pub(super) fn note_decoder(caller: &Caller) {
+    caller.note.fetch_or(DECODES, Relaxed);
+}
+
+/// The connections that have a number. Bounded by the connection limit.
+pub(crate) struct NumberedConnections(Mutex<ConnectionTable>);
+
+struct ConnectionTable {
+    last: u32,
+    notes: HashMap<u32, Weak<AtomicU32>>,
+}
+
+impl Default for NumberedConnections {
+    fn default() -> Self {
+        // A random start keeps routes from a former leader from naming connections of this one.
+        let last = rand::random_range(0..MAX_CONNECTION);
+        Self(Mutex::new(ConnectionTable { last, notes: HashMap::new() }))
+    }
+}
+
+impl NumberedConnections {
+    /// Returns the number of a connection, assigning one if needed; 0 if none is free.
+    fn number(&self, note: &Arc<AtomicU32>) -> u32 {
+        let ConnectionTable { last, notes } = &mut *self.0.lock();
+        let known = note.load(Relaxed) >> FLAG_BITS;
+        if known != 0 {
+            return known;
+        }
+        if notes.len() == notes.capacity() {
+            notes.retain(|_, note| note.strong_count() > 0);
+        }
+        let mut candidates = (*last + 1..=MAX_CONNECTION).chain(1..=*last);
+        let is_free = |number: &u32| notes.get(number).is_none_or(|it| it.strong_count() == 0);
+        let Some(number) = candidates.find(is_free) else { return 0 };
+        *last = number;
+        notes.insert(number, Arc::downgrade(note));
+        note.fetch_or(number << FLAG_BITS, Relaxed);
+        number
+    }
+}
+
+/// The service that stores report to.
+pub(crate) struct RoutesService(pub(crate) Arc<ServiceContext>);
+
+#[tonic::async_trait]
+impl Routes for RoutesService {
+    async fn report_raw_client(
+        &self,
+        request: Request<RawClientReport>,
+    ) -> GrpcResult<RawClientReportResponse> {
+        self.0.may_lead()?;
+        let table = self.0.connections.0.lock();
+        if let Some(note) = table.notes.get(&request.get_ref().connection).and_then(Weak::upgrade) {
+            note.fetch_or(RAW, Relaxed);
+        }
+        Ok(Response::new(RawClientReportResponse {}))
+    }
+}
