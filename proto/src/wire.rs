@@ -33,6 +33,10 @@ pub mod health {
 pub mod etcdserverpb {
     tonic::include_proto!("etcdserverpb");
 }
+/// PD's metadata storage, as far as TiKV's clients read it.
+pub mod meta_storagepb {
+    tonic::include_proto!("meta_storagepb");
+}
 /// Our own packages, nested as protobuf nests them, so that the generated `super::super`
 /// finds [`metapb`]; use the names exported below.
 pub mod quorate {

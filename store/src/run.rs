@@ -349,6 +349,8 @@ impl Store {
             .layer(Authorized::layer())
             .add_service(
                 TikvServer::new(TikvService::new(Arc::clone(&service.serving)))
+                    // The limit also bounds the decompressed size. Responses are not compressed.
+                    .accept_compressed(tonic::codec::CompressionEncoding::Gzip)
                     .max_decoding_message_size(MAX_REQUEST_BYTES)
                     .max_encoding_message_size(MAX_FRAME_BYTES),
             )

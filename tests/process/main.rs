@@ -45,6 +45,7 @@ mod numbers;
 mod older_copies;
 mod once;
 mod pages;
+mod pd_service;
 mod placement;
 mod quorum;
 mod rebuild;

@@ -24,6 +24,12 @@ const MEMCOMPARABLE: u32 = 1 << 1;
 const DECODES: u32 = 1 << 2;
 const FLAG_BITS: u32 = 3;
 
+/// Returns true if the request comes from Quorate's own SDK.
+pub(super) fn is_sdk<R>(request: &Request<R>) -> bool {
+    let agent = request.metadata().get("user-agent");
+    agent.is_some_and(|agent| agent.as_bytes().starts_with(quorate_proto::USER_AGENT.as_bytes()))
+}
+
 /// Returns the form in which to answer a lookup of `keys`, and records what they reveal about the
 /// connection. Every call that returns regions to a client gets its form here.
 pub(super) fn key_form<'k, R>(
@@ -31,9 +37,7 @@ pub(super) fn key_form<'k, R>(
     request: &Request<R>,
     keys: impl IntoIterator<Item = &'k [u8]>,
 ) -> KeyForm {
-    let agent = request.metadata().get("user-agent");
-    if agent.is_some_and(|agent| agent.as_bytes().starts_with(quorate_proto::USER_AGENT.as_bytes()))
-    {
+    if is_sdk(request) {
         // The SDK rounds borders itself.
         return KeyForm::Plain;
     }

@@ -15,6 +15,7 @@ mod control;
 mod damage;
 mod disk;
 mod follow;
+mod forward;
 mod founding;
 mod joining;
 mod keyspaces;

@@ -1,15 +1,16 @@
 //! What TiKV's clients ask placement, and ours.
 //!
 //! `GetMembers` is answered by every member, at any time and without a header; everything else by the
-//! leader alone.
+//! leader alone, to which a follower may forward the call ([`forward`](super::forward)).
 
 use std::pin::Pin;
 use std::sync::Arc;
 
 use futures::Stream;
 use quorate_consensus::node::listen::Caller;
-use quorate_proto::access::authorize_hold;
-use quorate_wire::pdpb::{self, pd_server::Pd};
+use quorate_proto::access::{Requirement, authorize_hold};
+use quorate_proto::wire::metapb;
+use quorate_wire::pdpb::{self, pd_client::PdClient, pd_server::Pd};
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
@@ -17,7 +18,8 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::GrpcResult;
 use super::cluster::ServiceContext;
-use super::key_forms::{key_form, note_decoder};
+use super::key_forms::{is_sdk, key_form, note_decoder};
+use super::forward::Upstream;
 use super::server::told_to_stop;
 use crate::core::driver::PlacementRefusal;
 use crate::core::driver::requests::borders::{ByKey, Lookup};
@@ -26,6 +28,11 @@ use crate::core::driver::requests::time::Timestamps;
 
 /// Requests for timestamps that are answered together at most.
 const TSO_BATCH: usize = 256;
+
+/// The TiKV release whose protocol the stores implement, reported to TiKV's clients as the store
+/// version. The Java client needs 4.0.0 to resolve locks with `KvCheckTxnStatus` and 6.1.0 for
+/// API V2. A higher number would promise features of later releases.
+const TIKV_PROTOCOL_VERSION: &str = "6.1.0";
 
 /// The service.
 pub(crate) struct PdService(pub(crate) Arc<ServiceContext>);
@@ -109,18 +116,65 @@ impl Pd for PdService {
         Ok(self.0.answer(lookup(&self.0, request)).await?.map(Into::into))
     }
 
+    type QueryRegionStream =
+        Pin<Box<dyn Stream<Item = Result<pdpb::QueryRegionResponse, Status>> + Send>>;
+
+    async fn query_region(
+        &self,
+        request: Request<Streaming<pdpb::QueryRegionRequest>>,
+    ) -> GrpcResult<Self::QueryRegionStream> {
+        self.0.may_lead()?;
+        let (metadata, extensions, requests) = request.into_parts();
+        let opened = Request::from_parts(metadata, extensions, ());
+        // Driven by the response body: a client that does not read is not read from either.
+        let state = (Arc::clone(&self.0), opened, requests);
+        let responses = futures::stream::try_unfold(state, |mut state| async {
+            let (cluster, opened, requests) = &mut state;
+            let response = next_query(cluster, opened, requests).await?;
+            Ok(response.map(|response| (response, state)))
+        });
+        Ok(Response::new(Box::pin(responses)))
+    }
+
+    async fn scatter_region(
+        &self,
+        request: Request<pdpb::ScatterRegionRequest>,
+    ) -> GrpcResult<pdpb::ScatterRegionResponse> {
+        self.0.answer(request).await
+    }
+
+    async fn get_operator(
+        &self,
+        request: Request<pdpb::GetOperatorRequest>,
+    ) -> GrpcResult<pdpb::GetOperatorResponse> {
+        self.0.answer(request).await
+    }
+
+    async fn get_gc_safe_point(
+        &self,
+        request: Request<pdpb::GetGcSafePointRequest>,
+    ) -> GrpcResult<pdpb::GetGcSafePointResponse> {
+        self.0.answer(request).await
+    }
+
     async fn get_store(
         &self,
         request: Request<pdpb::GetStoreRequest>,
     ) -> GrpcResult<pdpb::GetStoreResponse> {
-        self.0.answer(request).await
+        let is_sdk = is_sdk(&request);
+        let mut response = self.0.answer(request).await?;
+        report_protocol_version(is_sdk, &mut response.get_mut().store);
+        Ok(response)
     }
 
     async fn get_all_stores(
         &self,
         request: Request<pdpb::GetAllStoresRequest>,
     ) -> GrpcResult<pdpb::GetAllStoresResponse> {
-        self.0.answer(request).await
+        let is_sdk = is_sdk(&request);
+        let mut response = self.0.answer(request).await?;
+        report_protocol_version(is_sdk, &mut response.get_mut().stores);
+        Ok(response)
     }
 
     async fn update_gc_safe_point(
@@ -146,6 +200,11 @@ impl Pd for PdService {
             caller.security().denied(&caller, &denial);
             Status::permission_denied(denial.to_string())
         })?;
+        // Forwarded only now: the leader sees this member's role, not the caller's.
+        if let Some(upstream) = request.extensions().get::<Arc<Upstream>>() {
+            let mut leader = PdClient::new(upstream.channel.clone());
+            return leader.update_service_gc_safe_point(request.into_inner()).await;
+        }
         self.0.answer(request).await
     }
 
@@ -171,10 +230,47 @@ impl Pd for PdService {
     }
 }
 
+/// Replaces Quorate's version with [`TIKV_PROTOCOL_VERSION`], except for the SDK.
+fn report_protocol_version<'a>(
+    is_sdk: bool,
+    stores: impl IntoIterator<Item = &'a mut metapb::Store>,
+) {
+    for store in stores.into_iter().filter(|_| !is_sdk) {
+        TIKV_PROTOCOL_VERSION.clone_into(&mut store.version);
+    }
+}
+
 /// Adds the form in which the request names keys.
 fn lookup<R: ByKey>(cluster: &ServiceContext, request: Request<R>) -> Request<Lookup<R>> {
     let form = key_form(cluster, &request, [request.get_ref().key()]);
     request.map(|request| Lookup { request, form })
+}
+
+/// Answers the next request of a `QueryRegion` stream. Returns `None` at the end of the stream.
+async fn next_query(
+    cluster: &ServiceContext,
+    opened: &Request<()>,
+    requests: &mut Streaming<pdpb::QueryRegionRequest>,
+) -> Result<Option<pdpb::QueryRegionResponse>, Status> {
+    let query = tokio::select! {
+        query = requests.message() => query?,
+        () = told_to_stop(cluster) => return Err(cluster.not_leader()),
+    };
+    let Some(query) = query else { return Ok(None) };
+    // The caller's role may have been revoked since the stream was opened.
+    let caller = Caller::of(opened.extensions())?;
+    caller.permissions().check(Requirement::AnyRole).map_err(|denial| {
+        caller.security().denied(caller, &denial);
+        Status::permission_denied(denial.to_string())
+    })?;
+    cluster
+        .metrics
+        .lookups
+        .add((query.keys.len() + query.prev_keys.len() + query.ids.len()) as u64);
+    // The response lists each region once, so one key form applies to the whole request.
+    let keys = query.keys.iter().chain(&query.prev_keys);
+    let form = key_form(cluster, opened, keys.map(|key| &key[..]));
+    Ok(Some(cluster.ask(Lookup { request: query, form }).await?.into()))
 }
 
 /// Answers requests for timestamps, those that are there together at once.

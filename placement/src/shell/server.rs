@@ -9,6 +9,7 @@ use quorate_consensus::node::status::{HealthService, serve_pages};
 use quorate_proto::limits::MAX_FRAME_BYTES;
 use quorate_proto::wire::access::access_server::AccessServer;
 use quorate_proto::wire::health::health_server::HealthServer;
+use quorate_proto::wire::meta_storagepb::meta_storage_server::MetaStorageServer;
 use quorate_proto::wire::placement::admin_server::AdminServer;
 use quorate_proto::wire::placement::conditions_server::ConditionsServer;
 use quorate_proto::wire::placement::founding_server::FoundingServer;
@@ -16,10 +17,12 @@ use quorate_proto::wire::placement::keyspaces_server::KeyspacesServer;
 use quorate_proto::wire::placement::placement_server::PlacementServer;
 use quorate_proto::wire::placement::resilience_server::ResilienceServer;
 use quorate_proto::wire::placement::routes_server::RoutesServer;
+use quorate_wire::etcdserverpb::cluster_server::ClusterServer;
 use quorate_wire::etcdserverpb::kv_server::KvServer;
 use quorate_wire::keyspacepb::keyspace_server::KeyspaceServer;
 use quorate_wire::pdpb::pd_server::PdServer;
 use tokio::sync::watch;
+use tonic::codec::CompressionEncoding::Gzip;
 use tonic::service::Routes;
 
 use super::access::AccessService;
@@ -45,7 +48,9 @@ pub(crate) fn routes(
     founding: FoundingService,
     health: watch::Receiver<bool>,
 ) -> Routes {
-    let pd = PdServer::new(pd::PdService(Arc::clone(cluster)));
+    // TiKV's clients may compress requests. Responses are never compressed.
+    let etcd = || beside::EtcdService(Arc::clone(cluster));
+    let pd = PdServer::new(pd::PdService(Arc::clone(cluster))).accept_compressed(Gzip);
     let placement = PlacementServer::new(admin::PlacementService(Arc::clone(cluster)))
         .max_decoding_message_size(MAX_FRAME_BYTES)
         .max_encoding_message_size(MAX_FRAME_BYTES);
@@ -54,8 +59,10 @@ pub(crate) fn routes(
     Routes::default()
         .add_service(pd)
         .add_service(AccessServer::new(AccessService(Arc::clone(cluster))))
-        .add_service(KvServer::new(beside::EtcdService(Arc::clone(cluster))))
-        .add_service(KeyspaceServer::new(KeyspaceService(Arc::clone(cluster))))
+        .add_service(KvServer::new(etcd()).accept_compressed(Gzip))
+        .add_service(ClusterServer::new(etcd()).accept_compressed(Gzip))
+        .add_service(MetaStorageServer::new(etcd()).accept_compressed(Gzip))
+        .add_service(KeyspaceServer::new(KeyspaceService(Arc::clone(cluster))).accept_compressed(Gzip))
         .add_service(KeyspacesServer::new(KeyspaceService(Arc::clone(cluster))))
         .add_service(placement)
         .add_service(admin)
@@ -64,7 +71,9 @@ pub(crate) fn routes(
         .add_service(ResilienceServer::new(ResilienceService(Arc::clone(cluster))))
         .add_service(super::recovery::server(cluster))
         .add_service(FoundingServer::new(founding))
-        .add_service(HealthServer::new(HealthService::new(&SERVICES, health)))
+        .add_service(
+            HealthServer::new(HealthService::new(&SERVICES, health)).accept_compressed(Gzip),
+        )
 }
 
 /// Serves until it is told to stop and the connections have ended.

@@ -19,6 +19,7 @@ use tonic::codegen::http::{HeaderValue, Method, Request, Response, StatusCode, V
 use tonic::service::Routes;
 
 use super::cluster::ServiceContext;
+use super::forward::Forwarder;
 use crate::core::driver::requests::routes::CountRegions;
 
 /// Where PD tells of all regions.
@@ -27,14 +28,17 @@ const REGIONS: &str = "/pd/api/v1/regions";
 /// Lets requests in.
 #[derive(Clone)]
 pub(super) struct Door {
-    routes: Authorized<Routes>,
+    routes: Authorized<Forwarder>,
     cluster: Arc<ServiceContext>,
 }
 
 impl Door {
     /// To these services.
     pub(super) fn new(routes: Routes, cluster: &Arc<ServiceContext>) -> Self {
-        Self { routes: Authorized(routes.prepare()), cluster: Arc::clone(cluster) }
+        Self {
+            routes: Authorized(Forwarder::new(routes.prepare(), cluster)),
+            cluster: Arc::clone(cluster),
+        }
     }
 }
 
@@ -42,7 +46,7 @@ impl Service<Request<Body>> for Door {
     type Response = Response<Body>;
     type Error = Infallible;
     type Future = Either<
-        <Authorized<Routes> as Service<Request<Body>>>::Future,
+        <Authorized<Forwarder> as Service<Request<Body>>>::Future,
         BoxFuture<'static, Result<Self::Response, Infallible>>,
     >;
 

@@ -72,6 +72,11 @@ pub fn rpc_requirement(path: &str) -> Option<Requirement> {
             "pdpb.PD",
             "GetRegion" | "GetPrevRegion" | "GetRegionByID" | "ScanRegions" | "BatchScanRegions",
         ) => AnyRole,
+        ("etcdserverpb.Cluster", "MemberList") | ("pdpb.PD", "GetGCSafePoint") => Authenticated,
+        ("meta_storagepb.MetaStorage", "Get") => Authenticated,
+        ("pdpb.PD", "QueryRegion" | "GetOperator") => AnyRole,
+        // It moves regions regardless of whose keys they hold.
+        ("pdpb.PD", "ScatterRegion") => WriteAll,
         // They decide which versions everybody can read.
         ("pdpb.PD", "UpdateGCSafePoint" | "AdvanceTxnSafePoint" | "AdvanceGCSafePoint") => WriteAll,
         // Placement goes on to check the request with `authorize_hold`.

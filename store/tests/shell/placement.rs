@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use quorate_proto::wire::metapb;
 use quorate_proto::wire::placement::placement_server::{Placement, PlacementServer};
 use quorate_proto::wire::placement::*;
+use quorate_wire::pdpb;
 use quorate_wire::pdpb::pd_server::{Pd, PdServer};
 use quorate_wire::pdpb::*;
 use tokio::sync::broadcast;
@@ -230,6 +231,7 @@ macro_rules! pd_without {
             }
 
             type TsoStream = Answers<TsoResponse>;
+            type QueryRegionStream = Answers<pdpb::QueryRegionResponse>;
 
             $(
                 async fn $name(&self, _: Request<$request>) -> Answer<$answer> {
@@ -256,4 +258,8 @@ pd_without! {
     advance_txn_safe_point(AdvanceTxnSafePointRequest) -> AdvanceTxnSafePointResponse,
     advance_gc_safe_point(AdvanceGcSafePointRequest) -> AdvanceGcSafePointResponse,
     get_min_ts(GetMinTsRequest) -> GetMinTsResponse,
+    query_region(Streaming<pdpb::QueryRegionRequest>) -> Answers<pdpb::QueryRegionResponse>,
+    get_gc_safe_point(pdpb::GetGcSafePointRequest) -> pdpb::GetGcSafePointResponse,
+    scatter_region(pdpb::ScatterRegionRequest) -> pdpb::ScatterRegionResponse,
+    get_operator(pdpb::GetOperatorRequest) -> pdpb::GetOperatorResponse,
 }

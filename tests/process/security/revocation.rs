@@ -8,9 +8,12 @@ use quorate_proto::wire::ingest::ingest_client::IngestClient;
 use quorate_proto::wire::ingest::{IngestChunk, IngestHeader, IngestRecord, IngestRecords};
 use quorate_proto::wire::kvrpcpb::Context;
 use quorate_tests::process::ClusterPermit;
+use quorate_wire::etcdserverpb::{MemberListRequest, cluster_client::ClusterClient};
+use quorate_wire::pdpb::{self, pd_client::PdClient};
 use tempfile::TempDir;
 
 use super::*;
+use crate::pd_service::forwarded;
 
 /// Placement members and one store with TLS, and the clients `admin` and `shop`.
 struct TlsCluster {
@@ -117,5 +120,50 @@ async fn every_member_enforces_the_revocation() {
         for member in &cluster.members {
             assert!(page(member).contains("lacks the role monitor"), "{}", member.name);
         }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_forwarding_follower_enforces_the_callers_role() {
+    let cluster = TlsCluster::start(3).await;
+    cluster.role("grant admin=admin shop=read");
+    let dial = async |address: &str| cluster.shop.placement().dialer().dial(address).await.unwrap();
+    let channel = dial(&cluster.members[0].address).await;
+    let listed = ClusterClient::new(channel.clone()).member_list(MemberListRequest {}).await;
+    let first = format!("https://{}", cluster.members[0].address);
+    assert_eq!(listed.unwrap().into_inner().members[0].client_urls, [first]);
+    let members = PdClient::new(channel).get_members(pdpb::GetMembersRequest::default()).await;
+    let leader =
+        members.unwrap().into_inner().leader.unwrap().client_urls[0].replace("https://", "");
+    let follower = cluster.members.iter().find(|member| member.address != leader).unwrap();
+    let mut pd = PdClient::new(dial(&follower.address).await);
+
+    let advance = pdpb::UpdateGcSafePointRequest { header: None, safe_point: 1 };
+    let refused = pd.update_gc_safe_point(forwarded(&leader, advance)).await.unwrap_err();
+    assert_eq!(refused.code(), tonic::Code::PermissionDenied, "{refused}");
+    // A reader may hold the safe point only for a backup, which the message decides.
+    let hold = |name: &'static str| {
+        let (service_id, ttl) = (name.into(), 60);
+        let hold = pdpb::UpdateServiceGcSafePointRequest { service_id, ttl, ..Default::default() };
+        forwarded(&leader, hold)
+    };
+    let refused = pd.update_service_gc_safe_point(hold("gc_worker")).await.unwrap_err();
+    assert_eq!(refused.code(), tonic::Code::PermissionDenied, "{refused}");
+    pd.update_service_gc_safe_point(hold("backup 1")).await.unwrap();
+
+    // Open streams end with the role, at the leader and through a follower.
+    let query = pdpb::QueryRegionRequest { keys: vec!["k".into()], ..Default::default() };
+    let mut streams = Vec::new();
+    for mut pd in [pd, PdClient::new(dial(&leader).await)] {
+        let (queries, queued) = futures::channel::mpsc::unbounded();
+        queries.unbounded_send(query.clone()).unwrap();
+        let mut responses = pd.query_region(queued).await.unwrap().into_inner();
+        assert_eq!(responses.message().await.unwrap().unwrap().regions_by_id.len(), 1);
+        streams.push((queries, responses));
+    }
+    cluster.role("revoke shop=read");
+    for (queries, mut responses) in streams {
+        queries.unbounded_send(query.clone()).unwrap();
+        assert_eq!(responses.message().await.ok().flatten(), None);
     }
 }

@@ -44,6 +44,7 @@ struct CallerState {
     place: Mutex<ConnectionClass>,
     counts: Arc<ConnectionCounts>,
     room: OnceLock<Arc<Semaphore>>,
+    attachments: Mutex<Extensions>,
 }
 
 impl Caller {
@@ -52,9 +53,17 @@ impl Caller {
         counts: Arc<ConnectionCounts>,
         security: Arc<Security>,
     ) -> Self {
-        let (principal, room) = Default::default();
+        let (principal, room, attachments) = Default::default();
         let place = Mutex::new(ConnectionClass::Client);
-        let shared = Arc::new(CallerState { address, principal, security, place, counts, room });
+        let shared = Arc::new(CallerState {
+            address,
+            principal,
+            security,
+            place,
+            counts,
+            room,
+            attachments,
+        });
         Self { shared, note: Arc::default() }
     }
 
@@ -85,6 +94,11 @@ impl Caller {
     /// much as whoever asks first says.
     pub fn room(&self, units: usize) -> Arc<Semaphore> {
         Arc::clone(self.shared.room.get_or_init(|| Arc::new(Semaphore::new(units))))
+    }
+
+    /// Returns this connection's value of type `T`, which lives as long as the connection.
+    pub fn attachment<T: Default + Clone + Send + Sync + 'static>(&self) -> T {
+        self.shared.attachments.lock().get_or_insert_default::<T>().clone()
     }
 
     pub(in crate::node) fn address(&self) -> IpAddr {

@@ -304,19 +304,22 @@ impl PlacementDriver {
     }
 
     /// The refusal of a member that does not lead, with the one that does.
+    ///
+    /// The Go client recognizes a leader change by the substring `not leader` or `no leader`.
     pub fn not_leader(&self, state: &ClusterState) -> PlacementRefusal {
         let me = &self.local.me;
         if self.work.stands_still && self.local.view.is_leader() {
             let words = format!(
-                "the log of {} stands still, as its disk does, or a majority of the members is away; \
-                 ask another member",
+                "not leader: the log of {} stands still, as its disk does, or a majority of the \
+                 members is away; ask another member",
                 me.name
             );
             return PlacementRefusal::new(RefusalKind::Unavailable, words);
         }
         match self.leader(state).filter(|leader| leader.id != me.id) {
             Some(PlacementMember { address, .. }) => {
-                let words = format!("{} is not the placement leader, it is {address}", me.name);
+                let words =
+                    format!("not leader: {} is not the placement leader, it is {address}", me.name);
                 PlacementRefusal {
                     leader: Some(address),
                     ..PlacementRefusal::new(RefusalKind::Unavailable, words)
@@ -325,11 +328,24 @@ impl PlacementDriver {
             None => PlacementRefusal::new(
                 RefusalKind::Unavailable,
                 format!(
-                    "{} knows no placement leader now; a majority of the members must be up; try again",
+                    "no leader: {} knows no placement leader now; a majority of the members must be \
+                     up; try again",
                     me.name
                 ),
             ),
         }
+    }
+
+    /// Returns the address to which this member forwards a client's call, or `None` if it handles
+    /// the call itself. `believed_leader` is the URL that the client named.
+    ///
+    /// The target is always the leader as this member knows it, never an address from the client.
+    /// A client that takes this member for the leader is refused, so that it learns of the change.
+    pub fn forwarding_target(&self, believed_leader: &str, state: &ClusterState) -> Option<String> {
+        let me = &self.local.me;
+        let named = believed_leader.split_once("://").map_or(believed_leader, |(_, host)| host);
+        let leader = self.leader(state).filter(|leader| leader.id != me.id && named != me.address);
+        leader.map(|leader| leader.address)
     }
 
     /// What the Raft group has refused, for whoever asked.

@@ -77,10 +77,11 @@ impl PlacementRefusal {
     }
 }
 
-/// A request for another cluster, in words.
+/// A request for another cluster, in words. The Go client stops retrying at `mismatch cluster id`.
 pub(super) fn wrong_cluster(theirs: u64, ours: u64) -> String {
     format!(
-        "the request is for cluster {theirs}, this is cluster {ours}: check the placement addresses"
+        "mismatch cluster id: the request is for cluster {theirs}, this is cluster {ours}: check the \
+         placement addresses"
     )
 }
 

@@ -9,7 +9,7 @@ use super::Leader;
 use crate::core::checker::{CheckResult, Checker, merge, replica};
 use crate::core::lifecycle::{Aim, MemberChange};
 use crate::core::operators::{Draft, End, Goal};
-use crate::core::schedule::{SchedulerStatus, evict_leader};
+use crate::core::schedule::{SchedulerStatus, evict_leader, scatter};
 use crate::core::state::{ClusterState, StoreInfo, StoreLife};
 use crate::core::tree::RegionStatus;
 use crate::core::view::{ClusterView, Sources};
@@ -28,6 +28,9 @@ impl Leader {
         if room > 0 {
             for draft in self.schedulers.plan(&view, room, now) {
                 self.take(state, draft, now);
+            }
+            for (region, note) in self.schedulers.scatter.take_notes() {
+                self.history.note(region, scatter::NAME, note, self.time_ms(now));
             }
         }
     }

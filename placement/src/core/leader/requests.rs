@@ -8,6 +8,7 @@ use super::Leader;
 use crate::core::events::Severity;
 use crate::core::lifecycle::{self, CannotBe, MemberChange};
 use crate::core::operators::{Draft, End, Goal, Operator, Refused};
+use crate::core::schedule::scatter;
 use crate::core::state::ClusterState;
 use crate::core::stores::StoreState;
 
@@ -57,6 +58,12 @@ impl Leader {
             self.ages.split_on_request(info.region.range.clone(), &keys, now_ms);
         }
         Ok(id)
+    }
+
+    /// Queues a region to be scattered with its group. Returns false if the region is unknown or too
+    /// many are queued.
+    pub fn scatter(&mut self, region: RegionId, group: &str, now: Instant) -> bool {
+        self.tree.get(region).is_some() && self.schedulers.scatter.request(region, group, now)
     }
 
     /// Begins a transfer of leadership on request; `None` where it is there already. A transfer
@@ -297,6 +304,9 @@ impl Leader {
             | Goal::Split { .. }
             | Goal::Members(_)
             | Goal::LeaveJoint => {}
+        }
+        if operator.by == scatter::NAME {
+            self.schedulers.scatter.cancel(region, now);
         }
         self.give_up(region, End::Cancelled, now_ms);
         self.touched.insert(region);

@@ -2,7 +2,8 @@
 //!
 //! A scheduler reads a [`ClusterView`] and returns drafts with a reason; the operator controller
 //! alone acts. They plan in this order, each counting with what the ones before drafted:
-//! [`evict_leader`], [`hot_region`], [`balance_region`], [`balance_leader`].
+//! [`evict_leader`], [`hot_region`], [`balance_region`], [`balance_leader`]. Before them,
+//! [`scatter`] drafts what clients have asked for; that is a finite number of steps for each request.
 //!
 //! # Why planning ends
 //! With the load as it is, every draft of every scheduler lowers one **potential**, compared from
@@ -29,6 +30,7 @@ pub mod balance_region;
 mod candidate;
 pub mod evict_leader;
 pub mod hot_region;
+pub mod scatter;
 mod sheet;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -45,6 +47,7 @@ use super::operators::Draft;
 use super::view::ClusterView;
 use candidate::CandidateSearch;
 use hot_region::HotRegion;
+use scatter::Scatter;
 use sheet::Sheet;
 
 /// How long a region that was moved is spared while others will do.
@@ -112,6 +115,8 @@ pub struct Schedulers {
     hot: HotRegion,
     lately: BTreeMap<RegionId, Instant>,
     search: CandidateSearch,
+    /// Regions that clients have asked to scatter.
+    pub scatter: Scatter,
 }
 
 impl Default for Schedulers {
@@ -121,6 +126,7 @@ impl Default for Schedulers {
             hot: HotRegion::default(),
             lately: BTreeMap::new(),
             search: CandidateSearch::default(),
+            scatter: Scatter::default(),
         }
     }
 }
@@ -135,6 +141,7 @@ impl Schedulers {
         let hot = if resting { BTreeSet::new() } else { self.hot.regions() };
         self.lately.retain(|_, at| now.since(*at) < LATELY);
         let mut sheet = Sheet::new(view, &no_leaders, &hot, &self.lately, room);
+        self.scatter.plan(&mut sheet, now);
         for (kind, status) in SchedulerKind::ALL.into_iter().zip(&mut self.status) {
             if status.paused {
                 "is paused".clone_into(&mut status.last);

@@ -15,6 +15,7 @@ mod notes;
 mod overtaking;
 mod people;
 mod replace;
+mod scatter;
 mod shrink;
 mod stores;
 mod unreported;

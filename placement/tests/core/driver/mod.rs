@@ -2,6 +2,7 @@
 
 mod belonging;
 mod borders;
+mod clients;
 mod collect;
 mod extremes;
 mod keyspaces;

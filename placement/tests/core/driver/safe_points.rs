@@ -47,8 +47,22 @@ fn newer_clients_advance_that_of_transactions_first() {
     assert!(refusal(bench.ask(advance_gc(at(2_001))).unwrap().header).contains("advance that one"));
     let gc = bench.ask(advance_gc(at(1_000))).unwrap();
     assert_eq!((gc.old_gc_safe_point, gc.new_gc_safe_point), (old, at(1_000)));
-    assert!(refusal(bench.ask(advance_gc(at(999))).unwrap().header).contains("never falls"));
-    assert!(refusal(bench.ask(advance_txn(at(1_999))).unwrap().header).contains("never falls"));
+    // Placement advances both by itself, so a client's target may be behind: that is no error.
+    let gc = bench.ask(advance_gc(at(999))).unwrap();
+    assert_eq!((gc.header.unwrap().error, gc.new_gc_safe_point), (None, at(1_000)));
+    let txn = bench.ask(advance_txn(at(1_999))).unwrap();
+    assert_eq!((txn.header.unwrap().error, txn.new_txn_safe_point), (None, at(2_000)));
+    assert_eq!(bench.ask(pdpb::GetGcSafePointRequest::default()).unwrap().safe_point, at(1_000));
+    // One keyspace must not move the safe points of all.
+    let scope = |keyspace_id| Some(pdpb::KeyspaceScope { keyspace_id });
+    let mut txn = advance_txn(at(3_000));
+    txn.keyspace_scope = scope(0);
+    assert!(refusal(bench.ask(txn).unwrap().header).contains("no safe point of its own"));
+    let mut gc = advance_gc(at(1_500));
+    gc.keyspace_scope = scope(7);
+    assert!(refusal(bench.ask(gc).unwrap().header).contains("no safe point of its own"));
+    gc.keyspace_scope = scope(u32::MAX);
+    assert_eq!(bench.ask(gc).unwrap().new_gc_safe_point, at(1_500));
     // Nobody could begin a transaction.
     let ahead = bench.ask(advance_txn(at(60_000))).unwrap();
     assert!(refusal(ahead.header).contains("ahead of placement's clock"));

@@ -83,7 +83,10 @@ impl Leading<'_> {
     }
 
     /// The same, or that there are no regions yet.
-    fn refuse_regions(&self, asked: Option<&pdpb::RequestHeader>) -> Option<pdpb::ResponseHeader> {
+    pub(super) fn refuse_regions(
+        &self,
+        asked: Option<&pdpb::RequestHeader>,
+    ) -> Option<pdpb::ResponseHeader> {
         self.refuse(asked).or_else(|| {
             let missing = self.state.missing_stores();
             let words =
@@ -270,7 +273,12 @@ impl LeaderRequest for pdpb::GetStoreRequest {
         });
         let store = led.state.stores().get(&id).map(|store| convert::store(store));
         let refused = led.refuse(self.header.as_ref()).or_else(|| {
-            let words = format!("{id} is not known; `quorate store list` shows those that are");
+            // The Go client retries unless it finds `invalid store ID` and `not found`.
+            let words = format!(
+                "invalid store ID {}, not found: {id} is not known; `quorate store list` shows those \
+                 that are",
+                id.0
+            );
             store.is_none().then(|| error(led.state, pdpb::ErrorType::StoreTombstone, words))
         });
         let header = refused.or_else(|| led.header());

@@ -2,7 +2,8 @@
 //!
 //! The older ones resolve all locks themselves and then name one safe point; the newer ones raise that of
 //! transactions first. Placement does all of it without them, so what they say is taken as a wish to have it
-//! earlier. A safe point that lies ahead of the clock is refused: no transaction could begin.
+//! earlier, and a target that placement has passed already succeeds without a change.
+//! A safe point that lies ahead of the clock is refused: no transaction could begin.
 
 use quorate_proto::Tso;
 use quorate_wire::pdpb;
@@ -15,8 +16,19 @@ use crate::core::safe_points::{MAX_SERVICE_NAME, SafePointChange, SafePoints, Se
 
 /// By that name TiDB's collector tells how far it is.
 const COLLECTOR: &str = "gc_worker";
+/// The largest keyspace id. Clients name the whole cluster with a larger one.
+const MAX_KEYSPACE_ID: u32 = 0xff_ffff;
 
 impl Leading<'_> {
+    /// Refuses to advance the safe point of one keyspace, which would affect all the others.
+    fn refuse_scope(&self, scope: Option<pdpb::KeyspaceScope>) -> Option<pdpb::ResponseHeader> {
+        let id = scope.map(|scope| scope.keyspace_id).filter(|id| *id <= MAX_KEYSPACE_ID)?;
+        let words = format!(
+            "keyspace {id} has no safe point of its own; advance the cluster's with the null keyspace"
+        );
+        Some(error(self.state, pdpb::ErrorType::Unknown, words))
+    }
+
     /// What stands in the way of a change, but for another cluster.
     fn refuse_change(&mut self, to: u64) -> Option<pdpb::ResponseHeader> {
         let ahead = Tso(to).physical_ms() > self.clock_ms();
@@ -78,6 +90,17 @@ impl LeaderRequest for pdpb::UpdateGcSafePointRequest {
     }
 }
 
+impl LeaderRequest for pdpb::GetGcSafePointRequest {
+    type Answer = pdpb::GetGcSafePointResponse;
+
+    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
+        Ok(Evaluation::Answer(match led.refuse(self.header.as_ref()) {
+            None => Self::Answer { header: led.header(), safe_point: led.state.safe_points().gc.0 },
+            header => Self::Answer { header, safe_point: 0 },
+        }))
+    }
+}
+
 impl LeaderRequest for pdpb::GetGcStateRequest {
     type Answer = pdpb::GetGcStateResponse;
 
@@ -103,9 +126,14 @@ impl LeaderRequest for pdpb::AdvanceTxnSafePointRequest {
     fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
         let txn = led.state.safe_points().txn;
         let refused = led.refuse(self.header.as_ref()).or_else(|| led.refuse_change(self.target));
-        let refused = refused.or_else(|| falls(led, self.target, txn));
+        let refused = refused.or_else(|| led.refuse_scope(self.keyspace_scope));
         if refused.is_some() {
             return Ok(Evaluation::Answer(Self::Answer { header: refused, ..Default::default() }));
+        }
+        if self.target <= txn.0 {
+            let (header, old_txn_safe_point, new_txn_safe_point) = (led.header(), txn.0, txn.0);
+            let unchanged = Self::Answer { header, old_txn_safe_point, new_txn_safe_point };
+            return Ok(Evaluation::Answer(unchanged));
         }
         Ok(Evaluation::Propose(led.raise(Tso(self.target), Tso::ZERO)))
     }
@@ -128,7 +156,7 @@ impl LeaderRequest for pdpb::AdvanceGcSafePointRequest {
     fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
         let SafePoints { txn, gc } = led.state.safe_points();
         let refused = led.refuse(self.header.as_ref()).or_else(|| led.refuse_change(self.target));
-        let refused = refused.or_else(|| falls(led, self.target, gc)).or_else(|| {
+        let refused = refused.or_else(|| led.refuse_scope(self.keyspace_scope)).or_else(|| {
             let words = format!(
                 "{} is beyond the safe point of transactions, {txn}: advance that one first",
                 self.target
@@ -138,6 +166,11 @@ impl LeaderRequest for pdpb::AdvanceGcSafePointRequest {
         });
         if refused.is_some() {
             return Ok(Evaluation::Answer(Self::Answer { header: refused, ..Default::default() }));
+        }
+        if self.target <= gc.0 {
+            let (header, old_gc_safe_point, new_gc_safe_point) = (led.header(), gc.0, gc.0);
+            let unchanged = Self::Answer { header, old_gc_safe_point, new_gc_safe_point };
+            return Ok(Evaluation::Answer(unchanged));
         }
         Ok(Evaluation::Propose(led.raise(Tso::ZERO, Tso(self.target))))
     }
@@ -152,12 +185,6 @@ impl LeaderRequest for pdpb::AdvanceGcSafePointRequest {
         let header = led.header();
         Ok(Evaluation::Answer(Self::Answer { header, old_gc_safe_point, new_gc_safe_point }))
     }
-}
-
-/// Newer clients want to hear that somebody else is further.
-fn falls(led: &Leading<'_>, to: u64, now: Tso) -> Option<pdpb::ResponseHeader> {
-    let words = format!("the safe point is {now} already, and never falls to {to}");
-    (to < now.0).then(|| error(led.state, pdpb::ErrorType::Unknown, words))
 }
 
 impl LeaderRequest for pdpb::UpdateServiceGcSafePointRequest {

@@ -1,0 +1,84 @@
+//! `QueryRegion`: many region lookups in one request.
+//!
+//! Each lookup gives what `GetRegion`, `GetPrevRegion` or `GetRegionByID` would. All of them read the
+//! same state of the region tree, because the response lists each region only once.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use prost::Message as _;
+use quorate_proto::limits::MAX_ANSWER_BYTES;
+use quorate_wire::pdpb;
+
+use super::borders::Lookup;
+use super::routes::Previous;
+use super::{EvaluationResult, convert};
+use crate::core::driver::{Evaluation, LeaderRequest, Leading, PlacementRefusal, RefusalKind};
+use crate::core::tree::RegionStatus;
+
+/// Maximum number of keys and ids in one request. The Go client sends at most 10,000.
+const MAX_LOOKUPS: usize = 16_384;
+
+/// The result of a query. The caller converts it to a response outside the driver's lock.
+#[derive(Clone, Debug, Default)]
+pub struct QueriedRegions {
+    header: Option<pdpb::ResponseHeader>,
+    key_ids: Vec<u64>,
+    prev_key_ids: Vec<u64>,
+    regions: BTreeMap<u64, Arc<RegionStatus>>,
+}
+
+impl LeaderRequest for Lookup<pdpb::QueryRegionRequest> {
+    type Answer = QueriedRegions;
+
+    fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
+        let (query, form) = (&self.request, self.form);
+        let count = query.keys.len() + query.prev_keys.len() + query.ids.len();
+        if count > MAX_LOOKUPS {
+            let words = format!("a query names at most {MAX_LOOKUPS} keys and ids, not {count}");
+            return Err(PlacementRefusal::new(RefusalKind::InvalidArgument, words));
+        }
+        if let header @ Some(_) = led.refuse_regions(query.header.as_ref()) {
+            return Ok(Evaluation::Answer(QueriedRegions { header, ..Default::default() }));
+        }
+        let tree = led.leader.tree();
+        let mut regions = BTreeMap::new();
+        let mut list = |found: Option<Arc<RegionStatus>>| {
+            let Some(info) = found else { return 0 };
+            let id = info.region.id.0;
+            regions.insert(id, info);
+            id
+        };
+        let single = |key: &Bytes| pdpb::GetRegionRequest { header: None, region_key: key.clone() };
+        let find = |key| Lookup { request: single(key), form }.find(tree);
+        let previous = |key| Lookup { request: Previous(single(key)), form }.find_previous(tree);
+        let key_ids = query.keys.iter().map(find).map(&mut list).collect();
+        let prev_key_ids = query.prev_keys.iter().map(previous).map(&mut list).collect();
+        for id in &query.ids {
+            list(self.find_by_id(tree, *id));
+        }
+        let header = led.header();
+        Ok(Evaluation::Answer(QueriedRegions { header, key_ids, prev_key_ids, regions }))
+    }
+}
+
+impl From<QueriedRegions> for pdpb::QueryRegionResponse {
+    fn from(found: QueriedRegions) -> Self {
+        let regions = found.regions.iter().map(|(id, info)| (*id, convert::listed(info)));
+        let response = Self {
+            header: found.header,
+            key_id_map: found.key_ids,
+            prev_key_id_map: found.prev_key_ids,
+            regions_by_id: regions.collect(),
+        };
+        if response.encoded_len() <= MAX_ANSWER_BYTES {
+            return response;
+        }
+        // Omitting regions instead would tell the client that they do not exist.
+        let message = format!("the response exceeds {MAX_ANSWER_BYTES} bytes; query fewer keys");
+        let error = Some(pdpb::Error { r#type: pdpb::ErrorType::Unknown.into(), message });
+        let header = response.header.map(|header| pdpb::ResponseHeader { error, ..header });
+        Self { header, ..Self::default() }
+    }
+}
