@@ -137,8 +137,9 @@ impl From<Wire> for StoreResponse {
             answer: impl FnOnce() -> StoreResponse,
         ) -> StoreResponse {
             match region_error {
+                // A region error beside them only repeats them for TiKV's clients (ADR 0060).
+                _ if !words.is_empty() => StoreResponse::Failed(words.into()),
                 Some(error) => StoreResponse::Refused(Box::new((*error).into())),
-                None if !words.is_empty() => StoreResponse::Failed(words.into()),
                 None => answer(),
             }
         }
@@ -196,7 +197,8 @@ impl From<Wire> for StoreResponse {
                 transactional(m.region_error.take(), Wire::TxnHeartBeat(m))
             }
             Wire::CheckSecondaryLocks(mut m) => {
-                transactional(m.region_error.take(), Wire::CheckSecondaryLocks(m))
+                let region_error = m.region_error.take().filter(|_| m.error.is_none());
+                transactional(region_error, Wire::CheckSecondaryLocks(m))
             }
             Wire::RawCas(mut m) => other!(RawCas, m),
             Wire::RawGetKeyTtl(mut m) => other!(RawGetKeyTtl, m),

@@ -17,6 +17,8 @@ pub const SPARSE_FEEDS_SINCE: u32 = 10;
 pub const CONSISTENCY_SINCE: u32 = 11;
 /// The first cluster version with named keyspaces: older placement members cannot apply their commands.
 pub const KEYSPACES_SINCE: u32 = 11;
+/// The first cluster version with `RawCASRequest.delete`: older stores would write an empty value.
+pub const COMPARE_AND_DELETE_SINCE: u32 = 11;
 /// Since when there are roles, restores and recovery: older stores would serve whoever asks, and older
 /// members of placement would drop the rules.
 pub const OPERATIONS_SINCE: u32 = 9;

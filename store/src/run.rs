@@ -265,6 +265,7 @@ impl Store {
         placement: Placement,
     ) -> Result<Service, StoreError> {
         let directory = Arc::clone(applier.directory());
+        directory.learn_cluster_id(self.identity.cluster_id);
         directory.learn_version(self.joiner.addresses.known.version());
         let (nudge, time) = (Arc::new(Nudge::default()), Arc::new(PlacementTime::default()));
         let (missing, strangers) = mpsc::channel(answering::STRANGERS);

@@ -173,6 +173,14 @@ impl ClusterServices for Counting {
     fn split(&self, _: Bytes, _: Vec<Bytes>) -> BoxFuture<'_, Result<Vec<Region>, String>> {
         Box::pin(std::future::ready(Err("this store has no placement".to_owned())))
     }
+
+    fn read_barrier(
+        &self,
+        _: StoreId,
+        _: quorate_wire::kvrpcpb::ScanRequest,
+    ) -> BoxFuture<'_, Option<quorate_wire::kvrpcpb::ScanResponse>> {
+        Box::pin(std::future::ready(None))
+    }
 }
 
 /// A store with two regions, both led from here under a lease of an hour.

@@ -28,6 +28,7 @@ mod data;
 mod demos;
 mod disk;
 mod dynamic;
+mod fields;
 mod grow;
 mod handover;
 mod health;

@@ -180,6 +180,7 @@ fn seeds_keep_all_promises() {
         ("steps that were struck at", sum(|outcome| outcome.spoiled), count / 3),
         ("transactions", sum(|outcome| outcome.transactions), count * 10),
         ("of them at their client's timestamp", sum(|outcome| outcome.offers_taken), count / 10),
+        ("follower reads", sum(|outcome| outcome.follower_reads), count),
         ("deadlocks", sum(|outcome| outcome.deadlocks), count / 50),
         ("collected versions", sum(|outcome| outcome.collected), count),
         ("stale reads", sum(|outcome| outcome.stale), count),

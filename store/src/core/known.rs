@@ -228,6 +228,12 @@ impl KnownCluster {
         (!own.is_empty()).then(|| own.clone())
     }
 
+    /// Where that store serves requests of clients.
+    pub fn client_address(&self, node: NodeId) -> Option<String> {
+        let stores = self.stores.read();
+        stores.get(&node).filter(|store| !is_out(store)).map(|store| store.address.clone())
+    }
+
     /// Adds what is kept here to a survey.
     pub fn complete(&self, survey: &mut StoreSurvey) {
         survey.stores = self.stores.read().values().cloned().collect();

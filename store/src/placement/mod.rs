@@ -1,5 +1,6 @@
 //! Talking to placement through the SDK's client: joining, and what [`crate::core::agent`] wants.
 
+mod barriers;
 mod conditions;
 mod driver;
 mod join;
@@ -18,10 +19,11 @@ use futures::future::BoxFuture;
 use quorate_client::{Client, ClientOptions, Error, PlacementClient, PlacementOptions};
 use quorate_consensus::node::{Addresses as _, clock};
 use quorate_proto::wire::placement::{RawClientReport, SplitRegionRequest};
-use quorate_proto::{Region, Tso};
-use quorate_wire::kvrpcpb::LockInfo;
+use quorate_proto::{Region, StoreId, Tso};
+use quorate_wire::kvrpcpb::{LockInfo, ScanRequest, ScanResponse};
 use tokio::sync::OnceCell;
 
+use self::barriers::BarrierSender;
 use crate::addresses::AddressBook;
 use crate::core::patience::Patience;
 use crate::core::txn::Wait;
@@ -70,6 +72,7 @@ pub(crate) struct Placement {
     client: OnceCell<PlacementClient>,
     /// For what this store has to ask others.
     stores: OnceCell<Client>,
+    barriers: BarrierSender,
 }
 
 impl Placement {
@@ -84,6 +87,7 @@ impl Placement {
         let cluster_id = identity.cluster_id;
         Self {
             given,
+            barriers: BarrierSender::new(Arc::clone(&addresses)),
             addresses,
             cluster_id,
             folder,
@@ -174,6 +178,10 @@ impl ClusterServices for Placement {
             let destroyed = async { self.stores().await?.destroy_txn_range(start, end).await };
             destroyed.await.map_err(|error| error.to_string())
         })
+    }
+
+    fn read_barrier(&self, to: StoreId, ask: ScanRequest) -> BoxFuture<'_, Option<ScanResponse>> {
+        Box::pin(self.barriers.send(to, ask))
     }
 
     fn detect_deadlock(&self, wait: Wait) -> BoxFuture<'_, Vec<Wait>> {

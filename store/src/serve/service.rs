@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use quorate_consensus::node::listen::{Caller, LivePermissions};
-use quorate_proto::access::{AccessDenial, AccessRole};
+use quorate_proto::access::AccessRole;
 use quorate_proto::limits::BACKGROUND_PERCENT;
 use quorate_wire::kvrpcpb::*;
 use quorate_wire::tikvpb::BatchCommandsRequest;
@@ -15,7 +15,6 @@ use tonic::{Request, Response as Reply, Status, Streaming};
 use super::Serving;
 use super::stream::BatchStream;
 use crate::budget::AnswerPlaces;
-use crate::core::serving::access::authorize;
 
 /// What clients call.
 #[derive(Clone)]
@@ -37,6 +36,7 @@ impl TikvService {
             caller.security().denied(caller, &denial);
             return Err(denial.to_string());
         }
+        self.serving.directory.check_cluster(ask.context.map_or(0, |it| it.cluster_id))?;
         self.serving.cluster.destroy_range(ask.start_key, ask.end_key).await
     }
 
@@ -60,17 +60,6 @@ fn background_percent<T>(request: &Request<T>) -> Result<Option<u8>, Status> {
     }
 }
 
-/// In a raw scan, TiKV's Rust client takes a pair that carries an error for data, and retries no status.
-fn check_scan(asked: &mut Asked, from: &mut LivePermissions) -> Result<(), Status> {
-    if matches!(asked, Asked::RawScan(_))
-        && let Err(denial @ AccessDenial::Forbidden(_)) = authorize(asked, from.now())
-    {
-        from.caller.security().denied(&from.caller, &denial);
-        return Err(Status::permission_denied(denial.to_string()));
-    }
-    Ok(())
-}
-
 /// The service. A call's own answer is taken out of the answer of any request.
 macro_rules! calls {
     (
@@ -86,8 +75,7 @@ macro_rules! calls {
                 ) -> Result<Reply<$response>, Status> {
                     let lines = self.lines(&request);
                     let from = &mut permissions(&request)?;
-                    let mut asked = Asked::$kind(request.into_inner());
-                    check_scan(&mut asked, from)?;
+                    let asked = Asked::$kind(request.into_inner());
                     match self.serving.call_from(&lines, Some(from), asked).await {
                         Response::$kind(answer) => Ok(Reply::new(answer)),
                         // Every request is answered in its own kind.

@@ -13,7 +13,8 @@ use quorate_consensus::engine::{BRIEF_BYTES, EngineError};
 use quorate_consensus::node::clock;
 use quorate_consensus::node::listen::LivePermissions;
 use quorate_consensus::time::Instant;
-use quorate_proto::RegionId;
+use quorate_proto::{RegionId, StoreId};
+use quorate_wire::kvrpcpb::ScanRequest;
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
 
 use super::token::{RequestToken, WaitOutcome};
@@ -45,6 +46,8 @@ pub(super) enum Errand {
     Watch(Box<FeedPoll>),
     /// A read index.
     Index(Box<ReadRequest>),
+    /// The response of the leader's store to this read barrier.
+    Leader(StoreId, Box<ScanRequest>, Box<ReadRequest>),
     /// To be read outside of the network thread.
     Elsewhere(Box<ReadRequest>),
     /// A commit that is being applied, and may have to be seen.
@@ -61,6 +64,7 @@ impl Errand {
         match self {
             Errand::Propose(command) | Errand::Tick(command, _) => command.len(),
             Errand::Index(_)
+            | Errand::Leader(..)
             | Errand::Elsewhere(_)
             | Errand::Unsettled(_)
             | Errand::Ahead(_)
@@ -140,6 +144,7 @@ impl Serving {
                 self.metrics.read_index.fetch_add(1, Ordering::Relaxed);
                 self.raft.read(region, token.with_read(read));
             }
+            Errand::Leader(store, barrier, read) => self.ask_leader(store, barrier, read, token),
             Errand::Elsewhere(read) => self.read_elsewhere(read, token, lines),
             Errand::Ahead(read) => self.read_ahead(read, token),
             Errand::Unsettled(read) => self.read_settled(read, token),
@@ -200,6 +205,11 @@ impl Serving {
                 ReadStep::AskIndex(region) => {
                     return RequestProgress::Waits(region, Errand::Index(Box::new(read)));
                 }
+                ReadStep::AskLeader(store, barrier) => {
+                    let region = read.region();
+                    let errand = Errand::Leader(store, barrier, Box::new(read));
+                    return RequestProgress::Waits(region, errand);
+                }
                 ReadStep::Tick(region, command) => {
                     return RequestProgress::Waits(region, Errand::Tick(command, Box::new(read)));
                 }
@@ -223,7 +233,11 @@ impl Serving {
             ReadStep::Answer(Err(RequestFailure::Region(RegionError::DataIsNotReady {
                 ..
             }))) => &self.metrics.stale_reads_refused,
-            ReadStep::Answer(_) | ReadStep::AskIndex(_) | ReadStep::Tick(..) | ReadStep::Stale => {
+            ReadStep::Answer(_)
+            | ReadStep::AskIndex(_)
+            | ReadStep::AskLeader(..)
+            | ReadStep::Tick(..)
+            | ReadStep::Stale => {
                 return next;
             }
         };

@@ -43,7 +43,7 @@ use super::throttle::StreamThrottle;
 use super::token::{Inbox, RequestToken, StreamPlace, WaitOutcome};
 use super::{Serving, StreamEnding, reply};
 use crate::budget::{AnswerPlaces, RequestPermit};
-use crate::core::serving::{access::after_revocation, route, to_wire};
+use crate::core::serving::{access::after_revocation, refuse_unsupported, route, to_wire};
 
 /// Bytes after which a message is sent before more is done.
 const SOFT_BYTES: usize = 256 * 1024;
@@ -216,12 +216,13 @@ impl BatchStream {
         now: Instant,
         out: &mut OutgoingBatch,
     ) {
-        // What only keeps the stream alive is answered in kind, what we do not know with nothing.
+        // Keepalives and unsupported commands are answered in kind, unknown ones with nothing.
         let echo = match &request.cmd {
             Some(Asked::Empty(BatchCommandsEmptyRequest { test_id, .. })) => {
                 Some(Response::Empty(BatchCommandsEmptyResponse { test_id: *test_id }))
             }
-            Some(_) | None => None,
+            Some(asked) => refuse_unsupported(asked),
+            None => None,
         };
         let revocations = self.from.as_mut().map_or(0, LivePermissions::revocations);
         let is_raw_v2 = request.cmd.as_ref().is_some_and(route::is_raw_v2);

@@ -148,6 +148,7 @@ async fn every_refusal_says_what_to_do() {
             RaftRefusal::ReadTimedOut => assert!(get.read_index_not_ready.is_some()),
             RaftRefusal::Undetermined => {
                 assert!(put.stale_command.is_some() && put.message.contains("nobody can say"));
+                assert!(put.undetermined_result.is_some() && get.undetermined_result.is_none());
                 assert!(get.stale_command.is_none(), "a read changes nothing");
             }
         }

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use quorate_consensus::node::clock;
-use quorate_proto::{Region, RegionId, Tso};
-use quorate_wire::kvrpcpb::LockInfo;
+use quorate_proto::{Region, RegionId, StoreId, Tso};
+use quorate_wire::kvrpcpb::{LockInfo, ScanRequest, ScanResponse};
 use tokio::sync::Notify;
 
 use super::Serving;
@@ -47,6 +47,8 @@ pub(crate) trait ClusterServices: Send + Sync + 'static {
         start: Bytes,
         borders: Vec<Bytes>,
     ) -> BoxFuture<'_, Result<Vec<Region>, String>>;
+    /// Sends a follower's read barrier to the leader's store. `None`: no response came in time.
+    fn read_barrier(&self, to: StoreId, ask: ScanRequest) -> BoxFuture<'_, Option<ScanResponse>>;
 }
 
 impl Serving {
@@ -184,6 +186,24 @@ impl Serving {
                 }
             };
             token.answer(outcome);
+        });
+    }
+
+    /// Continues a read on a follower once the leader has answered its barrier.
+    pub(super) fn ask_leader(
+        self: &Arc<Self>,
+        store: StoreId,
+        barrier: Box<ScanRequest>,
+        mut read: Box<ReadRequest>,
+        token: RequestToken,
+    ) {
+        let serving = Arc::clone(self);
+        self.blocking.spawn(async move {
+            let response = serving.cluster.read_barrier(store, *barrier).await;
+            match read.leader_answered(response.as_ref()) {
+                Ok(()) => token.answer(WaitOutcome::Ready(read)),
+                Err(failure) => token.answer(WaitOutcome::Read(Box::new(Err(failure)))),
+            }
         });
     }
 

@@ -47,7 +47,12 @@ fn prewrite(start_version: u64, mutations: Vec<Mutation>) -> PrewriteRequest {
 }
 
 fn get(key: &str, version: u64) -> GetRequest {
-    GetRequest { context: txn_context(LEFT), key: key.to_owned().into(), version }
+    GetRequest {
+        context: txn_context(LEFT),
+        key: key.to_owned().into(),
+        version,
+        need_commit_ts: false,
+    }
 }
 
 fn commit(start_version: u64, commit_version: u64, keys: &[&str]) -> CommitRequest {
@@ -77,7 +82,8 @@ async fn two_phases_and_who_is_in_between() {
     let pairs: Vec<_> = pairs.iter().map(|pair| (&pair.key[..], &pair.value[..])).collect();
     assert_eq!(pairs, [(&b"a"[..], &b"1"[..]), (b"b", b"2")]);
     let keys = vec!["b".into(), "c".into()];
-    let batch = BatchGetRequest { context: txn_context(LEFT), keys, version: 40 };
+    let batch =
+        BatchGetRequest { context: txn_context(LEFT), keys, version: 40, need_commit_ts: false };
     assert_eq!(call!(store, BatchGet batch).pairs.len(), 1);
 }
 

@@ -1,11 +1,12 @@
 //! When a commit gets the timestamp that its client offers, and when placement is asked.
 
-use quorate_proto::Tso;
+use quorate_proto::{Term, Tso};
 use quorate_store::core::serving::{ClientRequest, ReadStep};
 use quorate_store::core::transacting::TxnStep;
 use quorate_store::core::{Effort, ReadError};
 use quorate_wire::kvrpcpb::{
-    BatchGetRequest, GetRequest, Mutation, Op, PessimisticLockRequest, PrewriteRequest, ScanRequest,
+    BatchGetRequest, GetRequest, Mutation, Op, PessimisticLockRequest, PrewriteRequest,
+    ScanRequest, ScanResponse, TxnContext,
 };
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
 
@@ -70,7 +71,12 @@ impl Store {
     }
 
     fn get(&self, key: &'static str, version: u64) -> Result<(), ReadError> {
-        let ask = GetRequest { context: Some(self.context()), key: key.into(), version };
+        let ask = GetRequest {
+            context: Some(self.context()),
+            key: key.into(),
+            version,
+            need_commit_ts: false,
+        };
         self.read(Asked::Get(ask.into()))
     }
 }
@@ -82,7 +88,11 @@ fn an_offer_is_taken_unless_its_key_was_read_that_late() {
         |store, at| store.get("a", at).unwrap(),
         |store, version| {
             let (context, keys) = (Some(store.context()), vec!["b".into(), "a".into()]);
-            store.read(Asked::BatchGet(BatchGetRequest { context, keys, version }.into())).unwrap();
+            store
+                .read(Asked::BatchGet(
+                    BatchGetRequest { context, keys, version, need_commit_ts: false }.into(),
+                ))
+                .unwrap();
         },
         |store, version| {
             let context = Some(store.context());
@@ -186,5 +196,66 @@ fn a_commit_in_one_phase_takes_one_entry_and_at_most_one_timestamp() {
             });
         assert_ne!(prewritten(end).one_pc_commit_ts, 0);
         assert_eq!((entries, stamps), (1, asked_for), "with {offered} offered");
+    }
+}
+
+/// Returns the read barrier that a follower sends to [`Store`] for a read.
+fn barrier(ask: impl FnOnce(Option<TxnContext>) -> Asked) -> Asked {
+    let follower = Store::new();
+    let leader = super::world::peer(1, 2);
+    follower.world.local(1).view().set_leader(Term(6), Some(leader.id));
+    let context = Some(TxnContext { replica_read: true, ..follower.context() });
+    let Some((_, Ok(ClientRequest::Read(mut read)))) = ClientRequest::parse(ask(context)) else {
+        panic!()
+    };
+    let no_lease = NOW + std::time::Duration::from_secs(60);
+    let ReadStep::AskLeader(to, mut barrier) = read.next(&follower.reads, no_lease) else {
+        panic!("it does not ask the leader")
+    };
+    assert_eq!(to, leader.store);
+
+    let not_leader = ScanResponse { region_error: Some(Box::default()), ..Default::default() };
+    assert!(
+        read.leader_answered(None).is_err() && read.leader_answered(Some(&not_leader)).is_err()
+    );
+    read.leader_answered(Some(&ScanResponse::default())).unwrap();
+    assert!(matches!(read.next(&follower.reads, no_lease), ReadStep::AskIndex(_)));
+    read.indexed();
+    assert!(matches!(read.next(&follower.reads, no_lease), ReadStep::Look(_)));
+
+    // Every test store is store 1.
+    barrier.context.as_mut().unwrap().peer = follower.context().peer;
+    Asked::Scan(barrier)
+}
+
+#[test]
+fn a_followers_barrier_raises_later_commits_and_waits_for_earlier_ones() {
+    type Read = fn(Option<TxnContext>) -> Asked;
+    let reads: [Read; 3] = [
+        |context| {
+            let key = "a".into();
+            Asked::Get(GetRequest { context, key, version: 500, ..Default::default() }.into())
+        },
+        |context| {
+            let keys = vec!["a".into(), "0".into()];
+            let ask = BatchGetRequest { context, keys, version: 500, ..Default::default() };
+            Asked::BatchGet(ask.into())
+        },
+        |context| {
+            let ask = ScanRequest { context, version: 500, limit: 9, ..Default::default() };
+            Asked::Scan(ScanRequest { start_key: "b".into(), reverse: true, ..ask }.into())
+        },
+    ];
+    for read in reads {
+        let mut leader = Store::dated();
+        leader.read(barrier(read)).unwrap();
+        assert_eq!(leader.commit(leader.offer("a", 400)), FRESH);
+
+        let mut leader = Store::dated();
+        let mut commit = parse(Asked::Prewrite(leader.offer("a", 400).into()));
+        let proposal = leader.advance(&mut commit, "commit");
+        assert!(matches!(leader.read(barrier(read)), Err(ReadError::Unsettled)));
+        leader.replicate(&mut commit, proposal);
+        leader.read(barrier(read)).unwrap();
     }
 }

@@ -266,3 +266,31 @@ fn a_feed_is_bounded_and_says_where_it_has_a_gap() {
     assert_eq!(poll(&world, 21), missed);
     assert_eq!(poll(&world, 22).changes[0].value, "watched");
 }
+
+#[test]
+fn a_compare_and_delete_needs_its_version_and_is_seen_by_watchers() {
+    let delete = |expected: &'static str| {
+        move |context| {
+            let (key, previous_value) = ("a".into(), expected.into());
+            let ask = RawCasRequest { context, key, previous_value, ..Default::default() };
+            Asked::RawCas(Box::new(RawCasRequest { delete: true, ..ask }))
+        }
+    };
+    let mut world = world();
+    write(&mut world, 1, NOW, put("1".into(), 0));
+    let ClientRequest::Write(early) = parse(&world, 1, delete("1")) else { panic!("no write") };
+    world.directory().learn_version(10);
+    let refused = early.propose(&world.directory(), NOW).unwrap_err();
+    assert!(matches!(refused, RequestFailure::Invalid(why) if why.contains("cluster_version=11")));
+
+    write(&mut world, 1, NOW, watch(&Cursor::default()));
+    let next = world.local(1).raw().revision() + 1;
+    let compared = |swapped| WriteOutput::Compared { swapped, found: Some("1".into()) }.into();
+    assert_eq!(write(&mut world, 1, NOW, delete("2")), compared(false));
+    assert_eq!(world.get("a").unwrap(), "1");
+    assert_eq!(write(&mut world, 1, NOW, delete("1")), compared(true));
+    assert_eq!(world.get("a"), None);
+    let changes = poll(&world, next).changes;
+    let kinds: Vec<_> = changes.iter().map(|change| change.kind()).collect();
+    assert_eq!(kinds, [quorate_wire::raw::change::Kind::Delete]);
+}

@@ -205,7 +205,12 @@ fn a_read_waits_for_a_commit_that_gets_its_timestamp() {
     assert!(matches!(store.open(&mut write, "write"), TxnStep::Stamp));
     let look = |store: &Store, version| {
         let context = Some(store.context());
-        let ask = Asked::Get(Box::new(GetRequest { context, key: "a".into(), version }));
+        let ask = Asked::Get(Box::new(GetRequest {
+            context,
+            key: "a".into(),
+            version,
+            need_commit_ts: false,
+        }));
         let Some((_, Ok(ClientRequest::Read(read)))) = ClientRequest::parse(ask) else { panic!() };
         let ReadStep::Look(pass) = read.next(&store.reads, NOW) else { panic!("there is a lease") };
         read.look(&store.reads, &pass, Effort::Whole)
@@ -227,7 +232,12 @@ fn a_read_that_waits_for_a_commit_is_called_however_that_ends() {
         let mut store = Store::new();
         let mut write = store.prewrite(10, true);
         assert!(matches!(store.open(&mut write, "write"), TxnStep::Stamp));
-        let ask = GetRequest { context: Some(store.context()), key: "a".into(), version: 25 };
+        let ask = GetRequest {
+            context: Some(store.context()),
+            key: "a".into(),
+            version: 25,
+            need_commit_ts: false,
+        };
         let Some((_, Ok(ClientRequest::Read(read)))) = ClientRequest::parse(Asked::Get(ask.into()))
         else {
             panic!()
@@ -260,7 +270,12 @@ fn a_read_that_waits_for_a_commit_is_called_however_that_ends() {
 #[test]
 fn a_read_at_an_index_does_not_outlive_the_memory_locks_of_its_term() {
     let store = Store::new();
-    let ask = GetRequest { context: Some(store.context()), key: "a".into(), version: 25 };
+    let ask = GetRequest {
+        context: Some(store.context()),
+        key: "a".into(),
+        version: 25,
+        need_commit_ts: false,
+    };
     let Some((_, Ok(ClientRequest::Read(mut read)))) = ClientRequest::parse(Asked::Get(ask.into()))
     else {
         panic!()

@@ -88,6 +88,7 @@ fn what_is_older_than_the_safe_point_is_refused() {
                 limit: 1,
                 max_bytes: 9,
                 key_only: true,
+                sample_step: 0,
             }
         ),
         Err(TxnFailure::Txn(MvccError::TooOld { .. }))

@@ -8,7 +8,7 @@ use crate::world::{Txn, World, key, long, text, ts};
 
 fn request(start: &str, end: &str, limit: usize) -> TxnScan {
     let range = encoded_range(start.as_bytes(), end.as_bytes());
-    TxnScan { range, reverse: false, limit, max_bytes: usize::MAX, key_only: false }
+    TxnScan { range, reverse: false, limit, max_bytes: usize::MAX, key_only: false, sample_step: 0 }
 }
 
 /// The rows in few words: `a=1`, `b!` where it is locked.
@@ -174,5 +174,57 @@ proptest! {
             prop_assert_eq!(&rows, &expected);
             expected.reverse();
         }
+    }
+}
+
+#[test]
+fn a_sample_counts_returned_rows_and_keeps_locks() {
+    let world = World::default();
+    for key in ["a", "b", "c", "d", "e", "f", "g", "h"] {
+        world.write(10, key, "v", 20);
+    }
+    world.delete(21, "b", 22);
+    let at = ReadAt::new(ts(50));
+    let sample = |limit| TxnScan { sample_step: 3, ..request("", "", limit) };
+    assert_eq!(run(&world, &at, &sample(9)), "a=v e=v h=v");
+    assert_eq!(run(&world, &at, &sample(2)), "a=v e=v");
+    assert_eq!(run(&world, &at, &TxnScan { reverse: true, ..sample(9) }), "h=v e=v a=v");
+    world.prewrite(&Txn::put(30, "c", "w")).unwrap();
+    assert_eq!(run(&world, &at, &sample(9)), "a=v c! f=v");
+}
+
+#[test]
+fn rc_check_ts_fails_on_any_newer_change_among_the_keys_read() {
+    type Change = fn(&World);
+    let changes: [(&str, Change); 4] = [
+        ("c", |world| world.write(60, "c", "new", 70)),
+        ("c", |world| world.delete(60, "c", 70)),
+        ("bb", |world| world.write(60, "bb", "inserted", 70)),
+        ("c", |world| drop(world.prewrite(&Txn::put(60, "c", "locked")).unwrap())),
+    ];
+    for (changed, change) in changes {
+        let world = World::default();
+        for key in ["a", "b", "c", "d"] {
+            world.write(10, key, "v", 50);
+        }
+        // A lock that changes nothing is no conflict, before or after its commit.
+        world.prewrite(&Txn::new(51).and("a", MutationKind::Lock)).unwrap();
+        world.commit(51, "a", 52).unwrap();
+        world.prewrite(&Txn::new(53).and("b", MutationKind::Lock)).unwrap();
+        change(&world);
+
+        let at = ReadAt { rejects_newer: true, ..ReadAt::new(ts(50)) };
+        let is_conflict = |error: TxnFailure| {
+            matches!(error, TxnFailure::Txn(MvccError::WriteConflict { key, reason, .. })
+                if key == changed && reason == ConflictReason::RcCheckTs)
+        };
+        let reverse = |limit| TxnScan { reverse: true, ..request("", "", limit) };
+        assert!(is_conflict(get(&world.view(), &at, &key(changed)).unwrap_err()));
+        for covering in [request("", "", 9), request("", "", 3), reverse(3)] {
+            assert!(is_conflict(scan(&world.view(), &at, &covering).unwrap_err()));
+        }
+        assert_eq!(world.get_at(&at, "a").unwrap().unwrap(), "v");
+        assert_eq!(run(&world, &at, &request("", "", 2)), "a=v b=v");
+        assert_eq!(run(&world, &at, &reverse(1)), "d=v");
     }
 }

@@ -22,7 +22,7 @@ fn an_error_of_a_whole_scan_is_in_its_first_pair_too() {
     let answer = scanned(Err(too_old.clone()));
     assert!(answer.error.unwrap().abort.contains("is too old"));
     assert!(answer.pairs[0].error.as_ref().unwrap().abort.contains("is too old"));
-    assert_eq!(batch_got(Err(too_old)).pairs.len(), 1);
+    assert_eq!(batch_got(Err(too_old), false).pairs.len(), 1);
 }
 
 #[test]
@@ -191,5 +191,55 @@ fn a_scan_is_clipped_to_its_region() {
         scan("a", "b", false, KeyRange::new(&b"\0\x01"[..], &b"\0\x02"[..])),
     ] {
         assert!(nothing.start == nothing.end && !nothing.end.is_empty());
+    }
+}
+
+#[test]
+fn unknown_enum_values_and_unsupported_features_are_refused() {
+    type Change = fn(&mut kvrpcpb::PrewriteRequest);
+    let changes: [(&str, Change); 6] = [
+        ("op 9 is", |it| it.mutations[0].op = 9),
+        ("shared locks", |it| it.mutations[0].op = 7),
+        ("assertion 3 is", |it| it.mutations[0].assertion = 3),
+        ("assertion_level 3 is", |it| it.assertion_level = 3),
+        ("pessimistic_actions 3 is", |it| it.pessimistic_actions = vec![3, 1]),
+        ("file-based", |it| it.txn_file_chunks = vec![1]),
+    ];
+    for (wanted, change) in changes {
+        let mut request = prewrite_request();
+        change(&mut request);
+        let error = prewrite_of(request).unwrap_err().to_string();
+        assert!(error.contains(wanted), "{error}");
+    }
+    for (wanted, op, assertion, wake_up_mode) in [
+        ("shared locks", 8, 0, 0),
+        ("op 9 is", 9, 0, 0),
+        ("assertion 3 is", 5, 3, 0),
+        ("wake_up_mode 2 is", 5, 0, 2),
+    ] {
+        let request = kvrpcpb::PessimisticLockRequest {
+            mutations: vec![kvrpcpb::Mutation { op, assertion, ..Default::default() }],
+            start_version: 10,
+            wake_up_mode,
+            ..Default::default()
+        };
+        let error = pessimistic_lock_of(request).unwrap_err().to_string();
+        assert!(error.contains(wanted), "{error}");
+    }
+}
+
+/// The hashes are those of Google's C++ implementation.
+#[test]
+fn a_deadlock_has_the_fingerprint_of_the_clients_own_key() {
+    for (own, hash) in [
+        ("b".to_owned(), 11_795_596_070_477_164_822),
+        ("k".repeat(20), 17_452_612_572_622_848_841),
+        ("k".repeat(128), 9_448_072_423_741_090_698),
+    ] {
+        let (start_ts, lock_ts) = (ts(1), ts(2));
+        let way = vec![Wait { waiter: lock_ts, holder: start_ts, key: key(&own) }];
+        let error = key_error(MvccError::Deadlock { start_ts, lock_ts, key: key("a"), way });
+        let deadlock = error.deadlock.unwrap();
+        assert_eq!((deadlock.deadlock_key_hash, deadlock.wait_chain[0].key_hash), (hash, hash));
     }
 }

@@ -75,6 +75,7 @@ async fn everybody_may_do_what_is_granted_and_no_more() {
     let admin = connect(as_admin.clone(), &members).await;
     the_sdk_keeps_to_its_prefix(&shop).await;
     tikvs_client_does_too(certs, &members).await;
+    a_scan_without_an_end_returns_the_readable_keys(&admin, &as_shop).await;
     a_reader_releases_only_its_own_locks(&admin, &shop, &address).await;
     only_an_administrator_splits(&as_admin, &as_shop, &address).await;
 
@@ -153,6 +154,7 @@ async fn the_sdk_keeps_to_its_prefix(shop: &Client) {
     lacks(shop.get("bank/1").await, "read");
     lacks(shop.batch_get(vec!["shop/1".into(), "bank/1".into()]).await, "read");
     lacks(shop.scan("shop/", "shop1", 9).await, "read");
+    lacks(shop.scan("shop/", "", 9).await, "read");
     lacks(shop.delete_range("bank/", "bank0").await, "write");
     lacks(shop.watch(prefix("bank/")).await, "read");
     let both = shop.begin().await.unwrap();
@@ -176,6 +178,47 @@ async fn tikvs_client_does_too(certs: &Path, members: &[String]) {
     own.put("shop/u".to_owned(), "x").await.unwrap();
     own.commit().await.unwrap();
     lacks(client.unsafe_destroy_range("bank/".to_owned().."bank0".to_owned()).await, "write");
+}
+
+/// The Java client never names the end of a scan.
+async fn a_scan_without_an_end_returns_the_readable_keys(admin: &Client, as_shop: &Dialer) {
+    use quorate_wire::kvrpcpb as wire;
+
+    let txn = admin.begin().await.unwrap();
+    for key in ["news/z", "other/z", "shop/z", "tax/z"] {
+        admin.put(key, "v").await.unwrap();
+        txn.put(key, "v").unwrap();
+    }
+    txn.commit().await.unwrap();
+    let version = admin.placement().timestamp().await.unwrap().as_u64();
+    let mut at = crate::fields::Replica::find(admin, as_shop, true).await;
+    let keys = |pairs: Vec<wire::KvPair>| pairs.into_iter().map(|it| it.key).collect::<Vec<_>>();
+    let raw = |start: &'static str, limit| wire::RawScanRequest {
+        context: Some(at.raw),
+        start_key: start.into(),
+        limit,
+        ..Default::default()
+    };
+    for (start, limit, wanted) in [
+        ("news/z", 9, &["news/z", "shop/1", "shop/z"][..]),
+        ("news/z", 2, &["news/z", "shop/1"]),
+        ("shop/z", 9, &["shop/z"]),
+    ] {
+        let found = at.store.raw_scan(raw(start, limit)).await.unwrap().into_inner();
+        assert_eq!(keys(found.kvs), wanted);
+    }
+    let outside = at.store.raw_scan(raw("other/", 9)).await.unwrap().into_inner();
+    crate::fields::is_final(outside.region_error, "lacks the role read");
+
+    let (context, start_key) = (Some(at.txn.clone()), "news/z".into());
+    let scan = wire::ScanRequest { context, start_key, version, limit: 9, ..Default::default() };
+    let found = at.store.kv_scan(scan).await.unwrap().into_inner();
+    assert_eq!(keys(found.pairs), ["news/z", "shop/u", "shop/z"]);
+
+    // A probe for the leader is checked against the region before the role.
+    let context = Some(wire::Context { region_epoch: None, ..at.raw });
+    let probe = wire::RawGetRequest { context, key: "bank/1".into(), cf: String::new() };
+    assert!(at.store.raw_get(probe).await.unwrap().get_ref().region_error.is_some());
 }
 
 /// A transaction over everybody's keys, whose client went away after committing its primary.

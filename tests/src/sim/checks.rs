@@ -60,6 +60,8 @@ pub(crate) struct Checks {
     pub(crate) spoiled: u64,
     /// Requests that a store with a stalled disk sent elsewhere.
     pub(crate) sent_away: u64,
+    /// Transactional reads that a follower served.
+    pub(crate) follower_reads: u64,
     /// Snapshots installed.
     pub(crate) installs: u64,
     /// What became of snapshots on their way.

@@ -120,6 +120,8 @@ mutants! {
     TimestampAskedBefore,
     /// Readers do not wait for what is about to be committed (tikv #8589, #18117).
     ReadUnsettled,
+    /// A follower serves a transactional read after a read index alone (tikv #14715).
+    FollowerWithoutBarrier,
     /// A transaction that commits with its locks is rolled back once it is silent (tidb #33641, client-rust #209).
     AsyncCommitRolledBack,
     /// One of its locks is not in the list of those that commit it (tidb #69832).

@@ -43,6 +43,7 @@ pub struct RegionDirectory {
     by_id: Vec<RwLock<HashMap<RegionId, Arc<LocalRegion>, FixedState>>>,
     order: RwLock<RegionIndex>,
     version: AtomicU32,
+    cluster_id: AtomicU64,
     /// Keys that were removed here since the start because their time was over.
     pub(crate) expired_keys: AtomicU64,
 }
@@ -113,7 +114,14 @@ impl RegionDirectory {
     /// The empty directory of a store.
     pub fn new(store: StoreId) -> Self {
         let by_id = (0..MAPS).map(|_| RwLock::default()).collect();
-        Self { store, by_id, order: RwLock::default(), version: 0.into(), expired_keys: 0.into() }
+        Self {
+            store,
+            by_id,
+            order: RwLock::default(),
+            version: 0.into(),
+            cluster_id: 0.into(),
+            expired_keys: 0.into(),
+        }
     }
     /// Placement says which `cluster_version` holds.
     pub fn learn_version(&self, version: u32) {
@@ -122,6 +130,25 @@ impl RegionDirectory {
     /// Which one holds; 0: placement has not said yet.
     pub fn version(&self) -> u32 {
         self.version.load(Ordering::Relaxed)
+    }
+    /// Sets the id of the store's cluster.
+    pub fn learn_cluster_id(&self, id: u64) {
+        self.cluster_id.store(id, Ordering::Relaxed);
+    }
+    /// The id of the store's cluster; 0 if it is not known.
+    pub fn cluster_id(&self) -> u64 {
+        self.cluster_id.load(Ordering::Relaxed)
+    }
+    /// Checks the cluster id of a request; 0 matches any cluster.
+    ///
+    /// # Errors
+    /// The request is for another cluster.
+    pub fn check_cluster(&self, asked: u64) -> Result<(), String> {
+        let own = self.cluster_id();
+        if asked == 0 || asked == own {
+            return Ok(());
+        }
+        Err(format!("the request is for cluster {asked}, but this store is in cluster {own}"))
     }
     /// How large what is written may be: what every store takes, as far as is known here.
     pub fn bounds(&self) -> SizeLimits {

@@ -33,7 +33,7 @@ const PAUSES_US: (u64, u64, u64) = (2_000, 50, 200);
 /// One request for changes.
 #[derive(Debug)]
 pub struct FeedPoll {
-    context: Context,
+    pub(in crate::core) context: Context,
     cursor: Cursor,
     limit_bytes: usize,
 }

@@ -161,6 +161,10 @@ impl ReadPath {
         &self.published
     }
 
+    pub(super) fn cluster_id(&self) -> u64 {
+        self.directory.cluster_id()
+    }
+
     /// Admits a read at `now`. Where a `stale_read` finds no lease here, which would be fresher
     /// than asked for, go on with [`ReadPath::admit_stale`].
     ///

@@ -15,6 +15,9 @@ use crate::core::transacting::Leadership;
 use crate::core::txn::wire::{batch_got, got, scan_of, scanned};
 use crate::core::txn::{self, Key, MvccError, ReadAt, TxnFailure, View};
 
+/// Maximum encoded size of `KvPair.commit_ts`.
+const COMMIT_TS_BYTES: usize = 11;
+
 /// What a transaction reads.
 #[derive(Debug, Clone)]
 pub enum TxnRead {
@@ -49,7 +52,7 @@ impl TxnRead {
         match self {
             TxnRead::Get(..) => 1,
             TxnRead::BatchGet(_, keys) => keys.len() as u64,
-            TxnRead::Scan(_, ask) => u64::from(ask.limit),
+            TxnRead::Scan(_, ask) => u64::from(ask.limit) * u64::from(ask.sample_step.max(1)),
         }
     }
 
@@ -112,6 +115,7 @@ impl ReadPath {
                     for key in plain.chunks(1) {
                         for (key, row) in txn::batch_get(view, at, key)? {
                             bytes += PAIR_OVERHEAD
+                                + usize::from(at.needs_commit_ts) * COMMIT_TS_BYTES
                                 + key.len()
                                 + row.as_ref().map_or(0, |it| it.value.len());
                             rows.push((key, row));
@@ -123,7 +127,8 @@ impl ReadPath {
                     Ok(Some(rows))
                 })?;
                 check_size(region, !matches!(found, Ok(None)))?;
-                Response::BatchGet(Box::new(batch_got(found.map(Option::unwrap_or_default))))
+                let rows = found.map(Option::unwrap_or_default);
+                Response::BatchGet(Box::new(batch_got(rows, at.needs_commit_ts)))
             }
             TxnRead::Scan(at, ask) => {
                 let scan = scan_of(ask, &admitted.region.range, MAX_READ_BYTES);

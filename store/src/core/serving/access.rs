@@ -15,7 +15,8 @@ use quorate_wire::kvrpcpb::{self, Context};
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
 
 use super::keyspace::API_V2;
-use super::{ClientRequest, RequestFailure, RequestKind, RequestResult};
+use super::unsupported::unsupported_command;
+use super::{ClientRequest, RequestFailure, RequestKind, RequestResult, open_scans};
 use crate::core::RegionError;
 
 type AccessVerdict = Result<(), AccessDenial>;
@@ -30,10 +31,12 @@ impl ClientRequest {
         if may.has(Write) {
             return Self::parse(asked);
         }
+        let readable = open_scans::confine(&mut asked, may);
         let verdict = authorize(&mut asked, may);
         let (kind, mut request) = Self::parse(asked)?;
         match (verdict, &mut request) {
             (Ok(()), Ok(Self::Transaction(task))) => task.release_only(may.readable()),
+            (Ok(()), Ok(Self::Read(read))) => read.extend_to(readable),
             (Ok(()), _) => {}
             (Err(AccessDenial::Pending), _) => {
                 request =
@@ -41,7 +44,15 @@ impl ClientRequest {
             }
             // In the answer, not as a status: that would end a whole stream, and TiKV's clients retry it.
             (Err(denial), _) => {
-                request = Err(RequestFailure::Invalid(denial.to_string()));
+                request = match request {
+                    // Region errors are only for callers with some role.
+                    Ok(Self::Read(read))
+                        if kind == RequestKind::Get && may.check(Requirement::Reader).is_ok() =>
+                    {
+                        read.refused_by_leader(denial.to_string())
+                    }
+                    _ => Err(RequestFailure::Invalid(denial.to_string())),
+                };
                 denied(denial);
             }
         }
@@ -115,7 +126,7 @@ pub(crate) fn authorize(asked: &mut Asked, may: &Permissions) -> AccessVerdict {
         | Asked::ResolveLock(_)
         | Asked::PessimisticRollback(_)
         | Asked::Operation(_) => may.check(Requirement::Reader),
-        Asked::Empty(_) => Ok(()),
+        Asked::Empty(_) | unsupported_command!() => Ok(()),
     }
 }
 

@@ -45,9 +45,9 @@ impl WriteOutput {
     }
 }
 
-/// An answer in the words of the wire: a refusal travels as `region_error`, a request that we do not
-/// take as the text `error`. The answers of reads of many keys have no such text: there, as TiKV does
-/// it, the first pair carries the error.
+/// Converts a result to its response. A retryable failure travels as `region_error`, an invalid request as
+/// the response's own error, or in its first pair if it has none. If a client ignores that field, the
+/// response also has a [`final_error`].
 pub fn to_wire(kind: RequestKind, answer: RequestResult) -> Response {
     let (mut value, mut not_found, mut pairs) = (Bytes::new(), false, Vec::new());
     let (mut region_error, mut error) = (None, String::new());
@@ -66,6 +66,7 @@ pub fn to_wire(kind: RequestKind, answer: RequestResult) -> Response {
             region_error = Some(Box::new(busy.to_wire()));
         }
         Err(RequestFailure::Invalid(reason)) => {
+            region_error = is_error_ignored(kind).then(|| final_error(reason.clone()));
             let abort = KeyError { abort: reason.clone(), ..KeyError::default() };
             pairs.push(KvPair { error: Some(Box::new(abort)), ..KvPair::default() });
             error = reason;
@@ -104,13 +105,37 @@ pub fn to_wire(kind: RequestKind, answer: RequestResult) -> Response {
     }
 }
 
-/// The region error that leaves open whether a write will be applied.
+/// Returns true if a TiKV client takes a response of this kind for a success despite its own error field.
+///
+/// Go and Java never read `KvPair.error` of a raw read. Go ignores the error of a checksum, and takes a
+/// `CheckSecondaryLocks` response without locks for proof that the transaction was rolled back.
+fn is_error_ignored(kind: RequestKind) -> bool {
+    matches!(
+        kind,
+        RequestKind::BatchGet
+            | RequestKind::Scan
+            | RequestKind::BatchScan
+            | RequestKind::Checksum
+            | RequestKind::CheckSecondaryLocks
+    )
+}
+
+/// Returns the only region error that every client reports to its caller without a retry (ADR 0060).
+pub(super) fn final_error(message: String) -> Box<errorpb::Error> {
+    let raft_entry_too_large = Some(errorpb::RaftEntryTooLarge::default());
+    Box::new(errorpb::Error { message, raft_entry_too_large, ..Default::default() })
+}
+
+/// The region error that leaves open whether a write will be applied. Clients that predate
+/// `undetermined_result` see `stale_command`.
 fn undetermined(region: RegionId) -> errorpb::Error {
+    let message = format!(
+        "nobody can say whether this write to {region} will be applied: read the key before you \
+         write it again"
+    );
     errorpb::Error {
-        message: format!(
-            "nobody can say whether this write to {region} will be applied: read the key before \
-             you write it again"
-        ),
+        undetermined_result: Some(errorpb::UndeterminedResult { message: message.clone() }),
+        message,
         stale_command: Some(errorpb::StaleCommand {}),
         ..Default::default()
     }

@@ -34,6 +34,9 @@ pub(super) fn stored(write: &RawWrite, region: &KeyRange) -> RawWrite {
         RawWrite::CompareAndSwap(one, expected) => {
             RawWrite::CompareAndSwap(pair(one), expected.clone())
         }
+        RawWrite::CompareAndDelete(key, expected) => {
+            RawWrite::CompareAndDelete(form(key), expected.clone())
+        }
         RawWrite::Increment(key, by) => RawWrite::Increment(form(key), *by),
         RawWrite::Subscribe(_) => unreachable!("watches are refused in API V2"),
         RawWrite::Delete(key) => RawWrite::Delete(form(key)),

@@ -11,6 +11,7 @@ use quorate_wire::raw::{OperationId, WatchRequest};
 use quorate_wire::tikvpb::OnceRequest;
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
 
+use super::unsupported::unsupported_command;
 use super::write::{RawPair, RawWrite};
 use super::{
     ClientRequest, ReadRequest, RequestFailure, RequestOutput, WriteRequest, keyspace, route,
@@ -78,13 +79,18 @@ kinds! {
 }
 
 impl ClientRequest {
-    /// Takes apart what a client has sent. `None`: it asks for nothing, and keeps a stream alive.
+    /// Takes apart what a client has sent. `None`: it is a keepalive or an unsupported command.
     pub fn parse(asked: Asked) -> Option<(RequestKind, Result<Self, RequestFailure>)> {
         Some(match asked {
+            Asked::RawGet(ask) if ask.key.is_empty() => {
+                (RequestKind::Get, get_of_empty_key(ask.context, &ask.cf))
+            }
             Asked::RawGet(ask) => {
                 (RequestKind::Get, read(ask.context, &ask.cf, What::Get(ask.key)))
             }
-            Asked::RawBatchGet(ask) => {
+            Asked::RawBatchGet(mut ask) => {
+                // TiKV accepts the empty key. Here it never has a value.
+                ask.keys.retain(|key| !key.is_empty());
                 (RequestKind::BatchGet, read(ask.context, &ask.cf, What::BatchGet(ask.keys)))
             }
             Asked::RawScan(ask) if ask.cf == limits::EXPIRY_CF => {
@@ -112,6 +118,11 @@ impl ClientRequest {
             Asked::RawDeleteRange(ask) => {
                 let range = RawWrite::DeleteRange(ask.start_key, ask.end_key);
                 (RequestKind::DeleteRange, write(ask.context, &ask.cf, range))
+            }
+            Asked::RawCas(ask) if ask.delete => {
+                let expected = (!ask.previous_not_exist).then_some(ask.previous_value);
+                let delete = RawWrite::CompareAndDelete(ask.key, expected);
+                (RequestKind::CompareAndSwap, write(ask.context, &ask.cf, delete))
             }
             Asked::RawCas(ask) => {
                 let pair = RawPair { key: ask.key, value: ask.value, ttl: ask.ttl };
@@ -143,7 +154,7 @@ impl ClientRequest {
                 let (kind, write) = Self::parse(write?.cmd?)?;
                 (kind, write.and_then(|write| once(id.unwrap_or_default(), write)))
             }
-            Asked::Empty(_) => return None,
+            Asked::Empty(_) | unsupported_command!() => return None,
             asked => return Some(transactional::parse(asked)),
         })
     }
@@ -153,6 +164,11 @@ fn read(context: Option<Context>, cf: &str, what: What) -> Result<ClientRequest,
     let context = admissible(context, cf)?;
     what.check().map_err(CommandError::from)?;
     Ok(ClientRequest::Read(ReadRequest::new(context, what)))
+}
+
+fn get_of_empty_key(context: Option<Context>, cf: &str) -> Result<ClientRequest, RequestFailure> {
+    let read = ReadRequest::new(admissible(context, cf)?, What::Get(Bytes::new()));
+    read.refused_by_leader(CommandError::from(OutOfBounds::EmptyKey).to_string())
 }
 
 fn write(

@@ -9,6 +9,7 @@
 //!
 //! Read ─── next ─┬──► Look, under a lease ───────────────┬──► looked ──► Answer
 //!            ▲   ├──► Stale ── stale ──► Look, if fresh ─┘       └─────► no lease any more: as before
+//!            │   ├──► AskLeader ── leader_answered ──► next (a transactional read on a follower)
 //!            │   └──► AskIndex ──► the group's word
 //!            └──────── indexed ◄──────┘
 //! ```
@@ -19,12 +20,15 @@
 
 pub(crate) mod access;
 mod answers;
+mod follower;
 mod keyspace;
 mod kinds;
 pub mod route;
+mod open_scans;
 mod space;
 pub mod split_region;
 mod transactional;
+mod unsupported;
 mod waits;
 mod write;
 
@@ -35,13 +39,15 @@ use bytes::Bytes;
 use quorate_consensus::engine::EngineError;
 use quorate_consensus::multi_raft::RaftRefusal;
 use quorate_consensus::time::Instant;
-use quorate_proto::{RegionId, Term, Tso};
-use quorate_wire::kvrpcpb::{Context, KvPair};
+use quorate_proto::{KeyRange, RegionId, StoreId, Term, Tso};
+use quorate_wire::kvrpcpb::{Context, KvPair, ScanRequest};
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
 
 pub use self::answers::to_wire;
+use self::follower::FollowerRead;
 pub use self::kinds::RequestKind;
 use self::kinds::What;
+pub use self::unsupported::refuse_unsupported;
 pub use self::waits::{FirstStep, SettleStep, may_wait};
 pub use self::write::WriteRequest;
 use super::command::CommandError;
@@ -75,6 +81,11 @@ pub struct ReadRequest {
     term: Cell<Term>,
     /// Placement's time at its arrival; 0: not known.
     time_ms: u64,
+    follower: FollowerRead,
+    /// If not empty, a scan returns only keys in these ranges: see [`open_scans`].
+    readable: Box<[KeyRange]>,
+    /// The error that it ends with, once it is known to have reached the leader.
+    refusal: Option<Box<str>>,
 }
 
 /// What is to be done next about a read.
@@ -85,6 +96,9 @@ pub enum ReadStep {
     /// Ask the group up to where to read. Once this replica has applied that:
     /// [`ReadRequest::indexed`], then [`ReadRequest::next`].
     AskIndex(RegionId),
+    /// Send this read barrier to the leader's store. Then [`ReadRequest::leader_answered`] and
+    /// [`ReadRequest::next`].
+    AskLeader(StoreId, Box<ScanRequest>),
     /// It has met a key that has expired, but not yet by the time in the region's log. Propose this command,
     /// which moves that on. Once it is applied: [`ReadRequest::next`].
     Tick(RegionId, Bytes),
@@ -125,7 +139,26 @@ pub enum RequestFailure {
 
 impl ReadRequest {
     fn new(context: Context, what: What) -> Self {
-        Self { context, what, indexed: false, term: Cell::default(), time_ms: 0 }
+        Self {
+            context,
+            what,
+            indexed: false,
+            term: Cell::default(),
+            time_ms: 0,
+            follower: FollowerRead::Forbidden,
+            readable: Box::default(),
+            refusal: None,
+        }
+    }
+
+    /// Refuses a `RawGet`, but checks region and leadership first. The Java client looks for a leader by
+    /// reading the region's start key from each replica, and takes any response without a region error
+    /// for the leader's.
+    fn refused_by_leader(self, reason: String) -> Result<ClientRequest, RequestFailure> {
+        match self.context.region_id {
+            0 => Err(RequestFailure::Invalid(reason)),
+            _ => Ok(ClientRequest::Read(Self { refusal: Some(reason.into()), ..self })),
+        }
     }
 
     /// It arrives at that time of placement's: what has expired by then is not shown.
@@ -136,7 +169,9 @@ impl ReadRequest {
 
     /// The present term of its region, for a read that depends on it.
     fn present_term(&self, reads: &ReadPath) -> Option<Term> {
-        matches!(self.what, What::Transactional(_)).then(|| reads.term(self.region()))
+        // After a read barrier, no memory lock matters any more.
+        (matches!(self.what, What::Transactional(_)) && self.follower != FollowerRead::Cleared)
+            .then(|| reads.term(self.region()))
     }
 
     /// True while it would meet a commit that is being applied.
@@ -178,6 +213,14 @@ impl ReadRequest {
 
     /// It arrives, or goes on after it had to wait: for its index, or for a thread to read in.
     pub fn next(&self, reads: &ReadPath, now: Instant) -> ReadStep {
+        if let Some(reason) = &self.refusal {
+            let invalid = || RequestFailure::Invalid(reason.to_string());
+            let failure = reads.admit(&self.context, now).map_or_else(Into::into, |_| invalid());
+            return ReadStep::Answer(Err(failure));
+        }
+        if let Some(step) = self.follower_step(reads, now) {
+            return step;
+        }
         if !self.indexed
             && let Some(term) = self.present_term(reads)
         {
@@ -228,10 +271,11 @@ impl ReadRequest {
         pass: &AdmittedRead,
         effort: Effort,
     ) -> Result<RequestOutput, ReadError> {
-        if self.context.api_version == keyspace::API_V2 {
-            return keyspace::look(&self.what, reads, pass, effort);
-        }
-        self.what.look(reads, pass, effort)
+        let look = |what: &What| match self.context.api_version {
+            keyspace::API_V2 => keyspace::look(what, reads, pass, effort),
+            _ => what.look(reads, pass, effort),
+        };
+        if self.readable.is_empty() { look(&self.what) } else { self.scan_readable(pass, look) }
     }
 
     /// That was found under the pass; `now` was read since.

@@ -42,6 +42,7 @@ impl ClientRequest {
                 | RawWrite::CompareAndSwap(..)
                 | RawWrite::Increment(..) => Some(RegionId(write.context.region_id)),
                 RawWrite::Delete(_)
+                | RawWrite::CompareAndDelete(..)
                 | RawWrite::BatchDelete(_)
                 | RawWrite::DeleteRange(..)
                 | RawWrite::Subscribe(_) => None,

@@ -7,18 +7,20 @@ use bytes::Bytes;
 use quorate_proto::limits::check_bound;
 use quorate_proto::{KeyRange, Tso};
 use quorate_wire::errorpb;
-use quorate_wire::kvrpcpb::{KeyError, KvPair, TxnContext};
+use quorate_wire::kvrpcpb::{IsolationLevel, KeyError, KvPair, TxnContext};
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
 
+use super::follower::FollowerRead;
 use super::kinds::What;
+use super::unsupported::unsupported_command;
 use super::{ClientRequest, ReadRequest, RequestFailure, RequestKind, keyspace, route};
 use crate::core::command::CommandError;
 use crate::core::read::TxnRead;
 use crate::core::transacting::{Locked, TxnCommand, TxnTask};
 use crate::core::txn::wire::{
-    keys_of, lock_ttl_of, outcomes_of, pessimistic_lock_of, prewrite_of, read_at, region_context,
-    status_of,
+    keys_of, known, lock_ttl_of, outcomes_of, pessimistic_lock_of, prewrite_of, read_at,
+    region_context, status_of,
 };
 use crate::core::txn::{Key, MvccError, encoded_range};
 
@@ -33,12 +35,12 @@ pub(super) fn parse(asked: Asked) -> (RequestKind, Result<ClientRequest, Request
     match asked {
         Asked::Get(ask) => {
             let context = ask.context.unwrap_or_default();
-            let at = read_at(&context, ask.version);
+            let at = read_at(&context, ask.version).with_commit_ts(ask.need_commit_ts);
             (RequestKind::TxnGet, read(&context, TxnRead::Get(at, ask.key)))
         }
         Asked::BatchGet(ask) => {
             let context = ask.context.unwrap_or_default();
-            let at = read_at(&context, ask.version);
+            let at = read_at(&context, ask.version).with_commit_ts(ask.need_commit_ts);
             (RequestKind::TxnBatchGet, read(&context, TxnRead::BatchGet(at, ask.keys)))
         }
         Asked::Scan(mut ask) => {
@@ -153,6 +155,7 @@ pub(super) fn parse(asked: Asked) -> (RequestKind, Result<ClientRequest, Request
         | Asked::RawScan(_)
         | Asked::RawDeleteRange(_)
         | Asked::RawBatchScan(_)
+        | unsupported_command!()
         | Asked::Empty(_) => panic!("{asked:?} is not transactional"),
     }
 }
@@ -172,12 +175,19 @@ fn locked(keys: &[Bytes]) -> Locked {
 
 fn read(context: &TxnContext, read: TxnRead) -> Result<ClientRequest, RequestFailure> {
     keyspace::check_version(context.api_version)?;
+    known::<IsolationLevel>("isolation_level", context.isolation_level)
+        .map_err(|error| RequestFailure::Invalid(error.to_string()))?;
     let what = What::Transactional(read);
     what.check().map_err(CommandError::from)?;
     let mut context = region_context(context);
-    // What is about to be committed, only the leader knows.
+    // The timestamp decides what is read, so a stale read is a replica read. Neither is admitted like a
+    // raw one: only the leader knows what is about to be committed.
+    let follower = match context.replica_read || context.stale_read {
+        true => FollowerRead::Allowed,
+        false => FollowerRead::Forbidden,
+    };
     (context.replica_read, context.stale_read) = (false, false);
-    Ok(ClientRequest::Read(ReadRequest::new(context, what)))
+    Ok(ClientRequest::Read(ReadRequest { follower, ..ReadRequest::new(context, what) }))
 }
 
 fn write(

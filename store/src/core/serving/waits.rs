@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use quorate_consensus::time::Instant;
 use quorate_proto::{NodeId, RegionId};
+use quorate_wire::kvrpcpb::Context;
 
 use super::{ClientRequest, ReadRequest, RequestFailure};
 use crate::core::agent::placement_time::PlacementTime;
@@ -48,6 +49,7 @@ impl ClientRequest {
         time: &PlacementTime,
         now: Instant,
     ) -> Result<FirstStep, RequestFailure> {
+        directory.check_cluster(self.context().cluster_id).map_err(RequestFailure::Invalid)?;
         self.check_space(directory, full)?;
         Ok(match self {
             Self::Read(read) if read.is_ahead(|| time.latest(now)) => FirstStep::AskTime(read),
@@ -62,6 +64,15 @@ impl ClientRequest {
             }
             Self::Watch(poll) => FirstStep::Watch(poll),
         })
+    }
+
+    fn context(&self) -> &Context {
+        match self {
+            Self::Read(read) => &read.context,
+            Self::Write(write) => &write.context,
+            Self::Transaction(task) => &task.context,
+            Self::Watch(poll) => &poll.context,
+        }
     }
 }
 

@@ -2,7 +2,9 @@
 
 use bytes::Bytes;
 use quorate_proto::RegionId;
-use quorate_proto::limits::{self, MAX_BATCH_ITEMS, SPARSE_FEEDS_SINCE, WHOLE_RAW_SINCE};
+use quorate_proto::limits::{
+    self, COMPARE_AND_DELETE_SINCE, MAX_BATCH_ITEMS, SPARSE_FEEDS_SINCE, WHOLE_RAW_SINCE,
+};
 use quorate_wire::command::{Command, Expected, Increment, Write, command::Raw};
 use quorate_wire::kvrpcpb::Context;
 use quorate_wire::raw::{Cursor, OperationId};
@@ -31,6 +33,8 @@ pub(super) enum RawWrite {
     DeleteRange(Bytes, Bytes),
     /// With the value that is expected.
     CompareAndSwap(RawPair, Option<Bytes>),
+    /// With the value that is expected.
+    CompareAndDelete(Bytes, Option<Bytes>),
     Increment(Bytes, i64),
     Subscribe(Box<Cursor>),
 }
@@ -82,6 +86,10 @@ impl WriteRequest {
     ) -> Result<(), RequestFailure> {
         let is_named = self.operation.as_ref().is_some_and(|id| id.sequence == 0);
         let is_early = version < WHOLE_RAW_SINCE;
+        let since = match self.change {
+            RawWrite::CompareAndDelete(..) => COMPARE_AND_DELETE_SINCE,
+            _ => WHOLE_RAW_SINCE,
+        };
         // Without placement, writes go on; but the time of an idle region says nothing about an id.
         let is_timeless = |id: &OperationId| time_ms == 0 && id.issued_ms > region_ms + EARLY_MS;
         let refuses_id = self.operation.as_ref().is_some_and(|id| is_early || is_timeless(id));
@@ -94,9 +102,9 @@ impl WriteRequest {
             }
             // No final word: another store may have applied a copy.
             _ if refuses_id => Err(RegionError::NoOperationIds.into()),
-            Some(feature) if is_early => Err(RequestFailure::Invalid(format!(
+            Some(feature) if version < since => Err(RequestFailure::Invalid(format!(
                 "{feature} is served once the whole cluster runs this version: then `quorate settings set \
-                 cluster_version={WHOLE_RAW_SINCE}`"
+                 cluster_version={since}`"
             ))),
             Some(_) | None => Ok(()),
         }
@@ -113,6 +121,7 @@ impl RawWrite {
             }
             Self::Delete(_) | Self::BatchDelete(_) | Self::DeleteRange(..) => None,
             Self::CompareAndSwap(..) => Some("compare-and-swap"),
+            Self::CompareAndDelete(..) => Some("compare-and-delete"),
             Self::Increment(..) => Some("an increment"),
             Self::Subscribe(_) => Some("a watch"),
         }
@@ -121,7 +130,9 @@ impl RawWrite {
     fn check_inside(&self, region: &Admitted) -> Result<(), RegionError> {
         match self {
             Self::Put(pair) | Self::CompareAndSwap(pair, _) => region.check_key(&pair.key),
-            Self::Delete(key) | Self::Increment(key, _) => region.check_key(key),
+            Self::Delete(key) | Self::CompareAndDelete(key, _) | Self::Increment(key, _) => {
+                region.check_key(key)
+            }
             Self::BatchPut(pairs) => region.check_keys(pairs.iter().map(|pair| &*pair.key)),
             Self::BatchDelete(keys) => region.check_keys(keys.iter().map(Bytes::as_ref)),
             Self::DeleteRange(start, end) => region.check_range(start, end),
@@ -158,6 +169,12 @@ impl RawWrite {
                 std::slice::from_ref(pair),
                 Some(Raw::Expected(Expected { value: expected.clone() })),
             ),
+            Self::CompareAndDelete(key, expected) => {
+                limits::check_key(key)?;
+                let writes = vec![Write { key: key.clone(), delete: true, ..Write::default() }];
+                let raw = Some(Raw::Expected(Expected { value: expected.clone() }));
+                command::encode(Command { writes, raw, ..empty() })
+            }
             Self::Delete(key) => delete(std::slice::from_ref(key)),
             Self::BatchDelete(keys) => delete(keys),
             Self::DeleteRange(start, end) => {

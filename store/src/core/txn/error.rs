@@ -52,6 +52,8 @@ pub enum ConflictReason {
     SelfRolledBack,
     /// A pessimistic one did not lock the key, and wanted it checked now.
     LazyUniquenessCheck,
+    /// A read at the isolation level `RCCheckTS` met a newer version or a lock.
+    RcCheckTs,
 }
 
 /// What a client claims of a key.
@@ -207,6 +209,14 @@ pub enum MvccError {
     /// A key or value is out of bounds.
     #[error(transparent)]
     Limit(#[from] OutOfBounds),
+    /// An enum field has a value that this release does not know.
+    #[error("{field} {value} is not supported")]
+    UnknownValue {
+        /// The name of the field.
+        field: &'static str,
+        /// Its value.
+        value: i32,
+    },
     /// No client that follows the protocol asks for it.
     #[error("{0}")]
     Invalid(&'static str),

@@ -36,6 +36,7 @@ mod key;
 mod latches;
 mod locks;
 mod memory_locks;
+mod newer;
 mod pessimistic;
 mod prewrite;
 mod read;

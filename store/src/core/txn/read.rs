@@ -9,6 +9,7 @@ use quorate_proto::Tso;
 use super::error::{LockInfo, MvccError, TxnFailure};
 use super::key::Key;
 use super::memory_locks::Publication;
+use super::newer;
 use super::record::{Lock, LockKind};
 use super::view::{Stored, View};
 
@@ -19,6 +20,10 @@ pub struct ReadAt {
     pub ts: Tso,
     /// The newest of what is committed, whoever is about to change it (isolation level RC).
     pub ignores_locks: bool,
+    /// A newer version or a lock is a write conflict (isolation level `RCCheckTS`).
+    pub rejects_newer: bool,
+    /// The client wants to know when each value was committed.
+    pub needs_commit_ts: bool,
     /// Transactions that the client knows to be rolled back, or to commit later than it reads.
     pub resolved_locks: Vec<Tso>,
     /// Transactions that the client knows to have committed before it reads.
@@ -57,6 +62,12 @@ impl ReadAt {
         Self { ts, ..Self::default() }
     }
 
+    /// Sets [`Self::needs_commit_ts`].
+    #[must_use]
+    pub fn with_commit_ts(self, needs_commit_ts: bool) -> Self {
+        Self { needs_commit_ts, ..self }
+    }
+
     pub(super) fn check(&self, view: &View<'_>) -> Result<(), MvccError> {
         let (ts, safe_point) = (self.ts, view.safe_point);
         if ts >= safe_point { Ok(()) } else { Err(MvccError::TooOld { ts, safe_point }) }
@@ -76,7 +87,8 @@ impl ReadAt {
             return Obstacle::None;
         }
         if self.committed_locks.contains(&lock.start_ts) {
-            return Obstacle::Committed;
+            // A lock does not know its commit timestamp.
+            return if self.needs_commit_ts { Obstacle::Blocks } else { Obstacle::Committed };
         }
         // The newest that is committed: this transaction is not, unless its locks commit it.
         if self.ts.is_max() && lock.primary == plain && lock.async_commit.is_none() {
@@ -89,10 +101,11 @@ impl ReadAt {
 /// The value of a plain key.
 ///
 /// # Errors
-/// [`MvccError::Locked`], [`MvccError::TooOld`].
+/// [`MvccError::Locked`], [`MvccError::TooOld`], [`MvccError::WriteConflict`].
 pub fn get(view: &View<'_>, at: &ReadAt, plain: &Bytes) -> Result<Option<Found>, TxnFailure> {
     at.check(view)?;
     let key = Key::new(plain);
+    newer::check_key(view, at, &key)?;
     // The lock first: a commit that is applied in between is then seen as one.
     if !at.ignores_locks
         && let Some(lock) = view.lock(&key)?

@@ -15,6 +15,7 @@ use quorate_proto::{KeyRange, Tso};
 use super::error::{LockInfo, TxnFailure};
 use super::key::{Key, key_of};
 use super::locks::find_locks;
+use super::newer;
 use super::read::{Found, Obstacle, ReadAt, Row, held};
 use super::record::{Lock, WriteKind, WriteRecord};
 use super::view::{Stored, Version, View, parse_write};
@@ -39,6 +40,8 @@ pub struct TxnScan {
     pub max_bytes: usize,
     /// Leave the values out.
     pub key_only: bool,
+    /// Returns only rows 1, 1 + step, 1 + 2 × step and so on, and all locked keys; 0 is like 1.
+    pub sample_step: usize,
 }
 
 /// The first rows of a range; `None` where they are too large together.
@@ -51,15 +54,22 @@ pub fn scan(view: &View<'_>, at: &ReadAt, scan: &TxnScan) -> Result<Option<Vec<R
     at.check(view)?;
     let mut rest = Some(scan.range.clone());
     let (mut rows, mut bytes) = (Vec::new(), 0);
+    let (step, mut seen) = (scan.sample_step.max(1), 0);
     while let Some(range) = rest.take()
         && rows.len() < scan.limit
     {
-        let (page, last) = page(view, at, scan, &range, PAGE.min(scan.limit - rows.len()))?;
+        let wanted = PAGE.min((scan.limit - rows.len()).saturating_mul(step));
+        let (page, last) = page(view, at, scan, &range, wanted)?;
         for (key, raw) in page {
             if rows.len() == scan.limit {
                 break;
             }
-            let Some(row) = read(view, scan.key_only, &key, raw)? else { continue };
+            let is_skipped = seen % step != 0;
+            let Some(row) = read(view, scan.key_only || is_skipped, &key, raw)? else { continue };
+            seen += usize::from(row.is_ok());
+            if is_skipped && row.is_ok() {
+                continue;
+            }
             let plain = key.plain();
             bytes +=
                 PAIR_OVERHEAD + plain.len() + row.as_ref().map_or(0, |found| found.value.len());
@@ -70,7 +80,13 @@ pub fn scan(view: &View<'_>, at: &ReadAt, scan: &TxnScan) -> Result<Option<Vec<R
         }
         rest = last.map(|last| beyond(&range, &last, scan.reverse));
     }
-
+    match rows.last() {
+        _ if rows.len() < scan.limit => newer::check_range(view, at, &scan.range)?,
+        Some((last, _)) => {
+            newer::check_range(view, at, &up_to(&scan.range, &Key::new(last), scan.reverse))?;
+        }
+        None => {}
+    }
     Ok(Some(rows))
 }
 

@@ -3,6 +3,7 @@
 //! Here is what it is and what it applies; [`serving`] has its requests, [`upkeep`] runs what it does
 //! beside them.
 
+mod barriers;
 mod careless;
 mod consistency;
 mod damage;

@@ -22,6 +22,8 @@ pub(crate) struct PendingRead {
     /// Its group has named an index.
     pub(super) indexed: bool,
     pub(super) has_waited: bool,
+    /// It has sent a read barrier.
+    pub(super) is_on_follower: bool,
     /// Where it is stale: it has to see what was acknowledged before that time of the world.
     since: Option<u64>,
 }
@@ -45,6 +47,7 @@ impl PendingRead {
             late,
             indexed: false,
             has_waited: false,
+            is_on_follower: false,
             since: None,
         })
     }

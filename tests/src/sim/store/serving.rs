@@ -60,6 +60,8 @@ pub(super) enum ServingJob {
     Looked(Box<PendingRead>, AdmittedRead, Result<serving::RequestOutput, ReadError>),
     /// It has met a commit that is about to be applied.
     Settle(Box<PendingRead>),
+    /// The read barrier with this token has timed out, unless it was answered.
+    BarrierTimeout(u64),
     /// The next step of a task.
     Transaction(u64),
     /// A round of its watchers.
@@ -195,6 +197,7 @@ impl StoreRole {
                 return;
             }
             ServingJob::Settle(read) => return self.settle(read, host),
+            ServingJob::BarrierTimeout(token) => return self.barrier_answered(token, None, host),
             ServingJob::Transaction(task) => return self.task(task, host),
             ServingJob::Feed(region) => return self.serve_feed(region, host),
             ServingJob::Ingest(caller, region, command) => {
@@ -212,7 +215,8 @@ impl StoreRole {
         };
         let next = if matches!(next, ReadStep::Stale) { self.stale(&mut read, host) } else { next };
         let next = self.misstep(&mut read, next, host);
-        let waits = matches!(next, ReadStep::AskIndex(_) | ReadStep::Tick(..));
+        let waits =
+            matches!(next, ReadStep::AskIndex(_) | ReadStep::AskLeader(..) | ReadStep::Tick(..));
         if waits && !self.read_may_wait(&mut read, host) {
             return;
         }
@@ -227,12 +231,14 @@ impl StoreRole {
                 let token = self.token(TokenWaiter::Read(read));
                 host.mail.push(multi_raft::RaftEvent::Read { group, token });
             }
+            ReadStep::AskLeader(leader, barrier) => self.send_barrier(leader, barrier, read, host),
             ReadStep::Tick(group, command) => {
                 host.propose(group, command, self.token(TokenWaiter::Read(read)), false)
             }
             ReadStep::Stale => unreachable!("the clocks have said how old it is"),
             ReadStep::Answer(answer) if read.caller.kind.is_some() => {
                 let kind = read.caller.kind.expect("just seen");
+                host.cx.checks.follower_reads += u64::from(read.is_on_follower && answer.is_ok());
                 self.answer(read.caller, kind, answer, host);
             }
             ReadStep::Answer(Ok(found)) => {

@@ -162,10 +162,15 @@ impl TransactorClient {
     pub(super) async fn get(&self, work: &mut Work, key: &Bytes) -> Result<Option<Vec<u8>>, Open> {
         let mut passed = Vec::new();
         loop {
-            let asked = self.routes.call(&self.world, key, |_, mut context| {
+            let asked = self.routes.read(&self.world, key, |_, mut context| {
                 context.resolved_locks.clone_from(&passed);
                 let (key, version) = (key.clone(), work.start);
-                Asked::Get(Box::new(GetRequest { context: Some(context), key, version }))
+                Asked::Get(Box::new(GetRequest {
+                    context: Some(context),
+                    key,
+                    version,
+                    need_commit_ts: false,
+                }))
             });
             let Response::Get(answer) = asked.await? else { return Err(Open) };
             let Some(error) = answer.error else {
@@ -195,12 +200,17 @@ impl TransactorClient {
         let (mut from, mut found) = (b"k".to_vec(), BTreeMap::new());
         while !from.is_empty() && from.as_slice() < b"l".as_slice() {
             let end = Cell::new(Vec::new());
-            let asked = self.routes.call(&self.world, &from, |route, context| {
+            let asked = self.routes.read(&self.world, &from, |route, context| {
                 end.set(route.end());
                 let (context, version) = (Some(context), work.start);
                 if !scans {
                     let keys = keys.iter().filter(|key| route.has(key)).cloned().collect();
-                    return Asked::BatchGet(Box::new(BatchGetRequest { context, keys, version }));
+                    return Asked::BatchGet(Box::new(BatchGetRequest {
+                        context,
+                        keys,
+                        version,
+                        need_commit_ts: false,
+                    }));
                 }
                 Asked::Scan(Box::new(ScanRequest {
                     context,

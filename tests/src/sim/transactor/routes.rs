@@ -83,13 +83,34 @@ impl Routes {
         plain: &[u8],
         make: impl Fn(&TransactorRoute, TxnContext) -> Asked,
     ) -> Result<Response, Open> {
+        // The flag must not let a follower take a write.
+        self.send(world, plain, 16, make).await
+    }
+
+    /// Like [`Self::call`], but often asks a follower first.
+    pub(super) async fn read(
+        &self,
+        world: &TransactorPost,
+        plain: &[u8],
+        make: impl Fn(&TransactorRoute, TxnContext) -> Asked,
+    ) -> Result<Response, Open> {
+        self.send(world, plain, 3, make).await
+    }
+
+    /// One in `replica_odds` first attempts goes to any replica.
+    async fn send(
+        &self,
+        world: &TransactorPost,
+        plain: &[u8],
+        replica_odds: u32,
+        make: impl Fn(&TransactorRoute, TxnContext) -> Asked,
+    ) -> Result<Response, Open> {
         let (until, mut is_retry_request) = (world.now() + PATIENCE, false);
         while world.now() < until {
             let route = self.find(world, plain).await;
             let peers = &route.region.peers;
             let some = peers[world.below(peers.len() as u64) as usize];
-            // Only the leader knows what is about to be committed: nobody else may answer (tikv #14715).
-            let replica_read = !self.is_raw && !is_retry_request && world.once_in(16);
+            let replica_read = !self.is_raw && !is_retry_request && world.once_in(replica_odds);
             let peer = route.leader.filter(|_| !replica_read).unwrap_or(some);
             let context = TxnContext {
                 region_id: route.region.id.0,

@@ -19,6 +19,8 @@ pub struct SeedOutcome {
     pub stale: u64,
     /// Requests that a store with a stalled disk sent elsewhere.
     pub sent_away: u64,
+    /// Transactional reads that a follower served.
+    pub follower_reads: u64,
     /// Transactions that committed.
     pub transactions: u64,
     /// Transactions that gave up since they waited for each other.
@@ -95,6 +97,7 @@ impl World {
             deadlocks: self.transactors.iter().map(Transactor::deadlocks).sum(),
             collected: checks.promises.collected,
             sent_away: checks.sent_away,
+            follower_reads: checks.follower_reads,
             applied: checks.applied,
             elections: checks.elections,
             regions: checks.regions().count() as u64,

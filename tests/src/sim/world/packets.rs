@@ -77,7 +77,11 @@ impl World {
             Body::Asked { call, asked } => {
                 process.with_store(cx, |store, host| store.serve(from, call, *asked, None, host));
             }
-            Body::Response { .. } | Body::Answered { .. } => {}
+            Body::Answered { call, answer } => {
+                let answer = answer.as_deref();
+                process.with_store(cx, |store, host| store.barrier_answered(call, answer, host));
+            }
+            Body::Response { .. } => {}
         }
         Ok(())
     }

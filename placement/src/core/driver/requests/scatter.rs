@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use quorate_proto::RegionId;
 use quorate_wire::pdpb::{self, OperatorStatus};
+use quorate_wire::route::RouteTag;
 
 use super::routes::error;
 use super::{EvaluationResult, LOOK};
@@ -32,13 +33,13 @@ impl LeaderRequest for pdpb::ScatterRegionRequest {
             );
             return Err(PlacementRefusal::new(RefusalKind::InvalidArgument, words));
         }
-        let is_unknown = |id: &u64| led.leader.tree().get(RegionId(*id)).is_none();
+        let is_unknown = |id: &u64| led.leader.tree().get(region_of(*id)).is_none();
         let unknown = ids.iter().filter(|id| is_unknown(id)).count();
         if unknown > 0 && led.waited < REPORT_WAIT {
             return Ok(Evaluation::Wait(LOOK));
         }
         let mut failed = ids.to_vec();
-        failed.retain(|id| !led.leader.scatter(RegionId(*id), &self.group, led.at.now));
+        failed.retain(|id| !led.leader.scatter(region_of(*id), &self.group, led.at.now));
         if failed.len() > unknown {
             // The Go client ignores `failed_regions_id`, but retries after an error.
             let words = format!("{MAX_REGIONS} regions are being scattered; retry later");
@@ -62,7 +63,7 @@ impl LeaderRequest for pdpb::GetOperatorRequest {
     fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
         // As a status: the Go client takes an error in the header for a finished scatter.
         led.check_cluster(self.header.map_or(0, |header| header.cluster_id))?;
-        let (region, operators) = (RegionId(self.region_id), led.leader.operators());
+        let (region, operators) = (region_of(self.region_id), led.leader.operators());
         let describe = |it: &Operator, status| (it.by.clone(), it.goal.kind(), status);
         let scattering = |status| (scatter::NAME.to_owned(), "scatter", status);
         let found = match (led.leader.schedulers().scatter.status(region), operators.of(region)) {
@@ -77,7 +78,7 @@ impl LeaderRequest for pdpb::GetOperatorRequest {
         Ok(Evaluation::Answer(match found {
             Some((desc, kind, status)) => Self::Answer {
                 header: led.header(),
-                region_id: region.0,
+                region_id: self.region_id,
                 desc: desc.into(),
                 status: status.into(),
                 kind: kind.into(),
@@ -88,6 +89,11 @@ impl LeaderRequest for pdpb::GetOperatorRequest {
             }
         }))
     }
+}
+
+/// Removes the tag that a client's region id may carry.
+fn region_of(id: u64) -> RegionId {
+    RouteTag::detach(id).0
 }
 
 fn not_found(led: &Leading<'_>, message: String) -> Option<pdpb::ResponseHeader> {

@@ -34,7 +34,7 @@ const TOLD_AGAIN: Duration = Duration::from_millis(250);
 /// A transactional request on its way: see the [module](super).
 #[derive(Debug)]
 pub struct TxnTask {
-    context: Context,
+    pub(in crate::core) context: Context,
     ask: TxnCommand,
     phase: TxnPhase,
     /// How long it waits for the locks of others, and until when that is.

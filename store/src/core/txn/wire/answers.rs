@@ -43,6 +43,11 @@ fn ttl(ttl_ms: u64) -> u64 {
     ttl_ms.max(1)
 }
 
+/// The hash by which the Go client recognizes its own key in a deadlock, and so a retryable one.
+fn key_hash(key: &[u8]) -> u64 {
+    farmhash2::fingerprint64(key)
+}
+
 /// An error in the form that clients act on.
 pub fn key_error(error: MvccError) -> KeyError {
     let words = error.to_string();
@@ -63,6 +68,7 @@ pub fn key_error(error: MvccError) -> KeyError {
                 ConflictReason::PessimisticRetry => write_conflict::Reason::PessimisticRetry,
                 ConflictReason::SelfRolledBack => write_conflict::Reason::SelfRolledBack,
                 ConflictReason::LazyUniquenessCheck => write_conflict::Reason::LazyUniquenessCheck,
+                ConflictReason::RcCheckTs => write_conflict::Reason::RcCheckTs,
             };
             let conflict = kvrpcpb::WriteConflict {
                 start_ts: start_ts.0,
@@ -128,15 +134,15 @@ pub fn key_error(error: MvccError) -> KeyError {
             let entry = |wait: Wait| kvrpcpb::WaitForEntry {
                 txn: wait.waiter.0,
                 wait_for_txn: wait.holder.0,
+                key_hash: key_hash(&wait.key),
                 key: wait.key,
-                ..kvrpcpb::WaitForEntry::default()
             };
             let deadlock = kvrpcpb::Deadlock {
                 lock_ts: lock_ts.0,
                 lock_key: key,
+                deadlock_key_hash: key_hash(&deadlock_key),
                 deadlock_key,
                 wait_chain: way.into_iter().chain([own]).map(entry).collect(),
-                ..kvrpcpb::Deadlock::default()
             };
             KeyError { deadlock: Some(deadlock), ..KeyError::default() }
         }
@@ -145,6 +151,7 @@ pub fn key_error(error: MvccError) -> KeyError {
         | MvccError::Committed { .. }
         | MvccError::TooOld { .. }
         | MvccError::Limit(_)
+        | MvccError::UnknownValue { .. }
         | MvccError::Invalid(_) => KeyError { abort: words, ..KeyError::default() },
     }
 }
@@ -163,20 +170,26 @@ pub fn got(found: Result<Option<Found>, MvccError>) -> GetResponse {
 }
 
 /// The answer to a read of several keys.
-pub fn batch_got(rows: Result<Vec<Row>, MvccError>) -> BatchGetResponse {
-    let (pairs, error) = pairs(rows);
+pub fn batch_got(rows: Result<Vec<Row>, MvccError>, with_commit_ts: bool) -> BatchGetResponse {
+    let (pairs, error) = pairs(rows, with_commit_ts);
     BatchGetResponse { pairs, error, ..BatchGetResponse::default() }
 }
 
 /// The answer to a scan.
 pub fn scanned(rows: Result<Vec<Row>, MvccError>) -> ScanResponse {
-    let (pairs, error) = pairs(rows);
+    let (pairs, error) = pairs(rows, false);
     ScanResponse { pairs, error, ..ScanResponse::default() }
 }
 
-fn pairs(rows: Result<Vec<Row>, MvccError>) -> (Vec<KvPair>, Option<KeyError>) {
+fn pairs(
+    rows: Result<Vec<Row>, MvccError>,
+    with_commit_ts: bool,
+) -> (Vec<KvPair>, Option<KeyError>) {
     let pair = |(key, row): Row| match row {
-        Ok(found) => KvPair { key, value: found.value, ..KvPair::default() },
+        Ok(found) => {
+            let commit_ts = if with_commit_ts { found.commit_ts.0 } else { 0 };
+            KvPair { error: None, key, value: found.value, commit_ts }
+        }
         Err(lock) => {
             let error = Some(Box::new(key_error(MvccError::Locked(lock))));
             KvPair { error, key, value: Bytes::new(), commit_ts: 0 }

@@ -12,6 +12,6 @@ pub use self::answers::{
     key_error, pessimistic_locked, prewritten, scanned, scanned_locks,
 };
 pub use self::requests::{
-    keys_of, lock_ttl_of, outcomes_of, pessimistic_lock_of, prewrite_of, read_at, region_context,
-    scan_of, status_of, within,
+    keys_of, known, lock_ttl_of, outcomes_of, pessimistic_lock_of, prewrite_of, read_at,
+    region_context, scan_of, status_of, within,
 };

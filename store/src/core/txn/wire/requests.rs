@@ -22,9 +22,29 @@ use crate::core::txn::{
 /// What names the region, as of any request.
 pub fn region_context(context: &TxnContext) -> Context {
     let &TxnContext { region_id, region_epoch, peer, term, .. } = context;
-    let &TxnContext { replica_read, stale_read, api_version, .. } = context;
+    let &TxnContext { replica_read, stale_read, api_version, cluster_id, .. } = context;
     let context = Context { region_id, region_epoch, peer, term, ..Context::default() };
-    route::resolve(Context { replica_read, stale_read, api_version, ..context }, true)
+    route::resolve(Context { replica_read, stale_read, api_version, cluster_id, ..context }, true)
+}
+
+/// Parses an enum field. Its generated getter would take an unknown value for the default.
+///
+/// # Errors
+/// The value is unknown.
+pub fn known<E: TryFrom<i32>>(field: &'static str, value: i32) -> Result<E, MvccError> {
+    E::try_from(value).map_err(|_| MvccError::UnknownValue { field, value })
+}
+
+/// Parses the operation of a mutation.
+fn op_of(mutation: &kvrpcpb::Mutation) -> Result<Op, MvccError> {
+    /// `SharedLock` and `SharedPessimisticLock`.
+    const SHARED: [i32; 2] = [7, 8];
+    if SHARED.contains(&mutation.op) {
+        return Err(MvccError::Invalid(
+            "shared locks are not supported: lock the keys exclusively",
+        ));
+    }
+    known("op", mutation.op)
 }
 
 /// When a request reads, and what it knows of locks.
@@ -33,6 +53,7 @@ pub fn read_at(context: &TxnContext, version: u64) -> ReadAt {
     ReadAt {
         ts: Tso(version),
         ignores_locks: context.isolation_level() == IsolationLevel::Rc,
+        rejects_newer: context.isolation_level() == IsolationLevel::RcCheckTs,
         resolved_locks: timestamps(&context.resolved_locks),
         committed_locks: timestamps(&context.committed_locks),
         ..ReadAt::default()
@@ -51,6 +72,7 @@ pub fn scan_of(request: &ScanRequest, region: &KeyRange, max_bytes: usize) -> Tx
         limit: request.limit as usize,
         max_bytes,
         key_only: request.key_only,
+        sample_step: request.sample_step as usize,
     }
 }
 
@@ -67,14 +89,18 @@ pub fn within(range: KeyRange, region: &KeyRange) -> KeyRange {
 /// It is out of bounds, or nothing that a client of the protocol sends.
 pub fn prewrite_of(request: PrewriteRequest) -> Result<Prewrite, MvccError> {
     check_locks(request.mutations.len(), &request.primary_lock)?;
+    if !request.txn_file_chunks.is_empty() {
+        return Err(MvccError::Invalid("file-based transactions are not supported"));
+    }
     let is_retry = request.context.as_ref().is_some_and(|context| context.is_retry_request);
-    let assertion_level = match request.assertion_level() {
+    let assertion_level = match known("assertion_level", request.assertion_level)? {
         kvrpcpb::AssertionLevel::Off => AssertionLevel::Off,
         kvrpcpb::AssertionLevel::Fast => AssertionLevel::Fast,
         kvrpcpb::AssertionLevel::Strict => AssertionLevel::Strict,
     };
     let max_commit_ts = Tso(request.max_commit_ts);
-    let actions: Vec<_> = request.pessimistic_actions().collect();
+    let actions = request.pessimistic_actions.iter().map(|it| known("pessimistic_actions", *it));
+    let actions: Vec<prewrite_request::PessimisticAction> = actions.collect::<Result<_, _>>()?;
     let for_update_ts = Some(Tso(request.for_update_ts)).filter(|ts| !ts.is_zero());
     let mut mutations = Vec::with_capacity(request.mutations.len());
     for (at, mutation) in request.mutations.into_iter().enumerate() {
@@ -119,20 +145,20 @@ pub fn prewrite_of(request: PrewriteRequest) -> Result<Prewrite, MvccError> {
 }
 
 fn mutation_of(mutation: kvrpcpb::Mutation) -> Result<Mutation, MvccError> {
-    let assertion = match mutation.assertion() {
+    let assertion = match known("assertion", mutation.assertion)? {
         kvrpcpb::Assertion::None => Assertion::None,
         kvrpcpb::Assertion::Exist => Assertion::Exist,
         kvrpcpb::Assertion::NotExist => Assertion::NotExist,
     };
     check_stored(&mutation.key)?;
     check_value(&mutation.value)?;
-    let kind = match Op::try_from(mutation.op) {
-        Ok(Op::Put) => MutationKind::Put(mutation.value),
-        Ok(Op::Insert) => MutationKind::Insert(mutation.value),
-        Ok(Op::Del) => MutationKind::Delete,
-        Ok(Op::Lock) => MutationKind::Lock,
-        Ok(Op::CheckNotExists) => MutationKind::CheckNotExists,
-        Ok(Op::Rollback | Op::PessimisticLock) | Err(_) => {
+    let kind = match op_of(&mutation)? {
+        Op::Put => MutationKind::Put(mutation.value),
+        Op::Insert => MutationKind::Insert(mutation.value),
+        Op::Del => MutationKind::Delete,
+        Op::Lock => MutationKind::Lock,
+        Op::CheckNotExists => MutationKind::CheckNotExists,
+        Op::Rollback | Op::PessimisticLock => {
             return Err(MvccError::Invalid("a mutation is of a kind that is not prewritten"));
         }
     };
@@ -189,11 +215,14 @@ pub fn lock_ttl_of(ttl_ms: u64) -> Result<u64, MvccError> {
 /// It is out of bounds, or nothing that a client of the protocol sends.
 pub fn pessimistic_lock_of(request: PessimisticLockRequest) -> Result<PessimisticLock, MvccError> {
     check_locks(request.mutations.len(), &request.primary_lock)?;
-    let force = request.wake_up_mode() == pessimistic_lock_request::WakeUpMode::ForceLock;
+    let mode: pessimistic_lock_request::WakeUpMode = known("wake_up_mode", request.wake_up_mode)?;
+    let force = mode == pessimistic_lock_request::WakeUpMode::ForceLock;
     let mut keys = Vec::with_capacity(request.mutations.len());
     for mutation in request.mutations {
         check_stored(&mutation.key)?;
-        let must_be_new = mutation.assertion() == kvrpcpb::Assertion::NotExist;
+        op_of(&mutation)?;
+        let assertion: kvrpcpb::Assertion = known("assertion", mutation.assertion)?;
+        let must_be_new = assertion == kvrpcpb::Assertion::NotExist;
         keys.push((mutation.key, must_be_new));
     }
 

@@ -1,0 +1,62 @@
+//! The read barriers that followers send to their leaders, over the simulated network.
+
+use quorate_proto::StoreId;
+use quorate_store::core::serving::{RequestFailure, to_wire};
+use quorate_wire::kvrpcpb::{ScanRequest, ScanResponse};
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
+
+use super::StoreRole;
+use super::reading::PendingRead;
+use super::serving::{ServingJob, TokenWaiter};
+use crate::sim::agenda::MS;
+use crate::sim::chance::LinkLane;
+use crate::sim::messages::Body;
+use crate::sim::mutant::Mutant;
+use crate::sim::process::role::Host;
+
+const TIMEOUT: u64 = 2_000 * MS;
+
+impl StoreRole {
+    pub(super) fn send_barrier(
+        &mut self,
+        leader: StoreId,
+        barrier: Box<ScanRequest>,
+        mut read: Box<PendingRead>,
+        host: &mut Host<'_>,
+    ) {
+        read.is_on_follower = true;
+        let call = self.token(TokenWaiter::Read(read)).0;
+        if host.cx.is(Mutant::FollowerWithoutBarrier) {
+            let cleared = Response::Scan(Box::<ScanResponse>::default());
+            return self.barrier_answered(call, Some(&cleared), host);
+        }
+        let body = Body::Asked { call, asked: Box::new(Asked::Scan(barrier)) };
+        host.cx.send(host.node, leader.into(), LinkLane::Services, body);
+        self.go_on_after(TIMEOUT, ServingJob::BarrierTimeout(call), host);
+    }
+
+    /// `None`: the leader's store is down, or did not answer in time.
+    pub(crate) fn barrier_answered(
+        &mut self,
+        call: u64,
+        response: Option<&Response>,
+        host: &mut Host<'_>,
+    ) {
+        let Some(TokenWaiter::Read(mut read)) = self.waiting.remove(&call) else { return };
+        let response = response.map(|response| match response {
+            Response::Scan(response) => &**response,
+            other => panic!("a read barrier is answered with {other:?}"),
+        });
+        match read.read.leader_answered(response) {
+            Ok(()) => self.go_on(ServingJob::Next(read), host),
+            // `fail` takes any other invalid request for a bug of the client.
+            Err(RequestFailure::Invalid(reason)) if reason.contains("is too old") => {
+                let kind = read.caller.kind.expect("only transactions send barriers");
+                let refusal = to_wire(kind, Err(RequestFailure::Invalid(reason)));
+                self.answer(read.caller, kind, Ok(refusal.into()), host);
+            }
+            Err(failure) => self.fail(read.caller, failure, host),
+        }
+    }
+}
