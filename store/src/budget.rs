@@ -4,15 +4,19 @@
 //! answered. So that nobody starves, every stream may always have a few requests under way.
 //!
 //! Answers are bounded as well: a client that does not read leaves them here. Room for one that may
-//! be large is taken before it is read, and given back when the transport has it. One connection has a
-//! part of the room ([`AnswerPlaces`]): whoever does not read holds up itself.
+//! be large is taken before it is read, and given back when it is written to the socket. One connection
+//! has a part of the room ([`AnswerPlaces`]): whoever does not read holds up itself. If the store runs
+//! out of room, it closes the connections that hold some and have stalled ([`RoomHolders`]).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
 
 use quorate_consensus::node::listen::Caller;
 use quorate_proto::limits::{MAX_FRAME_BYTES, MAX_READ_BYTES};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::outbox::{Outbox, RoomHolder, RoomHolders};
 
 /// Requests that any one stream may have under way whatever the others do.
 pub(crate) const ALWAYS_ADMITTED: usize = 4;
@@ -27,6 +31,11 @@ const LARGEST: usize = units(MAX_READ_BYTES);
 pub(crate) const LEAST_ANSWER_BYTES: u64 = MAX_FRAME_BYTES as u64;
 /// A connection may have one in so many parts of the room, or the largest answer.
 const PARTS: usize = 8;
+/// One streamed response may be in progress for so many units. They take less than half of the room
+/// unless their rows are very large, so other reads do not wait for them.
+const UNITS_PER_STREAMED: usize = (8 << 20) / UNIT;
+/// Interval at which a read that waits for room looks for stalled connections.
+const EVICTION_INTERVAL: Duration = Duration::from_millis(250);
 
 const _: () = assert!(LARGEST * UNIT <= MAX_FRAME_BYTES, "it is answered");
 
@@ -37,7 +46,19 @@ const fn units(bytes: usize) -> usize {
 
 /// The room that the answers for one connection share, over all of its streams and calls.
 #[derive(Debug, Clone)]
-pub(crate) struct AnswerPlaces(Arc<Semaphore>);
+pub(crate) struct AnswerPlaces(Arc<Semaphore>, Option<Arc<Outbox>>);
+
+impl AnswerPlaces {
+    /// Ties the room that is taken from now on to the response body of one call.
+    pub(crate) fn of_call(self, outbox: Option<Arc<Outbox>>) -> Self {
+        Self(self.0, outbox)
+    }
+
+    /// Returns the outbox of the call.
+    pub(crate) fn outbox(&self) -> Option<&Arc<Outbox>> {
+        self.1.as_ref()
+    }
+}
 
 /// How much waits, and how much may.
 #[derive(Debug)]
@@ -48,6 +69,8 @@ pub(crate) struct Budget {
     most_bytes: u64,
     answers: Arc<Semaphore>,
     answer_units: usize,
+    streamed: Arc<Semaphore>,
+    holders: Arc<RoomHolders>,
 }
 
 impl Budget {
@@ -58,6 +81,8 @@ impl Budget {
         Arc::new(Self {
             answers: Arc::new(Semaphore::new(answer_units)),
             answer_units,
+            streamed: Arc::new(Semaphore::new((answer_units / UNITS_PER_STREAMED).max(1))),
+            holders: Arc::default(),
             requests: AtomicUsize::new(0),
             bytes: AtomicU64::new(0),
             most_requests,
@@ -86,15 +111,16 @@ impl Budget {
     pub(crate) fn lines(&self, caller: Option<&Caller>) -> AnswerPlaces {
         let most = (self.answer_units / PARTS).max(LARGEST);
         let own = || Arc::new(Semaphore::new(most));
-        AnswerPlaces(caller.map_or_else(own, |caller| caller.room(most)))
+        AnswerPlaces(caller.map_or_else(own, |caller| caller.room(most)), None)
     }
 
     /// Room for an answer of so many bytes, where there is some now.
     pub(crate) fn try_room(&self, bytes: usize, lines: &AnswerPlaces) -> Option<Room> {
         let units = u32::try_from(units(bytes)).ok()?;
         let line = Arc::clone(&lines.0).try_acquire_many_owned(units).ok()?;
-        let taken = Arc::clone(&self.answers).try_acquire_many_owned(units).ok()?;
-        Some(Room { taken, line })
+        let taken = Arc::clone(&self.answers).try_acquire_many_owned(units);
+        let taken = taken.inspect_err(|_| self.holders.evict_stalled()).ok()?;
+        Some(Room { taken, line, holder: lines.outbox().map(|it| self.holders.add(it)) })
     }
 
     /// [`Budget::try_room`], once there is some; and a place to read it, of which `readers` has one for
@@ -109,8 +135,28 @@ impl Budget {
         let units = u32::try_from(units(bytes)).ok()?;
         let line = Arc::clone(&lines.0).acquire_many_owned(units).await.ok()?;
         let reader = Arc::clone(readers).acquire_owned().await.ok()?;
-        let taken = Arc::clone(&self.answers).acquire_many_owned(units).await.ok()?;
-        Some((Room { taken, line }, reader))
+        let taken = self.acquire(&self.answers, units).await?;
+        Some((Room { taken, line, holder: lines.outbox().map(|it| self.holders.add(it)) }, reader))
+    }
+
+    /// Waits until one more response may be streamed.
+    pub(crate) async fn streaming_slot(&self) -> Option<OwnedSemaphorePermit> {
+        self.acquire(&self.streamed, 1).await
+    }
+
+    /// Waits for permits that all connections share, and meanwhile evicts the stalled ones.
+    async fn acquire(&self, shared: &Arc<Semaphore>, permits: u32) -> Option<OwnedSemaphorePermit> {
+        let evict = async {
+            loop {
+                tokio::time::sleep(EVICTION_INTERVAL).await;
+                self.holders.evict_stalled();
+            }
+        };
+        tokio::select! {
+            biased;
+            taken = Arc::clone(shared).acquire_many_owned(permits) => taken.ok(),
+            never = evict => never,
+        }
     }
 
     /// Bytes of large answers that are being read, or that wait for the transport.
@@ -134,9 +180,17 @@ impl Budget {
 pub(crate) struct Room {
     taken: OwnedSemaphorePermit,
     line: OwnedSemaphorePermit,
+    holder: Option<RoomHolder>,
 }
 
 impl Room {
+    /// Passes the room on from a response that has been encoded to its encoded bytes.
+    pub(crate) fn pass_on(self) {
+        if let Some(outbox) = self.holder.as_ref().and_then(RoomHolder::outbox) {
+            outbox.keep_for_next_frame(self);
+        }
+    }
+
     /// Becomes as large as the answer, now that it is read. False where the rest is taken by others.
     pub(crate) fn fit(&mut self, bytes: usize) -> bool {
         let needed = units(bytes);

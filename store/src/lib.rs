@@ -28,6 +28,7 @@ mod fatal;
 mod ingest;
 mod leaving;
 mod metrics;
+mod outbox;
 mod pages;
 mod placement;
 mod raft;

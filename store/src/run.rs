@@ -52,7 +52,9 @@ use crate::pages::{Running, StorePages, StorePhase};
 use crate::placement::{AgentDriver, ConditionReporter, DrainRequest, Inputs, Joiner, Placement};
 use crate::raft::Raft;
 use crate::recovery::StoreRecoveryService;
-use crate::serve::{ApplyNotifier, ClusterServices, Parts, RequestToken, Serving, TikvService};
+use crate::serve::{
+    ApplyNotifier, ClusterServices, Delivery, Forwarding, Parts, RequestToken, Serving, TikvService,
+};
 
 /// What the health service knows by name.
 const SERVICES: [&str; 2] = ["tikvpb.Tikv", "quorate.peer.Peer"];
@@ -344,17 +346,21 @@ impl Store {
         health: watch::Receiver<bool>,
     ) -> (watch::Sender<bool>, tokio::task::JoinHandle<Result<(), tonic::transport::Error>>) {
         let (stop_accepting, mut stopping) = watch::channel(false);
+        let tikv = TikvServer::new(TikvService::new(Arc::clone(&service.serving)))
+            // The limit also bounds the decompressed size. Responses are not compressed.
+            .accept_compressed(tonic::codec::CompressionEncoding::Gzip)
+            .max_decoding_message_size(MAX_REQUEST_BYTES)
+            .max_encoding_message_size(MAX_FRAME_BYTES);
         let server = listen::grpc_server(self.config.limits.streams_per_connection)
             .max_frame_size(FRAME)
             .http2_max_header_list_size(HEADERS)
             .layer(Authorized::layer())
-            .add_service(
-                TikvServer::new(TikvService::new(Arc::clone(&service.serving)))
-                    // The limit also bounds the decompressed size. Responses are not compressed.
-                    .accept_compressed(tonic::codec::CompressionEncoding::Gzip)
-                    .max_decoding_message_size(MAX_REQUEST_BYTES)
-                    .max_encoding_message_size(MAX_FRAME_BYTES),
-            )
+            .add_service(Forwarding::new(
+                Delivery(tikv),
+                self.joiner.address.clone(),
+                Arc::clone(&self.joiner.addresses),
+                self.config.limits.connections,
+            ))
             .add_service(ConfigService::server(self.source.clone(), service.tuning.clone()))
             .add_service(HealthServer::new(HealthService::new(&SERVICES, health)))
             .add_service(service.recovery.server())

@@ -37,6 +37,7 @@ mod install;
 mod key_forms;
 mod kills;
 mod kv;
+mod large_responses;
 mod lasting;
 mod log_rotation;
 mod membership;

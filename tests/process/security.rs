@@ -1,6 +1,7 @@
 //! TLS and roles as an operator sets them up: certificates, their renewal, and switching on under load.
 
 mod foreign;
+mod forwarding;
 mod keyspaces;
 mod procedures;
 mod rebuilt;

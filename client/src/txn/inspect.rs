@@ -127,9 +127,9 @@ impl Client {
         limit: usize,
     ) -> TxnResult<Vec<LockInfo>> {
         let mut attempt = self.inner.transactional("txn_locks");
-        let mut found = Vec::new();
+        let (mut found, mut longest) = (Vec::new(), PAGE);
         while found.len() < limit {
-            let page = (limit - found.len()).min(PAGE);
+            let page = (limit - found.len()).min(longest);
             let make = |region_end: &Bytes| ScanLockRequest {
                 max_version: Tso::MAX.0,
                 start_key: cursor.clone(),
@@ -140,6 +140,10 @@ impl Client {
             let called = self.inner.call(&mut attempt, &cursor, make).await?;
             let (answer, region_end) = match called {
                 RegionAnswer::Answered(answer, region_end) => (answer, region_end),
+                RegionAnswer::TooLarge(_) if page > 1 => {
+                    longest = page / 2;
+                    continue;
+                }
                 RegionAnswer::TooLarge(reason) => {
                     return Err(Error::Refused { operation: "txn_locks", reason }.into());
                 }

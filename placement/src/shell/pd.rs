@@ -18,8 +18,8 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::GrpcResult;
 use super::cluster::ServiceContext;
-use super::key_forms::{is_sdk, key_form, note_decoder};
 use super::forward::Upstream;
+use super::key_forms::{is_sdk, key_form, note_decoder};
 use super::server::told_to_stop;
 use crate::core::driver::PlacementRefusal;
 use crate::core::driver::requests::borders::{ByKey, Lookup};

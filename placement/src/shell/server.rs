@@ -28,8 +28,8 @@ use tonic::service::Routes;
 use super::access::AccessService;
 use super::cluster::ServiceContext;
 use super::founding::{FoundingService, Sockets};
-use super::keyspaces::KeyspaceService;
 use super::key_forms::RoutesService;
+use super::keyspaces::KeyspaceService;
 use super::pages::MemberPages;
 use super::services::Door;
 use super::status::ResilienceService;
@@ -62,7 +62,9 @@ pub(crate) fn routes(
         .add_service(KvServer::new(etcd()).accept_compressed(Gzip))
         .add_service(ClusterServer::new(etcd()).accept_compressed(Gzip))
         .add_service(MetaStorageServer::new(etcd()).accept_compressed(Gzip))
-        .add_service(KeyspaceServer::new(KeyspaceService(Arc::clone(cluster))).accept_compressed(Gzip))
+        .add_service(
+            KeyspaceServer::new(KeyspaceService(Arc::clone(cluster))).accept_compressed(Gzip),
+        )
         .add_service(KeyspacesServer::new(KeyspaceService(Arc::clone(cluster))))
         .add_service(placement)
         .add_service(admin)

@@ -234,6 +234,12 @@ impl KnownCluster {
         stores.get(&node).filter(|store| !is_out(store)).map(|store| store.address.clone())
     }
 
+    /// Returns the store that clients know under `address`, unless it has left the cluster.
+    pub fn store_at(&self, address: &str) -> Option<NodeId> {
+        let stores = self.stores.read();
+        stores.iter().find(|(_, it)| it.address == address && !is_out(it)).map(|(node, _)| *node)
+    }
+
     /// Adds what is kept here to a survey.
     pub fn complete(&self, survey: &mut StoreSurvey) {
         survey.stores = self.stores.read().values().cloned().collect();

@@ -47,9 +47,10 @@ pub(super) fn runtime(config: &StoreConfig) -> Result<Runtime, StoreError> {
     builder
         .thread_name("network")
         .enable_all()
-        // Beside scans and reads from disk: measuring for splits, and small writes of the shell.
+        // Beside scans, measurements of large responses and reads from disk:
+        // measuring for splits, and small writes of the shell.
         .max_blocking_threads(
-            config.limits.concurrent_scans + config.limits.concurrent_disk_reads + 2,
+            2 * config.limits.concurrent_scans + config.limits.concurrent_disk_reads + 2,
         )
         .build()
         .map_err(|error| StoreError::System { what: "start the network threads", error })

@@ -13,11 +13,11 @@ use super::steps::RequestProgress;
 use super::token::{RequestToken, WaitOutcome};
 use super::{Serving, reply};
 use crate::budget::{AnswerPlaces, Room, VALUE_BYTES};
-use crate::core::Effort;
-use crate::core::serving::ReadRequest;
+use crate::core::serving::{ReadRequest, RequestFailure};
+use crate::core::{Effort, RegionError};
 
 /// Why there is no room.
-const UNREAD: &str =
+pub(super) const UNREAD: &str =
     "other reads keep its reading threads busy, or answers to other clients fill its memory";
 
 impl Serving {
@@ -70,12 +70,18 @@ impl Serving {
         mut room: Room,
         reader: OwnedSemaphorePermit,
         lines: AnswerPlaces,
-        read: Box<ReadRequest>,
+        mut read: Box<ReadRequest>,
         token: RequestToken,
     ) {
         let serving = Arc::clone(self);
         self.blocking.spawn_blocking(move || {
+            let may_stream =
+                lines.outbox().is_some_and(|it| it.may_stream()) && read.allow_paging();
             match serving.read(ReadRequest::clone(&read), clock::now(), Effort::Whole) {
+                RequestProgress::Ended(
+                    Err(RequestFailure::Region(RegionError::AnswerTooLarge { .. })),
+                    _,
+                ) if may_stream => serving.stream_response(read, token, lines),
                 RequestProgress::Ended(mut answer, _) => {
                     let bytes = reply::weight(&answer);
                     if !room.fit(bytes) {
@@ -88,6 +94,9 @@ impl Serving {
                 }
                 // Room for the answer is taken again when it can be read.
                 RequestProgress::Waits(region, errand) => serving.send(region, errand, token, None),
+                RequestProgress::Streamed(response) => {
+                    token.answer(WaitOutcome::Streamed(response))
+                }
             }
             drop(reader);
         });

@@ -7,6 +7,9 @@
 //! * [`transactions`]: carries out the steps of [`core::transacting`](crate::core::transacting).
 //! * [`watchers`]: requests that wait for changes.
 //! * [`elsewhere`]: reading outside of the network thread; [`disk`]: when that is a help.
+//! * [`streamed`]: responses of any size, read while they are sent; [`delivery`]: the response body
+//!   that sends them.
+//! * [`forward`]: calls that a client addresses to another store.
 //! * [`token`]: how the answer of a request that had to wait finds its way back; [`slots`]: what
 //!   waits on one stream.
 //! * [`routes`]: calls to placement that requests cause.
@@ -16,8 +19,10 @@
 //! goes away, by the [`RequestToken`] that is dropped. Its answer says one of three things: done,
 //! certainly not done, or (`stale_command`) that nobody can say.
 
+mod delivery;
 mod disk;
 mod elsewhere;
+mod forward;
 mod limits;
 mod reply;
 mod routes;
@@ -25,6 +30,7 @@ mod service;
 mod slots;
 mod steps;
 mod stream;
+mod streamed;
 mod throttle;
 mod token;
 mod transactions;
@@ -37,6 +43,7 @@ use parking_lot::Mutex;
 use quorate_consensus::engine::Engine;
 use quorate_consensus::node::clock;
 use quorate_consensus::node::listen::LivePermissions;
+use quorate_proto::RegionId;
 use quorate_wire::tikvpb::BatchCommandsEmptyResponse;
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
@@ -45,7 +52,7 @@ use tokio::sync::Semaphore;
 
 use crate::budget::{AnswerPlaces, Budget};
 use crate::config::StoreLimitsConfig;
-use crate::core::serving::{access::after_revocation, route, to_wire};
+use crate::core::serving::{RequestOutput, access::after_revocation, route, to_wire};
 use crate::core::transacting::Transactions;
 use crate::core::{ReadPath, RegionDirectory, RegionError};
 use crate::fatal::Fatal;
@@ -53,6 +60,8 @@ use crate::metrics::StoreMetrics;
 use crate::placement_time::PlacementTime;
 use crate::raft::Raft;
 
+pub(crate) use self::delivery::Delivery;
+pub(crate) use self::forward::Forwarding;
 pub(crate) use self::service::TikvService;
 #[cfg(test)]
 pub(crate) use self::stream::BatchStream;
@@ -85,6 +94,8 @@ pub(crate) struct Serving {
     disk: Disk,
     /// Places for scans outside of the network thread, so that they do not take those of others.
     scans: Arc<Semaphore>,
+    /// Permits to measure a streamed response. That takes long, so other scans do not queue behind it.
+    measurements: Arc<Semaphore>,
     /// Places for reads of keys there.
     disk_reads: Arc<Semaphore>,
     ending: AtomicU8,
@@ -145,6 +156,7 @@ impl Serving {
             watchers: Watchers::new(limits.requests),
             disk: Disk::default(),
             scans: Arc::new(Semaphore::new(limits.concurrent_scans)),
+            measurements: Arc::new(Semaphore::new(limits.concurrent_scans)),
             disk_reads: Arc::new(Semaphore::new(limits.concurrent_disk_reads)),
             limits: RequestLimits::new(&limits),
             blocking,
@@ -212,11 +224,17 @@ impl Serving {
             return Response::Empty(BatchCommandsEmptyResponse::default());
         };
         let (mut deadline, mut holds_room) = (None, false);
+        let (mut streamed, mut last_region) = (None, RegionId(0));
         let (mut answer, at) = loop {
             let (region, errand) = match progress {
                 RequestProgress::Ended(answer, at) => break (answer, at),
                 RequestProgress::Waits(region, errand) => (region, errand),
+                RequestProgress::Streamed(response) => {
+                    streamed = Some(response);
+                    break (Ok(RequestOutput::Done), Some(clock::now()));
+                }
             };
+            last_region = region;
             if deadline.is_none() && !self.budget.has_room(usize::MAX) {
                 let busy = RegionError::Busy("too many requests are under way on this store");
                 break (Err(busy.into()), None);
@@ -239,11 +257,16 @@ impl Serving {
             self.budget.charge(&mut answer, lines);
         }
         self.metrics.ended(kind, reply::outcome(&answer), at.map(|at| at.since(since)));
+        if let Some(response) = streamed.filter(|_| answer.is_ok()) {
+            response.send(None);
+            // The outbox drops this stand-in. It is an error so that it could never pass for the result.
+            answer = Err(RegionError::Busy("a large response was lost").into());
+        }
         let mut response = to_wire(kind, answer);
         if is_raw_v2 {
             route::round_raw_error(&mut response);
         }
-        response
+        reply::within_limit(kind, last_region, response)
     }
 }
 

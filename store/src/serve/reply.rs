@@ -1,16 +1,21 @@
 //! Answers on their way out: how they are counted, and the room that they take.
 
 use bytes::Bytes;
-use quorate_proto::limits::PAIR_OVERHEAD;
+use quorate_proto::RegionId;
+use quorate_proto::limits::{MAX_FRAME_BYTES, MAX_READ_BYTES, PAIR_OVERHEAD};
+use quorate_wire::kvrpcpb::{KeyError, KvPair, LockInfo};
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
 
 use crate::budget::{AnswerPlaces, Budget, Room};
 use crate::core::RegionError;
-use crate::core::serving::{RequestFailure, RequestOutput, RequestResult};
+use crate::core::serving::{RequestFailure, RequestKind, RequestOutput, RequestResult, to_wire};
 use crate::metrics::RequestOutcome;
 
 /// Answers of calls are counted from this many bytes on.
-const CHARGED: usize = 16 << 10;
+pub(super) const CHARGED: usize = 16 << 10;
+
+/// Upper bound on the bytes around a response in a message of its own.
+const ENVELOPE_BYTES: usize = 64;
 
 /// How the metrics count it.
 pub(super) fn outcome(answer: &RequestResult) -> RequestOutcome {
@@ -66,7 +71,7 @@ impl Budget {
     }
 }
 
-/// Lets the answer's own bytes keep `room`: it is free again when the transport has encoded the
+/// Lets the answer's own bytes keep `room`: it is free again when the transport has sent the
 /// answer, or when nobody wants it any more. An answer without keys and values needs none.
 pub(super) fn hold(answer: &mut RequestResult, room: Room) {
     let first = match answer {
@@ -77,7 +82,7 @@ pub(super) fn hold(answer: &mut RequestResult, room: Room) {
     };
     if let Some(bytes) = first {
         let data = std::mem::take(bytes);
-        *bytes = Bytes::from_owner(HeldBytes { data, _room: room });
+        *bytes = Bytes::from_owner(HeldBytes { data, room: Some(room) });
     }
 }
 
@@ -87,6 +92,7 @@ fn first_bytes(response: &mut Response) -> Option<&mut Bytes> {
         Response::Get(answer) => return Some(&mut answer.value),
         Response::RawCas(answer) => return Some(&mut answer.previous_value),
         Response::Watch(answer) => return answer.changes.first_mut().map(|change| &mut change.key),
+        Response::ScanLock(answer) => return answer.locks.first_mut().map(|lock| &mut lock.key),
         Response::BatchGet(answer) => &mut answer.pairs,
         Response::Scan(answer) => &mut answer.pairs,
         _ => return None,
@@ -97,7 +103,15 @@ fn first_bytes(response: &mut Response) -> Option<&mut Bytes> {
 /// Bytes of an answer, with the room for all of it.
 struct HeldBytes {
     data: Bytes,
-    _room: Room,
+    room: Option<Room>,
+}
+
+impl Drop for HeldBytes {
+    fn drop(&mut self) {
+        if let Some(room) = self.room.take() {
+            room.pass_on();
+        }
+    }
 }
 
 impl AsRef<[u8]> for HeldBytes {
@@ -106,12 +120,38 @@ impl AsRef<[u8]> for HeldBytes {
     }
 }
 
-/// About how many bytes of keys and values it has.
+/// Returns about how much memory a response takes, but no more than a connection may hold.
 pub(super) fn weight(answer: &RequestResult) -> usize {
-    answer.as_ref().map_or(0, size)
+    answer.as_ref().map_or(0, |found| size(found) + row_overhead(found)).min(MAX_READ_BYTES)
 }
 
-/// The same of what was found.
+/// Returns the memory that the rows take besides their keys and values.
+fn row_overhead(found: &RequestOutput) -> usize {
+    let pairs = match found {
+        RequestOutput::Pairs(pairs) => pairs,
+        RequestOutput::Wire(response) => match &**response {
+            Response::BatchGet(answer) => &answer.pairs,
+            Response::Scan(answer) => &answer.pairs,
+            Response::ScanLock(answer) => return answer.locks.len() * size_of::<LockInfo>(),
+            _ => return 0,
+        },
+        RequestOutput::Value(_) | RequestOutput::Done => return 0,
+    };
+    let errors = pairs.iter().filter(|pair| pair.error.is_some()).count();
+    pairs.len() * size_of::<KvPair>() + errors * size_of::<KeyError>()
+}
+
+/// Replaces a response that exceeds the transport's limit by an error. Sending it would end the call,
+/// and with a batched stream all other requests on it. Reads stay within the limit by themselves, and so
+/// does the response to every applied write; this catches the rest, such as errors that quote a request.
+pub(super) fn within_limit(kind: RequestKind, region: RegionId, response: Response) -> Response {
+    if response.encoded_len() <= MAX_FRAME_BYTES - ENVELOPE_BYTES {
+        return response;
+    }
+    to_wire(kind, Err(RegionError::AnswerTooLarge { region, limit: MAX_READ_BYTES }.into()))
+}
+
+/// About how many bytes of keys and values were found.
 pub(super) fn size(found: &RequestOutput) -> usize {
     match found {
         RequestOutput::Value(value) => value.as_ref().map_or(0, Bytes::len),

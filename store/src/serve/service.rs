@@ -42,7 +42,8 @@ impl TikvService {
 
     /// The room of the connection that this came on.
     fn lines<T>(&self, request: &Request<T>) -> AnswerPlaces {
-        self.serving.budget().lines(request.extensions().get::<Caller>())
+        let extensions = request.extensions();
+        self.serving.budget().lines(extensions.get::<Caller>()).of_call(extensions.get().cloned())
     }
 }
 

@@ -27,6 +27,7 @@ use crate::core::serving::{
 };
 use crate::core::transacting::TxnTask;
 use crate::core::{AdmittedRead, Effort, ReadError, RegionError, StaleClock};
+use crate::outbox::StreamedResponse;
 
 /// How far a request came.
 pub(super) enum RequestProgress {
@@ -34,6 +35,8 @@ pub(super) enum RequestProgress {
     Ended(RequestResult, Option<Instant>),
     /// It has to wait for something of that region; a token brings what comes of it.
     Waits(RegionId, Errand),
+    /// It has succeeded with a response that must go through the call's outbox.
+    Streamed(Box<StreamedResponse>),
 }
 
 /// What a request waits for.
@@ -162,6 +165,7 @@ impl Serving {
         let answer = match verdict {
             WaitOutcome::Ready(read) => return self.read(*read, clock::now(), Effort::Brief),
             WaitOutcome::Read(answer) => *answer,
+            WaitOutcome::Streamed(response) => return RequestProgress::Streamed(response),
             WaitOutcome::Done => Ok(RequestOutput::Done),
             WaitOutcome::Refused(refusal) => {
                 Err(serving::refused(&self.directory, kind, region, refusal))
@@ -174,6 +178,17 @@ impl Serving {
 
     /// Takes a read as far as it gets here and now.
     pub(super) fn read(&self, read: ReadRequest, now: Instant, effort: Effort) -> RequestProgress {
+        self.read_by(read, now, effort, |read, pass| self.look(read, pass, effort))
+    }
+
+    /// Works like [`Self::read`], with `look` as the step that accesses the engine.
+    pub(super) fn read_by(
+        &self,
+        read: ReadRequest,
+        now: Instant,
+        effort: Effort,
+        mut look: impl FnMut(&ReadRequest, &AdmittedRead) -> Result<RequestOutput, ReadError>,
+    ) -> RequestProgress {
         let briefly = effort == Effort::Brief;
         if briefly && self.is_large(&read) {
             return RequestProgress::Waits(read.region(), Errand::Elsewhere(Box::new(read)));
@@ -185,7 +200,7 @@ impl Serving {
                     if pass.renew() {
                         self.raft.renew_lease(pass.region());
                     }
-                    let found = self.look(&read, &pass, effort);
+                    let found = look(&read, &pass);
                     if briefly && is_given_up(&found) {
                         return RequestProgress::Waits(
                             read.region(),
@@ -279,4 +294,5 @@ impl Serving {
 /// True where a brief look was not enough.
 fn is_given_up(found: &Result<RequestOutput, ReadError>) -> bool {
     matches!(found, Err(ReadError::Engine(EngineError::Incomplete | EngineError::TooMuch)))
+        || matches!(found, Err(ReadError::Region(RegionError::AnswerTooLarge { .. })))
 }

@@ -43,7 +43,9 @@ use super::throttle::StreamThrottle;
 use super::token::{Inbox, RequestToken, StreamPlace, WaitOutcome};
 use super::{Serving, StreamEnding, reply};
 use crate::budget::{AnswerPlaces, RequestPermit};
-use crate::core::serving::{access::after_revocation, refuse_unsupported, route, to_wire};
+use crate::core::serving::{
+    RequestOutput, access::after_revocation, refuse_unsupported, route, to_wire,
+};
 
 /// Bytes after which a message is sent before more is done.
 const SOFT_BYTES: usize = 256 * 1024;
@@ -160,7 +162,20 @@ impl BatchStream {
                 if waiting.is_raw_v2 {
                     route::round_raw_error(&mut response);
                 }
+                let response = reply::within_limit(waiting.kind, waiting.region, response);
                 self.put(out, waiting.request_id, Some(response));
+            }
+            RequestProgress::Streamed(response) => {
+                let (mut answer, now) = (Ok(RequestOutput::Done), clock::now());
+                if self.from.as_mut().is_some_and(|it| it.revocations() != waiting.revocations) {
+                    answer = after_revocation(waiting.kind, answer);
+                }
+                if answer.is_err() {
+                    return self.go_on(waiting, RequestProgress::Ended(answer, Some(now)), out);
+                }
+                let took = Some(now.since(waiting.since));
+                self.serving.metrics.ended(waiting.kind, reply::outcome(&answer), took);
+                response.send(Some(waiting.request_id));
             }
             RequestProgress::Waits(region, errand) => {
                 let place = self.slots.insert(WaitingRequest { region, ..waiting });
@@ -292,7 +307,9 @@ impl BatchStream {
     /// Gives up on what has waited too long, looking a few times per deadline.
     fn expire(&mut self, cx: &mut Context<'_>, out: &mut OutgoingBatch) {
         let longest = self.serving.limits.timeout();
-        while self.slots.len() > 0 {
+        // The stream is not polled while a large response is sent. Results that have arrived meanwhile
+        // must not be reported as lost.
+        while self.slots.len() > 0 && self.verdicts.is_empty() {
             if !self.armed {
                 let next = tokio::time::Instant::now() + longest / 8;
                 self.deadline.as_mut().reset(next);
@@ -320,6 +337,7 @@ impl Stream for BatchStream {
             let Some((request_id, response)) = this.spilled.pop_front() else { break };
             this.put(&mut out, request_id, response);
         }
+        this.collect(cx, &mut out);
         this.expire(cx, &mut out);
         loop {
             this.collect(cx, &mut out);
@@ -372,8 +390,7 @@ impl OutgoingBatch {
     }
 
     /// Adds an answer; gives it back where the message would become larger than all clients decode. The
-    /// first one always fits: by itself it may be as large as a read
-    /// ([`MAX_READ_BYTES`](quorate_proto::limits::MAX_READ_BYTES)).
+    /// first one always fits ([`reply::within_limit`]).
     fn push(
         &mut self,
         request_id: u64,

@@ -20,6 +20,7 @@ use quorate_consensus::multi_raft::{RaftRefusal, Reply};
 use crate::budget::{AnswerPlaces, RequestPermit};
 use crate::core::serving::{self, ReadRequest};
 use crate::core::{AppliedRequest, ApplyAnswer, ApplyListener, RegionError, WriteOutput};
+use crate::outbox::StreamedResponse;
 
 /// What became of a request that had to wait.
 #[derive(Debug)]
@@ -30,6 +31,8 @@ pub(crate) enum WaitOutcome {
     Ready(Box<ReadRequest>),
     /// Its answer, made outside of the network thread.
     Read(Box<serving::RequestResult>),
+    /// Its answer is measured, and is read again while it is sent.
+    Streamed(Box<StreamedResponse>),
     /// Raft did not take it, or cannot say.
     Refused(RaftRefusal),
     /// The region had changed when the command was applied; nothing was written.

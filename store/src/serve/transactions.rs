@@ -53,11 +53,17 @@ pub(crate) trait ClusterServices: Send + Sync + 'static {
 
 impl Serving {
     /// Carries a request out; the token brings its answer.
-    pub(super) fn transact(self: &Arc<Self>, transaction: Box<TxnTask>, token: RequestToken) {
+    pub(super) fn transact(self: &Arc<Self>, mut transaction: Box<TxnTask>, token: RequestToken) {
         let serving = Arc::clone(self);
         self.blocking.spawn(async move {
-            let answer = serving.carry_out(transaction).await;
-            token.answer(WaitOutcome::Read(Box::new(answer)));
+            // A long list of locks needs room like any other large response.
+            let as_read = transaction.limit_lock_scan(super::reply::CHARGED).map(Box::new);
+            match (serving.carry_out(transaction).await, as_read) {
+                (Err(RequestFailure::Region(RegionError::AnswerTooLarge { .. })), Some(read)) => {
+                    token.answer(WaitOutcome::Ready(read));
+                }
+                (answer, _) => token.answer(WaitOutcome::Read(Box::new(answer))),
+            }
         });
     }
 
@@ -157,6 +163,7 @@ impl Serving {
             WaitOutcome::Rejected(error) => Err(RequestFailure::Region(*error)),
             WaitOutcome::Ready(_)
             | WaitOutcome::Read(_)
+            | WaitOutcome::Streamed(_)
             | WaitOutcome::Undetermined
             | WaitOutcome::Lost => Err(RequestFailure::Undetermined(region)),
         }

@@ -19,6 +19,7 @@ mod merge;
 mod merge_steps;
 mod merged;
 mod offers;
+mod paged;
 mod peers;
 mod plan;
 mod quarantine;

@@ -231,9 +231,7 @@ fn a_scan_begins_in_its_region() {
             "{outside:?} gave {refused:?}"
         );
     }
-    let far = scan(&world, 1, &forward("", "", MAX_SCAN_LIMIT + 1));
-    assert!(matches!(far, Err(RegionError::TooManyItems { .. })));
-    assert!(scan(&world, 1, &forward("", "", MAX_SCAN_LIMIT)).is_ok());
+    assert!(scan(&world, 1, &forward("", "", MAX_SCAN_LIMIT + 1)).is_ok(), "as in TiKV");
 }
 
 #[test]

@@ -5,6 +5,7 @@
 mod async_commit;
 mod collect;
 mod commits;
+mod large_locks;
 mod latches;
 mod late;
 mod pessimistic;

@@ -2,9 +2,11 @@
 
 use std::fmt;
 use std::net::IpAddr;
-use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::task::Waker;
 
+use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 use quorate_proto::access::{Permissions, Principal};
 use tokio::sync::Semaphore;
@@ -34,6 +36,8 @@ pub struct Caller {
     shared: Arc<CallerState>,
     /// What its services want to remember of it; 0 at first.
     pub note: Arc<AtomicU32>,
+    /// The client on whose behalf another node has forwarded the request.
+    origin: Option<Arc<Principal>>,
 }
 
 #[derive(Debug)]
@@ -45,6 +49,9 @@ struct CallerState {
     counts: Arc<ConnectionCounts>,
     room: OnceLock<Arc<Semaphore>>,
     attachments: Mutex<Extensions>,
+    is_disconnected: AtomicBool,
+    /// Wakes the task that serves the connection.
+    task: AtomicWaker,
 }
 
 impl Caller {
@@ -53,7 +60,7 @@ impl Caller {
         counts: Arc<ConnectionCounts>,
         security: Arc<Security>,
     ) -> Self {
-        let (principal, room, attachments) = Default::default();
+        let (principal, room, attachments, is_disconnected, task) = Default::default();
         let place = Mutex::new(ConnectionClass::Client);
         let shared = Arc::new(CallerState {
             address,
@@ -63,8 +70,10 @@ impl Caller {
             counts,
             room,
             attachments,
+            is_disconnected,
+            task,
         });
-        Self { shared, note: Arc::default() }
+        Self { shared, note: Arc::default(), origin: None }
     }
 
     /// That of a request.
@@ -77,7 +86,41 @@ impl Caller {
 
     /// Who it has proved to be.
     pub fn principal(&self) -> &Principal {
-        self.shared.principal.get().unwrap_or(&Principal::LacksTls)
+        self.origin.as_deref().or(self.shared.principal.get()).unwrap_or(&Principal::LacksTls)
+    }
+
+    /// Returns the caller of a request that this one says it forwards for `origin`, or `None` if it is
+    /// not trusted to say so. Only a node's certificate earns that trust. A connection without TLS stays
+    /// what it is, so that it loses its access once the cluster has roles.
+    pub fn on_behalf_of(&self, origin: Principal) -> Option<Self> {
+        match self.principal() {
+            Principal::Node => {
+                let origin = Some(Arc::new(self.security().as_if_direct(origin)));
+                Some(Self { origin, ..self.clone() })
+            }
+            Principal::Plain => Some(self.clone()),
+            Principal::LacksTls | Principal::LacksCertificate | Principal::Client(_) => None,
+        }
+    }
+
+    /// Returns the connection's value of type `T`, which is created on first use and dropped after the
+    /// connection and its last request.
+    pub fn attachment<T: Default + Send + Sync + 'static>(&self) -> Arc<T> {
+        Arc::clone(self.shared.attachments.lock().get_or_insert_default::<Arc<T>>())
+    }
+
+    /// Closes the connection, which frees everything that is buffered for it. Returns false if this was
+    /// requested before.
+    pub fn disconnect(&self) -> bool {
+        let is_first = !self.shared.is_disconnected.swap(true, Ordering::AcqRel);
+        self.shared.task.wake();
+        is_first
+    }
+
+    /// Returns true after [`Self::disconnect`], which wakes `waker`.
+    pub(super) fn is_disconnected(&self, waker: &Waker) -> bool {
+        self.shared.task.register(waker);
+        self.shared.is_disconnected.load(Ordering::Acquire)
     }
 
     /// What it may do now.

@@ -244,7 +244,7 @@ impl Connection {
 
     /// The stream, unless it is late: also for who stalls its handshake, or does not read.
     fn poll_stream(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Pin<&mut dyn ByteStream>>> {
-        if self.is_late(cx) {
+        if self.is_late(cx) || self.caller.is_disconnected(cx.waker()) {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
         self.transport.poll_open(cx)

@@ -128,6 +128,18 @@ impl Security {
         }
     }
 
+    /// Applies this process's TLS settings to a client that another node has accepted under its own.
+    pub(super) fn as_if_direct(&self, client: Principal) -> Principal {
+        let requires_certificate = self.config.client_auth == ClientAuth::Require;
+        match client {
+            Principal::Plain if self.requires_tls() => Principal::LacksTls,
+            Principal::Client(names) if requires_certificate && names == [ANONYMOUS] => {
+                Principal::LacksCertificate
+            }
+            client => client,
+        }
+    }
+
     pub(super) fn metrics(&self, page: &mut Exposition) {
         let status = self.status();
         page.single(

@@ -2,28 +2,43 @@
 
 use bytes::Bytes;
 use quorate_proto::RegionId;
-use quorate_proto::limits::{MAX_READ_BYTES, PAIR_OVERHEAD};
+use quorate_proto::limits::PAIR_OVERHEAD;
 use quorate_wire::kvrpcpb::KvPair;
 
+use super::AdmittedRead;
 use crate::core::error::RegionError;
+
+/// Receives the pairs of a raw scan.
+pub(super) trait PairSink {
+    /// Takes the next pair. An error ends the scan.
+    fn push(&mut self, key: &[u8], value: &[u8], expires_ms: u64) -> Result<(), RegionError>;
+}
+
+impl PairSink for Collector {
+    fn push(&mut self, key: &[u8], value: &[u8], expires_ms: u64) -> Result<(), RegionError> {
+        self.add(key, value)?;
+        self.add_expiry(expires_ms)
+    }
+}
 
 /// How large an answer has become.
 pub(super) struct AnswerSize {
     region: RegionId,
     bytes: usize,
+    limit: usize,
 }
 
 impl AnswerSize {
-    pub(super) fn new(region: RegionId) -> Self {
-        Self { region, bytes: 0 }
+    pub(super) fn new(pass: &AdmittedRead) -> Self {
+        Self { region: pass.region(), bytes: 0, limit: pass.max_bytes }
     }
     /// Counts a pair.
     pub(super) fn add(&mut self, bytes: usize) -> Result<(), RegionError> {
         self.bytes += bytes + PAIR_OVERHEAD;
-        if self.bytes <= MAX_READ_BYTES {
+        if self.bytes <= self.limit {
             return Ok(());
         }
-        Err(RegionError::AnswerTooLarge { region: self.region, limit: MAX_READ_BYTES })
+        Err(RegionError::AnswerTooLarge { region: self.region, limit: self.limit })
     }
 }
 
@@ -38,9 +53,9 @@ pub(super) struct Collector {
 }
 
 impl Collector {
-    pub(super) fn new(region: RegionId) -> Self {
+    pub(super) fn new(pass: &AdmittedRead) -> Self {
         Self {
-            size: AnswerSize::new(region),
+            size: AnswerSize::new(pass),
             bytes: Vec::new(),
             ends: Vec::new(),
             with_expiry: false,
@@ -64,6 +79,10 @@ impl Collector {
             last.1 = self.bytes.len();
         }
         Ok(())
+    }
+    /// Returns the number of pairs and an upper bound on their encoded size.
+    pub(super) fn extent(&self) -> (usize, usize) {
+        (self.ends.len(), self.size.bytes)
     }
     /// The pairs; all share one allocation.
     pub(super) fn finish(self) -> Vec<KvPair> {

@@ -17,13 +17,16 @@
 //!
 //! A scan must begin inside the region and ends with it; the client goes on in the next one. Fewer
 //! rows than asked for mean to clients that the region has no more, so an answer that would be too
-//! large is refused ([`RegionError::AnswerTooLarge`]), never cut.
+//! large is refused ([`RegionError::AnswerTooLarge`]), never cut. It can then be read page by page from
+//! a [`snapshot`].
 
 mod collect;
 mod expiry;
 mod feed;
 mod inspect;
+mod locks;
 mod scan;
+mod snapshot;
 mod stale;
 mod transactional;
 
@@ -34,13 +37,15 @@ use quorate_consensus::engine::{Cf, Engine, EngineError};
 use quorate_consensus::time::Instant;
 use quorate_consensus::view::Lease;
 use quorate_proto::RegionId;
-use quorate_proto::limits::MAX_BATCH_ITEMS;
+use quorate_proto::limits::{MAX_ANSWER_BYTES, MAX_BATCH_ITEMS, MAX_READ_BYTES};
 use quorate_wire::kvrpcpb::{Context, KvPair};
 use thiserror::Error;
 
 use self::collect::Collector;
 pub use self::feed::{FeedPoll, FeedPolls, FeedRound};
+pub use self::locks::LockScan;
 pub use self::scan::RawScan;
+pub(super) use self::snapshot::{PageSink, RegionSnapshot};
 pub use self::stale::StaleClock;
 pub use self::transactional::TxnRead;
 use super::directory::{Admitted, RegionDirectory};
@@ -79,7 +84,7 @@ pub enum ReadAdmission {
 }
 
 /// A read that may look into the engine.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct AdmittedRead {
     admitted: Admitted,
     grant: Grant,
@@ -87,6 +92,8 @@ pub struct AdmittedRead {
     applied_ms: u64,
     /// Placement's time when the read arrived; 0: not known.
     time_ms: u64,
+    /// A larger response is refused.
+    max_bytes: usize,
 }
 
 /// What makes the engine current enough.
@@ -129,7 +136,13 @@ pub enum Unconfirmed {
 
 impl AdmittedRead {
     fn new(admitted: Admitted, grant: Grant) -> Self {
-        Self { applied_ms: admitted.local.raw().time_ms(), admitted, grant, time_ms: 0 }
+        let applied_ms = admitted.local.raw().time_ms();
+        Self { applied_ms, admitted, grant, time_ms: 0, max_bytes: MAX_READ_BYTES }
+    }
+
+    /// Sets the size in bytes above which the response is refused.
+    pub(super) fn limited_to(self, max_bytes: usize) -> Self {
+        Self { max_bytes, ..self }
     }
 
     /// The keys of its region.
@@ -264,12 +277,15 @@ impl ReadPath {
             return Err(RegionError::TooManyItems { region, items, limit }.into());
         }
         pass.admitted.check_keys(keys.iter().map(Bytes::as_ref))?;
-        let snapshot =
-            (effort == Effort::Whole && keys.len() > GET_AT_ONCE).then(|| self.engine.snapshot());
-        let mut size = collect::AnswerSize::new(region);
+        let snapshot = (effort == Effort::Whole && keys.len() > 2).then(|| self.engine.snapshot());
+        let mut size = collect::AnswerSize::new(pass);
         let mut pairs = Vec::with_capacity(keys.len());
-        let at_once = if snapshot.is_some() { GET_AT_ONCE } else { keys.len().max(1) };
-        for part in keys.chunks(at_once) {
+        // The first value tells how many more can be fetched at once.
+        let mut at_once = if snapshot.is_some() { 1 } else { keys.len() };
+        let (mut rest, mut largest) = (keys, 1);
+        while !rest.is_empty() {
+            let part;
+            (part, rest) = rest.split_at(at_once.min(rest.len()));
             let wanted: Vec<&[u8]> = part.iter().map(Bytes::as_ref).collect();
             let found = match (effort, &snapshot) {
                 (Effort::Brief, _) => self.engine.multi_get_briefly(Cf::Data, &wanted)?,
@@ -281,8 +297,10 @@ impl ReadPath {
                 let Some((value, _)) = pass.live(&stored)? else { continue };
                 let value = stored.slice(..value.len());
                 size.add(key.len() + value.len())?;
+                largest = largest.max(value.len());
                 pairs.push(KvPair { error: None, key: key.clone(), value, commit_ts: 0 });
             }
+            at_once = (MAX_ANSWER_BYTES / largest).clamp(1, GET_AT_ONCE);
         }
         pass.admitted.local.stats().record_read(keys.len() as u64);
         Ok(pairs)
@@ -291,15 +309,14 @@ impl ReadPath {
     /// The pairs of a range, up to its limit, in its direction, all of one moment.
     ///
     /// # Errors
-    /// The scan does not begin inside the region, too high a limit or too large an answer, or the
-    /// engine.
+    /// The scan does not begin inside the region, too large an answer, or the engine.
     pub fn scan(
         &self,
         pass: &AdmittedRead,
         scan: &RawScan,
         effort: Effort,
     ) -> Result<Vec<KvPair>, ReadError> {
-        let mut collector = Collector::new(pass.region());
+        let mut collector = Collector::new(pass);
         scan.run(self.engine.as_ref(), pass, &mut collector, effort)?;
         self.collected(pass, collector)
     }
@@ -311,7 +328,7 @@ impl ReadPath {
         scan: &RawScan,
         effort: Effort,
     ) -> Result<Vec<KvPair>, ReadError> {
-        let mut collector = Collector::new(pass.region());
+        let mut collector = Collector::new(pass);
         collector.with_expiry = true;
         scan.run(self.engine.as_ref(), pass, &mut collector, effort)?;
         self.collected(pass, collector)
@@ -333,7 +350,7 @@ impl ReadPath {
             return Err(RegionError::TooManyItems { region, items, limit }.into());
         }
         let snapshot = self.engine.snapshot();
-        let mut collector = Collector::new(region);
+        let mut collector = Collector::new(pass);
         for scan in scans {
             scan.run(snapshot.as_ref(), pass, &mut collector, effort)?;
         }

@@ -4,11 +4,10 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use quorate_consensus::engine::{Cf, Direction, Reader};
-use quorate_proto::limits::MAX_SCAN_LIMIT;
 use quorate_proto::region::lower_end;
 use quorate_wire::kvrpcpb::{KeyRange, RawBatchScanRequest, RawScanRequest};
 
-use super::collect::Collector;
+use super::collect::PairSink;
 use super::{Admitted, AdmittedRead, Effort, ReadError};
 use crate::core::error::RegionError;
 
@@ -72,14 +71,9 @@ impl RawScan {
         &self,
         reader: &dyn Reader,
         pass: &AdmittedRead,
-        collector: &mut Collector,
+        collector: &mut impl PairSink,
         effort: Effort,
     ) -> Result<(), ReadError> {
-        let region = &pass.admitted.region;
-        if self.limit > MAX_SCAN_LIMIT {
-            let (items, limit) = (self.limit as usize, MAX_SCAN_LIMIT as usize);
-            return Err(RegionError::TooManyItems { region: region.id, items, limit }.into());
-        }
         let (low, high, direction) = self.clip(&pass.admitted)?;
         if self.limit == 0 || (!high.is_empty() && low >= high) {
             return Ok(());
@@ -109,11 +103,10 @@ impl RawScan {
         pass: &AdmittedRead,
         key: &[u8],
         stored: &[u8],
-        collector: &mut Collector,
+        collector: &mut impl PairSink,
     ) -> Result<bool, ReadError> {
         let Some((value, expires_ms)) = pass.live(stored)? else { return Ok(false) };
-        collector.add(key, if self.key_only { &[] } else { value })?;
-        collector.add_expiry(expires_ms)?;
+        collector.push(key, if self.key_only { &[] } else { value }, expires_ms)?;
         Ok(true)
     }
 

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use quorate_consensus::engine::{Brief, EngineError, Reader};
-use quorate_proto::limits::{MAX_READ_BYTES, OutOfBounds, PAIR_OVERHEAD, check_bound};
+use quorate_proto::limits::{OutOfBounds, check_bound};
 use quorate_proto::{RegionId, Term, Tso};
 use quorate_wire::kvrpcpb::ScanRequest;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
@@ -76,18 +76,8 @@ impl ReadPath {
         read: &TxnRead,
         effort: Effort,
     ) -> Result<Response, ReadError> {
-        let (region, admitted) = (pass.region(), &pass.admitted);
-        let reads = &self.published.reads;
-        match read {
-            _ if read.at().is_max() => self.published.note_newest_read(region),
-            TxnRead::Get(at, key) => reads.note_key(key, at.ts),
-            TxnRead::BatchGet(at, keys) => keys.iter().for_each(|key| reads.note_key(key, at.ts)),
-            TxnRead::Scan(at, _) => reads.note_region(region, at.ts),
-        }
-        // Memory locks before the engine: the other order would miss a commit that is applied in between.
-        if self.is_unsettled(pass, read) {
-            return Err(ReadError::Unsettled);
-        }
+        let admitted = &pass.admitted;
+        self.announce(pass, read)?;
         let response = match read {
             TxnRead::Get(at, plain) => {
                 let key = Key::new(plain);
@@ -113,35 +103,53 @@ impl ReadPath {
                     let (mut rows, mut bytes) = (Vec::new(), 0);
                     // Key by key: what is too large is noticed before all of it is in memory.
                     for key in plain.chunks(1) {
-                        for (key, row) in txn::batch_get(view, at, key)? {
-                            bytes += PAIR_OVERHEAD
-                                + usize::from(at.needs_commit_ts) * COMMIT_TS_BYTES
-                                + key.len()
-                                + row.as_ref().map_or(0, |it| it.value.len());
-                            rows.push((key, row));
+                        for row in txn::batch_get(view, at, key)? {
+                            bytes += txn::row_bytes(&row)
+                                + usize::from(at.needs_commit_ts) * COMMIT_TS_BYTES;
+                            rows.push(row);
                         }
-                        if bytes > MAX_READ_BYTES {
+                        if bytes > pass.max_bytes {
                             return Ok(None);
                         }
                     }
                     Ok(Some(rows))
                 })?;
-                check_size(region, !matches!(found, Ok(None)))?;
+                check_size(pass, !matches!(found, Ok(None)))?;
                 let rows = found.map(Option::unwrap_or_default);
                 Response::BatchGet(Box::new(batch_got(rows, at.needs_commit_ts)))
             }
             TxnRead::Scan(at, ask) => {
-                let scan = scan_of(ask, &admitted.region.range, MAX_READ_BYTES);
+                let scan = scan_of(ask, &admitted.region.range, pass.max_bytes);
 
                 let snapshot = self.engine.snapshot();
                 let found =
                     self.view(admitted, at, &*snapshot, effort, |view| txn::scan(view, at, &scan))?;
-                check_size(region, !matches!(found, Ok(None)))?;
+                check_size(pass, !matches!(found, Ok(None)))?;
                 Response::Scan(Box::new(scanned(found.map(Option::unwrap_or_default))))
             }
         };
         admitted.local.stats().record_read(read.items().min(1));
         Ok(response)
+    }
+
+    /// Records the read's timestamp and checks for memory locks. Must precede any look into the engine.
+    pub(in crate::core) fn announce(
+        &self,
+        pass: &AdmittedRead,
+        read: &TxnRead,
+    ) -> Result<(), ReadError> {
+        let (region, reads) = (pass.region(), &self.published.reads);
+        match read {
+            _ if read.at().is_max() => self.published.note_newest_read(region),
+            TxnRead::Get(at, key) => reads.note_key(key, at.ts),
+            TxnRead::BatchGet(at, keys) => keys.iter().for_each(|key| reads.note_key(key, at.ts)),
+            TxnRead::Scan(at, _) => reads.note_region(region, at.ts),
+        }
+        // Memory locks before the engine: the other order would miss a commit that is applied in between.
+        if self.is_unsettled(pass, read) {
+            return Err(ReadError::Unsettled);
+        }
+        Ok(())
     }
 
     /// The term of a region, as its replica here knows it.
@@ -187,9 +195,9 @@ impl ReadPath {
     }
 }
 
-fn check_size(region: RegionId, fits: bool) -> Result<(), RegionError> {
+fn check_size(pass: &AdmittedRead, fits: bool) -> Result<(), RegionError> {
     match fits {
         true => Ok(()),
-        false => Err(RegionError::AnswerTooLarge { region, limit: MAX_READ_BYTES }),
+        false => Err(RegionError::AnswerTooLarge { region: pass.region(), limit: pass.max_bytes }),
     }
 }

@@ -52,12 +52,22 @@ pub(super) fn look(
     pass: &AdmittedRead,
     effort: Effort,
 ) -> Result<RequestOutput, ReadError> {
+    let Some(stored) = stored_read(what, pass.range()) else {
+        return what.look(reads, pass, effort);
+    };
+    let mut found = stored.look(reads, pass, effort)?;
+    decode_keys(&mut found);
+    Ok(found)
+}
+
+/// Returns a raw read with its keys in their stored form, or `None` for any other read.
+pub(super) fn stored_read(what: &What, region: &KeyRange) -> Option<What> {
     let scan = |scan: &RawScan| RawScan {
-        start: bound(&scan.start, pass.range()),
-        end: bound(&scan.end, pass.range()),
+        start: bound(&scan.start, region),
+        end: bound(&scan.end, region),
         ..*scan
     };
-    let stored = match what {
+    Some(match what {
         What::Get(key) => What::Get(form(key)),
         What::BatchGet(keys) => What::BatchGet(keys.iter().map(form).collect()),
         What::Scan(one) => What::Scan(scan(one)),
@@ -69,10 +79,13 @@ pub(super) fn look(
                 ranges.iter().map(|range| KeyRange::new(form(&range.start), form(&range.end)));
             What::Checksum { ranges: ranges.collect(), is_v2: true }
         }
-        What::Transactional(_) | What::Operation(_) => return what.look(reads, pass, effort),
-    };
-    let mut found = stored.look(reads, pass, effort)?;
-    if let RequestOutput::Pairs(pairs) = &mut found {
+        What::Transactional(_) | What::Operation(_) | What::Locks(_) => return None,
+    })
+}
+
+/// Converts the keys of raw pairs from their stored form to the client's.
+pub(super) fn decode_keys(found: &mut RequestOutput) {
+    if let RequestOutput::Pairs(pairs) = found {
         for pair in pairs {
             // What a client of V1 has put among them stays as it is.
             if let Ok(plain) = memcomparable::decode(&pair.key) {
@@ -80,7 +93,6 @@ pub(super) fn look(
             }
         }
     }
-    Ok(found)
 }
 
 /// An empty key stays empty: it is refused, or stands for no bound.

@@ -18,7 +18,9 @@ use super::{
     transactional,
 };
 use crate::core::command::CommandError;
-use crate::core::read::{AdmittedRead, Effort, FeedPoll, RawScan, ReadError, ReadPath, TxnRead};
+use crate::core::read::{
+    AdmittedRead, Effort, FeedPoll, LockScan, RawScan, ReadError, ReadPath, TxnRead,
+};
 
 macro_rules! kinds {
     ($($kind:ident $name:literal $is_read:literal,)*) => {
@@ -260,6 +262,7 @@ pub(super) enum What {
     Checksum { ranges: Vec<KeyRange>, is_v2: bool },
     Operation(OperationId),
     Transactional(TxnRead),
+    Locks(LockScan),
 }
 
 impl What {
@@ -274,7 +277,7 @@ impl What {
             What::Checksum { ranges, .. } => ranges.iter().try_for_each(|range| {
                 limits::check_bound(&range.start).and(limits::check_bound(&range.end))
             }),
-            What::Operation(_) => Ok(()),
+            What::Operation(_) | What::Locks(_) => Ok(()),
             What::BatchGet(keys) => keys.iter().try_for_each(|key| limits::check_key(key)),
             What::Scan(scan) | What::ExpiryScan(scan) => check_scan(scan),
             What::BatchScan(scans) => scans.iter().try_for_each(check_scan),
@@ -296,6 +299,7 @@ impl What {
                 reads.checksum(pass, ranges, *is_v2).map(Into::into)
             }
             What::Operation(id) => reads.operation(pass, id).map(Into::into),
+            What::Locks(scan) => reads.locks(pass, scan).map(Into::into),
             What::ExpiryScan(scan) => {
                 reads.scan_with_expiry(pass, scan, effort).map(RequestOutput::Pairs)
             }
@@ -312,7 +316,7 @@ impl What {
     pub(super) fn items(&self) -> u64 {
         match self {
             What::Get(_) | What::Ttl(_) => 1,
-            What::Checksum { .. } | What::Operation(_) => u64::MAX,
+            What::Checksum { .. } | What::Operation(_) | What::Locks(_) => u64::MAX,
             What::BatchGet(keys) => keys.len() as u64,
             What::Scan(scan) | What::ExpiryScan(scan) => u64::from(scan.limit),
             What::BatchScan(scans) => scans.iter().map(|scan| u64::from(scan.limit.max(1))).sum(),
@@ -327,6 +331,7 @@ impl What {
             | What::ExpiryScan(_)
             | What::BatchScan(_)
             | What::Checksum { .. }
+            | What::Locks(_)
             | What::Operation(_) => true,
             What::Transactional(read) => read.scans(),
         }

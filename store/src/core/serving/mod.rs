@@ -23,8 +23,9 @@ mod answers;
 mod follower;
 mod keyspace;
 mod kinds;
-pub mod route;
 mod open_scans;
+mod paged;
+pub mod route;
 mod space;
 pub mod split_region;
 mod transactional;
@@ -39,6 +40,7 @@ use bytes::Bytes;
 use quorate_consensus::engine::EngineError;
 use quorate_consensus::multi_raft::RaftRefusal;
 use quorate_consensus::time::Instant;
+use quorate_proto::limits::MAX_READ_BYTES;
 use quorate_proto::{KeyRange, RegionId, StoreId, Term, Tso};
 use quorate_wire::kvrpcpb::{Context, KvPair, ScanRequest};
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
@@ -47,6 +49,7 @@ pub use self::answers::to_wire;
 use self::follower::FollowerRead;
 pub use self::kinds::RequestKind;
 use self::kinds::What;
+pub use self::paged::{MAX_STREAMED_BYTES, Measurement, PagedRead, ResponseSize};
 pub use self::unsupported::refuse_unsupported;
 pub use self::waits::{FirstStep, SettleStep, may_wait};
 pub use self::write::WriteRequest;
@@ -86,6 +89,8 @@ pub struct ReadRequest {
     readable: Box<[KeyRange]>,
     /// The error that it ends with, once it is known to have reached the leader.
     refusal: Option<Box<str>>,
+    /// [`ReadRequest::look`] refuses a larger response.
+    max_bytes: usize,
 }
 
 /// What is to be done next about a read.
@@ -148,6 +153,7 @@ impl ReadRequest {
             follower: FollowerRead::Forbidden,
             readable: Box::default(),
             refusal: None,
+            max_bytes: MAX_READ_BYTES,
         }
     }
 
@@ -239,7 +245,7 @@ impl ReadRequest {
     }
 
     fn with(&self, pass: AdmittedRead) -> ReadStep {
-        ReadStep::Look(pass.at(self.time_ms))
+        ReadStep::Look(pass.at(self.time_ms).limited_to(self.max_bytes))
     }
 
     /// A `stale_read` is served by what this replica has, rather than by asking somebody.

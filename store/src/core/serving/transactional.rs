@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_proto::limits::check_bound;
+use quorate_proto::limits::{MAX_READ_BYTES, check_bound};
 use quorate_proto::{KeyRange, Tso};
 use quorate_wire::errorpb;
 use quorate_wire::kvrpcpb::{IsolationLevel, KeyError, KvPair, TxnContext};
@@ -104,6 +104,7 @@ pub(super) fn parse(asked: Asked) -> (RequestKind, Result<ClientRequest, Request
                 max_ts: Tso(ask.max_version),
                 range,
                 limit: if ask.limit == 0 { usize::MAX } else { ask.limit as usize },
+                max_bytes: MAX_READ_BYTES,
             });
             (RequestKind::ScanLock, write(ask.context, scan))
         }

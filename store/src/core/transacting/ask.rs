@@ -14,7 +14,7 @@ use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
 
 use super::abandoned;
 use super::chores::{self, RunningChore};
-use super::lock_pages::{scan_locks, turn_page};
+use super::lock_pages::turn_page;
 use super::scheduler::LatchScope;
 use crate::core::txn::wire::{
     checked_secondary_locks, checked_txn_status, cleaned, committed, heart_beaten, key_error,
@@ -57,6 +57,8 @@ pub(in crate::core) enum TxnCommand {
         max_ts: Tso,
         range: KeyRange,
         limit: usize,
+        /// A larger response is refused.
+        max_bytes: usize,
     },
     Resolve(BTreeMap<Tso, Option<Tso>>, Locked),
     Lock(PessimisticLock),
@@ -129,6 +131,8 @@ pub(super) enum Evaluated {
     Locked(Wait),
     /// This plain key may be about to be locked.
     Awaits(Bytes),
+    /// The response would exceed this many bytes.
+    TooLarge(usize),
 }
 
 impl TxnCommand {
@@ -287,8 +291,11 @@ impl TxnCommand {
                 let effect = txn::check_secondary_locks(view, *start_ts, keys);
                 done(effect, checked_secondary_locks, Response::CheckSecondaryLocks)
             }
-            TxnCommand::ScanLocks { max_ts, range, limit } => {
-                let locks = scan_locks(view, *max_ts, range, *limit)?;
+            TxnCommand::ScanLocks { max_ts, range, limit, max_bytes } => {
+                let Some(locks) = txn::collect_locks(view, *max_ts, range, *limit, *max_bytes)?
+                else {
+                    return Ok(Evaluated::TooLarge(*max_bytes));
+                };
                 let response = Response::ScanLock(Box::new(scanned_locks(locks)));
                 Ok(Evaluated::Done(WriteBatch::new(), response))
             }

@@ -15,15 +15,7 @@ pub(super) fn scan_locks(
     range: &KeyRange,
     limit: usize,
 ) -> Result<Vec<LockInfo>, EngineError> {
-    let (mut locks, mut rest) = (Vec::new(), Some(range.clone()));
-    while let Some(range) = rest.take()
-        && locks.len() < limit
-    {
-        let page = txn::scan_locks(view, &range, limit - locks.len(), |by| by <= max_ts)?;
-        rest = page.rest.clone();
-        locks.extend(page.infos());
-    }
-    Ok(locks)
+    Ok(txn::collect_locks(view, max_ts, range, limit, usize::MAX)?.unwrap_or_default())
 }
 
 /// Looks for the next locks that are wanted.

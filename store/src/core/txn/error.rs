@@ -18,6 +18,17 @@ pub struct LockInfo {
     pub lock: Box<Lock>,
 }
 
+impl LockInfo {
+    /// Returns an upper bound on the encoded size of this lock in a response.
+    pub fn wire_bytes(&self) -> usize {
+        // Seven numbers, and the tags and lengths of the keys and the enclosing messages.
+        const FIXED: usize = 96;
+        let secondaries = self.lock.async_commit.iter().flatten();
+        let secondaries: usize = secondaries.map(|key| key.len() + 3).sum();
+        FIXED + self.key.len() + self.lock.primary.len() + secondaries
+    }
+}
+
 /// One transaction waits for another.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Wait {

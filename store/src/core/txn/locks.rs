@@ -12,6 +12,8 @@ use super::view::View;
 
 /// Locks that are looked at in one go, whether they are wanted or not.
 const LOOKED_AT: usize = 4_096;
+/// Stored bytes of wanted locks after which a page ends. A primary may list megabytes of secondaries.
+const PAGE_BYTES: usize = 256 << 10;
 
 /// Locks of a range.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -31,6 +33,7 @@ pub(super) fn find_locks(
 ) -> Result<Locks, EngineError> {
     let direction = if reverse { Direction::Reverse } else { Direction::Forward };
     let (mut found, mut looked_at, mut failed) = (Locks::default(), 0, None);
+    let mut bytes = 0;
     view.reader.scan(Cf::Lock, &range.start, &range.end, direction, &mut |stored, value| {
         let parsed = Key::parse(stored)
             .and_then(|key| Ok((key, Lock::decode(bytes::Bytes::copy_from_slice(value))?)));
@@ -43,7 +46,9 @@ pub(super) fn find_locks(
         };
         looked_at += 1;
         let is_wanted = wanted(&key, &lock);
-        if looked_at == LOOKED_AT || (is_wanted && found.locks.len() + 1 == limit) {
+        bytes += usize::from(is_wanted) * (stored.len() + value.len());
+        let is_full = bytes >= PAGE_BYTES || (is_wanted && found.locks.len() + 1 == limit);
+        if looked_at == LOOKED_AT || is_full {
             found.last = Some(key.clone());
         }
         if is_wanted {
@@ -85,4 +90,50 @@ pub fn scan_locks(
     let found = find_locks(view, range, false, limit, &|_, lock| wanted(lock.start_ts))?;
     let rest = found.last.map(|last| KeyRange::new(last.oldest(), range.end.clone()));
     Ok(LockPage { locks: found.locks, rest })
+}
+
+/// Passes the first `limit` locks in a memcomparable range whose transactions started at or before
+/// `max_ts` to `visit`. Returns false if `visit` has ended the scan by returning false.
+///
+/// # Errors
+/// The engine.
+pub fn visit_locks(
+    view: &View<'_>,
+    max_ts: Tso,
+    range: &KeyRange,
+    mut limit: usize,
+    visit: &mut dyn FnMut(LockInfo) -> bool,
+) -> Result<bool, EngineError> {
+    let mut rest = Some(range.clone());
+    while let Some(range) = rest.take()
+        && limit > 0
+    {
+        let page = scan_locks(view, &range, limit, |start_ts| start_ts <= max_ts)?;
+        limit -= page.locks.len();
+        rest = page.rest.clone();
+        if !page.infos().all(&mut *visit) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Returns the locks that [`visit_locks`] finds, or `None` if they exceed `max_bytes` on the wire.
+///
+/// # Errors
+/// The engine.
+pub fn collect_locks(
+    view: &View<'_>,
+    max_ts: Tso,
+    range: &KeyRange,
+    limit: usize,
+    max_bytes: usize,
+) -> Result<Option<Vec<LockInfo>>, EngineError> {
+    let (mut locks, mut bytes) = (Vec::new(), 0);
+    let is_complete = visit_locks(view, max_ts, range, limit, &mut |lock| {
+        bytes += lock.wire_bytes();
+        locks.push(lock);
+        bytes <= max_bytes
+    })?;
+    Ok(is_complete.then_some(locks))
 }

@@ -56,7 +56,7 @@ pub use self::commit::{
 pub use self::error::{Assertion, ConflictReason, LockInfo, MvccError, TxnFailure, Wait};
 pub use self::key::{Key, encoded_range, key_of};
 pub use self::latches::{Latches, Ticket};
-pub use self::locks::{LockPage, scan_locks};
+pub use self::locks::{LockPage, collect_locks, scan_locks, visit_locks};
 pub use self::memory_locks::{MemoryLocks, Publication};
 pub use self::pessimistic::{LockedKey, PessimisticLock, Wants, pessimistic_lock};
 pub use self::prewrite::{
@@ -68,7 +68,7 @@ pub(super) use self::read_timestamps::ReadTimestamps;
 pub use self::record::{
     Lock, LockKind, MAX_LOCK_TTL_MS, SHORT_VALUE_BYTES, WriteKind, WriteRecord,
 };
-pub use self::scan::{TxnScan, scan};
+pub use self::scan::{TxnScan, row_bytes, scan, visit_rows};
 pub use self::status::{
     CheckTxnStatus, SecondaryLocks, TxnStatus, check_secondary_locks, check_txn_status, heart_beat,
 };

@@ -23,6 +23,10 @@ use super::key::Key;
 use super::record::{Lock, LockKind};
 use super::view::View;
 
+/// Bytes of conflicting locks after which a prewrite reports no more. The client resolves those and
+/// retries, and then learns of the others.
+const REPORTED_LOCK_BYTES: usize = 1 << 20;
+
 /// What a transaction wants to do to a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MutationKind {
@@ -160,6 +164,7 @@ pub struct Undated {
 pub fn prewrite(view: &View<'_>, request: Prewrite) -> Result<PrewriteStep, TxnFailure> {
     let too_old = view.check_start(request.start_ts);
     let (mut claims, mut locked, mut assertion) = (Vec::new(), Vec::new(), None);
+    let mut locked_bytes = 0;
     // Of locks that an earlier attempt has left: the highest promise, and whether all have one.
     let (mut floor, mut repeated, mut all_async) = (Tso::ZERO, false, true);
     for mutation in &request.mutations {
@@ -180,7 +185,11 @@ pub fn prewrite(view: &View<'_>, request: Prewrite) -> Result<PrewriteStep, TxnF
                 all_async &= lock.async_commit.is_some();
                 floor = floor.max(lock.min_commit_ts);
             }
-            Checked::Locked(lock) => locked.push(lock),
+            Checked::Locked(lock) if locked_bytes < REPORTED_LOCK_BYTES => {
+                locked_bytes += lock.wire_bytes();
+                locked.push(lock);
+            }
+            Checked::Locked(_) => {}
             Checked::Wrong(error) => assertion = assertion.or(Some(error)),
             Checked::Committed(commit_ts) => {
                 return Ok(PrewriteStep::Ready(TxnEffect::none(already(&request.mode, commit_ts))));

@@ -22,8 +22,8 @@ use super::view::{Stored, Version, View, parse_write};
 
 /// Records of one key that a scan passes before it asks for the key alone and goes on behind it.
 const CROWD: usize = 16;
-/// Rows that are looked for at a time: clients name limits of billions.
-const PAGE: usize = 1_024;
+/// Rows that are looked for at a time: clients name limits of billions, and a row may take 10 KiB here.
+const PAGE: usize = 256;
 
 /// What to scan.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,17 +51,43 @@ pub struct TxnScan {
 ///
 /// [`get`]: super::get
 pub fn scan(view: &View<'_>, at: &ReadAt, scan: &TxnScan) -> Result<Option<Vec<Row>>, TxnFailure> {
+    let (mut rows, mut bytes) = (Vec::new(), 0);
+    let is_complete = visit_rows(view, at, scan, &mut |row| {
+        bytes += row_bytes(&row);
+        rows.push(row);
+        bytes <= scan.max_bytes
+    })?;
+    Ok(is_complete.then_some(rows))
+}
+
+/// Returns an upper bound on the encoded size of a row.
+pub fn row_bytes((key, row): &Row) -> usize {
+    let content = row.as_ref().map_or_else(LockInfo::wire_bytes, |found| found.value.len());
+    PAIR_OVERHEAD + key.len() + content
+}
+
+/// Passes the rows of [`scan()`] to `visit`, whatever their total size. Returns false if `visit` has
+/// ended the scan by returning false.
+///
+/// # Errors
+/// As [`scan()`].
+pub fn visit_rows(
+    view: &View<'_>,
+    at: &ReadAt,
+    scan: &TxnScan,
+    visit: &mut dyn FnMut(Row) -> bool,
+) -> Result<bool, TxnFailure> {
     at.check(view)?;
     let mut rest = Some(scan.range.clone());
-    let (mut rows, mut bytes) = (Vec::new(), 0);
     let (step, mut seen) = (scan.sample_step.max(1), 0);
+    let (mut rows, mut final_key) = (0, None);
     while let Some(range) = rest.take()
-        && rows.len() < scan.limit
+        && rows < scan.limit
     {
-        let wanted = PAGE.min((scan.limit - rows.len()).saturating_mul(step));
+        let wanted = PAGE.min((scan.limit - rows).saturating_mul(step));
         let (page, last) = page(view, at, scan, &range, wanted)?;
         for (key, raw) in page {
-            if rows.len() == scan.limit {
+            if rows == scan.limit {
                 break;
             }
             let is_skipped = seen % step != 0;
@@ -70,24 +96,20 @@ pub fn scan(view: &View<'_>, at: &ReadAt, scan: &TxnScan) -> Result<Option<Vec<R
             if is_skipped && row.is_ok() {
                 continue;
             }
-            let plain = key.plain();
-            bytes +=
-                PAIR_OVERHEAD + plain.len() + row.as_ref().map_or(0, |found| found.value.len());
-            if bytes > scan.max_bytes {
-                return Ok(None);
+            rows += 1;
+            if !visit((key.plain(), row)) {
+                return Ok(false);
             }
-            rows.push((plain, row));
+            final_key = Some(key);
         }
         rest = last.map(|last| beyond(&range, &last, scan.reverse));
     }
-    match rows.last() {
-        _ if rows.len() < scan.limit => newer::check_range(view, at, &scan.range)?,
-        Some((last, _)) => {
-            newer::check_range(view, at, &up_to(&scan.range, &Key::new(last), scan.reverse))?;
-        }
+    match final_key {
+        _ if rows < scan.limit => newer::check_range(view, at, &scan.range)?,
+        Some(key) => newer::check_range(view, at, &up_to(&scan.range, &key, scan.reverse))?,
         None => {}
     }
-    Ok(Some(rows))
+    Ok(true)
 }
 
 /// A row before its value is read.

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use quorate_consensus::engine::WriteBatch;
 use quorate_proto::Tso;
+use quorate_proto::limits::MAX_READ_BYTES;
 
 use super::changes::{TxnEffect, remove_lock, replace_lock, roll_back};
 use super::commit::roll_back_key;
@@ -176,13 +177,20 @@ pub fn check_secondary_locks(
     start_ts: Tso,
     keys: &[Bytes],
 ) -> Result<TxnEffect<SecondaryLocks>, TxnFailure> {
-    let mut locks = Vec::with_capacity(keys.len());
+    let (mut locks, mut bytes) = (Vec::new(), 0);
     for plain in keys {
         let key = Key::new(plain);
         let lock = view.lock(&key)?.filter(|lock| lock.start_ts == start_ts);
         match lock {
             Some(lock) if !lock.is_pessimistic() => {
-                locks.push(LockInfo { key: plain.clone(), lock: Box::new(lock) });
+                let lock = LockInfo { key: plain.clone(), lock: Box::new(lock) };
+                bytes += lock.wire_bytes();
+                if bytes > MAX_READ_BYTES {
+                    let reason =
+                        "the locks are too large for one response: check fewer keys at once";
+                    return Err(MvccError::Invalid(reason).into());
+                }
+                locks.push(lock);
             }
             lock => {
                 let mut writes = WriteBatch::new();

@@ -22,8 +22,8 @@ use super::{Chore, Transactions, TxnStep};
 use crate::core::command::{self, CommandError};
 use crate::core::directory::Admitted;
 use crate::core::error::RegionError;
-use crate::core::read::Effort;
-use crate::core::serving::{RequestFailure, RequestOutput};
+use crate::core::read::{Effort, LockScan};
+use crate::core::serving::{ReadRequest, RequestFailure, RequestOutput};
 use crate::core::txn::{Key, MutationKind, Publication, Undated, View, Wait};
 
 /// How long a lock of somebody else is waited for before placement hears of it.
@@ -125,6 +125,18 @@ impl TxnTask {
         if let TxnCommand::Resolve(_, locked) | TxnCommand::Unlock { locked, .. } = &mut self.ask {
             locked.confine(within);
         }
+    }
+
+    /// If this is a `ScanLock`, lowers the limit on its response to `bytes` and returns a read of the
+    /// same locks. Once the task has failed with [`RegionError::AnswerTooLarge`], it has waited for
+    /// all earlier commands in its range, and that read can take its place without latches.
+    pub(crate) fn limit_lock_scan(&mut self, bytes: usize) -> Option<ReadRequest> {
+        let TxnCommand::ScanLocks { max_ts, range, limit, max_bytes } = &mut self.ask else {
+            return None;
+        };
+        *max_bytes = bytes;
+        let scan = LockScan { max_ts: *max_ts, range: range.clone(), limit: *limit };
+        Some(ReadRequest::of_locks(self.context, scan))
     }
 
     /// What the store itself wants of a region that it leads.
@@ -306,6 +318,10 @@ impl TxnTask {
                     Some(_) => self.dated(all, offered, time_ms, woken),
                     None => TxnStep::Stamp,
                 };
+            }
+            Ok(Evaluated::TooLarge(limit)) => {
+                let error = RegionError::AnswerTooLarge { region: self.region(), limit };
+                return self.give_up(all, place, error.into(), woken);
             }
             Ok(Evaluated::Awaits(key)) => {
                 stand_in_line(&key);

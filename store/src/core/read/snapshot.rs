@@ -1,0 +1,206 @@
+//! Reads from an engine snapshot that pass their rows on in pages, in memory that does not grow with
+//! the result.
+//!
+//! Everything that decides what a read returns is fixed with the snapshot: the region, its time and
+//! its safe point. So repeating a read yields the same pages.
+
+use bytes::Bytes;
+use quorate_consensus::engine::{Cf, Reader};
+use quorate_proto::{RegionId, Tso};
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
+
+use super::collect::{Collector, PairSink};
+use super::{AdmittedRead, Effort, LockScan, RawScan, ReadError, ReadPath, TxnRead};
+use crate::core::error::RegionError;
+use crate::core::serving::RequestOutput;
+use crate::core::txn::wire::{batch_got, scan_of, scanned, scanned_locks};
+use crate::core::txn::{self, Key, MvccError, Row, TxnFailure, View};
+
+/// A page ends with the row that brings it to this many bytes.
+const PAGE_BYTES: usize = 256 << 10;
+/// Maximum number of rows in a page: a decoded row takes up to 1 KiB besides its key and value.
+const PAGE_ROWS: usize = 1_024;
+
+/// Receives the pages of a read. An error ends the read.
+pub(in crate::core) type PageSink<'a> = &'a mut dyn FnMut(RequestOutput) -> Result<(), RegionError>;
+
+/// A region at one moment.
+pub(in crate::core) struct RegionSnapshot {
+    reader: Box<dyn Reader + Send>,
+    pass: AdmittedRead,
+    safe_point: Tso,
+}
+
+impl ReadPath {
+    /// Takes a snapshot. Like any look into the engine, it counts only once `pass` is confirmed.
+    pub(in crate::core) fn snapshot(&self, pass: &AdmittedRead) -> RegionSnapshot {
+        let reader = self.engine.snapshot();
+        // Read afterwards, it covers every version that garbage collection has removed before.
+        let safe_point = pass.admitted.local.safe_point();
+        RegionSnapshot { reader, pass: pass.clone().limited_to(usize::MAX), safe_point }
+    }
+
+    /// Fails if the replica has changed since the snapshot was taken. The repair of a damaged replica
+    /// removes files from under snapshots.
+    pub(in crate::core) fn check_snapshot(&self, of: &RegionSnapshot) -> Result<(), RegionError> {
+        if of.pass.admitted.unchanged() { Ok(()) } else { Err(self.changed(&of.pass.admitted)) }
+    }
+}
+
+impl RegionSnapshot {
+    /// Returns the region's id.
+    pub(in crate::core) fn region(&self) -> RegionId {
+        self.pass.region()
+    }
+
+    /// Returns the command that resolves [`ReadError::Expiring`].
+    pub(in crate::core) fn tick(&self) -> Result<Bytes, RegionError> {
+        self.pass.tick()
+    }
+
+    /// Counts a read of so many rows in the region's statistics.
+    pub(in crate::core) fn record_read(&self, rows: u64) {
+        self.pass.admitted.local.stats().record_read(rows);
+    }
+
+    /// Reads like [`ReadPath::batch_scan`].
+    pub(in crate::core) fn scan(
+        &self,
+        scans: &[RawScan],
+        sink: PageSink<'_>,
+    ) -> Result<(), ReadError> {
+        let mut pages = PairPages { page: Collector::new(&self.pass), pass: &self.pass, sink };
+        for scan in scans {
+            scan.run(self.reader.as_ref(), &self.pass, &mut pages, Effort::Whole)?;
+        }
+        Ok(pages.flush()?)
+    }
+
+    /// Reads like [`ReadPath::batch_get`].
+    pub(in crate::core) fn batch_get(
+        &self,
+        keys: &[Bytes],
+        sink: PageSink<'_>,
+    ) -> Result<(), ReadError> {
+        self.pass.admitted.check_keys(keys.iter().map(Bytes::as_ref))?;
+        let mut pages = PairPages { page: Collector::new(&self.pass), pass: &self.pass, sink };
+        for key in keys {
+            if let Some(stored) = self.reader.get(Cf::Data, key)?
+                && let Some((value, expires_ms)) = self.pass.live(&stored)?
+            {
+                pages.push(key, value, expires_ms)?;
+            }
+        }
+        Ok(pages.flush()?)
+    }
+
+    /// Reads like [`ReadPath::transactional`]. If the transaction's read fails as a whole, returns the
+    /// response that replaces all pages.
+    ///
+    /// # Panics
+    /// The read is of a single key.
+    pub(in crate::core) fn transactional(
+        &self,
+        read: &TxnRead,
+        sink: PageSink<'_>,
+    ) -> Result<Option<Response>, ReadError> {
+        let respond = |rows: Result<Vec<Row>, MvccError>| match read {
+            TxnRead::Get(at, _) | TxnRead::BatchGet(at, _) => {
+                Response::BatchGet(batch_got(rows, at.needs_commit_ts).into())
+            }
+            TxnRead::Scan(..) => Response::Scan(scanned(rows).into()),
+        };
+        let mut pages = RowPages::new(|rows| sink(respond(Ok(rows)).into()));
+        let mut visit = |row: Row| pages.push(txn::row_bytes(&row), row);
+        let view = self.view();
+        let ended = match read {
+            TxnRead::Get(..) => panic!("a single value is not read in pages"),
+            TxnRead::BatchGet(at, keys) => {
+                for key in keys {
+                    self.pass.admitted.check_key(Key::new(key).encoded())?;
+                }
+                keys.chunks(1).try_fold(true, |goes_on, key| {
+                    Ok(goes_on && txn::batch_get(&view, at, key)?.into_iter().all(&mut visit))
+                })
+            }
+            TxnRead::Scan(at, ask) => {
+                txn::visit_rows(&view, at, &scan_of(ask, self.pass.range(), usize::MAX), &mut visit)
+            }
+        };
+        match ended {
+            Ok(_) => Ok(pages.finish().map(|()| None)?),
+            Err(TxnFailure::Txn(error)) => Ok(Some(respond(Err(error)))),
+            Err(TxnFailure::Engine(error)) => Err(error.into()),
+        }
+    }
+
+    /// Reads like [`ReadPath::locks`].
+    pub(in crate::core) fn locks(
+        &self,
+        scan: &LockScan,
+        sink: PageSink<'_>,
+    ) -> Result<(), ReadError> {
+        let mut pages =
+            RowPages::new(|locks| sink(Response::ScanLock(scanned_locks(locks).into()).into()));
+        let range = scan.clipped(&self.pass);
+        let visit = &mut |lock: txn::LockInfo| pages.push(lock.wire_bytes(), lock);
+        txn::visit_locks(&self.view(), scan.max_ts, &range, scan.limit, visit)?;
+        Ok(pages.finish()?)
+    }
+
+    fn view(&self) -> View<'_> {
+        View { reader: self.reader.as_ref(), safe_point: self.safe_point }
+    }
+}
+
+/// Cuts raw pairs into pages.
+struct PairPages<'a, 'b> {
+    page: Collector,
+    pass: &'a AdmittedRead,
+    sink: PageSink<'b>,
+}
+
+impl PairPages<'_, '_> {
+    fn flush(&mut self) -> Result<(), RegionError> {
+        let page = std::mem::replace(&mut self.page, Collector::new(self.pass));
+        (self.sink)(RequestOutput::Pairs(page.finish()))
+    }
+}
+
+impl PairSink for PairPages<'_, '_> {
+    fn push(&mut self, key: &[u8], value: &[u8], expires_ms: u64) -> Result<(), RegionError> {
+        self.page.push(key, value, expires_ms)?;
+        let (rows, bytes) = self.page.extent();
+        if rows >= PAGE_ROWS || bytes >= PAGE_BYTES { self.flush() } else { Ok(()) }
+    }
+}
+
+/// Cuts transactional rows or locks into pages.
+struct RowPages<Row, Sink> {
+    page: Vec<Row>,
+    bytes: usize,
+    sink: Sink,
+    status: Result<(), RegionError>,
+}
+
+impl<Row, Sink: FnMut(Vec<Row>) -> Result<(), RegionError>> RowPages<Row, Sink> {
+    fn new(sink: Sink) -> Self {
+        Self { page: Vec::new(), bytes: 0, sink, status: Ok(()) }
+    }
+
+    /// Returns false if the sink has failed.
+    fn push(&mut self, bytes: usize, row: Row) -> bool {
+        self.page.push(row);
+        self.bytes += bytes;
+        if self.page.len() >= PAGE_ROWS || self.bytes >= PAGE_BYTES {
+            self.bytes = 0;
+            self.status = (self.sink)(std::mem::take(&mut self.page));
+        }
+        self.status.is_ok()
+    }
+
+    fn finish(mut self) -> Result<(), RegionError> {
+        self.status?;
+        (self.sink)(self.page)
+    }
+}

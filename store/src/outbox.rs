@@ -1,0 +1,210 @@
+//! The link between a call and its HTTP response body, past tonic's encoder.
+//!
+//! tonic builds each message in one buffer and tells nobody when the client has received it. The
+//! [`Outbox`] of a call carries what that leaves out: responses that are sent while they are read, the
+//! room of encoded responses, and since when the client has accepted no data.
+//!
+//! HTTP/2 offers no way to take back data that waits for a client. So a client that does not read is
+//! disconnected: after [`STALL_UNDER_PRESSURE`] if the store is out of room, and otherwise only if it
+//! pins a snapshot for too long.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use quorate_consensus::node::clock;
+use quorate_consensus::node::listen::Caller;
+use quorate_consensus::time::Instant;
+use quorate_proto::limits::SLOWEST_LINK_BYTES_PER_SEC;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
+
+use crate::budget::Room;
+use crate::core::serving::{PagedRead, ResponseSize};
+use crate::fatal::Fatal;
+
+/// Maximum number of bytes that are passed to the transport at once.
+pub(crate) const CHUNK_BYTES: usize = 256 << 10;
+/// The time that a chunk takes on the slowest supported link.
+const STALL_UNDER_PRESSURE: Duration =
+    Duration::from_secs(CHUNK_BYTES as u64 / SLOWEST_LINK_BYTES_PER_SEC);
+/// Minimum time between two searches for stalled connections.
+const SEARCH_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The outgoing side of one call or batched stream.
+#[derive(Debug)]
+pub(crate) struct Outbox {
+    caller: Caller,
+    may_stream: bool,
+    /// When the transport took its last frame, in nanoseconds; 0 while it waits for the next one.
+    blocked_since: AtomicU64,
+    queue: Mutex<OutboxQueue>,
+}
+
+#[derive(Debug, Default)]
+struct OutboxQueue {
+    rooms: Vec<Room>,
+    /// With their request ids, on a batched stream. Each holds one of the connection's slots.
+    responses: VecDeque<(Option<u64>, Box<StreamedResponse>)>,
+    is_closed: bool,
+}
+
+/// A measured response that is ready to be sent.
+pub(crate) struct StreamedResponse {
+    pub(crate) read: PagedRead,
+    pub(crate) size: ResponseSize,
+    pub(crate) reservation: Arc<StreamReservation>,
+    pub(crate) outbox: Weak<Outbox>,
+    pub(crate) fatal: Fatal,
+}
+
+/// What a streamed response holds until its last byte is written.
+#[derive(Debug)]
+pub(crate) struct StreamReservation {
+    pub(crate) _room: Room,
+    /// Of the connection and of the store.
+    pub(crate) _slots: [OwnedSemaphorePermit; 2],
+    /// Ends the response's watchdog when it is dropped.
+    pub(crate) _done: oneshot::Sender<()>,
+}
+
+impl StreamedResponse {
+    /// Queues the response: under a request id, or in place of the response of a unary call. Must be
+    /// called while the body is polled, or before it exists.
+    pub(crate) fn send(self: Box<Self>, request_id: Option<u64>) {
+        if let Some(outbox) = self.outbox.upgrade() {
+            let mut queue = outbox.queue.lock();
+            if !queue.is_closed {
+                queue.responses.push_back((request_id, self));
+            }
+        }
+    }
+}
+
+impl fmt::Debug for StreamedResponse {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("StreamedResponse").field("size", &self.size).finish_non_exhaustive()
+    }
+}
+
+impl Outbox {
+    /// Creates the outbox of a call. Without `may_stream`, large responses are refused.
+    pub(crate) fn new(caller: Caller, may_stream: bool) -> Arc<Self> {
+        let (blocked_since, queue) = Default::default();
+        Arc::new(Self { caller, may_stream, blocked_since, queue })
+    }
+
+    /// Returns the client's connection.
+    pub(crate) fn caller(&self) -> &Caller {
+        &self.caller
+    }
+
+    /// Returns true if the client accepts responses of any size.
+    pub(crate) fn may_stream(&self) -> bool {
+        self.may_stream
+    }
+
+    /// Keeps the room of a response that the encoder has consumed.
+    pub(crate) fn keep_for_next_frame(&self, room: Room) {
+        let mut queue = self.queue.lock();
+        if !queue.is_closed {
+            queue.rooms.push(room);
+        }
+    }
+
+    /// Returns the room of the responses that the encoder has consumed since the last call.
+    pub(crate) fn take_rooms(&self) -> Vec<Room> {
+        std::mem::take(&mut self.queue.lock().rooms)
+    }
+
+    /// Returns true if a streamed response replaces that of the unary call.
+    pub(crate) fn replaces_response(&self) -> bool {
+        matches!(self.queue.lock().responses.front(), Some((None, _)))
+    }
+
+    /// Returns the next streamed response and its request id.
+    pub(crate) fn next_response(&self) -> Option<(Option<u64>, Box<StreamedResponse>)> {
+        self.queue.lock().responses.pop_front()
+    }
+
+    /// Drops everything that is queued, now or later.
+    pub(crate) fn close(&self) {
+        let closed = OutboxQueue { is_closed: true, ..OutboxQueue::default() };
+        let _queued = std::mem::replace(&mut *self.queue.lock(), closed);
+    }
+
+    /// Records whether the body waits for the transport, which has just taken a frame, or the reverse.
+    pub(crate) fn set_blocked(&self, is_blocked: bool) {
+        self.blocked_since.store(if is_blocked { clock::now().0 } else { 0 }, Ordering::Relaxed);
+    }
+
+    /// Closes the connection if the client has accepted no frame of this call for `longest`.
+    pub(crate) fn disconnect_if_stalled(&self, longest: Duration) {
+        let since = self.blocked_since.load(Ordering::Relaxed);
+        let stalled = clock::now().since(Instant(since));
+        if since != 0 && stalled >= longest && self.caller.disconnect() {
+            let client = &self.caller;
+            tracing::warn!(%client, ?stalled, "disconnected a client that does not read its responses");
+        }
+    }
+}
+
+/// The calls that hold room for responses.
+#[derive(Debug, Default)]
+pub(crate) struct RoomHolders(Mutex<HolderTable>);
+
+#[derive(Debug, Default)]
+struct HolderTable {
+    outboxes: BTreeMap<u64, Weak<Outbox>>,
+    last_id: u64,
+    searched: Instant,
+}
+
+/// An entry of [`RoomHolders`], which is removed when this is dropped.
+#[derive(Debug)]
+pub(crate) struct RoomHolder {
+    id: u64,
+    outbox: Weak<Outbox>,
+    table: Arc<RoomHolders>,
+}
+
+impl RoomHolders {
+    /// Records that a call has taken room.
+    pub(crate) fn add(self: &Arc<Self>, outbox: &Arc<Outbox>) -> RoomHolder {
+        let mut table = self.0.lock();
+        table.last_id += 1;
+        let id = table.last_id;
+        table.outboxes.insert(id, Arc::downgrade(outbox));
+        RoomHolder { id, outbox: Arc::downgrade(outbox), table: Arc::clone(self) }
+    }
+
+    /// Closes the connections that hold room and have stalled.
+    pub(crate) fn evict_stalled(&self) {
+        let (now, mut table) = (clock::now(), self.0.lock());
+        if now.since(table.searched) < SEARCH_INTERVAL {
+            return;
+        }
+        table.searched = now;
+        let outboxes: Vec<_> = table.outboxes.values().cloned().collect();
+        // Dropping the last reference to an outbox drops its rooms, which takes this lock.
+        drop(table);
+        for outbox in outboxes.iter().filter_map(Weak::upgrade) {
+            outbox.disconnect_if_stalled(STALL_UNDER_PRESSURE);
+        }
+    }
+}
+
+impl RoomHolder {
+    /// Returns the outbox of the call, unless the call is over.
+    pub(crate) fn outbox(&self) -> Option<Arc<Outbox>> {
+        self.outbox.upgrade()
+    }
+}
+
+impl Drop for RoomHolder {
+    fn drop(&mut self) {
+        self.table.0.lock().outboxes.remove(&self.id);
+    }
+}

@@ -1,0 +1,79 @@
+//! Responses that are measured and encoded page by page from a snapshot.
+
+use bytes::Bytes;
+use prost::Message;
+use quorate_consensus::time::Instant;
+use quorate_proto::memcomparable;
+use quorate_store::core::command::put_all;
+use quorate_store::core::serving::{
+    ClientRequest, MAX_STREAMED_BYTES, Measurement, PagedRead, ReadStep, RequestFailure,
+    RequestOutput,
+};
+use quorate_store::core::{Effort, RegionError};
+use quorate_wire::kvrpcpb::{Context, KvPair, RawScanRequest, RawScanResponse};
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+
+use super::world::{World, child, context, region, stamp};
+
+const ROWS: usize = 2_500;
+
+/// Returns a led region with rows for several pages, under keys that both API versions can read.
+fn world() -> World {
+    let mut world = World::new(vec![region(1, "", "")]);
+    let keys: Vec<_> =
+        (0..ROWS).map(|at| memcomparable::encode(format!("r{at:05}").as_bytes())).collect();
+    let pairs: Vec<_> = keys.iter().map(|key| (key, key)).collect();
+    world.apply(1, put_all(stamp(&world.region(1), 0), &pairs).unwrap());
+    world.lead(1);
+    world.local(1).view().grant(Instant::from_millis(1_400), Instant::from_millis(1_300));
+    world
+}
+
+/// Returns a scan of all rows as a paged read, and what it finds in one piece.
+fn scan(world: &World, api_version: u32, reverse: bool) -> (PagedRead, Vec<KvPair>) {
+    let context = Some(Context { api_version, ..context(&world.region(1)) });
+    let ask = RawScanRequest { context, limit: u32::MAX, reverse, ..Default::default() };
+    let Some((_, Ok(ClientRequest::Read(read)))) = ClientRequest::parse(Asked::RawScan(ask)) else {
+        panic!("not a read");
+    };
+    let reads = world.reads();
+    let ReadStep::Look(pass) = read.next(&reads, Instant::from_millis(1_000)) else { panic!() };
+    let Ok(RequestOutput::Pairs(whole)) = read.look(&reads, &pass, Effort::Whole) else { panic!() };
+    assert_eq!(whole.len(), ROWS);
+    (read.paged(&reads, &pass).unwrap(), whole)
+}
+
+#[test]
+fn pages_add_up_to_the_response_at_the_time_of_the_snapshot() {
+    for (api_version, reverse) in [(0, false), (0, true), (2, false), (2, true)] {
+        let mut world = world();
+        let (paged, whole) = scan(&world, api_version, reverse);
+        world.put(1, "before", "the first pass");
+        let Measurement::Size(size) = paged.measure(&world.reads(), MAX_STREAMED_BYTES) else {
+            panic!()
+        };
+        world.put(1, "between", "the passes");
+        let mut pages: Vec<Bytes> = Vec::new();
+        let keep = &mut |page| {
+            pages.push(page);
+            true
+        };
+        paged.encode(keep).unwrap();
+        assert_eq!((pages.len(), pages.concat().len()), (3, size.bytes));
+        assert_eq!(pages.iter().map(Bytes::len).max(), Some(size.largest_page));
+        assert!(RawScanResponse::decode(&pages.concat()[..]).unwrap().kvs == whole);
+    }
+}
+
+#[test]
+fn the_first_pass_refuses_an_oversized_response_and_a_changed_region() {
+    let mut world = world();
+    let (paged, _) = scan(&world, 0, false);
+    let refusal = |world: &World, limit| match paged.measure(&world.reads(), limit) {
+        Measurement::Answer(Err(RequestFailure::Region(error))) => error,
+        other => panic!("{other:?}"),
+    };
+    assert!(matches!(refusal(&world, 1_000), RegionError::AnswerTooLarge { limit: 1_000, .. }));
+    world.split(1, vec![child(3, "r01")]);
+    assert!(matches!(refusal(&world, MAX_STREAMED_BYTES), RegionError::EpochNotMatch { .. }));
+}

@@ -1,0 +1,123 @@
+//! Calls that one store relays to another keep the role of their client.
+
+use futures::StreamExt as _;
+use quorate_proto::wire::kvrpcpb::{Context, RawGetRequest, RawPutRequest, RawScanRequest};
+use quorate_proto::wire::tikvpb::BatchCommandsRequest;
+use quorate_proto::wire::tikvpb::batch_commands_request::{Request, request::Cmd as Asked};
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_proto::wire::tikvpb::tikv_client::TikvClient;
+use quorate_tests::process::ClusterPermit;
+use tonic::Code;
+
+use super::*;
+
+const HOST: &str = "tikv-forwarded-host";
+const CALLER: &str = "quorate-forwarded-for";
+
+fn with<T>(metadata: &[(&'static str, &str)], message: T) -> tonic::Request<T> {
+    let mut request = tonic::Request::new(message);
+    for (name, value) in metadata {
+        request.metadata_mut().insert(*name, value.parse().unwrap());
+    }
+    request
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_forwards_to_stores_only_and_with_the_callers_role() {
+    let _permit = tokio::task::spawn_blocking(ClusterPermit::take).await.unwrap();
+    let folder = tempfile::tempdir().unwrap();
+    let (home, certs) = (folder.path(), &folder.path().join("certs"));
+    make_certificates(home);
+    quorate(home, "cert client shop").with_code(0);
+    let flags = ["--id=1", "--initial-stores=1", "--replicas=1"].map(String::from).to_vec();
+    let mut member = TestProcess::new(home, "placement", 1, flags);
+    let placement = member.address.clone();
+    member.replace_flag(&format!("--members=1={placement}"));
+    let store =
+        |number| TestProcess::new(home, "store", number, vec![format!("--placement={placement}")]);
+    let (mut target, mut relay) = (store(1), store(2));
+    for process in [&mut member, &mut target, &mut relay] {
+        give_certificates(process, certs);
+    }
+    let ready = |it: &TestProcess| {
+        shows("200 OK", || https(&dialer(certs, "admin"), &it.status_address, "/ready"))
+    };
+    let tls = "--tls-ca=certs/ca.crt --tls-cert=certs/admin.crt --tls-key=certs/admin.key";
+    let run = |line: &str| {
+        drop(quorate(home, &format!("{line} --placement={placement} {tls}")).with_code(0))
+    };
+    member.start();
+    target.start();
+    ready(&target);
+    // The relay joins later and stays empty.
+    run("scheduler pause balance-region");
+    relay.start();
+    ready(&relay);
+    let admin = connect(dialer(certs, "admin"), std::slice::from_ref(&placement)).await;
+    admin.put("bank/1", "secret").await.unwrap();
+    for key in ["shop/1", "shop/2", "shop/3"] {
+        admin.put(key, vec![7; 2 << 20]).await.unwrap();
+    }
+    run("role grant admin=admin shop=write:shop/");
+    let region = admin.placement().get_region("shop/").await.unwrap().region;
+    let context = Some(Context {
+        region_id: region.id.0,
+        region_epoch: Some(region.epoch.into()),
+        peer: Some(region.peers[0].into()),
+        ..Context::default()
+    });
+    let get = |key: &'static str| RawGetRequest { context, key: key.into(), ..Default::default() };
+    let put = |key: &'static str| RawPutRequest {
+        context,
+        key: key.into(),
+        value: "v".into(),
+        ..Default::default()
+    };
+    let channel = dialer(certs, "shop").dial(&relay.address).await.unwrap();
+    let mut shop = TikvClient::new(channel).max_decoding_message_size(usize::MAX);
+    let onward = [(HOST, target.address.as_str())];
+
+    let written = shop.raw_put(with(&onward, put("shop/4"))).await.unwrap().into_inner();
+    assert_eq!(written, Default::default());
+    assert_eq!(admin.get("shop/4").await, Ok(Some("v".into())));
+    for local in [&[][..], &[(HOST, "")], &[(HOST, relay.address.as_str())]] {
+        let response = shop.raw_get(with(local, get("shop/4"))).await.unwrap().into_inner();
+        assert!(response.region_error.unwrap().store_not_match.is_some(), "{local:?}");
+    }
+    let (start_key, end_key) = ("shop/".into(), "shop0".into());
+    let scan = RawScanRequest { context, start_key, end_key, limit: 10, ..Default::default() };
+    let scanned = shop.raw_scan(with(&onward, scan)).await.unwrap().into_inner();
+    assert_eq!(scanned.kvs.iter().map(|row| row.value.len()).sum::<usize>(), (6 << 20) + 1);
+    let denied = shop.raw_put(with(&onward, put("bank/1"))).await.unwrap().into_inner();
+    assert!(format!("{denied:?}").contains("lacks the role write"), "{denied:?}");
+
+    // A stream is authorized request by request, by the rules of that moment.
+    let (sender, messages) = futures::channel::mpsc::unbounded();
+    let mut stream = shop.batch_commands(with(&onward, messages)).await.unwrap().into_inner();
+    let mut ask = async |key| {
+        let requests = vec![Request { cmd: Some(Asked::RawGet(get(key))) }];
+        sender.unbounded_send(BatchCommandsRequest { requests, request_ids: vec![1] }).unwrap();
+        let response = stream.next().await.unwrap().unwrap().responses.remove(0).cmd;
+        let Some(Response::RawGet(response)) = response else { panic!("{response:?}") };
+        format!("{response:?}")
+    };
+    assert!(ask("shop/4").await.contains("value: b\"v\""));
+    assert!(ask("bank/1").await.contains("lacks the role read"));
+    run("role revoke shop=write:shop/");
+    assert!(ask("shop/4").await.contains("lacks the role read"));
+
+    // Placement is reachable and has a node's certificate, but it is no store.
+    let admin_name = r#"{"client":["admin"]}"#;
+    for (metadata, code) in [
+        (&[(HOST, placement.as_str())][..], Code::FailedPrecondition),
+        (&[(CALLER, admin_name)], Code::PermissionDenied),
+        (&[(CALLER, admin_name), onward[0]], Code::InvalidArgument),
+    ] {
+        let status = shop.raw_get(with(metadata, get("bank/1"))).await.unwrap_err();
+        assert_eq!(status.code(), code, "{status}");
+    }
+
+    target.kill();
+    let status = shop.raw_get(with(&onward, get("shop/4"))).await.unwrap_err();
+    assert_eq!(status.code(), Code::Unavailable, "{status}");
+}
