@@ -16,6 +16,8 @@ QUORATE="$QUORATE_ROOT/quorate"
 
 # shellcheck source=scripts/rocksdb-lib.sh
 . "$QUORATE_ROOT/scripts/rocksdb-lib.sh"
+# shellcheck source=scripts/compat-lib.sh
+. "$QUORATE_ROOT/scripts/compat-lib.sh"
 
 # An option that takes a value has one. $1: the option, $2: how many arguments are left, with it.
 needs_value() {
@@ -111,8 +113,9 @@ lint() {
     done
     command -v shellcheck >/dev/null || install_packages "ShellCheck" shellcheck
     cargo fmt --all --check
-    shellcheck --external-sources scripts/{cargo,check,lib,licences,rocksdb-lib,test}.sh
+    shellcheck --external-sources scripts/{cargo,check,compat,compat-lib,lib,licences,rocksdb-lib,test}.sh
     scripts/licences.sh
+    lint_compat
     cargo clippy --locked --workspace --all-targets -- -D warnings
 }
 

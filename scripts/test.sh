@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Every check and every test: format, lints, unit and core tests in the dev profile, then seed sweeps,
-# process tests and JuiceFS on the release build. Installs what is missing.
+# process tests and TiKV's clients on the release build. Installs what is missing.
 # With arguments, runs `cargo test --workspace` with them instead of all tests.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
@@ -24,5 +24,5 @@ fi
 status=0
 cargo test --locked --workspace --exclude quorate-tests --no-fail-fast || status=$?
 cargo test --locked --release -p quorate-tests --no-fail-fast || status=$?
-scripts/compat.sh juicefs || status=$?
+scripts/compat.sh --quick || status=$?
 exit "$status"

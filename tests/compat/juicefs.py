@@ -3,8 +3,10 @@
 A volume is formatted, a tree of files written and read back over WebDAV while the regions of its metadata
 split and a store is killed; then renamed, removed, checked, dumped and destroyed, by JuiceFS's own commands.
 
-Arguments: the program `juicefs`, addresses of placement, the program `quorate`, the pid of a store that may
-be killed, a folder for everything else. Everything listens and is called on 127.0.0.1 alone.
+With COMPAT_JUICEFS_DATA set, the contents of the files are in the cluster too, as raw keys.
+
+Arguments: the program `juicefs`, addresses of placement, the program `quorate`, a folder for everything
+else. Everything listens and is called on 127.0.0.1 alone.
 """
 
 import hashlib
@@ -12,17 +14,19 @@ import http.client
 import itertools
 import json
 import os
-import signal
 import socket
 import subprocess
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor, as_completed
 
-JUICEFS, ENDPOINTS, PROGRAM, VICTIM, WORK = sys.argv[1], sys.argv[2], sys.argv[3], int(sys.argv[4]), sys.argv[5]
+from harness import kill_leader, memcomparable, refuse_recurring_warnings
+
+JUICEFS, ENDPOINTS, PROGRAM, WORK = sys.argv[1:5]
+DATA = "COMPAT_JUICEFS_DATA" in os.environ
 PREFIX, VOLUME = "juicefs", "compat"
-# A sixth argument has the options of the address, such as those of TLS.
-META = "?".join([f"tikv://{ENDPOINTS}/{PREFIX}", *sys.argv[6:]])
+# A fifth argument has the options of the address, such as those of TLS.
+META = "?".join([f"tikv://{ENDPOINTS}/{PREFIX}", *sys.argv[5:]])
 FOLDERS = ["photos", "texts", "texts/drafts"]
 FILES = 40  # in each folder
 # How long the server may take to start.
@@ -89,13 +93,10 @@ def expect(status, method, path, body=None, headers=None):
 def content(path):
     """Different bytes and sizes for every file, the same each time."""
     seed = hashlib.sha256(path.encode()).digest()
+    # More than 16 MiB in all, which fsck and gc list in one scan.
+    if DATA and path.startswith("texts/00"):
+        return seed * (1 << 16)
     return seed * (1 + seed[0] * seed[1] // 16)
-
-
-def memcomparable(key):
-    """The form in which transactional keys lie in regions."""
-    groups = [key[at : at + 8] for at in range(0, len(key) + 1, 8)]
-    return b"".join(group.ljust(8, b"\0") + bytes([0xFF - (8 - len(group))]) for group in groups)
 
 
 def split(*keys):
@@ -114,14 +115,15 @@ ENVIRONMENT = {**os.environ, "HOME": WORK}
 PORT, LOG = free_port(), os.path.join(WORK, "webdav.log")
 paths = [f"{folder}/{number:03}.dat" for folder in FOLDERS for number in range(FILES)]
 
-juicefs("format", "--storage", "file", "--bucket", os.path.join(WORK, "objects/"), "--trash-days", "0", META, VOLUME)
+storage, bucket = ("tikv", ENDPOINTS) if DATA else ("file", os.path.join(WORK, "objects/"))
+juicefs("format", "--storage", storage, "--bucket", bucket, "--trash-days", "0", META, VOLUME)
 uuid = json.loads(juicefs("--quiet", "status", META))["Setting"]["UUID"]
 step("formatted a volume")
 
 with open(LOG, "w", encoding="utf-8") as log:
     server = subprocess.Popen(
         [JUICEFS, "--no-agent", "--no-color", "webdav", "--no-usage-report", "--metrics", "127.0.0.1:0"]
-        + ["--cache-dir", os.path.join(WORK, "cache"), "--log", os.path.join(WORK, "juicefs.log")]
+        + ["--cache-dir", os.path.join(WORK, "cache"), "--cache-size", "0", "--log", os.path.join(WORK, "juicefs.log")]
         + [META, f"127.0.0.1:{PORT}"],
         stdout=log, stderr=log, env=ENVIRONMENT,
     )  # fmt: skip
@@ -170,7 +172,10 @@ try:
         written = write(paths[:half], lambda: split(b"A\x10", b"A\x40", b"C"))
         compare(written)
         step(f"{len(written)} files written while regions split; all read back")
-        written += write(paths[half:], lambda: os.kill(VICTIM, signal.SIGKILL))
+        with open(LOG, encoding="utf-8") as log:
+            refuse_recurring_warnings(log.read())
+        busy = [memcomparable(PREFIX.encode() + b"\xfd" + key) for key in (b"A\x01", b"C")]
+        written += write(paths[half:], lambda: kill_leader(*busy, VOLUME.encode() + b"/chunks/"))
         compare(written)
         step(f"{len(written)} in all while a store was killed; all read back")
 
@@ -214,4 +219,6 @@ juicefs("destroy", "--yes", "--force", META, uuid)
 done = subprocess.run([JUICEFS, "--no-agent", "status", META], capture_output=True, check=False, env=ENVIRONMENT)
 if done.returncode == 0 or b"not formatted" not in done.stderr:
     fail(f"the volume is not gone after it was destroyed: {done.stderr!r}")
+if DATA and (left := quorate("kv", "scan", "--prefix", f"{VOLUME}/", "--limit", "1")):
+    fail(f"objects are left after the volume was destroyed: {left[:200]}")
 step("destroyed")

@@ -3,18 +3,18 @@
 The wheel's scan is right within one region only, also against TiKV: so scans stay inside one, and
 what lies in many regions is read by batch_get.
 
-Arguments: addresses of placement, the program, the pid of a store that may be killed.
+Arguments: addresses of placement, the program.
 """
 
 import os
-import signal
 import subprocess
 import sys
 import time
 
+from harness import kill_leader
 from tikv_client import RawClient
 
-ENDPOINTS, PROGRAM, VICTIM = sys.argv[1].split(","), sys.argv[2], int(sys.argv[3])
+ENDPOINTS, PROGRAM = sys.argv[1].split(","), sys.argv[2]
 # How long reads and writes may fail after a store was killed; far longer than they should.
 PATIENCE = 30.0
 RECORDS = 3000
@@ -112,7 +112,7 @@ refused("limit", lambda: client.put(b"compat/large", b"v" * (8 * 1024 * 1024 + 1
 refused("empty key", lambda: client.put(b"", b"v"))
 step("what is over a limit is refused in words")
 
-os.kill(VICTIM, signal.SIGKILL)
+kill_leader(b"compat/after/", b"compat/many/02000")
 for number in range(200):
     eventually(lambda number=number: client.put(b"compat/after/%03d" % number, b"%d" % number))
 after = {b"compat/after/%03d" % n: b"%d" % n for n in range(200)}

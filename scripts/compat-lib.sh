@@ -1,0 +1,62 @@
+# shellcheck shell=bash
+# Toolchains for the programs in tests/compat, and their linters. Sourced by lib.sh.
+
+COMPAT_VENV="$QUORATE_CACHE/compat-venv"
+
+# Installs version $2 of the PyPI package $1 into COMPAT_VENV, unless it is there.
+pip_install() {
+    if [ ! -x "$COMPAT_VENV/bin/pip" ]; then
+        python3 -c 'import ensurepip, venv' >/dev/null 2>&1 || install_packages "Python with venv" python3-venv
+        python3 -m venv "$COMPAT_VENV"
+    fi
+    if ! compgen -G "$COMPAT_VENV/lib/*/site-packages/${1//-/_}-$2.dist-info" >/dev/null; then
+        say "fetching $1 $2 from PyPI"
+        "$COMPAT_VENV/bin/pip" install --quiet --disable-pip-version-check "$1==$2"
+    fi
+}
+
+# Succeeds if `go` is recent enough for the module, or can switch to a toolchain that is.
+have_go() {
+    (cd "$QUORATE_ROOT/tests/compat/go" && go list -m) >/dev/null 2>&1
+}
+
+# Puts a suitable Go on the PATH: the installed one, conda-forge's, or Debian's.
+set_up_go() {
+    have_go && return
+    local wanted conda prefix="$QUORATE_CACHE/go"
+    wanted="$(sed -n 's/^go //p' "$QUORATE_ROOT/tests/compat/go/go.mod")"
+    unset GOROOT
+    export PATH="$prefix/bin:$PATH"
+    have_go && return
+    if conda="$(type -P micromamba || type -P mamba || type -P conda)"; then
+        say "fetching Go from conda-forge"
+        rm -rf "$prefix"
+        "$conda" create --yes --quiet --prefix "$prefix" --override-channels --channel conda-forge \
+            "go-nocgo>=$wanted" >&2 || true
+    elif command -v apt-get >/dev/null; then
+        # From version 1.21 on, Go downloads the toolchain that a module asks for.
+        install_packages "Go" golang-go
+        export GOTOOLCHAIN=auto
+    fi
+    hash -r
+    have_go || fail "Go $wanted or newer is missing: install it, or micromamba, and run this again"
+}
+
+set_up_java() {
+    command -v javac >/dev/null || install_packages "a JDK" default-jdk-headless
+    command -v mvn >/dev/null || install_packages "Maven" maven
+}
+
+# Checks the format of the Go and Python programs, and runs their linters.
+lint_compat() {
+    set_up_go
+    pip_install ruff 0.17.8
+    (
+        cd "$QUORATE_ROOT/tests/compat/go" || exit
+        unformatted="$("$(go env GOROOT)/bin/gofmt" -l .)"
+        [ -z "$unformatted" ] || fail "run gofmt -w in tests/compat/go: $unformatted"
+        go vet ./...
+    )
+    "$COMPAT_VENV/bin/ruff" check --quiet --no-cache "$QUORATE_ROOT/tests/compat"
+    "$COMPAT_VENV/bin/ruff" format --quiet --no-cache --diff "$QUORATE_ROOT/tests/compat"
+}
