@@ -1,7 +1,7 @@
-//! What stores and members say of their machines, as the leader has heard it.
+//! Host conditions and incidents that stores and placement members report to the leader.
 //!
-//! Soft: a process repeats its conditions for as long as they hold. An incident becomes an event once in
-//! a term; one whose answer is lost in a failover may be told twice.
+//! This is soft state: a process repeats its conditions for as long as they hold. An incident
+//! becomes an event once per term; if the response is lost in a failover, it may be recorded twice.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,30 +14,30 @@ use quorate_proto::wire::placement::{Condition, ConditionReport, Incident};
 
 use super::events::{News, Severity};
 
-/// A condition that is not repeated for so long has ended with its process.
+/// A condition expires if it is not repeated within this time; its process is assumed stopped.
 const EXPIRY: Duration = Duration::from_secs(10);
-/// Conditions of one process; a newer one may know more than this program.
+/// Maximum conditions per process. A newer binary may report kinds that this one does not know.
 const MAX_CONDITIONS: usize = 16;
-/// Characters of a kind.
+/// Maximum length of a kind, in characters.
 const KIND_CHARS: usize = 64;
-/// Characters of a text.
+/// Maximum length of a message, in characters.
 const TEXT_CHARS: usize = 1_024;
 
-/// See the module. One entry for each process of the cluster, at most.
+/// The latest reported conditions, with at most one entry per process in the cluster.
 #[derive(Debug, Default)]
 pub struct ClusterConditions(BTreeMap<(bool, u64), ProcessConditions>);
 
 #[derive(Debug, Default)]
 struct ProcessConditions {
     incarnation: u64,
-    /// The number of the last incident.
+    /// The number of the last incident recorded as an event.
     told: u64,
     at: Instant,
     conditions: Vec<Condition>,
 }
 
 impl ClusterConditions {
-    /// Takes in a report of the process of that name. Returns what is new.
+    /// Records a report from the named process. Returns an event for each new incident.
     pub fn reported(
         &mut self,
         process: &str,
@@ -66,7 +66,7 @@ impl ClusterConditions {
         news
     }
 
-    /// All that hold, those of stores first.
+    /// Returns all unexpired conditions, those of stores first.
     pub fn holding(&self, now: Instant) -> Vec<Condition> {
         let recent = self.0.values().filter(|known| now.since(known.at) < EXPIRY);
         recent.flat_map(|known| known.conditions.iter().cloned()).collect()
@@ -83,7 +83,7 @@ fn event(process: &str, incident: &Incident, now_ms: u64) -> News {
     News::new(severity, &one_line(&incident.kind, KIND_CHARS), text, now_ms)
 }
 
-/// The words of an error may hold a path, with anything in it.
+/// Truncates `text` and replaces control characters: an error may contain an arbitrary path.
 fn one_line(text: &str, most: usize) -> String {
     text.chars().take(most).map(|c| if c.is_control() { ' ' } else { c }).collect()
 }

@@ -1,11 +1,11 @@
-//! Who waits for whose lock, over all stores.
+//! The cluster-wide deadlock detector for pessimistic transactions.
 //!
-//! Transactions that lock keys ahead wait for each other, and some may do so in a circle. Stores tell of each
-//! wait that lasts, again and again while it does, and whoever closes a circle hears so and gives up. Nothing of
-//! it is replicated: a new leader knows all waits after one round.
+//! Stores report each long lock wait, and repeat the report while the wait lasts. If a wait closes
+//! a cycle in the wait-for graph, the response tells that waiter to abort. The graph is not
+//! replicated: a new leader rebuilds it from one round of reports.
 //!
-//! A wait that is over counts until its time runs out. So a transaction that lets go of a lock and then waits for
-//! whoever got it may be told to give up for nothing; it is run again.
+//! A finished wait stays in the graph until it expires. A transaction that releases a lock and then
+//! waits for the lock's next holder may therefore be aborted spuriously; it is then retried.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,18 +14,18 @@ use bytes::Bytes;
 use quorate_consensus::time::Instant;
 use quorate_proto::wire::placement::LockWait;
 
-/// How long a wait counts. Stores tell of it more than twice as often.
+/// Time to live of a wait. Stores repeat their report more than twice within it.
 const COUNTS: Duration = Duration::from_millis(600);
-/// Waits that are known at once; of others nothing is known.
+/// Maximum number of tracked waits. Further waits are ignored.
 const MOST: usize = 65_536;
 
-/// See the module. By waiter and holder: the key, and until when it counts.
+/// The wait-for graph. Maps (waiter, holder) to the key and the expiry time.
 #[derive(Debug, Default)]
 pub struct Deadlocks(BTreeMap<(u64, u64), (Bytes, Instant)>);
 
 impl Deadlocks {
-    /// Somebody waits. Returns how the one he waits for waits for him, if that is so; then his own wait is
-    /// forgotten.
+    /// Records a wait. If it would close a cycle, drops it instead and returns the chain of waits
+    /// from its holder to its waiter.
     pub fn wait(&mut self, wait: &LockWait, now: Instant) -> Vec<LockWait> {
         if self.0.len() >= MOST {
             self.0.retain(|_, (_, until)| *until > now);
@@ -40,7 +40,7 @@ impl Deadlocks {
         way
     }
 
-    /// Who waits for whom.
+    /// Returns all unexpired waits.
     pub fn known(&self, now: Instant) -> Vec<LockWait> {
         let waits = self.0.iter().filter(|(_, (_, until))| *until > now);
         let wait = |(&(waiter, holder), (key, _)): (&(u64, u64), &(Bytes, Instant))| LockWait {
@@ -51,9 +51,9 @@ impl Deadlocks {
         waits.map(wait).collect()
     }
 
-    /// How one waits for another, through any others.
+    /// Returns a chain of waits that leads from `from` to `to`; empty if there is none.
     fn way(&self, from: u64, to: u64, now: Instant) -> Vec<LockWait> {
-        // By which wait each was reached.
+        // The edge by which each transaction was reached.
         let mut reached: BTreeMap<u64, LockWait> = BTreeMap::new();
         let mut next = vec![from];
         while let Some(waiter) = next.pop() {
@@ -92,7 +92,7 @@ mod tests {
             assert_eq!(all.wait(&open, start).is_empty(), !closes, "{open:?}");
         }
         assert_eq!(all.wait(&wait(3, 1), start), [wait(1, 2), wait(2, 3)]);
-        assert!(all.wait(&wait(2, 3), start).is_empty(), "3 has given up");
+        assert!(all.wait(&wait(2, 3), start).is_empty(), "3 has aborted");
     }
 
     #[test]

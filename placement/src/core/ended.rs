@@ -1,40 +1,40 @@
-//! What became of operators, for those who ask and for the next leader of placement. Replicated, with
-//! the entries that end them.
+//! The replicated history of ended operators. Outcomes are replicated with the log entries that end
+//! the operators.
 //!
-//! The leader keeps the same few ([`Operators::ended`](super::operators::Operators::ended)) and
-//! begins with these; so `quorate operator list --ended` tells after a failover what it told before,
-//! and what has just failed is not tried again at once. Bounded: the last [`REMEMBERED`] are kept,
-//! and each is short (`EndedOperator::brief`).
+//! The leader keeps the same list ([`Operators::ended`](super::operators::Operators::ended)) and
+//! initializes it from this one. `quorate operator list --ended` therefore survives a failover, and
+//! an operator that has just failed is not retried immediately. The history is bounded: it keeps
+//! the last [`REMEMBERED`] entries, each truncated (`EndedOperator::brief`).
 
 use std::collections::BTreeMap;
 
 use super::operators::{EndedOperator, REMEMBERED};
 
-/// Most that go with one entry; more follow with the next.
+/// Maximum number of outcomes per log entry. The rest go in the next entry.
 pub const MAX_NOTES: usize = 64;
 
-/// See the module.
+/// The most recently ended operators, with their outcomes.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct EndedOperators {
-    /// By number: they count up in the order in which they came.
+    /// Keyed by a sequence number, assigned in order of arrival.
     kept: BTreeMap<u64, EndedOperator>,
 }
 
 impl EndedOperators {
-    /// One as it was stored.
+    /// Restores an entry from storage.
     pub(super) fn load(&mut self, number: u64, ended: EndedOperator) {
         self.kept.insert(number, ended);
     }
 
-    /// Takes in those that are not known. Returns them with their numbers, and the numbers of those
-    /// that are dropped.
+    /// Adds the outcomes that are not yet known. Returns the added entries with their sequence
+    /// numbers, and the sequence numbers of evicted entries.
     pub(super) fn take(
         &mut self,
         notes: Vec<EndedOperator>,
     ) -> (Vec<(u64, EndedOperator)>, Vec<u64>) {
         let mut added = Vec::new();
         for ended in notes {
-            // An entry that was proposed twice.
+            // The log entry was proposed twice.
             if self.has(ended.operator.id) {
                 continue;
             }
@@ -51,12 +51,12 @@ impl EndedOperators {
         (added, dropped)
     }
 
-    /// True where that operator is among them.
+    /// Returns whether the history contains the operator with this id.
     pub fn has(&self, operator: u64) -> bool {
         self.kept.values().rev().any(|ended| ended.operator.id == operator)
     }
 
-    /// Those that are kept, oldest first.
+    /// Iterates over the history, oldest first.
     pub fn iter(&self) -> impl Iterator<Item = &EndedOperator> {
         self.kept.values()
     }

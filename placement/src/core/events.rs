@@ -1,36 +1,36 @@
-//! What happened, for those who watch.
+//! The cluster event log.
 //!
-//! The leader of placement notes events, and they are replicated in batches with what it plans; so
-//! a failover keeps them. Each gets its number when it is applied: numbers grow by one and are
-//! never reused. A batch that is proposed twice is counted once.
+//! The placement leader records events and replicates them in batches with its plans, so they
+//! survive a failover. An event gets its sequence number when it is applied; numbers are
+//! consecutive and never reused. A batch that is proposed twice is deduplicated.
 //!
-//! Warnings and worse have a place of their own, so that a thousand moved leaders do not push out
-//! the one store that was lost.
+//! Warnings and critical events have their own retention limit, so that a thousand leader transfers
+//! do not evict the one event about a lost store.
 
 use std::collections::BTreeMap;
 
 use quorate_proto::{NodeId, RegionId, Term};
 
-/// Events that are kept of those that only inform.
+/// Number of informational events that are retained.
 pub const KEPT: usize = 2_000;
-/// Warnings and worse that are kept.
+/// Number of warnings and critical events that are retained.
 pub const KEPT_GRAVE: usize = 1_000;
-/// Events of one batch; more follow.
+/// Maximum number of events per batch. The rest go in later batches.
 pub const MAX_BATCH: usize = 256;
 
-/// How much it matters what happened.
+/// The severity of an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Severity {
-    /// As it should be.
+    /// Normal operation.
     Info,
-    /// Somebody should look.
+    /// Needs attention.
     Warning,
-    /// Somebody should look now.
+    /// Needs immediate attention.
     Critical,
 }
 
 impl Severity {
-    /// The word that people read.
+    /// Returns the user-visible name.
     pub const fn name(self) -> &'static str {
         match self {
             Severity::Info => "info",
@@ -40,41 +40,41 @@ impl Severity {
     }
 }
 
-/// Something that happened, not numbered yet.
+/// An event that has no sequence number yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct News {
     /// Placement time.
     pub at_ms: u64,
-    /// How much it matters.
+    /// The event's severity.
     pub severity: Severity,
-    /// `leader-lost`, `member-ready`, `store-down`…
+    /// The machine-readable kind, such as `leader-lost`, `member-ready` or `store-down`.
     pub kind: String,
-    /// In words.
+    /// The human-readable message.
     pub text: String,
-    /// Of which region; `r0` for none or placement's own group.
+    /// The affected region; `r0` for none or for the placement group.
     pub region: RegionId,
-    /// Of which store or member; 0 for none.
+    /// The affected store or member; 0 for none.
     pub node: NodeId,
 }
 
 impl News {
-    /// Of no region and no node.
+    /// Creates an event that has no region and no node.
     pub fn new(severity: Severity, kind: &str, text: String, at_ms: u64) -> Self {
         let kind = kind.to_owned();
         Self { at_ms, severity, kind, text, region: RegionId(0), node: NodeId(0) }
     }
 
-    /// The same, of a region.
+    /// Sets the affected region.
     pub fn of(self, region: RegionId) -> Self {
         Self { region, ..self }
     }
 
-    /// The same, of a store or a member.
+    /// Sets the affected store or member.
     pub fn about(self, node: impl Into<NodeId>) -> Self {
         Self { node: node.into(), ..self }
     }
 
-    /// True for a warning and worse.
+    /// Returns whether the event is a warning or critical.
     pub fn is_grave(&self) -> bool {
         match self.severity {
             Severity::Info => false,
@@ -83,47 +83,47 @@ impl News {
     }
 }
 
-/// Something that happened.
+/// An event in the replicated log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterEvent {
-    /// Grows by one.
+    /// The consecutive, cluster-wide sequence number.
     pub sequence: u64,
-    /// What.
+    /// The event's content.
     pub news: News,
-    /// Who noted it: the leader of this term…
+    /// The term of the leader that recorded the event.
     pub term: Term,
-    /// …as its so-many-th.
+    /// The event's number within that term.
     pub number: u64,
 }
 
-/// News of a leader, as proposed.
+/// A batch of events that a leader proposes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EventBatch {
     /// The leader's term.
     pub term: Term,
-    /// The number of the first one, counted from 1 in that term.
+    /// The number of the first event within the term, counted from 1.
     pub first: u64,
-    /// In order.
+    /// The events, in order.
     pub news: Vec<News>,
 }
 
-/// The kept events. Replicated.
+/// The retained events. Replicated.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct EventLog {
-    /// By number.
+    /// Keyed by sequence number.
     kept: BTreeMap<u64, ClusterEvent>,
-    /// The number of the last one.
+    /// The sequence number of the last event.
     last: u64,
 }
 
 impl EventLog {
-    /// An event as it was stored; called in order.
+    /// Restores an event from storage. Must be called in sequence order.
     pub(super) fn load(&mut self, event: ClusterEvent) {
         self.last = event.sequence;
         self.kept.insert(event.sequence, event);
     }
 
-    /// Takes a batch in. Returns the new events, and the numbers of those that are dropped.
+    /// Appends a batch. Returns the new events and the sequence numbers of evicted ones.
     pub(super) fn take(&mut self, batch: EventBatch) -> (Vec<ClusterEvent>, Vec<u64>) {
         let known = self.told_by(batch.term);
         let mut added = Vec::new();
@@ -149,7 +149,7 @@ impl EventLog {
         (added, dropped)
     }
 
-    /// Those after a number, oldest first; the last `limit` of them where that is not 0.
+    /// Returns the events after `sequence`, oldest first; only the last `limit` unless that is 0.
     pub fn after(&self, sequence: u64, limit: usize) -> Vec<ClusterEvent> {
         let later = self.kept.range(sequence.saturating_add(1)..).map(|(_, event)| event);
         let skip = match limit {
@@ -159,13 +159,13 @@ impl EventLog {
         later.skip(skip).cloned().collect()
     }
 
-    /// How many the leader of `term` has told, as far as the last event tells.
+    /// Returns how many events the leader of `term` has replicated, judging by the last event.
     pub fn told_by(&self, term: Term) -> u64 {
         let last = self.kept.last_key_value().map(|(_, last)| last);
         last.filter(|last| last.term == term).map_or(0, |last| last.number)
     }
 
-    /// The number of the last one; 0 without any.
+    /// Returns the sequence number of the last event, or 0 if there is none.
     pub fn last(&self) -> u64 {
         self.last
     }

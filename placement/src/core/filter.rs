@@ -1,12 +1,12 @@
-//! Why a store is not eligible, and which of the eligible ones is best.
+//! Store filters, and the selection of the best store for a replica.
 //!
-//! Filters come in two kinds. Those of the **store** alone: its state, its disk, its limits. And
-//! those of the **region** on it: it has a replica already, the rules do not want one there, the
-//! replicas would stand closer together. Each says why in words, so that a checker which finds no
-//! store can tell what to change.
+//! There are two kinds of filter. **Store** filters check a store's state, disk and limits.
+//! **Region** filters check the store against one region: it already has a replica, the placement
+//! rules allow none there, or the replicas would be less isolated. Each filter gives a readable
+//! reason, so that a checker that finds no store can report what to change.
 //!
-//! Where a replica is repaired, isolation only orders the stores that are left: three replicas in
-//! two zones are better than two in two. Where one is moved for balance, it may never get worse.
+//! For a repair, isolation only ranks the eligible stores: three replicas in two zones are better
+//! than two. A move for balance must never reduce isolation.
 
 use std::cmp::Reverse;
 use std::fmt;
@@ -20,56 +20,56 @@ use super::stores::StoreState;
 use super::tree::RegionStatus;
 use super::view::{ClusterView, StoreTally, StoreView};
 
-/// Why a store gets no replica, or gives none.
+/// The reason why a store cannot receive or give up a replica.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Filtered {
-    /// It is not up.
+    /// The store is not up.
     State(StoreState),
-    /// It has not told yet what it leads.
+    /// The store has not yet reported which regions it leads.
     Unheard,
-    /// It stops.
+    /// The store is shutting down.
     Stopping,
-    /// Too little of its disk is free.
+    /// The store is low on disk space.
     NearlyFull {
-        /// Bytes free.
+        /// Free bytes.
         available: u64,
-        /// Bytes in all.
+        /// Total bytes.
         capacity: u64,
     },
-    /// Its tokens for additions are spent.
+    /// The store has reached its rate limit for adding replicas.
     Additions {
-        /// Full regions a minute.
+        /// The limit, in full-size regions per minute.
         per_minute: f64,
     },
-    /// Its tokens for removals are spent.
+    /// The store has reached its rate limit for removing replicas.
     Removals {
-        /// Full regions a minute.
+        /// The limit, in full-size regions per minute.
         per_minute: f64,
     },
-    /// Too many snapshots are on their way to or from it.
+    /// The store has too many snapshot transfers in flight.
     Snapshots(u32),
-    /// Too many replicas are on their way to it.
+    /// Too many replicas are being added to the store.
     Arriving(usize),
-    /// A replica of the region has failed to join there.
+    /// A replica of the region recently failed to join on the store.
     Failed {
-        /// So often in a row.
+        /// Number of consecutive failures.
         times: u32,
-        /// It is not tried again for so many milliseconds.
+        /// Remaining backoff, in milliseconds.
         rests_ms: u64,
     },
-    /// It has a replica of the region.
+    /// The store already has a replica of the region.
     HasReplica,
-    /// The placement rules want no such replica there.
+    /// The placement rules allow no such replica on the store.
     Unwanted,
-    /// The replicas would stand closer together.
+    /// The replicas would be less isolated.
     Isolation {
-        /// On this level.
+        /// The isolation level that would get worse.
         level: String,
     },
 }
 
 impl Filtered {
-    /// True for what stays so until somebody changes it.
+    /// Returns whether the reason persists until an administrator changes something.
     pub(crate) fn lasts(&self) -> bool {
         match self {
             Filtered::NearlyFull { .. }
@@ -87,7 +87,8 @@ impl Filtered {
         }
     }
 
-    /// True for what passes by itself within minutes, so that waiting is better than a worse place.
+    /// Returns whether the reason clears by itself within minutes, so that waiting is better than
+    /// choosing a worse store.
     pub(super) fn passes(&self) -> bool {
         match self {
             Filtered::Additions { .. }
@@ -110,34 +111,34 @@ impl fmt::Display for Filtered {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Filtered::State(state) => write!(f, "is {}", state.name()),
-            Filtered::Unheard => f.write_str("has not told yet what it leads"),
+            Filtered::Unheard => f.write_str("has not yet reported the regions it leads"),
             Filtered::Stopping => f.write_str("is stopping"),
             Filtered::NearlyFull { available, capacity } => {
                 let mib = |bytes: &u64| bytes / (1024 * 1024);
                 write!(f, "has {} of {} MiB free", mib(available), mib(capacity))
             }
             Filtered::Additions { per_minute } => {
-                write!(f, "has got its {per_minute} full regions a minute")
+                write!(f, "has reached its add limit of {per_minute} full regions a minute")
             }
             Filtered::Removals { per_minute } => {
-                write!(f, "has given its {per_minute} full regions a minute")
+                write!(f, "has reached its remove limit of {per_minute} full regions a minute")
             }
             Filtered::Snapshots(count) => write!(f, "is busy with {count} snapshots"),
-            Filtered::Arriving(count) => write!(f, "has {count} replicas on their way to it"),
+            Filtered::Arriving(count) => write!(f, "has {count} incoming replicas"),
             Filtered::Failed { times, rests_ms } => {
                 let seconds = rests_ms.div_ceil(1_000);
-                write!(f, "could not take a replica of it {times} times, rests for {seconds} s")
+                write!(f, "failed to add this replica {times} times, next retry in {seconds} s")
             }
             Filtered::HasReplica => f.write_str("has a replica already"),
-            Filtered::Unwanted => f.write_str("is not where the placement rules want a replica"),
+            Filtered::Unwanted => f.write_str("does not match the placement rules"),
             Filtered::Isolation { level } => {
-                write!(f, "stands closer to the other replicas by {level}")
+                write!(f, "would reduce replica isolation by {level}")
             }
         }
     }
 }
 
-/// Stores and why each is not eligible, as one sentence for people.
+/// Formats the filtered stores and their reasons as one readable sentence.
 pub fn in_words(filtered: &[(StoreId, Filtered)]) -> String {
     if filtered.is_empty() {
         return "there is no other store".to_owned();
@@ -145,7 +146,7 @@ pub fn in_words(filtered: &[(StoreId, Filtered)]) -> String {
     filtered.iter().map(|(store, why)| format!("{store} {why}")).collect::<Vec<_>>().join(", ")
 }
 
-/// Why no replica of that size may go to a store.
+/// Returns why a store cannot receive a replica of `bytes` bytes, if it cannot.
 pub fn cannot_get(
     view: &ClusterView,
     store: &StoreView,
@@ -163,7 +164,7 @@ pub fn cannot_get(
     }
     let (capacity, available) = (store.stats.capacity_bytes, store.stats.available_bytes);
     let reserve = (capacity as f64 * view.policy.min_free) as u64;
-    // A store that does not tell its capacity is not full.
+    // A store that reports no capacity is not considered full.
     if store.stats.disk_full || (capacity > 0 && available < reserve.saturating_add(bytes)) {
         return Some(Filtered::NearlyFull { available, capacity });
     }
@@ -179,7 +180,7 @@ pub fn cannot_get(
     None
 }
 
-/// Why no replica may leave a store for balance.
+/// Returns why no replica may be moved off a store for balance, if none may.
 pub fn cannot_give(view: &ClusterView, store: &StoreView, tally: &StoreTally) -> Option<Filtered> {
     if store.state != StoreState::Up {
         Some(Filtered::State(store.state))
@@ -194,8 +195,8 @@ pub fn cannot_give(view: &ClusterView, store: &StoreView, tally: &StoreTally) ->
     }
 }
 
-/// Why a store may not hold a replica in that role, whatever state it is in, or could not take one
-/// lately. `replacing` goes.
+/// Returns why a store cannot hold a replica of the region in `role`, regardless of the store's
+/// state. A recent failure to join counts. The replica on `replacing` is treated as removed.
 pub fn cannot_hold(
     view: &ClusterView,
     info: &RegionStatus,
@@ -213,7 +214,8 @@ pub fn cannot_hold(
     (!wants(view.rules_of(info), role, others, store, view)).then_some(Filtered::Unwanted)
 }
 
-/// What a replica on `store` adds to the isolation of the others of its role, without `replacing`.
+/// Returns how isolated a replica on `store` is from the other replicas in `role`, ignoring the one
+/// on `replacing`.
 pub fn isolation_on(
     view: &ClusterView,
     info: &RegionStatus,
@@ -228,8 +230,7 @@ pub fn isolation_on(
     Isolation::of(&view.location(store), places)
 }
 
-/// Why a replica may not go from one store to another for balance: its group would stand closer
-/// together.
+/// Returns a reason if moving the replica from `from` to `to` would reduce the region's isolation.
 pub fn closer(
     view: &ClusterView,
     info: &RegionStatus,
@@ -242,15 +243,15 @@ pub fn closer(
     worse(view, &then, &now)
 }
 
-/// Why a replica may not stand as in `then`: that is worse than as in `now`.
+/// Returns a reason if the isolation `then` is worse than `now`.
 pub(super) fn worse(view: &ClusterView, then: &Isolation, now: &Isolation) -> Option<Filtered> {
     let level = then.worse_at(now)?;
     let level = view.policy.levels.names().get(level).cloned().unwrap_or_default();
     Some(Filtered::Isolation { level })
 }
 
-/// Why a store does not take a replica in that role now. What can never be comes first, so that people
-/// are told that.
+/// Returns why a store cannot take a replica in `role` now. Region filters are checked first, so
+/// that users see permanent reasons before transient ones.
 pub(super) fn hindrance(
     view: &ClusterView,
     info: &RegionStatus,
@@ -263,13 +264,12 @@ pub(super) fn hindrance(
         .or_else(|| cannot_get(view, there, &view.tallies.of(id), info.stats.bytes))
 }
 
-/// The best store for another voter of a region, or for one instead of the voter on `replacing`:
-/// the one that isolates the replicas most, then the one with the fewest replicas, then the one
-/// with the fewest bytes. Where a store that would isolate them more is only busy for the moment,
-/// none is eligible: the replica waits for it.
+/// Selects the best store for an additional voter, or for one that replaces the voter on
+/// `replacing`. Prefers the best isolation, then the fewest replicas, then the fewest bytes. If a
+/// store with better isolation is only temporarily busy, selects none, so that the replica waits.
 ///
 /// # Errors
-/// Why each other store is not eligible.
+/// If no store is eligible, returns the reason for each filtered store.
 pub fn select_target(
     view: &ClusterView,
     info: &RegionStatus,
@@ -278,10 +278,10 @@ pub fn select_target(
     select_target_for(view, info, RuleRole::Voters, replacing)
 }
 
-/// As [`select_target`], in either role.
+/// Like [`select_target`], for a voter or a learner.
 ///
 /// # Errors
-/// Why each other store is not eligible.
+/// If no store is eligible, returns the reason for each filtered store.
 pub fn select_target_for(
     view: &ClusterView,
     info: &RegionStatus,
@@ -313,11 +313,11 @@ pub fn select_target_for(
     best.map(|(.., store)| store).ok_or(filtered)
 }
 
-/// A voter that stands worse than it could, and where it would stand better. The sum over the
-/// group grows with each such move, so they end. `None` where nothing is better, or the better
-/// store is only busy for the moment.
+/// Returns the source and target store of a voter move that improves isolation. Each such move
+/// increases the region's total isolation, so the moves terminate. Returns `None` if no store is
+/// better, or if the better store is temporarily busy.
 ///
-/// Cheap for groups that stand as well as they can: checkers ask it of every region.
+/// This is cheap for a region whose isolation is already optimal: checkers call it for all regions.
 pub fn better_isolated(view: &ClusterView, info: &RegionStatus) -> Option<(StoreId, StoreId)> {
     let role = RuleRole::Voters;
     let mut best: Option<(Isolation, StoreId, StoreId)> = None;
@@ -338,9 +338,9 @@ pub fn better_isolated(view: &ClusterView, info: &RegionStatus) -> Option<(Store
     best.map(|(_, from, to)| (from, to))
 }
 
-/// The voter to give up where there are more than the rules want: one that no rule needs, on a
-/// store that is not up rather than on one that is, then the least isolated, then a follower, then
-/// the one on the store with the most replicas. `None` where none is too many.
+/// Selects the voter to remove if there are more than the rules require. Among the voters that no
+/// rule needs, prefers one on a store that is not up, then the least isolated, then a follower,
+/// then the one on the store with the most replicas. Returns `None` if there is no surplus.
 pub fn select_surplus(view: &ClusterView, info: &RegionStatus) -> Option<StoreId> {
     let rules = view.rules_of(info);
     if fit(rules, &info.region.peers, view).surplus.is_empty() {

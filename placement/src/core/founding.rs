@@ -1,14 +1,15 @@
-//! The very first start of a group of several members: told from the start of a member whose disk
-//! was lost.
+//! Bootstrap of a multi-member placement group: distinguishes the first start from the restart of a
+//! member that lost its disk.
 //!
-//! A member with an empty folder must not vote before it knows that it never did. So it draws a
-//! number for its folder, writes that down, answers and asks the others, and begins only where
+//! A member with an empty data directory must not vote until it knows that it has never voted. It
+//! therefore picks a random id for its directory, persists it, and exchanges ids with the other
+//! members. It starts only if
 //!
-//! * each of the others waits as well: then nobody has begun, and it keeps all their numbers; or
-//! * one that has begun counted on this very folder.
+//! * all other members are waiting too: then none has started, and it records all their ids; or
+//! * a member that has started recorded this same directory id.
 //!
-//! One that has begun without this folder means that an earlier folder of this member may have
-//! voted: the member is refused. Whatever is not heard is waited for, and said.
+//! If a member has started without this id, an earlier directory of this member may have voted, and
+//! the start is refused. The member waits for unreachable members and reports them.
 
 use std::collections::BTreeMap;
 
@@ -18,24 +19,24 @@ use quorate_wire::placement_state::FoundingFolder;
 
 use super::command::PlacementMember;
 
-/// The folders of founding members, by member.
+/// The data directory id of each initial member.
 pub(crate) type Folders = BTreeMap<NodeId, u64>;
 
-/// What one of the others said, or why it said nothing.
+/// Another member's response, or the error from contacting it.
 pub(crate) type Heard = Result<FoundingResponse, String>;
 
-/// What follows from a round of asking.
+/// The outcome of one round of polling the other members.
 #[derive(Debug, PartialEq)]
 pub(crate) enum FoundingVerdict {
-    /// The group is founded with these folders, this one among them.
+    /// Start the group with these data directories, which include this member's.
     Begin(Folders),
-    /// This member is one of a group that was founded with another folder of its own.
+    /// Refuse to start: the given member reports that the group started without this directory.
     Refuse(PlacementMember),
-    /// Nobody knows yet.
+    /// Undecided; the string lists the members whose response is missing or unusable.
     Wait(String),
 }
 
-/// What a member of the group is while it asks.
+/// The identity of the member that polls the others.
 pub(crate) struct Asker {
     pub(crate) me: NodeId,
     pub(crate) folder: u64,
@@ -58,7 +59,7 @@ impl Asker {
             match answer.founded {
                 true if theirs.get(&self.me) == Some(&self.folder) => counted_on = Some(theirs),
                 true if answer.fingerprint != self.fingerprint => missing.push(format!(
-                    "{} ({}: a member of another group answers there)",
+                    "{} ({}: the address belongs to a member of another group)",
                     member.name, member.address
                 )),
                 true => return FoundingVerdict::Refuse(member.clone()),
@@ -69,7 +70,7 @@ impl Asker {
                 false => match theirs.get(&member.id) {
                     Some(folder) => _ = all.insert(member.id, *folder),
                     None => missing.push(format!(
-                        "{} ({}: placement-{} answers there)",
+                        "{} ({}: the address belongs to placement-{})",
                         member.name, member.address, answer.member_id
                     )),
                 },
@@ -87,7 +88,7 @@ fn read(folders: &[FoundingFolder]) -> Folders {
     folders.iter().map(|one| (NodeId(one.member_id), one.number)).collect()
 }
 
-/// What a member answers the others.
+/// Builds this member's response to another member's poll.
 pub(crate) fn response(
     me: NodeId,
     fingerprint: u64,

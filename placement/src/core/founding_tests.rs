@@ -1,4 +1,4 @@
-//! A first start is told from a lost disk by what the others say.
+//! Tests that the other members' responses distinguish a first start from a lost disk.
 
 use super::*;
 use quorate_proto::Role;
@@ -10,7 +10,7 @@ fn member(id: u64) -> PlacementMember {
     PlacementMember { id: NodeId(id), name, address, role: Role::Voter }
 }
 
-/// Member 1 with folder 11 of a group of three.
+/// Decides for member 1, with directory id 11, in a group of three.
 fn judge(second: Heard, third: Heard) -> FoundingVerdict {
     let asker = Asker { me: NodeId(1), folder: 11, fingerprint: LIST };
     asker.judge(&[(member(2), second), (member(3), third)])
@@ -29,7 +29,7 @@ fn founded(id: u64, all: &[(u64, u64)]) -> Heard {
 }
 
 fn silent() -> Heard {
-    Err("nobody answers".to_owned())
+    Err("no response".to_owned())
 }
 
 #[test]
@@ -37,14 +37,14 @@ fn a_group_is_founded_once_all_wait() {
     let all = folders(&[(1, 11), (2, 22), (3, 33)]);
     assert_eq!(judge(waits(2, 22), waits(3, 33)), FoundingVerdict::Begin(all));
     let FoundingVerdict::Wait(missing) = judge(waits(2, 22), silent()) else { panic!() };
-    assert_eq!(missing, "placement-3 (127.0.0.1:3: nobody answers)");
+    assert_eq!(missing, "placement-3 (127.0.0.1:3: no response)");
 }
 
 #[test]
 fn one_that_is_late_is_let_in_by_those_who_counted_on_its_folder() {
     let all = [(1, 11), (2, 22), (3, 33)];
     assert_eq!(judge(founded(2, &all), silent()), FoundingVerdict::Begin(folders(&all)));
-    // What the founded one knows counts, not what a third one says of itself.
+    // The started member's record wins over what the third member reports about itself.
     assert_eq!(judge(founded(2, &all), waits(3, 99)), FoundingVerdict::Begin(folders(&all)));
 }
 
@@ -54,9 +54,9 @@ fn a_member_that_lost_its_folder_never_begins_again() {
     for others in [silent(), waits(3, 33), founded(3, &all)] {
         assert_eq!(judge(founded(2, &all), others), FoundingVerdict::Refuse(member(2)));
     }
-    // One that knows nothing of the founding: it joined later, or an older version began it.
+    // A member without a bootstrap record: it joined later, or an older version bootstrapped it.
     assert_eq!(judge(founded(2, &[]), waits(3, 33)), FoundingVerdict::Refuse(member(2)));
-    // A bystander that has never begun is no proof: the one that is away may know better.
+    // A member that never started proves nothing: the unreachable one may have started.
     assert!(matches!(judge(silent(), waits(3, 33)), FoundingVerdict::Wait(_)));
 }
 
@@ -66,5 +66,5 @@ fn members_of_another_list_and_of_another_name_are_waited_for() {
     let FoundingVerdict::Wait(missing) = judge(other_list, waits(3, 33)) else { panic!() };
     assert!(missing.contains("another list"), "{missing}");
     let FoundingVerdict::Wait(missing) = judge(waits(3, 33), waits(3, 33)) else { panic!() };
-    assert!(missing.contains("placement-3 answers there"), "{missing}");
+    assert!(missing.contains("belongs to placement-3"), "{missing}");
 }

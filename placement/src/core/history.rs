@@ -1,8 +1,8 @@
-//! What was decided about a region, refused, or is waited for: the last few of each.
+//! The most recent scheduling decisions for each region, including refusals and waits.
 //!
-//! The leader's own. The next one begins with what is replicated anyway: the events of each region,
-//! the operators under way with their reasons, and the last that ended with what became of them.
-//! Verdicts on what stands in the way are soon made anew.
+//! The history is local to the leader. A new leader rebuilds it from replicated state: each
+//! region's events, the running operators with their reasons, and the outcomes of recently ended
+//! ones. Entries about what blocks a repair are soon recomputed.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -11,30 +11,30 @@ use quorate_proto::RegionId;
 use super::operators::{EndedOperator, Operator};
 use super::state::ClusterState;
 
-/// Decisions kept for a region.
+/// Maximum number of decisions per region.
 pub const KEPT_PER_REGION: usize = 16;
-/// Regions with decisions; the one that was silent for longest makes way.
+/// Maximum number of regions with a history. The least recently updated one is evicted.
 pub const MAX_REGIONS: usize = 4_096;
 
-/// A decision.
+/// A scheduling decision about one region.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Decision {
-    /// When it was made last, in placement time.
+    /// When it was last made, in placement time.
     pub at_ms: u64,
-    /// By which checker, scheduler or person.
+    /// The checker, scheduler or user that made it.
     pub by: String,
-    /// What, and why, in words.
+    /// A readable description, including the reason.
     pub what: String,
 }
 
-/// All decisions. See the module.
+/// The recent decisions, by region.
 #[derive(Clone, Debug, Default)]
 pub struct DecisionHistory {
     regions: BTreeMap<RegionId, VecDeque<Decision>>,
 }
 
 impl DecisionHistory {
-    /// What a former leader's decisions have left in the log.
+    /// Rebuilds the history from what previous leaders replicated.
     pub fn of_former(state: &ClusterState) -> Self {
         let events = state.events().after(0, 0).into_iter().map(|event| event.news);
         let told = events.map(|news| (news.at_ms, news.region, news.kind, news.text));
@@ -60,7 +60,7 @@ impl DecisionHistory {
         history
     }
 
-    /// Notes a decision; one like the last only renews its time.
+    /// Records a decision. A repeat of the last one only updates its time.
     pub fn note(&mut self, region: RegionId, by: &str, what: impl Into<String>, at_ms: u64) {
         let what = what.into();
         if !self.regions.contains_key(&region) && self.regions.len() >= MAX_REGIONS {
@@ -86,12 +86,12 @@ impl DecisionHistory {
         decisions.push_back(Decision { at_ms, by: by.to_owned(), what });
     }
 
-    /// A region's, oldest first.
+    /// Iterates over a region's decisions, oldest first.
     pub fn of(&self, region: RegionId) -> impl Iterator<Item = &Decision> {
         self.regions.get(&region).into_iter().flatten()
     }
 
-    /// The region is gone.
+    /// Drops the history of a region that no longer exists.
     pub fn forget(&mut self, region: RegionId) {
         self.regions.remove(&region);
     }

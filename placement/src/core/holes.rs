@@ -1,7 +1,7 @@
-//! Keys of no region that the leader knows, and for how long that has been so.
+//! Tracks holes: key ranges that no known region covers.
 //!
-//! A split leaves such a hole until its other half reports, and a new leader may find some among the saved
-//! routes. Only one that lasts is a trouble: no client finds a route to these keys.
+//! A split leaves a hole until the other half reports, and a new leader may find holes in the saved
+//! routes. Only a lasting hole is a problem, because clients cannot route to its keys.
 
 use std::time::Duration;
 
@@ -14,24 +14,25 @@ use super::tree::RegionTree;
 
 /// The kind of the condition that names the holes.
 pub const KEYS_WITHOUT_REGION: &str = "keys-without-region";
-/// A hole counts after so long: by then a store has reported to a new leader or is suspected, and a replica
-/// that hears no leader has told of its region.
+/// A hole is reported after this long. By then each store has reported to a new leader or is
+/// suspect, and each replica without a leader has reported its region.
 pub const HOLE_FOR_LONG: Duration = SUSPECT_AFTER;
-/// Most that the time between two looks counts for: a leader that did not run has heard no report.
+/// Maximum age that one scan adds to a hole: a leader that was paused received no reports.
 const LONGEST_STEP: Duration = Duration::from_secs(2);
-/// Most holes that are named.
+/// Maximum number of holes that the condition lists.
 const NAMED: usize = 3;
 
-/// See the module.
+/// The current holes in the region tree.
 #[derive(Debug, Default)]
 pub struct Holes {
-    /// In the order of their keys, with their ages.
+    /// The holes in key order, with their ages.
     open: Vec<(KeyRange, Duration)>,
     looked: Instant,
 }
 
 impl Holes {
-    /// The tree as it is now: linear in the number of regions. A hole that grew or shrank keeps its age.
+    /// Scans the tree, in time linear in the number of regions. A hole that grew or shrank keeps
+    /// its age.
     pub fn look(&mut self, tree: &RegionTree, now: Instant) {
         let step = now.since(std::mem::replace(&mut self.looked, now)).min(LONGEST_STEP);
         let before = std::mem::take(&mut self.open);
@@ -45,7 +46,7 @@ impl Holes {
         }
     }
 
-    /// What the status says of those that have lasted, as of the last look.
+    /// Returns the status condition for the lasting holes, as of the last scan.
     pub fn condition(&self) -> Option<Condition> {
         let mut lasting = self.open.iter().filter(|(_, age)| *age >= HOLE_FOR_LONG);
         let named: Vec<String> =
@@ -60,7 +61,7 @@ impl Holes {
         Some(Condition {
             kind: KEYS_WITHOUT_REGION.to_owned(),
             text: format!(
-                "knows no region for the keys {}{more}: start stores that are away, or see \
+                "knows no region for the keys {}{more}: start any stores that are down, or see \
                  `quorate recover plan`",
                 named.join(", ")
             ),

@@ -1,13 +1,13 @@
-//! Ids set aside for this leader.
+//! The range of ids reserved for this leader.
 //!
-//! The replicated state only knows the last id that was ever set aside. A leader takes a range of
-//! them and hands them out one by one; what is left of the range when it stops leading is never
-//! used. So an id is given once in the life of a cluster, whoever leads.
+//! The replicated state records only the last reserved id. A leader reserves a range and allocates
+//! from it locally; the remainder is never used after it steps down. An id is therefore unique over
+//! the life of the cluster, across leader changes.
 
-/// How many ids a leader sets aside at a time: a split takes four (a region, three peers).
+/// Number of ids that a leader reserves at a time. A split uses four (a region and three peers).
 pub const IDS_PER_ALLOCATION: u64 = 1_000;
 
-/// A range of ids that nobody else hands out.
+/// A range of ids that only this leader allocates.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct IdRange {
     next: u64,
@@ -15,13 +15,13 @@ pub struct IdRange {
 }
 
 impl IdRange {
-    /// The answer to an allocation.
+    /// Creates the range of `count` ids starting at `first`.
     pub fn new(first: u64, count: u64) -> Self {
         Self { next: first, left: count }
     }
 
-    /// Takes `count` ids and returns the first one, or nothing where fewer are left: set more
-    /// aside first.
+    /// Takes `count` ids and returns the first. Returns `None` if too few remain; the caller must
+    /// then reserve more.
     pub fn take(&mut self, count: u64) -> Option<u64> {
         if count > self.left {
             return None;
@@ -32,11 +32,11 @@ impl IdRange {
         Some(first)
     }
 
-    /// Goes on with another range where that one is larger. The rest of the smaller one is lost.
+    /// Switches to `range` if it has more ids left. The smaller range is discarded.
     pub fn refill(&mut self, range: IdRange) {
         let end = |range: &IdRange| range.next.saturating_add(range.left);
         let are_apart = end(self) <= range.next || end(&range) <= self.next;
-        assert!(are_apart, "ids are set aside twice: {self:?} and {range:?}");
+        assert!(are_apart, "ids were reserved twice: {self:?} and {range:?}");
         if range.left > self.left {
             *self = range;
         }

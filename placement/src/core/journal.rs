@@ -1,8 +1,8 @@
-//! What the leader has to write into the log: its plans and its news.
+//! Batches the leader's scheduling changes and events for proposal to the Raft log.
 //!
-//! One batch is on its way at a time. Nothing here waits for an answer: what is replicated is
-//! compared with what should be, so that a batch that got lost is simply made anew. News carry
-//! numbers, so that a batch that arrives twice is told once.
+//! One batch is in flight at a time. The journal never waits for a response: it compares the
+//! replicated state with the leader's, so a lost batch is simply rebuilt. Events are numbered, so a
+//! batch that is applied twice records them once.
 
 use std::collections::VecDeque;
 
@@ -15,32 +15,32 @@ use super::members::Lifecycles;
 use super::operators::{EndedOperator, Operator, Operators};
 use super::state::ClusterState;
 
-/// Most groups whose lifecycles one batch carries.
+/// Maximum number of groups whose lifecycles one batch carries.
 const GROUPS_PER_BATCH: usize = 512;
-/// A batch that shows no effect for so long is made anew, in milliseconds.
+/// A batch is rebuilt if it has not been applied within this many milliseconds.
 const PATIENCE_MS: u64 = 3_000;
-/// Most news that wait; beyond, the oldest are dropped.
+/// Maximum number of queued events. Beyond it, the oldest are dropped.
 const MAX_WAITING: usize = 8_192;
 
-/// See the module.
+/// The leader's queue of unreplicated events, and the batch in flight.
 #[derive(Debug)]
 pub struct Journal {
     term: Term,
-    /// Not replicated yet, in order.
+    /// The events that are not yet replicated, in order.
     news: VecDeque<News>,
-    /// The number of the first of them.
+    /// The number of the first queued event.
     first: u64,
-    /// The generation of plans that a batch was made at, and when.
+    /// The plan generation and the time at which the batch in flight was built.
     in_flight: Option<(u64, u64)>,
 }
 
 impl Journal {
-    /// For the leader of `term`.
+    /// Creates the journal for the leader of `term`.
     pub fn new(term: Term) -> Self {
         Self { term, news: VecDeque::new(), first: 1, in_flight: None }
     }
 
-    /// Something happened.
+    /// Queues an event for replication.
     pub fn tell(&mut self, news: News) {
         if self.news.len() == MAX_WAITING {
             self.news.pop_front();
@@ -49,12 +49,12 @@ impl Journal {
         self.news.push_back(news);
     }
 
-    /// The number of the last news in this term.
+    /// Returns the number of the last event in this term.
     pub fn last(&self) -> u64 {
         self.first + self.news.len() as u64 - 1
     }
 
-    /// What is to be proposed now, if there is anything and no batch is on its way.
+    /// Returns the next plan to propose, if anything changed and no batch is in flight.
     pub fn to_save(
         &mut self,
         state: &ClusterState,
@@ -94,14 +94,14 @@ impl Journal {
         Some(plan)
     }
 
-    /// The batch on its way was refused: another may be made at once.
+    /// Records that the batch in flight was rejected, so that another can be built at once.
     pub fn failed(&mut self) {
         self.in_flight = None;
     }
 }
 
-/// What became of operators and is not replicated yet, oldest first. The replicated list takes them
-/// in their order and keeps as many, so that those it lacks are the last ones.
+/// Returns the operator outcomes that are not yet replicated, oldest first. The replicated list has
+/// the same order and capacity as the leader's, so the missing ones are always the last.
 fn notes(state: &ClusterState, operators: &Operators) -> Vec<EndedOperator> {
     if !state.takes_notes() {
         return Vec::new();

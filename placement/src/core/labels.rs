@@ -1,22 +1,22 @@
-//! Where stores stand, and how far apart the replicas of a region are.
+//! Store locations, and the isolation of a region's replicas across failure domains.
 //!
-//! A cluster names the **levels** of its failure domains from the widest to the narrowest, such as
-//! `zone, rack, host`; a store says with its labels where it stands on each. Two stores are
-//! **separated** from the widest level on at which both have a label and the labels differ; a store
-//! without a label may stand anywhere, so it counts as standing with the others.
+//! A cluster lists the **levels** of its failure domains from widest to narrowest, such as
+//! `zone, rack, host`, and a store's labels give its location at each level. Two stores are
+//! **separated** at the widest level at which both have a label and the labels differ, and at all
+//! narrower levels. A store without a label could be anywhere, so it counts as co-located.
 //!
-//! How isolated the replicas of a region are is counted in separated pairs, the widest level first:
-//! three replicas in three zones have three pairs apart by zone, in two zones two, in one zone
-//! none. More pairs at a wider level outweigh any number at narrower ones, so that replicas spread
-//! over zones before they spread over racks. Counting pairs also puts five replicas on three zones
-//! as 2 + 2 + 1, which survives the loss of any zone, and not as 3 + 1 + 1.
+//! A region's isolation is the number of separated replica pairs, widest level first. Three
+//! replicas have three pairs separated by zone in three zones, two in two zones, and none in one.
+//! One more pair at a wider level outweighs any number at narrower levels, so replicas spread over
+//! zones before racks. Counting pairs also places five replicas in three zones as 2 + 2 + 1, which
+//! survives the loss of any zone, rather than as 3 + 1 + 1.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
 use thiserror::Error;
 
-/// Most levels: each takes a byte of [`Isolation`].
+/// Maximum number of levels. Each takes one byte of [`Isolation`].
 pub const MAX_LEVELS: usize = 8;
 
 /// The names of the failure domains, from the widest to the narrowest.
@@ -29,14 +29,14 @@ impl Default for Levels {
     }
 }
 
-/// Why a list of levels is none.
+/// An error in a list of isolation levels.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[allow(missing_docs, reason = "each says what it is in its own words")]
+#[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum BadLevels {
     #[error("name at most {MAX_LEVELS} isolation levels, not {0}")]
     TooMany(usize),
     #[error(
-        "{0:?} is no name of a label: write levels as zone,rack,host from the widest to the narrowest"
+        "{0:?} is not a valid label name: list levels from widest to narrowest, as zone,rack,host"
     )]
     Name(String),
     #[error("the isolation level {0} is named twice")]
@@ -44,10 +44,10 @@ pub enum BadLevels {
 }
 
 impl Levels {
-    /// Levels from a list with commas, such as `zone,rack,host`; an empty text is no level.
+    /// Parses a comma-separated list such as `zone,rack,host`. An empty string means no levels.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// If a name is invalid or repeated, or there are more than [`MAX_LEVELS`].
     pub fn parse(text: &str) -> Result<Self, BadLevels> {
         let mut levels: Vec<String> = Vec::new();
         for name in text.split(',').map(str::trim).filter(|_| !text.trim().is_empty()) {
@@ -65,7 +65,7 @@ impl Levels {
         Ok(Self(levels))
     }
 
-    /// The names, widest first.
+    /// Returns the names, widest first.
     pub fn names(&self) -> &[String] {
         &self.0
     }
@@ -77,25 +77,25 @@ impl fmt::Display for Levels {
     }
 }
 
-/// True for what may be the name or the value of a label: letters, digits, `-`, `_`, `.`, `/`.
+/// Returns whether `name` is a valid label name or value: letters, digits, `-`, `_`, `.`, `/`.
 pub fn is_label_name(name: &str) -> bool {
     let allowed = |c: char| c.is_alphanumeric() || matches!(c, '-' | '_' | '.' | '/');
     !name.is_empty() && name.chars().all(allowed)
 }
 
-/// Where a store stands: one number for each level, equal for equal labels, 0 for none.
+/// A store's location: one number per level, equal for equal labels, and 0 for no label.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Location([u16; MAX_LEVELS]);
 
 impl Location {
-    /// The widest level that separates two stores; `None` where none does.
+    /// Returns the widest level that separates two stores, if any.
     pub fn separated_at(&self, other: &Location) -> Option<usize> {
         let pairs = self.0.iter().zip(&other.0);
         pairs.enumerate().find(|(_, (a, b))| **a != 0 && **b != 0 && a != b).map(|(at, _)| at)
     }
 }
 
-/// Gives out [`Location`]s of one view of the cluster; those of two cannot be compared.
+/// Interns store labels as [`Location`]s. Locations from different instances are not comparable.
 #[derive(Debug)]
 pub struct Map<'a> {
     levels: &'a Levels,
@@ -103,12 +103,12 @@ pub struct Map<'a> {
 }
 
 impl<'a> Map<'a> {
-    /// Without any store yet.
+    /// Creates an empty instance for the given levels.
     pub fn new(levels: &'a Levels) -> Self {
         Self { levels, numbers: BTreeMap::new() }
     }
 
-    /// Where a store with these labels stands.
+    /// Returns the location of a store with these labels.
     pub fn locate(&mut self, labels: &'a BTreeMap<String, String>) -> Location {
         let mut location = Location::default();
         for (at, name) in self.levels.names().iter().enumerate() {
@@ -120,24 +120,24 @@ impl<'a> Map<'a> {
     }
 }
 
-/// How far replicas are apart. More is better; see the module.
+/// The number of separated replica pairs at each level, widest first. Greater is better.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Isolation([u8; MAX_LEVELS]);
 
 impl Isolation {
-    /// What a replica at `place` adds to the isolation of those at `others`: the pairs it makes.
+    /// Counts the separated pairs that a replica at `place` forms with those at `others`.
     pub fn of(place: &Location, others: impl Iterator<Item = Location>) -> Self {
         let mut isolation = Self::default();
         for other in others {
             if let Some(level) = place.separated_at(&other) {
-                // Apart by zone is apart by rack and host as well.
+                // Separation by zone implies separation by rack and host.
                 isolation.0[level..].iter_mut().for_each(|pairs| *pairs = pairs.saturating_add(1));
             }
         }
         isolation
     }
 
-    /// The pairs of a whole group of replicas.
+    /// Counts the separated pairs within a whole group of replicas.
     pub fn among(places: &[Location]) -> Self {
         let mut isolation = Self::default();
         for (index, place) in places.iter().enumerate() {
@@ -149,8 +149,7 @@ impl Isolation {
         isolation
     }
 
-    /// The widest level at which `self` has fewer pairs apart than `other`, where that makes it
-    /// worse; `None` where it is not.
+    /// If `self` is worse than `other`, returns the widest level at which it has fewer pairs.
     pub fn worse_at(&self, other: &Isolation) -> Option<usize> {
         let differs = (0..MAX_LEVELS).find(|at| self.0[*at] != other.0[*at])?;
         (self.0[differs] < other.0[differs]).then_some(differs)

@@ -1,15 +1,14 @@
-//! Store limits: how fast replicas are added to a store and removed from it.
+//! Store limits: rate limits for adding replicas to a store and removing them.
 //!
-//! Every addition sends a snapshot and ingests it, every removal deletes a range; many at once take
-//! disk and network from the requests of clients. So each store has two token buckets, one for
-//! additions and one for removals. A full region ([`FULL_REGION_BYTES`]) costs one token, a smaller
-//! one its part, but at least [`SMALLEST_COST`]: a configuration change costs something however
-//! little the region holds. A bucket holds what it gains in [`BURST`], and never less than one
-//! token.
+//! Every addition sends and ingests a snapshot, and every removal deletes a range; too many at once
+//! take disk and network from client requests. Each store therefore has two token buckets, one for
+//! additions and one for removals. A full region ([`FULL_REGION_BYTES`]) costs one token and a
+//! smaller one proportionally less, but at least [`SMALLEST_COST`], because even an empty region
+//! needs a configuration change. A bucket's capacity is [`BURST`] worth of tokens, at least one.
 //!
-//! A bucket that has any tokens may be drawn from, into debt by less than one region: so a large
-//! region is not kept waiting for ever by small ones. Tokens are taken when an operator begins, by
-//! whoever begins it; checkers and schedulers only look.
+//! A bucket with any tokens left may go into debt by less than one region, so that small regions
+//! cannot starve a large one. Tokens are taken when any operator starts; checkers and schedulers
+//! only read them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,37 +20,37 @@ use super::operators::Goal;
 
 /// The size at which regions are split by default.
 pub const FULL_REGION_BYTES: u64 = 96 * 1024 * 1024;
-/// The part of a token that even an empty region costs.
+/// The minimum cost in tokens, which even an empty region has.
 pub const SMALLEST_COST: f64 = 0.05;
-/// Time whose gain a bucket holds.
+/// A bucket holds the tokens that accrue in this time.
 pub const BURST: Duration = Duration::from_secs(10);
 
-/// How much a store may be burdened with.
+/// The per-store limits on replica movement.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct LimitRates {
-    /// Full regions a minute that may be added to a store.
+    /// Full regions per minute that may be added to a store.
     pub additions: f64,
-    /// Full regions a minute that may be removed from a store.
+    /// Full regions per minute that may be removed from a store.
     pub removals: f64,
-    /// Snapshots on their way to or from a store, from which on it gets and gives no more.
+    /// Maximum number of snapshots in flight to or from a store.
     pub snapshots: u32,
-    /// Replicas on their way to a store, from which on no more are begun.
+    /// Maximum number of replicas being added to a store at once.
     pub arriving: usize,
 }
 
 impl Default for LimitRates {
-    /// 15 a minute is the default of TiKV's placement driver, 25 MB a second with full regions.
+    /// 15 per minute is the default of TiKV's PD. With full regions that is 25 MB/s.
     fn default() -> Self {
         Self { additions: 15.0, removals: 15.0, snapshots: 8, arriving: 16 }
     }
 }
 
-/// Which of a store's buckets.
+/// Selects one of a store's two token buckets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Burden {
-    /// A replica comes.
+    /// Adding a replica.
     Addition,
-    /// A replica goes.
+    /// Removing a replica.
     Removal,
 }
 
@@ -61,30 +60,30 @@ struct Bucket {
     at: Instant,
 }
 
-/// The buckets of all stores. See the module.
+/// The token buckets of all stores.
 #[derive(Debug, Default)]
 pub struct StoreLimits {
     rates: LimitRates,
     buckets: BTreeMap<(StoreId, Burden), Bucket>,
 }
 
-/// What a replica of that size costs, in tokens.
+/// Returns the cost in tokens of a replica of `bytes` bytes.
 pub fn cost(bytes: u64) -> f64 {
     (bytes as f64 / FULL_REGION_BYTES as f64).clamp(SMALLEST_COST, 1.0)
 }
 
 impl StoreLimits {
-    /// Full buckets.
+    /// Creates the limits with full buckets.
     pub fn new(rates: LimitRates) -> Self {
         Self { rates, buckets: BTreeMap::new() }
     }
 
-    /// The rates in force.
+    /// Returns the current rates.
     pub fn rates(&self) -> LimitRates {
         self.rates
     }
 
-    /// Other rates from now on; what was taken stays taken.
+    /// Changes the rates. Tokens that were already taken are not refunded.
     pub fn set_rates(&mut self, rates: LimitRates) {
         self.rates = rates;
     }
@@ -97,7 +96,7 @@ impl StoreLimits {
         per_minute.max(0.0) / 60.0
     }
 
-    /// Tokens in a store's bucket; it may be drawn from while there are any.
+    /// Returns the tokens in a store's bucket. It may be drawn from while the result is positive.
     pub fn tokens(&self, store: StoreId, burden: Burden, now: Instant) -> f64 {
         let gain = self.per_second(burden);
         if gain == 0.0 {
@@ -115,7 +114,7 @@ impl StoreLimits {
         self.buckets.insert((store, burden), Bucket { tokens, at: now });
     }
 
-    /// An operator for a region of that size begins: takes what it costs.
+    /// Takes the tokens for an operator that starts on a region of `bytes` bytes.
     pub fn began(&mut self, goal: &Goal, bytes: u64, now: Instant) {
         let (from, to) = goal.moves_replica();
         if let Some(from) = from {

@@ -1,18 +1,18 @@
-//! How much work each region makes, from what stores report.
+//! Estimates each region's load from store reports.
 //!
-//! Reports carry what was counted since the report before and come when enough has been counted, so
-//! at any distance. A rate is a mean that forgets: after `dt` seconds in which `d` was counted,
-//! `rate ← rate·w + (d/dt)·(1 − w)` with `w = e^(−dt/τ)` and τ = [`MEMORY`]; read later, it has
-//! faded by the same factor. Work that goes on for τ reaches 63 % of its rate, a burst of a tenth
-//! of that 10 %: what is planned from it follows the trend and not the burst.
+//! A report carries the counts since the previous one and is sent once they are large enough, so
+//! the intervals vary. A rate is an exponentially weighted moving average: after `dt` seconds with
+//! a count of `d`, `rate ← rate·w + (d/dt)·(1 − w)`, where `w = e^(−dt/τ)` and τ = [`MEMORY`]. A
+//! rate that is read later has decayed by the same factor. A load that lasts for τ reaches 63 % of
+//! its rate, and a burst of a tenth of τ reaches 10 %, so scheduling follows trends, not bursts.
 //!
-//! The first report of a leader gives no rate: nobody knows since when it counted. A change of
-//! leader keeps the rates, as its work goes with the region.
+//! A region leader's first report yields no rate, because its interval is unknown. A leader change
+//! keeps the rates, since the load moves with the region.
 //!
-//! A store tells the processor time of its process, not of each region. Regions' shares are
-//! estimated by their work ([`RegionLoad::work`]); what followers do is counted to the leader.
+//! A store reports the CPU time of its whole process. Each region's share is estimated from its
+//! work ([`RegionLoad::work`]); the work of followers is attributed to the leader.
 //!
-//! Bounded by the number of regions: [`Loads::prune`] forgets those that are gone.
+//! Memory is bounded by the number of regions: [`Loads::prune`] drops those that no longer exist.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,32 +23,32 @@ use quorate_proto::{RegionId, StoreId};
 use super::report::ReceivedReport;
 use super::tree::{RegionStatus, RegionTree};
 
-/// How long past work counts.
+/// The time constant of the moving average.
 pub const MEMORY: Duration = Duration::from_secs(60);
-/// Bytes written that make as much work as writing one more key.
+/// Number of written bytes that cost as much as one additional written key.
 pub const BYTES_PER_WRITE: f64 = 1024.0;
-/// Keys read that make as much work as writing one: a read is not replicated, synced or applied.
+/// Number of key reads that cost as much as one write. A read is not replicated, synced or applied.
 pub const READS_PER_WRITE: f64 = 8.0;
 
-/// Rates of a region's work.
+/// A region's read and write rates.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct RegionLoad {
-    /// Bytes written a second.
+    /// Bytes written per second.
     pub written_bytes: f64,
-    /// Keys written a second.
+    /// Keys written per second.
     pub written_keys: f64,
-    /// Keys read a second.
+    /// Keys read per second.
     pub read_keys: f64,
 }
 
 impl RegionLoad {
-    /// Writes a second: each key counts as one, and so does each [`BYTES_PER_WRITE`].
+    /// Returns writes per second. Each key counts as one, and so does each [`BYTES_PER_WRITE`].
     pub fn writes(&self) -> f64 {
         self.written_keys + self.written_bytes / BYTES_PER_WRITE
     }
 
-    /// Writes and reads as one number, in writes a second: the weight by which a store's processor
-    /// time is divided among its regions.
+    /// Returns the combined read and write load, in writes per second. This is the weight by which
+    /// a store's CPU time is divided among its regions.
     pub fn work(&self) -> f64 {
         self.writes() + self.read_keys / READS_PER_WRITE
     }
@@ -78,20 +78,20 @@ struct Processor {
     rate: f64,
 }
 
-/// The rates of all regions, and the processors of all stores. See the module.
+/// The load of all regions and the CPU usage of all stores.
 #[derive(Debug, Default)]
 pub struct Loads {
     regions: BTreeMap<RegionId, KnownLoad>,
     processors: BTreeMap<StoreId, Processor>,
 }
 
-/// What is kept of a rate after that time.
+/// Returns the factor by which a rate decays in `elapsed`.
 fn kept(elapsed: Duration) -> f64 {
     (-elapsed.as_secs_f64() / MEMORY.as_secs_f64()).exp()
 }
 
 impl Loads {
-    /// Takes in a store's report.
+    /// Records a store's report.
     pub fn report(&mut self, report: &ReceivedReport, now: Instant) {
         self.processor(report.store, report.incarnation, report.stats.cpu_us, now);
         for info in &report.regions {
@@ -107,7 +107,7 @@ impl Loads {
             return;
         }
         let elapsed = now.since(known.at);
-        // Pushed reports follow each other closely; a rate needs some time between.
+        // Pushed reports can arrive in quick succession; a rate needs a minimum interval.
         if elapsed < Duration::from_millis(100) {
             return;
         }
@@ -137,25 +137,25 @@ impl Loads {
         known.at = now;
     }
 
-    /// The rates of a region as of now; zero for one that is not known.
+    /// Returns a region's current rates; zero for an unknown region.
     pub fn of(&self, region: RegionId, now: Instant) -> RegionLoad {
         let known = self.regions.get(&region);
         known.map_or(RegionLoad::default(), |known| known.load.faded(kept(now.since(known.at))))
     }
 
-    /// The rates of all known regions as of now, in order of their ids.
+    /// Iterates over the current rates of all known regions, in id order.
     pub fn iter(&self, now: Instant) -> impl Iterator<Item = (RegionId, RegionLoad)> + '_ {
         self.regions
             .iter()
             .map(move |(region, known)| (*region, known.load.faded(kept(now.since(known.at)))))
     }
 
-    /// Cores that the process of a store keeps busy.
+    /// Returns the CPU usage of a store's process, in cores.
     pub fn cores(&self, store: StoreId) -> f64 {
         self.processors.get(&store).map_or(0.0, |processor| processor.rate)
     }
 
-    /// Forgets regions that are not in the tree. Linear; costs nothing while there are none.
+    /// Drops regions that are not in the tree. Linear, but skipped unless there is a surplus.
     pub fn prune(&mut self, tree: &RegionTree) {
         if self.regions.len() > tree.len() {
             self.regions.retain(|region, _| tree.get(*region).is_some());

@@ -1,8 +1,8 @@
-//! The lifecycles of all groups, as the leader works on them.
+//! The leader's working copy of the lifecycle records of all groups.
 //!
-//! The leader works on its own copy and writes what differs into the log; a step is ordered only
-//! once the records that call for it are replicated ([`Lifecycles::is_durable`]). So the next
-//! leader always knows at least as much as was ordered.
+//! The leader changes its own copy and proposes the differences. A step is issued only after the
+//! records that require it are replicated ([`Lifecycles::is_durable`]), so the next leader always
+//! knows about every step that was issued.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,7 @@ use quorate_proto::{PeerId, RegionId};
 use super::lifecycle::{CatchUpPace, MemberRecord};
 use super::state::ClusterState;
 
-/// All lifecycles. See the module.
+/// The lifecycle records of all groups, and which of them have changed.
 #[derive(Clone, Debug, Default)]
 pub struct Lifecycles {
     groups: BTreeMap<RegionId, Vec<MemberRecord>>,
@@ -19,7 +19,7 @@ pub struct Lifecycles {
 }
 
 impl Lifecycles {
-    /// What is replicated; every pace is measured anew.
+    /// Copies the replicated records. Catch-up progress is measured from scratch.
     pub fn new(state: &ClusterState, now_ms: u64) -> Self {
         let anew = |record: &MemberRecord| MemberRecord {
             pace: CatchUpPace::new(now_ms),
@@ -34,24 +34,24 @@ impl Lifecycles {
         }
     }
 
-    /// The records of a group.
+    /// Returns the records of a group.
     pub fn of(&self, region: RegionId) -> &[MemberRecord] {
         self.groups.get(&region).map_or(&[], Vec::as_slice)
     }
 
-    /// All records.
+    /// Iterates over all records.
     pub fn iter(&self) -> impl Iterator<Item = (RegionId, &MemberRecord)> {
         self.groups
             .iter()
             .flat_map(|(region, records)| records.iter().map(move |record| (*region, record)))
     }
 
-    /// The groups that have such records.
+    /// Iterates over the groups that have a record matching the predicate.
     pub fn groups(&self, such: impl Fn(&MemberRecord) -> bool) -> impl Iterator<Item = RegionId> {
         self.groups.iter().filter(move |(_, records)| records.iter().any(&such)).map(|(id, _)| *id)
     }
 
-    /// The records of a group afterwards.
+    /// Replaces the records of a group.
     pub fn put(&mut self, region: RegionId, records: Vec<MemberRecord>) {
         if !is_same(self.of(region), &records) {
             self.dirty.insert(region);
@@ -62,7 +62,7 @@ impl Lifecycles {
         };
     }
 
-    /// Learns the ids that were set aside for new peers when their records were replicated.
+    /// Copies in the peer ids that were allocated when the new records were replicated.
     pub fn learn_ids(&mut self, region: RegionId, state: &ClusterState) {
         let Some(records) = self.groups.get_mut(&region) else { return };
         let known = state.lifecycles().get(&region).map_or(&[][..], Vec::as_slice);
@@ -76,13 +76,13 @@ impl Lifecycles {
         }
     }
 
-    /// True where the replicated records of a group are those worked on.
+    /// Returns whether a group's replicated records equal the working copy.
     pub fn is_durable(&self, region: RegionId, state: &ClusterState) -> bool {
         let stored = state.lifecycles().get(&region).map_or(&[][..], Vec::as_slice);
         is_same(self.of(region), stored)
     }
 
-    /// Groups whose records differ from what is replicated, at most `limit`.
+    /// Returns at most `limit` groups whose records differ from the replicated ones.
     pub fn to_save(
         &mut self,
         state: &ClusterState,

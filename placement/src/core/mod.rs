@@ -1,19 +1,20 @@
-//! What placement decides, as plain values.
+//! Placement's decision logic, as deterministic state machines without I/O.
 //!
-//! [`driver::PlacementDriver`] is a whole member; it is made of two parts with one direction
-//! between them:
-//! * **Replicated**: [`state::ClusterState`] applies [`command::Command`]s in the order of the log
-//!   and returns an answer and a write batch ([`record`] says how it lies on disk). Equal commands
-//!   give equal states on every member. It keeps what must outlive a leader: [`stores`], ids,
-//!   [`settings`], [`safe_points`], [`operators`] and how they [`ended`], [`lifecycle`]s, [`events`].
-//! * **The leader's own**: [`leader::Leader`] holds the [`tree::RegionTree`], what stores report
-//!   ([`report`], [`load`], [`deadlocks`]), and the [`operators::Operators`] under way, [`merge`]s among them; [`schedule::Schedulers`]
-//!   and [`checker`]s plan from an immutable [`view::ClusterView`], by the cluster's [`policy::Policy`] (placement
-//!   [`rule`]s, failure domains in [`labels`]), past the [`filter`]s and store [`limit`]s, with regard to what people want in the place of a store
-//!   ([`replacement`]);
-//!   [`oracle::Oracle`] hands out timestamps below a replicated ceiling.
+//! [`driver::PlacementDriver`] is one placement member. It has two parts, and the second only reads
+//! the first:
+//! * **Replicated state**: [`state::ClusterState`] applies [`command::Command`]s in log order and
+//!   returns a result and a write batch ([`record`] defines the on-disk format). The same commands
+//!   yield the same state on every member. It holds what must survive a failover: [`stores`], ids,
+//!   [`settings`], [`safe_points`], running and [`ended`] [`operators`], [`lifecycle`] records and
+//!   [`events`].
+//! * **Leader state**: [`leader::Leader`] holds the [`tree::RegionTree`], what stores report
+//!   ([`report`], [`load`], [`deadlocks`]), and the running [`operators::Operators`], including
+//!   [`merge`]s. [`schedule::Schedulers`] and [`checker`]s plan from an immutable
+//!   [`view::ClusterView`]. They follow the cluster's [`policy::Policy`] (placement [`rule`]s and
+//!   the failure domains in [`labels`]), the store [`filter`]s and [`limit`]s, and any requested
+//!   store [`replacement`]. [`oracle::Oracle`] issues timestamps below a replicated ceiling.
 //!
-//! Time is an argument everywhere: the monotonic clock as [`Instant`], the wall clock as
+//! Time is always an argument: the monotonic clock as [`Instant`], and the wall clock as
 //! milliseconds since the Unix epoch.
 //!
 //! [`Instant`]: quorate_consensus::time::Instant

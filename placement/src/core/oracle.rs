@@ -1,80 +1,79 @@
-//! Timestamps that strictly increase, across failovers and whatever the wall clock does.
+//! The timestamp oracle (TSO): strictly increasing timestamps, across failovers and clock jumps.
 //!
-//! A timestamp is (physical milliseconds, logical counter of 18 bits), as TiKV's clients compute
-//! it: `physical << 18 | logical`. The replicated state keeps a **ceiling**: no timestamp at or
-//! above it has been handed out by anybody. A leader raises the ceiling some seconds ahead through
-//! the log and hands out timestamps below it; the next leader starts at the ceiling it finds. So
-//! two leaders never give the same timestamp, even if one does not know that it is none any more;
-//! that answers also come in the order of real time is the leader lease's part, which the shell
-//! checks (before and after).
+//! A timestamp consists of physical milliseconds and an 18-bit logical counter, which TiKV's
+//! clients compose as `physical << 18 | logical`. The replicated state holds a **ceiling**: no
+//! leader has issued a timestamp at or above it. A leader raises the ceiling a few seconds ahead
+//! through the log and issues timestamps below it; the next leader starts at the ceiling. Two
+//! leaders therefore never issue the same timestamp, even if one does not know that it is deposed.
+//! Real-time ordering also needs the leader lease, which the shell checks before and after.
 //!
-//! The wall clock is an input and only ever a hint. Where it is behind (it was corrected, or the leader
-//! before had one that ran ahead) the physical part runs on by the monotonic clock, a little slower until
-//! the wall clock has caught up: stores tell the age of what they have by this clock, so it must not
-//! stand still. Where the wall clock runs beyond the ceiling, the physical part waits for the ceiling to
-//! be raised. A moment that comes after a later one changes nothing.
+//! The wall clock is only a hint. If it is behind (it was stepped back, or the previous leader's
+//! clock ran ahead), the physical part advances by the monotonic clock, slightly slowed, until the
+//! wall clock catches up. It must not stand still, because stores measure the age of their data by
+//! it. If the wall clock passes the ceiling, the physical part waits for the ceiling to be raised.
+//! A clock reading that is older than a previous one has no effect.
 //!
-//! Absent on purpose: waiting. [`Oracle::allocate`] answers at once or says what is missing.
+//! Deliberately absent: blocking. [`Oracle::allocate`] returns a timestamp or an error at once.
 
 use quorate_consensus::time::Instant;
 use thiserror::Error;
 
 use super::driver::Moment;
 
-/// Bits of the logical part.
+/// Number of bits in the logical part.
 pub const LOGICAL_BITS: u32 = 18;
-/// Logical values of one millisecond. The greatest `count` of one request is one less.
+/// Number of logical values per millisecond. One request may ask for at most one fewer.
 pub const LOGICAL_PER_MS: u64 = 1 << LOGICAL_BITS;
-/// How far ahead of the clock the ceiling is raised, in milliseconds: what a failover may skip,
-/// and PD's own default.
+/// How far ahead of the clock the ceiling is raised, in milliseconds. A failover may skip this much
+/// time. It is also PD's default.
 pub const CEILING_AHEAD_MS: u64 = 3_000;
 
-/// A clock that is ahead loses one part in so many: three seconds, as after a failover, in three minutes.
+/// A clock that is ahead runs 1/64 slower, so it loses a failover's three seconds in three minutes.
 const SLOWER: u32 = 64;
 
-/// The highest of the timestamps that one request got.
+/// The highest timestamp granted to one request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct GrantedTimestamp {
-    /// Milliseconds since the Unix epoch, roughly.
+    /// Approximate milliseconds since the Unix epoch.
     pub physical_ms: u64,
-    /// Below [`LOGICAL_PER_MS`].
+    /// The logical counter, below [`LOGICAL_PER_MS`].
     pub logical: u64,
 }
 
 impl GrantedTimestamp {
-    /// As one number, the way clients compose it.
+    /// Returns the timestamp as one number, as clients compose it.
     pub fn composed(self) -> u64 {
         (self.physical_ms << LOGICAL_BITS) | self.logical
     }
 }
 
-/// Why there is no timestamp now.
+/// The reason why no timestamp could be allocated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum NoTimestamp {
-    /// The ceiling has been reached: raise it (see [`Oracle::wants`]), then ask again.
-    #[error("timestamps wait for their ceiling to be raised; try again")]
+    /// The ceiling has been reached. Raise it (see [`Oracle::wants`]) and retry.
+    #[error("the timestamp ceiling is being raised; try again")]
     Ceiling,
-    /// The request is beyond bounds.
-    #[error("a request for timestamps asks for 1 to {max} of them, not {0}", max = LOGICAL_PER_MS - 1)]
+    /// The requested count is out of range.
+    #[error("the timestamp count must be 1 to {max}, not {0}", max = LOGICAL_PER_MS - 1)]
     Count(u64),
 }
 
-/// Hands out timestamps for one term of leadership.
+/// Issues timestamps for one term of leadership.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Oracle {
-    /// The last timestamp given lies in this millisecond, or none was given at or after it.
+    /// The current millisecond. No timestamp was issued in a later one.
     physical_ms: u64,
-    /// Next logical value of that millisecond.
+    /// The next logical value in that millisecond.
     logical: u64,
-    /// Exclusive bound of the physical part.
+    /// Exclusive upper bound of the physical part.
     ceiling_ms: u64,
-    /// From where the physical part runs on while the wall clock is behind.
+    /// The reference point from which the physical part advances while the wall clock is behind.
     from: (u64, Instant),
 }
 
 impl Oracle {
-    /// For a leader whose first raise of the ceiling, in its own term, went from `previous_ms` to
-    /// `ceiling_ms`. Everything below `previous_ms` may have been handed out.
+    /// Creates the oracle for a leader that has raised the ceiling from `previous_ms` to
+    /// `ceiling_ms` in its own term. Any timestamp below `previous_ms` may have been issued.
     pub fn new(previous_ms: u64, ceiling_ms: u64, at: Moment) -> Self {
         let from = (previous_ms, at.now);
         let mut oracle = Self { physical_ms: previous_ms, logical: 0, ceiling_ms, from };
@@ -82,12 +81,12 @@ impl Oracle {
         oracle
     }
 
-    /// The ceiling a leader without an oracle proposes at `wall_ms`.
+    /// Returns the ceiling that a leader proposes at `wall_ms` before it has an oracle.
     pub fn first_ceiling(known_ceiling_ms: u64, wall_ms: u64) -> u64 {
         known_ceiling_ms.max(wall_ms) + CEILING_AHEAD_MS
     }
 
-    /// `count` timestamps: those up to the returned one, all in its millisecond.
+    /// Allocates `count` consecutive timestamps within one millisecond and returns the highest.
     ///
     /// # Errors
     /// [`NoTimestamp::Ceiling`] until the ceiling is raised, [`NoTimestamp::Count`] for a count
@@ -105,31 +104,31 @@ impl Oracle {
         if self.physical_ms >= self.ceiling_ms {
             return Err(NoTimestamp::Ceiling);
         }
-        assert!((self.physical_ms, self.logical) >= unused, "a timestamp is given twice");
+        assert!((self.physical_ms, self.logical) >= unused, "a timestamp would be issued twice");
         self.logical += count;
         assert!(self.logical <= LOGICAL_PER_MS, "timestamps run into the next millisecond");
         Ok(GrantedTimestamp { physical_ms: self.physical_ms, logical: self.logical - 1 })
     }
 
-    /// The clock that stores are told, in milliseconds since the Unix epoch: never backwards, also
-    /// across leaders.
+    /// Returns the clock that is sent to stores, in milliseconds since the Unix epoch. It never
+    /// goes backwards, even across leaders.
     pub fn clock_ms(&mut self, at: Moment) -> u64 {
         self.advance(at);
         self.physical_ms
     }
 
-    /// The ceiling to propose now, if it is time for that: once half of what lay ahead is used.
+    /// Returns a new ceiling to propose, once half of the headroom is used.
     pub fn wants(&self, at: Moment) -> Option<u64> {
         let now = self.physical_at(at);
         (now + CEILING_AHEAD_MS / 2 >= self.ceiling_ms).then_some(now + CEILING_AHEAD_MS)
     }
 
-    /// The ceiling was raised through the log.
+    /// Records that the ceiling was raised through the log.
     pub fn raised(&mut self, ceiling_ms: u64) {
         self.ceiling_ms = self.ceiling_ms.max(ceiling_ms);
     }
 
-    /// The physical part then, if there were no ceiling.
+    /// Returns the physical part at `at`, ignoring the ceiling.
     fn physical_at(&self, at: Moment) -> u64 {
         let (from_ms, since) = self.from;
         let passed = at.now.since(since);
@@ -144,7 +143,7 @@ impl Oracle {
             self.physical_ms = allowed;
             self.logical = 0;
         }
-        // The next leader begins at the ceiling.
+        // The next leader starts at the ceiling.
         assert!(self.physical_ms <= self.ceiling_ms, "the clock has passed its ceiling");
         if now == at.wall_ms {
             self.from = (self.physical_ms, at.now);

@@ -1,9 +1,8 @@
-//! Stores that do not hear each other though placement hears both: the network between them is
-//! broken, and nobody is down.
+//! Detects network partitions: stores that cannot reach each other although placement reaches both.
 //!
-//! A store names in its reports whom it does not hear. That may be a store that has just died, of
-//! which placement does not know yet. So a pair counts only once **both** have reported well after
-//! the first complaint. It is told once by each leader of placement, and once more when it is over.
+//! Each store reports the peers that it cannot reach. Such a peer may have just died without
+//! placement knowing yet, so a pair counts only once **both** stores have reported well after the
+//! first complaint. Each placement leader records one event for a partition, and one when it heals.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,35 +12,35 @@ use quorate_proto::StoreId;
 
 use super::events::{News, Severity};
 
-/// Both have to report so long after the first complaint: longer than a process takes to start
-/// again, or a store's reports to stop.
+/// Both stores must report at least this long after the first complaint. That is longer than a
+/// restart takes, or than a dead store's reports take to stop.
 const PATIENCE: Duration = Duration::from_secs(3);
-/// With more stores than this one event is told for all of them.
+/// If more stores than this are affected, a single event covers all of them.
 const MOST_EVENTS: usize = 8;
 
-/// One direction of one pair.
+/// A broken link in one direction.
 #[derive(Clone, Copy, Debug)]
 struct Cut {
     since: Instant,
     told: bool,
 }
 
-/// See the module. As large as the reports, which are bounded.
+/// The broken links between stores. Its size is bounded by that of the reports.
 #[derive(Debug, Default)]
 pub struct Partitions {
-    /// Who does not hear whom.
+    /// Keyed by the reporting store and the store that it cannot reach.
     cuts: BTreeMap<(StoreId, StoreId), Cut>,
-    /// Those that were told and are over, until the next look.
+    /// Announced links that have healed since the last scan.
     over: BTreeSet<(StoreId, StoreId)>,
 }
 
 impl Partitions {
-    /// How many pairs of stores do not hear each other, as far as that was told.
+    /// Returns the number of broken links that were announced in an event.
     pub fn told(&self) -> usize {
         self.cuts.values().filter(|cut| cut.told).count()
     }
 
-    /// A store reports whom it does not hear.
+    /// Records the peers that a store reports as unreachable.
     pub fn reported(&mut self, store: StoreId, unheard: &[StoreId], now: Instant) {
         let over = &mut self.over;
         self.cuts.retain(|pair, cut| {
@@ -57,12 +56,12 @@ impl Partitions {
         }
     }
 
-    /// What has changed by now. `heard_at`: when placement last heard a store that it takes for
-    /// alive.
+    /// Returns events for partitions that were confirmed or have healed. `heard_at` returns the
+    /// time of a live store's last report.
     pub fn look(&mut self, heard_at: impl Fn(StoreId) -> Option<Instant>, at_ms: u64) -> Vec<News> {
         let mut found: BTreeMap<StoreId, Vec<StoreId>> = BTreeMap::new();
         self.cuts.retain(|(store, other), cut| {
-            // Of one that is down itself nothing is known; the other is told of as down.
+            // If either store is down, that is reported instead of a partition.
             let (Some(one), Some(two)) = (heard_at(*store), heard_at(*other)) else { return false };
             let proven = one.min(two) >= cut.since + PATIENCE;
             if proven && !cut.told {
@@ -76,10 +75,10 @@ impl Partitions {
             healed.entry(store).or_default().push(other);
         }
         let mut news = tell(found, Severity::Critical, "partition-found", at_ms, |one, others| {
-            format!("{one} does not hear {others}, though placement hears both")
+            format!("{one} cannot reach {others}, though placement reaches both")
         });
         news.extend(tell(healed, Severity::Info, "partition-healed", at_ms, |one, others| {
-            format!("{one} hears {others} again")
+            format!("{one} can reach {others} again")
         }));
         news
     }
@@ -104,9 +103,9 @@ fn tell(
     pairs.into_iter().map(each).collect()
 }
 
-/// The first few of them.
+/// Lists the first few items, followed by a count of the rest.
 pub(super) fn names<T: ToString>(all: impl ExactSizeIterator<Item = T>) -> String {
-    /// Most that are named.
+    /// Maximum number of items listed.
     const NAMED: usize = 8;
     let more = all.len().saturating_sub(NAMED);
     let mut text = all.take(NAMED).map(|one| one.to_string()).collect::<Vec<_>>().join(", ");

@@ -1,34 +1,34 @@
-//! What the cluster wants, as planning needs it: rules, failure domains, tolerances.
+//! The scheduling policy: placement rules, failure domains and thresholds.
 //!
-//! Plain numbers with their defaults; whoever keeps the cluster's settings builds one of these and
-//! hands it to every [`super::view::ClusterView`].
+//! These are plain values with defaults. The leader builds a policy from the cluster settings and
+//! passes it to every [`super::view::ClusterView`].
 
 use super::labels::Levels;
 use super::limit::FULL_REGION_BYTES;
 use super::rule::{BadRules, RuleSet};
 
-/// What is wanted. See the module.
+/// The configuration that checkers and schedulers follow.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Policy {
-    /// Replicas of each key range.
+    /// The placement rules for each key range.
     pub rules: RuleSet,
     /// Failure domains, widest first.
     pub levels: Levels,
-    /// When stores are uneven.
+    /// Thresholds for balancing leaders, replicas and bytes.
     pub balance: Tolerances,
-    /// When load is uneven.
+    /// Thresholds for balancing hot regions.
     pub hot: HotSettings,
-    /// Which regions are merged.
+    /// Thresholds for merging regions.
     pub merge: MergeSettings,
-    /// Part of a store's disk that must stay free for it to get replicas.
+    /// Fraction of a store's disk that must stay free for it to receive replicas.
     pub min_free: f64,
 }
 
 impl Policy {
-    /// The defaults, with that many voters for every region.
+    /// Returns the default policy with `replicas` voters for every region.
     ///
     /// # Errors
-    /// The number is even, 0, or too large.
+    /// If `replicas` is even, 0 or too large.
     pub fn of_replicas(replicas: u32) -> Result<Self, BadRules> {
         Ok(Self {
             rules: RuleSet::of_replicas(replicas)?,
@@ -36,58 +36,58 @@ impl Policy {
             balance: Tolerances::default(),
             hot: HotSettings::default(),
             merge: MergeSettings::default(),
-            // CockroachDB's: a store that is 95 % full gets no more.
+            // As in CockroachDB, a store that is 95 % full receives no more replicas.
             min_free: 0.05,
         })
     }
 }
 
-/// How far stores may differ before anything is moved. All are parts of the mean.
+/// How much stores may differ before anything is moved. The ratios are fractions of the mean.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Tolerances {
-    /// In leaders.
+    /// Tolerated difference in leader count.
     pub leaders: f64,
-    /// In replicas.
+    /// Tolerated difference in replica count.
     pub replicas: f64,
-    /// In bytes.
+    /// Tolerated difference in bytes.
     pub bytes: f64,
-    /// In bytes, whatever the mean is: less is not worth a snapshot.
+    /// Minimum tolerated difference in bytes, regardless of the mean. Less is not worth a snapshot.
     pub bytes_floor: u64,
 }
 
 impl Default for Tolerances {
-    /// 4 % in counts: well within the 10 % by which stores may differ. Sizes are reported roughly
-    /// and change all the time, so they get 10 %.
+    /// Counts get 4 %, well within the goal of 10 % between stores. Sizes are approximate and
+    /// change constantly, so they get 10 %.
     fn default() -> Self {
         Self { leaders: 0.04, replicas: 0.04, bytes: 0.10, bytes_floor: 4 * FULL_REGION_BYTES }
     }
 }
 
 impl Tolerances {
-    /// By how many two stores may differ that have `mean` on average; never less than one, which
-    /// no move can even out.
+    /// Returns the tolerated difference between two stores whose average count is `mean`. It is at
+    /// least one, because no move can remove a difference of one.
     pub fn counts(part: f64, mean: f64) -> usize {
         ((mean * part) as usize).max(1)
     }
 }
 
-/// Which regions are merged without being asked for.
+/// The conditions for merging regions automatically.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MergeSettings {
-    /// False: none.
+    /// Whether regions are merged automatically.
     pub enabled: bool,
-    /// A region of more bytes is not merged.
+    /// Maximum size of a source region, in bytes.
     pub max_bytes: u64,
-    /// A region of more keys is not merged.
+    /// Maximum number of keys in a source region.
     pub max_keys: u64,
-    /// Milliseconds for which both must have had the same range and leader.
+    /// Milliseconds for which both regions must have had the same range and leader.
     pub min_age_ms: u64,
-    /// Merges under way, from which on no more are begun.
+    /// Maximum number of concurrent merges.
     pub at_once: usize,
 }
 
 impl Default for MergeSettings {
-    /// Sizes, age and number are TiKV's (`max-merge-region-size`, `max-merge-region-keys`,
+    /// The sizes, age and limit are TiKV's (`max-merge-region-size`, `max-merge-region-keys`,
     /// `split-merge-interval`, `merge-schedule-limit`).
     fn default() -> Self {
         Self {
@@ -100,27 +100,27 @@ impl Default for MergeSettings {
     }
 }
 
-/// Which regions are hot, and when they are moved.
+/// The thresholds for classifying regions as hot and for moving them.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct HotSettings {
-    /// Part of a store's mean load from which on one region is hot. It stays hot down to half of
+    /// Fraction of the mean store load at which a region becomes hot. It stays hot down to half of
     /// that.
     pub share: f64,
-    /// Writes a second (see [`super::load::RegionLoad::writes`]) below which none is hot by writes.
+    /// Minimum writes per second for a write-hot region (see [`super::load::RegionLoad::writes`]).
     pub min_writes: f64,
-    /// Keys read a second below which none is hot by reads.
+    /// Minimum keys read per second for a read-hot region.
     pub min_reads: f64,
-    /// Cores below which none is hot by processor time.
+    /// Minimum CPU usage, in cores, for a CPU-hot region.
     pub min_cores: f64,
-    /// By how much of a store's mean load two stores must differ.
+    /// Minimum difference between two stores, as a fraction of the mean store load.
     pub gap: f64,
-    /// Part of the improvement that must be left when all numbers are wrong by it.
+    /// Assumed relative error of the measurements. A move must still be an improvement despite it.
     pub margin: f64,
 }
 
 impl Default for HotSettings {
-    /// A tenth of a store's load is what one move can change noticeably; rates are means over a
-    /// minute, which repeat within 20 %.
+    /// A tenth of a store's load is enough for one move to make a noticeable difference. Rates are
+    /// one-minute averages, which are repeatable to within 20 %.
     fn default() -> Self {
         Self {
             share: 0.10,

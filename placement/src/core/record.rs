@@ -1,10 +1,11 @@
-//! How the replicated state lies in the engine's data column family.
+//! The on-disk format of the replicated state, in the engine's data column family.
 //!
-//! One record for each thing that changes on its own, so that a command writes little:
-//! `cluster`, `counters`, `initial`, `settings`, `roles`, `safe_points`, `member/ID`, `candidate/ID`, `store/ID`, `region/ID`,
-//! `operator/ID`, `ended/NUMBER`, `lifecycle/REGION`, `keyspace/ID`, `event/NUMBER` (ids big-endian). The whole column family is
-//! what a snapshot of the group carries. Every record is versioned as commands are: by the cluster
-//! version that introduced its form.
+//! Each item that changes independently has its own record, so that a command writes little. The
+//! keys are `cluster`, `counters`, `initial`, `settings`, `roles`, `safe_points`, `member/ID`,
+//! `candidate/ID`, `store/ID`, `region/ID`, `operator/ID`, `ended/NUMBER`, `lifecycle/REGION`,
+//! `keyspace/ID` and `event/NUMBER`, with big-endian ids. A Raft snapshot of the group carries the
+//! whole column family. Like a command, each record carries the cluster version that introduced its
+//! format.
 
 use std::ops::ControlFlow;
 
@@ -28,7 +29,7 @@ use super::safe_points::ServiceSafePoints;
 use super::settings::ClusterSettings;
 use super::state::{ClusterCounters, ClusterInfo, StoreInfo};
 
-/// One stored thing.
+/// One record of the replicated state.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum StoredRecord {
     Cluster(ClusterInfo),
@@ -38,8 +39,8 @@ pub(crate) enum StoredRecord {
     Candidate(Candidate),
     Store(StoreInfo),
     Region(SavedRegion),
-    /// One that is gone, as it was known last. An older version takes it for a route that is out of
-    /// date, and drops it.
+    /// The last known state of a region that no longer exists. An older version reads it as a stale
+    /// route and drops it.
     Former(SavedRegion),
     Operator(Operator),
     Ended(u64, EndedOperator),
@@ -48,7 +49,7 @@ pub(crate) enum StoredRecord {
     Roles(AccessRules),
     Keyspace(KeyspaceEntry),
     Settings(ClusterSettings),
-    /// That of transactions, and what services still read.
+    /// The transaction safe point and the service safe points.
     SafePoints(Tso, ServiceSafePoints),
 }
 
@@ -75,10 +76,10 @@ impl StoredRecord {
         }
     }
 
-    /// The cluster version that introduced this form.
+    /// Returns the cluster version that introduced this record's format.
     fn since(&self) -> u32 {
         match self {
-            // A program that does not know the version refuses the folder, whatever else is in it.
+            // This makes a binary that predates the version refuse the whole data directory.
             StoredRecord::Cluster(cluster)
                 if cluster.version >= quorate_proto::limits::OPERATIONS_SINCE =>
             {
@@ -266,10 +267,10 @@ pub(crate) fn delete_event(batch: &mut WriteBatch, sequence: u64) {
     batch.delete(Cf::Data, event_key(sequence));
 }
 
-/// Visits all records, of each kind in the order of their numbers.
+/// Visits all records in key order, which sorts each kind by id.
 ///
 /// # Errors
-/// The engine cannot be read, or holds what is no record of this or an earlier version.
+/// If the engine cannot be read, or holds an invalid record or one of a newer version.
 pub(crate) fn visit(
     reader: &dyn Reader,
     mut each: impl FnMut(StoredRecord),
@@ -282,7 +283,7 @@ pub(crate) fn visit(
                 ControlFlow::Continue(())
             }
             Ok(_) => {
-                bad = Some((key.to_vec(), "it lies under another's key".to_owned()));
+                bad = Some((key.to_vec(), "it is stored under the wrong key".to_owned()));
                 ControlFlow::Break(())
             }
             Err(error) => {

@@ -1,8 +1,8 @@
-//! Where the voters of a store go for which people have named another one.
+//! Chooses targets for the voters of a store for which a user has named a replacement store.
 //!
-//! They go there, and wait while it is only busy. They go to the store that is best otherwise where the
-//! one that was named cannot take them: it has a replica already, the rules want none there, its disk
-//! is full, it is not up, or the replicas would stand closer together than they need to.
+//! The voters go to the named store, and wait if it is only busy. They fall back to the otherwise
+//! best store if the named one cannot take them: it already has a replica, the rules exclude it,
+//! its disk is full, it is not up, or the replicas would be less isolated than they could be.
 
 use quorate_proto::StoreId;
 
@@ -14,10 +14,10 @@ use super::view::ClusterView;
 
 const ROLE: RuleRole = RuleRole::Voters;
 
-/// The store for the voter on `from`, as [`select_target`] chooses it where nobody named one.
+/// Selects the target for the voter on `from`. Uses [`select_target`] if no store was named.
 ///
 /// # Errors
-/// Why each other store is not eligible, or what the named one is busy with.
+/// The reason why each store is ineligible, or why the named store is busy.
 pub fn select(
     view: &ClusterView,
     info: &RegionStatus,
@@ -28,13 +28,13 @@ pub fn select(
     match judge(view, info, from, named, best.as_ref().ok()) {
         Err(_) => best,
         Ok(Some(why)) => Err(vec![(named, why)]),
-        // Where a store that would isolate them more is busy, this waits for it as everybody does.
+        // If a store with better isolation is busy, wait for it, as any other move does.
         Ok(None) => best.map(|_| named),
     }
 }
 
-/// Why the voter on `from` does not go to `named`, as things are; `None` where it does, perhaps after
-/// a while.
+/// Returns why the voter on `from` currently cannot go to `named`; `None` if it can, possibly after
+/// a wait.
 pub fn why_not(
     view: &ClusterView,
     info: &RegionStatus,
@@ -45,7 +45,8 @@ pub fn why_not(
     judge(view, info, from, named, best.as_ref()).err()
 }
 
-/// What the voter waits for on its way to `named`, if anything; as an error, why it goes elsewhere.
+/// Returns what delays the voter's move to `named`, if anything, or as an error why it must go
+/// elsewhere.
 fn judge(
     view: &ClusterView,
     info: &RegionStatus,
@@ -65,7 +66,7 @@ fn judge(
     }
 }
 
-/// The store that people have named for what is on this one.
+/// Returns the replacement that a user named for `store`.
 fn named(view: &ClusterView, store: StoreId) -> Option<StoreId> {
     match view.stores.get(&store)?.store.life {
         StoreLife::Leaving { to, .. } => to,

@@ -1,4 +1,4 @@
-//! What a store reports, parsed once.
+//! Store reports (heartbeats), parsed and validated once on receipt.
 
 use std::time::Duration;
 
@@ -10,106 +10,106 @@ use super::command::leader_from_wire;
 use super::heat::KeyTraffic;
 use super::tree::{RegionStats, RegionStatus, ReplicaProgress, ReportedMerge};
 
-/// Most regions one report may carry; a store with more sends several.
+/// Maximum number of regions per report. A store with more sends several reports.
 pub const MAX_REPORTED_REGIONS: usize = 50_000;
 
-/// Most stores that a report names as not heard; the rest is left out.
+/// Maximum number of unreachable stores per report. The rest are ignored.
 pub const MAX_UNHEARD: usize = 64;
 
-/// A store's own numbers.
+/// Store-level statistics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreStats {
-    /// Bytes of its disk.
+    /// Disk capacity in bytes.
     pub capacity_bytes: u64,
-    /// Bytes of its disk that are free.
+    /// Free disk space in bytes.
     pub available_bytes: u64,
-    /// Bytes its data takes.
+    /// Size of its data in bytes.
     pub used_bytes: u64,
-    /// Regions it has a peer of.
+    /// Number of regions that it hosts a peer of.
     pub regions: u32,
-    /// Regions it leads.
+    /// Number of regions that it leads.
     pub leaders: u32,
-    /// Operations it has served since it started.
+    /// Number of operations served since it started.
     pub operations: u64,
-    /// True while it stops: it gives its leaders away.
+    /// Whether it is shutting down and transferring its leaders away.
     pub stopping: bool,
-    /// True while no more than its reserve is free.
+    /// Whether its free space is at or below its reserve.
     pub disk_full: bool,
-    /// Processor time since its process started, in microseconds.
+    /// CPU time since its process started, in microseconds.
     pub cpu_us: u64,
-    /// Snapshots on their way from it.
+    /// Number of snapshots that it is sending.
     pub snapshots_sending: u32,
-    /// Snapshots on their way to it.
+    /// Number of snapshots that it is receiving.
     pub snapshots_receiving: u32,
-    /// Logs it truncated since its process started.
+    /// Number of Raft log truncations since its process started.
     pub log_truncations: u64,
-    /// Entries in them.
+    /// Number of entries removed by those truncations.
     pub log_truncated_entries: u64,
-    /// Bytes beyond which it splits a region that it leads; 0 where it does not say.
+    /// The size in bytes above which it splits a region that it leads; 0 if not reported.
     pub split_bytes: u64,
-    /// Keys beyond which it does.
+    /// The number of keys above which it splits a region.
     pub split_keys: u64,
-    /// The newest form of commands that it applies; 0: older than 4.
+    /// The newest cluster version that it supports; 0 if that is older than 4.
     pub known_version: u32,
 }
 
-/// An order that a store refused, or that failed there.
+/// An order that a store refused or failed to execute.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OrderRefusal {
-    /// Of which operator.
+    /// The id of the order's operator.
     pub operator: u64,
-    /// Of which region.
+    /// The order's region.
     pub region: RegionId,
-    /// The rule that stands in the way, in words.
+    /// A readable reason.
     pub reason: String,
 }
 
-/// A replica that a store has and another one leads.
+/// A replica that a store hosts but does not lead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HostedReplica {
-    /// Of which region.
+    /// The replica's region.
     pub region: RegionId,
-    /// Which one.
+    /// The replica's peer id.
     pub peer: PeerId,
-    /// Of the region's epoch as the replica knows it.
+    /// The region's configuration version as the replica knows it.
     pub conf_ver: u64,
 }
 
 /// A store's report.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ReceivedReport {
-    /// Who reports.
+    /// The reporting store.
     pub store: StoreId,
-    /// Which of its starts.
+    /// Identifies the current run of the store's process.
     pub incarnation: u64,
-    /// Its numbers.
+    /// Store-level statistics.
     pub stats: StoreStats,
     /// Regions that it leads and that changed.
     pub regions: Vec<RegionStatus>,
-    /// True where these are all it leads.
+    /// Whether `regions` lists all regions that it leads.
     pub full: bool,
-    /// Echoed in the answer.
+    /// The report's sequence number, echoed in the response.
     pub sequence: u64,
-    /// The newest report whose answer the store had when it made this one; 0: none yet. `None` of an
-    /// older version, which does not say.
+    /// The newest report whose response the store had received when it built this one; 0 for none.
+    /// `None` from an older version, which does not send it.
     pub answered: Option<u64>,
-    /// Orders it could not follow since its last report.
+    /// Orders that it could not execute since its last report.
     pub refusals: Vec<OrderRefusal>,
-    /// Regions that it was told are not known here, and of which it hears no leader.
+    /// Leaderless regions that placement has said it does not know.
     pub unled: Vec<RegionStatus>,
-    /// Some of its replicas that others lead, in turn.
+    /// A rotating subset of the replicas that it does not lead.
     pub hosted: Vec<HostedReplica>,
-    /// What its replicas have served since its last regular report.
+    /// The traffic that its replicas have served since its last regular report.
     pub traffic: Vec<(RegionId, KeyTraffic)>,
-    /// Stores that share a region with it and that it does not hear.
+    /// Stores that share a region with it and that it cannot reach.
     pub unheard: Vec<StoreId>,
 }
 
-/// Why a report was refused. Its stream ends.
+/// The reason why a report is rejected. The rejection ends the report stream.
 #[derive(Debug, Error, PartialEq, Eq)]
-#[allow(missing_docs, reason = "each says what it is in its own words")]
+#[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum BadReport {
-    #[error("a report names no store: join first")]
+    #[error("the report has no store id: join first")]
     NoStore,
     #[error("a report carries {0} regions; send at most {MAX_REPORTED_REGIONS} in one")]
     TooManyRegions(usize),
@@ -117,11 +117,11 @@ pub enum BadReport {
     NoRegion,
     #[error(transparent)]
     Region(#[from] InvalidRegion),
-    #[error("{0} is reported as stopped for a merge without the target's id and epoch")]
+    #[error("{0} is reported as frozen for a merge without the target's id and epoch")]
     Merging(RegionId),
     #[error("{0} is reported by a store that does not lead it")]
     NotLed(RegionId),
-    #[error("{0} is told of by a store that is not in its peer list")]
+    #[error("{0} is reported by a store that is not in its peer list")]
     NotHosted(RegionId),
 }
 
@@ -195,7 +195,7 @@ fn led_from_wire(store: StoreId, wire: wire::RegionReport) -> Result<RegionStatu
     }
 }
 
-/// A region that nobody leads has no leader and no term, whatever the report says.
+/// Parses a leaderless region, discarding any leader and term in the report.
 fn unled_from_wire(store: StoreId, wire: wire::RegionReport) -> Result<RegionStatus, BadReport> {
     let info = RegionStatus { leader: None, term: Term(0), led: false, ..region_from_wire(wire)? };
     match info.region.peer_on(store) {
@@ -252,7 +252,7 @@ fn progress_from_wire(wire: wire::PeerProgress) -> ReplicaProgress {
     ReplicaProgress {
         peer: PeerId(wire.peer_id),
         matched: LogIndex(wire.match_index),
-        // 0 stands for one that does not say; entries count from 1.
+        // 0 means not reported; log indexes start at 1.
         applied: Some(LogIndex(wire.applied_index)).filter(|index| index.0 != 0),
         snapshot: (sent != 0 || total != 0).then_some((sent, total)),
         queue: wire.snapshot_queue,

@@ -5,7 +5,7 @@
 //! that a restart moves no data.
 //!
 //! Three signals count: the end of a store's report stream (a killed process), missing reports (a
-//! paused process or machine), and the peers that each store says it does not hear (a partition, a
+//! paused process or machine), and the peers that each store cannot reach (a partition, a
 //! hung disk). Time in which the placement leader itself did not run is not counted as silence.
 
 use std::collections::BTreeMap;
@@ -18,9 +18,9 @@ use super::tree::RegionStatus;
 
 /// Time without a report after which a store is silent. Stores report at least once a second.
 pub const SILENT_AFTER: Duration = Duration::from_millis(2_500);
-/// The same limit if another store does not hear it either.
+/// The same limit if another store cannot reach it either.
 const CONFIRMED_SILENT_AFTER: Duration = Duration::from_millis(1_500);
-/// Time for which a store must not hear a peer before the link counts as broken: two regular reports.
+/// Time for which a peer must be unreachable before the link counts as broken: two regular reports.
 const BROKEN_LINK_AFTER: Duration = Duration::from_millis(900);
 /// Time without a Raft response after which a member of a group counts as unreachable.
 pub const UNREACHABLE_AFTER: Duration = Duration::from_secs(2);
@@ -45,7 +45,7 @@ pub struct Responsiveness {
 struct LastReport {
     at: Duration,
     connected: bool,
-    /// The stores that it does not hear, and since when.
+    /// The stores that it cannot reach, and since when.
     unheard: BTreeMap<StoreId, Duration>,
 }
 
@@ -60,7 +60,7 @@ impl Responsiveness {
         self.tick = (now, self.running(now));
     }
 
-    /// Records a store's report, with the peers that it does not hear.
+    /// Records a store's report, with the peers that it cannot reach.
     pub fn store_reported(&mut self, store: StoreId, unheard: &[StoreId], now: Instant) {
         let at = self.running(now);
         let before = self.stores.remove(&store).filter(|last| last.connected);
@@ -105,7 +105,7 @@ impl Responsiveness {
     }
 
     /// Returns whether a store has stopped responding. A store that has yet to find a new leader of
-    /// placement is silent only if another store does not hear it either.
+    /// placement is silent only if another store cannot reach it either.
     pub fn is_silent(&self, store: StoreId, now: Instant) -> bool {
         let is_confirmed = || {
             let mut others = self.stores.iter();
@@ -115,7 +115,7 @@ impl Responsiveness {
             || (self.silence(store, now) >= CONFIRMED_SILENT_AFTER && is_confirmed())
     }
 
-    /// Returns whether one of two stores keeps reporting that it does not hear the other.
+    /// Returns whether one of two stores keeps reporting that it cannot reach the other.
     pub fn is_link_broken(&self, one: StoreId, other: StoreId) -> bool {
         let misses = |from, to| {
             self.stores.get(&from).is_some_and(|last: &LastReport| {
@@ -143,7 +143,7 @@ impl Responsiveness {
     }
 }
 
-/// Returns whether the region's leader reported that it does not hear the replica.
+/// Returns whether the region's leader reported that it cannot reach the replica.
 pub fn is_unreachable(info: &RegionStatus, peer: &Peer) -> bool {
     info.down.contains(&peer.id)
         || info.progress.iter().any(|it| it.peer == peer.id && it.silent >= UNREACHABLE_AFTER)

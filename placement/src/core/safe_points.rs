@@ -1,65 +1,65 @@
-//! Which old versions are still needed.
+//! Safe points for MVCC garbage collection.
 //!
-//! Two timestamps, which only grow. Below the **transaction safe point** nobody reads any more, so that the
-//! locks of older transactions can be resolved; up to the **GC safe point**, which is never above it, versions
-//! that no later read needs may be removed. Services such as a backup hold both back: each names the oldest
-//! timestamp that it reads at, and until when that counts. Time comes with each change, so that all
-//! members agree on what has expired; what expired once does not count again.
+//! There are two timestamps, and neither ever decreases. Reads below the **transaction safe point**
+//! are refused, so the locks of older transactions can be resolved. Up to the **GC safe point**,
+//! which never exceeds it, versions that no later read needs may be removed. A service such as a
+//! backup holds both back by registering its oldest read timestamp with an expiry time. Each change
+//! carries the current time, so all members agree on what has expired; expiry is permanent.
 
 use std::collections::BTreeMap;
 
 use quorate_proto::Tso;
 
-/// Services that may hold safe points back at once.
+/// Maximum number of service safe points.
 pub const MAX_SERVICES: usize = 1_024;
-/// Longest name of one, in bytes.
+/// Maximum length of a service name, in bytes.
 pub const MAX_SERVICE_NAME: usize = 256;
 
-/// Both of them.
+/// The transaction safe point and the GC safe point.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SafePoints {
-    /// Reads below it are refused.
+    /// Reads below this timestamp are refused.
     pub txn: Tso,
-    /// Versions that no read at it or later needs may be removed.
+    /// Versions that no read at or after this timestamp needs may be removed.
     pub gc: Tso,
 }
 
-/// What a service still reads.
+/// A service's hold on the safe points.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ServiceSafePoint {
-    /// It reads at that timestamp or later.
+    /// The oldest timestamp at which the service reads.
     pub safe_point: Tso,
-    /// Until then, in milliseconds since the Unix epoch; `u64::MAX`: until it says otherwise.
+    /// The expiry time, in milliseconds since the Unix epoch; `u64::MAX` for never.
     pub until_ms: u64,
 }
 
-/// A change of them.
+/// A request to advance the safe points or to update a service safe point.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SafePointChange {
-    /// By placement's clock, in milliseconds since the Unix epoch.
+    /// The current time by placement's clock, in milliseconds since the Unix epoch.
     pub now_ms: u64,
-    /// Where the safe points shall be. They rise as far as services let them.
+    /// The requested safe points. They advance only as far as service safe points allow.
     pub to: SafePoints,
-    /// What a service reads from now on; nothing where its time is over already.
+    /// A service safe point to set. One that has already expired removes the service.
     pub service: Option<(String, ServiceSafePoint)>,
 }
 
-/// What services still read, by their names.
+/// The service safe points, by service name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ServiceSafePoints(pub BTreeMap<String, ServiceSafePoint>);
 
 impl ServiceSafePoints {
-    /// Whoever reads at the oldest timestamp.
+    /// Returns the unexpired service with the oldest safe point.
     pub fn oldest(&self, now_ms: u64) -> Option<(&str, ServiceSafePoint)> {
         let lasting = self.0.iter().filter(|(_, service)| service.until_ms > now_ms);
         let oldest = lasting.min_by_key(|(_, service)| service.safe_point);
         oldest.map(|(name, service)| (name.as_str(), *service))
     }
 
-    /// Makes a change. Safe points that are beyond what a service wants never go back for it.
+    /// Applies a change. A service safe point below the transaction safe point is ignored.
     ///
     /// # Errors
-    /// There are too many services.
+    /// If there are too many services.
     pub(super) fn change(
         &mut self,
         now: SafePoints,
@@ -73,7 +73,7 @@ impl ServiceSafePoints {
             } else if service.safe_point >= now.txn {
                 if self.0.len() >= MAX_SERVICES && !self.0.contains_key(&name) {
                     return Err(format!(
-                        "{MAX_SERVICES} services hold back the safe point already; let one of them go first"
+                        "{MAX_SERVICES} services hold back the safe point already; remove one of them first"
                     ));
                 }
                 self.0.insert(name, service);
@@ -82,7 +82,7 @@ impl ServiceSafePoints {
         let bound = self.oldest(now_ms).map_or(Tso::MAX, |(_, service)| service.safe_point);
         let txn = now.txn.max(to.txn.min(bound));
         let gc = now.gc.max(to.gc.min(txn));
-        assert!(gc <= txn, "versions are removed that may still be read");
+        assert!(gc <= txn, "the GC safe point exceeds the transaction safe point");
         Ok(SafePoints { txn, gc })
     }
 }

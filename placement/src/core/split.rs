@@ -1,4 +1,4 @@
-//! Splits on request: from keys to one split for each region.
+//! Plans manual splits: groups the requested keys into one split per region.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,33 +10,33 @@ use thiserror::Error;
 use super::operators::{Draft, Goal};
 use super::tree::{RegionStatus, RegionTree};
 
-/// Most keys of one request.
+/// Maximum number of keys per request.
 pub const MAX_SPLIT_KEYS: usize = 1_024;
-/// Most keys of one split: what one region becomes at once. The rest follows.
+/// Maximum number of keys in one split of a region. Further keys need further splits.
 pub const MAX_KEYS_PER_SPLIT: usize = 64;
 
-/// Why a split cannot be.
+/// The reason why a split request is refused.
 #[derive(Debug, Error, PartialEq, Eq)]
-#[allow(missing_docs, reason = "each says what it is in its own words")]
+#[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum SplitRefusal {
     #[error("name the keys to split at, or one region to halve")]
     Nothing,
-    #[error("a request names at most {MAX_SPLIT_KEYS} keys, not {0}")]
+    #[error("a request may name at most {MAX_SPLIT_KEYS} keys, not {0}")]
     TooManyKeys(usize),
-    #[error("an empty key splits nothing: every range begins at it")]
+    #[error("cannot split at the empty key: it is the start of the key space")]
     EmptyKey,
     #[error(transparent)]
     LongKey(OutOfBounds),
-    #[error("{0} is not known; `quorate region list` shows those that are")]
+    #[error("{0} is not known; `quorate region list` shows the known regions")]
     UnknownRegion(RegionId),
-    #[error("no region is known yet that holds the key {0}; try again in a few seconds")]
+    #[error("no known region holds the key {0}; try again in a few seconds")]
     NoRegion(String),
 }
 
-/// Checks the keys of a request once, before anything is begun.
+/// Validates the keys of a request, once, before any split starts.
 ///
 /// # Errors
-/// Why no attempt will help.
+/// If there are no keys or too many, or a key is empty or too long. Retrying does not help.
 pub fn check_keys(keys: &[Bytes]) -> Result<BTreeSet<Bytes>, SplitRefusal> {
     if keys.is_empty() {
         return Err(SplitRefusal::Nothing);
@@ -53,11 +53,11 @@ pub fn check_keys(keys: &[Bytes]) -> Result<BTreeSet<Bytes>, SplitRefusal> {
     Ok(keys.iter().cloned().collect())
 }
 
-/// One split for each region that has to be cut so that every key begins a region; empty once
-/// every key does.
+/// Returns one split for each region that contains a key other than at its start. The result is
+/// empty once every key starts a region.
 ///
 /// # Errors
-/// A key lies in no region that is known.
+/// If no known region contains one of the keys.
 pub fn plan(tree: &RegionTree, keys: &BTreeSet<Bytes>) -> Result<Vec<Draft>, SplitRefusal> {
     let mut cuts: BTreeMap<RegionId, (&RegionStatus, Vec<Bytes>)> = BTreeMap::new();
     for split_key in keys {
@@ -81,10 +81,10 @@ pub fn plan(tree: &RegionTree, keys: &BTreeSet<Bytes>) -> Result<Vec<Draft>, Spl
     Ok(cuts.into_values().map(draft).collect())
 }
 
-/// A split of one region in half by size.
+/// Returns a split of one region in half by size.
 ///
 /// # Errors
-/// The region is not known.
+/// If the region is not known.
 pub fn halve(tree: &RegionTree, region: RegionId) -> Result<Draft, SplitRefusal> {
     let info = tree.get(region).ok_or(SplitRefusal::UnknownRegion(region))?;
     Ok(Draft {

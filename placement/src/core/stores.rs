@@ -1,7 +1,7 @@
-//! Which stores are alive, as the leader of placement hears them.
+//! Store liveness, as the placement leader observes it from heartbeats.
 //!
-//! Soft: a new leader grants every store the full silence before it suspects it, counted from the
-//! moment it began to lead. Time in which the leader itself did not run is nobody's silence.
+//! This is soft state: a new leader starts every store's timeout afresh when it is elected. Time
+//! during which the leader itself was paused does not count against any store.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,30 +13,31 @@ use quorate_proto::StoreId;
 use super::report::{ReceivedReport, StoreStats};
 use super::state::{StoreInfo, StoreLife};
 
-/// Silence after which a store is suspected: nothing is moved to it, its leaders count as lost.
+/// A store is suspect after this long without a report: nothing is moved to it, and its leaders
+/// count as lost.
 pub const SUSPECT_AFTER: Duration = Duration::from_secs(20);
-/// Silence after which a store is given up.
+/// A store is down after this long without a report, and its replicas are replaced.
 pub const DOWN_AFTER: Duration = Duration::from_secs(30 * 60);
 
-/// How a store is doing.
+/// A store's state, combining its replicated state with its liveness.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum StoreState {
-    /// It has its id, and has not reported yet.
+    /// It has an id but has not reported yet.
     Joining,
-    /// It reports.
+    /// It is reporting.
     Up,
-    /// Silent for [`SUSPECT_AFTER`].
+    /// It has not reported for [`SUSPECT_AFTER`].
     Suspect,
-    /// Silent for [`DOWN_AFTER`], or another store has taken its address.
+    /// It has not reported for [`DOWN_AFTER`], or another store has taken its address.
     Down,
-    /// Its replicas go elsewhere, on request.
+    /// It is being removed on request.
     Leaving,
-    /// It is out for good.
+    /// It has been removed permanently.
     Left,
 }
 
 impl StoreState {
-    /// The word that people read.
+    /// Returns the user-visible name.
     pub const fn name(self) -> &'static str {
         match self {
             StoreState::Joining => "Joining",
@@ -48,53 +49,53 @@ impl StoreState {
         }
     }
 
-    /// All names, in the order of a life.
+    /// All state names, in lifecycle order.
     pub const NAMES: [&'static str; 6] = ["Joining", "Up", "Suspect", "Down", "Leaving", "Left"];
 }
 
-/// What a store's stream has brought in this term of leadership.
+/// The latest information from a store's report stream in this term.
 #[derive(Clone, Copy, Debug)]
 pub struct StoreContact {
-    /// Its process.
+    /// Identifies the current run of its process.
     pub incarnation: u64,
-    /// When it was last heard of.
+    /// When it last reported.
     pub at: Instant,
-    /// Its last numbers.
+    /// Its latest statistics.
     pub stats: StoreStats,
-    /// True once it has told all the regions it leads.
+    /// Whether it has reported all the regions that it leads.
     pub complete: bool,
-    /// Operations a second between its last two reports.
+    /// Operations per second between its last two reports.
     pub operations_per_second: u64,
-    /// False once its stream has ended and no other has begun.
+    /// False if its stream has ended and no new one has started.
     pub connected: bool,
-    /// The last report, and what the store had heard when it made it: see [`ReceivedReport`].
+    /// The last report's sequence number and acknowledgement; see [`ReceivedReport`].
     sequence: u64,
     answered: Option<u64>,
-    /// What it said up to this report, or by then, is out of date.
+    /// Reports up to this sequence number (or this time, for older versions) are out of date.
     outdated: (u64, Instant),
-    /// For so long since `at` the leader did not run.
+    /// How long the leader was paused since `at`.
     excused: Duration,
 }
 
 impl StoreContact {
-    /// True where its last numbers are newer than the last [`StoreContacts::outdate`]. A report may
-    /// be on its way for any time, so when it came in says nothing: the store must have had an
-    /// answer that was given later.
+    /// Returns whether the latest statistics are newer than the last [`StoreContacts::outdate`]. A
+    /// report can be delayed arbitrarily, so its arrival time proves nothing: it must acknowledge a
+    /// response that was sent later.
     pub fn is_current(&self) -> bool {
         let (sequence, at) = self.outdated;
         match self.answered {
             Some(answered) => answered > sequence,
-            // An older version does not say.
+            // An older version sends no acknowledgement.
             None => self.at > at,
         }
     }
 }
 
-/// All stores' liveness.
+/// The liveness of all stores.
 #[derive(Debug)]
 pub struct StoreContacts {
     since: Instant,
-    /// When the leader was last seen to run.
+    /// When the leader was last known to be running.
     listened: Instant,
     heard: BTreeMap<StoreId, StoreContact>,
     suspect_after: Duration,
@@ -102,7 +103,7 @@ pub struct StoreContacts {
 }
 
 impl StoreContacts {
-    /// For a leader that begins at `now`.
+    /// Creates the tracker for a leader that starts at `now`.
     pub fn new(now: Instant) -> Self {
         Self {
             since: now,
@@ -113,14 +114,14 @@ impl StoreContacts {
         }
     }
 
-    /// Other limits than the defaults.
+    /// Sets the timeouts after which a store is suspect and down.
     pub fn set_limits(&mut self, suspect_after: Duration, down_after: Duration) {
         self.suspect_after = suspect_after;
         self.down_after = down_after;
     }
 
-    /// The leader runs; said many times a second. One that wakes from a suspension would otherwise give
-    /// up all stores at once.
+    /// Records that the leader is running; call it many times a second. Without it, a leader that
+    /// resumes from a pause would declare all stores down at once.
     pub fn listens(&mut self, now: Instant) {
         let pause = now.since(std::mem::replace(&mut self.listened, now));
         if pause >= PAUSE {
@@ -131,7 +132,7 @@ impl StoreContacts {
         }
     }
 
-    /// A report came in.
+    /// Records a store's report.
     pub fn heard(&mut self, report: &ReceivedReport, now: Instant) {
         let ReceivedReport { store, incarnation, stats, full, sequence, answered, .. } = *report;
         let before = self.heard.get(&store).filter(|heard| heard.incarnation == incarnation);
@@ -139,15 +140,15 @@ impl StoreContacts {
         let operations_per_second = before.map_or(0, |heard| {
             let done = stats.operations.saturating_sub(heard.stats.operations);
             match u64::try_from(now.since(heard.at).as_millis()).unwrap_or(u64::MAX) {
-                // Pushed reports follow each other closely; a rate needs some time between.
+                // Pushed reports can arrive in quick succession; a rate needs a minimum interval.
                 0..100 => heard.operations_per_second,
                 millis => done.saturating_mul(1_000) / millis,
             }
         });
-        // Nothing that was answered by another leader of placement counts.
+        // Responses from another placement leader do not count.
         let first = (sequence.saturating_sub(1), Instant::default());
         let outdated = before.map_or(first, |heard| heard.outdated);
-        // One may have been overtaken, on an older stream.
+        // A report from an older stream may arrive out of order.
         let sequence = before.map_or(sequence, |heard| heard.sequence.max(sequence));
         let heard = StoreContact {
             incarnation,
@@ -163,31 +164,31 @@ impl StoreContacts {
         };
         self.heard.insert(store, heard);
     }
-    /// Whatever the store has said so far is out of date, and so is what it has on its way.
+    /// Marks all of a store's reports so far as out of date, including those in flight.
     pub fn outdate(&mut self, store: StoreId, now: Instant) {
         if let Some(heard) = self.heard.get_mut(&store) {
             heard.outdated = (heard.sequence, now);
         }
     }
 
-    /// Its stream ended: it may have stopped, or look for this leader anew.
+    /// Records that a store's stream ended. It may have stopped, or may be reconnecting.
     pub fn disconnected(&mut self, store: StoreId) {
         if let Some(heard) = self.heard.get_mut(&store) {
             heard.connected = false;
         }
     }
 
-    /// What was last heard of a store in this term of leadership.
+    /// Returns the latest information from a store in this term.
     pub fn last(&self, store: StoreId) -> Option<&StoreContact> {
         self.heard.get(&store)
     }
 
-    /// How long a store has been silent, or this leader has been leading without hearing of it.
+    /// Returns the time since a store's last report, or since this leader started if it has none.
     pub fn silence(&self, store: StoreId, now: Instant) -> Duration {
         now.since(self.heard.get(&store).map_or(self.since, |heard| heard.at + heard.excused))
     }
 
-    /// How a store is doing.
+    /// Returns a store's state.
     pub fn state(&self, store: &StoreInfo, now: Instant) -> StoreState {
         match store.life {
             StoreLife::Left => return StoreState::Left,
@@ -206,13 +207,13 @@ impl StoreContacts {
         }
     }
 
-    /// True where the store serves: not suspected, not out.
+    /// Returns whether the store is serving: neither suspect nor lost.
     pub fn serves(&self, store: &StoreInfo, now: Instant) -> bool {
         !self.is_lost(store, now) && self.silence(store.id, now) < self.suspect_after
     }
 
-    /// True where the store will not come back, or has been silent for so long that it counts as
-    /// lost: its replicas are replaced.
+    /// Returns whether the store's replicas must be replaced: it is removed, dead or displaced, or
+    /// has not reported for the down timeout.
     pub fn is_lost(&self, store: &StoreInfo, now: Instant) -> bool {
         store.life.is_gone()
             || self.is_displaced(store)
@@ -225,7 +226,7 @@ impl StoreContacts {
         store.address.is_empty() && self.heard.get(&store.id).is_none_or(|heard| !heard.connected)
     }
 
-    /// True where the store is connected and has been heard of lately.
+    /// Returns whether the store is connected and has reported within the suspect timeout.
     pub fn is_alive(&self, store: StoreId, now: Instant) -> bool {
         self.heard.get(&store).is_some_and(|heard| heard.connected)
             && self.silence(store, now) < self.suspect_after

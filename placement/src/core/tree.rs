@@ -1,18 +1,17 @@
-//! The region tree: which region holds a key, and who leads it, from what stores report.
+//! The region tree: maps each key to its region and leader, based on store reports.
 //!
-//! Reports come from many stores, late, twice and out of order. The tree keeps these invariants:
-//! * Its regions are disjoint. It may have holes, where what was known proved to be stale.
-//! * Of one region it never goes back to an older epoch, and in one epoch never to the leader of
-//!   an older term.
-//! * A region never replaces one that overlaps it and has the same or a higher version: for any
-//!   one key the version of its region strictly increases, so that one knows more.
+//! Reports come from many stores and may be late, duplicated or reordered. The invariants are:
+//! * Regions are disjoint. The tree may have holes where an entry turned out to be stale.
+//! * A region never goes back to an older epoch, nor, within an epoch, to an older term's leader.
+//! * A region never replaces an overlapping one with the same or a higher version. The version of
+//!   the region that holds a key strictly increases, so the higher version is the newer one.
 //!
-//! All lookups take logarithmic time; entries are shared, so that a view of the tree is cheap.
+//! All lookups take logarithmic time. Entries are shared, so a view of the tree is cheap.
 //!
-//! Of regions that others have taken the place of, the last configuration stays known: a replica that
-//! missed its removal and then the end of its region is in no other, and nobody else may be left who
-//! could tell it so (`docs/adr/0041`). Once a configuration is known that is without a replica, it stays
-//! true that the replica was removed, whatever became of the region.
+//! The tree keeps the last configuration of regions that others have replaced. A replica that
+//! missed both its own removal and the end of its region belongs to no current region, and only
+//! placement may be left to tell it so (`docs/adr/0041`). A configuration without a replica proves
+//! that replica's removal forever, whatever happens to the region later.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -28,15 +27,15 @@ use thiserror::Error;
 
 use super::command::SavedRegion;
 
-/// Regions that are gone, of which the last configuration stays known; of more, the oldest is forgotten.
+/// Maximum number of former regions whose last configuration is kept. The oldest is evicted.
 pub const MAX_FORMER: usize = 16_384;
 
-/// What a leader says of its region's size and load.
+/// A region's size and load, as reported by its leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RegionStats {
-    /// Roughly its size, in bytes.
+    /// Approximate size in bytes.
     pub bytes: u64,
-    /// Roughly its number of keys.
+    /// Approximate number of keys.
     pub keys: u64,
     /// Bytes written since the last report.
     pub written_bytes: u64,
@@ -46,71 +45,71 @@ pub struct RegionStats {
     pub read_keys: u64,
     /// Its commit index.
     pub commit: LogIndex,
-    /// No transaction that began at it or before has a lock there, nor will one get any.
+    /// No transaction that started at or before this timestamp has or can acquire a lock here.
     pub resolved: Tso,
-    /// Up to where its old versions are removed.
+    /// The timestamp up to which its old versions have been garbage-collected.
     pub collected: Tso,
 }
 
-/// What a leader knows of one of the other replicas.
+/// The replication progress of a follower or learner, as reported by the region's leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplicaProgress {
-    /// Which one.
+    /// The replica's peer id.
     pub peer: PeerId,
-    /// Last entry known to be durable there.
+    /// The last index known to be durable on the replica.
     pub matched: LogIndex,
-    /// Last entry applied there, as it said last; `None` where it does not say (an older version).
+    /// Its last reported applied index; `None` if it runs a version that reports none.
     pub applied: Option<LogIndex>,
-    /// Of a snapshot on its way there, in bytes: sent, and all of it.
+    /// The bytes sent and the total bytes of a snapshot in flight to it.
     pub snapshot: Option<(u64, u64)>,
-    /// Changes whenever the queue moves in which the snapshot waits for its turn.
+    /// A counter that changes whenever the queue in which its snapshot waits advances.
     pub queue: u64,
-    /// Since it, or its process, was last heard of.
+    /// Time since the last contact with it or its process.
     pub silent: Duration,
 }
 
-/// A region that is stopped, to be merged into its neighbour.
+/// The merge state of a source region that is frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReportedMerge {
-    /// The neighbour.
+    /// The target region.
     pub target: RegionId,
-    /// At exactly this epoch of the neighbour, or not at all.
+    /// The merge commits only at exactly this epoch of the target.
     pub target_epoch: Epoch,
-    /// The entry that stopped it.
+    /// The index of the log entry that froze the source.
     pub frozen: LogIndex,
-    /// Every replica, learners included, durably has its log up to that entry.
+    /// Whether every replica, including learners, has durably stored the log up to that entry.
     pub on_all: bool,
 }
 
-/// What is known of a region.
+/// Placement's knowledge of a region.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RegionStatus {
     /// Range, epoch, peers.
     pub region: Region,
     /// The last known leader, one of the peers.
     pub leader: Option<Peer>,
-    /// The term it led in.
+    /// That leader's term.
     pub term: Term,
-    /// Peers the leader has not heard of for long.
+    /// Peers that have not responded to the leader for a long time.
     pub down: Vec<PeerId>,
-    /// Peers that are behind, or still get their snapshot.
+    /// Peers that are lagging or still receiving a snapshot.
     pub pending: Vec<PeerId>,
-    /// What the leader knows of the other replicas: those of a region with a learner, a joint
-    /// configuration or a replica that is behind; otherwise none.
+    /// The progress of the other replicas. Empty unless the region has a learner, a joint
+    /// configuration or a lagging replica.
     pub progress: Vec<ReplicaProgress>,
-    /// The last entry of the leader's log; 0 where it was not told.
+    /// The last index in the leader's log; 0 if not reported.
     pub last_index: LogIndex,
-    /// Where it is stopped for a merge.
+    /// Its merge state, if it is frozen for a merge.
     pub merging: Option<ReportedMerge>,
     /// Size and load.
     pub stats: RegionStats,
-    /// True where its leader has reported it in this term of placement's leadership and has not
-    /// said since that it leads it no more.
+    /// Whether its leader has reported it to this placement leader, and has not since reported
+    /// losing the leadership.
     pub led: bool,
 }
 
 impl RegionStatus {
-    /// What a former leader saved.
+    /// Creates the status from a route that a previous leader saved.
     pub fn from_saved(saved: SavedRegion) -> Self {
         let SavedRegion { region, leader, term, bytes, keys } = saved;
         let stats = RegionStats { bytes, keys, ..RegionStats::default() };
@@ -128,7 +127,7 @@ impl RegionStatus {
         }
     }
 
-    /// What the next leader of placement needs to route.
+    /// Returns the part that the next placement leader needs for routing.
     pub fn to_saved(&self) -> SavedRegion {
         SavedRegion {
             region: self.region.clone(),
@@ -139,17 +138,17 @@ impl RegionStatus {
         }
     }
 
-    /// True for the cluster's last region: see [`Region::is_sentinel`].
+    /// Returns whether this is the cluster's last region; see [`Region::is_sentinel`].
     pub fn is_sentinel(&self) -> bool {
         self.region.is_sentinel()
     }
-    /// True for one that no store merges: the last region, and the one that begins where the first last
-    /// region did.
+    /// Returns whether stores refuse to merge this region: it is the sentinel, or starts where the
+    /// initial sentinel did.
     pub fn never_merges(&self) -> bool {
         self.is_sentinel() || self.region.range.start == SENTINEL_START
     }
 
-    /// True while incoming and outgoing voters differ.
+    /// Returns whether the region is in a joint configuration.
     pub fn is_joint(&self) -> bool {
         self.region.peers.iter().any(|peer| match peer.role {
             Role::IncomingVoter | Role::DemotingVoter => true,
@@ -157,7 +156,7 @@ impl RegionStatus {
         })
     }
 
-    /// True where leadership can go to `store`: a voter there that is up to date.
+    /// Returns whether `store` has an up-to-date voter, so that it can take over leadership.
     pub fn can_lead_on(&self, store: StoreId) -> bool {
         self.region.peer_on(store).is_some_and(|peer| {
             peer.role == Role::Voter
@@ -167,18 +166,18 @@ impl RegionStatus {
     }
 }
 
-/// What a report changed.
+/// The changes that a report made to the tree.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Offered {
-    /// True where a route changed: range, epoch, leader or term.
+    /// Whether the route changed: its range, epoch, leader or term.
     pub routes: bool,
-    /// Regions it replaced.
+    /// The regions that it replaced.
     pub evicted: Vec<RegionId>,
 }
 
-/// Why a report was not believed.
+/// The reason why a report was rejected as stale.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[allow(missing_docs, reason = "each says what it is in its own words")]
+#[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum Stale {
     #[error("{0} is known in a newer epoch")]
     Epoch(RegionId),
@@ -188,7 +187,7 @@ pub enum Stale {
     Overlap { region: RegionId, known: RegionId },
 }
 
-/// The first key of the range that none of the regions holds, which are in the order of their keys.
+/// Returns the first key in `range` that no region covers. `regions` must be in key order.
 pub fn first_hole<'a>(
     range: &KeyRange,
     regions: impl IntoIterator<Item = &'a Arc<RegionStatus>>,
@@ -196,23 +195,23 @@ pub fn first_hole<'a>(
     range.first_hole(regions.into_iter().map(|info| &info.region.range))
 }
 
-/// The tree. See the module.
+/// The known regions, indexed by start key and by id.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct RegionTree {
     by_start: BTreeMap<Bytes, RegionId>,
     by_id: BTreeMap<RegionId, Arc<RegionStatus>>,
-    /// As they were known last.
+    /// The last known state of regions that no longer exist.
     former: BTreeMap<RegionId, Arc<RegionStatus>>,
 }
 
 impl RegionTree {
-    /// Takes a report into the tree, unless it is stale.
+    /// Inserts a reported region, unless the report is stale.
     ///
-    /// A report of a newer epoch from an older term is believed in its range and peers, not in its
-    /// leader.
+    /// From a report with a newer epoch but an older term, the range and peers are accepted, but
+    /// the leader is not.
     ///
     /// # Errors
-    /// Why it is stale; no route is changed.
+    /// If the report is stale. No route changes in that case.
     pub fn offer(&mut self, mut info: RegionStatus) -> Result<Offered, Stale> {
         let id = info.region.id;
         let known = self.by_id.get(&id);
@@ -258,7 +257,7 @@ impl RegionTree {
         }
         self.remove(id);
         self.former.remove(&id);
-        // Two regions with one key: clients would write to either.
+        // If two regions held the same key, clients could write to either.
         let is_free = self.overlapping(&info.region.range).next().is_none();
         assert!(is_free, "{id} {} overlaps another region", info.region.range);
         self.by_start.insert(info.region.range.start.clone(), id);
@@ -266,9 +265,8 @@ impl RegionTree {
         Ok(Offered { routes, evicted })
     }
 
-    /// Takes in a region that nobody leads, as one of its replicas knows it. Returns false, and
-    /// changes nothing, where anything is known of its id or of its keys: a replica that hears no
-    /// leader may be long out of date.
+    /// Inserts a leaderless region as reported by one of its replicas. Returns false and changes
+    /// nothing if its id or any of its keys is known, since such a replica may be very stale.
     pub fn learn(&mut self, info: RegionStatus) -> bool {
         let id = info.region.id;
         if self.by_id.contains_key(&id) || self.overlapping(&info.region.range).next().is_some() {
@@ -284,7 +282,7 @@ impl RegionTree {
         self.by_start.remove(&old.region.range.start);
         Some(old)
     }
-    /// Others have the keys of that region.
+    /// Keeps the last configuration of a region whose keys now belong to other regions.
     pub(super) fn retire(&mut self, old: Arc<RegionStatus>) {
         let conf_ver = old.region.epoch.conf_ver;
         let known = self.former.get(&old.region.id);
@@ -292,23 +290,23 @@ impl RegionTree {
             self.former.insert(old.region.id, old);
         }
     }
-    /// What was known last of a region whose keys others have.
+    /// Returns the last known state of a region whose keys now belong to other regions.
     pub fn former(&self, id: RegionId) -> Option<&Arc<RegionStatus>> {
         self.former.get(&id)
     }
-    /// Forgets the oldest region that is gone, where there are too many.
+    /// Evicts the oldest former region if there are too many, and returns its id.
     pub fn forget_surplus(&mut self) -> Option<RegionId> {
         let surplus = self.former.len() > MAX_FORMER;
         surplus.then(|| self.former.pop_first()).flatten().map(|(id, _)| id)
     }
-    /// The region that holds `key`.
+    /// Returns the region that contains `key`.
     pub fn find(&self, key: &[u8]) -> Option<&Arc<RegionStatus>> {
         let (_, id) =
             self.by_start.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back()?;
         self.by_id.get(id).filter(|info| info.region.range.contains(key))
     }
 
-    /// The region that ends where the one that holds `key` begins.
+    /// Returns the left neighbour of the region that contains `key`.
     pub fn before(&self, key: &[u8]) -> Option<&Arc<RegionStatus>> {
         let start = &self.find(key)?.region.range.start;
         let below = (Bound::Unbounded, Bound::Excluded(start.as_ref()));
@@ -316,12 +314,12 @@ impl RegionTree {
         self.by_id.get(id).filter(|info| info.region.range.end == *start)
     }
 
-    /// The region with that id.
+    /// Returns the region with this id.
     pub fn get(&self, id: RegionId) -> Option<&Arc<RegionStatus>> {
         self.by_id.get(&id)
     }
 
-    /// Regions with keys in `range`, in the order of their keys. Lazy: take as many as are wanted.
+    /// Iterates lazily over the regions that overlap `range`, in key order.
     pub fn overlapping<'a>(
         &'a self,
         range: &'a KeyRange,
@@ -334,23 +332,23 @@ impl RegionTree {
             .take_while(move |info| info.region.range.overlaps(range))
     }
 
-    /// True where regions hold every key of the range.
+    /// Returns whether known regions cover every key in `range`.
     pub fn covers(&self, range: &KeyRange) -> bool {
         first_hole(range, self.overlapping(range)).is_none()
     }
 
-    /// All regions, in order of their ids.
+    /// Iterates over all regions in id order.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<RegionStatus>> {
         self.by_id.values()
     }
 
-    /// The regions with ids beyond one, in order.
+    /// Iterates over the regions with ids greater than `id`, in id order.
     pub fn after(&self, id: RegionId) -> impl Iterator<Item = &Arc<RegionStatus>> {
         self.by_id.range((Bound::Excluded(id), Bound::Unbounded)).map(|(_, info)| info)
     }
 
-    /// Up to where every region has resolved its locks, if that is beyond `known`. Looks no further than to
-    /// the first region that is not, or that nobody knows.
+    /// Returns the timestamp up to which all regions have resolved their locks, if it exceeds
+    /// `known`. Stops at the first hole, or at the first region that does not exceed `known`.
     pub fn resolved_beyond(&self, known: Tso) -> Option<Tso> {
         let (all, mut least) = (KeyRange::default(), Tso::MAX);
         let mut covered = Some(Bytes::new());
@@ -365,18 +363,18 @@ impl RegionTree {
         covered.is_none().then_some(least)
     }
 
-    /// How many there are.
+    /// Returns the number of regions.
     pub fn len(&self) -> usize {
         self.by_id.len()
     }
 
-    /// True without any.
+    /// Returns whether the tree has no regions.
     pub fn is_empty(&self) -> bool {
         self.by_id.is_empty()
     }
 
-    /// Notes that `store` does not lead the region any more, until somebody reports that it does.
-    /// It stays the last known leader.
+    /// Records that `store` no longer leads the region, until a report says otherwise. It remains
+    /// the last known leader.
     pub fn not_led_by(&mut self, region: RegionId, store: StoreId) {
         let led_by_it = |info: &&mut Arc<RegionStatus>| {
             info.led && info.leader.is_some_and(|leader| leader.store == store)

@@ -1,13 +1,13 @@
-//! An immutable view of the cluster, for planning.
+//! A snapshot of the cluster for scheduling.
 //!
-//! Checkers and schedulers see nothing else. It is linear to build and copies no region: regions
-//! are shared with the tree, stores refer to them by their place in the list.
+//! This is the input of checkers and schedulers. Building it takes linear time and copies no
+//! region: regions are shared with the tree, and stores refer to them by index.
 //!
-//! [`StoreTally`] counts a store's leaders, replicas and bytes **as they will be once everything
-//! under way is done**, so that a plan made twice does not move twice. Whoever begins an operator
-//! adds it to the view with [`ClusterView::begin`] before planning on.
+//! [`StoreTally`] counts a store's leaders, replicas and bytes **as they will be once all running
+//! operators finish**, so that a repeated round does not repeat a move. After starting an operator,
+//! add it to the view with [`ClusterView::begin`] before scheduling continues.
 //!
-//! The sentinel region is in no list and no count.
+//! The sentinel region is excluded from all lists and counts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -30,56 +30,56 @@ use super::tree::{RegionStatus, RegionTree};
 /// A region, as a scheduler sees it.
 #[derive(Clone, Debug)]
 pub struct RegionView {
-    /// What is known of it.
+    /// Its last reported status.
     pub info: Arc<RegionStatus>,
-    /// Its work.
+    /// Its read and write rates.
     pub load: RegionLoad,
 }
 
 /// A store, as a scheduler sees it.
 #[derive(Clone, Debug)]
 pub struct StoreView {
-    /// Its address, its labels.
+    /// Its replicated record, with its address and labels.
     pub store: Arc<StoreInfo>,
-    /// How it is doing.
+    /// Its current state.
     pub state: StoreState,
-    /// True once it has told all it leads: before that its leaders cannot be counted.
+    /// Whether it has reported all regions that it leads. Until then its leader count is unknown.
     pub complete: bool,
-    /// True while it gives its leaders away by itself.
+    /// Whether it is shutting down and transferring its leaders away by itself.
     pub stopping: bool,
-    /// Its last numbers; zeros where it has sent none.
+    /// Its latest statistics; zeros if it has sent none.
     pub stats: StoreStats,
-    /// Cores its process keeps busy.
+    /// The CPU usage of its process, in cores.
     pub cores: f64,
-    /// Where it stands.
+    /// Its location among the failure domains.
     pub location: Location,
-    /// Places in [`ClusterView::regions`] of those it leads.
+    /// Indexes into [`ClusterView::regions`] of the regions that it leads.
     pub leads: Vec<u32>,
-    /// Places in [`ClusterView::regions`] of those it has a replica of.
+    /// Indexes into [`ClusterView::regions`] of the regions that it has a replica of.
     pub replicas: Vec<u32>,
 }
 
 impl StoreView {
-    /// True where leaders and replicas may be moved to and from this store.
+    /// Returns whether leaders and replicas may be moved to and from this store.
     pub fn is_eligible(&self) -> bool {
         self.state == StoreState::Up && self.complete && !self.stopping
     }
 }
 
-/// What a store has once everything under way is done.
+/// A store's expected counts once all running operators finish.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct StoreTally {
-    /// Regions it leads.
+    /// Number of regions that it leads.
     pub leaders: usize,
-    /// Regions it has a replica of.
+    /// Number of replicas.
     pub replicas: usize,
-    /// Bytes of these.
+    /// Total size of those replicas.
     pub bytes: u64,
-    /// Operators under way that bring it a replica.
+    /// Number of running operators that add a replica to it.
     pub incoming: usize,
-    /// Tokens for additions.
+    /// Tokens left for adding replicas.
     pub additions: f64,
-    /// Tokens for removals.
+    /// Tokens left for removing replicas.
     pub removals: f64,
 }
 
@@ -88,7 +88,7 @@ pub struct StoreTally {
 pub struct Tallies(BTreeMap<StoreId, StoreTally>);
 
 impl Tallies {
-    /// A store's; zeros for one that is not known.
+    /// Returns a store's tally; zeros for an unknown store.
     pub fn of(&self, store: StoreId) -> StoreTally {
         self.0.get(&store).copied().unwrap_or_default()
     }
@@ -99,7 +99,7 @@ impl Tallies {
         }
     }
 
-    /// Adds what an operator will change that it has not changed yet.
+    /// Adds the effects of an operator that have not been reported yet.
     fn promise(&mut self, info: &RegionStatus, goal: &Goal) {
         let leads = |store| info.led && info.leader.is_some_and(|leader| leader.store == store);
         match goal {
@@ -114,7 +114,7 @@ impl Tallies {
                 if let Some(from) = from {
                     self.departs(info, from);
                     if leads(from) && to.is_some() {
-                        // Who will lead instead is not known yet.
+                        // The new leader is not known yet.
                         self.change(from, |tally| tally.leaders = tally.leaders.saturating_sub(1));
                     }
                 }
@@ -122,7 +122,7 @@ impl Tallies {
                     self.arrives(info, to);
                 }
             }
-            // Its replicas go; what they hold stays, with those of the target.
+            // The source's replicas disappear, but their bytes stay on the same stores.
             Goal::MergeInto { .. } => {
                 for peer in &info.region.peers {
                     self.change(peer.store, |tally| {
@@ -159,7 +159,7 @@ impl Tallies {
         }
     }
 
-    /// Takes what a new operator costs.
+    /// Deducts the tokens that a new operator costs.
     fn spend(&mut self, info: &RegionStatus, goal: &Goal) {
         let cost = cost(info.stats.bytes);
         let (from, to) = goal.moves_replica();
@@ -171,42 +171,42 @@ impl Tallies {
         }
     }
 
-    /// Adds an operator that is about to begin.
+    /// Accounts for an operator that is about to start.
     pub fn begin(&mut self, info: &RegionStatus, goal: &Goal) {
         self.promise(info, goal);
         self.spend(info, goal);
     }
 }
 
-/// The view.
+/// A snapshot of the stores, regions and running operators.
 #[derive(Clone, Debug)]
 pub struct ClusterView {
     /// All stores.
     pub stores: BTreeMap<StoreId, StoreView>,
-    /// What each of them will have.
+    /// Each store's expected counts.
     pub tallies: Tallies,
     /// All regions but the sentinel, in order of their ids.
     pub regions: Vec<RegionView>,
-    /// Regions that must be left alone: an operator is under way, or one has just failed.
+    /// Regions that must be skipped because an operator is running or has just failed.
     pub busy: BTreeSet<RegionId>,
-    /// Stores that could not take a replica of a region and are not tried again yet: how often in
-    /// a row, and for how many milliseconds more.
+    /// The (region, store) pairs that are in backoff after a failure to add a replica, with the
+    /// number of consecutive failures and the remaining milliseconds.
     pub failed: BTreeMap<(RegionId, StoreId), (u32, u64)>,
-    /// Transfers of leadership under way.
+    /// Number of running leader transfers.
     pub transfers: usize,
-    /// Moves of replicas under way.
+    /// Number of running replica moves.
     pub moves: usize,
-    /// Merges under way.
+    /// Number of running merges.
     pub merges: usize,
-    /// False before the cluster's version in which replicas move at all.
+    /// Whether the cluster version supports moving replicas.
     pub may_move: bool,
-    /// What is wanted.
+    /// The scheduling policy.
     pub policy: Arc<Policy>,
-    /// How much a store may be burdened with.
+    /// The store limits.
     pub rates: LimitRates,
 }
 
-/// What a store has now.
+/// A store's current leaders, replicas and bytes.
 #[derive(Clone, Debug, Default)]
 struct Has {
     leads: Vec<u32>,
@@ -214,26 +214,26 @@ struct Has {
     bytes: u64,
 }
 
-/// What a view is taken of.
+/// The inputs from which a view is built.
 #[derive(Clone, Copy, Debug)]
 pub struct Sources<'a> {
     /// The regions.
     pub tree: &'a RegionTree,
     /// The stores.
     pub known: &'a BTreeMap<StoreId, Arc<StoreInfo>>,
-    /// Which of them are alive.
+    /// The liveness of the stores.
     pub alive: &'a StoreContacts,
-    /// What work the regions make.
+    /// The load of the regions.
     pub loads: &'a Loads,
-    /// How fast replicas may be added and removed.
+    /// The stores' token buckets for adding and removing replicas.
     pub limits: &'a StoreLimits,
-    /// What is wanted.
+    /// The scheduling policy.
     pub policy: &'a Arc<Policy>,
 }
 
 impl ClusterView {
-    /// Takes the view. `under_way` is what was begun and has not ended, `busy` which regions
-    /// must be left alone.
+    /// Builds the view. `under_way` lists the running operators, and `busy` the regions that must
+    /// be skipped.
     pub fn of<'a>(
         sources: Sources<'_>,
         under_way: impl Iterator<Item = (RegionId, &'a Goal)>,
@@ -304,7 +304,7 @@ impl ClusterView {
             let id = info.region.id;
             while loads.next_if(|(region, _)| *region < id).is_some() {}
             let load = loads.next_if(|(region, _)| *region == id).map(|(_, load)| load);
-            let at = u32::try_from(self.regions.len()).expect("fewer regions than a u32 counts");
+            let at = u32::try_from(self.regions.len()).expect("the region count fits in a u32");
             for store in info.region.peers.iter().filter_map(|peer| place(peer.store)) {
                 has[store].replicas.push(at);
                 has[store].bytes += info.stats.bytes;
@@ -327,35 +327,35 @@ impl ClusterView {
         }
     }
 
-    /// The region with that id.
+    /// Returns the region with this id.
     pub fn region(&self, id: RegionId) -> Option<&RegionView> {
         let at = self.regions.binary_search_by_key(&id, |region| region.info.region.id);
         at.ok().map(|at| &self.regions[at])
     }
 
-    /// The regions a store leads.
+    /// Iterates over the regions that a store leads.
     pub fn led_by(&self, store: StoreId) -> impl Iterator<Item = &RegionView> {
         let leads = self.stores.get(&store).map_or(&[][..], |store| &store.leads);
         leads.iter().map(|at| &self.regions[*at as usize])
     }
 
-    /// The regions a store has a replica of.
+    /// Iterates over the regions that a store has a replica of.
     pub fn on(&self, store: StoreId) -> impl Iterator<Item = &RegionView> {
         let replicas = self.stores.get(&store).map_or(&[][..], |store| &store.replicas);
         replicas.iter().map(|at| &self.regions[*at as usize])
     }
 
-    /// The rules that govern a region.
+    /// Returns the rules that govern a region.
     pub fn rules_of(&self, info: &RegionStatus) -> &[Rule] {
         self.policy.rules.at(&info.region.range.start)
     }
 
-    /// Where a store stands; nowhere in particular if it is not known.
+    /// Returns a store's location; an unknown store has no labels.
     pub fn location(&self, store: StoreId) -> Location {
         self.stores.get(&store).map(|store| store.location).unwrap_or_default()
     }
 
-    /// Adds an operator that has just begun, so that what is planned next counts with it.
+    /// Accounts for an operator that has just started, so that later decisions see it.
     pub fn begin(&mut self, draft: &Draft) {
         if let Some(region) = self.region(draft.region) {
             let info = Arc::clone(&region.info);

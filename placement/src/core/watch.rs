@@ -1,9 +1,9 @@
-//! What is worth an event beyond lifecycles: stores that join and fall silent, regions that lose
-//! their leader or their quorum, members of placement that fall silent.
+//! Generates events from changes in the cluster: stores that join or stop responding, regions that
+//! lose their leader or quorum, and placement members that stop responding.
 //!
-//! It compares what is with what it saw last. A new leader of placement begins with what it finds
-//! and tells nothing of it. What happens to many regions at once is told of their store: leaders
-//! that were elected, and logs that were truncated.
+//! It compares the current state with the last one seen. A new placement leader takes the state it
+//! finds as the baseline and records no events for it. Changes that affect many regions at once
+//! (leader elections and log truncations) are summarized per store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,10 +17,10 @@ use super::report::StoreStats;
 use super::state::{ClusterState, StoreLife};
 use super::stores::StoreState;
 
-/// Time between two events of a store's truncated logs, in milliseconds.
+/// Minimum time between two log compaction events of a store, in milliseconds.
 const COMPACTED_EVERY_MS: u64 = 60_000;
 
-/// What a store's counters said when its truncated logs were told last, and when that was.
+/// A store's log truncation counters as of its last event, and the time of that event.
 #[derive(Clone, Copy, Debug)]
 struct Compacted {
     incarnation: u64,
@@ -29,39 +29,39 @@ struct Compacted {
     at_ms: u64,
 }
 
-/// See the module.
+/// The last seen state of stores, members and regions, used to detect changes.
 #[derive(Debug, Default)]
 pub struct Watch {
-    /// `None`: it was there when this leader began, and has not been looked at.
+    /// `None` if the store existed when this leader started and has not been observed yet.
     stores: BTreeMap<StoreId, Option<StoreState>>,
     compacted: BTreeMap<StoreId, Compacted>,
-    /// Members of placement: whether they are silent.
+    /// Whether each placement member is unresponsive.
     members: BTreeMap<NodeId, bool>,
-    /// Regions with a new leader since the last look, by its store.
+    /// Regions with a new leader since the last scan, by the leader's store.
     elected: BTreeMap<StoreId, BTreeMap<RegionId, Term>>,
     led: BTreeMap<RegionId, (StoreId, Term)>,
     leaderless: BTreeSet<RegionId>,
     no_quorum: BTreeSet<RegionId>,
-    /// When a region was last seen without a leader or without a live majority.
+    /// When each region was last seen without a leader or without a live majority.
     unsteady: BTreeMap<RegionId, u64>,
-    /// Regions that are stopped for a merge, and since when.
+    /// Regions that are frozen for a merge, and since when.
     stopped: BTreeMap<RegionId, u64>,
-    /// Regions in a joint configuration: since when, and whether that was told.
+    /// Regions in a joint configuration: since when, and whether an event was recorded.
     joint: BTreeMap<RegionId, (u64, bool)>,
     /// The descriptions of the placement rules that were unsatisfiable at the last look.
     unmet_rules: Vec<String>,
 }
 
-/// A region that is in a joint configuration for longer is told of, in milliseconds: leaving one
-/// takes well below a second.
+/// An event is recorded if a region stays in a joint configuration for longer than this many
+/// milliseconds. Leaving one normally takes well under a second.
 const JOINT_FOR_LONG_MS: u64 = 30_000;
 
-/// A region that a merge has stopped for longer counts as unavailable: a merge takes well below a
-/// second while all replicas answer, and clients try again meanwhile.
+/// A region that a merge has frozen for longer than this counts as unavailable. A merge takes well
+/// under a second if all replicas respond, and clients retry in the meantime.
 pub const STOPPED_FOR_LONG: Duration = Duration::from_secs(10);
 
 impl Watch {
-    /// For a leader that begins with this state.
+    /// Creates the detector for a leader that starts with this state.
     pub fn new(state: &ClusterState) -> Self {
         let is_new = |life: StoreLife| match life {
             StoreLife::Joining => true,
@@ -71,13 +71,13 @@ impl Watch {
         Self { stores: known.map(|store| (store.id, None)).collect(), ..Self::default() }
     }
 
-    /// A store as it is now.
+    /// Observes a store's state. Returns an event if it changed.
     pub fn store(&mut self, store: StoreId, state: StoreState, at_ms: u64) -> Option<News> {
         let before = match self.stores.insert(store, Some(state)) {
             Some(Some(before)) => before,
-            // As it was found.
+            // The first observation is the baseline.
             Some(None) => return None,
-            // It came since then.
+            // The store joined after this leader started.
             None => StoreState::Joining,
         };
         if before == state {
@@ -89,9 +89,9 @@ impl Watch {
                 (Severity::Info, "store-joined", "has joined the cluster")
             }
             StoreState::Up => (Severity::Info, "store-up", "is up"),
-            StoreState::Suspect => (Severity::Warning, "store-suspect", "is silent, suspected"),
+            StoreState::Suspect => (Severity::Warning, "store-suspect", "has stopped responding and is suspect"),
             StoreState::Down => {
-                (Severity::Critical, "store-down", "is down, its replicas are replaced")
+                (Severity::Critical, "store-down", "is down, its replicas are being replaced")
             }
             StoreState::Leaving => (Severity::Info, "store-leaving", "is leaving"),
             StoreState::Left => (Severity::Info, "store-left", "has left"),
@@ -99,7 +99,7 @@ impl Watch {
         Some(News::new(severity, kind, format!("{store} {what}"), at_ms).about(store))
     }
 
-    /// The logs that a store has truncated, by its counters: told once a minute at most.
+    /// Observes a store's log truncation counters. Returns an event at most once a minute.
     pub fn compacted(
         &mut self,
         store: StoreId,
@@ -110,7 +110,7 @@ impl Watch {
         let is = Compacted { incarnation, truncations, entries, at_ms };
         let was = *self.compacted.entry(store).or_insert(is);
         if was.incarnation != incarnation {
-            // It has started anew, and counts from zero.
+            // The store restarted, which reset its counters.
             self.compacted.insert(store, is);
             return None;
         }
@@ -128,7 +128,7 @@ impl Watch {
         Some(News::new(Severity::Info, "log-compacted", text, at_ms).about(store))
     }
 
-    /// A member of placement, called `name`, as it is now.
+    /// Observes whether the placement member `name` responds. Returns an event if that changed.
     pub fn member(
         &mut self,
         (member, name): (NodeId, &str),
@@ -138,7 +138,7 @@ impl Watch {
         let before = self.members.insert(member, silent)?;
         let (severity, kind, what) = match (before, silent) {
             (false, true) => (Severity::Warning, "placement-member-silent", "is silent"),
-            (true, false) => (Severity::Info, "placement-member-back", "is heard again"),
+            (true, false) => (Severity::Info, "placement-member-back", "is responding again"),
             (true, true) | (false, false) => return None,
         };
         Some(News::new(severity, kind, format!("{name} {what}"), at_ms).about(member))
@@ -157,12 +157,12 @@ impl Watch {
             .collect()
     }
 
-    /// Members of placement that are no more.
+    /// Drops the state of processes that are no longer placement members.
     pub fn keep_members(&mut self, is_member: impl Fn(NodeId) -> bool) {
         self.members.retain(|member, _| is_member(*member));
     }
 
-    /// A region's leader as it was just reported; told with the next look.
+    /// Observes a region's reported leader. A change becomes an event at the next scan.
     pub fn leader(&mut self, region: RegionId, store: StoreId, term: Term) {
         let before = self.led.insert(region, (store, term));
         let back = self.leaderless.remove(&region);
@@ -174,7 +174,7 @@ impl Watch {
         }
     }
 
-    /// The leaders that were elected since the last look: one event for each store.
+    /// Returns one event per store for the leaders elected since the last scan.
     pub fn leaders(&mut self, at_ms: u64) -> Vec<News> {
         let elected = std::mem::take(&mut self.elected).into_iter();
         let news = |(store, regions): (StoreId, BTreeMap<RegionId, Term>)| {
@@ -192,8 +192,8 @@ impl Watch {
         elected.filter_map(news).collect()
     }
 
-    /// A region as it is now: whether somebody alive leads it, and how many of its voters are
-    /// alive.
+    /// Observes whether a region has a live leader and how many of its voters are alive. Returns
+    /// events for a lost leader, and for a lost or regained quorum.
     pub fn region(
         &mut self,
         region: RegionId,
@@ -208,7 +208,7 @@ impl Watch {
         if !led || alive * 2 <= voters {
             self.unsteady.insert(region, at_ms);
         }
-        // Only what was led once in this term of placement's leadership can be lost.
+        // A leader can be lost only if this placement leader has seen one.
         if !led && self.led.contains_key(&region) && self.leaderless.insert(region) {
             let last = self.led[&region].0;
             tell(
@@ -235,7 +235,7 @@ impl Watch {
         news
     }
 
-    /// Whether a region is in a joint configuration now.
+    /// Observes whether a region is in a joint configuration. Returns an event if it is stuck.
     pub fn joint(&mut self, region: RegionId, is_joint: bool, at_ms: u64) -> Option<News> {
         if !is_joint {
             self.joint.remove(&region);
@@ -247,12 +247,12 @@ impl Watch {
         }
         *told = true;
         let text = format!(
-            "{region} is in a joint configuration for long: it needs both majorities to leave it"
+            "{region} is stuck in a joint configuration: it needs both majorities to leave it"
         );
         Some(News::new(Severity::Critical, "joint-stuck", text, at_ms).of(region))
     }
 
-    /// The region is gone.
+    /// Drops the state of a region that no longer exists.
     pub fn forget(&mut self, region: RegionId) {
         self.led.remove(&region);
         for regions in self.elected.values_mut() {
@@ -265,7 +265,7 @@ impl Watch {
         self.stopped.remove(&region);
     }
 
-    /// Whether a region is stopped for a merge now.
+    /// Observes whether a region is frozen for a merge.
     pub fn stopped(&mut self, region: RegionId, is_stopped: bool, at_ms: u64) {
         match is_stopped {
             true => {
@@ -277,13 +277,13 @@ impl Watch {
         }
     }
 
-    /// How many are stopped for longer than [`STOPPED_FOR_LONG`].
+    /// Returns the number of regions frozen for longer than [`STOPPED_FOR_LONG`].
     pub fn stopped_for_long(&self, now_ms: u64) -> usize {
         let long = u64::try_from(STOPPED_FOR_LONG.as_millis()).unwrap_or(u64::MAX);
         self.stopped.values().filter(|since_ms| now_ms.saturating_sub(**since_ms) >= long).count()
     }
 
-    /// When a region was last seen without a leader or without a live majority, in placement time.
+    /// Returns when a region was last seen without a leader or a live majority, in placement time.
     pub fn unsteady_ms(&self, region: RegionId) -> Option<u64> {
         self.unsteady.get(&region).copied()
     }

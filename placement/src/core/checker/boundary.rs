@@ -1,8 +1,8 @@
-//! The split checker: a region lies under the same placement rules with all its keys.
+//! The split checker: ensures that the same placement rules cover all keys of a region.
 //!
-//! Where rules change inside a region, it follows those at its first key; this checker has it split
-//! at the change, so that both parts get what their rules want. Splits by size and load are the
-//! stores' matter: they know the sizes.
+//! A region that spans a rule boundary follows the rules at its start key. This checker splits it
+//! at the boundary, so that each part follows its own rules. Splits by size and load are decided by
+//! the stores, which know the sizes.
 
 use super::CheckResult;
 use crate::core::operators::{Draft, Goal};
@@ -10,16 +10,16 @@ use crate::core::split::MAX_KEYS_PER_SPLIT;
 use crate::core::tree::RegionStatus;
 use crate::core::view::ClusterView;
 
-/// As people know it.
+/// The checker's user-visible name.
 pub const NAME: &str = "split-checker";
 
-/// Checks a region.
+/// Proposes a split if the region spans a placement rule boundary.
 pub fn check(view: &ClusterView, info: &RegionStatus) -> CheckResult {
     if info.is_sentinel() || !info.led {
         return CheckResult::Fine;
     }
     let mut keys = view.policy.rules.split_keys(&info.region.range);
-    // The rest follows once these are done.
+    // Any remaining boundaries are handled after this split.
     keys.truncate(MAX_KEYS_PER_SPLIT);
     if keys.is_empty() {
         return CheckResult::Fine;
@@ -29,6 +29,6 @@ pub fn check(view: &ClusterView, info: &RegionStatus) -> CheckResult {
         epoch: info.region.epoch,
         goal: Goal::Split { keys },
         by: NAME,
-        reason: "other placement rules begin inside it".to_owned(),
+        reason: "the region spans a placement rule boundary".to_owned(),
     })
 }

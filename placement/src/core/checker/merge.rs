@@ -1,20 +1,20 @@
-//! The merge checker: small neighbouring regions become one.
+//! The merge checker: merges small adjacent regions.
 //!
-//! The smaller one of two is merged into the larger one, where it is small by bytes and by keys,
-//! and both together stay well below the size at which regions are split: at most
-//! [`RESULT`] times what a source may be, and less where stores say that they split earlier. So what
-//! was merged is not split again for its size, and halves of what was split are too large to be
-//! merged. Beyond that, neither has changed its range for a while, neither was split on request lately, the source has next to no load and the target
-//! is not hot.
+//! The smaller region (the source) is merged into the larger one (the target) if it is small in
+//! both bytes and keys, and the result stays well below the split size: at most [`RESULT`] times
+//! the maximum source size, or less if stores report a lower split threshold. A merged region is
+//! therefore not split again by size, and the halves of a split are too large to merge. In
+//! addition, both ranges must have been stable for a while, their boundary must not come from a
+//! recent manual split, the source must have almost no load, and the target must not be hot.
 //!
-//! Of two neighbours, the one whose leader is on the same store, then the smaller one.
+//! Of two neighbours, the one whose leader is on the same store is preferred, then the smaller one.
 //!
-//! **Replicas elsewhere.** Where the two are on different stores, the source moves first, one
-//! replica at a time, past the same filters as any move, and never from a store with fewer replicas
-//! to one with more. The merge then takes one from each store of the target. Should
-//! [balance-region](crate::core::schedule::balance_region) move one back meanwhile, that ends: while
-//! a region keeps its range, it moves at most as often as it has replicas. Where there is no such
-//! move the two are left alone, with that reason.
+//! **Co-locating replicas.** If the two regions are on different stores, the source moves first,
+//! one replica at a time, subject to the same filters as any move, and never from a store with
+//! fewer replicas to one with more. The merge then removes one replica from each store of the
+//! target. [balance-region](crate::core::schedule::balance_region) may move a replica back in the
+//! meantime, but this cannot loop: while a region keeps its range, it makes at most as many such
+//! moves as it has replicas. If no suitable move exists, the checker reports that and does nothing.
 
 use quorate_proto::{RegionId, Role, StoreId};
 
@@ -30,26 +30,26 @@ use crate::core::rule::RuleRole;
 use crate::core::tree::{RegionStatus, RegionTree};
 use crate::core::view::{ClusterView, StoreView};
 
-/// As people know it.
+/// The checker's user-visible name.
 pub const NAME: &str = "merge-checker";
-/// Both together hold at most so many times what a source may hold: with the defaults 60 MiB and
-/// 600,000 keys, where regions are split at 96 MiB and 960,000 keys.
+/// Maximum size of a merged region, as a multiple of the maximum source size. With the defaults
+/// this is 60 MiB and 600,000 keys; regions split at 96 MiB and 960,000 keys.
 pub const RESULT: u64 = 3;
-/// Where stores split earlier, both together hold less than this part of it: 5 of 8.
+/// A merged region must also stay below 5/8 of the split threshold that its stores report.
 const NEAR: (u64, u64) = (8, 5);
-/// A source has at most this part of the load from which on a region is hot.
+/// Maximum load of a source, as a fraction of the hot-region threshold.
 const COLD: f64 = 0.125;
 
-/// What the checker looks at beside the region.
+/// The checker's inputs other than the region.
 #[derive(Clone, Copy)]
 pub struct MergeContext<'a> {
-    /// The cluster.
+    /// The cluster view.
     pub view: &'a ClusterView,
-    /// All regions, for the neighbours.
+    /// All regions, used to find neighbours.
     pub tree: &'a RegionTree,
-    /// How long regions have been as they are.
+    /// Tracks how long each region has been unchanged.
     pub ages: &'a Ages,
-    /// Whether a replica of a region is on its way.
+    /// Returns whether a region has a replica change in progress.
     pub on_its_way: &'a dyn Fn(RegionId) -> bool,
     /// Placement time.
     pub now_ms: u64,
@@ -82,12 +82,12 @@ pub fn check(around: MergeContext<'_>, source: &RegionStatus) -> CheckResult {
     why.map_or(CheckResult::Fine, CheckResult::Stuck)
 }
 
-/// True for a draft of this checker that moves a replica of the source towards the target.
+/// Returns whether `draft` is this checker's move of a source replica to a store of the target.
 pub fn moves_closer(draft: &Draft) -> bool {
     draft.by == NAME && draft.goal.changes_members()
 }
 
-/// The better neighbour has the smaller one.
+/// Returns the sort key of a merge target; lower is better.
 pub fn preference(source: &RegionStatus, target: &RegionStatus) -> (bool, u64, RegionId) {
     let leads = |info: &RegionStatus| info.leader.map(|leader| leader.store);
     (leads(source) != leads(target), target.stats.bytes, target.region.id)
@@ -114,7 +114,7 @@ fn judge(
     if bytes > wanted.max_bytes.saturating_mul(RESULT)
         || keys > wanted.max_keys.saturating_mul(RESULT)
     {
-        return Err(format!("with {into} it would be too large"));
+        return Err(format!("merging with {into} would exceed the size limit"));
     }
     let mut stores = target.region.peers.iter().filter_map(|peer| view.stores.get(&peer.store));
     let is_near = |size: u64, split: u64| split > 0 && size / NEAR.1 >= split / NEAR.0;
@@ -122,7 +122,7 @@ fn judge(
         is_near(bytes, store.stats.split_bytes) || is_near(keys, store.stats.split_keys)
     };
     if stores.any(splits) {
-        return Err(format!("with {into} it would come near the size at which stores split"));
+        return Err(format!("merging with {into} would come too close to the split size"));
     }
     let checked = rules::check(view, source, target);
     let elsewhere = match checked {
@@ -131,41 +131,41 @@ fn judge(
         Err(why) => return Err(why.to_string()),
     };
     if let Some(region) = [id, into].into_iter().find(|region| view.busy.contains(region)) {
-        return Err(format!("{region} is busy, or rests after what failed"));
+        return Err(format!("{region} is busy or is backing off after a failure"));
     }
     if let Some(region) = [id, into].into_iter().find(|region| on_its_way(*region)) {
         return Err(CannotMerge::OnItsWay(region).to_string());
     }
     let load = |region| view.region(region).map(|region| region.load).unwrap_or_default();
     if is_above(load(id), &view.policy.hot, COLD) {
-        return Err("it has load".to_owned());
+        return Err("the region has too much load".to_owned());
     }
     if is_above(load(into), &view.policy.hot, 1.0) {
         return Err(format!("{into} is hot"));
     }
     let boundary = rules::boundary(source, target);
     if boundary.is_some_and(|key| ages.is_requested(key, now_ms)) {
-        return Err(format!("it was split from {into} on request lately"));
+        return Err(format!("the region was recently split from {into} on request"));
     }
     if let Some(region) =
         [id, into].into_iter().find(|region| ages.of(*region, now_ms) < wanted.min_age_ms)
     {
         return Err(format!(
-            "{region} was not seen with the same range and leader for {} s yet",
+            "{region} has not yet had the same range and leader for {} s",
             wanted.min_age_ms / 1_000
         ));
     }
     if view.merges >= wanted.at_once {
-        return Err(format!("{} merges are under way", view.merges));
+        return Err(format!("{} merges are already running", view.merges));
     }
     let (region, epoch) = (id, source.region.epoch);
     if elsewhere {
         let (from, to) = step_closer(around, source, target)?;
-        let reason = format!("{into}, which it is to be merged into, is on {to} and not on {from}");
+        let reason = format!("merge target {into} has a replica on {to} but not on {from}");
         return Ok(Draft { region, epoch, goal: Goal::move_replica(from, to), by: NAME, reason });
     }
     let reason = format!(
-        "it has {} KiB and {} keys, {into} has {} KiB",
+        "the region has {} KiB and {} keys, {into} has {} KiB",
         source.stats.bytes / 1024,
         source.stats.keys,
         target.stats.bytes / 1024
@@ -178,7 +178,7 @@ fn is_above(load: RegionLoad, hot: &HotSettings, part: f64) -> bool {
     load.writes() >= hot.min_writes * part || load.read_keys >= hot.min_reads * part
 }
 
-/// A move of one replica of the source to a store of the target that leaves the stores even.
+/// Finds a move of one source replica to a store of the target that keeps the stores balanced.
 fn step_closer(
     MergeContext { view, ages, .. }: MergeContext<'_>,
     source: &RegionStatus,
@@ -187,7 +187,7 @@ fn step_closer(
     let into = target.region.id;
     let (here, there) = (rules::stores(source), rules::stores(target));
     if ages.moves(source) >= here.len() {
-        return Err(format!("{into} is on other stores, and moves towards them did not help"));
+        return Err(format!("{into} is on other stores, and moving replicas there did not help"));
     }
     let votes = |info: &RegionStatus, store: &StoreId| {
         info.region.peer_on(*store).is_some_and(|peer| peer.role == Role::Voter)
@@ -202,7 +202,7 @@ fn step_closer(
     for from in &from {
         for to in &to {
             let (gives, gets) = (view.tallies.of(*from), view.tallies.of(*to));
-            // Well within what balance-region tolerates in bytes.
+            // Stay well within balance-region's byte tolerance.
             let slack = view.policy.balance.bytes_floor / 2;
             let evens = gets.replicas <= gives.replicas && gets.bytes <= gives.bytes + slack;
             let (Some(giver), Some(taker)) = (view.stores.get(from), view.stores.get(to)) else {
@@ -219,7 +219,7 @@ fn step_closer(
         }
     }
     Err(format!(
-        "{into} is on other stores, and no move towards them would leave the stores even and the \
-         replicas as far apart"
+        "{into} is on other stores, and every move there would unbalance the stores or reduce \
+         replica isolation"
     ))
 }

@@ -1,12 +1,13 @@
-//! Checkers: each looks at one region and says what it lacks, as a draft with a reason.
+//! Checkers: each inspects one region and proposes a repair, with a reason.
 //!
-//! * [`replica`]: voters on lost or leaving stores, missing ones, surplus ones, misplaced ones.
-//! * [`boundary`]: regions that reach over a change of the placement rules.
-//! * [`merge`]: small regions beside others.
-//! * Learners (stale, zombies, without a partner, left over) and joint configurations are the
-//!   lifecycle machine's; what it wants done without an operator becomes one in the leader.
+//! * [`replica`]: replicas that are missing, surplus, misplaced, or on lost or leaving stores.
+//! * [`boundary`]: regions that span a placement rule boundary.
+//! * [`merge`]: small adjacent regions.
 //!
-//! They read and never act.
+//! Learners (stale, zombie, unpaired or left over) and joint configurations are handled by the
+//! lifecycle state machine. If it needs a change that has no operator, the leader creates one.
+//!
+//! Checkers only read; they never start an operator themselves.
 
 pub mod boundary;
 pub mod merge;
@@ -16,23 +17,23 @@ use super::operators::Draft;
 use super::schedule::SchedulerStatus;
 use super::tree::RegionStatus;
 
-/// The checkers in the order in which they look at a region; the first that finds something has its
-/// way. A new one is a variant here, and a line in [`Checker::check`].
+/// The checkers, in the order in which they run; the first to find a problem wins. To add one, add
+/// a variant here and an arm in `Checker::check`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Checker {
-    /// [`replica`].
+    /// The [`replica`] checker.
     Replica,
-    /// [`boundary`].
+    /// The [`boundary`] checker.
     Boundary,
-    /// [`merge`].
+    /// The [`merge`] checker.
     Merge,
 }
 
 impl Checker {
-    /// All of them.
+    /// All checkers, in the order in which they run.
     pub const ALL: [Checker; 3] = [Checker::Replica, Checker::Boundary, Checker::Merge];
 
-    /// The name that people know.
+    /// Returns the user-visible name.
     pub const fn name(self) -> &'static str {
         match self {
             Checker::Replica => replica::NAME,
@@ -41,7 +42,7 @@ impl Checker {
         }
     }
 
-    /// Checks a region; without `merging`, not for a merge.
+    /// Checks a region. The merge check is skipped if `merging` is `None`.
     fn check(
         self,
         around: replica::ReplicaContext<'_>,
@@ -53,14 +54,14 @@ impl Checker {
             Checker::Boundary => boundary::check(around.view, info),
             Checker::Merge => match merging.map(|around| merge::check(around, info)) {
                 Some(CheckResult::Repair(draft)) => CheckResult::Repair(draft),
-                // Why it cannot be merged is told to who asks: there may be thousands of them.
+                // Report why a region cannot merge only on request: there may be thousands.
                 Some(CheckResult::Fine | CheckResult::Stuck(_)) | None => CheckResult::Fine,
             },
         }
     }
 }
 
-/// How the checkers are doing.
+/// The status of all checkers.
 #[derive(Debug)]
 pub struct Checkers {
     status: [SchedulerStatus; Checker::ALL.len()],
@@ -78,12 +79,12 @@ impl Default for Checkers {
 }
 
 impl Checkers {
-    /// All of them, in their order.
+    /// Returns the status of each checker, in the order in which they run.
     pub fn list(&self) -> &[SchedulerStatus] {
         &self.status
     }
 
-    /// Those that are paused check nothing.
+    /// Updates which checkers are paused. A paused checker is skipped.
     pub fn set_paused(&mut self, is_paused: impl Fn(&str) -> bool) {
         for status in &mut self.status {
             status.paused = is_paused(status.name);
@@ -93,7 +94,7 @@ impl Checkers {
         }
     }
 
-    /// Asks those that are not paused about a region; who found something, and what.
+    /// Runs the unpaused checkers on a region. Returns the first finding and its checker.
     pub fn check(
         &self,
         around: replica::ReplicaContext<'_>,
@@ -112,7 +113,7 @@ impl Checkers {
         None
     }
 
-    /// What a checker did last.
+    /// Records a checker's latest action and whether it started an operator.
     pub fn did(&mut self, checker: Checker, what: String, begun: bool) {
         let status = &mut self.status[checker as usize];
         status.last = what;
@@ -120,13 +121,13 @@ impl Checkers {
     }
 }
 
-/// What a checker says of a region.
+/// The result of checking one region.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CheckResult {
     /// Nothing is wrong.
     Fine,
-    /// Something is wrong and nothing can be done about it now, for this reason.
+    /// A problem exists but cannot be repaired now, for the given reason.
     Stuck(String),
-    /// This would help.
+    /// The proposed repair.
     Repair(Draft),
 }

@@ -1,9 +1,11 @@
-//! The replica checker: the replicas that the rules want, on stores that stay.
+//! The replica checker: keeps the replicas that the rules require on stores that are in service.
 //!
-//! In this order: a voter on a lost store is replaced, by a standby learner where there is one; a
-//! learner on a lost store is dropped; what is on a leaving store moves, leadership first; missing
-//! replicas are added, surplus voters removed in pairs; what stands in the wrong place, or too
-//! close to the others, moves.
+//! In order of priority, it:
+//! 1. replaces a voter on a lost store, with a standby learner if there is one;
+//! 2. removes a learner on a lost store;
+//! 3. moves replicas off a leaving store, after its leaders have moved;
+//! 4. adds missing replicas, and removes surplus voters in pairs;
+//! 5. moves replicas that violate the rules or are poorly isolated.
 
 use std::collections::BTreeSet;
 
@@ -19,25 +21,25 @@ use crate::core::rule::fit::fit;
 use crate::core::tree::RegionStatus;
 use crate::core::view::ClusterView;
 
-/// As people know it.
+/// The checker's user-visible name.
 pub const NAME: &str = "replica-checker";
 
-/// What the checker looks at beside the region.
+/// The checker's inputs other than the region.
 #[derive(Clone, Copy, Debug)]
 pub struct ReplicaContext<'a> {
-    /// The cluster.
+    /// The cluster view.
     pub view: &'a ClusterView,
-    /// Stores that will not come back, or have been silent for too long.
+    /// Stores that are declared dead or have sent no heartbeat for too long.
     pub lost: &'a BTreeSet<StoreId>,
-    /// Stores that leave on request and are not lost.
+    /// Stores that are being removed on request and are not lost.
     pub leaving: &'a BTreeSet<StoreId>,
-    /// Those of them that evict-leader still takes leaders from.
+    /// The leaving stores from which evict-leader is still moving leaders.
     pub leading: &'a BTreeSet<StoreId>,
-    /// The region's lifecycles.
+    /// The lifecycle records of the region's members.
     pub records: &'a [MemberRecord],
 }
 
-/// Checks a region.
+/// Checks a region's replicas and proposes the most urgent repair.
 pub fn check(around: ReplicaContext<'_>, info: &RegionStatus) -> CheckResult {
     let region = &info.region;
     if info.is_joint() || !info.led {
@@ -48,7 +50,7 @@ pub fn check(around: ReplicaContext<'_>, info: &RegionStatus) -> CheckResult {
     let count = voters.iter().filter(is_lost).count();
     if count * 2 >= voters.len().max(1) {
         return CheckResult::Stuck(format!(
-            "{count} of {} voters are on lost stores: without a majority nothing can be changed; \
+            "{count} of {} voters are on lost stores: the region cannot change without a quorum; \
              see `quorate recover plan`",
             voters.len()
         ));
@@ -77,11 +79,11 @@ pub fn check(around: ReplicaContext<'_>, info: &RegionStatus) -> CheckResult {
         return add(around, info, ReplicaRole::Standard, reason);
     }
     if let Some(from) = select_surplus(around.view, info).filter(|_| voters.len() > wanted) {
-        let reason = format!("{} voters, {wanted} are wanted", voters.len());
+        let reason = format!("{} voters, {wanted} required", voters.len());
         return repair(info, Goal::remove_replica(from), reason);
     }
     if let Some(misplaced) = fit.misplaced.first() {
-        return replace(around, info, misplaced.store, "where the rules want none");
+        return replace(around, info, misplaced.store, "which the placement rules do not allow");
     }
     let lacks_learners = fit
         .lacking()
@@ -91,14 +93,14 @@ pub fn check(around: ReplicaContext<'_>, info: &RegionStatus) -> CheckResult {
     let syncing = around.records.iter().filter(|record| record.aim == Aim::Learn).count();
     let analytics = learners().count();
     if lacks_learners > 0 && syncing <= analytics {
-        let reason = format!("the rules want {lacks_learners} more learners");
+        let reason = format!("the placement rules require {lacks_learners} more learners");
         return add(around, info, ReplicaRole::Analytics, reason);
     }
-    // Only where nothing else is on its way: a move for the sake of place can wait.
+    // Improving isolation can wait until no other replica is being added.
     if coming == 0
         && let Some((from, to)) = better_isolated(around.view, info)
     {
-        let reason = format!("on {to} it stands farther from the others than on {from}");
+        let reason = format!("the replica is better isolated on {to} than on {from}");
         return repair(info, Goal::move_replica(from, to), reason);
     }
     CheckResult::Fine
@@ -122,12 +124,12 @@ fn add(
     match select_target_for(around.view, info, rule, None) {
         Ok(to) => repair(info, Goal::add_replica(to, role), reason),
         Err(why) => {
-            CheckResult::Stuck(format!("{reason}; no store for another: {}", in_words(&why)))
+            CheckResult::Stuck(format!("{reason}; no eligible store: {}", in_words(&why)))
         }
     }
 }
 
-/// A learner that shall vote and is not one of the voters yet; not one that does not get on.
+/// Returns whether the record is a learner that will become an additional voter and is not stale.
 fn is_coming(record: &MemberRecord) -> bool {
     let shall_vote = matches!(record.aim, Aim::Vote { replacing: None });
     shall_vote
@@ -141,7 +143,8 @@ fn is_coming(record: &MemberRecord) -> bool {
         )
 }
 
-/// Any of the `lost` voters for which there is a store. Without one they go, where fewer are wanted.
+/// Replaces the first `lost` voter for which a target store exists. If there is no target, removes
+/// a lost voter, provided that the region has more voters than required.
 fn replace_lost(
     around: ReplicaContext<'_>,
     info: &RegionStatus,
@@ -159,12 +162,12 @@ fn replace_lost(
     if voters <= wanted {
         return stuck;
     }
-    let reason = format!("{voters} voters, {wanted} are wanted, and {first} is lost");
+    let reason = format!("{voters} voters, {wanted} required, and {first} is lost");
     Some(repair(info, Goal::remove_replica(first), reason))
 }
 
-/// Chooses the successor of a voter: a learner that has caught up, else any store that may have a
-/// replica, else a learner that is still catching up, which may be slow.
+/// Chooses a voter's replacement: a caught-up learner, else any eligible store, else a learner that
+/// is still catching up (which may be slow).
 fn replace(
     around: ReplicaContext<'_>,
     info: &RegionStatus,
@@ -190,17 +193,17 @@ fn replace(
     match (standby.filter(|record| !is_behind(record) || fresh.is_err()), fresh) {
         (Some(record), _) => {
             let to = StoreId::from(record.node);
-            repair(info, Goal::move_replica(from, to), format!("{reason}; {to} stands by"))
+            repair(info, Goal::move_replica(from, to), format!("{reason}; {to} has a standby learner"))
         }
         (None, Ok(to)) => repair(info, Goal::move_replica(from, to), reason),
         (None, Err(why)) => {
-            CheckResult::Stuck(format!("{reason}; no store for another: {}", in_words(&why)))
+            CheckResult::Stuck(format!("{reason}; no eligible store: {}", in_words(&why)))
         }
     }
 }
 
-/// Leaders first, which are evict-leader's to move; then the replicas. Of more than are wanted
-/// nothing takes its place.
+/// Moves a replica off a leaving store, once evict-leader has moved the store's leaders. A surplus
+/// voter is removed without a replacement.
 fn leave(
     around: ReplicaContext<'_>,
     info: &RegionStatus,
@@ -209,11 +212,11 @@ fn leave(
 ) -> CheckResult {
     let from = peer.store;
     if around.leading.contains(&from) {
-        return CheckResult::Stuck(format!("{from} is leaving: its leaders go first"));
+        return CheckResult::Stuck(format!("{from} is leaving: its leaders must move first"));
     }
     let wanted = around.view.policy.rules.voters_at(&info.region.range.start) as usize;
     if peer.role == Role::Voter && voters > wanted {
-        let reason = format!("{voters} voters, {wanted} are wanted, and {from} is leaving");
+        let reason = format!("{voters} voters, {wanted} required, and {from} is leaving");
         return repair(info, Goal::remove_replica(from), reason);
     }
     if peer.role == Role::Voter {
@@ -228,7 +231,7 @@ fn leave(
         Err(_) => repair(
             info,
             Goal::remove_replica(from),
-            format!("the learner on {from}, which is leaving, has nowhere to go"),
+            format!("the learner on {from}, which is leaving, has no eligible target store"),
         ),
     }
 }

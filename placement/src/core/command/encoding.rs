@@ -1,4 +1,4 @@
-//! Commands on the wire.
+//! Protobuf encoding of commands.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ use super::{
 use crate::core::settings;
 
 impl Command {
-    /// The cluster version that introduced this form.
+    /// Returns the cluster version that introduced this command's format.
     fn since(&self) -> u32 {
         match self {
             Command::Initialize { .. }
@@ -37,7 +37,7 @@ impl Command {
         }
     }
 
-    /// The bytes to propose: the wire form with its length in front.
+    /// Encodes the command as length-delimited protobuf, ready to propose.
     pub fn encode(&self) -> Bytes {
         let kind = match self {
             Command::Initialize { cluster_id, members, initial_stores, replicas, version } => {
@@ -99,10 +99,10 @@ impl Command {
         command.encode_length_delimited_to_vec().into()
     }
 
-    /// Takes the next command off the front of an entry's data.
+    /// Decodes the next command from the front of a log entry's data.
     ///
     /// # Errors
-    /// The bytes are no command of this or an earlier cluster version.
+    /// If the bytes are not a valid command of this or an earlier cluster version.
     pub fn decode(data: &mut Bytes) -> Result<Self, BadCommand> {
         let command = wire::Command::decode_length_delimited(data)
             .map_err(|error| BadCommand::Decode(error.to_string()))?;
@@ -132,14 +132,14 @@ impl Command {
             Kind::Bootstrap(wire::Bootstrap {}) => Command::Bootstrap,
             Kind::AllocateIds(wire::AllocateIds { count }) => {
                 if count == 0 || count > MAX_IDS {
-                    return Err(BadCommand::Bound("ids of one allocation"));
+                    return Err(BadCommand::Bound("ids per allocation"));
                 }
                 Command::AllocateIds { count }
             }
             Kind::ExtendTime(wire::ExtendTime { ceiling_ms }) => Command::ExtendTime { ceiling_ms },
             Kind::SaveRegions(wire) => {
                 if wire.regions.len() > MAX_SAVED_REGIONS {
-                    return Err(BadCommand::Bound("regions saved at once"));
+                    return Err(BadCommand::Bound("regions per command"));
                 }
                 let regions = wire.regions.into_iter().map(SavedRegion::try_from);
                 Command::SaveRegions(regions.collect::<Result<_, _>>()?)
@@ -155,7 +155,7 @@ impl Command {
             Kind::SavePlan(wire) => Command::SavePlan(wire.try_into()?),
             Kind::ChangeSettings(wire) => {
                 if wire.settings.len() > settings::KNOWN.len() {
-                    return Err(BadCommand::Bound("settings changed at once"));
+                    return Err(BadCommand::Bound("settings per command"));
                 }
                 let settings = wire.settings.into_iter().map(|set| (set.name, set.value));
                 Command::ChangeSettings(settings.collect())
@@ -241,11 +241,11 @@ pub(crate) fn leader_from_wire(
     let Some(leader) = leader else { return Ok(None) };
     match region.peer(PeerId(leader.id)) {
         Some(peer) if peer.store.0 == leader.store_id => Ok(Some(*peer)),
-        Some(_) | None => Err(bad(region.id, "the leader is none of the peers")),
+        Some(_) | None => Err(bad(region.id, "the leader is not one of the peers")),
     }
 }
 
-/// Labels as the wire has them.
+/// Encodes store labels.
 pub(crate) fn labels_to_wire(labels: &BTreeMap<String, String>) -> Vec<metapb::StoreLabel> {
     let label = |(key, value): (&String, &String)| metapb::StoreLabel {
         key: key.clone(),
@@ -254,7 +254,7 @@ pub(crate) fn labels_to_wire(labels: &BTreeMap<String, String>) -> Vec<metapb::S
     labels.iter().map(label).collect()
 }
 
-/// Labels from the wire; of two with one key, the last one counts.
+/// Decodes store labels. If a key occurs twice, the last value wins.
 pub(crate) fn labels_from_wire(labels: Vec<metapb::StoreLabel>) -> BTreeMap<String, String> {
     labels.into_iter().map(|label| (label.key, label.value)).collect()
 }

@@ -1,4 +1,4 @@
-//! Members of the placement group: who they are, how a process asks to be one, why it may not.
+//! Members of the placement group, their join requests, and the reasons for refusing a join.
 
 use quorate_consensus::multi_raft;
 use quorate_proto::wire::metapb::PeerRole;
@@ -8,38 +8,38 @@ use thiserror::Error;
 
 use super::BadCommand;
 
-/// Since when the placement group changes its members while it runs.
+/// The cluster version that introduced online membership changes of the placement group.
 pub const MEMBERS_SINCE: u32 = 3;
-/// Since when one that joined may move to another address.
+/// The cluster version from which a member that has joined may change its address.
 pub const MOVES_SINCE: u32 = 5;
-/// Most processes that may wait to become members.
+/// Maximum number of processes waiting to become members.
 pub const MAX_WAITING: usize = 16;
 
 /// A member of the placement group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlacementMember {
-    /// Names its process and its peer.
+    /// The id of both its process and its Raft peer.
     pub id: NodeId,
-    /// For people.
+    /// Display name.
     pub name: String,
     /// `HOST:PORT` where clients, stores and the other members reach it.
     pub address: String,
-    /// What it may do in the group's configuration.
+    /// Its role in the group's Raft configuration.
     pub role: Role,
 }
 
 impl PlacementMember {
-    /// A member of the Raft group: its peer has its id.
+    /// Returns the Raft group member for `id`. The peer id equals the node id.
     pub fn peer(id: NodeId, role: Role) -> multi_raft::GroupMember {
         multi_raft::GroupMember { peer: PeerId(id.0), node: id, role }
     }
 
-    /// As a member of the Raft group.
+    /// Converts this member to a Raft group member.
     pub fn raft(&self) -> multi_raft::GroupMember {
         Self::peer(self.id, self.role)
     }
 
-    /// True where it has a vote, in the older or the newer configuration.
+    /// Returns whether the member votes in the outgoing or the incoming configuration.
     pub fn votes(&self) -> bool {
         match self.role {
             Role::Voter | Role::IncomingVoter | Role::DemotingVoter => true,
@@ -48,39 +48,39 @@ impl PlacementMember {
     }
 }
 
-/// What a process says of itself when it asks to become a member, or whether it still is one.
+/// A process's request to become a member, or to confirm that it still is one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct JoiningMember {
-    /// The cluster that it belongs to; 0: it does not know yet.
+    /// The id of the cluster that it belongs to; 0 if not yet known.
     pub cluster_id: u64,
-    /// Its id; `None`: it has none yet.
+    /// Its member id; `None` if not yet assigned.
     pub id: Option<NodeId>,
-    /// For people; empty: `placement-ID`.
+    /// Display name; defaults to `placement-ID` if empty.
     pub name: String,
-    /// `HOST:PORT`.
+    /// Its advertised `HOST:PORT`.
     pub address: String,
-    /// Drawn once for its data folder; 0 of a founding member, which has an id.
+    /// Random id of its data directory; 0 for an initial member, which already has a member id.
     pub data_id: u64,
 }
 
-/// A process that asked to become a member, and what became of it. Kept for good, so that its id
-/// is never given again.
+/// The record of a process that requested membership. It is kept forever, so that its id is never
+/// reused.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Candidate {
-    /// Its id.
+    /// Its member id.
     pub id: NodeId,
-    /// For people.
+    /// Display name.
     pub name: String,
-    /// `HOST:PORT`.
+    /// Its advertised `HOST:PORT`.
     pub address: String,
-    /// Of its data folder; 0 of a founding member.
+    /// Random id of its data directory; 0 for an initial member.
     pub data_id: u64,
-    /// It was a member, and its return is refused.
+    /// Whether it was removed from the group. A removed member cannot rejoin.
     pub left: bool,
 }
 
 impl Candidate {
-    /// As a member with that role.
+    /// Returns this candidate as a member with the given role.
     pub fn member(&self, role: Role) -> PlacementMember {
         PlacementMember {
             id: self.id,
@@ -91,20 +91,20 @@ impl Candidate {
     }
 }
 
-/// Why a process may not become, or be, a member of the placement group.
+/// The reason why a process is refused membership of the placement group.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[allow(missing_docs, reason = "each says what it is in its own words")]
+#[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum MemberRefusal {
     #[error("the placement group is still starting; try again in a second")]
     NotInitialized,
     #[error(
-        "the member belongs to cluster {theirs}, this is cluster {ours}: name members of its own \
-         cluster in join, or start it with an empty data folder"
+        "the member belongs to cluster {theirs}, this is cluster {ours}: list members of its own \
+         cluster in join, or start it with an empty data directory"
     )]
     WrongCluster { theirs: u64, ours: u64 },
     #[error(
-        "placement changes its members from cluster_version {MEMBERS_SINCE} on: run the newer \
-         program on all members, then `quorate settings set cluster_version={MEMBERS_SINCE}`"
+        "placement membership changes require cluster_version {MEMBERS_SINCE}: upgrade \
+         all members, then run `quorate settings set cluster_version={MEMBERS_SINCE}`"
     )]
     OldVersion,
     #[error(
@@ -113,29 +113,29 @@ pub enum MemberRefusal {
     )]
     AddressInUse { member: NodeId, address: String },
     #[error(
-        "placement-{} was taken out of this placement group: start it with an empty data folder \
-         and join, and it gets an id of its own", .0.0
+        "placement-{} was removed from this placement group: start it with an empty data \
+         directory and join to get a new id", .0.0
     )]
     Left(NodeId),
     #[error(
-        "placement-{} is no member of this placement group: its data folder comes from somewhere \
-         else; start it with an empty data folder and join", .0.0
+        "placement-{} is not a member of this placement group: its data directory comes from \
+         elsewhere; start it with an empty data directory and join", .0.0
     )]
     Unknown(NodeId),
     #[error(
-        "placement-{} is a member at {address}: start it with that address; members move to another \
-         one from cluster_version {MOVES_SINCE} on: run the newer program on all members, then \
+        "placement-{} is a member at {address}: start it with that address; changing a member's \
+         address requires cluster_version {MOVES_SINCE}: upgrade all members, then run \
          `quorate settings set cluster_version={MOVES_SINCE}`", member.0
     )]
     Moved { member: NodeId, address: String },
     #[error(
-        "placement-{} runs at {address}, or did until a moment ago: it moves once it is not heard of \
-         there any more; two processes never run from copies of one data folder", member.0
+        "placement-{} is or was recently running at {address}: it can move once it stops \
+         responding there; never run two processes from copies of one data directory", member.0
     )]
     StillThere { member: NodeId, address: String },
-    #[error("{MAX_WAITING} processes wait to become members already; try again later")]
+    #[error("{MAX_WAITING} processes are already waiting to become members; try again later")]
     TooMany,
-    #[error("a member joins with {0}")]
+    #[error("a member's join request must include {0}")]
     Incomplete(&'static str),
 }
 
@@ -181,7 +181,7 @@ impl From<wire::Candidate> for Candidate {
     }
 }
 
-/// Roles as a command that changes them carries them.
+/// Encodes member roles for a `ChangeMembers` command.
 pub(super) fn roles_to_wire(members: &[(NodeId, Role)]) -> Vec<wire::Member> {
     let member = |(id, role): &(NodeId, Role)| wire::Member {
         id: id.0,
@@ -191,7 +191,7 @@ pub(super) fn roles_to_wire(members: &[(NodeId, Role)]) -> Vec<wire::Member> {
     members.iter().map(member).collect()
 }
 
-/// Roles from the wire.
+/// Decodes member roles.
 pub(super) fn roles_from_wire(members: &[wire::Member]) -> Result<Vec<(NodeId, Role)>, BadCommand> {
     members.iter().map(|member| Ok((NodeId(member.id), role_from_wire(member.role)?))).collect()
 }

@@ -1,7 +1,7 @@
-//! The commands of placement's log, their answers, and their wire form.
+//! The commands in placement's Raft log, their results, and their encoding.
 //!
-//! Each command carries the cluster version that introduced its form, so that a member can tell a
-//! newer cluster's command (it must be upgraded) from damage.
+//! Each command carries the cluster version that introduced its format. A member can therefore
+//! distinguish a command from a newer version (the member must be upgraded) from corruption.
 
 use std::collections::BTreeMap;
 
@@ -28,139 +28,142 @@ pub(crate) mod notes;
 pub(crate) mod plan;
 pub(crate) mod safe_points;
 
-/// The newest cluster version this program knows: the form of its commands and records. A running
-/// cluster uses an older form until somebody raises its setting `cluster_version`.
+/// The newest cluster version (the format of commands and records) that this binary supports. A
+/// running cluster keeps its older format until an administrator raises `cluster_version`.
 pub const CLUSTER_VERSION: u32 = quorate_proto::limits::KNOWN_VERSION;
-/// Since when operators, lifecycles, events, settings and the leaving of stores are replicated.
+/// The cluster version from which operators, lifecycles, events, settings and store removal are
+/// replicated.
 pub const PLANS_SINCE: u32 = 2;
-/// Since when regions are merged: stores apply no such command before.
+/// The cluster version that introduced region merges. Stores apply no merge command before it.
 pub const MERGES_SINCE: u32 = 4;
-/// Since when it is replicated how operators ended, and how long a learner was ready.
+/// The cluster version from which operator outcomes and a learner's last ready period are
+/// replicated.
 pub const NOTES_SINCE: u32 = 5;
-/// Since when transactions have a safe point of their own, and services hold it back.
+/// The cluster version that introduced the transaction safe point and service safe points.
 pub const SAFE_POINTS_SINCE: u32 = quorate_proto::limits::TRANSACTIONS_SINCE;
-/// Most ids one command allocates.
+/// Maximum number of ids that one command allocates.
 pub const MAX_IDS: u64 = 1_000_000;
-/// Most regions one command saves.
+/// Maximum number of regions that one command saves.
 pub const MAX_SAVED_REGIONS: usize = 2_000;
 
-/// What a store says of itself when it joins.
+/// A store's request to join the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Joining {
-    /// The cluster it was told to join or belongs to; 0: it does not know yet.
+    /// The id of the cluster that it belongs to or is configured to join; 0 if not yet known.
     pub cluster_id: u64,
-    /// Its id; `None`: it has none yet.
+    /// Its store id; `None` if not yet assigned.
     pub store: Option<StoreId>,
     /// `HOST:PORT` for clients and stores.
     pub address: String,
     /// `HOST:PORT` of its status pages; may be empty.
     pub status_address: String,
-    /// Where it stands: zone, rack, host.
+    /// Its location labels, such as zone, rack and host.
     pub labels: BTreeMap<String, String>,
-    /// Version of its program.
+    /// The version of its binary.
     pub version: String,
-    /// Drawn anew at each of its starts.
+    /// Random number chosen at each start of the process.
     pub incarnation: u64,
-    /// Drawn once for its data folder. Never 0.
+    /// Random id of its data directory. Never 0.
     pub data_id: u64,
 }
 
-/// A region as the leader last saw it, written behind.
+/// A region as last seen by the placement leader. It is persisted asynchronously.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SavedRegion {
     /// Range, epoch, peers.
     pub region: Region,
-    /// Who led it.
+    /// The region's last known leader.
     pub leader: Option<Peer>,
-    /// In which term.
+    /// That leader's term.
     pub term: Term,
-    /// Roughly its size.
+    /// Approximate size in bytes.
     pub bytes: u64,
-    /// Roughly its number of keys.
+    /// Approximate number of keys.
     pub keys: u64,
 }
 
 /// A change of the replicated state.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Command {
-    /// The first command of a cluster; a second one changes nothing.
+    /// Initializes the cluster. Only the first such command has an effect.
     Initialize {
-        /// Drawn by the first leader.
+        /// Random id chosen by the first leader.
         cluster_id: u64,
-        /// The group.
+        /// The initial members of the placement group.
         members: Vec<PlacementMember>,
-        /// How many stores to wait for before the first regions are made.
+        /// Number of stores to wait for before creating the first regions.
         initial_stores: u32,
-        /// Wanted voters of a region.
+        /// Desired number of voters per region.
         replicas: u32,
-        /// The form of commands and records it uses.
+        /// The initial cluster version.
         version: u32,
     },
-    /// A store announces itself.
+    /// Registers a store.
     JoinStore(Joining),
-    /// A store that had joined was heard of.
+    /// Marks a joined store as active after its first heartbeat.
     ActivateStore(StoreId),
-    /// Make the first regions if enough stores have joined.
+    /// Creates the first regions if enough stores have joined.
     Bootstrap,
-    /// Set ids aside.
+    /// Reserves a range of ids.
     AllocateIds {
-        /// How many, 1 to [`MAX_IDS`].
+        /// Number of ids, 1 to [`MAX_IDS`].
         count: u64,
     },
-    /// Raise the ceiling of timestamps.
+    /// Raises the timestamp oracle's upper bound.
     ExtendTime {
         /// Milliseconds since the Unix epoch.
         ceiling_ms: u64,
     },
-    /// Remember routes for the next leader.
+    /// Persists region routes for the next leader.
     SaveRegions(Vec<SavedRegion>),
-    /// Raise the point below which old versions may be collected.
+    /// Raises the GC safe point, below which old versions may be collected.
     RaiseSafePoint(u64),
-    /// Raise the safe points, as far as services let them, or change what a service still reads.
+    /// Raises the safe points as far as service safe points allow, or changes a service safe point.
     ChangeSafePoints(SafePointChange),
-    /// A store leaves, is taken back in, or has left.
+    /// Starts, cancels or completes the removal of a store.
     ChangeStore {
-        /// Which one.
+        /// The store.
         store: StoreId,
-        /// What becomes of it.
+        /// Its new state.
         life: StoreLife,
     },
-    /// Remember what the leader has planned.
+    /// Persists the leader's scheduling changes.
     SavePlan(Plan),
-    /// Grant and revoke roles.
+    /// Grants and revokes roles.
     ChangeRoles(RoleChange),
     /// Create a keyspace, or record a step of its removal.
     ChangeKeyspace(KeyspaceChange),
-    /// Change settings, by their names.
+    /// Changes settings, given as name and value.
     ChangeSettings(Vec<(String, String)>),
-    /// A process asks to become a member of the placement group.
+    /// Registers a process that wants to become a member of the placement group.
     JoinMember(JoiningMember),
-    /// Who is in the placement group from now on: comes with a change of Raft's configuration.
+    /// Sets the members of the placement group. Accompanies a Raft configuration change.
     ChangeMembers {
-        /// The number of changes so far.
+        /// The number of membership changes so far.
         version: u64,
-        /// All members afterwards.
+        /// All members after the change.
         members: Vec<(NodeId, Role)>,
     },
 }
 
-/// What the leader has planned since its last one.
+/// The leader's scheduling changes since it last proposed a plan.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Plan {
-    /// Operators that began or changed.
+    /// Operators that started or changed.
     pub operators: Vec<Operator>,
-    /// Ids of those that ended.
+    /// Ids of the operators that ended.
     pub ended: Vec<u64>,
-    /// All records of each group that changed. One without a peer gets an id for it.
+    /// All lifecycle records of each changed group. A record without a peer id is assigned one.
     pub lifecycles: Vec<(RegionId, Vec<MemberRecord>)>,
-    /// What happened.
+    /// New events.
     pub events: EventBatch,
-    /// What became of operators, oldest first.
+    /// Outcomes of ended operators, oldest first.
     pub notes: Vec<EndedOperator>,
 }
 
 impl Plan {
-    /// True where there is nothing to remember. Notes alone wait for an entry that goes out anyway.
+    /// Returns whether there is nothing to propose. Operator outcomes do not count: they wait to
+    /// be piggybacked on another entry.
     pub fn is_empty(&self) -> bool {
         self.operators.is_empty()
             && self.ended.is_empty()
@@ -169,79 +172,79 @@ impl Plan {
     }
 }
 
-/// What applying a command led to, for whoever proposed it.
+/// The result of applying a command, returned to its proposer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CommandOutcome {
-    /// Nothing to say.
+    /// The command has no result.
     Done,
-    /// The cluster's id, new or old.
+    /// The cluster id, whether new or existing.
     Initialized(u64),
-    /// The store belongs to the cluster under that id.
+    /// The store is registered under this id.
     Joined(StoreId),
     /// The store may not join.
     JoinRefused(JoinRefusal),
-    /// True where the cluster has its first regions now.
+    /// Whether the cluster now has its first regions.
     Bootstrapped(bool),
-    /// These ids are the proposer's.
+    /// The range of ids reserved for the proposer.
     Ids {
-        /// The first one.
+        /// The first id.
         first: u64,
-        /// How many.
+        /// The number of ids.
         count: u64,
     },
-    /// Timestamps below the new ceiling and at or above the previous one are the proposer's.
+    /// The proposer may issue timestamps in `previous_ms..ceiling_ms`.
     Time {
-        /// Ceiling before.
+        /// The previous upper bound.
         previous_ms: u64,
-        /// Ceiling now.
+        /// The new upper bound.
         ceiling_ms: u64,
     },
-    /// The safe point now.
+    /// The current GC safe point.
     SafePoint(u64),
-    /// The safe points.
+    /// The safe points before and after the command.
     SafePoints {
-        /// Before.
+        /// The previous safe points.
         before: SafePoints,
-        /// Now.
+        /// The current safe points.
         now: SafePoints,
     },
-    /// The process is a member, or waits to become one, under that id.
+    /// The process is a member, or is waiting to become one, under this id.
     MemberJoined(NodeId),
     /// The process may not become a member.
     MemberRefused(MemberRefusal),
-    /// The placement group has the members that were wanted.
+    /// The placement group now has the requested members.
     MembersChanged,
-    /// It cannot be, in words.
+    /// The command was refused, for the given reason.
     Refused(String),
-    /// Settings that cannot be.
+    /// A setting is invalid.
     BadSetting(BadSetting),
 }
 
-/// Why a store may not join.
+/// The reason why a store may not join.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[allow(missing_docs, reason = "each says what it is in its own words")]
+#[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum JoinRefusal {
     #[error("the placement group is still starting; try again in a second")]
     NotInitialized,
     #[error(
         "the store belongs to cluster {theirs}, this is cluster {ours}: give it the placement \
-         addresses of its own cluster, or start it with an empty data folder"
+         addresses of its own cluster, or start it with an empty data directory"
     )]
     WrongCluster { theirs: u64, ours: u64 },
-    /// Two data folders claim one id.
+    /// Two data directories claim the same store id.
     #[error(
-        "{store} is in use by another data folder (at {address}): do not copy a store's folder; \
-         start this store with an empty one and it gets an id of its own"
+        "{store} is in use by another data directory (at {address}): do not copy a store's \
+         directory; start this store with an empty one to get a new id"
     )]
     IdInUse { store: StoreId, address: String },
     #[error(
-        "{store} was taken out of this cluster and its replicas were replaced, so its data is old: \
-         start the store with an empty data folder and it gets an id of its own"
+        "{store} was removed from this cluster and its replicas were replaced, so its data is stale: \
+         start the store with an empty data directory to get a new id"
     )]
     Left { store: StoreId },
     #[error(
-        "{store} is not known to this cluster: its data folder comes from somewhere else; start \
-         the store with an empty data folder"
+        "{store} is not known to this cluster: its data directory comes from elsewhere; start \
+         the store with an empty data directory"
     )]
     UnknownStore { store: StoreId },
     #[error(
@@ -249,16 +252,16 @@ pub enum JoinRefusal {
          --advertise, or stop {store} first"
     )]
     AddressInUse { store: StoreId, address: String },
-    #[error("a store joins with {0}")]
+    #[error("a store's join request must include {0}")]
     Incomplete(&'static str),
 }
 
-/// Why bytes are no command or record of ours.
+/// An error in decoding a command or a stored record.
 #[derive(Debug, Error, PartialEq, Eq)]
-#[allow(missing_docs, reason = "each says what it is in its own words")]
+#[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum BadCommand {
     #[error(
-        "it has version {found}, this program knows up to {known}: start a version of quorate at \
+        "it has version {found}, this binary supports up to {known}: start a version of quorate at \
          least as new as the rest of the placement group"
     )]
     Newer { found: u32, known: u32 },
@@ -266,7 +269,7 @@ pub enum BadCommand {
     Decode(String),
     #[error("it lacks {0}")]
     Missing(&'static str),
-    #[error("it exceeds a bound: {0}")]
+    #[error("it has a value out of range: {0}")]
     Bound(&'static str),
     #[error(transparent)]
     Region(#[from] InvalidRegion),

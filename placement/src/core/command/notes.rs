@@ -1,5 +1,5 @@
-//! What came with version 5, on the wire: how operators ended, and where the replicas of a store that
-//! leaves should go. And which version a plan needs.
+//! Encoding of the fields added in cluster version 5 (operator outcomes, and the replacement for a
+//! leaving store), and the minimum cluster version that a plan requires.
 
 use quorate_proto::StoreId;
 use quorate_wire::placement_state as wire;
@@ -10,7 +10,7 @@ use crate::core::operators::{End, EndedOperator, Operator};
 use crate::core::state::StoreLife;
 
 impl Plan {
-    /// The cluster version that introduced the newest form in it.
+    /// Returns the minimum cluster version that can represent this plan.
     pub(super) fn since(&self) -> u32 {
         let lifecycles = self.lifecycles.iter().map(|(_, records)| lifecycle_since(records));
         let operators = self.operators.iter().map(Operator::since);
@@ -19,7 +19,7 @@ impl Plan {
     }
 }
 
-/// The cluster version that introduced the newest form in a group's records.
+/// Returns the minimum cluster version that can represent a group's lifecycle records.
 pub(crate) fn lifecycle_since(records: &[MemberRecord]) -> u32 {
     match records.iter().any(|record| record.was_ready_ms.is_some()) {
         true => NOTES_SINCE,
@@ -49,7 +49,7 @@ pub(crate) fn ended_from_wire(
     wire: wire::EndedOperator,
 ) -> Result<(u64, EndedOperator), BadCommand> {
     let end = wire::End::try_from(wire.end);
-    let end = match end.map_err(|_| BadCommand::Bound("how an operator ended"))? {
+    let end = match end.map_err(|_| BadCommand::Bound("an operator's outcome"))? {
         wire::End::Done => End::Done,
         wire::End::Overtaken => End::Overtaken,
         wire::End::TimedOut => End::TimedOut,
@@ -61,7 +61,7 @@ pub(crate) fn ended_from_wire(
     Ok((wire.number, EndedOperator { operator: operator.try_into()?, end, at_ms: wire.at_ms }))
 }
 
-/// The cluster version that introduced the form of a store's stage of life.
+/// Returns the minimum cluster version that can represent a store's state.
 pub(crate) fn life_since(life: StoreLife) -> u32 {
     match life {
         StoreLife::Joining | StoreLife::Active => 1,
@@ -70,7 +70,7 @@ pub(crate) fn life_since(life: StoreLife) -> u32 {
     }
 }
 
-/// A store's stage of life, and where its replicas should go; 0 for wherever.
+/// Encodes a store's state and the id of its replacement store (0 for none).
 pub(crate) fn life_to_wire(life: StoreLife) -> (wire::StoreLife, u64) {
     match life {
         StoreLife::Joining => (wire::StoreLife::Joining, 0),
@@ -85,7 +85,7 @@ pub(crate) fn life_to_wire(life: StoreLife) -> (wire::StoreLife, u64) {
 
 pub(crate) fn life_from_wire(life: i32, to: u64) -> Result<StoreLife, BadCommand> {
     let life = wire::StoreLife::try_from(life)
-        .map_err(|_| BadCommand::Bound("a store's stage of life"))?;
+        .map_err(|_| BadCommand::Bound("a store's state"))?;
     let to = (to != 0).then_some(StoreId(to));
     Ok(match life {
         wire::StoreLife::Joining => StoreLife::Joining,

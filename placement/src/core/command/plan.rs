@@ -1,4 +1,4 @@
-//! Operators, lifecycles and events on the wire: the same form in commands and in records.
+//! Encoding of operators, lifecycles and events. Commands and stored records share this format.
 
 use quorate_proto::{Epoch, NodeId, PeerId, RegionId, StoreId, Term};
 use quorate_wire::placement_state::goal::{self, Kind};
@@ -36,10 +36,10 @@ impl TryFrom<wire::SavePlan> for Plan {
 
     fn try_from(wire: wire::SavePlan) -> Result<Self, BadCommand> {
         if wire.news.len() > MAX_BATCH {
-            return Err(BadCommand::Bound("news of one batch"));
+            return Err(BadCommand::Bound("events per batch"));
         }
         if wire.notes.len() > MAX_NOTES {
-            return Err(BadCommand::Bound("notes of one batch"));
+            return Err(BadCommand::Bound("operator outcomes per batch"));
         }
         let news = wire.news.into_iter().map(News::try_from).collect::<Result<_, _>>()?;
         Ok(Self {
@@ -65,7 +65,7 @@ impl TryFrom<wire::SavePlan> for Plan {
 }
 
 impl Operator {
-    /// The cluster version that introduced the form of its goal.
+    /// Returns the cluster version that introduced this kind of operator.
     pub(crate) fn since(&self) -> u32 {
         match self.goal.merges_with() {
             Some(_) => MERGES_SINCE,
@@ -93,7 +93,7 @@ impl TryFrom<wire::Operator> for Operator {
     type Error = BadCommand;
 
     fn try_from(wire: wire::Operator) -> Result<Self, BadCommand> {
-        let goal = wire.goal.and_then(|goal| goal.kind).ok_or(BadCommand::Missing("a goal"))?;
+        let goal = wire.goal.and_then(|goal| goal.kind).ok_or(BadCommand::Missing("an operator kind"))?;
         Ok(Self {
             id: wire.id,
             region: RegionId(wire.region_id),
@@ -237,7 +237,7 @@ fn aim_to_wire(aim: Aim) -> (wire::LifecycleAim, u64) {
 
 fn aim_from_wire(aim: i32, node: u64) -> Result<Aim, BadCommand> {
     let other = (node != 0).then_some(NodeId(node));
-    let bad = |_| BadCommand::Bound("a lifecycle's aim or state");
+    let bad = |_| BadCommand::Bound("a lifecycle's intent or state");
     Ok(match wire::LifecycleAim::try_from(aim).map_err(bad)? {
         wire::LifecycleAim::Vote => Aim::Vote { replacing: other },
         wire::LifecycleAim::Learn => Aim::Learn,
@@ -246,7 +246,7 @@ fn aim_from_wire(aim: i32, node: u64) -> Result<Aim, BadCommand> {
 }
 
 fn record_from_wire(wire: wire::Lifecycle) -> Result<MemberRecord, BadCommand> {
-    let bad = |_| BadCommand::Bound("a lifecycle's aim or state");
+    let bad = |_| BadCommand::Bound("a lifecycle's intent or state");
     let aim = aim_from_wire(wire.aim, wire.aim_node)?;
     let former = wire.former.map(|former| aim_from_wire(former.aim, former.node_id)).transpose()?;
     let (ready_ms, deadline_ms) = (wire.ready_ms, wire.deadline_ms);
@@ -328,7 +328,7 @@ pub(crate) fn event_to_wire(event: &ClusterEvent) -> wire::StoredEvent {
 }
 
 pub(crate) fn event_from_wire(wire: wire::StoredEvent) -> Result<ClusterEvent, BadCommand> {
-    let news = wire.news.ok_or(BadCommand::Missing("its news"))?.try_into()?;
+    let news = wire.news.ok_or(BadCommand::Missing("its event"))?.try_into()?;
     Ok(ClusterEvent { sequence: wire.sequence, news, term: Term(wire.term), number: wire.number })
 }
 

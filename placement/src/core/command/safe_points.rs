@@ -1,4 +1,4 @@
-//! Safe points on the wire.
+//! Protobuf encoding of safe points.
 
 use quorate_proto::Tso;
 use quorate_wire::placement_state as wire;
@@ -37,14 +37,14 @@ fn service_from_wire(wire: wire::ServiceSafePoint) -> (String, ServiceSafePoint)
     (wire.name, ServiceSafePoint { safe_point, until_ms: wire.until_ms })
 }
 
-/// The record.
+/// Encodes the stored safe point record.
 pub(crate) fn record_to_wire(txn: Tso, services: &ServiceSafePoints) -> wire::SafePoints {
     let services = services.0.iter().map(|(name, service)| (name.clone(), *service));
     let services = services.map(|service| service_to_wire(&service)).collect();
     wire::SafePoints { txn_safe_point: txn.0, services }
 }
 
-/// The record.
+/// Decodes the stored safe point record.
 pub(crate) fn record_from_wire(wire: wire::SafePoints) -> (Tso, ServiceSafePoints) {
     let services = wire.services.into_iter().map(service_from_wire).collect();
     (Tso(wire.txn_safe_point), ServiceSafePoints(services))

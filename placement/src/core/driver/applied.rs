@@ -1,9 +1,9 @@
-//! The replicated state machine of a member: entries, snapshots, and what a start finds of them.
+//! Applies log entries and snapshots to a member's state machine, and recovers it at startup.
 //!
-//! How far it is lies in the engine's meta column family under `applied`, in one batch with what was
-//! applied; while a received snapshot replaces the data, there is a mark under `installing`. An
-//! installation that a crash interrupted is finished at the next start: the staged file outlives the
-//! crash, and only then is removed.
+//! The applied index is stored in the engine's meta column family under `applied`, in the same
+//! batch as the applied changes. While a received snapshot replaces the data, a marker is stored
+//! under `installing`. An installation that a crash interrupted is finished at the next start; the
+//! staged file is removed only after that.
 
 use bytes::Bytes;
 use prost::Message;
@@ -17,40 +17,40 @@ use quorate_wire::placement_state as wire;
 use crate::core::command::{BadCommand, CLUSTER_VERSION, Command, CommandOutcome, PlacementMember};
 use crate::core::state::ClusterState;
 
-/// The one group that placement is.
+/// The id of placement's single Raft group.
 pub const GROUP: RegionId = RegionId(0);
 
 const APPLIED: &[u8] = b"applied";
 const INSTALLING: &[u8] = b"installing";
 
-/// How far the state machine is, and who is in the group there.
+/// The state machine's applied position and the group's members at that position.
 #[derive(Clone, Debug, PartialEq)]
 pub struct AppliedStatus {
     /// Last applied entry.
     pub index: LogIndex,
     /// Its term.
     pub term: Term,
-    /// The members there. None before the first snapshot of one that joins.
+    /// The members as of that entry. Empty for a joining member until its first snapshot.
     pub members: Vec<PlacementMember>,
 }
 
-/// What applying entries led to.
+/// The results of applying a batch of entries.
 #[derive(Debug)]
 pub struct Changes<T> {
-    /// To be written before anybody hears of the rest: [`Changes::write`].
+    /// The writes. Call [`Changes::write`] before acting on the other fields.
     pub batch: WriteBatch,
-    /// For whoever proposed a command here.
+    /// The results of the commands that were proposed on this member.
     pub answers: Vec<(T, CommandOutcome)>,
-    /// For Raft.
+    /// The apply progress and configuration changes to pass to Raft.
     pub outcome: ApplyOutcome,
 }
 
 impl<T> Changes<T> {
-    /// Writes the batch. The log has it all, so only a change of members is synced: who forgot that a joint
-    /// configuration was left would wait for its outgoing voters, and the only one of them may be gone.
+    /// Writes the batch. The log can replay it, so only a membership change is fsynced: a member
+    /// that forgot leaving a joint configuration would wait for outgoing voters that may be gone.
     ///
     /// # Errors
-    /// The engine cannot be written: the process must stop.
+    /// If the engine cannot be written. The process must then stop.
     pub fn write(&mut self, engine: &dyn Engine) -> Result<(), EngineError> {
         let batch = std::mem::take(&mut self.batch);
         match self.outcome.reconfigured.is_empty() {
@@ -61,26 +61,26 @@ impl<T> Changes<T> {
 }
 
 impl AppliedStatus {
-    /// Where a group begins that is founded by these members.
+    /// Returns the initial status of a group bootstrapped with these members.
     pub fn founded(members: Vec<PlacementMember>) -> Self {
         Self { index: LogIndex(INITIAL_INDEX), term: Term(INITIAL_INDEX), members }
     }
 
-    /// Where one begins that joins a group.
+    /// Returns the initial status of a member that joins an existing group.
     pub fn nothing() -> Self {
         Self { index: LogIndex(0), term: Term(0), members: Vec::new() }
     }
 
-    /// What a disk holds, after the end of an installation that was interrupted; `None` where no
-    /// member has begun there.
+    /// Loads the status and state from disk, after finishing any interrupted snapshot installation.
+    /// Returns `None` if no member has been initialized there.
     ///
     /// # Errors
-    /// The engine cannot be used, or what it holds cannot be read.
+    /// If the engine fails or its contents cannot be decoded.
     pub fn load(engine: &dyn Engine) -> Result<Option<(Self, ClusterState)>, EngineError> {
         if let Some(mark) = engine.get(Cf::Meta, INSTALLING)? {
-            let what = "the mark of an unfinished installation";
+            let what = "the marker of an unfinished snapshot installation";
             let mark: wire::Installing = decode(what, mark)?;
-            let applied = mark.applied.ok_or_else(|| corrupt(what, "it says not of what"))?;
+            let applied = mark.applied.ok_or_else(|| corrupt(what, "it has no applied state"))?;
             Self::from_wire(applied)?.finish_install(engine, &mark.file)?;
             tracing::info!(file = %mark.file, "finished the installation of a snapshot");
         }
@@ -93,12 +93,12 @@ impl AppliedStatus {
         }
     }
 
-    /// Adds the record of it to a batch.
+    /// Adds the applied-state record to a batch.
     pub fn put(&self, batch: &mut WriteBatch) {
         batch.put(Cf::Meta, APPLIED, self.to_wire().encode_to_vec());
     }
 
-    /// As members of the Raft group.
+    /// Returns the members as Raft group members.
     pub fn raft(&self) -> Vec<multi_raft::GroupMember> {
         self.members.iter().map(PlacementMember::raft).collect()
     }
@@ -106,7 +106,7 @@ impl AppliedStatus {
     /// Applies committed entries.
     ///
     /// # Errors
-    /// What is in the log is no command of ours, or one of a newer version: the process must stop.
+    /// If an entry is not a valid command, or is of a newer version. The process must then stop.
     pub fn apply<T>(
         &mut self,
         state: &mut ClusterState,
@@ -118,7 +118,7 @@ impl AppliedStatus {
             outcome: ApplyOutcome::default(),
         };
         for entry in tasks.into_iter().flat_map(|task| task.entries) {
-            assert_eq!(entry.index, self.index.next(), "entries come without a gap");
+            assert_eq!(entry.index, self.index.next(), "applied entries must be consecutive");
             let (mut data, mut tokens) = (entry.data, entry.tokens.into_iter());
             while !data.is_empty() {
                 let command = Command::decode(&mut data).map_err(|error: BadCommand| {
@@ -127,7 +127,7 @@ impl AppliedStatus {
                 })?;
                 let (answer, records) = state.apply(command);
                 changes.batch.append(records);
-                // One that is a member already may have moved.
+                // An existing member may have changed its address by joining again.
                 if matches!(
                     answer,
                     CommandOutcome::MembersChanged | CommandOutcome::MemberJoined(_)
@@ -148,7 +148,7 @@ impl AppliedStatus {
         Ok(changes)
     }
 
-    /// A snapshot of what is applied now, for a member that lags.
+    /// Returns a snapshot of the applied state, for a lagging member.
     pub fn snapshot(&self, state: &ClusterState, engine: &dyn Engine) -> SnapshotSource {
         let members = self.members.iter().map(Into::into).collect();
         let version = state.cluster().map_or(1, |cluster| cluster.version);
@@ -163,11 +163,11 @@ impl AppliedStatus {
         }
     }
 
-    /// Replaces what is applied by a received snapshot. Returns the state in it.
+    /// Replaces the applied state with a received snapshot, and returns the new state.
     ///
     /// # Errors
-    /// The engine failed, or a newer version made the snapshot: the process must stop. The next
-    /// start goes on.
+    /// If the engine fails, or a newer version made the snapshot. The process must then stop; an
+    /// installation that had started is finished at the next start.
     pub fn install(
         &mut self,
         engine: &dyn Engine,
@@ -181,7 +181,7 @@ impl AppliedStatus {
             wire::SnapshotState::decode(install.state).map_err(|error| bad(error.to_string()))?;
         if state.version > CLUSTER_VERSION {
             return Err(bad(format!(
-                "it has version {}, this program knows up to {CLUSTER_VERSION}: start a newer one",
+                "it has version {}, this binary supports up to {CLUSTER_VERSION}: upgrade it",
                 state.version
             )));
         }

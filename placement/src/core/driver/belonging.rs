@@ -1,15 +1,16 @@
-//! Whether this process is still a member of its group, and where the others look for it: they are
-//! asked.
+//! The membership check: asks the other members whether this process is still a member of the
+//! group, and at which address they know it.
 //!
-//! A member that joined asks before it takes part in anything. Its folder may be an old copy: the
-//! member may have moved since and vote elsewhere, or have been taken out. The leader's word decides.
-//! Without a leader (all were stopped, and this one is needed to elect one) as many other voters as
-//! make a majority with it have to know it here. A move is committed by a majority that this member is
-//! no part of, so that one of them would know better, unless it has yet to apply the move; so it goes
-//! on asking until there is a leader.
+//! A member that joined runs the check before it takes part in Raft. Its data directory may be an
+//! old copy: the member may since have moved and be voting elsewhere, or have been removed. The
+//! leader's response is final. If there is no leader (all members were stopped, and this one is
+//! needed for an election), enough other voters to form a majority with it must know it at this
+//! address. A move is committed by a majority that excludes this member, so one of those voters
+//! would know of it, unless it has not yet applied the move. The member therefore keeps asking
+//! until there is a leader.
 //!
-//! Later a member asks whenever it hears no leader: nobody else would tell one that was taken out while
-//! it was away.
+//! Later, a member repeats the check whenever it has no leader. That is the only way for it to
+//! learn that it was removed while it was down.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -23,67 +24,67 @@ use super::{DriverEffect, LocalMember, MemberEnding, PlacementDriver};
 use crate::core::command::PlacementMember;
 use crate::core::state::ClusterState;
 
-/// How long one that is asked may take.
+/// Timeout of one request to another member.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// Between two rounds of a member that no leader has confirmed yet, and of one that is sure.
+/// The intervals between rounds: before a leader has confirmed this member, and afterwards.
 const AGAIN: Duration = Duration::from_millis(200);
 const DOUBT: Duration = Duration::from_secs(5);
-/// Members asked in one round at most: hints may lead in circles.
+/// Maximum number of members asked per round, since leader hints may form a cycle.
 const MAX_HOPS: usize = 16;
 
-/// What came of a question to a member. The leader says up to which entry of the log it knew the one
-/// that asks there.
+/// The result of a request to another member. By default, the leader's response is the commit index
+/// as of which it knows the requester at its address.
 #[derive(Debug)]
 pub enum MemberAnswer<A = LogIndex> {
-    /// The leader's answer.
+    /// The leader accepted the request.
     Yes(A),
-    /// The leader's refusal, or that of a member that does not lead.
+    /// The leader refused the request, or the member is not the leader.
     No(PlacementRefusal),
-    /// Nobody answered there, for that reason.
+    /// There was no response, for this reason.
     Silence(String),
 }
 
-/// The group as a member knows it, for another one that asks whether it belongs to it.
+/// A member's view of the group, sent in response to a membership check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KnownGroup {
-    /// Changes of its members so far.
+    /// The number of membership changes so far.
     pub version: u64,
-    /// Whether the one that says so votes.
+    /// Whether the responding member is a voter.
     pub votes: bool,
-    /// How many voters have to know the one that asks where it is.
+    /// How many voters must confirm the requester's address.
     pub enough: usize,
 }
 
-/// What a member that does not lead has said.
+/// The response of a member that is not the leader.
 #[derive(Debug)]
 struct Witness {
     address: String,
-    /// Where it knows the one that asks.
+    /// The address at which it knows the requester.
     known_at: String,
-    /// Unknown of an older version.
+    /// `None` from an older version.
     group: Option<KnownGroup>,
 }
 
-/// A round of questions to the members of a group, until the leader answers. Any address will do to
-/// begin with: a member that does not lead names the one that does.
+/// One round of requests to the members of a group, until the leader responds. It can start from
+/// any member's address, because a follower redirects to the leader.
 #[derive(Debug)]
 pub struct Inquiry {
     next: VecDeque<String>,
     asked: Vec<String>,
-    /// Those who do not lead.
+    /// The responses of members that are not the leader.
     know: Vec<Witness>,
-    /// What the last one said.
+    /// The last error, with the address that it came from.
     last: String,
 }
 
 impl Inquiry {
-    /// Of these members.
+    /// Starts a round with these addresses.
     pub fn new(seeds: impl IntoIterator<Item = String>) -> Self {
         let last = "no address to ask".to_owned();
         Self { next: seeds.into_iter().collect(), asked: Vec::new(), know: Vec::new(), last }
     }
 
-    /// Whom to ask now; nobody where the round is over.
+    /// Returns the next address to ask, or `None` if the round is over.
     pub fn ask(&mut self) -> Option<String> {
         while let Some(address) = self.next.pop_front().filter(|_| self.asked.len() < MAX_HOPS) {
             if !self.asked.contains(&address) {
@@ -94,7 +95,7 @@ impl Inquiry {
         None
     }
 
-    /// What the one said that was asked last. Returns the leader's word, which ends the round.
+    /// Records the last request's result. Returns the leader's decision, which ends the round.
     pub fn heard<A>(&mut self, told: MemberAnswer<A>) -> Option<Result<A, PlacementRefusal>> {
         let address = self.asked.last().cloned().unwrap_or_default();
         let words = match told {
@@ -115,31 +116,31 @@ impl Inquiry {
         None
     }
 
-    /// Why the round came to nothing.
+    /// Returns why the round reached no leader.
     pub fn why(&self) -> &str {
         &self.last
     }
 
-    /// Whether enough voters know `me` where it is, and nobody anywhere else. The newest configuration that
-    /// anybody knows decides: `own` may be from before `me` became a voter, and others have gone.
+    /// Returns whether enough voters know `me` at its address, and none at another. The newest
+    /// known configuration decides: `own` may predate `me`'s promotion and others' removal.
     fn agrees(&self, me: &PlacementMember, own: KnownGroup, voters: &[&PlacementMember]) -> bool {
         let groups = self.know.iter().filter_map(|witness| witness.group);
         let newest = groups.chain([own]).max_by_key(|group| group.version).unwrap_or(own);
         let votes = |witness: &Witness| match witness.group {
             Some(group) if group.version >= own.version => group.votes,
-            // One that lags behind its own promotion votes all the same.
+            // A member that has not yet applied its own promotion still votes.
             Some(_) | None => voters.iter().any(|voter| voter.address == witness.address),
         };
         let agree = self.know.iter().filter(|it| it.known_at == me.address && votes(it)).count();
-        // One that knows it nowhere lags behind its joining.
+        // A member that knows no address has not yet applied the join.
         let is_elsewhere = |it: &Witness| !it.known_at.is_empty() && it.known_at != me.address;
         agree >= newest.enough && !self.know.iter().any(is_elsewhere)
     }
 }
 
 impl LocalMember {
-    /// Who is needed to elect a leader. Of a joint configuration the incoming half: whatever is committed
-    /// while that is in force, or has been left, has a majority of it. Those who go may be gone.
+    /// Returns the voters needed to elect a leader. In a joint configuration that is the incoming
+    /// half: every later commit has a majority of it, while the outgoing voters may be gone.
     fn voters<'a>(&'a self, state: &'a ClusterState) -> Vec<&'a PlacementMember> {
         let stays = |member: &&PlacementMember| match member.role {
             Role::Voter | Role::IncomingVoter => true,
@@ -148,37 +149,37 @@ impl LocalMember {
         self.members(state).filter(stays).collect()
     }
 
-    /// The group for another member, or for itself, that asks whether it belongs to it.
+    /// Returns this member's view of the group for the membership check of `asks`.
     pub(super) fn known_group(&self, asks: NodeId, state: &ClusterState) -> KnownGroup {
         let voters = self.voters(state);
         let is_one = |id| voters.iter().any(|voter| voter.id == id);
         let enough = match is_one(asks) {
             true => voters.len() / 2,
-            // It may vote by now, and be needed, without anybody here having applied that.
+            // It may have become a needed voter through a change that is not applied here yet.
             false => voters.len() / 2 + 1,
         };
         KnownGroup { version: state.counters().members_version, votes: is_one(self.me.id), enough }
     }
 }
 
-/// How sure a member is that it belongs to its group, where it is.
+/// How far a member has confirmed its membership and its address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Certainty {
-    /// It takes no part before it has asked.
+    /// Unchecked. It must not take part in Raft yet.
     Asks,
-    /// Others said so, and no leader yet.
+    /// Confirmed by enough voters, but not yet by a leader.
     Assumed,
-    /// It was never anywhere else.
+    /// No check is needed, because it has never had another address.
     Known,
-    /// Its leader has said so, when the log was committed up to there.
+    /// Confirmed by the leader as of this commit index.
     Confirmed(LogIndex),
 }
 
-/// See the module.
+/// The state of the membership check.
 #[derive(Debug)]
 pub(super) struct Belonging {
     pub(super) certainty: Certainty,
-    /// The number of the question, and when it was asked.
+    /// The current round, with the number and start time of its request in flight.
     inquiry: Option<(Inquiry, u64, Instant)>,
     next: Instant,
     said: String,
@@ -191,12 +192,12 @@ impl Belonging {
 }
 
 impl PlacementDriver {
-    /// Asks where there is a doubt.
+    /// Starts a membership check if one is needed, and times out the request in flight.
     pub(super) fn belong(&mut self, state: &ClusterState, now: Instant) {
         let view = &self.local.view;
         let doubts = match self.belonging.certainty {
             Certainty::Asks => true,
-            // One that was taken out never hears of a leader.
+            // A removed member never learns of a leader through Raft.
             Certainty::Assumed => !view.is_leader(),
             Certainty::Known | Certainty::Confirmed(_) => {
                 view.leader().is_none() || view.silent_since().is_some()
@@ -206,7 +207,7 @@ impl PlacementDriver {
             if now.since(since) >= PATIENCE {
                 self.told(
                     number,
-                    MemberAnswer::Silence("no answer in time".to_owned()),
+                    MemberAnswer::Silence("request timed out".to_owned()),
                     state,
                     now,
                 );
@@ -216,7 +217,7 @@ impl PlacementDriver {
             let others: Vec<&PlacementMember> =
                 self.local.members(state).filter(|member| member.id != me).collect();
             if !others.iter().any(|member| member.votes()) {
-                // It has nobody to ask but itself.
+                // There is no other voter to ask.
                 return self.enter(Certainty::Known);
             }
             let seeds = others.into_iter().map(|member| member.address.clone());
@@ -253,12 +254,12 @@ impl PlacementDriver {
             inquiry.why().clone_into(&mut self.belonging.said);
             tracing::warn!(
                 reason = inquiry.why(),
-                "the group does not let it in yet; trying again"
+                "placement group has not confirmed this member yet; retrying"
             );
         }
     }
 
-    /// One of the others has answered, or has not.
+    /// Handles the response to a membership check request, or its failure.
     pub(super) fn told(
         &mut self,
         number: u64,
@@ -275,7 +276,7 @@ impl PlacementDriver {
             None => return self.go_on_asking(inquiry, state, now),
             Some(Ok(as_of)) => self.enter(Certainty::Confirmed(as_of)),
             Some(Err(refusal)) => {
-                // One that is a member may be told of a rule that does not concern it.
+                // A confirmed member ignores refusals other than its removal.
                 if refusal.kind == RefusalKind::NotFound {
                     self.work.effects.push(DriverEffect::End(MemberEnding::Left(refusal.words)));
                 } else if matches!(self.belonging.certainty, Certainty::Asks | Certainty::Assumed) {

@@ -1,9 +1,9 @@
-//! One request to the leader, from its arrival to its answer.
+//! The state machine of one request to the leader, from its arrival to its response.
 //!
-//! An answer is given only under proof that this member leads: a lease that holds before and after,
-//! or a read index. A request may want something replicated first, or wait for something to happen.
-//! [`LeaderCall::step`] says what is needed next; whoever runs it does that, and tells
-//! [`LeaderCall::ended`].
+//! A response requires proof of leadership: a lease that is valid before and after the request is
+//! evaluated, or a ReadIndex. A request may first need a command replicated, or may wait for a
+//! change. [`LeaderCall::step`] returns what is needed next; the caller does that and reports the
+//! result to [`LeaderCall::ended`].
 
 use std::time::Duration;
 
@@ -18,27 +18,27 @@ use crate::core::command::{Command, CommandOutcome};
 use crate::core::ids::IdRange;
 use crate::core::state::ClusterState;
 
-/// How long a request waits for a leader that is just taking over.
+/// How long a request waits for a newly elected leader to become ready.
 const TAKE_OVER_PATIENCE: Duration = Duration::from_secs(3);
-/// Between two looks whether it has.
+/// The polling interval during that wait.
 const GLANCE: Duration = Duration::from_millis(100);
 
-/// Something that is asked of the leader. A new one needs no more than this.
+/// A request to the placement leader. A new kind of request only needs to implement this trait.
 pub trait LeaderRequest {
-    /// What it is answered with.
+    /// The response type.
     type Answer;
 
-    /// Answers, or says what has to come first. Called again after that, and where leadership has to
-    /// be proven anew: it bears that.
+    /// Evaluates the request: returns its response, or what must happen first. It is called again
+    /// afterwards, and whenever leadership must be proven again, so it must be idempotent.
     ///
     /// # Errors
-    /// The rule that stands in the way.
+    /// If the request is refused.
     fn answer(
         &mut self,
         led: &mut Leading<'_>,
     ) -> Result<Evaluation<Self::Answer>, PlacementRefusal>;
 
-    /// The command that it wanted replicated was applied, and refused nothing.
+    /// Continues the request after the command that it proposed was applied successfully.
     ///
     /// # Errors
     /// As [`LeaderRequest::answer`].
@@ -50,10 +50,10 @@ pub trait LeaderRequest {
         self.answer(led)
     }
 
-    /// This member does not lead, or no more.
+    /// Handles the request on a member that is not, or is no longer, the leader.
     ///
     /// # Errors
-    /// The refusal of those who need the leader.
+    /// By default, the not-leader error.
     fn not_led(
         &mut self,
         not_led: NotLed<'_>,
@@ -61,40 +61,40 @@ pub trait LeaderRequest {
         Err(not_led.refusal)
     }
 
-    /// Whether leadership has to be proven for it.
+    /// Returns whether the request needs proof of leadership.
     fn needs_proof(&self) -> bool {
         true
     }
 }
 
-/// What a member knows that does not lead.
+/// The context of a request on a member that is not the leader.
 #[derive(Debug)]
 pub struct NotLed<'a> {
-    /// The member.
+    /// This member.
     pub member: &'a PlacementDriver,
-    /// What it has applied.
+    /// Its applied state.
     pub state: &'a ClusterState,
-    /// For how long the request has waited.
+    /// How long the request has waited.
     pub waited: Duration,
-    /// What it would say.
+    /// The error to return by default.
     pub refusal: PlacementRefusal,
 }
 
-/// What comes next for a request.
+/// The result of evaluating a request.
 #[derive(Debug)]
 pub enum Evaluation<A> {
-    /// Its answer.
+    /// Respond with this value.
     Answer(A),
-    /// That has to be replicated; then it is asked again.
+    /// Replicate this command, then continue the request.
     Propose(Command),
-    /// That has to be replicated; then this is the answer.
+    /// Replicate this command, then respond with this value.
     Then(Command, A),
-    /// It is asked again after that time, or with the next news ([`super::DriverEffect::News`]).
+    /// Evaluate again after this time, or at the next [`super::DriverEffect::News`].
     Wait(Duration),
 }
 
 impl<A> Evaluation<A> {
-    /// With another answer.
+    /// Maps the response.
     pub fn map<B>(self, into: impl FnOnce(A) -> B) -> Evaluation<B> {
         match self {
             Evaluation::Answer(answer) => Evaluation::Answer(into(answer)),
@@ -105,14 +105,14 @@ impl<A> Evaluation<A> {
     }
 }
 
-/// How something that was asked of the Raft group ended.
+/// The result of a proposal or a ReadIndex request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RaftOutcome {
     /// The command was applied.
     Applied(CommandOutcome),
-    /// A read may be served from the state as it is now.
+    /// The ReadIndex succeeded: a read may be served from the current state.
     ReadAt,
-    /// It was not done, or nobody can say.
+    /// The request failed, or its outcome is unknown.
     Refused(multi_raft::RaftRefusal),
 }
 
@@ -125,23 +125,23 @@ impl From<multi_raft::Reply> for RaftOutcome {
     }
 }
 
-/// What a call needs to go on.
+/// What the caller of [`LeaderCall::step`] must do next.
 #[derive(Debug)]
 pub enum CallStep<A> {
-    /// Nothing but a fresh look at the clock.
+    /// Read the clock and step again.
     Again,
-    /// A read index: [`LeaderCall::ended`].
+    /// Request a ReadIndex and pass the result to [`LeaderCall::ended`].
     ReadIndex,
-    /// That command replicated: [`LeaderCall::ended`].
+    /// Propose this command and pass the result to [`LeaderCall::ended`].
     Propose(Bytes),
-    /// That time, or the next news.
+    /// Wait for this long or until the next state change, then step again.
     Wait(Duration),
-    /// Nothing: it is over.
+    /// The call has finished with this result.
     End(Result<A, PlacementRefusal>),
 }
 
 impl<A> CallStep<A> {
-    /// With another answer.
+    /// Maps the response.
     pub fn map<B>(self, into: impl FnOnce(A) -> B) -> CallStep<B> {
         match self {
             CallStep::Again => CallStep::Again,
@@ -153,46 +153,46 @@ impl<A> CallStep<A> {
     }
 }
 
-/// See the module.
+/// A request in progress on the leader.
 #[derive(Debug)]
 pub struct LeaderCall<R: LeaderRequest> {
     request: R,
     began: Instant,
-    /// What it has begun, which is not begun twice.
+    /// The id of the operator or event that the request started, so that it is not started twice.
     begun: Option<u64>,
     phase: CallPhase<R::Answer>,
 }
 
 #[derive(Debug)]
 enum CallPhase<A> {
-    /// Leadership is to be proven, if not by a lease then by a read index.
+    /// Leadership must be proven: by the lease if `by_lease` allows, else by a ReadIndex.
     Unproven { by_lease: bool },
-    /// It is proven, for as long as the lease holds.
+    /// Leadership is proven; if by a lease, only for as long as that is valid.
     Proven(Option<Lease>),
-    /// The group was asked; with the answer to give once a command is applied.
+    /// A Raft request is in flight. Holds the response to return once the command is applied.
     Asked(Option<A>),
-    /// The group has answered.
+    /// The Raft request has completed.
     Ended(RaftOutcome, Option<A>),
-    /// The answer, if the lease still holds.
+    /// The response is ready, and is returned if the lease is still valid.
     Answered(Result<A, PlacementRefusal>, Lease),
 }
 
 impl<R: LeaderRequest> LeaderCall<R> {
-    /// It arrives at `now`.
+    /// Creates the call for a request that arrives at `now`.
     pub fn new(request: R, now: Instant) -> Self {
         let phase = CallPhase::Unproven { by_lease: true };
         Self { request, began: now, begun: None, phase }
     }
 
-    /// What it had asked of the group has ended.
+    /// Delivers the result of the call's proposal or ReadIndex request.
     pub fn ended(&mut self, ended: RaftOutcome) {
         let CallPhase::Asked(then) = &mut self.phase else {
-            panic!("a call that has asked for nothing is answered");
+            panic!("Raft result for a call with no Raft request in flight");
         };
         self.phase = CallPhase::Ended(ended, then.take());
     }
 
-    /// Goes one step on.
+    /// Advances the call by one step.
     pub fn step(
         &mut self,
         driver: &mut PlacementDriver,
@@ -228,7 +228,7 @@ impl<R: LeaderRequest> LeaderCall<R> {
                 self.phase = CallPhase::Unproven { by_lease: false };
                 CallStep::Again
             }
-            CallPhase::Asked(_) => panic!("a call goes on before the group has answered it"),
+            CallPhase::Asked(_) => panic!("call stepped while its Raft request is in flight"),
         }
     }
 
@@ -286,7 +286,7 @@ impl<R: LeaderRequest> LeaderCall<R> {
         if let CommandOutcome::Ids { first, count } = answer {
             led.ids.refill(IdRange::new(*first, *count));
         }
-        // Whoever applies its own command led when it was committed, after the request came.
+        // Committing its own proposal proves that this member led after the request arrived.
         let next = self.request.applied(answer, &mut led);
         self.go_on(next, None)
     }

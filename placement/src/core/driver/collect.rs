@@ -1,9 +1,9 @@
-//! Lets old versions go, whose time is over.
+//! Advances the safe points for MVCC garbage collection.
 //!
-//! The leader raises both safe points to as long ago as the retention says, as far as services let it, and
-//! tells stores with the answers to their reports. Removing begins for all regions at once, when each has
-//! resolved its locks: a lock may be all that is left of a commit, and whether it was one is written in
-//! another region.
+//! The leader raises both safe points to the current time minus the retention, as far as service
+//! safe points allow, and sends them to stores in heartbeat responses. Deletion starts only after
+//! all regions have resolved their locks: a lock may be all that remains of a committed write, and
+//! the record that proves the commit is in another region.
 
 use std::time::Duration;
 
@@ -16,17 +16,18 @@ use crate::core::command::Command;
 use crate::core::safe_points::{SafePointChange, SafePoints};
 use crate::core::settings::RETENTION;
 
-/// Between two looks.
+/// Interval between two runs of this task.
 const LOOK: Duration = Duration::from_secs(1);
-/// The safe points rise in steps of this part of the retention, since each is work for every region.
+/// The safe points advance in steps of the retention divided by this. Each step costs every region
+/// some work.
 const STEPS: u64 = 10;
-/// The longest step, in milliseconds.
+/// Maximum step, in milliseconds.
 const LONGEST_STEP: u64 = 600_000;
 
-/// The duty.
+/// The periodic task that advances the safe points. Returns the time until its next run.
 pub(super) fn collect_old_versions(led: &mut Leading<'_>) -> Duration {
     let now = led.state.safe_points();
-    // Without timestamps there are no transactions: such a cluster's regions are not woken.
+    // A cluster that has issued no timestamps has no transactions, so leave its regions quiescent.
     let is_used = led.leader.gave_timestamps || !now.txn.is_zero();
     if !led.state.has_safe_points() || !is_used {
         return LOOK;
@@ -50,15 +51,15 @@ pub(super) fn collect_old_versions(led: &mut Leading<'_>) -> Duration {
 }
 
 impl Leading<'_> {
-    /// What stores are told, once all of them know what it means.
+    /// Returns the safe points to send to stores, once the cluster version supports them.
     pub(super) fn told_safe_points(&mut self) -> Option<wire::SafePoints> {
         let SafePoints { txn, gc } = self.state.safe_points();
-        // An older version took any number for its safe point; one in the future would refuse everybody.
+        // Older versions accepted any safe point, and one in the future would block all reads.
         let is_known = self.state.has_safe_points() && txn.physical_ms() <= self.clock_ms();
         is_known.then(|| wire::SafePoints { txn: txn.0, gc: gc.min(self.leader.resolved).0 })
     }
 
-    /// How it stands, for people.
+    /// Returns the user-visible status of garbage collection.
     pub(super) fn collection(&mut self) -> wire::CollectionStatus {
         let (now_ms, retention_ms) = (self.clock_ms(), self.state.settings().number(RETENTION));
         let SafePoints { txn, gc } = self.state.safe_points();

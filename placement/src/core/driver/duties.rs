@@ -1,7 +1,8 @@
-//! What a leader does without being asked: takes over, keeps the ceiling of timestamps ahead, makes
-//! the first regions, writes routes behind, plans, changes its own group, lets old versions go.
+//! The leader's background tasks: taking over after an election, raising the timestamp ceiling,
+//! bootstrapping the first regions, scheduling, saving routes, changing the placement group's
+//! members, and advancing the GC safe points.
 //!
-//! A new duty is a function, and its name in [`DUTIES`].
+//! To add a task, write a function and list it in [`DUTIES`].
 
 use std::time::Duration;
 
@@ -20,11 +21,11 @@ use crate::core::leader::{Leader, OwnStep};
 use crate::core::oracle::Oracle;
 use crate::core::state::ClusterState;
 
-/// Does its part, and says when its next turn is. It has none while something that it has proposed
-/// is under way.
+/// A periodic task. It returns the time until its next run, and does not run while one of its
+/// proposals is in flight.
 type Duty = fn(&mut Leading<'_>) -> Duration;
 
-/// All duties, in their order.
+/// All tasks, in the order in which they run.
 const DUTIES: [Duty; COUNT] = [
     keep_time,
     make_first_regions,
@@ -37,51 +38,51 @@ const DUTIES: [Duty; COUNT] = [
 ];
 pub(super) const COUNT: usize = 8;
 
-/// How often time is let pass for operators and the ceiling.
+/// Interval of the tasks for operators, the timestamp ceiling and bootstrap.
 const BEAT: Duration = Duration::from_millis(50);
-/// How often plans and news are gathered for the log.
+/// Interval at which plans and events are proposed.
 const REPLICATE: Duration = Duration::from_millis(20);
-/// How often the leader looks at its group.
+/// Interval at which the leader checks the placement group.
 const LOOK: Duration = Duration::from_millis(200);
-/// How long a transfer of leadership may take to show.
+/// Time allowed for a leader transfer to take effect.
 const TRANSFER: Duration = Duration::from_secs(2);
-/// Pause after a proposal that failed.
+/// Backoff after a failed proposal.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Orders in one message; more follow.
+/// Maximum number of orders per message. The rest go in later messages.
 pub(super) const ORDERS: usize = 64;
 
-/// A proposal of the leader's own, under way.
+/// A background proposal in flight.
 #[derive(Debug)]
 pub(super) struct PendingProposal {
     pub(super) proposal: LeaderProposal,
-    /// The duty that waits for it.
+    /// The index of the task that waits for it.
     pub(super) duty: Option<usize>,
     pub(super) since: Instant,
 }
 
-/// What the leader has proposed without being asked.
+/// The purpose of a background proposal.
 #[derive(Debug)]
 pub(super) enum LeaderProposal {
-    /// The cluster itself.
+    /// Initializes the cluster.
     Cluster,
-    /// The ceiling from which its timestamps start.
+    /// Sets the first timestamp ceiling of this term.
     FirstCeiling,
-    /// A higher one.
+    /// Raises the timestamp ceiling.
     Ceiling,
     FirstRegions,
     Routes(Vec<SavedRegion>),
     Plans,
     Active(StoreId),
-    /// Higher safe points.
+    /// Raises the safe points.
     SafePoints,
-    /// Where this member is.
+    /// Records this member's new address.
     OwnAddress,
-    /// A step of its own group, in words.
+    /// Changes the placement group's members, as described.
     Members(String),
 }
 
 impl PlacementDriver {
-    /// Time has passed for a leader, if this member is one.
+    /// Runs the tasks that are due, if this member is the leader.
     pub(super) fn lead(&mut self, state: &ClusterState, at: Moment) {
         if self.work.term.is_none() {
             return;
@@ -106,8 +107,8 @@ impl PlacementDriver {
         }
     }
 
-    /// The first entries of a leader's term: the cluster, if there is none, and the ceiling from
-    /// which its timestamps start.
+    /// Proposes the first entries of a term: the cluster's initialization if needed, and then the
+    /// first timestamp ceiling.
     fn take_over(&mut self, state: &ClusterState, at: Moment) {
         if !self.work.pending.is_empty() || at.now < self.work.rests_until {
             return;
@@ -134,7 +135,7 @@ impl PlacementDriver {
         self.work.effects.push(DriverEffect::Propose(number, command.encode()));
     }
 
-    /// What became of a proposal of its own.
+    /// Handles the result of a background proposal.
     pub(super) fn ended(
         &mut self,
         number: u64,
@@ -142,7 +143,7 @@ impl PlacementDriver {
         state: &ClusterState,
         at: Moment,
     ) {
-        // One of a former term is of no use to this one.
+        // Ignore proposals from an earlier term.
         let Some(PendingProposal { proposal, duty, .. }) = self.work.pending.remove(&number) else {
             return;
         };
@@ -150,7 +151,7 @@ impl PlacementDriver {
         let result = match ended {
             RaftOutcome::Applied(answer) => Ok(answer),
             RaftOutcome::Refused(refusal) => Err(refusal.to_string()),
-            RaftOutcome::ReadAt => Err("it was taken for a read".to_owned()),
+            RaftOutcome::ReadAt => Err("the proposal completed as a read".to_owned()),
         };
         match (&proposal, &result) {
             (
@@ -162,7 +163,7 @@ impl PlacementDriver {
             }
             (LeaderProposal::Cluster, Ok(CommandOutcome::Initialized(cluster_id))) => {
                 let initial_stores = self.local.options.initial_stores;
-                tracing::info!(cluster_id, initial_stores, "the cluster has its id");
+                tracing::info!(cluster_id, initial_stores, "cluster initialized");
             }
             (LeaderProposal::Cluster | LeaderProposal::FirstCeiling, _) => {
                 self.work.rests_until = at.now + PAUSE;
@@ -183,7 +184,7 @@ impl PlacementDriver {
 
     fn begin(&mut self, oracle: Oracle, state: &ClusterState, now: Instant) {
         let Some(term) = self.work.term else { return };
-        tracing::info!(%term, member = %self.local.me.name, "leads placement");
+        tracing::info!(%term, member = %self.local.me.name, "became placement leader");
         self.session = Some(Session {
             leader: Leader::new(term, state, now),
             oracle,
@@ -208,9 +209,9 @@ impl Leading<'_> {
             (LeaderProposal::Routes(regions), Err(_)) => self.leader.not_saved(&regions),
             (LeaderProposal::Plans, Err(_)) => self.leader.not_proposed(),
             (LeaderProposal::Plans, Ok(CommandOutcome::Refused(reason))) => {
-                tracing::warn!(reason, "a store's change was refused by the state");
+                tracing::warn!(reason, "state machine refused a store state change");
             }
-            (LeaderProposal::Active(store), Ok(_)) => tracing::info!(%store, "is up"),
+            (LeaderProposal::Active(store), Ok(_)) => tracing::info!(%store, "store is up"),
             (LeaderProposal::OwnAddress, Ok(CommandOutcome::MemberJoined(_))) => {
                 tracing::info!(address = self.local.me.address, "moved to its new address");
             }
@@ -229,7 +230,7 @@ impl Leading<'_> {
                 | LeaderProposal::FirstRegions
                 | LeaderProposal::Routes(_)
                 | LeaderProposal::Plans
-                // A store's next report asks again.
+                // The store's next report triggers a retry.
                 | LeaderProposal::Active(_)
                 | LeaderProposal::SafePoints
                 | LeaderProposal::OwnAddress,
@@ -238,22 +239,22 @@ impl Leading<'_> {
         }
     }
 
-    /// True where the first regions can be made, and are not yet.
+    /// Returns whether the first regions can be created and do not exist yet.
     pub(super) fn lacks_regions(&self) -> bool {
         self.state.initial_regions().is_none() && self.state.missing_stores() == 0
     }
 
-    /// Notes in the log that a store has reported.
+    /// Proposes to mark a store as active after its first report.
     pub(super) fn activate(&mut self, store: StoreId) {
         self.propose(LeaderProposal::Active(store), &Command::ActivateStore(store));
     }
 
-    /// Orders that are due to a store, on their way to it.
+    /// Returns the orders that are due for a store, and marks them as sent.
     pub(super) fn orders(&mut self, store: StoreId) -> wire::StoreOrders {
         let orders = self.leader.orders_for(store, ORDERS, self.at.now);
         for order in &orders {
             let (region, reason): (RegionId, _) = (order.region, &order.reason);
-            tracing::debug!(%store, %region, step = ?order.step, reason, "ordered");
+            tracing::debug!(%store, %region, step = ?order.step, reason, "sending order");
         }
         wire::StoreOrders {
             orders: orders.into_iter().map(Into::into).collect(),
@@ -270,7 +271,7 @@ fn keep_time(led: &mut Leading<'_>) -> Duration {
     BEAT
 }
 
-/// Once enough stores have joined.
+/// Creates the first regions once enough stores have joined.
 fn make_first_regions(led: &mut Leading<'_>) -> Duration {
     if led.lacks_regions() {
         led.propose(LeaderProposal::FirstRegions, &Command::Bootstrap);
@@ -291,7 +292,7 @@ fn plan(led: &mut Leading<'_>) -> Duration {
     BEAT
 }
 
-/// Writes plans and news into the log as they come.
+/// Proposes new plans and events.
 fn replicate(led: &mut Leading<'_>) -> Duration {
     for command in led.leader.to_propose(led.state, led.at.now) {
         led.propose(LeaderProposal::Plans, &command);
@@ -299,7 +300,7 @@ fn replicate(led: &mut Leading<'_>) -> Duration {
     REPLICATE
 }
 
-/// For the next leader.
+/// Persists changed routes for the next leader.
 fn save_routes(led: &mut Leading<'_>) -> Duration {
     let regions = led.leader.to_save(MAX_SAVED_REGIONS);
     if !regions.is_empty() {
@@ -309,7 +310,7 @@ fn save_routes(led: &mut Leading<'_>) -> Duration {
     led.local.options.save_every
 }
 
-/// A member that was alone when it was started elsewhere had nobody to ask: it writes down where it is.
+/// Records this member's new address if it moved while it had no other member to ask.
 fn tell_own_address(led: &mut Leading<'_>) -> Duration {
     let (me, data_id) = (&led.local.me, led.local.data_id);
     let known = led.state.members().get(&me.id);
@@ -322,17 +323,17 @@ fn tell_own_address(led: &mut Leading<'_>) -> Duration {
     LOOK
 }
 
-/// Takes placement's own group from step to step.
+/// Advances the placement group's membership change.
 fn change_group(led: &mut Leading<'_>) -> Duration {
     let (standing, now) = (led.standing(), led.at.now);
     *led.stalled = led.stalls.look(&standing, now);
     if let Some(what) = led.transferring.take() {
-        led.leader.own_refused(&what, "it was not taken", now);
+        led.leader.own_refused(&what, "the target did not take over", now);
     }
     match led.leader.advance_own(led.state, &standing, now) {
         None => {}
         Some(OwnStep::Transfer { to, why }) => {
-            tracing::info!(to = to.0, %why, "hands placement's leadership over");
+            tracing::info!(to = to.0, %why, "transferring placement leadership");
             led.work.effects.push(DriverEffect::TransferLeader(to));
             *led.transferring = Some(format!("transfer leadership to placement-{}", to.0));
             return TRANSFER;

@@ -1,16 +1,16 @@
-//! The placement driver: one member of the placement group, as a plain value.
+//! The placement driver: one member of the placement group, as a state machine without I/O.
 //!
-//! [`PlacementDriver::step`] takes what happens and returns what is to be done, as data. What is
-//! asked of the leader is a [`LeaderRequest`], carried by a [`LeaderCall`]; what it does without
-//! being asked is in [`duties`]. The replicated [`ClusterState`] is handed in: [`Applied`] applies
-//! the log to it. The shell runs all of this with real sockets, disks and clocks, and the simulator
-//! in virtual time.
+//! [`PlacementDriver::step`] takes an event and returns effects as data. A request to the leader is
+//! a [`LeaderRequest`], executed by a [`LeaderCall`]; the leader's background tasks are in
+//! `duties`. The replicated [`ClusterState`] is passed in, and [`applied::AppliedStatus`] applies
+//! the log to it. The shell runs all this with real sockets, disks and clocks, and the simulator
+//! runs it in virtual time.
 //!
-//! A **session** is one term of this member's leadership: the leader's core, its timestamps, its ids,
-//! the streams of stores. It exists from when the member has raised the ceiling of timestamps in its
-//! own term until it leads no more. One whose log stands still (its disk does not sync, or no majority
-//! answers) leads as little as one that was deposed: it answers nobody, names nobody as leader, and
-//! lets go of its streams, so that clients and stores look for the one that the others elect.
+//! A **session** is one term of this member's leadership: the leader state, the timestamp oracle,
+//! the reserved ids and the stores' streams. It starts when the member has raised the timestamp
+//! ceiling in its own term, and ends when it steps down. A leader whose log is stalled (its fsync
+//! hangs, or it has no quorum) behaves like a deposed one: it refuses requests, names no leader and
+//! closes its streams, so that clients and stores look for the leader that the others elect.
 
 pub mod applied;
 mod belonging;
@@ -48,13 +48,13 @@ use super::command::PlacementMember;
 use super::leader::Leader;
 use super::state::ClusterState;
 
-/// How often [`DriverEvent::Tick`] should come.
+/// The interval at which [`DriverEvent::Tick`] should be delivered.
 pub const BEAT: Duration = Duration::from_millis(20);
-/// A log in which nothing that its leader proposed is applied for so long stands still. By then
+/// The log is stalled if one of the leader's proposals is not applied within this time. By then,
 /// timestamps have reached their ceiling.
 const STANDSTILL: Duration = Duration::from_secs(3);
 
-/// A moment, by both clocks.
+/// A reading of both clocks.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Moment {
     /// The monotonic clock.
@@ -63,110 +63,111 @@ pub struct Moment {
     pub wall_ms: u64,
 }
 
-/// What happens to a member.
+/// An input of the driver.
 #[derive(Debug)]
 pub enum DriverEvent {
-    /// Time has passed. With the snapshots on their way from here.
+    /// Time has passed. Carries the progress of the snapshots that this member is sending.
     Tick(Vec<SnapshotProgress>),
-    /// Leadership of the group changed, as its view says.
+    /// The group view shows a change of leader.
     LeaderChanged,
-    /// What became of [`DriverEffect::Propose`] or [`DriverEffect::ChangeMembers`].
+    /// The result of [`DriverEffect::Propose`] or [`DriverEffect::ChangeMembers`].
     Ended(u64, RaftOutcome),
-    /// The answer to [`DriverEffect::Ask`].
+    /// The response to [`DriverEffect::Ask`].
     Told(u64, MemberAnswer),
-    /// A member has connected to this one, and said where it is.
+    /// A member has connected to this one and announced its address.
     Heard(NodeId, Whereabouts),
-    /// That stream of a store has ended.
+    /// The store's stream with this number has ended.
     Disconnected(StoreId, u64),
     /// Raft has removed this member from its group.
     Removed,
 }
 
-/// What is to be done.
+/// An action that the shell must perform.
 #[derive(Debug)]
 pub enum DriverEffect {
-    /// Replicate a command: [`DriverEvent::Ended`] with that number.
+    /// Propose a command, and deliver [`DriverEvent::Ended`] with this number.
     Propose(u64, Bytes),
-    /// Change the members of the group, with the command that goes with it: [`DriverEvent::Ended`].
+    /// Propose a configuration change with its command, and deliver [`DriverEvent::Ended`].
     ChangeMembers(u64, Vec<multi_raft::GroupMember>, Bytes),
-    /// Renew the lease, which is used and about to lapse.
+    /// Renew the lease, which is in use and about to expire.
     RenewLease,
-    /// Offer leadership to that member.
+    /// Transfer leadership to this member.
     TransferLeader(NodeId),
-    /// Orders for a store. What its stream has no room for is sent again later.
+    /// Send orders to a store. Orders that do not fit into its stream are resent later.
     Push(StoreId, wire::StoreOrders),
-    /// This member leads in that term, or no more: then the streams of stores end.
+    /// This member now leads in the given term. With `None` it no longer does, and the stores'
+    /// streams must be closed.
     Leads(Option<Term>),
-    /// Something has changed that calls may wait for.
+    /// State has changed: wake the waiting calls.
     News,
-    /// Ask the member at that address about this one: [`DriverEvent::Told`] with that number.
+    /// Send a membership check to this address, and deliver [`DriverEvent::Told`] with this number.
     Ask(u64, String, Box<wire::JoinPlacementRequest>),
-    /// This member belongs to its group, that surely: it may take part from now on.
+    /// The membership check has passed with this status: the member may take part in Raft.
     Enter(Certainty),
-    /// The process ends, and says why.
+    /// Exit the process, for the given reason.
     End(MemberEnding),
 }
 
-/// Why a member ends, in words for people.
+/// The reason why a member must exit, with a user-visible message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MemberEnding {
-    /// It is no member any more.
+    /// It is no longer a member.
     Left(String),
-    /// It cannot be where it is.
+    /// It may not run at its current address.
     Misplaced(String),
 }
 
-/// Settings of a member.
+/// A member's configuration.
 #[derive(Clone, Debug)]
 pub struct DriverOptions {
-    /// Of a new cluster. Drawn at random; never 0.
+    /// The id for a new cluster. Chosen at random; never 0.
     pub cluster_id: u64,
-    /// How many stores the first regions of a new cluster wait for.
+    /// The number of stores that a new cluster waits for before creating its first regions.
     pub initial_stores: u32,
-    /// Wanted voters of a region of a new cluster.
+    /// The number of voters per region in a new cluster.
     pub replicas: u32,
-    /// The form that a new cluster begins with.
+    /// The cluster version of a new cluster.
     pub version: u32,
-    /// Between two writes of changed routes.
+    /// Interval at which changed routes are saved.
     pub save_every: Duration,
 }
 
-/// This member, and what it knows of its group beside the replicated state.
+/// This member's identity, and its knowledge of the group outside the replicated state.
 #[derive(Debug)]
 pub struct LocalMember {
-    /// Where it is reached now.
+    /// This member, with its current address.
     pub me: PlacementMember,
-    /// By what the members know each other: a hash of their first list.
+    /// A hash of the initial member list, by which members recognize their group.
     pub fingerprint: u64,
-    /// Of its data folder; 0 of a founding member.
+    /// Random id of its data directory; 0 for an initial member.
     pub data_id: u64,
-    /// Where it was when its folder was written last; empty where the folder does not say.
+    /// The address last recorded in its data directory; empty if none is recorded.
     pub known_address: String,
-    /// Further addresses to ask, where those of the members are out of date.
+    /// Additional addresses to contact, in case those of the members are stale.
     pub seeds: Vec<String>,
-    /// The group before the state names any: its founders, or those that it was told of when it
-    /// joined.
+    /// The members to use until the replicated state lists any: the initial members, or those in
+    /// its join response.
     pub first: Vec<PlacementMember>,
-    /// What its worker publishes of the group.
+    /// The group's Raft state, as published by the Raft worker.
     pub view: Arc<GroupView>,
-    /// Settings.
+    /// Its configuration.
     pub options: DriverOptions,
 }
 
-/// See the module.
+/// The state machine of one placement member.
 #[derive(Debug)]
 pub struct PlacementDriver {
     local: Arc<LocalMember>,
     session: Option<Session>,
     work: DriverWork,
     belonging: Belonging,
-    /// Where members have said that they are.
+    /// The addresses that other members have announced.
     heard: BTreeMap<NodeId, Whereabouts>,
 }
 
 impl PlacementDriver {
-    /// A member at its start. One that has to ask waits for [`DriverEffect::Enter`] before it takes
-    /// part.
+    /// Creates the driver at startup. A member whose membership is unchecked must wait for
+    /// [`DriverEffect::Enter`] before it takes part in Raft.
     pub fn new(local: Arc<LocalMember>, certainty: Certainty) -> Self {
         let belonging = Belonging::new(certainty);
         Self {
@@ -178,7 +179,7 @@ impl PlacementDriver {
         }
     }
 
-    /// Something happens. Returns what is to be done, in order.
+    /// Handles an event and returns the effects to perform, in order.
     pub fn step(
         &mut self,
         event: DriverEvent,
@@ -201,19 +202,19 @@ impl PlacementDriver {
             DriverEvent::Heard(member, whereabouts) => self.heard(member, whereabouts),
             DriverEvent::Disconnected(store, number) => self.disconnected(store, number),
             DriverEvent::Removed => {
-                let words = format!("{} was taken out of its placement group", self.local.me.name);
+                let words = format!("{} was removed from its placement group", self.local.me.name);
                 self.work.effects.push(DriverEffect::End(MemberEnding::Left(words)));
             }
         }
         self.effects()
     }
 
-    /// What calls have led to beside their own steps.
+    /// Takes the effects that calls have produced in addition to their own steps.
     pub fn effects(&mut self) -> Vec<DriverEffect> {
         std::mem::take(&mut self.work.effects)
     }
 
-    /// What the group's view says of leadership counts.
+    /// Ends the session and drops pending proposals if the group view shows a leadership change.
     fn follow(&mut self) {
         let view = &self.local.view;
         let term = view.is_leader().then(|| view.term());
@@ -225,12 +226,12 @@ impl PlacementDriver {
         self.work.stands_still = false;
         if let Some(session) = self.session.take() {
             let (term, leader) = (session.leader.term(), view.leader());
-            tracing::info!(%term, ?leader, "leads no more");
+            tracing::info!(%term, ?leader, "no longer placement leader");
             self.work.effects.extend([DriverEffect::Leads(None), DriverEffect::News]);
         }
     }
 
-    /// Finds out whether its log still moves.
+    /// Detects whether the log has stalled or recovered.
     fn look_at_log(&mut self, now: Instant) {
         let stands = |pending: &PendingProposal| now.since(pending.since) >= STANDSTILL;
         let stands_still = self.work.pending.values().any(stands);
@@ -241,7 +242,7 @@ impl PlacementDriver {
         let Some(session) = &mut self.session else { return };
         let term = session.leader.term();
         if stands_still {
-            tracing::warn!(%term, "the log stands still: the disk does not sync, or no majority answers");
+            tracing::warn!(%term, "Raft log is stalled: fsync hangs or there is no quorum");
             for store in std::mem::take(&mut session.streams).into_keys() {
                 session.leader.disconnected(store);
             }
@@ -259,7 +260,7 @@ impl PlacementDriver {
         }
     }
 
-    /// True where this member leads, and answers.
+    /// Returns whether this member is the leader and is serving requests.
     pub fn leads(&self) -> bool {
         let term = self.session.as_ref().map(|session| session.leader.term());
         term.is_some()
@@ -268,17 +269,17 @@ impl PlacementDriver {
             && !self.work.stands_still
     }
 
-    /// True where it was elected, and does not answer yet.
+    /// Returns whether this member is the Raft leader and not stalled, even if not yet serving.
     pub fn takes_over(&self) -> bool {
         self.local.view.is_leader() && !self.work.stands_still
     }
 
-    /// What it has planned and heard, if it leads.
+    /// Returns the leader state, if this member has a session.
     pub fn planner(&self) -> Option<&Leader> {
         self.session.as_ref().map(|session| &session.leader)
     }
 
-    /// The member itself.
+    /// Returns this member's identity and configuration.
     pub fn local(&self) -> &Arc<LocalMember> {
         &self.local
     }
@@ -287,7 +288,7 @@ impl PlacementDriver {
         &self.local.view
     }
 
-    /// A lease that holds now.
+    /// Returns the lease if it is valid at `now`, and requests its renewal if that is due.
     pub fn lease(&mut self, now: Instant) -> Option<Lease> {
         let lease = self.local.view.lease(now)?;
         if lease.renew {
@@ -296,22 +297,22 @@ impl PlacementDriver {
         Some(lease)
     }
 
-    /// The leader of the group as far as this member knows.
+    /// Returns the group's leader, as far as this member knows.
     pub fn leader(&self, state: &ClusterState) -> Option<PlacementMember> {
         let leader = NodeId(self.local.view.leader()?.0);
         let stands_still = self.work.stands_still && leader == self.local.me.id;
         self.local.member(leader, state).filter(|_| !stands_still).cloned()
     }
 
-    /// The refusal of a member that does not lead, with the one that does.
+    /// Returns the not-leader error, with the leader's address if it is known.
     ///
     /// The Go client recognizes a leader change by the substring `not leader` or `no leader`.
     pub fn not_leader(&self, state: &ClusterState) -> PlacementRefusal {
         let me = &self.local.me;
         if self.work.stands_still && self.local.view.is_leader() {
             let words = format!(
-                "not leader: the log of {} stands still, as its disk does, or a majority of the \
-                 members is away; ask another member",
+                "not leader: the log of {} is stalled: its disk hangs or a majority of the \
+                 members is down; ask another member",
                 me.name
             );
             return PlacementRefusal::new(RefusalKind::Unavailable, words);
@@ -348,7 +349,7 @@ impl PlacementDriver {
         leader.map(|leader| leader.address)
     }
 
-    /// What the Raft group has refused, for whoever asked.
+    /// Converts a Raft error to the error for the requester.
     fn refusal(&self, refusal: multi_raft::RaftRefusal, state: &ClusterState) -> PlacementRefusal {
         use multi_raft::RaftRefusal as R;
         let (kind, words) = match refusal {
@@ -363,8 +364,8 @@ impl PlacementDriver {
             R::TooLarge { .. } => (RefusalKind::InvalidArgument, refusal.to_string()),
             R::Members(_) => (RefusalKind::FailedPrecondition, refusal.to_string()),
             R::Undetermined => {
-                let words = "nobody can say whether this was done: the placement leader changed or was \
-                             cut off; look before you try again";
+                let words = "outcome unknown: the placement leader changed or was \
+                             cut off; check whether the request took effect before retrying";
                 (RefusalKind::Undetermined, words.to_owned())
             }
         };
@@ -373,7 +374,7 @@ impl PlacementDriver {
 }
 
 impl LocalMember {
-    /// Those who are in the group; before the state names any, those it began with.
+    /// Iterates over the group's members, or over the initial list if the state has none yet.
     pub fn members<'a>(
         &'a self,
         state: &'a ClusterState,
@@ -382,7 +383,7 @@ impl LocalMember {
         state.members().values().chain(first)
     }
 
-    /// One of them, or one that was told of.
+    /// Returns a member from the replicated state or from the initial list.
     pub fn member<'a>(
         &'a self,
         id: NodeId,

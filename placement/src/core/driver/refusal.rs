@@ -1,4 +1,4 @@
-//! Why something that was asked for is not done, in words that say what to do next.
+//! The error type of requests to placement, and conversions from the core's specific errors.
 
 use thiserror::Error;
 
@@ -11,57 +11,58 @@ use crate::core::report::BadReport;
 use crate::core::settings::BadSetting;
 use crate::core::split::SplitRefusal;
 
-/// What whoever asked can do about it. Named as gRPC's codes are, but for the first three.
+/// An error code that tells the caller how to react. All but the first three follow gRPC's codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RefusalKind {
-    /// Certainly not done: ask again, or another member.
+    /// The request had no effect. Retry, possibly on another member.
     Unavailable,
-    /// Nobody can say whether it was done: look before it is asked for again.
+    /// The outcome is unknown. Check the state before retrying.
     Undetermined,
-    /// Whoever asks has been overtaken, and begins anew.
+    /// The requester's state was superseded, and it must start over.
     Overtaken,
-    /// No attempt will help.
+    /// The request is invalid. Retrying does not help.
     InvalidArgument,
-    /// There is nothing of that name.
+    /// The named object does not exist.
     NotFound,
-    /// Somebody has it.
+    /// The id or address is already in use.
     AlreadyExists,
-    /// A rule stands in the way.
+    /// A rule forbids the request in the current state.
     FailedPrecondition,
-    /// A bound was reached.
+    /// A limit was reached.
     ResourceExhausted,
-    /// It was begun, and did not end in time.
+    /// The operation started but did not finish in time.
     DeadlineExceeded,
 }
 
-/// See the module.
+/// An error from a request to placement.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("{words}")]
 pub struct PlacementRefusal {
-    /// What to do about it.
+    /// The error code.
     pub kind: RefusalKind,
-    /// For people.
+    /// The user-visible message.
     pub words: String,
-    /// `HOST:PORT` of the member that leads, where another one has to be asked.
+    /// The leader's `HOST:PORT`, if the request should be sent there.
     pub leader: Option<String>,
-    /// Where a member that does not lead knows the one that asks; see [`super::Inquiry`].
+    /// The address at which a follower knows the requesting member; see [`super::Inquiry`].
     pub known_at: Option<String>,
-    /// The group as that member knows it.
+    /// That follower's view of the group.
     pub known_group: Option<KnownGroup>,
 }
 
 impl PlacementRefusal {
-    /// In those words.
+    /// Creates an error with a code and a message.
     pub fn new(kind: RefusalKind, words: impl Into<String>) -> Self {
         Self { kind, words: words.into(), leader: None, known_at: None, known_group: None }
     }
 
-    /// The request is for another cluster.
+    /// Creates the error for a request that is meant for another cluster. The Go client stops
+/// retrying at `mismatch cluster id`.
     pub fn wrong_cluster(theirs: u64, ours: u64) -> Self {
         Self::new(RefusalKind::FailedPrecondition, wrong_cluster(theirs, ours))
     }
 
-    /// True where the leader of the group has judged: nobody else will say otherwise.
+    /// Returns whether this is the leader's final decision, so that asking elsewhere is pointless.
     pub fn is_final(&self) -> bool {
         match self.kind {
             RefusalKind::InvalidArgument
@@ -77,7 +78,7 @@ impl PlacementRefusal {
     }
 }
 
-/// A request for another cluster, in words. The Go client stops retrying at `mismatch cluster id`.
+/// Formats the message for a request that is meant for another cluster.
 pub(super) fn wrong_cluster(theirs: u64, ours: u64) -> String {
     format!(
         "mismatch cluster id: the request is for cluster {theirs}, this is cluster {ours}: check the \
@@ -85,7 +86,7 @@ pub(super) fn wrong_cluster(theirs: u64, ours: u64) -> String {
     )
 }
 
-/// What a command that was applied has refused.
+/// Returns the error if an applied command was refused.
 pub(super) fn refused_by(answer: &CommandOutcome) -> Option<PlacementRefusal> {
     match answer {
         CommandOutcome::JoinRefused(refusal) => Some(refusal.clone().into()),
@@ -139,11 +140,11 @@ impl From<JoinRefusal> for PlacementRefusal {
 impl From<MemberRefusal> for PlacementRefusal {
     fn from(refusal: MemberRefusal) -> Self {
         let kind = match refusal {
-            // To be asked again.
+            // These are retryable.
             MemberRefusal::NotInitialized | MemberRefusal::StillThere { .. } => {
                 RefusalKind::Unavailable
             }
-            // Or somebody else: a stranger has the address of one that knows the member.
+            // Try another member: a foreign process may have taken over this member's address.
             MemberRefusal::WrongCluster { .. } => RefusalKind::Unavailable,
             MemberRefusal::OldVersion | MemberRefusal::Moved { .. } => {
                 RefusalKind::FailedPrecondition
@@ -195,7 +196,7 @@ impl From<Refused> for PlacementRefusal {
             Refused::NoLeader(_) | Refused::Rule(CannotBe::NoProof(NoProof::OldQuorum { .. }))
         );
         let advice = match lacks_majority {
-            true => "; if most of its voters are lost for good, see `quorate recover plan`",
+            true => "; if most of its voters are permanently lost, see `quorate recover plan`",
             false => "",
         };
         Self::new(kind, format!("{refused}{advice}"))

@@ -1,4 +1,4 @@
-//! One term of leadership, and what whoever acts in it may see and do.
+//! The state of one term of leadership, and the context that requests and tasks run in.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,7 +16,7 @@ use crate::core::leader::{Leader, PeerStanding};
 use crate::core::oracle::Oracle;
 use crate::core::state::ClusterState;
 
-/// One term of leadership.
+/// The state of one term of leadership.
 #[derive(Debug)]
 pub(super) struct Session {
     pub(super) leader: Leader,
@@ -24,55 +24,55 @@ pub(super) struct Session {
     pub(super) ids: IdRange,
     pub(super) streams: BTreeMap<StoreId, SessionStream>,
     pub(super) stalls: Stalls,
-    /// Members that lag and do not move.
+    /// Members that lag and make no progress.
     pub(super) stalled: BTreeSet<NodeId>,
-    /// When each duty has its next turn.
+    /// When each background task runs next.
     pub(super) due: [Instant; duties::COUNT],
-    /// A transfer of leadership that was begun, in words.
+    /// A description of the leader transfer in progress, if any.
     pub(super) transferring: Option<String>,
 }
 
-/// The stream of a store.
+/// A store's heartbeat stream.
 #[derive(Debug)]
 pub(super) struct SessionStream {
-    /// A newer one has a greater number.
+    /// The stream's number; a newer stream has a higher one.
     pub(super) number: u64,
-    /// Which list of stores it has brought.
+    /// The generation of the store list last sent on it.
     pub(super) stores: u64,
 }
 
-/// What is under way.
+/// The driver's proposals in flight and its pending effects.
 #[derive(Debug, Default)]
 pub(super) struct DriverWork {
     /// The term in which this member leads.
     pub(super) term: Option<Term>,
-    /// Its own proposals.
+    /// The background proposals in flight, by number.
     pub(super) pending: BTreeMap<u64, PendingProposal>,
     pub(super) last: u64,
-    /// None of its proposals is applied any more.
+    /// Whether the log is stalled: proposals are no longer being applied.
     pub(super) stands_still: bool,
-    /// After a proposal that failed while it was taking over.
+    /// The end of the backoff after a proposal failed during takeover.
     pub(super) rests_until: Instant,
     pub(super) sending: Vec<SnapshotProgress>,
     pub(super) effects: Vec<DriverEffect>,
 }
 
-/// All that the leader knows, for whoever asks it something, and for its duties.
+/// The context in which the leader evaluates a request or runs a background task.
 #[derive(Debug)]
 pub struct Leading<'a> {
-    /// What it has planned and heard.
+    /// The leader's unreplicated state.
     pub leader: &'a mut Leader,
-    /// Timestamps.
+    /// The timestamp oracle.
     pub oracle: &'a mut Oracle,
-    /// Ids that are set aside.
+    /// The ids reserved for this leader.
     pub ids: &'a mut IdRange,
-    /// What is replicated.
+    /// The replicated state.
     pub state: &'a ClusterState,
-    /// The member itself.
+    /// This member's identity and configuration.
     pub local: &'a LocalMember,
-    /// Now.
+    /// The current time.
     pub at: Moment,
-    /// For how long the request has waited.
+    /// How long the request has waited.
     pub waited: Duration,
     pub(super) streams: &'a mut BTreeMap<StoreId, SessionStream>,
     pub(super) stalls: &'a mut Stalls,
@@ -80,12 +80,12 @@ pub struct Leading<'a> {
     pub(super) transferring: &'a mut Option<String>,
     pub(super) begun: &'a mut Option<u64>,
     pub(super) work: &'a mut DriverWork,
-    /// The duty that has its turn.
+    /// The index of the running background task, if any.
     pub(super) duty: Option<usize>,
 }
 
 impl PlacementDriver {
-    /// What only the leader may see and do, where this member leads.
+    /// Returns the leader context if this member has a session and its log is not stalled.
     pub(super) fn leading<'a>(
         &'a mut self,
         state: &'a ClusterState,
@@ -125,7 +125,7 @@ impl PlacementDriver {
 }
 
 impl Leading<'_> {
-    /// What this member knows of the others, as their Raft leader.
+    /// Returns the Raft replication progress of the other members.
     pub fn standing(&self) -> PeerStanding {
         let sent = |peer| {
             let sending = self.work.sending.iter();

@@ -1,5 +1,5 @@
-//! Which members of the group stand still while they lag: their processes may well say that they
-//! are healthy. A plain value.
+//! Detects placement members that lag and make no progress, although their processes may report
+//! that they are healthy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -9,18 +9,18 @@ use quorate_proto::{LogIndex, NodeId};
 
 use crate::core::leader::PeerStanding;
 
-/// So long without a step forward is a standstill.
+/// A lagging member is stalled after this long without progress.
 const STANDSTILL: Duration = Duration::from_secs(5);
 
-/// How far one is: last entry known to be durable there, bytes of a snapshot sent to it.
+/// A member's progress: its match index and the snapshot bytes sent to it.
 type SyncProgress = (LogIndex, u64);
 
-/// How far those who lag were, and since when.
+/// The last progress of each lagging member, and when it was first seen.
 #[derive(Debug, Default)]
 pub(super) struct Stalls(BTreeMap<NodeId, (SyncProgress, Instant)>);
 
 impl Stalls {
-    /// Those who stand still, after a look at `now`.
+    /// Updates the progress and returns the members that are stalled at `now`.
     pub(super) fn look(&mut self, standing: &PeerStanding, now: Instant) -> BTreeSet<NodeId> {
         let lagging = standing.others.iter().filter(|other| other.matched < standing.last);
         let seen = lagging.map(|other| {
@@ -54,11 +54,11 @@ mod tests {
     fn one_that_lags_and_does_not_move_is_found_and_forgotten_once_it_moves() {
         let (mut stalls, none) = (Stalls::default(), BTreeSet::new());
         assert_eq!(stalls.look(&standing(10, 7, None), at(1)), none);
-        assert_eq!(stalls.look(&standing(12, 8, None), at(4)), none, "it moved");
+        assert_eq!(stalls.look(&standing(12, 8, None), at(4)), none, "it made progress");
         assert_eq!(stalls.look(&standing(14, 8, None), at(8)), none);
         assert_eq!(stalls.look(&standing(15, 8, None), at(9)), BTreeSet::from([NodeId(2)]));
-        assert_eq!(stalls.look(&standing(15, 15, None), at(10)), none, "it has all");
+        assert_eq!(stalls.look(&standing(15, 15, None), at(10)), none, "it has caught up");
         assert_eq!(stalls.look(&standing(20, 15, Some((1, 9))), at(11)), none);
-        assert_eq!(stalls.look(&standing(20, 15, Some((5, 9))), at(17)), none, "a snapshot moves");
+        assert_eq!(stalls.look(&standing(20, 15, Some((5, 9))), at(17)), none, "its snapshot advances");
     }
 }

@@ -1,4 +1,4 @@
-//! How a member takes its place in the group when its process starts.
+//! The decisions that a member makes at startup: how to enter the group, and at which address.
 
 use std::sync::Arc;
 
@@ -8,59 +8,59 @@ use quorate_proto::{NodeId, PeerId};
 use super::applied::{AppliedStatus, GROUP};
 use super::{Certainty, LocalMember};
 
-/// How a process came to be a member.
+/// The way in which a process became a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemberOrigin {
-    /// It is in the list that the group was founded with.
+    /// It is in the group's initial member list.
     Founder,
-    /// The group gave this very process its id.
+    /// It joined during this run of the process.
     JustJoined,
-    /// Its folder says that it joined.
+    /// Its data directory records that it joined earlier.
     JoinedBefore,
 }
 
-/// What a data folder says of its member.
+/// The membership that a data directory records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FolderHistory {
-    /// Nothing.
+    /// The directory is empty.
     Empty,
-    /// It is in the list that the group was founded with.
+    /// It belongs to this initial member.
     Founded(NodeId),
-    /// It has asked to join, and no answer is written down.
+    /// A join was requested, but no response is recorded.
     Joining,
-    /// The group gave it this id.
+    /// It belongs to a member that joined and was assigned this id.
     Joined(NodeId),
 }
 
-/// What a process does first.
+/// The way in which a process enters the group at startup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StartPath {
-    /// Founds a group, with the others of its list.
+    /// Bootstrap a new group with the other initial members.
     Found,
-    /// Asks a group for an id; one that has asked before asks as the same.
+    /// Request an id from an existing group. A retry uses the same data id.
     Join,
-    /// Goes on as the founding member that it is.
+    /// Resume as an initial member.
     Resume,
-    /// Goes on as this member, once the others have said that it still is one.
+    /// Resume as this member, after the others confirm that it still is one.
     Reenter(NodeId),
 }
 
-/// Why a folder and the settings do not go together.
+/// A conflict between the data directory and the configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StartRefusal {
-    /// It is told to join, and its folder is this founding member's.
+    /// The process is configured to join, but the directory belongs to this initial member.
     NotEmpty(NodeId),
-    /// It has begun to join, and is not told whom.
+    /// A join was started, but no group to join is configured.
     JoinBegun,
-    /// It is told another id than this one, which its folder has.
+    /// The configured id differs from this one, which the directory records.
     OtherMember(NodeId),
 }
 
 impl FolderHistory {
-    /// What follows for a process that is told to join or not, and perhaps told its id.
+    /// Chooses the start path, given whether the process is configured to join and with which id.
     ///
     /// # Errors
-    /// The folder is not what the settings say.
+    /// If the data directory contradicts the configuration.
     pub fn path(self, joins: bool, id: Option<NodeId>) -> Result<StartPath, StartRefusal> {
         match (self, joins) {
             (Self::Empty, false) => Ok(StartPath::Found),
@@ -76,49 +76,49 @@ impl FolderHistory {
     }
 }
 
-/// Who answers at the address at which a member is known.
+/// The result of probing the address at which a member is registered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Occupant {
-    /// Nobody takes a connection.
+    /// No process accepts connections there.
     Nobody,
-    /// The same member, from another copy of its folder.
+    /// The same member is running there, from another copy of its data directory.
     Twin,
-    /// Anybody else, such as a proxy that passes connections on to it.
+    /// Another process is there, such as a proxy that forwards connections to this member.
     Other,
 }
 
-/// A member that starts, and may not be where it is known.
+/// A starting member whose address may differ from its registered one.
 #[derive(Clone, Debug)]
 pub struct Displaced {
-    /// Who is where it is known.
+    /// The result of probing its registered address.
     pub occupant: Occupant,
-    /// It joined its group, and so asks that to know it elsewhere.
+    /// Whether it joined its group, so that it can ask the group to update its address.
     pub has_joined: bool,
-    /// Its group has no other member.
+    /// Whether it is the only member of its group.
     pub is_alone: bool,
-    /// Another address that its settings give it.
+    /// A different address that its configuration advertises.
     pub advertised: Option<String>,
-    /// Where it listens, unless a list or a name says where it is.
+    /// Its listen address, unless a member list or a name determines its address.
     pub listens: Option<String>,
 }
 
-/// What becomes of such a member.
+/// The decision about such a member's address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AddressVerdict {
     /// It keeps its address.
     Stays,
-    /// It keeps its address, though nobody answers there.
+    /// It keeps its address, although that is unreachable.
     Unreachable,
-    /// It writes this address down: there is nobody to tell.
+    /// It records this new address locally, since there is no other member to inform.
     MovesAlone(String),
-    /// It ends: two processes would vote as one.
+    /// It must exit, because two processes would vote as one member.
     RunsElsewhere,
-    /// It ends: nobody would look for it at this address.
+    /// It must exit, because the other members would not contact it at this address.
     Misplaced(String),
 }
 
 impl Displaced {
-    /// Decides.
+    /// Decides which address the member uses, or that it must exit.
     pub fn verdict(self) -> AddressVerdict {
         let listens = match self.occupant {
             Occupant::Twin => return AddressVerdict::RunsElsewhere,
@@ -136,9 +136,9 @@ impl Displaced {
 }
 
 impl AppliedStatus {
-    /// How sure a member that starts from here is of its place. `None`: it was taken out.
+    /// Returns the membership status of a member that starts from this state; `None` if removed.
     pub fn certainty(&self, member: NodeId, origin: MemberOrigin) -> Option<Certainty> {
-        // One that joins knows nobody before its first snapshot.
+        // A joining member has no member list until its first snapshot.
         let belongs = self.index.0 == 0 || self.members.iter().any(|one| one.id == member);
         belongs.then_some(match origin {
             MemberOrigin::Founder | MemberOrigin::JustJoined => Certainty::Known,
@@ -146,7 +146,7 @@ impl AppliedStatus {
         })
     }
 
-    /// The Raft group that it hosts.
+    /// Returns the description of the Raft group that this member hosts.
     pub fn group(&self, local: &LocalMember) -> NewGroup {
         NewGroup {
             group: GROUP,

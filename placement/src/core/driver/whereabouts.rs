@@ -1,9 +1,9 @@
-//! Where the members are.
+//! Resolves the current addresses of placement members.
 //!
-//! The log says it, and members hear of the log from their leader. Where that one dies just after a
-//! member has moved, the others would speak to where it was, and elect nobody. So a member whose leader
-//! has said that the group knows it there tells that to whoever it connects to, with the entry as of
-//! which it holds. An old copy of its folder is never told so by a leader.
+//! Addresses are in the log, which members receive from their leader. If the leader dies just after
+//! a member has moved, the others would use the old address and could not elect a leader. A member
+//! whose address the leader has confirmed therefore announces it on every connection, with the log
+//! index as of which it holds. A process on an old copy of the data directory is never confirmed.
 
 use quorate_proto::wire::peer::Whereabouts;
 use quorate_proto::{LogIndex, NodeId};
@@ -12,14 +12,14 @@ use super::{Certainty, PlacementDriver};
 use crate::core::state::ClusterState;
 
 impl PlacementDriver {
-    /// What others are told of where this member is, once its leader has said so.
+    /// Returns the address to announce to other members, once the leader has confirmed it.
     pub fn whereabouts(&self) -> Option<Whereabouts> {
         let Certainty::Confirmed(LogIndex(as_of)) = self.belonging.certainty else { return None };
         Some(Whereabouts { address: self.local.me.address.clone(), as_of })
     }
 
-    /// A member says where it is. Where several processes take themselves for it, the one counts that
-    /// was confirmed last.
+    /// Records a member's announced address. If several processes claim to be that member, the most
+    /// recently confirmed one wins.
     pub(super) fn heard(&mut self, member: NodeId, at: Whereabouts) {
         let applied = self.view().applied().0;
         self.heard.retain(|_, known| known.as_of > applied);
@@ -28,8 +28,8 @@ impl PlacementDriver {
         }
     }
 
-    /// `HOST:PORT` of a member: as it has said itself, until this one has applied as much of the log as
-    /// its leader had then.
+    /// Returns a member's `HOST:PORT`. An announced address takes precedence until this member has
+    /// applied the log up to the index at which it was confirmed.
     pub fn address<'a>(&'a self, member: NodeId, state: &'a ClusterState) -> Option<&'a str> {
         let heard = self.heard.get(&member).filter(|at| at.as_of > self.view().applied().0);
         let known = || self.local.member(member, state).map(|member| &member.address);

@@ -1,4 +1,4 @@
-//! Every member's part: samples over time, at three resolutions.
+//! The traffic history that every member keeps, at three resolutions.
 
 use std::collections::VecDeque;
 
@@ -10,26 +10,26 @@ use serde::Deserialize;
 use super::span::{HeatSpan, TrafficMetric, compact};
 use super::{COLUMNS, KEY_BYTES, MAX_ROWS, WINDOW_MS};
 
-/// How far back a map reaches.
+/// The time span that a heat map covers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 pub enum HeatPeriod {
-    /// A column for each window.
+    /// One column per window.
     #[default]
     #[serde(rename = "10m")]
     TenMinutes,
-    /// A column a minute.
+    /// One column per minute.
     #[serde(rename = "2h")]
     TwoHours,
-    /// Five columns an hour.
+    /// Five columns per hour.
     #[serde(rename = "24h")]
     Day,
 }
 
 impl HeatPeriod {
-    /// Each of them.
+    /// All periods.
     pub const ALL: [Self; 3] = [Self::TenMinutes, Self::TwoHours, Self::Day];
 
-    /// The time of one column.
+    /// Returns the duration of one column.
     pub const fn column_ms(self) -> u64 {
         match self {
             Self::TenMinutes => WINDOW_MS,
@@ -39,29 +39,29 @@ impl HeatPeriod {
     }
 }
 
-/// One metric over one period, in today's rows.
+/// One metric over one period, projected onto the current rows.
 #[derive(Debug, PartialEq, Eq)]
 pub struct HeatMap {
     /// The first key of each row.
     pub rows: Vec<Bytes>,
-    /// Oldest first. A time of which nothing is known has none.
+    /// The columns, oldest first. Intervals without samples have no column.
     pub columns: Vec<HeatColumn>,
 }
 
-/// All rows at one time.
+/// The traffic of all rows in one interval.
 #[derive(Debug, PartialEq, Eq)]
 pub struct HeatColumn {
-    /// When it begins.
+    /// The start of the interval.
     pub start_ms: u64,
-    /// For how much of its time there are samples; never 0.
+    /// How much of the interval is covered by samples; never 0.
     pub sampled_ms: u64,
-    /// For each row.
+    /// The count for each row.
     pub counts: Vec<u64>,
-    /// For each row, the region of that time that is known to have had most of its count.
+    /// For each row, the region known to account for more than half of its count, if any.
     pub regions: Vec<Option<RegionId>>,
 }
 
-/// At most [`COLUMNS`] columns for each period, each of a bounded size.
+/// The traffic history: at most [`COLUMNS`] columns per period, each of bounded size.
 #[derive(Debug, Default)]
 pub struct HeatHistory {
     newest_ms: u64,
@@ -72,8 +72,8 @@ pub struct HeatHistory {
 #[derive(Debug, Default)]
 struct HeatTier {
     buckets: VecDeque<HeatBucket>,
-    /// The rows that the newest bucket began with. It keeps them: distributed anew with each
-    /// sample, its traffic would blur.
+    /// The rows as of the start of the newest bucket. They stay fixed for that bucket, because
+    /// redistributing its traffic with every sample would blur it.
     rows: Vec<Bytes>,
 }
 
@@ -85,23 +85,23 @@ struct HeatBucket {
 }
 
 impl HeatHistory {
-    /// When the newest sample began; 0 without any.
+    /// Returns the start time of the newest sample, or 0 if there is none.
     pub fn newest_ms(&self) -> u64 {
         self.newest_ms
     }
 
-    /// Key ranges that are remembered: what its memory is proportional to.
+    /// Returns the number of stored key ranges. Memory use is proportional to it.
     pub fn spans(&self) -> usize {
         self.tiers.iter().flat_map(|tier| &tier.buckets).map(|bucket| bucket.spans.len()).sum()
     }
 
-    /// Takes in a sample, unless it is no newer than the last one.
+    /// Adds a sample, unless it is no newer than the last one.
     pub fn push(&mut self, sample: &wire::TrafficSample) {
         if sample.start_ms <= self.newest_ms || sample.duration_ms == 0 {
             return;
         }
         self.newest_ms = sample.start_ms;
-        // Copies, or each key would keep the whole buffer that it arrived in.
+        // Copy the keys; otherwise each would keep its whole receive buffer alive.
         let own = |key: &Bytes| Bytes::copy_from_slice(&key[..key.len().min(KEY_BYTES)]);
         self.rows = sample.rows.iter().map(own).chain([Bytes::new()]).collect();
         self.rows.sort();
@@ -126,7 +126,7 @@ impl HeatHistory {
         }
     }
 
-    /// What is remembered of that period.
+    /// Returns the heat map of `metric` over `period`.
     pub fn map(&self, period: HeatPeriod, metric: TrafficMetric) -> HeatMap {
         let buckets = self.tiers[period as usize].buckets.iter();
         let columns = buckets.map(|bucket| bucket.column(&self.rows, metric)).collect();

@@ -1,14 +1,14 @@
 //! The heat map: which keys were read and written, over time.
 //!
-//! The leader adds up what stores report, window by window ([`TrafficWindows`]), and reduces each
-//! window to a sample of bounded size. Every member fetches the samples and keeps a [`HeatHistory`]
-//! of its own, which therefore outlives a failover without being replicated.
+//! The leader sums the stores' reports per time window ([`TrafficWindows`]) and reduces each window
+//! to a sample of bounded size. Every member fetches the samples and keeps its own [`HeatHistory`],
+//! which therefore survives a failover without being replicated.
 //!
-//! Traffic is remembered by key range, so it stays in its place through splits and merges. The
-//! hottest regions keep their exact range and their id; the rest is added up in [`MAX_ROWS`] rows.
-//! No reduction loses or invents a count.
+//! Traffic is stored by key range, so splits and merges do not displace it. The hottest regions
+//! keep their exact range and id; the rest is summed into [`MAX_ROWS`] rows. Every reduction
+//! preserves the total counts.
 //!
-//! Schedulers do not look here: they plan by the trend in [`load`](super::load).
+//! Schedulers do not use the heat map; they use the trend in [`load`](super::load).
 
 mod history;
 mod span;
@@ -18,13 +18,13 @@ pub use history::{HeatColumn, HeatHistory, HeatMap, HeatPeriod};
 pub use span::{KeyTraffic, TrafficMetric};
 pub use windows::TrafficWindows;
 
-/// How long one sample counts: several reports of each store.
+/// The duration of one sample. It spans several reports from each store.
 pub const WINDOW_MS: u64 = 5_000;
-/// Rows of a map; where there are more regions, neighbours share one.
+/// Maximum rows of a heat map. With more regions than this, adjacent regions share a row.
 pub const MAX_ROWS: usize = 128;
-/// Columns of a map.
+/// Maximum columns of a heat map.
 pub const COLUMNS: u64 = 120;
-/// Regions that a column tells apart from their row, for each metric.
+/// Number of hottest regions that a column tracks individually, per metric.
 pub const HOTTEST: usize = 12;
-/// Bytes that are kept of a key. Regions whose keys differ only later share a row.
+/// Keys are truncated to this length. Regions whose keys differ only after it share a row.
 pub const KEY_BYTES: usize = 256;

@@ -10,7 +10,7 @@ use serde::Deserialize;
 
 use super::HOTTEST;
 
-/// What is counted.
+/// A kind of traffic that the heat map counts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum TrafficMetric {
@@ -24,7 +24,7 @@ pub enum TrafficMetric {
 }
 
 impl TrafficMetric {
-    /// Each of them.
+    /// All metrics.
     pub const ALL: [Self; 3] = [Self::ReadKeys, Self::WrittenKeys, Self::WrittenBytes];
 }
 
@@ -33,12 +33,12 @@ impl TrafficMetric {
 pub struct KeyTraffic([u64; 3]);
 
 impl KeyTraffic {
-    /// One of the counts.
+    /// Returns the count for `metric`.
     pub fn of(self, metric: TrafficMetric) -> u64 {
         self.0[metric as usize]
     }
 
-    /// One of so many even parts, which add up to the whole.
+    /// Returns part `index` of `parts` nearly equal parts that sum to the whole.
     fn part(self, index: u64, parts: u64) -> Self {
         Self(self.0.map(|count| count / parts + u64::from(index < count % parts)))
     }
@@ -64,18 +64,18 @@ impl From<KeyTraffic> for wire::TrafficCounts {
     }
 }
 
-/// Traffic somewhere in a range of keys.
+/// The traffic within a key range.
 #[derive(Clone, Debug)]
 pub(super) struct HeatSpan {
-    /// Its ends are equal where truncation made them so.
+    /// Start and end may be equal after key truncation.
     pub(super) range: KeyRange,
-    /// `None` for the sum of several.
+    /// `None` if the span is the sum of several regions.
     pub(super) region: Option<RegionId>,
     pub(super) traffic: KeyTraffic,
 }
 
 impl HeatSpan {
-    /// The rows that it has keys in: one at least. `rows` ascend from the empty key.
+    /// Returns the rows that the span overlaps (at least one). `rows` ascend from the empty key.
     fn rows(&self, rows: &[Bytes]) -> Range<usize> {
         let KeyRange { start, end } = &self.range;
         let second = rows.partition_point(|row| row <= start);
@@ -83,7 +83,7 @@ impl HeatSpan {
         second - 1..beyond.max(second)
     }
 
-    /// What falls to each of its rows: the same, since nobody knows more.
+    /// Divides the traffic evenly among the span's rows, since its real distribution is unknown.
     pub(super) fn shares(&self, rows: &[Bytes]) -> impl Iterator<Item = (usize, KeyTraffic)> {
         let rows = self.rows(rows);
         let parts = rows.len() as u64;
@@ -91,7 +91,7 @@ impl HeatSpan {
     }
 }
 
-/// Keeps the hottest regions as they are, and adds up all else in one span for each row.
+/// Keeps the hottest regions unchanged and sums the rest into one span per row.
 pub(super) fn compact(spans: Vec<HeatSpan>, rows: &[Bytes]) -> Vec<HeatSpan> {
     let (mut regions, sums): (Vec<_>, Vec<_>) =
         spans.into_iter().partition(|span| span.region.is_some());

@@ -1,4 +1,4 @@
-//! The leader's part: what stores report, added up for each region and window.
+//! The leader's sums of reported traffic, per region and time window.
 
 use std::collections::BTreeMap;
 
@@ -10,27 +10,27 @@ use super::span::{HeatSpan, KeyTraffic, compact};
 use super::{KEY_BYTES, MAX_ROWS, WINDOW_MS};
 use crate::core::tree::RegionTree;
 
-/// Traffic in the window that is open and in the one before. Windows begin at multiples of
-/// [`WINDOW_MS`], so those of one leader fit those of the next.
+/// Traffic in the current (open) and the previous (closed) window. Windows start at multiples of
+/// [`WINDOW_MS`], so the windows of successive leaders align.
 #[derive(Debug)]
 pub struct TrafficWindows {
-    /// What came before went to another leader.
+    /// When this leader started. Earlier traffic was reported to another leader.
     began_ms: u64,
     open_ms: u64,
     open: BTreeMap<RegionId, KeyTraffic>,
     closed: BTreeMap<RegionId, KeyTraffic>,
-    /// Of the closed window: made once for all members.
+    /// The closed window's sample, computed once for all members.
     sample: Option<wire::TrafficSample>,
 }
 
 impl TrafficWindows {
-    /// For a leader that begins now.
+    /// Creates the windows for a leader that starts at `now_ms`.
     pub fn new(now_ms: u64) -> Self {
         let (open, closed) = Default::default();
         Self { began_ms: now_ms, open_ms: now_ms - now_ms % WINDOW_MS, open, closed, sample: None }
     }
 
-    /// Closes the open window where its time is over.
+    /// Closes the open window if its time has passed.
     pub fn advance(&mut self, now_ms: u64) {
         let start_ms = now_ms - now_ms % WINDOW_MS;
         if start_ms > self.open_ms {
@@ -42,7 +42,7 @@ impl TrafficWindows {
         }
     }
 
-    /// Takes in a store's report. Regions that are not known do not count, which bounds the memory.
+    /// Records a store's report. Unknown regions are ignored, which bounds memory use.
     pub fn record(&mut self, reported: &[(RegionId, KeyTraffic)], tree: &RegionTree, now_ms: u64) {
         self.advance(now_ms);
         for (region, traffic) in reported.iter().filter(|(id, _)| tree.get(*id).is_some()) {
@@ -50,13 +50,13 @@ impl TrafficWindows {
         }
     }
 
-    /// A region's traffic in the closed window.
+    /// Returns a region's traffic in the closed window.
     pub fn of(&self, region: RegionId) -> KeyTraffic {
         self.closed.get(&region).copied().unwrap_or_default()
     }
 
-    /// The closed window, where this leader has seen all of it. Linear in the number of regions, once
-    /// for each window.
+    /// Returns the closed window's sample, if this leader saw the whole window. Computed once per
+    /// window, in time linear in the number of regions.
     pub fn sample(&mut self, tree: &RegionTree, now_ms: u64) -> Option<&wire::TrafficSample> {
         self.advance(now_ms);
         let start_ms = self.open_ms.checked_sub(WINDOW_MS).filter(|at| *at >= self.began_ms)?;
@@ -79,12 +79,12 @@ impl TrafficWindows {
     }
 }
 
-/// First keys of rows with equally many regions. The sentinel has no keys, and no row of its own.
+/// Returns the start keys of rows with equal numbers of regions. The empty sentinel gets no row.
 fn rows(tree: &RegionTree) -> Vec<Bytes> {
     let all = KeyRange::default();
     let regions = tree.overlapping(&all).filter(|info| !info.is_sentinel());
     let firsts = regions.step_by(tree.len().div_ceil(MAX_ROWS).max(1));
-    // The tree may have a hole at its beginning; the first row has none.
+    // The first row starts at the empty key even if the tree has a hole there.
     let mut rows = vec![Bytes::new()];
     rows.extend(firsts.skip(1).map(|info| truncated(&info.region.range.start)));
     rows.dedup();

@@ -1,8 +1,8 @@
-//! One region, one step on its way.
+//! Advances one region's membership change by one step.
 //!
-//! Everything here is derived anew from the region as reported and from its records; the only
-//! memory is what is replicated. A step is handed to the operator controller once the records and
-//! the operator that call for it are replicated.
+//! Each step is derived afresh from the reported region and its lifecycle records; the only memory
+//! is the replicated state. A step goes to the operator controller only after the records and the
+//! operator that require it are replicated.
 
 use quorate_consensus::time::Instant;
 use quorate_proto::{KeyRange, NodeId, PeerId, RegionId, Role, StoreId};
@@ -19,28 +19,28 @@ use crate::core::state::ClusterState;
 use crate::core::tree::RegionStatus;
 
 impl Leader {
-    /// True once the cluster's form has operators and lifecycles in the log.
+    /// Returns whether the cluster version replicates operators and lifecycles.
     pub(super) fn may_plan(state: &ClusterState) -> bool {
         state.cluster().is_some_and(|cluster| cluster.version >= PLANS_SINCE)
     }
 
-    /// True for a region that there is no more: others have all of its keys. That no store reports it
-    /// proves nothing, since it may be between two leaders.
+    /// Returns whether a region no longer exists, because other regions cover all its keys. A lack
+    /// of reports proves nothing, since the region may be between leaders.
     pub(super) fn is_gone(&self, region: RegionId) -> bool {
         if self.tree.get(region).is_some() {
             return false;
         }
         match self.tree.former(region) {
             Some(former) => self.tree.covers(&former.region.range),
-            // It may have been split off any region that is known from saved routes alone.
+            // It may have been split from any region that is known only from saved routes.
             None => self.tree.iter().all(|info| info.led) && self.tree.covers(&KeyRange::default()),
         }
     }
 
-    /// Looks at a region and takes it one step further.
+    /// Advances a region's merge or membership change by one step.
     pub(super) fn advance(&mut self, state: &ClusterState, region: RegionId, now: Instant) {
         let now_ms = self.time_ms(now);
-        // Nothing else may be done to a region that is to be merged.
+        // A merge excludes all other changes to the region.
         let merges = Self::knows_merges(state) && self.advance_merge(state, region, now);
         if merges && self.tree.get(region).is_some() {
             return;
@@ -64,7 +64,7 @@ impl Leader {
         }
         let limits = state.settings().limits();
         if records.iter().any(|record| record.seen > group.conf_ver) {
-            // Neither a step nor the end of an operator can be read from it.
+            // The report is stale: it shows neither the next step nor the operator's outcome.
             if self.operators.of(region).is_some_and(|operator| operator.goal.changes_members()) {
                 let waits = "the region's newest configuration is not reported yet".to_owned();
                 self.operators.direct(region, None, waits);
@@ -92,8 +92,8 @@ impl Leader {
         }
     }
 
-    /// Learners without a record: those that a split made of their parent's. They go on as those
-    /// of the neighbour do.
+    /// Creates records for learners that have none, which a split copied from the parent region.
+    /// Each inherits the intent of the neighbouring region's learner on the same store.
     fn adopt_learners(
         &self,
         info: &RegionStatus,
@@ -139,7 +139,7 @@ impl Leader {
                     }
                     Aim::Vote { replacing: Some(old) }
                 }
-                // It was about to be removed; so is its copy.
+                // The original was about to be removed, so remove the copy too.
                 Some(Aim::Leave { .. }) => Aim::Leave { replaced_by: None },
                 Some(Aim::Vote { .. }) | None => Aim::Vote { replacing: None },
             };
@@ -147,8 +147,8 @@ impl Leader {
         }
     }
 
-    /// Tells stores to destroy what is left of removed replicas, each once in a term. One that was
-    /// never seen in a configuration may yet appear in one, and is left alone.
+    /// Orders stores to destroy the data of removed replicas, once per replica and term. Skips a
+    /// replica that was never seen in a configuration, because it may still appear in one.
     fn destroy_removed(&mut self, info: &RegionStatus, group: &Group) {
         let region = info.region.id;
         let records = self.members.of(region).to_vec();
@@ -174,7 +174,7 @@ impl Leader {
         }
     }
 
-    /// Goes on with an operator.
+    /// Drives a membership operator: ends it, or hands its next step to the controller.
     fn pursue(
         &mut self,
         state: &ClusterState,
@@ -186,8 +186,8 @@ impl Leader {
     ) {
         let region = operator.region;
         if group.leader.is_none() {
-            // Whether it has come to its end cannot be read from routes that were saved.
-            let waits = "the region has no leader that reports now".to_owned();
+            // Saved routes cannot show whether the operator has finished.
+            let waits = "the region has no reporting leader".to_owned();
             return self.operators.direct(region, None, waits);
         }
         match outcome(&operator.goal, group, self.members.of(region), &next) {
@@ -201,11 +201,11 @@ impl Leader {
         let is_durable = self.members.is_durable(region, state)
             && state.operators().get(&operator.id) == self.operators.of(region);
         if !is_durable {
-            let waits = "what is planned is being replicated".to_owned();
+            let waits = "the plan is being replicated".to_owned();
             return self.operators.direct(region, None, waits);
         }
         let epoch = info.region.epoch;
-        assert_eq!(epoch.conf_ver, group.conf_ver, "{region}: a step is proven for other members");
+        assert_eq!(epoch.conf_ver, group.conf_ver, "{region}: step was validated for another config");
         match next {
             ConfStep::Change(change) => {
                 self.operators.direct(
@@ -225,8 +225,8 @@ impl Leader {
         }
     }
 
-    /// True once no learner that catches up has advanced for all the time an operator has; what
-    /// others take in is no progress of the operator. A joint configuration is only ever completed.
+    /// Returns whether the operator has timed out: none of its own learners has made progress for
+    /// the whole timeout. An operator never times out in a joint configuration, which must be left.
     fn is_late(&mut self, group: &Group, operator: &Operator, now_ms: u64) -> bool {
         let time = operator.goal.time_ms();
         let records = self.members.of(operator.region).iter();
@@ -234,7 +234,7 @@ impl Leader {
             record.operator == operator.id && record.state == MemberState::Syncing
         });
         let progressed = of.map(|record| record.pace.progressed_ms()).max().unwrap_or(0);
-        // Seldom, since each extension is replicated.
+        // Extend rarely, since each extension is replicated.
         if progressed + time / 2 > operator.deadline_ms
             && self.operators.extend(operator.region, now_ms)
         {
@@ -256,7 +256,7 @@ impl Leader {
         self.history.note(region, &operator.by, format!("{}: done", operator.goal), now_ms);
     }
 
-    /// Ends an operator that cannot go on: what it began goes back to what it was.
+    /// Aborts an operator and rolls back the changes that it started.
     pub(super) fn give_up(&mut self, region: RegionId, end: End, now_ms: u64) {
         let Some(operator) = self.operators.of(region).cloned() else { return };
         let what = format!("{}: {end}", operator.goal);
@@ -274,7 +274,7 @@ impl Leader {
         self.operators.end(region, end, now_ms);
     }
 
-    /// Returns the records of a region as they are once its change of members is given up.
+    /// Returns a region's lifecycle records as they would be after aborting its membership change.
     pub(super) fn records_after(
         &self,
         info: &RegionStatus,
@@ -283,7 +283,7 @@ impl Leader {
         now_ms: u64,
     ) -> Vec<MemberRecord> {
         let is_kept = |record: &MemberRecord| match (&operator.goal, end) {
-            // A stale learner stands by: it may catch up yet.
+            // Keep a stale learner as a standby: it may still catch up.
             (Goal::Members(MemberChange::Add { to, .. }), End::Failed(_)) => record.node == *to,
             // The change is still wanted, and the lifecycle completes it after the repair.
             (
@@ -301,19 +301,19 @@ impl Leader {
         };
         let mut records = self.members.of(info.region.id).to_vec();
         records.iter_mut().filter(|record| is_kept(record)).for_each(|record| record.operator = 0);
-        let why = format!("operator {} was given up: {end}", operator.id);
+        let why = format!("operator {} was aborted: {end}", operator.id);
         lifecycle::cancel(&records, votes, operator.id, &why, now_ms)
     }
 
-    /// What lifecycles want done while no operator is under way becomes one: a joint
-    /// configuration that nobody is busy with, a pair, a zombie, what a roll-back left.
+    /// Starts an operator for a step that the lifecycle requires while none is running: leaving a
+    /// joint configuration, promoting a pair, removing a zombie, or cleaning up after a rollback.
     fn initiate(&mut self, info: &RegionStatus, group: &Group, next: ConfStep, now_ms: u64) {
         let region = info.region.id;
         let nodes = |peers: &[PeerId]| -> Vec<NodeId> {
             peers.iter().filter_map(|peer| group.peer(*peer)).map(|member| member.node).collect()
         };
         let record = |node: NodeId| self.members.of(region).iter().find(|it| it.node == node);
-        let goes_on = || "its lifecycle goes on".to_owned();
+        let goes_on = || "continuing the member's lifecycle".to_owned();
         let (goal, reason) = match next {
             ConfStep::Nothing => return,
             ConfStep::Wait(why) => {
@@ -361,7 +361,7 @@ impl Leader {
                 self.touched.insert(region);
             }
             Err(refused) => {
-                self.history.note(region, by, format!("{what}; not begun: {refused}"), now_ms);
+                self.history.note(region, by, format!("{what}; not started: {refused}"), now_ms);
             }
         }
     }

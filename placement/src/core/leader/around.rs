@@ -1,5 +1,5 @@
-//! The look at everything that is worth an event, once a second: stores, regions without a leader
-//! or a quorum, the network between stores, and what would be too much to tell one by one.
+//! The once-per-second scan that generates events: store states, regions without a leader or a
+//! quorum, network partitions between stores, and summaries of changes too frequent to list singly.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use crate::core::state::ClusterState;
 use crate::core::stores::StoreState;
 
 impl Leader {
-    /// Tells what changed with stores, leaders and quorums.
+    /// Records events for changes in stores, leaders and quorums.
     pub(super) fn look_around(&mut self, state: &ClusterState, now: Instant) {
         let now_ms = self.time_ms(now);
         let mut news = Vec::new();
@@ -50,7 +50,7 @@ impl Leader {
             news.extend(self.watch.joint(info.region.id, info.is_joint(), now_ms));
             self.watch.stopped(info.region.id, info.merging.is_some(), now_ms);
         }
-        // Before the bootstrap no key has a region.
+        // Before bootstrap there are no regions, so holes are expected.
         if state.initial_regions().is_some() {
             self.holes.look(&self.tree, now);
         }

@@ -17,13 +17,13 @@ use crate::core::state::{ClusterState, StoreInfo, StoreLife};
 use crate::core::stores::StoreState;
 use crate::core::tree::RegionStatus;
 
-/// The state that is shown for a store that has stopped responding and is not suspected yet.
+/// The state that is shown for a store that has stopped responding and is not yet suspect.
 pub const SILENT: &str = "Silent";
-/// The condition of a store that has stopped responding and is not suspected yet.
+/// The condition of a store that has stopped responding and is not yet suspect.
 pub const STORE_SILENT: &str = "store-silent";
 /// The condition of a store with replicas whose address another store has taken.
 pub const STORE_DATA_LOST: &str = "store-data-lost";
-/// The condition of a live store with voters that their leaders do not hear.
+/// The condition of a live store with voters that their leaders cannot reach.
 pub const VOTERS_UNREACHABLE: &str = "voters-unreachable";
 /// The condition of a live store with voters that are catching up.
 pub const VOTERS_LAGGING: &str = "voters-lagging";
@@ -39,7 +39,7 @@ const ELECTION: Duration = Duration::from_secs(3);
 pub(super) struct LiveStores {
     /// Stores that are in service, respond, and whose disk does not hang.
     pub(super) live: BTreeSet<StoreId>,
-    /// Those of them that have not yet told this leader which regions they lead.
+    /// The live stores that have not yet reported to this leader which regions they lead.
     pub(super) unreported: BTreeSet<StoreId>,
     now: Instant,
 }
@@ -47,7 +47,7 @@ pub(super) struct LiveStores {
 /// How much a replica can be relied on, from worst to best.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ReplicaHealth {
-    /// Its store is not live, or its leader does not hear it.
+    /// Its store is not live, or its leader cannot reach it.
     Away,
     /// It has been behind for more than a moment.
     Lagging,
@@ -212,7 +212,7 @@ impl Leader {
                     hosting.contains(&id)
                         && (self.is_silent(id, now) || !self.stores.serves(store, now))
                 }
-                // The state says it all.
+                // The store's state already shows the problem.
                 StoreState::Joining | StoreState::Suspect | StoreState::Down | StoreState::Left => {
                     false
                 }

@@ -1,12 +1,12 @@
-//! What stores tell beyond the regions they lead: regions that nobody here has heard of, and
-//! replicas that missed their removal.
+//! Handles store reports about replicas that the store does not lead: regions unknown to placement,
+//! and stale replicas that missed their removal.
 //!
-//! A region whose leader was lost right after it was split off is known to its replicas alone. One
-//! that hears no leader asks for it, is told that it is unknown, and tells what it knows. That fills
-//! a hole and never replaces anything: the replica may be long out of date.
+//! If a region loses its leader right after a split, only its replicas know that it exists. A
+//! leaderless replica queries placement, learns that the region is unknown, and reports it. Such a
+//! report only fills a hole and never replaces a known region, as the replica may be very stale.
 //!
-//! A replica that sleeps asks nobody. So every store tells all those that it does not lead, a few
-//! with each report; those that hear no leader and of whose region nothing is known here at once.
+//! A quiescent replica sends no queries. Every store therefore lists all replicas that it does not
+//! lead, a few per report. Leaderless replicas of regions unknown to placement are sent at once.
 
 use quorate_proto::StoreId;
 
@@ -17,7 +17,7 @@ use crate::core::report::HostedReplica;
 use crate::core::tree::RegionStatus;
 
 impl Leader {
-    /// Takes in regions that nobody leads, where nothing is known of them. True where one was.
+    /// Adds the leaderless regions that are not yet known. Returns whether any was added.
     pub(super) fn found(&mut self, store: StoreId, unled: Vec<RegionStatus>, now_ms: u64) -> bool {
         let mut routes = false;
         for info in unled {
@@ -28,15 +28,15 @@ impl Leader {
             routes = true;
             self.unsaved.insert(id);
             self.touched.insert(id);
-            let text = format!("{id} was unknown here: {store} has a replica and hears no leader");
+            let text = format!("{id} was unknown to placement: {store} has a leaderless replica");
             self.history.note(id, "report", text.clone(), now_ms);
             self.tell(Severity::Warning, "region-found", text, id, now_ms);
         }
         routes
     }
 
-    /// Orders the store to destroy those of its replicas that a newer configuration of their region
-    /// is without, be it the last one of a region that is gone.
+    /// Orders the store to destroy its replicas that are absent from a newer configuration of their
+    /// region, including the last configuration of a region that no longer exists.
     pub(super) fn weed_out(&mut self, store: StoreId, hosted: &[HostedReplica]) {
         for HostedReplica { region, peer, conf_ver } in hosted {
             let known = self.tree.get(*region).or_else(|| self.tree.former(*region));
@@ -46,11 +46,11 @@ impl Leader {
                 continue;
             }
             let order = Order {
-                // Of no operator: a refusal is nobody's concern.
+                // No operator owns this order, so a refusal is ignored.
                 operator: 0,
                 region: *region,
                 epoch,
-                reason: format!("{region} went on without {peer}, which missed its removal"),
+                reason: format!("{peer} is no longer in {region} and missed its removal"),
                 step: OperatorStep::Destroy { peer: *peer },
             };
             self.operators.destroy(store, order);

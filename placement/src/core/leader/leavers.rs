@@ -1,4 +1,4 @@
-//! When a store that leaves has left: nothing is on it, and nothing may come to it any more.
+//! Decides when the removal of a store is complete: it has no replicas and can receive none.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,13 +12,13 @@ use crate::core::lifecycle::{Aim, MemberRecord, MemberState};
 use crate::core::state::{ClusterState, StoreInfo, StoreLife};
 
 impl Leader {
-    /// Stores that leave and have nothing left to give.
+    /// Returns the commands that mark fully drained leaving stores as removed.
     pub(super) fn leavers(&mut self, state: &ClusterState, now: Instant) -> Vec<Command> {
         let leaves = |store: &&Arc<StoreInfo>| matches!(store.life, StoreLife::Leaving { .. });
         let mut left = Vec::new();
         for store in state.stores().values().filter(leaves) {
             if self.has_or_gets(state, store.id, now).is_some() {
-                // What it said before, it said before the last replica was taken from it.
+                // Its earlier reports predate the removal of its last replica.
                 self.stores.outdate(store.id, now);
             } else if self.not_known_empty(store, now).is_none() {
                 left.push(Command::ChangeStore { store: store.id, life: StoreLife::Left });
@@ -27,7 +27,8 @@ impl Leader {
         left
     }
 
-    /// Why a store that leaves has not left yet; `None` for others, and where it is about to have.
+    /// Returns why a leaving store's removal is not complete. Returns `None` if the store is not
+    /// leaving or is about to be marked as removed.
     pub fn not_left_because(
         &self,
         state: &ClusterState,
@@ -42,19 +43,19 @@ impl Leader {
         }
     }
 
-    /// What a store has, or may get, as placement knows; in words.
+    /// Describes a replica that the store has or may still receive, as far as placement knows.
     fn has_or_gets(&self, state: &ClusterState, store: StoreId, now: Instant) -> Option<String> {
         if let Some(info) = self.tree.iter().find(|it| it.region.peer_on(store).is_some()) {
             return Some(format!("regions have replicas there, such as {}", info.region.id));
         }
         if let Some(operator) = self.operators.iter().find(|it| it.goal.concerns(store)) {
-            return Some(format!("operator {} of {} is under way", operator.id, operator.region));
+            return Some(format!("operator {} of {} is running", operator.id, operator.region));
         }
-        // The other half of a split has a replica wherever the whole had one.
+        // The unreported half of a split has replicas on the same stores as its parent.
         if !self.tree.covers(&KeyRange::default()) {
             return Some("a region has not reported yet, and may have a replica there".to_owned());
         }
-        // Somebody was told to add a replica there, and it is in no configuration that is reported yet.
+        // A leader was ordered to add a replica there, which no reported configuration shows yet.
         let mut records = self.members.iter();
         records.find_map(|(region, record)| {
             if region == OWN || StoreId::from(record.node) != store {
@@ -63,15 +64,15 @@ impl Leader {
             match (record.state, record.aim) {
                 (MemberState::Removed, _) => self.may_yet_appear(state, region, record, now).then(|| {
                     format!(
-                        "{region} was told to add a replica there, which was rolled back; its leader \
-                         may have begun all the same, which shows within a minute, or once it has a \
+                        "adding a replica of {region} there was rolled back, but its leader may \
+                         have started the change; this shows within a minute, or once it has a \
                          quorum"
                     )
                 }),
                 (_, Aim::Vote { .. } | Aim::Learn) => {
-                    Some(format!("a replica of {region} is on its way there"))
+                    Some(format!("a replica of {region} is being added there"))
                 }
-                // A new leader of placement may have older routes, without that replica.
+                // A new placement leader may have older routes that lack this replica.
                 (_, Aim::Leave { .. }) => {
                     Some(format!("the replica of {region} there has not been removed yet"))
                 }
@@ -79,28 +80,29 @@ impl Leader {
         })
     }
 
-    /// Why a store that nothing is known of any more may not be empty all the same.
+    /// Returns why a store may still hold data even though placement knows of no replica on it.
     fn not_known_empty(&self, store: &StoreInfo, now: Instant) -> Option<String> {
         let dead = matches!(store.life, StoreLife::Leaving { dead: true, .. });
         if dead || self.stores.is_lost(store, now) {
             return None;
         }
-        // One that is alive says itself that it is empty.
+        // A live store must itself confirm that it is empty.
         let heard = self.stores.last(store.id);
         match heard.filter(|heard| heard.complete && heard.is_current()) {
             Some(heard) if heard.stats.regions == 0 => None,
             Some(heard) => Some(format!(
-                "it still has {} of what others removed, or of regions that are gone",
+                "it still has {} replicas that were removed or whose regions no longer exist",
                 heard.stats.regions
             )),
-            None => Some("it has not told yet that it has nothing left".to_owned()),
+            None => Some("it has not yet reported that it is empty".to_owned()),
         }
     }
 
-    /// A join that was rolled back, and whose order may have been followed all the same: until the
-    /// region has had a leader and a quorum for as long again as a join may take, and its leader was
-    /// heard of after that. Without them the change may lie in the region's log for any time. A new
-    /// leader of placement counts its own time only: placement time leaps ahead with it.
+    /// Returns whether a rolled-back join may still take effect, because its order was already
+    /// sent. That is possible until the region has had a leader and a quorum for another join
+    /// timeout, and its leader has reported since. Without a quorum, the change can stay in the
+    /// region's log indefinitely. A new placement leader counts only its own term, because
+    /// placement time jumps forward at a failover.
     fn may_yet_appear(
         &self,
         state: &ClusterState,

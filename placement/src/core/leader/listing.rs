@@ -1,4 +1,4 @@
-//! Regions and their traffic, in answers that stay small however many regions there are.
+//! Lists regions and their traffic in responses of bounded size.
 
 use std::cmp::Reverse;
 
@@ -11,17 +11,17 @@ use crate::core::heat::{TrafficMetric, WINDOW_MS};
 use crate::core::state::ClusterState;
 use crate::core::tree::RegionStatus;
 
-/// Regions of one answer: with the longest keys, 3 MiB.
+/// Maximum number of regions per response; 3 MiB with the longest keys.
 const MAX_LISTED: u32 = 200;
 
 impl Leader {
-    /// The last complete window of traffic.
+    /// Returns the traffic sample of the last complete window.
     pub fn traffic_sample(&mut self, now: Instant) -> Option<&wire::TrafficSample> {
         let now_ms = self.time_ms(now);
         self.traffic.sample(&self.tree, now_ms)
     }
 
-    /// One page of the regions that match. Looks at all regions of the range.
+    /// Returns one page of the matching regions. Scans all regions in the range.
     pub fn list_regions(
         &mut self,
         state: &ClusterState,

@@ -1,4 +1,4 @@
-//! The cluster as the leader sees it: groups for lifecycles, numbers for people.
+//! The leader's summaries of the cluster: region health, status counts, and lifecycle groups.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,42 +15,42 @@ use crate::core::state::{ClusterState, StoreInfo};
 use crate::core::stores::StoreState;
 use crate::core::tree::RegionStatus;
 
-/// Numbers for the status page. Those of a leader that has just begun count what is known for sure
-/// apart from what stores have yet to tell.
+/// Counts for the status page. Right after a failover, they separate what is known from what stores
+/// have not yet reported.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StatusCounts {
-    /// Regions known.
+    /// Known regions.
     pub regions: u64,
-    /// Those with fewer healthy voters than wanted.
+    /// Regions with fewer healthy voters than required.
     pub under_replicated: u64,
-    /// Those that nobody known to be alive leads.
+    /// Regions without a leader that is known to be alive.
     pub leaderless: u64,
-    /// Those without a live majority of their voters.
+    /// Regions without a live majority of voters.
     pub without_quorum: u64,
-    /// Stores that may fail before the worst region has no majority of live, caught-up voters.
+    /// Store failures that the weakest region can survive with a quorum of live, caught-up voters.
     pub tolerated_failures: u32,
-    /// Those that a merge has stopped for longer than one takes.
+    /// Regions that a merge has frozen for longer than a merge normally takes.
     pub stopped: u64,
-    /// Pairs of stores that do not hear each other.
+    /// Pairs of stores that cannot reach each other.
     pub partitions: u64,
-    /// Those that may be led by a store which has not told this leader yet; not in `leaderless`.
+    /// Regions that may be led by a store that has not yet reported; not counted in `leaderless`.
     pub unreported: u64,
-    /// Stores that should report.
+    /// Stores that are expected to report.
     pub reporting_stores: u32,
-    /// Those of them that have told this leader all they lead. Where some have not, the other
-    /// numbers are partly what was known before.
+    /// Stores that have sent this leader a full report. While some have not, the other counts rely
+    /// partly on saved state.
     pub reported_stores: u32,
-    /// Operations a second of all stores.
+    /// Operations per second, summed over all stores.
     pub operations_per_second: u64,
 }
 
 impl Leader {
-    /// Wanted voters of a region.
+    /// Returns the number of voters that the rules require for a region.
     pub fn target(&self, info: &RegionStatus) -> usize {
         self.policy.rules.voters_at(&info.region.range.start) as usize
     }
 
-    /// A region as its lifecycles see it: as reported, with what is known of its stores.
+    /// Builds the lifecycle's view of a region from its last report and the state of its stores.
     pub fn group(&self, state: &ClusterState, info: &RegionStatus, now: Instant) -> Group {
         let leader = info.leader.filter(|leader| {
             let store = state.stores().get(&leader.store);
@@ -105,8 +105,8 @@ impl Leader {
         }
     }
 
-    /// Regions that a store leads or is about to lead. The one that is about to lead `region` has
-    /// none, so that it stays the one.
+    /// Counts the regions that a store leads or is about to lead. Returns 0 for the target of a
+    /// pending transfer of `region`, so that it remains the preferred target.
     fn leaders_of(&self, region: RegionId, store: StoreId) -> usize {
         if self.operators.transfers_to(store).any(|other| other == region) {
             return 0;
@@ -115,7 +115,7 @@ impl Leader {
         leads + self.operators.transfers_to(store).count()
     }
 
-    /// How a region is doing, in words.
+    /// Describes a region's health.
     pub fn health(&self, state: &ClusterState, info: &RegionStatus, now: Instant) -> String {
         let group = self.group(state, info, now);
         let (voters, target) = (group.voters().count(), group.target);
@@ -140,20 +140,20 @@ impl Leader {
         }
         if !self.is_led(info, &stores) {
             wrong.push(match self.may_be_led(info, &stores.unreported) {
-                true => "its leader has not reported to this leader of placement yet".to_owned(),
-                false => "no leader that reports".to_owned(),
+                true => "its leader has not reported to this placement leader yet".to_owned(),
+                false => "no reporting leader".to_owned(),
             });
         }
         if let Some(merging) = info.merging {
-            wrong.push(format!("stopped, to be merged into {}", merging.target));
+            wrong.push(format!("frozen for a merge into {}", merging.target));
         }
         if group.is_joint() {
             wrong.push("in a joint configuration".to_owned());
         }
         if voters < target {
-            wrong.push(format!("{voters} voters, {target} are wanted"));
+            wrong.push(format!("{voters} voters, {target} required"));
         } else if voters > target {
-            wrong.push(format!("{voters} voters, only {target} are wanted"));
+            wrong.push(format!("{voters} voters, only {target} required"));
         }
         match wrong.is_empty() {
             true => "healthy".to_owned(),
@@ -161,12 +161,12 @@ impl Leader {
         }
     }
 
-    /// The operator under way with that id.
+    /// Returns the running operator with this id.
     pub fn operator(&self, id: u64) -> Option<&UnderWay> {
         self.operators.under_way().find(|under_way| under_way.operator.id == id)
     }
 
-    /// Stores that have reported, are not suspected and not out.
+    /// Returns the stores that have reported and are not suspect, down or removed.
     pub(super) fn serving(&self, state: &ClusterState, now: Instant) -> BTreeSet<StoreId> {
         let serves = |store: &&Arc<StoreInfo>| match self.stores.state(store, now) {
             StoreState::Up => true,
@@ -178,7 +178,7 @@ impl Leader {
         state.stores().values().filter(serves).map(|store| store.id).collect()
     }
 
-    /// Whether one of the stores that are still to be heard of could lead the region.
+    /// Returns whether one of the stores that have not yet reported could lead the region.
     fn may_be_led(&self, info: &RegionStatus, unheard: &BTreeSet<StoreId>) -> bool {
         info.region.peers.iter().any(|peer| match peer.role {
             Role::Voter | Role::IncomingVoter | Role::DemotingVoter => {
@@ -188,12 +188,12 @@ impl Leader {
         })
     }
 
-    /// What is wrong and lasts: keys of no known region, then what processes say of their machines.
+    /// Returns the current conditions: uncovered key ranges first, then those that processes report.
     pub fn conditions(&self, now: Instant) -> Vec<Condition> {
         self.holes.condition().into_iter().chain(self.conditions.holding(now)).collect()
     }
 
-    /// Numbers for the status page: linear in the number of regions.
+    /// Computes the counts for the status page, in time linear in the number of regions.
     pub fn counts(&self, state: &ClusterState, now: Instant) -> StatusCounts {
         let stores = self.live_stores(state, now);
         let (serving, unheard) = (&stores.live, &stores.unreported);
@@ -229,8 +229,8 @@ impl Leader {
     }
 }
 
-/// How many of a region's voters are alive, and of how many. In a joint configuration both sides
-/// decide: the one that has less to spare is told.
+/// Returns the number of a region's live voters and of all its voters. A joint configuration needs
+/// a majority of both halves, so the half with the smaller margin is returned.
 pub(super) fn living_votes(info: &RegionStatus, serving: &BTreeSet<StoreId>) -> (usize, usize) {
     let side = |other: Role| {
         let votes = |peer: &&Peer| peer.role == Role::Voter || peer.role == other;

@@ -1,7 +1,6 @@
-//! Merges as the leader pursues them: orders, ends, and what people hear of it.
+//! Drives region merges on the leader: issues orders, ends operators and records events.
 //!
-//! A region that is stopped while nobody merges it gets an operator that lets it go on, whatever
-//! stopped it.
+//! A frozen region without a merge operator gets a rollback operator, whatever froze it.
 
 use quorate_consensus::time::Instant;
 use quorate_proto::{RegionId, StoreId};
@@ -19,13 +18,14 @@ use crate::core::tree::{RegionStatus, ReportedMerge};
 const BY: &str = "merge-checker";
 
 impl Leader {
-    /// True once merges are a part of the cluster's form: those that have begun are pursued.
+    /// Returns whether the cluster version includes merges. If so, started merges are driven.
     pub(super) fn knows_merges(state: &ClusterState) -> bool {
         state.cluster().is_some_and(|cluster| cluster.version >= MERGES_SINCE)
     }
 
-    /// True where a merge may begin: all members and stores know them. An older store would take the commands of a
-    /// merge for empty ones; one that is silent has no part in any.
+    /// Returns whether a merge may start: all members and stores must support merges, since an
+    /// older store would apply the commands as no-ops. A store that has not reported is ignored,
+    /// because it takes part in no merge.
     pub(super) fn may_merge(&self, state: &ClusterState) -> bool {
         let is_older = |store: &StoreId| {
             self.stores.last(*store).is_some_and(|heard| heard.stats.known_version < MERGES_SINCE)
@@ -33,8 +33,8 @@ impl Leader {
         Self::knows_merges(state) && !state.stores().keys().any(is_older)
     }
 
-    /// Goes on with a region's merge, or begins to let it go on. False where it has no part in
-    /// one as the source.
+    /// Advances a region's merge, or starts its rollback. Returns false if the region is not the
+    /// source of a merge.
     pub(super) fn advance_merge(
         &mut self,
         state: &ClusterState,
@@ -49,7 +49,7 @@ impl Leader {
                 self.pursue_merge(state, &operator, now_ms);
             }
             (Some(_), Some(merging)) => {
-                let why = format!("{region} is stopped, to be merged into {}", merging.target);
+                let why = format!("{region} is frozen for a merge into {}", merging.target);
                 self.give_up(region, End::Failed(why), now_ms);
                 self.touched.insert(region);
             }
@@ -67,41 +67,41 @@ impl Leader {
             MergeStep::Wait(why) => self.operators.direct(region, None, why),
             MergeStep::Order { at, epoch, step } => {
                 self.check_merge_step(operator, at, &step);
-                // Its route is proposed ahead of the plan, but may have been refused.
+                // The route is proposed before the plan, but that proposal may have been rejected.
                 let saved = state.saved_regions().get(region).map(|info| info.region.epoch);
                 let stops = matches!(step, OperatorStep::PrepareMerge { .. });
                 let is_durable = state.operators().get(&operator.id) == self.operators.of(region)
                     && (!stops || saved.is_some_and(|saved| saved.conf_ver >= epoch.conf_ver));
                 let (step, waits) = match is_durable {
                     true => (Some((step, epoch)), String::new()),
-                    false => (None, "what is planned to be replicated".to_owned()),
+                    false => (None, "the plan to be replicated".to_owned()),
                 };
                 self.operators.direct_to(region, at, step, waits);
             }
         }
-        // Only a roll-back has not ended by then.
+        // Only a rollback can still be running at the deadline.
         if now_ms >= operator.deadline_ms {
             self.operators.extend(region, now_ms);
             let text = format!(
-                "{region} is to {} for long now: it goes on once the leaders of both answer",
+                "{region} is overdue to {}: it resumes once both regions' leaders respond",
                 operator.goal
             );
             self.tell(Severity::Critical, "merge-stuck", text, region, now_ms);
         }
     }
 
-    /// Two regions never have the same keys: a source is either merged, whole, or goes on.
+    /// Asserts that regions never overlap: a source is either merged completely or resumes.
     fn check_merge_step(&self, operator: &Operator, at: RegionId, step: &OperatorStep) {
         let region = operator.region;
         let stopped = self.tree.get(region).and_then(|info| info.merging);
         if let OperatorStep::CommitMerge { frozen, .. } = step {
             let is_wanted = matches!(operator.goal, Goal::MergeInto { target, .. } if target == at);
-            assert!(is_wanted, "{region} is merged into {at}, which is not its goal");
+            assert!(is_wanted, "{region} is merged into {at}, which is not its target");
             let is_whole = stopped.is_some_and(|it| it.on_all && it.frozen == *frozen);
             assert!(is_whole, "{region} is merged before all of its replicas have its log");
         } else if let OperatorStep::RollbackMerge { target, .. } = step {
             let is_past = |it: ReportedMerge| target.epoch != it.target_epoch;
-            assert!(stopped.is_some_and(is_past), "{region} goes on while it may be merged");
+            assert!(stopped.is_some_and(is_past), "{region} resumes while it may be merged");
         }
     }
 
@@ -113,10 +113,10 @@ impl Leader {
             epoch: info.region.epoch,
             goal: Goal::RollBackMerge { target, start: info.region.range.start.clone() },
             by: BY,
-            reason: "it is stopped, and nobody merges it".to_owned(),
+            reason: "the region is frozen but no merge is running".to_owned(),
         };
         let what = format!("{}: {}", draft.goal, draft.reason);
-        // It has none, which is all that could stand in the way.
+        // Only an existing operator could block this one, and the region has none.
         if self.operators.begin(draft, now_ms).is_ok() {
             self.history.note(region, BY, what, now_ms);
             self.touched.insert(region);
@@ -127,11 +127,11 @@ impl Leader {
         let region = operator.region;
         self.touched.insert(region);
         let Some(target) = operator.goal.merges_with() else { return };
-        // A roll-back that came too late is a merge, too.
+        // A rollback that came too late also ends as a merge.
         let (at, kind, text) = if merge::is_merged(&self.tree, operator) {
-            (target, "merged", format!("{target} took {region} in"))
+            (target, "merged", format!("{target} absorbed {region}"))
         } else if end == End::Done {
-            let text = format!("{region} goes on: {target} did not merge it");
+            let text = format!("{region} resumed: {target} did not merge it");
             (region, "merge-rolled-back", text)
         } else {
             (region, "merge-overtaken", format!("{region} {}: {end}", operator.goal))
@@ -141,8 +141,8 @@ impl Leader {
         self.operators.end(region, end, now_ms);
     }
 
-    /// A merge shall not come about any more. Where an order of it is out, it ends once nothing of
-    /// that can take effect.
+    /// Aborts a merge. If one of its orders was already sent, the operator ends only once that
+    /// order can no longer take effect.
     pub(super) fn give_up_merge(&mut self, region: RegionId, why: End, now_ms: u64) {
         self.touched.insert(region);
         let Some(operator) = self.operators.of(region) else { return };
@@ -159,7 +159,7 @@ impl Leader {
         }
     }
 
-    /// Begins a merge that was checked.
+    /// Starts a merge that has passed its checks.
     pub(super) fn begin_merge(
         &mut self,
         state: &ClusterState,
@@ -170,18 +170,18 @@ impl Leader {
             return Err(Refused::OldMerges);
         }
         let (region, now_ms) = (draft.region, self.time_ms(now));
-        let text = format!("{region} is to {}: {}", draft.goal, draft.reason);
+        let text = format!("{region} will {}: {}", draft.goal, draft.reason);
         let id = self.operators.begin(draft, now_ms)?;
         self.tell(Severity::Info, "merge-begun", text, region, now_ms);
         self.touched.insert(region);
         Ok(id)
     }
 
-    /// A merge on request, into the neighbour that suits best where none is named. The operator,
-    /// and the neighbour.
+    /// Starts a merge on request, into the best neighbour if `into` is `None`. Returns the operator
+    /// id and the target region.
     ///
     /// # Errors
-    /// The rule that stands in the way.
+    /// If a rule forbids the merge.
     pub fn merge(
         &mut self,
         state: &ClusterState,
@@ -218,7 +218,7 @@ impl Leader {
         Ok((begun?, target))
     }
 
-    /// The neighbour that is named, or the best of those that it may be merged into.
+    /// Validates the requested merge target, or chooses the best eligible neighbour.
     fn choose(
         &self,
         state: &ClusterState,
@@ -265,12 +265,12 @@ impl Leader {
         }
     }
 
-    /// True where a replica of it has not arrived, or has not gone, or waits for a partner.
+    /// Returns whether one of the region's replicas is joining, leaving or waiting for a partner.
     pub(super) fn is_on_its_way(&self, region: RegionId) -> bool {
         self.members.of(region).iter().any(|record| record.is_on_its_way())
     }
 
-    /// What the merge checker says of a region, in words; nothing of one that is large enough.
+    /// Describes the merge checker's finding for a region; `None` if it is too large to merge.
     pub fn merge_advice(
         &self,
         state: &ClusterState,

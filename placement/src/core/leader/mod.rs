@@ -1,25 +1,27 @@
-//! What only the leader of placement knows and decides, for one term of its leadership.
+//! The placement leader's in-memory state and decisions, for one term.
 //!
-//! Made anew from the replicated [`ClusterState`] whenever leadership is won: the saved region tree
-//! lets it route at once, the reports of the stores complete it within seconds, and the replicated
-//! operators and lifecycles go on from where they were. It proposes nothing itself; the shell asks
-//! [`Leader::to_save`] and [`Leader::to_propose`] what to write.
+//! [`Leader`] is rebuilt from the replicated [`ClusterState`] after every election. The saved
+//! region tree lets it route at once, store reports complete the tree within seconds, and the
+//! replicated operators and lifecycles resume where they were. It proposes nothing itself: the
+//! shell polls [`Leader::to_save`] and [`Leader::to_propose`].
 //!
-//! How a wish becomes a change of a group's members: what a person, a checker or a scheduler wants is a
-//! [`MemberChange`]. [`Leader::begin`] checks it against the rules and makes two things of it, an
-//! operator that has it as its [`Goal`] and a [`MemberRecord`] for each member on its way. Once both are
-//! replicated, each look at the group as reported ([`lifecycle::step`]) gives the next [`ConfChange`],
-//! which an [`Order`] takes to the store that leads the region, for its log. Placement's own group goes
-//! the same way with neither operator nor order: its leader is here.
+//! A membership change starts as a [`MemberChange`] from a user, a checker or a scheduler.
+//! [`Leader::begin`] validates it and creates an operator with that [`Goal`], and a
+//! [`MemberRecord`] for each affected member. Once both are replicated, [`lifecycle::step`] derives
+//! the next [`ConfChange`] from the group as last reported, and an [`Order`] carries it to the
+//! store that leads the region, which proposes it. The placement group itself follows the same
+//! lifecycle without operators or orders, because its leader is this process.
 //!
-//! Its modules: [`advance`](self) takes a region one step on its way, `patrol` plans, `requests`
-//! does what people ask for, `store` judges stores that come and go, `leavers` says when one has
-//! left, `own` changes placement's own group, from what `standing` knows of it, `merge` has regions
-//! merged into others, `reports` takes in what stores say, `found` what nobody here had heard of,
-//! `look` and `listing` describe, `around` tells what changed.
+//! Submodules:
+//! * `reports` and `found` process store reports;
+//! * `patrol` runs the checkers and schedulers, and `requests` handles administrative requests;
+//! * `advance` and `merge` drive membership changes and merges;
+//! * `store` and `leavers` handle stores that join and leave;
+//! * `own` changes the placement group, using the Raft progress in `standing`;
+//! * `look` and `listing` describe the cluster, and `around` generates events.
 //!
-//! Time: stores are heard and plans are paced by the monotonic clock; deadlines and lifecycles,
-//! which outlive a leader, are in placement time. A leader counts it from a moment that no former
+//! Store liveness and planning intervals use the monotonic clock. Deadlines and lifecycles outlive
+//! a leader, so they use placement time, which each leader starts at a value that no previous
 //! leader has reached ([`Leader::time_ms`]).
 //!
 //! [`MemberChange`]: super::lifecycle::MemberChange
@@ -84,18 +86,18 @@ pub use requests::{MemberAction, TransferRefusal};
 pub use standing::{Other, PeerStanding};
 pub use store::{RemoveRefusal, Replacement};
 
-/// Time between two plans of a scheduler.
+/// Interval between two scheduling rounds.
 pub const PLAN_EVERY: Duration = Duration::from_millis(250);
-/// Time between two looks at everything that is worth an event.
+/// Interval between two scans for events.
 pub const WATCH_EVERY: Duration = Duration::from_secs(1);
-/// Bytes of keys after which no more regions are saved with one command, which has a bound.
+/// Key bytes after which no more regions are added to one command, whose size is limited.
 const SAVED_KEY_BYTES: usize = 1 << 20;
 
-/// The leader's own state. See the module.
+/// The placement leader's unreplicated state for one term.
 #[derive(Debug)]
 pub struct Leader {
     term: Term,
-    /// A moment, by both clocks.
+    /// The start of the term, by the monotonic clock and in placement time.
     began: (Instant, u64),
     tree: RegionTree,
     stores: StoreContacts,
@@ -114,33 +116,33 @@ pub struct Leader {
     ages: Ages,
     limits: StoreLimits,
     policy: Arc<Policy>,
-    /// What policy and limits were made from.
+    /// The settings and replica count from which `policy` and `limits` were built.
     settled: Option<(ClusterSettings, u32)>,
     unsaved: BTreeSet<RegionId>,
-    /// Regions to be looked at with the next tick.
+    /// Regions to advance on the next tick.
     touched: BTreeSet<RegionId>,
-    /// Replicas whose stores were told to destroy what is left, and the epoch without them.
+    /// Replicas whose stores were ordered to destroy them, with the epoch that excludes them.
     destroyed: BTreeMap<(RegionId, PeerId), Epoch>,
-    /// Stores that were let go, and when: the log does not show it yet.
+    /// Stores whose removal was approved but is not yet applied, with the time of approval.
     let_go: BTreeMap<StoreId, Instant>,
-    /// What the placement group itself waits for, in words.
+    /// A description of what the placement group's own membership change is waiting for.
     own_waits: String,
-    /// Up to where every region has resolved its locks, as of the last look.
+    /// The timestamp up to which all regions have resolved their locks, as of the last check.
     pub(super) resolved: Tso,
-    /// Somebody has asked this leader for a timestamp.
+    /// Whether a client has requested a timestamp from this leader.
     pub(super) gave_timestamps: bool,
-    /// Transactions that wait for each other.
+    /// The wait-for graph of transactions.
     pub(super) deadlocks: Deadlocks,
-    /// What is wrong with machines.
+    /// Host conditions reported by stores and members.
     pub(super) conditions: ClusterConditions,
-    /// Where the checkers go on.
+    /// The checkers' cursor: the last region patrolled.
     patrolled: RegionId,
     next_plan: Instant,
     next_watch: Instant,
 }
 
 impl Leader {
-    /// For the leader of `term`, from what is replicated.
+    /// Creates the leader of `term` from the replicated state.
     pub fn new(term: Term, state: &ClusterState, now: Instant) -> Self {
         let mut leader = Self::bare(term, state, now);
         leader.settle(state);
@@ -148,7 +150,7 @@ impl Leader {
     }
 
     fn bare(term: Term, state: &ClusterState, now: Instant) -> Self {
-        // No former leader's time has reached the ceiling it found.
+        // No previous leader's time has reached the ceiling that this leader found.
         let now_ms = state.counters().time_ceiling_ms.saturating_sub(CEILING_AHEAD_MS);
         Self {
             term,
@@ -191,60 +193,60 @@ impl Leader {
         }
     }
 
-    /// The term it leads in.
+    /// Returns this leader's term.
     pub fn term(&self) -> Term {
         self.term
     }
-    /// The region tree.
+    /// Returns the region tree.
     pub fn tree(&self) -> &RegionTree {
         &self.tree
     }
-    /// Which stores are alive.
+    /// Returns the store liveness tracker.
     pub fn stores(&self) -> &StoreContacts {
         &self.stores
     }
-    /// What is under way.
+    /// Returns the operator controller.
     pub fn operators(&self) -> &Operators {
         &self.operators
     }
-    /// Members on their way.
+    /// Returns the member lifecycle records.
     pub fn members(&self) -> &Lifecycles {
         &self.members
     }
-    /// What was decided lately.
+    /// Returns the recent scheduling decisions.
     pub fn history(&self) -> &DecisionHistory {
         &self.history
     }
-    /// The schedulers, and what they do.
+    /// Returns the schedulers and their status.
     pub fn schedulers(&self) -> &Schedulers {
         &self.schedulers
     }
-    /// The checkers, and what they found.
+    /// Returns the checkers and their status.
     pub fn checkers(&self) -> &Checkers {
         &self.checkers
     }
-    /// What work the regions make.
+    /// Returns the load statistics of the regions.
     pub fn loads(&self) -> &Loads {
         &self.loads
     }
-    /// Placement time, for deadlines: milliseconds that never go backwards, not across leaders
-    /// either.
+    /// Returns placement time, which deadlines use: milliseconds that never go backwards, even
+    /// across leaders.
     pub fn time_ms(&self, now: Instant) -> u64 {
         let (at, at_ms) = self.began;
         at_ms + u64::try_from(now.since(at).as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Takes in the regions that were made or saved through the log since this leader began:
-    /// those of the bootstrap.
+    /// Adds the regions that were created or saved through the log since this term started, that
+    /// is, the bootstrap regions.
     pub fn adopt(&mut self, state: &ClusterState) {
         for info in state.saved_regions().iter() {
-            // What it knows already is newer.
+            // An error means that the tree already has a newer version.
             let _ = self.tree.offer(info.as_ref().clone());
         }
     }
 
-    /// Lets time pass: takes regions on their way a step further, ends what is overdue and plans.
-    /// Returns the stores that have orders waiting.
+    /// Advances running changes, expires overdue operators and runs a scheduling round if one is
+    /// due. Returns the stores that have orders waiting.
     pub fn tick(&mut self, state: &ClusterState, now: Instant) -> BTreeSet<StoreId> {
         self.responsiveness.tick(now);
         let now_ms = self.time_ms(now);
@@ -254,7 +256,7 @@ impl Leader {
         let mut due = std::mem::take(&mut self.touched);
         let plans = now >= self.next_plan;
         if plans {
-            // Those that wait for good are looked at with the rest of the cluster.
+            // Records in a steady state are only revisited with the periodic event scan.
             let all = now >= self.next_watch;
             let groups = self.members.groups(|record| all || record.is_on_its_way());
             due.extend(groups.filter(|group| *group != OWN));
@@ -276,7 +278,7 @@ impl Leader {
         self.operators.due(&self.tree, now_ms)
     }
 
-    /// Takes over settings that have changed.
+    /// Applies changed settings.
     pub(super) fn settle(&mut self, state: &ClusterState) {
         let replicas = state.cluster().map_or(3, |cluster| cluster.replicas);
         let settings = state.settings();
@@ -290,8 +292,8 @@ impl Leader {
         let millis = |name| Duration::from_millis(settings.number(name));
         self.stores.set_limits(millis("store.suspect_ms"), millis("store.down_ms"));
         self.limits.set_rates(settings.limit_rates());
-        // Settings are checked when they are made. A cluster founded with an even number of
-        // replicas has the odd one below.
+        // Settings were validated when they were set. A cluster created with an even number of
+        // replicas uses the next lower odd number.
         let odd =
             if replicas.is_multiple_of(2) { replicas.saturating_sub(1).max(1) } else { replicas };
         if let Ok(policy) = settings.policy(odd.min(7)) {
@@ -301,7 +303,7 @@ impl Leader {
         let names: Vec<&'static str> =
             self.schedulers.list().iter().map(|status| status.name).collect();
         for name in names {
-            // The name is its own.
+            // Cannot fail: the name comes from the schedulers' own list.
             let _ = self.schedulers.set_paused(name, paused.contains(name));
         }
         self.checkers.set_paused(|name| paused.contains(name));
@@ -319,14 +321,14 @@ impl Leader {
         self.journal.tell(News::new(severity, kind, text, at_ms).of(region));
     }
 
-    /// Orders for a store, at most `limit`; they count as sent.
+    /// Returns at most `limit` orders for a store and marks them as sent.
     pub fn orders_for(&mut self, store: StoreId, limit: usize, now: Instant) -> Vec<Order> {
         let now_ms = self.time_ms(now);
         self.operators.send(store, &self.tree, limit, now_ms)
     }
 
-    /// What is to be replicated now: plans, and stores that have left. Ask again soon; whatever
-    /// got lost is returned again.
+    /// Returns the commands to propose now: plans and completed store removals. Call it regularly;
+    /// a command that was lost is returned again.
     pub fn to_propose(&mut self, state: &ClusterState, now: Instant) -> Vec<Command> {
         if !Self::may_plan(state) {
             return Vec::new();
@@ -342,10 +344,10 @@ impl Leader {
         commands
     }
 
-    /// The routes that go into the log ahead of a plan. A replica's record ends once its region lists it,
-    /// so a next leader with the plan and an older route would know of that replica from neither. And
-    /// a region that is merged reports no more, while its last configuration is all that tells a replica
-    /// without data of its removal.
+    /// Returns the routes that must precede a plan in the log. A replica's record is dropped once
+    /// its region lists it, so a new leader with the plan but an older route would not know the
+    /// replica at all. Also, a merged region stops reporting, and its last configuration is the
+    /// only way for an uninitialized replica to learn of its removal.
     fn routes_of(&self, plan: &Plan, state: &ClusterState) -> Vec<Command> {
         let saved = |region| state.saved_regions().get(region).map(|info| info.region.epoch);
         let merges = plan.operators.iter().filter(|it| it.goal.merges_with().is_some());
@@ -361,18 +363,18 @@ impl Leader {
         batches.map(|batch| Command::SaveRegions(batch.to_vec())).collect()
     }
 
-    /// A proposal of the leader's own failed: it may be made again at once.
+    /// Records that one of the leader's proposals failed, so that it can be retried at once.
     pub fn not_proposed(&mut self) {
         self.journal.failed();
     }
 
-    /// Regions whose routes changed since they were last saved, at most `limit`; they count as
-    /// saved. Give them back with [`Leader::not_saved`] where that fails.
+    /// Returns at most `limit` regions whose routes changed, and marks them as saved. If saving
+    /// fails, pass them to [`Leader::not_saved`].
     pub fn to_save(&mut self, limit: usize) -> Vec<SavedRegion> {
         let (mut saved, mut key_bytes) = (Vec::new(), 0);
         while saved.len() < limit && key_bytes < SAVED_KEY_BYTES {
             let Some(id) = self.unsaved.pop_first() else { break };
-            // Of one that is gone as well: the next leader has to know its last configuration.
+            // Include removed regions: the next leader needs their last configuration.
             if let Some(info) = self.tree.get(id).or_else(|| self.tree.former(id)) {
                 key_bytes += info.region.range.start.len() + info.region.range.end.len();
                 saved.push(info.to_saved());
@@ -381,7 +383,7 @@ impl Leader {
         saved
     }
 
-    /// They were not saved after all.
+    /// Marks regions as unsaved again after a failed proposal.
     pub fn not_saved(&mut self, regions: &[SavedRegion]) {
         self.unsaved.extend(regions.iter().map(|saved| saved.region.id));
     }

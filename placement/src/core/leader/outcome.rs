@@ -1,4 +1,4 @@
-//! Whether a change of members has reached its goal.
+//! Decides whether a membership operator has succeeded or failed.
 
 use quorate_proto::{NodeId, Role};
 
@@ -7,10 +7,10 @@ use crate::core::lifecycle::{
 };
 use crate::core::operators::Goal;
 
-/// What became of a goal: nothing yet, done, or why it cannot be reached.
+/// `None` while the operator is running; otherwise success, or the reason for its failure.
 pub(super) type GoalOutcome = Option<Result<(), String>>;
 
-/// Judges a goal by the group as reported, its records, and what they want next.
+/// Evaluates an operator against the reported group, its records and their next step.
 pub(super) fn outcome(
     goal: &Goal,
     group: &Group,
@@ -23,7 +23,7 @@ pub(super) fn outcome(
     let change = match goal {
         Goal::Members(change) => change,
         Goal::LeaveJoint => return Some(Ok(())),
-        // Not pursued by lifecycles.
+        // These are not driven by lifecycles.
         Goal::TransferLeader { .. }
         | Goal::Split { .. }
         | Goal::MergeInto { .. }
@@ -31,7 +31,7 @@ pub(super) fn outcome(
     };
     let role = |node: &NodeId| group.on(*node).map(|member| member.role);
     let record = |node: &NodeId| records.iter().find(|record| record.node == *node);
-    let gone = |node: &NodeId| Err(format!("{} is not on its way any more", group.name(*node)));
+    let gone = |node: &NodeId| Err(format!("{} no longer has a change in progress", group.name(*node)));
     let done = |is: bool| is.then_some(Ok(()));
     match change {
         MemberChange::Add { to, .. } => arrived(role(to), record(to), next),
@@ -41,7 +41,7 @@ pub(super) fn outcome(
                 let (from, to) = (group.name(*from), group.name(*to));
                 Some(Err(format!("neither {from} nor {to} has a replica any more")))
             }
-            // It votes: the rest is forward only.
+            // The new replica votes, so the move can only go forward.
             (Some(_), Some(Role::Voter)) => None,
             (Some(_) | None, _) => record(to).map_or(Some(gone(to)), stuck),
         },
@@ -70,13 +70,13 @@ fn is_over(record: &MemberRecord) -> bool {
     record.state == MemberState::Removed
 }
 
-/// A new replica has arrived once it is settled: a voter, a learner for good, or one that waits
-/// for a partner or for its time.
+/// An addition is complete once the new replica is settled: a voter, a permanent learner, or a
+/// learner that waits for a partner or for its promotion delay.
 fn arrived(role: Option<Role>, record: Option<&MemberRecord>, next: &ConfStep) -> GoalOutcome {
     let Some(record) = record else {
         return match role {
             Some(_) => Some(Ok(())),
-            None => Some(Err("it is not on its way any more".to_owned())),
+            None => Some(Err("the replica is no longer being added".to_owned())),
         };
     };
     match record.state {
@@ -103,7 +103,7 @@ fn arrived(role: Option<Role>, record: Option<&MemberRecord>, next: &ConfStep) -
     }
 }
 
-/// A member that will not be promoted any more.
+/// Returns a failure if the member will no longer be promoted.
 fn stuck(record: &MemberRecord) -> GoalOutcome {
     match record.state {
         MemberState::StandbyLearner | MemberState::Zombie | MemberState::Removed => {

@@ -1,12 +1,12 @@
-//! The placement group itself: its members come, are promoted, are replaced and go by the same
-//! lifecycle as the replicas of a region.
+//! Membership changes of the placement group. Its members are added, promoted, replaced and removed
+//! by the same lifecycle as the replicas of a region.
 //!
-//! What a region's store reports, this leader knows itself: it leads the Raft group. So there is
-//! no operator in between; a step is handed to the shell as soon as the records that call for it
-//! are replicated, and derived again until it shows in the replicated list.
+//! This process leads the Raft group, so it needs no reports and no operator. A step goes to the
+//! shell as soon as the records that require it are replicated, and is derived again until the
+//! replicated member list reflects it.
 //!
-//! How many voters are wanted follows from who joined: the smallest odd number that holds all
-//! members that shall vote, at most [`MAX_VOTERS`]. So a lone newcomer waits for a partner.
+//! The target number of voters follows from the members that joined: the smallest odd number that
+//! includes all intended voters, at most [`MAX_VOTERS`]. A single new member waits for a partner.
 
 use quorate_consensus::time::Instant;
 use quorate_proto::{NodeId, PeerId, RegionId, Role};
@@ -24,44 +24,44 @@ use crate::core::lifecycle::{
 use crate::core::operators::Refused;
 use crate::core::state::ClusterState;
 
-/// The placement group among the groups that have lifecycles.
+/// The id under which the placement group's lifecycle records are stored.
 pub const OWN: RegionId = RegionId(0);
-/// Most voters of the placement group: more would only slow it down.
+/// Maximum number of voters in the placement group; more would only slow it down.
 pub const MAX_VOTERS: usize = 5;
 
 /// The next step of the placement group.
 #[derive(Clone, Debug, PartialEq)]
 pub enum OwnStep {
-    /// Raft's configuration and the replicated list, in one entry.
+    /// Changes the Raft configuration and the replicated member list in one log entry.
     Change {
-        /// All members afterwards.
+        /// All members after the change.
         members: Vec<(NodeId, Role)>,
-        /// What goes with the entry.
+        /// The command that the entry carries.
         command: Command,
-        /// What it does, in words.
+        /// A readable description of the change.
         what: String,
     },
-    /// Leadership goes there first.
+    /// Transfers leadership before the change can proceed.
     Transfer {
-        /// To this member.
+        /// The new leader.
         to: NodeId,
-        /// Why, in words.
+        /// The reason for the transfer.
         why: String,
     },
 }
 
 impl Leader {
-    /// The placement group as its lifecycles see it.
+    /// Builds the lifecycle's view of the placement group.
     pub fn own_group(&self, state: &ClusterState, standing: &PeerStanding) -> Group {
         group(state, standing, self.members.of(OWN), &state.settings().limits())
     }
 
-    /// What the placement group waits for, in words; empty for nothing.
+    /// Describes what the placement group's membership change is waiting for; empty if nothing.
     pub fn own_waits(&self) -> &str {
         &self.own_waits
     }
 
-    /// Looks at the placement group. Returns the next step once what calls for it is replicated.
+    /// Advances the placement group. Returns the next step once its records are replicated.
     pub fn advance_own(
         &mut self,
         state: &ClusterState,
@@ -92,7 +92,7 @@ impl Leader {
         self.tell_lifecycle(stepped.news);
         self.members.put(OWN, stepped.records);
         if !self.members.is_durable(OWN, state) {
-            "what is planned is being replicated".clone_into(&mut self.own_waits);
+            "the plan is being replicated".clone_into(&mut self.own_waits);
             return None;
         }
         self.own_waits.clear();
@@ -113,7 +113,7 @@ impl Leader {
         }
     }
 
-    /// Tells of members that fall silent, and of those that are heard again.
+    /// Records events for members that stop responding or recover.
     fn watch_members(&mut self, state: &ClusterState, standing: &PeerStanding, now_ms: u64) {
         let seen = self.own_group(state, standing);
         for member in &seen.members {
@@ -124,15 +124,15 @@ impl Leader {
         self.watch.keep_members(|member| seen.on(member).is_some());
     }
 
-    /// A step was not taken.
+    /// Records that a step was refused.
     pub fn own_refused(&mut self, what: &str, why: &str, now: Instant) {
         let now_ms = self.time_ms(now);
         self.history.note(OWN, "members", format!("{what}; refused: {why}"), now_ms);
         why.clone_into(&mut self.own_waits);
     }
 
-    /// A voter that is silent for so long that a store would be given up is replaced, if somebody
-    /// is there to take its place.
+    /// Replaces a voter that has been unreachable for `store.down_ms`, if a caught-up learner is
+    /// available.
     fn replace_lost(
         &self,
         state: &ClusterState,
@@ -163,14 +163,14 @@ impl Leader {
         };
         let to = records.iter().find(stands_by)?.node;
         let change = MemberChange::Move { from: lost.node, to };
-        // What stands in the way may go.
+        // Ignore a refusal: its cause may be temporary.
         lifecycle::begin(group, records, &change, false, 0, limits, now_ms).ok()
     }
 
-    /// Whether that address may be a member's that joins, or moves: one who has it may be dead.
+    /// Checks that a joining or moving member may use its address. A dead member's address is free.
     ///
     /// # Errors
-    /// A member that is alive has it, or the one that moves still runs where it was.
+    /// If a live member has the address, or the moving member is still running at its old one.
     pub fn may_use_member_address(
         &self,
         state: &ClusterState,
@@ -198,12 +198,12 @@ impl Leader {
         Ok(())
     }
 
-    /// A process that waits asks again: a join that was rolled back is tried anew.
+    /// Handles a repeated join request: retries a join that was rolled back.
     pub fn ask_again(&mut self, state: &ClusterState, id: NodeId, now: Instant) {
         let Some(candidate) = state.waiting().find(|candidate| candidate.id == id) else { return };
         let (now_ms, limits) = (self.time_ms(now), state.settings().limits());
         let mut records = self.members.of(OWN).to_vec();
-        // One that a person has cancelled is held until a person releases it.
+        // A join that a user cancelled stays held until a user releases it.
         let gave_up = records.iter().any(|record| {
             record.node == id && record.state == MemberState::Removed && !record.held
         });
@@ -214,10 +214,10 @@ impl Leader {
         }
     }
 
-    /// Something is wanted of one member.
+    /// Applies an administrative action to a member of the placement group.
     ///
     /// # Errors
-    /// The rule that stands in the way; nothing changes.
+    /// If a rule forbids the action. Nothing changes in that case.
     pub fn change_own(
         &mut self,
         state: &ClusterState,
@@ -251,7 +251,7 @@ impl Leader {
         if let Ok(partners) = lifecycle::partners(&seen, &records, &change, force, &limits, now_ms)
             && !partners.is_empty()
         {
-            what = format!("{what}, and {} with it: voters go in pairs", seen.names(partners));
+            what = format!("{what}, and {} with it: voters change in pairs", seen.names(partners));
         }
         match lifecycle::begin(&seen, &records, &change, force, id, &limits, now_ms) {
             Ok(records) => {
@@ -269,11 +269,11 @@ impl Leader {
         }
     }
 
-    /// The members that would go, or stop to vote, along with those that the change names. Nothing
-    /// changes.
+    /// Returns the members that would be removed or demoted along with those that `change` names.
+    /// Changes nothing.
     ///
     /// # Errors
-    /// The rule that stands in the way.
+    /// If a rule forbids the change.
     pub fn own_partners(
         &self,
         state: &ClusterState,
@@ -287,7 +287,7 @@ impl Leader {
         Ok(lifecycle::partners(&seen, records, change, force, &limits, now_ms)?)
     }
 
-    /// What a member is on its way to is given up, with all that goes with it.
+    /// Cancels a member's pending change, including that of its partners.
     fn cancel_own(
         &mut self,
         group: &Group,
@@ -302,7 +302,7 @@ impl Leader {
         let record = records.iter_mut().find(|record| record.node == node);
         let Some(record) = record.filter(|record| record.state != MemberState::Removed) else {
             let name = group.name(node);
-            return Err(CannotBe::NotA(name, "member on its way", group.title()).into());
+            return Err(CannotBe::NotA(name, "member with a pending change", group.title()).into());
         };
         if record.operator == 0 {
             record.operator = fresh;
@@ -322,13 +322,13 @@ impl Leader {
     }
 }
 
-/// Only a joint change alters how many vote in the end, and it leaves an odd number.
+/// Asserts that only a joint change alters the number of voters, and that the result is odd.
 fn check_voters(before: &Group, change: &ConfChange, after: &[(NodeId, Role)]) {
     let voters =
         after.iter().filter(|(_, role)| matches!(role, Role::Voter | Role::IncomingVoter)).count();
     match change {
         ConfChange::EnterJoint { .. } => {
-            assert!(voters % 2 == 1, "placement gets even voters: {after:?}");
+            assert!(voters % 2 == 1, "placement would have an even voter count: {after:?}");
         }
         ConfChange::AddLearner { .. }
         | ConfChange::LeaveJoint
@@ -340,7 +340,7 @@ fn check_voters(before: &Group, change: &ConfChange, after: &[(NodeId, Role)]) {
 
 fn joining(candidate: &Candidate, limits: &LifecycleLimits, now_ms: u64) -> MemberRecord {
     let aim = Aim::Vote { replacing: None };
-    // A member's peer has its id.
+    // A member's peer id equals its node id.
     let peer = PeerId(candidate.id.0);
     MemberRecord { peer, ..MemberRecord::joining(candidate.id, aim, limits, now_ms) }
 }

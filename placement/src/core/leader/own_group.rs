@@ -1,4 +1,4 @@
-//! The placement group as a group of the lifecycle, and its changes as lists of members.
+//! Converts the placement group to a lifecycle group, and its changes to member lists.
 
 use quorate_consensus::multi_raft::MAX_BEHIND;
 use quorate_consensus::view::unapplied;
@@ -12,7 +12,7 @@ use crate::core::lifecycle::{
 };
 use crate::core::state::ClusterState;
 
-/// The group from the replicated list and from what its leader knows of the others.
+/// Builds the group from the replicated member list and the leader's Raft progress.
 pub(super) fn group(
     state: &ClusterState,
     standing: &PeerStanding,
@@ -40,7 +40,7 @@ pub(super) fn group(
             },
             applied: other.and_then(|other| other.applied),
             snapshot: other.and_then(|other| other.snapshot),
-            // One that waits for its turn behind the others of the same group waits briefly.
+            // A snapshot queues only behind others of the same group, so the wait is short.
             queue: 0,
             silent_ms,
             alive,
@@ -53,7 +53,7 @@ pub(super) fn group(
     let members: Vec<lifecycle::MemberStatus> = members.collect();
     Group {
         id: OWN,
-        // Counted from 1: 0 stands for never seen.
+        // Starts at 1, because 0 means never seen.
         conf_ver: state.counters().members_version + 1,
         leader: Some(PeerId(standing.me.0)),
         last_index: standing.last,
@@ -63,7 +63,7 @@ pub(super) fn group(
     }
 }
 
-/// Wanted voters: see the module.
+/// Returns the smallest odd number that includes all intended voters, at most `MAX_VOTERS`.
 fn target(members: &[lifecycle::MemberStatus], records: &[MemberRecord]) -> usize {
     let aim = |node: NodeId| {
         let record = records.iter().find(|record| record.node == node);
@@ -85,7 +85,7 @@ fn target(members: &[lifecycle::MemberStatus], records: &[MemberRecord]) -> usiz
     if wanted.is_multiple_of(2) { wanted + 1 } else { wanted }
 }
 
-/// The members once the change is applied.
+/// Returns the members after `change` is applied.
 pub(super) fn members_after(state: &ClusterState, change: &ConfChange) -> Vec<(NodeId, Role)> {
     let is = |peers: &[PeerId], member: &PlacementMember| peers.contains(&PeerId(member.id.0));
     let mut after: Vec<(NodeId, Role)> = Vec::new();
@@ -116,7 +116,7 @@ pub(super) fn members_after(state: &ClusterState, change: &ConfChange) -> Vec<(N
     after
 }
 
-/// What a change does, in words.
+/// Describes a configuration change.
 pub(super) fn words(group: &Group, change: &ConfChange) -> String {
     let names = |peers: &[PeerId]| group.names(peers.iter().map(|peer| NodeId(peer.0)));
     match change {

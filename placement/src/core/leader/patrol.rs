@@ -1,4 +1,4 @@
-//! Plans: schedulers see the whole cluster, checkers one region after another.
+//! One scheduling round: checkers patrol regions one by one, then schedulers see the whole cluster.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +14,7 @@ use crate::core::state::{ClusterState, StoreInfo, StoreLife};
 use crate::core::tree::RegionStatus;
 use crate::core::view::{ClusterView, Sources};
 
-/// Regions that the checkers look at in one plan; all of ten thousand within two seconds.
+/// Regions checked per round. This covers ten thousand regions within two seconds.
 const PATROL: usize = 2_000;
 
 impl Leader {
@@ -35,7 +35,7 @@ impl Leader {
         }
     }
 
-    /// The view that is planned from.
+    /// Builds the cluster view that checkers and schedulers plan from.
     pub fn view(&self, state: &ClusterState, now: Instant) -> ClusterView {
         let sources = Sources {
             tree: &self.tree,
@@ -52,8 +52,8 @@ impl Leader {
         ClusterView { failed, may_move: Self::may_plan(state), ..view }
     }
 
-    /// Begins what a checker or a scheduler wants, and remembers why, or why not. True where it
-    /// has begun.
+    /// Starts the operator that a checker or scheduler proposed, and records the decision. Returns
+    /// whether it started.
     fn take(&mut self, state: &ClusterState, draft: Draft, now: Instant) -> bool {
         let (region, by, goal) = (draft.region, draft.by, draft.goal.clone());
         let what = format!("{goal}: {}", draft.reason);
@@ -64,7 +64,7 @@ impl Leader {
                 true
             }
             Err(refused) => {
-                self.history.note(region, by, format!("{what}; not begun: {refused}"), now_ms);
+                self.history.note(region, by, format!("{what}; not started: {refused}"), now_ms);
                 false
             }
         }
@@ -95,7 +95,7 @@ impl Leader {
             if busy && !self.may_make_way(&info, &lost) {
                 continue;
             }
-            // A repair that overtakes an operator is planned with the records that this leaves.
+            // Plan a preempting repair with the records as they would be after the preemption.
             let overtaken = self.operators.of(region);
             let records =
                 overtaken.map(|it| self.records_after(&info, it, &End::Overtaken, now_ms));
@@ -122,7 +122,7 @@ impl Leader {
             }
             match verdict {
                 CheckResult::Fine => {}
-                // Then what is under way may as well go on.
+                // No repair is possible, so let the running operator continue.
                 CheckResult::Stuck(_) if busy => {}
                 CheckResult::Stuck(why) => {
                     self.checkers.did(checker, format!("{region}: {why}"), false);
@@ -130,7 +130,7 @@ impl Leader {
                 }
                 CheckResult::Repair(draft) => {
                     if busy {
-                        let why = "a voter on a lost store goes first".to_owned();
+                        let why = "replacing a voter on a lost store has priority".to_owned();
                         self.history.note(region, draft.by, why, now_ms);
                         self.give_up(region, End::Overtaken, now_ms);
                     }
@@ -151,14 +151,15 @@ impl Leader {
         }
     }
 
-    /// Returns whether the repair of a lost voter overtakes the region's operator. A move that only
-    /// improves the region is given up; an addition or a promotion continues after the repair. A
-    /// requested move, another repair and a change that has reached its joint step are not overtaken.
+    /// Returns whether the repair of a lost voter preempts the region's operator. A move that only
+    /// improves the region is aborted; an addition or a promotion continues after the repair. A
+    /// requested move, another repair and a change that has reached its joint step are never
+    /// preempted.
     fn may_make_way(&self, info: &RegionStatus, lost: &BTreeSet<StoreId>) -> bool {
         let region = info.region.id;
         let Some(operator) = self.operators.of(region) else { return false };
         let is_lost = |store: StoreId| lost.contains(&store);
-        // Of two lost voters, the second would overtake the repair of the first at every patrol.
+        // With two lost voters, the second would preempt the first's repair at every patrol.
         let from = operator.goal.moves_replica().0;
         let makes_better = operator.by != "request" && from.is_some_and(|from| !is_lost(from));
         let grows = matches!(
@@ -177,7 +178,7 @@ impl Leader {
             && voters.any(|peer| is_lost(peer.store) && !leaves(peer.store))
     }
 
-    /// Leaving stores that lead a region which evict-leader will move.
+    /// Returns the leaving stores that lead a region whose leader evict-leader will move.
     fn still_leading(&self, view: &ClusterView, leaving: &BTreeSet<StoreId>) -> BTreeSet<StoreId> {
         let evicts = |status: &SchedulerStatus| status.name == evict_leader::NAME && !status.paused;
         if leaving.is_empty() || !self.schedulers.list().iter().any(evicts) {

@@ -1,4 +1,4 @@
-//! What stores report, taken in.
+//! Processes store reports.
 
 use std::collections::BTreeSet;
 
@@ -12,25 +12,26 @@ use crate::core::operators::End;
 use crate::core::report::{OrderRefusal, ReceivedReport};
 use crate::core::state::{ClusterState, StoreInfo, StoreLife};
 
-/// What a report led to.
+/// The effects of processing a store's report.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Reported {
-    /// True where a route changed.
+    /// Whether any route changed.
     pub routes: bool,
-    /// Regions that were not believed.
+    /// Number of regions that were rejected as stale.
     pub stale: usize,
-    /// True where the store is to be activated through the log.
+    /// Whether the store must now be activated through the log.
     pub activate: bool,
 }
 
 impl Leader {
-    /// The newest form that holds and that every store knows: what stores are told, so that none gives
-    /// another one what it would not take. `None` while one that may have replicas has yet to report to
-    /// this leader and may run an older program: what the others were told before holds on.
+    /// Returns the newest active cluster version that every store supports. Stores are sent this
+    /// version, so that none sends another a format that it would reject. Returns `None` while a
+    /// store that may have replicas has not reported to this leader and may run an older binary;
+    /// stores then keep the version that they last received.
     pub fn common_version(&self, state: &ClusterState, now: Instant) -> Option<u32> {
         let mut version = state.cluster().map_or(0, |cluster| cluster.version);
-        // An older program is refused at its next join then. So nobody waits for a store that is down:
-        // one that is new would know no version meanwhile.
+        // From this version on, an older binary is refused when it joins. So do not wait for a
+        // store that is down: a new store would have no version in the meantime.
         let bars_older = version >= OPERATIONS_SINCE;
         for store in state.stores().values().filter(|store| !self.stores.is_lost(store, now)) {
             match self.stores.last(store.id) {
@@ -42,7 +43,7 @@ impl Leader {
         Some(version)
     }
 
-    /// Takes in a store's report.
+    /// Processes a store's report.
     pub fn report(&mut self, store: &StoreInfo, report: ReceivedReport, now: Instant) -> Reported {
         let now_ms = self.time_ms(now);
         self.loads.report(&report, now);
@@ -121,7 +122,7 @@ impl Leader {
         }
     }
 
-    /// Takes in what a process says of its machine. Returns the number of the last news since.
+    /// Records a process's host conditions. Returns the number of the last event afterwards.
     pub fn report_conditions(
         &mut self,
         process: &str,
@@ -133,12 +134,12 @@ impl Leader {
         self.journal.last()
     }
 
-    /// See [`StoreContacts::listens`](crate::core::stores::StoreContacts::listens).
+    /// Calls [`StoreContacts::listens`](crate::core::stores::StoreContacts::listens).
     pub fn listens(&mut self, now: Instant) {
         self.stores.listens(now);
     }
 
-    /// A store's stream ended.
+    /// Records that a store's report stream has ended.
     pub fn disconnected(&mut self, store: StoreId) {
         self.stores.disconnected(store);
         self.responsiveness.disconnected(store);

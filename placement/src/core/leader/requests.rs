@@ -1,4 +1,4 @@
-//! What people ask for: checked first, refused with the rule that stands in the way.
+//! Administrative requests. Each is validated first; a refusal names the rule that it violates.
 
 use quorate_consensus::time::Instant;
 use quorate_proto::{NodeId, RegionId, Role, StoreId};
@@ -12,11 +12,11 @@ use crate::core::schedule::scatter;
 use crate::core::state::ClusterState;
 use crate::core::stores::StoreState;
 
-/// Why leadership of a region cannot be moved.
+/// The reason why a leader transfer is refused.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[allow(missing_docs, reason = "each says what it is in its own words")]
+#[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum TransferRefusal {
-    #[error("{0} is not known; `quorate region list` shows those that are")]
+    #[error("{0} is not known; `quorate region list` shows the known regions")]
     UnknownRegion(RegionId),
     #[error("{0} has no known leader now; try again in a few seconds")]
     NoLeader(RegionId),
@@ -26,30 +26,30 @@ pub enum TransferRefusal {
     Operator(#[from] Refused),
 }
 
-/// What a person wants of a member.
+/// An administrative action on a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MemberAction {
-    /// Another place among the others.
+    /// Changes the member's role or location.
     Change(MemberChange),
-    /// It is left as it is.
+    /// Pauses the member's lifecycle.
     Hold,
-    /// It goes on.
+    /// Resumes the member's lifecycle.
     Release,
-    /// What it is on its way to is given up.
+    /// Cancels the member's pending change.
     Cancel,
 }
 
 impl Leader {
-    /// Tells of an administrative act. Returns the number of that event in this term.
+    /// Records an audit event. Returns its number in this term.
     pub fn audit(&mut self, text: String, now: Instant) -> u64 {
         self.tell(Severity::Info, "audit", text, RegionId(0), self.time_ms(now));
         self.journal.last()
     }
 
-    /// Begins a split on request.
+    /// Starts a split on request.
     ///
     /// # Errors
-    /// The region is busy, or too much is under way.
+    /// If the region is busy or too many operators are running.
     pub fn split(&mut self, draft: Draft, now: Instant) -> Result<u64, Refused> {
         let now_ms = self.time_ms(now);
         let (region, goal) = (draft.region, draft.goal.clone());
@@ -66,11 +66,11 @@ impl Leader {
         self.tree.get(region).is_some() && self.schedulers.scatter.request(region, group, now)
     }
 
-    /// Begins a transfer of leadership on request; `None` where it is there already. A transfer
-    /// that balancing began makes way.
+    /// Starts a leader transfer on request, preempting any running transfer of the region. Returns
+    /// `None` if the store already leads it.
     ///
     /// # Errors
-    /// The rule that stands in the way.
+    /// If the region or its leader is unknown, `to` cannot lead, or the operator cannot start.
     pub fn transfer(
         &mut self,
         region: RegionId,
@@ -102,11 +102,11 @@ impl Leader {
         Ok(Some(self.operators.begin(draft, now_ms)?))
     }
 
-    /// Begins an operator. A change of members is checked against the rules of lifecycles first,
-    /// and leaves its records; `force` overrides what a person may override.
+    /// Starts an operator. A membership change is first validated against the lifecycle rules, and
+    /// creates lifecycle records. `force` skips the checks that a user may override.
     ///
     /// # Errors
-    /// The rule that stands in the way; nothing changes.
+    /// If a rule forbids the operator. Nothing changes in that case.
     pub fn begin(
         &mut self,
         state: &ClusterState,
@@ -132,7 +132,7 @@ impl Leader {
         }
         let (limits, records) = (state.settings().limits(), self.members.of(region));
         let records = |id| lifecycle::begin(&group, records, change, force, id, &limits, now_ms);
-        // The id is not known before the operator has begun, and it begins only where this holds.
+        // Validate with a dummy id: the real id exists only once the operator has started.
         records(0)?;
         let id = self.operators.begin(draft, now_ms)?;
         let records = records(id)?;
@@ -142,10 +142,10 @@ impl Leader {
         Ok(id)
     }
 
-    /// A change of a region's replicas on request.
+    /// Starts a change of a region's replicas on request.
     ///
     /// # Errors
-    /// The rule that stands in the way.
+    /// If a rule forbids the change.
     pub fn change_replica(
         &mut self,
         state: &ClusterState,
@@ -169,7 +169,7 @@ impl Leader {
         let reason = match along.is_empty() {
             true => "on request".to_owned(),
             false => {
-                format!("on request, and {} with it: voters go in pairs", along.join(", "))
+                format!("on request, and {} with it: voters change in pairs", along.join(", "))
             }
         };
         let what = format!("{goal}: {reason}");
@@ -183,11 +183,11 @@ impl Leader {
         begun
     }
 
-    /// Those whose voters go together with the ones that the change names, because an odd number has
-    /// to stay. Nothing begins.
+    /// Returns the voters that would leave along with those that `change` names, to keep the number
+    /// of voters odd. Starts nothing.
     ///
     /// # Errors
-    /// The rule that stands in the way of the change.
+    /// If a rule forbids the change.
     pub fn partners(
         &self,
         state: &ClusterState,
@@ -203,10 +203,10 @@ impl Leader {
         Ok(lifecycle::partners(&group, records, change, force, &limits, now_ms)?)
     }
 
-    /// Something is wanted of one replica; the operator that it led to, 0 for none.
+    /// Applies an administrative action to one replica. Returns the operator id, or 0 for none.
     ///
     /// # Errors
-    /// The rule that stands in the way.
+    /// If a rule forbids the action.
     pub fn change_member(
         &mut self,
         state: &ClusterState,
@@ -232,7 +232,7 @@ impl Leader {
     ) -> Result<u64, Refused> {
         let operator = self.operators.of(region).ok_or(Refused::Idle(region))?;
         let (id, node) = (operator.id, NodeId::from(store));
-        // A voter goes with a partner, which the goal does not name.
+        // A voter leaves with a partner, which the operator does not name.
         let records = self.members.of(region).iter();
         let mut its = records.filter(|record| record.operator == id);
         if !operator.goal.concerns(store) && !its.any(|record| record.node == node) {
@@ -255,7 +255,7 @@ impl Leader {
         let record = records.iter_mut().find(|record| record.node == node);
         let Some(record) = record else {
             let name = lifecycle::name(region, node);
-            return Err(CannotBe::NotA(name, "member on its way", lifecycle::title(region)).into());
+            return Err(CannotBe::NotA(name, "member with a pending change", lifecycle::title(region)).into());
         };
         record.held = held;
         self.members.put(region, records);
@@ -269,10 +269,10 @@ impl Leader {
         Ok(())
     }
 
-    /// Gives an operator up: what it began goes back to what it was.
+    /// Cancels an operator and rolls back the changes that it started.
     ///
     /// # Errors
-    /// It is not under way, or goes only forward now.
+    /// If the operator is not running or can no longer be rolled back.
     pub fn cancel(&mut self, id: u64, now: Instant) -> Result<(), Refused> {
         let now_ms = self.time_ms(now);
         let operator: Operator =
@@ -294,7 +294,7 @@ impl Leader {
                 }
             }
             Goal::RollBackMerge { .. } => {
-                return Err(Refused::Forward(id, "a region that is stopped has to go on"));
+                return Err(Refused::Forward(id, "a frozen region must be resumed"));
             }
             Goal::MergeInto { .. } => {
                 self.give_up_merge(region, End::Cancelled, now_ms);

@@ -1,4 +1,4 @@
-//! What the leader of the placement group knows of the other members, as Raft does.
+//! The Raft replication progress of the placement group, as its leader sees it.
 
 use quorate_consensus::time::Instant;
 use quorate_consensus::view::{GroupView, PeerProgress};
@@ -6,37 +6,37 @@ use quorate_proto::{LogIndex, NodeId, PeerId};
 
 use crate::core::responsiveness::UNREACHABLE_AFTER;
 
-/// What this leader knows of the other members, as Raft does.
+/// The leader's log position and the replication progress of the other members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerStanding {
     /// This leader.
     pub me: NodeId,
-    /// Last entry of its log.
+    /// The last index in the leader's log.
     pub last: LogIndex,
-    /// Up to where it is committed.
+    /// The leader's commit index.
     pub committed: LogIndex,
-    /// Of the others; those who are missing are up to date.
+    /// The progress of the other members. A member that is not listed is up to date.
     pub others: Vec<Other>,
 }
 
-/// How far another member is.
+/// The replication progress of one member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Other {
-    /// Which one.
+    /// The member.
     pub member: NodeId,
-    /// Last entry known to be durable there.
+    /// The last index known to be durable on the member.
     pub matched: LogIndex,
-    /// Last entry applied there, as it said last; `None` where it does not say (an older version).
+    /// The member's last reported applied index; `None` if it runs a version that reports none.
     pub applied: Option<LogIndex>,
-    /// Of a snapshot on its way there, in bytes: sent, and all of it.
+    /// The bytes sent and the total bytes of a snapshot in flight to the member.
     pub snapshot: Option<(u64, u64)>,
-    /// Since it was last heard of.
+    /// Time since the member last responded.
     pub silent_ms: u64,
 }
 
 impl PeerStanding {
-    /// From what the leader's own peer publishes. `sent` says of a snapshot on its way to a peer how
-    /// many bytes were sent, and of how many; `None` where that is not known.
+    /// Builds the progress from the leader's Raft group view. `sent` returns the bytes sent and the
+    /// total bytes of a snapshot in flight to a peer, if known.
     pub fn of(
         me: NodeId,
         view: &GroupView,

@@ -1,4 +1,4 @@
-//! Stores that join, and stores that are to leave.
+//! Validates requests to add, remove and replace stores.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -20,15 +20,15 @@ use crate::core::stores::StoreState;
 use crate::core::tree::RegionStatus;
 use crate::core::view::ClusterView;
 
-/// A store that was let go counts as leaving for so long, whatever the log says: what it was let go
-/// for may not be replicated yet.
+/// A store counts as leaving for this long after its removal is approved, regardless of the
+/// replicated state, because the command may not be applied yet.
 const LET_GO: Duration = Duration::from_secs(10);
 
-/// Why a store cannot be taken out, or back in.
+/// The reason why removing a store, or cancelling its removal, is refused.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[allow(missing_docs, reason = "each says what it is in its own words")]
+#[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum RemoveRefusal {
-    #[error("{0} is not known to this cluster; `quorate store list` shows those that are")]
+    #[error("{0} is not known to this cluster; `quorate store list` shows the known stores")]
     Unknown(StoreId),
     #[error("{0} has left already")]
     Left(StoreId),
@@ -45,22 +45,22 @@ pub enum RemoveRefusal {
     )]
     NoPlace { store: StoreId, region: RegionId, rules: String, why: String },
     #[error(
-        "{store} cannot leave: the voter of {region} on {other}, which is leaving or down, would have \
-         no other place to go; add a store first"
+        "{store} cannot leave: the voter of {region} on {other}, which is leaving or down, would \
+         have no other place to go; add a store first"
     )]
     Needed { store: StoreId, other: StoreId, region: RegionId },
     #[error(
         "{store} cannot leave: {region} has no live majority, so its replicas cannot be changed. Start \
-         the stores that are away; if they are lost for good, see `quorate recover plan`"
+         the stores that are down; if they are permanently lost, see `quorate recover plan`"
     )]
     NoMajority { store: StoreId, region: RegionId },
-    #[error("{0} is alive: stop it first, or remove it without `dead` so that it serves meanwhile")]
+    #[error("{0} is alive: stop it first, or remove it without `dead` so it serves while draining")]
     Alive(StoreId),
-    #[error("{0} is not up, or is the one that goes: name a store that is up")]
+    #[error("{0} is not up, or is the store being replaced: name a store that is up")]
     NotUp(StoreId),
     #[error(
-        "a store is named for the replicas of another one from cluster_version {NOTES_SINCE} on: run \
-         the newer program on all members of placement and on all stores, then `quorate settings set \
+        "choosing a replacement store requires cluster_version {NOTES_SINCE}: upgrade \
+         all placement members and all stores, then run `quorate settings set \
          cluster_version={NOTES_SINCE}`; until then `quorate store remove --dead` leaves the choice \
          to placement"
     )]
@@ -69,23 +69,23 @@ pub enum RemoveRefusal {
     Operator(#[from] Refused),
 }
 
-/// What becomes of a store that is replaced.
+/// The result of approving a store replacement.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Replacement {
-    /// To be replicated.
+    /// The command to replicate.
     pub command: Command,
-    /// Replicas that have to go.
+    /// Number of replicas that must move.
     pub replicas: u64,
-    /// Regions whose voter does not go to the store that was named, and why not.
+    /// Regions whose voter cannot move to the replacement store, with the reason.
     pub elsewhere: Vec<(RegionId, Filtered)>,
 }
 
 impl Leader {
-    /// Whether a store may have the address it asks for.
+    /// Checks that a joining store may use its address.
     ///
     /// # Errors
-    /// A living store has it, or the joining store itself lives elsewhere: its folder was copied,
-    /// and two processes would vote as one.
+    /// If a live store has the address, or the joining store is itself alive at another address.
+    /// The latter means that its data directory was copied, and two processes would vote as one.
     pub fn may_use_address(
         &self,
         state: &ClusterState,
@@ -115,11 +115,11 @@ impl Leader {
         }
     }
 
-    /// Takes a store out of the cluster, or back in before it has left: the command to replicate,
-    /// and how many replicas have to go elsewhere. One that is let go counts as leaving from then on.
+    /// Approves or cancels the removal of a store. Returns the command to replicate and the number
+    /// of replicas that must move. The store counts as leaving as soon as its removal is approved.
     ///
     /// # Errors
-    /// The rule that stands in the way: it could never end, or it is not dead.
+    /// If the removal could never finish, or `dead` is set but the store is alive.
     pub fn remove_store(
         &mut self,
         state: &ClusterState,
@@ -146,7 +146,7 @@ impl Leader {
             }
             (StoreLife::Joining | StoreLife::Active | StoreLife::Leaving { .. }, false) => {}
         }
-        // Who is asked to leave once more still goes to whom was named.
+        // A repeated removal request keeps the replacement store that was named earlier.
         let to = match store.life {
             StoreLife::Leaving { to, .. } => to,
             StoreLife::Joining | StoreLife::Active | StoreLife::Left => None,
@@ -172,8 +172,8 @@ impl Leader {
         }
         let view = self.view(state, now);
         self.find_places(&view, id, &others)?;
-        // What has to go elsewhere already needs a place as well, and may have none but this store;
-        // one that is dead is no place.
+        // Replicas on other leaving or down stores need a target too, and this store may be their
+        // only one. A dead store is no target, so the check does not apply to it.
         if !dead {
             let with_it: BTreeSet<StoreId> = others.iter().copied().chain([id]).collect();
             for other in going {
@@ -193,7 +193,7 @@ impl Leader {
     }
 
     /// Refuses a removal that waits for a region without a live majority. A store that is declared
-    /// dead can never return, so that case does not wait until the others are suspected.
+    /// dead can never return, so that case does not wait until the others are suspect.
     fn check_majorities(
         &self,
         state: &ClusterState,
@@ -212,7 +212,7 @@ impl Leader {
         }
     }
 
-    /// Whether all voters on a store could ever go to `others`.
+    /// Checks that all voters on `from` could eventually move to `others`.
     fn find_places(
         &self,
         view: &ClusterView,
@@ -220,7 +220,7 @@ impl Leader {
         others: &BTreeSet<StoreId>,
     ) -> Result<(), RemoveRefusal> {
         for info in self.tree.iter() {
-            // As it will be once a joint change under way is completed.
+            // Use the roles as they will be after any joint change completes.
             let shall_vote = |peer: &Peer| match peer.role {
                 Role::Voter | Role::IncomingVoter => true,
                 Role::Learner | Role::DemotingVoter => false,
@@ -241,11 +241,11 @@ impl Leader {
         Ok(())
     }
 
-    /// Replaces a store that is dead: as [`Leader::remove_store`], and its voters go to `with`. Says for
-    /// which regions they do not, as far as can be told now, and why.
+    /// Replaces a dead store: like [`Leader::remove_store`], but moves its voters to `with`. Also
+    /// reports the regions for which that is currently expected to fail, and why.
     ///
     /// # Errors
-    /// The rule that stands in the way: it could never end, it is not dead, or the other is not up.
+    /// If the removal could never finish, the store is alive, or `with` is not up.
     pub fn replace_store(
         &mut self,
         state: &ClusterState,
@@ -272,7 +272,7 @@ impl Leader {
             }
             match replacement::why_not(&view, info, id, with) {
                 Some(why) => elsewhere.push((info.region.id, why)),
-                // The next one finds as much less room there.
+                // This replica reduces the space available for the next one.
                 None => {
                     if let Some(there) = view.stores.get_mut(&with) {
                         let left = there.stats.available_bytes.saturating_sub(info.stats.bytes);
@@ -284,8 +284,8 @@ impl Leader {
         Ok(Replacement { command, replicas, elsewhere })
     }
 
-    /// Whether the voter on a store could ever go to one of `others`, once what is under way is
-    /// done. What passes by itself does not count.
+    /// Checks that the voter on `from` could eventually move to one of `others`, after running
+    /// changes finish. Transient filters are ignored.
     fn find_place(
         &self,
         view: &ClusterView,
@@ -298,7 +298,7 @@ impl Leader {
             let node = NodeId::from(peer.store);
             records.iter().any(|record| record.node == node && record.aim == Aim::Learn)
         };
-        // A learner that shall vote, or go, is in nobody's way.
+        // A learner that will be promoted or removed does not block a store.
         let mut then = info.clone();
         then.region.peers.retain(|peer| match peer.role {
             Role::Voter | Role::IncomingVoter => true,

@@ -1,21 +1,21 @@
-//! How many learners are promoted at once, and which.
+//! Chooses how many learners are promoted together, and which.
 
 use std::collections::BTreeSet;
 
 use super::MemberRecord;
 use super::group::{Group, MemberStatus};
 
-/// How many of `candidates` ready learners join `voters` voters in one joint change: the largest
-/// number that makes the sum odd and does not exceed `target`.
+/// Returns how many of `candidates` ready learners may join `voters` voters in one joint change:
+/// the largest number that makes the total odd and does not exceed `target`.
 ///
-/// It governs growth; a swap is one for one.
+/// This applies to growth only; a swap is always one for one.
 pub fn safe_batch(voters: usize, candidates: usize, target: usize) -> usize {
     let most = candidates.min(target.saturating_sub(voters));
     (1..=most).rev().find(|batch| (voters + batch) % 2 == 1).unwrap_or(0)
 }
 
-/// The best `count` of `candidates`: those that bring the most new failure domains first, then
-/// those that arrived first.
+/// Returns the best `count` candidates. Prefers those that add the most new failure domains, then
+/// those that joined first.
 pub fn choose<'a>(
     group: &'a Group,
     mut candidates: Vec<(&'a MemberRecord, &'a MemberStatus)>,

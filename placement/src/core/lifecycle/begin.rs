@@ -1,4 +1,4 @@
-//! A change that is wanted of a group's members, checked first, as records.
+//! Validates a requested membership change and turns it into lifecycle records.
 
 use std::collections::BTreeSet;
 
@@ -11,17 +11,17 @@ use super::limits::LifecycleLimits;
 use super::proof::{NoProof, can_commit, proof};
 use super::{Aim, MemberChange, MemberRecord, MemberState, ReplicaRole};
 
-/// Why a change cannot be.
+/// The reason why a membership change is refused.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[allow(missing_docs, reason = "each says what it is in its own words")]
+#[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum CannotBe {
-    #[error("{0} is being completed from a joint configuration; try again once that is done")]
+    #[error("{0} is in a joint configuration; try again once it has left it")]
     Joint(String),
     #[error("{0} has a replica of {1} already")]
     There(String, String),
     #[error("{0} has no replica of {1}")]
     NotThere(String, String),
-    #[error("{0} is no {1} of {2}")]
+    #[error("{0} is not a {1} of {2}")]
     NotA(String, &'static str, String),
     #[error(
         "no voter of {0} would be left: move the last one to another store, or raise `replicas` to 3 \
@@ -29,25 +29,26 @@ pub enum CannotBe {
     )]
     NoneLeft(String),
     #[error(
-        "{title} has {voters} voters and {target} are wanted: a voter goes only in exchange for \
-         another one, or when it is forced"
+        "{title} has {voters} voters and needs {target}: a voter is removed only in exchange for \
+         another one, or if the request is forced"
     )]
     Needed { title: String, voters: usize, target: usize },
     #[error(
         "with {voters} voters and a target of {target}, {candidates} learners cannot be promoted: \
-         the number of voters stays odd, so {needs}"
+         the number of voters must stay odd, so {needs}"
     )]
     Unpaired { voters: usize, target: usize, candidates: usize, needs: &'static str },
-    #[error("no other voter of {0} can go with it, and an even number never stays")]
+    #[error("no other voter of {0} can be removed with it, and the number of voters must stay odd")]
     NoPartner(String),
     #[error(transparent)]
     NoProof(#[from] NoProof),
 }
 
-/// The records once `operator` has begun a change; `force`: also where fewer voters than wanted stay.
+/// Returns the records after `operator` starts `change`. With `force`, the change may leave fewer
+/// voters than required.
 ///
 /// # Errors
-/// The rule that stands in the way; nothing changes.
+/// If a rule forbids the change.
 pub fn begin(
     group: &Group,
     records: &[MemberRecord],
@@ -72,11 +73,11 @@ pub fn begin(
     Ok(work.records)
 }
 
-/// Who goes, or stops to vote, together with those that the change names: voters leave in pairs.
-/// Nothing begins.
+/// Returns the members that would be removed or demoted along with those that `change` names,
+/// because voters leave in pairs. Starts nothing.
 ///
 /// # Errors
-/// Why the change cannot be.
+/// If a rule forbids the change.
 pub fn partners(
     group: &Group,
     records: &[MemberRecord],
@@ -114,7 +115,7 @@ impl WishWork<'_> {
         self.records.iter_mut().find(|record| record.node == node)
     }
 
-    /// Puts a record in the place of the one that the node may have.
+    /// Inserts a record, replacing any existing record of its node.
     fn put(&mut self, mut record: MemberRecord) {
         record.operator = self.operator;
         self.records.retain(|other| other.node != record.node);
@@ -158,7 +159,7 @@ impl WishWork<'_> {
                 };
                 record.aim = aim;
                 record.held = false;
-                record.enter(MemberState::Syncing, "checked anew to replace a voter", now_ms);
+                record.enter(MemberState::Syncing, "being rechecked to replace a voter", now_ms);
                 record.pace.restart(now_ms);
             }
             Some(Role::Learner | Role::Voter | Role::IncomingVoter | Role::DemotingVoter) => {
@@ -167,7 +168,7 @@ impl WishWork<'_> {
         }
         let leave = Aim::Leave { replaced_by: Some(to) };
         let state = if votes { MemberState::Active } else { MemberState::StandbyLearner };
-        // If the move is given up, a learner keeps its copy and its purpose.
+        // If the move is aborted, a learner keeps its data and its intent.
         let former = (!votes).then_some(aim);
         self.put(MemberRecord {
             former,
@@ -216,8 +217,8 @@ impl WishWork<'_> {
         Ok(())
     }
 
-    /// Who goes with a voter that goes: a dead one, one that goes anyway, then one whose place is
-    /// taken by others too, and never the leader.
+    /// Chooses the voter to remove along with `with`. Prefers a dead one, then one that is already
+    /// leaving, then one that shares its failure domain with others. Never chooses the leader.
     fn partner(&self, with: &MemberStatus) -> Result<MemberStatus, CannotBe> {
         let group = self.group;
         let twins = |member: &MemberStatus| {
@@ -244,7 +245,7 @@ impl WishWork<'_> {
         best.cloned().ok_or_else(|| CannotBe::NoPartner(group.title()))
     }
 
-    /// Whether these may go at once, once the leader is none of them.
+    /// Returns whether these voters can be demoted together, assuming that none is the leader.
     fn proves(&self, going: &[PeerId]) -> bool {
         let leaderless = Group { leader: None, ..self.group.clone() };
         proof(&leaderless, &[], going).is_ok()
@@ -295,14 +296,14 @@ impl WishWork<'_> {
                     if record.state == MemberState::KeepAsLearner
                         || record.state == MemberState::StandbyLearner
                     {
-                        record.enter(MemberState::Syncing, "checked anew on request", now_ms);
+                        record.enter(MemberState::Syncing, "being rechecked on request", now_ms);
                         record.pace.restart(now_ms);
                     }
                 }
                 None => {
                     let found =
                         MemberRecord::found(self.group, &member, aim, MemberState::Syncing, now_ms);
-                    // Nobody knows what it was for. It is not removed because of that.
+                    // Its purpose is unknown, so keep it as a learner if the promotion is aborted.
                     self.put(MemberRecord { former: Some(Aim::Learn), ..found });
                 }
             }
@@ -343,7 +344,7 @@ impl WishWork<'_> {
     }
 }
 
-/// A learner that shall vote and has not been promoted yet.
+/// Returns whether the record is a learner that is waiting for promotion.
 fn is_waiting(record: &MemberRecord) -> bool {
     matches!(record.aim, Aim::Vote { replacing: None })
         && (record.state == MemberState::StandbyLearner || record.state.ready_since().is_some())

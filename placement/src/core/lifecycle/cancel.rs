@@ -1,12 +1,12 @@
-//! The roll-back of what an operator has begun.
+//! Rolls back the lifecycle changes of an aborted operator.
 
 use quorate_proto::NodeId;
 
 use super::{Aim, MemberRecord, MemberState};
 
-/// The records once `operator` is given up: before the joint change everything goes back to what
-/// it was; after it, what is left to do is done. Its reason is kept. `votes`: whether a member does, in
-/// either configuration.
+/// Returns the records after `operator` is aborted, with `why` as their reason. Before the joint
+/// change, everything is rolled back; after it, the remaining steps are completed. `votes` returns
+/// whether a member votes in either configuration.
 pub fn cancel(
     records: &[MemberRecord],
     votes: impl Fn(NodeId) -> bool,
@@ -16,7 +16,7 @@ pub fn cancel(
 ) -> Vec<MemberRecord> {
     let mut kept = records.to_vec();
     for record in &mut kept {
-        // A standby learner that was to replace somebody stands by again.
+        // A standby learner that was to replace a voter returns to standby.
         if let Aim::Vote { replacing: Some(old) } = record.aim
             && record.operator != operator
             && records.iter().any(|other| other.node == old && other.operator == operator)
@@ -41,7 +41,7 @@ pub fn cancel(
             continue;
         }
         match (record.aim, record.state) {
-            // A new learner goes again; one that may still appear is noticed by its record.
+            // Remove a new learner. If it still appears later, its record detects that.
             (Aim::Vote { .. } | Aim::Learn, MemberState::Joining { .. }) => {
                 record.aim = Aim::Leave { replaced_by: None };
                 record.enter(MemberState::Removed, why, now_ms);
@@ -50,11 +50,11 @@ pub fn cancel(
                 record.aim = Aim::Leave { replaced_by: None };
                 why.clone_into(&mut record.reason);
             }
-            // It was demoted already: the rest is done.
+            // It was already demoted, so complete its removal.
             (Aim::Leave { .. }, _) if !votes(record.node) => {
                 record.aim = Aim::Leave { replaced_by: None };
             }
-            // A voter stays one.
+            // A voter remains a voter.
             (Aim::Vote { .. } | Aim::Learn | Aim::Leave { .. }, _) => {
                 record.aim = Aim::Vote { replacing: None };
                 record.enter(MemberState::Active, why, now_ms);

@@ -1,32 +1,32 @@
-//! Changes of a group's members: those that people and schedulers want, the steps of the
-//! configuration that they are made of, and what a look at the group leads to.
+//! Membership changes that users and schedulers request, the Raft configuration changes that they
+//! consist of, and the result of one lifecycle step.
 
 use quorate_proto::{NodeId, PeerId};
 
 use super::{MemberRecord, ReplicaRole};
 use crate::core::events::News;
 
-/// What shall become true of a group's members. It never changes a configuration itself: it leaves
-/// records ([`super::begin`]), and the machine goes on from them.
+/// A requested change of a group's members. It never changes a configuration directly: it creates
+/// records ([`super::begin`]), from which the state machine proceeds.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[allow(missing_docs, reason = "a variant says what its fields are")]
+#[allow(missing_docs, reason = "each variant documents its fields")]
 pub enum MemberChange {
-    /// A new member. A standard one becomes a voter together with a partner, so that the number
-    /// of voters stays odd; until there is one it waits as a learner.
+    /// Adds a member. A standard member waits as a learner until it can be promoted together with a
+    /// partner, so that the number of voters stays odd.
     Add { to: NodeId, role: ReplicaRole },
-    /// A new member, or a learner that is there already, in the place of another and in its role:
-    /// add, sync, swap in one joint change, remove.
+    /// Replaces a member with a new one, or with an existing learner, in the same role: add, catch
+    /// up, swap in one joint change, remove.
     Move { from: NodeId, to: NodeId },
-    /// A member goes: a learner alone, a voter together with a partner.
+    /// Removes a member: a learner alone, or a voter together with a partner.
     Remove { from: NodeId },
-    /// Learners that are ready become voters in one joint change.
+    /// Promotes ready learners to voters in one joint change.
     Promote { nodes: Vec<NodeId> },
-    /// Voters become learners in one joint change.
+    /// Demotes voters to learners in one joint change.
     Demote { nodes: Vec<NodeId> },
 }
 
 impl MemberChange {
-    /// Those that it names.
+    /// Returns the nodes that the change names.
     pub fn nodes(&self) -> Vec<NodeId> {
         match self {
             MemberChange::Add { to, .. } => vec![*to],
@@ -36,14 +36,14 @@ impl MemberChange {
         }
     }
 
-    /// True where voters may have to go along with those that it names: they leave in pairs.
+    /// Returns whether unnamed voters may have to change too, because voters leave in pairs.
     pub fn takes_partners(&self) -> bool {
         matches!(self, MemberChange::Remove { .. } | MemberChange::Demote { .. })
     }
 
-    /// In words, with the nodes as people know them.
+    /// Describes the change, using `name` to display nodes.
     pub fn in_words(&self, name: impl Fn(NodeId) -> String) -> String {
-        // As lifecycles write members that act together.
+        // The same notation as `Group::names`.
         let list =
             |nodes: &[NodeId]| nodes.iter().map(|node| name(*node)).collect::<Vec<_>>().join("+");
         match self {
@@ -60,41 +60,41 @@ impl MemberChange {
     }
 }
 
-/// One step of a group's configuration, each a compare-and-set on the region's epoch.
+/// One Raft configuration change. Each is a compare-and-set on the region's epoch.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[allow(missing_docs, reason = "a variant says what its fields are")]
+#[allow(missing_docs, reason = "each variant documents its fields")]
 pub enum ConfChange {
-    /// A new member without a vote, with a peer that was never used before.
+    /// Adds a learner, with a peer id that has never been used.
     AddLearner { node: NodeId, peer: PeerId },
-    /// Learners become incoming voters, voters demoting ones.
+    /// Enters a joint configuration: learners become incoming voters, voters demoting voters.
     EnterJoint { promote: Vec<PeerId>, demote: Vec<PeerId> },
-    /// Incoming voters become voters, demoting ones learners.
+    /// Leaves the joint configuration: incoming voters become voters, demoting voters learners.
     LeaveJoint,
-    /// A learner goes.
+    /// Removes a learner.
     RemoveLearner { peer: PeerId },
 }
 
-/// What is to be done to a group now.
+/// The next action for a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[allow(missing_docs, reason = "a variant says what its fields are")]
+#[allow(missing_docs, reason = "each variant documents its fields")]
 pub enum ConfStep {
-    /// Nothing, and nothing is waited for.
+    /// There is nothing to do or to wait for.
     Nothing,
-    /// Something is waited for, in words.
+    /// Wait, for the given reason.
     Wait(String),
-    /// Order this.
+    /// Propose this configuration change.
     Change(ConfChange),
-    /// Leadership goes to that voter first, for this reason.
+    /// First transfer leadership to this voter, for the given reason.
     TransferLeader { to: NodeId, why: String },
 }
 
-/// What one look led to.
+/// The result of one lifecycle step.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Stepped {
-    /// The records afterwards.
+    /// The updated records.
     pub records: Vec<MemberRecord>,
-    /// What is to be done.
+    /// The next action.
     pub next: ConfStep,
-    /// What happened, in order: `member-joined`, `member-ready`, `member-promoted`…
+    /// The resulting events in order, such as `member-joined`, `member-ready`, `member-promoted`.
     pub news: Vec<News>,
 }

@@ -1,4 +1,4 @@
-//! A group as its leader reports it.
+//! The state of a Raft group as reported by its leader: the input of the lifecycle.
 
 use quorate_consensus::view::unapplied;
 use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Role};
@@ -6,89 +6,89 @@ use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Role};
 /// A member of the applied configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberStatus {
-    /// Its process.
+    /// The node that hosts it.
     pub node: NodeId,
-    /// Its peer.
+    /// Its peer id.
     pub peer: PeerId,
-    /// What it may do now.
+    /// Its current Raft role.
     pub role: Role,
-    /// Last entry known to be durable there; `None` where the leader did not say: it is up to date
-    /// or was never heard of (see `silent_ms`).
+    /// The last index known to be durable on the member. `None` if the leader did not report it:
+    /// the member is up to date or has never responded (see `silent_ms`).
     pub matched: Option<LogIndex>,
-    /// Last entry applied there, as it said last; `None` where it does not say (an older version):
-    /// then only its log counts.
+    /// The member's last reported applied index. `None` if it runs a version that reports none; in
+    /// that case only its log is considered.
     pub applied: Option<LogIndex>,
-    /// Of a snapshot on its way there, in bytes: sent, and all of it.
+    /// The bytes sent and the total bytes of a snapshot in flight to the member.
     pub snapshot: Option<(u64, u64)>,
-    /// Changes whenever the queue moves in which the snapshot waits for its turn.
+    /// A counter that changes whenever the queue in which its snapshot waits advances.
     pub queue: u64,
-    /// Since it was last heard of, by the group's leader or by placement, whichever is longer.
+    /// Time since its last contact with the group's leader or with placement, whichever is longer.
     pub silent_ms: u64,
-    /// True where it counts for a quorum now: its process is alive and the leader hears it.
+    /// Whether it counts towards a quorum now: its process is alive and the leader can reach it.
     pub alive: bool,
-    /// False where leadership should not go there: behind, stopping, or not alive.
+    /// Whether it is a suitable leader: alive, caught up and not stopping.
     pub can_lead: bool,
-    /// True where leadership would soon have to go elsewhere: its process leaves the cluster.
+    /// Whether its process is leaving the cluster, so that it could not lead for long.
     pub leaves: bool,
-    /// Groups that its process leads, or is about to lead: the fewer, the sooner it gets another.
+    /// Number of groups that its process leads or is about to lead. Transfers prefer a low count.
     pub leaders: usize,
-    /// Where it stands, from the widest label to the narrowest.
+    /// Its failure domain labels, widest first.
     pub domain: Vec<String>,
 }
 
-/// A group. See the module.
+/// A Raft group's applied configuration and replication progress.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Group {
-    /// Which one; 0 is placement's own.
+    /// The region id; 0 for the placement group.
     pub id: RegionId,
     /// The version of its configuration.
     pub conf_ver: u64,
-    /// Its leader, if one is known that reports.
+    /// Its leader, if a known leader is reporting.
     pub leader: Option<PeerId>,
-    /// Last entry of the leader's log; 0 where it did not say.
+    /// The last index in the leader's log; 0 if not reported.
     pub last_index: LogIndex,
-    /// Last committed entry, as of the same report.
+    /// The commit index from the same report.
     pub committed: LogIndex,
-    /// Wanted voters.
+    /// The required number of voters.
     pub target: usize,
     /// All members, roles included.
     pub members: Vec<MemberStatus>,
 }
 
 impl Group {
-    /// The member on that node.
+    /// Returns the member on `node`.
     pub fn on(&self, node: NodeId) -> Option<&MemberStatus> {
         self.members.iter().find(|member| member.node == node)
     }
 
-    /// True where the member on that node votes, in the older configuration or in the newer one.
+    /// Returns whether the member on `node` votes in the outgoing or the incoming configuration.
     pub fn votes(&self, node: NodeId) -> bool {
         self.on(node).is_some_and(|member| member.role != Role::Learner)
     }
 
-    /// The member with that peer.
+    /// Returns the member with this peer id.
     pub fn peer(&self, peer: PeerId) -> Option<&MemberStatus> {
         self.members.iter().find(|member| member.peer == peer)
     }
 
-    /// Committed entries that the member has not applied yet; 0 where it does not say.
+    /// Returns how many committed entries the member has not applied; 0 if it does not report that.
     pub fn unapplied(&self, member: &MemberStatus) -> u64 {
         unapplied(self.committed, member.applied)
     }
 
-    /// That the member has the log and lags in applying it by more than `most` entries, in words.
+    /// Describes the member's apply lag if it exceeds `most` entries.
     pub fn lags_in_applying(&self, member: &MemberStatus, most: u64) -> Option<String> {
         let unapplied = self.unapplied(member);
         (unapplied > most)
             .then(|| format!("has the log but is {unapplied} entries behind in applying"))
     }
 
-    /// The leader's member.
+    /// Returns the member that is the leader.
     pub fn led_by(&self) -> Option<&MemberStatus> {
         self.leader.and_then(|leader| self.peer(leader))
     }
 
-    /// True in a joint configuration.
+    /// Returns whether the group is in a joint configuration.
     pub fn is_joint(&self) -> bool {
         self.members.iter().any(|member| match member.role {
             Role::IncomingVoter | Role::DemotingVoter => true,
@@ -96,7 +96,7 @@ impl Group {
         })
     }
 
-    /// Those who vote in the newer configuration.
+    /// Iterates over the voters of the incoming configuration.
     pub fn voters(&self) -> impl Iterator<Item = &MemberStatus> {
         self.members.iter().filter(|member| match member.role {
             Role::Voter | Role::IncomingVoter => true,
@@ -104,7 +104,7 @@ impl Group {
         })
     }
 
-    /// Those who vote in the older configuration.
+    /// Iterates over the voters of the outgoing configuration.
     pub fn outgoing(&self) -> impl Iterator<Item = &MemberStatus> {
         self.members.iter().filter(|member| match member.role {
             Role::Voter | Role::DemotingVoter => true,
@@ -112,17 +112,17 @@ impl Group {
         })
     }
 
-    /// A node as people know it (see [`name`]).
+    /// Returns a node's display name (see [`name`]).
     pub fn name(&self, node: NodeId) -> String {
         name(self.id, node)
     }
 
-    /// A node of this group in a sentence: `r7 s4`, `placement-4`.
+    /// Returns a node's name qualified by this group: `r7 s4`, `placement-4`.
     pub fn subject(&self, node: NodeId) -> String {
         self.subjects([node])
     }
 
-    /// Several of them: `r7 s4+s5`, `placement-4+placement-5`.
+    /// Returns several names qualified by this group: `r7 s4+s5`, `placement-4+placement-5`.
     pub fn subjects(&self, nodes: impl IntoIterator<Item = NodeId>) -> String {
         match self.id {
             RegionId(0) => self.names(nodes),
@@ -130,18 +130,18 @@ impl Group {
         }
     }
 
-    /// Several nodes that act together: `s4+s5`.
+    /// Joins the names of nodes that change together: `s4+s5`.
     pub fn names(&self, nodes: impl IntoIterator<Item = NodeId>) -> String {
         nodes.into_iter().map(|node| self.name(node)).collect::<Vec<_>>().join("+")
     }
 
-    /// The group as people know it.
+    /// Returns the group's display name.
     pub fn title(&self) -> String {
         title(self.id)
     }
 }
 
-/// A node as people know it: `s4` in a region, `placement-4` in placement's own group.
+/// Returns a node's display name: `s4` in a region, `placement-4` in the placement group.
 pub fn name(group: RegionId, node: NodeId) -> String {
     match group {
         RegionId(0) => format!("placement-{}", node.0),
@@ -149,7 +149,7 @@ pub fn name(group: RegionId, node: NodeId) -> String {
     }
 }
 
-/// A group as people know it.
+/// Returns a group's display name.
 pub fn title(group: RegionId) -> String {
     match group {
         RegionId(0) => "placement".to_owned(),

@@ -1,34 +1,34 @@
-//! The limits of a lifecycle, each a setting of the cluster.
+//! The timeouts and thresholds of the lifecycle. Each is a cluster setting.
 
-/// In milliseconds unless named otherwise.
+/// The lifecycle's timeouts (in milliseconds) and thresholds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LifecycleLimits {
-    /// How long a join may take to be seen in the applied configuration.
+    /// Timeout for a joining member to appear in the applied configuration.
     pub join_ms: u64,
     /// How long a ready learner waits for a partner.
     pub pairing_ms: u64,
     /// How long a learner may be ready without being promoted.
     pub promotion_ms: u64,
-    /// A learner that is behind and has not progressed for so long is stale. A running snapshot
-    /// progresses with every chunk, so its limit follows its size and rate.
+    /// A lagging learner is stale after this long without progress. Each snapshot chunk counts as
+    /// progress, so the total time allowed for a snapshot scales with its size and rate.
     pub stall_ms: u64,
-    /// A learner without contact for so long is removed.
+    /// A learner is removed after this long without contact.
     pub zombie_ms: u64,
-    /// At the measured rate a ready learner catches up within this: an election timeout.
+    /// A ready learner must be able to catch up within this time at its measured rate.
     pub catch_up_ms: u64,
-    /// Most entries a ready learner may lack, whatever its rate, and most committed ones that it
-    /// may have and not have applied; at most [`MAX_LAG`].
+    /// Maximum number of entries that a ready learner may lack, whatever its rate, and of committed
+    /// entries that it may have left to apply. At most [`MAX_LAG`].
     pub max_lag: u64,
-    /// A ready learner was heard of within this.
+    /// A ready learner must have responded within this time.
     pub contact_ms: u64,
-    /// How long all that must hold before a learner counts as ready.
+    /// How long all readiness conditions must hold before a learner counts as ready.
     pub stable_ms: u64,
 }
 
 impl Default for LifecycleLimits {
-    /// Join, pairing and promotion are the membership specification's; catch-up is the shortest
-    /// election timeout of our groups; the rest is chosen: a report comes every second, so a
-    /// window of two sees two of them.
+    /// The join, pairing and promotion timeouts come from the membership specification. The
+    /// catch-up time is the shortest election timeout of our groups. The rest are our own choice;
+    /// stores report every second, so a two-second stable window covers two reports.
     fn default() -> Self {
         Self {
             join_ms: 30_000,
@@ -44,10 +44,10 @@ impl Default for LifecycleLimits {
     }
 }
 
-/// The group's leader promotes no learner that lacks more entries than this, or has not applied so
-/// many ([`quorate_consensus::multi_raft::MAX_BEHIND`]), so none counts as ready before.
+/// A group's leader refuses to promote a learner that lags by more entries than this, in its log or
+/// in applying ([`quorate_consensus::multi_raft::MAX_BEHIND`]), so no such learner counts as ready.
 pub const MAX_LAG: u64 = quorate_consensus::multi_raft::MAX_BEHIND;
 
-/// A record of a removed member is kept so long, so that a late configuration entry which brings
-/// it back is noticed and undone.
+/// How long a removed member's record is kept, so that a late configuration change that adds it
+/// back is detected and undone.
 pub(super) const REMEMBER_REMOVED_MS: u64 = 600_000;

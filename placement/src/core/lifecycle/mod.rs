@@ -1,38 +1,39 @@
-//! How a member joins a Raft group, becomes a voter, waits, or leaves.
+//! The member lifecycle: the state machine by which a member joins a Raft group as a learner, is
+//! promoted to voter, and leaves.
 //!
-//! One machine for both kinds of group: the replicas of a region on stores, and the members of
-//! placement itself. Members are named by node and peer; nothing here knows a store.
+//! The same machine serves the replicas of a region and the members of the placement group. Members
+//! are identified by node and peer; nothing here depends on stores.
 //!
 //! ```text
 //! Joining → Syncing → Ready ─┬─ analytics → KeepAsLearner
 //!                            ├─ target odd → Promoting → Active
 //!                            ├─ needs a partner → Pairing ─┬─ partner ready → Promoting → Active
-//!                            │                             └─ in vain → StandbyLearner
+//!                            │                             └─ timeout → StandbyLearner
 //!                            └─ promotion window over → StandbyLearner
 //! StandbyLearner → Promoting   when a partner is ready, a voter is lost, or an operator asks
 //! before Active, without contact → Zombie → Removed
 //! ```
 //!
-//! [`step`] takes the group **as reported** (an applied configuration, never what was proposed),
-//! the [`MemberRecord`]s of its members on their way, and the time; it returns the records
-//! afterwards, the next primitive step or what is waited for, and what happened, in words. It is
-//! called again and again; a step that was ordered and not yet seen is simply derived again. So it
-//! can be repeated, lost, or taken over by the next leader of placement.
+//! [`step`] takes the group **as reported** (an applied configuration, never a proposed one), the
+//! [`MemberRecord`]s of the members in transition, and the time. It returns the updated records,
+//! the next configuration change or the reason for waiting, and events. It is called repeatedly,
+//! and derives the same step again until the step's effect is reported. A step can therefore be
+//! repeated, lost, or taken over by the next placement leader.
 //!
 //! Invariants:
-//! * A step is ordered only where both sides of every configuration it leads to have an odd number
-//!   of voters and a live majority ([`proof`]).
-//! * A joint configuration is completed forward before anything else.
-//! * A configuration older than what is known of its members decides nothing: after a failover the
-//!   next leader of placement may see one, and so may anybody who believes a deposed leader.
-//! * Without a leader that reports nothing is decided, and nobody's state changes: the next leader
-//!   of placement begins with routes that were saved some time ago.
-//! * Nothing that a member says of itself makes it ready: only what the group's leader measured. How
-//!   far it has applied only the member knows; that can keep it from being ready.
-//! * A healthy learner is never removed for want of a partner.
+//! * A step is issued only if both halves of every resulting configuration have an odd number of
+//!   voters and a live majority ([`proof`]).
+//! * A joint configuration is completed, never rolled back, before anything else happens.
+//! * No decision is based on a configuration older than the records. Such a configuration can come
+//!   from saved routes after a placement failover, or from a deposed region leader.
+//! * Without a reporting leader, no decision is made and no member changes state, because a new
+//!   placement leader starts from saved routes that may be stale.
+//! * Only the measurements of the group's leader make a learner ready. The learner's self-reported
+//!   applied index can only delay its readiness.
+//! * A healthy learner is never removed for lack of a partner.
 //!
-//! Absent on purpose: where a replica should be (the schedulers choose), and who carries a step to
-//! the group's leader (the controller does).
+//! Deliberately absent: choosing where replicas go (the schedulers do that), and delivering a step
+//! to the group's leader (the operator controller does).
 
 mod batch;
 mod begin;
@@ -60,17 +61,17 @@ pub use pace::CatchUpPace;
 pub use proof::{NoProof, proof};
 pub use step::step;
 
-/// What a member is for.
+/// The purpose of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ReplicaRole {
-    /// It shall become a voter.
+    /// It is meant to become a voter.
     Standard,
-    /// It stays a learner: reads, analytics, a copy far away.
+    /// It remains a learner, for reads, analytics or a remote copy.
     Analytics,
 }
 
 impl ReplicaRole {
-    /// The word that people read.
+    /// Returns the user-visible name.
     pub const fn name(self) -> &'static str {
         match self {
             ReplicaRole::Standard => "standard",
@@ -79,64 +80,64 @@ impl ReplicaRole {
     }
 }
 
-/// Where a member is going.
+/// The role that a member is meant to end up in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Aim {
-    /// It shall vote.
+    /// It is to become a voter.
     Vote {
-        /// In place of this voter, in one joint change; otherwise it is growth, in pairs.
+        /// The voter that it replaces in one joint change. `None` for growth, which is in pairs.
         replacing: Option<NodeId>,
     },
-    /// It shall replicate without a vote.
+    /// It is to remain or become a learner.
     Learn,
-    /// It shall go.
+    /// It is to be removed.
     Leave {
-        /// Once this one is in its place; otherwise at once.
+        /// The replacement that must be in place first. `None` to remove it at once.
         replaced_by: Option<NodeId>,
     },
 }
 
-/// How far a member is.
+/// A member's state in the lifecycle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemberState {
-    /// To be added as a learner; not seen in the configuration yet.
+    /// Being added as a learner; not yet seen in the configuration.
     Joining {
-        /// When waiting ends and the applied configuration decides.
+        /// When the join is rolled back unless it appears in the applied configuration.
         deadline_ms: u64,
     },
-    /// A learner that catches up.
+    /// A learner that is catching up.
     Syncing,
-    /// Caught up, measured over a stable window.
+    /// Caught up throughout the stable window.
     Ready {
-        /// Since when: the promotion window runs from here.
+        /// When it became ready, which starts the promotion window.
         ready_ms: u64,
     },
-    /// Ready, and waits for a partner, so that the number of voters stays odd.
+    /// Ready and waiting for a partner, so that the number of voters stays odd.
     Pairing {
-        /// Since when it is ready.
+        /// When it became ready.
         ready_ms: u64,
-        /// When waiting ends.
+        /// When it stops waiting and becomes a standby learner.
         deadline_ms: u64,
     },
-    /// Chosen for a joint change that is not seen completed yet.
+    /// Chosen for a joint change whose completion is not yet reported.
     Promoting {
-        /// Since when it is ready.
+        /// When it became ready.
         ready_ms: u64,
     },
-    /// A learner that waits for its time, and keeps replicating.
+    /// A learner that keeps replicating until it is needed as a voter.
     StandbyLearner,
-    /// A learner for good.
+    /// A permanent learner.
     KeepAsLearner,
     /// A voter.
     Active,
-    /// Without contact for too long; to be removed.
+    /// Unreachable for too long; to be removed.
     Zombie,
-    /// Not in the configuration any more.
+    /// No longer in the configuration.
     Removed,
 }
 
 impl MemberState {
-    /// The word that people read.
+    /// Returns the user-visible name.
     pub const fn name(self) -> &'static str {
         match self {
             MemberState::Joining { .. } => "Joining",
@@ -152,7 +153,7 @@ impl MemberState {
         }
     }
 
-    /// All names, in the order of a life.
+    /// All state names, in lifecycle order.
     pub const NAMES: [&'static str; 10] = [
         "Joining",
         "Syncing",
@@ -166,7 +167,7 @@ impl MemberState {
         "Removed",
     ];
 
-    /// When this state ends by itself; 0 where it does not.
+    /// Returns when this state times out, or 0 if it does not.
     pub fn deadline_ms(self, limits: &LifecycleLimits) -> u64 {
         match self {
             MemberState::Joining { deadline_ms } | MemberState::Pairing { deadline_ms, .. } => {
@@ -176,7 +177,7 @@ impl MemberState {
         }
     }
 
-    /// Since when it is ready, if it is.
+    /// Returns when the member became ready, if it is ready.
     pub fn ready_since(self) -> Option<u64> {
         match self {
             MemberState::Ready { ready_ms }
@@ -199,49 +200,49 @@ impl fmt::Display for MemberState {
     }
 }
 
-/// A member on its way. Durable, but for its [`CatchUpPace`].
+/// The lifecycle record of a member in transition. Replicated, except for its [`CatchUpPace`].
 #[derive(Clone, Debug, PartialEq)]
 pub struct MemberRecord {
-    /// Its process.
+    /// The node that hosts the member.
     pub node: NodeId,
-    /// Its peer; 0 until an id was set aside for it.
+    /// Its peer id; 0 until one is allocated.
     pub peer: PeerId,
-    /// Where it is going.
+    /// The role that it is meant to end up in.
     pub aim: Aim,
-    /// How far it is.
+    /// Its current state.
     pub state: MemberState,
-    /// Since when it is in this state.
+    /// When it entered this state.
     pub since_ms: u64,
-    /// When it began to join: the stall clock runs from here, and the order of arrival is this.
+    /// When it started to join. This starts the stall timer and defines the order of arrival.
     pub joined_ms: u64,
-    /// The aim of a learner before its promotion or its move began. It is restored if that operator
-    /// is given up.
+    /// A learner's intent before its promotion or move started. It is restored if that operator is
+    /// aborted.
     pub former: Option<Aim>,
-    /// Behind, and without progress for too long: nobody counts on it until it gets on again.
+    /// Whether it lags and has made no progress for too long. It is ignored until it progresses.
     pub stale: bool,
-    /// It was ready since the first, until the second: it may be so again soon.
+    /// The start and end of its last ready period, which it may soon resume.
     pub was_ready_ms: Option<(u64, u64)>,
-    /// An operator keeps it as it is: not promoted, not given up.
+    /// Whether an administrator has paused it: it is neither promoted nor timed out.
     pub held: bool,
-    /// Why it is in this state, or what stands in its way.
+    /// Why it is in this state, or what blocks it.
     pub reason: String,
-    /// The operator that brought it here; 0 for none, or once that one has ended.
+    /// The id of the operator that is changing it; 0 if there is none or it has ended.
     pub operator: u64,
-    /// The version of the first configuration in which it was seen; 0 for none. Only a later one
-    /// without it shows that it was removed: an earlier one is merely old.
+    /// The version of the first configuration that contained it; 0 for none. Only its absence from
+    /// a later configuration proves its removal; an earlier configuration is merely stale.
     pub seen: u64,
-    /// How it gets on, as this leader of placement measured it.
+    /// Its catch-up progress, as measured by this placement leader.
     pub pace: CatchUpPace,
 }
 
 impl MemberRecord {
-    /// A member that begins to join.
+    /// Creates the record of a member that starts to join.
     pub fn joining(node: NodeId, aim: Aim, limits: &LifecycleLimits, now_ms: u64) -> Self {
         let state = MemberState::Joining { deadline_ms: now_ms + limits.join_ms };
         Self::new(node, aim, state, now_ms)
     }
 
-    /// A member of the configuration that had no record.
+    /// Creates a record for an existing member that has none.
     pub fn found(
         group: &Group,
         member: &MemberStatus,
@@ -272,7 +273,7 @@ impl MemberRecord {
         }
     }
 
-    /// What it is for.
+    /// Returns the purpose of the replica.
     pub fn role(&self) -> ReplicaRole {
         match self.aim {
             Aim::Learn => ReplicaRole::Analytics,
@@ -280,7 +281,7 @@ impl MemberRecord {
         }
     }
 
-    /// True where something is about to happen; false for one that waits for good.
+    /// Returns whether a change is pending; false for a member in a steady state.
     pub fn is_on_its_way(&self) -> bool {
         match self.state {
             MemberState::Joining { .. }
@@ -297,11 +298,11 @@ impl MemberRecord {
         }
     }
 
-    /// True where nothing that has to be durable differs: the pace is measured anew, and a reason
-    /// alone is not worth an entry of the log.
+    /// Returns whether the durable fields are equal. Progress is remeasured after a failover, and a
+    /// changed reason alone is not worth a log entry.
     pub fn is_same(&self, other: &MemberRecord) -> bool {
         let durable = |record: &MemberRecord| {
-            // How long it was ready changes with the state alone, and some clusters are too old to keep it.
+            // `was_ready_ms` changes only with the state, and older cluster versions omit it.
             let MemberRecord {
                 was_ready_ms: _,
                 reason: _,
@@ -323,8 +324,8 @@ impl MemberRecord {
         durable(self) == durable(other)
     }
 
-    /// For how long its member was not heard of. What was before it came in does not count: its
-    /// process and the leader's may have shared no group.
+    /// Returns how long the member has been silent. Time before it joined does not count, because
+    /// its process may have shared no group with the leader's.
     fn silent_ms(&self, member: &MemberStatus, now_ms: u64) -> u64 {
         match self.state == MemberState::Syncing {
             true => member.silent_ms.min(now_ms.saturating_sub(self.since_ms)),
@@ -332,13 +333,13 @@ impl MemberRecord {
         }
     }
 
-    /// It was ready since `ready_ms` and is not any more.
+    /// Records that the member, ready since `ready_ms`, is no longer ready.
     fn lapsed(&mut self, ready_ms: u64, now_ms: u64) {
         self.was_ready_ms = Some((ready_ms, now_ms));
     }
 
-    /// It is ready again, or for the first time: since when. A lapse shorter than the stall limit
-    /// does not count, or whoever lapses again and again would never be told to stand by.
+    /// Returns the start of the ready period of a member that has just become ready. A lapse
+    /// shorter than the stall limit is ignored, or a flapping learner would never reach standby.
     fn ready_since(&mut self, limits: &LifecycleLimits, now_ms: u64) -> u64 {
         let before = self.was_ready_ms.take();
         let short =

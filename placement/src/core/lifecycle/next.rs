@@ -1,7 +1,7 @@
-//! The next primitive step of a group.
+//! Chooses a group's next configuration change.
 //!
-//! In this order: a joint configuration is completed; what must go, goes; swaps; growth;
-//! demotions; one join at a time, first in first out.
+//! The order of priority is: leave a joint configuration, remove learners, swap voters, grow,
+//! demote, and add learners (one at a time, first in first out).
 
 use quorate_proto::{NodeId, PeerId, Role};
 
@@ -12,7 +12,8 @@ use super::proof::{can_commit, proof};
 use super::step::LifecycleStep;
 use super::{Aim, MemberRecord, MemberState};
 
-/// Decides for a group that has a leader; marks those it chooses or lets wait.
+/// Returns the next step for a group that has a leader. Updates the records of the members that it
+/// promotes or makes wait.
 pub(super) fn next(look: &mut LifecycleStep<'_>) -> ConfStep {
     if look.group.is_joint() {
         return complete(look);
@@ -37,7 +38,7 @@ pub(super) fn next(look: &mut LifecycleStep<'_>) -> ConfStep {
     }
 }
 
-/// Forward, always.
+/// Leaves the joint configuration, which is never rolled back.
 fn complete(look: &LifecycleStep<'_>) -> ConfStep {
     let group = look.group;
     if group.led_by().is_some_and(|leader| leader.role == Role::DemotingVoter) {
@@ -49,7 +50,7 @@ fn complete(look: &LifecycleStep<'_>) -> ConfStep {
     }
 }
 
-/// Leadership goes to a voter that stays.
+/// Transfers leadership to a voter that remains in the group.
 fn hand_over(look: &LifecycleStep<'_>, leaving: &[PeerId], why: &str) -> ConfStep {
     let group = look.group;
     let stays = |member: &&MemberStatus| match member.role {
@@ -63,11 +64,11 @@ fn hand_over(look: &LifecycleStep<'_>, leaving: &[PeerId], why: &str) -> ConfSte
     };
     let mut able = such(|member| member.can_lead);
     if able.is_empty() && group.is_joint() {
-        // It has to be left, also where all the others are behind or about to stop.
+        // The joint configuration must be left even if all other voters lag or are stopping.
         able = such(|member| member.alive);
     }
-    // Where all have to go, one of them leads until it is its turn. Plain voters before incoming
-    // ones, which have just caught up.
+    // If all candidates are leaving the cluster, one leads until its own turn comes. Prefer
+    // existing voters to incoming ones, which have only just caught up.
     able.sort_by_key(|member| {
         (member.leaves, member.role != Role::Voter, member.leaders, member.node)
     });
@@ -77,7 +78,7 @@ fn hand_over(look: &LifecycleStep<'_>, leaving: &[PeerId], why: &str) -> ConfSte
     }
 }
 
-/// Learners that have to go: zombies, those on request, those in whose place somebody is.
+/// Removes a learner that is a zombie, was asked to leave, or has been replaced.
 fn removal(look: &mut LifecycleStep<'_>) -> ConfStep {
     let group = look.group;
     let goes = |record: &&MemberRecord| {
@@ -98,7 +99,7 @@ fn removal(look: &mut LifecycleStep<'_>) -> ConfStep {
     }
 }
 
-/// True where that member votes, or stays a learner and has caught up.
+/// Returns whether the replacement on `node` is a voter, or a caught-up learner that remains one.
 fn is_in_place(look: &LifecycleStep<'_>, node: NodeId) -> bool {
     let votes = look.group.on(node).is_some_and(|member| member.role == Role::Voter);
     let settled = |record: &MemberRecord| {
@@ -120,14 +121,14 @@ fn is_in_place(look: &LifecycleStep<'_>, node: NodeId) -> bool {
     votes || look.records.iter().any(settled)
 }
 
-/// One for one.
+/// Swaps a ready learner for the voter that it replaces.
 fn swap(look: &mut LifecycleStep<'_>) -> ConfStep {
     let mut waits = ConfStep::Nothing;
     for at in 0..look.records.len() {
         let record = &look.records[at];
         let Aim::Vote { replacing: Some(old) } = record.aim else { continue };
         let Some(voter) = look.group.on(old).filter(|member| member.role == Role::Voter) else {
-            // Nobody to replace any more: it is growth, if there is room, or it stands by.
+            // The voter is gone, so this becomes growth if a voter is needed, or else a standby.
             if look.group.on(record.node).is_some() {
                 look.records[at].aim = Aim::Vote { replacing: None };
             }
@@ -135,7 +136,7 @@ fn swap(look: &mut LifecycleStep<'_>) -> ConfStep {
         };
         let Some(ready_ms) = record.state.ready_since().filter(|_| !record.held) else { continue };
         let (node, peer) = (record.node, record.peer);
-        // The only voter has nobody to hand over to: it does so in the joint configuration.
+        // A sole voter has no transfer target yet, so it transfers in the joint configuration.
         if look.group.leader == Some(voter.peer) && look.group.voters().count() > 1 {
             let why = format!("{} leads and is about to be replaced", look.group.name(old));
             return hand_over(look, &[voter.peer], &why);
@@ -143,7 +144,7 @@ fn swap(look: &mut LifecycleStep<'_>) -> ConfStep {
         let (promote, demote) = (vec![peer], vec![voter.peer]);
         match proof(look.group, &promote, &demote) {
             Ok(()) => {
-                let why = format!("takes the place of {}", look.group.name(old));
+                let why = format!("replaces {}", look.group.name(old));
                 look.records[at].enter(MemberState::Promoting { ready_ms }, why, look.now_ms);
                 return ConfStep::Change(ConfChange::EnterJoint { promote, demote });
             }
@@ -156,7 +157,7 @@ fn swap(look: &mut LifecycleStep<'_>) -> ConfStep {
     waits
 }
 
-/// By an even number, or by one where the number of voters is even.
+/// Promotes ready learners so that the number of voters becomes or stays odd.
 fn growth(look: &mut LifecycleStep<'_>) -> ConfStep {
     let group = look.group;
     let (voters, target) = (group.voters().count(), group.target);
@@ -191,7 +192,7 @@ fn growth(look: &mut LifecycleStep<'_>) -> ConfStep {
 }
 
 fn is_candidate(look: &LifecycleStep<'_>, record: &MemberRecord, member: &MemberStatus) -> bool {
-    // One that waits is looked at anew whenever there is a place.
+    // Re-evaluate a standby learner whenever a voter is needed.
     let ready = || record.pace.ready(member, look.group, look.limits, look.now_ms).is_ok();
     record.state.ready_since().is_some() || (record.state == MemberState::StandbyLearner && ready())
 }
@@ -204,7 +205,7 @@ fn enter_promoting(look: &mut LifecycleStep<'_>, node: NodeId, why: &str) {
     }
 }
 
-/// Those that are ready and not promoted now: what for.
+/// Records why learners that are meant to vote are not promoted now.
 fn wait_for_partners(look: &mut LifecycleStep<'_>, voters: usize, target: usize) -> ConfStep {
     let mut waits = ConfStep::Nothing;
     for at in 0..look.records.len() {
@@ -225,11 +226,11 @@ fn wait_for_partners(look: &mut LifecycleStep<'_>, voters: usize, target: usize)
                 waits = ConfStep::Wait(format!("{} waits for a partner", look.group.name(node)));
             }
             MemberState::Ready { .. } => {
-                look.records[at].reason = format!("there are {voters} voters, {target} are wanted");
+                look.records[at].reason = format!("there are {voters} voters, {target} required");
             }
             MemberState::Syncing => {
                 waits = ConfStep::Wait(format!(
-                    "{} catches up: {}",
+                    "{} is catching up: {}",
                     look.group.name(node),
                     look.records[at].reason
                 ));
@@ -246,7 +247,8 @@ fn wait_for_partners(look: &mut LifecycleStep<'_>, voters: usize, target: usize)
     waits
 }
 
-/// Voters that shall go, or shall learn, without a replacement: in a number that leaves an odd one.
+/// Demotes voters that are to leave or become learners without a replacement. The number of
+/// remaining voters must be odd.
 fn demotion(look: &mut LifecycleStep<'_>) -> ConfStep {
     let group = look.group;
     let goes = |record: &&MemberRecord| match record.aim {
@@ -266,7 +268,7 @@ fn demotion(look: &mut LifecycleStep<'_>) -> ConfStep {
     let names = group.names(demote.iter().map(|member| member.node));
     let peers: Vec<PeerId> = demote.iter().map(|member| member.peer).collect();
     if group.leader.is_some_and(|leader| peers.contains(&leader)) {
-        return hand_over(look, &peers, &format!("{names} shall not vote any more"));
+        return hand_over(look, &peers, &format!("{names} will be demoted"));
     }
     match proof(group, &[], &peers) {
         Ok(()) => ConfStep::Change(ConfChange::EnterJoint { promote: Vec::new(), demote: peers }),
@@ -274,7 +276,7 @@ fn demotion(look: &mut LifecycleStep<'_>) -> ConfStep {
     }
 }
 
-/// The first that waits to join.
+/// Adds the learner that has waited longest to join.
 fn join(look: &mut LifecycleStep<'_>) -> ConfStep {
     let joins = |record: &&MemberRecord| matches!(record.state, MemberState::Joining { .. });
     let first =
@@ -286,14 +288,14 @@ fn join(look: &mut LifecycleStep<'_>) -> ConfStep {
         }) {
             Some(record) => {
                 let name = look.group.name(record.node);
-                ConfStep::Wait(format!("{name} catches up: {}", record.reason))
+                ConfStep::Wait(format!("{name} is catching up: {}", record.reason))
             }
             None => ConfStep::Nothing,
         };
     };
     match first.peer {
-        PeerId(0) => ConfStep::Wait("an id is set aside for the new peer".to_owned()),
-        // Only a store that errs reports that. The join is rolled back in time.
+        PeerId(0) => ConfStep::Wait("an id is being allocated for the new peer".to_owned()),
+        // Only a faulty store reports this. The join eventually times out and is rolled back.
         peer if look.group.peer(peer).is_some() => {
             ConfStep::Wait(format!("{peer} is reported on another store"))
         }

@@ -1,4 +1,4 @@
-//! What the members of a group have become since the last look, taken into their records.
+//! Updates the lifecycle records from the group's reported configuration.
 
 use quorate_proto::{NodeId, Role};
 
@@ -15,7 +15,7 @@ impl LifecycleStep<'_> {
         for mut record in records {
             let member = self.group.on(record.node).cloned();
             let keep = match member {
-                // One that was removed, or whose join was given up, and a new one in its place.
+                // The member was removed or its join was aborted, and a new peer is on its node.
                 Some(member)
                     if record.peer != member.peer && record.state == MemberState::Removed =>
                 {
@@ -40,7 +40,7 @@ impl LifecycleStep<'_> {
         self.keep_unreplaced();
     }
 
-    /// A voter that was to be replaced, by one that stands by now or replaces another: it stays.
+    /// Keeps a voter whose replacement has gone on standby or now replaces another voter.
     fn keep_unreplaced(&mut self) {
         let replaced: Vec<NodeId> = self
             .records
@@ -58,8 +58,8 @@ impl LifecycleStep<'_> {
         });
     }
 
-    /// A voter on its way out that nobody answers for: what demotes it was given up while the
-    /// order to enter was on its way. It goes, now that another one votes in its place.
+    /// Creates a record for a demoting voter that has none, because its operator was aborted while
+    /// the `EnterJoint` order was in flight. It is removed, since another voter has replaced it.
     fn adopt_demoted(&mut self) {
         let group = self.group;
         for member in group.members.iter().filter(|member| member.role == Role::DemotingVoter) {
@@ -72,12 +72,12 @@ impl LifecycleStep<'_> {
         }
     }
 
-    /// Returns whether the record is kept.
+    /// Updates the record of a member that is not in the configuration. Returns whether to keep it.
     fn is_not_there(&mut self, record: &mut MemberRecord) -> bool {
         match record.state {
             MemberState::Joining { deadline_ms } if self.now_ms >= deadline_ms => {
-                // An entry that was appended may still be applied. The record stays, so that the
-                // learner is taken out again if it appears.
+                // An appended entry may still be applied. Keep the record, so that the learner is
+                // removed again if it appears.
                 let why = format!(
                     "not in the applied configuration after {} ms: rolled back",
                     self.limits.join_ms
@@ -98,7 +98,7 @@ impl LifecycleStep<'_> {
                     remember(record, self.limits, self.now_ms);
                 }
                 let lately = self.now_ms.saturating_sub(record.since_ms) < memory_ms(self.limits);
-                // What a person has cancelled is remembered until a person lets it go on.
+                // Keep a join that a user cancelled until a user releases it.
                 record.held || (record.peer.0 != 0 && lately)
             }
             MemberState::Syncing
@@ -113,7 +113,7 @@ impl LifecycleStep<'_> {
                     (MemberState::Zombie, _) => "was a zombie",
                     (_, Aim::Leave { replaced_by: Some(_) }) => "replaced",
                     (_, Aim::Leave { replaced_by: None }) => "on request",
-                    (_, Aim::Vote { .. } | Aim::Learn) => "by a change from elsewhere",
+                    (_, Aim::Vote { .. } | Aim::Learn) => "by an external change",
                 };
                 record.aim = Aim::Leave { replaced_by: None };
                 record.enter(MemberState::Removed, why, self.now_ms);
@@ -144,13 +144,13 @@ impl LifecycleStep<'_> {
             Role::IncomingVoter => {
                 match record.aim {
                     Aim::Vote { .. } => {}
-                    // It was given up while the order to enter was on its way. A joint
-                    // configuration only goes forward, so it will be a voter all the same.
+                    // The operator was aborted while the `EnterJoint` order was in flight. A joint
+                    // configuration is never rolled back, so the member becomes a voter anyway.
                     Aim::Learn | Aim::Leave { .. } => record.aim = Aim::Vote { replacing: None },
                 }
                 let ready_ms = record.state.ready_since().unwrap_or(self.now_ms);
                 let state = MemberState::Promoting { ready_ms };
-                record.enter(state, "the joint configuration is in force", self.now_ms);
+                record.enter(state, "the joint configuration is in effect", self.now_ms);
             }
             Role::Learner => self.is_learner(record, member),
         }
@@ -164,7 +164,7 @@ impl LifecycleStep<'_> {
                 let at = self.progress(record, member);
                 self.tell(record.node, "member-syncing", Severity::Info, &at);
             }
-            // A compensating change takes it out again.
+            // A compensating change removes it again.
             MemberState::Removed => {}
             MemberState::Active => {
                 let (state, reason) = match record.aim {
@@ -176,7 +176,7 @@ impl LifecycleStep<'_> {
                 self.tell(record.node, "member-demoted", Severity::Info, "demoted to learner");
             }
             MemberState::Zombie if member.silent_ms < self.limits.zombie_ms => {
-                record.enter(MemberState::Syncing, "heard of again", self.now_ms);
+                record.enter(MemberState::Syncing, "responding again", self.now_ms);
                 self.tell(record.node, "member-back", Severity::Info, "is back before removal");
             }
             MemberState::Zombie => {}
@@ -199,14 +199,14 @@ impl LifecycleStep<'_> {
     }
 }
 
-/// For how long a removed member is remembered.
+/// Returns how long a removed member's record is kept.
 fn memory_ms(limits: &LifecycleLimits) -> u64 {
     REMEMBER_REMOVED_MS.max(limits.join_ms.saturating_mul(3))
 }
 
-/// One that was never seen may still be added, by an order that was followed late: that lies in a log
-/// for as long as the group has no leader, or no majority, and is remembered for longer. Its time
-/// begins anew, but seldom: each time is replicated.
+/// Extends the retention of a removed member that was never seen in a configuration. A late order
+/// may still add it, and that entry stays in the log for as long as the group has no leader or no
+/// quorum. The timer restarts only rarely, because each restart is replicated.
 pub(super) fn remember(record: &mut MemberRecord, limits: &LifecycleLimits, now_ms: u64) {
     let age_ms = now_ms.saturating_sub(record.since_ms);
     if record.state == MemberState::Removed && record.seen == 0 && age_ms >= memory_ms(limits) / 2 {

@@ -1,43 +1,43 @@
-//! How a learner gets on, from what the leader of its group says at one time and another.
+//! Measures a learner's catch-up progress from successive reports of its group's leader.
 
 use quorate_proto::LogIndex;
 
 use super::group::{Group, MemberStatus};
 use super::limits::LifecycleLimits;
 
-/// Weight of the newest measurement in the rate.
+/// Weight of the newest sample in the moving average of the rate.
 const NEWEST: f64 = 0.5;
 
-/// Measured progress. Soft: the next leader of placement measures anew, which takes a stable window and
-/// gives a learner that stands still its whole time again. It could go on with what another one has
-/// measured only where it knew what happened in between, and that nobody has seen. How long a member
-/// was ready is no measurement: that is in its record.
+/// A learner's measured progress. This is soft state: a new placement leader measures from scratch,
+/// which takes one stable window and restarts a stalled learner's timeout. It cannot reuse earlier
+/// measurements, because nothing observed the learner in between. The length of the ready period is
+/// not a measurement; it is kept in the record.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct CatchUpPace {
     matched: LogIndex,
     applied: LogIndex,
     snapshot_bytes: u64,
-    /// Of the queue in which the snapshot waits for its turn.
+    /// The last seen counter of the queue in which the snapshot waits.
     queue: u64,
-    /// False before anything was reported: what is told first is no movement.
+    /// False before the first report, which does not count as progress.
     observed: bool,
     /// When `matched` was last seen to grow, for the rate.
     sampled_ms: u64,
-    /// Entries a millisecond.
+    /// Entries per millisecond.
     rate: f64,
-    /// When anything was last seen to advance; from joining on.
+    /// When progress was last seen; initially the time of joining.
     progressed_ms: u64,
-    /// When anything was last seen to advance, or nothing was lacking: the stall clock runs from
-    /// here. One that has everything cannot advance.
+    /// When the learner last made progress or was fully caught up; the stall timer runs from here.
+    /// A caught-up learner cannot make progress, but is not stalled.
     moved_ms: u64,
-    /// True where the last look saw it move, or lack nothing.
+    /// Whether the last report showed progress or a fully caught-up learner.
     moves: bool,
-    /// Since when everything that makes it ready holds.
+    /// Since when all readiness conditions have held.
     fit_since_ms: Option<u64>,
 }
 
 impl CatchUpPace {
-    /// Of a member that nothing is known of; the stall clock runs from `now_ms`.
+    /// Creates an empty measurement. The stall timer starts at `now_ms`.
     pub fn new(now_ms: u64) -> Self {
         Self {
             matched: LogIndex(0),
@@ -54,33 +54,33 @@ impl CatchUpPace {
         }
     }
 
-    /// Last entry known to be durable there.
+    /// Returns the last index known to be durable on the learner.
     pub fn matched(&self) -> LogIndex {
         self.matched
     }
 
-    /// When anything was last seen to advance.
+    /// Returns when progress was last seen.
     pub fn progressed_ms(&self) -> u64 {
         self.progressed_ms
     }
 
-    /// The stall clock runs anew: the member is asked to catch up from now on.
+    /// Restarts the stall timer, because the member is required to catch up from now on.
     pub(super) fn restart(&mut self, now_ms: u64) {
         self.progressed_ms = now_ms;
         self.moved_ms = now_ms;
     }
 
-    /// When anything was last seen to advance, or nothing was lacking.
+    /// Returns when the learner last made progress or was fully caught up.
     pub(super) fn moved_ms(&self) -> u64 {
         self.moved_ms
     }
 
-    /// True where the last look saw it move, or lack nothing.
+    /// Returns whether the last report showed progress or a fully caught-up learner.
     pub(super) fn moves(&self) -> bool {
         self.moves
     }
 
-    /// Takes in what the leader says now.
+    /// Updates the measurement from the leader's latest report.
     pub(super) fn observe(
         &mut self,
         member: &MemberStatus,
@@ -90,7 +90,7 @@ impl CatchUpPace {
     ) {
         let matched = member.matched.unwrap_or(self.matched);
         if matched > self.matched {
-            // From nothing to a snapshot's index is no rate.
+            // The jump from 0 to a snapshot's index says nothing about the rate.
             if self.matched.0 > 0 {
                 let millis = now_ms.saturating_sub(self.sampled_ms).max(1);
                 let measured = (matched.0 - self.matched.0) as f64 / millis as f64;
@@ -102,11 +102,11 @@ impl CatchUpPace {
             self.sampled_ms = now_ms;
         }
         let sent = member.snapshot.map_or(0, |(sent, _)| sent);
-        // One that waits for its turn gets on with the queue.
+        // While the snapshot is queued, movement of the queue counts as progress.
         let waits = member.snapshot.is_some_and(|(sent, _)| sent == 0);
         let applied = member.applied.unwrap_or(self.applied);
         let unapplied = group.unapplied(member);
-        // One that applies nothing stands still, whatever its log does meanwhile.
+        // A learner with an apply backlog is stalled unless it applies, even if its log grows.
         let gets_on = match unapplied > limits.max_lag {
             true => applied > self.applied,
             false => matched > self.matched || applied > self.applied,
@@ -138,7 +138,7 @@ impl CatchUpPace {
         }
     }
 
-    /// What keeps it from being ready, in words; `None` where nothing does at this moment.
+    /// Returns why the learner does not currently meet the readiness conditions, if it does not.
     fn not_fit(
         &self,
         member: &MemberStatus,
@@ -148,10 +148,10 @@ impl CatchUpPace {
     ) -> Option<String> {
         let (matched, last) = (self.matched.0, group.last_index.0);
         if member.silent_ms > limits.contact_ms {
-            return Some(format!("not heard of for {} ms", member.silent_ms));
+            return Some(format!("no contact for {} ms", member.silent_ms));
         }
         if let Some((sent, total)) = member.snapshot {
-            return Some(format!("gets a snapshot, {sent} of {total} bytes"));
+            return Some(format!("receiving a snapshot, {sent} of {total} bytes"));
         }
         if matched == 0 || last == 0 {
             return Some("its progress is not reported yet".to_owned());
@@ -175,10 +175,10 @@ impl CatchUpPace {
         group.lags_in_applying(member, limits.max_lag)
     }
 
-    /// Whether it counts as ready.
+    /// Checks that the learner has met the readiness conditions for the whole stable window.
     ///
     /// # Errors
-    /// What is still missing, in words.
+    /// A description of the unmet condition.
     pub(super) fn ready(
         &self,
         member: &MemberStatus,
@@ -196,7 +196,7 @@ impl CatchUpPace {
         Ok(())
     }
 
-    /// True where it is behind, in its log or in applying, and nothing has advanced for too long.
+    /// Returns whether the learner lags, in its log or in applying, and has stalled for too long.
     pub(super) fn is_stalled(
         &self,
         member: &MemberStatus,

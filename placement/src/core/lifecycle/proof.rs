@@ -1,41 +1,43 @@
-//! Proof before proposal: what a joint change leads to, simulated.
+//! Safety checks for a joint consensus change, simulated before it is proposed.
 
 use quorate_proto::{PeerId, Role};
 use thiserror::Error;
 
 use super::group::{Group, MemberStatus};
 
-/// Why a change must not be.
+/// The reason why a configuration change is unsafe.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[allow(missing_docs, reason = "each says what it is in its own words")]
+#[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum NoProof {
-    #[error("a joint configuration is in force; it is completed first")]
+    #[error("a joint configuration is in effect and must be completed first")]
     Joint,
     #[error("{0} is not a {1} of this group")]
     NotThat(PeerId, &'static str),
-    /// The leader does not step down by itself. The only voter does, in the joint configuration.
-    #[error("the leader itself is demoted: leadership is transferred first")]
+    /// A leader must transfer leadership first. Only a sole voter does so in the joint
+    /// configuration.
+    #[error("the change would demote the leader: leadership must be transferred first")]
     Leader,
-    #[error("{0} voters would be an even number: it survives no more failures than one less")]
+    #[error("{0} voters would be an even number: it tolerates no more failures than one fewer")]
     Even(usize),
     #[error("only {alive} of {voters} voters are alive: no majority can agree on a change")]
     OldQuorum { alive: usize, voters: usize },
-    #[error("only {alive} of the {voters} voters afterwards are alive: the quorum would be lost")]
+    #[error("only {alive} of the {voters} resulting voters are alive: the quorum would be lost")]
     NewQuorum { alive: usize, voters: usize },
     #[error(
-        "the group would survive {after} more failures, it survives {before} now: replace the \
+        "the group would survive {after} more failures, down from {before} now: replace the \
          dead voters first"
     )]
     Worse { before: usize, after: usize },
 }
 
-/// Simulates a joint change from a plain configuration: an odd number of voters and a live
-/// majority before and after, and no change that leaves dead voters and less to spare than before.
-/// The leader is demoted by none, but where it is the only voter: then there is nobody to lead before
-/// the joint configuration, in which both vote and leadership goes over.
+/// Checks a joint change from a non-joint configuration by simulating it. The result must have an
+/// odd number of voters, there must be a live majority before and after, and a change that leaves
+/// dead voters must not reduce fault tolerance. The leader must not be demoted unless it is the
+/// only voter: then no other member can lead until the joint configuration, in which both vote and
+/// leadership is transferred.
 ///
 /// # Errors
-/// The rule that stands in the way.
+/// The rule that the change violates.
 pub fn proof(group: &Group, promote: &[PeerId], demote: &[PeerId]) -> Result<(), NoProof> {
     if group.is_joint() {
         return Err(NoProof::Joint);
@@ -80,11 +82,11 @@ pub fn proof(group: &Group, promote: &[PeerId], demote: &[PeerId]) -> Result<(),
     Ok(())
 }
 
-/// Whether both sides of the configuration in force have a live majority, so that an entry can be
-/// committed.
+/// Checks that both halves of the current configuration have a live majority, so that an entry can
+/// be committed.
 ///
 /// # Errors
-/// The side that has none.
+/// If one half has no live majority.
 pub(super) fn can_commit(group: &Group) -> Result<(), NoProof> {
     let (old, new): (Vec<&MemberStatus>, Vec<&MemberStatus>) =
         (group.outgoing().collect(), group.voters().collect());

@@ -1,4 +1,4 @@
-//! One look at a group: what its members have become since the last one.
+//! One step of the lifecycle state machine for one group.
 
 use quorate_proto::{NodeId, PeerId, RegionId, Role};
 
@@ -10,7 +10,7 @@ use super::proof::proof;
 use super::{Aim, MemberRecord, MemberState, next};
 use crate::core::events::{News, Severity};
 
-/// One look at a group. See the module.
+/// Updates the records from the reported group and returns the next action and the new events.
 pub fn step(
     group: &Group,
     records: &[MemberRecord],
@@ -22,11 +22,11 @@ pub fn step(
         return Stepped { records: records.to_vec(), next, news: Vec::new() };
     }
     if group.leader.is_none() {
-        // Nobody who leads has reported it: the members may be those of some time ago, and neither
-        // who came nor who went can be read from them.
+        // Without a leader's report the member list may be stale, so it shows neither joins nor
+        // removals.
         let next = match records.is_empty() && !group.is_joint() {
             true => ConfStep::Nothing,
-            false => ConfStep::Wait("the group has no leader that reports now".to_owned()),
+            false => ConfStep::Wait("the group has no reporting leader".to_owned()),
         };
         let mut records = records.to_vec();
         records.iter_mut().for_each(|record| remember(record, limits, now_ms));
@@ -49,13 +49,13 @@ pub fn step(
     Stepped { records: look.records, next, news: look.news }
 }
 
-/// What leaves here is ordered. Whatever the records said: a joint change leads to an odd number of voters
-/// with a live majority, the id of a replica is given once, only learners are removed, and who leads keeps
-/// its vote.
+/// Asserts the safety of a step before it is issued, independently of the records: a joint change
+/// yields an odd number of voters with a live majority, a peer id is never reused, only learners
+/// are removed, and the leader keeps its vote.
 fn check(group: &Group, next: &ConfStep) {
     if let ConfStep::TransferLeader { to, .. } = next {
         let stays = group.voters().any(|member| member.node == *to);
-        assert!(stays, "{}: leadership goes to {to:?}, which is no voter that stays", group.id);
+        assert!(stays, "{}: leadership goes to {to:?}, which is not a remaining voter", group.id);
     }
     let ConfStep::Change(change) = next else { return };
     match change {
@@ -75,21 +75,22 @@ fn check(group: &Group, next: &ConfStep) {
         ConfChange::RemoveLearner { peer } => {
             let learns =
                 group.members.iter().any(|it| it.peer == *peer && it.role == Role::Learner);
-            assert!(learns, "{}: {peer} is removed, and is no learner", group.id);
+            assert!(learns, "{}: {peer} is being removed but is not a learner", group.id);
         }
     }
 }
 
-/// The work of one look.
+/// The working state of one step.
 pub(super) struct LifecycleStep<'a> {
     pub(super) group: &'a Group,
     pub(super) limits: &'a LifecycleLimits,
     pub(super) now_ms: u64,
     pub(super) records: Vec<MemberRecord>,
     news: Vec<News>,
-    /// Became voters: the node, and whom it replaced.
+    /// The members that became voters, each with the voter that it replaced.
     pub(super) promoted: Vec<(NodeId, Option<NodeId>)>,
-    /// Became ready with this look; what for is told once that is decided.
+    /// The members that became ready in this step. Their event is recorded once the next action is
+    /// known.
     newly_ready: Vec<NodeId>,
 }
 
@@ -103,7 +104,8 @@ impl LifecycleStep<'_> {
         self.news.push(news.of(self.group.id).about(node));
     }
 
-    /// Who was chosen and is not any more is ready again; who votes is on its way no longer.
+    /// Returns members that are no longer chosen for promotion to `Ready`, and drops the records of
+    /// settled voters.
     fn settle(&mut self, next: &ConfStep) {
         let mut chosen: &[PeerId] = &[];
         if let ConfStep::Change(ConfChange::EnterJoint { promote, .. }) = next {
@@ -145,7 +147,7 @@ impl LifecycleStep<'_> {
         }
     }
 
-    /// From syncing to ready, and back where it falls behind.
+    /// Moves a learner from syncing to ready, and back if it falls behind.
     pub(super) fn catches_up(&mut self, record: &mut MemberRecord, member: &MemberStatus) {
         let ready = record.pace.ready(member, self.group, self.limits, self.now_ms);
         if record.pace.moves() {
@@ -172,7 +174,7 @@ impl LifecycleStep<'_> {
                 Err(why),
             ) => {
                 record.lapsed(ready_ms, self.now_ms);
-                let what = format!("is not ready any more: {why}");
+                let what = format!("is no longer ready: {why}");
                 record.enter(MemberState::Syncing, why, self.now_ms);
                 self.tell(record.node, "member-behind", Severity::Info, &what);
             }
@@ -184,7 +186,7 @@ impl LifecycleStep<'_> {
             }
             (MemberState::Pairing { deadline_ms, .. }, Ok(())) => {
                 if self.now_ms >= deadline_ms && !record.held {
-                    self.stands_by(record, "no partner came in time");
+                    self.stands_by(record, "no partner became ready in time");
                 }
             }
             (MemberState::StandbyLearner, Ok(())) if record.aim == Aim::Learn => {
@@ -210,7 +212,8 @@ impl LifecycleStep<'_> {
         self.tell(record.node, "member-ready", Severity::Info, "ready, stays a learner");
     }
 
-    /// One that is behind and has not got on for too long is stale; told once.
+    /// Marks a lagging learner as stale if it has stalled for too long. Returns whether it just
+    /// became stale.
     fn is_stale(&mut self, record: &mut MemberRecord, member: &MemberStatus, why: &str) -> bool {
         let stalled = record.pace.is_stalled(member, self.group, self.limits, self.now_ms);
         if !stalled || record.held || record.stale {
@@ -225,10 +228,10 @@ impl LifecycleStep<'_> {
         true
     }
 
-    /// Says, in words, who stays because nobody takes its place any more.
+    /// Puts a learner on standby. Returns a message suffix that names the voter that now stays.
     fn enter_standby(&self, record: &mut MemberRecord, why: &str) -> String {
         record.enter(MemberState::StandbyLearner, why, self.now_ms);
-        // A split left it with its aim, or it is of placement's own group: nobody pursues it.
+        // No operator drives a learner that was copied by a split or is in the placement group.
         let pursued = record.operator != 0 && self.group.id != RegionId(0);
         match &mut record.aim {
             Aim::Vote { replacing } if !pursued => {
@@ -241,11 +244,11 @@ impl LifecycleStep<'_> {
 
     fn stands_by(&mut self, record: &mut MemberRecord, why: &str) {
         let stays = self.enter_standby(record, why);
-        let what = format!("stands by as a learner: {why}{stays}");
+        let what = format!("is now a standby learner: {why}{stays}");
         self.tell(record.node, "member-standby", Severity::Info, &what);
     }
 
-    /// One line for all that became voters in one joint change.
+    /// Records one event for all members that were promoted in one joint change.
     fn tell_promoted(&mut self) {
         let promoted = std::mem::take(&mut self.promoted);
         let Some((first, replaced)) = promoted.first().copied() else { return };

@@ -1,24 +1,24 @@
-//! Merges: what is to be done next to have a region merged into its neighbour, or to let it go on.
+//! The region merge protocol: derives the next step of a merge or of its rollback.
 //!
-//! Derived, again and again, from the two regions as they are reported and from the operator's goal;
-//! nothing is remembered (`docs/adr/0040`). Two goals:
-//! * [`Goal::MergeInto`]: the source stops ([`OperatorStep::PrepareMerge`]); once all its replicas have
-//!   its log, it is merged into the target ([`OperatorStep::CommitMerge`]). It ends when the target has the
-//!   source's keys. When it takes too long, the target changes otherwise, or somebody asks for
-//!   that, it is given up, and the same operator goes on with the other goal:
-//! * [`Goal::RollBackMerge`]: of a source that is stopped, the target raises its version, so that no
-//!   merge which was planned before can come about ([`OperatorStep::RefuseMerge`]), and then the source
-//!   goes on ([`OperatorStep::RollbackMerge`]). A source that is not stopped may have the order to stop
-//!   in its log yet: it raises its own version, after which that cannot apply.
+//! The step is derived afresh each time from the two reported regions and the operator's goal;
+//! there is no other state (`docs/adr/0040`). There are two goals:
+//! * [`Goal::MergeInto`]: the source freezes ([`OperatorStep::PrepareMerge`]). Once all its
+//!   replicas have its whole log, it is merged into the target ([`OperatorStep::CommitMerge`]). The
+//!   merge is done when the target owns the source's keys. If it times out or is cancelled, or if
+//!   the target changes for another reason, the same operator continues with the other goal.
+//! * [`Goal::RollBackMerge`]: if the source is frozen, the target bumps its version, so that no
+//!   merge planned earlier can commit ([`OperatorStep::RefuseMerge`]), and then the source resumes
+//!   ([`OperatorStep::RollbackMerge`]). A source that is not frozen may still have `PrepareMerge`
+//!   in its log, so it bumps its own version, after which that entry cannot apply.
 //!
-//! So an operator ends only where the source's keys are with another region in a higher version, or
-//! where the source is reported to serve at another epoch than the one it was to stop at. Until
-//! then neither region takes part in another merge ([`Operators::begin`]).
+//! An operator therefore ends only when another region with a higher version owns the source's
+//! keys, or when the source is reported to serve at a later epoch than the one it was to freeze at.
+//! Until then, neither region takes part in another merge ([`Operators::begin`]).
 //!
-//! What proves that a source may go on: its target is at a newer epoch than the one it was to merge
-//! the source at, with a version below the source's, to which the stop has given a lead.
+//! A source may safely resume if the target's epoch is newer than the one the merge expected, and
+//! the target's version is still below the source's (which freezing advanced).
 //!
-//! [`rules`] says which two regions may be merged at all, [`ages`] which are left alone for now.
+//! [`rules`] decides which regions may be merged at all, and [`ages`] which are too new to merge.
 //!
 //! [`Operators::begin`]: super::operators::Operators::begin
 
@@ -30,27 +30,27 @@ pub mod rules;
 use super::operators::{End, Goal, Operator, OperatorStep, OperatorStory};
 use super::tree::{RegionStatus, RegionTree, ReportedMerge};
 
-/// What a merge needs now.
+/// The next action for a merge.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MergeStep {
-    /// This step, by the leader of that region, at exactly that epoch.
+    /// Send this step to the leader of a region, for exactly this epoch.
     Order {
         /// The source or the target.
         at: RegionId,
-        /// As reported.
+        /// That region's reported epoch.
         epoch: Epoch,
-        /// What.
+        /// The step.
         step: OperatorStep,
     },
-    /// Nothing can be done until this is so, in words.
+    /// Wait for the described condition.
     Wait(String),
-    /// It cannot come about any more, for this reason: it is to be rolled back.
+    /// The merge can no longer succeed and must be rolled back, with this outcome.
     GiveUp(End),
-    /// It has ended.
+    /// The operator has ended.
     Over(End),
 }
 
-/// What a merge, or its roll-back, needs now. Anything else is over.
+/// Returns the next action for a merge or its rollback. Any other operator ends as overtaken.
 pub fn next(tree: &RegionTree, operator: &Operator, now_ms: u64) -> MergeStep {
     let (is_merge, target, start) = match &operator.goal {
         Goal::MergeInto { target, start } => (true, *target, start),
@@ -61,8 +61,8 @@ pub fn next(tree: &RegionTree, operator: &Operator, now_ms: u64) -> MergeStep {
     };
     let id = operator.region;
     let Some(source) = tree.get(id) else {
-        // Replaced there by a region that has its keys in a higher version, or never reported to
-        // this leader of placement.
+        // Either a region with a higher version has replaced the source in the tree, or the source
+        // was never reported to this placement leader.
         let newer =
             tree.find(start).filter(|info| info.region.epoch.version > operator.epoch.version);
         return match newer {
@@ -74,15 +74,15 @@ pub fn next(tree: &RegionTree, operator: &Operator, now_ms: u64) -> MergeStep {
     let late = is_merge && now_ms >= operator.deadline_ms;
     match &source.merging {
         _ if late => MergeStep::GiveUp(End::TimedOut),
-        // What a former leader of placement saved does not say whether it is stopped.
-        None if !source.led => MergeStep::Wait(format!("a leader of {id} that reports")),
+        // Routes saved by a previous placement leader do not say whether the region is frozen.
+        None if !source.led => MergeStep::Wait(format!("a report from the leader of {id}")),
         None if operator.epoch.is_stale_against(source.region.epoch) => {
             MergeStep::Over(match is_merge {
                 true => End::Overtaken,
                 false => End::Done,
             })
         }
-        // From a store that led it once.
+        // A stale report from a former leader of the region.
         None if source.region.epoch != operator.epoch => {
             MergeStep::Wait(format!("the newest epoch of {id}, which is not reported yet"))
         }
@@ -95,10 +95,10 @@ pub fn next(tree: &RegionTree, operator: &Operator, now_ms: u64) -> MergeStep {
     }
 }
 
-/// True where the operator's region is gone and its target has its keys. The version tells the
-/// target from what it was before the region was split from it.
+/// Returns whether the operator's region is gone and the target owns its keys. The version check
+/// rules out a stale target from before the source was split from it.
 pub fn is_merged(tree: &RegionTree, operator: &Operator) -> bool {
-    // The merge asks that question; its roll-back only where it came too late.
+    // This also applies to a rollback that came too late.
     let (Goal::MergeInto { target, start } | Goal::RollBackMerge { target, start }) =
         &operator.goal
     else {
@@ -110,13 +110,13 @@ pub fn is_merged(tree: &RegionTree, operator: &Operator) -> bool {
         })
 }
 
-/// The source serves yet.
+/// Returns the next action for a source that is not yet frozen.
 fn prepare(tree: &RegionTree, source: &RegionStatus, target: RegionId) -> MergeStep {
     let Some(neighbour) = tree.get(target) else {
         return MergeStep::GiveUp(End::Failed(format!("{target} is gone")));
     };
     if !neighbour.led {
-        return MergeStep::Wait(format!("a leader of {target} that reports"));
+        return MergeStep::Wait(format!("a report from the leader of {target}"));
     }
     if let Err(why) = rules::pair(source, neighbour) {
         return MergeStep::GiveUp(End::Failed(why.to_string()));
@@ -126,7 +126,7 @@ fn prepare(tree: &RegionTree, source: &RegionStatus, target: RegionId) -> MergeS
     MergeStep::Order { at: source.region.id, epoch: source.region.epoch, step }
 }
 
-/// The source is stopped.
+/// Returns the next action for a frozen source.
 fn commit(
     tree: &RegionTree,
     source: &RegionStatus,
@@ -134,16 +134,16 @@ fn commit(
     target: RegionId,
 ) -> MergeStep {
     if merging.target != target {
-        let why = format!("it is stopped for {}, not for {target}", merging.target);
+        let why = format!("it is frozen for a merge into {}, not into {target}", merging.target);
         return MergeStep::GiveUp(End::Failed(why));
     }
     match standing(tree, merging) {
         MergeTarget::Beyond(_) => {
-            MergeStep::GiveUp(End::Failed(format!("{target} changed meanwhile")))
+            MergeStep::GiveUp(End::Failed(format!("{target} changed during the merge")))
         }
         MergeTarget::Unknown => unknown(target),
         MergeTarget::There if !merging.on_all => MergeStep::Wait(format!(
-            "every replica of {} having its log up to entry {}",
+            "every replica of {} to have its log up to entry {}",
             source.region.id, merging.frozen.0
         )),
         MergeTarget::There => MergeStep::Order {
@@ -157,7 +157,7 @@ fn commit(
     }
 }
 
-/// The source is stopped and shall go on.
+/// Returns the next action for a frozen source that is to resume.
 fn roll_back(tree: &RegionTree, source: &RegionStatus, merging: &ReportedMerge) -> MergeStep {
     let (id, target) = (source.region.id, merging.target);
     match standing(tree, merging) {
@@ -171,20 +171,20 @@ fn roll_back(tree: &RegionTree, source: &RegionStatus, merging: &ReportedMerge) 
             let step = OperatorStep::RollbackMerge { frozen: merging.frozen, target };
             MergeStep::Order { at: id, epoch, step }
         }
-        // It was merged, and the keys belong to somebody else by now.
+        // The merge has committed, and another region owns the keys by now.
         MergeTarget::Beyond(_) => {
-            MergeStep::Wait(format!("a report of who has the keys of {id} now"))
+            MergeStep::Wait(format!("a report from the region that now owns the keys of {id}"))
         }
     }
 }
 
-/// The target, against the epoch that the source was to be merged at.
+/// How the target's reported epoch compares with the one that the merge expects.
 enum MergeTarget<'a> {
-    /// At exactly that epoch.
+    /// The target is at exactly that epoch.
     There,
-    /// At a newer one.
+    /// The target is at a newer epoch.
     Beyond(&'a RegionStatus),
-    /// Not known since then.
+    /// The target has not been reported at that epoch or later.
     Unknown,
 }
 
@@ -204,7 +204,7 @@ fn unknown(target: RegionId) -> MergeStep {
     MergeStep::Wait(format!("the newest epoch of {target}, which is not reported yet"))
 }
 
-/// The regions after and before one, where they are known.
+/// Returns the regions after and before `info`, if they are known.
 pub fn neighbours<'a>(
     tree: &'a RegionTree,
     info: &RegionStatus,
@@ -216,7 +216,7 @@ pub fn neighbours<'a>(
     (right.map(AsRef::as_ref), left.map(AsRef::as_ref))
 }
 
-/// A merge, or its roll-back, as a list of steps. `None` for other goals.
+/// Returns the progress of a merge or its rollback as a list of steps; `None` for other goals.
 pub fn story(tree: &RegionTree, operator: &Operator) -> Option<OperatorStory> {
     let id = operator.region;
     let source = tree.get(id);
@@ -224,12 +224,12 @@ pub fn story(tree: &RegionTree, operator: &Operator) -> Option<OperatorStory> {
     let over = is_merged(tree, operator);
     let steps = match &operator.goal {
         Goal::MergeInto { target, .. } => vec![
-            (format!("{id} stops"), merging.is_some() || over),
+            (format!("freeze {id}"), merging.is_some() || over),
             (
                 format!("every replica of {id} has its log"),
                 merging.is_some_and(|merging| merging.on_all) || over,
             ),
-            (format!("{target} takes {id} in"), over),
+            (format!("{target} absorbs {id}"), over),
         ],
         Goal::RollBackMerge { target, .. } => {
             let refused = merging.is_none_or(|merging| match standing(tree, &merging) {
@@ -240,8 +240,8 @@ pub fn story(tree: &RegionTree, operator: &Operator) -> Option<OperatorStory> {
                 source.merging.is_none() && source.region.epoch != operator.epoch
             });
             vec![
-                (format!("{target} cannot take {id} in any more"), refused && source.is_some()),
-                (format!("{id} goes on"), serves),
+                (format!("{target} can no longer absorb {id}"), refused && source.is_some()),
+                (format!("{id} resumes"), serves),
             ]
         }
         Goal::TransferLeader { .. } | Goal::Split { .. } | Goal::Members(_) | Goal::LeaveJoint => {

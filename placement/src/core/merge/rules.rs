@@ -1,8 +1,8 @@
-//! Which two regions may be merged, whoever asks for it.
+//! The preconditions of every merge, whether a user or the checker requests it.
 //!
-//! [`pair`] is what holds for the two as reported, and is looked at again before the source is
-//! stopped; [`check`] adds what the cluster around them says. Size, age and load are the merge
-//! checker's: a person may override them, and nothing here.
+//! [`pair`] checks the two regions as reported, and runs again before the source is frozen.
+//! [`check`] adds the placement rules and the state of the stores. Size, age and load are left to
+//! the merge checker: a user may override those, but none of the checks here.
 
 use std::collections::BTreeSet;
 
@@ -13,32 +13,32 @@ use crate::core::stores::StoreState;
 use crate::core::tree::RegionStatus;
 use crate::core::view::ClusterView;
 
-/// Why two regions cannot be merged.
+/// The reason why two regions cannot be merged.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[allow(missing_docs, reason = "each says what it is in its own words")]
+#[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum CannotMerge {
     #[error("{0} cannot be merged into itself: name one of its neighbours")]
     Itself(RegionId),
     #[error("{0} is the cluster's last region, which is never merged")]
     Sentinel(RegionId),
-    /// The one that begins where the first last region did.
-    #[error("{0} begins where the last region of a new cluster does, and that border stays")]
+    /// The region that starts where the initial sentinel region did.
+    #[error("{0} begins where the last region of a new cluster does, and that boundary is permanent")]
     Fixed(RegionId),
     #[error(
-        "{source_region} and {target} are no neighbours: only regions whose ranges touch are merged"
+        "{source_region} and {target} are not neighbours: only adjacent regions can be merged"
     )]
     NotNeighbours { source_region: RegionId, target: RegionId },
     #[error("{0} has no neighbour that it could be merged into")]
     NoNeighbour(RegionId),
     #[error("{0} is in a joint configuration: try again once it has left it")]
     Joint(RegionId),
-    #[error("{region} is stopped, to be merged into {target}")]
+    #[error("{region} is frozen for a merge into {target}")]
     Stopped { region: RegionId, target: RegionId },
-    #[error("{0} has no leader that reports now; try again in a few seconds")]
+    #[error("{0} has no reporting leader; try again in a few seconds")]
     NoLeader(RegionId),
-    #[error("{region} is not well: its replica on {store} {what}; merges wait until it is")]
+    #[error("{region} is unhealthy: its replica on {store} {what}; retry once it is healthy")]
     Unwell { region: RegionId, store: StoreId, what: &'static str },
-    #[error("{region} has {voters} voters, {wanted} are wanted: merges wait until it has")]
+    #[error("{region} has {voters} voters, {wanted} required: retry once it has that many")]
     Voters { region: RegionId, voters: usize, wanted: usize },
     #[error(
         "{source_region} is on {here}, {target} is on {there}: regions are merged only on the same stores"
@@ -46,14 +46,14 @@ pub enum CannotMerge {
     OtherStores { source_region: RegionId, here: String, target: RegionId, there: String },
     #[error("other placement rules begin at {at}, between {source_region} and {target}")]
     OtherRules { source_region: RegionId, target: RegionId, at: String },
-    #[error("a replica of {0} is on its way: see `quorate member list {0}`")]
+    #[error("a replica of {0} is being changed: see `quorate member list {0}`")]
     OnItsWay(RegionId),
 }
 
 /// Checks two regions as they are reported.
 ///
 /// # Errors
-/// The rule that stands in the way.
+/// If the regions are not adjacent, not healthy, not on the same stores, or never merge.
 pub fn pair(source: &RegionStatus, target: &RegionStatus) -> Result<(), CannotMerge> {
     let (id, into) = (source.region.id, target.region.id);
     if id == into {
@@ -81,10 +81,10 @@ pub fn pair(source: &RegionStatus, target: &RegionStatus) -> Result<(), CannotMe
     Ok(())
 }
 
-/// Checks two regions and what is around them.
+/// Checks two regions, their placement rules and their stores.
 ///
 /// # Errors
-/// The rule that stands in the way.
+/// If [`pair`] fails, the rules differ or are unmet, or one of their stores is not up.
 pub fn check(
     view: &ClusterView,
     source: &RegionStatus,
@@ -115,14 +115,14 @@ pub fn check(
             })
         });
         if let Some(peer) = away {
-            let what = "is on a store that is not up, or will not stay";
+            let what = "is on a store that is not up, or is stopping or leaving";
             return Err(CannotMerge::Unwell { region, store: peer.store, what });
         }
     }
     Ok(())
 }
 
-/// The key at which two neighbours touch.
+/// Returns the key at which two regions meet, if they are adjacent.
 pub fn boundary<'a>(one: &'a RegionStatus, other: &'a RegionStatus) -> Option<&'a [u8]> {
     let (a, b) = (&one.region.range, &other.region.range);
     if !a.end.is_empty() && a.end == b.start {
@@ -134,7 +134,7 @@ pub fn boundary<'a>(one: &'a RegionStatus, other: &'a RegionStatus) -> Option<&'
     }
 }
 
-/// Where a region has its replicas.
+/// Returns the stores that have a replica of the region.
 pub fn stores(info: &RegionStatus) -> BTreeSet<StoreId> {
     info.region.peers.iter().map(|peer| peer.store).collect()
 }

@@ -1,4 +1,4 @@
-//! How operators end, and what is kept of them.
+//! Operator outcomes, and the record that is kept of an ended operator.
 
 use std::fmt;
 
@@ -6,35 +6,35 @@ use bytes::Bytes;
 
 use super::{Goal, Operator, REST_AFTER_FAILURE, millis};
 
-/// Most bytes that are kept of a text.
+/// Maximum length in bytes of a retained message.
 const MAX_WORDS: usize = 256;
-/// Most bytes that are kept of a key, and most keys of a split.
+/// Maximum length in bytes of a retained key, and maximum number of retained split keys.
 const MAX_KEY: usize = 64;
 const MAX_KEYS: usize = 16;
 
-/// What became of an operator.
+/// The outcome of an operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum End {
-    /// A report showed it done.
+    /// A report showed that it completed.
     Done,
-    /// The region changed otherwise meanwhile.
+    /// Another change to the region superseded it.
     Overtaken,
-    /// It was not seen done in time.
+    /// It did not complete before its deadline.
     TimedOut,
-    /// Somebody asked for that.
+    /// A user cancelled it.
     Cancelled,
     /// The store refused it, for this reason.
     Refused(String),
-    /// It cannot be done any more, for this reason.
+    /// It can no longer complete, for this reason.
     Failed(String),
 }
 
 impl End {
-    /// All names.
+    /// The names of all outcomes.
     pub const NAMES: [&'static str; 6] =
         ["done", "overtaken", "timed-out", "cancelled", "refused", "failed"];
 
-    /// One word, for counting.
+    /// Returns the one-word name under which the outcome is counted.
     pub const fn name(&self) -> &'static str {
         match self {
             End::Done => "done",
@@ -46,7 +46,8 @@ impl End {
         }
     }
 
-    /// True where it did not come about although nobody wanted that.
+    /// Returns whether the operator failed, as opposed to completing, being superseded or being
+    /// cancelled.
     pub const fn is_failure(&self) -> bool {
         match self {
             End::Done | End::Overtaken | End::Cancelled => false,
@@ -73,14 +74,14 @@ impl fmt::Display for End {
 pub struct EndedOperator {
     /// The operator.
     pub operator: Operator,
-    /// What became of it.
+    /// Its outcome.
     pub end: End,
-    /// When, in placement time.
+    /// When it ended, in placement time.
     pub at_ms: u64,
 }
 
 impl EndedOperator {
-    /// Itself with no more text than is worth keeping.
+    /// Truncates the record's messages and keys to bound its size.
     pub(super) fn brief(self) -> Self {
         let Self { mut operator, end, at_ms } = self;
         operator.reason = cut(operator.reason);
@@ -100,7 +101,7 @@ impl EndedOperator {
         Self { operator, end, at_ms }
     }
 
-    /// Until when its region is left alone, in placement time; `None` where it did not fail.
+    /// Returns the end of its region's backoff, in placement time; `None` if it did not fail.
     pub(super) fn rests_until_ms(&self) -> Option<u64> {
         self.end.is_failure().then(|| self.at_ms + millis(REST_AFTER_FAILURE))
     }
@@ -117,7 +118,7 @@ fn cut(mut words: String) -> String {
 
 fn cut_key(key: &mut Bytes) {
     if key.len() > MAX_KEY {
-        // A copy, so that the rest of it does not stay in memory.
+        // Copy, so that the rest of the key is freed.
         *key = Bytes::copy_from_slice(&key[..MAX_KEY]);
     }
 }

@@ -1,8 +1,8 @@
-//! Which stores could not take a replica of which region, so that the next one goes elsewhere.
+//! Backoff for stores that failed to add a replica of a region, so that a retry picks another one.
 //!
-//! Not replicated itself: the next leader of placement makes it anew from the operators that ended
-//! last. What lies before those is forgotten, and tried once more. Bounded: beyond [`MAX_FAILURES`] the
-//! one that is free again first is forgotten.
+//! This state is not replicated: a new placement leader rebuilds it from the most recently ended
+//! operators, and older failures are forgotten and retried. Beyond [`MAX_FAILURES`] entries, the
+//! one whose backoff ends first is evicted.
 
 use std::collections::BTreeMap;
 
@@ -10,24 +10,24 @@ use quorate_proto::{RegionId, StoreId};
 
 use super::{End, EndedOperator, REST_AFTER_FAILURE, millis};
 
-/// The longest rest, in milliseconds.
+/// Maximum backoff, in milliseconds.
 const LONGEST_REST_MS: u64 = 600_000;
-/// Failures that are remembered.
+/// Maximum number of tracked failures.
 const MAX_FAILURES: usize = 4_096;
 
-/// How often a store has failed a region, and until when it is left alone.
+/// The number of consecutive failures of a region on a store, and the end of the backoff.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Failed {
     times: u32,
     until_ms: u64,
 }
 
-/// See the module.
+/// The recent failures, by region and target store.
 #[derive(Debug, Default)]
 pub(super) struct Failures(BTreeMap<(RegionId, StoreId), Failed>);
 
 impl Failures {
-    /// Takes note of what became of an operator. The rest doubles with each failure in a row.
+    /// Records an operator's outcome. The backoff doubles with each consecutive failure.
     pub(super) fn ended(&mut self, over: &EndedOperator) {
         let EndedOperator { operator, end, at_ms: now_ms } = over;
         let (_, Some(to)) = operator.goal.moves_replica() else { return };
@@ -47,7 +47,7 @@ impl Failures {
         }
     }
 
-    /// One that has been free for as long as the longest rest counts as a first again.
+    /// Drops entries whose backoff ended at least the maximum backoff ago, resetting their count.
     fn forget(&mut self, now_ms: u64) {
         self.0.retain(|_, failed| now_ms < failed.until_ms + LONGEST_REST_MS);
         if self.0.len() > MAX_FAILURES {
@@ -58,7 +58,7 @@ impl Failures {
         }
     }
 
-    /// Those that are left alone now: how often each has failed, and for how many milliseconds more.
+    /// Returns the entries in backoff, with their failure count and remaining milliseconds.
     pub(super) fn resting(&self, now_ms: u64) -> BTreeMap<(RegionId, StoreId), (u32, u64)> {
         let rest = |failed: &Failed| failed.until_ms.checked_sub(now_ms).filter(|rest| *rest > 0);
         let resting = self.0.iter().filter_map(|(key, failed)| {

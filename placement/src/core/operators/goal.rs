@@ -1,8 +1,8 @@
-//! What an operator is for, and the drafts from which operators are made.
+//! Operator goals, and the candidates from which operators are created.
 //!
-//! A [`Goal`] says what shall be true of a region in the end, not how to get there. The controller
-//! derives the next primitive step from the goal and from the region as it is reported, again and
-//! again, so that a goal can be pursued by whoever leads placement, from any point on the way.
+//! A [`Goal`] describes a region's desired end state, not the steps that lead to it. The controller
+//! repeatedly derives the next step from the goal and the reported region, so any placement leader
+//! can resume an operator at any point.
 
 use std::fmt;
 
@@ -11,43 +11,43 @@ use quorate_proto::{Epoch, RegionId, StoreId};
 
 use crate::core::lifecycle::{MemberChange, ReplicaRole};
 
-/// What shall become true of a region.
+/// The desired end state of a region.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[allow(missing_docs, reason = "a variant says what its fields are")]
+#[allow(missing_docs, reason = "each variant documents its fields")]
 pub enum Goal {
-    /// Leadership goes to the peer on another store.
+    /// Transfers leadership to the peer on another store.
     TransferLeader { from: StoreId, to: StoreId },
-    /// The region is split at these keys, ascending and each strictly inside it; or in half by size
-    /// where there are none.
+    /// Splits the region at these keys, which ascend and lie strictly inside it. Without keys,
+    /// splits it in half by size.
     Split { keys: Vec<Bytes> },
-    /// Who replicates the region changes, or who of them votes.
+    /// Changes the region's replicas or their roles.
     Members(MemberChange),
-    /// A joint configuration that nobody is busy with is completed.
+    /// Leaves a joint configuration that no other operator is driving.
     LeaveJoint,
-    /// The region is merged into its neighbour: it stops, and its keys become the neighbour's. The region
-    /// that holds its first key, `start`, afterwards holds them all.
+    /// Merges the region into its neighbour: it freezes, and the neighbour takes over its keys.
+    /// Afterwards, the region that contains its first key, `start`, contains all of them.
     MergeInto { target: RegionId, start: Bytes },
-    /// The region was stopped to be merged, which shall not come about: it goes on.
+    /// Rolls back a merge, so that the frozen region resumes serving.
     RollBackMerge { target: RegionId, start: Bytes },
 }
 
 impl Goal {
-    /// A new replica.
+    /// Creates the goal of adding a replica.
     pub fn add_replica(to: StoreId, role: ReplicaRole) -> Self {
         Goal::Members(MemberChange::Add { to: to.into(), role })
     }
 
-    /// One in place of another.
+    /// Creates the goal of moving a replica to another store.
     pub fn move_replica(from: StoreId, to: StoreId) -> Self {
         Goal::Members(MemberChange::Move { from: from.into(), to: to.into() })
     }
 
-    /// One less.
+    /// Creates the goal of removing a replica.
     pub fn remove_replica(from: StoreId) -> Self {
         Goal::Members(MemberChange::Remove { from: from.into() })
     }
 
-    /// All kinds.
+    /// The names of all kinds of goal.
     pub const KINDS: [&'static str; 10] = [
         "transfer-leader",
         "split",
@@ -61,7 +61,7 @@ impl Goal {
         "roll-back-merge",
     ];
 
-    /// The kind, as people read it.
+    /// Returns the user-visible name of the kind.
     pub const fn kind(&self) -> &'static str {
         match self {
             Goal::TransferLeader { .. } => "transfer-leader",
@@ -77,12 +77,12 @@ impl Goal {
         }
     }
 
-    /// True where lifecycles pursue it.
+    /// Returns whether this is a membership change, which the lifecycle drives.
     pub const fn changes_members(&self) -> bool {
         matches!(self, Goal::Members(_) | Goal::LeaveJoint)
     }
 
-    /// The store that gives a replica away, and the one that gets one.
+    /// Returns the store that loses a replica and the store that gains one.
     pub fn moves_replica(&self) -> (Option<StoreId>, Option<StoreId>) {
         let Goal::Members(change) = self else { return (None, None) };
         match change {
@@ -93,7 +93,7 @@ impl Goal {
         }
     }
 
-    /// The neighbour that the region is merged into, or was to be: pursued from both as reported.
+    /// Returns the target region if this is a merge or a merge rollback.
     pub const fn merges_with(&self) -> Option<RegionId> {
         match self {
             Goal::MergeInto { target, .. } | Goal::RollBackMerge { target, .. } => Some(*target),
@@ -104,12 +104,12 @@ impl Goal {
         }
     }
 
-    /// True for what one order does: it ends with that order's effect, or its refusal.
+    /// Returns whether this takes a single order, and ends when that takes effect or is refused.
     pub const fn is_one_step(&self) -> bool {
         !self.changes_members() && self.merges_with().is_none()
     }
 
-    /// True where something is done to a replica on that store.
+    /// Returns whether the goal names a replica on `store`.
     pub fn concerns(&self, store: StoreId) -> bool {
         match self {
             Goal::TransferLeader { from, to } => [from, to].contains(&&store),
@@ -121,7 +121,7 @@ impl Goal {
         }
     }
 
-    /// How long it may take without getting on, in milliseconds.
+    /// Returns how long the operator may run without progress, in milliseconds.
     pub fn time_ms(&self) -> u64 {
         super::millis(match self {
             Goal::TransferLeader { .. } => super::TRANSFER_DEADLINE,
@@ -149,17 +149,17 @@ impl fmt::Display for Goal {
     }
 }
 
-/// An operator to be.
+/// A proposed operator that has not started yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Draft {
-    /// Of which region.
+    /// The region to change.
     pub region: RegionId,
-    /// At which epoch it was planned.
+    /// The region's epoch when the operator was planned.
     pub epoch: Epoch,
-    /// What for.
+    /// The desired end state.
     pub goal: Goal,
-    /// Who wants it: `replica-checker`, `balance-region`, `request`…
+    /// The proposer, such as `replica-checker`, `balance-region` or `request`.
     pub by: &'static str,
-    /// Why, in words.
+    /// A readable reason.
     pub reason: String,
 }

@@ -1,21 +1,20 @@
-//! Operators: what placement is about to do to regions, until a report shows it done.
+//! The operator controller: tracks each change to a region until a report shows it complete.
 //!
-//! The only part of the core that acts on regions. An operator belongs to one region and has a
-//! [`Goal`]; its next [`OperatorStep`] is derived from the region as reported, and sent to the store that
-//! leads the region, again and again until its effect is seen, the region changes otherwise, or
-//! the deadline passes. A store refuses a step where the epoch has moved on, so sending one twice
-//! does no harm.
+//! This is the only part of the core that acts on regions. An operator belongs to one region and
+//! has a [`Goal`]. Its next [`OperatorStep`] is derived from the reported region and sent to the
+//! store that leads the region. It is resent until its effect is reported, another change
+//! supersedes it, or the deadline passes. A store refuses a step if the epoch has changed, so steps
+//! are idempotent.
 //!
-//! Transfers and splits are one step each and are pursued here. Who replicates a region is
-//! pursued by its lifecycles, which name the step ([`Operators::direct`]); merges by
-//! [`merge`](super::merge), some of whose steps go to the leader of the other region
-//! ([`Operators::direct_to`]).
+//! Transfers and splits have one step each and are driven here. The lifecycle supplies the steps of
+//! a membership change ([`Operators::direct`]), and [`merge`](super::merge) those of a merge, some
+//! of which go to the leader of the target region ([`Operators::direct_to`]).
 //!
-//! Bounded: one operator a region, to which the target of a merge counts too, [`MAX_OPERATORS`] in
-//! all; a region whose operator failed is left alone for [`REST_AFTER_FAILURE`], and the store that
-//! did not get its replica for longer each time. The last [`REMEMBERED`] that ended are kept with
-//! what became of them, and replicated ([`ended`](super::ended)): who leads placement next tells of
-//! them, and leaves alone what they left alone.
+//! Limits: one operator per region (a merge also occupies its target), and [`MAX_OPERATORS`] in
+//! total. After a failure, the region backs off for [`REST_AFTER_FAILURE`], and a store that failed
+//! to add the replica backs off exponentially. The last [`REMEMBERED`] ended operators are
+//! replicated with their outcomes ([`ended`](super::ended)), so the next placement leader can list
+//! them and keeps their backoffs.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -43,54 +42,54 @@ pub use refused::Refused;
 pub use story::{OperatorStory, story};
 pub use under_way::UnderWay;
 
-/// Most operators under way.
+/// Maximum number of running operators.
 pub const MAX_OPERATORS: usize = 256;
-/// How long a transfer of leadership may take: an election and a report.
+/// Timeout of a leader transfer, which takes an election and a report.
 pub const TRANSFER_DEADLINE: Duration = Duration::from_secs(5);
-/// How long a split may take.
+/// Timeout of a split.
 pub const SPLIT_DEADLINE: Duration = Duration::from_secs(20);
-/// How long a change of replicas may go without progress.
+/// How long a membership change may run without progress.
 pub const CHANGE_DEADLINE: Duration = Duration::from_secs(600);
-/// How long a merge may take, from its beginning on. A region that is stopped by then goes on: it
-/// takes well below a second, and where a replica has fallen silent since, nobody should wait.
+/// Timeout of a whole merge, after which a frozen source resumes. A merge normally takes well under
+/// a second; if a replica has stopped responding, clients should not wait for it.
 pub const MERGE_DEADLINE: Duration = Duration::from_secs(4);
-/// How long the roll-back of a merge takes at most while the leaders of both regions are well;
-/// it goes on beyond, loudly.
+/// The longest that a merge rollback takes while both regions have healthy leaders. After that it
+/// continues, but raises a critical event.
 pub const ROLL_BACK_DEADLINE: Duration = Duration::from_secs(60);
-/// How long a change of replicas may take in all, however well it gets on: what a large region
-/// needs behind a long queue of snapshots. A learner that is slower than the writes never arrives.
+/// Maximum total duration of a membership change, even with progress. It allows for a large region
+/// behind a long snapshot queue, and stops a learner that is slower than the writes.
 pub const CHANGE_AT_MOST: Duration = Duration::from_secs(2 * 3_600);
-/// How long a region is left alone after an operator of its own failed.
+/// How long a region is not scheduled after one of its operators failed.
 pub const REST_AFTER_FAILURE: Duration = Duration::from_secs(15);
-/// Time after which an order that has shown no effect is sent again.
+/// An order is resent if it has shown no effect after this long.
 pub const RESEND_AFTER: Duration = Duration::from_secs(2);
-/// Operators that are remembered after they ended.
+/// Number of ended operators that are retained.
 pub const REMEMBERED: usize = 256;
-/// Refusals of one step, at one epoch, after which an operator is given up.
+/// An operator is aborted after this many refusals of one step at one epoch.
 pub const MAX_REFUSALS: u32 = 10;
 
-/// An operator, as far as it is replicated.
+/// The replicated part of an operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operator {
-    /// Unique over all leaders of placement.
+    /// Its id, unique across all placement leaders.
     pub id: u64,
-    /// Of which region.
+    /// The region that it changes.
     pub region: RegionId,
-    /// At which epoch it began.
+    /// The region's epoch when it started.
     pub epoch: Epoch,
-    /// What for.
+    /// The desired end state.
     pub goal: Goal,
-    /// Who wants it.
+    /// The checker, scheduler or request that proposed it.
     pub by: String,
-    /// Why, in words.
+    /// A readable reason.
     pub reason: String,
-    /// When it began, in placement time.
+    /// When it started, in placement time.
     pub began_ms: u64,
-    /// When it is given up, unless it gets on meanwhile.
+    /// When it times out, unless progress extends the deadline.
     pub deadline_ms: u64,
 }
 
-/// All operators. See the module.
+/// The operator controller: all running and recently ended operators.
 #[derive(Debug)]
 pub struct Operators {
     next_id: u64,
@@ -104,8 +103,8 @@ pub struct Operators {
 }
 
 impl Operators {
-    /// For the leader of `term`, with those that a former leader had begun, each of which gets its
-    /// whole time anew, and with those that `ended` last, oldest first.
+    /// Creates the controller for the leader of `term`. The operators that a previous leader had
+    /// `begun` each get a full new timeout. `ended` lists the last ended ones, oldest first.
     pub fn new<'a>(
         term: Term,
         begun: impl IntoIterator<Item = &'a Operator>,
@@ -138,10 +137,10 @@ impl Operators {
         }
     }
 
-    /// Whether an operator on that region could begin.
+    /// Checks that an operator could start on `region`.
     ///
     /// # Errors
-    /// The region has one, or there are too many.
+    /// If the region has an operator, or too many are running.
     pub fn may_begin(&self, region: RegionId) -> Result<(), Refused> {
         if let Some(busy) = self.of(region).or_else(|| self.takes_in(region)) {
             return Err(Refused::busy(region, busy));
@@ -152,11 +151,11 @@ impl Operators {
         Ok(())
     }
 
-    /// Whether a merge of two regions could begin.
+    /// Checks that a merge of two regions could start.
     ///
     /// # Errors
-    /// One of them has an operator, or takes part in another merge that has not ended, be it as the
-    /// target of a roll-back; or there are too many.
+    /// If either region has an operator or is part of another merge (even as the target of a
+    /// rollback), or too many operators are running.
     pub fn may_merge(&self, source: RegionId, target: RegionId) -> Result<(), Refused> {
         for region in [source, target] {
             self.may_begin(region)?;
@@ -168,15 +167,15 @@ impl Operators {
         Ok(())
     }
 
-    /// Begins an operator; its id.
+    /// Starts an operator and returns its id.
     ///
     /// # Errors
-    /// The region has one, or there are too many.
+    /// If the region has an operator, or too many are running.
     pub fn begin(&mut self, draft: Draft, now_ms: u64) -> Result<u64, Refused> {
         let Draft { region, epoch, goal, by, reason } = draft;
         match &goal {
             Goal::MergeInto { target, .. } => self.may_merge(region, *target)?,
-            // Nothing may keep a region stopped: neither its own neighbours nor all the others.
+            // A frozen region must resume, so neither other merges nor the limit block a rollback.
             Goal::RollBackMerge { .. } => {
                 if let Some(busy) = self.of(region) {
                     return Err(Refused::busy(region, busy));
@@ -193,25 +192,25 @@ impl Operators {
         let operator =
             Operator { id, region, epoch, goal, by, reason, began_ms: now_ms, deadline_ms };
         self.pairs.add(&operator);
-        // Two that change one region would undo each other's proofs.
+        // Two operators on one region would invalidate each other's safety checks.
         let other = self.under_way.insert(region, UnderWay::new(operator));
         assert!(other.is_none(), "{region} has two operators: {id} beside {other:?}");
         Ok(id)
     }
 
-    /// An id that no operator of any leader has: also for what is done without an operator.
+    /// Returns an id that is unique across all leaders. Also used for changes without an operator.
     pub fn fresh_id(&mut self) -> u64 {
         self.next_id += 1;
         self.next_id
     }
 
-    /// How many more may begin.
+    /// Returns how many more operators may start.
     pub fn room(&self) -> usize {
         MAX_OPERATORS.saturating_sub(self.under_way.len())
     }
 
-    /// A region's report was taken into the tree: ends its transfer or split where that shows it
-    /// done, or overtaken. A step of a change of members that it shows done is not sent again.
+    /// Processes a region's report. Ends its transfer or split if the report shows it done or
+    /// superseded, and stops resending a membership step that has taken effect.
     pub fn observe(&mut self, info: &RegionStatus, now_ms: u64) {
         if let Some(under_way) = self.under_way.get_mut(&info.region.id) {
             under_way.drop_done(info);
@@ -226,7 +225,7 @@ impl Operators {
             Goal::TransferLeader { .. } => return,
             Goal::Split { .. } if same_version => return,
             Goal::Split { keys } if keys.is_empty() => End::Done,
-            // Whichever part keeps the region's id.
+            // Either half may keep the region's id.
             Goal::Split { keys }
                 if keys.contains(&info.region.range.end)
                     || keys.contains(&info.region.range.start) =>
@@ -242,8 +241,8 @@ impl Operators {
         self.end(info.region.id, end, now_ms);
     }
 
-    /// Ends transfers and splits whose deadline has passed, and all whose region is gone, but
-    /// merges, of which that is the end.
+    /// Ends transfers and splits that are past their deadline, and operators whose region is gone.
+    /// Merges are exempt, because removing the region is their purpose.
     pub fn expire(&mut self, gone: impl Fn(RegionId) -> bool, now_ms: u64) {
         let over = |operator: &Operator| {
             if gone(operator.region) && operator.goal.merges_with().is_none() {
@@ -278,7 +277,7 @@ impl Operators {
         self.ended.push_back(over);
     }
 
-    /// Says what the region's operator does now: a step at an epoch, or what it waits for.
+    /// Sets the operator's current step and its epoch, or the reason why it waits.
     pub fn direct(
         &mut self,
         region: RegionId,
@@ -288,7 +287,7 @@ impl Operators {
         self.direct_to(region, region, step, waits_for);
     }
 
-    /// As [`Self::direct`], with a step for the leader of the region `at`.
+    /// Like [`Self::direct`], but sends the step to the leader of region `at`.
     pub fn direct_to(
         &mut self,
         region: RegionId,
@@ -303,14 +302,14 @@ impl Operators {
             under_way.sent = None;
             under_way.refusals = 0;
         } else if under_way.refusals > 0 && under_way.operator.goal.merges_with().is_some() {
-            // Why the store refuses it tells more.
+            // Keep the store's refusal as the reason: it is more informative.
             return;
         }
         under_way.waits_for = waits_for;
     }
 
-    /// A merge is given up: its operator rolls it back from here on, for `target` where it is
-    /// stopped for that one. False, and nothing is changed, where no order of it went out.
+    /// Turns a merge operator into its rollback, against `stopped_for` if the region is frozen for
+    /// that target. Returns false and changes nothing if no order was sent and it is not frozen.
     pub fn turn_back(
         &mut self,
         region: RegionId,
@@ -336,9 +335,8 @@ impl Operators {
         true
     }
 
-    /// The region's operator gets on: it has all its time again, up to [`CHANGE_AT_MOST`] since it
-    /// began; a roll-back of a merge has no last moment. False where that leaves it no more than it
-    /// has.
+    /// Restarts the timeout of an operator that made progress, up to [`CHANGE_AT_MOST`] after its
+    /// start; a merge rollback has no such cap. Returns whether the deadline moved.
     pub fn extend(&mut self, region: RegionId, now_ms: u64) -> bool {
         let Some(under_way) = self.under_way.get_mut(&region) else { return false };
         let operator = &mut under_way.operator;

@@ -1,4 +1,4 @@
-//! Orders: the primitive steps, as stores get them.
+//! Orders: the individual operator steps that are sent to stores.
 
 use bytes::Bytes;
 use quorate_proto::wire::placement as wire;
@@ -8,43 +8,42 @@ use quorate_proto::{Epoch, LogIndex, PeerId, Region, RegionId, StoreId};
 
 use crate::core::lifecycle::ConfChange;
 
-/// One step that a store carries out. Each is done at exactly one epoch, so a repeated one does no
-/// harm.
+/// One step that a store executes. Each applies at exactly one epoch, so it is idempotent.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[allow(missing_docs, reason = "a variant says what its fields are")]
+#[allow(missing_docs, reason = "each variant documents its fields")]
 pub enum OperatorStep {
-    /// Leadership goes to the voter on that store.
+    /// Transfers leadership to the voter on this store.
     TransferLeader { to: StoreId },
-    /// The region is split at these keys, ascending and each strictly inside it; or in half by size
-    /// where there are none.
+    /// Splits the region at these keys, which ascend and lie strictly inside it. Without keys,
+    /// splits it in half by size.
     Split { keys: Vec<Bytes> },
-    /// The configuration changes.
+    /// Changes the Raft configuration.
     Change(ConfChange),
-    /// What is left of a removed replica goes. To the store that hosted it.
+    /// Destroys the data of a removed replica. Sent to the store that hosted it.
     Destroy { peer: PeerId },
-    /// To the source of a merge: it stops, for the neighbour to be merged into at exactly that epoch.
+    /// Sent to a merge's source: freezes it for a merge into `target` at exactly `target_epoch`.
     PrepareMerge { target: RegionId, target_epoch: Epoch },
-    /// To the target of a merge: the source is merged into it, as that is since the entry that stopped it.
+    /// Sent to a merge's target: absorbs the source as of the log entry that froze it.
     CommitMerge { source: Region, frozen: LogIndex },
-    /// To the source of a merge: it goes on from the entry that stopped it. The target is as reported: at
-    /// a newer epoch than the one it was to be merged at, with a version below the source's.
+    /// Sent to a merge's source: undoes the log entry that froze it. `target` is as reported: its
+    /// epoch is newer than the merge expected, and its version is below the source's.
     RollbackMerge { frozen: LogIndex, target: Region },
-    /// To the target of a merge: it raises its version, so that the source can go on.
+    /// Sent to a merge's target: bumps its version, so that the source can resume.
     RefuseMerge,
 }
 
-/// A step on its way to a store.
+/// An operator step addressed to a store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Order {
-    /// Of which operator.
+    /// The id of the operator.
     pub operator: u64,
-    /// Of which region.
+    /// The region that executes the step.
     pub region: RegionId,
-    /// At which epoch; for a destroyed replica that of the region without it.
+    /// The epoch at which the step applies; for `Destroy`, an epoch without the replica.
     pub epoch: Epoch,
-    /// Why, in words.
+    /// A readable reason.
     pub reason: String,
-    /// What.
+    /// The step.
     pub step: OperatorStep,
 }
 

@@ -1,4 +1,4 @@
-//! Which regions others are to be merged into: the operators of merges, found by their targets.
+//! An index of merge operators by their target region.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,7 +6,7 @@ use quorate_proto::RegionId;
 
 use super::Operator;
 
-/// The sources of each target, of merges and of their roll-backs.
+/// The source regions of each target, for merges and their rollbacks.
 #[derive(Debug, Default)]
 pub(super) struct Pairs(BTreeMap<RegionId, BTreeSet<RegionId>>);
 

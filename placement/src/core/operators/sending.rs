@@ -1,4 +1,4 @@
-//! Orders on their way to stores, and what stores say to them.
+//! Sends orders to stores and handles their refusals.
 
 use std::collections::BTreeSet;
 
@@ -8,8 +8,8 @@ use super::{End, MAX_REFUSALS, OperatorStep, Operators, Order};
 use crate::core::tree::RegionTree;
 
 impl Operators {
-    /// A store could not carry out a step. Returns the region whose operator is to be given up for
-    /// it, if it is.
+    /// Records that a store refused a step. Returns the region if the caller must abort its
+    /// operator as a result.
     pub fn refused(
         &mut self,
         id: u64,
@@ -20,7 +20,7 @@ impl Operators {
         let under_way =
             self.under_way.values_mut().find(|under_way| under_way.operator.id == id)?;
         let (region, goal) = (under_way.operator.region, under_way.operator.goal.clone());
-        // It speaks of a region that has moved on, perhaps by this very operator.
+        // Ignore a refusal for an old epoch; this very operator may have changed the region.
         let current = tree.get(under_way.at).map(|info| info.region.epoch);
         if under_way.step.as_ref().map(|(_, epoch)| *epoch) != current && !goal.is_one_step() {
             return None;
@@ -29,7 +29,7 @@ impl Operators {
         under_way.is_refused();
         under_way.waits_for = format!("the store refused: {reason}");
         if goal.merges_with().is_some() {
-            // Once a region is stopped, what is refused is asked for again.
+            // Once the source is frozen, refused steps are retried.
             let begins = matches!(under_way.step, Some((OperatorStep::PrepareMerge { .. }, _)));
             return begins.then_some(region);
         }
@@ -37,15 +37,15 @@ impl Operators {
             self.end(region, End::Refused(reason.to_owned()), now_ms);
             return None;
         }
-        // It only goes forward from a joint configuration, and that may be about to begin: then the
-        // deadline decides.
+        // A joint configuration is never rolled back. If the region is in one or may be about to
+        // enter one, leave the decision to the deadline.
         let forward = tree.get(region).is_some_and(|info| info.is_joint());
         let stays = forward || under_way.may_be_entering();
         (under_way.refusals >= MAX_REFUSALS && !stays).then_some(region)
     }
 
-    /// What is left of a removed replica is to be destroyed. Sent once; a store that misses it
-    /// finds out by asking, or tells of the replica when its turn comes.
+    /// Queues an order to destroy a removed replica. It is sent once; a store that misses it finds
+    /// out by querying placement, or when it next lists the replica in a report.
     pub fn destroy(&mut self, store: StoreId, order: Order) {
         let same = |(to, waits): &(StoreId, Order)| {
             *to == store && waits.region == order.region && waits.step == order.step
@@ -55,7 +55,7 @@ impl Operators {
         }
     }
 
-    /// The stores that have orders waiting.
+    /// Returns the stores that have orders waiting.
     pub fn due(&self, tree: &RegionTree, now_ms: u64) -> BTreeSet<StoreId> {
         let led = self.under_way.values().filter_map(|under_way| {
             let leader = tree.get(under_way.at)?.leader?.store;
@@ -64,7 +64,7 @@ impl Operators {
         led.chain(self.destroys.iter().map(|(store, _)| *store)).collect()
     }
 
-    /// Orders to send to `store` now, at most `limit`; they count as sent.
+    /// Returns at most `limit` orders that are due for `store`, and marks them as sent.
     pub fn send(
         &mut self,
         store: StoreId,
@@ -97,7 +97,7 @@ impl Operators {
         orders
     }
 
-    /// A store's stream is new: what went to it over the old one may be lost.
+    /// Marks a reconnected store's orders for resending: those on the old stream may be lost.
     pub fn resend(&mut self, store: StoreId) {
         for under_way in self.under_way.values_mut() {
             if under_way.sent.is_some_and(|(to, _)| to == store) {

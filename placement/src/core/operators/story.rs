@@ -1,22 +1,22 @@
-//! An operator told as a list of steps, with how many of them are done.
+//! Describes an operator's progress as a list of steps.
 
 use quorate_proto::{NodeId, Region, Role, StoreId};
 
 use super::Goal;
 use crate::core::lifecycle::{MemberChange, MemberRecord, MemberState, ReplicaRole};
 
-/// The steps in words; the first `done` of them are done.
+/// An operator's steps in readable form. The first `done` of them are complete.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OperatorStory {
-    /// All of them.
+    /// The descriptions of all steps.
     pub steps: Vec<String>,
-    /// How many are done.
+    /// The number of completed steps.
     pub done: usize,
 }
 
 impl OperatorStory {
     fn then(&mut self, step: String, done: bool) {
-        // A step counts as done only after those before it.
+        // A step counts as done only if all earlier steps are.
         if done && self.done == self.steps.len() {
             self.done += 1;
         }
@@ -24,7 +24,7 @@ impl OperatorStory {
     }
 }
 
-/// Tells a goal against the region as reported and its lifecycles.
+/// Lists a goal's steps and checks them against the reported region and its lifecycle records.
 pub fn story(goal: &Goal, region: &Region, records: &[MemberRecord]) -> OperatorStory {
     let role = |node: NodeId| region.peer_on(node.into()).map(|peer| peer.role);
     let is_there = |node| role(node).is_some();
@@ -57,7 +57,7 @@ pub fn story(goal: &Goal, region: &Region, records: &[MemberRecord]) -> Operator
             story.then(goal.to_string(), !is_joint);
             return story;
         }
-        // A merge is told of both regions: see `super::super::merge`.
+        // A merge's progress depends on both regions; `core::merge` computes it.
         Goal::Split { .. } | Goal::MergeInto { .. } | Goal::RollBackMerge { .. } => {
             story.then(goal.to_string(), false);
             return story;
@@ -72,7 +72,7 @@ pub fn story(goal: &Goal, region: &Region, records: &[MemberRecord]) -> Operator
             story.then(format!("sync {to}"), synced(node));
             match role {
                 ReplicaRole::Standard => story
-                    .then(format!("promote {to} with a partner, or let it stand by"), votes(node)),
+                    .then(format!("promote {to} with a partner, or keep it on standby"), votes(node)),
                 ReplicaRole::Analytics => story.then(format!("{to} stays a learner"), synced(node)),
             }
         }
@@ -88,13 +88,13 @@ pub fn story(goal: &Goal, region: &Region, records: &[MemberRecord]) -> Operator
             }
             let removed = !is_there(old) && !was_learner;
             story.then(format!("remove the learner on {from}"), removed);
-            story.then(format!("destroy what is left on {from}"), removed);
+            story.then(format!("destroy the data on {from}"), removed);
         }
         MemberChange::Remove { from: node } => {
             let from = name(node);
-            story.then(format!("{from} votes no more"), !votes(node));
+            story.then(format!("demote {from}"), !votes(node));
             story.then(format!("remove the learner on {from}"), !is_there(node));
-            story.then(format!("destroy what is left on {from}"), !is_there(node));
+            story.then(format!("destroy the data on {from}"), !is_there(node));
         }
         MemberChange::Promote { nodes } => {
             let entered = nodes.iter().all(|node| enters(*node) || votes(*node));

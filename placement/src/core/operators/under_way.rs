@@ -1,4 +1,4 @@
-//! An operator under way: its step, to whom it went, and what becomes of it.
+//! The execution state of a running operator.
 
 use quorate_proto::{Epoch, RegionId, StoreId};
 
@@ -6,24 +6,24 @@ use super::{Goal, Operator, OperatorStep, Order, RESEND_AFTER, millis};
 use crate::core::lifecycle::ConfChange;
 use crate::core::tree::RegionStatus;
 
-/// An operator under way.
+/// A running operator, with its current step and delivery state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnderWay {
-    /// What is replicated of it.
+    /// The replicated part.
     pub operator: Operator,
-    /// What it waits for, in words; empty: for the effect of its order.
+    /// A description of what it waits for; empty if it waits for its order to take effect.
     pub waits_for: String,
-    /// The step to carry out now, and at which epoch.
+    /// The current step and the epoch at which it applies.
     pub(super) step: Option<(OperatorStep, Epoch)>,
-    /// To the leader of which region: its own, or the target of its merge.
+    /// The region whose leader receives the step: the operator's own, or its merge target.
     pub(super) at: RegionId,
-    /// To whom it went last, and when.
+    /// The store to which the step was last sent, and when.
     pub(super) sent: Option<(StoreId, u64)>,
-    /// An order of it went out, from this leader of placement or from a former one.
+    /// Whether this or a previous placement leader may have sent one of its orders.
     pub(super) ordered: bool,
-    /// How often the step was refused.
+    /// Number of times that the step was refused.
     pub(super) refusals: u32,
-    /// Orders to enter a joint configuration that were sent at this epoch and not refused.
+    /// An epoch, and the number of `EnterJoint` orders sent at it that were not refused.
     pub(super) entering: Option<(Epoch, u32)>,
 }
 
@@ -43,14 +43,14 @@ impl UnderWay {
         Self { operator, waits_for, step, at, sent, ordered, refusals, entering }
     }
 
-    /// The epoch at which the step enters a joint configuration, where it does.
+    /// Returns the step's epoch if the step enters a joint configuration.
     fn enters_at(&self) -> Option<Epoch> {
         let (step, epoch) = self.step.as_ref()?;
         let enters = matches!(step, OperatorStep::Change(ConfChange::EnterJoint { .. }));
         enters.then_some(*epoch)
     }
 
-    /// The step goes to that store.
+    /// Records that the step was sent to `store`.
     pub(super) fn sends(&mut self, store: StoreId, now_ms: u64) {
         self.sent = Some((store, now_ms));
         self.ordered = true;
@@ -60,15 +60,15 @@ impl UnderWay {
         }
     }
 
-    /// A store refused the step.
+    /// Records that a store refused the step.
     pub(super) fn is_refused(&mut self) {
         if let Some((_, sent)) = &mut self.entering {
             *sent = sent.saturating_sub(1);
         }
     }
 
-    /// True where an order to enter a joint configuration may lie in a log and be applied yet: it
-    /// was sent at the step's epoch, and nobody has refused it.
+    /// Returns whether an `EnterJoint` entry may be in a log and still be applied: it was sent at
+    /// the step's epoch and was not refused.
     pub(super) fn may_be_entering(&self) -> bool {
         self.entering.is_some_and(|(at, sent)| sent > 0 && self.enters_at() == Some(at))
     }
@@ -88,7 +88,7 @@ impl UnderWay {
             Some((OperatorStep::TransferLeader { to }, _)) => {
                 info.leader.is_some_and(|leader| leader.store == *to)
             }
-            // What is no step of a change of members is pursued otherwise.
+            // Only membership steps are dropped here; other operators are driven elsewhere.
             Some((_, epoch)) => info.region.epoch != *epoch,
             None => false,
         };

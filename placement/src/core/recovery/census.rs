@@ -1,7 +1,7 @@
-//! What the survivors have, by region and by key, and which regions can go on.
+//! An inventory of the surviving replicas by region and key, and of the regions that have a quorum.
 //!
-//! Replicas are of different moments, so their ranges overlap in any way. The key space is cut at every
-//! border that anybody knows; within such a *segment* all keys have the same story.
+//! The replicas reflect different points in time, so their ranges may overlap arbitrarily. The key
+//! space is cut at every known boundary into *segments*, within which all keys share one history.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,19 +23,19 @@ pub(super) struct Survivor<'a> {
     pub(super) survey: &'a ReplicaSurvey,
 }
 
-/// A replica has the keys of a segment.
+/// A replica's claim to hold the keys of a segment.
 #[derive(Clone, Copy)]
 struct SegmentClaim {
     replica: usize,
-    /// At which it has them. Only applied versions count: what lies in a log may never have been committed.
+    /// The region version of the claim. Only applied versions count: a log entry may never commit.
     version: u64,
-    /// Once it has applied a merge in its log; the version is that of the stopped source.
+    /// Whether the claim depends on applying a merge in the log; `version` is the frozen source's.
     by_merge: bool,
 }
 
 type PeersByPlace = BTreeMap<(StoreId, RegionId), PeerId>;
 
-/// See the module.
+/// The surviving replicas and placement's routes, indexed by region and by segment.
 #[derive(Default)]
 pub(super) struct Census<'a> {
     pub(super) replicas: Vec<Survivor<'a>>,
@@ -44,12 +44,12 @@ pub(super) struct Census<'a> {
     uninitialized: PeersByPlace,
     tombstones: PeersByPlace,
     routes: BTreeMap<RegionId, (Region, &'a KnownRoute)>,
-    /// Where each segment begins, who has its keys, and where placement sends them.
+    /// Per segment: its start key, the replicas that claim it, and the region that it is routed to.
     borders: Vec<Bytes>,
     claims: Vec<Vec<SegmentClaim>>,
     routed: Vec<Option<RegionId>>,
     live: BTreeSet<RegionId>,
-    /// Live regions, by the sources of their merges.
+    /// The live merge targets of each source region.
     targets: BTreeMap<RegionId, BTreeSet<RegionId>>,
 }
 
@@ -112,7 +112,7 @@ impl<'a> Census<'a> {
     fn find_live(&mut self) {
         let able = self.replicas.iter().filter(|replica| self.can_lead(replica));
         self.live = able.map(|replica| replica.region.id).collect();
-        // A stopped source goes on only by a word of its target.
+        // A frozen source can resume only with its target's cooperation.
         loop {
             let waits_in_vain = |id: &RegionId| {
                 let target = self.newest(*id).survey.merge_target;
@@ -132,12 +132,12 @@ impl<'a> Census<'a> {
         }
     }
 
-    /// Whether a replica leads a majority, or would get its votes: of both sides, in a joint configuration.
+    /// Returns whether a replica leads a majority or could win one (in both halves, if joint).
     fn can_lead(&self, candidate: &Survivor<'_>) -> bool {
         let Survivor { region, survey, .. } = candidate;
         let follows = |peer: &&Peer| match self.replica(region.id, peer.store) {
             Some(voter) if voter.survey.peer_id != peer.id.0 => false,
-            // Stores are surveyed one after the other: a follower may seem ahead of its leader.
+            // Stores are surveyed in sequence, so a follower may appear ahead of its leader.
             Some(voter) => survey.leads || voter.survey.log_end() <= survey.log_end(),
             None => self.votes_without_data(region, peer),
         };
@@ -149,7 +149,7 @@ impl<'a> Census<'a> {
         votes && has_majority(Role::IncomingVoter) && has_majority(Role::DemotingVoter)
     }
 
-    /// Whether a store hosts that peer, or would once it is spoken to.
+    /// Returns whether a store hosts this peer uninitialized, or would create it on a Raft message.
     fn votes_without_data(&self, region: &Region, peer: &Peer) -> bool {
         let place = (peer.store, region.id);
         if let Some(hosted) = self.uninitialized.get(&place) {
@@ -157,7 +157,7 @@ impl<'a> Census<'a> {
         }
         let (is_named, range) = match self.routes.get(&region.id) {
             Some((known, _)) => (known.peer(peer.id).is_some(), &known.range),
-            // Placement learns of it from its replicas, where it knows nothing of its keys.
+            // Placement learns the region from its replicas if it has no route for those keys.
             None => (self.span(&region.range).all(|at| self.routed[at].is_none()), &region.range),
         };
         is_named
@@ -170,10 +170,10 @@ impl<'a> Census<'a> {
         self.live.contains(&region)
     }
 
-    /// Whether a live region has the keys of a segment.
+    /// Returns whether a live region serves segment `at`.
     ///
     /// # Errors
-    /// One of its replicas has yet to hear that they went elsewhere, or to merge them.
+    /// If a live region's replica has not yet applied the split or merge that moves these keys.
     pub(super) fn is_served(&self, at: usize) -> Result<bool, RecoveryRefusal> {
         let claims = self.claims[at].iter().map(|claim| (claim, &self.replicas[claim.replica]));
         let highest = self.claims[at].iter().map(|claim| claim.version).max();
@@ -188,7 +188,7 @@ impl<'a> Census<'a> {
         unsettled.map_or(Ok(false), Err)
     }
 
-    /// The replica with the newest data of a segment.
+    /// Returns the replica with the newest data for segment `at`.
     pub(super) fn best(&self, at: usize) -> Option<usize> {
         let latest = self.claims[at].iter().max_by_key(|claim| (claim.version, claim.by_merge))?;
         let region = self.replicas[latest.replica].region.id;
@@ -199,7 +199,7 @@ impl<'a> Census<'a> {
         })
     }
 
-    /// True where it is known that some of these keys went on to a region that has no survivor.
+    /// Returns whether some of these keys are known to have moved to a region without survivors.
     pub(super) fn is_outdated(&self, best: &Survivor<'_>, span: Range<usize>) -> bool {
         let newest = &self.newest(best.region.id).region;
         span.into_iter().any(|at| {
@@ -212,7 +212,7 @@ impl<'a> Census<'a> {
         })
     }
 
-    /// A live region into whose replica on the same store this one has yet to be merged.
+    /// Returns a live region whose replica on the same store has yet to absorb `source`.
     pub(super) fn needed_by(&self, source: &Survivor<'_>) -> Option<RegionId> {
         let id = source.region.id;
         self.targets.get(&id)?.iter().copied().find(|target| {
@@ -221,7 +221,8 @@ impl<'a> Census<'a> {
         })
     }
 
-    /// Peers of these regions that a surviving store could still create, and empty ones that wait in vain.
+    /// Returns the peers of `regions` that a surviving store could still create, and the
+    /// uninitialized peers of regions that are not live.
     pub(super) fn without_data(&self, regions: &BTreeSet<RegionId>) -> PeersByPlace {
         let mut peers = self.uninitialized.clone();
         peers.retain(|(_, region), _| !self.is_live(*region));
@@ -240,7 +241,7 @@ impl<'a> Census<'a> {
         peers
     }
 
-    /// True where the store has a replica of the region, or had one.
+    /// Returns whether the store has or had a replica of the region.
     pub(super) fn has_begun(&self, region: RegionId, store: StoreId) -> bool {
         self.replica(region, store).is_some() || self.tombstones.contains_key(&(store, region))
     }
@@ -272,7 +273,7 @@ impl<'a> Census<'a> {
         self.borders.len()
     }
 
-    /// The segments that have keys of a range.
+    /// Returns the segments that overlap `range`.
     pub(super) fn span(&self, range: &KeyRange) -> Range<usize> {
         let first = self.borders.partition_point(|border| *border <= range.start) - 1;
         first..self.borders.partition_point(|border| range.end.is_empty() || *border < range.end)
@@ -283,7 +284,7 @@ impl<'a> Census<'a> {
         KeyRange::new(self.borders[span.start].clone(), end)
     }
 
-    /// Replicas with keys of these segments, each once or more.
+    /// Iterates over the replicas that hold keys of these segments, possibly with repeats.
     pub(super) fn holders(&self, span: Range<usize>) -> impl Iterator<Item = usize> {
         span.flat_map(|at| &self.claims[at]).map(|claim| claim.replica)
     }

@@ -1,14 +1,15 @@
-//! The plan after a lost majority: from what the surviving stores have to what each of them does
+//! Unsafe recovery: plans what each surviving store must do after regions have lost their quorum
 //! (`docs/adr/0050`).
 //!
-//! Regions that can elect a leader are left alone ([`census`]). Every other key goes to a new region with
-//! one voter, on the store that has the newest data of it: of the region that had the key at the highest
-//! version, the replica whose log ends latest. Where nobody has any, the new region is empty.
+//! Regions that can elect a leader are left alone (`census`). Every other key goes to a new
+//! single-voter region on the store with its newest data: among the replicas of the region that
+//! held the key at the highest version, the one with the most recent log. If no replica has the
+//! key, the new region is empty.
 //!
-//! Invariants: the new regions and those left alone cover the key space without overlap, and no replica is
-//! removed before every range has its new region, unless that takes its place on the same store.
+//! Invariants: the new and the untouched regions cover the key space without overlap. No replica is
+//! removed before every range has its new region, unless that region replaces it on the same store.
 //!
-//! Placement's own state is rebuilt in [`rebuild`].
+//! [`rebuild`] rebuilds placement's own state.
 
 mod census;
 pub mod rebuild;
@@ -25,38 +26,38 @@ use thiserror::Error;
 
 use self::census::{Census, Survivor};
 
-/// Ids that a recovered range takes: its region and its voter.
+/// Ids used by each recovered range: one for its region and one for its voter.
 pub const IDS_PER_RANGE: u64 = 2;
-/// New regions are so far above every known version: clients may know of splits and merges that only the
-/// lost stores had seen, and each merge leaps by 65,536.
+/// New regions get a version this far above every known one. Clients may know of splits and merges
+/// that only the lost stores saw, and each merge adds 65,536.
 const VERSION_LEAP: u64 = 1 << 20;
 
-/// Why there is no plan, or why one cannot be carried out.
+/// The reason why a recovery plan cannot be made or executed.
 #[derive(Debug, PartialEq, Eq, Error)]
-#[allow(missing_docs, reason = "each says what it is in its own words")]
+#[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum RecoveryRefusal {
-    #[error("no store is left: start a new one, which gets the empty regions")]
+    #[error("no store is left: start a new one, which will host the empty regions")]
     NoStore,
     #[error(
         "{0} has a majority, and its replica on {1} is still catching up with a split or a merge: \
          try again in a moment"
     )]
     Unsettled(RegionId, StoreId),
-    #[error("{0} on {1} is not as it was when the plan was made: run `quorate recover plan` again")]
+    #[error("{0} on {1} has changed since the plan was made: run `quorate recover plan` again")]
     Changed(RegionId, StoreId),
     #[error(
-        "the plan counts on {0}, which is out of the cluster: run `quorate recover plan` again"
+        "the plan depends on {0}, which has left the cluster: run `quorate recover plan` again"
     )]
     Gone(StoreId),
     #[error(transparent)]
     Region(#[from] InvalidRegion),
 }
 
-/// Plans from what placement knows and the surveys of all stores that are not lost. New ids count up from
-/// `known.first_id`.
+/// Builds a recovery plan from placement's routes and the surveys of all surviving stores. New ids
+/// count up from `known.first_id`.
 ///
 /// # Errors
-/// No store is left, or it cannot be told yet what is lost.
+/// If no store is left, or a pending split or merge makes it unclear what is lost.
 pub fn plan(
     known: &PrepareResponse,
     surveys: &[StoreSurvey],
@@ -67,7 +68,7 @@ pub fn plan(
     let epoch = Epoch { conf_ver: 1, version: census.highest_version() + VERSION_LEAP };
     let mut orders = StoreOrderBook { known, orders: BTreeMap::new() };
     let mut ranges = Vec::new();
-    // Replicas whose place a new region takes, and those with any key that has no majority.
+    // Replicas that a new region replaces, and replicas that hold any key without a quorum.
     let (mut replaced, mut stranded) = (BTreeSet::new(), BTreeSet::new());
     for (number, (span, best)) in (0..).zip(lost_spans(&census)?) {
         let best = best.map(|best| &census.replicas[best]);
@@ -116,10 +117,10 @@ pub fn plan(
     })
 }
 
-/// Whether what is left to do of a plan is still right.
+/// Checks that the remaining steps of a plan are still valid.
 ///
 /// # Errors
-/// The first thing that is not as it was.
+/// The first difference from the state that the plan was made for.
 pub fn check(
     plan: &RecoveryPlan,
     known: &PrepareResponse,
@@ -161,7 +162,7 @@ pub fn check(
     Ok(())
 }
 
-/// Neighbouring segments without a majority, and the replica that has the newest data of them.
+/// Adjacent segments without a quorum, and the replica with their newest data.
 type LostSpan = (Range<usize>, Option<usize>);
 
 fn lost_spans(census: &Census<'_>) -> Result<Vec<LostSpan>, RecoveryRefusal> {
@@ -171,7 +172,7 @@ fn lost_spans(census: &Census<'_>) -> Result<Vec<LostSpan>, RecoveryRefusal> {
             continue;
         }
         let best = census.best(at);
-        // Nobody's keys stay in the last region, so an empty one does not reach across its border.
+        // The sentinel region holds no keys, so an empty region must not span its boundary.
         let is_border = best.is_none() && census.keys(&(at..at + 1)).start == SENTINEL_START;
         match spans.last_mut() {
             Some((span, last)) if span.end == at && *last == best && !is_border => span.end += 1,
@@ -181,7 +182,7 @@ fn lost_spans(census: &Census<'_>) -> Result<Vec<LostSpan>, RecoveryRefusal> {
     Ok(spans)
 }
 
-/// True for the source of a merge that lies in the log of a replaced replica: it cannot be applied without.
+/// Returns whether `source` is needed to apply a merge in the log of a replaced replica.
 fn feeds(census: &Census<'_>, source: &Survivor<'_>, replaced: &BTreeSet<usize>) -> bool {
     let mut holders = census.holders(census.span(&source.region.range));
     holders.any(|it| census.replicas[it].store == source.store && replaced.contains(&it))
@@ -193,7 +194,7 @@ enum RecoveryRound {
     CleanUp,
 }
 
-/// Orders, as they follow each other.
+/// The recovery orders, in execution order.
 struct StoreOrderBook<'a> {
     known: &'a PrepareResponse,
     orders: BTreeMap<(RecoveryRound, StoreId), RecoveryOrder>,

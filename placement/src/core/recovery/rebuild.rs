@@ -1,7 +1,8 @@
-//! The state of a new placement group of one, from the stores and from what a former member had.
+//! Rebuilds the state of a new single-member placement group from the stores and, if available, a
+//! former member's data.
 //!
-//! A former member may have lagged, so the stores are heard in any case. Ids and timestamps go on above all
-//! that anybody has seen, with a margin for those that were handed out and seen by nobody who is left.
+//! A former member may have lagged, so the stores are always surveyed. Ids and timestamps resume
+//! above the highest value seen anywhere, plus a margin for those that no survivor has seen.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,40 +20,41 @@ use crate::core::lifecycle::MemberState;
 use crate::core::record::{self, StoredRecord};
 use crate::core::state::{ClusterCounters, ClusterInfo, ClusterState, StoreInfo, StoreLife};
 
-/// Ids that are skipped: as many as ten thousand leaders set aside.
+/// Number of ids skipped: as many as ten thousand leaders would reserve.
 pub const ID_MARGIN: u64 = 10_000_000;
-/// Time that is skipped: ten times what a leader may be ahead of what it has told the stores.
+/// Time skipped: ten times the most that a leader can be ahead of the clock it sent to the stores.
 pub const TIME_MARGIN_MS: u64 = 30_000;
-/// Bytes of a former member's log that are applied at once.
+/// Bytes of a former member's log that are replayed per batch.
 const REPLAY_BYTES: usize = 1 << 20;
 
-/// What is left of placement's state: nothing, by default.
+/// The surviving part of placement's state; empty by default.
 #[derive(Debug, Default)]
 pub struct PlacementRemains {
     state: ClusterState,
     records: Vec<StoredRecord>,
 }
 
-/// The state that the new group begins with.
+/// The initial state of the rebuilt placement group.
 #[derive(Debug)]
 pub struct RebuiltPlacement {
     /// Its only member.
     pub member: PlacementMember,
-    /// Id, version and replicas.
+    /// The cluster's id, version and replica count.
     pub cluster: ClusterInfo,
-    /// Where ids and timestamps go on.
+    /// The values at which ids and timestamps resume.
     pub counters: ClusterCounters,
-    /// The newest that anybody has.
+    /// The newest access rules found on the former member or any store.
     pub roles: AccessRules,
     /// All of its records.
     pub batch: WriteBatch,
 }
 
 impl PlacementRemains {
-    /// What a member had, with all of its log, committed or not; `None` where it has no cluster's state.
+    /// Reads a former member's state and replays its whole log, committed or not. Returns `None` if
+    /// it holds no cluster state.
     ///
     /// # Errors
-    /// The engine cannot be read, or a newer version wrote it.
+    /// If the engine cannot be read, or a newer version wrote it.
     pub fn read(engine: &dyn Engine) -> Result<Option<Self>, EngineError> {
         let Some((mut applied, mut state)) = AppliedStatus::load(engine)? else { return Ok(None) };
         let (copy, mut batch) = (MemoryEngine::new(), WriteBatch::new());
@@ -68,17 +70,18 @@ impl PlacementRemains {
         Ok(state.cluster().is_some().then_some(Self { state, records }))
     }
 
-    /// As the member had it.
+    /// Returns the former member's state.
     pub fn state(&self) -> &ClusterState {
         &self.state
     }
 
-    /// Every store that the member or a surveyed store knows of. One that is out for anybody has left.
+    /// Returns every store known to the member or a surveyed store. A store counts as removed if
+    /// any of them says so.
     pub fn stores(&self, surveys: &[StoreSurvey]) -> BTreeMap<StoreId, StoreInfo> {
         let known = self.state.stores().iter();
         let mut stores: BTreeMap<_, _> = known.map(|(id, it)| (*id, it.as_ref().clone())).collect();
         for survey in surveys {
-            // Its list of stores may be older than its regions.
+            // A store's list of stores may be older than its regions.
             let peers = survey.replicas.iter().flat_map(|it| &it.region).flat_map(|it| &it.peers);
             let named: BTreeSet<u64> =
                 peers.map(|it| it.store_id).chain([survey.store_id]).collect();
@@ -99,10 +102,10 @@ impl PlacementRemains {
         stores
     }
 
-    /// The state of a group of `member` alone. Stores without a survey have left.
+    /// Builds the state of a group with only `member`. Stores without a survey count as removed.
     ///
     /// # Errors
-    /// A store has roles that cannot be read: without them, everybody would be let in.
+    /// If a store's access rules cannot be read; dropping them would grant access to everyone.
     pub fn rebuild(
         &self,
         surveys: &[StoreSurvey],
@@ -121,7 +124,7 @@ impl PlacementRemains {
         let regions = replicas.filter_map(|it| Region::try_from(it.region.clone()?).ok());
         let mut regions: Vec<Region> = regions.collect();
         regions.sort_by_key(|region| (region.epoch.version, region.epoch.conf_ver));
-        // As many as any region has, so that no replica is removed for being one too many.
+        // Use the highest voter count of any region, so that no replica is removed as surplus.
         let replicas = regions.iter().map(|region| region.voters().1 as u32).max().unwrap_or(3);
         let id = highest(|it| it.cluster_id, 0);
         let guessed = ClusterInfo { id, version: 1, initial_stores: 0, replicas };
@@ -145,13 +148,13 @@ impl PlacementRemains {
             if surveys.iter().all(|survey| survey.store_id != store.id.0) {
                 store.life = StoreLife::Left;
             } else if matches!(store.life, StoreLife::Leaving { dead: true, .. }) {
-                // It answers: the member may have missed that it was taken back in.
+                // It responded, so the member may have missed the cancellation of its removal.
                 store.life = StoreLife::Active;
             }
             StoredRecord::Store(store).put(&mut batch);
         }
         let from = match self.state.cluster() {
-            Some(_) => "a former member's folder",
+            Some(_) => "a former member's data directory",
             None => "the stores alone: its settings are the defaults, and keyspace names are lost",
         };
         let text = format!("placement was rebuilt from {from}");
@@ -160,7 +163,7 @@ impl PlacementRemains {
         let anew = [
             StoredRecord::Cluster(cluster),
             StoredRecord::Counters(counters),
-            // The cluster has begun, and no store is to create its first regions again.
+            // The cluster is bootstrapped, so no store may create the first regions again.
             StoredRecord::Initial(Vec::new()),
             StoredRecord::Member(member.clone()),
             StoredRecord::Event(ClusterEvent { sequence, news, term: Term(0), number: 0 }),
@@ -170,7 +173,7 @@ impl PlacementRemains {
     }
 }
 
-/// The records that still hold: none about the former group, nor about what it had under way.
+/// Returns the records that remain valid: all but the old group's members and running changes.
 fn lasting(reader: &dyn Reader) -> Result<Vec<StoredRecord>, EngineError> {
     use StoredRecord as R;
     let mut kept = Vec::new();
@@ -188,7 +191,7 @@ fn lasting(reader: &dyn Reader) -> Result<Vec<StoredRecord>, EngineError> {
     Ok(kept)
 }
 
-/// A store as others know it. It tells the rest when it joins again.
+/// Builds a store's record from what other stores know. It supplies the rest when it rejoins.
 fn unknown(told: &metapb::Store) -> StoreInfo {
     StoreInfo {
         id: StoreId(told.id),

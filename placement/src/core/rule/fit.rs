@@ -1,14 +1,13 @@
-//! How well a region's replicas fit the rules that govern it.
+//! Matches a region's replicas to the placement rules that govern it.
 //!
-//! Abstract problem: a bipartite matching. On one side the replicas, on the other the places that
-//! the rules offer, each rule as many as its count; a replica can take a place of its own role
-//! where its store meets the rule's conditions. A largest matching is found by augmenting paths
-//! (Kuhn), so that a replica which fits two rules never keeps another one out. Regions have a
-//! handful of replicas; the cost does not matter.
+//! This is a bipartite matching between replicas and slots, where each rule offers as many slots as
+//! its count. A replica can fill a slot of its own role if its store meets the rule's conditions.
+//! Augmenting paths (Kuhn's algorithm) find a maximum matching, so a replica that fits two rules
+//! never displaces another. Regions have few replicas, so the cost is negligible.
 //!
-//! Places left over are what the region **lacks**. Voters left over are **misplaced** while a place
-//! for voters is empty, and **surplus** where none is. Learners left over are **spare**: a standby
-//! learner or a replica on its way is never surplus.
+//! Unfilled slots are what the region **lacks**. Unmatched voters are **misplaced** if a voter slot
+//! is unfilled, and **surplus** otherwise. Unmatched learners are **spare**: a standby learner or a
+//! joining replica is never surplus.
 
 use std::collections::BTreeMap;
 
@@ -16,9 +15,9 @@ use quorate_proto::{Peer, Role, StoreId};
 
 use super::{Rule, RuleRole};
 
-/// The labels of the stores, as far as they are known.
+/// A source of store labels.
 pub trait Labels {
-    /// Those of one store.
+    /// Returns a store's labels, if the store is known.
     fn labels_of(&self, store: StoreId) -> Option<&BTreeMap<String, String>>;
 }
 
@@ -28,21 +27,21 @@ impl Labels for BTreeMap<StoreId, BTreeMap<String, String>> {
     }
 }
 
-/// Which rule each replica serves, and what is left over.
+/// The assignment of replicas to rules, and the unmatched replicas.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Fit<'a> {
-    /// The rules in their order, with the replicas that serve them.
+    /// The rules in order, each with the replicas matched to it.
     pub served: Vec<(&'a Rule, Vec<Peer>)>,
-    /// Voters that no rule wants.
+    /// Voters that no rule needs.
     pub surplus: Vec<Peer>,
-    /// Voters on stores where no rule wants them, while it wants one elsewhere.
+    /// Unmatched voters while a rule lacks a voter on another store.
     pub misplaced: Vec<Peer>,
-    /// Learners that no rule asks for.
+    /// Learners that no rule needs.
     pub spare: Vec<Peer>,
 }
 
 impl<'a> Fit<'a> {
-    /// Rules with fewer replicas than they ask for, and how many they lack.
+    /// Iterates over the rules that lack replicas, with the number missing.
     pub fn lacking(&self) -> impl Iterator<Item = (&'a Rule, u32)> + '_ {
         self.served.iter().filter_map(|(rule, peers)| {
             let missing = rule.count.saturating_sub(u32::try_from(peers.len()).unwrap_or(u32::MAX));
@@ -50,19 +49,19 @@ impl<'a> Fit<'a> {
         })
     }
 
-    /// How many voters it lacks.
+    /// Returns the number of missing voters.
     pub fn lacking_voters(&self) -> u32 {
         let voters = self.lacking().filter(|(rule, _)| rule.role == RuleRole::Voters);
         voters.map(|(_, missing)| missing).sum()
     }
 
-    /// True where nothing is to be done.
+    /// Returns whether all rules are satisfied, with no surplus or misplaced voters.
     pub fn is_whole(&self) -> bool {
         self.lacking().next().is_none() && self.surplus.is_empty() && self.misplaced.is_empty()
     }
 }
 
-/// What a replica counts as once the joint configuration it may be in is left.
+/// Returns the role that a replica has after any joint configuration is left.
 pub fn role_of(peer: &Peer) -> RuleRole {
     match peer.role {
         Role::Voter | Role::IncomingVoter => RuleRole::Voters,
@@ -70,7 +69,7 @@ pub fn role_of(peer: &Peer) -> RuleRole {
     }
 }
 
-/// How the replicas fit the rules. Of several that could be left over, the last ones are.
+/// Matches replicas to rules. If there is a choice, the last replicas stay unmatched.
 pub fn fit<'a>(rules: &'a [Rule], peers: &[Peer], labels: &impl Labels) -> Fit<'a> {
     let mut serving: Vec<Vec<usize>> = vec![Vec::new(); rules.len()];
     let mut left = Vec::new();
@@ -95,7 +94,7 @@ pub fn fit<'a>(rules: &'a [Rule], peers: &[Peer], labels: &impl Labels) -> Fit<'
     fit
 }
 
-/// Finds a place for a replica, moving others to other places where that helps.
+/// Finds a slot for a replica along an augmenting path, reassigning others if necessary.
 fn place(
     index: usize,
     rules: &[Rule],
@@ -129,7 +128,7 @@ fn place(
     false
 }
 
-/// True where the rules want one more replica of that role beside `others`, and on that store.
+/// Returns whether a replica in `role` on `store` would fill a slot that `others` leave open.
 pub fn wants<'a>(
     rules: &[Rule],
     role: RuleRole,
@@ -140,7 +139,7 @@ pub fn wants<'a>(
     let Some(its_labels) = labels.labels_of(store) else { return false };
     let mut others = others.filter(|peer| role_of(peer) == role);
     let mut mine = rules.iter().filter(|rule| rule.role == role);
-    // By far the most common: one rule, any store.
+    // Fast path for the common case: one rule without conditions.
     if let (Some(rule), None) = (mine.next(), mine.next())
         && rule.conditions.is_empty()
     {

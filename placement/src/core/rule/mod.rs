@@ -1,16 +1,16 @@
 //! Placement rules: how many replicas a key range has, in which role, and on which stores.
 //!
-//! A rule speaks of one role in one key range: `3 voters`, or
-//! `1 learner from "a" to "b" where tier=analytics`. Rules of one role and one range add up: two
-//! voters in one zone and one in another are two rules. Ranges nest or are apart; **of each role,
-//! the narrowest range that speaks of it governs a key**, so a narrow rule for learners keeps the
-//! voters of the range around it. Where nobody speaks of voters, there are as many as the cluster's
-//! setting `replicas` says.
+//! A rule applies to one role in one key range: `3 voters`, or
+//! `1 learner from "a" to "b" where tier=analytics`. Rules with the same role and range add up: two
+//! voters in one zone and one in another take two rules. Ranges must be nested or disjoint. **For
+//! each role, the narrowest range with a rule for that role governs a key**, so a narrow learner
+//! rule keeps the voters of the enclosing range. Without a voter rule, the cluster setting
+//! `replicas` gives the number of voters.
 //!
-//! [`RuleSet`] is parsed and checked once ([`text`]); it cuts the key space into segments under the
-//! same rules. A region that reaches over the end of a segment follows the rules at its first key
-//! until it is split there ([`RuleSet::split_keys`]). [`fit`] tells what a region lacks, has too
-//! much, and has in the wrong place.
+//! A [`RuleSet`] is parsed and validated once ([`text`]), and divides the key space into segments
+//! with the same rules. A region that spans a segment boundary follows the rules at its start key
+//! until it is split there ([`RuleSet::split_keys`]). [`fit`] finds a region's missing, surplus and
+//! misplaced replicas.
 
 pub mod fit;
 pub mod text;
@@ -22,37 +22,37 @@ use bytes::Bytes;
 use quorate_proto::{KeyRange, key};
 use thiserror::Error;
 
-/// Most rules of a cluster.
+/// Maximum number of rules in a cluster.
 pub const MAX_RULES: usize = 64;
-/// Most voters of a region: more cost more and survive hardly more.
+/// Maximum number of voters per region. More add cost but little fault tolerance.
 pub const MAX_VOTERS: u32 = 7;
-/// Most learners of a region that rules ask for.
+/// Maximum number of learners per region that rules may require.
 pub const MAX_LEARNERS: u32 = 8;
 
-/// Which replicas a rule speaks of.
+/// The replica role that a rule applies to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum RuleRole {
-    /// Those that vote.
+    /// Voting replicas.
     Voters,
-    /// Those that replicate without a vote, and stay so.
+    /// Permanent non-voting replicas.
     Learners,
 }
 
-/// What the label of a store must be like.
+/// A constraint on a store's labels.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Condition {
-    /// It has the label, with one of these values.
+    /// The store has the label, with one of these values.
     In(String, BTreeSet<String>),
-    /// It lacks the label, or has another value than these.
+    /// The store lacks the label, or has a value other than these.
     NotIn(String, BTreeSet<String>),
-    /// It has the label.
+    /// The store has the label.
     Has(String),
-    /// It lacks the label.
+    /// The store lacks the label.
     Lacks(String),
 }
 
 impl Condition {
-    /// True for a store with these labels.
+    /// Returns whether a store with these labels meets the condition.
     pub fn holds(&self, labels: &BTreeMap<String, String>) -> bool {
         match self {
             Condition::In(name, values) => {
@@ -67,82 +67,82 @@ impl Condition {
     }
 }
 
-/// A rule. Its text is read and shown by [`text`].
+/// A placement rule. [`text`] parses and formats it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rule {
-    /// Which replicas.
+    /// The role of the replicas.
     pub role: RuleRole,
-    /// How many. At least 1.
+    /// The number of replicas; at least 1.
     pub count: u32,
-    /// Of which keys.
+    /// The keys that the rule covers.
     pub range: KeyRange,
-    /// On which stores: all of these hold. Empty: on any.
+    /// The conditions that a store must all meet. If empty, any store qualifies.
     pub conditions: Vec<Condition>,
 }
 
 impl Rule {
-    /// So many voters anywhere.
+    /// Creates a rule for `count` voters on any stores, for all keys.
     pub fn voters(count: u32) -> Self {
         let range = KeyRange::default();
         Self { role: RuleRole::Voters, count, range, conditions: Vec::new() }
     }
 
-    /// True where a store with these labels may hold a replica for it.
+    /// Returns whether a store with these labels may hold a replica under this rule.
     pub fn allows(&self, labels: &BTreeMap<String, String>) -> bool {
         self.conditions.iter().all(|condition| condition.holds(labels))
     }
 }
 
-/// Why rules cannot be.
+/// An error in a set of placement rules.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[allow(missing_docs, reason = "each says what it is in its own words")]
+#[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum BadRules {
     #[error(
-        "{rule:?} is no placement rule: {why}; write one as `3 voters` or \
+        "{rule:?} is not a valid placement rule: {why}; write one as `3 voters` or \
          `1 learner from \"a\" to \"b\" where tier=analytics, zone!=x|y`"
     )]
     Text { rule: String, why: String },
     #[error("a cluster has at most {MAX_RULES} placement rules, not {0}")]
     TooMany(usize),
-    #[error("the ranges {0} and {1} overlap in part: let one contain the other, or cut them apart")]
+    #[error("the ranges {0} and {1} overlap in part: let one contain the other, or make them disjoint")]
     Crossing(String, String),
     #[error(
-        "{0} would have {1} voters: a region has 1, 3, 5 or 7, as even numbers survive no more"
+        "{0} would have {1} voters: a region has 1, 3, 5 or 7, as even counts add no fault tolerance"
     )]
     Voters(String, u32),
-    #[error("{0} would have {1} learners: rules ask for at most {MAX_LEARNERS}")]
+    #[error("{0} would have {1} learners: rules may require at most {MAX_LEARNERS}")]
     Learners(String, u32),
 }
 
-/// Keys under the same rules.
+/// A key range within which the same rules apply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct RuleSegment {
     start: Bytes,
     rules: Vec<Rule>,
 }
 
-/// All rules, checked. See the module.
+/// A validated set of placement rules, indexed by key range.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RuleSet {
-    /// As they were given.
+    /// The rules as the user gave them.
     given: Vec<Rule>,
-    /// Ascending; the first one begins with the empty key.
+    /// In key order; the first starts at the empty key.
     segments: Vec<RuleSegment>,
 }
 
 impl RuleSet {
-    /// So many voters for every region, anywhere.
+    /// Creates a rule set with `replicas` voters for every region, on any stores.
     ///
     /// # Errors
-    /// The number is even, 0, or too large.
+    /// If `replicas` is even, 0 or too large.
     pub fn of_replicas(replicas: u32) -> Result<Self, BadRules> {
         Self::new(Vec::new(), replicas)
     }
 
-    /// The rules, and `replicas` voters where none of them speaks of voters.
+    /// Validates the rules. Keys without a voter rule get `replicas` voters.
     ///
     /// # Errors
-    /// What cannot be, and what to write instead.
+    /// If there are too many rules, ranges partly overlap, or a replica count is invalid.
     pub fn new(given: Vec<Rule>, replicas: u32) -> Result<Self, BadRules> {
         if given.len() > MAX_RULES {
             return Err(BadRules::TooMany(given.len()));
@@ -176,38 +176,37 @@ impl RuleSet {
         Ok(Self { given, segments })
     }
 
-    /// The rules as they were given, without what `replicas` adds.
+    /// Returns the rules as the user gave them, without the default from `replicas`.
     pub fn given(&self) -> &[Rule] {
         &self.given
     }
 
-    /// The rules that govern a key: those of voters first. Never empty.
+    /// Returns the rules that govern a key, voter rules first. Never empty.
     pub fn at(&self, key: &[u8]) -> &[Rule] {
         let after = self.segments.partition_point(|segment| segment.start.as_ref() <= key);
         self.segments.get(after.saturating_sub(1)).map_or(&[], |segment| &segment.rules)
     }
 
-    /// Voters that a region which begins at the key shall have.
+    /// Returns the required number of voters for a region that starts at `key`.
     pub fn voters_at(&self, key: &[u8]) -> u32 {
         let voters = self.at(key).iter().filter(|rule| rule.role == RuleRole::Voters);
         voters.map(|rule| rule.count).sum()
     }
 
-    /// True where some rule lets a store with these labels hold replicas in that role.
+    /// Returns whether any rule allows a store with these labels to hold replicas in `role`.
     pub fn may_use(&self, role: RuleRole, labels: &BTreeMap<String, String>) -> bool {
         let mut rules = self.segments.iter().flat_map(|segment| &segment.rules);
         rules.any(|rule| rule.role == role && rule.allows(labels))
     }
 
-    /// Where a region with this range must be split to lie under the same rules with all its
-    /// keys.
+    /// Returns the rule boundaries inside `range`, at which a region with that range must be split.
     pub fn split_keys(&self, range: &KeyRange) -> Vec<Bytes> {
         let starts = self.segments.iter().map(|segment| &segment.start);
         starts.filter(|start| range.can_split_at(start)).cloned().collect()
     }
 }
 
-/// The rules of a role with the narrowest range that holds the key.
+/// Returns the rules for `role` whose range is the narrowest that contains `key`.
 fn governing(given: &[Rule], role: RuleRole, key: &[u8]) -> Vec<Rule> {
     let speaks = |rule: &&Rule| rule.role == role && rule.range.contains(key);
     let narrowest =

@@ -1,14 +1,14 @@
-//! Placement rules as people write them.
+//! The text syntax of placement rules.
 //!
 //! ```text
 //! rules     = rule { (";" | newline) rule }
 //! rule      = count ("voter" | "voters" | "learner" | "learners")
 //!             [ "from" key ] [ "to" key ] [ "where" condition { "," condition } ]
-//! key       = '"' text '"'          as keys are shown everywhere, and `\x22` for a quotation mark
+//! key       = '"' text '"'          the usual key escapes; `\x22` for a quotation mark
 //! condition = name "=" value { "|" value }  |  name "!=" value { "|" value }  |  name  |  "!" name
 //! ```
-//! Without `from`, a range begins with the first key; without `to`, it has no end. What is shown is
-//! read back as the same rule.
+//! Without `from`, a range starts at the first key; without `to`, it is unbounded. Formatting a
+//! rule and parsing the result yields the same rule.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -19,10 +19,10 @@ use super::{BadRules, Condition, Rule, RuleRole, RuleSet};
 use crate::core::labels::is_label_name;
 
 impl RuleSet {
-    /// Rules from their text, and `replicas` voters where none of them speaks of voters.
+    /// Parses and validates a list of rules. Keys without a voter rule get `replicas` voters.
     ///
     /// # Errors
-    /// What cannot be read or cannot be, and what to write instead.
+    /// If a rule cannot be parsed, or the set is invalid.
     pub fn parse(text: &str, replicas: u32) -> Result<Self, BadRules> {
         let mut rules = Vec::new();
         for line in text.lines() {
@@ -47,10 +47,10 @@ impl fmt::Display for RuleSet {
 }
 
 impl Rule {
-    /// A rule from its text.
+    /// Parses one rule.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// If the text is not a valid rule.
     pub fn parse(text: &str) -> Result<Self, BadRules> {
         let text = text.trim();
         let mut rest = text;
@@ -58,13 +58,13 @@ impl Rule {
     }
 }
 
-/// The whole text; what it cannot be, in words.
+/// Parses all of `rest` as one rule, or describes the syntax error.
 fn read(rest: &mut &str) -> Result<Rule, String> {
     let count = word(rest);
     let count: u32 =
         count.parse().map_err(|_| format!("it begins with {count:?}, not a number"))?;
     if count == 0 {
-        return Err("0 replicas are none: leave the rule away".to_owned());
+        return Err("the count must be at least 1".to_owned());
     }
     let role = match word(rest) {
         "voter" | "voters" => RuleRole::Voters,
@@ -83,7 +83,7 @@ fn read(rest: &mut &str) -> Result<Rule, String> {
                 }
             }
             "" => break,
-            other => return Err(format!("{other:?} is none of from, to and where")),
+            other => return Err(format!("expected from, to or where, found {other:?}")),
         }
     }
     if !range.end.is_empty() && range.start >= range.end {
@@ -101,7 +101,7 @@ fn word<'a>(rest: &mut &'a str) -> &'a str {
 }
 
 fn quoted_key(rest: &mut &str) -> Result<Vec<u8>, String> {
-    let bad = || "a key stands between quotation marks".to_owned();
+    let bad = || "a key must be in quotation marks".to_owned();
     let text = rest.trim_start().strip_prefix('"').ok_or_else(bad)?;
     let (quoted, after) = text.split_once('"').ok_or_else(bad)?;
     *rest = after;
@@ -111,13 +111,13 @@ fn quoted_key(rest: &mut &str) -> Result<Vec<u8>, String> {
 fn read_condition(text: &str) -> Result<Condition, String> {
     let name = |name: &str| match name.trim() {
         name if is_label_name(name) => Ok(name.to_owned()),
-        name => Err(format!("{name:?} is no name of a label")),
+        name => Err(format!("{name:?} is not a valid label name")),
     };
     let values = |values: &str| {
         let mut read = BTreeSet::new();
         for value in values.split('|').map(str::trim) {
             if !is_label_name(value) {
-                return Err(format!("{value:?} is no value of a label"));
+                return Err(format!("{value:?} is not a valid label value"));
             }
             read.insert(value.to_owned());
         }

@@ -1,14 +1,14 @@
-//! The scheduler *balance-leader*: spreads region leaders over stores by count.
+//! The *balance-leader* scheduler: balances the number of region leaders across stores.
 //!
-//! Abstract problem: stores hold leaders; a leader may move to a store that holds an up-to-date
-//! voter of its region. Wanted: counts that differ by no more than a tolerance, in few moves.
+//! A leader may move to any store that has an up-to-date voter of its region. The goal is to bring
+//! the leader counts within a tolerance of each other, in few moves.
 //!
-//! Each move goes from a store that expects more leaders to one that expects fewer, and only where
-//! they differ by more than the tolerance (never less than one). So every move lowers the sum of
-//! the squared counts, no move can be undone by the next plan, and planning ends. "Expects" counts
-//! what is under way, so that a plan made twice does not move twice.
+//! Each move goes from a store with a higher expected count to one with a lower one, and only if
+//! they differ by more than the tolerance (at least one). Every move therefore lowers the sum of
+//! the squared counts, so the next round cannot undo it and scheduling converges. Expected counts
+//! include running transfers, so a repeated round does not repeat a move.
 //!
-//! Hot regions count, but only hot-region moves them; colder ones make up for them.
+//! Hot regions are counted, but only hot-region moves them; colder regions compensate for them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,19 +21,19 @@ use crate::core::tree::RegionStatus;
 
 /// The scheduler's name.
 pub const NAME: &str = "balance-leader";
-/// How much more is tolerated while replicas are on the move.
+/// Factor by which the tolerance grows while replicas are being moved.
 const WHILE_MOVING: f64 = 2.0;
 
-/// Drafts moves; what it did, or why it did nothing.
+/// Proposes leader transfers. Returns a summary of what it did, or why it did nothing.
 pub(super) fn plan(sheet: &mut Sheet<'_>) -> String {
     let mut counts: BTreeMap<StoreId, usize> =
         sheet.leading_stores().map(|id| (id, sheet.tallies.of(id).leaders)).collect();
     if counts.len() < 2 {
-        return "fewer than two stores are up and have told what they lead".to_owned();
+        return "fewer than two stores are up and have reported the regions they lead".to_owned();
     }
     let mean = counts.values().sum::<usize>() as f64 / counts.len() as f64;
     let part = sheet.view.policy.balance.leaders;
-    // While replicas are on the move, leaders will find new places: only what is clear already.
+    // Replica moves will also move leaders, so correct only a clear imbalance meanwhile.
     let part = if sheet.moves_anything() { part * WHILE_MOVING } else { part };
     let tolerated = Tolerances::counts(part, mean);
     let mut blocked = BTreeSet::new();
@@ -51,19 +51,19 @@ pub(super) fn plan(sheet: &mut Sheet<'_>) -> String {
     }
     let least = counts.values().min().copied().unwrap_or_default();
     let most = counts.values().max().copied().unwrap_or_default();
-    let spread = format!("stores lead {least} to {most} regions, {tolerated} apart is even");
+    let spread = format!("stores lead {least} to {most} regions, tolerance {tolerated}");
     if moved > 0 {
         format!("moves {moved} leaders; then {spread}")
     } else if most - least <= tolerated {
         spread
     } else if sheet.transfers_left(MAX_TRANSFERS) == 0 {
-        format!("{spread}; waits for the transfers under way")
+        format!("{spread}; waiting for running transfers")
     } else {
-        format!("{spread}; no leader may move: no voter that is up to date stands where it would")
+        format!("{spread}; no leader may move: no target store has an up-to-date voter")
     }
 }
 
-/// A possible move between the two stores that differ most. Pairs without one are remembered.
+/// Finds a move between the stores that differ most. Adds pairs without a move to `blocked`.
 fn best_move<'a>(
     sheet: &Sheet<'a>,
     counts: &BTreeMap<StoreId, usize>,

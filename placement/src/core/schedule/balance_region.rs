@@ -1,25 +1,25 @@
-//! The scheduler *balance-region*: spreads replicas over stores, by count and then by size.
+//! The *balance-region* scheduler: balances replicas across stores, by count and then by size.
 //!
-//! Abstract problem: stores hold replicas of different sizes; a replica may move to a store that
-//! has none of its region, that the rules and the limits allow, and where its group is isolated no
-//! worse. Wanted: counts that differ by no more than a tolerance, then bytes that do; in few moves,
-//! each of which copies a region.
+//! A replica may move to a store that has no replica of its region, that the rules and store limits
+//! allow, and that does not reduce the region's isolation. The goal is to bring first the counts
+//! and then the bytes within a tolerance, in few moves, since each move copies a region.
 //!
-//! **By count**: from a store that expects more replicas to one that expects fewer, where they
-//! differ by more than the tolerance (never less than one). Among the replicas that may go, a
-//! follower goes before a leader, and then the one whose size brings the stores' bytes closest.
-//! **By size**, once no move by count is possible and none is under way: from the store with more
-//! bytes to one with fewer, where they differ by more than the tolerance and more than a floor. The
-//! replica is at most four fifths of the difference, and the counts stay within their tolerance;
-//! where they cannot be brought there at all, they must not come further apart.
+//! **By count**: a replica moves from a store with a higher expected count to one with a lower one,
+//! if they differ by more than the tolerance (at least one). Followers are preferred to leaders,
+//! and then the replica whose size best evens out the stores' bytes.
 //!
-//! Let *U* be 0 while all counts are within the tolerance, else the sum of their squares, and *B*
-//! the sum of the squared bytes. A move by count lowers *U*; a move by size keeps *U* or lowers it,
-//! and lowers *B*. So (*U*, *B*) falls with every move, none can be undone by the next plan, and
-//! planning ends. Where the counts leave no room for a move by size, a large replica is **swapped**
-//! for a small one: two drafts that are one step, since both are begun, and count, at once.
+//! **By size**, once no move by count is possible or running: a replica moves from a store with
+//! more bytes to one with fewer, if they differ by more than both the tolerance and a floor. The
+//! replica is at most four fifths of the difference. The counts must stay within their tolerance,
+//! or, if they cannot be brought within it, must not diverge further.
 //!
-//! Hot regions count, but only hot-region moves them; colder ones make up for them.
+//! Let *U* be 0 if all counts are within the tolerance, else the sum of their squares, and let *B*
+//! be the sum of the squared bytes. A move by count lowers *U*; a move by size lowers *B* and does
+//! not raise *U*. So (*U*, *B*) decreases with every move, the next round cannot undo a move, and
+//! scheduling converges. If the counts allow no move by size, a large replica is **swapped** for a
+//! small one: two operators that count as one step, since both start together.
+//!
+//! Hot regions are counted, but only hot-region moves them; colder regions compensate for them.
 
 use quorate_consensus::time::Instant;
 use quorate_proto::StoreId;
@@ -34,36 +34,36 @@ use crate::core::view::StoreTally;
 
 /// The scheduler's name.
 pub const NAME: &str = "balance-region";
-/// Moves by size that are drafted at a time: sizes are told roughly, so see what they did first.
+/// Maximum moves by size per round. Sizes are approximate, so the effect is observed first.
 const MOVES_BY_SIZE: usize = 4;
-/// Replicas below this size, and less than twice as large as what is swapped for them, are not
-/// worth a move.
+/// A replica is not worth moving if it is smaller than this, or less than twice the size of the
+/// replica that it would be swapped for.
 const LEAST_BYTES: u64 = 8 * MIB;
 const MIB: u64 = 1024 * 1024;
-/// Largest part of a difference in bytes that one move makes up for: a replica as large as the
-/// difference would only turn it round.
+/// Maximum fraction of the byte difference that one move transfers. A replica as large as the
+/// difference would only reverse the imbalance.
 const PART_OF_DIFFERENCE: f64 = 0.8;
 
-/// The stores that replicas may be moved between, and when that is done.
+/// The stores between which replicas may move, and the tolerances.
 struct BalanceScale {
     stores: Vec<StoreId>,
-    /// By how many replicas two of them may differ.
+    /// The tolerated difference in replica count.
     tolerated: usize,
-    /// By how many bytes.
+    /// The tolerated difference in bytes.
     tolerated_bytes: u64,
 }
 
-/// Drafts moves; what it did, or why it did nothing.
+/// Proposes replica moves. Returns a summary of what it did, or why it did nothing.
 pub(super) fn plan(sheet: &mut Sheet<'_>, search: &mut CandidateSearch, now: Instant) -> String {
     search.forget(now);
     let rules = &sheet.view.policy.rules;
     let eligible = sheet.view.stores.iter().filter(|(_, store)| {
-        // One that no rule lets vote is never even with the others.
+        // A store on which no rule allows voters can never be balanced with the others.
         store.is_eligible() && rules.may_use(RuleRole::Voters, &store.store.labels)
     });
     let stores: Vec<StoreId> = eligible.map(|(id, _)| *id).collect();
     if stores.len() < 2 {
-        return "fewer than two stores are up and have told what they lead".to_owned();
+        return "fewer than two stores are up and have reported the regions they lead".to_owned();
     }
     let tallies: Vec<StoreTally> = stores.iter().map(|id| sheet.tallies.of(*id)).collect();
     let mean = |sum: f64| sum / tallies.len() as f64;
@@ -82,7 +82,7 @@ pub(super) fn plan(sheet: &mut Sheet<'_>, search: &mut CandidateSearch, now: Ins
 }
 
 impl BalanceScale {
-    /// Ascending by what is asked for.
+    /// Returns the stores in ascending order of the key that `by` computes.
     fn order<T: Ord>(&self, sheet: &Sheet<'_>, by: impl Fn(&StoreTally) -> T) -> Vec<(T, StoreId)> {
         let keyed = self.stores.iter().map(|id| (by(&sheet.tallies.of(*id)), *id));
         let mut order: Vec<(T, StoreId)> = keyed.collect();
@@ -90,7 +90,7 @@ impl BalanceScale {
         order
     }
 
-    /// The smallest and the largest count.
+    /// Returns the minimum and maximum replica count.
     fn counts(&self, sheet: &Sheet<'_>) -> (usize, usize) {
         let counts = self.stores.iter().map(|id| sheet.tallies.of(*id).replicas);
         (counts.clone().min().unwrap_or_default(), counts.max().unwrap_or_default())
@@ -105,17 +105,17 @@ impl BalanceScale {
     ) -> String {
         let (least, most) = self.counts(sheet);
         let spread =
-            format!("stores have {least} to {most} replicas, {} apart is even", self.tolerated);
+            format!("stores have {least} to {most} replicas, tolerance {}", self.tolerated);
         let even = most - least <= self.tolerated;
         match hindrance {
             _ if by_count > 0 => format!("moves {by_count} replicas; then {spread}"),
-            _ if by_size > 0 => format!("moves {by_size} replicas for their size; {spread}"),
+            _ if by_size > 0 => format!("moves {by_size} replicas by size; {spread}"),
             _ if even => spread,
             _ if !sheet.view.may_move => format!("{spread}; {}", Refused::OldVersion),
-            _ if sheet.moves_left() == 0 => format!("{spread}; waits for the moves under way"),
+            _ if sheet.moves_left() == 0 => format!("{spread}; waiting for running moves"),
             Some((store, why)) => format!("{spread}; no replica may move: {store} {why}"),
             None => {
-                format!("{spread}; no replica may move: their regions are busy, hot or not well")
+                format!("{spread}; no replica may move: their regions are busy, hot or unhealthy")
             }
         }
     }
@@ -140,7 +140,7 @@ fn move_by_count(
     moved
 }
 
-/// A possible move between the two stores that differ most.
+/// Finds a move between the stores whose counts differ most.
 fn next_by_count<'a>(
     sheet: &Sheet<'a>,
     scale: &BalanceScale,
@@ -155,7 +155,7 @@ fn next_by_count<'a>(
                 break;
             }
             let (a, b) = (sheet.tallies.of(*from), sheet.tallies.of(*to));
-            // What each of the moves to come would have to carry.
+            // The size per remaining move that would also balance the bytes.
             let wanted = a.bytes.saturating_sub(b.bytes) / apart as u64;
             match search.any(sheet, *from, *to, wanted) {
                 Ok(info) => return Some((*from, *to, info)),
@@ -167,7 +167,7 @@ fn next_by_count<'a>(
     None
 }
 
-/// A step by size: a replica that goes, and perhaps one that comes back for it.
+/// A move by size: a large replica, optionally swapped for a small one.
 struct BalanceStep<'a> {
     from: StoreId,
     to: StoreId,
@@ -214,7 +214,7 @@ fn next_by_size<'a>(
             }
             let (a, b) = (sheet.tallies.of(*from).replicas, sheet.tallies.of(*to).replicas);
             let alone = if even {
-                // The two counts afterwards, against all others.
+                // Check the two resulting counts against all others.
                 let least = least.min(a.saturating_sub(1));
                 let most = most.max(b + 1);
                 most - least <= scale.tolerated

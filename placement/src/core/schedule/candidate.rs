@@ -1,9 +1,8 @@
-//! The search for a replica that may move from one store to another.
+//! Searches for a replica that may move from one store to another.
 //!
-//! It looks at every replica of a store, so its failures are remembered for [`FORGET`]: where the
-//! rules or the failure domains let nothing move between two uneven stores, that is not found out
-//! anew with every plan. What can change from one moment to the next, the state of the stores and
-//! their limits, is asked each time.
+//! A search scans every replica of a store, so failures are cached for [`FORGET`]. Otherwise, if
+//! the rules or failure domains allow no move between two unbalanced stores, every round would
+//! repeat the scan. Store states and limits change quickly, so failures from those are not cached.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -17,22 +16,22 @@ use crate::core::filter::{Filtered, cannot_get, cannot_give, cannot_hold, closer
 use crate::core::rule::RuleRole;
 use crate::core::tree::RegionStatus;
 
-/// Replicas that are compared to find the one that fits best.
+/// Maximum number of eligible replicas that are compared to find the best fit.
 const COMPARED: usize = 64;
-/// How long a search that found nothing is not made again.
+/// How long a failed search is cached.
 pub(super) const FORGET: Duration = Duration::from_secs(3);
 
-/// What stood in the way of a move, where anything did that has a name.
+/// The store and filter that blocked a move, if any did.
 pub(super) type Hindrance = Option<(StoreId, Filtered)>;
 
-/// What is searched for: any replica, or one of the wanted sizes.
+/// The kind of search: for any replica, or for one within a size range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum For {
     Any,
     Size,
 }
 
-/// See the module.
+/// Finds movable replicas, and caches failed searches.
 #[derive(Debug, Default)]
 pub(super) struct CandidateSearch {
     now: Instant,
@@ -40,17 +39,17 @@ pub(super) struct CandidateSearch {
 }
 
 impl CandidateSearch {
-    /// Lets time pass.
+    /// Advances the time and drops expired cache entries.
     pub(super) fn forget(&mut self, now: Instant) {
         self.now = now;
         self.in_vain.retain(|_, (at, _)| now.since(*at) < FORGET);
     }
 
-    /// Of the replicas that may move from one store to the other, a follower before a leader, and
-    /// the one whose size is nearest to the wanted one.
+    /// Finds a replica that may move from `from` to `to`. Prefers a follower to a leader, then the
+    /// size nearest to `wanted`.
     ///
     /// # Errors
-    /// What stood in the way.
+    /// If there is none; the error holds the filter that blocked the move, if any.
     pub(super) fn any<'a>(
         &mut self,
         sheet: &Sheet<'a>,
@@ -61,7 +60,7 @@ impl CandidateSearch {
         self.search(sheet, (from, to, For::Any), wanted, 0..=u64::MAX)
     }
 
-    /// As [`CandidateSearch::any`], of those with one of these sizes.
+    /// Like [`CandidateSearch::any`], but only among replicas whose size is in `sizes`.
     pub(super) fn sized<'a>(
         &mut self,
         sheet: &Sheet<'a>,
@@ -70,7 +69,7 @@ impl CandidateSearch {
         wanted: u64,
         sizes: RangeInclusive<u64>,
     ) -> Option<&'a RegionStatus> {
-        // Where none may move at all, none of that size may.
+        // If no replica may move at all, none of this size may either.
         if self.in_vain.contains_key(&(from, to, For::Any)) {
             return None;
         }
@@ -130,7 +129,7 @@ fn look<'a>(
             .or_else(|| cannot_get(view, target, &gets, info.stats.bytes));
         match why {
             None => found.push(info),
-            // Nothing that anybody could change.
+            // Not worth reporting: a user cannot change it.
             Some(Filtered::HasReplica) => {}
             Some(why) => hindrance = Some((to, why)),
         }

@@ -1,11 +1,9 @@
-//! The scheduler *evict-leader*: takes the leaders off stores that shall lead nothing.
+//! The *evict-leader* scheduler: moves all leaders off stores that are leaving or stopping.
 //!
-//! Abstract problem: some stores are marked; every leader on them shall move to an unmarked store
-//! that holds an up-to-date voter of its region. Wanted: none left, soon, and spread well.
-//!
-//! Marked are stores that leave the cluster, that stop, or that somebody has marked. Each leader
-//! goes to the eligible store that expects the fewest. Every move lowers the number of leaders on
-//! marked stores, and no scheduler ever moves one there, so planning ends.
+//! Every leader on such a store moves to another store that has an up-to-date voter of its region.
+//! The goal is to finish quickly and to spread the leaders evenly, so each goes to the eligible
+//! store with the lowest expected count. Every move lowers the number of leaders on evicted stores,
+//! and no scheduler moves a leader onto one, so scheduling converges.
 
 use quorate_proto::StoreId;
 
@@ -17,13 +15,13 @@ use crate::core::view::{ClusterView, StoreView};
 /// The scheduler's name.
 pub const NAME: &str = "evict-leader";
 
-/// Why a store shall lead nothing, where it says so itself.
+/// Returns why a store must not lead any region, if it must not.
 fn leaves(store: &StoreView) -> Option<&'static str> {
     if store.stopping {
-        return Some("stops");
+        return Some("is stopping");
     }
     match store.state {
-        StoreState::Leaving => Some("leaves"),
+        StoreState::Leaving => Some("is leaving"),
         StoreState::Joining
         | StoreState::Up
         | StoreState::Suspect
@@ -32,12 +30,12 @@ fn leaves(store: &StoreView) -> Option<&'static str> {
     }
 }
 
-/// Stores that shall lead nothing by what they say of themselves.
+/// Iterates over the stores that must not lead any region.
 pub(super) fn leaving(view: &ClusterView) -> impl Iterator<Item = StoreId> + '_ {
     view.stores.iter().filter(|(_, store)| leaves(store).is_some()).map(|(id, _)| *id)
 }
 
-/// Drafts transfers; what it did, or why it did nothing.
+/// Proposes leader transfers. Returns a summary of what it did, or why it did nothing.
 pub(super) fn plan(sheet: &mut Sheet<'_>) -> String {
     if sheet.no_leaders.is_empty() {
         return "every store may lead".to_owned();
@@ -46,7 +44,7 @@ pub(super) fn plan(sheet: &mut Sheet<'_>) -> String {
     let (mut moved, mut stuck) = (0, 0);
     for from in sheet.no_leaders {
         let Some(store) = view.stores.get(from) else { continue };
-        let why = leaves(store).unwrap_or("shall lead nothing");
+        let why = leaves(store).unwrap_or("must not lead any region");
         for region in view.led_by(*from) {
             let info = &region.info;
             if !sheet.is_free(info) || sheet.transfers_left(MAX_EVICTIONS) == 0 {

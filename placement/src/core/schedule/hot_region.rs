@@ -1,23 +1,22 @@
-//! The scheduler *hot-region*: spreads the regions that make most of the work.
+//! The *hot-region* scheduler: spreads the regions that cause most of the load.
 //!
-//! Abstract problem: a load is a vector (writes, reads, processor time), each part divided by what a
-//! store has of it on average, so that 1 is a fair share. A hot region *r* with load *v(r)* puts it
-//! on the store that leads it, and 1/n of it, for n voters, on each store that could lead it next.
-//! With *H(s)* and *P(s)* the sums over the hot regions of a store, wanted is a small
-//! Φ = Σ |H(s)|² + Σ |P(s)|².
+//! A load is a vector (writes, reads, CPU time), with each component divided by the mean per store,
+//! so that 1 is a fair share. A hot region *r* puts its load *v(r)* on the store that leads it, and
+//! 1/n of it, for n voters, on each store that could lead it next. Let *H(s)* and *P(s)* be those
+//! two sums over the hot regions of store *s*. The goal is to minimize Φ = Σ |H(s)|² + Σ |P(s)|².
 //!
 //! Moving the leadership of *v* from A to B changes Φ by 2·(|v|² − v·(H(A) − H(B))) and leaves P
-//! alone; moving a follower changes the second sum alike and leaves H alone. A move is made only
-//! where `(1 − margin)·v·(H(A) − H(B)) ≥ |v|²`, so Φ falls by more than the rates can be wrong, and
-//! where the two stores differ by `gap` along *v*. Leaders are moved first, the one that gains most;
-//! followers only when no leader can be. A region that was moved rests for [`REST`].
+//! unchanged; moving a follower changes the second sum likewise and leaves H unchanged. A move is
+//! made only if `(1 − margin)·v·(H(A) − H(B)) ≥ |v|²`, so that Φ falls by more than the measurement
+//! error, and if the two stores differ by `gap` along *v*. Leaders move first, by largest gain;
+//! followers move only if no leader can. A moved region has a cooldown of [`REST`].
 //!
-//! **Hot** is a region with a tenth of a store's mean load in some part. Work that is spread over
-//! many regions is evened out by their counts. The other schedulers leave hot regions alone, so
-//! they do not undo this one's moves; it leaves cold ones alone, whose load is in neither sum.
+//! A region is **hot** if it has a tenth of the mean store load in any component. Load that is
+//! spread over many regions is balanced by their counts. The other schedulers skip hot regions, so
+//! they do not undo these moves, and this scheduler skips cold regions, which are in neither sum.
 //!
-//! Where a hot region is under way or was just changed, its load is not where the sums have it: no
-//! move is made until that has ended, nor before the same regions have been hot for [`SETTLED`].
+//! While a hot region is being changed or is in backoff, the sums misplace its load, so no move is
+//! made. No move is made either until the set of hot regions has been stable for [`SETTLED`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -35,18 +34,18 @@ use crate::core::view::ClusterView;
 
 /// The scheduler's name.
 pub const NAME: &str = "hot-region";
-/// How long a region is left alone after this scheduler moved it: three times the memory of a rate.
+/// How long a moved region is not moved again: three times the time constant of the rates.
 pub const REST: Duration = Duration::from_secs(180);
-/// How long the same regions must have been hot: load that rises everywhere does not pass the bound
-/// everywhere at once.
+/// How long the set of hot regions must be stable before a move. A load that rises everywhere does
+/// not cross the threshold everywhere at once.
 pub const SETTLED: Duration = Duration::from_secs(30);
-/// Moves drafted at a time: see what they did first.
+/// Maximum number of moves per round, so that their effect is observed first.
 const MOVES: usize = 4;
-/// Kinds of load: writes, reads, processor time.
+/// Number of load dimensions: writes, reads and CPU time.
 const KINDS: usize = 3;
-const WORDS: [&str; KINDS] = ["writes", "reads", "processor time"];
+const WORDS: [&str; KINDS] = ["writes", "reads", "CPU time"];
 
-/// A load, in fair shares of a store.
+/// A load, as multiples of the mean load per store.
 type Vector = [f64; KINDS];
 
 fn dot(a: &Vector, b: &Vector) -> f64 {
@@ -61,18 +60,18 @@ fn scaled(a: &Vector, by: f64) -> Vector {
     a.map(|part| part * by)
 }
 
-/// What the scheduler remembers between plans.
+/// The scheduler's state between rounds.
 #[derive(Debug, Default)]
 pub(super) struct HotRegion {
     hot: BTreeMap<RegionId, Vector>,
-    /// Since when these are the hot ones.
+    /// When the set of hot regions last changed.
     since: Instant,
     moved: BTreeMap<RegionId, Instant>,
 }
 
 impl HotRegion {
-    /// Looks for hot regions in the view. Those of the time before stay hot down to half of
-    /// what makes one.
+    /// Recomputes the set of hot regions. A region that is already hot stays hot down to half the
+    /// threshold.
     pub(super) fn look(&mut self, view: &ClusterView, now: Instant) {
         self.moved.retain(|_, at| now.since(*at) < REST);
         let before = std::mem::take(&mut self.hot);
@@ -103,7 +102,7 @@ impl HotRegion {
                 found.push((id, load));
             }
         }
-        // A kind by which no region is hot says nothing about where they should be.
+        // Ignore dimensions in which no region is hot.
         let shares = |load: Vector| -> Vector {
             std::array::from_fn(|kind| if active[kind] { load[kind] / mean[kind] } else { 0.0 })
         };
@@ -113,22 +112,22 @@ impl HotRegion {
         }
     }
 
-    /// The hot regions.
+    /// Returns the hot regions.
     pub(super) fn regions(&self) -> BTreeSet<RegionId> {
         self.hot.keys().copied().collect()
     }
 
-    /// Drafts moves; what it did, or why it did nothing.
+    /// Proposes moves. Returns a summary of what it did, or why it did nothing.
     pub(super) fn plan(&mut self, sheet: &mut Sheet<'_>, now: Instant) -> String {
         if self.hot.is_empty() {
             return "no region is hot".to_owned();
         }
         let count = self.hot.len();
         if let Some(busy) = self.hot.keys().find(|id| sheet.view.busy.contains(id)) {
-            return format!("{count} regions are hot; waits for {busy}, which is being changed");
+            return format!("{count} regions are hot; waiting for {busy}, which is being changed");
         }
         if now.since(self.since) < SETTLED {
-            return format!("{count} regions are hot; waits until it is clear which ones are");
+            return format!("{count} regions are hot; waiting for the hot set to stabilize");
         }
         let mut scale = LoadScale::of(sheet.view, &self.hot);
         let mut moved = 0;
@@ -172,7 +171,7 @@ impl HotRegion {
         })
     }
 
-    /// The transfer of leadership that lowers Φ most.
+    /// Returns the leader transfer that lowers Φ most.
     fn best_transfer<'a>(&self, sheet: &Sheet<'a>, scale: &LoadScale) -> Option<Move<'a>> {
         let mut best = None;
         for (info, load) in self.candidates(sheet) {
@@ -185,7 +184,7 @@ impl HotRegion {
         best
     }
 
-    /// The move of a follower that lowers Φ most.
+    /// Returns the follower move that lowers Φ most.
     fn best_move<'a>(&self, sheet: &Sheet<'a>, scale: &LoadScale) -> Option<Move<'a>> {
         let (view, role) = (sheet.view, RuleRole::Voters);
         let mut best = None;
@@ -197,7 +196,7 @@ impl HotRegion {
                 for (to, store) in &view.stores {
                     let tally = sheet.tallies.of(*to);
                     let gain = scale.replica.gain(view, from, *to, &load);
-                    // The cheap question first: most moves gain nothing.
+                    // Do the cheap check first: most moves gain nothing.
                     if gain.is_some()
                         && cannot_get(view, store, &tally, info.stats.bytes).is_none()
                         && cannot_hold(view, info, *to, role, Some(from)).is_none()
@@ -216,21 +215,21 @@ fn leader_of(info: &RegionStatus) -> Option<StoreId> {
     info.leader.filter(|_| info.led).map(|leader| leader.store)
 }
 
-/// Cores that one unit of work takes: one number for all stores, as after a move the processor time
-/// of the two that it concerns is not yet where the work is.
+/// Returns the cores used per unit of work. It is one cluster-wide figure, because right after a
+/// move the CPU usage of the two stores does not yet reflect where the work is.
 fn cores_per_work(view: &ClusterView) -> f64 {
     let cores: f64 = view.stores.values().map(|store| store.cores).sum();
     let work: f64 = view.regions.iter().map(|region| region.load.work()).sum();
     if work > 0.0 { cores / work } else { 0.0 }
 }
 
-/// A move that could be made.
+/// A candidate move.
 struct Move<'a> {
     info: &'a RegionStatus,
     from: StoreId,
     to: StoreId,
     load: Vector,
-    /// By how much Φ falls; `None` where the move is not worth it.
+    /// The decrease in Φ; `None` if the move is not worthwhile.
     gain: Option<f64>,
     lead: bool,
 }
@@ -273,7 +272,7 @@ impl LoadSums {
         self.add(to, load, 1.0);
     }
 
-    /// By how much Φ falls; `None` where that is not worth a move.
+    /// Returns the decrease in Φ, or `None` if it is not worth a move.
     fn gain(&self, view: &ClusterView, from: StoreId, to: StoreId, load: &Vector) -> Option<f64> {
         let settings = view.policy.hot;
         let apart = dot(load, &minus(&self.of(from), &self.of(to)));
@@ -283,7 +282,7 @@ impl LoadSums {
     }
 }
 
-/// The two sums of the module's Φ.
+/// The per-store sums *H* and *P* that make up Φ.
 #[derive(Debug, Default)]
 struct LoadScale {
     lead: LoadSums,

@@ -1,29 +1,28 @@
-//! Schedulers: they move load between stores that are well. What is broken is the checkers' matter.
+//! Schedulers: they balance load between healthy stores. Repairs are left to the checkers.
 //!
-//! A scheduler reads a [`ClusterView`] and returns drafts with a reason; the operator controller
-//! alone acts. They plan in this order, each counting with what the ones before drafted:
-//! [`evict_leader`], [`hot_region`], [`balance_region`], [`balance_leader`]. Before them,
-//! [`scatter`] drafts what clients have asked for; that is a finite number of steps for each request.
+//! A scheduler reads a [`ClusterView`] and proposes operators, each with a reason; only the
+//! operator controller acts. The schedulers run in this order, and each sees the proposals of the
+//! earlier ones: [`evict_leader`], [`hot_region`], [`balance_region`], [`balance_leader`].
+//! Before them, [`scatter`] proposes what clients have requested, in finitely many steps.
 //!
-//! # Why planning ends
-//! With the load as it is, every draft of every scheduler lowers one **potential**, compared from
-//! left to right:
+//! # Why scheduling converges
+//! Under constant load, every proposal lowers one **potential**, compared lexicographically:
 //!
 //! (*E*, Φ, *U*, *B*, *L*)
 //!
-//! * *E*: leaders on stores that shall lead nothing. Lowered by evict-leader; nobody moves a leader
-//!   there.
-//! * Φ: how unevenly hot load lies (see [`hot_region`]). Lowered by hot-region; the others leave hot
-//!   regions alone, save that evict-leader takes any leader.
-//! * *U*: 0 while all replica counts are within the tolerance, else the sum of their squares; *B*:
-//!   the sum of the squared bytes (see [`balance_region`]). Lowered by balance-region; moves of
-//!   leaders do not touch them.
-//! * *L*: the sum of the squared leader counts. Lowered by balance-leader.
+//! * *E*: the number of leaders on leaving or stopping stores. evict-leader lowers it, and no
+//!   scheduler moves a leader there.
+//! * Φ: the imbalance of hot load (see [`hot_region`]). hot-region lowers it. The others skip hot
+//!   regions, except that evict-leader moves any leader.
+//! * *U*: 0 if all replica counts are within the tolerance, else the sum of their squares. *B*: the
+//!   sum of the squared bytes (see [`balance_region`]). balance-region lowers them; leader
+//!   transfers do not affect them.
+//! * *L*: the sum of the squared leader counts. balance-leader lowers it.
 //!
-//! Beside it, the isolation of a region's voters never gets worse. So the schedulers cannot undo
-//! each other's moves, and a cluster whose load stands still comes to rest. What keeps it at rest
-//! while the load moves a little are the tolerances (counts, bytes), the gap and the margin (hot
-//! load), and the time a hot region rests.
+//! In addition, the isolation of a region's voters never decreases. The schedulers therefore cannot
+//! undo each other's moves, and a cluster with constant load reaches a fixed point. Small changes
+//! in load are absorbed by the tolerances (counts and bytes), by the gap and the margin (hot load),
+//! and by the cooldown of hot regions.
 
 pub mod balance_leader;
 pub mod balance_region;
@@ -50,10 +49,10 @@ use hot_region::HotRegion;
 use scatter::Scatter;
 use sheet::Sheet;
 
-/// How long a region that was moved is spared while others will do.
+/// For this long after a move, other regions are preferred to the moved one.
 pub const LATELY: Duration = Duration::from_secs(15 * 60);
 
-/// All schedulers, in the order in which they plan.
+/// The schedulers, in the order in which they run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum SchedulerKind {
     EvictLeader,
@@ -80,7 +79,7 @@ impl SchedulerKind {
     }
 }
 
-/// No scheduler has that name.
+/// The error for an unknown scheduler name.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error(
     "there is no scheduler {0:?}; there are evict-leader, hot-region, balance-region and \
@@ -88,27 +87,27 @@ impl SchedulerKind {
 )]
 pub struct UnknownScheduler(pub String);
 
-/// How a scheduler is doing.
+/// The status of a scheduler or checker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SchedulerStatus {
     /// Its name.
     pub name: &'static str,
-    /// True where somebody has paused it.
+    /// Whether a user has paused it.
     pub paused: bool,
-    /// Operators it has drafted since this leader of placement began.
+    /// Number of operators that it has proposed under this placement leader.
     pub begun: u64,
-    /// What it did, or why it did nothing, at its last plan.
+    /// What it did in its last round, or why it did nothing.
     pub last: String,
 }
 
 impl SchedulerStatus {
-    /// Of one that has done nothing yet.
+    /// Creates the status of a scheduler that has not run yet.
     pub fn new(name: &'static str) -> Self {
         Self { name, paused: false, begun: 0, last: "has not planned yet".to_owned() }
     }
 }
 
-/// The schedulers, and what they remember between plans.
+/// The schedulers and their state between rounds.
 #[derive(Debug)]
 pub struct Schedulers {
     status: [SchedulerStatus; 4],
@@ -132,11 +131,11 @@ impl Default for Schedulers {
 }
 
 impl Schedulers {
-    /// Drafts for at most `room` operators, none of them for a region that is busy.
+    /// Runs one round and returns at most `room` proposed operators, none for a busy region.
     pub fn plan(&mut self, view: &ClusterView, room: usize, now: Instant) -> Vec<Draft> {
         let no_leaders: BTreeSet<StoreId> = evict_leader::leaving(view).collect();
         self.hot.look(view, now);
-        // While hot-region is paused, the others move hot regions as any other.
+        // While hot-region is paused, the other schedulers treat hot regions like any other.
         let resting = self.status[SchedulerKind::HotRegion as usize].paused;
         let hot = if resting { BTreeSet::new() } else { self.hot.regions() };
         self.lately.retain(|_, at| now.since(*at) < LATELY);
@@ -163,10 +162,10 @@ impl Schedulers {
         drafts
     }
 
-    /// Pauses a scheduler, or lets it go on.
+    /// Pauses or resumes a scheduler.
     ///
     /// # Errors
-    /// There is none with that name.
+    /// If no scheduler has that name.
     pub fn set_paused(&mut self, name: &str, paused: bool) -> Result<(), UnknownScheduler> {
         let status = self.status.iter_mut().find(|status| status.name == name);
         let status = status.ok_or_else(|| UnknownScheduler(name.to_owned()))?;
@@ -174,7 +173,7 @@ impl Schedulers {
         Ok(())
     }
 
-    /// All schedulers, in the order in which they plan.
+    /// Returns the status of each scheduler, in the order in which they run.
     pub fn list(&self) -> &[SchedulerStatus] {
         &self.status
     }

@@ -1,7 +1,7 @@
-//! What one plan has taken so far: the working copy that schedulers share.
+//! The working state that the schedulers share during one round.
 //!
-//! A plan starts from the view and adds each draft to it at once, so that the next one, of
-//! whichever scheduler, counts with it: the tallies change, the region is taken, the room shrinks.
+//! A round starts from the view and applies each proposal to this state at once, so that all later
+//! proposals account for it: the store tallies change, the region is taken, and a slot is used.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,24 +13,24 @@ use crate::core::operators::{Draft, Goal};
 use crate::core::tree::RegionStatus;
 use crate::core::view::{ClusterView, Tallies};
 
-/// Transfers of leadership under way for balance at most: each costs its region some milliseconds.
+/// Maximum concurrent leader transfers for balance. Each stalls its region for some milliseconds.
 pub const MAX_TRANSFERS: usize = 16;
-/// Transfers of leadership under way at most while a store gives its leaders away: it waits for
-/// them.
+/// Maximum concurrent leader transfers during an eviction. It is higher because the store is
+/// waiting for them.
 pub const MAX_EVICTIONS: usize = 64;
-/// Moves of replicas under way for balance at most.
+/// Maximum concurrent replica moves for balance.
 pub const MAX_MOVES: usize = 32;
 
-/// See the module.
+/// The cluster view plus the operators proposed so far in this round.
 #[derive(Debug)]
 pub(super) struct Sheet<'a> {
     pub(super) view: &'a ClusterView,
     pub(super) tallies: Tallies,
-    /// Stores that shall lead nothing.
+    /// Stores that must not lead any region.
     pub(super) no_leaders: &'a BTreeSet<StoreId>,
     /// Regions that only hot-region moves.
     pub(super) hot: &'a BTreeSet<RegionId>,
-    /// Regions that balance moved lately: they stay where they are while others will do.
+    /// Recently moved regions. They move again only if no other region can.
     pub(super) lately: &'a BTreeMap<RegionId, Instant>,
     taken: BTreeSet<RegionId>,
     drafts: Vec<Draft>,
@@ -40,7 +40,7 @@ pub(super) struct Sheet<'a> {
 }
 
 impl<'a> Sheet<'a> {
-    /// Nothing taken yet, and room for so many operators.
+    /// Starts a round that may propose up to `room` operators.
     pub(super) fn new(
         view: &'a ClusterView,
         no_leaders: &'a BTreeSet<StoreId>,
@@ -62,12 +62,12 @@ impl<'a> Sheet<'a> {
         }
     }
 
-    /// How many transfers may still be drafted where so many may be under way.
+    /// Returns how many more transfers may be proposed if at most `most` may run at once.
     pub(super) fn transfers_left(&self, most: usize) -> usize {
         most.saturating_sub(self.transfers).min(self.room)
     }
 
-    /// How many moves of replicas may still be drafted.
+    /// Returns how many more replica moves may be proposed.
     pub(super) fn moves_left(&self) -> usize {
         match self.view.may_move {
             true => MAX_MOVES.saturating_sub(self.moves).min(self.room),
@@ -75,22 +75,22 @@ impl<'a> Sheet<'a> {
         }
     }
 
-    /// True while replicas are on the move, in this plan or since an earlier one.
+    /// Returns whether any replica move is running or was proposed in this round.
     pub(super) fn moves_anything(&self) -> bool {
         self.moves > 0
     }
 
-    /// True for a region that nobody is busy with.
+    /// Returns whether a region is neither busy nor taken in this round.
     pub(super) fn is_free(&self, info: &RegionStatus) -> bool {
         !self.view.busy.contains(&info.region.id) && !self.taken.contains(&info.region.id)
     }
 
-    /// True for a region that balance may move: free, and not hot.
+    /// Returns whether the balance schedulers may move a region: it is free and not hot.
     pub(super) fn is_movable(&self, info: &RegionStatus) -> bool {
         self.is_free(info) && !self.hot.contains(&info.region.id)
     }
 
-    /// Stores that leaders may be moved to and from.
+    /// Iterates over the stores that leaders may be moved to and from.
     pub(super) fn leading_stores(&self) -> impl Iterator<Item = StoreId> + '_ {
         let stores = self.view.stores.iter();
         stores
@@ -98,7 +98,7 @@ impl<'a> Sheet<'a> {
             .map(|(id, _)| *id)
     }
 
-    /// True where a replica may leave the store, and its region's leader may send it elsewhere.
+    /// Returns whether a replica may leave `from`, and its leader can send another snapshot.
     pub(super) fn may_leave(&self, info: &RegionStatus, from: StoreId) -> bool {
         let view = self.view;
         let gives = view
@@ -111,7 +111,7 @@ impl<'a> Sheet<'a> {
         }
     }
 
-    /// Adds a draft.
+    /// Adds a proposed operator.
     pub(super) fn draft(
         &mut self,
         by: &'static str,
@@ -128,27 +128,27 @@ impl<'a> Sheet<'a> {
         self.drafts.push(Draft { region, epoch, goal, by, reason });
     }
 
-    /// How many drafts there are.
+    /// Returns the number of operators proposed so far.
     pub(super) fn drafted(&self) -> usize {
         self.drafts.len()
     }
 
-    /// The plan.
+    /// Returns the proposed operators.
     pub(super) fn into_drafts(self) -> Vec<Draft> {
         self.drafts
     }
 }
 
-/// True for a region whose replicas may be moved for balance: it is led, all of them are well, and
-/// no joint configuration is in force.
+/// Returns whether a region's replicas may be moved for balance: it has a leader, all replicas are
+/// healthy, and it is not in a joint configuration.
 pub(super) fn is_settled(info: &RegionStatus) -> bool {
     info.led && info.down.is_empty() && info.pending.is_empty() && !info.is_joint()
 }
 
-/// The places `0..len`, each once, far from each other: neighbours in a list of regions are often
-/// neighbours in the key space, and their load shall not move to one store together.
+/// Returns a permutation of `0..len` with consecutive items far apart. Neighbours in a list of
+/// regions are often adjacent in the key space, and their load should not move to the same store.
 pub(super) fn spread(len: usize) -> impl Iterator<Item = usize> {
-    // The golden section leaves the largest gaps; a step without a common factor visits all.
+    // The golden ratio gives the largest gaps; a step coprime to `len` visits every index.
     let mut step = (len as f64 * 0.618_034) as usize | 1;
     while common_factor(step, len) > 1 {
         step += 1;

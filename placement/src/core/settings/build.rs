@@ -1,4 +1,4 @@
-//! From settings to what planning needs.
+//! Builds the scheduling policy and store limits from the cluster settings.
 
 use super::{BadSetting, ClusterSettings, LEVELS, ON, RULES};
 use crate::core::labels::Levels;
@@ -7,10 +7,10 @@ use crate::core::policy::{HotSettings, MergeSettings, Policy, Tolerances};
 use crate::core::rule::RuleSet;
 
 impl ClusterSettings {
-    /// What the cluster wants, with that many voters where no rule speaks of them.
+    /// Builds the scheduling policy. Keys without a voter rule get `replicas` voters.
     ///
     /// # Errors
-    /// Rules or levels that cannot be.
+    /// If the placement rules or isolation levels are invalid.
     pub fn policy(&self, replicas: u32) -> Result<Policy, BadSetting> {
         let conflict = |words: String| BadSetting::Conflict(words);
         let part = |name| self.number(name) as f64 / 100.0;
@@ -37,7 +37,7 @@ impl ClusterSettings {
         })
     }
 
-    /// How much a store may be burdened with.
+    /// Builds the store limits.
     pub fn limit_rates(&self) -> LimitRates {
         let number = |name| self.number(name);
         LimitRates {

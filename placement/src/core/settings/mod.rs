@@ -1,9 +1,9 @@
-//! The settings of a cluster: names, defaults, bounds, and what they are for.
+//! Cluster settings: their definitions, validation and current values.
 //!
-//! Only what was changed is replicated; everything else has its default, so that a later version
-//! may choose better ones. A value is checked before it is proposed and again when it is applied.
-//! All releases must apply a change alike, so what only newer ones accept (units) or refuse (a raised
-//! minimum) is handled before the proposal, by [`SettingDefinition::parse`].
+//! Only changed values are replicated. All others use their default, so that a later version can
+//! choose a better one. A value is validated before it is proposed and again when it is applied.
+//! All releases must apply a change identically, so whatever only newer ones accept (units) or
+//! refuse (a raised minimum) is handled before the proposal, by [`SettingDefinition::parse`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,71 +18,71 @@ mod units;
 pub use table::KNOWN;
 pub use units::SettingUnit;
 
-/// What a value must be.
+/// The type and bounds of a setting's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SettingKind {
     /// 1, 3, 5 or 7.
     Odd,
-    /// A whole number between two others.
+    /// An integer within these inclusive bounds.
     Number(u64, u64),
     /// [`ON`] or `off`.
     Switch,
-    /// A text of at most so many bytes; those who use it check it further.
+    /// A string of at most this many bytes, which its consumer validates further.
     Text(usize),
 }
 
-/// A setting that there is.
+/// The definition of a setting.
 #[derive(Clone, Copy, Debug)]
 pub struct SettingDefinition {
-    /// Such as `lifecycle.pairing_ms`.
+    /// Its name, such as `lifecycle.pairing_ms`.
     pub name: &'static str,
-    /// Where nothing else was set.
+    /// Its default value.
     pub default: &'static str,
-    /// What a value must be.
+    /// The type and bounds of its value.
     pub kind: SettingKind,
     /// The smallest number that can be set now. Stored values may be as small as `kind` allows.
     pub minimum: u64,
-    /// What it is for.
+    /// Its user-visible description.
     pub help: &'static str,
 }
 
-/// Wanted voters of a region.
+/// The setting for the number of voters per region.
 pub const REPLICAS: &str = "replicas";
-/// The form of commands and records in use.
+/// The setting for the format of commands and records in use.
 pub const CLUSTER_VERSION_NAME: &str = "cluster_version";
 
-/// Placement rules, as people write them.
+/// The setting for the placement rules, in their text syntax.
 pub const RULES: &str = "placement.rules";
-/// Failure domains.
+/// The setting for the failure domain levels.
 pub const LEVELS: &str = "placement.levels";
-/// What a switch is when it is not off.
+/// The value of an enabled switch.
 pub const ON: &str = "on";
-/// How long old versions are kept.
+/// The setting for how long old MVCC versions are kept.
 pub const RETENTION: &str = "gc.retention_ms";
-/// How often each region gets a consistency check.
+/// The setting for how often each region gets a consistency check.
 pub const CHECK_INTERVAL: &str = "consistency.interval_ms";
-/// Schedulers that are paused, by name.
+/// The setting for the names of paused schedulers and checkers.
 pub const PAUSED: &str = "schedule.paused";
 
-/// Why a setting cannot be.
+/// The reason why a change of settings is refused.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[allow(missing_docs, reason = "each says what it is in its own words")]
+#[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum BadSetting {
-    #[error("there is no setting {0}; `quorate settings list` shows those there are")]
+    #[error("there is no setting {0}; `quorate settings list` shows all settings")]
     Unknown(String),
     #[error("{name} must be {wanted}, not {value:?}")]
     Value { name: String, wanted: String, value: String },
-    /// It only grows.
-    #[error("cluster_version is {now} and never falls: what was written in that form stays")]
+    /// The cluster version can only increase.
+    #[error("cluster_version is {now} and cannot be lowered: data may already use that format")]
     Falls { now: u32 },
     #[error("{0}")]
     Conflict(String),
 }
 
-/// The setting of that name.
+/// Returns the definition of the setting `name`.
 ///
 /// # Errors
-/// There is none.
+/// If there is no such setting.
 pub fn find(name: &str) -> Result<&'static SettingDefinition, BadSetting> {
     KNOWN
         .iter()
@@ -94,7 +94,7 @@ impl SettingDefinition {
     /// Converts a value as a user writes it, such as `2h`, to the form that is replicated.
     ///
     /// # Errors
-    /// What it must be.
+    /// If the value is invalid; the error says what is expected.
     pub fn parse(&self, value: &str) -> Result<String, BadSetting> {
         let SettingKind::Number(_, most) = self.kind else {
             return self.check(value).map(|()| value.to_owned());
@@ -110,10 +110,10 @@ impl SettingDefinition {
         }
     }
 
-    /// Checks a value of this setting.
+    /// Validates a value in its replicated form.
     ///
     /// # Errors
-    /// What it must be.
+    /// If the value is invalid; the error says what is expected.
     pub fn check(&self, value: &str) -> Result<(), BadSetting> {
         let wanted = match self.kind {
             SettingKind::Odd => match value {
@@ -138,25 +138,25 @@ impl SettingDefinition {
     }
 }
 
-/// What was changed.
+/// The cluster's settings. Only values that differ from the defaults are stored.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterSettings(BTreeMap<String, String>);
 
 impl ClusterSettings {
-    /// From what was stored. Names that this version does not know are kept.
+    /// Creates the settings from stored values. Names that this version does not know are kept.
     pub fn new(changed: BTreeMap<String, String>) -> Self {
         Self(changed)
     }
 
-    /// What differs from the defaults.
+    /// Returns the values that differ from the defaults.
     pub fn changed(&self) -> &BTreeMap<String, String> {
         &self.0
     }
 
-    /// Checks changes, all of them before any is made.
+    /// Validates a set of changes as a whole, without applying any.
     ///
     /// # Errors
-    /// The first that cannot be.
+    /// The first invalid change or conflict.
     pub fn check(&self, changes: &[(String, String)], replicas: u32) -> Result<(), BadSetting> {
         let mut after = self.clone();
         let mut replicas = replicas;
@@ -174,7 +174,7 @@ impl ClusterSettings {
         after.policy(replicas).map(|_| ())
     }
 
-    /// Makes changes that were checked. One back to its default is forgotten.
+    /// Applies validated changes. A value equal to its default is removed from the stored set.
     pub fn change(&mut self, changes: &[(String, String)]) {
         for (name, value) in changes {
             if find(name).is_ok_and(|known| known.default == value) {
@@ -185,10 +185,10 @@ impl ClusterSettings {
         }
     }
 
-    /// The value of a setting.
+    /// Returns the value of a setting.
     ///
     /// # Panics
-    /// There is none of that name: the names are our own.
+    /// If there is no such setting; callers pass only constant names.
     pub fn text(&self, name: &str) -> &str {
         match (self.0.get(name), find(name)) {
             (Some(value), _) => value,
@@ -197,24 +197,24 @@ impl ClusterSettings {
         }
     }
 
-    /// The value of a setting that is a number.
+    /// Returns the value of a numeric setting.
     ///
     /// # Panics
-    /// There is none of that name, or it is no number: names and defaults are our own.
+    /// If there is no such setting or it is not numeric; callers pass only constant names.
     pub fn number(&self, name: &str) -> u64 {
         match self.text(name).parse() {
             Ok(number) => number,
-            Err(_) => panic!("the setting {name} is no number"),
+            Err(_) => panic!("the setting {name} is not a number"),
         }
     }
 
-    /// Schedulers that are paused.
+    /// Returns the names of the paused schedulers and checkers.
     pub fn paused_schedulers(&self) -> BTreeSet<String> {
         let names = self.text(PAUSED).split(',').map(str::trim).filter(|name| !name.is_empty());
         names.map(str::to_owned).collect()
     }
 
-    /// The limits of lifecycles.
+    /// Returns the lifecycle's timeouts and thresholds.
     pub fn limits(&self) -> LifecycleLimits {
         LifecycleLimits {
             join_ms: self.number("lifecycle.join_ms"),

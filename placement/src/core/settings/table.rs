@@ -1,4 +1,4 @@
-//! The settings that there are, with their defaults, bounds and what they are for.
+//! The table of all cluster settings, with their defaults, bounds and descriptions.
 
 use super::{
     CLUSTER_VERSION_NAME, LEVELS, ON, PAUSED, REPLICAS, RETENTION, RULES, SettingDefinition,
@@ -34,36 +34,36 @@ const DAY: u64 = 86_400_000;
 const PERCENT: SettingKind = SettingKind::Number(0, 100);
 const MILLIS: SettingKind = SettingKind::Number(1, DAY);
 
-/// All settings, in the order people see them.
+/// All settings, in display order.
 pub const KNOWN: &[SettingDefinition] = &[
-    known(REPLICAS, "3", SettingKind::Odd, "voters of each region: 1, 3, 5 or 7"),
+    known(REPLICAS, "3", SettingKind::Odd, "number of voters per region: 1, 3, 5 or 7"),
     known(
         CLUSTER_VERSION_NAME,
         "11",
         SettingKind::Number(1, CLUSTER_VERSION as u64),
-        "form of what the cluster replicates; raise it once every member of placement and every \
-         store runs the newer program",
+        "format version of replicated data; raise it once every placement member and every \
+         store runs the newer binary",
     ),
     timeout(
         "lifecycle.join_ms",
         "30000",
-        "milliseconds for a new replica to be seen in the applied configuration",
+        "timeout in milliseconds for a new replica to appear in the applied configuration",
     ),
     known(
         "lifecycle.pairing_ms",
         "120000",
         MILLIS,
-        "milliseconds that a ready learner waits for a partner before it stands by",
+        "milliseconds that a ready learner waits for a partner before it becomes a standby",
     ),
     timeout(
         "lifecycle.promotion_ms",
         "300000",
-        "milliseconds that a learner may be ready without being promoted before it stands by",
+        "milliseconds that a learner may be ready without promotion before it becomes a standby",
     ),
     timeout(
         "lifecycle.stall_ms",
         "60000",
-        "milliseconds without progress after which a learner that is behind is stale",
+        "milliseconds without progress after which a lagging learner is marked stale",
     ),
     timeout(
         "lifecycle.zombie_ms",
@@ -74,100 +74,100 @@ pub const KNOWN: &[SettingDefinition] = &[
         "lifecycle.catch_up_ms",
         "600",
         MILLIS,
-        "a ready learner catches up within so many milliseconds at its measured rate",
+        "maximum milliseconds that a ready learner may need to catch up at its measured rate",
     ),
     known(
         "lifecycle.max_lag",
         "1024",
         SettingKind::Number(0, 10_000_000),
-        "log entries that a ready learner may lack, or have and not have applied; more count as 1024, beyond which stores promote none",
+        "maximum entries by which a ready learner may lag in its log or in applying; capped at 1024, the stores' own limit for promotion",
     ),
     timeout(
         "lifecycle.contact_ms",
         "5000",
-        "a ready learner was heard of within so many milliseconds",
+        "maximum milliseconds since the last contact with a ready learner",
     ),
     known(
         "lifecycle.stable_ms",
         "2000",
         SettingKind::Number(0, DAY),
-        "milliseconds for which all that must hold before a learner counts as ready",
+        "milliseconds for which a learner must meet all conditions before it counts as ready",
     ),
     timeout(
         "store.suspect_ms",
         "20000",
-        "milliseconds of silence after which a store is suspected",
+        "milliseconds without a heartbeat after which a store is suspect",
     ),
     timeout(
         "store.down_ms",
         "1800000",
-        "milliseconds of silence after which a store is given up and its replicas are replaced",
+        "milliseconds without a heartbeat after which a store is down and its replicas are replaced",
     ),
     known(
         RULES,
         "",
         SettingKind::Text(16 * 1024),
-        "placement rules, as `1 learner where tier=analytics; 3 voters from \"a\" to \"b\"`",
+        "placement rules, such as `1 learner where tier=analytics; 3 voters from \"a\" to \"b\"`",
     ),
     known(
         LEVELS,
         "zone,rack,host",
         SettingKind::Text(256),
-        "labels that tell failure domains, from the widest to the narrowest",
+        "store labels that define failure domains, from widest to narrowest",
     ),
     known(
         "balance.leaders_percent",
         "4",
         PERCENT,
-        "percent of the mean by which stores may differ in leaders",
+        "tolerated difference in leader count between stores, in percent of the mean",
     ),
     known(
         "balance.replicas_percent",
         "4",
         PERCENT,
-        "percent of the mean by which stores may differ in replicas",
+        "tolerated difference in replica count between stores, in percent of the mean",
     ),
     known(
         "balance.bytes_percent",
         "10",
         PERCENT,
-        "percent of the mean by which stores may differ in bytes",
+        "tolerated difference in bytes between stores, in percent of the mean",
     ),
     known(
         "hot.share_percent",
         "10",
         PERCENT,
-        "percent of a store's mean load from which on a region is hot",
+        "load at which a region counts as hot, in percent of the mean store load",
     ),
     known(
         "store_limit.additions",
         "15",
         SettingKind::Number(0, 100_000),
-        "full regions a minute that may be added to a store",
+        "maximum rate of adding replicas to a store, in full-size regions per minute",
     ),
     known(
         "store_limit.removals",
         "15",
         SettingKind::Number(0, 100_000),
-        "full regions a minute that may be removed from a store",
+        "maximum rate of removing replicas from a store, in full-size regions per minute",
     ),
     known(
         "store_limit.snapshots",
         "8",
         SettingKind::Number(1, 10_000),
-        "snapshots on their way to a store, from which on it gets no more replicas",
+        "number of snapshots in flight to a store at which it gets no more replicas",
     ),
     known(
         "store_limit.arriving",
         "16",
         SettingKind::Number(1, 10_000),
-        "replicas on their way to a store, from which on no more are begun",
+        "maximum number of replicas being added to a store at once",
     ),
     known(
         "store_limit.free_percent",
         "5",
         PERCENT,
-        "percent of a store's disk that stay free: beyond, it gets no more replicas",
+        "minimum free disk space, in percent, for a store to get more replicas",
     ),
     known(
         "merge.enabled",
@@ -179,35 +179,35 @@ pub const KNOWN: &[SettingDefinition] = &[
         "merge.max_bytes",
         "20971520",
         SettingKind::Number(0, 1 << 40),
-        "bytes that a region may hold to be merged; three times that is what both may hold, \
+        "maximum bytes in a region that is merged; the result may hold three times as many, \
          which must stay well below the stores' split.region_bytes",
     ),
     known(
         "merge.max_keys",
         "200000",
         SettingKind::Number(0, 1 << 40),
-        "keys that a region may hold to be merged; three times that is what both may hold, \
+        "maximum keys in a region that is merged; the result may hold three times as many, \
          which must stay well below the stores' split.region_keys",
     ),
     known(
         "merge.min_age_ms",
         "3600000",
         SettingKind::Number(0, DAY),
-        "milliseconds for which two regions were seen with the same range and leader before they \
+        "milliseconds for which two regions must keep the same range and leader before they \
          are merged",
     ),
     known(
         "merge.at_once",
         "8",
         SettingKind::Number(0, 64),
-        "merges under way, from which on no more are begun",
+        "maximum number of concurrent merges",
     ),
     known(
         RETENTION,
         "3600000",
         SettingKind::Number(1_000, 365 * DAY),
-        "milliseconds for which old versions of transactional keys are kept: a transaction, or a read in \
-         the past, has that long, unless a client moves the safe point on",
+        "milliseconds for which old MVCC versions are kept; this limits the age of a \
+         transaction or historical read, unless a client advances the safe point earlier",
     ),
     known(
         super::CHECK_INTERVAL,
@@ -220,6 +220,6 @@ pub const KNOWN: &[SettingDefinition] = &[
         PAUSED,
         "",
         SettingKind::Text(256),
-        "schedulers and checkers that are paused, by name, with commas between",
+        "comma-separated names of paused schedulers and checkers",
     ),
 ];

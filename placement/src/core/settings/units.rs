@@ -3,14 +3,14 @@
 //! The end of a setting's name gives its unit, and a plain number counts in that unit. A value is
 //! converted where it enters: only plain numbers are stored or replicated, so older programs read them.
 
-/// What a numeric setting counts.
+/// The unit of a numeric setting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SettingUnit {
-    /// Anything without a unit.
+    /// A plain count.
     Count,
-    /// Time, in steps of so many milliseconds.
+    /// A duration, in units of this many milliseconds.
     Duration(u64),
-    /// Size, in steps of so many bytes.
+    /// A size, in units of this many bytes.
     Size(u64),
 }
 

@@ -1,4 +1,4 @@
-//! How a cluster begins: its id and members first, its regions once there are stores enough.
+//! Cluster bootstrap: first its id and members, then its regions once enough stores have joined.
 
 use quorate_consensus::engine::WriteBatch;
 use quorate_proto::limits::SENTINEL_START;
@@ -37,7 +37,7 @@ impl ClusterState {
         let Some(cluster) = self.cluster else { return false };
         let voters = initial_voters(self.founders().count(), cluster.replicas);
         let stores: Vec<StoreId> = self.founders().take(voters).collect();
-        assert!(stores.len() % 2 == 1, "the first regions have even voters: {stores:?}");
+        assert!(stores.len() % 2 == 1, "the first regions have an even voter count: {stores:?}");
         let sentinel = SENTINEL_START;
         let regions: Vec<Region> =
             [KeyRange::new(&b""[..], sentinel), KeyRange::new(sentinel, &b""[..])]
@@ -67,7 +67,8 @@ impl ClusterState {
     }
 }
 
-/// Voters of the first regions: the wanted number, or the largest odd number of stores there are.
+/// Returns the voter count of the first regions: the largest odd number that exceeds neither
+/// `replicas` nor the number of stores.
 fn initial_voters(stores: usize, replicas: u32) -> usize {
     let wanted = usize::try_from(replicas).unwrap_or(usize::MAX).clamp(1, 7);
     let most = wanted.min(stores.max(1));

@@ -1,4 +1,4 @@
-//! Stores that come and go.
+//! Applies the commands by which stores join and leave.
 
 use std::sync::Arc;
 
@@ -10,24 +10,24 @@ use crate::core::command::{JoinRefusal, Joining};
 use crate::core::record::StoredRecord;
 
 impl ClusterState {
-    /// Whether the store may join, as far as the replicated state can tell. A leader asks before
-    /// it proposes, so that refusals cost nothing.
+    /// Checks a store's join request against the replicated state. The leader calls this before
+    /// proposing, so that a refusal needs no log entry.
     ///
     /// # Errors
-    /// The reason to tell the store.
+    /// The reason for the refusal, to be returned to the store.
     pub fn may_join(&self, joining: &Joining) -> Result<(), JoinRefusal> {
         let cluster = self.cluster.ok_or(JoinRefusal::NotInitialized)?;
         if joining.cluster_id != 0 && joining.cluster_id != cluster.id {
             return Err(JoinRefusal::WrongCluster { theirs: joining.cluster_id, ours: cluster.id });
         }
         if joining.address.is_empty() {
-            return Err(JoinRefusal::Incomplete("an address that others can reach it at"));
+            return Err(JoinRefusal::Incomplete("an address at which others can reach it"));
         }
         if joining.data_id == 0 {
-            return Err(JoinRefusal::Incomplete("a data id, drawn once for its data folder"));
+            return Err(JoinRefusal::Incomplete("a data id that identifies its data directory"));
         }
         let Some(id) = joining.store else {
-            // It never got our answer, and was taken out meanwhile.
+            // It may have missed the response to an earlier join, and been removed since.
             return match self.store_of(joining) {
                 Some(store) if store.life.is_gone() => Err(JoinRefusal::Left { store: store.id }),
                 Some(_) | None => Ok(()),
@@ -54,11 +54,11 @@ impl ClusterState {
             Some(known) => known,
             None => {
                 let id = StoreId(self.take_ids(1, batch));
-                assert!(!self.stores.contains_key(&id), "{id} is two stores");
+                assert!(!self.stores.contains_key(&id), "store id {id} was allocated twice");
                 (id, StoreLife::Joining)
             }
         };
-        // Nobody may be routed to this store under another one's name.
+        // Clear the address of its previous owners, so that their requests are not routed here.
         let shadowed: Vec<StoreId> = self
             .stores
             .values()
@@ -80,8 +80,8 @@ impl ClusterState {
         Ok(id)
     }
 
-    /// The store that announces itself, if it is known: by its id, or by its data folder where it
-    /// never got our answer.
+    /// Returns the known store that sent a join request: by its id, or by its data directory if it
+    /// never received the response that assigned the id.
     pub fn store_of(&self, joining: &Joining) -> Option<&Arc<StoreInfo>> {
         match joining.store {
             Some(id) => self.stores.get(&id),
@@ -89,7 +89,7 @@ impl ClusterState {
         }
     }
 
-    /// The store's id where joining would change nothing, so that asking again costs nothing.
+    /// Returns the store's id if joining would change nothing, so that a retry needs no log entry.
     pub fn has_joined(&self, joining: &Joining) -> Option<StoreId> {
         let store = self.store_of(joining)?;
         let same = self.may_join(joining).is_ok()
@@ -121,7 +121,7 @@ impl ClusterState {
         }
     }
 
-    /// A store leaves, is taken back in before it has left, or has left.
+    /// Starts, cancels or completes the removal of a store.
     pub(super) fn change_life(
         &mut self,
         id: StoreId,
@@ -133,7 +133,7 @@ impl ClusterState {
         };
         let allowed = match (store.life, life) {
             (before, after) if before == after => return Ok(()),
-            (StoreLife::Left, _) => return Err(format!("{id} has left, and does not come back")),
+            (StoreLife::Left, _) => return Err(format!("{id} has left and cannot rejoin")),
             (StoreLife::Joining, StoreLife::Active) => true,
             (StoreLife::Joining | StoreLife::Active, StoreLife::Leaving { .. }) => true,
             (StoreLife::Leaving { .. }, StoreLife::Active | StoreLife::Leaving { .. }) => true,

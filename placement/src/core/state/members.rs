@@ -1,9 +1,9 @@
-//! The placement group's own members: who may join, and who is in.
+//! The replicated member list of the placement group, and the rules for joining it.
 //!
-//! Raft's configuration and this list change with one entry of the log. An id comes from the same
-//! allocator as all others, skips those that founding members were given by hand, and is never
-//! given again: whoever leaves is remembered as a candidate that left. One that joined may move to
-//! another address: it says so itself, with the data id that it drew for its folder.
+//! The Raft configuration and this list change in the same log entry. A member id comes from the
+//! common id allocator, skips the ids assigned by hand to the initial members, and is never reused:
+//! a removed member is kept as a candidate marked `left`. A member that joined may change its
+//! address by joining again with the data id of its directory.
 
 use std::collections::BTreeMap;
 
@@ -19,19 +19,19 @@ use crate::core::command::{
 use crate::core::record::{self, StoredRecord};
 
 impl ClusterState {
-    /// Whether a process may become a member, or still is one, as far as the replicated state can
-    /// tell: its id where nothing has to change for it.
+    /// Checks against the replicated state that a process may become a member, or still is one.
+    /// Returns its id if no state has to change.
     ///
     /// # Errors
-    /// The reason to tell it.
+    /// The reason for the refusal, to be returned to the process.
     pub fn may_join_group(&self, joining: &JoiningMember) -> Result<Option<NodeId>, MemberRefusal> {
         let cluster = self.cluster.ok_or(MemberRefusal::NotInitialized)?;
         self.is_for_us(joining.cluster_id)?;
         if joining.data_id == 0 && joining.id.is_none() {
-            return Err(MemberRefusal::Incomplete("a data id, drawn once for its data folder"));
+            return Err(MemberRefusal::Incomplete("a data id that identifies its data directory"));
         }
         if joining.address.is_empty() {
-            return Err(MemberRefusal::Incomplete("an address that others can reach it at"));
+            return Err(MemberRefusal::Incomplete("an address at which others can reach it"));
         }
         let known = self.candidates.values().find(|candidate| match joining.id {
             Some(id) => candidate.id == id,
@@ -72,10 +72,10 @@ impl ClusterState {
         }
     }
 
-    /// Whether a member of that cluster may ask here; 0 where it does not know its cluster yet.
+    /// Checks the cluster id in a member's request; 0 means that it does not know its cluster yet.
     ///
     /// # Errors
-    /// It belongs to another one, and nothing that is known here says anything of it.
+    /// If it belongs to another cluster, so that this cluster's state says nothing about it.
     pub fn is_for_us(&self, theirs: u64) -> Result<(), MemberRefusal> {
         match self.cluster {
             Some(ours) if theirs != 0 && theirs != ours.id => {
@@ -85,15 +85,15 @@ impl ClusterState {
         }
     }
 
-    /// The member that moves with such a request: it joined with that data folder, and the others
-    /// know it at another address.
+    /// Returns the member whose address this request would change: it has the same data id, and is
+    /// known at another address.
     pub fn moves(&self, joining: &JoiningMember) -> Option<&PlacementMember> {
         let is_it = |known: &&Candidate| known.data_id == joining.data_id && !known.left;
         let candidate = self.candidates.values().find(is_it)?;
         self.members.get(&candidate.id).filter(|member| member.address != joining.address)
     }
 
-    /// Processes that asked, and are not members yet.
+    /// Iterates over the processes that requested membership and are not members yet.
     pub fn waiting(&self) -> impl Iterator<Item = &Candidate> {
         self.candidates
             .values()
@@ -137,7 +137,7 @@ impl ClusterState {
         }
     }
 
-    /// One step of the group's configuration: a compare-and-set on its version.
+    /// Applies one change of the group's configuration, as a compare-and-set on its version.
     pub(super) fn change_members(
         &mut self,
         version: u64,
@@ -155,7 +155,7 @@ impl ClusterState {
                 (Some(member), _) => PlacementMember { role: *role, ..member.clone() },
                 (None, Some(candidate)) if !candidate.left => candidate.member(*role),
                 (None, Some(_) | None) => {
-                    let words = format!("placement-{} is not known, or was taken out", id.0);
+                    let words = format!("placement-{} is not known, or was removed", id.0);
                     return CommandOutcome::Refused(words);
                 }
             };
@@ -164,9 +164,9 @@ impl ClusterState {
         if let Err(rule) = check_members(&raft(&self.members), &raft(&after)) {
             return CommandOutcome::Refused(rule.to_string());
         }
-        // Whoever was taken out has forgotten what it promised.
+        // A removed member has discarded its Raft state, including its votes.
         let left = |id: &NodeId| self.candidates.get(id).is_some_and(|candidate| candidate.left);
-        assert!(!after.keys().any(left), "a member that was taken out is back: {after:?}");
+        assert!(!after.keys().any(left), "a removed member was added again: {after:?}");
         for member in self.members.values().filter(|member| !after.contains_key(&member.id)) {
             record::delete_member(batch, member.id);
             let PlacementMember { id, name, address, .. } = member.clone();

@@ -1,14 +1,13 @@
-//! The replicated state of placement: a state machine of commands.
+//! Placement's replicated state machine.
 //!
 //! Invariants:
-//! * Equal commands in equal order give equal states and equal records on every member; nothing
-//!   here depends on a clock, on chance, or on what only a leader knows.
-//! * An id, once handed out, is never handed out again; the ceiling of timestamps and the safe
-//!   point only grow.
-//! * A cluster gets its first regions once.
+//! * The same commands in the same order yield the same state and records on every member. Nothing
+//!   here depends on a clock, on randomness, or on what only the leader knows.
+//! * An id is never allocated twice. The timestamp ceiling and the safe point never decrease.
+//! * The first regions are created exactly once.
 //!
-//! The saved regions are the leader's region tree of some seconds ago, merged by the tree's own
-//! rules; nothing is decided from them except where a new leader routes until stores report.
+//! The saved regions are the leader's region tree as of a few seconds ago, combined by the tree's
+//! own rules. A new leader uses them only to route until the stores report.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -36,79 +35,80 @@ mod plans;
 mod retention;
 mod roles;
 
-/// What a cluster is, once and for good.
+/// The cluster's identity and basic configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClusterInfo {
-    /// Drawn by the first leader; every process and client of the cluster names it.
+    /// Random id chosen by the first leader. Every process and client sends it with its requests.
     pub id: u64,
-    /// The newest form of commands and records in use.
+    /// The cluster version: the newest format of commands and records in use.
     pub version: u32,
-    /// How many stores the first regions wait for; 0 where a recovery could not tell.
+    /// Number of stores required to create the first regions; 0 if unknown after a recovery.
     pub initial_stores: u32,
-    /// Wanted voters of a region.
+    /// Desired number of voters per region.
     pub replicas: u32,
 }
 
-/// What only grows.
+/// The cluster's monotonic counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ClusterCounters {
-    /// Largest id set aside so far, for whatever purpose.
+    /// The highest id reserved so far, for any purpose.
     pub last_id: u64,
-    /// No timestamp at or above it was handed out. Milliseconds since the Unix epoch.
+    /// No timestamp at or above this was issued. Milliseconds since the Unix epoch.
     pub time_ceiling_ms: u64,
-    /// Versions below it may be collected.
+    /// The GC safe point: versions below it may be collected.
     pub safe_point: u64,
-    /// Changes of the placement group's members so far.
+    /// Number of membership changes of the placement group so far.
     pub members_version: u64,
 }
 
-/// A stage of a store's life, as far as it must be remembered.
+/// The replicated part of a store's state. Liveness is tracked by the leader alone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StoreLife {
-    /// It has its id, and has not reported yet.
+    /// It has an id but has not reported yet.
     Joining,
     /// It has reported at least once.
     Active,
-    /// Its replicas go elsewhere; it serves meanwhile.
+    /// Its replicas are being moved away. It keeps serving in the meantime.
     Leaving {
-        /// It is said not to come back: nobody waits for it.
+        /// Whether it was declared permanently dead, so that nothing waits for it.
         dead: bool,
-        /// Where its voters should go, where people have said so.
+        /// The replacement store for its voters, if a user named one.
         to: Option<StoreId>,
     },
-    /// It has no replicas any more, and its return is refused.
+    /// It has been removed: it has no replicas and cannot rejoin.
     Left,
 }
 
 impl StoreLife {
-    /// True for one that is not to come back: its return is refused, and its replicas are replaced.
+    /// Returns whether the store is removed or declared dead: it cannot rejoin, and its replicas
+    /// are replaced.
     pub fn is_gone(self) -> bool {
         matches!(self, StoreLife::Left | StoreLife::Leaving { dead: true, .. })
     }
 }
 
-/// A store of the cluster.
+/// The replicated record of a store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoreInfo {
-    /// Never reused.
+    /// Its id, which is never reused.
     pub id: StoreId,
-    /// `HOST:PORT`; empty where another store has that address now.
+    /// Its `HOST:PORT`; empty if another store has taken that address.
     pub address: String,
     /// `HOST:PORT` of its status pages; may be empty.
     pub status_address: String,
-    /// Where it stands.
+    /// Its location labels.
     pub labels: BTreeMap<String, String>,
-    /// Version of its program.
+    /// The version of its binary.
     pub version: String,
-    /// Of its last start.
+    /// Identifies the latest run of its process.
     pub incarnation: u64,
-    /// Of its data folder.
+    /// Random id of its data directory.
     pub data_id: u64,
-    /// How far it got.
+    /// Its replicated state.
     pub life: StoreLife,
 }
 
-/// The state. See the module.
+/// Placement's replicated state, which is identical on every member.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ClusterState {
     cluster: Option<ClusterInfo>,
@@ -132,10 +132,10 @@ pub struct ClusterState {
 }
 
 impl ClusterState {
-    /// The state that the records describe; an empty one where there are none.
+    /// Loads the state from the stored records. Returns an empty state if there are none.
     ///
     /// # Errors
-    /// The engine cannot be read, or holds what is no record of ours.
+    /// If the engine cannot be read, or holds an invalid record.
     pub fn load(reader: &dyn Reader) -> Result<Self, EngineError> {
         let mut state = ClusterState::default();
         record::visit(reader, |record| match record {
@@ -175,14 +175,14 @@ impl ClusterState {
         Ok(state)
     }
 
-    /// Takes over the state of a received snapshot.
+    /// Replaces the state with that of a received snapshot.
     pub fn replace(&mut self, loaded: ClusterState) {
         let stores_generation = self.stores_generation + 1;
         let plans_generation = self.plans_generation + 1;
         *self = ClusterState { stores_generation, plans_generation, ..loaded };
     }
 
-    /// Applies a command: the answer for its proposer, and the records to write.
+    /// Applies a command. Returns the result for its proposer and the records to write.
     pub fn apply(&mut self, command: Command) -> (CommandOutcome, WriteBatch) {
         let mut batch = WriteBatch::new();
         let answer = match command {
@@ -245,7 +245,7 @@ impl ClusterState {
     fn save_regions(&mut self, regions: Vec<SavedRegion>, batch: &mut WriteBatch) {
         for saved in regions {
             let id = saved.region.id;
-            // A route that is older than what is saved is of no use to anybody.
+            // A route that is older than the saved one is ignored.
             let offered = self.saved.offer(RegionStatus::from_saved(saved)).unwrap_or_default();
             for region in offered.evicted.into_iter().chain([id]) {
                 match (self.saved.get(region), self.saved.former(region)) {
@@ -262,42 +262,42 @@ impl ClusterState {
 
     fn take_ids(&mut self, count: u64, batch: &mut WriteBatch) -> u64 {
         let first = self.counters.last_id + 1;
-        // An id that is given twice is two peers, or two processes, that vote as one.
+        // A reused id would let two peers, or two processes, vote as one.
         let last = self.counters.last_id.checked_add(count);
-        self.counters.last_id = last.expect("ids do not begin anew");
+        self.counters.last_id = last.expect("the id counter overflowed");
         StoredRecord::Counters(self.counters).put(batch);
         first
     }
 
-    /// What the cluster is, once it is something.
+    /// Returns the cluster's identity, or `None` until it is initialized.
     pub fn cluster(&self) -> Option<ClusterInfo> {
         self.cluster
     }
-    /// The placement group; empty until the cluster is initialised.
+    /// Returns the members of the placement group; empty until the cluster is initialized.
     pub fn members(&self) -> &BTreeMap<NodeId, PlacementMember> {
         &self.members
     }
-    /// Those who asked to become members, and those who were.
+    /// Returns the processes that requested membership, and the former members.
     pub fn candidates(&self) -> &BTreeMap<NodeId, Candidate> {
         &self.candidates
     }
-    /// All stores.
+    /// Returns all stores, including removed ones.
     pub fn stores(&self) -> &BTreeMap<StoreId, Arc<StoreInfo>> {
         &self.stores
     }
-    /// Changes whenever a store does, on this member, since this process started.
+    /// Returns a process-local counter that changes whenever a store's record does.
     pub fn stores_generation(&self) -> u64 {
         self.stores_generation
     }
-    /// What only grows.
+    /// Returns the monotonic counters.
     pub fn counters(&self) -> ClusterCounters {
         self.counters
     }
-    /// The regions the cluster started with; `None` until it has.
+    /// Returns the cluster's first regions; `None` before bootstrap.
     pub fn initial_regions(&self) -> Option<&[Region]> {
         self.initial.as_deref()
     }
-    /// How many stores the first regions still wait for; 0 once they are made.
+    /// Returns how many more stores must join before bootstrap; 0 afterwards.
     pub fn missing_stores(&self) -> u32 {
         match (&self.initial, self.cluster) {
             (Some(_), _) => 0,
@@ -308,31 +308,31 @@ impl ClusterState {
             (None, None) => 1,
         }
     }
-    /// Operators under way.
+    /// Returns the running operators, by id.
     pub fn operators(&self) -> &BTreeMap<u64, Operator> {
         &self.operators
     }
-    /// Operators that ended last.
+    /// Returns the most recently ended operators.
     pub fn ended(&self) -> &EndedOperators {
         &self.ended
     }
-    /// Lifecycles of the groups that have any; `r0` is placement's own.
+    /// Returns the lifecycle records of each group that has any; `r0` is the placement group.
     pub fn lifecycles(&self) -> &BTreeMap<RegionId, Vec<MemberRecord>> {
         &self.lifecycles
     }
-    /// What happened.
+    /// Returns the event log.
     pub fn events(&self) -> &EventLog {
         &self.events
     }
-    /// What was changed from the defaults.
+    /// Returns the cluster settings.
     pub fn settings(&self) -> &ClusterSettings {
         &self.settings
     }
-    /// Changes whenever a plan was saved, on this member, since this process started.
+    /// Returns a process-local counter that changes whenever a plan is applied.
     pub fn plans_generation(&self) -> u64 {
         self.plans_generation
     }
-    /// Stores that the first regions may be on.
+    /// Iterates over the stores that may host the first regions.
     fn founders(&self) -> impl Iterator<Item = StoreId> {
         let stays = |store: &&Arc<StoreInfo>| match store.life {
             StoreLife::Joining | StoreLife::Active => true,
@@ -340,7 +340,7 @@ impl ClusterState {
         };
         self.stores.values().filter(stays).map(|store| store.id)
     }
-    /// The routes written behind.
+    /// Returns the asynchronously saved routes.
     pub fn saved_regions(&self) -> &RegionTree {
         &self.saved
     }

@@ -1,4 +1,4 @@
-//! What a leader has planned, and what people have set.
+//! Applies the leader's plans and changes of settings.
 
 use quorate_consensus::engine::WriteBatch;
 use quorate_proto::PeerId;
@@ -9,8 +9,8 @@ use crate::core::record::{self, StoredRecord};
 use crate::core::settings::{BadSetting, CLUSTER_VERSION_NAME, ClusterSettings, REPLICAS};
 
 impl ClusterState {
-    /// True where the cluster's form has it in the log how operators ended, and how long learners were
-    /// ready.
+    /// Returns whether the cluster version replicates operator outcomes and learners' last ready
+    /// periods.
     pub fn takes_notes(&self) -> bool {
         self.cluster.is_some_and(|cluster| cluster.version >= NOTES_SINCE)
     }
@@ -29,7 +29,7 @@ impl ClusterState {
         for (region, mut records) in lifecycles {
             for record in &mut records {
                 if record.peer == PeerId(0) {
-                    // The one that a lost answer was about, or a new one.
+                    // Reuse the id from an earlier proposal of this record, or allocate one.
                     let known = self.lifecycles.get(&region).and_then(|known| {
                         known.iter().find(|known| {
                             known.node == record.node && known.joined_ms == record.joined_ms
@@ -66,10 +66,10 @@ impl ClusterState {
         self.plans_generation += 1;
     }
 
-    /// Whether settings can be changed so.
+    /// Validates a change of settings against the current state.
     ///
     /// # Errors
-    /// The first that cannot.
+    /// The first invalid change.
     pub fn check_settings(&self, changes: &[(String, String)]) -> Result<(), BadSetting> {
         let replicas = self.cluster.map_or(3, |cluster| cluster.replicas);
         self.settings.check(changes, replicas)?;
@@ -88,7 +88,8 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Replicas and version are the cluster's own; the rest lies together.
+    /// Applies a change of settings. `replicas` and `cluster_version` are stored in the cluster
+    /// record, and all others in the settings record.
     pub(super) fn change_settings(
         &mut self,
         changes: &[(String, String)],
@@ -113,7 +114,7 @@ impl ClusterState {
         Ok(())
     }
 
-    /// All settings with their values now.
+    /// Returns all settings with their current values.
     pub fn all_settings(&self) -> Vec<(&'static crate::core::settings::SettingDefinition, String)> {
         let value = |known: &'static crate::core::settings::SettingDefinition| {
             let cluster = self.cluster.as_ref();

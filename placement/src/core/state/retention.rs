@@ -9,21 +9,21 @@ use crate::core::record::StoredRecord;
 use crate::core::safe_points::{SafePointChange, SafePoints, ServiceSafePoints};
 
 impl ClusterState {
-    /// Both safe points.
+    /// Returns the transaction and GC safe points.
     pub fn safe_points(&self) -> SafePoints {
         let gc = Tso(self.counters.safe_point);
         SafePoints { txn: self.txn_safe_point.max(gc), gc }
     }
-    /// What services still read.
+    /// Returns the service safe points.
     pub fn services(&self) -> &ServiceSafePoints {
         &self.services
     }
-    /// True where the cluster's form has more than one safe point.
+    /// Returns whether the cluster version has transaction and service safe points.
     pub fn has_safe_points(&self) -> bool {
         self.cluster.is_some_and(|cluster| cluster.version >= SAFE_POINTS_SINCE)
     }
 
-    /// As clusters of an older form do it, without regard to anybody.
+    /// Raises the GC safe point as older cluster versions do, ignoring service safe points.
     pub(super) fn raise_safe_point(&mut self, to: u64, batch: &mut WriteBatch) -> CommandOutcome {
         self.counters.safe_point = self.counters.safe_point.max(to);
         StoredRecord::Counters(self.counters).put(batch);
@@ -40,7 +40,7 @@ impl ClusterState {
             Ok(now) => now,
             Err(words) => return CommandOutcome::Refused(words),
         };
-        assert!(now.txn >= before.txn && now.gc >= before.gc, "a safe point goes back");
+        assert!(now.txn >= before.txn && now.gc >= before.gc, "a safe point decreased");
         if now.gc > before.gc {
             self.counters.safe_point = now.gc.0;
             StoredRecord::Counters(self.counters).put(batch);

@@ -1,4 +1,4 @@
-//! Who may do what, as it is replicated.
+//! The replicated access control rules.
 
 use std::sync::Arc;
 
@@ -11,12 +11,13 @@ use crate::core::command::CommandOutcome;
 use crate::core::record::StoredRecord;
 
 impl ClusterState {
-    /// `None` on a member that has yet to get the cluster's state.
+    /// Returns the access rules, or `None` if this member has not yet received the cluster's state.
     pub fn roles(&self) -> Option<&Arc<AccessRules>> {
         self.cluster.map(|_| &self.roles)
     }
 
-    /// Decided here, in the order of the log: two administrators cannot remove each other.
+    /// Applies a role change. It is validated here, in log order, so that two administrators cannot
+    /// concurrently remove each other.
     pub(super) fn change_roles(
         &mut self,
         change: &RoleChange,

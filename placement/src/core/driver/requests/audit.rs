@@ -1,4 +1,4 @@
-//! Administrative acts as events that say who asked for what.
+//! Audit events, which record who requested which administrative action.
 
 use quorate_proto::access::RoleGrant;
 use quorate_proto::key;
@@ -8,10 +8,10 @@ use quorate_proto::wire::placement as wire;
 use super::EvaluationResult;
 use crate::core::driver::{LeaderRequest, Leading};
 
-/// Characters of an event; the log has all of it.
+/// Maximum length of an audit event, in characters. The process log has the full text.
 const TEXT_CHARS: usize = 1_024;
 
-/// An event of the kind `audit`; answered once it is replicated.
+/// A request to record an `audit` event. It completes once the event is replicated.
 #[derive(Debug)]
 pub struct AuditEntry(pub String);
 
@@ -27,7 +27,7 @@ impl LeaderRequest for AuditEntry {
 
 /// A request that changes the cluster.
 pub trait AdminAct {
-    /// What follows "asked to".
+    /// Describes the action, as a phrase that follows "asked to".
     fn words(&self) -> String;
 }
 
@@ -66,7 +66,7 @@ acts! {
         format!("merge r{}{}", ask.source_id, named(" into r", ask.target_id))
     };
     wire::RemoveStoreRequest, ask => match (ask.cancel, ask.dead) {
-        (true, _) => format!("take s{} back in", ask.store_id),
+        (true, _) => format!("cancel the removal of s{}", ask.store_id),
         (false, true) => {
             format!("replace s{}{}", ask.store_id, named(" with s", ask.with_store_id))
         }
@@ -94,7 +94,7 @@ acts! {
     };
 }
 
-/// An id of 0 names nobody.
+/// Returns `words` followed by `id`, or an empty string if `id` is 0.
 fn named(words: &str, id: u64) -> String {
     if id == 0 { String::new() } else { format!("{words}{id}") }
 }

@@ -1,4 +1,4 @@
-//! A store or a member tells what is wrong with its machine.
+//! Handles reports of host conditions from stores and members.
 
 use quorate_proto::wire::placement as wire;
 use quorate_proto::{NodeId, StoreId};

@@ -1,4 +1,4 @@
-//! Domain values on their way to the wire.
+//! Conversions from domain types to protobuf messages.
 
 use quorate_proto::wire::metapb;
 use quorate_wire::pdpb;
@@ -7,9 +7,9 @@ use crate::core::command::{PlacementMember, labels_to_wire};
 use crate::core::state::{StoreInfo, StoreLife};
 use crate::core::tree::RegionStatus;
 
-/// A store, as clients and stores see it.
+/// Converts a store's record to the form that clients and stores see.
 pub(super) fn store(store: &StoreInfo) -> metapb::Store {
-    // Without an address nobody can be sent there; clients leave such stores alone.
+    // A store without an address is unreachable; clients skip offline stores.
     let state = match store.life {
         StoreLife::Left => metapb::StoreState::Tombstone,
         StoreLife::Joining | StoreLife::Active | StoreLife::Leaving { .. } => {
@@ -38,7 +38,7 @@ pub(super) fn store(store: &StoreInfo) -> metapb::Store {
     }
 }
 
-/// The leader to name to a client: the last known one, or a first guess before any was reported.
+/// Returns the leader hint for clients: the last known leader, or else the first peer.
 pub(super) fn leader(info: &RegionStatus) -> Option<metapb::Peer> {
     info.leader.or(info.region.peers.first().copied()).map(Into::into)
 }
@@ -53,7 +53,7 @@ fn down(info: &RegionStatus) -> Vec<pdpb::PeerStats> {
     peers.map(|peer| pdpb::PeerStats { peer: Some((*peer).into()), down_seconds: 0 }).collect()
 }
 
-/// The answer to a lookup of one region.
+/// Builds the response to a lookup of one region.
 pub(super) fn found(
     header: Option<pdpb::ResponseHeader>,
     info: Option<&RegionStatus>,
@@ -70,7 +70,7 @@ pub(super) fn found(
     }
 }
 
-/// A region in a list.
+/// Converts a region for a scan response.
 pub(super) fn listed(info: &RegionStatus) -> pdpb::Region {
     pdpb::Region {
         region: Some((&info.region).into()),
@@ -80,7 +80,7 @@ pub(super) fn listed(info: &RegionStatus) -> pdpb::Region {
     }
 }
 
-/// A member of the placement group.
+/// Converts a member of the placement group.
 pub(super) fn member(member: &PlacementMember) -> pdpb::Member {
     let url = format!("http://{}", member.address);
     pdpb::Member {

@@ -1,4 +1,4 @@
-//! Whether a transaction waits in vain.
+//! Handles deadlock detection requests.
 
 use quorate_proto::wire::placement as wire;
 
@@ -18,7 +18,7 @@ impl LeaderRequest for wire::DetectDeadlockRequest {
         Ok(Evaluation::Answer(Self::Answer { way }))
     }
 
-    /// A leader of before knows of fewer waits, and finds fewer circles.
+    /// A deposed leader only knows fewer waits and finds fewer cycles, which is safe.
     fn needs_proof(&self) -> bool {
         false
     }

@@ -1,4 +1,4 @@
-//! What the leader knows, on its way to people.
+//! Builds the responses that describe regions, operators, members, schedulers and settings.
 
 use quorate_consensus::time::Instant;
 use quorate_proto::wire::placement as wire;
@@ -13,7 +13,7 @@ use crate::core::schedule::SchedulerStatus;
 use crate::core::state::ClusterState;
 use crate::core::tree::RegionStatus;
 
-/// Why a region is as it is.
+/// Explains a region's state: its replicas, operator, lifecycles and recent decisions.
 pub(super) fn region(
     leader: &Leader,
     state: &ClusterState,
@@ -55,9 +55,8 @@ pub(super) fn region(
     })
 }
 
-/// The last entry of the leader's log as of its last report; 0 where it is not known. A region in
-/// which all is settled is reported when something changes, not when something is written: what was
-/// told of its log then is out of date.
+/// Returns the last index in the leader's log as of its last report, or 0 if unknown. A healthy
+/// region is reported when its state changes, not on every write, so its index would be stale.
 fn last_entry(leader: &Leader, state: &ClusterState, info: &RegionStatus, now: Instant) -> u64 {
     let is_told = !info.progress.is_empty() && leader.group(state, info, now).leader.is_some();
     if is_told { info.last_index.0.max(info.stats.commit.0) } else { 0 }
@@ -118,7 +117,7 @@ fn under_way(leader: &Leader, operator: &Operator) -> wire::OperatorStatus {
     }
 }
 
-/// Operators under way, and those that ended lately where that is asked for; all, or one.
+/// Lists the running operators, plus recently ended ones if `ended`; only `id` unless that is 0.
 pub(super) fn operators(leader: &Leader, id: u64, ended: bool) -> Vec<wire::OperatorStatus> {
     let mut all = Vec::new();
     if ended || id != 0 {
@@ -160,7 +159,7 @@ fn lifecycle(
     }
 }
 
-/// Members on their way, of one region or (0) of all; of one region also those that vote.
+/// Lists all members of one region, or the members in transition of all regions if it is 0.
 pub(super) fn members(
     leader: &Leader,
     state: &ClusterState,
@@ -184,7 +183,7 @@ pub(super) fn members(
     Ok(lifecycles(leader, state, &group, last_index, known))
 }
 
-/// The members of placement's own group, and those who wait to become some.
+/// Lists the members of the placement group, including those waiting to join.
 pub(super) fn placement_members(
     leader: &Leader,
     state: &ClusterState,
@@ -195,7 +194,7 @@ pub(super) fn placement_members(
     let known = |member: &MemberStatus| {
         let reason = match member.alive {
             true => group.lags_in_applying(member, MAX_LAG).unwrap_or_default(),
-            false => format!("not heard of for {} s", member.silent_ms / 1_000),
+            false => format!("no contact for {} s", member.silent_ms / 1_000),
         };
         (member.matched.map_or(last_index, |index| index.0), reason)
     };
@@ -204,8 +203,8 @@ pub(super) fn placement_members(
     members
 }
 
-/// Of a group: those that are settled, with the last entry they have and what is wrong with them; then
-/// those on their way.
+/// Lists a group's settled members, then those in transition. `known` returns a settled member's
+/// match index and a description of any problem.
 fn lifecycles(
     leader: &Leader,
     state: &ClusterState,
@@ -234,7 +233,7 @@ fn lifecycles(
     settled.chain(on_their_way).collect()
 }
 
-/// The checkers and the schedulers, and whether they are paused.
+/// Lists the checkers and schedulers with their status.
 pub(super) fn schedulers(leader: &Leader, state: &ClusterState) -> Vec<wire::SchedulerStatus> {
     let paused = state.settings().paused_schedulers();
     let status = |status: &SchedulerStatus| wire::SchedulerStatus {
@@ -247,7 +246,7 @@ pub(super) fn schedulers(leader: &Leader, state: &ClusterState) -> Vec<wire::Sch
     checkers.chain(leader.schedulers().list()).map(status).collect()
 }
 
-/// All settings, with their defaults and what they are for.
+/// Lists all settings with their values, defaults and descriptions.
 pub(super) fn settings(state: &ClusterState) -> Vec<wire::Setting> {
     let setting =
         |(known, value): (&crate::core::settings::SettingDefinition, String)| wire::Setting {
@@ -259,7 +258,7 @@ pub(super) fn settings(state: &ClusterState) -> Vec<wire::Setting> {
     state.all_settings().into_iter().map(setting).collect()
 }
 
-/// An event.
+/// Converts an event to protobuf.
 pub fn event(event: ClusterEvent) -> wire::Event {
     wire::Event {
         sequence: event.sequence,

@@ -1,4 +1,4 @@
-//! Placement's own group: who wants to be a member or is one, changes of members, its leadership.
+//! Requests about the placement group itself: joins, membership changes and leader transfers.
 
 use std::time::Duration;
 
@@ -14,12 +14,12 @@ use crate::core::driver::{
 use crate::core::leader::{MemberAction, OWN};
 use crate::core::lifecycle::MemberChange;
 
-/// How long a member that is offered leadership may take.
+/// Time allowed for a transfer target to take over.
 const OFFER: Duration = Duration::from_secs(2);
-/// Between two looks whether it has taken over, which is news.
+/// The polling interval during a transfer. A leader change also wakes the call.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// A process asks to become a member, or whether it still is one, and where it is known.
+/// A request to become a member, or to confirm the requester's membership and address.
 impl LeaderRequest for wire::JoinPlacementRequest {
     type Answer = wire::JoinPlacementResponse;
 
@@ -39,8 +39,8 @@ impl LeaderRequest for wire::JoinPlacementRequest {
             && self.known_address != *address
         {
             let words = format!(
-                "placement-{} has moved to {address}, and its data folder with it: this one, of when it \
-                 was at {}, is an old copy and must not be used again; put it aside",
+                "placement-{} has moved to {address}, with its data directory: this directory, from when it \
+                 was at {}, is an old copy and must not be used again; move it away",
                 id.0, self.known_address
             );
             return Err(PlacementRefusal::new(RefusalKind::NotFound, words));
@@ -76,11 +76,11 @@ impl LeaderRequest for wire::JoinPlacementRequest {
         self.answer(led)
     }
 
-    /// Where there is no leader to ask, it counts where the others know the member.
+    /// Returns the address at which this follower knows the requester, for use without a leader.
     fn not_led(&mut self, not_led: NotLed<'_>) -> EvaluationResult<Self> {
         let NotLed { member, state, refusal, .. } = not_led;
         state.is_for_us(self.cluster_id)?;
-        // Nowhere, where it has not heard of that member, or knows that it was taken out.
+        // The address is empty if the member is unknown here or was removed.
         let id = NodeId(self.member_id);
         let is_out = state.candidates().get(&id).is_some_and(|candidate| candidate.left);
         let known = member.address(id, state).filter(|_| !is_out);
@@ -91,7 +91,7 @@ impl LeaderRequest for wire::JoinPlacementRequest {
 }
 
 impl Leading<'_> {
-    /// Wants something of a member of placement, once, and answers once that is replicated.
+    /// Applies an action to a placement member exactly once, and completes when it is replicated.
     pub(super) fn change_own(
         &mut self,
         node: NodeId,
@@ -107,24 +107,24 @@ impl Leading<'_> {
     }
 }
 
-/// Leadership of the placement group goes to another voter: to the one that is named, or to any that is
-/// up. Answered with who leads then.
+/// A request to transfer the placement group's leadership to the named voter, or to any that is up.
+/// The response is the new leader.
 #[derive(Clone, Debug, Default)]
 pub struct TransferPlacementLeader {
-    /// Who shall lead.
+    /// The target; `None` for any voter.
     pub to: Option<NodeId>,
     offered: Vec<NodeId>,
-    /// The last one may take until then.
+    /// The deadline of the last attempt, measured from the request's arrival.
     until: Duration,
 }
 
 impl TransferPlacementLeader {
-    /// To that member, or to any.
+    /// Creates a request to transfer to `member`, or to any voter.
     pub fn to(member: Option<NodeId>) -> Self {
         Self { to: member, ..Self::default() }
     }
 
-    /// Who may take over, best first.
+    /// Returns the transfer targets to try, best first.
     fn candidates(&self, led: &Leading<'_>) -> Result<Vec<NodeId>, PlacementRefusal> {
         let refuse = |kind, words: String| Err(PlacementRefusal::new(kind, words));
         let members = led.local.members(led.state);
@@ -156,7 +156,7 @@ impl TransferPlacementLeader {
         let list: Vec<String> =
             members.map(|member| format!("{}={}", member.id.0, member.address)).collect();
         let list = list.join(",");
-        let words = format!("{} is no member of the placement group; its members are {list}", to.0);
+        let words = format!("{} is not a member of the placement group; its members are {list}", to.0);
         refuse(RefusalKind::NotFound, words)
     }
 }
@@ -182,7 +182,7 @@ impl LeaderRequest for TransferPlacementLeader {
         Ok(Evaluation::Wait(LOOK))
     }
 
-    /// It was taken.
+    /// Losing leadership after an attempt means that the transfer succeeded.
     fn not_led(&mut self, not_led: NotLed<'_>) -> EvaluationResult<Self> {
         match not_led.member.leader(not_led.state) {
             _ if self.offered.is_empty() => Err(not_led.refusal),
@@ -192,13 +192,13 @@ impl LeaderRequest for TransferPlacementLeader {
         }
     }
 
-    /// To offer leadership that one does not have does no harm.
+    /// A transfer attempted by a deposed leader is harmless.
     fn needs_proof(&self) -> bool {
         false
     }
 }
 
-/// What a person wants of a member.
+/// Converts a request to the action on the member.
 pub(super) fn action(request: &wire::ChangeMemberRequest) -> MemberAction {
     use wire::change_member_request::Action;
     let node = NodeId(request.node_id);

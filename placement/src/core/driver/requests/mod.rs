@@ -1,8 +1,8 @@
-//! What the leader is asked: by clients ([`routes`], [`time`]), by stores ([`stores`]), by other members
-//! of its group ([`group`]) and by people ([`regions`], [`people`]).
+//! The leader's request handlers: for clients ([`routes`], [`time`]), stores ([`stores`]), other
+//! placement members ([`group`]) and administrators ([`regions`], `people`).
 //!
-//! Most requests are the messages themselves. Each is a [`LeaderRequest`](super::LeaderRequest),
-//! and all that there is to it stands here; a service of the shell only hands it in.
+//! Most request types are the protobuf messages themselves. Each implements
+//! [`LeaderRequest`](super::LeaderRequest) with all its logic; the shell's services only forward.
 
 pub mod audit;
 pub mod borders;
@@ -37,29 +37,29 @@ use crate::core::leader::Leader;
 use crate::core::operators::Refused;
 use crate::core::state::ClusterState;
 
-/// What evaluating a request leads to.
+/// The result of evaluating a request.
 type EvaluationResult<R> =
     Result<Evaluation<<R as super::LeaderRequest>::Answer>, PlacementRefusal>;
 
-/// Pause before another look at whether something was replicated.
+/// The polling interval while waiting for replication.
 const GLANCE: Duration = Duration::from_millis(20);
-/// How long an answer waits for that.
+/// How long a response waits for replication.
 const REPLICATED: Duration = Duration::from_secs(3);
-/// Pause before another look at whether stores have done something; a report that says so is news.
+/// The polling interval while waiting for stores. A report that changes a route also wakes calls.
 const LOOK: Duration = Duration::from_millis(200);
 
 impl Leading<'_> {
-    /// The cluster's id.
+    /// Returns the cluster id.
     fn cluster_id(&self) -> u64 {
         self.state.cluster().map_or(0, |cluster| cluster.id)
     }
 
-    /// Placement's clock, which no timestamp that was given is ahead of.
+    /// Returns placement's clock. No issued timestamp is ahead of it.
     pub(super) fn clock_ms(&mut self) -> u64 {
         self.oracle.clock_ms(self.at)
     }
 
-    /// Refuses a request for another cluster; 0 is for any.
+    /// Refuses a request for another cluster; 0 matches any cluster.
     fn check_cluster(&self, theirs: u64) -> Result<(), PlacementRefusal> {
         let ours = self.cluster_id();
         if theirs != 0 && theirs != ours {
@@ -68,7 +68,7 @@ impl Leading<'_> {
         Ok(())
     }
 
-    /// Begins an operator, once, and answers once it is replicated or has ended.
+    /// Starts an operator exactly once, and completes when it is replicated or has ended.
     fn operator(
         &mut self,
         begin: impl FnOnce(&mut Leader, &ClusterState, Instant) -> Result<u64, Refused>,
@@ -83,7 +83,7 @@ impl Leading<'_> {
         Ok(self.once(is_durable).map(|()| id))
     }
 
-    /// An answer once something is replicated. What is not in time goes on all the same.
+    /// Completes once a change is replicated, or after a timeout; the change continues either way.
     fn once(&self, is_durable: bool) -> Evaluation<()> {
         match is_durable || self.waited >= REPLICATED {
             true => Evaluation::Answer(()),

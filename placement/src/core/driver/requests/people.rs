@@ -1,4 +1,4 @@
-//! What people want to know of the cluster, and change about it as a whole.
+//! Administrative requests that query or change the cluster as a whole.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::core::settings::{self, BadSetting, PAUSED};
 use crate::core::stores::StoreContact;
 use quorate_proto::RegionId;
 
-/// Regions that are named in an answer, each with its sentence.
+/// Maximum number of regions for which a response gives a reason.
 const SENTENCES: usize = 8;
 
 impl LeaderRequest for wire::StatusRequest {
@@ -27,8 +27,8 @@ impl LeaderRequest for wire::StatusRequest {
 }
 
 impl Leading<'_> {
-    /// Returns the status. A member is `healthy` if it responds in Raft and does not stand still while
-    /// it lags; the shell also probes its process.
+    /// Returns the status. A member is `healthy` if it responds in Raft and is not stalled while it
+    /// lags; the shell also probes its process.
     pub(super) fn status(&mut self, counts: StatusCounts) -> wire::StatusResponse {
         let collection = Some(self.collection());
         let (leader, state, now) = (&*self.leader, self.state, self.at.now);
@@ -154,7 +154,7 @@ impl LeaderRequest for wire::RemoveStoreRequest {
         let wire::RemoveStoreRequest { store_id, cancel, dead, with_store_id } = *self;
         let (store, with, now) = (StoreId(store_id), StoreId(with_store_id), led.at.now);
         if with != StoreId(0) && (cancel || !dead) {
-            let words = "with_store_id names who takes the place of a store that is dead: set `dead`, \
+            let words = "with_store_id names the replacement for a dead store: set `dead`, \
                          and not `cancel`";
             return Err(PlacementRefusal::new(RefusalKind::InvalidArgument, words));
         }
@@ -166,7 +166,7 @@ impl LeaderRequest for wire::RemoveStoreRequest {
             }
             with => led.leader.replace_store(led.state, store, with, now)?,
         };
-        tracing::info!(%store, cancel, dead, with = with.0, replicas, "a store is to change");
+        tracing::info!(%store, cancel, dead, with = with.0, replicas, "store removal or its cancellation requested");
         let not_to_it = elsewhere.len() as u64;
         let why = elsewhere.iter().take(SENTENCES);
         let why = why.map(|(region, why)| format!("{region}: {with} {why}")).collect();
@@ -207,13 +207,13 @@ impl LeaderRequest for wire::ChangeSettingsRequest {
 
     fn applied(&mut self, _: &CommandOutcome, led: &mut Leading<'_>) -> EvaluationResult<Self> {
         tracing::info!(changes = ?self.settings, "settings changed");
-        // The next status already judges the new placement rules.
+        // Apply them now, so that the next status already reflects new placement rules.
         led.leader.settle(led.state);
         wire::SettingsRequest {}.answer(led)
     }
 }
 
-/// Events that are kept. New ones are read from the state as they are applied.
+/// Lists the retained events. New ones are read from the state as they are applied.
 impl LeaderRequest for wire::EventsRequest {
     type Answer = Vec<crate::core::events::ClusterEvent>;
 

@@ -1,4 +1,4 @@
-//! What a recovery asks of the leader: routes and ids to plan with, the fence, and events.
+//! The leader's part in unsafe recovery: providing routes and ids, fencing stores, and events.
 
 use quorate_proto::StoreId;
 use quorate_proto::wire::recovery as wire;
@@ -10,14 +10,14 @@ use crate::core::events::Severity;
 use crate::core::ids::IDS_PER_ALLOCATION;
 use crate::core::state::StoreLife;
 
-/// Ranges that get an event of their own: more would push out the warnings that led here.
+/// Maximum number of ranges with their own event. More would evict the warnings about the failure.
 const ANNOUNCED: usize = 100;
 const DONE: &str = "recovery-done";
 
 impl Leading<'_> {
     fn check_lost(&self, lost: &[u64]) -> Result<(), PlacementRefusal> {
         if self.state.cluster().is_some_and(|cluster| cluster.version < PLANS_SINCE) {
-            let words = format!("first `quorate settings set cluster_version={PLANS_SINCE}`");
+            let words = format!("first run `quorate settings set cluster_version={PLANS_SINCE}`");
             return Err(PlacementRefusal::new(RefusalKind::FailedPrecondition, words));
         }
         for id in lost.iter().copied().map(StoreId) {
@@ -26,7 +26,7 @@ impl Leading<'_> {
                 return Err(PlacementRefusal::new(RefusalKind::NotFound, words));
             };
             if store.life != StoreLife::Left && self.leader.stores().is_alive(id, self.at.now) {
-                let words = format!("{id} is alive: name only stores that never come back");
+                let words = format!("{id} is alive: name only stores that are permanently lost");
                 return Err(PlacementRefusal::new(RefusalKind::FailedPrecondition, words));
             }
         }
@@ -44,7 +44,7 @@ impl LeaderRequest for wire::PrepareRequest {
             return Err(PlacementRefusal::new(RefusalKind::FailedPrecondition, words));
         }
         if self.ids > MAX_IDS {
-            let words = format!("at most {MAX_IDS} ids are given at once");
+            let words = format!("at most {MAX_IDS} ids can be allocated at once");
             return Err(PlacementRefusal::new(RefusalKind::InvalidArgument, words));
         }
         let Some(first_id) = led.ids.take(self.ids) else {
@@ -69,7 +69,8 @@ impl LeaderRequest for wire::PrepareRequest {
     }
 }
 
-/// The stores have left at once, whatever regions still name them: only that cannot be taken back.
+/// Marks the lost stores as removed at once, even if regions still list them, because only that
+/// state is irreversible.
 impl LeaderRequest for wire::FenceRequest {
     type Answer = wire::RecoveryDone;
 

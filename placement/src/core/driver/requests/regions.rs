@@ -1,4 +1,4 @@
-//! What people want done with regions: pre-checked, refused with the rule that stands in the way.
+//! Administrative requests about regions: splits, merges, transfers and replica changes.
 
 use quorate_proto::wire::placement as wire;
 use quorate_proto::{NodeId, Region, RegionId, StoreId};
@@ -19,12 +19,12 @@ pub(super) fn region_of(id: u64) -> Result<RegionId, PlacementRefusal> {
     }
 }
 
-/// Splits wherever a key of the request lies, or one region in half by size; answered once that is
-/// reported.
+/// A request to split at the given keys, or to split one region in half by size. It completes once
+/// the splits are reported.
 #[derive(Clone, Debug)]
 pub struct SplitRegions {
     request: wire::SplitRegionRequest,
-    /// The region that is halved, as it was, and the operator that does it.
+    /// The region before it is halved, and the id of the operator that halves it.
     whole: Option<(Region, u64)>,
 }
 
@@ -35,7 +35,7 @@ impl From<wire::SplitRegionRequest> for SplitRegions {
 }
 
 impl SplitRegions {
-    /// The regions that begin at the keys, once each does.
+    /// Starts the missing splits. Returns the regions that start at the keys, once all exist.
     fn at_keys(&self, led: &mut Leading<'_>) -> Result<Option<Vec<Region>>, PlacementRefusal> {
         let wanted = split::check_keys(&self.request.keys)?;
         let drafts = split::plan(led.leader.tree(), &wanted)?;
@@ -44,13 +44,13 @@ impl SplitRegions {
             return Ok(Some(regions.map(|info| info.region.clone()).collect()));
         }
         for draft in drafts {
-            // What a region is busy with ends soon, and then its turn comes.
+            // A busy region is retried at the next evaluation.
             let _ = led.leader.split(draft, led.at.now);
         }
         Ok(None)
     }
 
-    /// The parts of the region, once there are some.
+    /// Starts the split in half. Returns the resulting regions once they are reported.
     fn in_half(&mut self, led: &mut Leading<'_>) -> Result<Option<Vec<Region>>, PlacementRefusal> {
         let region = RegionId(self.request.region_id);
         let Some((whole, operator)) = &self.whole else {
@@ -65,7 +65,7 @@ impl SplitRegions {
             self.whole = Some((whole, operator));
             return Ok(None);
         };
-        // A store that finds nothing to cut says so at once: nobody waits for more.
+        // A store that finds no split key refuses at once, so fail without waiting.
         let ended = led.leader.operators().ended().rev().find(|it| it.operator.id == *operator);
         if let Some(ended) = ended.filter(|it| it.end.is_failure()) {
             let words = format!("{region} was not split in half ({})", ended.end);
@@ -96,14 +96,14 @@ impl LeaderRequest for SplitRegions {
             None if led.waited < SPLIT_DEADLINE => Ok(Evaluation::Wait(LOOK)),
             None => Err(PlacementRefusal::new(
                 RefusalKind::DeadlineExceeded,
-                "not all of the splits were reported in time; those that were begun may still \
-                 happen: look at `quorate region list`, then try again",
+                "not all of the splits were reported in time; those that started may still \
+                 happen: check `quorate region list`, then try again",
             )),
         }
     }
 }
 
-/// Leadership of a region goes to a store; answered once that is reported.
+/// A request to transfer a region's leadership. It completes once the new leader is reported.
 #[derive(Clone, Debug)]
 pub struct TransferRegionLeader {
     region: RegionId,
@@ -136,7 +136,7 @@ impl LeaderRequest for TransferRegionLeader {
         }
         if led.leader.operators().of(region).is_none() {
             let words = format!(
-                "{region} changed meanwhile, and {to} does not lead it; look, then try again"
+                "{region} changed meanwhile, and {to} does not lead it; check it and try again"
             );
             return Err(PlacementRefusal::new(RefusalKind::Overtaken, words));
         }
@@ -182,7 +182,7 @@ impl LeaderRequest for wire::MergeRegionRequest {
         let target_id = &mut self.target_id;
         let begun = led.operator(|leader, state, now| {
             let (id, chosen) = leader.merge(state, source, into, now)?;
-            // Whoever is asked again answers with the same one.
+            // Remember the chosen target, so that a re-evaluation returns the same one.
             *target_id = chosen.0;
             Ok(id)
         });
@@ -245,7 +245,7 @@ impl LeaderRequest for wire::OperatorsRequest {
         let operators = explain::operators(led.leader, self.operator_id, self.ended);
         if self.operator_id != 0 && operators.is_empty() {
             let words = format!(
-                "operator {} is not under way, and none of those that ended lately",
+                "operator {} is not running and has not ended recently",
                 self.operator_id
             );
             return Err(PlacementRefusal::new(RefusalKind::NotFound, words));

@@ -1,4 +1,4 @@
-//! Administrators list and change roles.
+//! Requests that list and change access control roles.
 
 use quorate_proto::limits::OPERATIONS_SINCE;
 use quorate_proto::wire::access::{RoleBindings, RoleChange, RolesRequest};

@@ -1,9 +1,9 @@
-//! How clients of different ages keep old versions, and say that some may go.
+//! PD's requests for GC safe points and service safe points, for both older and newer clients.
 //!
-//! The older ones resolve all locks themselves and then name one safe point; the newer ones raise that of
-//! transactions first. Placement does all of it without them, so what they say is taken as a wish to have it
-//! earlier, and a target that placement has passed already succeeds without a change.
-//! A safe point that lies ahead of the clock is refused: no transaction could begin.
+//! Older clients resolve all locks themselves and then set a single safe point; newer ones first
+//! raise the transaction safe point. Placement does all this by itself, so their requests only make
+//! it happen earlier, and a target that placement has already passed succeeds without a change.
+//! A safe point ahead of the clock is refused, as no transaction could start.
 
 use quorate_proto::Tso;
 use quorate_wire::pdpb;
@@ -14,7 +14,7 @@ use crate::core::command::{Command, CommandOutcome, SAFE_POINTS_SINCE};
 use crate::core::driver::{Evaluation, LeaderRequest, Leading, PlacementRefusal, RefusalKind};
 use crate::core::safe_points::{MAX_SERVICE_NAME, SafePointChange, SafePoints, ServiceSafePoint};
 
-/// By that name TiDB's collector tells how far it is.
+/// The service name under which TiDB's GC worker reports its progress.
 const COLLECTOR: &str = "gc_worker";
 /// The largest keyspace id. Clients name the whole cluster with a larger one.
 const MAX_KEYSPACE_ID: u32 = 0xff_ffff;
@@ -29,11 +29,11 @@ impl Leading<'_> {
         Some(error(self.state, pdpb::ErrorType::Unknown, words))
     }
 
-    /// What stands in the way of a change, but for another cluster.
+    /// Returns an error header if the safe point may not be set to `to`. Ignores the cluster id.
     fn refuse_change(&mut self, to: u64) -> Option<pdpb::ResponseHeader> {
         let ahead = Tso(to).physical_ms() > self.clock_ms();
         let words = if ahead {
-            format!("{to} is ahead of placement's clock: take a timestamp that it has given")
+            format!("{to} is ahead of placement's clock: use a timestamp that placement has issued")
         } else if !self.state.has_safe_points() {
             format!(
                 "the cluster keeps one safe point only; once every process runs this version: quorate \
@@ -51,13 +51,13 @@ impl Leading<'_> {
     }
 }
 
-/// What an applied change of safe points has led to.
+/// Returns the safe points before and after an applied change.
 fn changed(answer: &CommandOutcome) -> Result<(SafePoints, SafePoints), PlacementRefusal> {
     match answer {
         CommandOutcome::SafePoints { before, now } => Ok((*before, *now)),
         other => Err(PlacementRefusal::new(
             RefusalKind::Undetermined,
-            format!("{other:?} is no safe point"),
+            format!("{other:?} is not a safe point result"),
         )),
     }
 }
@@ -198,7 +198,7 @@ impl LeaderRequest for pdpb::UpdateServiceGcSafePointRequest {
             .refuse(self.header.as_ref())
             .or_else(|| led.refuse_change(if is_over { 0 } else { self.safe_point }));
         let refused = refused.or_else(|| {
-            let words = format!("service_id is a text of 1 to {MAX_SERVICE_NAME} bytes");
+            let words = format!("service_id must be a string of 1 to {MAX_SERVICE_NAME} bytes");
             named.is_none().then(|| error(led.state, pdpb::ErrorType::Unknown, words))
         });
         let (None, Some(name)) = (&refused, named) else {
@@ -211,15 +211,15 @@ impl LeaderRequest for pdpb::UpdateServiceGcSafePointRequest {
         }
         let now_ms = led.clock_ms();
         let ttl_ms = u64::try_from(self.ttl).unwrap_or(0).saturating_mul(1_000);
-        // Who asks for longer than numbers go wants it for good.
+        // A TTL that overflows means that the safe point never expires.
         let until_ms = now_ms.saturating_add(ttl_ms);
         let service = Some((name.to_owned(), ServiceSafePoint { safe_point, until_ms }));
         let change = SafePointChange { now_ms, to: SafePoints::default(), service };
         Ok(Evaluation::Propose(Command::ChangeSafePoints(change)))
     }
 
-    /// The oldest that is kept for anybody is the transactions' safe point. Where it is above what the service
-    /// asked for, that is gone.
+    /// Returns the transaction safe point as the oldest retained timestamp. If it is above the
+    /// requested one, those versions are no longer protected.
     fn applied(
         &mut self,
         answer: &CommandOutcome,

@@ -1,4 +1,4 @@
-//! What stores ask: to join, ids for splits, and what there is to do.
+//! Requests from stores: joins, heartbeats, and id allocation for splits.
 
 use quorate_proto::wire::placement as wire;
 use quorate_proto::{Region, StoreId, Term};
@@ -11,9 +11,9 @@ use crate::core::driver::{
 use crate::core::ids::IDS_PER_ALLOCATION;
 use crate::core::report::ReceivedReport;
 
-/// Most children of one split that ids are given for.
+/// Maximum number of new regions per split that ids are allocated for.
 const MAX_CHILDREN: u32 = 1_024;
-/// Most peers of a region that ids are given for.
+/// Maximum number of peers per region that ids are allocated for.
 const MAX_PEERS: usize = 16;
 
 impl From<wire::JoinRequest> for Joining {
@@ -63,39 +63,39 @@ impl LeaderRequest for Joining {
         led: &mut Leading<'_>,
     ) -> EvaluationResult<Self> {
         if let CommandOutcome::Joined(store) = answer {
-            tracing::info!(%store, "joined");
+            tracing::info!(%store, "store joined");
         }
         self.answer(led)
     }
 }
 
-/// A report on a store's stream. A stream begins with all that the store leads, and ends with the
-/// session of the leader that it leads to. A store has one: a newer one replaces the older.
+/// One report on a store's heartbeat stream. A stream starts with a full report and ends with the
+/// leader's session. A store has one stream at a time; a newer one replaces the older.
 #[derive(Debug)]
 pub struct Heartbeat {
     cluster_id: u64,
     stream: u64,
-    /// Until it is taken in.
+    /// `None` once it has been processed.
     report: Option<ReceivedReport>,
     answer: ReportOutcome,
 }
 
-/// What a report led to.
+/// The response to a heartbeat.
 #[derive(Clone, Debug, Default)]
 pub struct ReportOutcome {
-    /// The term of the leader that heard it, with which the stream ends.
+    /// The term of the leader that processed it. The stream ends with that term.
     pub term: Term,
-    /// What the store is to do.
+    /// The orders for the store.
     pub orders: wire::StoreOrders,
-    /// Regions that were not believed.
+    /// Number of regions that were rejected as stale.
     pub stale: usize,
 }
 
 impl Heartbeat {
-    /// On the stream of that number, which is greater than that of any older one.
+    /// Parses a report received on `stream`. A newer stream has a higher number.
     ///
     /// # Errors
-    /// It cannot be a report.
+    /// If the report is invalid.
     pub fn new(report: wire::StoreReport, stream: u64) -> Result<Self, PlacementRefusal> {
         let cluster_id = report.cluster_id;
         let report = Some(ReceivedReport::try_from(report)?);
@@ -118,7 +118,7 @@ impl Heartbeat {
         }
         if !report.full {
             let words =
-                format!("{store} has not told what it leads: a stream begins with all of it");
+                format!("{store} has not reported the regions it leads: a stream starts with all of them");
             let leader = Some(led.local.me.address.clone());
             return Err(PlacementRefusal {
                 leader,
@@ -145,7 +145,7 @@ impl LeaderRequest for Heartbeat {
         };
         if report.incarnation != known.incarnation {
             let words = format!(
-                "{store} has been started anew since this process of it joined; join again"
+                "{store} has been restarted since this process joined; join again"
             );
             return Err(PlacementRefusal::new(RefusalKind::Overtaken, words));
         }
@@ -180,11 +180,11 @@ impl LeaderRequest for wire::AskSplitRequest {
 
     fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
         let invalid = |words: String| PlacementRefusal::new(RefusalKind::InvalidArgument, words);
-        let region = self.region.clone().ok_or_else(|| invalid("which region?".to_owned()))?;
+        let region = self.region.clone().ok_or_else(|| invalid("the request has no region".to_owned()))?;
         let region = Region::try_from(region).map_err(|error| invalid(error.to_string()))?;
         if self.count == 0 || self.count > MAX_CHILDREN || region.peers.len() > MAX_PEERS {
             return Err(invalid(format!(
-                "ids are given for 1 to {MAX_CHILDREN} new regions of at most {MAX_PEERS} peers"
+                "ids can be allocated for 1 to {MAX_CHILDREN} new regions of at most {MAX_PEERS} peers"
             )));
         }
         led.check_cluster(self.cluster_id)?;
@@ -195,7 +195,7 @@ impl LeaderRequest for wire::AskSplitRequest {
             return Err(PlacementRefusal::new(RefusalKind::FailedPrecondition, words));
         }
         let (each, count) = (1 + region.peers.len() as u64, u64::from(self.count));
-        // What a request took that is asked again is lost, not given twice.
+        // If the request is evaluated again, the ids it took are wasted but never reused.
         let Some(first) = led.ids.take(each * count) else {
             let count = (each * count).max(IDS_PER_ALLOCATION);
             return Ok(Evaluation::Propose(Command::AllocateIds { count }));

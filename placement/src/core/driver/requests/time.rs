@@ -1,4 +1,4 @@
-//! Timestamps.
+//! Timestamp requests (TSO).
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::core::oracle::{GrantedTimestamp, NoTimestamp};
 /// How long a request for timestamps waits for the ceiling to be raised.
 const CEILING_PATIENCE: Duration = Duration::from_secs(3);
 
-/// Timestamps for each of these counts, in order.
+/// A batch of timestamp requests, each given as a count. They are served in order.
 #[derive(Clone, Debug)]
 pub struct Timestamps(pub Vec<u64>);
 
@@ -45,7 +45,7 @@ impl From<GrantedTimestamp> for pdpb::Timestamp {
     }
 }
 
-/// One clock gives all timestamps, so the least of all clocks is its next one.
+/// A single oracle issues all timestamps, so the minimum over all oracles is its next timestamp.
 impl LeaderRequest for pdpb::GetMinTsRequest {
     type Answer = pdpb::GetMinTsResponse;
 

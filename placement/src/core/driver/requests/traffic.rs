@@ -1,4 +1,4 @@
-//! What the console asks beyond what the command line does.
+//! Requests that only the web console makes: traffic samples and region lists.
 
 use quorate_proto::wire::placement as wire;
 

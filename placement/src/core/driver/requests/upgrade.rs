@@ -1,5 +1,5 @@
-//! No process of a cluster runs a program that does not know its `cluster_version`: the version is not
-//! raised while there is one, and afterwards none is let in.
+//! Ensures that every process supports the cluster's `cluster_version`. The version cannot be
+//! raised while an older binary runs, and afterwards older binaries cannot join.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use super::{EvaluationResult, LOOK, REPLICATED};
 use crate::core::command::{CLUSTER_VERSION, CommandOutcome, Joining};
 use crate::core::driver::{Evaluation, LeaderRequest, Leading, PlacementRefusal, RefusalKind};
 
-/// Processes that one refusal names.
+/// Maximum number of processes that one error lists.
 const NAMED: usize = 8;
 
 impl Leading<'_> {
@@ -19,7 +19,7 @@ impl Leading<'_> {
         self.state.cluster().map_or(0, |cluster| cluster.version)
     }
 
-    /// Refuses a process whose program knows versions up to `known` only. Programs say that from
+    /// Refuses a process that supports only versions up to `known`. Binaries report that from
     /// [`OPERATIONS_SINCE`] on.
     pub(super) fn check_program(&self, known: u32) -> Result<(), PlacementRefusal> {
         let version = self.cluster_version();
@@ -52,12 +52,12 @@ impl LeaderRequest for wire::JoinRequest {
     }
 }
 
-/// Whether `cluster_version` may be raised. Stores that were given up do not count.
+/// A request to check whether `cluster_version` may be raised. Lost stores are ignored.
 #[derive(Debug)]
 pub struct CheckUpgrade {
-    /// To this.
+    /// The new version.
     pub version: u32,
-    /// The newest version that each member of placement knows, of those that have just answered.
+    /// The newest version supported by each placement member that responded to a recent probe.
     pub members: BTreeMap<NodeId, u32>,
 }
 
@@ -66,7 +66,7 @@ impl LeaderRequest for CheckUpgrade {
 
     fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
         let (state, heard) = (led.state, led.leader.stores());
-        // What is no raise is judged as any other setting is.
+        // Anything other than a valid increase is left to the normal validation of settings.
         if self.version <= led.cluster_version() || self.version > CLUSTER_VERSION {
             return Ok(Evaluation::Answer(()));
         }
@@ -75,7 +75,7 @@ impl LeaderRequest for CheckUpgrade {
             .map(|member| (member.name.clone(), self.members.get(&member.id).copied()))
             .collect();
         for store in state.stores().values().filter(|store| !heard.is_lost(store, led.at.now)) {
-            // The store's last process may have been another program.
+            // A report from the store's previous process may describe another binary.
             let last = heard.last(store.id).filter(|last| last.incarnation == store.incarnation);
             match last.map(|last| last.stats.known_version) {
                 None if led.waited < REPLICATED => return Ok(Evaluation::Wait(LOOK)),
@@ -85,14 +85,14 @@ impl LeaderRequest for CheckUpgrade {
         let obstacles = programs.into_iter().filter_map(|(name, known)| match known {
             Some(known) if known >= self.version => None,
             Some(_) => Some(format!("{name} runs an older program")),
-            None => Some(format!("{name} does not answer")),
+            None => Some(format!("{name} does not respond")),
         });
         let obstacles: Vec<String> = obstacles.take(NAMED).collect();
         if obstacles.is_empty() {
             return Ok(Evaluation::Answer(()));
         }
         let words = format!(
-            "cluster_version stays {}: {}; start the newer program there, or replace what is dead",
+            "cluster_version stays {}: {}; upgrade those processes, or replace the dead ones",
             led.cluster_version(),
             obstacles.join(", ")
         );
