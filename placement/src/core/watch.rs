@@ -89,7 +89,9 @@ impl Watch {
                 (Severity::Info, "store-joined", "has joined the cluster")
             }
             StoreState::Up => (Severity::Info, "store-up", "is up"),
-            StoreState::Suspect => (Severity::Warning, "store-suspect", "has stopped responding and is suspect"),
+            StoreState::Suspect => {
+                (Severity::Warning, "store-suspect", "has stopped responding and is suspect")
+            }
             StoreState::Down => {
                 (Severity::Critical, "store-down", "is down, its replicas are being replaced")
             }

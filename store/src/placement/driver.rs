@@ -269,7 +269,8 @@ impl AgentDriver {
                     WaitOutcome::Undetermined
                     | WaitOutcome::Lost
                     | WaitOutcome::Ready(_)
-                    | WaitOutcome::Read(_),
+                    | WaitOutcome::Read(_)
+                    | WaitOutcome::Streamed(_),
                 )
                 | Err(_) => Err(UNKNOWN.to_owned()),
             };

@@ -75,7 +75,8 @@ async fn a_store_forwards_to_stores_only_and_with_the_callers_role() {
     };
     let channel = dialer(certs, "shop").dial(&relay.address).await.unwrap();
     let mut shop = TikvClient::new(channel).max_decoding_message_size(usize::MAX);
-    let onward = [(HOST, target.address.as_str())];
+    let target_address = target.address.clone();
+    let onward = [(HOST, target_address.as_str())];
 
     let written = shop.raw_put(with(&onward, put("shop/4"))).await.unwrap().into_inner();
     assert_eq!(written, Default::default());

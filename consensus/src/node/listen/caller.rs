@@ -139,11 +139,6 @@ impl Caller {
         Arc::clone(self.shared.room.get_or_init(|| Arc::new(Semaphore::new(units))))
     }
 
-    /// Returns this connection's value of type `T`, which lives as long as the connection.
-    pub fn attachment<T: Default + Clone + Send + Sync + 'static>(&self) -> T {
-        self.shared.attachments.lock().get_or_insert_default::<T>().clone()
-    }
-
     pub(in crate::node) fn address(&self) -> IpAddr {
         self.shared.address
     }

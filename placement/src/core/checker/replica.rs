@@ -123,9 +123,7 @@ fn add(
     };
     match select_target_for(around.view, info, rule, None) {
         Ok(to) => repair(info, Goal::add_replica(to, role), reason),
-        Err(why) => {
-            CheckResult::Stuck(format!("{reason}; no eligible store: {}", in_words(&why)))
-        }
+        Err(why) => CheckResult::Stuck(format!("{reason}; no eligible store: {}", in_words(&why))),
     }
 }
 
@@ -193,7 +191,11 @@ fn replace(
     match (standby.filter(|record| !is_behind(record) || fresh.is_err()), fresh) {
         (Some(record), _) => {
             let to = StoreId::from(record.node);
-            repair(info, Goal::move_replica(from, to), format!("{reason}; {to} has a standby learner"))
+            repair(
+                info,
+                Goal::move_replica(from, to),
+                format!("{reason}; {to} has a standby learner"),
+            )
         }
         (None, Ok(to)) => repair(info, Goal::move_replica(from, to), reason),
         (None, Err(why)) => {

@@ -84,8 +84,7 @@ pub(crate) fn life_to_wire(life: StoreLife) -> (wire::StoreLife, u64) {
 }
 
 pub(crate) fn life_from_wire(life: i32, to: u64) -> Result<StoreLife, BadCommand> {
-    let life = wire::StoreLife::try_from(life)
-        .map_err(|_| BadCommand::Bound("a store's state"))?;
+    let life = wire::StoreLife::try_from(life).map_err(|_| BadCommand::Bound("a store's state"))?;
     let to = (to != 0).then_some(StoreId(to));
     Ok(match life {
         wire::StoreLife::Joining => StoreLife::Joining,

@@ -93,7 +93,8 @@ impl TryFrom<wire::Operator> for Operator {
     type Error = BadCommand;
 
     fn try_from(wire: wire::Operator) -> Result<Self, BadCommand> {
-        let goal = wire.goal.and_then(|goal| goal.kind).ok_or(BadCommand::Missing("an operator kind"))?;
+        let goal =
+            wire.goal.and_then(|goal| goal.kind).ok_or(BadCommand::Missing("an operator kind"))?;
         Ok(Self {
             id: wire.id,
             region: RegionId(wire.region_id),

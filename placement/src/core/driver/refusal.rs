@@ -57,7 +57,7 @@ impl PlacementRefusal {
     }
 
     /// Creates the error for a request that is meant for another cluster. The Go client stops
-/// retrying at `mismatch cluster id`.
+    /// retrying at `mismatch cluster id`.
     pub fn wrong_cluster(theirs: u64, ours: u64) -> Self {
         Self::new(RefusalKind::FailedPrecondition, wrong_cluster(theirs, ours))
     }

@@ -59,6 +59,10 @@ mod tests {
         assert_eq!(stalls.look(&standing(15, 8, None), at(9)), BTreeSet::from([NodeId(2)]));
         assert_eq!(stalls.look(&standing(15, 15, None), at(10)), none, "it has caught up");
         assert_eq!(stalls.look(&standing(20, 15, Some((1, 9))), at(11)), none);
-        assert_eq!(stalls.look(&standing(20, 15, Some((5, 9))), at(17)), none, "its snapshot advances");
+        assert_eq!(
+            stalls.look(&standing(20, 15, Some((5, 9))), at(17)),
+            none,
+            "its snapshot advances"
+        );
     }
 }

@@ -205,7 +205,10 @@ impl Leader {
             return self.operators.direct(region, None, waits);
         }
         let epoch = info.region.epoch;
-        assert_eq!(epoch.conf_ver, group.conf_ver, "{region}: step was validated for another config");
+        assert_eq!(
+            epoch.conf_ver, group.conf_ver,
+            "{region}: step was validated for another config"
+        );
         match next {
             ConfStep::Change(change) => {
                 self.operators.direct(

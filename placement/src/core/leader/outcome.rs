@@ -31,7 +31,8 @@ pub(super) fn outcome(
     };
     let role = |node: &NodeId| group.on(*node).map(|member| member.role);
     let record = |node: &NodeId| records.iter().find(|record| record.node == *node);
-    let gone = |node: &NodeId| Err(format!("{} no longer has a change in progress", group.name(*node)));
+    let gone =
+        |node: &NodeId| Err(format!("{} no longer has a change in progress", group.name(*node)));
     let done = |is: bool| is.then_some(Ok(()));
     match change {
         MemberChange::Add { to, .. } => arrived(role(to), record(to), next),

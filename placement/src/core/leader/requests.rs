@@ -255,7 +255,12 @@ impl Leader {
         let record = records.iter_mut().find(|record| record.node == node);
         let Some(record) = record else {
             let name = lifecycle::name(region, node);
-            return Err(CannotBe::NotA(name, "member with a pending change", lifecycle::title(region)).into());
+            return Err(CannotBe::NotA(
+                name,
+                "member with a pending change",
+                lifecycle::title(region),
+            )
+            .into());
         };
         record.held = held;
         self.members.put(region, records);

@@ -22,11 +22,11 @@ pub enum CannotMerge {
     #[error("{0} is the cluster's last region, which is never merged")]
     Sentinel(RegionId),
     /// The region that starts where the initial sentinel region did.
-    #[error("{0} begins where the last region of a new cluster does, and that boundary is permanent")]
-    Fixed(RegionId),
     #[error(
-        "{source_region} and {target} are not neighbours: only adjacent regions can be merged"
+        "{0} begins where the last region of a new cluster does, and that boundary is permanent"
     )]
+    Fixed(RegionId),
+    #[error("{source_region} and {target} are not neighbours: only adjacent regions can be merged")]
     NotNeighbours { source_region: RegionId, target: RegionId },
     #[error("{0} has no neighbour that it could be merged into")]
     NoNeighbour(RegionId),

@@ -71,8 +71,10 @@ pub fn story(goal: &Goal, region: &Region, records: &[MemberRecord]) -> Operator
             story.then(format!("add a learner on {to}"), is_there(node));
             story.then(format!("sync {to}"), synced(node));
             match role {
-                ReplicaRole::Standard => story
-                    .then(format!("promote {to} with a partner, or keep it on standby"), votes(node)),
+                ReplicaRole::Standard => story.then(
+                    format!("promote {to} with a partner, or keep it on standby"),
+                    votes(node),
+                ),
                 ReplicaRole::Analytics => story.then(format!("{to} stays a learner"), synced(node)),
             }
         }

@@ -104,7 +104,9 @@ pub enum BadRules {
     Text { rule: String, why: String },
     #[error("a cluster has at most {MAX_RULES} placement rules, not {0}")]
     TooMany(usize),
-    #[error("the ranges {0} and {1} overlap in part: let one contain the other, or make them disjoint")]
+    #[error(
+        "the ranges {0} and {1} overlap in part: let one contain the other, or make them disjoint"
+    )]
     Crossing(String, String),
     #[error(
         "{0} would have {1} voters: a region has 1, 3, 5 or 7, as even counts add no fault tolerance"

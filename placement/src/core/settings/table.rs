@@ -196,12 +196,7 @@ pub const KNOWN: &[SettingDefinition] = &[
         "milliseconds for which two regions must keep the same range and leader before they \
          are merged",
     ),
-    known(
-        "merge.at_once",
-        "8",
-        SettingKind::Number(0, 64),
-        "maximum number of concurrent merges",
-    ),
+    known("merge.at_once", "8", SettingKind::Number(0, 64), "maximum number of concurrent merges"),
     known(
         RETENTION,
         "3600000",

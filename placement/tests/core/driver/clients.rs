@@ -1,7 +1,7 @@
 //! Calls and error texts that TiKV's current clients depend on.
 
 use quorate_placement::core::command::Command;
-use quorate_placement::core::driver::requests::borders::{KeyForm, Lookup};
+use quorate_placement::core::driver::requests::borders::{FormHints, KeyForm, Lookup};
 use quorate_placement::core::driver::requests::routes::Previous;
 use quorate_placement::core::driver::{Certainty, RefusalKind};
 use quorate_placement::core::state::StoreLife;
@@ -21,7 +21,8 @@ fn error(header: Option<pdpb::ResponseHeader>) -> pdpb::Error {
 fn query_region_agrees_with_the_single_lookups() {
     let mut bench = with_borders(&[b"a".to_vec(), encode(b"b"), b"c".to_vec(), b"c\0".to_vec()]);
     let plain = [&b""[..], b"c", b"a", b"zz", b"b", b"c"];
-    for form in [KeyForm::Plain, KeyForm::Memcomparable] {
+    let hints = FormHints { memcomparable: true, ..FormHints::default() };
+    for form in [KeyForm::Plain, KeyForm::Guessed(hints)] {
         let key = |key: &[u8]| if form == KeyForm::Plain { key.to_vec() } else { encode(key) };
         let keys: Vec<bytes::Bytes> = plain.map(|it| key(it).into()).into();
         let (prev_keys, ids) = (keys.clone(), vec![101, 999]);

@@ -156,7 +156,8 @@ impl TransferPlacementLeader {
         let list: Vec<String> =
             members.map(|member| format!("{}={}", member.id.0, member.address)).collect();
         let list = list.join(",");
-        let words = format!("{} is not a member of the placement group; its members are {list}", to.0);
+        let words =
+            format!("{} is not a member of the placement group; its members are {list}", to.0);
         refuse(RefusalKind::NotFound, words)
     }
 }

@@ -244,10 +244,8 @@ impl LeaderRequest for wire::OperatorsRequest {
     fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
         let operators = explain::operators(led.leader, self.operator_id, self.ended);
         if self.operator_id != 0 && operators.is_empty() {
-            let words = format!(
-                "operator {} is not running and has not ended recently",
-                self.operator_id
-            );
+            let words =
+                format!("operator {} is not running and has not ended recently", self.operator_id);
             return Err(PlacementRefusal::new(RefusalKind::NotFound, words));
         }
         Ok(Evaluation::Answer(wire::OperatorsResponse { operators }))

@@ -117,8 +117,9 @@ impl Heartbeat {
             Some(_) | None => {}
         }
         if !report.full {
-            let words =
-                format!("{store} has not reported the regions it leads: a stream starts with all of them");
+            let words = format!(
+                "{store} has not reported the regions it leads: a stream starts with all of them"
+            );
             let leader = Some(led.local.me.address.clone());
             return Err(PlacementRefusal {
                 leader,
@@ -144,9 +145,7 @@ impl LeaderRequest for Heartbeat {
             return Err(PlacementRefusal::new(RefusalKind::NotFound, words));
         };
         if report.incarnation != known.incarnation {
-            let words = format!(
-                "{store} has been restarted since this process joined; join again"
-            );
+            let words = format!("{store} has been restarted since this process joined; join again");
             return Err(PlacementRefusal::new(RefusalKind::Overtaken, words));
         }
         self.begin(report, led)?;
@@ -180,7 +179,8 @@ impl LeaderRequest for wire::AskSplitRequest {
 
     fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
         let invalid = |words: String| PlacementRefusal::new(RefusalKind::InvalidArgument, words);
-        let region = self.region.clone().ok_or_else(|| invalid("the request has no region".to_owned()))?;
+        let region =
+            self.region.clone().ok_or_else(|| invalid("the request has no region".to_owned()))?;
         let region = Region::try_from(region).map_err(|error| invalid(error.to_string()))?;
         if self.count == 0 || self.count > MAX_CHILDREN || region.peers.len() > MAX_PEERS {
             return Err(invalid(format!(
