@@ -1,15 +1,15 @@
 #!/usr/bin/env bash
-# Writers' p99 during a full backup against without one; then the rate of its restore against the disk's
-# synced sequential speed: into a store that has the disk to itself, and into three. Short: --mib 192 --rounds 2.
-#   --mib N          data (default 1024)
+# Measures the p99 of writes with and without a full backup. Then compares the restore rate, into one
+# store and into three, with the disk's fsynced sequential rate. A short run: --mib 192 --rounds 2.
+#   --mib N          MiB of data (default 1024)
 #   --replicas N     1 or 3, on as many stores, which share the one disk (default 3)
-#   --rounds N       rounds of writers without and with a backup (default 3)
-#   --slices N       for a machine whose speed wavers: a round has N windows with the backup and N with
-#                    it stopped, in turns, and compares the medians of their p99s (default 1)
-#   --rate N         writes a second (default 500)
-#   --mib-per-sec N  the backup's limit (default 32, as the command's)
-#   --cpu-percent N  its share of a store's cores (default: the command's)
-#   --value-size N   bytes of a value (default 1008)
+#   --rounds N       rounds, each without and with a backup (default 3)
+#   --slices N       for a noisy machine: each round alternates N windows with the backup running and
+#                    N with it paused, and compares their median p99s (default 1)
+#   --rate N         writes per second (default 500)
+#   --mib-per-sec N  the backup's rate limit (default 32, as in the command)
+#   --cpu-percent N  the backup's share of a store's CPU (default: as in the command)
+#   --value-size N   value size in bytes (default 1008)
 #   --port N         the first of 100 ports (default: those of quorate up)
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
@@ -27,7 +27,7 @@ while [ $# -gt 0 ]; do
         printf -v "${name//-/_}" %s "$2"
         shift 2
         ;;
-    *) fail "there is no option $1; see --help" ;;
+    *) fail "unknown argument $1: see --help" ;;
     esac
 done
 [[ "$replicas" == [13] ]] || fail "--replicas takes 1 or 3"
@@ -39,17 +39,17 @@ trap '[ -z "$backup" ] || kill -KILL "$backup" 2>/dev/null || true; end_own_clus
 export LC_ALL=C
 
 calc() { awk "BEGIN { printf \"%.2f\", $1 }"; }
-# The first number called $1 in the JSON on stdin.
+# Prints the first number named $1 in the JSON on stdin.
 field() { grep -oE "\"$1\": ?[0-9.]+" | sed -n '1s/.*: *//p'; }
-# $1: stores.
+# Starts a cluster with $1 stores.
 up() {
-    # Regions of the stores' own default size, not the small ones of a local cluster.
+    # Use the default region size instead of the small regions of a local cluster.
     printf '[split]\nregion_bytes = %d\nregion_keys = 960000\n' $((96 << 20)) >"$work/store.toml"
     "$QUORATE" up --placements 1 --stores "$1" --store-config "$work/store.toml" \
         ${port:+--placement-port "$port" --store-port $((port + 50))} >/dev/null
 }
 median() { printf '%s\n' "$@" | sort -n | sed -n "$(($# / 2 + 1))p"; }
-# The backup takes as long as its windows at least, so that they lie within it.
+# Size the windows so that all of them fit within the backup.
 window="$(calc "$mib / $mib_per_sec / $slices")"
 p99() {
     "$QUORATE" bench --reads 0 --prefix writer --keys 1000 --rate "$rate" --warm-up 0 \
@@ -59,7 +59,7 @@ p99() {
 up "$replicas"
 "$QUORATE" bench --keys $(((mib << 20) / (value_size + 16))) --value-size "$value_size" \
     --regions $((mib / 48 + 1)) --load --prepare --timeout 60 >/dev/null
-# What the load left to compact would flatter the first round.
+# Let the load's compactions finish; they would inflate the first round's baseline.
 for _ in $(seq "$slices"); do p99 >/dev/null; done
 ratios=()
 for round in $(seq "$rounds"); do
@@ -70,13 +70,13 @@ for round in $(seq "$rounds"); do
         ${cpu_percent:+--cpu-percent "$cpu_percent"} >/dev/null &
     backup=$!
     during=("$(p99)")
-    # Starting the writers takes time too, so it may end before its last window.
+    # Starting the writers takes time too, so the backup may finish before the last window.
     while [ "${#during[@]}" -lt "$slices" ] && kill -STOP "$backup" 2>/dev/null; do
         without+=("$(p99)")
         kill -CONT "$backup" 2>/dev/null || true
         during+=("$(p99)")
     done
-    # Once the writers have gone it is faster.
+    # Sample the progress now, because the backup speeds up without writers.
     read_bytes="$("$QUORATE" backup list "$work/backups" -o json | field bytes)" || read_bytes=$((mib << 20))
     wait "$backup"
     backup=
@@ -88,7 +88,7 @@ for round in $(seq "$rounds"); do
 done
 echo "writers' p99, median: $(median "${ratios[@]}") times"
 
-# $1: stores.
+# Measures a restore into $1 stores.
 restore() {
     local begun disk speed
     "$QUORATE" down --force >/dev/null

@@ -1,8 +1,8 @@
 # shellcheck shell=bash disable=SC2154
-# The etcd that bench.sh compares with: fetching, starting and loading it. Sourced, not run.
-# Uses that script's $work, $keys, $value_size and `wait_for`; the nodes' processes go into its `other_pids`.
+# Fetches, starts and loads the etcd that bench.sh compares with. Sourced, not run.
+# Uses that script's $work, $keys, $value_size and `wait_for`, and adds the nodes' pids to `other_pids`.
 
-# Debian's etcd, unpacked into the cache: installed, it would run as a service.
+# Unpacks Debian's etcd into the cache. Installing the package would start a service.
 fetch_etcd() {
     local folder="$QUORATE_CACHE/etcd"
     if [ ! -x "$folder/usr/bin/etcd" ]; then
@@ -18,7 +18,7 @@ fetch_etcd() {
     PATH="$folder/usr/bin:$PATH"
 }
 
-# The first free port at or above $1.
+# Prints the first free port at or above $1.
 free_port() {
     local port="$1"
     while (exec 3<>"/dev/tcp/127.0.0.1/$port") 2>/dev/null; do port=$((port + 1)); done

@@ -1,13 +1,13 @@
 # shellcheck shell=bash disable=SC2154
-# What bench.sh reports: a line for each run, and ratios of rates. Sourced, not run.
+# Prints the results of bench.sh: one line per run, and throughput ratios. Sourced, not run.
 # Uses that script's $work and $round, and keeps the runs in its file $results.
 
-# Notes what a run has printed: $1 system, $2 workload, $3 clients, $4 among how many its time was shared.
+# Records a run's output. $1: system, $2: workload, $3: clients, $4: number of interleaved systems.
 record() {
     local system="$1" workload="$2" count="$3"
     awk -F'\t' -v round="$round" -v measured="$system" -v workload="$workload" -v clients="$count" -v shares="$4" '
         $1 == "operations_per_second" { rate = $2 * shares }
-        # All else would count the turns of the others.
+        # The other figures would include the time slices of the other systems.
         shares > 1 { next }
         $1 == "latency_us" { p50 = part("p50"); p99 = part("p99") }
         $1 == "cpu_us_per_operation" { cpu = part("system"); own = part("generator") }
@@ -26,7 +26,7 @@ record() {
         $1 == "deliveries" { printf "         %d deliveries of %d writes\n", $2, writes }' "$work/$system.run" >&2
 }
 
-# Every run as a line of the file $1.
+# Writes all runs to the CSV file $1.
 write_csv() {
     {
         echo "round,workload,clients,system,ops_per_second,p50_us,p99_us,cpu_us_per_op,generator_us_per_op,syncs_per_second"
@@ -34,7 +34,7 @@ write_csv() {
     } >"$1"
 }
 
-# Rates of two systems, cell by cell. $1: ours, $2: theirs.
+# Compares the throughput of the systems $1 and $2 for each workload and client count.
 ratios() {
     awk -F'\t' -v one="$1" -v other="$2" '
         $4 == one || $4 == other {

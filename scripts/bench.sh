@@ -1,24 +1,24 @@
 #!/usr/bin/env bash
-# This cluster against etcd: 3 stores (and 3 placement members) against 3 etcd nodes, on this
-# machine, from this session, on the same disk, driven by one load generator. Every write is synced
-# on a majority in both. Rounds are interleaved, and the system that is not measured is stopped.
-# Prints, for each cell, the ratio of the rates (quorate / etcd): minimum, median, maximum. Then the same
-# for transactions of one key, with 64 clients: against raw reads and writes, and against etcd's. Then
-# compare-and-swap against puts; puts with operation ids against those without; puts into one region
-# with 1,000 watchers (of one key each; of a share each) against none; scans of a region whose keys
-# were 90 % expired and collected against one that never had those. At last, scans of keys that have
-# old versions, before and after those are collected.
-#   --against P   instead of etcd a cluster of this other program, such as an older quorate (raw only)
-#   --parts L     list of those parts (default "raw transactions cas ids watchers expiry versions")
-#                 or "tls", alone: with TLS and a role for a prefix against without, at 64 clients
+# Benchmarks Quorate (3 stores, 3 placement members) against 3 etcd nodes, on the same machine and disk
+# and with the same load generator. Both fsync every write on a majority. Rounds are interleaved, and
+# the idle system is paused. Prints the minimum, median and maximum throughput ratio of each comparison:
+#   raw           puts and gets, against etcd
+#   transactions  one-key transactions with 64 clients, against raw calls and against etcd
+#   cas, ids      compare-and-swap against puts; puts with operation ids against puts without
+#   watchers      puts into a region with 1,000 watchers (of one key, or of one range each) against none
+#   expiry        scans of a region after 90 % of its keys expired, against one that never had them
+#   versions      scans of keys with old versions, before and after GC
+#   --against P   compare with the binary P, such as an older quorate, instead of etcd (raw only)
+#   --parts L     parts to run (default "raw transactions cas ids watchers expiry versions"),
+#                 or only "tls": TLS and a prefix role against plaintext, with 64 clients
 #   --rounds N    rounds (default 3)
 #   --seconds N   length of each measured run (default 10)
-#   --slice-ms N  for a machine whose speed wavers: the systems of a cell take turns every N ms
-#                 (100 is good; from some 300 on, stopped clusters hold elections). Gives rates alone
+#   --slice-ms N  for a noisy machine: alternate the compared systems every N ms, and report only
+#                 throughput. 100 works well; from about 300, paused clusters hold elections
 #   --quick       one round of 3 seconds
 #   --clients L   list of client counts (default "1 64 256")
 #   --workloads L list of workloads (default "put get")
-#   --csv FILE    also write every run as a line
+#   --csv FILE    also write all runs to a CSV file
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
@@ -50,14 +50,14 @@ done
 for part in $parts; do
     case "$part/$other" in
     raw/* | tls/tls | transactions/etcd | cas/etcd | ids/etcd | watchers/etcd | expiry/etcd | versions/etcd) ;;
-    *) fail "no part $part against $other, or not beside others: see --help" ;;
+    *) fail "part $part is unknown, cannot run against $other, or must run alone: see --help" ;;
     esac
 done
 wanted() { [[ " $parts " == *" $1 "* ]]; }
 needs_etcd() { [ -z "$against" ] && { wanted raw || wanted transactions; }; }
 
 set_up
-[ -z "$against" ] || "$against" --version >/dev/null || fail "$against is no quorate that runs here"
+[ -z "$against" ] || "$against" --version >/dev/null || fail "$against is not a quorate binary that runs on this machine"
 if needs_etcd && ! command -v etcd >/dev/null; then
     fetch_etcd
 fi
@@ -69,7 +69,7 @@ results="$work/results"
 : >"$results"
 other_pids=() quorate_pids=() generators=()
 
-# Everything that was started ends here, by pid, whatever happened.
+# On any exit, stop every process that this script started, by pid.
 finish() {
     trap - EXIT INT TERM
     resume "${quorate_pids[@]}"
@@ -88,9 +88,9 @@ pause() { [ $# -eq 0 ] || kill -STOP -- "$@" 2>/dev/null || true; }
 resume() { [ $# -eq 0 ] || kill -CONT -- "$@" 2>/dev/null || true; }
 trap finish EXIT
 
-# The cluster of program $1 in folder $2, with further flags; its processes are in `started`.
+# Starts the binary $1 in the directory $2, with any further flags. Puts the pids into `started`.
 start_cluster() {
-    # Default settings: no small regions as for a first look.
+    # Use default settings instead of the small regions of a local cluster.
     : >"$work/store-settings.toml"
     "$1" up --same-session --ephemeral --data "$2" --store-config "$work/store-settings.toml" "${@:3}" >&2
     mapfile -t started < <(sed -n 's/^pid = \([0-9]*\)$/\1/p' "$2/cluster.toml")
@@ -98,10 +98,10 @@ start_cluster() {
 }
 
 bench_quorate() { "$QUORATE" bench --keys "$keys" --value-size "$value_size" "$@"; }
-# The same load generator for both.
+# All systems use the same load generator.
 bench_other() { QUORATE_CLUSTER="$work/other" bench_quorate "$@"; }
 bench_plain() { bench_quorate "$@"; }
-# Not as an administrator, whose keys are not checked; only preparing takes one.
+# Measure without the admin role, which skips the key checks. Only the preparation needs it.
 bench_tls() {
     local own="$work/other/certs/bench"
     [[ " $* " != *" --prepare "* ]] || own="$work/other/certs/admin"
@@ -114,40 +114,40 @@ bench_puts() { bench_quorate "$@"; }
 bench_swaps() { bench_quorate "$@"; }
 bench_with-ids() { bench_quorate "$@"; }
 bench_without-ids() { bench_quorate --no-operation-ids "$@"; }
-# Each on keys of its own: a region goes on recording the changes of what was watched once.
+# Each uses separate keys, because a region keeps recording changes after a watch has ended.
 bench_unwatched() { bench_quorate --prefix wa0 "$@"; }
 bench_key-watchers() { bench_quorate --prefix wa1 --watchers 1000 --watch key "$@"; }
 bench_share-watchers() { bench_quorate --prefix wa2 --watchers 1000 --watch share "$@"; }
 bench_never-expired() { keys=$((keys / 10)) bench_quorate --prefix ex0 "$@"; }
 bench_collected() { keys=$((keys / 10)) bench_quorate --prefix ex1 "$@"; }
 
-# Until a system serves a write again (after a start or a pause), at most 60 s.
+# Waits up to 60 s for a system to accept a write after a start or a pause.
 wait_for() {
     local deadline=$((SECONDS + 60))
     until "bench_$1" --workload put --clients 3 --ops 3 --warm-up 0 --timeout 2 -o plain >"$work/probe" 2>&1; do
-        [ "$SECONDS" -lt "$deadline" ] || fail "$1 does not serve: $(tail -n 1 "$work/probe")"
+        [ "$SECONDS" -lt "$deadline" ] || fail "$1 does not accept writes: $(tail -n 1 "$work/probe")"
         sleep 0.2
     done
 }
 
-# Until system $1 can be measured.
+# Waits until the system $1 is ready to be measured.
 settle() {
     if [[ "$1" != etcd* ]]; then
-        "bench_$1" --balanced --prepare >/dev/null 2>&1 || fail "leaders do not spread"
+        "bench_$1" --balanced --prepare >/dev/null 2>&1 || fail "leaders did not balance"
     fi
     wait_for "$1"
 }
 
-# The load of one run: $1 system, $2 workload, $3 clients, $4 seconds.
+# Generates the load of one run. $1: system, $2: workload, $3: clients, $4: seconds.
 generate() {
     local asked="$2"
-    # Swaps stand in the cell of the puts that they are compared with.
+    # Compare-and-swap is reported under the put workload that it is compared with.
     [ "$1" != swaps ] || asked=cas
     "bench_$1" --workload "$asked" --clients "$3" --seconds "$4" --warm-up 1 \
         -o plain >"$work/$1.run" 2>"$work/$1.err" || fail "$1 $2 $3: $(tail -n 1 "$work/$1.err")"
 }
 
-# Only the cluster of system $1 goes on.
+# Pauses every cluster except that of the system $1.
 alone() {
     case "$1" in
     etcd* | other | tls)
@@ -161,7 +161,7 @@ alone() {
     esac
 }
 
-# One run: $1 system, $2 workload, $3 clients.
+# Measures one run. $1: system, $2: workload, $3: clients.
 run_cell() {
     alone "$1"
     settle "$1"
@@ -169,14 +169,14 @@ run_cell() {
     record "$@" 1
 }
 
-# One run of each system, all at once, but only one generator goes at a time. $1: workload, $2: clients,
+# Runs all systems in alternating time slices, one generator at a time. $1: workload, $2: clients,
 # then systems.
 run_in_slices() {
     local systems=("${@:3}") system pid slice turn
     printf -v slice '0.%03d' "$slice_ms"
     resume "${quorate_pids[@]}" "${other_pids[@]}"
     for system in "${systems[@]}"; do settle "$system"; done
-    # A process group for each.
+    # Give each generator its own process group.
     set -m
     for system in "${systems[@]}"; do
         generate "$system" "$1" "$2" "$(awk "BEGIN { print $seconds * ${#systems[@]} }")" &
@@ -184,7 +184,7 @@ run_in_slices() {
     done
     set +m
     pause "${generators[@]/#/-}"
-    # One that has ended keeps its turns, or the last would have more than its share.
+    # A finished generator keeps its slices; otherwise the last one would get more than its share.
     while kill -0 "${generators[@]}" 2>/dev/null; do
         for turn in "${!systems[@]}"; do
             alone "${systems[turn]}"
@@ -206,22 +206,22 @@ pause "${quorate_pids[@]}"
 if wanted tls; then
     start_cluster "$QUORATE" "$work/other" --tls
     other_pids=("${started[@]}")
-    say "loading the same into a cluster with TLS"
+    say "loading the same keys into a cluster with TLS"
     bench_other --regions "$regions" --load --balanced --prepare
     "$QUORATE" cert client bench --dir "$work/other/certs" >&2
     QUORATE_CLUSTER="$work/other" "$QUORATE" role grant admin=admin bench=monitor bench=write:key >&2
 elif [ -n "$against" ]; then
     start_cluster "$against" "$work/other"
     other_pids=("${started[@]}")
-    say "loading the same into the cluster of $against"
+    say "loading the same keys into the cluster of $against"
     bench_other --regions "$regions" --load --balanced --prepare
 elif needs_etcd; then
     start_etcd
-    say "loading the same into etcd ($(etcd --version | head -n 1))"
+    say "loading the same keys into etcd ($(etcd --version | head -n 1))"
     bench_etcd --load --prepare
 fi
 
-# Runs systems one after the other, every second round backwards. $1: workload, $2: clients, then systems.
+# Runs systems in sequence, reversed in every second round. $1: workload, $2: clients, then systems.
 in_turns() {
     local order=cat system systems
     [ $((round % 2)) -eq 1 ] || order=tac
@@ -237,7 +237,7 @@ if wanted raw; then
     for round in $(seq "$rounds"); do
         for workload in $workloads; do
             systems=("$other" quorate)
-            # Like with like, where the other program is from before operation ids.
+            # Keep the comparison fair if the other binary predates operation ids.
             [ "$other/$workload" != other/put ] || systems+=(without-ids)
             for count in $clients; do in_turns "$workload" "$count" "${systems[@]}"; done
         done
@@ -258,7 +258,7 @@ ours_alone() {
 
 if wanted transactions; then
     ours_alone
-    say "loading the same by transactions, into as many regions of their own"
+    say "loading the same keys with transactions, into separate regions"
     bench_transactions --regions "$regions" --load --balanced --prepare
     for round in $(seq "$rounds"); do
         in_turns put 64 raw transactions etcd-transactions
@@ -267,7 +267,7 @@ if wanted transactions; then
 fi
 
 if wanted cas; then
-    # Never in slices: swaps fail where somebody else writes their keys.
+    # No time slices: compare-and-swap fails if another generator writes the same keys.
     for round in $(seq "$rounds"); do slice_ms="" in_turns put 64 puts swaps; done
 fi
 
@@ -275,7 +275,7 @@ if wanted ids; then
     for round in $(seq "$rounds"); do in_turns put 64 without-ids with-ids; done
 fi
 
-# Regions that begin at these keys.
+# Splits regions at the given keys.
 split_at() {
     ours_alone
     "$QUORATE" region split "$@" >/dev/null
@@ -283,14 +283,14 @@ split_at() {
 
 if wanted watchers; then
     split_at wa0 wa1 wa2 wa3
-    say "loading the same into three more regions"
+    say "loading the same keys into three more regions"
     for system in unwatched key-watchers share-watchers; do "bench_$system" --load --prepare; done
     for round in $(seq "$rounds"); do
         for count in 1 64; do in_turns put "$count" key-watchers unwatched share-watchers; done
     done
 fi
 
-# Expired keys that the replica which is furthest has collected.
+# Prints the highest number of expired keys that any replica has removed.
 expired_keys() {
     local address
     sed -n 's/^status_address = "\(.*\)"$/\1/p' "$QUORATE_CLUSTER/cluster.toml" | while read -r address; do
@@ -300,7 +300,7 @@ expired_keys() {
 
 if wanted expiry; then
     split_at ex0 ex1 ex2
-    say "loading $((keys / 10)) keys into two more regions; in one, nine that expire lie behind each"
+    say "loading $((keys / 10)) keys into two more regions; in one of them, nine expiring keys follow each key"
     bench_never-expired --load --prepare
     bench_collected --load --expiring 9 --prepare
     deadline=$((SECONDS + 300))
@@ -327,7 +327,7 @@ if wanted versions; then
     "$QUORATE" settings set gc.retention_ms=5000 >&2
     deadline=$((SECONDS + 300))
     until [ "$(collected_ms)" -gt "$written_ms" ]; do
-        [ "$SECONDS" -lt "$deadline" ] || fail "old versions are not collected: see 'quorate status'"
+        [ "$SECONDS" -lt "$deadline" ] || fail "GC has not removed the old versions: see 'quorate status'"
         sleep 0.5
     done
     "$QUORATE" settings set gc.retention_ms=3600000 >&2
@@ -351,5 +351,5 @@ if wanted watchers; then
 fi
 if wanted expiry; then ratios collected never-expired; fi
 if wanted versions; then
-    echo "scans of 100 keys, with $old_versions versions each: $scans_before/s; once they are collected: $scans_after/s"
+    echo "scans of 100 keys, with $old_versions versions each: $scans_before/s; after GC: $scans_after/s"
 fi

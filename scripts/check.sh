@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # The edit loop: format, lints, unit and core tests, and a few simulator seeds, in the dev profile.
 #
-#   scripts/check.sh                     all of that
+#   scripts/check.sh                     all of these
 #   scripts/check.sh CRATE [FILTER...]   only the unit and core tests of one crate:
 #                                        proto, wire, consensus, placement, store, client or cli
 #

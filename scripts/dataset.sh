@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# A real data set: Debian's package index as KEY TAB VALUE lines for `quorate kv import`.
+# Prints Debian's package index as KEY TAB VALUE lines, as sample data for `quorate kv import`.
 # One line for each field of each package (`debian/bash/Version<TAB>5.2.15-2+b2`), in the order of
-# the index; backslashes, tabs and line ends are escaped as in every key and value.
+# the index. Backslashes, tabs and newlines are escaped as in all keys and values.
 #   scripts/dataset.sh > packages.tsv
 #   scripts/dataset.sh --fields Version,Depends,Description > packages.tsv
 set -euo pipefail
@@ -25,7 +25,7 @@ while [ $# -gt 0 ]; do
 done
 
 command -v apt-cache >/dev/null ||
-    fail "needs apt-cache, which Debian and its descendants have; elsewhere import any file of KEY TAB VALUE lines"
+    fail "needs apt-cache, from Debian or a derivative; elsewhere import any file of KEY TAB VALUE lines"
 if [ "$(apt-cache dumpavail | head -n 1 | wc -l)" -eq 0 ]; then
     say "the package index is empty, fetching it"
     as_root apt-get update >&2
@@ -39,7 +39,7 @@ apt-cache dumpavail | LC_ALL=C awk -v fields="$fields" '
         gsub(/\n/, "\\x0a", text)
         return text
     }
-    # The field that was read last, with its continuation lines.
+    # Prints the most recent field, with its continuation lines.
     function finish() {
         if (name in wanted && package != "") {
             printf "debian/%s/%s\t%s\n", escaped(package), name, escaped(value)
@@ -66,5 +66,5 @@ apt-cache dumpavail | LC_ALL=C awk -v fields="$fields" '
         printf "%d records\n", lines > "/dev/stderr"
         if (lines == 0) exit 1
     }
-' || fail "no package has a field of $fields"
+' || fail "no package has any of the fields $fields"
 

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# From nothing to PASS or FAIL: sets up as up.sh does, makes the records, and runs
+# Installs and builds as up.sh does, generates the sample records, and runs
 # `quorate demo join`. Exit code 0 is PASS, 1 is FAIL. Arguments go to the demo (see --help).
 set -euo pipefail
 # shellcheck source=scripts/lib.sh

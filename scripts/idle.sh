@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# What idle regions cost: a cluster of 3 stores with many quiescent regions that hold data, at the
-# default 64 MiB of block cache and 32 MiB of memtables. Prints for each store the share of a core
-# over a minute and the resident memory (both from /proc), then how long a store takes to start.
+# Measures the cost of idle regions: 3 stores at default settings, with many quiescent regions that
+# hold data. Prints each store's CPU usage over a minute and its resident memory (both from /proc),
+# and then the startup time of a store.
 #   --regions N   regions (default 1000)
-#   --seconds N   length of the measured time (default 60)
-#   --keys N      keys in them, of 16 B with values of 256 B (default 100000)
+#   --seconds N   length of the measurement (default 60)
+#   --keys N      total keys, of 16 B with values of 256 B (default 100000)
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
@@ -26,7 +26,7 @@ build
 
 own_cluster idle
 
-# Number, pid and status address of each store.
+# The number, pid and status address of each store.
 stores() {
     awk -F' = ' '
         { gsub(/"/, "", $2) }
@@ -37,7 +37,7 @@ stores() {
     ' "$QUORATE_CLUSTER/cluster.toml"
 }
 
-# Groups that are awake on all stores together.
+# Prints the number of groups that are not quiescent, summed over all stores.
 awake() {
     local number pid status sum=0 count
     while read -r number pid status; do
@@ -47,10 +47,10 @@ awake() {
     echo "$sum"
 }
 
-# Clock ticks of processor time that a process has used.
+# Prints the CPU time that a process has used, in clock ticks.
 ticks() { awk '{ sub(/^.*\) /, ""); print $12 + $13 }' "/proc/$1/stat"; }
 
-# Default settings: no small regions as for a first look.
+# Use default settings instead of the small regions of a local cluster.
 : >"$work/store-settings.toml"
 "$QUORATE" up --ephemeral --store-config "$work/store-settings.toml" >&2
 say "splitting off $regions regions and loading $keys keys"
@@ -85,4 +85,4 @@ until page "$status" /ready >/dev/null; do sleep 0.01; done
 ended="$(date +%s%N)"
 wait $!
 awk -v number="$number" -v nanos="$((ended - begun))" \
-    'BEGIN { printf "s%s served again %.2f s after its start\n", number, nanos / 1e9 }'
+    'BEGIN { printf "s%s was serving %.2f s after its restart\n", number, nanos / 1e9 }'

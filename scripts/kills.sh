@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# How long writes wait when a store dies: 3 stores at default settings with 300 regions, so that
-# each leads about 100. Kills (-9) one store after the other under a checked load at all regions
-# that it leads, starts it again, and waits until the cluster is whole. Prints the longest gap
-# between acknowledged writes of any region for each kill, at the end the maximum, the median and
-# what was lost. PASS (exit code 0) where the maximum is under 1.5 s and nothing is lost.
+# Measures the write outage after a store crash: 3 stores at default settings with 300 regions, so each
+# leads about 100. Kills (-9) one store at a time, under a checked load on the regions that it leads,
+# restarts it, and waits for the cluster to recover. Prints each kill's longest gap between acknowledged
+# writes of any region, and finally the maximum, the median and the number of lost writes.
+# Passes (exit code 0) if the maximum is under 1.5 s and no write is lost.
 #   --kills N      kills (default 20)
 #   --regions N    regions (default 300)
 #   --records FILE KEY TAB VALUE lines to load (default: Debian's package index, by dataset.sh)
@@ -26,6 +26,6 @@ done
 set_up
 build
 cd "$QUORATE_ROOT"
-# A gap is told to within 50 ms: a region's next write comes 40 ms after the last answer.
+# Gaps are accurate to 50 ms: a region's next write is sent 40 ms after the last response.
 exec ./quorate demo failover --regions "$regions" --kills "$kills" --led-only --pause 40 \
     --within 1500 --limit "$((300 + 60 * kills))" "${records[@]}"

@@ -1,17 +1,17 @@
 # shellcheck shell=bash
-# What the scripts in this folder share: where to build, what must be installed, how to build.
+# Helpers that the scripts share: the build directory, installing prerequisites, and building.
 # Sourced, not run.
 
 QUORATE_ROOT="$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)"
-# What is built or fetched is kept for all checkouts.
+# All checkouts share one cache of builds and downloads.
 QUORATE_CACHE="${XDG_CACHE_HOME:-$HOME/.cache}/quorate"
 export CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-$QUORATE_CACHE/target}"
-# As cargo takes it, but wherever it is asked from.
+# Resolve a relative path as cargo does, so that it stays valid after a change of directory.
 case "$CARGO_TARGET_DIR" in
 /*) ;;
 *) CARGO_TARGET_DIR="$PWD/$CARGO_TARGET_DIR" ;;
 esac
-# The program as this checkout calls it: a link into the build folder.
+# This checkout's symlink to the binary in the build directory.
 QUORATE="$QUORATE_ROOT/quorate"
 
 # shellcheck source=scripts/rocksdb-lib.sh
@@ -19,7 +19,7 @@ QUORATE="$QUORATE_ROOT/quorate"
 # shellcheck source=scripts/compat-lib.sh
 . "$QUORATE_ROOT/scripts/compat-lib.sh"
 
-# An option that takes a value has one. $1: the option, $2: how many arguments are left, with it.
+# Fails if an option lacks its value. $1: the option, $2: the remaining arguments, including it.
 needs_value() {
     case "$1" in
     --quick | --help) ;;
@@ -45,7 +45,7 @@ as_root() {
     fi
 }
 
-# Installs Debian packages; elsewhere says what to install. $1: words for people, then packages.
+# Installs Debian packages, or prints instructions on other systems. $1: a description, then packages.
 install_packages() {
     local words="$1"
     shift
@@ -62,8 +62,8 @@ install_packages() {
     fi
 }
 
-# libclang itself (libclang-cpp, which comes with LLVM, is another library), and its own headers:
-# the bare library, as other programs bring it, cannot read a single C++ file.
+# Checks for libclang itself (LLVM's libclang-cpp is a different library) and for its headers.
+# The bare library, which other programs pull in, cannot parse any C++ file.
 have_libclang() {
     [ -n "${LIBCLANG_PATH:-}" ] && return 0
     local folder headers=""
@@ -82,7 +82,7 @@ have_libclang() {
     return 1
 }
 
-# Everything a build needs.
+# Installs the prerequisites of a build.
 set_up() {
     cd "$QUORATE_ROOT" || exit
     if ! command -v cargo >/dev/null; then
@@ -127,7 +127,7 @@ set_up_browser() {
     install_packages "Chromium" chromium chromium-driver
 }
 
-# What the test of the Debian package needs; without dpkg it has nothing to try.
+# Installs the tools for the test of the Debian package. That test is skipped without dpkg.
 set_up_packaging() {
     command -v dpkg >/dev/null || return 0
     command -v dpkg-shlibdeps >/dev/null || install_packages "dpkg-shlibdeps" dpkg-dev
@@ -135,7 +135,7 @@ set_up_packaging() {
     command -v systemd-analyze >/dev/null || install_packages "systemd-analyze" systemd
 }
 
-# Backups are tested against an S3 server, moto. QUORATE_MOTO names one that is installed already.
+# Backups are tested against moto, an S3 server. QUORATE_MOTO names an existing installation.
 set_up_s3() {
     [ -z "${QUORATE_MOTO:-}" ] || return 0
     local venv="$QUORATE_CACHE/moto-venv"
@@ -147,9 +147,9 @@ set_up_s3() {
     "$venv/bin/pip" install --quiet --disable-pip-version-check --no-compile 'moto[s3]==5.2.7' flask flask-cors
 }
 
-# Cargo tells by file times alone whether what it built is up to date, and checkouts share the build
-# folder: after another one was built here, what that left would be taken for ours. Third-party
-# crates stay.
+# Cargo checks freshness only by file times, and checkouts share the build directory, so another
+# checkout's artifacts could pass for ours. Remove them when the checkout changes, but keep those of
+# third-party crates.
 own_build() {
     local mark="$CARGO_TARGET_DIR/built-from"
     if [ "$(cat "$mark" 2>/dev/null)" != "$QUORATE_ROOT" ]; then
@@ -158,8 +158,8 @@ own_build() {
     fi
 }
 
-# A cluster of the script's own, apart from any that runs; the user's memory of his is not touched.
-# It ends, and its folder goes, with the script. $1: a name for the folder. Sets $work.
+# Sets up an isolated cluster directory for the script, without changing the user's default cluster.
+# The cluster is stopped and deleted on exit. $1: a name for the directory. Sets $work.
 own_cluster() {
     mkdir -p "$QUORATE_ROOT/data"
     work="$(mktemp -d "$QUORATE_ROOT/data/$1.XXXXXX")"
@@ -178,7 +178,7 @@ end_own_cluster() {
     rm -rf "$work"
 }
 
-# The page $2 of the status address $1; fails unless it is there and says 200.
+# Prints the page $2 of the status address $1. Fails unless the HTTP status is 200.
 page() {
     local host="${1%:*}" port="${1##*:}" line
     exec 3<>"/dev/tcp/$host/$port" || return 1

@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# What changes of replicas cost those who write: p99 of writes while all regions grow from 3 to 5
-# replicas, shrink from 5 to 3, while some replicas move, and while a store arrives, each against
-# the p99 of the time before, under the same load (some 500 writes a second, each counted from when
-# it was due). Default settings, 5 stores. Prints the ratio of each round, at the end the medians
-# and what was lost. PASS (exit code 0) where every median is at most 3 and nothing is lost.
+# Measures the p99 of writes while all regions grow from 3 to 5 replicas, while they shrink to 3, while
+# replicas move, and while a store joins. Each is compared with the preceding window under the same
+# load: about 500 writes per second, each timed from when it was due. Default settings, 5 stores.
+# Prints each round's ratios, and finally the medians and the number of lost writes.
+# Passes (exit code 0) if every median is at most 3 and no write is lost.
 #   --rounds N     rounds (default 5)
-#   --seconds N    length of each window before (default 60)
+#   --seconds N    length of each baseline window (default 60)
 #   --regions N    regions (default 24)
 #   --records FILE KEY TAB VALUE lines to load (default: Debian's package index, by dataset.sh)
 set -euo pipefail

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# As somebody without a checkout: installs the program with `cargo install --git`, starts a cluster with it,
-# and runs a project that has the SDK as a git dependency. Both come from this checkout's last commit, and
-# are built without optimisation. Ends with PASS.
+# Tests the use without a checkout: installs the binary with `cargo install --git`, starts a cluster,
+# and runs a project that has the SDK as a git dependency. Both come from this checkout's last commit and
+# are built without optimisation. Prints PASS on success.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
@@ -12,16 +12,16 @@ case "${1:-}" in
 *) fail "unknown argument $1: see --help" ;;
 esac
 set_up
-commit="$(git -C "$QUORATE_ROOT" rev-parse HEAD)" || fail "this is no clone of the repository"
+commit="$(git -C "$QUORATE_ROOT" rev-parse HEAD)" || fail "this directory is not a git clone"
 
-# Not below the checkout, where cargo would find its workspace and its settings.
+# Work outside the checkout, so that cargo finds neither its workspace nor its configuration.
 work="$(mktemp -d)"
 QUORATE="$work/bin/quorate"
 export QUORATE_CLUSTER="$work/quorate" XDG_STATE_HOME="$work/state" CARGO_TARGET_DIR="$work/target"
 unset QUORATE_PLACEMENT
 trap end_own_cluster EXIT
 cd "$work"
-# Under a name that needs no quoting in a URL.
+# Use a name that needs no quoting in a URL.
 git clone --quiet --bare "$QUORATE_ROOT" repository
 url="file://$work/repository"
 
@@ -29,7 +29,7 @@ CARGO_PROFILE_RELEASE_OPT_LEVEL=0 cargo install --locked --git "$url" --rev "$co
 
 cargo new --quiet --vcs none application
 cp "$QUORATE_ROOT/client/examples/counter.rs" application/src/main.rs
-# The dependencies as the manual lists them.
+# Take the dependencies from the manual.
 sed -n '/^\[dependencies\]$/,/^```$/{/ = /p}' "$QUORATE_ROOT/docs/client.md" |
     sed "s|\"URL OF THIS REPOSITORY\"|\"$url\", rev = \"$commit\"|" >>application/Cargo.toml
 CARGO_PROFILE_DEV_DEBUG=false cargo build --manifest-path application/Cargo.toml
@@ -38,5 +38,5 @@ CARGO_PROFILE_DEV_DEBUG=false cargo build --manifest-path application/Cargo.toml
 placement="$(sed -n 's/^address = "\(.*\)"$/\1/p' "$QUORATE_CLUSTER/cluster.toml" | sed -n 1p)"
 QUORATE_PLACEMENT="$placement" target/debug/application >&2
 visits="$("$QUORATE" kv get counter/visits)"
-[ "$visits" = 100 ] || fail "the application has counted $visits visits, not 100"
+[ "$visits" = 100 ] || fail "the application counted $visits visits, not 100"
 echo "PASS: installed from git, and used through the SDK from git"

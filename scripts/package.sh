@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
 # Builds the Debian package, for this machine's architecture and libraries, and prints its path.
 #
-#   scripts/package.sh [FOLDER]      default: target/debian
+#   scripts/package.sh [DIR]         default: target/debian
 #
-# QUORATE_PROGRAM names a program that is built already; DEBFULLNAME and DEBEMAIL the maintainer.
+# QUORATE_PROGRAM names a prebuilt binary. DEBFULLNAME and DEBEMAIL name the maintainer.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
@@ -12,8 +12,8 @@ case "${1:-}" in
 --help) sed -n '2,6s/^# \{0,1\}//p' "$0" && exit ;;
 -*) fail "unknown option $1: see --help" ;;
 esac
-[ $# -le 1 ] || fail "takes one folder: see --help"
-command -v dpkg-deb >/dev/null || fail "needs Debian or a descendant; docs/install.md has other ways"
+[ $# -le 1 ] || fail "takes at most one directory: see --help"
+command -v dpkg-deb >/dev/null || fail "needs Debian or a derivative; see docs/install.md for other ways to install"
 command -v dpkg-shlibdeps >/dev/null || install_packages "dpkg-shlibdeps" dpkg-dev
 out="$(realpath -m -- "${1:-$QUORATE_ROOT/target/debian}")"
 mkdir -p "$out"
@@ -23,7 +23,7 @@ if [ -z "${QUORATE_PROGRAM:-}" ]; then
 fi
 program="$(realpath -e -- "${QUORATE_PROGRAM:-$QUORATE}")"
 
-# The time of the commit orders packages of one version, and dates their files.
+# The commit time orders packages of the same version and sets the times of their files.
 version="$("$program" --version | cut -d' ' -f2)"
 : "${SOURCE_DATE_EPOCH:=$(git -C "$QUORATE_ROOT" log -1 --format=%ct 2>/dev/null || date +%s)}"
 export SOURCE_DATE_EPOCH
@@ -57,7 +57,7 @@ install -m644 "$QUORATE_ROOT/LICENSE" usr/share/doc/quorate/copyright
 install -Dm755 -t DEBIAN "$files"/{postinst,prerm,postrm}
 printf '/%s\n' etc/quorate/* >DEBIAN/conffiles
 find usr -type f -print0 | LC_ALL=C sort -z | xargs -0 md5sum >DEBIAN/md5sums
-# dpkg-shlibdeps wants to stand in a source package.
+# dpkg-shlibdeps must run inside a source package.
 touch ../control
 libraries="$(cd "$work" && dpkg-shlibdeps -O debian/quorate/usr/bin/quorate)"
 cat >DEBIAN/control <<END
@@ -71,7 +71,7 @@ Recommends: ca-certificates
 Section: database
 Priority: optional
 Description: sharded, replicated key-value database that speaks TiKV's protocol
- One program for placement members, stores and the command line, with a
+ One binary for placement members, stores and the command line, with a
  systemd unit for each of the two servers. Installing or upgrading the package
  starts nothing. Purging it deletes the data in /var/lib/quorate.
 END

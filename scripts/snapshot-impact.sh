@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# What snapshots under way cost those who write: p99 of writes while a store that was away gets
-# every region as a snapshot, against before. Prints each round, and the median of the ratios.
+# Measures the p99 of writes while a returning store receives a snapshot of every region, relative to
+# the preceding window. Prints each round and the median ratio.
 #   --rounds N          rounds (default 5)
-#   --seconds N         length of the window before (default 60)
-#   --mib N             data (default 256)
-#   --rate N            writes a second (default 500)
-#   --store-flag FLAG   a further flag of every store, such as --snapshot-send-mib-per-sec=0
+#   --seconds N         length of the baseline window (default 60)
+#   --mib N             MiB of data (default 256)
+#   --rate N            writes per second (default 500)
+#   --store-flag FLAG   an extra flag for every store, such as --snapshot-send-mib-per-sec=0
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"

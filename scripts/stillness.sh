@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# Whether balancing comes to rest: 3 stores at default settings with 200 regions, and a fourth,
-# empty one that arrives. Prints how long it takes until stores differ by at most 10 % of the mean
-# in replicas and in leaders, and the skew; then the load ends, and for some minutes no operator
-# may begin. PASS (exit code 0) where none does and nothing is lost.
-#   --minutes N    how long nothing may begin (default 5)
+# Checks that balancing converges: an empty fourth store joins 3 stores with 200 regions, at default
+# settings. Prints the time until replica and leader counts differ by at most 10 % of the mean, and the
+# remaining skew. Then it stops the load and watches for new operators.
+# Passes (exit code 0) if no operator starts and no write is lost.
+#   --minutes N    how long no operator may start (default 5)
 #   --regions N    regions (default 200)
 #   --records FILE KEY TAB VALUE lines to load (default: Debian's package index, by dataset.sh)
 set -euo pipefail

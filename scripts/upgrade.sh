@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# Rolls a cluster, process by process and under checked load, from the program of an older commit to
-# that of this checkout; then tries to go back. Needs the git history.
+# Tests a rolling upgrade from an older commit to this checkout under a checked load, and then attempts
+# a downgrade. Needs the git history.
 #
 #   scripts/upgrade.sh [--build-only] [COMMIT]      default: f1725df, the oldest release
 #
-# The older program is built once and kept; --build-only prints its path and runs nothing.
+# The older binary is built once and cached. --build-only prints its path and runs nothing.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
@@ -22,7 +22,7 @@ commit="$(git -C "$QUORATE_ROOT" rev-parse --quiet --verify "$name^{commit}" 2>/
     fail "this checkout has no commit $name: clone the repository with its history, or run 'git fetch --unshallow'"
 older="$QUORATE_CACHE/released/$commit/quorate"
 
-# Unoptimised, and linked against today's RocksDB where that is the same: minutes, not half an hour.
+# Build without optimisation, and link the cached RocksDB if the version matches: minutes, not half an hour.
 build_older() (
     folder="$(dirname "$older")/build"
     mkdir -p "$folder"
@@ -32,7 +32,7 @@ build_older() (
         say "building $name with the cached RocksDB"
     else
         unset ROCKSDB_LIB_DIR ROCKSDB_STATIC
-        say "building $name with a RocksDB of its own, which takes 11 to 30 minutes on 2 cores"
+        say "building $name with its own RocksDB, which takes 11 to 30 minutes on 2 cores"
     fi
     cd "$folder"
     CARGO_TARGET_DIR=target CARGO_PROFILE_DEV_OPT_LEVEL=0 CARGO_PROFILE_DEV_DEBUG=false \

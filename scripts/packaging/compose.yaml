@@ -1,5 +1,5 @@
 # Three placement members and three stores on one machine: see docs/install.md.
-# No port is published: clients dial the stores by these names, so they run in this network.
+# No port is published: clients dial the stores by these names, so they must run in this network.
 
 x-process: &process
   build:
@@ -16,7 +16,7 @@ x-process: &process
     interval: 5s
     start_period: 60s
   restart: unless-stopped
-  # Leadership is handed over first.
+  # Allow time for the leader transfer before a stop.
   stop_grace_period: 60s
   ulimits:
     nofile: 65536
