@@ -1,4 +1,4 @@
-# Alerts for Prometheus. Load them with `rule_files` and scrape `/metrics` of every process:
+# Prometheus alert rules. Load them with `rule_files` and scrape `/metrics` of every process:
 #
 #   scrape_configs:
 #     - job_name: quorate-placement
@@ -6,8 +6,8 @@
 #     - job_name: quorate-store
 #       static_configs: [{ targets: ["10.0.0.4:20180", "10.0.0.5:20180", "10.0.0.6:20180"] }]
 #
-# The rules need these two job names. What only the leader of placement knows is multiplied by who
-# leads: the others show 0. What each alert means and what to do: docs/operations.md.
+# The rules need these two job names. Leader-only metrics are multiplied by
+# quorate_placement_leading, which is 0 on followers. For each alert's runbook, see docs/operations.md.
 groups:
   - name: quorate
     rules:
@@ -16,17 +16,17 @@ groups:
         for: 10s
         labels: { severity: critical }
         annotations:
-          summary: No placement member leads
-          description: Routes and timestamps are not served; cached traffic goes on.
+          summary: Placement has no leader
+          description: Routes and timestamps are unavailable; clients continue with cached routes.
 
       - alert: QuorateRegionsHaveNoLeader
-        # What stores have yet to tell a new leader of placement does not count.
+        # Excludes regions that stores have not yet reported to a new placement leader.
         expr: max(quorate_placement_leaderless_regions * quorate_placement_leading) > 0
         for: 15s
         labels: { severity: critical }
         annotations:
           summary: "{{ $value }} regions have no leader"
-          description: Their keys are neither read nor written. See `quorate status`.
+          description: Their keys are unavailable. See `quorate status`.
 
       - alert: QuoratePlacementQuorumLost
         expr: >
@@ -34,27 +34,27 @@ groups:
         for: 15s
         labels: { severity: critical }
         annotations:
-          summary: Half of the placement members or more are away
+          summary: At least half of the placement members are down
           description: >
-            Start them again: nothing can be decided until a majority is back. If they are lost for good,
+            Restart them; placement is unavailable without a majority. If they are lost permanently,
             see `quorate recover placement`.
 
       - alert: QuoratePlacementMemberMissing
-        # Either Prometheus or the leader of placement does not reach it.
+        # Either Prometheus or placement's leader cannot reach the member.
         expr: up{job="quorate-placement"} == 0 or quorate_placement_silent_members > 0
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: A placement member has been away for five minutes
-          description: Placement tolerates one failure less. `quorate status` names the member.
+          summary: A placement member has been down for five minutes
+          description: Placement tolerates one fewer failure. `quorate status` names the member.
 
       - alert: QuorateStoreMissing
         expr: up{job="quorate-store"} == 0
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} has been away for five minutes"
-          description: Start the store again, or replace it.
+          summary: "{{ $labels.instance }} has been down for five minutes"
+          description: Restart the store, or replace it.
 
       - alert: QuorateRegionQuorumLost
         expr: max(quorate_placement_regions_without_quorum * quorate_placement_leading) > 0
@@ -62,7 +62,7 @@ groups:
         annotations:
           summary: "{{ $value }} regions have lost their quorum"
           description: >
-            Half of their voters or more are away. Start the stores again; if they are lost for good,
+            At least half of their voters are down. Restart the stores; if they are lost permanently,
             see `quorate recover plan`.
 
       - alert: QuorateReplicasDiffer
@@ -84,8 +84,8 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $value }} regions have fewer live voters than wanted"
-          description: See `quorate operator list`, and `quorate region explain` for what one waits for.
+          summary: "{{ $value }} regions have fewer live voters than configured"
+          description: See `quorate operator list`, and `quorate region explain` for what a region is waiting for.
 
       - alert: QuorateRuleUnsatisfiable
         expr: max(quorate_placement_unsatisfiable_rules) > 0
@@ -96,7 +96,7 @@ groups:
           description: "`quorate status` names them. Add stores, or change the rules."
 
       - alert: QuoratePartition
-        # More are silent for placement than Prometheus finds away.
+        # Placement counts more stores as unreachable than Prometheus does.
         expr: >
           sum(quorate_placement_stores_by_state{state=~"Suspect|Down"}
           * on(instance, job) group_left quorate_placement_leading)
@@ -104,17 +104,17 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $value }} stores run and do not reach placement"
+          summary: "{{ $value }} stores are running but cannot reach placement"
           description: The network between them and placement is broken.
 
       - alert: QuorateStoresDoNotHearEachOther
-        # Found by placement, which hears both; see `quorate events`.
+        # Detected by placement, which reaches both stores; see `quorate events`.
         expr: max(quorate_placement_partitions * on(instance, job) quorate_placement_leading) > 0
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: Stores that placement hears do not hear each other
-          description: The network between them is broken. `quorate events` names them, and tells the end.
+          summary: Stores reach placement but not each other
+          description: The network between them is broken. `quorate events` names them and reports the recovery.
 
       - alert: QuorateDiskFillsUp
         expr: >
@@ -132,11 +132,11 @@ groups:
           summary: "{{ $labels.instance }} has a full disk"
 
       - alert: QuorateDiskFailed
-        # Not `increase`: a member that starts counts the kept events again.
+        # Not `increase`: a restarted member counts the retained events again.
         expr: max(delta(quorate_placement_events_total{kind="disk-failed"}[15m])) > 0
         labels: { severity: critical }
         annotations:
-          summary: "A process has ended because its storage failed"
+          summary: "A process has exited because its storage failed"
 
       - alert: QuorateDamageFound
         expr: max(delta(quorate_placement_events_total{kind="data-damaged"}[15m])) > 0
@@ -155,7 +155,7 @@ groups:
         expr: quorate_condition{kind="disk-stalled"} == 1
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} has a disk that does not answer"
+          summary: "{{ $labels.instance }} has a stalled disk"
 
       - alert: QuorateClockJumped
         expr: increase(quorate_clock_jumps_total[15m]) > 0
@@ -197,12 +197,12 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "99 % of writes take up to {{ $value }} s"
-          description: A write is answered when a majority has synced it. Look for a slow disk.
+          summary: "The p99 latency of writes is {{ $value }} s"
+          description: A write is acknowledged once a majority has fsynced it. Look for a slow disk.
 
       - alert: QuorateRequestsAreSlow
-        # Each kind on its own, so that fast gets do not hide slow commits. A watch waits for changes
-        # on purpose.
+        # Evaluated per kind, so that fast gets do not hide slow commits. Watches are long polls and
+        # are excluded.
         expr: >
           histogram_quantile(0.99, sum by (le, kind) (rate(
           quorate_store_request_seconds_bucket{kind!="watch"}[5m]))) > 1
@@ -217,15 +217,15 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
-          description: Renew it, or its authority; no restart is needed. See docs/security.md.
+          description: Renew it or its CA; no restart is needed. See docs/security.md.
 
       - alert: QuorateCertificateDoesNotLoad
         expr: quorate_tls_reload_failing == 1
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} keeps its old certificates"
-          description: It would not start with the files that it has now. `quorate status` says why.
+          summary: "{{ $labels.instance }} cannot reload its certificates"
+          description: It uses the previous ones, but would fail to restart. `quorate status` shows the cause.
 
       - alert: QuorateRequestsFail
         expr: >
@@ -235,11 +235,11 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Only {{ $value | humanizePercentage }} of requests succeed"
-          description: Requests for another region or leader do not count; clients ask again there.
+          description: Requests that clients retry on another region or leader are excluded.
 
       - alert: QuorateMemoryIsHigh
-        # A store with default settings stays below 200 MB without load; set the bound to what the
-        # machine has for it.
+        # A store with default settings stays below 200 MB without load; set the threshold to the
+        # memory that is available to it.
         expr: process_resident_memory_bytes{job=~"quorate-.*"} > 4e9
         for: 5m
         labels: { severity: warning }
