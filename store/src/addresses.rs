@@ -1,4 +1,4 @@
-//! How the other stores are reached.
+//! Resolves the addresses of other stores and connects to them.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -9,11 +9,11 @@ use quorate_proto::tls::Dialer;
 
 use crate::core::known::KnownCluster;
 
-/// Where they are, and what connects to them.
+/// The addresses of the other stores, and the dialer that connects to them.
 pub(crate) struct AddressBook {
     pub(crate) known: KnownCluster,
     dialer: Dialer,
-    /// A leader of placement answers on the stream that is open.
+    /// True while a placement leader responds on the open heartbeat stream.
     pub(crate) is_told: AtomicBool,
 }
 

@@ -1,4 +1,5 @@
-//! What the raft workers tell the store: answers to requests, changes to report, strangers.
+//! Callbacks from the Raft workers: request results, region changes to report, and messages for
+//! unknown peers.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,10 +17,11 @@ use crate::core::agent::placement_time::PlacementTime;
 use crate::core::agent::{admit_snapshot, answer_merged};
 use crate::serve::RequestToken;
 
-/// Strangers that wait to be looked up. Beyond, they are forgotten until they are written to again.
+/// Maximum number of unknown peers queued for a lookup in placement. Further ones are dropped; the
+/// next message to such a peer queues it again.
 pub(crate) const STRANGERS: usize = 1_024;
 
-/// Regions that changed, each once, until somebody takes them.
+/// A deduplicating queue of the regions that have changed.
 #[derive(Debug, Default)]
 pub(crate) struct Nudge {
     regions: Mutex<BTreeSet<RegionId>>,
@@ -27,14 +29,14 @@ pub(crate) struct Nudge {
 }
 
 impl Nudge {
-    /// Never blocks for long.
+    /// Queues a region. Blocks only for a short critical section.
     fn add(&self, region: RegionId) {
         if self.regions.lock().insert(region) {
             self.notify.notify_one();
         }
     }
 
-    /// The next one. One caller at a time.
+    /// Waits for the next changed region. Supports only one consumer at a time.
     pub(crate) async fn next(&self) -> RegionId {
         loop {
             let next = self.regions.lock().pop_first();
@@ -46,7 +48,7 @@ impl Nudge {
     }
 }
 
-/// Hears the raft workers.
+/// Receives the callbacks of the Raft workers.
 pub(crate) struct Answering {
     pub(crate) nudge: Arc<Nudge>,
     pub(crate) strangers: mpsc::Sender<Stranger>,
@@ -72,7 +74,7 @@ impl Replies<RequestToken> for Answering {
     fn stranger(&self, stranger: Stranger) -> Option<OutgoingMessage> {
         let answer = answer_merged(&self.directory, &stranger);
         if answer.is_none() {
-            // Where the queue is full, it will be called a stranger again.
+            // If the queue is full, the next message to this peer triggers the lookup again.
             let _ = self.strangers.try_send(stranger);
         }
         answer

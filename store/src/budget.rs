@@ -1,12 +1,13 @@
-//! Bounds on what waits for an answer, over all clients.
+//! Store-wide limits on in-flight requests and on response memory.
 //!
-//! Whoever would exceed them does not refuse: it stops reading from its stream until something is
-//! answered. So that nobody starves, every stream may always have a few requests under way.
+//! The request limits apply backpressure: a stream that would exceed them is not read until a request
+//! completes. To prevent starvation, every stream may always have a few requests in flight.
 //!
-//! Answers are bounded as well: a client that does not read leaves them here. Room for one that may
-//! be large is taken before it is read, and given back when it is written to the socket. One connection
-//! has a part of the room ([`AnswerPlaces`]): whoever does not read holds up itself. If the store runs
-//! out of room, it closes the connections that hold some and have stalled ([`RoomHolders`]).
+//! Responses are limited too, because they accumulate if a client does not read them. Memory for a
+//! potentially large response is reserved before the read and released when the response is written
+//! to the socket. Each connection has a quota ([`AnswerPlaces`]), so a slow client blocks only itself.
+//! If the store runs out of response memory, it closes the stalled connections that hold some
+//! ([`RoomHolders`]).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -18,38 +19,38 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::outbox::{Outbox, RoomHolder, RoomHolders};
 
-/// Requests that any one stream may have under way whatever the others do.
+/// Number of in-flight requests that each stream is allowed, regardless of the store-wide limits.
 pub(crate) const ALWAYS_ADMITTED: usize = 4;
 
-/// Room for answers is counted in units of this many bytes.
+/// Response memory is counted in units of this many bytes.
 const UNIT: usize = 1_024;
-/// Room taken for a value of unknown size, in bytes.
+/// Bytes reserved for a value of unknown size.
 pub(crate) const VALUE_BYTES: usize = 1 << 20;
-/// The largest answer, in units.
+/// Size of the largest response, in units.
 const LARGEST: usize = units(MAX_READ_BYTES);
-/// Least bytes of answers that a store can be told to keep to: the largest one, or four full messages.
+/// Minimum of `limits.answer_bytes`: fits the largest response, or four full messages.
 pub(crate) const LEAST_ANSWER_BYTES: u64 = MAX_FRAME_BYTES as u64;
-/// A connection may have one in so many parts of the room, or the largest answer.
+/// A connection's quota is the response memory divided by this, but at least the largest response.
 const PARTS: usize = 8;
-/// One streamed response may be in progress for so many units. They take less than half of the room
-/// unless their rows are very large, so other reads do not wait for them.
+/// One streamed response may be in progress per this many units. Streamed responses use less than
+/// half of the memory unless their rows are very large, so other reads do not wait for them.
 const UNITS_PER_STREAMED: usize = (8 << 20) / UNIT;
-/// Interval at which a read that waits for room looks for stalled connections.
+/// Interval at which a read that waits for memory checks for stalled connections.
 const EVICTION_INTERVAL: Duration = Duration::from_millis(250);
 
-const _: () = assert!(LARGEST * UNIT <= MAX_FRAME_BYTES, "it is answered");
+const _: () = assert!(LARGEST * UNIT <= MAX_FRAME_BYTES, "the largest response must fit in a frame");
 
-/// What so many bytes take.
+/// Converts bytes to units.
 const fn units(bytes: usize) -> usize {
     bytes / UNIT + 1
 }
 
-/// The room that the answers for one connection share, over all of its streams and calls.
+/// The response memory quota of one connection, shared by all of its streams and calls.
 #[derive(Debug, Clone)]
 pub(crate) struct AnswerPlaces(Arc<Semaphore>, Option<Arc<Outbox>>);
 
 impl AnswerPlaces {
-    /// Ties the room that is taken from now on to the response body of one call.
+    /// Ties future reservations to the response body of one call.
     pub(crate) fn of_call(self, outbox: Option<Arc<Outbox>>) -> Self {
         Self(self.0, outbox)
     }
@@ -60,7 +61,7 @@ impl AnswerPlaces {
     }
 }
 
-/// How much waits, and how much may.
+/// Tracks in-flight requests and response memory against their limits.
 #[derive(Debug)]
 pub(crate) struct Budget {
     requests: AtomicUsize,
@@ -74,7 +75,7 @@ pub(crate) struct Budget {
 }
 
 impl Budget {
-    /// Nothing waits yet.
+    /// Creates an unused budget with the given limits.
     pub(crate) fn new(most_requests: usize, most_bytes: u64, answer_bytes: u64) -> Arc<Self> {
         let units = usize::try_from(answer_bytes / UNIT as u64).unwrap_or(usize::MAX);
         let answer_units = units.min(Semaphore::MAX_PERMITS);
@@ -90,16 +91,15 @@ impl Budget {
         })
     }
 
-    /// True where one more may be taken by a stream with `own` requests under way. A moment
-    /// later somebody else may have taken the place: the bound is exceeded by at most one
-    /// request per stream.
+    /// Returns true if a stream with `own` requests in flight may start another. The check is not
+    /// atomic with [`Self::take`], so the limit can be exceeded by at most one request per stream.
     pub(crate) fn has_room(&self, own: usize) -> bool {
         own < ALWAYS_ADMITTED
             || (self.requests.load(Ordering::Relaxed) < self.most_requests
                 && self.bytes.load(Ordering::Relaxed) < self.most_bytes)
     }
 
-    /// Counts one request with that many bytes until the permit is dropped.
+    /// Counts one request of `bytes` bytes until the permit is dropped.
     pub(crate) fn take(self: &Arc<Self>, bytes: usize) -> RequestPermit {
         let bytes = bytes as u64;
         self.requests.fetch_add(1, Ordering::Relaxed);
@@ -107,14 +107,14 @@ impl Budget {
         RequestPermit { budget: Arc::clone(self), bytes }
     }
 
-    /// What belongs to the connection of `caller`; or to one of its own, where that is not known.
+    /// Returns the response quota of `caller`'s connection, or a fresh quota if there is no caller.
     pub(crate) fn lines(&self, caller: Option<&Caller>) -> AnswerPlaces {
         let most = (self.answer_units / PARTS).max(LARGEST);
         let own = || Arc::new(Semaphore::new(most));
         AnswerPlaces(caller.map_or_else(own, |caller| caller.room(most)), None)
     }
 
-    /// Room for an answer of so many bytes, where there is some now.
+    /// Reserves memory for a response of `bytes` bytes. Returns `None` if it is not available now.
     pub(crate) fn try_room(&self, bytes: usize, lines: &AnswerPlaces) -> Option<Room> {
         let units = u32::try_from(units(bytes)).ok()?;
         let line = Arc::clone(&lines.0).try_acquire_many_owned(units).ok()?;
@@ -123,9 +123,11 @@ impl Budget {
         Some(Room { taken, line, holder: lines.outbox().map(|it| self.holders.add(it)) })
     }
 
-    /// [`Budget::try_room`], once there is some; and a place to read it, of which `readers` has one for
-    /// each that is read at a time. In the order of asking. Who waits for its connection holds up nobody
-    /// else, and who waits to be read takes none of the room of others.
+    /// Waits for response memory, and for one of the `readers` permits that limit concurrent reads.
+    ///
+    /// Waiters are served in FIFO order. The connection's quota is acquired first and the shared
+    /// memory last, so a read that waits for its quota blocks no other connection, and a read that
+    /// waits for a reader permit holds no shared memory.
     pub(crate) async fn room(
         &self,
         bytes: usize,
@@ -159,23 +161,23 @@ impl Budget {
         }
     }
 
-    /// Bytes of large answers that are being read, or that wait for the transport.
+    /// Returns the bytes reserved for large responses that are being read or wait for the transport.
     pub(crate) fn answer_bytes(&self) -> u64 {
         ((self.answer_units - self.answers.available_permits()) * UNIT) as u64
     }
 
-    /// Requests that wait for an answer.
+    /// Returns the number of in-flight requests.
     pub(crate) fn requests(&self) -> usize {
         self.requests.load(Ordering::Relaxed)
     }
 
-    /// Bytes of writes that wait for an answer.
+    /// Returns the bytes of in-flight writes.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
     }
 }
 
-/// Room for one answer, until this is dropped.
+/// Memory reserved for one response. Released on drop.
 #[derive(Debug)]
 pub(crate) struct Room {
     taken: OwnedSemaphorePermit,
@@ -184,25 +186,25 @@ pub(crate) struct Room {
 }
 
 impl Room {
-    /// Passes the room on from a response that has been encoded to its encoded bytes.
+    /// Transfers the reservation from a response that has been encoded to its encoded bytes.
     pub(crate) fn pass_on(self) {
         if let Some(outbox) = self.holder.as_ref().and_then(RoomHolder::outbox) {
             outbox.keep_for_next_frame(self);
         }
     }
 
-    /// Becomes as large as the answer, now that it is read. False where the rest is taken by others.
+    /// Resizes the reservation to the response's actual size. Returns false if it cannot grow enough.
     pub(crate) fn fit(&mut self, bytes: usize) -> bool {
         let needed = units(bytes);
         let grows = needed > self.line.num_permits();
-        // The connection's part is taken first and given back last: nobody ever has more than it.
+        // The connection's quota is acquired first and released last, so it is never exceeded.
         let mut permits = [&mut self.line, &mut self.taken];
         if !grows {
             permits.reverse();
         }
         permits.into_iter().all(|permit| {
             let have = permit.num_permits();
-            // Given back by being dropped.
+            // Dropping the excess permits releases them.
             drop(permit.split(have.saturating_sub(needed)));
             let more = u32::try_from(needed.saturating_sub(have)).unwrap_or(u32::MAX);
             let taken = Arc::clone(permit.semaphore()).try_acquire_many_owned(more);
@@ -211,7 +213,7 @@ impl Room {
     }
 }
 
-/// One counted request.
+/// Counts one in-flight request against the [`Budget`] until it is dropped.
 #[derive(Debug)]
 pub(crate) struct RequestPermit {
     budget: Arc<Budget>,
@@ -219,7 +221,7 @@ pub(crate) struct RequestPermit {
 }
 
 impl RequestPermit {
-    /// What it is counted in.
+    /// Returns the budget that issued this permit.
     pub(crate) fn budget(&self) -> &Budget {
         &self.budget
     }
@@ -246,11 +248,11 @@ mod tests {
         let budget = Budget::new(2, 100, LEAST_ANSWER_BYTES);
         assert!(budget.has_room(1_000));
         let first = budget.take(100);
-        assert!(!budget.has_room(ALWAYS_ADMITTED), "the bytes are used up");
+        assert!(!budget.has_room(ALWAYS_ADMITTED), "the byte limit is reached");
         assert!(budget.has_room(ALWAYS_ADMITTED - 1));
         drop(first);
         let _two = [budget.take(0), budget.take(0)];
-        assert!(!budget.has_room(1_000), "the requests are used up");
+        assert!(!budget.has_room(1_000), "the request limit is reached");
         assert_eq!((budget.requests(), budget.bytes()), (2, 0));
     }
 
@@ -260,11 +262,11 @@ mod tests {
         let budget = Budget::new(2, 100, (all * UNIT) as u64);
         let (one, other) = (budget.lines(None), budget.lines(None));
         let mut largest = budget.try_room(MAX_READ_BYTES, &one).unwrap();
-        assert!(budget.try_room(1, &one).is_none(), "it has its part");
-        assert!(budget.try_room(1, &other).is_some(), "others go on");
+        assert!(budget.try_room(1, &one).is_none(), "the connection's quota is used up");
+        assert!(budget.try_room(1, &other).is_some(), "other connections are unaffected");
         assert!(!largest.fit(MAX_READ_BYTES + UNIT) && largest.fit(10 * UNIT));
         assert_eq!(budget.answer_bytes(), 11 * UNIT as u64);
-        assert!(largest.fit(20 * UNIT) && largest.fit(10 * UNIT), "what is larger takes the rest");
+        assert!(largest.fit(20 * UNIT) && largest.fit(10 * UNIT), "a reservation can be resized");
         let readers = Arc::new(Semaphore::new(1));
         let (room, reader) = budget.room(MAX_READ_BYTES / 2, &one, &readers).await.unwrap();
         let asked = [budget.room(MAX_READ_BYTES, &one, &readers), budget.room(1, &one, &readers)];

@@ -1,7 +1,7 @@
 //! Every setting of a store node, with its default.
 //!
-//! Each leaf is a number, a text, a switch or a list of texts, so that a flag, a variable of the
-//! environment and a line of a TOML file can all set it; [`HELP`] says what each one means.
+//! Each leaf is a number, a string, a boolean or a list of strings, so that a flag, an environment
+//! variable or a TOML file can set it. [`HELP`] describes each setting.
 
 pub(crate) mod dynamic;
 mod help;
@@ -23,91 +23,91 @@ pub use dynamic::DYNAMIC;
 pub use help::HELP;
 pub use ranges::RANGES;
 
-/// Settings of a store node. Keys that nobody knows are refused.
+/// Settings of a store node. Unknown keys are rejected.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct StoreConfig {
     /// `HOST:PORT` to listen on for clients and other stores. Port 0: any free port.
     pub listen: String,
-    /// `HOST:PORT` under which others reach this store; empty: the listen address.
+    /// `HOST:PORT` advertised to clients and other stores; empty: the listen address.
     pub advertise: String,
-    /// `HOST:PORT` of `/health`, `/ready` and `/metrics`; empty: none.
+    /// `HOST:PORT` that serves `/health`, `/ready` and `/metrics`; empty: disabled.
     pub status_address: String,
-    /// `HOST:PORT` of the placement members; any that answers is enough.
+    /// `HOST:PORT` of the placement members; one reachable member is enough.
     pub placement: Vec<String>,
-    /// Certificates, and what is required of those who connect.
+    /// TLS certificates and client authentication requirements.
     pub tls: TlsConfig,
-    /// The data folder; created where it is missing.
+    /// The data directory; created if it is missing.
     pub data: PathBuf,
-    /// Where this store stands, as `KEY=VALUE`.
+    /// Location labels of this store, as `KEY=VALUE`.
     pub labels: Vec<String>,
-    /// Threads that serve the network. 0: 1 on up to 4 cores, else a quarter of the cores.
+    /// Number of network threads. 0: a quarter of the cores, at least 1.
     pub network_threads: usize,
-    /// Threads that step Raft groups. 0: 1 on up to 4 cores, else a quarter of the cores.
+    /// Number of Raft worker threads. 0: a quarter of the cores, at least 1.
     pub raft_workers: usize,
-    /// MiB of commands, and as many of messages of other stores, that may wait for one of those
-    /// threads. Beyond, writes are refused as busy, and log entries of others have to be sent again.
+    /// Queue limit of each Raft worker in MiB, for commands and for peer messages separately. Above
+    /// it, writes are rejected as busy and other stores must resend their log entries.
     pub raft_mailbox_mib: u64,
-    /// Seconds that a graceful shutdown may take.
+    /// Timeout of a graceful shutdown, in seconds.
     pub shutdown_secs: u64,
     /// Milliseconds between reports to placement.
     pub report_interval_ms: u64,
-    /// When and how regions split.
+    /// Region split settings.
     pub split: SplitConfig,
-    /// Bounds on what clients may ask for at once.
+    /// Limits on client requests.
     pub limits: StoreLimitsConfig,
-    /// The storage engine.
+    /// Storage engine settings.
     pub engine: StoreEngineConfig,
-    /// The Raft groups. Equal on all stores of a cluster.
+    /// Raft settings. Must be equal on all stores of a cluster.
     pub raft: RaftOptions,
-    /// How snapshots are sent and received.
+    /// Snapshot transfer settings.
     pub snapshot: SnapshotOptions,
 }
 
-/// When and how regions split.
+/// Region split settings.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct SplitConfig {
-    /// A region of more bytes than this is split.
+    /// A region larger than this many bytes is split.
     pub region_bytes: u64,
-    /// A region of more keys than this is split.
+    /// A region with more keys than this is split.
     pub region_keys: u64,
-    /// Milliseconds between looks at which regions have grown.
+    /// Milliseconds between checks for regions to split.
     pub check_interval_ms: u64,
-    /// Splits that may be under way at once on this store.
+    /// Maximum number of concurrent splits on this store.
     pub concurrent: usize,
 }
 
-/// Bounds on what clients may ask for at once.
+/// Limits on client requests.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct StoreLimitsConfig {
-    /// Connections to the listen address; further ones are closed at once.
+    /// Maximum number of connections to the listen address; further ones are closed immediately.
     pub connections: usize,
-    /// Streams on one connection.
+    /// Maximum number of concurrent streams per connection.
     pub streams_per_connection: u32,
-    /// Requests of one batched stream that may wait for an answer; then its reading pauses.
+    /// Maximum number of in-flight requests per batched stream. At the limit, reading from it pauses.
     pub requests_per_stream: usize,
-    /// Requests of all streams and calls that may wait for an answer; then reading pauses.
+    /// Maximum number of in-flight requests on this store. At the limit, reading from streams pauses.
     pub requests: usize,
-    /// Bytes of writes that may wait for an answer; then reading pauses.
+    /// Maximum bytes of in-flight writes. At the limit, reading from streams pauses.
     pub write_bytes: u64,
-    /// Bytes of large answers that may wait for their clients to read; then further large reads
-    /// wait, and are refused as busy in the end.
+    /// Maximum bytes of large responses that clients have not read yet. At the limit, further large
+    /// reads wait, and are eventually rejected as busy.
     pub answer_bytes: u64,
-    /// Milliseconds after which a request without an outcome is answered as undetermined.
+    /// Request timeout in milliseconds. A write that times out is reported as undetermined.
     pub request_timeout_ms: u64,
-    /// A stale read that names no bound of its own may be this old, in milliseconds.
+    /// Maximum staleness in milliseconds of a stale read that sets no bound itself.
     pub stale_read_ms: u64,
-    /// A scan for more pairs than this leaves the network thread.
+    /// A scan for more pairs than this runs outside the network thread.
     pub inline_scan_pairs: u32,
-    /// Scans that may run outside of the network thread at once.
+    /// Maximum number of concurrent scans outside the network thread.
     pub concurrent_scans: usize,
-    /// Reads of keys that may wait for the disk at once, outside of the network thread.
+    /// Maximum number of concurrent point reads from disk outside the network thread.
     pub concurrent_disk_reads: usize,
 }
 
-/// The storage engine.
+/// Storage engine settings.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct StoreEngineConfig {
@@ -117,11 +117,11 @@ pub struct StoreEngineConfig {
     pub memtable_mib: u64,
     /// MiB of write-ahead log at which memtables are flushed; bounds recovery time.
     pub wal_mib: u64,
-    /// Threads that flush and compact.
+    /// Number of flush and compaction threads.
     pub background_jobs: u32,
-    /// Sorted files kept open.
+    /// Maximum number of open SST files.
     pub open_files: u32,
-    /// MiB of the disk that stay free, a quarter of it at most: with less, writes are refused.
+    /// Disk space to keep free, in MiB, capped at a quarter of the disk. Below it, writes are rejected.
     pub reserve_mib: u64,
 }
 
@@ -192,25 +192,25 @@ impl Default for StoreEngineConfig {
 }
 
 impl StoreConfig {
-    /// Threads that serve the network, from the setting or from the number of cores.
+    /// Returns the number of network threads: the setting, or a default based on the number of cores.
     pub fn effective_network_threads(&self) -> usize {
         by_cores(self.network_threads)
     }
 
-    /// Threads that step Raft groups, from the setting or from the number of cores.
+    /// Returns the number of Raft workers: the setting, or a default based on the number of cores.
     pub fn effective_raft_workers(&self) -> usize {
         by_cores(self.raft_workers)
     }
 
-    /// Bytes that may wait for one Raft thread.
+    /// Returns the queue limit of one Raft worker, in bytes.
     pub(crate) fn mailbox_bytes(&self) -> usize {
         mib(self.raft_mailbox_mib)
     }
 
-    /// The first bound that makes no sense, in words that say what to write instead.
+    /// Validates the settings.
     ///
     /// # Errors
-    /// A setting that is zero where zero means "never", or out of its range.
+    /// Returns a message that names the first invalid setting and says how to correct it.
     pub fn check(&self) -> Result<(), String> {
         RANGES.iter().try_for_each(|range| range.check(self))?;
         self.raft.validate().map_err(|reason| format!("raft: {reason}"))?;
@@ -219,7 +219,7 @@ impl StoreConfig {
             return Err("placement is empty; write HOST:PORT of at least one member".to_owned());
         }
         for address in &self.placement {
-            // As clients take it: also with the scheme.
+            // Accept the same forms as clients do, including a scheme.
             let bare = address.trim().trim_start_matches("http://").trim_end_matches('/');
             listen::host_and_port(bare)
                 .map_err(|reason| format!("placement: {address:?} cannot be used: {reason}"))?;
@@ -230,21 +230,21 @@ impl StoreConfig {
         Ok(())
     }
 
-    /// The labels, taken apart.
+    /// Returns the labels as key-value pairs.
     pub(crate) fn parsed_labels(&self) -> Vec<(String, String)> {
         self.labels.iter().filter_map(|label| split_label(label)).collect()
     }
 }
 
 impl SplitConfig {
-    /// The bounds, for the core that plans.
+    /// Returns the thresholds for the split planner.
     pub(crate) fn options(&self) -> SplitOptions {
         SplitOptions { max_bytes: self.region_bytes, max_keys: self.region_keys }
     }
 }
 
 impl StoreEngineConfig {
-    /// The engine's own options.
+    /// Converts the settings to RocksDB options.
     pub(crate) fn options(&self) -> RocksOptions {
         RocksOptions {
             block_cache_bytes: mib(self.block_cache_mib),
@@ -266,7 +266,7 @@ fn split_label(label: &str) -> Option<(String, String)> {
     (!key.is_empty() && !value.is_empty()).then(|| (key.to_owned(), value.to_owned()))
 }
 
-/// Those that this process may use. Counted once: that reads files.
+/// Number of cores available to this process. Cached, because computing it reads files.
 pub(crate) static CORES: LazyLock<usize> =
     LazyLock::new(|| std::thread::available_parallelism().map_or(1, usize::from));
 

@@ -60,7 +60,7 @@ impl CheckHost for StoreCheckHost {
     fn propose_marker(&self, region: RegionId, id: CheckId) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async move {
             let current = self.serving.directory().get(region).and_then(|local| local.region());
-            let current = current.ok_or_else(|| format!("{region} is not served here"))?;
+            let current = current.ok_or_else(|| format!("{region} is not hosted on this store"))?;
             let tick = command::tick(Stamp::of(&current, self.time.at(clock::now())));
             match self.serving.replicate(region, mark(tick, id)).await {
                 Ok(()) => Ok(()),

@@ -16,9 +16,9 @@ use crate::fatal::Fatal;
 use crate::placement::AgentDriver;
 use crate::serve::RequestToken;
 
-/// Interval between two looks at the damage that the engine has met.
+/// Interval between checks for damage that the engine has detected.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Most regions that a message names.
+/// Maximum number of regions listed in a message.
 const MAX_NAMED: usize = 8;
 
 /// Repairs the replicas of one store.
@@ -31,7 +31,7 @@ pub(crate) struct DamageHandler {
 }
 
 impl DamageHandler {
-    /// Watches the engine for as long as the process lives.
+    /// Starts a task that polls the engine for damage until the process exits.
     pub(crate) fn start(store: &AgentDriver, applier: Arc<Mutex<Applier>>) -> Self {
         let directory = Arc::clone(applier.lock().directory());
         let node = Arc::clone(&store.node);
@@ -50,7 +50,7 @@ impl DamageHandler {
         handler
     }
 
-    /// Quarantines a replica whose data differs from that of the others. Does not block.
+    /// Quarantines a replica whose data differs from that of the other replicas. Does not block.
     pub(crate) fn rebuild(&self, region: RegionId, peer: PeerId) {
         let handler = self.clone();
         tokio::task::spawn_blocking(move || {
@@ -94,7 +94,7 @@ impl DamageHandler {
         }
     }
 
-    /// Updates the condition, and wakes the groups so that they ask for snapshots.
+    /// Updates the damage condition, and wakes the groups so that they request snapshots.
     fn report_rebuilds(&self) {
         let regions = rebuilding(&self.directory);
         regions.iter().for_each(|region| self.node.wake(*region));

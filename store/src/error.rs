@@ -1,4 +1,4 @@
-//! Why a store could not start, or had to stop: one sentence each, with what to do.
+//! Errors that prevent a store from starting or force it to stop. Each message says what to do.
 
 use quorate_consensus::engine::EngineError;
 use quorate_consensus::node::listen::ListenError;
@@ -7,83 +7,83 @@ use thiserror::Error;
 
 use crate::core::recover::BootstrapError;
 
-/// Why a store could not start, or had to stop. Nothing acknowledged is lost by any of them.
+/// An error that prevents a store from starting or forces it to stop. None loses acknowledged data.
 #[derive(Debug, Error)]
 pub enum StoreError {
-    /// A setting has a value that makes no sense.
+    /// A setting is invalid.
     #[error("configuration: {0}")]
     Config(String),
     /// An address cannot be used.
     #[error(transparent)]
     Listen(#[from] ListenError),
-    /// The engine did not open, or a write or sync failed.
+    /// The engine failed to open, or a write or fsync failed.
     #[error(transparent)]
     Engine(#[from] EngineError),
-    /// The folder belongs to another cluster.
+    /// The data directory belongs to another cluster.
     #[error(
-        "the data folder {folder} belongs to cluster {found}, placement leads cluster {expected}; \
-         name the right placement members or another data folder"
+        "the data directory {folder} belongs to cluster {found}, placement leads cluster {expected}; \
+         check the placement addresses, or use another data directory"
     )]
     OtherCluster {
-        /// The folder.
+        /// The data directory.
         folder: String,
-        /// The cluster in it.
+        /// The cluster id stored in the directory.
         found: u64,
-        /// The cluster that placement leads.
+        /// The cluster id that placement reported.
         expected: u64,
     },
-    /// Placement knows the folder's store under another id.
+    /// The store id in the data directory differs from the one that placement reported.
     #[error(
-        "the data folder {folder} is that of {found}, placement calls this store {expected}; name \
-         the right data folder"
+        "the data directory {folder} belongs to {found}, but placement identifies this store as \
+         {expected}; use the correct data directory"
     )]
     OtherStore {
-        /// The folder.
+        /// The data directory.
         folder: String,
-        /// The store in it.
+        /// The store id stored in the directory.
         found: StoreId,
-        /// What placement says.
+        /// The store id that placement reported.
         expected: StoreId,
     },
-    /// A newer version wrote the folder.
+    /// A newer version wrote the data directory.
     #[error(
-        "the data folder {folder} has format {found}, this version reads up to {known}; start the \
+        "the data directory {folder} has format {found}, this version reads up to {known}; start the \
          newer version that wrote it"
     )]
     NewerFormat {
-        /// The folder.
+        /// The data directory.
         folder: String,
-        /// Its format.
+        /// The directory's format version.
         found: u32,
         /// The newest format that this version reads.
         known: u32,
     },
-    /// What the folder holds cannot be read.
-    #[error("the data folder {folder} is damaged: {what}; run `quorate store replace`")]
+    /// The contents of the data directory are corrupt.
+    #[error("the data directory {folder} is damaged: {what}; run `quorate store replace`")]
     Damaged {
-        /// The folder.
+        /// The data directory.
         folder: String,
-        /// Which part.
+        /// A description of the damage.
         what: String,
     },
-    /// Placement does not take this store.
+    /// Placement rejected this store.
     #[error("placement refused this store: {0}")]
     Refused(String),
-    /// The operating system refused something.
+    /// A system call failed.
     #[error("cannot {what}: {error}")]
     System {
-        /// What was tried.
+        /// The operation that failed.
         what: &'static str,
-        /// What the system said.
+        /// The operating system's error.
         error: std::io::Error,
     },
-    /// The server of the listen address ended.
+    /// The gRPC server stopped unexpectedly.
     #[error("the server stopped: {0}; start the store again")]
     Server(String),
-    /// A promise of the program's own was broken.
+    /// A task panicked, which indicates a bug.
     #[error(
-        "a part of the store has failed: {0}; no acknowledged data is lost: start it again, and \
-         report this line as a bug"
+        "a store task panicked: {0}; no acknowledged data is lost: start it again, and report this \
+         line as a bug"
     )]
     Panicked(String),
 }

@@ -1,4 +1,4 @@
-//! How a failure that the process must not survive reaches the one who ends it.
+//! Passes fatal errors from any thread to the task that stops the store.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -10,14 +10,14 @@ use tokio::task::JoinError;
 
 use crate::error::StoreError;
 
-/// Takes the first fatal error; clones share it. Any thread may report.
+/// Holds the first fatal error; clones share it. Any thread may report one.
 #[derive(Clone, Default)]
 pub(crate) struct Fatal {
     shared: Arc<(Mutex<Option<StoreError>>, Notify)>,
 }
 
 impl Fatal {
-    /// The process must stop. Only the first one counts: the rest follow from it.
+    /// Reports a fatal error. Only the first is kept, because later ones are usually its consequences.
     pub(crate) fn report(&self, error: StoreError) {
         let mut first = self.shared.0.lock();
         if first.is_none() {
@@ -27,14 +27,14 @@ impl Fatal {
         }
     }
 
-    /// Reports an error of the engine where the engine is of no further use after it.
+    /// Reports an engine error if it leaves the engine unusable.
     pub(crate) fn engine(&self, error: &EngineError) {
         if error.is_fatal() {
             self.report(StoreError::Engine(error.clone()));
         }
     }
 
-    /// Runs a task that the store cannot do without: a panic in it ends the process.
+    /// Spawns an essential task: a panic in it stops the process.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let (fatal, task) = (self.clone(), tokio::spawn(task));
         tokio::spawn(async move {
@@ -44,14 +44,14 @@ impl Fatal {
         });
     }
 
-    /// Reports a task that panicked. One that was given up on is none: the runtime ends.
+    /// Reports a task that panicked. Ignores cancellation, which means that the runtime is stopping.
     pub(crate) fn task(&self, error: &JoinError) {
         if error.is_panic() {
             self.report(StoreError::Panicked(error.to_string()));
         }
     }
 
-    /// The first fatal error, once there is one. One caller at a time.
+    /// Waits for the first fatal error. Supports only one waiter at a time.
     pub(crate) async fn wait(&self) -> StoreError {
         loop {
             if let Some(error) = self.shared.0.lock().take() {

@@ -1,5 +1,5 @@
-//! Who this store is: read from its folder, or given by placement once. Simulated stores find out in
-//! the same way.
+//! The store's identity: assigned by placement on the first join, then read from the data directory.
+//! The simulator uses the same code.
 
 use std::hash::{BuildHasher, Hasher, RandomState};
 use std::path::Path;
@@ -12,23 +12,23 @@ use quorate_wire::command::StoreIdent;
 use crate::core::keys;
 use crate::error::StoreError;
 
-/// The identity in a data folder.
+/// The identity stored in a data directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoreIdentity {
-    /// The cluster; 0 before the first join.
+    /// The cluster id; 0 before the first join.
     pub cluster_id: u64,
-    /// This store; 0 before the first join.
+    /// The store id; 0 before the first join.
     pub store: StoreId,
-    /// Drawn once for the folder: tells a retry from a second store.
+    /// A random id of the data directory. Lets placement distinguish a retried join from a new store.
     pub data_id: u64,
 }
 
 impl StoreIdentity {
-    /// The identity in the folder; a fresh folder gets that `data_id` now, synced, so that a join
-    /// whose answer is lost can be repeated. `folder` is for messages.
+    /// Reads the identity from the engine. An empty directory is assigned `data_id`, with an fsync, so
+    /// that a join can be retried if its response is lost. `folder` is used only in error messages.
     ///
     /// # Errors
-    /// A newer or damaged folder.
+    /// Fails if the directory has a newer format or is damaged.
     pub fn open(engine: &dyn Engine, folder: &Path, data_id: u64) -> Result<Self, StoreError> {
         let shown = || folder.display().to_string();
         let ident = keys::read_ident(engine).map_err(|error| match error {
@@ -43,7 +43,7 @@ impl StoreIdentity {
             return Ok(Self { cluster_id, store, data_id });
         }
         if !keys::region_states(engine)?.is_empty() {
-            let what = "it has regions, but does not say of which store".to_owned();
+            let what = "it contains regions but no store identity".to_owned();
             return Err(StoreError::Damaged { folder: shown(), what });
         }
         let identity = Self { cluster_id: 0, store: StoreId(0), data_id };
@@ -51,10 +51,10 @@ impl StoreIdentity {
         Ok(identity)
     }
 
-    /// Compares with what placement answered to a join, and keeps what is new, synced.
+    /// Checks the identity against placement's join response, and durably stores newly assigned ids.
     ///
     /// # Errors
-    /// Placement leads another cluster, or knows this store by another id; or the engine failed.
+    /// Fails if placement reports another cluster id or store id, or if the engine fails.
     pub fn confirm(
         &mut self,
         answer: &JoinResponse,
@@ -63,7 +63,7 @@ impl StoreIdentity {
     ) -> Result<(), StoreError> {
         let told = StoreId(answer.store_id);
         if answer.cluster_id == 0 || answer.store_id == 0 {
-            let reason = "its answer names no cluster or no store; check the placement addresses";
+            let reason = "the join response has no cluster or store id; check the placement addresses";
             return Err(StoreError::Refused(reason.to_owned()));
         }
         if self.cluster_id != 0 && self.cluster_id != answer.cluster_id {
@@ -100,19 +100,19 @@ impl StoreIdentity {
     }
 }
 
-/// The regions that a store has from the cluster's beginning; nothing while that waits for more stores.
+/// Returns the store's bootstrap regions, or `None` while the cluster waits for more stores.
 ///
 /// # Errors
-/// They make no sense.
+/// Fails if a region is invalid.
 pub fn first_regions(answer: &JoinResponse) -> Result<Option<Vec<Region>>, StoreError> {
     let regions = answer.initial_regions.iter().cloned().map(Region::try_from);
     let regions = answer.bootstrapped.then(|| regions.collect()).transpose();
     regions
-        .map_err(|error| StoreError::Refused(format!("its first regions make no sense: {error}")))
+        .map_err(|error| StoreError::Refused(format!("invalid bootstrap regions: {error}")))
 }
 
-/// A number that no other folder or process start has: from the system's randomness, by way of the
-/// keys that hash maps are seeded with.
+/// Returns a random nonzero id for a data directory or an incarnation. The randomness comes from the
+/// operating system, through the seed of `RandomState`.
 pub(crate) fn draw() -> u64 {
     RandomState::new().build_hasher().finish().max(1)
 }

@@ -1,4 +1,4 @@
-//! Whose folder it is: kept, confirmed, refused.
+//! Tests that a store's identity is persisted and confirmed, and that a mismatch is rejected.
 
 #![allow(clippy::unwrap_used)]
 
@@ -31,8 +31,8 @@ fn an_identity_is_drawn_once_and_given_once() {
     let folder = Path::new("data/s1");
     let mut fresh = open(&engine).unwrap();
     assert_eq!((fresh.cluster_id, fresh.store), (0, StoreId(0)));
-    assert_eq!(memory.unsynced(), 0, "a join whose answer is lost can be repeated");
-    assert_eq!(open(&engine).unwrap(), fresh, "the folder keeps its data id");
+    assert_eq!(memory.unsynced(), 0, "a join can be retried if its response is lost");
+    assert_eq!(open(&engine).unwrap(), fresh, "the data id is persisted");
 
     fresh.confirm(&answer(7, 1), &memory, folder).unwrap();
     assert_eq!(memory.unsynced(), 0);
@@ -43,7 +43,7 @@ fn an_identity_is_drawn_once_and_given_once() {
     let other_cluster = known.confirm(&answer(8, 1), &memory, folder).unwrap_err().to_string();
     assert!(other_cluster.contains("data/s1 belongs to cluster 7"), "{other_cluster}");
     let other_store = known.confirm(&answer(7, 2), &memory, folder).unwrap_err().to_string();
-    assert!(other_store.contains("is that of s1, placement calls this store s2"), "{other_store}");
+    assert!(other_store.contains("s1, but placement identifies this store as s2"), "{other_store}");
     assert!(known.confirm(&answer(0, 0), &memory, folder).is_err());
     assert_eq!(open(&engine).unwrap(), known, "a refusal changes nothing");
 }
@@ -63,5 +63,5 @@ fn a_newer_or_a_headless_folder_is_refused() {
     let (mut applier, _) = Applier::recover(Arc::clone(&engine), HERE).unwrap();
     applier.bootstrap(vec![region(LEFT, "", "")]).unwrap();
     let headless = open(&engine).unwrap_err();
-    assert!(headless.contains("does not say of which store"), "{headless}");
+    assert!(headless.contains("no store identity"), "{headless}");
 }

@@ -1,5 +1,5 @@
-//! The service that carries [`core::ingest`](crate::core::ingest) out: the leader passes what a client
-//! sends on to all replicas, as fast as the slowest takes it.
+//! The gRPC service for [`core::ingest`](crate::core::ingest). The leader forwards a client's upload
+//! to all replicas, at the pace of the slowest one.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -33,18 +33,18 @@ use crate::placement::AgentDriver;
 use crate::placement_time::PlacementTime;
 use crate::serve::{ClusterServices, Serving};
 
-/// How long a stream may stand still.
+/// Maximum time that a stream may make no progress.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// How long a follower may take to apply the split that its leader has applied, and how often it looks.
+/// Timeout and poll interval of a follower's wait to apply a split that its leader has applied.
 const CATCHING_UP: (Duration, Duration) = (Duration::from_secs(1), Duration::from_millis(10));
-/// Between two looks for files that are left over.
+/// Interval between sweeps for leftover staged files.
 const SWEEP_EVERY: Duration = Duration::from_secs(20);
-/// Regions for which files are written at a time, each on a thread; more are refused.
+/// Maximum number of regions staged concurrently, one thread each. Further uploads are rejected.
 const WRITERS: usize = 64;
-/// Chunks that wait for one replica.
+/// Maximum number of chunks queued for one replica.
 const QUEUE: usize = 2;
 
-/// See the module.
+/// Receives uploads, stages them as SST files on every replica, and proposes their ingestion.
 #[derive(Clone)]
 pub(crate) struct IngestService {
     engine: Arc<dyn Engine>,
@@ -54,11 +54,11 @@ pub(crate) struct IngestService {
     monitor: Arc<Monitor>,
     time: Arc<PlacementTime>,
     writers: Arc<Semaphore>,
-    /// Regions that are being loaded through this store: of two loads at one epoch, one would be in vain.
+    /// Regions being loaded through this store. Of two loads at the same epoch, only one could apply.
     loading: Arc<Mutex<BTreeSet<RegionId>>>,
 }
 
-/// Takes its region out of those when it is dropped.
+/// Removes its region from `IngestService::loading` on drop.
 struct LoadGuard<'a>(&'a IngestService, RegionId);
 
 impl Drop for LoadGuard<'_> {
@@ -94,7 +94,7 @@ impl IngestService {
                     && let Some(command) =
                         ingest::abort(self.serving.directory(), region, self.time_ms())
                 {
-                    // Otherwise the next round finds the same.
+                    // On failure, the next sweep retries.
                     let _ = timeout(PATIENCE, self.serving.replicate(region, command)).await;
                 }
             }
@@ -110,7 +110,7 @@ impl IngestService {
         is_free.then(|| LoadGuard(self, region))
     }
 
-    /// Has these replicas stage the rest of the stream. Returns the files here, once all have theirs.
+    /// Stages the rest of the stream on the given replicas. Returns the local files once all are done.
     async fn stage_all(
         &self,
         headers: Vec<(StoreId, IngestHeader)>,
@@ -132,12 +132,12 @@ impl IngestService {
                 }
             });
         }
-        // Ends only in an error: it is the replicas who say that all is done.
+        // This future only ever returns an error; success is signalled by the replicas.
         let feed = async {
             loop {
                 let part = next(&mut chunks).await?;
                 for queue in &queues {
-                    // One that has stopped says why.
+                    // Ignore a closed queue: that replica's own future returns the error.
                     let _ = timeout(PATIENCE, queue.send(part.clone())).await.map_err(stalled)?;
                 }
                 if matches!(part, Part::End(_)) {
@@ -148,7 +148,7 @@ impl IngestService {
         tokio::select! {
                     failed = feed => failed,
                     staged = try_join_all(replicas) => {
-                        staged?.into_iter().flatten().next().ok_or_else(|| refused("no replica is here"))
+                        staged?.into_iter().flatten().next().ok_or_else(|| refused("this store has no replica of the region"))
                     }
         }
     }
@@ -162,7 +162,7 @@ impl IngestService {
         let address = self
             .addresses
             .address(store.into())
-            .ok_or_else(|| refused("its address is not known"))?;
+            .ok_or_else(|| refused("store address is unknown"))?;
         let channel = self.addresses.dialer().dial(&address).await.map_err(refused)?;
         let parts =
             tokio_stream::once(Part::Header(Box::new(header))).chain(ReceiverStream::new(parts));
@@ -177,7 +177,7 @@ impl IngestService {
     ) -> Result<IngestFiles, Status> {
         let place = Arc::clone(&self.writers).try_acquire_owned();
         let place =
-            place.map_err(|_| refused(format!("it takes files for {WRITERS} regions already")))?;
+            place.map_err(|_| refused(format!("already ingesting {WRITERS} regions; retry later")))?;
         let until = Instant::now() + CATCHING_UP.0;
         let mut writer = loop {
             match IngestWriter::new(Arc::clone(&self.engine), self.serving.directory(), header) {
@@ -199,7 +199,7 @@ impl IngestService {
                 }
             }
         });
-        writing.await.map_err(|_| refused("its thread for files has failed"))?
+        writing.await.map_err(|_| refused("the SST writer thread failed"))?
     }
 }
 
@@ -214,13 +214,13 @@ impl Ingest for IngestService {
         let Part::Header(mut header) = next(&mut chunks).await? else { return Err(broken()) };
         let region = RegionId(header.context.as_ref().map_or(0, |context| context.region_id));
         let _loading =
-            self.claim(region).ok_or_else(|| refused(format!("{region} takes other files")))?;
+            self.claim(region).ok_or_else(|| refused(format!("{region} is busy with another ingest")))?;
         for timestamp in [&mut header.start_ts, &mut header.commit_ts] {
             *timestamp = self
                 .cluster
                 .timestamp()
                 .await
-                .ok_or_else(|| refused("placement gives no timestamp"))?
+                .ok_or_else(|| refused("cannot get a timestamp from placement"))?
                 .0;
         }
         let plan = IngestPlan::new(self.serving.directory(), *header).map_err(refused)?;
@@ -253,15 +253,15 @@ async fn next(chunks: &mut Streaming<IngestChunk>) -> Result<Part, Status> {
     chunk.and_then(|chunk| chunk.part).ok_or_else(broken)
 }
 
-/// By this code a client knows that nothing was applied.
+/// Returns `FAILED_PRECONDITION`, which guarantees to the client that nothing was applied.
 fn refused(why: impl Display) -> Status {
     Status::failed_precondition(why.to_string())
 }
 
 fn stalled(_: tokio::time::error::Elapsed) -> Status {
-    refused(format!("the records have not moved for {PATIENCE:?}"))
+    refused(format!("the upload made no progress for {PATIENCE:?}"))
 }
 
 fn broken() -> Status {
-    refused("a stream of records has a header, the records, and an end")
+    refused("malformed ingest stream: expected a header, records and an end marker")
 }

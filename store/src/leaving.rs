@@ -1,5 +1,5 @@
-//! A graceful end: leaders go elsewhere, then what is under way is answered. Nothing of it waits for
-//! longer than it may, whoever hangs.
+//! Graceful shutdown: transfers leadership away, then completes the in-flight requests. Every step has
+//! a deadline, so a hung component cannot block the shutdown.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -12,12 +12,12 @@ use crate::metrics::StoreMetrics;
 use crate::placement::DrainRequest;
 use crate::serve::{Serving, StreamEnding};
 
-/// How long clients are told where to go before their streams end.
+/// Maximum time during which active streams stay open to redirect their clients to the new leaders.
 const QUIETING: Duration = Duration::from_secs(2);
-/// How often progress is looked at.
+/// Interval at which the drain's progress is polled.
 const LOOK: Duration = Duration::from_millis(20);
 
-/// Leaves gracefully: leaders first, then what is under way.
+/// Drains the store: first its leaders, then its in-flight requests.
 pub(crate) async fn leave(
     driver: &mpsc::Sender<DrainRequest>,
     serving: &Serving,
@@ -25,23 +25,23 @@ pub(crate) async fn leave(
     stop_accepting: watch::Sender<bool>,
     deadline: Instant,
 ) {
-    tracing::info!("stopping: handing leaders over");
+    tracing::info!("stopping: transferring leadership");
     match hand_over(driver, (deadline - Instant::now()) / 2).await {
         Some(0) => {}
         Some(left) => {
-            tracing::warn!(leaders = left, "leaders stay here: no other voter took them over")
+            tracing::warn!(leaders = left, "leaders remain on this store: no other voter took over")
         }
-        None => tracing::warn!("leaders may stay here: nobody says what became of them"),
+        None => tracing::warn!("leader drain gave no result; leaders may remain on this store"),
     }
     stop_accepting.send_replace(true);
     if !drain(serving, metrics, deadline).await {
         let requests = serving.budget().requests();
-        tracing::warn!(requests, "stopping with requests under way");
+        tracing::warn!(requests, "stopping with requests in flight");
     }
 }
 
-/// Has the driver hand all leaders over, which may take so long; how many are left. `None` where it has
-/// not said so soon after.
+/// Asks the driver to transfer all leaders away within `time`. Returns the number of leaders left, or
+/// `None` if the driver has not responded shortly after that time.
 async fn hand_over(driver: &mpsc::Sender<DrainRequest>, time: Duration) -> Option<usize> {
     let (done, left) = oneshot::channel();
     let asked = async {
@@ -51,8 +51,8 @@ async fn hand_over(driver: &mpsc::Sender<DrainRequest>, time: Duration) -> Optio
     tokio::time::timeout(time + time / 4, asked).await.ok().flatten()
 }
 
-/// Ends the batched streams, quiet ones first, and waits until nothing is under way any more;
-/// false where the deadline came first.
+/// Ends the batched streams, idle ones first, and waits until no request is in flight. Returns false if
+/// the deadline passes first.
 async fn drain(serving: &Serving, metrics: &StoreMetrics, deadline: Instant) -> bool {
     serving.end_streams(StreamEnding::Quiet);
     if drained(serving, metrics, deadline.min(Instant::now() + QUIETING)).await {
@@ -83,8 +83,8 @@ mod tests {
     async fn a_driver_that_hangs_does_not_hold_up_the_end() {
         let (driver, mut asked) = mpsc::channel(1);
         let time = Duration::from_secs(10);
-        assert_eq!(hand_over(&driver, time).await, None, "it was asked, and says nothing");
-        assert_eq!(hand_over(&driver, time).await, None, "it does not even hear the question");
+        assert_eq!(hand_over(&driver, time).await, None, "the request is queued but gets no response");
+        assert_eq!(hand_over(&driver, time).await, None, "the driver's queue is full");
         drop(asked.recv().await);
         let answering = async { asked.recv().await.map(|(_, done)| done.send(2)) };
         assert_eq!(tokio::join!(hand_over(&driver, time), answering).0, Some(2));

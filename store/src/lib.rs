@@ -1,16 +1,16 @@
 //! The store node: many regions on one engine.
 //!
-//! [`core`] decides and is plain values; the rest of this crate is the shell that runs it:
+//! [`core`] holds the deterministic logic, without IO. The rest of this crate is the shell that runs it:
 //!
-//! * [`run`](mod@run): a store from its start to its end; the one entry point, [`run()`].
-//! * [`config`]: every setting.
-//! * [`identity`], `addresses`: who this store is, and how the others are reached.
-//! * `serve`: requests from the wire to their answer: the hot path.
-//! * `placement`: joining, and what the store does beside serving, as [`core::agent`] decides.
-//! * `pages`, `metrics`: what can be seen from outside.
+//! * [`run`](mod@run): startup and shutdown; the entry point is [`run()`].
+//! * [`config`]: the settings.
+//! * [`identity`], `addresses`: this store's ids, and the addresses of other stores.
+//! * `service`: the gRPC service for clients, which is the hot path.
+//! * `placement`: joining the cluster, and the background work that [`core::agent`] decides on.
+//! * `status_pages`, `metrics`: the HTTP status pages and Prometheus metrics.
 //!
-//! Absent on purpose: any state about a region that the cores do not have, any timer per region,
-//! and any way to placement beside the SDK's client.
+//! The shell deliberately has no region state of its own, no per-region timers, and no connection to
+//! placement other than the SDK's client.
 
 pub mod config;
 pub mod core;

@@ -1,7 +1,7 @@
-//! What a store counts, and how it is written for Prometheus.
+//! The store's metrics and their Prometheus exposition.
 //!
-//! Counters and histograms are plain atomics, touched relaxed: on the hot path a request costs
-//! three uncontended additions and no clock reading of its own.
+//! Counters and histograms are relaxed atomics. On the hot path, recording a request costs three
+//! uncontended additions and no extra clock read.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -10,18 +10,18 @@ use quorate_consensus::node::status::Exposition;
 
 use crate::core::serving::RequestKind;
 
-/// How a request ended.
+/// The outcome of a request, as a metric label.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RequestOutcome {
-    /// Done.
+    /// The request succeeded.
     Ok,
-    /// The region, its leader or its epoch was another: the client asks elsewhere.
+    /// The client's route was stale (region, leader or epoch), so it must retry elsewhere.
     Rerouted,
-    /// Too much at once, or not ready.
+    /// The store or region is overloaded or not ready.
     Busy,
-    /// Not a request that we take.
+    /// The request is invalid.
     Invalid,
-    /// A write of which nobody can say whether it will be applied.
+    /// The outcome is unknown: the write may or may not be applied.
     Undetermined,
 }
 
@@ -51,40 +51,39 @@ const BOUNDS_US: [u64; 16] = [
     1_000_000, 5_000_000,
 ];
 
-/// Everything that is counted.
+/// The counters and histograms of a store.
 #[derive(Debug, Default)]
 pub(crate) struct StoreMetrics {
     requests: [[AtomicU64; RequestOutcome::ALL.len()]; RequestKind::ALL.len()],
     latency: [Histogram; RequestKind::ALL.len()],
-    /// Messages on batched streams, in.
+    /// Messages received on batched streams.
     pub(crate) batches_in: AtomicU64,
-    /// Messages on batched streams, out.
+    /// Messages sent on batched streams.
     pub(crate) batches_out: AtomicU64,
     /// Batched streams that are open.
     pub(crate) streams: AtomicU64,
-    /// Reads that needed a read index.
+    /// Reads that needed a ReadIndex.
     pub(crate) read_index: AtomicU64,
-    /// Stale reads served without asking anybody.
+    /// Stale reads served locally.
     pub(crate) stale_reads: AtomicU64,
-    /// Stale reads of replicas that were too old.
+    /// Stale reads rejected because the replica was too far behind.
     pub(crate) stale_reads_refused: AtomicU64,
-    /// Small reads that left the network thread: not all they needed was in memory, or much of what
-    /// they met was deleted.
+    /// Small reads moved off the network thread because of a cache miss or too many tombstones.
     pub(crate) disk_reads: AtomicU64,
     /// Pauses of background clients.
     pub(crate) background_pauses: AtomicU64,
     /// Splits proposed.
     pub(crate) splits_proposed: AtomicU64,
-    /// Splits that did not come about.
+    /// Splits that failed.
     pub(crate) splits_failed: AtomicU64,
     /// Reports sent to placement.
     pub(crate) reports: AtomicU64,
-    /// Streams to placement that broke.
+    /// Heartbeat streams to placement that were lost.
     pub(crate) report_streams_lost: AtomicU64,
 }
 
 impl StoreMetrics {
-    /// One request ended. `took`: where it was measured.
+    /// Records a completed request, and its latency if `took` was measured.
     pub(crate) fn ended(&self, kind: RequestKind, outcome: RequestOutcome, took: Option<Duration>) {
         self.requests[kind as usize][outcome as usize].fetch_add(1, Ordering::Relaxed);
         if let Some(took) = took {
@@ -92,7 +91,7 @@ impl StoreMetrics {
         }
     }
 
-    /// Requests that ended, whatever came of them.
+    /// Returns the number of completed requests, of any outcome.
     pub(crate) fn operations(&self) -> u64 {
         self.requests.iter().flatten().map(|count| count.load(Ordering::Relaxed)).sum()
     }
@@ -103,13 +102,13 @@ impl StoreMetrics {
         for kind in RequestKind::ALL {
             for outcome in RequestOutcome::ALL {
                 let count = self.requests[kind as usize][outcome as usize].load(Ordering::Relaxed);
-                // Zeros, too: the growth from none to the first is what an alert looks for.
+                // Export zeros too, so that an alert can detect the first increment.
                 let labels = [("kind", kind.name()), ("outcome", outcome.name())];
                 to.sample("quorate_store_requests_total", &labels, count);
             }
         }
         let name = "quorate_store_request_seconds";
-        to.family(name, "histogram", "From a request's arrival to its answer.");
+        to.family(name, "histogram", "Request latency, from arrival to response.");
         for kind in RequestKind::ALL {
             self.latency[kind as usize].write(to, name, kind.name());
         }
@@ -126,39 +125,39 @@ impl StoreMetrics {
             ),
             (
                 "quorate_store_read_index_total",
-                "Reads that asked for a read index.",
+                "Reads that needed a ReadIndex.",
                 &self.read_index,
             ),
             (
                 "quorate_store_stale_reads_total",
-                "Stale reads served by this replica as it was.",
+                "Stale reads served from the local replica.",
                 &self.stale_reads,
             ),
             (
                 "quorate_store_stale_reads_refused_total",
-                "Stale reads of replicas that were too old.",
+                "Stale reads rejected because the replica was too far behind.",
                 &self.stale_reads_refused,
             ),
             (
                 "quorate_store_disk_reads_total",
-                "Small reads that left the network thread, mostly for what is not in memory.",
+                "Small reads moved off the network thread, mostly because of cache misses.",
                 &self.disk_reads,
             ),
             (
                 "quorate_store_background_pauses_total",
-                "Pauses of background clients, such as a backup, for the sake of others.",
+                "Pauses of background clients, such as a backup, in favor of foreground requests.",
                 &self.background_pauses,
             ),
             ("quorate_store_splits_proposed_total", "Splits proposed.", &self.splits_proposed),
             (
                 "quorate_store_splits_failed_total",
-                "Splits that did not come about.",
+                "Splits that failed.",
                 &self.splits_failed,
             ),
             ("quorate_store_reports_total", "Reports sent to placement.", &self.reports),
             (
                 "quorate_store_report_streams_lost_total",
-                "Streams to placement that broke.",
+                "Heartbeat streams to placement that were lost.",
                 &self.report_streams_lost,
             ),
             ("quorate_store_streams", "Batched streams that are open.", &self.streams),

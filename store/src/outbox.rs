@@ -1,12 +1,12 @@
 //! The link between a call and its HTTP response body, past tonic's encoder.
 //!
-//! tonic builds each message in one buffer and tells nobody when the client has received it. The
-//! [`Outbox`] of a call carries what that leaves out: responses that are sent while they are read, the
-//! room of encoded responses, and since when the client has accepted no data.
+//! tonic builds each message in one buffer and does not signal when the client has received it. The
+//! [`Outbox`] of a call carries what tonic cannot: responses that are sent while they are read, the
+//! memory reservations of encoded responses, and the time since the client last accepted data.
 //!
-//! HTTP/2 offers no way to take back data that waits for a client. So a client that does not read is
-//! disconnected: after [`STALL_UNDER_PRESSURE`] if the store is out of room, and otherwise only if it
-//! pins a snapshot for too long.
+//! HTTP/2 cannot take back data that is queued for a client, so a client that does not read is
+//! disconnected: after [`STALL_UNDER_PRESSURE`] if the store is out of response memory, and otherwise
+//! only if it pins a snapshot for too long.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -60,11 +60,11 @@ pub(crate) struct StreamedResponse {
     pub(crate) fatal: Fatal,
 }
 
-/// What a streamed response holds until its last byte is written.
+/// The resources that a streamed response holds until its last byte is written.
 #[derive(Debug)]
 pub(crate) struct StreamReservation {
     pub(crate) _room: Room,
-    /// Of the connection and of the store.
+    /// The streaming slots of the connection and of the store.
     pub(crate) _slots: [OwnedSemaphorePermit; 2],
     /// Ends the response's watchdog when it is dropped.
     pub(crate) _done: oneshot::Sender<()>,
@@ -106,7 +106,7 @@ impl Outbox {
         self.may_stream
     }
 
-    /// Keeps the room of a response that the encoder has consumed.
+    /// Holds the memory reservation of a response that the encoder has consumed.
     pub(crate) fn keep_for_next_frame(&self, room: Room) {
         let mut queue = self.queue.lock();
         if !queue.is_closed {
@@ -114,7 +114,7 @@ impl Outbox {
         }
     }
 
-    /// Returns the room of the responses that the encoder has consumed since the last call.
+    /// Returns the reservations of the responses that the encoder has consumed since the last call.
     pub(crate) fn take_rooms(&self) -> Vec<Room> {
         std::mem::take(&mut self.queue.lock().rooms)
     }
@@ -151,7 +151,7 @@ impl Outbox {
     }
 }
 
-/// The calls that hold room for responses.
+/// The calls that hold response memory.
 #[derive(Debug, Default)]
 pub(crate) struct RoomHolders(Mutex<HolderTable>);
 
@@ -171,7 +171,7 @@ pub(crate) struct RoomHolder {
 }
 
 impl RoomHolders {
-    /// Records that a call has taken room.
+    /// Records that a call has reserved response memory.
     pub(crate) fn add(self: &Arc<Self>, outbox: &Arc<Outbox>) -> RoomHolder {
         let mut table = self.0.lock();
         table.last_id += 1;
@@ -180,7 +180,7 @@ impl RoomHolders {
         RoomHolder { id, outbox: Arc::downgrade(outbox), table: Arc::clone(self) }
     }
 
-    /// Closes the connections that hold room and have stalled.
+    /// Closes the stalled connections that hold response memory.
     pub(crate) fn evict_stalled(&self) {
         let (now, mut table) = (clock::now(), self.0.lock());
         if now.since(table.searched) < SEARCH_INTERVAL {
@@ -188,7 +188,7 @@ impl RoomHolders {
         }
         table.searched = now;
         let outboxes: Vec<_> = table.outboxes.values().cloned().collect();
-        // Dropping the last reference to an outbox drops its rooms, which takes this lock.
+        // Dropping the last reference to an outbox drops its reservations, which takes this lock.
         drop(table);
         for outbox in outboxes.iter().filter_map(Weak::upgrade) {
             outbox.disconnect_if_stalled(STALL_UNDER_PRESSURE);

@@ -1,4 +1,4 @@
-//! What a store tells on its status pages.
+//! The contents of the store's `/health`, `/ready` and `/metrics` pages.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -15,19 +15,19 @@ use crate::core::{LocalRegion, RegionDirectory};
 use crate::metrics::StoreMetrics;
 use crate::serve::Serving;
 
-/// Where a store is in its life.
+/// The lifecycle phase of a store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum StorePhase {
-    /// It opens its folder and looks for placement.
+    /// Opening the data directory and connecting to placement.
     Starting,
-    /// It has joined; that many stores are missing before the cluster starts.
+    /// Joined, but the cluster needs more stores before it bootstraps.
     Waiting {
-        /// How many.
+        /// Number of stores that have yet to join.
         missing_stores: u32,
     },
-    /// It serves.
+    /// Serving requests.
     Serving,
-    /// It hands its leaders over and answers what is under way.
+    /// Transferring leadership away and completing in-flight requests.
     Stopping,
 }
 
@@ -45,14 +45,14 @@ impl StorePhase {
 /// Writes the counters of the Raft node.
 pub(crate) type RaftCounters = Box<dyn Fn(&mut Exposition) + Send + Sync>;
 
-/// What there is once the store serves.
+/// The components that exist only once the store is serving.
 pub(crate) struct Running {
     pub(crate) serving: Arc<Serving>,
     pub(crate) raft: RaftCounters,
     pub(crate) connections: Arc<AtomicUsize>,
 }
 
-/// Everything that the pages show.
+/// The data sources of the status pages.
 pub(crate) struct StorePages {
     pub(crate) address: String,
     pub(crate) started: Instant,
@@ -69,7 +69,7 @@ struct StatusState {
 }
 
 impl StorePages {
-    /// The pages of a store that starts.
+    /// Creates the pages in the `Starting` phase.
     pub(crate) fn new(
         address: String,
         engine: Arc<dyn Engine>,
@@ -80,19 +80,19 @@ impl StorePages {
         Arc::new(Self { address, started: Instant::now(), engine, metrics, state })
     }
 
-    /// The store is somewhere else in its life.
+    /// Records the store's new phase.
     pub(crate) fn set_phase(&self, phase: StorePhase) {
-        tracing::debug!(phase = phase.name(), "phase");
+        tracing::debug!(phase = phase.name(), "store phase changed");
         self.state.write().phase = phase;
     }
 
-    /// The store knows who it is.
+    /// Records the cluster id and store id, once they are known.
     pub(crate) fn set_identity(&self, cluster_id: u64, store_id: u64) {
         let mut state = self.state.write();
         (state.cluster_id, state.store_id) = (cluster_id, store_id);
     }
 
-    /// The store serves.
+    /// Enters the `Serving` phase.
     pub(crate) fn set_running(&self, running: Running) {
         let mut state = self.state.write();
         (state.phase, state.running) = (StorePhase::Serving, Some(running));
@@ -132,7 +132,7 @@ impl StatusPages for StorePages {
         let state = self.state.read();
         match state.phase {
             StorePhase::Serving => Ok(()),
-            StorePhase::Starting => Err("starting: placement has not answered yet".to_owned()),
+            StorePhase::Starting => Err("starting: waiting for a response from placement".to_owned()),
             StorePhase::Waiting { missing_stores } => {
                 Err(format!("the cluster starts once {missing_stores} more stores have joined"))
             }
@@ -149,7 +149,7 @@ impl StatusPages for StorePages {
         }
         drop(state);
         write_engine(page, self.engine.as_ref());
-        let (help, uptime) = ("Seconds since the start.", self.started.elapsed().as_secs());
+        let (help, uptime) = ("Seconds since the process started.", self.started.elapsed().as_secs());
         page.single("process_uptime_seconds", "gauge", help, uptime);
     }
 }
@@ -188,7 +188,7 @@ fn region(local: &LocalRegion) -> Value {
 fn write_running(page: &mut Exposition, running: &Running) {
     let expired =
         running.serving.directory().expired_keys.load(std::sync::atomic::Ordering::Relaxed);
-    let help = "Keys removed from replicas here because their time to live was over.";
+    let help = "Keys removed from local replicas because their TTL expired.";
     page.single("quorate_store_expired_keys_total", "counter", help, expired);
     let (regions, leaders, asleep) = count(running.serving.directory());
     let budget = running.serving.budget();
@@ -198,14 +198,14 @@ fn write_running(page: &mut Exposition, running: &Running) {
     let gauges: [(&str, &str, u64); 8] = [
         ("quorate_store_regions", "Regions with data on this store.", regions),
         ("quorate_store_leaders", "Regions that this store leads.", leaders),
-        ("quorate_store_regions_asleep", "Regions whose group sleeps.", asleep),
-        ("quorate_store_regions_merging", "Regions stopped for a merge.", stopped as u64),
+        ("quorate_store_regions_asleep", "Regions whose Raft group is quiescent.", asleep),
+        ("quorate_store_regions_merging", "Source regions paused for a merge.", stopped as u64),
         ("quorate_store_connections", "Open connections.", connections as u64),
-        ("quorate_store_requests_waiting", "Requests without an answer.", budget.requests() as u64),
-        ("quorate_store_write_bytes_waiting", "Bytes of writes without an answer.", budget.bytes()),
+        ("quorate_store_requests_waiting", "In-flight requests.", budget.requests() as u64),
+        ("quorate_store_write_bytes_waiting", "Bytes of in-flight writes.", budget.bytes()),
         (
             "quorate_store_answer_bytes_waiting",
-            "Bytes of large answers that clients have not taken.",
+            "Bytes of large responses that clients have not read yet.",
             budget.answer_bytes(),
         ),
     ];
@@ -214,7 +214,7 @@ fn write_running(page: &mut Exposition, running: &Running) {
     }
 }
 
-/// Regions, leaders, sleeping regions.
+/// Returns the numbers of regions, leaders and quiescent regions.
 pub(crate) fn count(directory: &RegionDirectory) -> (u64, u64, u64) {
     directory.all().iter().fold((0, 0, 0), |(regions, leaders, asleep), local| {
         let view = local.view();
@@ -226,31 +226,31 @@ pub(crate) fn count(directory: &RegionDirectory) -> (u64, u64, u64) {
 fn write_engine(page: &mut Exposition, engine: &dyn Engine) {
     let stats = engine.stats();
     let values: [(&str, &str, &str, u64); 10] = [
-        ("quorate_engine_syncs_total", "counter", "Syncs of the write-ahead log.", stats.syncs),
-        ("quorate_engine_batches_total", "counter", "Batches written.", stats.batches),
+        ("quorate_engine_syncs_total", "counter", "Fsyncs of the write-ahead log.", stats.syncs),
+        ("quorate_engine_batches_total", "counter", "Write batches written.", stats.batches),
         (
             "quorate_engine_written_bytes_total",
             "counter",
             "Bytes of keys and values written.",
             stats.written_bytes,
         ),
-        ("quorate_engine_memtable_bytes", "gauge", "Memtables.", stats.memtable_bytes),
-        ("quorate_engine_block_cache_bytes", "gauge", "Block cache.", stats.block_cache_bytes),
+        ("quorate_engine_memtable_bytes", "gauge", "Memory used by memtables.", stats.memtable_bytes),
+        ("quorate_engine_block_cache_bytes", "gauge", "Memory used by the block cache.", stats.block_cache_bytes),
         (
             "quorate_engine_table_reader_bytes",
             "gauge",
-            "Indexes and filters outside of the block cache.",
+            "Memory used by indexes and filters outside the block cache.",
             stats.table_reader_bytes,
         ),
-        ("quorate_engine_sst_bytes", "gauge", "Live sorted files.", stats.sst_bytes),
-        ("quorate_engine_wal_bytes", "gauge", "Write-ahead log files.", stats.wal_bytes),
+        ("quorate_engine_sst_bytes", "gauge", "Size of live SST files.", stats.sst_bytes),
+        ("quorate_engine_wal_bytes", "gauge", "Size of write-ahead log files.", stats.wal_bytes),
         (
             "quorate_engine_pending_compaction_bytes",
             "gauge",
             "Bytes that compaction still has to rewrite.",
             stats.pending_compaction_bytes,
         ),
-        ("quorate_engine_snapshots", "gauge", "Snapshots held.", stats.snapshots),
+        ("quorate_engine_snapshots", "gauge", "Open engine snapshots.", stats.snapshots),
     ];
     for (name, kind, help, value) in values {
         page.single(name, kind, help, value);

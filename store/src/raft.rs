@@ -1,4 +1,4 @@
-//! What requests ask of the Raft node, so that tests can stand in for it.
+//! The interface between request handling and the Raft node, as a trait so that tests can fake it.
 
 use bytes::Bytes;
 use quorate_consensus::liveness::Vouched;
@@ -9,25 +9,25 @@ use quorate_proto::{NodeId, RegionId};
 
 use crate::serve::RequestToken;
 
-/// The Raft groups of this store. None of the calls blocks; each token is answered once.
+/// The Raft groups of this store. No method blocks, and each token is completed exactly once.
 pub(crate) trait Raft: Send + Sync + 'static {
     /// Replicates a command.
     fn propose(&self, region: RegionId, command: Bytes, token: RequestToken, suspends_lease: bool);
-    /// Answers the token once the state machine has reached the read index.
+    /// Completes the token once the state machine has applied up to the read index.
     fn read(&self, region: RegionId, token: RequestToken);
-    /// Renews a lease that is used and about to lapse.
+    /// Renews a lease that is in use and about to expire.
     fn renew_lease(&self, region: RegionId);
-    /// What beats say of a group that slept here then (see [`Node::vouched`]).
+    /// Returns what liveness heartbeats confirm about a quiescent group (see [`Node::vouched`]).
     fn vouched(&self, quiesced: Quiesced) -> Option<Vouched>;
-    /// Stores whose disks are full, as far as they share a region with this one.
+    /// Returns the stores with a full disk, among those that share a region with this one.
     fn full_nodes(&self) -> Vec<NodeId> {
         Vec::new()
     }
-    /// True while the disk here does not answer.
+    /// Returns true while the local disk is stalled.
     fn is_stalled(&self) -> bool {
         false
     }
-    /// Entries of all groups that were applied since the start.
+    /// Returns the number of entries applied in all groups since the process started.
     fn applied_entries(&self) -> u64 {
         0
     }
@@ -63,22 +63,22 @@ pub(crate) fn write(node: &Node<RequestToken>, page: &mut Exposition) {
         page.single(&format!("quorate_raft_{name}_total"), "counter", help, count);
     }
     let (groups, awake) = node.group_counts();
-    page.single("quorate_raft_groups", "gauge", "Groups hosted.", groups);
-    page.single("quorate_raft_groups_awake", "gauge", "Groups that are awake.", awake);
-    let help = "Bytes of commands and messages that wait for a raft worker.";
+    page.single("quorate_raft_groups", "gauge", "Raft groups on this store.", groups);
+    page.single("quorate_raft_groups_awake", "gauge", "Raft groups that are not quiescent.", awake);
+    let help = "Bytes of commands and messages queued for the Raft workers.";
     page.single("quorate_raft_mailbox_bytes", "gauge", help, node.mailbox_bytes());
     node.monitor().write(page);
     write_snapshots(&node.snapshots(), page);
 }
 
-/// One number of a snapshot.
+/// Extracts a metric's value from a snapshot transfer.
 type Figure = fn(&SnapshotProgress) -> u64;
 
-/// Writes how far the snapshots on their way have come.
+/// Writes the progress of snapshot transfers.
 fn write_snapshots(all: &[SnapshotProgress], page: &mut Exposition) {
     let directions = [(true, "sending"), (false, "receiving")];
     let name = "quorate_raft_snapshots";
-    page.family(name, "gauge", "Snapshots on their way, and those that wait for their turn.");
+    page.family(name, "gauge", "Snapshot transfers, running and queued.");
     for (sending, direction) in directions {
         for (running, state) in [(true, "running"), (false, "waiting")] {
             let here = |s: &&SnapshotProgress| s.sending == sending && s.running == running;
@@ -87,8 +87,8 @@ fn write_snapshots(all: &[SnapshotProgress], page: &mut Exposition) {
         }
     }
     let bytes: [(&str, &str, Figure); 2] = [
-        ("quorate_raft_snapshot_progress_bytes", "Bytes moved of a snapshot.", |s| s.bytes),
-        ("quorate_raft_snapshot_total_bytes", "Bytes of a snapshot, roughly.", |s| s.total_bytes),
+        ("quorate_raft_snapshot_progress_bytes", "Bytes of a snapshot transferred so far.", |s| s.bytes),
+        ("quorate_raft_snapshot_total_bytes", "Estimated size of a snapshot.", |s| s.total_bytes),
     ];
     for (name, help, value) in bytes {
         page.family(name, "gauge", help);

@@ -1,4 +1,4 @@
-//! The service by which `quorate recover` asks a store what it has, and hands it orders.
+//! The gRPC service through which `quorate recover` lists a store's replicas and sends it orders.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -22,7 +22,7 @@ use crate::placement::AgentDriver;
 use crate::placement_time::PlacementTime;
 use crate::serve::RequestToken;
 
-/// See the module.
+/// Serves the survey, fence and recover calls of an unsafe recovery.
 #[derive(Clone)]
 pub(crate) struct StoreRecoveryService {
     identity: StoreIdentity,
@@ -58,7 +58,7 @@ impl StoreRecoveryService {
         StoreRecoveryServer::new(self.clone()).max_decoding_message_size(MAX_RECOVERY_BYTES)
     }
 
-    /// On a thread that may wait for the disk, and that goes on where the caller hangs up.
+    /// Runs `work` on a blocking thread. It continues even if the caller disconnects.
     async fn blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Self) -> Result<T, Status> + Send + 'static,
@@ -75,7 +75,7 @@ impl StoreRecoveryService {
         if ours == theirs { Ok(()) } else { Err(Status::failed_precondition(words())) }
     }
 
-    /// A write has failed half-way: the next start goes on with it.
+    /// Stops the store after a write failed partway. The next start completes the operation.
     fn stop(&self, error: EngineError) -> Status {
         let status = Status::internal(error.to_string());
         self.fatal.report(error.into());
@@ -132,7 +132,7 @@ impl StoreRecovery for StoreRecoveryService {
                 this.node.destroy(region, peer);
             }
             for group in groups.created {
-                tracing::warn!(region = %group.group, "a recovered region begins here");
+                tracing::warn!(region = %group.group, "starting a recovered region on this store");
                 this.node.create(group);
             }
             Ok(RecoveryDone {})

@@ -1,7 +1,8 @@
-//! The roles as placement has told them last, kept for a start while it is away.
+//! Persists the role bindings last received from placement, so that a store can start without it.
 //!
-//! That there were none is not believed at a start: the first may have been granted meanwhile, and the
-//! store would serve everybody. Until placement has spoken, clients with TLS are told to come back.
+//! A persisted empty set is not trusted at startup: the first role may have been granted since, and the
+//! store would then serve every client. In that case TLS clients get a retryable error until placement
+//! has sent the current bindings.
 
 use std::sync::Arc;
 
@@ -11,16 +12,16 @@ use quorate_consensus::node::security::Security;
 use quorate_proto::access::AccessRules;
 use quorate_proto::wire::access::RoleBindings;
 
-/// Where they lie in [`Cf::Meta`].
+/// The key of the role bindings in [`Cf::Meta`].
 const GRANTS: &[u8] = b"grants";
 
-/// Those that were kept.
+/// Reads the persisted role bindings.
 pub(crate) fn kept(engine: &dyn Engine) -> Result<Option<RoleBindings>, EngineError> {
     let kept = engine.get(Cf::Meta, GRANTS)?.map(RoleBindings::decode);
     kept.transpose().map_err(|error| unreadable(error.to_string()))
 }
 
-/// Enforces those that were kept.
+/// Enforces the persisted role bindings, unless they are empty.
 pub(crate) fn recall(engine: &dyn Engine, security: &Security) -> Result<(), EngineError> {
     let Some(kept) = kept(engine)? else { return Ok(()) };
     let rules = AccessRules::try_from(kept).map_err(unreadable)?;
@@ -30,7 +31,7 @@ pub(crate) fn recall(engine: &dyn Engine, security: &Security) -> Result<(), Eng
     Ok(())
 }
 
-/// Keeps and enforces those that placement tells, unless newer ones are in force. Blocks.
+/// Persists and enforces role bindings from placement, unless newer ones are in force. Blocks.
 pub(crate) fn learn(
     engine: &dyn Engine,
     security: &Security,
@@ -43,7 +44,7 @@ pub(crate) fn learn(
     batch.put(Cf::Meta, GRANTS, told.encode_to_vec());
     let rules = AccessRules::try_from(told).map_err(unreadable)?;
     if rules.revision() > 0 {
-        // A right that was confirmed as revoked must not come back with a crash.
+        // Sync, so that a crash cannot restore a permission whose revocation was acknowledged.
         engine.write_synced(batch)?;
     }
     security.enforce(&Arc::new(rules));

@@ -1,9 +1,9 @@
-//! A store from its start to its end.
+//! Startup and shutdown of a store.
 //!
-//! The order matters: addresses are taken and the folder is opened before anything is said to
-//! placement, so that a wrong setting ends the process with one sentence and leaves nothing behind.
-//! Then the store learns who it is, finds or creates its regions, and only then opens for service.
-//! A store that has its regions does not need placement to start.
+//! The order matters. The store binds its addresses and opens its data directory before it contacts
+//! placement, so that a wrong setting ends the process with one error and leaves no trace in the
+//! cluster. It then gets its identity, recovers or bootstraps its regions, and only then starts to
+//! serve. A store that already has regions can start without placement.
 
 mod entry;
 
@@ -56,14 +56,14 @@ use crate::serve::{
     ApplyNotifier, ClusterServices, Delivery, Forwarding, Parts, RequestToken, Serving, TikvService,
 };
 
-/// What the health service knows by name.
+/// The service names that the gRPC health service knows.
 const SERVICES: [&str; 2] = ["tikvpb.Tikv", "quorate.peer.Peer"];
-/// Largest HTTP/2 frame we send or take, in bytes.
+/// Maximum size of an HTTP/2 frame, in bytes.
 const FRAME: u32 = 64 << 10;
-/// Largest list of HTTP/2 headers we take, in bytes.
+/// Maximum size of a received HTTP/2 header list, in bytes.
 const HEADERS: u32 = 16 << 10;
 
-/// What ends a store, boxed: all of it is compiled here, not again in each caller.
+/// The shutdown signal. Boxed, so that this module is not monomorphized for each caller.
 type Shutdown = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 fn start(
@@ -124,7 +124,7 @@ fn start(
             let pages = Arc::clone(&store.pages);
             store.fatal.spawn(async move {
                 if let Err(error) = serve_pages(listener, pages, &security, pending()).await {
-                    tracing::error!(%error, "the status pages are gone");
+                    tracing::error!(%error, "the status server failed");
                 }
             });
         }
@@ -132,12 +132,12 @@ fn start(
         tokio::spawn(supervisor::report(move || pages.ready()));
         store.run(listener, shutdown).await
     });
-    // Blocking reads that still run only read; nobody waits for them.
+    // Blocking tasks that are still running only read, so they can be abandoned.
     runtime.shutdown_timeout(Duration::from_secs(1));
     result
 }
 
-/// A store that knows its folder and its addresses.
+/// A store that has opened its data directory and bound its addresses.
 struct Store {
     config: StoreConfig,
     source: Option<Arc<dyn ConfigSource<StoreConfig>>>,
@@ -150,7 +150,7 @@ struct Store {
     fatal: Fatal,
 }
 
-/// A store that serves.
+/// The components of a store that is serving.
 struct Service {
     node: Arc<Node<RequestToken>>,
     serving: Arc<Serving>,
@@ -174,7 +174,7 @@ impl Store {
             prepared = self.prepare(&placement) => prepared?,
             error = fatal.wait() => return Err(error),
             () = &mut shutdown => {
-                tracing::info!("stopped before the store served");
+                tracing::info!("stopped during startup");
                 return Ok(());
             }
         };
@@ -183,7 +183,7 @@ impl Store {
         let (healthy, health) = watch::channel(true);
         let limits = ListenerLimits::serving(self.config.limits.connections);
         let incoming = Incoming::new(listener, limits, &self.joiner.security)
-            .map_err(|error| StoreError::System { what: "watch the listen address", error })?;
+            .map_err(|error| StoreError::System { what: "accept connections on the listen address", error })?;
         let connections = incoming.open();
         let (stop_accepting, server) = self.serve(&service, incoming, health);
         self.show(&service, connections);
@@ -200,14 +200,14 @@ impl Store {
             error = self.fatal.wait() => Err(error),
             ended = server => Err(StoreError::Server(match ended {
                 Ok(Err(error)) => error.to_string(),
-                Ok(Ok(())) | Err(_) => "it ended by itself".to_owned(),
+                Ok(Ok(())) | Err(_) => "it exited unexpectedly".to_owned(),
             })),
         };
         healthy.send_replace(false);
         self.pages.set_phase(StorePhase::Stopping);
-        // After a failure nothing else is worth waiting for: what was acknowledged is durable.
+        // After a failure, skip the graceful shutdown: acknowledged writes are already durable.
         service.conditions.conclude(result).await?;
-        // One deadline for all of it: a quarter of the time is kept for the workers.
+        // One deadline covers the whole shutdown. The last quarter is reserved for the Raft workers.
         let (all, now) = (Duration::from_secs(self.config.shutdown_secs), Instant::now());
         tokio::select! {
             () = leaving::leave(
@@ -226,15 +226,15 @@ impl Store {
         });
         match tokio::time::timeout_at(now + all, stopped).await {
             Ok(Ok(synced)) => synced?,
-            Ok(Err(error)) => tracing::warn!(%error, "the raft workers did not stop cleanly"),
-            // What was acknowledged is durable; the process ends under them.
-            Err(_) => tracing::warn!("the raft workers did not stop within shutdown_secs"),
+            Ok(Err(error)) => tracing::warn!(%error, "the Raft workers did not stop cleanly"),
+            // Acknowledged writes are durable, so the process can exit while the workers run.
+            Err(_) => tracing::warn!("the Raft workers did not stop within shutdown_secs"),
         }
         tracing::info!("stopped");
         Ok(())
     }
 
-    /// Finds the store's regions; a store that has none yet joins the cluster first.
+    /// Recovers the store's regions. A store that has none joins the cluster first.
     async fn prepare(
         &mut self,
         placement: &Placement,
@@ -259,7 +259,7 @@ impl Store {
         Ok((applier, groups))
     }
 
-    /// Starts the Raft groups, and what the store does beside serving.
+    /// Starts the Raft groups and the background tasks.
     fn start(
         &self,
         applier: Applier,
@@ -296,7 +296,7 @@ impl Store {
             groups,
             Handle::current(),
         )
-        .map_err(|error| StoreError::System { what: "start the raft workers", error })?;
+        .map_err(|error| StoreError::System { what: "start the Raft workers", error })?;
         let placement = Arc::new(placement);
         let serving = Serving::new(Parts {
             cluster: Arc::clone(&placement) as Arc<dyn ClusterServices>,
@@ -338,7 +338,7 @@ impl Store {
         Ok(Service { node, serving, tuning, hand_over, conditions, recovery, ingest, consistency })
     }
 
-    /// Opens for clients and other stores. Returns what stops the accepting, and the server.
+    /// Starts the gRPC server. Returns a sender that stops it from accepting, and the server's task.
     fn serve(
         &self,
         service: &Service,
@@ -368,13 +368,13 @@ impl Store {
             .add_service(service.consistency.server())
             .add_service(service.node.peer_service());
         let server = server.serve_with_incoming_shutdown(incoming, async move {
-            // An error means that the sender has gone: stop as well.
+            // An error means that the sender was dropped; stop in that case too.
             let _ = stopping.wait_for(|stop| *stop).await;
         });
         (stop_accepting, tokio::spawn(server))
     }
 
-    /// A failure of the log's engine ends the process.
+    /// Makes a storage failure in a Raft worker stop the process.
     fn watch(&self, service: &Service) {
         let (node, fatal) = (Arc::clone(&service.node), self.fatal.clone());
         self.fatal.spawn(async move {

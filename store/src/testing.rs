@@ -1,5 +1,5 @@
-//! A store without a Raft node, for the tests of the shell: what is proposed is applied at once,
-//! or held back until the test lets go of it.
+//! A store with a fake Raft node, for tests of the shell. Proposals are applied immediately, or held
+//! until the test releases them.
 
 #![allow(clippy::unwrap_used)]
 
@@ -54,14 +54,14 @@ pub(crate) enum HeldRequest {
     Read(RegionId, RequestToken),
 }
 
-/// Stands in for the Raft node.
+/// A fake Raft node.
 pub(crate) struct FakeRaft {
     machine: Mutex<StoreMachine<RequestToken, ApplyNotifier>>,
     last: Mutex<BTreeMap<RegionId, u64>>,
     holding: Mutex<Option<Vec<HeldRequest>>>,
     pub(crate) refusal: Mutex<Option<RaftRefusal>>,
     pub(crate) renewals: AtomicUsize,
-    /// Entries that count as applied for leaders elsewhere.
+    /// Number of entries that count as applied by followers on this store.
     pub(crate) followed: AtomicU64,
 }
 
@@ -71,17 +71,17 @@ impl FakeRaft {
         *self.holding.lock() = Some(Vec::new());
     }
 
-    /// What is held back; later requests are held, too.
+    /// Takes the held requests. Later requests are still held.
     pub(crate) fn held(&self) -> Vec<HeldRequest> {
         self.holding.lock().as_mut().map(std::mem::take).unwrap_or_default()
     }
 
-    /// How many requests are held back.
+    /// Returns the number of held requests.
     pub(crate) fn count(&self) -> usize {
         self.holding.lock().as_ref().map_or(0, Vec::len)
     }
 
-    /// Applies a write, or says that a read may go on.
+    /// Applies a write, or grants a read its read index.
     pub(crate) fn finish(&self, held: HeldRequest) {
         match held {
             HeldRequest::Write(region, data, token) => {
@@ -143,13 +143,13 @@ impl Raft for FakeRaft {
     }
 }
 
-/// Timestamps one after the other. Transactions without a client stay as they are.
+/// A fake cluster that issues consecutive timestamps and never resolves abandoned transactions.
 #[derive(Default)]
 struct Counting(AtomicU64);
 
 impl ClusterServices for Counting {
     fn timestamp(&self) -> BoxFuture<'_, Option<Tso>> {
-        // Above those that tests make up.
+        // Start above the timestamps that tests hard-code.
         let next = (1 << 40) + self.0.fetch_add(1, Ordering::Relaxed);
         Box::pin(std::future::ready(Some(Tso(next))))
     }
@@ -159,7 +159,7 @@ impl ClusterServices for Counting {
     }
 
     fn destroy_range(&self, _: Bytes, _: Bytes) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(std::future::ready(Err("this store knows no others".to_owned())))
+        Box::pin(std::future::ready(Err("the test store has no peers".to_owned())))
     }
 
     fn detect_deadlock(&self, _wait: Wait) -> BoxFuture<'_, Vec<Wait>> {
@@ -183,7 +183,7 @@ impl ClusterServices for Counting {
     }
 }
 
-/// A store with two regions, both led from here under a lease of an hour.
+/// A store that leads two regions, each with a one-hour lease.
 pub(crate) struct TestStore {
     pub(crate) directory: Arc<RegionDirectory>,
     pub(crate) raft: Arc<FakeRaft>,
@@ -192,12 +192,12 @@ pub(crate) struct TestStore {
 }
 
 impl TestStore {
-    /// Needs a runtime.
+    /// Creates a store on an in-memory engine. Needs a Tokio runtime.
     pub(crate) fn new(limits: StoreLimitsConfig) -> Self {
         Self::on(Arc::new(MemoryEngine::new()), limits)
     }
 
-    /// On an empty engine. Needs a runtime.
+    /// Creates a store on an empty `engine`. Needs a Tokio runtime.
     pub(crate) fn on(engine: Arc<dyn Engine>, limits: StoreLimitsConfig) -> Self {
         let (mut applier, _) = Applier::recover(Arc::clone(&engine), HERE).unwrap();
         applier.bootstrap(vec![region(LEFT, "", "m"), region(RIGHT, "m", "")]).unwrap();
@@ -229,7 +229,7 @@ impl TestStore {
         store
     }
 
-    /// This store leads the region, with a lease.
+    /// Makes this store the region's leader, with a lease.
     pub(crate) fn lead(&self, region: RegionId) {
         let local = self.directory.get(region).unwrap();
         local.view().set_leader(TERM, Some(local.peer()));
@@ -237,7 +237,7 @@ impl TestStore {
         local.view().grant(end, end);
     }
 
-    /// Another store leads the region.
+    /// Makes another store the region's leader.
     pub(crate) fn follow(&self, region: RegionId, leader: StoreId) {
         let local = self.directory.get(region).unwrap();
         local.view().revoke();
@@ -245,14 +245,14 @@ impl TestStore {
         local.view().set_leader(TERM, Some(leader));
     }
 
-    /// This store leads the region, but has no lease.
+    /// Revokes this store's lease on the region, but keeps it the leader.
     pub(crate) fn revoke(&self, region: RegionId) {
         self.directory.get(region).unwrap().view().revoke();
     }
 }
 
 impl TestStore {
-    /// A stream on which all this is asked in one message. The ids begin at 1.
+    /// Returns a stream that receives all these requests in one message, with ids starting at 1.
     pub(crate) fn stream(&self, asked: Vec<Asked>) -> BatchStream {
         let request_ids = (1..=asked.len() as u64).collect();
         let requests = asked.into_iter().map(|asked| Request { cmd: Some(asked) }).collect();
@@ -262,7 +262,7 @@ impl TestStore {
     }
 }
 
-/// The answer of a [`TestStore`] to a request of that kind.
+/// Sends a request to a [`TestStore`] and unwraps the response of the same kind.
 macro_rules! ask {
     ($store:expr, $kind:ident($request:expr)) => {
         crate::testing::ask!($store, $kind = Asked::$kind($request))
@@ -270,32 +270,32 @@ macro_rules! ask {
     ($store:expr, $kind:ident = $asked:expr) => {
         match $store.serving.call($asked).await {
             Response::$kind(answer) => answer,
-            other => panic!("not the answer to that: {other:?}"),
+            other => panic!("unexpected response type: {other:?}"),
         }
     };
 }
 pub(crate) use ask;
 
-/// Writes to the region below `m`.
+/// Returns a raw put for the region [`LEFT`].
 pub(crate) fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Asked {
     let (key, value) = (key.into(), value.into());
     let put = kvrpcpb::RawPutRequest { context: context(LEFT), key, value, ..Default::default() };
     Asked::RawPut(put)
 }
 
-/// Reads there.
+/// Returns a raw get for the region [`LEFT`].
 pub(crate) fn get(key: impl Into<Bytes>) -> Asked {
     let (context, key) = (context(LEFT), key.into());
     Asked::RawGet(kvrpcpb::RawGetRequest { context, key, ..Default::default() })
 }
 
-/// Scans there.
+/// Returns a raw scan for the region [`LEFT`].
 pub(crate) fn scan(start: &'static str, limit: u32) -> Asked {
     let (context, start_key) = (context(LEFT), start.into());
     Asked::RawScan(kvrpcpb::RawScanRequest { context, start_key, limit, ..Default::default() })
 }
 
-/// A region with replicas on stores 1, 2 and 3.
+/// Returns a region with replicas on stores 1, 2 and 3.
 pub(crate) fn region(id: RegionId, start: &'static str, end: &'static str) -> Region {
     let peer = |store: u64| Peer {
         id: PeerId(id.0 * 10 + store),
@@ -310,7 +310,7 @@ pub(crate) fn region(id: RegionId, start: &'static str, end: &'static str) -> Re
     }
 }
 
-/// The context of a request that knows the region as it is at first.
+/// Returns a request context with the region's initial epoch.
 pub(crate) fn context(region: RegionId) -> Option<kvrpcpb::Context> {
     Some(kvrpcpb::Context {
         region_id: region.0,

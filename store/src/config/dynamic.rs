@@ -29,7 +29,7 @@ pub const DYNAMIC: &[&str] = &[
     "split.region_keys",
 ];
 
-/// The parts of a store that have such settings.
+/// The components of a store that have dynamic settings.
 pub(crate) struct StoreTuning {
     id: ProcessId,
     engine: RocksEngine,
@@ -39,7 +39,7 @@ pub(crate) struct StoreTuning {
 }
 
 impl StoreTuning {
-    /// With what the agent has to follow.
+    /// Also returns the channel on which the agent receives changes of the split settings.
     pub(crate) fn new(
         driver: &AgentDriver,
         engine: &RocksEngine,

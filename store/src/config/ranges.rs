@@ -17,7 +17,7 @@ pub const RANGES: &[SettingRange<StoreConfig>] = setting_ranges! {
     raft_workers: 0, MAX_THREADS;
     raft_mailbox_mib: 1, TEBIBYTE_MIB;
     shutdown_secs: 1, 3_600;
-    // Placement gives up on a store that reports too rarely.
+    // Placement considers a store failed if it reports too rarely.
     report_interval_ms: 10, 60_000;
     // Smaller regions multiply until their Raft groups exhaust the memory.
     split.region_bytes: 4 << 10, UNLIMITED;

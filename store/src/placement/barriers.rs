@@ -15,10 +15,10 @@ use tonic::transport::Channel;
 
 use crate::addresses::AddressBook;
 
-/// How long the leader may take. The client tries another replica afterwards.
+/// Timeout of a barrier. After it, the client tries another replica.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// One connection to each store that has been asked.
+/// Sends read barriers, over one cached connection per store.
 pub(super) struct BarrierSender {
     addresses: Arc<AddressBook>,
     channels: Mutex<BTreeMap<StoreId, Channel>>,
@@ -35,7 +35,7 @@ impl BarrierSender {
         match tokio::time::timeout(TIMEOUT, client.kv_scan(barrier)).await {
             Ok(Ok(response)) => Some(response.into_inner()),
             failure => {
-                tracing::debug!(store = %to, ?failure, "a read barrier was not answered");
+                tracing::debug!(store = %to, ?failure, "read barrier failed");
                 // The connection may be dead, or the store may have moved.
                 self.channels.lock().remove(&to);
                 None

@@ -1,5 +1,5 @@
-//! Tells placement what is wrong with this machine. Not on the stream of reports: that may wait for the
-//! disk.
+//! Reports this machine's problems to placement. It uses a separate call, because the heartbeat stream
+//! may be blocked on the disk.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use super::{AgentDriver, Placement};
 use crate::config::StoreConfig;
 use crate::error::StoreError;
 
-/// See the module.
+/// Sends the monitor's conditions, such as a full or stalled disk, to placement.
 #[derive(Clone)]
 pub(crate) struct ConditionReporter {
     placement: Arc<Placement>,
@@ -19,12 +19,12 @@ pub(crate) struct ConditionReporter {
 }
 
 impl ConditionReporter {
-    /// Watches the machine under the driver's node, and reports, for as long as the process lives.
+    /// Starts monitoring the machine and reporting its conditions until the process exits.
     pub(crate) fn start(driver: &AgentDriver, config: &StoreConfig) -> Result<Self, StoreError> {
         let AgentDriver { node, placement, joiner, identity, fatal, .. } = driver;
         joiner.security.report_to(node.monitor());
         node.watch_machine(&joiner.engine, &config.data, config.engine.reserve_mib << 20)
-            .map_err(|error| StoreError::System { what: "watch the machine", error })?;
+            .map_err(|error| StoreError::System { what: "start the machine monitor", error })?;
         let (placement, monitor) = (Arc::clone(placement), Arc::clone(node.monitor()));
         let reporter = Self { placement, monitor, cluster_id: identity.cluster_id };
         let task = reporter.clone();
@@ -32,7 +32,7 @@ impl ConditionReporter {
         Ok(reporter)
     }
 
-    /// The store ends like that. A failure of its storage is told first.
+    /// Returns the store's exit `result`, after reporting it to placement if it is a storage failure.
     pub(crate) async fn conclude(&self, result: Result<(), StoreError>) -> Result<(), StoreError> {
         if let Err(StoreError::Engine(error)) = &result {
             self.monitor.report_failure(error, |report| self.send(report)).await;
@@ -43,6 +43,6 @@ impl ConditionReporter {
     async fn send(&self, report: ConditionReport) -> bool {
         let report = ConditionReport { cluster_id: self.cluster_id, ..report };
         let sent = self.placement.client().await.report_conditions(report).await;
-        sent.inspect_err(|error| tracing::debug!(%error, "conditions are not reported")).is_ok()
+        sent.inspect_err(|error| tracing::debug!(%error, "failed to report conditions")).is_ok()
     }
 }

@@ -1,7 +1,7 @@
-//! Runs the [`Agent`]: one task that tells it what happens and does what it says.
+//! Runs the [`Agent`]: one task feeds it events and executes its effects.
 //!
-//! What takes time (calls to placement, reading regions, waiting for what was proposed) runs beside
-//! this task, and comes back as an event.
+//! Slow work (calls to placement, scanning regions, waiting for proposals) runs in separate tasks, whose
+//! results come back as events.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -30,15 +30,15 @@ use crate::identity::StoreIdentity;
 use crate::metrics::StoreMetrics;
 use crate::serve::{ClusterServices, RequestToken, Serving, WaitOutcome};
 
-/// Messages that may wait for the network; with more, the stream counts as stuck.
+/// Maximum number of reports queued for the network. If it is exceeded, the stream counts as stuck.
 const OUTBOX: usize = 64;
-/// Most stores named that are not heard.
+/// Maximum number of unreachable stores listed in a report.
 const UNHEARD: usize = 64;
 
-/// Asks the driver to hand all leaders over until then; it answers how many are left.
+/// A request to transfer all leaders away by a deadline. The response is the number of leaders left.
 pub(crate) type DrainRequest = (Instant, oneshot::Sender<usize>);
 
-/// What the raft workers and the end of the process have to say.
+/// The driver's inputs from the Raft workers, the shutdown sequence and the dynamic settings.
 pub(crate) struct Inputs {
     pub(crate) nudge: Arc<Nudge>,
     pub(crate) strangers: mpsc::Receiver<Stranger>,
@@ -46,7 +46,7 @@ pub(crate) struct Inputs {
     pub(crate) split: watch::Receiver<SplitConfig>,
 }
 
-/// What the agent's effects are carried out on.
+/// Executes the agent's effects.
 pub(crate) struct AgentDriver {
     pub(crate) placement: Arc<Placement>,
     pub(crate) joiner: Joiner,
@@ -57,7 +57,7 @@ pub(crate) struct AgentDriver {
     pub(crate) fatal: Fatal,
 }
 
-/// What is under way.
+/// The driver's running tasks and open streams.
 struct AgentWork {
     sample: watch::Receiver<Sample>,
     tasks: JoinSet<AgentEvent>,
@@ -67,7 +67,7 @@ struct AgentWork {
 }
 
 impl AgentDriver {
-    /// Runs for as long as the process lives.
+    /// Runs until the process exits.
     pub(crate) async fn run(self, agent: Agent, inputs: Inputs) {
         let last = watch::Sender::new(Sample::default());
         sample::take(&self.joiner, &last).await;
@@ -123,7 +123,7 @@ impl AgentDriver {
         }
     }
 
-    /// What has to be there before the agent hears of an event.
+    /// Performs the IO that must precede the agent's handling of `event`.
     async fn before(&self, mut event: AgentEvent, work: &mut AgentWork) -> AgentEvent {
         match &mut event {
             AgentEvent::Connected => self.open(work).await,
@@ -148,7 +148,7 @@ impl AgentDriver {
         event
     }
 
-    /// Opens a stream. Placement answers the call once it has the first report.
+    /// Opens the heartbeat stream. Placement responds to the call once it has the first report.
     async fn open(&self, work: &mut AgentWork) {
         let (reports, outbox) = mpsc::channel(OUTBOX);
         let client = self.placement.client().await.clone();
@@ -157,7 +157,7 @@ impl AgentDriver {
             .map_err(|error| error.to_string())
             .map_ok(|orders| orders.map_err(|status| status.message().to_owned()))
             .try_flatten()
-            .chain(futures::stream::iter([Err("placement closed it".to_owned())]));
+            .chain(futures::stream::iter([Err("closed by placement".to_owned())]));
         let ended = |why| AgentEvent::Disconnected(format!("the stream to placement ended: {why}"));
         work.orders = orders.map(move |it| it.map_or_else(ended, AgentEvent::Orders)).boxed();
         work.reports = Some(reports);
@@ -184,7 +184,7 @@ impl AgentDriver {
         }
     }
 
-    /// Returns what came of it at once.
+    /// Executes an effect. Returns the resulting event if it is known immediately.
     fn carry_out(&self, effect: AgentEffect, work: &mut AgentWork) -> Option<AgentEvent> {
         let placement = Arc::clone(&self.placement);
         match effect {
@@ -203,7 +203,7 @@ impl AgentDriver {
                 report.transport = Some(Box::new(self.joiner.security.status()));
                 self.metrics.reports.fetch_add(1, Ordering::Relaxed);
                 if work.reports.as_ref().is_some_and(|reports| reports.try_send(*report).is_err()) {
-                    let why = "the stream to placement ended: it does not take reports";
+                    let why = "the stream to placement ended: the report queue is full or closed";
                     return Some(AgentEvent::Disconnected(why.to_owned()));
                 }
             }
@@ -250,14 +250,14 @@ impl AgentDriver {
             AgentEffect::Create(group) => self.node.create(*group),
             AgentEffect::Destroy(region, peer) => self.node.destroy(region, peer),
             AgentEffect::HandedOver(left) => {
-                // Who asked may have given up.
+                // The requester may have timed out.
                 let _ = work.handed_over.take().map(|done| done.send(left));
             }
         }
         None
     }
 
-    /// For a proposal of so many bytes, whose end comes back as an event.
+    /// Returns a token for a proposal of `bytes` bytes, whose result comes back as an event.
     fn token(&self, call: u64, bytes: usize, work: &mut AgentWork) -> RequestToken {
         let (token, answer) = RequestToken::for_call(self.serving.budget().take(bytes));
         work.tasks.spawn(async move {
@@ -279,7 +279,7 @@ impl AgentDriver {
         token
     }
 
-    /// Adds what only the process knows.
+    /// Fills in the report's fields that only the shell knows.
     fn complete(&self, report: &mut StoreReport, Sample { disk, used }: Sample) {
         let (counters, snapshots) = (self.node.counters(), self.node.snapshots());
         let unheard = self.node.unheard().into_iter().map(|node| node.0);
@@ -299,7 +299,7 @@ impl AgentDriver {
     }
 }
 
-/// Joins once.
+/// Makes one attempt to join.
 async fn connect(
     placement: Arc<Placement>,
     joiner: Joiner,
@@ -311,7 +311,7 @@ async fn connect(
         Ok(Err(why)) => AgentEvent::Disconnected(why),
         Err(error) => {
             fatal.report(error);
-            // The process ends.
+            // The process is exiting.
             std::future::pending().await
         }
     }

@@ -1,5 +1,5 @@
-//! Joining: the store tells placement that it is there, at its start and whenever the stream to
-//! placement has to be opened anew. Joining twice is fine.
+//! Registers the store with placement, at startup and whenever the heartbeat stream is reopened.
+//! Joining is idempotent.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -19,27 +19,27 @@ use crate::core::patience::Patience;
 use crate::error::StoreError;
 use crate::identity::{StoreIdentity, first_regions};
 
-/// Pause between questions while placement waits for more stores.
+/// Interval between join attempts while placement waits for more stores.
 const WAITING: Duration = Duration::from_millis(300);
 
-/// What this store says when it joins.
+/// The information and components that the store needs to join the cluster.
 #[derive(Clone)]
 pub(crate) struct Joiner {
     /// `HOST:PORT` for clients and other stores.
     pub(crate) address: String,
     /// `HOST:PORT` of the status pages; may be empty.
     pub(crate) status_address: String,
-    /// Where it stands.
+    /// The store's location labels.
     pub(crate) labels: Vec<(String, String)>,
-    /// Drawn at the start of the process.
+    /// A random id of this run of the process.
     pub(crate) incarnation: u64,
-    /// The data folder, for messages.
+    /// The data directory.
     pub(crate) folder: PathBuf,
-    /// Its certificates, and the roles.
+    /// The store's certificates and access rules.
     pub(crate) security: Arc<Security>,
-    /// The engine.
+    /// The storage engine.
     pub(crate) engine: Arc<dyn Engine>,
-    /// Where the other stores are.
+    /// The addresses of the other stores.
     pub(crate) addresses: Arc<AddressBook>,
 }
 
@@ -60,10 +60,10 @@ impl Joiner {
         }
     }
 
-    /// Asks once and takes over what the answer says; or why placement could not be asked.
+    /// Sends one join request and records the response. The inner error is a retryable failure.
     ///
     /// # Errors
-    /// Placement refuses this store, or the engine failed.
+    /// Fails if placement rejects this store, or if the engine fails.
     pub(crate) async fn ask(
         &self,
         client: &PlacementClient,
@@ -78,11 +78,11 @@ impl Joiner {
         Ok(self.addresses.known.joined(&answer)?.map(|()| answer))
     }
 
-    /// Joins, and waits until the cluster is bootstrapped. `waiting` is told how many stores are
-    /// missing. Returns the regions that this store must have from the cluster's beginning.
+    /// Joins, and waits until the cluster is bootstrapped. Meanwhile calls `waiting` with the number
+    /// of missing stores. Returns this store's bootstrap regions.
     ///
     /// # Errors
-    /// Placement refuses this store, or the engine failed.
+    /// Fails if placement rejects this store, or if the engine fails.
     pub(crate) async fn join(
         &self,
         client: &PlacementClient,
@@ -107,7 +107,7 @@ impl Joiner {
                 tracing::info!(
                     store = %identity.store,
                     missing_stores = answer.missing_stores,
-                    "joined; the cluster starts once the missing stores are there"
+                    "joined; the cluster starts once the missing stores have joined"
                 );
                 told = Some(answer.missing_stores);
             }

@@ -1,4 +1,5 @@
-//! Talking to placement through the SDK's client: joining, and what [`crate::core::agent`] wants.
+//! The store's calls to placement, through the SDK's client: joining, and the effects of
+//! [`crate::core::agent`].
 
 mod barriers;
 mod conditions;
@@ -32,9 +33,9 @@ use crate::fatal::Fatal;
 use crate::identity::StoreIdentity;
 use crate::serve::ClusterServices;
 
-/// Shortest and longest pause between attempts to reach placement.
+/// Minimum and maximum backoff between attempts to reach placement.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
-/// How long the members that the store was given may take to say of which cluster they are.
+/// Timeout of the first connection to the configured members, which verifies their cluster id.
 const GREETING: Duration = Duration::from_secs(2);
 /// Keys in one split request to placement, which takes at most 1,024. A group of this size completes
 /// well within the deadline of a call.
@@ -45,11 +46,11 @@ pub(crate) async fn wait(patience: &mut Patience, trouble: &str) {
     tokio::time::sleep(patience.after(trouble, PAUSES, clock::now())).await;
 }
 
-/// True where asking again leads nowhere: somebody has to change something.
+/// Returns true if retrying cannot succeed without an operator's intervention.
 pub(crate) fn is_final(error: &Error) -> bool {
     match error {
         Error::Refused { .. } | Error::InvalidArgument(_) => true,
-        // Of whoever has an old address of placement by now.
+        // Retryable: another cluster may have taken over a former address of placement.
         Error::WrongCluster { .. }
         | Error::Undetermined { .. }
         | Error::Timeout { .. }
@@ -59,24 +60,24 @@ pub(crate) fn is_final(error: &Error) -> bool {
     }
 }
 
-/// The way to placement.
+/// The store's connection to placement and, through the SDK, to other stores.
 pub(crate) struct Placement {
-    /// Members that the store was given.
+    /// The placement members from the configuration.
     given: Vec<String>,
-    /// Has those that it learnt before it was started.
+    /// Also holds the placement members that were persisted in earlier runs.
     addresses: Arc<AddressBook>,
-    /// 0: any.
+    /// The expected cluster id; 0 accepts any.
     cluster_id: u64,
     folder: PathBuf,
     fatal: Fatal,
     client: OnceCell<PlacementClient>,
-    /// For what this store has to ask others.
+    /// The client for requests to other stores.
     stores: OnceCell<Client>,
     barriers: BarrierSender,
 }
 
 impl Placement {
-    /// Through one of these members, or of those that are in the book.
+    /// Creates a handle that connects lazily, to the `given` members or those in the address book.
     pub(crate) fn new(
         given: Vec<String>,
         joiner: &Joiner,
@@ -97,12 +98,12 @@ impl Placement {
         }
     }
 
-    /// The client. Waits until any member answers.
+    /// Returns the placement client. Waits until a member responds.
     pub(crate) async fn client(&self) -> &PlacementClient {
         self.client.get_or_init(|| self.connect()).await
     }
 
-    /// The way to the other stores.
+    /// Returns the client for requests to other stores.
     async fn stores(&self) -> Result<&Client, Error> {
         let connect = || async {
             let placement = self.client().await.clone();
@@ -111,8 +112,8 @@ impl Placement {
         self.stores.get_or_try_init(connect).await
     }
 
-    /// A store that is given the members of another cluster ends now or never: later on it may be that
-    /// somebody else has got their addresses.
+    /// Connects, retrying until it succeeds. A wrong cluster id is fatal only on the first attempt:
+    /// later, it may just mean that another cluster has taken over a member's address.
     async fn connect(&self) -> PlacementClient {
         let to = |members| {
             let (dialer, options) = (self.addresses.dialer(), PlacementOptions::default());
@@ -153,13 +154,13 @@ impl Placement {
 impl ClusterServices for Placement {
     fn timestamp(&self) -> BoxFuture<'_, Option<Tso>> {
         Box::pin(async {
-            // Connecting has a large state, which no commit should have to copy.
+            // The future that connects is large; box it so that commits do not have to copy it.
             let client = match self.client.get() {
                 Some(client) => client,
                 None => Box::pin(self.client()).await,
             };
             let timestamp = client.timestamp().await;
-            let timestamp = timestamp.inspect_err(|error| tracing::debug!(%error, "no timestamp"));
+            let timestamp = timestamp.inspect_err(|error| tracing::debug!(%error, "failed to get a timestamp"));
             Some(Tso(timestamp.ok()?.as_u64()))
         })
     }
@@ -168,7 +169,7 @@ impl ClusterServices for Placement {
         Box::pin(async {
             let ended = async { self.stores().await?.end_transactions(locks).await };
             if let Err(error) = ended.await {
-                tracing::debug!(%error, "transactions without a client are not ended");
+                tracing::debug!(%error, "failed to resolve abandoned transactions");
             }
         })
     }
@@ -187,7 +188,7 @@ impl ClusterServices for Placement {
     fn detect_deadlock(&self, wait: Wait) -> BoxFuture<'_, Vec<Wait>> {
         Box::pin(async {
             let way = self.client().await.detect_deadlock(wait.into()).await;
-            let way = way.inspect_err(|error| tracing::debug!(%error, "a wait is not known"));
+            let way = way.inspect_err(|error| tracing::debug!(%error, "deadlock detection failed"));
             way.unwrap_or_default().into_iter().map(Wait::from).collect()
         })
     }

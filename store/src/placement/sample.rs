@@ -1,6 +1,6 @@
-//! How full a store is: asked of the disk and of the engine now and then, on a blocking thread.
+//! Periodically samples disk and engine usage on a blocking thread.
 //!
-//! Both look into files; reports are made in the network thread and only take the last sample.
+//! Both queries access files. Reports are built on the network thread, so they use the latest sample.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,19 +10,19 @@ use tokio::sync::watch;
 
 use super::Joiner;
 
-/// Between two samples.
+/// Interval between samples.
 const EVERY: Duration = Duration::from_secs(1);
 
-/// Bytes on the disk.
+/// Disk usage, in bytes.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Sample {
-    /// All that the disk holds, and what is free there.
+    /// The disk's capacity and free space.
     pub(super) disk: Space,
-    /// Taken by the engine.
+    /// Bytes used by the engine.
     pub(super) used: u64,
 }
 
-/// Takes one, for others to see.
+/// Takes a sample and publishes it in `last`.
 pub(super) async fn take(joiner: &Joiner, last: &watch::Sender<Sample>) {
     let (engine, folder) = (Arc::clone(&joiner.engine), joiner.folder.clone());
     let taken = tokio::task::spawn_blocking(move || {
@@ -33,12 +33,12 @@ pub(super) async fn take(joiner: &Joiner, last: &watch::Sender<Sample>) {
     match taken.await {
         Ok(sample) => drop(last.send_replace(sample)),
         Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-        // The process ends.
+        // The process is exiting.
         Err(_) => {}
     }
 }
 
-/// Goes on taking them.
+/// Takes samples periodically, forever.
 pub(super) async fn keep_taking(joiner: &Joiner, last: &watch::Sender<Sample>) {
     loop {
         tokio::time::sleep(EVERY).await;

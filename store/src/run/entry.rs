@@ -1,4 +1,4 @@
-//! The ways into a store, and the runtime that it brings.
+//! The store's entry points and its Tokio runtime.
 
 use std::sync::Arc;
 
@@ -9,13 +9,14 @@ use super::start;
 use crate::config::StoreConfig;
 use crate::error::StoreError;
 
-/// Runs a store until `shutdown` is ready, then stops it gracefully. Blocks; brings its own
-/// runtime, in which `shutdown` is polled, for the first time when the store has its addresses and
-/// its folder for itself.
+/// Runs a store until `shutdown` is ready, then stops it gracefully.
+///
+/// Blocks, and creates its own runtime. `shutdown` is polled in that runtime, starting once the store
+/// has bound its addresses and locked its data directory.
 ///
 /// # Errors
-/// Why the store could not start, or had to stop: one sentence that says what to do. The process
-/// should exit with 1.
+/// Returns the reason why the store could not start or had to stop; the message says what to do. The
+/// process should exit with status 1.
 pub fn run(
     config: StoreConfig,
     shutdown: impl Future<Output = ()> + Send + 'static,
@@ -23,10 +24,10 @@ pub fn run(
     start(config, None, Box::pin(shutdown))
 }
 
-/// [`run()`], with settings that can be changed meanwhile.
+/// Works like [`run()`], with a `source` of settings that can be changed at runtime.
 ///
 /// # Errors
-/// As [`run()`].
+/// The same as for [`run()`].
 pub fn run_with(
     config: StoreConfig,
     source: Arc<dyn ConfigSource<StoreConfig>>,
@@ -47,8 +48,8 @@ pub(super) fn runtime(config: &StoreConfig) -> Result<Runtime, StoreError> {
     builder
         .thread_name("network")
         .enable_all()
-        // Beside scans, measurements of large responses and reads from disk:
-        // measuring for splits, and small writes of the shell.
+        // Threads for scans, sizing of large responses and disk reads, plus two for split checks and
+        // the shell's small writes.
         .max_blocking_threads(
             2 * config.limits.concurrent_scans + config.limits.concurrent_disk_reads + 2,
         )

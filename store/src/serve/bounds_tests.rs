@@ -1,4 +1,4 @@
-//! What bounds a stream or a call, and how they end.
+//! Tests of limits, timeouts and shutdown for streams and unary calls.
 
 #![allow(clippy::unwrap_used)]
 
@@ -32,13 +32,13 @@ async fn a_stream_with_too_much_under_way_is_not_read() {
     assert!(client.poll().is_none());
     assert_eq!(store.raft.count(), 2, "the rest waits");
     let waits = store.serving.budget().bytes();
-    assert!(waits > LARGE as u64, "{waits}: it is in memory all the same");
+    assert!(waits > LARGE as u64, "{waits}: decoded requests count before they start");
 
     let mut held = store.raft.held();
     store.raft.finish(held.remove(0));
     assert_eq!(client.next().await.request_ids, [1]);
     assert!(client.poll().is_none());
-    assert_eq!(store.raft.count(), 1, "one place, one request");
+    assert_eq!(store.raft.count(), 1, "one free slot admits one request");
     held.extend(store.raft.held());
     held.into_iter().for_each(|held| store.raft.finish(held));
     let mut seen = client.next().await.request_ids;
@@ -51,7 +51,7 @@ async fn a_stream_with_too_much_under_way_is_not_read() {
 
 #[tokio::test(start_paused = true)]
 async fn what_is_not_answered_in_time_is_given_up_on() {
-    // The stream's own clock is the real one; only the timer of the runtime is paused.
+    // The stream uses the real clock; only the runtime's timer is paused.
     let limits = StoreLimitsConfig { request_timeout_ms: 1, ..StoreLimitsConfig::default() };
     let store = TestStore::new(limits);
     store.raft.hold();
@@ -72,7 +72,7 @@ async fn what_is_not_answered_in_time_is_given_up_on() {
     assert!(write.region_error.as_ref().unwrap().stale_command.is_some());
     assert!(read.region_error.as_ref().unwrap().read_index_not_ready.is_some());
 
-    // The answers that come too late find nobody, and the stream goes on.
+    // Late results are discarded, and the stream keeps working.
     store.raft.held().into_iter().for_each(|held| store.raft.finish(held));
     store.lead(LEFT);
     client.send(vec![(3, get("a"))]).await;
@@ -122,12 +122,12 @@ async fn a_large_scan_leaves_the_network_thread() {
     let mut client = Client::new(&store);
     client.send(vec![(1, scan("", 10)), (2, scan("", 1))]).await;
     let first = client.next().await;
-    assert_eq!(first.request_ids, [2], "the small one is answered right away");
+    assert_eq!(first.request_ids, [2], "the small scan completes inline");
     let second = client.next().await;
     let Some(Response::RawScan(found)) = &second.responses[0].cmd else { panic!() };
     assert_eq!((second.request_ids[0], found.kvs.len()), (1, 2));
 
-    // And the same without a lease, by way of a read index.
+    // The same without a lease, through ReadIndex.
     store.revoke(LEFT);
     let found = ask!(store, RawScan = scan("", 10));
     assert_eq!(found.kvs.len(), 2);
@@ -149,7 +149,7 @@ async fn a_stopping_store_answers_what_it_has_taken_and_ends_the_stream() {
     assert!(client.poll().is_none());
     store.raft.held().into_iter().for_each(|held| store.raft.finish(held));
     assert_eq!(client.next().await.request_ids, [1]);
-    assert!(client.answers.next().await.is_none(), "the second was never taken");
+    assert!(client.answers.next().await.is_none(), "the second request was never read");
 }
 
 #[tokio::test(start_paused = true)]
@@ -160,14 +160,14 @@ async fn a_client_that_still_sends_is_told_where_to_go_before_its_stream_ends() 
     client.next().await;
     store.follow(LEFT, StoreId(2));
     store.serving.end_streams(StreamEnding::Quiet);
-    assert!(client.poll().is_none(), "the stream is quiet, but only just");
+    assert!(client.poll().is_none(), "the stream has not been idle for long enough");
     tokio::time::advance(Duration::from_millis(90)).await;
     client.send(vec![(2, put("a", "2"))]).await;
     let message = client.next().await;
     let error = written(&message, 0).region_error.as_ref().unwrap();
-    assert!(error.not_leader.is_some(), "definitely not done");
+    assert!(error.not_leader.is_some(), "the write was definitely not applied");
     tokio::time::advance(Duration::from_millis(90)).await;
-    assert!(client.poll().is_none(), "the quiet counts from the last request");
+    assert!(client.poll().is_none(), "idle time counts from the last request");
     assert!(client.answers.next().await.is_none());
 }
 

@@ -1,4 +1,4 @@
-//! Scans over much that is deleted leave the network thread.
+//! Tests that scans over many tombstones move off the network thread.
 
 #![allow(clippy::unwrap_used)]
 
@@ -13,7 +13,7 @@ use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
 use crate::config::StoreLimitsConfig;
 use crate::testing::{LEFT, TestStore, ask, context, scan};
 
-/// Many more than a brief scan passes over.
+/// Far more tombstones than a non-blocking scan may skip.
 const DELETED: usize = 5_000;
 
 #[tokio::test]
@@ -37,7 +37,7 @@ async fn a_scan_over_many_deleted_keys_leaves_the_network_thread_and_no_other_do
 
     let mut stream = store.stream(vec![scan("a", 1), scan("b", 1)]);
     let first = stream.next().now_or_never().unwrap().unwrap().unwrap();
-    assert_eq!(first.request_ids, [2], "only the short one is answered at once");
+    assert_eq!(first.request_ids, [2], "only the short scan completes inline");
     let second = stream.next().await.unwrap().unwrap();
     assert_eq!(second.request_ids, [1]);
     let Some(Response::RawScan(found)) = &second.responses[0].cmd else { panic!() };

@@ -1,7 +1,7 @@
 //! The response body of every client call: tonic's messages, with streamed responses between them.
 //!
 //! It passes data to the transport in chunks, so that a client's progress is visible, and ties each
-//! response's room to its encoded bytes, so that the room is free only once they are written.
+//! response's memory reservation to its encoded bytes, so that it is released only once they are sent.
 //!
 //! gRPC cannot interleave the messages of one stream. Small responses therefore wait for the streamed
 //! response that is being transferred, but not for one that is being measured or is next in line.
@@ -82,7 +82,7 @@ struct DeliveryBody {
     /// Data that goes out before anything else.
     pending: Bytes,
     transfer: Option<Transfer>,
-    /// Frames of `inner` since the outbox was last looked at.
+    /// Number of frames taken from `inner` since the outbox was last checked.
     small_frames: usize,
 }
 
@@ -122,7 +122,7 @@ impl DeliveryBody {
         }
         let chunk = self.pending.split_to(self.pending.len().min(CHUNK_BYTES));
         if self.pending.is_empty() {
-            // Even an empty slice may keep its owner, and so the room, alive.
+            // Even an empty slice may keep its owner, and so the reservation, alive.
             self.pending = Bytes::new();
         }
         Poll::Ready(Some(Ok(Frame::data(chunk))))

@@ -1,38 +1,38 @@
-//! Whether reads of keys have to wait for the disk at the moment.
+//! Estimates whether point reads that miss the block cache currently have to wait for the disk.
 //!
-//! A block that is not in the engine's cache may well be in the system's. Reading it takes some
-//! microseconds then, and handing that over to another thread takes several times as long; where a
-//! disk is asked, it takes from a hundred microseconds to many milliseconds, and everybody on the
-//! network thread would wait. Nobody can tell before; but the last ones tell about the next one.
+//! A block that is not in the engine's cache may be in the OS page cache. Reading it then takes a few
+//! microseconds, and handing the read to another thread takes several times as long. A real disk read
+//! takes from a hundred microseconds to many milliseconds, and would block every request on the network
+//! thread. The two cases cannot be distinguished in advance, but recent reads predict the next one.
 //!
-//! So what is not in memory is read in the network thread as long as such reads take no longer, on
-//! average, than handing them over. Each is counted by its time, so that a few slow ones weigh as
-//! much as they hold others up. The first slow ones still do hold them up.
+//! Cache misses are therefore read on the network thread as long as their moving average latency is no
+//! higher than the cost of a handoff. Averaging the latency weights slow reads by how long they block
+//! other requests. The first slow reads still block the network thread.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// About what it takes to hand a read over and its answer back.
+/// Approximate cost of handing a read to another thread and getting its result back.
 const HANDED_OVER: Duration = Duration::from_micros(50);
-/// One read is this part of the average.
+/// Each read has a weight of `1 / SHARE` in the moving average.
 const SHARE: u64 = 256;
-/// Longest time that counts: a standstill is forgotten after a thousand reads or so.
+/// Cap on a recorded latency, so that a stall is forgotten after about a thousand reads.
 const LONGEST: Duration = Duration::from_secs(1);
 
-/// What reads of keys that were not in memory took lately, on average.
+/// The moving average latency of point reads that missed the cache.
 #[derive(Debug, Default)]
 pub(super) struct Disk {
-    /// In nanoseconds. Threads may overwrite each other's counts: an average does not mind.
+    /// In nanoseconds. Concurrent updates may be lost, which is acceptable for an average.
     mean: AtomicU64,
 }
 
 impl Disk {
-    /// True where another thread would be no help.
+    /// Returns true if reading inline is no slower than a handoff to another thread.
     pub(super) fn is_quick(&self) -> bool {
         self.mean.load(Ordering::Relaxed) <= HANDED_OVER.as_nanos() as u64
     }
 
-    /// A read of so many keys took that long.
+    /// Records that reading `keys` keys took `all` in total.
     pub(super) fn took(&self, all: Duration, keys: u64) {
         let one = (all.min(LONGEST).as_nanos() as u64) / keys.max(1);
         let mean = self.mean.load(Ordering::Relaxed);
@@ -44,7 +44,7 @@ impl Disk {
 mod tests {
     use super::*;
 
-    /// How many of such reads it takes until another thread is a help, or is none any more.
+    /// Returns the number of reads of latency `took` until `is_quick` returns `quick`.
     fn until(disk: &Disk, quick: bool, took: Duration) -> usize {
         let reads = (0..10_000).take_while(|_| disk.is_quick() != quick);
         reads.inspect(|_| disk.took(took, 1)).count()
@@ -54,18 +54,18 @@ mod tests {
     fn reads_are_handed_over_while_they_are_slow() {
         let (memory, disk_read) = (Duration::from_micros(6), Duration::from_millis(8));
         let disk = Disk::default();
-        assert_eq!(until(&disk, false, disk_read), 2, "the first ones tell");
+        assert_eq!(until(&disk, false, disk_read), 2, "two slow reads are enough");
         assert!((30..300).contains(&until(&disk, true, memory)));
-        assert_eq!(until(&disk, false, memory), 10_000, "and stays so");
+        assert_eq!(until(&disk, false, memory), 10_000, "fast reads stay inline");
         assert_eq!(until(&disk, false, Duration::from_secs(3_600)), 1);
-        assert!(until(&disk, true, memory) < 2_000, "a long standstill is forgotten, too");
-        // One in a hundred holds the others up by more than all of them take.
+        assert!(until(&disk, true, memory) < 2_000, "even a long stall is forgotten");
+        // One slow read in a hundred blocks the others for longer than they take in total.
         for _ in 0..10 {
             disk.took(disk_read, 1);
             (0..99).for_each(|_| disk.took(memory, 1));
         }
         assert!(!disk.is_quick());
-        // A pause of the thread now and then is no slow disk.
+        // An occasional pause of the thread does not count as a slow disk.
         for _ in 0..10 {
             (0..1_000).for_each(|_| disk.took(memory, 1));
             assert!(disk.is_quick());

@@ -1,4 +1,4 @@
-//! Reads of what is not in memory leave the network thread.
+//! Tests that reads which miss the cache move off the network thread.
 
 #![allow(clippy::unwrap_used)]
 
@@ -15,7 +15,7 @@ use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
 use crate::config::StoreLimitsConfig;
 use crate::testing::{LEFT, TestStore, ask, context, get as get_key, put};
 
-/// Nothing here takes this long.
+/// A timeout that no step of these tests should reach.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 fn key(number: usize) -> String {
@@ -26,7 +26,7 @@ fn get(number: usize) -> Asked {
     get_key(key(number))
 }
 
-/// A store whose values are on disk and nowhere else, and its engine.
+/// Returns a store whose values are only on disk, and its engine.
 async fn store(values: usize, bytes: usize) -> (TestStore, RocksEngine, tempfile::TempDir) {
     let folder = tempfile::tempdir().unwrap();
     let engine = RocksEngine::open(folder.path(), &RocksOptions::default()).unwrap();
@@ -36,21 +36,21 @@ async fn store(values: usize, bytes: usize) -> (TestStore, RocksEngine, tempfile
         assert_eq!(put.region_error, None);
     }
     engine.flush().unwrap();
-    // As of a disk that takes its time; a thousand quick reads would make it a quick one.
+    // Simulate a slow disk. About a thousand fast reads would reset the estimate.
     store.serving.disk.took(Duration::from_secs(1), 1);
     (store, engine, folder)
 }
 
 #[tokio::test]
 async fn a_key_that_is_only_on_disk_holds_up_no_other() {
-    // Each in a block of its own, so that none brings another one in.
+    // Each value has its own block, so that reading one does not cache another.
     let (store, _engine, _folder) = store(4, 5_000).await;
     let keys = vec![key(1).into(), key(2).into()];
     let batch = RawBatchGetRequest { context: context(LEFT), keys, ..Default::default() };
     store.serving.call(put("b", "fresh")).await;
     let asked = vec![get(0), Asked::RawBatchGet(batch.clone()), get_key("b"), get(3)];
     let mut answers = store.stream(asked);
-    // One look is enough for what is in memory; the others are read meanwhile, or later.
+    // The first poll returns the value that is in memory; the others may take longer.
     let mut message = answers.next().now_or_never().unwrap().unwrap().unwrap();
     assert!(message.request_ids.contains(&3), "{:?}", message.request_ids);
     assert_eq!(store.metrics.disk_reads.load(Ordering::Relaxed), 3);
@@ -76,7 +76,7 @@ async fn a_key_that_is_only_on_disk_holds_up_no_other() {
     answered.sort_unstable();
     assert_eq!(answered, [1, 2, 3, 4]);
 
-    // Now it is in the cache.
+    // Now the values are in the cache.
     let asked = vec![get(0), Asked::RawBatchGet(batch), get(3)];
     let all = store.stream(asked).next().now_or_never().unwrap().unwrap().unwrap();
     assert_eq!(all.request_ids, [1, 2, 3]);
@@ -104,7 +104,7 @@ async fn a_large_value_is_copied_elsewhere_and_makes_no_disk_slow() {
     store.serving.call(put(key(0), vec![7; VALUE])).await;
     let before = format!("{:?}", store.serving.disk);
     let mut answers = store.stream(vec![get(0)]);
-    assert!(answers.next().now_or_never().is_none(), "it is in memory, and copied all the same");
+    assert!(answers.next().now_or_never().is_none(), "a large cached value is not copied inline");
     let message = tokio::time::timeout(PATIENCE, answers.next()).await.unwrap();
     let Some(Response::RawGet(found)) = &message.unwrap().unwrap().responses[0].cmd else {
         panic!()
@@ -128,7 +128,7 @@ async fn a_call_for_a_key_on_disk_is_answered_and_without_a_lease_too() {
 async fn many_large_values_are_read_in_turn_where_a_client_has_no_room_for_all() {
     const VALUE: usize = 6 << 20;
     const ASKED: usize = 12;
-    // More than one connection may have at a time, and more than was expected of each.
+    // The values exceed the connection's quota in total, and each exceeds its initial reservation.
     let (store, _engine, _folder) = store(ASKED, VALUE).await;
     let mut answers = store.stream((0..ASKED).map(get).collect());
     let mut answered = 0;

@@ -1,4 +1,4 @@
-//! Reading outside of the network thread, once there is room for the answer and a thread for it.
+//! Runs reads on blocking threads, once response memory and a reader permit are available.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -16,13 +16,13 @@ use crate::budget::{AnswerPlaces, Room, VALUE_BYTES};
 use crate::core::serving::{ReadRequest, RequestFailure};
 use crate::core::{Effort, RegionError};
 
-/// Why there is no room.
+/// The `server_is_busy` reason of a read that timed out waiting for a reader permit or for memory.
 pub(super) const UNREAD: &str =
-    "other reads keep its reading threads busy, or answers to other clients fill its memory";
+    "all read threads are busy, or the response buffer limit is reached (limits.answer_bytes)";
 
 impl Serving {
-    /// Reads on a blocking thread; the token brings the answer. `lines` have the room of the connection
-    /// that it is for.
+    /// Runs a read on a blocking thread and completes `token` with the result. `lines` is the response
+    /// quota of the client's connection.
     pub(super) fn read_elsewhere(
         self: &Arc<Self>,
         read: Box<ReadRequest>,
@@ -38,7 +38,7 @@ impl Serving {
         self.read_with(bytes, lines, read, token);
     }
 
-    /// Reads once there is room for so many bytes.
+    /// Runs the read once `bytes` of response memory are reserved.
     fn read_with(
         self: &Arc<Self>,
         bytes: usize,
@@ -46,7 +46,7 @@ impl Serving {
         read: Box<ReadRequest>,
         token: RequestToken,
     ) {
-        // Scans and reads of keys wait for their like alone.
+        // Scans and point reads have separate queues, so neither kind delays the other.
         let readers = Arc::clone(if read.scans() { &self.scans } else { &self.disk_reads });
         let room = self.budget.room(bytes, &lines, &readers).now_or_never();
         if let Some((room, reader)) = room.flatten() {
@@ -55,7 +55,7 @@ impl Serving {
         let serving = Arc::clone(self);
         self.blocking.spawn(async move {
             let room = serving.budget.room(bytes, &lines, &readers);
-            // Half of the request's time: the refusal says more than the deadline would.
+            // Wait for half of the request timeout: a busy error is more informative than a timeout.
             match tokio::time::timeout(serving.limits.timeout() / 2, room).await {
                 Ok(Some((room, reader))) => serving.read_into(room, reader, lines, read, token),
                 Ok(None) | Err(_) => {
@@ -85,14 +85,14 @@ impl Serving {
                 RequestProgress::Ended(mut answer, _) => {
                     let bytes = reply::weight(&answer);
                     if !room.fit(bytes) {
-                        // Now it is known how large it is.
+                        // Retry with a reservation of the size that is now known.
                         drop((answer, room, reader));
                         return serving.read_with(bytes, lines, read, token);
                     }
                     reply::hold(&mut answer, room);
                     token.answer(WaitOutcome::Read(Box::new(answer)));
                 }
-                // Room for the answer is taken again when it can be read.
+                // Response memory is reserved again when the read resumes.
                 RequestProgress::Waits(region, errand) => serving.send(region, errand, token, None),
                 RequestProgress::Streamed(response) => {
                     token.answer(WaitOutcome::Streamed(response))

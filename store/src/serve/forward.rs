@@ -7,7 +7,7 @@
 //! direct call. A call that carries an identity is never relayed again.
 //!
 //! Each client connection has its own connection to a target. A shared one would let a client that does
-//! not read use up the flow control window and the target's room for all others.
+//! not read use up the flow control window and the target's response quota for all other clients.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -40,13 +40,13 @@ const FORWARDED_FOR: &str = "quorate-forwarded-for";
 /// The first cluster version in which all stores read [`FORWARDED_FOR`]. An older one would serve the
 /// call with the rights of a node.
 const FORWARDING_SINCE: u32 = 11;
-/// The store opens at most one relay connection for so many of `limits.connections`.
+/// The store opens at most one relay connection per this many of `limits.connections`.
 const CONNECTIONS_PER_RELAY: usize = 4;
 /// Bytes of responses that a relay buffers for one call and for one connection.
 const CALL_WINDOW_BYTES: u32 = 1 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// A silent target is pinged after this time, and given up after the same time again.
+/// A silent target is pinged after this time, and disconnected after the same time again.
 const KEEPALIVE: Duration = Duration::from_secs(10);
 
 /// Serves the calls for this store with `S`, and relays the others.
@@ -82,7 +82,7 @@ enum OriginalCaller {
 }
 
 impl<S> Forwarding<S> {
-    /// Wraps the service of the store at `own_address`, which accepts so many `connections`.
+    /// Wraps the service of the store at `own_address`, whose connection limit is `connections`.
     pub(crate) fn new(
         local: S,
         own_address: String,
@@ -130,7 +130,7 @@ where
 }
 
 impl CallRelay {
-    /// Prepares a request for its next hop. Returns the target's address and the way there, or `None`
+    /// Prepares a request for its next hop. Returns the target's address and a channel to it, or `None`
     /// if this store serves it.
     fn route(&self, request: &mut Request<Body>) -> Result<Option<(String, Channel)>, Status> {
         let headers = request.headers_mut();

@@ -1,4 +1,4 @@
-//! Bounds that each request looks up, and that may change between two of them.
+//! Limits that can change at runtime, and are therefore read for each request.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};

@@ -1,23 +1,23 @@
-//! Serving clients: from a request on the wire to its answer.
+//! The gRPC service for clients: takes each request from the wire to its response.
 //!
-//! * [`service`]: the gRPC methods; [`stream`]: batched streams, the hot path; [`throttle`]: those
-//!   of background clients.
-//! * [`steps`]: carries out what [`core::serving`](crate::core::serving) decides, as far as a request
-//!   gets in one thread.
-//! * [`transactions`]: carries out the steps of [`core::transacting`](crate::core::transacting).
-//! * [`watchers`]: requests that wait for changes.
-//! * [`elsewhere`]: reading outside of the network thread; [`disk`]: when that is a help.
+//! * [`service`]: the gRPC methods.
+//! * [`stream`]: `BatchCommands` streams, the hot path; [`throttle`]: pauses background clients.
+//! * [`steps`]: executes the steps that [`core::serving`](crate::core::serving) chooses, until a
+//!   request completes or has to wait.
+//! * [`transactions`]: executes the steps of [`core::transacting`](crate::core::transacting).
+//! * [`watchers`]: long polls for changes to watched keys.
+//! * [`elsewhere`]: reads on blocking threads; [`disk`]: decides when a cache miss needs one.
 //! * [`streamed`]: responses of any size, read while they are sent; [`delivery`]: the response body
 //!   that sends them.
 //! * [`forward`]: calls that a client addresses to another store.
-//! * [`token`]: how the answer of a request that had to wait finds its way back; [`slots`]: what
-//!   waits on one stream.
+//! * [`token`]: returns the result of a pending request to its stream or call; [`slots`]: the pending
+//!   requests of one stream.
 //! * [`routes`]: calls to placement that requests cause.
-//! * [`reply`]: how answers are counted, and the room that they take.
+//! * [`reply`]: classifies responses for metrics, and accounts for their memory.
 //!
-//! Every request is answered: by the state machine, by raft, by its deadline, or, where its group
-//! goes away, by the [`RequestToken`] that is dropped. Its answer says one of three things: done,
-//! certainly not done, or (`stale_command`) that nobody can say.
+//! Every request gets a response: from the state machine, from Raft, from its timeout, or, if its group
+//! is destroyed, from dropping its [`RequestToken`]. The response states one of three outcomes:
+//! applied, definitely not applied, or unknown (`stale_command`).
 
 mod delivery;
 mod disk;
@@ -76,7 +76,7 @@ use self::token::Inbox;
 use self::transactions::Called;
 use self::watchers::Watchers;
 
-/// What serving a request needs.
+/// Handles client requests. Shared by all connections of a store.
 pub(crate) struct Serving {
     reads: ReadPath,
     transactions: Transactions<Called>,
@@ -92,52 +92,52 @@ pub(crate) struct Serving {
     blocking: Handle,
     watchers: Watchers,
     disk: Disk,
-    /// Places for scans outside of the network thread, so that they do not take those of others.
+    /// Permits for scans on blocking threads. Separate, so that scans cannot starve point reads.
     scans: Arc<Semaphore>,
     /// Permits to measure a streamed response. That takes long, so other scans do not queue behind it.
     measurements: Arc<Semaphore>,
-    /// Places for reads of keys there.
+    /// Permits for point reads on blocking threads.
     disk_reads: Arc<Semaphore>,
     ending: AtomicU8,
-    /// Of the streams that are open, to wake them when the store stops.
+    /// The inboxes of open streams, which are woken when the store stops.
     inboxes: Mutex<Vec<Weak<Inbox>>>,
 }
 
-/// Which batched streams end by themselves.
+/// Selects the batched streams that the store closes during shutdown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StreamEnding {
-    /// None: the store serves.
+    /// None: the store is serving.
     Never = 0,
-    /// Those whose client has been quiet for a moment. The others are told where to go.
+    /// Streams that have been idle for a moment. Active clients are redirected to the new leaders.
     Quiet = 1,
-    /// All of them: no further request is read.
+    /// All streams: no further request is read.
     All = 2,
 }
 
-/// What serving is put together from.
+/// The dependencies of [`Serving`].
 pub(crate) struct Parts {
-    /// The regions.
+    /// The regions on this store.
     pub(crate) directory: Arc<RegionDirectory>,
-    /// Where reads look.
+    /// The engine that serves reads.
     pub(crate) engine: Arc<dyn Engine>,
-    /// Where writes go.
+    /// The Raft node that replicates writes.
     pub(crate) raft: Arc<dyn Raft>,
-    /// What is counted.
+    /// The store's metrics.
     pub(crate) metrics: Arc<StoreMetrics>,
-    /// What goes on commands.
+    /// The estimate of placement's clock, used to timestamp commands.
     pub(crate) time: Arc<PlacementTime>,
-    /// Who hears of a broken engine.
+    /// Receives fatal engine errors.
     pub(crate) fatal: Fatal,
-    /// The bounds.
+    /// The request limits.
     pub(crate) limits: StoreLimitsConfig,
-    /// Whom transactions ask.
+    /// Calls to placement and to other stores.
     pub(crate) cluster: Arc<dyn ClusterServices>,
-    /// Runs scans, and what waits for the disk, on its blocking threads.
+    /// The runtime for spawned tasks. Scans and disk reads run on its blocking threads.
     pub(crate) blocking: Handle,
 }
 
 impl Serving {
-    /// Puts it together.
+    /// Creates the handler from its dependencies.
     pub(crate) fn new(parts: Parts) -> Arc<Self> {
         let Parts { directory, engine, raft, metrics, time, fatal, limits, blocking, .. } = parts;
         let reads = ReadPath::new(Arc::clone(&directory), Arc::clone(&engine));
@@ -165,17 +165,17 @@ impl Serving {
         })
     }
 
-    /// The regions.
+    /// Returns the regions on this store.
     pub(crate) fn directory(&self) -> &Arc<RegionDirectory> {
         &self.directory
     }
 
-    /// What waits for an answer.
+    /// Returns the budget of in-flight requests and response memory.
     pub(crate) fn budget(&self) -> &Arc<Budget> {
         &self.budget
     }
 
-    /// Streams end from now on: those that are quiet, or all once what they have is answered.
+    /// Starts closing the streams that `ending` selects. Each first completes its pending requests.
     pub(crate) fn end_streams(&self, ending: StreamEnding) {
         self.ending.store(ending as u8, Ordering::Release);
         for inbox in self.inboxes.lock().iter().filter_map(Weak::upgrade) {
@@ -196,20 +196,20 @@ impl Serving {
         let inbox = Arc::new(Inbox::default());
         let mut inboxes = self.inboxes.lock();
         if inboxes.len() == inboxes.capacity() {
-            // Only those of open streams are kept: as many as there are, twice over at most.
+            // Prune closed streams, which keeps the list within twice the number of open ones.
             inboxes.retain(|inbox| inbox.strong_count() > 0);
         }
         inboxes.push(Arc::downgrade(&inbox));
         inbox
     }
 
-    /// [`Self::call_from`] a connection of its own.
+    /// Calls [`Self::call_from`] as if from a new connection.
     #[cfg(test)]
     async fn call(self: &Arc<Self>, asked: Asked) -> Response {
         self.call_from(&self.budget.lines(None), None, asked).await
     }
 
-    /// Serves one call of a connection from beginning to end, or until its deadline.
+    /// Serves one unary call until it completes or times out.
     async fn call_from(
         self: &Arc<Self>,
         lines: &AnswerPlaces,
@@ -220,7 +220,7 @@ impl Serving {
         let revocations = from.as_mut().map_or(0, |from| from.revocations());
         let is_raw_v2 = route::is_raw_v2(&asked);
         let Some((kind, mut progress)) = self.begin(asked, from.as_deref_mut(), since) else {
-            // A call always asks for something.
+            // Only batched streams carry empty or unsupported requests.
             return Response::Empty(BatchCommandsEmptyResponse::default());
         };
         let (mut deadline, mut holds_room) = (None, false);
@@ -236,7 +236,7 @@ impl Serving {
             };
             last_region = region;
             if deadline.is_none() && !self.budget.has_room(usize::MAX) {
-                let busy = RegionError::Busy("too many requests are under way on this store");
+                let busy = RegionError::Busy("too many in-flight requests on this store; retry later");
                 break (Err(busy.into()), None);
             }
             let until = tokio::time::Instant::now() + self.limits.timeout();
@@ -259,7 +259,7 @@ impl Serving {
         self.metrics.ended(kind, reply::outcome(&answer), at.map(|at| at.since(since)));
         if let Some(response) = streamed.filter(|_| answer.is_ok()) {
             response.send(None);
-            // The outbox drops this stand-in. It is an error so that it could never pass for the result.
+            // The outbox drops this placeholder. It is an error, so it cannot be mistaken for the result.
             answer = Err(RegionError::Busy("a large response was lost").into());
         }
         let mut response = to_wire(kind, answer);

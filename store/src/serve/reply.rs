@@ -1,4 +1,4 @@
-//! Answers on their way out: how they are counted, and the room that they take.
+//! Classifies outgoing responses for metrics, and accounts for their memory.
 
 use bytes::Bytes;
 use quorate_proto::RegionId;
@@ -11,13 +11,13 @@ use crate::core::RegionError;
 use crate::core::serving::{RequestFailure, RequestKind, RequestOutput, RequestResult, to_wire};
 use crate::metrics::RequestOutcome;
 
-/// Answers of calls are counted from this many bytes on.
+/// Minimum size of a response that counts against the response memory, in bytes.
 pub(super) const CHARGED: usize = 16 << 10;
 
 /// Upper bound on the bytes around a response in a message of its own.
 const ENVELOPE_BYTES: usize = 64;
 
-/// How the metrics count it.
+/// Classifies a result for the request metrics.
 pub(super) fn outcome(answer: &RequestResult) -> RequestOutcome {
     let refused = match answer {
         Ok(_) => return RequestOutcome::Ok,
@@ -53,9 +53,9 @@ pub(super) fn outcome(answer: &RequestResult) -> RequestOutcome {
 }
 
 impl Budget {
-    /// Counts the answer to a call of its own until the transport has it; refuses what does not
-    /// fit. Streams need that only for what is answered elsewhere: they are asked for one message at a
-    /// time.
+    /// Reserves memory for a response until the transport has sent it, or replaces the response by a
+    /// busy error if it does not fit. Batched streams need this only for responses that are produced on
+    /// other threads, because the transport polls them for one message at a time.
     pub(super) fn charge(&self, answer: &mut RequestResult, lines: &AnswerPlaces) {
         let bytes = weight(answer);
         if bytes < CHARGED {
@@ -64,15 +64,15 @@ impl Budget {
         match self.try_room(bytes, lines) {
             Some(room) => hold(answer, room),
             None => {
-                let words = "answers that clients have not read fill this store's memory for them";
+                let words = "response buffer limit reached (limits.answer_bytes); retry later";
                 *answer = Err(RegionError::Busy(words).into());
             }
         }
     }
 }
 
-/// Lets the answer's own bytes keep `room`: it is free again when the transport has sent the
-/// answer, or when nobody wants it any more. An answer without keys and values needs none.
+/// Ties `room` to the response's bytes, so that it is released when the response has been sent or
+/// dropped. A response without keys or values needs no reservation.
 pub(super) fn hold(answer: &mut RequestResult, room: Room) {
     let first = match answer {
         Ok(RequestOutput::Value(value)) => value.as_mut(),
@@ -86,7 +86,7 @@ pub(super) fn hold(answer: &mut RequestResult, room: Room) {
     }
 }
 
-/// Some bytes of a read's answer that its transport keeps to the end.
+/// Returns a field of a read's response that stays alive until the response is encoded.
 fn first_bytes(response: &mut Response) -> Option<&mut Bytes> {
     let pairs = match response {
         Response::Get(answer) => return Some(&mut answer.value),
@@ -100,7 +100,7 @@ fn first_bytes(response: &mut Response) -> Option<&mut Bytes> {
     pairs.first_mut().map(|pair| &mut pair.key)
 }
 
-/// Bytes of an answer, with the room for all of it.
+/// Some bytes of a response, which own the reservation for the whole response.
 struct HeldBytes {
     data: Bytes,
     room: Option<Room>,
@@ -151,7 +151,7 @@ pub(super) fn within_limit(kind: RequestKind, region: RegionId, response: Respon
     to_wire(kind, Err(RegionError::AnswerTooLarge { region, limit: MAX_READ_BYTES }.into()))
 }
 
-/// About how many bytes of keys and values were found.
+/// Returns the approximate size of the keys and values in a result, in bytes.
 pub(super) fn size(found: &RequestOutput) -> usize {
     match found {
         RequestOutput::Value(value) => value.as_ref().map_or(0, Bytes::len),

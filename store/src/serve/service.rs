@@ -1,4 +1,4 @@
-//! The gRPC service of clients: single calls, and batched streams.
+//! Implements TiKV's `Tikv` gRPC service: unary calls and `BatchCommands` streams.
 
 use std::sync::Arc;
 
@@ -16,19 +16,20 @@ use super::Serving;
 use super::stream::BatchStream;
 use crate::budget::AnswerPlaces;
 
-/// What clients call.
+/// The gRPC service that clients call.
 #[derive(Clone)]
 pub(crate) struct TikvService {
     serving: Arc<Serving>,
 }
 
 impl TikvService {
-    /// The service of a store.
+    /// Creates the service on top of a store's request handler.
     pub(crate) fn new(serving: Arc<Serving>) -> Self {
         Self { serving }
     }
 
-    /// The store goes on under its own name, so the whole range is checked here.
+    /// Serves `UnsafeDestroyRange`. The store deletes the range with its own credentials, so the
+    /// caller's permission for the whole range is checked here.
     async fn destroy(&self, caller: &Caller, ask: UnsafeDestroyRangeRequest) -> Result<(), String> {
         if let Err(denial) =
             caller.permissions().check_range(AccessRole::Write, &ask.start_key, &ask.end_key)
@@ -40,7 +41,7 @@ impl TikvService {
         self.serving.cluster.destroy_range(ask.start_key, ask.end_key).await
     }
 
-    /// The room of the connection that this came on.
+    /// Returns the response memory quota of the request's connection.
     fn lines<T>(&self, request: &Request<T>) -> AnswerPlaces {
         let extensions = request.extensions();
         self.serving.budget().lines(extensions.get::<Caller>()).of_call(extensions.get().cloned())
@@ -61,7 +62,8 @@ fn background_percent<T>(request: &Request<T>) -> Result<Option<u8>, Status> {
     }
 }
 
-/// The service. A call's own answer is taken out of the answer of any request.
+/// Implements `Tikv`. Each unary method wraps its request in the `BatchCommands` enum, and unwraps the
+/// response.
 macro_rules! calls {
     (
         $($name:ident $kind:ident $request:ident $response:ident,)*
@@ -79,9 +81,9 @@ macro_rules! calls {
                     let asked = Asked::$kind(request.into_inner());
                     match self.serving.call_from(&lines, Some(from), asked).await {
                         Response::$kind(answer) => Ok(Reply::new(answer)),
-                        // Every request is answered in its own kind.
+                        // A response always has the same kind as its request.
                         _ => Err(Status::internal(
-                            "a request was answered as another kind; report this",
+                            "response type does not match the request; report this as a bug",
                         )),
                     }
                 }
@@ -98,7 +100,7 @@ macro_rules! calls {
                     match self.serving.call_from(&lines, Some(from), asked).await {
                         Response::$boxed_kind(answer) => Ok(Reply::new(*answer)),
                         _ => Err(Status::internal(
-                            "a request was answered as another kind; report this",
+                            "response type does not match the request; report this as a bug",
                         )),
                     }
                 }

@@ -1,7 +1,7 @@
-//! What a batched stream has under way: one slot per request that waits for its answer.
+//! The pending requests of a batched stream, one slot each.
 //!
-//! Slots are reused; each use has a generation, so that an answer that comes after its request was
-//! given up on finds nobody. Nothing is allocated once the stream has seen its busiest moment.
+//! Slots are reused. Each use has a generation, so that a result which arrives after its request timed
+//! out is discarded. Once the table has reached its peak size, it no longer allocates.
 
 use std::time::Duration;
 
@@ -11,20 +11,20 @@ use quorate_proto::RegionId;
 use super::token::StreamPlace;
 use crate::core::serving::RequestKind;
 
-/// A request that waits for its answer.
+/// A request that waits for its result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct WaitingRequest {
-    /// The client's name for it.
+    /// The id that the client assigned.
     pub(super) request_id: u64,
-    /// What it asks for.
+    /// The kind of request.
     pub(super) kind: RequestKind,
-    /// Of which region.
+    /// The request's region.
     pub(super) region: RegionId,
-    /// When it came in.
+    /// The time of arrival.
     pub(super) since: Instant,
-    /// Its caller's count of revocations before it was authorized.
+    /// The caller's revocation count from before the request was authorized.
     pub(super) revocations: u64,
-    /// True if the borders in its region error must be rounded.
+    /// True if the region boundaries in a region error must be rounded, for a raw API V2 client.
     pub(super) is_raw_v2: bool,
 }
 
@@ -34,7 +34,7 @@ struct RequestSlot {
     waiting: Option<WaitingRequest>,
 }
 
-/// All that is under way on one stream.
+/// The slot table of one stream.
 #[derive(Debug, Default)]
 pub(super) struct Slots {
     slots: Vec<RequestSlot>,
@@ -42,12 +42,12 @@ pub(super) struct Slots {
 }
 
 impl Slots {
-    /// How many requests wait.
+    /// Returns the number of pending requests.
     pub(super) fn len(&self) -> usize {
         self.slots.len() - self.free.len()
     }
 
-    /// A place for one more.
+    /// Adds a request and returns its slot.
     pub(super) fn insert(&mut self, waiting: WaitingRequest) -> StreamPlace {
         if let Some(slot) = self.free.pop() {
             let entry = &mut self.slots[slot as usize];
@@ -59,7 +59,7 @@ impl Slots {
         StreamPlace { slot, generation: 0 }
     }
 
-    /// Ends a wait; `None` where it was given up on before.
+    /// Removes a request. Returns `None` if it has already timed out.
     pub(super) fn remove(&mut self, place: StreamPlace) -> Option<WaitingRequest> {
         let entry = self.slots.get_mut(place.slot as usize)?;
         if entry.generation != place.generation {
@@ -71,7 +71,7 @@ impl Slots {
         Some(waiting)
     }
 
-    /// Gives up on everything that has waited for `longest` or more.
+    /// Removes and returns the requests that have waited for `longest` or more.
     pub(super) fn expire(&mut self, now: Instant, longest: Duration) -> Vec<WaitingRequest> {
         let late: Vec<StreamPlace> = self
             .slots
@@ -114,9 +114,9 @@ mod tests {
         let gone = slots.expire(Instant::from_millis(1_000), Duration::from_secs(1));
         assert_eq!(gone, [waiting(1, 0)]);
         let third = slots.insert(waiting(3, 1_000));
-        assert_eq!(third.slot, first.slot, "the slot is used again");
+        assert_eq!(third.slot, first.slot, "the slot is reused");
 
-        assert_eq!(slots.remove(first), None, "the answer to the first comes too late");
+        assert_eq!(slots.remove(first), None, "the first request has timed out");
         assert_eq!(slots.remove(third).unwrap().request_id, 3);
         assert_eq!(slots.remove(second).unwrap().request_id, 2);
         assert_eq!(slots.remove(second), None);

@@ -1,9 +1,8 @@
-//! Requests as far as they get in the thread at hand, and on their way where they have to wait.
+//! Advances a request on the current thread, and dispatches it when it has to wait.
 //!
-//! What comes next is decided in [`core::serving`](crate::core::serving); here it is done. In the
-//! network thread everything is quick: a scan for many pairs is only prepared, and a read that meets
-//! too much that is deleted or that is to be copied, or would have to wait for the disk, is given up,
-//! to be made elsewhere.
+//! [`core::serving`](crate::core::serving) chooses each step, and this module executes it. Nothing slow
+//! runs on the network thread: a large scan is only prepared there, and a read that skips too many
+//! tombstones, copies too much or would wait for the disk is aborted and redone on a blocking thread.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -29,40 +28,40 @@ use crate::core::transacting::TxnTask;
 use crate::core::{AdmittedRead, Effort, ReadError, RegionError, StaleClock};
 use crate::outbox::StreamedResponse;
 
-/// How far a request came.
+/// The state of a request after it has advanced as far as it can.
 pub(super) enum RequestProgress {
-    /// Its end, and a clock reading taken towards it, where there was one.
+    /// The request has completed. Holds its result, and the time of completion if the clock was read.
     Ended(RequestResult, Option<Instant>),
-    /// It has to wait for something of that region; a token brings what comes of it.
+    /// The request must wait for an operation on this region. A token delivers the outcome.
     Waits(RegionId, Errand),
-    /// It has succeeded with a response that must go through the call's outbox.
+    /// The request has succeeded with a response that must go through the call's outbox.
     Streamed(Box<StreamedResponse>),
 }
 
-/// What a request waits for.
+/// The operation that a request waits for.
 pub(super) enum Errand {
-    /// This command to be replicated.
+    /// Replication of this command.
     Propose(Bytes),
-    /// This command to move its region's time on.
+    /// Replication of this command, which advances the region's time before the read.
     Tick(Bytes, Box<ReadRequest>),
-    /// Changes.
+    /// Changes to watched keys.
     Watch(Box<FeedPoll>),
-    /// A read index.
+    /// A ReadIndex round.
     Index(Box<ReadRequest>),
     /// The response of the leader's store to this read barrier.
     Leader(StoreId, Box<ScanRequest>, Box<ReadRequest>),
-    /// To be read outside of the network thread.
+    /// A read on a blocking thread.
     Elsewhere(Box<ReadRequest>),
-    /// A commit that is being applied, and may have to be seen.
+    /// An in-flight commit that the read may have to see.
     Unsettled(Box<ReadRequest>),
-    /// Placement's word that its timestamp has come.
+    /// A fresh timestamp from placement, to verify that the read's timestamp is not in the future.
     Ahead(Box<ReadRequest>),
-    /// Its part of a transaction.
+    /// The execution of a transactional command.
     Transaction(Box<TxnTask>),
 }
 
 impl Errand {
-    /// Bytes that wait with it.
+    /// Returns the bytes that count against `limits.write_bytes` while the request waits.
     pub(super) fn bytes(&self) -> usize {
         match self {
             Errand::Propose(command) | Errand::Tick(command, _) => command.len(),
@@ -78,7 +77,7 @@ impl Errand {
 }
 
 impl Serving {
-    /// Begins a request that came in at `now`. `None` where it asks for nothing.
+    /// Starts a request that arrived at `now`. Returns `None` if it is empty or unsupported.
     pub(super) fn begin(
         &self,
         asked: Asked,
@@ -95,7 +94,7 @@ impl Serving {
                 }
                 parsed?
             }
-            // Not from a connection.
+            // There is no connection whose permissions could be checked.
             None => ClientRequest::parse(asked)?,
         };
         if let (Some(connection), Ok(_)) = (misjudged, &request) {
@@ -127,7 +126,7 @@ impl Serving {
         Some((kind, progress))
     }
 
-    /// Sends a request on its way. `lines` bound what one stream may have read elsewhere at a time.
+    /// Starts the operation that a request waits for. `lines` is its connection's response quota.
     pub(super) fn send(
         self: &Arc<Self>,
         region: RegionId,
@@ -155,7 +154,7 @@ impl Serving {
         }
     }
 
-    /// Goes on with a request that waited, in the network thread.
+    /// Resumes a request on the network thread after its wait.
     pub(super) fn resume(
         &self,
         kind: RequestKind,
@@ -176,7 +175,7 @@ impl Serving {
         RequestProgress::Ended(answer, Some(clock::now()))
     }
 
-    /// Takes a read as far as it gets here and now.
+    /// Advances a read until it completes or has to wait.
     pub(super) fn read(&self, read: ReadRequest, now: Instant, effort: Effort) -> RequestProgress {
         self.read_by(read, now, effort, |read, pass| self.look(read, pass, effort))
     }
@@ -260,8 +259,8 @@ impl Serving {
         next
     }
 
-    /// Looks into the engine. A key that is not in memory is read all the same while that takes no
-    /// longer than handing it over; how long it takes is noted.
+    /// Reads from the engine. A point read that misses the cache still runs inline while such reads
+    /// are no slower than a handoff to another thread. Its latency is recorded.
     fn look(
         &self,
         read: &ReadRequest,
@@ -277,7 +276,7 @@ impl Serving {
         }
         let began = clock::now();
         let found = read.look(&self.reads, pass, Effort::Whole);
-        // Where much is copied, the time says nothing about the disk.
+        // The latency of a read that copies a lot of data says nothing about the disk.
         let copied = found.as_ref().map_or(0, reply::size);
         if !read.scans() && !self.is_large(read) && copied <= BRIEF_BYTES {
             self.disk.took(clock::now().since(began), read.items());
@@ -285,13 +284,13 @@ impl Serving {
         found
     }
 
-    /// True for reads that would keep the network thread too long.
+    /// Returns true if a read would occupy the network thread for too long.
     pub(super) fn is_large(&self, read: &ReadRequest) -> bool {
         read.items() > self.limits.inline_scan_pairs()
     }
 }
 
-/// True where a brief look was not enough.
+/// Returns true if a non-blocking read was aborted and must be redone on a blocking thread.
 fn is_given_up(found: &Result<RequestOutput, ReadError>) -> bool {
     matches!(found, Err(ReadError::Engine(EngineError::Incomplete | EngineError::TooMuch)))
         || matches!(found, Err(ReadError::Region(RegionError::AnswerTooLarge { .. })))

@@ -1,17 +1,20 @@
-//! A batched stream: the hot path of clients.
+//! A `BatchCommands` stream: the hot path for client requests.
 //!
-//! One value is both ends of the stream: it is polled for the next message out, and in doing so
-//! reads the messages in. There is no task and no channel between the two. A request is decoded
-//! and begun right here, in the network thread; reads under a lease are answered in the same step.
-//! Everything else waits in [`Slots`] until its answer comes back through the stream's [`Inbox`].
+//! One value handles both directions: when it is polled for the next outgoing message, it also reads the
+//! incoming ones. There is no task or channel in between. A request is decoded and started on the
+//! network thread, and lease reads complete in the same poll. All other requests wait in [`Slots`] until
+//! their result arrives in the stream's [`Inbox`].
 //!
-//! A message out carries all that is ready when the stream is polled, and never waits for more.
+//! An outgoing message carries all responses that are ready at the time of the poll, and never waits for
+//! more.
 //!
-//! Bounds: while too much is under way ([`Budget`](crate::budget::Budget)) the stream is not read,
-//! which the client feels through HTTP/2 flow control; what is decoded counts before it is begun. A
-//! message out takes no more than all clients decode ([`MAX_ANSWER_BYTES`]), except for an answer that
-//! is larger by itself: that one has a message of its own. Answers that are read elsewhere share the
-//! room of their connection ([`AnswerPlaces`]), so that a client that does not read cannot pile them up.
+//! Limits:
+//! * While too many requests are in flight ([`Budget`](crate::budget::Budget)), the stream is not read,
+//!   so HTTP/2 flow control applies backpressure. Decoded requests count even before they start.
+//! * An outgoing message stays within the size that all clients can decode ([`MAX_ANSWER_BYTES`]). A
+//!   single response that is larger gets a message of its own.
+//! * Reads on blocking threads share their connection's response quota ([`AnswerPlaces`]), so responses
+//!   cannot pile up for a client that does not read.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -47,47 +50,47 @@ use crate::core::serving::{
     RequestOutput, access::after_revocation, refuse_unsupported, route, to_wire,
 };
 
-/// Bytes after which a message is sent before more is done.
+/// An outgoing message is sent as soon as it has this many bytes.
 const SOFT_BYTES: usize = 256 * 1024;
-/// Answers after which a message is sent before more is done.
+/// An outgoing message is sent as soon as it has this many responses.
 const SOFT_ANSWERS: usize = 1_024;
 
-/// Bytes that an answer takes in a message beside its own; generous.
+/// Upper bound on the framing bytes of one response in a message.
 const OVERHEAD: usize = 32;
 
-/// How long a client must be quiet for its stream to end while the store stops.
+/// During shutdown, a stream is closed after it has been idle for this long.
 const LINGER: Duration = Duration::from_millis(100);
 
-/// Messages in, in whatever way they come.
+/// The incoming messages.
 type Inbound = Pin<Box<dyn Stream<Item = Result<BatchCommandsRequest, Status>> + Send>>;
 
-/// Both ends of one stream.
+/// Both directions of one `BatchCommands` stream.
 pub(crate) struct BatchStream {
     serving: Arc<Serving>,
     inbound: Option<Inbound>,
-    /// The rest of the message that is being begun.
+    /// The requests of the current incoming message that have not started yet.
     requests: std::vec::IntoIter<Request>,
-    /// Their ids.
+    /// The ids of `requests`.
     request_ids: std::vec::IntoIter<u64>,
-    /// Counts that rest.
+    /// Counts `requests` against the budget.
     decoded: Option<RequestPermit>,
     slots: Slots,
     inbox: Arc<Inbox>,
     verdicts: VecDeque<(StreamPlace, WaitOutcome)>,
-    /// Room for what is read elsewhere for this connection.
+    /// The connection's response memory quota.
     lines: AnswerPlaces,
     from: Option<LivePermissions>,
     throttle: Option<StreamThrottle>,
-    /// Answers that did not fit into the last message: no more than there are slots.
+    /// Responses that did not fit into the last message. Bounded by the number of slots.
     spilled: VecDeque<(u64, Option<Response>)>,
     deadline: Pin<Box<tokio::time::Sleep>>,
     armed: bool,
-    /// While the store stops and the client is quiet: when the stream ends.
+    /// The idle timer that closes the stream during shutdown.
     linger: Option<Pin<Box<tokio::time::Sleep>>>,
 }
 
 impl BatchStream {
-    /// Serves the messages of `inbound`. Needs a runtime, for the deadline.
+    /// Creates a stream that serves `inbound`. Needs a Tokio runtime for its timer.
     pub(crate) fn new(
         serving: Arc<Serving>,
         inbound: impl Stream<Item = Result<BatchCommandsRequest, Status>> + Send + 'static,
@@ -113,25 +116,25 @@ impl BatchStream {
         }
     }
 
-    /// The stream is one of a connection that has this room.
+    /// Sets the response quota to that of the stream's connection.
     pub(crate) fn of_connection(mut self, lines: AnswerPlaces) -> Self {
         self.lines = lines;
         self
     }
 
-    /// Its requests are served as far as their caller may make them.
+    /// Authorizes each request against the caller's permissions.
     pub(crate) fn limited_to(mut self, from: LivePermissions) -> Self {
         self.from = Some(from);
         self
     }
 
-    /// Where its client has named a share of the cores, it gets no more while others are served.
+    /// Limits the stream to `percent` of the cores, if given, while foreground requests are served.
     pub(crate) fn in_background(mut self, percent: Option<u8>) -> Self {
         self.throttle = percent.map(|percent| StreamThrottle::new(&self.serving, percent));
         self
     }
 
-    /// Puts the answers that have come in into the message.
+    /// Resumes the requests whose results have arrived, and adds their responses to `out`.
     fn collect(&mut self, cx: &mut Context<'_>, out: &mut OutgoingBatch) {
         if self.verdicts.is_empty() {
             self.inbox.take(&mut self.verdicts, cx.waker());
@@ -144,7 +147,7 @@ impl BatchStream {
         }
     }
 
-    /// Puts the answer to a request into the message, or sends the request on its way.
+    /// Adds a completed request's response to `out`, or dispatches a request that has to wait.
     fn go_on(
         &mut self,
         waiting: WaitingRequest,
@@ -186,12 +189,12 @@ impl BatchStream {
         }
     }
 
-    /// Adds an answer, or keeps it for the next message where it does not fit.
+    /// Adds a response to `out`, or keeps it for the next message if it does not fit.
     fn put(&mut self, out: &mut OutgoingBatch, request_id: u64, response: Option<Response>) {
         self.spilled.extend(out.push(request_id, response));
     }
 
-    /// Begins the requests at hand. False where there is no room for more.
+    /// Starts the decoded requests. Returns false if a limit stops it.
     fn begin(&mut self, out: &mut OutgoingBatch) -> bool {
         let mut now = None;
         loop {
@@ -208,14 +211,14 @@ impl BatchStream {
                 self.decoded = None;
                 return true;
             };
-            // One reading of the clock for all requests that came together.
+            // Read the clock once for all requests that arrived together.
             let now = *now.get_or_insert_with(clock::now);
             self.begin_one(request, request_id, now, out);
         }
     }
 
-    /// Has the requests counted that have to wait, until all of them are begun: a message may be much
-    /// larger than what is begun of it.
+    /// Counts the decoded requests against the budget until all of them have started, because they may
+    /// be much larger than the started part of their message.
     fn count_rest(&mut self) {
         let rest = self.requests.as_slice();
         if self.decoded.is_none() && !rest.is_empty() {
@@ -231,7 +234,7 @@ impl BatchStream {
         now: Instant,
         out: &mut OutgoingBatch,
     ) {
-        // Keepalives and unsupported commands are answered in kind, unknown ones with nothing.
+        // Keepalives and unsupported commands get a response of their kind, unknown ones an empty one.
         let echo = match &request.cmd {
             Some(Asked::Empty(BatchCommandsEmptyRequest { test_id, .. })) => {
                 Some(Response::Empty(BatchCommandsEmptyResponse { test_id: *test_id }))
@@ -252,11 +255,11 @@ impl BatchStream {
         }
     }
 
-    /// Reads the next message. True where there is one.
+    /// Reads the next incoming message. Returns true if there was one.
     fn receive(&mut self, cx: &mut Context<'_>) -> Result<bool, Status> {
         match self.serving.ending() {
             StreamEnding::Never => {}
-            // A client whose requests wait unread is not quiet.
+            // Stop throttling, or a client with unread requests would appear idle.
             StreamEnding::Quiet => self.throttle = None,
             StreamEnding::All => self.inbound = None,
         }
@@ -293,9 +296,10 @@ impl BatchStream {
         }
     }
 
-    /// True where the store stops and the client has not sent anything for a moment. A stream that
-    /// ends while requests are on their way would leave their client in doubt about them; one whose
-    /// client was told that the leaders have gone falls quiet soon.
+    /// Returns true if the store is stopping and the client has been idle for [`LINGER`].
+    ///
+    /// Closing a stream while requests are in transit would leave their outcome unknown to the client.
+    /// A client that has been redirected to the new leaders soon becomes idle.
     fn lingered(&mut self, cx: &mut Context<'_>) -> bool {
         if self.serving.ending() == StreamEnding::Never {
             return false;
@@ -304,7 +308,7 @@ impl BatchStream {
         linger.as_mut().poll(cx).is_ready()
     }
 
-    /// Gives up on what has waited too long, looking a few times per deadline.
+    /// Fails the requests that have timed out. Checks eight times per timeout period.
     fn expire(&mut self, cx: &mut Context<'_>, out: &mut OutgoingBatch) {
         let longest = self.serving.limits.timeout();
         // The stream is not polled while a large response is sent. Results that have arrived meanwhile
@@ -350,7 +354,7 @@ impl Stream for BatchStream {
                 Err(status) => return Poll::Ready(Some(Err(status))),
             }
         }
-        // What was begun just now needs its deadline, too.
+        // Arm the timer for the requests that have just started.
         this.expire(cx, &mut out);
         if !out.is_empty() {
             this.serving.metrics.batches_out.fetch_add(1, Ordering::Relaxed);
@@ -373,7 +377,7 @@ impl Drop for BatchStream {
     }
 }
 
-/// The message that is being put together.
+/// The outgoing message that is being built.
 #[derive(Default)]
 struct OutgoingBatch {
     message: BatchCommandsResponse,
@@ -389,8 +393,8 @@ impl OutgoingBatch {
         self.bytes < SOFT_BYTES && self.message.request_ids.len() < SOFT_ANSWERS
     }
 
-    /// Adds an answer; gives it back where the message would become larger than all clients decode. The
-    /// first one always fits ([`reply::within_limit`]).
+    /// Adds a response, or returns it if the message would exceed the size that all clients can decode.
+    /// The first response always fits ([`reply::within_limit`]).
     fn push(
         &mut self,
         request_id: u64,

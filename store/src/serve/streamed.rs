@@ -1,10 +1,10 @@
 //! Runs a [`PagedRead`]: measures the response on a blocking thread, and later encodes it on a thread
 //! of its own, a chunk ahead of the transport.
 //!
-//! A response takes a slot of its connection, a slot of the store, and room for a few chunks, in that
-//! order. It never waits while it holds room, and once it is measured it needs nothing but its client.
-//! So waiting reads cannot deadlock. A read that gets no turn in half of the request timeout is refused
-//! as busy.
+//! A response acquires a slot of its connection, a slot of the store, and memory for a few chunks, in
+//! that order. It never waits while it holds memory, and once it is measured it depends only on its
+//! client, so waiting reads cannot deadlock. A read that cannot acquire these within half of the request
+//! timeout is rejected as busy.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,9 +30,9 @@ use crate::outbox::{CHUNK_BYTES, StreamReservation, StreamedResponse};
 
 /// Streamed responses that one connection may have in progress.
 const PER_CONNECTION: usize = 4;
-/// Room for the chunks between the encoder and the socket, and for the rows that a scan reads ahead.
+/// Memory for the chunks between the encoder and the socket, and for the rows that a scan reads ahead.
 const BUFFER_BYTES: usize = 8 * CHUNK_BYTES;
-/// Interval at which the watchdog of a response looks at its client.
+/// Interval at which the watchdog of a response checks for a stalled client.
 const WATCHDOG_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The slots of one connection.
@@ -44,13 +44,13 @@ impl Default for ConnectionSlots {
     }
 }
 
-/// Returns the room for a response: a page exists both decoded and encoded.
+/// Returns the bytes to reserve for a response. A page exists both decoded and encoded.
 fn room_for(largest_page: usize) -> usize {
     (BUFFER_BYTES + 2 * largest_page).min(MAX_READ_BYTES)
 }
 
 impl Serving {
-    /// Serves a read whose response has turned out to be large; the token brings the outcome.
+    /// Serves a read whose response has turned out to be large; `token` delivers the outcome.
     pub(super) fn stream_response(
         self: &Arc<Self>,
         read: Box<ReadRequest>,

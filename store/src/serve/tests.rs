@@ -1,4 +1,4 @@
-//! Requests from the wire to their answer, on batched streams and as single calls.
+//! Tests of request handling, on batched streams and as unary calls.
 
 #![allow(clippy::unwrap_used)]
 
@@ -40,7 +40,7 @@ impl Client {
         self.answers.next().await.unwrap().unwrap()
     }
 
-    /// Whatever is ready; `None` where nothing is.
+    /// Returns the next message if one is ready.
     pub(super) fn poll(&mut self) -> Option<BatchCommandsResponse> {
         use futures::FutureExt;
         self.answers.next().now_or_never().map(|message| message.unwrap().unwrap())
@@ -50,14 +50,14 @@ impl Client {
 pub(super) fn value(message: &BatchCommandsResponse, at: usize) -> &RawGetResponse {
     match message.responses[at].cmd.as_ref().unwrap() {
         Response::RawGet(answer) => answer,
-        other => panic!("not the answer to a get: {other:?}"),
+        other => panic!("expected a get response: {other:?}"),
     }
 }
 
 pub(super) fn written(message: &BatchCommandsResponse, at: usize) -> &RawPutResponse {
     match message.responses[at].cmd.as_ref().unwrap() {
         Response::RawPut(answer) => answer,
-        other => panic!("not the answer to a put: {other:?}"),
+        other => panic!("expected a put response: {other:?}"),
     }
 }
 
@@ -93,7 +93,7 @@ async fn a_read_without_a_lease_waits_for_its_index_and_nobody_else_does() {
     right.key = "z".into();
     client.send(vec![(2, get("a")), (3, Asked::RawGet(right))]).await;
     let message = client.next().await;
-    assert_eq!(message.request_ids, [3], "the region with a lease answers at once");
+    assert_eq!(message.request_ids, [3], "the region with a lease responds immediately");
     assert!(client.poll().is_none());
 
     let mut held = store.raft.held();
@@ -208,7 +208,7 @@ async fn bad_requests_get_a_sentence() {
         assert_eq!(answer.region_error, None);
         assert!(answer.error.contains(word), "{:?} does not say {word:?}", answer.error);
     }
-    // Where there is no text for it, the first pair carries the error.
+    // If the response has no error field, the first pair carries the error.
     let scan = RawScanRequest { context: context(LEFT), cf: "write".into(), ..Default::default() };
     let answer = ask!(store, RawScan(scan));
     assert!(answer.kvs[0].error.as_ref().unwrap().abort.contains("column family"));

@@ -1,4 +1,4 @@
-//! Has the stream of a background client wait, as its [`BackgroundQuota`] says.
+//! Pauses the stream of a background client according to its [`BackgroundQuota`].
 
 use std::pin::Pin;
 use std::sync::atomic::Ordering;
@@ -11,10 +11,10 @@ use super::Serving;
 use crate::config::CORES;
 use crate::core::quota::BackgroundQuota;
 
-/// Of one stream.
+/// The throttle of one stream.
 pub(super) struct StreamThrottle {
     quota: BackgroundQuota,
-    /// Answers on this stream.
+    /// Number of responses sent on this stream.
     own: u64,
     pause: Option<Pin<Box<Sleep>>>,
 }
@@ -25,7 +25,7 @@ impl StreamThrottle {
         Self { quota, own: 0, pause: None }
     }
 
-    /// Ready where further requests may be taken.
+    /// Returns `Ready` if the stream may read further requests.
     pub(super) fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if let Some(pause) = &mut self.pause {
             ready!(pause.as_mut().poll(cx));
@@ -38,7 +38,7 @@ impl StreamThrottle {
         self.quota.began(clock::now());
     }
 
-    /// So many answers leave; with `more`, others are yet to come.
+    /// Records that `answers` responses are sent. `more` is true if requests are still pending.
     pub(super) fn answered(&mut self, serving: &Serving, answers: usize, more: bool) {
         let now = clock::now();
         self.own += answers as u64;
@@ -49,7 +49,8 @@ impl StreamThrottle {
     }
 }
 
-/// Writers also wait for stores that only follow.
+/// Returns a counter of the store's load. It includes applied entries, because writes also wait for
+/// followers.
 fn work(serving: &Serving) -> u64 {
     serving.metrics.operations() + serving.raft.applied_entries()
 }

@@ -1,4 +1,4 @@
-//! Background streams pause for others, and only for them.
+//! Tests that background streams pause only while there is foreground load.
 
 #![allow(clippy::unwrap_used)]
 
@@ -13,7 +13,7 @@ use crate::testing::{TestStore, get};
 async fn a_background_stream_waits_while_others_are_served_and_goes_on_by_itself() {
     let store = TestStore::new(StoreLimitsConfig::default());
     let (Client { requests, answers }, mut other) = (Client::new(&store), Client::new(&store));
-    // The least share, however many cores there are.
+    // The minimum share, regardless of the number of cores.
     let mut background = Client { requests, answers: answers.in_background(Some(0)) };
     for id in 1..=3 {
         background.send(vec![(id, get("a"))]).await;
@@ -31,7 +31,7 @@ async fn a_background_stream_waits_while_others_are_served_and_goes_on_by_itself
     assert_eq!(other.poll().unwrap().request_ids, [2]);
     assert_eq!(background.next().await.request_ids, [5]);
 
-    // A store that stops answers what has come.
+    // A stopping store serves the requests that it has received without pausing.
     background.send(vec![(6, get("a"))]).await;
     assert!(background.poll().is_none());
     store.serving.end_streams(StreamEnding::Quiet);

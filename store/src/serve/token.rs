@@ -1,10 +1,10 @@
-//! A request on its way through the log, and the way back of its answer.
+//! Routes the result of a pending request back to its stream or call.
 //!
-//! A [`RequestToken`] travels with the command (or the read) through the raft worker and comes back
-//! from there, or from the apply thread, exactly once; one that is dropped unanswered, because its
-//! group went away or the process stops, answers for itself. Answers to a batched stream meet in
-//! its [`Inbox`], a queue without a bound of its own: there is one place per request that the
-//! stream has under way, and those are bounded.
+//! A [`RequestToken`] travels with a command or read through the Raft worker, which also applies the
+//! command, and is completed exactly once. A token that is dropped first, because its group was
+//! destroyed or the process is stopping, completes itself as lost. Results for a batched stream are
+//! queued in its [`Inbox`]. That queue needs no limit of its own: it has at most one entry per in-flight
+//! request, and those are limited.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -22,37 +22,37 @@ use crate::core::serving::{self, ReadRequest};
 use crate::core::{AppliedRequest, ApplyAnswer, ApplyListener, RegionError, WriteOutput};
 use crate::outbox::StreamedResponse;
 
-/// What became of a request that had to wait.
+/// The outcome of a request's wait.
 #[derive(Debug)]
 pub(crate) enum WaitOutcome {
     /// The write is applied.
     Done,
-    /// The state machine has reached the read index, or nothing is in the way any more: read now.
+    /// The read can proceed: the read index is applied, or whatever else blocked the read is done.
     Ready(Box<ReadRequest>),
-    /// Its answer, made outside of the network thread.
+    /// The request's complete result, produced by another thread or task.
     Read(Box<serving::RequestResult>),
-    /// Its answer is measured, and is read again while it is sent.
+    /// The response has been measured, and is read again while it is sent.
     Streamed(Box<StreamedResponse>),
-    /// Raft did not take it, or cannot say.
+    /// Raft rejected the request, or does not know its outcome.
     Refused(RaftRefusal),
     /// The region had changed when the command was applied; nothing was written.
     Rejected(Box<RegionError>),
-    /// Nobody can say whether the write will be applied.
+    /// The outcome is unknown: the write may or may not be applied.
     Undetermined,
-    /// Nobody answered before the deadline, or the process stops.
+    /// The request timed out, or its token was dropped.
     Lost,
 }
 
-/// The place of a request in the stream that it came from.
+/// Identifies a request in its stream's slot table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct StreamPlace {
-    /// Which slot.
+    /// The slot's index.
     pub(crate) slot: u32,
-    /// Which use of the slot; an answer to an earlier one comes too late.
+    /// The slot's generation. A result for an earlier generation is discarded.
     pub(crate) generation: u32,
 }
 
-/// The answers that a batched stream has not sent yet.
+/// The results that a batched stream has not processed yet.
 #[derive(Debug, Default)]
 pub(crate) struct Inbox {
     queue: Mutex<VecDeque<(StreamPlace, WaitOutcome)>>,
@@ -60,7 +60,7 @@ pub(crate) struct Inbox {
 }
 
 impl Inbox {
-    /// Adds one. True where the queue was empty, so that the stream has to be woken.
+    /// Queues a result. Returns true if the queue was empty, in which case the stream must be woken.
     fn push(&self, place: StreamPlace, answer: WaitOutcome) -> bool {
         let mut queue = self.queue.lock();
         queue.push_back((place, answer));
@@ -72,7 +72,7 @@ impl Inbox {
         self.waker.wake();
     }
 
-    /// Exchanges what has come in for `empty`. The stream is woken by the next answer after this.
+    /// Swaps the queued results into `empty`, and registers `waker` for the next result.
     pub(crate) fn take(&self, empty: &mut VecDeque<(StreamPlace, WaitOutcome)>, waker: &Waker) {
         self.waker.register(waker);
         std::mem::swap(&mut *self.queue.lock(), empty);
@@ -85,7 +85,7 @@ enum ReplyTarget {
     Call(oneshot::Sender<WaitOutcome>),
 }
 
-/// Names one request; answered once.
+/// The completion handle of one request. Completed exactly once.
 #[derive(Debug)]
 pub(crate) struct RequestToken {
     target: Option<ReplyTarget>,
@@ -95,7 +95,7 @@ pub(crate) struct RequestToken {
 }
 
 impl RequestToken {
-    /// A request of a batched stream.
+    /// Creates a token for a request on a batched stream.
     pub(crate) fn for_stream(
         inbox: &Arc<Inbox>,
         place: StreamPlace,
@@ -105,7 +105,7 @@ impl RequestToken {
         Self { target, read: None, lines: None, permit }
     }
 
-    /// A request of its own.
+    /// Creates a token for a standalone request, and the receiver of its outcome.
     pub(crate) fn for_call(permit: RequestPermit) -> (Self, oneshot::Receiver<WaitOutcome>) {
         let (sender, receiver) = oneshot::channel();
         (
@@ -114,20 +114,20 @@ impl RequestToken {
         )
     }
 
-    /// The same request, which reads once it has its index, or its command is applied.
+    /// Attaches a read, which resumes once its read index or its command is applied.
     pub(crate) fn with_read(mut self, read: Box<ReadRequest>) -> Self {
         self.read = Some(read);
         self
     }
 
-    /// The same request, whose answer takes room of that connection.
+    /// Attaches the connection's response quota, which the response counts against.
     pub(crate) fn with_lines(mut self, lines: Option<&AnswerPlaces>) -> Self {
         self.lines = lines.cloned();
         self
     }
 
-    /// A swap that fails answers a small request with a value of any size. It has changed nothing, so it can
-    /// be refused for want of room.
+    /// Converts a write's output to an outcome. A failed compare-and-swap returns a value of any size for
+    /// a small request. It changed nothing, so it can be rejected if response memory is short.
     fn output(&self, output: WriteOutput) -> WaitOutcome {
         let has_failed = matches!(output, WriteOutput::Compared { swapped: false, .. });
         let mut answer = output.result();
@@ -137,19 +137,19 @@ impl RequestToken {
         WaitOutcome::Read(Box::new(answer))
     }
 
-    /// The answer, now.
+    /// Completes the request and wakes its stream.
     pub(crate) fn answer(mut self, answer: WaitOutcome) {
         if let Some(to_wake) = self.deliver(answer) {
             to_wake.wake();
         }
     }
 
-    /// The answer, with the waking left to the caller: nothing where the stream is awake already.
+    /// Completes the request. Returns the inbox that the caller must wake, unless it is already awake.
     pub(crate) fn answer_quietly(mut self, answer: WaitOutcome) -> Option<Arc<Inbox>> {
         self.deliver(answer)
     }
 
-    /// What raft says of a request that did not end in an applied entry.
+    /// Completes the request with a reply from Raft: a read index or a rejection.
     pub(crate) fn reply(mut self, reply: Reply) {
         let answer = match reply {
             Reply::ReadAt(_) => match self.read.take() {
@@ -157,7 +157,7 @@ impl RequestToken {
                     read.indexed();
                     WaitOutcome::Ready(read)
                 }
-                // Only reads are sent to be answered this way.
+                // Only reads get a `ReadAt` reply.
                 None => WaitOutcome::Lost,
             },
             Reply::Refused(refusal) => WaitOutcome::Refused(refusal),
@@ -169,7 +169,7 @@ impl RequestToken {
         match self.target.take()? {
             ReplyTarget::Stream(answers, place) => answers.push(place, answer).then_some(answers),
             ReplyTarget::Call(sender) => {
-                // The caller has gone: nobody is interested any more.
+                // The caller may have disconnected or timed out.
                 let _ = sender.send(answer);
                 None
             }
@@ -185,12 +185,12 @@ impl Drop for RequestToken {
     }
 }
 
-/// Hears the apply thread: answers a batch of requests, then wakes each stream once.
+/// Completes a batch of applied requests on the Raft worker, then wakes each stream once.
 #[derive(Debug, Default)]
 pub(crate) struct ApplyNotifier {
     /// Empty between calls.
     to_wake: Vec<Arc<Inbox>>,
-    /// Where the tasks of calls and transactions wait.
+    /// The runtime in which the tasks of unary calls and transactions wait.
     network: Option<Handle>,
 }
 
@@ -219,7 +219,7 @@ impl ApplyListener<RequestToken> for ApplyNotifier {
                 }
             }
         }
-        // Woken from here, each task would cost a system call, and its answer would leave alone.
+        // Waking each task from here would cost a system call each, and prevent batching of responses.
         let network = self.network.as_ref().filter(|_| calls.len() > 1);
         let answer = move || calls.into_iter().for_each(|(token, verdict)| token.answer(verdict));
         match network {

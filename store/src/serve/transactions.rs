@@ -1,7 +1,7 @@
-//! Transactional requests: each is a small task that does what
-//! [`core::transacting`](crate::core::transacting) says.
+//! Runs each transactional request as a task that executes the steps chosen by
+//! [`core::transacting`](crate::core::transacting).
 //!
-//! A task that has begun runs to its end, whoever still waits for it: others stand in line behind it.
+//! A task always runs to completion, even if its client is gone, because other requests queue behind it.
 
 use std::sync::Arc;
 
@@ -21,21 +21,21 @@ use crate::core::transacting::{TxnStep, TxnTask};
 use crate::core::txn::Wait;
 use crate::core::{Effort, RegionError};
 
-/// How a request that waits is called.
+/// Wakes a waiting request.
 pub(super) type Called = Arc<Notify>;
 
-/// What transactions here need of the rest of the cluster.
+/// The calls to placement and to other stores that request handling needs.
 pub(crate) trait ClusterServices: Send + Sync + 'static {
-    /// A timestamp that is greater than all that were given before this call. `None`: there is none for now.
+    /// Returns a timestamp greater than all issued before this call, or `None` if none is available.
     fn timestamp(&self) -> BoxFuture<'_, Option<Tso>>;
-    /// Brings the transactions to their end that have these locks, and releases those. What does not work is
-    /// left for the next who meets them.
+    /// Commits or rolls back the transactions that own `locks`, and releases the locks. A lock that
+    /// cannot be resolved is left for the next request that encounters it.
     fn end_transactions(&self, locks: Vec<LockInfo>) -> BoxFuture<'_, ()>;
-    /// Removes all that transactions have stored in a range of plain keys, wherever its regions are
-    /// led: a region between two leaders must not keep its part. `Err`: why some of it is still there.
+    /// Deletes all transactional data in a range of user keys, through the leader of each region, so
+    /// that a leader change cannot make it skip a region. After an error, some data may remain.
     fn destroy_range(&self, start: Bytes, end: Bytes) -> BoxFuture<'_, Result<(), String>>;
 
-    /// How the holder of a lock waits for the one who wants it; nothing where he does not, as far as is known.
+    /// Returns the chain of waits from the lock's holder to the waiter; empty if no deadlock is known.
     fn detect_deadlock(&self, wait: Wait) -> BoxFuture<'_, Vec<Wait>>;
 
     /// Tells placement that its connection with this number belongs to a raw API V1 client.
@@ -52,11 +52,11 @@ pub(crate) trait ClusterServices: Send + Sync + 'static {
 }
 
 impl Serving {
-    /// Carries a request out; the token brings its answer.
+    /// Spawns a task that executes a transactional request and completes `token` with its result.
     pub(super) fn transact(self: &Arc<Self>, mut transaction: Box<TxnTask>, token: RequestToken) {
         let serving = Arc::clone(self);
         self.blocking.spawn(async move {
-            // A long list of locks needs room like any other large response.
+            // A long list of locks needs a memory reservation, like any other large response.
             let as_read = transaction.limit_lock_scan(super::reply::CHARGED).map(Box::new);
             match (serving.carry_out(transaction).await, as_read) {
                 (Err(RequestFailure::Region(RegionError::AnswerTooLarge { .. })), Some(read)) => {
@@ -67,7 +67,7 @@ impl Serving {
         });
     }
 
-    /// Takes a request through all of its steps.
+    /// Executes all steps of a transactional request.
     pub(crate) async fn carry_out(
         self: &Arc<Self>,
         mut transaction: Box<TxnTask>,
@@ -91,7 +91,7 @@ impl Serving {
                         (transaction, step, woken)
                     });
                     let Ok((same, step, others)) = reading.await else {
-                        // The process ends: nobody can say more.
+                        // The process is exiting.
                         return Err(RequestFailure::Region(RegionError::Busy(
                             "this store is stopping",
                         )));
@@ -140,14 +140,15 @@ impl Serving {
         }
     }
 
-    /// The circle that a wait is part of, if there is one.
+    /// Returns the wait-for cycle that contains this wait, if any.
     async fn deadlock(&self, wait: Option<Wait>) -> Option<(Wait, Vec<Wait>)> {
         let wait = wait?;
         let way = self.cluster.detect_deadlock(wait.clone()).await;
         (!way.is_empty()).then_some((wait, way))
     }
 
-    /// Waits for as long as it takes: others rely on its end.
+    /// Proposes a command and waits for its outcome. There is no timeout, because the requests queued
+    /// behind it depend on that outcome.
     pub(crate) async fn replicate(
         &self,
         region: RegionId,
@@ -169,7 +170,7 @@ impl Serving {
         }
     }
 
-    /// Reads once nothing is in the way any more that is about to be applied.
+    /// Resumes a read once the in-flight commits that block it are applied.
     pub(super) fn read_settled(self: &Arc<Self>, read: Box<ReadRequest>, token: RequestToken) {
         let serving = Arc::clone(self);
         self.blocking.spawn(async move {
@@ -178,7 +179,7 @@ impl Serving {
             let Serving { directory, reads, transactions, .. } = &*serving;
             let outcome = loop {
                 match read.settle(directory, reads, transactions, Arc::clone(&called)) {
-                    // Back to its stream, which bounds what is read for it at a time.
+                    // Resume on the read's stream, which limits the memory of its concurrent reads.
                     SettleStep::Ready => break WaitOutcome::Ready(read),
                     SettleStep::Wait => {
                         if tokio::time::timeout_at(deadline, called.notified()).await.is_err() {
@@ -196,7 +197,7 @@ impl Serving {
         });
     }
 
-    /// Continues a read on a follower once the leader has answered its barrier.
+    /// Continues a read on a follower once the leader has responded to its barrier.
     pub(super) fn ask_leader(
         self: &Arc<Self>,
         store: StoreId,
@@ -214,8 +215,8 @@ impl Serving {
         });
     }
 
-    /// Reads at a timestamp that is ahead of placement's clock as it is known here, if placement has
-    /// come to it: its clock jumps with a new leader.
+    /// Resumes a read whose timestamp is ahead of the local estimate of placement's clock, if a fresh
+    /// timestamp shows that placement has reached it. That clock jumps when placement's leader changes.
     pub(super) fn read_ahead(self: &Arc<Self>, read: Box<ReadRequest>, token: RequestToken) {
         let serving = Arc::clone(self);
         self.blocking.spawn(async move {

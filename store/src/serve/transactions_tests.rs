@@ -1,4 +1,4 @@
-//! Transactions over the wire, on a store whose regions have one replica.
+//! Tests of transactional requests, on a store that applies proposals immediately.
 #![allow(clippy::unwrap_used)]
 
 use std::sync::Arc;
@@ -19,7 +19,7 @@ fn txn_context(region: RegionId) -> Option<TxnContext> {
     Some(TxnContext { region_id, region_epoch, peer, ..Default::default() })
 }
 
-/// A call, and its answer in its own kind.
+/// Makes a unary call and unwraps the response of the same kind.
 macro_rules! call {
     ($store:expr, $kind:ident $request:expr) => {
         match $store.serving.call(Asked::$kind(Box::new($request))).await {
@@ -93,7 +93,7 @@ async fn one_phase_and_async_commit_get_fresh_timestamps() {
     let once = PrewriteRequest { try_one_pc: true, ..prewrite(10, vec![put("a", "1")]) };
     let done = call!(store, Prewrite once.clone());
     assert!(done.one_pc_commit_ts >= 1 << 40 && done.min_commit_ts == 0, "{done:?}");
-    assert_eq!(call!(store, Prewrite once), done, "a repetition says the same");
+    assert_eq!(call!(store, Prewrite once), done, "a retry gets the same response");
     assert_eq!(call!(store, Get get("a", done.one_pc_commit_ts)).value, "1");
 
     let secondaries = vec!["c".into()];
@@ -109,7 +109,7 @@ async fn one_phase_and_async_commit_get_fresh_timestamps() {
         ..Default::default()
     };
     let status = call!(store, CheckTxnStatus ask);
-    assert!(status.lock_info.unwrap().use_async_commit, "nobody rolls it back");
+    assert!(status.lock_info.unwrap().use_async_commit, "an async commit lock is not rolled back");
 }
 
 #[tokio::test]
@@ -127,7 +127,7 @@ async fn the_locks_of_the_dead_are_resolved() {
     };
     let status = call!(store, CheckTxnStatus ask);
     assert_eq!((status.action(), status.lock_ttl), (Action::TtlExpireRollback, 0));
-    // All that the region has of it.
+    // Resolve all of the transaction's locks in the region.
     let resolve =
         ResolveLockRequest { context: txn_context(LEFT), start_version: 10, ..<_>::default() };
     assert_eq!(call!(store, ResolveLock resolve), ResolveLockResponse::default());
@@ -136,7 +136,7 @@ async fn the_locks_of_the_dead_are_resolved() {
     assert!(late.txn_lock_not_found.is_some() && late.retryable.contains("TxnLockNotFound"));
 }
 
-/// Many at once on one key: each either commits or hears of a conflict, and no update is lost.
+/// Concurrent increments of one key either commit or get a conflict, and no update is lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_counter_loses_nothing() {
     let store = Arc::new(TestStore::new(StoreLimitsConfig::default()));

@@ -1,4 +1,4 @@
-//! Clients that ask for much and do not read.
+//! Tests with clients that request large responses and do not read them.
 
 #![allow(clippy::unwrap_used)]
 
@@ -18,14 +18,14 @@ use crate::testing::{LEFT, TestStore, ask, context, get, put, scan};
 
 /// Bytes of each value.
 const VALUE: usize = 512 << 10;
-/// Nothing here takes this long.
+/// A timeout that no step of these tests should reach.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 fn all() -> Asked {
     scan("", 10)
 }
 
-/// A store with four large values, where every scan leaves the network thread.
+/// Returns a store with four large values, on which every scan runs on a blocking thread.
 async fn store(limits: StoreLimitsConfig) -> TestStore {
     let store = TestStore::new(StoreLimitsConfig { inline_scan_pairs: 1, ..limits });
     for key in ["a", "b", "c", "d"] {
@@ -43,8 +43,8 @@ async fn a_client_that_does_not_read_has_its_part_of_the_room_and_others_go_on()
     let lines = budget.lines(None);
     let stream = || store.stream(vec![all(); ASKED]).of_connection(lines.clone());
     let mut streams = select_all([stream(), stream()]);
-    assert!(streams.next().now_or_never().is_none(), "all is read elsewhere");
-    // Nobody polls meanwhile: what is read piles up, as far as it may.
+    assert!(streams.next().now_or_never().is_none(), "all scans run on blocking threads");
+    // The streams are not polled, so responses pile up to the connection's quota.
     let piled = async {
         while budget.answer_bytes() < LEAST_ANSWER_BYTES / 2 {
             tokio::task::yield_now().await;
@@ -64,7 +64,7 @@ async fn a_client_that_does_not_read_has_its_part_of_the_room_and_others_go_on()
             answered += 1;
         }
     }
-    assert_eq!(budget.answer_bytes(), 0, "what was handed over is not counted any more");
+    assert_eq!(budget.answer_bytes(), 0, "delivered responses release their memory");
 }
 
 #[tokio::test]
@@ -108,7 +108,7 @@ async fn calls_whose_answers_nobody_takes_make_the_store_busy_not_full() {
 async fn values_that_failed_swaps_found_take_room_and_a_swap_that_worked_is_never_refused() {
     let limits = StoreLimitsConfig { answer_bytes: LEAST_ANSWER_BYTES, ..Default::default() };
     let store = store(limits).await;
-    // Swaps wait until placement has told the time.
+    // Compare-and-swap waits until the store knows placement's time.
     store.serving.time.learn(0, 1 << 40, clock::now());
     let swap = |expected: Vec<u8>| {
         let (context, key, previous_value) = (context(LEFT), "a".into(), expected.into());

@@ -1,4 +1,4 @@
-//! One task for each region that is watched, which runs the rounds of its [`FeedPolls`].
+//! Serves watch polls. Each watched region has one task, which runs the rounds of its [`FeedPolls`].
 
 use std::collections::HashMap;
 use std::future::poll_fn;
@@ -17,14 +17,14 @@ use crate::budget::AnswerPlaces;
 use crate::core::read::{FeedPoll, FeedPolls};
 use crate::core::serving::RequestFailure;
 
-/// Whom a poll is answered to, and its place among those that wait.
+/// A pending poll's token, its connection's response quota, and its permit.
 type Poller = (RequestToken, AnswerPlaces, OwnedSemaphorePermit);
 type PollArrival = (Box<FeedPoll>, Poller);
 
-/// Rounds that read at once.
+/// Maximum number of concurrent rounds.
 const ROUNDS: usize = 4;
 
-/// The ways to those tasks.
+/// The channels to the per-region tasks, and the limits that those tasks share.
 pub(super) struct Watchers {
     regions: Mutex<HashMap<RegionId, mpsc::UnboundedSender<PollArrival>>>,
     places: Arc<Semaphore>,
@@ -32,7 +32,7 @@ pub(super) struct Watchers {
 }
 
 impl Watchers {
-    /// Of a store that takes so many requests: polls leave half of them to others.
+    /// Limits pending polls to half of the store's limit of `requests`.
     pub(super) fn new(requests: usize) -> Self {
         let places = Arc::new(Semaphore::new(requests.div_ceil(2).min(Semaphore::MAX_PERMITS)));
         Self { regions: Mutex::default(), places, rounds: Semaphore::new(ROUNDS) }
@@ -47,7 +47,7 @@ impl Serving {
         lines: Option<&AnswerPlaces>,
     ) {
         let Ok(place) = Arc::clone(&self.watchers.places).try_acquire_owned() else {
-            let reason = "watchers take half of this store's `limits.requests`";
+            let reason = "too many watchers: they may use half of this store's `limits.requests`";
             return token.answer(WaitOutcome::Refused(RaftRefusal::Busy { reason }));
         };
         let lines = lines.cloned().unwrap_or_else(|| self.budget.lines(None));
@@ -57,7 +57,7 @@ impl Serving {
             self.blocking.spawn(Arc::clone(self).serve_feed(region, arrivals));
             task
         });
-        // Where the process ends, the token answers for itself.
+        // If the process is exiting, dropping the token completes the request.
         let _ = task.send((poll, (token, lines, place)));
     }
 
