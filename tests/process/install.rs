@@ -162,7 +162,7 @@ fn the_package_is_installed_serves_and_is_purged() {
     founder.process.start();
     store.process.start();
     assert!(founder.says("READY=1").contains("STATUS=waiting for the other members"));
-    assert!(store.says("READY=1").contains("placement has not answered"));
+    assert!(store.says("READY=1").contains("waiting for a response from placement"));
     drop(founder);
     member.process.start();
     member.says("READY=1");
