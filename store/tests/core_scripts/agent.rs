@@ -1,4 +1,4 @@
-//! What a store does beside serving, as scripts: what happens, and what is done about it.
+//! Tests of the store's agent: each feeds it events and checks the effects.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use quorate_store::core::{ApplyAnswer, SplitOptions};
 
 use super::world::{World, peer, region};
 
-/// A store whose time passes as its script says.
+/// A store and its agent, under a clock that the test controls.
 pub(crate) struct Script {
     pub(crate) world: World,
     pub(crate) agent: Agent,
@@ -22,7 +22,7 @@ pub(crate) struct Script {
 }
 
 impl Script {
-    /// It has these regions and leads them.
+    /// Creates a store that leads these regions.
     pub(crate) fn new(regions: Vec<Region>) -> Self {
         let ids: Vec<u64> = regions.iter().map(|region| region.id.0).collect();
         let world = World::new(regions);
@@ -33,7 +33,7 @@ impl Script {
         Self { world, agent, now: Instant::from_millis(60_000) }
     }
 
-    /// A second region on its right, and a stream to placement that has everything.
+    /// Creates a store with two regions that has connected to placement and sent a full report.
     pub(crate) fn connected() -> Self {
         let mut script = Self::new(vec![region(1, "", "m"), region(2, "m", "")]);
         script.step(AgentEvent::Tick);
@@ -42,7 +42,7 @@ impl Script {
         script
     }
 
-    /// What is to be done; regions are measured at once.
+    /// Feeds the agent an event and returns its effects. Measurements are executed immediately.
     pub(crate) fn step(&mut self, event: AgentEvent) -> Vec<AgentEffect> {
         let mut effects = Vec::new();
         for effect in self.agent.step(event, self.now) {
@@ -54,11 +54,11 @@ impl Script {
                 effect => effects.push(effect),
             }
         }
-        assert!(self.agent.due() > self.now, "it would never come to rest");
+        assert!(self.agent.due() > self.now, "the agent would spin");
         effects
     }
 
-    /// So many milliseconds pass.
+    /// Advances the clock by `millis` and returns the effects.
     pub(crate) fn after(&mut self, millis: u64) -> Vec<AgentEffect> {
         let (until, mut effects) = (self.now + Duration::from_millis(millis), Vec::new());
         while self.agent.due() <= until {
@@ -69,14 +69,14 @@ impl Script {
         effects
     }
 
-    /// Something happens, and what came of it is reported.
+    /// Feeds the agent an event, and advances the clock until the result has been reported.
     pub(crate) fn soon(&mut self, event: AgentEvent) -> Vec<AgentEffect> {
         let mut effects = self.step(event);
         effects.extend(self.after(20));
         effects
     }
 
-    /// Applies what is proposed in these effects, and tells the agent.
+    /// Applies the proposals among `effects` and notifies the agent.
     pub(crate) fn apply(&mut self, effects: Vec<AgentEffect>) -> Vec<AgentEffect> {
         let mut next = Vec::new();
         for effect in effects {
@@ -92,7 +92,7 @@ impl Script {
         next
     }
 
-    /// So many seconds pass, and placement answers every report.
+    /// Advances the clock by `seconds`, while placement responds every second.
     pub(crate) fn answered(&mut self, seconds: u64) -> Vec<AgentEffect> {
         let mut effects = Vec::new();
         for _ in 0..seconds {
@@ -103,7 +103,7 @@ impl Script {
     }
 }
 
-/// The reports among what is to be done.
+/// Returns the reports among `effects`.
 pub(crate) fn reports(effects: &[AgentEffect]) -> Vec<&StoreReport> {
     let mut reports = Vec::new();
     for effect in effects {
@@ -114,7 +114,7 @@ pub(crate) fn reports(effects: &[AgentEffect]) -> Vec<&StoreReport> {
     reports
 }
 
-/// In a word each; reports with the regions they are about.
+/// Describes each effect briefly. Reports list their region ids.
 pub(crate) fn words(effects: &[AgentEffect]) -> Vec<String> {
     let word = |effect: &AgentEffect| match effect {
         AgentEffect::Chore(..) => "chore".to_owned(),
@@ -139,7 +139,7 @@ pub(crate) fn words(effects: &[AgentEffect]) -> Vec<String> {
     effects.iter().map(word).collect()
 }
 
-/// The same without reports.
+/// Works like [`words`], but omits reports.
 fn deeds(effects: &[AgentEffect]) -> Vec<String> {
     words(effects).into_iter().filter(|word| !word.starts_with("report")).collect()
 }
@@ -154,20 +154,20 @@ fn a_stream_begins_with_everything_and_again_once_it_broke() {
     let report = reports(&first)[0].clone();
     assert_eq!((report.full, report.region_count, report.leader_count), (true, 2, 2));
 
-    // What changes is told at once, the rest at its pace; each answer is a sign of life.
+    // Changes are reported immediately, and the rest periodically. Responses keep the stream alive.
     for id in [1, 2] {
         script.world.local(id).view().set_leader(Term(7), Some(PeerId(id * 10 + 1)));
     }
     assert_eq!(words(&script.step(AgentEvent::Changed(RegionId(1)))), ["report [1]"]);
-    assert_eq!(words(&script.step(AgentEvent::Changed(RegionId(2)))), [""; 0], "more may come");
+    assert_eq!(words(&script.step(AgentEvent::Changed(RegionId(2)))), [""; 0], "reports are batched");
     assert_eq!(words(&script.after(20)), ["report [2]"]);
     assert_eq!(words(&script.answered(10)), ["report []"; 10]);
     assert_eq!(deeds(&script.after(6_000)), ["disconnect", "connect"]);
 
-    // Each attempt in vain is followed by a longer pause.
+    // The backoff grows with each failed attempt.
     for pause in [200, 400, 800, 1_600, 2_000, 2_000] {
         assert_eq!(
-            words(&script.step(AgentEvent::Disconnected("nobody there".to_owned()))),
+            words(&script.step(AgentEvent::Disconnected("connection refused".to_owned()))),
             [""; 0]
         );
         assert_eq!(words(&script.after(pause - 1)), [""; 0]);
@@ -198,7 +198,7 @@ fn reports_of_long_keys_are_cut_into_messages_that_placement_takes() {
     };
     check(&script.step(AgentEvent::Connected), |report| report.regions.len());
 
-    // So are regions that lost their leader before placement heard of them.
+    // The same holds for regions that lost their leader before placement learned of them.
     let mut told = Vec::new();
     for id in 1..=3_000 {
         script.world.local(id).view().set_leader(Term(7), None);
@@ -218,16 +218,16 @@ fn a_replica_without_leader_is_asked_for_and_removed_where_its_region_went_on() 
     assert_eq!(deeds(&script.answered(9)), [""; 0], "not silent for long");
     assert_eq!(deeds(&script.answered(3)), ["ask for r1"]);
     let mut known = Region::clone(&script.world.region(1));
-    for (conf_ver, why) in [(1, "no newer than what it knows"), (0, "placement is behind")] {
+    for (conf_ver, why) in [(1, "the epoch is not newer"), (0, "placement is behind")] {
         known.epoch = Epoch { conf_ver, version: 1 };
         known.peers.retain(|peer| peer.id != PeerId(11));
         let found = script.step(AgentEvent::Region(RegionId(1), Ok(Some(known.clone()))));
         assert_eq!(words(&found), [""; 0], "{why}");
     }
-    assert_eq!(deeds(&script.answered(7)), [""; 0], "asked lately");
+    assert_eq!(deeds(&script.answered(7)), [""; 0], "queried recently");
     assert_eq!(deeds(&script.answered(5)), ["ask for r1"]);
 
-    // Placement may never have heard of it: it is told.
+    // If placement does not know the region, the follower reports it.
     let unknown = script.soon(AgentEvent::Region(RegionId(1), Ok(None)));
     assert_eq!(words(&unknown), ["report [1]"]);
     assert_eq!(reports(&unknown)[0].unled.len(), 1);
@@ -244,21 +244,21 @@ fn a_stranger_is_hosted_where_it_belongs_here() {
         let (group, peer) = (RegionId(group), PeerId(peer));
         AgentEvent::Stranger(Stranger { group, peer, from: NodeId(2), from_peer: PeerId(2), asks })
     };
-    assert_eq!(words(&script.step(stranger(7, 71, true))), [""; 0], "nobody waits for it");
+    assert_eq!(words(&script.step(stranger(7, 71, true))), [""; 0], "a query does not create a replica");
     assert_eq!(words(&script.step(stranger(7, 71, false))), ["ask for r7"]);
-    assert_eq!(words(&script.step(stranger(7, 71, false))), [""; 0], "asked already");
+    assert_eq!(words(&script.step(stranger(7, 71, false))), [""; 0], "the lookup is already in flight");
     let mut found =
         |region: Region| words(&script.step(AgentEvent::Region(region.id, Ok(Some(region)))));
     assert_eq!(found(region(7, "a", "c")), [""; 0], "another region covers its range");
     script.step(stranger(7, 71, false));
 
-    // Region 1 has no replica here any more, which makes room.
+    // Destroying region 1 frees its range.
     script.world.applier.destroy(RegionId(1)).unwrap();
     let mut found =
         |region: Region| words(&script.step(AgentEvent::Region(region.id, Ok(Some(region)))));
     assert_eq!(found(region(7, "a", "c")), ["create p71 of r7"]);
 
-    // One that was replaced while it was away goes first.
+    // A replica that was replaced while the store was down is destroyed first.
     let mut replaced = region(2, "m", "");
     replaced.epoch.conf_ver = 3;
     replaced.peers[0] = Peer { id: PeerId(29), ..peer(2, 1) };
@@ -274,10 +274,10 @@ fn leaders_are_spread_over_the_others_when_a_store_stops() {
     let first = script.step(AgentEvent::Stop(deadline));
     assert_eq!(words(&first), ["r1 to 2", "r2 to 3", "report []"]);
     assert!(reports(&first)[0].stopping, "no leader should be moved here");
-    assert_eq!(deeds(&script.after(999)), [""; 0], "they have a second");
+    assert_eq!(deeds(&script.after(999)), [""; 0], "a transfer gets one second");
     script.world.local(2).view().set_leader(Term(7), Some(PeerId(23)));
-    assert_eq!(deeds(&script.after(1)), ["r1 to 3"], "another one in each round");
-    assert_eq!(deeds(&script.after(2_000)), ["r1 to 2", "1 left"], "nobody takes it over");
+    assert_eq!(deeds(&script.after(1)), ["r1 to 3"], "each round tries another target");
+    assert_eq!(deeds(&script.after(2_000)), ["r1 to 2", "1 left"], "no voter takes over");
 
     script.world.local(1).view().set_leader(Term(7), Some(PeerId(13)));
     assert_eq!(deeds(&script.step(AgentEvent::Stop(deadline))), ["0 left"]);
@@ -291,7 +291,7 @@ fn what_has_grown_is_split_step_by_step() {
     }
     assert_eq!(deeds(&script.answered(4)), ["ask to split r1 4"], "once");
     script.step(AgentEvent::SplitIds(RegionId(1), Err("placement is away".to_owned())));
-    assert_eq!(deeds(&script.answered(2)), [""; 0], "left alone for a while");
+    assert_eq!(deeds(&script.answered(2)), [""; 0], "the retry backs off");
     assert_eq!(deeds(&script.answered(3)), ["ask to split r1 4"]);
 
     let proposed = script.step(AgentEvent::SplitIds(RegionId(1), Ok(ids(4))));
@@ -301,14 +301,14 @@ fn what_has_grown_is_split_step_by_step() {
     };
     assert_eq!(script.world.apply(1, command.clone()).1, ApplyAnswer::Done);
     assert_eq!(script.world.directory().len(), 6);
-    // A new region may have its leader before anybody says that the split was applied.
+    // A new region may elect a leader before the agent learns that the split was applied.
     script.world.lead(100);
     assert_eq!(words(&script.step(AgentEvent::Changed(RegionId(100)))), ["report [1, 100]"]);
-    assert_eq!(words(&script.soon(AgentEvent::Ended(*call, Ok(())))), [""; 0], "it is told");
+    assert_eq!(words(&script.soon(AgentEvent::Ended(*call, Ok(())))), [""; 0], "already reported");
     assert_eq!(script.agent.split_counts(), SplitCounts { proposed: 1, failed: 1 });
 }
 
-/// Of so many new regions.
+/// Returns the ids for `count` new regions.
 pub(crate) fn ids(count: u64) -> Vec<quorate_proto::wire::placement::SplitIds> {
     let ids = |region_id| quorate_proto::wire::placement::SplitIds {
         region_id,

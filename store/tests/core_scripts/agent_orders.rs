@@ -1,4 +1,4 @@
-//! Orders are carried out only for the region that placement had in mind.
+//! Tests that an order is executed only if the region still matches what placement planned for.
 
 use quorate_consensus::multi_raft::MembersRefusal;
 use quorate_consensus::view::PeerProgress;
@@ -15,7 +15,7 @@ use quorate_store::core::agent::{AgentEffect, AgentEvent};
 use super::agent::{Script, ids, reports, words};
 use super::world::matched;
 
-/// The epoch of a region that has changed its peers so often.
+/// Returns an epoch with this `conf_ver`.
 fn at(conf_ver: u64) -> Option<quorate_proto::wire::metapb::RegionEpoch> {
     Some(Epoch { conf_ver, version: 1 }.into())
 }
@@ -52,7 +52,7 @@ impl Script {
         self.soon(AgentEvent::Orders(StoreOrders { orders: vec![order], ..StoreOrders::default() }))
     }
 
-    /// What comes of an order in words; where it is refused, the rule that placement is told.
+    /// Describes the effects of an order or, if it is refused, the reason reported to placement.
     fn answer(&mut self, step: impl Into<Option<Step>>) -> String {
         let effects = self.order(step);
         let refusals = reports(&effects).into_iter().flat_map(|report| &report.refusals);
@@ -72,7 +72,7 @@ fn an_order_is_checked_against_what_is_here() {
     script.world.local(2).view().set_leader(Term(7), Some(PeerId(22)));
     assert_eq!(script.answer(transfer(1, 1, 3)), "r1 to 3");
     assert_eq!(script.answer(transfer(1, 1, 9)), "refused: r1 has no replica on s9");
-    // Placement hears of these anyway: another epoch, another leader, no replica.
+    // These are dropped silently, because reports reveal them: wrong epoch, wrong leader, no replica.
     for overtaken in [transfer(1, 2, 3), transfer(2, 1, 3), transfer(7, 1, 3)] {
         assert_eq!(script.answer(overtaken), "");
     }
@@ -134,7 +134,7 @@ fn a_half_is_measured_first_and_refused_where_there_is_none() {
     script.world.put(1, "b", "2");
     assert_eq!(script.answer(split(1, &[])), "ask to split r1 1");
 
-    // What is planned for a region of the past comes to nothing.
+    // A planned split is dropped if the store has lost leadership since.
     script.world.local(1).view().set_leader(Term(7), Some(PeerId(12)));
     assert_eq!(words(&script.soon(AgentEvent::SplitIds(RegionId(1), Ok(ids(1))))), [""; 0]);
     assert_eq!(script.agent.split_counts().failed, 2);
@@ -163,7 +163,7 @@ fn leadership_goes_to_voters_that_have_the_log() {
 #[test]
 fn a_replica_is_moved_step_by_step() {
     let mut script = Script::connected();
-    // A learner joins on store 4, swaps with the voter on store 3, which then goes.
+    // A learner joins on store 4 and swaps roles with the voter on store 3, which is then removed.
     for (conf_ver, step) in [
         (1, add(4, 14)),
         (2, joint(&[14], &[13])),
@@ -172,8 +172,8 @@ fn a_replica_is_moved_step_by_step() {
     ] {
         let ordered = script.order(change(conf_ver, step.clone()));
         assert_eq!(words(&ordered), ["change r1"]);
-        assert_eq!(words(&script.apply(ordered)), ["report [1]"], "at once");
-        assert_eq!(script.answer(change(conf_ver, step)), "", "once");
+        assert_eq!(words(&script.apply(ordered)), ["report [1]"], "reported immediately");
+        assert_eq!(script.answer(change(conf_ver, step)), "", "a repeated order is ignored");
     }
     let region = script.world.region(1);
     let peers: Vec<_> = region.peers.iter().map(|peer| (peer.id.0, peer.role)).collect();
@@ -194,9 +194,9 @@ fn rules_about_replicas_are_told_to_placement() {
         let answer = script.answer(change(1, step));
         assert!(answer.starts_with("refused: ") && answer.contains(rule), "{answer}");
     }
-    assert_eq!(script.answer(change(1, joint(&[], &[11, 12]))), "r1 to 3", "it hands over first");
+    assert_eq!(script.answer(change(1, joint(&[], &[11, 12]))), "r1 to 3", "leadership is transferred first");
 
-    // So is what raft refuses, and what nobody can say.
+    // Rejections by Raft and unknown outcomes are reported too.
     let ordered = script.order(change(1, add(4, 14)));
     let [AgentEffect::ChangeMembers { call, .. }] = &ordered[..] else { panic!("{ordered:?}") };
     let pending = MembersRefusal::Pending.to_string();

@@ -1,4 +1,4 @@
-//! The applier: commands in, data and applied index out, one answer for each token.
+//! Tests of the applier: it writes the data and the applied index, and returns one result per token.
 
 use bytes::Bytes;
 use quorate_consensus::engine::{Engine, EngineError, MemoryEngine};
@@ -95,7 +95,7 @@ fn few_keys_are_deleted_one_by_one_and_many_by_range() {
     world.put(2, "x", "other");
     assert_eq!(world.apply(1, delete_range(now, b"k0000", b"k0010").unwrap()).1, ApplyAnswer::Done);
     assert_eq!(world.keys().len(), 1491);
-    // 1,490 keys: over the bound. The empty end is the end of the region.
+    // 1,490 keys exceed the limit for point deletes. An empty end key means the end of the region.
     assert_eq!(world.apply(1, delete_range(now, b"", b"").unwrap()).1, ApplyAnswer::Done);
     assert_eq!(world.keys(), ["x"]);
     // The last region has no end.
@@ -148,7 +148,7 @@ fn a_destroyed_region_leaves_nothing_but_its_id() {
     assert_eq!(world.keys(), ["a"]);
     assert!(world.directory().get(RegionId(2)).is_none());
     assert!(world.directory().find(b"x").is_none());
-    // The first regions come again after a restart: not this one.
+    // Bootstrap is repeated after a restart, but must not recreate a destroyed region.
     assert!(world.applier.bootstrap(vec![region(2, "m", "")]).unwrap().is_empty());
 }
 
@@ -184,7 +184,7 @@ fn large_batches_are_cut_between_entries_and_nothing_unwritten_is_answered() {
     let (outcome, answers) = world.try_apply(vec![task]);
     outcome.unwrap();
     assert_eq!(answers.len(), 4);
-    assert_eq!(world.engine.stats().batches, before + 3, "two full ones and the rest");
+    assert_eq!(world.engine.stats().batches, before + 3, "two full batches and the rest");
 
     world.engine.fail_after(0);
     let task = world.task(1, &entries);

@@ -1,4 +1,4 @@
-//! A store that lags applies what it lacks of a source from the source's own log.
+//! Tests that a lagging store catches up a merge's source region from that region's own log.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +24,7 @@ crate::on_both!(
     what_raft_has_of_a_source_goes_with_its_group_or_at_the_next_start,
 );
 
-/// Two stores with the same logs: one applies at once, the other when it is told to.
+/// Two stores with the same logs: `ahead` applies immediately, `behind` only on request.
 struct Pair<D: Disk> {
     ahead: World<D>,
     behind: World<D>,
@@ -51,7 +51,7 @@ impl<D: Disk> Pair<D> {
         Self { ahead: World::three(), behind: World::three(), logs: BTreeMap::new() }
     }
 
-    /// An entry that the first one applies.
+    /// Appends an entry to both logs and applies it on `ahead`.
     fn log(&mut self, id: u64, command: Bytes) {
         let log = self.logs.entry(id).or_default();
         log.push(command);
@@ -89,10 +89,10 @@ impl<D: Disk> Pair<D> {
         self.commit(target, source);
     }
 
-    /// The other one applies all of a region that it does not have yet.
+    /// Applies all remaining entries of a region on `behind`.
     fn follow(&mut self, id: u64) -> ApplyOutcome {
         let (outcome, answers) = self.behind.try_apply(vec![task(id, &self.logs[&id], 0)]);
-        assert_eq!(answers.len(), self.logs[&id].len(), "one answer for each");
+        assert_eq!(answers.len(), self.logs[&id].len(), "one result per entry");
         outcome.unwrap()
     }
 
@@ -108,7 +108,7 @@ impl<D: Disk> Pair<D> {
     }
 }
 
-/// `r1` is written to, split and written to; then merged into `r2`, in the midst of writes.
+/// Splits `r1` and merges it into `r2`, with writes before, between and after.
 fn split_and_merged<D: Disk>() -> Pair<D> {
     let mut pair = Pair::<D>::new();
     pair.put(1, "a");
@@ -131,7 +131,7 @@ fn what_is_lacked_comes_from_the_log_with_its_splits<D: Disk>() {
     assert_eq!(groups(&outcome), [9]);
     pair.is_level();
     assert_eq!(pair.behind.keys(), ["a", "c", "d", "n"]);
-    // What its own group hands out later is too late: nobody is left without an answer.
+    // Entries that the source's own group delivers later are skipped, but each still gets a result.
     let outcome = pair.follow(1);
     assert!(outcome.progress.is_empty());
     pair.is_level();
@@ -150,7 +150,7 @@ fn a_part_of_it_was_applied_before<D: Disk>() {
     }
 }
 
-/// `r1` has one key written three times, and is merged into `r2`.
+/// Writes one key of `r1` three times, then merges it into `r2`.
 fn overwritten_and_merged<D: Disk>() -> Pair<D> {
     let mut pair = Pair::<D>::new();
     for value in ["first", "second", "third"] {
@@ -240,7 +240,7 @@ fn what_raft_has_of_a_source_goes_with_its_group_or_at_the_next_start<D: Disk>()
     assert!(!has(&pair.behind));
     pair.ahead.applier.forget_merged(RegionId(1)).unwrap();
     assert!(!has(&pair.ahead));
-    // What is only removed from here, or lives, keeps its records.
+    // A region that was not merged keeps its Raft records.
     pair.ahead.applier.forget_merged(RegionId(2)).unwrap();
     assert!(has_records(&pair.ahead.engine, RegionId(2)).unwrap());
     let mut batch = WriteBatch::new();

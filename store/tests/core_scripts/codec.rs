@@ -1,4 +1,4 @@
-//! Commands and stored values: what goes in comes out, and garbage is an error.
+//! Tests that commands and stored values round-trip, and that garbage is an error.
 
 use bytes::Bytes;
 use proptest::collection::vec;
@@ -155,14 +155,14 @@ fn every_limit_has_its_words() {
     assert!(matches!(refused, Err(CommandError::TooLarge(bytes)) if bytes > MAX_ENTRY_BYTES));
     assert_eq!(delete_range(STAMP, b"b", b"a"), Err(CommandError::EmptyRange));
     assert_eq!(delete_range(STAMP, b"a", b"a"), Err(CommandError::EmptyRange));
-    // The first key behind the longest one ends ranges, and begins the next page of a scan.
+    // The successor of the longest key is a valid bound: it ends ranges and starts a scan's next page.
     assert!(delete_range(STAMP, b"a", &long).is_ok());
     let longer = [long.as_slice(), b"k"].concat();
     assert_eq!(delete_range(STAMP, &longer, b""), Err(OutOfBounds::LongKey(longer.len()).into()));
     assert_eq!(split(STAMP, vec![]), Err(CommandError::BadSplitKeys));
     let descending = vec![child(2, "n"), child(3, "m")];
     assert_eq!(split(STAMP, descending), Err(CommandError::BadSplitKeys));
-    // On the limit is within it.
+    // The limits are inclusive.
     assert!(put(STAMP, &long[1..], &whole).is_ok());
     assert!(put(STAMP, b"k", b"").is_ok());
     assert!(OutOfBounds::EmptyKey.to_string().contains("at least one byte"));
@@ -189,7 +189,7 @@ fn what_an_older_store_would_not_take_waits_until_all_are_new() {
     assert!(matches!(refused, Err(CommandError::TooEarly { what: "batch", .. })), "{refused:?}");
     assert_eq!(check_bounds(&pair(former.key, former.value), former), Ok(()));
     assert_eq!(check_bounds(&both(b"a", former.value / 2), former), Ok(()));
-    assert_eq!(SizeLimits::of(0), former, "nothing was heard yet");
+    assert_eq!(SizeLimits::of(0), former, "the cluster version is not known yet");
 }
 
 #[test]

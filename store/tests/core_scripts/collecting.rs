@@ -1,4 +1,4 @@
-//! Old versions go as placement says: regions are settled, told of, and collected.
+//! Tests of MVCC garbage collection: regions resolve old locks, report that, and remove old versions.
 
 use std::sync::Arc;
 
@@ -20,14 +20,14 @@ use super::agent::{Script, reports};
 use super::transactions::puts;
 use super::world::{dump, stamp};
 
-/// A store whose chores are done at once.
+/// A store that executes its maintenance tasks immediately.
 struct Store {
     script: Script,
     all: Transactions<()>,
-    /// Entries that they cost.
+    /// Number of log entries that the tasks have proposed.
     entries: usize,
     chores: usize,
-    /// Locks whose transactions are to end.
+    /// Old locks whose transactions the agent wants resolved.
     old: Vec<LockInfo>,
 }
 
@@ -44,7 +44,7 @@ impl Store {
         Self { script, all, entries: 0, chores: 0, old: Vec::new() }
     }
 
-    /// Placement's safe points arrive, and what follows from them is done.
+    /// Delivers placement's safe points and executes the resulting tasks.
     fn hear(&mut self, txn: u64, gc: u64) {
         let orders = StoreOrders { safe_points: Some(SafePoints { txn, gc }), ..<_>::default() };
         let mut effects = self.script.step(AgentEvent::Orders(orders));
@@ -86,7 +86,7 @@ impl Store {
         }
     }
 
-    /// Up to where a region says that it is settled.
+    /// Returns the resolved safe point that a region reports.
     fn told(&mut self, region: u64) -> u64 {
         let effects = self.script.after(1_000);
         let all = reports(&effects).into_iter().flat_map(|report| &report.regions);
@@ -96,7 +96,7 @@ impl Store {
         told
     }
 
-    /// Locks a key in the first region, and commits it where there is a timestamp.
+    /// Prewrites a key in the first region, and commits it if `commit_ts` is given.
     fn write(&mut self, key: &'static str, start_ts: u64, commit_ts: Option<u64>) {
         let request =
             Prewrite { ttl_ms: 1, mode: CommitMode::TwoPhase, ..puts(start_ts, &[(key, "v")]) };
@@ -130,11 +130,11 @@ fn old_versions_go_once_every_region_is_settled() {
     }
     store.write("b", 12, None);
     store.hear(28, 0);
-    assert_eq!(store.old.pop().map(|lock| lock.lock_version), Some(12), "it is to end");
-    assert_eq!((store.told(1), store.versions()), (0, 3), "until then the region is not settled");
-    assert_eq!(store.script.world.local(1).safe_point(), Tso(28), "and takes no more of them");
+    assert_eq!(store.old.pop().map(|lock| lock.lock_version), Some(12), "must be resolved");
+    assert_eq!((store.told(1), store.versions()), (0, 3), "an old lock blocks the report");
+    assert_eq!(store.script.world.local(1).safe_point(), Tso(28), "rejects old prewrites");
 
-    // It ends.
+    // Roll the old transaction back.
     store.old.clear();
     let engine = store.script.world.engine.clone();
     let view = View { reader: &engine, safe_point: Tso::ZERO };
@@ -143,14 +143,14 @@ fn old_versions_go_once_every_region_is_settled() {
     store.hear(28, 0);
     assert_eq!((store.old.len(), store.told(1), store.versions()), (0, 28, 3));
     store.hear(28, 28);
-    assert_eq!(store.versions(), 2, "the value of 25 may be read, and that of 35");
+    assert_eq!(store.versions(), 2, "the versions at 25 and 35 are still readable");
     let rollbacks = dump(&store.script.world.engine, Cf::Rollback).len();
     assert_eq!(rollbacks, 0);
 }
 
 #[test]
 fn a_region_that_seems_empty_is_settled_through_its_log() {
-    // Its leader may not have applied everything, or be none any more.
+    // The leader may not have applied everything, or may have been deposed.
     let mut store = Store::new();
     store.hear(28, 28);
     assert_eq!((store.script.world.local(1).safe_point(), store.told(1)), (Tso(28), 28));
@@ -165,9 +165,9 @@ fn data_at_rest_is_not_read_again() {
     let at = |seconds: u64| Tso::of_ms(4_000_000_000_000 + 1_000 * seconds).0;
     store.write("a", 10, Some(15));
     store.hear(at(1), at(1));
-    assert_eq!(std::mem::take(&mut store.chores), 4, "two regions are settled and collected");
+    assert_eq!(std::mem::take(&mut store.chores), 4, "two regions resolve locks and collect");
     store.hear(at(2), at(2));
-    assert_eq!(store.chores, 2, "they are only settled");
+    assert_eq!(store.chores, 2, "they only resolve locks");
 }
 
 #[test]
@@ -194,7 +194,7 @@ fn a_full_batch_of_locks_is_followed_at_once_unless_none_was_resolved() {
 
     store.hear(28, 0);
     store.hear(28, 0);
-    assert_eq!(store.old.len(), LOCK_BATCH, "a batch under way is not started twice");
+    assert_eq!(store.old.len(), LOCK_BATCH, "a batch in flight is not started twice");
     assert_eq!(finish(&mut store, false), LOCK_BATCH);
     assert_eq!(finish(&mut store, false), 0, "without progress, the region waits for its turn");
     store.hear(28, 0);

@@ -1,4 +1,4 @@
-//! Crashes between any two writes: what comes back, and the log, lead to the same state.
+//! Tests that after a crash between any two writes, replaying the log restores the same state.
 
 use std::collections::BTreeMap;
 
@@ -11,10 +11,10 @@ use rand::{Rng, SeedableRng};
 
 use super::world::{World, child, dump, region, stamp, task};
 
-/// Every region's log, as consensus keeps it: synced, so that no crash touches it.
+/// The Raft log of each region. It is synced, so crashes do not affect it.
 type Logs = BTreeMap<u64, Vec<Bytes>>;
 
-/// A store that writes, deletes and splits. Returns it with its logs.
+/// Runs random writes, deletes and splits. Returns the store and its logs.
 fn history(seed: u64) -> (World, Logs) {
     let mut random = SmallRng::seed_from_u64(seed);
     let mut world = World::new(vec![region(1, "", "m"), region(2, "m", "")]);
@@ -47,8 +47,7 @@ fn history(seed: u64) -> (World, Logs) {
     (world, logs)
 }
 
-/// Applies what each log has beyond what the store has, until nothing is left: children appear on
-/// the way.
+/// Applies all unapplied log entries, including those of regions that the replayed splits create.
 fn replay(world: &mut World, logs: &Logs) {
     loop {
         let mut tasks = Vec::new();
@@ -88,5 +87,5 @@ fn a_crash_after_any_write_loses_nothing_that_the_log_has() {
             assert_eq!(world.directory().len(), keys::apply_states(&world.engine).unwrap().len());
         }
     }
-    assert!(splits > 8, "the histories split: {splits}");
+    assert!(splits > 8, "too few splits in the histories: {splits}");
 }

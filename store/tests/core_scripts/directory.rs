@@ -1,4 +1,4 @@
-//! Which requests, replicas and snapshots a store lets in.
+//! Tests of which requests, replicas and snapshots the region directory admits.
 
 use std::sync::Arc;
 
@@ -42,7 +42,7 @@ fn a_request_must_name_store_region_replica_and_version() {
         let current = vec![world.region(1)];
         assert_eq!(admit(&stale), Err(RegionError::EpochNotMatch { current }));
     }
-    // Who the members are does not matter to a key.
+    // A different `conf_ver` does not affect key requests.
     let epoch = metapb::RegionEpoch { conf_ver: 7, version: 1 };
     assert!(admit(&Context { region_epoch: Some(epoch), ..right }).is_ok());
 
@@ -93,7 +93,7 @@ fn a_client_with_an_old_region_learns_all_that_came_of_it() {
         let regions = error.to_wire().epoch_not_match.unwrap().current_regions;
         regions.into_iter().map(|region| region.id).collect::<Vec<_>>()
     };
-    // Nearest first, and never the neighbour that it had before.
+    // Nearest first, and without regions that were already neighbours before the splits.
     assert_eq!(ids(&old), [2, 5, 4, 3]);
     let later = metapb::RegionEpoch { conf_ver: 1, version: 3 };
     assert_eq!(ids(&Context { region_epoch: Some(later), ..old }), [2, 5]);
@@ -157,16 +157,16 @@ fn a_message_may_create_a_replica_only_where_nothing_is_in_its_way() {
     assert_eq!((group.group, group.applied.0.0, group.members.len()), (RegionId(5), 0, 0));
     let again = directory.admit_peer(&region(5, "m", "p"), PeerId(51));
     assert!(matches!(again, PeerAdmission::Exists));
-    // It has no data: writers go to the leader, which it does not know, readers elsewhere.
+    // It has no data yet, so requests are rejected.
     let refused = directory.admit(&context(&region(5, "m", "p"))).unwrap_err();
     assert_eq!(refused, RegionError::NotInitialized(RegionId(5)));
     assert!(matches!(&*world.local(5).state(), ReplicaState::Uninitialized { expected: None, .. }));
     assert_eq!(directory.len(), 1);
-    // Whoever speaks of the time before it came does not mean that it was removed.
+    // A configuration from before the replica was added does not imply its removal.
     let (before, after) = (Epoch { conf_ver: 1, version: 9 }, Epoch { conf_ver: 2, version: 1 });
     assert!(!was_removed(&world.local(5), before) && was_removed(&world.local(5), after));
 
-    // Removed for good; a later replica of the same region may come.
+    // The removal is permanent, but a new replica of the same region may be created.
     world.applier.destroy(RegionId(5)).unwrap();
     let late = directory.admit_peer(&region(5, "m", "p"), PeerId(51));
     assert!(matches!(late, PeerAdmission::Refuse(Conflict::Removed { .. })));
@@ -195,7 +195,7 @@ fn snapshots_on_their_way_never_overlap() {
     assert_eq!(snapshot(6, "n", "z"), Err(Conflict::Overlap { region: six, other: five }));
     assert_eq!(snapshot(6, "p", "z"), Ok(()));
     assert_eq!(snapshot(5, "m", "q"), Err(Conflict::Overlap { region: five, other: six }));
-    // A newer one of the same region takes the place of the last.
+    // A newer snapshot of the same region replaces the previous one.
     assert_eq!(snapshot(5, "m", "n"), Ok(()));
     assert_eq!(snapshot(6, "n", "z"), Ok(()));
     let over = Err(Conflict::Overlap { region: five, other: RegionId(1) });

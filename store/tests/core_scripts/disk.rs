@@ -1,5 +1,5 @@
-//! What scripts run on: the memory engine, and RocksDB in a folder of its own. A script that is written
-//! for any [`Disk`] runs on both: see [`on_both`](crate::on_both).
+//! The engines that tests run on: the memory engine, and RocksDB in a temporary directory. A test that is
+//! generic over [`Disk`] runs on both: see [`on_both`](crate::on_both).
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -7,17 +7,16 @@ use std::path::{Path, PathBuf};
 use quorate_consensus::engine::{Engine, MemoryEngine, RocksEngine, RocksOptions};
 use tempfile::TempDir;
 
-/// An engine that starts again, and dies.
+/// An engine that can be restarted and crashed.
 pub(crate) trait Disk: Engine + Clone {
-    /// Where it lies, for as long as anybody has it.
+    /// Keeps the engine's directory alive.
     type Folder;
     fn fresh() -> (Self, Self::Folder);
-    /// Ends the process in order and starts it again.
+    /// Simulates a clean restart.
     fn reopened(self, folder: Self::Folder) -> (Self, Self::Folder);
-    /// Ends it otherwise. Of the writes that were not synced, the first `keep` survive, where that can be
-    /// chosen.
+    /// Simulates a crash. The first `keep` unsynced writes survive, if the engine can control that.
     fn crashed(self, folder: &Self::Folder, keep: usize) -> (Self, Self::Folder);
-    /// Writes that a crash may lose one by one.
+    /// Returns the number of writes that a crash can lose individually.
     fn losable(&self) -> usize;
 }
 
@@ -41,7 +40,7 @@ fn open(folder: TempDir) -> (RocksEngine, TempDir) {
     (RocksEngine::open(folder.path(), &RocksOptions::default()).unwrap(), folder)
 }
 
-/// Copies a folder, and returns the paths in it.
+/// Copies a directory, and returns the paths in it.
 fn copy(from: &Path, to: &Path) -> std::io::Result<BTreeSet<PathBuf>> {
     std::fs::create_dir_all(to)?;
     let mut paths = BTreeSet::new();
@@ -58,8 +57,7 @@ fn copy(from: &Path, to: &Path) -> std::io::Result<BTreeSet<PathBuf>> {
     Ok(paths)
 }
 
-/// The folder as it was at one moment: RocksDB writes and removes files beside the copying, and where it
-/// did, the copy is made again.
+/// Returns a point-in-time copy of a directory. Retries if RocksDB adds or removes files meanwhile.
 fn frozen(folder: &Path) -> TempDir {
     for _ in 0..100 {
         let (first, second) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
@@ -68,7 +66,7 @@ fn frozen(folder: &Path) -> TempDir {
             return first;
         }
     }
-    panic!("{} never rests", folder.display());
+    panic!("{} keeps changing", folder.display());
 }
 
 impl Disk for RocksEngine {
@@ -76,13 +74,13 @@ impl Disk for RocksEngine {
     fn fresh() -> (Self, TempDir) {
         open(tempfile::tempdir().unwrap())
     }
-    /// Fails where somebody still has the engine.
+    /// Panics if another handle to the engine is still alive.
     fn reopened(self, folder: TempDir) -> (Self, TempDir) {
         drop(self);
         open(folder)
     }
-    /// What a killed process leaves: its files as they are. What a crash keeps of the writes that were not
-    /// synced is what has left the buffers.
+    /// Reopens a copy of the files, as after a killed process. Unsynced writes survive only if they have
+    /// left the process's buffers.
     fn crashed(self, folder: &TempDir, _keep: usize) -> (Self, TempDir) {
         open(frozen(folder.path()))
     }
@@ -91,7 +89,7 @@ impl Disk for RocksEngine {
     }
 }
 
-/// Makes two tests of each script.
+/// Generates two tests for each function: one on the memory engine and one on RocksDB.
 #[macro_export]
 macro_rules! on_both {
     ($($script:ident),+ $(,)?) => {

@@ -1,4 +1,5 @@
-//! Requests with extreme numbers are answered, and leave nothing that cannot be read or collected.
+//! Tests that requests with extreme numbers get a response, and leave no data that cannot be read or
+//! garbage-collected.
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -197,7 +198,7 @@ proptest! {
         let mut store = Store::new();
         for (index, (kind, numbers)) in requests.iter().enumerate() {
             let kind = if index == 0 { first } else { *kind };
-            // A refusal is as good as an answer.
+            // Both success and rejection are acceptable.
             let _ = store.serve(store.request(kind, numbers));
         }
         if let Some(lock) = store.lock_of_a() {

@@ -1,4 +1,4 @@
-//! Records that come as files: once, at one epoch, and through crashes.
+//! Tests that SST ingestion applies once, only at its epoch, and atomically across crashes.
 
 use std::sync::Arc;
 
@@ -97,7 +97,7 @@ fn files_go_with_their_epoch<D: Disk>() {
         let change = if is_aborted {
             ingest::abort(&world.directory(), RegionId(1), 0).unwrap()
         } else {
-            // It would not have the files.
+            // A new learner would not have the files.
             let mut peers = world.region(1).peers.clone();
             peers.push(quorate_proto::Peer { role: quorate_proto::Role::Learner, ..peer(1, 4) });
             command::change_peers(stamp(&world.region(1), 0), &peers).unwrap()
@@ -122,7 +122,7 @@ fn watchers_miss_nothing() {
     assert_eq!(world.get("a"), None);
     assert!(plan(&world, 1, false).is_err());
 
-    // One that comes back after a day finds a gap.
+    // A watcher that returns after a day finds a gap.
     world.apply(1, command::tick(stamp(&world.region(1), 86_400_000)));
     let files = stage(&world, 1, false, &[("a", "file")]).unwrap();
     assert!(!is_refused(&mut world, files));

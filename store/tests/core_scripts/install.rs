@@ -1,4 +1,4 @@
-//! Snapshots from one store into another, with a crash at each step of the way.
+//! Tests of installing one store's snapshot on another, with a crash at each step.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use super::world::{STORE, World, child, dump, region, stage, stamp};
 
 const NAME: &str = "snapshot-1";
 
-/// What the sender has: `r1` lost its left part and got new data since the receiver saw it.
+/// Returns the sender, on which `r1` has split and received new data since the receiver's state.
 fn sender() -> World {
     let mut world = World::new(vec![region(1, "b", "m")]);
     world.put(1, "c", "left");
@@ -26,7 +26,7 @@ fn sender() -> World {
     world
 }
 
-/// The sender's snapshot of a region, staged on the receiver; what its group would hand out.
+/// Stages the sender's snapshot of a region on `engine`, and returns the request to install it.
 pub(crate) fn receive(sender: &World<impl Disk>, id: u64, engine: &dyn Engine) -> Install {
     let source = sender.applier.snapshot(RegionId(id)).unwrap().unwrap();
     let mut pairs = dump(source.reader.as_ref(), Cf::Data);
@@ -38,7 +38,7 @@ pub(crate) fn receive(sender: &World<impl Disk>, id: u64, engine: &dyn Engine) -
     Install { group, id, index: source.index, term: source.term, state, batch }
 }
 
-/// A receiver that is far behind: `r1` still has everything from b to m, and its neighbours.
+/// Returns a receiver that is far behind: `r1` still spans `b` to `m`, between two neighbours.
 fn receiver() -> World {
     let mut world = World::new(vec![region(8, "a", "b"), region(1, "b", "m"), region(9, "m", "")]);
     for (id, key) in [(8, "a"), (1, "b"), (1, "c"), (1, "g"), (1, "l"), (9, "m")] {
@@ -75,7 +75,7 @@ fn a_snapshot_carries_region_time_and_applied_index() {
     assert_eq!((&source.start[..], &source.end[..]), (&b"f"[..], &b"m"[..]));
     let first = GroupMember { peer: PeerId(11), node: NodeId(1), role: Role::Voter };
     assert_eq!(source.members[0], first);
-    // It stays as it was.
+    // The snapshot does not see later writes.
     sender.put(1, "j", "later");
     assert_eq!(source.reader.get(Cf::Data, b"j"), Ok(None));
     assert!(sender.applier.snapshot(RegionId(7)).unwrap().is_none());
@@ -92,8 +92,8 @@ fn a_snapshot_replaces_data_range_and_applied_index() {
     let members = world.applier.install(install).unwrap().members;
     assert_eq!(members.len(), 3);
     installed(&world);
-    assert!(!before.unchanged(), "whoever read before notices");
-    assert_eq!(world.put(1, "k", "1"), ApplyAnswer::Done, "the log goes on behind the snapshot");
+    assert!(!before.unchanged(), "earlier reads are invalidated");
+    assert_eq!(world.put(1, "k", "1"), ApplyAnswer::Done, "the log continues after the snapshot");
 }
 
 #[test]
@@ -169,7 +169,7 @@ fn a_crash_at_any_step_leaves_the_old_region_or_leads_to_the_new_one() {
             }
         }
     }
-    // Steps 0 and 1 can lose the first write; from the first sync on, it goes forward.
+    // Steps 0 and 1 can lose the first write. After the first sync, recovery rolls forward.
     assert!(old >= 3 && new >= 9, "{old} old, {new} new");
 }
 
@@ -230,7 +230,7 @@ fn keys_up_to_the_highest_come_and_go_with_their_region<D: Disk>() {
     }
     assert_eq!(count(&sender), 1_000 + 10 + 10 + 1);
 
-    // The receiver has the region as it was before, and keys that are gone since.
+    // The receiver has the region's old range, and keys that have been deleted since.
     let now = stamp(&receiver.region(1), 1);
     receiver.apply(1, put_all(now, &[("a", "old"), ("k1500", "old"), ("zz", "old")]).unwrap());
     let install = receive(&sender, 1, &receiver.engine);
@@ -243,7 +243,7 @@ fn keys_up_to_the_highest_come_and_go_with_their_region<D: Disk>() {
     let again = receiver.applier.snapshot(RegionId(1)).unwrap().unwrap();
     assert_eq!((again.index, &again.start[..]), (LogIndex(10), &b"k1000"[..]));
 
-    // A region without an end is removed up to the highest key there can be.
+    // Destroying a region with an unbounded end deletes up to the highest possible key.
     let meta = dump(&sender.engine, Cf::Meta);
     let mut sender = sender.restarted();
     assert_eq!(dump(&sender.engine, Cf::Meta), meta);

@@ -1,4 +1,4 @@
-//! What a store keeps of what placement says.
+//! Tests of the cluster information that a store persists from placement's responses.
 
 use std::sync::Arc;
 
@@ -28,7 +28,7 @@ impl Listener {
         Self::on(self.engine.crash(|_| 0))
     }
 
-    /// True where there was something to keep.
+    /// Processes a response from placement. Returns true if anything was persisted.
     fn hear(&self, mut orders: StoreOrders, members: &[&str]) -> bool {
         let members = members.iter().map(|&member| member.to_owned()).collect();
         let news = self.known.news(&mut orders, members, WALL_MS);
@@ -59,7 +59,7 @@ fn addresses_survive_a_restart_and_an_empty_answer() {
 
     let store = store.after_a_loss_of_power();
     assert_eq!(store.address(1).as_deref(), Some("a:1"));
-    assert_eq!(store.address(2).as_deref(), Some("b:2"), "peers have their own");
+    assert_eq!(store.address(2).as_deref(), Some("b:2"), "the peer address takes precedence");
     store.hear(listing(&[(1, "a:9", "")]), &[]);
     assert_eq!(store.address(1).as_deref(), Some("a:9"));
     assert_eq!(store.address(2), None, "it has left");

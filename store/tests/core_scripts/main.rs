@@ -1,5 +1,5 @@
-//! Golden scripts and properties of the store's deciding cores, on the memory engine; those of merges on
-//! RocksDB as well.
+//! Scenario and property tests of the store's deterministic core, on the memory engine. Some, such as
+//! those of merges, also run on RocksDB.
 #![allow(clippy::unwrap_used)]
 
 mod agent;

@@ -1,4 +1,4 @@
-//! Merges: a region stops, and is merged into its neighbour or goes on.
+//! Tests of applying merges: the source is frozen, then merged into its neighbour or rolled back.
 
 use bytes::Bytes;
 use quorate_consensus::engine::{Cf, EngineError};
@@ -36,7 +36,7 @@ fn prepare_command(source: &Region, target: &Region) -> Bytes {
     command::prepare_merge(stamp(source, 50), target.id, target.epoch).unwrap()
 }
 
-/// Stops a region; returns it and the entry that did.
+/// Applies `PrepareMerge`. Returns the frozen source region and the index of that entry.
 pub(crate) fn prepare(
     world: &mut World<impl Disk>,
     source: u64,
@@ -90,7 +90,7 @@ fn a_region_stops_and_its_right_neighbour_takes_it_in<D: Disk>() {
     assert_eq!(stopped.epoch, Epoch { conf_ver: 2, version: 1 + MERGE_LEAP });
     assert_eq!(frozen, LogIndex(7));
 
-    // Nobody is served, whatever they know of it.
+    // Requests are rejected, with either the old or the new epoch.
     for known in [&before, &stopped] {
         let refused = world.directory().admit(&context(known)).unwrap_err();
         assert_eq!(refused, RegionError::Merging(RegionId(1)));
@@ -126,7 +126,7 @@ fn a_region_stops_and_its_right_neighbour_takes_it_in<D: Disk>() {
 
     let applied = keys::apply_states(&world.engine).unwrap();
     assert_eq!(applied.iter().map(|(id, _)| id.0).collect::<Vec<_>>(), [2, 3]);
-    // What was refused after the stop moved no time: not every replica has applied it.
+    // Commands rejected after the freeze do not advance the time, because not every replica applies them.
     assert_eq!(applied[0].1.time_ms, 50);
     let states = keys::region_states(&world.engine).unwrap();
     assert_eq!(states[0].1.state(), PeerState::Tombstone);
@@ -193,7 +193,7 @@ fn the_first_of_a_merge_and_another_change_of_the_target_counts<D: Disk>() {
         "{answer:?}"
     );
 
-    // The source goes on, with proof.
+    // The source rolls back, with the target's new epoch as proof.
     let seen = world.region(2).epoch;
     assert_eq!(rollback(&mut world, &stopped, frozen, seen), ApplyAnswer::Done);
     assert_eq!(world.region(1).epoch.version, stopped.epoch.version + 1);
@@ -202,7 +202,7 @@ fn the_first_of_a_merge_and_another_change_of_the_target_counts<D: Disk>() {
     world = world.restarted();
     assert_eq!(world.put(1, "c", "1"), ApplyAnswer::Done);
 
-    // And is merged after all.
+    // A second attempt at the merge succeeds.
     let (stopped, frozen) = prepare(&mut world, 1, 2);
     assert_eq!(commit(&mut world, 2, &stopped, frozen).1, ApplyAnswer::Done);
     assert_eq!(world.keys(), ["a", "b", "c", "n", "z"]);
@@ -224,7 +224,7 @@ fn a_source_goes_on_only_with_proof<D: Disk>() {
     }
     assert!(is_bad(&rollback(&mut world, &stopped, frozen.next(), newer)));
     let other = world.region(3);
-    assert!(is_bad(&rollback(&mut world, &other, frozen, newer)), "it is not stopped");
+    assert!(is_bad(&rollback(&mut world, &other, frozen, newer)), "it is not frozen");
     let members = Epoch { conf_ver: named.conf_ver + 1, ..named };
     assert_eq!(rollback(&mut world, &stopped, frozen, members), ApplyAnswer::Done);
 }

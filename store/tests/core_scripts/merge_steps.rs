@@ -1,4 +1,4 @@
-//! Placement's steps of a merge, as the leader's store checks them before it proposes anything.
+//! Tests of the checks that a leader's store makes on placement's merge steps before it proposes them.
 
 use bytes::Bytes;
 use quorate_consensus::time::Instant;
@@ -26,7 +26,7 @@ crate::on_both!(
 
 const NOW: Instant = Instant::from_millis(60_000);
 
-/// Three regions that this store leads, with everybody in step.
+/// Returns a store that leads three regions whose replicas are all caught up.
 fn led<D: Disk>() -> World<D> {
     let world = World::<D>::three();
     for id in 1..=3 {
@@ -90,7 +90,7 @@ fn a_source_stops_only_where_all_is_well<D: Disk>() {
     let other = merge::prepare(&world.directory(), &world.local(2), &step, 1);
     assert!(matches!(other, Err(MergeError::Region(RegionError::EpochNotMatch { .. }))));
 
-    // Somebody lags, has not answered in this term, or is silent.
+    // A replica lags, is silent, or has not responded in this term.
     let view = std::sync::Arc::clone(world.local(1).view());
     view.set_committed(LogIndex(5_000));
     assert!(matches!(try_prepare(&world, 1, 2), Err(MergeError::Rule { .. })));
@@ -145,7 +145,7 @@ fn a_target_merges_what_it_knows_to_be_stopped_for_it<D: Disk>() {
     ] {
         assert!(matches!(commit(&world, step), Err(MergeError::Rule { .. })));
     }
-    // A replica of the target that has no data may get a snapshot of before the merge.
+    // A replica of the target that has no data may still get a snapshot from before the merge.
     let view = std::sync::Arc::clone(world.local(2).view());
     view.set_lowest_match(LogIndex(0));
     let step = || commit_step(&target, &stopped, frozen);
@@ -162,14 +162,14 @@ fn a_source_goes_on_with_the_word_of_its_target_alone<D: Disk>() {
         merge::rollback(&world.local(1), &step, 1)
     };
     let target = (*world.region(2)).clone();
-    assert!(matches!(rollback(&world, &target), Err(MergeError::Rule { .. })), "it may yet");
+    assert!(matches!(rollback(&world, &target), Err(MergeError::Rule { .. })), "may still merge");
     let refuse = RefuseMergeStep { region_id: 2, epoch: Some(target.epoch.into()) };
     let command = merge::refuse(&world.local(2), &refuse, 1).unwrap();
     assert_eq!(world.apply(2, command).1, ApplyAnswer::Done);
     assert!(merge::refuse(&world.local(2), &refuse, 1).is_err(), "another epoch by now");
     let other = Region { id: world.region(3).id, ..(*world.region(2)).clone() };
     assert!(matches!(rollback(&world, &other), Err(MergeError::Rule { .. })));
-    // It merged the region and split it off again, for all that can be seen.
+    // Judging by its epoch, the target may have merged the source and split it off again.
     let mut above = (*world.region(2)).clone();
     above.epoch.version = stopped.epoch.version + 2;
     assert!(matches!(rollback(&world, &above), Err(MergeError::Rule { .. })));
@@ -191,7 +191,7 @@ fn a_stopped_region_is_reported_until_it_is_not<D: Disk>() {
         report.merging.map(|merging| (merging.target_id, merging.frozen_index, merging.everywhere))
     };
     assert_eq!(merging(), Some((2, frozen.0, false)));
-    assert_eq!(merging(), Some((2, frozen.0, false)), "again, until it is settled");
+    assert_eq!(merging(), Some((2, frozen.0, false)), "repeated until fully replicated");
     local.view().set_lowest_match(frozen);
     assert_eq!(merging(), Some((2, frozen.0, true)));
     assert!(reporter.has_sent(&local));

@@ -1,5 +1,5 @@
-//! Stores that were away while a region was merged: what they are told, and the snapshots that
-//! end what they still have.
+//! Tests of stores that missed a merge: the `Merged` notifications that they get, and the snapshots that
+//! replace their stale source replicas.
 
 use std::sync::Arc;
 
@@ -27,7 +27,7 @@ crate::on_both!(
     a_chain_goes_together,
 );
 
-/// `r1` is merged into `r2`.
+/// Returns a store on which `r1` has been merged into `r2`, and the frozen `r1`.
 fn sender<D: Disk>() -> (World<D>, Region) {
     let mut world = receiver::<D>();
     let (stopped, frozen) = prepare(&mut world, 1, 2);
@@ -37,7 +37,7 @@ fn sender<D: Disk>() -> (World<D>, Region) {
     (world, stopped)
 }
 
-/// A store with all three, which has heard of nothing.
+/// Returns a store that has all three regions and has not seen the merge.
 fn receiver<D: Disk>() -> World<D> {
     let mut world = World::<D>::three();
     for (id, key) in [(1, "a"), (1, "c"), (2, "n"), (3, "x")] {
@@ -51,7 +51,7 @@ fn told(region: &Region, into: u64) -> Merged {
     Merged { group: region.id, into: RegionId(into), region: region.into() }
 }
 
-/// As the receiver would be asked; `named`: with what the snapshot names as merged.
+/// Checks whether the snapshot is admitted. If `named`, passes its list of merged regions.
 fn admit(world: &World<impl Disk>, install: &Install, named: bool) -> Result<(), Conflict> {
     let described = parse_state(install.state.clone()).unwrap();
     let merged_regions = if named { described.merged_regions } else { Vec::new() };
@@ -75,7 +75,7 @@ fn a_snapshot_does_not_cover_a_replica_that_is_not_known_to_be_gone<D: Disk>() {
     let overlap = Conflict::Overlap { region: RegionId(2), other: RegionId(1) };
     assert_eq!(admit(&world, &install, false), Err(overlap.clone()));
 
-    // Somebody tells; the target's log, or this snapshot, will end it.
+    // After a notification, the source can be removed by the target's log or by this snapshot.
     assert_eq!(world.applier.merged(told(&stopped, 2)), None);
     assert_eq!(admit(&world, &install, false), Ok(()));
     let installed = world.applier.install(install).unwrap();
@@ -94,7 +94,7 @@ fn a_snapshot_names_what_its_region_took_in<D: Disk>() {
     let installed = world.applier.install(install).unwrap();
     is_replaced(&world, &installed);
     let gone = world.directory().merged_into(RegionId(1)).unwrap();
-    assert!(gone.region.epoch.version >= stopped.epoch.version, "never below the last one");
+    assert!(gone.region.epoch.version >= stopped.epoch.version, "never below the source's last version");
     world = world.restarted();
     assert_eq!(world.directory().merged_into(RegionId(1)).unwrap(), gone);
 }
@@ -112,7 +112,7 @@ fn what_lies_beyond_the_snapshot_goes_with_the_replica<D: Disk>() {
 
 fn a_replica_goes_at_once_where_nobody_needs_it<D: Disk>() {
     let (mut sender, stopped) = sender::<D>();
-    // The target is not here.
+    // The target has no replica on this store.
     let mut world = receiver::<D>();
     world.applier.destroy(RegionId(2)).unwrap();
     let gone = world.applier.merged(told(&stopped, 2));
@@ -123,7 +123,7 @@ fn a_replica_goes_at_once_where_nobody_needs_it<D: Disk>() {
     let states = keys::region_states(&world.engine).unwrap();
     assert_eq!(states[0].1.merged_into, 2);
 
-    // The target is past the merge, by a snapshot that lies elsewhere.
+    // The target is past the merge, through a snapshot that does not overlap the source.
     sender.split(2, vec![child(9, "m")]);
     let mut world = receiver::<D>();
     let install = receive(&sender, 2, &world.engine);
@@ -176,7 +176,7 @@ fn a_chain_goes_together<D: Disk>() {
         let install = receive(&sender, 3, &world.engine);
         if tell {
             assert_eq!(world.applier.merged(told(&first, 2)), None);
-            assert!(admit(&world, &install, false).is_err(), "r2 may be needed still");
+            assert!(admit(&world, &install, false).is_err(), "r2 may still be needed");
             assert_eq!(world.applier.merged(told(&second, 3)), None);
         }
         assert_eq!(admit(&world, &install, !tell), Ok(()));

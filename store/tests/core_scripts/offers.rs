@@ -1,4 +1,4 @@
-//! When a commit gets the timestamp that its client offers, and when placement is asked.
+//! Tests of when a commit uses the timestamp that its client offers, and when it fetches a fresh one.
 
 use quorate_proto::{Term, Tso};
 use quorate_store::core::serving::{ClientRequest, ReadStep};
@@ -13,15 +13,15 @@ use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
 use super::transacting::{NOW, Store, parse, prewritten};
 use super::world::child;
 
-/// What placement gives where it is asked.
+/// The timestamp that placement returns.
 const FRESH: u64 = 900;
 
 impl Store {
-    /// One that has fetched the timestamp 20 under this leadership.
+    /// Returns a store that has fetched the timestamp 20 in its current term.
     fn dated() -> Self {
         let mut store = Self::new();
         let mut first = parse(Asked::Prewrite(store.offer("first", 15).into()));
-        assert!(matches!(store.open(&mut first, "first"), TxnStep::Stamp), "who read before?");
+        assert!(matches!(store.open(&mut first, "first"), TxnStep::Stamp), "earlier reads unknown");
         let step = first.dated(&store.all, Some(Tso(20)), 0, &mut store.called);
         assert_eq!(prewritten(store.replicate(&mut first, step)).one_pc_commit_ts, 20);
         store
@@ -39,7 +39,7 @@ impl Store {
         }
     }
 
-    /// Takes a request to its end.
+    /// Runs a request to completion.
     fn carry_out(&mut self, asked: Asked) -> TxnStep {
         self.carry_out_showing(asked, |_| {})
     }
@@ -99,7 +99,7 @@ fn an_offer_is_taken_unless_its_key_was_read_that_late() {
             let ask = ScanRequest { context, version, limit: 9, ..ScanRequest::default() };
             store.read(Asked::Scan(ask.into())).unwrap();
         },
-        // These two find that there is no such key, and leave nothing there.
+        // These two read that the key does not exist, and write nothing to it.
         |store, start_version| {
             let mut ask = store.offer("b", 0);
             let op = Op::CheckNotExists.into();
@@ -140,7 +140,7 @@ fn other_keys_are_no_obstacle_and_later_readers_wait() {
     assert_eq!(prewritten(store.replicate(&mut write, step)).one_pc_commit_ts, 50);
 }
 
-/// tikv #8468: who has read elsewhere, or under other borders, nobody knows here.
+/// tikv #8468: a leader does not know about reads under an earlier leader or other region boundaries.
 #[test]
 fn an_offer_must_be_above_a_timestamp_that_was_fetched_under_this_leadership() {
     let mut store = Store::dated();
@@ -152,7 +152,8 @@ fn an_offer_must_be_above_a_timestamp_that_was_fetched_under_this_leadership() {
     assert_eq!(store.commit(store.offer("e", FRESH + 1)), FRESH + 1);
 }
 
-/// Else a commit could come before one that was acknowledged before that read missed it.
+/// Otherwise a commit could be ordered before a commit that was acknowledged before the read that
+/// missed it.
 #[test]
 fn a_read_of_the_newest_spoils_all_offers_up_to_a_timestamp_that_is_asked_for_later() {
     let mut store = Store::dated();
@@ -165,7 +166,7 @@ fn a_read_of_the_newest_spoils_all_offers_up_to_a_timestamp_that_is_asked_for_la
     assert_eq!(
         store.commit(store.offer("a", 70)),
         FRESH,
-        "60 was asked for before the second read"
+        "60 was requested before the second read"
     );
     assert_eq!(store.commit(store.offer("c", FRESH + 1)), FRESH + 1);
 }

@@ -29,7 +29,7 @@ fn world() -> World {
     world
 }
 
-/// Returns a scan of all rows as a paged read, and what it finds in one piece.
+/// Returns a scan of all rows as a paged read, and the result of the same scan without paging.
 fn scan(world: &World, api_version: u32, reverse: bool) -> (PagedRead, Vec<KvPair>) {
     let context = Some(Context { api_version, ..context(&world.region(1)) });
     let ask = RawScanRequest { context, limit: u32::MAX, reverse, ..Default::default() };

@@ -1,4 +1,4 @@
-//! Who replicates a region changes: what is applied, what is stored, and how a replica goes.
+//! Tests of membership changes: how they are applied and persisted, and how a replica is removed.
 
 use std::sync::Arc;
 
@@ -15,7 +15,8 @@ use quorate_store::core::{Applier, ApplyAnswer, PeerAdmission, RegionError, Repl
 
 use super::world::{STORE, World, context, dump, matched, region, stamp};
 
-/// `1 2d 4l`: the replica of region `id` on each of these stores, by role.
+/// Parses a list such as `1 2d 4l` into peers of region `id`. Each item is a store id with an optional
+/// role: `l` for learner, `i` for incoming voter, `d` for demoting voter.
 fn peers(id: u64, list: &str) -> Vec<Peer> {
     let peer = |word: &str| {
         let digits = word.trim_end_matches(['l', 'i', 'd']);
@@ -35,7 +36,7 @@ fn change(world: &World, id: u64, list: &str) -> Bytes {
     command::change_peers(stamp(&world.region(id), 7), &peers(id, list)).unwrap()
 }
 
-/// Applies a change; returns what raft is told.
+/// Applies a membership change and returns the configurations that are passed to Raft.
 fn apply(world: &mut World, id: u64, list: &str) -> Vec<Reconfigured> {
     let command = change(world, id, list);
     let (outcome, answer) = world.apply(id, command);
@@ -43,7 +44,7 @@ fn apply(world: &mut World, id: u64, list: &str) -> Vec<Reconfigured> {
     outcome.reconfigured
 }
 
-/// Store 1 goes from a voter of region 1 to a learner of it.
+/// Returns a store whose replica of region 1 has been demoted from voter to learner.
 fn demoted() -> World {
     let mut world = World::new(vec![region(1, "", "m"), region(2, "m", "")]);
     world.put(1, "a", "1");
@@ -54,7 +55,7 @@ fn demoted() -> World {
     world
 }
 
-/// Something that raft keeps of a region.
+/// Returns the key of one Raft log entry of a region.
 fn log_of(id: u64) -> (Cf, Vec<u8>) {
     let mut key = id.to_be_bytes().to_vec();
     key.extend_from_slice(&[3, 0, 0, 0, 0, 0, 0, 0, 9]);
@@ -86,7 +87,7 @@ fn a_change_is_applied_with_its_epoch_and_told_to_raft() {
     let now = world.region(1);
     assert_eq!(now.epoch, Epoch { conf_ver: 2, version: 1 });
     assert_eq!(now.peers, peers(1, "1 2 3 4l"));
-    assert!(!before.unchanged(), "whoever plans with the old description notices");
+    assert!(!before.unchanged(), "plans for the old epoch are invalidated");
     world.restart();
     assert_eq!(world.region(1), now);
     assert_eq!(world.put(1, "a", "1"), ApplyAnswer::Done);
@@ -158,11 +159,11 @@ fn leadership_goes_to_nobody_who_is_demoted_with_the_leader() {
         let peers = list.iter().map(|(peer, at)| matched(*peer, *at)).collect();
         world.know(1, (100, 100), peers);
     };
-    // The one that has most is about to go, too.
+    // The most up-to-date follower is being demoted too.
     know(&world, &[(12, 100), (13, 90), (14, 95), (15, 80)]);
     let planned = plan(&world.admitted(1), &step(&[], &[11, 12]), 7);
     assert_eq!(planned, Ok(PeersPlan::HandOver(StoreId(4))));
-    // Nor to one that is only about to come.
+    // A learner that is about to be promoted is not a candidate either.
     apply(&mut world, 1, "1 2 3 4 5 6l");
     world.lead(1);
     know(&world, &[(12, 90), (13, 90), (14, 95), (15, 80), (16, 100)]);
@@ -180,12 +181,12 @@ fn the_only_voter_enters_the_joint_configuration_that_demotes_it_and_does_not_le
     let Ok(PeersPlan::Change { members, .. }) = planned else { panic!("{planned:?}") };
     let roles: Vec<Role> = members.iter().map(|member| member.role).collect();
     assert_eq!(roles, [Role::DemotingVoter, Role::IncomingVoter]);
-    // Nobody but the one that comes could lead then: it is handed over to, and leaves.
+    // Only the incoming voter can lead afterwards, so it gets leadership and leaves the joint state.
     apply(&mut world, 1, "1d 4i");
     world.lead(1);
     let leave = Step::LeaveJoint(LeaveJoint {});
     assert_eq!(plan(&world.admitted(1), &leave, 7), Ok(PeersPlan::HandOver(StoreId(4))));
-    // Just to go is nobody's to ask for.
+    // The only voter cannot be demoted without a replacement.
     let world = World::new(vec![Region { peers: peers(1, "1"), ..region(1, "", "") }]);
     world.lead(1);
     let step = Step::EnterJoint(EnterJoint { promote: vec![], demote: vec![11] });
@@ -234,7 +235,7 @@ fn a_replica_that_applies_its_own_removal_stops_serving_and_goes() {
     keep_log(&world.engine, 2);
     let known = context(&world.region(1));
     let local = world.local(1);
-    // What follows in the same task is not applied any more.
+    // Later entries of the same task are not applied.
     let put = command::put(stamp(&world.region(1), 0), b"b", b"1").unwrap();
     let entries = [change(&world, 1, "2 3 4"), put];
     let task = world.task(1, &entries);
@@ -245,7 +246,7 @@ fn a_replica_that_applies_its_own_removal_stops_serving_and_goes() {
     assert_eq!(answers[1].answer, ApplyAnswer::Undetermined);
     assert_eq!(world.get("b"), None);
 
-    // It serves nobody, and nothing takes its place while its data is there.
+    // It serves no requests, and cannot be replaced while its data exists.
     let directory = world.directory();
     assert!(matches!(&*local.state(), ReplicaState::Removing(_)));
     let id = RegionId(1);
@@ -265,7 +266,7 @@ fn a_replica_that_applies_its_own_removal_stops_serving_and_goes() {
     assert!(!has_log(&world.engine, 1) && has_log(&world.engine, 2));
     assert!(directory.get(id).is_none());
 
-    // The old replica never comes back, another one may; also after a restart.
+    // The old replica can never be recreated, even after a restart, but a new one can.
     for _ in 0..2 {
         let old = world.directory().admit_peer(&region(1, "", "m"), PeerId(11));
         assert!(matches!(old, PeerAdmission::Refuse(Conflict::Removed { .. })), "{old:?}");
@@ -280,7 +281,7 @@ fn a_replica_that_applies_its_own_removal_stops_serving_and_goes() {
 fn a_crash_while_a_replica_goes_leaves_it_or_removes_it_whole() {
     let (mut there, mut gone) = (0, 0);
     for keep in 0..4 {
-        // Before the removal of what it has, or after it.
+        // Crash before or after its data is destroyed.
         for destroys in [false, true] {
             let mut world = demoted();
             keep_log(&world.engine, 1);
@@ -304,7 +305,7 @@ fn a_crash_while_a_replica_goes_leaves_it_or_removes_it_whole() {
                 true => there += 1,
                 false => gone += 1,
             }
-            // What was found is durable.
+            // The recovered state is durable.
             let before = dump(&crashed, Cf::Meta);
             assert_eq!(dump(&crashed.crash(|_| 0), Cf::Meta), before);
         }

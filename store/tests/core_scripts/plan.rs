@@ -1,4 +1,4 @@
-//! Where a region is cut, and what may be proposed.
+//! Tests of split planning: the choice of split keys, and the checks on a split command.
 
 use bytes::Bytes;
 use quorate_proto::limits::SENTINEL_START;
@@ -15,7 +15,7 @@ use super::world::{World, child, region, stamp};
 
 const SMALL: SplitOptions = SplitOptions { max_bytes: 3_000, max_keys: 1_000_000 };
 
-/// `keys` keys of 10 bytes with stored values of 20.
+/// Returns a region with `keys` keys of 10 bytes each, whose stored values have 20 bytes.
 fn filled(keys: u32) -> World {
     let mut world = World::new(vec![region(1, "", "")]);
     let pairs: Vec<(String, [u8; 19])> =
@@ -33,7 +33,7 @@ fn ids(count: u64) -> Vec<SplitIds> {
         .collect()
 }
 
-/// Bytes in each part.
+/// Returns the size in bytes of each part, if the region is split at `keys`.
 fn parts(world: &World, keys: &[Bytes]) -> Vec<u64> {
     let region = world.region(1);
     let mut starts = vec![region.range.start.clone()];
@@ -83,7 +83,7 @@ fn a_plan_reads_and_cuts_no_more_than_its_bounds() {
     assert!(!plan.complete);
     assert!(plan.bytes <= 16 * 300 + 30);
     assert!((plan.split_keys.len() as u64) < MAX_PARTS);
-    // Far over with many keys: parts stay equal although not every key is remembered.
+    // Far above the limit, with many keys: the parts stay equal although keys are only sampled.
     let options = SplitOptions { max_bytes: 100_000, ..SMALL };
     let plan = plan_split(&world.engine, &world.region(1), &options).unwrap();
     assert!(plan.complete);
@@ -134,7 +134,7 @@ fn a_region_is_due_when_it_has_grown_and_leads() {
         assert!(!due(&local, &SMALL), "measured and within bounds");
         assert!(local.stats().is_measured());
     }
-    // A little is written: not worth a look. An eighth of the bound and over it: it is.
+    // A small write does not trigger a check. Writes of an eighth of the limit that exceed it do.
     let local = world.local(1);
     local.stats().measure(2_900, 90);
     world.put(1, "zz", &"v".repeat(150));
@@ -153,11 +153,11 @@ fn a_region_is_measured_again_once_much_of_it_was_removed() {
     let stamp = stamp(&world.region(1), 0);
     let gone: Vec<String> = (0..1_023).map(|number| format!("gone-{number}")).collect();
     assert_eq!(world.apply(1, delete_all(stamp, &gone).unwrap()).1, ApplyAnswer::Done);
-    assert!(!due(&local, &most), "not a quarter of it");
+    assert!(!due(&local, &most), "less than a quarter was deleted");
     assert_eq!(world.apply(1, delete_all(stamp, &["gone"]).unwrap()).1, ApplyAnswer::Done);
     assert!(due(&local, &most));
     assert!(check(&world.engine, &local, &most).unwrap().is_none());
-    assert_eq!(local.stats().keys(), 10, "as it is");
+    assert_eq!(local.stats().keys(), 10, "the actual count");
     assert!(!due(&local, &most));
 }
 
@@ -202,11 +202,11 @@ fn the_last_region_is_split_behind_its_keys_as_soon_as_it_has_any() {
     let second = split_as_planned(&mut world, 10, &options);
     assert_eq!(second, [&b"\xff\xff\x00\x00\x00\x00\x00\x00\xf9"[..]]);
     is_left_alone(&world);
-    // All that begins with one such byte has its place now.
+    // All keys that start with a single 0xff byte now belong to the new region.
     let refused = put(&mut world, b"\xff\xfe and so on");
     assert!(matches!(refused, ApplyAnswer::Refused(RegionError::KeyNotInRegion { .. })));
 
-    // One that is large is cut in between as well.
+    // A large last region is also split among its keys.
     for number in 0..101u8 {
         assert_eq!(put(&mut world, &[0xff, 0xff, number + 1]), ApplyAnswer::Done);
     }
@@ -220,7 +220,7 @@ fn the_last_region_is_split_behind_its_keys_as_soon_as_it_has_any() {
 
 #[test]
 fn a_last_region_of_an_older_version_is_brought_into_order() {
-    // It was never split, whatever was written there, and this process has not measured it yet.
+    // Older versions never split the last region, and this process has not measured it yet.
     let mut last = region(1, "", "");
     last.range = KeyRange::new(SENTINEL_START, Bytes::new());
     let mut world = World::new(vec![last]);

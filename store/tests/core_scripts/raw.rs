@@ -1,4 +1,4 @@
-//! Times to live, operation ids and feeds over more time than a simulated world lasts.
+//! Tests of TTLs, operation ids and feeds over longer periods than a simulation covers.
 
 use bytes::Bytes;
 use quorate_client::once::{self, WriteSession, named};
@@ -85,7 +85,7 @@ fn a_late_put_does_not_overwrite_an_answered_swap() {
     let (mut world, mut session) = (world(), WriteSession::new(1));
     let id = session.begin(NOW);
     let copy = propose(&world, 1, NOW, |context| wrap(&id, put("1".into(), 0)(context)));
-    // In one batch: the swap sees what is not written yet.
+    // In one batch: the compare-and-swap must see the put that is not in the engine yet.
     let log = [copy.clone(), propose(&world, 1, NOW, swap("1", "2")), copy.clone()];
     let task = world.task(1, &log);
     assert_eq!(world.try_apply(vec![task]).1[2].answer, ApplyAnswer::Done);
@@ -212,11 +212,11 @@ fn a_key_is_called_expired_only_once_the_log_says_so() {
         get(&world, NOW + 4_999),
         ReadStep::Answer(Ok(RequestOutput::Value(Some(_))))
     ));
-    assert!(matches!(get(&world, 0), ReadStep::Answer(Err(_))), "without a clock nobody can say");
+    assert!(matches!(get(&world, 0), ReadStep::Answer(Err(_))), "expiry needs placement's time");
     let renewal = propose(&world, 1, NOW + 4_999, swap("mine", "mine"));
-    let ReadStep::Tick(_, tick) = get(&world, NOW + 5_000) else { panic!("answered at once") };
+    let ReadStep::Tick(_, tick) = get(&world, NOW + 5_000) else { panic!("expected a tick") };
     world.apply(1, tick);
-    // Whatever the clock of the next reader or writer says.
+    // The key stays expired, regardless of the clock of a later reader or writer.
     assert!(matches!(get(&world, NOW), ReadStep::Answer(Ok(RequestOutput::Value(None)))));
     assert_eq!(
         world.apply(1, renewal).1,

@@ -1,4 +1,4 @@
-//! Reads: who may, what they see, and when what was read is worth nothing.
+//! Tests of raw reads: admission, results, and the confirmation that can invalidate a result.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ const NOW: Instant = Instant::from_millis(1_000);
 const SOON: Instant = Instant::from_millis(1_100);
 const LATE: Instant = Instant::from_millis(1_500);
 
-/// `r1` up to m and `r2` from there, both led here, with a lease until 1.4 s.
+/// Returns a store that leads `r1` (below `m`) and `r2` (from `m`), with leases until 1.4 s.
 fn world() -> World {
     let mut world = World::new(vec![region(1, "", "m"), region(2, "m", "")]);
     for key in ["a", "b", "c", "d"] {
@@ -126,7 +126,7 @@ fn without_a_lease_the_leader_asks_its_group() {
     let context = context(&world.region(1));
     let needed = reads.admit(&context, LATE).unwrap();
     assert!(matches!(needed, ReadAdmission::NeedsIndex(RegionId(1))));
-    // Once the index is applied here, it does not matter who leads.
+    // Once the read index is applied locally, a leader change does not matter.
     let pass = reads.admit_at_index(&context).unwrap();
     world.local(1).view().set_leader(Term(7), Some(PeerId(12)));
     assert_eq!(reads.get(&pass, b"a", Effort::Whole).unwrap().unwrap(), "aaa");
@@ -267,7 +267,7 @@ fn the_largest_value_is_read_in_every_way_and_a_key_as_often_as_it_is_asked_for(
     let key = |name: &'static str| Bytes::from_static(name.as_bytes());
     let found = reads.batch_get(&pass, &[key("e")], Effort::Whole).unwrap();
     assert_eq!(found[0].value.len(), MAX_VALUE_BYTES);
-    // More than are read together, of which some are not there and some come twice.
+    // More keys than one engine batch, including missing and duplicate ones.
     let asked: Vec<Bytes> = ["a", "gone", "c", "a"].repeat(10).into_iter().map(key).collect();
     let found = reads.batch_get(&pass, &asked, Effort::Whole).unwrap();
     let keys: Vec<&[u8]> = found.iter().map(|pair| pair.key.as_ref()).collect();
@@ -290,7 +290,7 @@ fn a_batch_of_scans_reads_one_behind_the_other() {
     let scans = RawScan::batch(&request);
     let pairs = world.reads().batch_scan(&lease(&world, 1), &scans, Effort::Whole).unwrap();
     assert_eq!(shown(&pairs), ["c=ccc", "d=ddd", "a=aaa", "b=bbb", "c=ccc"]);
-    // A range that starts behind is no end.
+    // If the next range starts at a lower key, it does not bound this one.
     let ranges = vec![range("c", ""), range("a", "b")];
     let request = RawBatchScanRequest { ranges, each_limit, ..RawBatchScanRequest::default() };
     let pairs = world

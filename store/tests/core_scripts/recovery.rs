@@ -1,4 +1,4 @@
-//! Orders of a recovery, on logs with splits and merges that were never applied, crash by crash.
+//! Tests of unsafe recovery orders on logs with unapplied splits and merges, with a crash at each write.
 
 use std::sync::Arc;
 
@@ -22,7 +22,8 @@ fn put(region: &Region, key: &str, value: &str) -> Bytes {
     command::put(stamp(region, 0), key.as_bytes(), value.as_bytes()).unwrap()
 }
 
-/// In their logs alone, `r2` is merged into `r1`, which then splits; or `r2` goes on after all.
+/// Returns a store with unapplied log entries in which `r2` is merged into `r1`, which then splits. If
+/// `rolls_back`, the log of `r2` rolls the merge back.
 fn behind(rolls_back: bool) -> World {
     let mut world: World = World::three();
     world.put(3, "z", "beside");
@@ -48,7 +49,7 @@ fn behind(rolls_back: bool) -> World {
     world
 }
 
-/// `r9` takes the place of both, from `c` on.
+/// Returns an order that replaces `r1` and `r2` by `r9`, which starts at `c`.
 fn order(world: &World) -> RecoveryOrder {
     let mut retire = survey(&world.engine, &world.directory()).unwrap().replicas;
     retire.truncate(2);

@@ -1,4 +1,4 @@
-//! What placement is told: everything once, then only what changed.
+//! Tests of the reports to placement: a full report first, then only changes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use quorate_store::core::{Reporter, add_snapshots, unled};
 
 use super::world::{World, child, matched, region};
 
-/// Some moment.
+/// An arbitrary time.
 const NOW: Instant = Instant::from_millis(60_000);
 
 fn ids(reports: &[RegionReport]) -> Vec<u64> {
@@ -84,7 +84,7 @@ fn the_least_traffic_is_reported_once_and_writes_by_the_leader_alone() {
         all.map(|(region, counts)| (region, counts.read_keys, counts.written_keys)).collect()
     };
     world.put(1, "before", "the stream");
-    assert_eq!(traffic(), [], "nobody knows when that was");
+    assert_eq!(traffic(), [], "traffic before the first report is dropped");
     world.put(1, "a", "led here");
     world.put(2, "n", "led elsewhere");
     assert_eq!(traffic(), [(1, 0, 1)]);
@@ -155,7 +155,7 @@ fn replicas_that_are_not_settled_are_reported_until_they_are() {
     }
     assert!(reporter.report_one(&world.local(1), NOW).is_some());
 
-    // Once more, so that placement knows it is over.
+    // One more report tells placement that all replicas have caught up.
     world.local(1).view().set_replication(None);
     let last = reporter.report(&directory, NOW).reports.remove(0);
     assert!(last.progress.is_empty() && last.down_peers.is_empty());
@@ -170,7 +170,7 @@ fn a_replica_that_has_the_log_and_does_not_apply_it_is_told_of() {
     let peers = vec![applied(12, 3_976), applied(13, 3_975), matched(14, 5_000)];
     world.know(1, (5_010, 5_000), peers);
     let report = Reporter::new().report(&world.directory(), NOW).reports.remove(0);
-    assert_eq!(report.pending_peers, [13], "more than 1024 behind; an older one does not say");
+    assert_eq!(report.pending_peers, [13], "over 1024 behind; old versions send no index");
     let told: Vec<u64> = report.progress.iter().map(|peer| peer.applied_index).collect();
     assert_eq!((told, report.commit_index), (vec![3_976, 3_975, 0], 5_000));
 }
@@ -199,7 +199,7 @@ fn replicas_that_others_lead_are_told_in_turn() {
     assert_eq!(seen.len(), 599, "all but the one that is led here");
     assert!(!seen.contains(&100));
 
-    // Then slowly: all of them within 45 minutes, at any pace of reports.
+    // Then at a lower rate: all of them within 45 minutes, at any report interval.
     let mut now = NOW;
     for (seconds, most) in [(1, 1), (10, 3), (60, 14)] {
         let (mut seen, begun) = (BTreeSet::new(), now);
@@ -215,7 +215,7 @@ fn replicas_that_others_lead_are_told_in_turn() {
     let known = world.region(first.region_id);
     assert_eq!((first.peer_id, first.conf_ver), (known.id.0 * 10 + 1, known.epoch.conf_ver));
 
-    // Another leader of placement hears of all of them soon.
+    // A new placement leader learns of all of them quickly.
     reporter.restart();
     assert_eq!(reporter.report(&directory, now).hosted.len(), 256);
 }
@@ -225,7 +225,7 @@ fn a_region_without_leader_is_told_as_its_replica_knows_it() {
     let mut world = World::new(vec![region(1, "", "m"), region(2, "m", "")]);
     world.put(1, "a", "value");
     let local = world.local(1);
-    assert_eq!(unled(&local), None, "its leader is heard");
+    assert_eq!(unled(&local), None, "its leader is responsive");
     local.view().set_silent_since(Some(NOW));
     let told = unled(&local).unwrap();
     assert_eq!(told.region, Some(world.region(1).as_ref().into()));
@@ -246,9 +246,9 @@ fn a_learner_that_has_everything_is_told_of_once() {
         reports.first().map(|report| report.progress[0].match_index)
     };
     learner(0, true);
-    assert_eq!((told(), told()), (Some(0), Some(0)), "a snapshot gets on without the log");
+    assert_eq!((told(), told()), (Some(0), Some(0)), "repeated during a snapshot");
     learner(8_000, false);
-    assert_eq!((told(), told()), (Some(8_000), None), "it stands still");
+    assert_eq!((told(), told()), (Some(8_000), None), "no progress, no report");
     learner(9_000, false);
     assert_eq!((told(), told(), told()), (Some(9_000), None, None));
 }
@@ -281,7 +281,7 @@ fn a_snapshot_is_told_of_with_its_bytes_and_its_place_in_the_queue() {
             snapshot(1, 14, true, (300, 900), 0),
             snapshot(1, 15, true, (0, 0), 301),
             snapshot(2, 24, true, (0, 0), 302),
-            // It comes in here.
+            // An incoming snapshot.
             snapshot(2, 25, false, (70, 90), 0),
         ],
     );
@@ -297,6 +297,6 @@ fn a_snapshot_is_told_of_with_its_bytes_and_its_place_in_the_queue() {
         .collect();
     let size = report.regions[0].approximate_bytes;
     assert!(size > 1_000);
-    // One that waits has about the size of its region, and never none at all.
+    // A queued snapshot is estimated at the size of its region, and at least 1 byte.
     assert_eq!(told, [(14, 300, 900, 0), (15, 0, size, 301), (24, 0, 1, 302), (25, 0, 0, 0)]);
 }

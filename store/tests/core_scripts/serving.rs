@@ -1,4 +1,4 @@
-//! Requests step by step, with something happening in between.
+//! Tests of raw requests, step by step, with concurrent events between the steps.
 
 use quorate_consensus::time::Instant;
 use quorate_proto::{PeerId, RegionId, Term};
@@ -14,7 +14,7 @@ use super::world::{World, child, context, region};
 const NOW: Instant = Instant::from_millis(1_000);
 const LATE: Instant = Instant::from_millis(1_500);
 
-/// `r1` with all keys, led here, with a lease until 1.4 s.
+/// Returns a store that leads `r1`, which covers all keys, with a lease until 1.4 s.
 fn world() -> (World, ReadPath) {
     let mut world = World::new(vec![region(1, "", "")]);
     world.put(1, "a", "old");
@@ -47,7 +47,7 @@ fn a_read_that_loses_its_lease_while_it_looks_reads_again_at_its_index() {
     let next = read.looked(&reads, &first, found, LATE);
     assert!(matches!(next, ReadStep::AskIndex(RegionId(1))), "{next:?}");
 
-    // Whoever leads by then, what is applied here is enough.
+    // The locally applied state suffices, even if the leader has changed.
     read.indexed();
     world.local(1).view().set_leader(Term(7), Some(PeerId(12)));
     let second = pass(read.next(&reads, LATE));
@@ -55,7 +55,7 @@ fn a_read_that_loses_its_lease_while_it_looks_reads_again_at_its_index() {
     let ReadStep::Answer(Ok(answer)) = read.looked(&reads, &second, found, LATE) else { panic!() };
     assert_eq!(answer, RequestOutput::Value(Some("new".into())));
 
-    // Unless the key may be elsewhere.
+    // A split invalidates the read, because the key may have moved.
     let found = read.look(&reads, &second, Effort::Whole);
     world.split(1, vec![child(3, "c")]);
     let next = read.looked(&reads, &second, found, LATE);

@@ -1,4 +1,4 @@
-//! Splits: one region becomes several, on one batch, everywhere at once.
+//! Tests of applying splits: one region becomes several in a single write batch.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -43,7 +43,7 @@ fn the_region_keeps_its_right_end_and_its_children_take_the_rest() {
     assert_eq!(world.directory().find(b"m").unwrap().id(), RegionId(3));
     assert_eq!(world.keys(), ["a", "h", "n", "z"]);
 
-    // All of them go on.
+    // The resulting regions accept writes.
     assert_eq!(world.put(2, "b", "1"), ApplyAnswer::Done);
     assert_eq!(world.put(1, "y", "1"), ApplyAnswer::Done);
     assert_eq!(world.keys(), ["a", "b", "h", "n", "y", "z"]);
@@ -127,7 +127,7 @@ fn splits_that_do_not_fit_are_refused_and_change_nothing() {
 fn a_replica_that_waited_for_its_region_keeps_its_view() {
     let mut world = World::new(vec![region(1, "", "m"), region(9, "m", "")]);
     world.put(9, "x", "1");
-    // A message for the new region was here first, when nothing covered its range.
+    // A message for the new region arrived first, while no region covered its range.
     world.applier.destroy(RegionId(1)).unwrap();
     let new = region(2, "", "g");
     let PeerAdmission::Create(waiting) = world.directory().admit_peer(&new, PeerId(21)) else {
@@ -146,7 +146,7 @@ fn a_child_that_was_removed_here_is_not_created_again() {
     let mut world = World::new(vec![region(1, "", "")]);
     world.put(1, "a", "1");
     world.put(1, "x", "2");
-    // Its replica here came and went before this replica applied the split.
+    // The child's local replica was created and removed before the parent applied the split.
     let mut later = World::new(vec![region(2, "", "g")]);
     later.applier.destroy(RegionId(2)).unwrap();
     let tombstone = dump(&later.engine, Cf::Meta);

@@ -1,4 +1,4 @@
-//! Reads that may be old: what a replica knows of its age, and what it then serves.
+//! Tests of stale reads: how a replica bounds its staleness, and which reads it then serves.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,8 @@ fn millis(number: u64) -> Duration {
     Duration::from_millis(number)
 }
 
-/// `r1` with all keys, led by store 2. Placement's clock was at 100,000 when ours began.
+/// Returns a follower of `r1`, which covers all keys and is led by store 2. Placement's clock is
+/// 100,000 ms ahead of the local one.
 fn world() -> World {
     let mut world = World::new(vec![region(1, "", "")]);
     world.put(1, "a", "1");
@@ -27,7 +28,7 @@ fn world() -> World {
     world
 }
 
-/// A read at `now` that may be as old as `bound`.
+/// Admits a stale read at `now` with a maximum staleness of `bound`, both in milliseconds.
 fn admit(world: &World, now: u64, bound: u64) -> Result<AdmittedRead, RegionError> {
     vouched(world, now, bound, &|_| None)
 }
@@ -61,14 +62,14 @@ fn a_replica_that_cannot_tell_its_age_serves_nothing() {
 #[test]
 fn it_serves_up_to_its_age() {
     let world = world();
-    // At 1.0 s it hears that it had everything at 0.9 s.
+    // At 1.0 s, the replica receives a closed timestamp of 0.9 s.
     world.local(1).view().set_closed_timestamp(100_900, at(1_000));
     let pass = admit(&world, 1_200, 300).unwrap();
     let value = world.reads().get(&pass, b"a", Effort::Whole).unwrap();
     assert_eq!(value.unwrap(), "1");
     assert_eq!(world.reads().confirm(&pass, at(1_200)), Ok(()));
     assert_eq!(admit(&world, 1_200, 299).unwrap_err(), too_old(100_900));
-    // The bound holds for the moment of the answer too, whatever happened in between.
+    // The bound must also hold at the time of the response.
     let pass = admit(&world, 1_200, 400).unwrap();
     assert_eq!(world.reads().confirm(&pass, at(1_300)), Ok(()));
     let late = world.reads().confirm(&pass, at(1_301));
@@ -78,7 +79,7 @@ fn it_serves_up_to_its_age() {
 #[test]
 fn a_clock_that_jumps_at_placement_makes_nothing_younger() {
     let world = world();
-    // The leader's store has heard of a jump by an hour, this one has not.
+    // Placement's clock has jumped by an hour. The leader's store knows that, but this one does not.
     world.local(1).view().set_closed_timestamp(3_700_900, at(1_000));
     assert!(admit(&world, 1_500, 500).is_ok());
     let refused = admit(&world, 1_501, 500).unwrap_err();
@@ -102,7 +103,7 @@ fn while_it_sleeps_the_beats_tell_its_age() {
     let quiesced = Quiesced { leader: NodeId(2), since: 7, until: u64::MAX };
     view.set_quiesced(quiesced);
     assert!(view.is_quiescent());
-    // A minute later: stores 2 and 3 confirmed at 60.8 and 60.7 s, this one is not heard of.
+    // A minute later, stores 2 and 3 have confirmed at 60.8 s and 60.7 s; this store is not listed.
     let beats = |asked: Quiesced| {
         assert_eq!(asked.leader, NodeId(2));
         if !asked.was_seen_by(50) {
@@ -116,7 +117,7 @@ fn while_it_sleeps_the_beats_tell_its_age() {
     // One voter of three is no majority.
     let alone = |_| Some(Vouched { times: vec![(NodeId(2), 160_800)], heard: at(60_850) });
     assert_eq!(vouched(&world, 61_000, 300, &alone).unwrap_err(), too_old(100_900));
-    // Woken up after that comparison it is still as fresh as that; before it, it is not.
+    // If the group woke after that confirmation, the confirmation counts; if before, it does not.
     view.set_quiesced(Quiesced { until: 51, ..quiesced });
     assert!(!view.is_quiescent());
     assert!(vouched(&world, 61_000, 300, &beats).is_ok());
@@ -139,7 +140,7 @@ fn a_region_that_changes_meanwhile_is_no_answer() {
     let clock = StaleClock { now: at(1_000), latest_ms: 101_000, vouched: &|_| None };
     let refused = reads.admit_stale(&old, millis(500), &clock).unwrap_err();
     assert!(matches!(refused, RegionError::EpochNotMatch { .. }));
-    // Of the region that was split off nobody has claimed anything yet.
+    // The new region has no closed timestamp yet.
     let split_off = context(&world.region(2));
     let refused = reads.admit_stale(&split_off, millis(500), &clock).unwrap_err();
     assert!(matches!(refused, RegionError::DataIsNotReady { fresh_ms: 0, .. }));

@@ -1,4 +1,4 @@
-//! Transactional requests step by step, with something happening in between.
+//! Tests of the transaction scheduler, step by step, with concurrent events between the steps.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +24,7 @@ use super::world::{World, child, context, region};
 
 pub(super) const NOW: Instant = Instant::from_millis(1_000);
 
-/// A store that leads `r1`, which has all keys, and whoever was called.
+/// A store that leads `r1`, which covers all keys. Records the names of the tasks that were woken.
 pub(super) struct Store {
     pub(super) world: World,
     pub(super) reads: ReadPath,
@@ -74,7 +74,7 @@ impl Store {
         parse(Asked::Prewrite(Box::new(ask)))
     }
 
-    /// Wants a key before it knows what to write.
+    /// Returns a task that acquires a pessimistic lock on `a`.
     fn lock(&self, start_version: u64) -> Box<TxnTask> {
         let op = Op::PessimisticLock.into();
         parse(Asked::PessimisticLock(Box::new(PessimisticLockRequest {
@@ -92,7 +92,7 @@ impl Store {
         transaction.advance(&self.all, (self.now, 0), Effort::Whole, &name, &mut self.called)
     }
 
-    /// Applies the command that a step wants in the log.
+    /// Applies the command that `step` proposes.
     pub(super) fn replicate(&mut self, transaction: &mut TxnTask, step: TxnStep) -> TxnStep {
         let TxnStep::Propose(_, command) = step else { panic!("{step:?}") };
         let result = match self.world.apply(1, command).1 {
@@ -103,7 +103,7 @@ impl Store {
         transaction.ended(&self.all, result, &mut self.called)
     }
 
-    /// Opens the table of the region.
+    /// Opens the region's latch table, and advances the task.
     pub(super) fn open(&mut self, transaction: &mut TxnTask, name: &'static str) -> TxnStep {
         let step = self.advance(transaction, name);
         let step = self.replicate(transaction, step);
@@ -147,11 +147,11 @@ fn who_wants_the_same_key_waits_for_what_is_decided() {
     let step = store.open(&mut first, "first");
     assert!(matches!(store.advance(&mut second, "second"), TxnStep::Wait));
     assert!(store.called.is_empty());
-    assert!(matches!(store.advance(&mut second, "second"), TxnStep::Wait), "called in vain");
+    assert!(matches!(store.advance(&mut second, "second"), TxnStep::Wait), "spurious wakeup");
     assert_eq!(prewritten(store.replicate(&mut first, step)), PrewriteResponse::default());
     assert_eq!(store.called, ["second"]);
 
-    // It changes nothing: the lease is enough for its answer.
+    // The request writes nothing, so the lease suffices for its response.
     let step = store.advance(&mut second, "second");
     assert!(matches!(step, TxnStep::Confirm(_)), "{step:?}");
     let step = second.confirmed(&store.all, (NOW, 0), &mut store.called);
@@ -163,7 +163,7 @@ fn what_a_leader_of_before_decided_comes_to_nothing() {
     let mut store = Store::new();
     let mut old = store.prewrite(10, false);
     let view = Arc::clone(store.world.local(1).view());
-    // Entries are of term 6.
+    // Log entries have term 6.
     view.set_leader(Term(5), view.leader());
     let step = store.advance(&mut old, "old");
     let step = store.replicate(&mut old, step);
@@ -189,7 +189,7 @@ fn who_waits_begins_anew_under_another_leadership() {
     let (mut first, mut second) = (store.prewrite(10, false), store.prewrite(11, false));
     store.open(&mut first, "first");
     assert!(matches!(store.advance(&mut second, "second"), TxnStep::Wait));
-    // Nobody can say what became of the first one.
+    // The outcome of the first request is unknown.
     let lost = Err(RequestFailure::Undetermined(first.region()));
     let step = first.ended(&store.all, lost, &mut store.called);
     assert!(matches!(step, TxnStep::Answer(Err(RequestFailure::Undetermined(_)))), "{step:?}");
@@ -215,7 +215,7 @@ fn a_read_waits_for_a_commit_that_gets_its_timestamp() {
         let ReadStep::Look(pass) = read.next(&store.reads, NOW) else { panic!("there is a lease") };
         read.look(&store.reads, &pass, Effort::Whole)
     };
-    assert!(look(&store, 9).is_ok(), "it began before");
+    assert!(look(&store, 9).is_ok(), "the read precedes the transaction's start");
     assert!(matches!(look(&store, 15), Err(ReadError::Unsettled)));
     let step = write.dated(&store.all, Some(Tso(20)), 0, &mut store.called);
     assert!(look(&store, 15).is_ok(), "it commits later");
@@ -266,7 +266,7 @@ fn a_read_that_waits_for_a_commit_is_called_however_that_ends() {
     }
 }
 
-/// The next leader may commit what had its timestamp here, behind the index of the read.
+/// The next leader may commit a transaction that got its timestamp here, after the read's index.
 #[test]
 fn a_read_at_an_index_does_not_outlive_the_memory_locks_of_its_term() {
     let store = Store::new();
@@ -310,7 +310,7 @@ fn whoever_waits_for_a_lock_is_called_when_it_goes() {
     let mut other = store.prewrite_key("b", 13, false);
     let step = store.advance(&mut other, "other");
     store.replicate(&mut other, step);
-    assert!(store.called.is_empty(), "another key is nothing to them");
+    assert!(store.called.is_empty(), "a write to another key wakes no waiter");
 
     let mut release = parse(Asked::PessimisticRollback(Box::new(PessimisticRollbackRequest {
         context: Some(store.context()),
@@ -320,9 +320,9 @@ fn whoever_waits_for_a_lock_is_called_when_it_goes() {
     })));
     let step = store.advance(&mut release, "release");
     store.replicate(&mut release, step);
-    assert_eq!(store.called, ["second", "third"], "in the order in which they came");
+    assert_eq!(store.called, ["second", "third"], "in order of arrival");
     let step = store.advance(&mut second, "second");
-    assert!(matches!(store.advance(&mut third, "third"), TxnStep::Wait), "it is decided about");
+    assert!(matches!(store.advance(&mut third, "third"), TxnStep::Wait), "the latch is held");
     assert!(locked(store.replicate(&mut second, step)).errors.is_empty());
 }
 
@@ -347,9 +347,9 @@ fn a_wait_that_lasts_is_told_and_given_up_where_it_is_in_vain() {
     let way = vec![Wait { waiter: Tso(10), holder: Tso(12), key: "b".into() }];
     let answer = locked(second.deadlocked(&store.all, wait, way));
     let deadlock = answer.errors[0].deadlock.as_ref().unwrap();
-    assert_eq!((deadlock.lock_ts, deadlock.wait_chain.len()), (10, 2), "the whole circle");
+    assert_eq!((deadlock.lock_ts, deadlock.wait_chain.len()), (10, 2), "the whole cycle");
 
-    // Without that, patience ends.
+    // Without a deadlock, the wait times out.
     let mut third = store.lock(13);
     store.now = NOW;
     store.advance(&mut third, "third");
@@ -360,7 +360,7 @@ fn a_wait_that_lasts_is_told_and_given_up_where_it_is_in_vain() {
     assert_eq!(locked(step).errors[0].locked.as_ref().unwrap().lock_version, 10);
 }
 
-/// client-rust #209, #528: to these clients such a transaction would be alive for ever.
+/// client-rust #209, #528: these clients would otherwise consider such a transaction alive forever.
 #[test]
 fn a_transaction_that_commits_with_its_locks_is_ended_for_whoever_asks() {
     let mut store = Store::new();
@@ -379,7 +379,7 @@ fn a_transaction_that_commits_with_its_locks_is_ended_for_whoever_asks() {
     };
     assert!(matches!(store.advance(&mut ask(&store, u64::MAX), "collector"), TxnStep::End(_)));
     let mut early = ask(&store, 30);
-    assert!(matches!(store.advance(&mut early, "early"), TxnStep::Confirm(_)), "it may live");
+    assert!(matches!(store.advance(&mut early, "early"), TxnStep::Confirm(_)), "not expired");
     early.confirmed(&store.all, (NOW, 0), &mut store.called);
     let mut late = ask(&store, 30);
     let mut advance = |store: &mut Store| {
@@ -387,5 +387,5 @@ fn a_transaction_that_commits_with_its_locks_is_ended_for_whoever_asks() {
     };
     let step = advance(&mut store);
     assert!(matches!(&step, TxnStep::End(lock) if lock.lock_version == 10), "{step:?}");
-    assert!(matches!(advance(&mut store), TxnStep::Confirm(_)), "that came to nothing: once only");
+    assert!(matches!(advance(&mut store), TxnStep::Confirm(_)), "resolution is tried only once");
 }

@@ -1,4 +1,4 @@
-//! What transactions write, in regions that are split, merged, copied and removed.
+//! Tests of transactional data in regions that are split, merged, copied and removed.
 
 use bytes::Bytes;
 use quorate_consensus::engine::{Cf, Engine, WriteBatch};
@@ -18,7 +18,7 @@ use super::world::{World, child, dump, region, stamp};
 
 const NOW: Tso = Tso(20);
 
-/// A transaction of one phase that puts these pairs.
+/// Returns a 1PC prewrite that puts these pairs.
 pub(crate) fn puts(start: u64, pairs: &[(&str, &str)]) -> Prewrite {
     let put = |(key, value): &(&str, &str)| Mutation {
         key: Bytes::copy_from_slice(key.as_bytes()),
@@ -41,7 +41,7 @@ pub(crate) fn puts(start: u64, pairs: &[(&str, &str)]) -> Prewrite {
     }
 }
 
-/// What that one, committed at [`NOW`] or later, writes to the log.
+/// Returns the writes of that prewrite when it commits at [`NOW`] or later.
 fn writes(world: &World, start: u64, pairs: &[(&str, &str)]) -> WriteBatch {
     let view = View { reader: &world.engine, safe_point: Tso::ZERO };
     match prewrite(&view, puts(start, pairs)).unwrap() {
@@ -86,7 +86,7 @@ fn a_transaction_goes_through_the_log_of_its_region() {
     let mut world = World::new(vec![region(1, "", "m"), region(2, "m", "")]);
     assert_eq!(write(&mut world, 1, &[("a", "1"), ("b", &long())]), ApplyAnswer::Done);
     assert_eq!((read(&world, "a"), read(&world, "b")), (Some("1".into()), Some(long())));
-    assert!(world.keys().is_empty(), "raw data is apart");
+    assert!(world.keys().is_empty(), "raw data is stored separately");
     let refused = write_from(&mut world, 1, 30, &[("a", "2"), ("m", "2")]);
     assert!(
         matches!(refused, ApplyAnswer::Refused(RegionError::KeyNotInRegion { .. })),
@@ -95,7 +95,7 @@ fn a_transaction_goes_through_the_log_of_its_region() {
     assert_eq!((dump(&world.engine, Cf::Write).len(), read(&world, "m")), (2, None));
 }
 
-/// A border may lie between a key and its versions. It parts them from other keys, not from each other.
+/// A region boundary may sort between a key and its versions, but must not separate those versions.
 #[test]
 fn all_versions_of_a_key_are_in_one_region() {
     let border = [&memcomparable::encode(b"k")[..], &[1]].concat();
@@ -154,7 +154,7 @@ fn the_safe_point_goes_with_the_region() {
     let mut world = World::new(vec![region(1, "", "m"), region(2, "m", "")]);
     collect(&mut world, 1, 50);
     collect(&mut world, 1, 40);
-    assert_eq!(safe_points(&world), [(1, 50), (2, 0)], "it never falls");
+    assert_eq!(safe_points(&world), [(1, 50), (2, 0)], "it never decreases");
     world.restart();
     world.split(1, vec![child(3, "g")]);
     assert_eq!(safe_points(&world), [(1, 50), (2, 0), (3, 50)]);
@@ -219,7 +219,7 @@ fn a_region_with_transactions_is_cut_at_borders_that_their_clients_know() {
     assert!(("key45".."key55").contains(&middle.as_str()), "{middle}");
 }
 
-/// An older program would have taken it for raw data; this one knows that it does not know.
+/// An older version would have treated the write as raw data; this one rejects unknown families.
 #[test]
 fn a_write_to_an_unknown_family_stops_the_store() {
     use prost::Message;

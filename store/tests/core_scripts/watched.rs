@@ -1,4 +1,4 @@
-//! A region records the changes of watched keys, all of them, and of no others.
+//! Tests that a region records all changes to watched keys, and no others.
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -47,7 +47,7 @@ impl Script {
         self.write(id, Asked::Watch(Box::new(WatchRequest { context, cursor, limit_bytes: 0 })));
     }
 
-    /// Writes the key.
+    /// Writes the key, and returns true if the change was recorded.
     fn records(&mut self, id: u64, key: impl Into<Bytes>) -> bool {
         let before = self.world.local(id).raw().revision();
         let (key, context) = (key.into(), Some(context(&self.world.region(id))));

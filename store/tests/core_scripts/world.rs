@@ -1,4 +1,4 @@
-//! One store as tests see it: an engine, an applier, and a log for each region.
+//! The test fixture for one store: an engine, an applier, and the next log index of each region.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -23,7 +23,7 @@ use super::disk::Disk;
 
 pub(crate) const STORE: StoreId = StoreId(1);
 
-/// A region with a replica on each of the stores 1 to 3: `p71`, `p72`, `p73` for `r7`.
+/// Returns a region with a replica on each of the stores 1 to 3: `p71`, `p72`, `p73` for `r7`.
 pub(crate) fn region(id: u64, start: &str, end: &str) -> Region {
     Region {
         id: RegionId(id),
@@ -37,13 +37,13 @@ pub(crate) fn peer(region: u64, store: u64) -> Peer {
     Peer { id: PeerId(region * 10 + store), store: StoreId(store), role: Role::Voter }
 }
 
-/// The ids of a new region whose first key beyond is `key`.
+/// Returns the ids of a split's new region that ends at `key`.
 pub(crate) fn child(id: u64, key: &str) -> SplitTo {
     let peer_ids = (1..=3).map(|store| peer(id, store).id.0).collect();
     SplitTo { key: Bytes::copy_from_slice(key.as_bytes()), region_id: id, peer_ids }
 }
 
-/// What a client says that knows `region` as it is on store 1.
+/// Returns a request context for the replica of `region` on store 1.
 pub(crate) fn context(region: &Region) -> Context {
     Context {
         region_id: region.id.0,
@@ -57,13 +57,13 @@ pub(crate) fn stamp(region: &Region, time_ms: u64) -> Stamp {
     Stamp::of(region, time_ms)
 }
 
-/// What a leader knows of a replica that it hears, and that does not say what it has applied.
+/// Returns the progress of a responsive follower that does not report its applied index.
 pub(crate) fn matched(peer: u64, matched: u64) -> PeerProgress {
     let (peer, matched) = (PeerId(peer), LogIndex(matched));
     PeerProgress { peer, matched, applied: None, snapshot: false, silent_since: None }
 }
 
-/// What a region's group hands out of its log from there on, each entry with its index as the token.
+/// Returns an apply task for `log[from..]`. Each entry's token is its index.
 pub(crate) fn task(id: u64, log: &[Bytes], from: usize) -> ApplyTask<u64> {
     let entry = |(index, data): (u64, &Bytes)| Committed {
         index: LogIndex(index),
@@ -76,7 +76,7 @@ pub(crate) fn task(id: u64, log: &[Bytes], from: usize) -> ApplyTask<u64> {
     ApplyTask { group: RegionId(id), entries }
 }
 
-/// Everything a column family holds.
+/// Returns the contents of a column family.
 pub(crate) fn dump(reader: &dyn Reader, cf: Cf) -> BTreeMap<Vec<u8>, Vec<u8>> {
     let mut all = BTreeMap::new();
     let visit = &mut |key: &[u8], value: &[u8]| {
@@ -95,14 +95,14 @@ pub(crate) struct World<D: Disk = MemoryEngine> {
 }
 
 impl World {
-    /// A store that has these regions, just bootstrapped, in memory.
+    /// Bootstraps a store with these regions on the memory engine.
     pub(crate) fn new(regions: Vec<Region>) -> Self {
         Self::on_disk(regions)
     }
     pub(crate) fn reads(&self) -> ReadPath {
         ReadPath::new(self.directory(), Arc::new(self.engine.clone()))
     }
-    /// Starts again from what the engine has.
+    /// Restarts the store from the engine's contents.
     pub(crate) fn restart(&mut self) {
         let engine = Arc::new(self.engine.clone());
         self.applier = Applier::recover(engine, STORE).unwrap().0;
@@ -110,7 +110,7 @@ impl World {
 }
 
 impl<D: Disk> World<D> {
-    /// The same on any engine.
+    /// Bootstraps a store with these regions on any engine.
     pub(crate) fn on_disk(regions: Vec<Region>) -> Self {
         let (engine, folder) = D::fresh();
         let (mut applier, groups) = Applier::recover(Arc::new(engine.clone()), STORE).unwrap();
@@ -118,7 +118,7 @@ impl<D: Disk> World<D> {
         applier.bootstrap(regions).unwrap();
         Self { engine, applier, next: BTreeMap::new(), folder }
     }
-    /// Three neighbours.
+    /// Bootstraps a store with three adjacent regions.
     pub(crate) fn three() -> Self {
         Self::on_disk(vec![region(1, "", "m"), region(2, "m", "t"), region(3, "t", "")])
     }
@@ -126,16 +126,16 @@ impl<D: Disk> World<D> {
         let (applier, _) = Applier::recover(Arc::new(engine.clone()), STORE).unwrap();
         Self { engine, applier, next, folder }
     }
-    /// Starts again from what the engine has.
+    /// Reopens the engine and restarts the store.
     pub(crate) fn restarted(self) -> Self {
         let Self { engine, applier, next, folder } = self;
         drop(applier);
         Self::on(engine.reopened(folder), next)
     }
-    /// Loses power: of the unsynced writes, the first `keep` survive. Starts again.
+    /// Simulates a power loss that only the first `keep` unsynced writes survive, and restarts.
     pub(crate) fn crash(self, keep: usize) -> Self {
         let crashed = self.engine.crashed(&self.folder, keep);
-        // The log is applied again from where the engine has got to.
+        // The log is replayed from the engine's applied index.
         let applied = keys::apply_states(&crashed.0).unwrap();
         let next = applied.into_iter().map(|(region, applied)| (region, applied.index + 1));
         Self::on(crashed, next.collect())
@@ -154,7 +154,7 @@ impl<D: Disk> World<D> {
         let local = self.local(id);
         local.view().set_leader(Term(6), Some(local.peer()));
     }
-    /// Its leader knows that of the others.
+    /// Sets the leader's view of its followers' progress.
     pub(crate) fn know(&self, id: u64, (last, committed): (u64, u64), peers: Vec<PeerProgress>) {
         let (last, committed) = (LogIndex(last), LogIndex(committed));
         self.local(id).view().set_replication(Some(Replication { last, committed, peers }));
@@ -162,7 +162,7 @@ impl<D: Disk> World<D> {
     pub(crate) fn admitted(&self, id: u64) -> Admitted {
         self.directory().admit(&context(&self.region(id))).unwrap()
     }
-    /// A task with one entry for each piece of data, as the leader gets it: with tokens.
+    /// Returns an apply task with one entry per element of `entries`, with tokens as on a leader.
     pub(crate) fn task(&mut self, id: u64, entries: &[Bytes]) -> ApplyTask<u64> {
         let next = self.next.entry(RegionId(id)).or_insert(6);
         let entry = |data: &Bytes| {
@@ -189,7 +189,7 @@ impl<D: Disk> World<D> {
         let mut answers = Vec::new();
         (self.applier.apply(tasks, &mut answers), answers)
     }
-    /// Applies one entry of a region, of one command, and returns its answer.
+    /// Applies an entry with one command to a region, and returns the command's result.
     pub(crate) fn apply(&mut self, id: u64, command: Bytes) -> (ApplyOutcome, ApplyAnswer) {
         let task = self.task(id, &[command]);
         let (outcome, mut answers) = self.try_apply(vec![task]);
@@ -209,7 +209,7 @@ impl<D: Disk> World<D> {
         let value = keys::user_value(stored).unwrap();
         Some(String::from_utf8(value.to_vec()).unwrap())
     }
-    /// Users' keys, as text.
+    /// Returns the raw user keys as strings.
     pub(crate) fn keys(&self) -> Vec<String> {
         dump(&self.engine, Cf::Data)
             .into_keys()

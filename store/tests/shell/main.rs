@@ -1,4 +1,4 @@
-//! A whole store on a real engine and real sockets, with a placement that the test plays.
+//! Tests of a whole store on RocksDB and real sockets, against a fake placement.
 
 #![allow(clippy::unwrap_used)]
 
@@ -24,7 +24,7 @@ use tonic::transport::Channel;
 
 use self::placement::FakePlacement;
 
-/// Nothing here takes this long.
+/// A timeout that no step of these tests should reach.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 /// A store on a thread of its own.
@@ -51,7 +51,7 @@ impl Running {
         tokio::time::timeout(PATIENCE, self.ended).await.unwrap().unwrap().unwrap();
     }
 
-    /// Why it ended by itself.
+    /// Waits for the store to fail, and returns its error message.
     async fn failure(self) -> String {
         let ended = tokio::time::timeout(PATIENCE, self.ended).await.unwrap().unwrap();
         ended.unwrap_err().to_string()
@@ -131,7 +131,7 @@ async fn a_store_joins_serves_splits_restarts_alone_and_is_refused_by_another_cl
     let placement = FakePlacement::start(7, 1).await;
     let store = Running::start(config(&data, &placement.address));
 
-    // It waits for the other store, then has the first region and leads it.
+    // The store waits for a second store to join, then creates the first region and leads it.
     let first = placement.until("the store leads its region", |known| known.regions().pop()).await;
     let join = placement.known.lock().joins.pop().unwrap();
     let mut client = TikvClient::new(connect(&join.address).await);
@@ -145,7 +145,7 @@ async fn a_store_joins_serves_splits_restarts_alone_and_is_refused_by_another_cl
     assert_eq!((answer.region_error, answer.error.as_str()), (None, ""));
     assert_eq!(get(&mut client, &first, "apple").await.value, "red");
 
-    // The batched stream serves the same.
+    // A batched stream returns the same value.
     let ask = RawGetRequest { context: context(&first), key: "apple".into(), ..Default::default() };
     let message = BatchCommandsRequest {
         requests: vec![Request { cmd: Some(request::Cmd::RawGet(ask)) }],
@@ -159,7 +159,7 @@ async fn a_store_joins_serves_splits_restarts_alone_and_is_refused_by_another_cl
     let Some(response::Cmd::RawGet(found)) = &message.responses[0].cmd else { panic!() };
     assert_eq!(found.value, "red");
 
-    // It can be seen from outside.
+    // The health service and the status pages respond.
     let mut health = HealthClient::new(connect(&join.address).await);
     let answer = health.check(HealthCheckRequest::default()).await.unwrap().into_inner();
     assert_eq!(answer.status, 1, "serving");
@@ -170,14 +170,14 @@ async fn a_store_joins_serves_splits_restarts_alone_and_is_refused_by_another_cl
     let line = "quorate_store_requests_total{kind=\"raw_put\",outcome=\"ok\"} 1";
     assert!(page.lines().any(|found| found == line), "{page}");
 
-    // A second process on the same folder is refused.
+    // A second process on the same data directory is refused.
     let refusal = Running::start(config(&data, &placement.address)).failure().await;
     assert!(refusal.contains("in use by another process"), "{refusal}");
 
-    // It splits on request, and placement hears of both parts.
+    // The store splits on placement's order, and reports both parts.
     let keys = vec!["m".into()];
     let step = SplitStep { region_id: first.id, epoch: first.region_epoch, keys };
-    let reason = "the test asks".to_owned();
+    let reason = "requested by the test".to_owned();
     placement.order(Order { operator_id: 1, reason, step: Some(Step::Split(step)) });
     let regions = placement
         .until("both parts are reported", |known| {
@@ -189,10 +189,10 @@ async fn a_store_joins_serves_splits_restarts_alone_and_is_refused_by_another_cl
     let stale = get(&mut client, &first, "apple").await.region_error.unwrap();
     assert_eq!(stale.epoch_not_match.unwrap().current_regions.len(), 2);
 
-    // It stops although a stream is open, and starts again without placement.
+    // The store stops although a stream is open, and restarts without placement.
     store.stop().await;
     placement
-        .until("it says that it stops", |known| {
+        .until("the store reports that it is stopping", |known| {
             known.reports.last().is_some_and(|report| report.stopping).then_some(())
         })
         .await;

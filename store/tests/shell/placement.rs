@@ -1,4 +1,4 @@
-//! A placement of one member that keeps everything in memory: enough for one store.
+//! A fake single-member placement that keeps its state in memory and supports one store.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -18,17 +18,17 @@ use tonic::{Request, Response, Status, Streaming};
 type Answer<T> = Result<Response<T>, Status>;
 type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// What the placement knows.
+/// The state of the fake placement.
 #[derive(Default)]
 pub(crate) struct Known {
     pub(crate) joins: Vec<JoinRequest>,
     pub(crate) reports: Vec<StoreReport>,
-    /// Joins that are still told to wait for another store.
+    /// Number of further joins that are told to wait for another store.
     pub(crate) missing: u32,
     last_id: u64,
 }
 
-/// The placement, and how to end it.
+/// A handle to the running fake placement.
 pub(crate) struct FakePlacement {
     pub(crate) address: String,
     pub(crate) known: Arc<Mutex<Known>>,
@@ -61,12 +61,12 @@ impl FakePlacement {
         Self { address, known, orders, server }
     }
 
-    /// Sends an order down the streams that are open.
+    /// Sends an order on all open heartbeat streams.
     pub(crate) fn order(&self, order: Order) {
         self.orders.send(order).expect("a store is connected");
     }
 
-    /// Waits until what is known fits.
+    /// Waits until `look` returns a value. `what` describes the condition if it times out.
     pub(crate) async fn until<T>(&self, what: &str, look: impl Fn(&Known) -> Option<T>) -> T {
         let patience = async {
             loop {
@@ -78,11 +78,11 @@ impl FakePlacement {
         };
         match tokio::time::timeout(crate::PATIENCE, patience).await {
             Ok(found) => found,
-            Err(_) => panic!("waited in vain until {what}"),
+            Err(_) => panic!("timed out waiting until {what}"),
         }
     }
 
-    /// Breaks all connections.
+    /// Stops the server and closes all connections.
     pub(crate) async fn kill(self) {
         self.server.abort();
         assert!(self.server.await.unwrap_err().is_cancelled());
@@ -90,7 +90,7 @@ impl FakePlacement {
 }
 
 impl Known {
-    /// The regions that the last words about each of them name, by start key.
+    /// Returns the latest reported state of each region, sorted by start key.
     pub(crate) fn regions(&self) -> Vec<metapb::Region> {
         let mut regions = std::collections::BTreeMap::new();
         for report in self.reports.iter().flat_map(|report| &report.regions) {
@@ -203,10 +203,10 @@ impl Placement for Member {
 }
 
 fn unused() -> Status {
-    Status::unimplemented("no store asks for this")
+    Status::unimplemented("not supported by the fake placement")
 }
 
-/// The service for clients. It names its one member, and refuses the calls that are listed.
+/// Implements the PD service: `GetMembers` returns the one member, and the listed calls fail.
 macro_rules! pd_without {
     ($($name:ident($request:ty) -> $answer:ty,)*) => {
         #[tonic::async_trait]

@@ -1,4 +1,4 @@
-//! Transactions that commit in one phase, or with their locks.
+//! Tests of one-phase commit (1PC) and async commit.
 
 use quorate_proto::{KeyRange, Tso};
 use quorate_store::core::txn::*;
@@ -46,7 +46,7 @@ fn async_locks_say_when_the_transaction_commits_and_the_primary_where_the_others
     assert_eq!((primary.min_commit_ts, other.min_commit_ts), (ts(40), ts(40)));
     assert_eq!(primary.async_commit, Some(keys("k")));
     assert_eq!(other.async_commit, Some(Vec::new()));
-    // Again, with another timestamp at hand: the locks have the word.
+    // A retry with a newer timestamp returns the one stored in the locks.
     assert_eq!(world.prewrite_at(&txn, 99), Ok(Prewritten::Async(ts(40))));
     assert_eq!(world.commit(30, "p k", 40), Ok(40));
 }
@@ -81,7 +81,7 @@ fn a_commit_that_would_be_too_late_takes_two_phases() {
     }
 }
 
-/// The client takes 0 for "no": it would report a commit that is none.
+/// The client interprets 0 as a fallback to 2PC, and would report a commit that did not happen.
 #[test]
 fn an_async_prewrite_of_mere_checks_has_a_timestamp_all_the_same() {
     let world = World::default();
@@ -89,7 +89,7 @@ fn an_async_prewrite_of_mere_checks_has_a_timestamp_all_the_same() {
         .and("k", MutationKind::CheckNotExists)
         .with(|request| request.primary = key("p"));
     let after = ts(30).next();
-    // As Go's client, which does not list such a key.
+    // Like the Go client, do not list such a key among the secondaries.
     let mode = CommitMode::Async { secondaries: Vec::new(), max_commit_ts: ts(99) };
     assert_eq!(
         world.prewrite(&txn.clone().with(|request| request.mode = mode)),
@@ -106,7 +106,7 @@ fn a_transaction_with_async_locks_does_not_commit_in_one_phase() {
     assert!(matches!(world.prewrite_at(&txn.one_phase(), 50), Err(MvccError::Invalid(_))));
 }
 
-/// Who reads later than the timestamp will be must not miss the commit; who reads earlier need not wait.
+/// A read above the future commit timestamp must not miss the commit; a read below it need not wait.
 #[test]
 fn a_reader_waits_for_a_commit_that_may_concern_it() {
     let world = World::default();
@@ -116,7 +116,7 @@ fn a_reader_waits_for_a_commit_that_may_concern_it() {
     let published = memory.publish(&pending);
     let wanted = Key::new(b"k");
     let meet = |memory: &MemoryLocks, at| memory.meet(&ReadAt::new(at), [&wanted]);
-    assert!(!meet(&memory, ts(29)), "it began later than the read");
+    assert!(!meet(&memory, ts(29)), "the transaction started after the read");
     assert!(meet(&memory, ts(35)) && meet(&memory, ts(45)) && meet(&memory, Tso::MAX));
     assert!(!memory.meet(&ReadAt::new(ts(45)), [&Key::new(b"l"), &Key::new(b"m")]));
     let committed = ReadAt { ignores_locks: true, ..ReadAt::new(ts(45)) };
@@ -140,7 +140,7 @@ fn a_reader_waits_for_a_commit_that_may_concern_it() {
     assert!(!memory.meet_range(&ReadAt::new(Tso::MAX), &KeyRange::default()));
 }
 
-/// Of each lock: whether it commits its transaction, and when at the earliest.
+/// Returns, for each lock, whether it uses async commit, and its `min_commit_ts`.
 fn promises(world: &World, at: &str) -> Vec<(bool, Tso)> {
     let SecondaryLocks::Locked(locks) = look(world, at) else { panic!("{at} is not locked") };
     locks.iter().map(|it| (it.lock.async_commit.is_some(), it.lock.min_commit_ts)).collect()
@@ -181,7 +181,7 @@ fn a_transaction_that_somebody_finished_in_part_is_finished_so() {
     assert_eq!(look(&world, "m"), SecondaryLocks::Committed(ts(41)));
 }
 
-/// tidb #24384: nobody could resolve it.
+/// tidb #24384: such a transaction could not be resolved.
 #[test]
 fn a_transaction_that_fell_back_in_part_is_decided_by_its_primary() {
     let world = World::default();

@@ -1,4 +1,4 @@
-//! Old versions go, and nothing else.
+//! Tests that MVCC garbage collection removes old versions and nothing else.
 
 use proptest::prelude::*;
 use quorate_consensus::engine::Engine;
@@ -62,7 +62,7 @@ fn a_key_with_more_records_than_one_look_is_got_through() {
     assert_eq!(world.records(), [("write", 6)].into());
 }
 
-/// Otherwise a late repeat would bring back what was rolled back.
+/// Otherwise a delayed retry could revive a transaction that was rolled back.
 #[test]
 fn what_is_older_than_the_safe_point_is_refused() {
     let mut world = World::default();
@@ -127,7 +127,7 @@ proptest! {
         let before = look(&world);
         run(&mut world, safe_ms, CollectLimits { records, deletions });
         prop_assert_eq!(look(&world), before);
-        // And nothing is left that could go.
+        // A second pass finds no more garbage.
         let done = world.records();
         run(&mut world, safe_ms, CollectLimits::default());
         prop_assert_eq!(world.records(), done);

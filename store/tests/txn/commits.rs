@@ -1,4 +1,4 @@
-//! Commits and rollbacks, by the client or for it.
+//! Tests of commits and rollbacks, by the transaction's own client or by a lock resolver.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +27,7 @@ fn a_commit_without_a_lock_is_refused_as_a_whole() {
     world.rollback(10, "b").unwrap();
     assert_eq!(world.commit(10, "a b", 20), missing);
     world.prewrite(&Txn::put(15, "b", "1")).unwrap();
-    assert_eq!(world.commit(10, "a b", 20), missing, "that lock is another's");
+    assert_eq!(world.commit(10, "a b", 20), missing, "the lock belongs to another transaction");
 }
 
 #[test]
@@ -68,7 +68,7 @@ fn a_cleanup_waits_for_a_lock_to_expire_if_it_is_told_the_time() {
     world.prewrite(&Txn::put(10, "k", "1")).unwrap();
     assert!(
         matches!(clean(&world, 10, "k", 110), Err(MvccError::Locked(_))),
-        "100 ms are not over"
+        "the TTL of 100 ms has not expired"
     );
     assert_eq!(clean(&world, 10, "k", 111), Ok(Cleaned::RolledBack));
     world.prewrite(&Txn::put(20, "k", "1")).unwrap();
@@ -86,9 +86,9 @@ fn a_cleanup_does_not_roll_back_what_its_locks_may_have_committed() {
     world.prewrite_at(&Txn::put(10, "p", "1").and_put("k", "2").async_commit(), 20).unwrap();
     for now in [0, 999] {
         let Ok(Cleaned::Unknown(info)) = clean(&world, 10, "p", now) else {
-            panic!("it is decided")
+            panic!("expected an unknown outcome")
         };
-        assert_eq!(info.lock.async_commit, Some(vec![key("k")]), "it says where to look");
+        assert_eq!(info.lock.async_commit, Some(vec![key("k")]), "it lists the secondaries");
         assert!(world.lock("p").is_some());
     }
 }
@@ -122,7 +122,7 @@ fn the_locks_of_finished_transactions_are_released_all_over_the_region() {
     assert!(world.prewrite(&Txn::put(11, "b", "late")).is_err());
 }
 
-/// Between the search and the release, a key may have been taken by somebody else.
+/// Another transaction may lock a key between the lock scan and the release.
 #[test]
 fn only_the_locks_of_those_transactions_are_released() {
     let world = World::default();

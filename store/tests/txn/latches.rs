@@ -1,4 +1,4 @@
-//! Who may change a key next.
+//! Tests of the latches that serialize requests for the same keys.
 
 use std::collections::BTreeSet;
 
@@ -36,7 +36,7 @@ fn a_range_waits_for_its_keys_and_they_for_it() {
     assert!(!now);
     let (later, now) = latches.enter(keys("c"));
     assert!(!now);
-    assert!(latches.enter(keys("d")).1, "the end is not inside");
+    assert!(latches.enter(keys("d")).1, "the end key is exclusive");
     assert_eq!(latches.leave(outside), []);
     assert_eq!(latches.leave(inside), [range]);
     let (other, now) = latches.enter_range(encoded_range(b"c", b""));
@@ -58,8 +58,8 @@ fn nobody_leaves_before_his_turn() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 200, ..ProptestConfig::default() })]
 
-    /// Whatever comes and goes: no two who share a key have their turn at once, everybody has his turn
-    /// in the end, and those who share a key in the order of arrival.
+    /// In any schedule, latches are exclusive, every request eventually acquires its latches, and requests
+    /// that share a key acquire it in order of arrival.
     #[test]
     fn nobody_shares_a_key_or_waits_for_ever(
         wanted in prop::collection::vec((prop::collection::btree_set(0_u8..6, 0..4), any::<bool>()), 1..40),

@@ -1,4 +1,4 @@
-//! Requests that come late or again: what others lost data by.
+//! Tests of delayed and retried requests, which have caused data loss in other implementations.
 
 use quorate_proto::Tso;
 use quorate_store::core::txn::*;
@@ -33,8 +33,8 @@ fn a_prewrite_that_comes_after_its_rollback_fails() {
     assert_eq!(conflict(late).0, ConflictReason::SelfRolledBack);
 }
 
-/// tikv #8349, #8439: records of a rollback and of another's commit at the same timestamp took each
-/// other's place.
+/// tikv #8349, #8439: a rollback record and another transaction's commit record with the same timestamp
+/// overwrote each other.
 #[test]
 fn a_rollback_and_the_commit_of_another_at_one_timestamp_are_both_remembered() {
     for rollback_first in [true, false] {
@@ -52,7 +52,7 @@ fn a_rollback_and_the_commit_of_another_at_one_timestamp_are_both_remembered() {
         let lost = world.commit(20, "k", 40).unwrap_err();
         assert!(
             matches!(lost, MvccError::TxnLockNotFound { .. }),
-            "the commit is another's: {lost}"
+            "the commit belongs to another transaction: {lost}"
         );
     }
 }
@@ -67,7 +67,7 @@ fn a_repeated_prewrite_finds_its_lock() {
     assert_eq!(world.lock("k"), before);
 }
 
-/// tikv #10600, tidb #26359: it locked again, and was committed twice.
+/// tikv #10600, tidb #26359: the retry locked the key again, and the transaction committed twice.
 #[test]
 fn a_prewrite_repeated_after_the_commit_succeeds_and_does_nothing() {
     let world = World::default();
@@ -84,7 +84,7 @@ fn a_prewrite_repeated_after_the_commit_succeeds_and_does_nothing() {
         assert_eq!(world.prewrite_at(late, 99), Ok(expected.clone()));
         assert_eq!(world.records(), before);
     }
-    // tikv #12369: somebody else holds the key by now, or has written over it.
+    // tikv #12369: another transaction has locked or overwritten the key since.
     world.prewrite(&Txn::put(30, "k", "new")).unwrap();
     for (late, expected) in &attempts {
         assert_eq!(world.prewrite_at(late, 99), Ok(expected.clone()));
@@ -95,7 +95,7 @@ fn a_prewrite_repeated_after_the_commit_succeeds_and_does_nothing() {
     }
 }
 
-/// The flag that says so may be missing: the network repeats, too.
+/// The `is_retry_request` flag may be missing, because the network can duplicate requests too.
 #[test]
 fn a_pessimistic_prewrite_repeated_after_the_commit_does_nothing() {
     let world = World::default();
@@ -109,7 +109,7 @@ fn a_pessimistic_prewrite_repeated_after_the_commit_does_nothing() {
     }
 }
 
-/// tikv #12615: instead of that answer, the client heard that its commit was too late.
+/// tikv #12615: the retry got an error that its commit timestamp was too large.
 #[test]
 fn a_repeat_after_the_commit_is_not_told_that_it_is_too_late() {
     let world = World::default();
@@ -135,7 +135,7 @@ fn an_own_rollback_is_not_taken_for_a_commit() {
     assert_eq!(world.rollback(10, "k"), Ok(()), "it is rolled back already");
 }
 
-/// tikv #9884: the client would have taken the transaction for committed.
+/// tikv #9884: the client would have considered the transaction committed.
 #[test]
 fn a_repeat_after_falling_back_is_not_answered_async() {
     let world = World::default();
@@ -144,7 +144,7 @@ fn a_repeat_after_falling_back_is_not_answered_async() {
     });
     assert_eq!(world.prewrite_at(&txn, 20), Ok(Prewritten::TwoPhase));
     assert_eq!(world.prewrite_at(&txn, 20), Ok(Prewritten::TwoPhase));
-    // So it is where another part of the transaction comes later.
+    // The same holds if further keys of the transaction arrive later.
     let rest = txn.clone().and_put("m", "v").with(|request| {
         request.mode = CommitMode::Async { secondaries: Vec::new(), max_commit_ts: Tso::ZERO };
     });
@@ -161,7 +161,7 @@ fn a_repeated_commit_succeeds_and_a_late_rollback_does_not() {
     world.write(10, "k", &long('x'), 20);
     let before = world.records();
     assert_eq!(world.commit(10, "k", 20), Ok(20));
-    assert_eq!(world.commit(10, "k", 25), Ok(20), "it is committed when it is committed");
+    assert_eq!(world.commit(10, "k", 25), Ok(20), "the first commit timestamp stands");
     let refused = Err(MvccError::Committed { start_ts: ts(10), commit_ts: ts(20) });
     assert_eq!(world.rollback(10, "k"), refused);
     assert_eq!(world.records(), before);
@@ -170,7 +170,8 @@ fn a_repeated_commit_succeeds_and_a_late_rollback_does_not() {
     assert_eq!(world.rollback(10, "k"), refused);
 }
 
-/// Its client would roll back what others are committing, or call a committed transaction failed.
+/// Otherwise the client could roll back a transaction that others are committing, or report a committed
+/// one as failed.
 #[test]
 fn what_is_too_old_is_answered_as_before_or_not_at_all() {
     let mut world = World::default();
@@ -180,7 +181,7 @@ fn what_is_too_old_is_answered_as_before_or_not_at_all() {
     world.safe_point = ts(50);
     assert_eq!(world.prewrite_at(&locked, 60), Ok(Prewritten::Async(ts(11))));
     assert!(matches!(world.commit(12, "b", 13), Err(MvccError::TxnLockNotFound { .. })));
-    // Of this one there may have been a commit.
+    // This transaction may have had a commit record that was garbage-collected.
     let too_old = MvccError::TooOld { ts: ts(14), safe_point: ts(50) };
     assert_eq!(world.commit(14, "c", 15), Err(too_old.clone()));
     assert_eq!(world.rollback(14, "c"), Err(too_old));

@@ -1,5 +1,5 @@
-//! Transactions, request by request, on the engine in memory. Each test says one rule of TiKV's
-//! protocol, or one way in which others broke it.
+//! Tests of the MVCC layer, request by request, on the memory engine. Each test covers one rule of TiKV's
+//! Percolator protocol, or one bug that another implementation had.
 #![allow(clippy::unwrap_used)]
 
 mod async_commit;

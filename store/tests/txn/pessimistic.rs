@@ -1,11 +1,11 @@
-//! Locks that are taken ahead.
+//! Tests of pessimistic locks.
 
 use quorate_proto::Tso;
 use quorate_store::core::txn::*;
 
 use crate::world::{Txn, World, key, keys, long, text, ts};
 
-/// For keys of a transaction, the first of which is its primary.
+/// Returns a lock request for the space-separated keys `at`. The first one is the primary.
 pub(crate) fn request(start: u64, at: &str, for_update: u64) -> PessimisticLock {
     let keys: Vec<_> = keys(at).into_iter().map(|key| (key, false)).collect();
     PessimisticLock {
@@ -54,7 +54,7 @@ fn the_newest_values_come_with_the_locks() {
     world.delete(30, "b", 40);
     let wanted = PessimisticLock { wants: Wants::Values, ..request(15, "a b c", 50) };
     assert_eq!(values(lock(&world, &wanted).unwrap()), [Some(long('x')), None, None]);
-    // And with a repeat.
+    // A retry returns them too.
     assert_eq!(values(lock(&world, &wanted).unwrap()), [Some(long('x')), None, None]);
     let wanted = PessimisticLock { wants: Wants::Existence, ..wanted };
     let exist: Vec<_> =
@@ -69,7 +69,7 @@ fn a_lock_is_taken_again_at_a_later_timestamp() {
     lock(&world, &request(10, "k", 30)).unwrap();
     assert_eq!(world.lock("k").unwrap().for_update_ts, ts(30));
     lock(&world, &request(10, "k", 25)).unwrap();
-    assert_eq!(world.lock("k").unwrap().for_update_ts, ts(30), "it does not fall");
+    assert_eq!(world.lock("k").unwrap().for_update_ts, ts(30), "it never decreases");
     world.prewrite(&Txn::put(10, "k", "v").locked(30)).unwrap();
     assert!(matches!(lock(&world, &request(10, "k", 40)), Err(MvccError::Invalid(_))));
 }
@@ -82,7 +82,7 @@ fn who_has_not_seen_the_newest_commit_reads_again() {
     assert!(lock(&world, &request(10, "k", 30)).is_ok());
 }
 
-/// tikv #10570: the value was that of before.
+/// tikv #10570: the response had the previous value.
 #[test]
 fn a_forced_lock_tells_of_the_conflict_and_the_newest_value() {
     let world = World::default();
@@ -91,7 +91,7 @@ fn a_forced_lock_tells_of_the_conflict_and_the_newest_value() {
     let expected = LockedKey { exists: true, value: Some(key("new")), conflict_ts: Some(ts(30)) };
     assert_eq!(lock(&world, &forced), Ok(vec![expected.clone()]));
     assert_eq!(world.lock("k").unwrap().for_update_ts, ts(30));
-    assert_eq!(lock(&world, &forced), Ok(vec![expected]), "a repeat is told the same");
+    assert_eq!(lock(&world, &forced), Ok(vec![expected]), "a retry gets the same response");
     let several = PessimisticLock { force: true, ..request(10, "k l", 15) };
     assert!(matches!(lock(&world, &several), Err(MvccError::Invalid(_))));
 }
@@ -109,7 +109,7 @@ fn a_key_that_must_be_new_has_no_value() {
         lock(&world, &must_be_new(40, false)),
         Err(MvccError::AlreadyExists { key: key("k") })
     );
-    // It may be gone again for whoever reads again.
+    // A write conflict takes precedence, because the key may be deleted by the time of the retry.
     assert!(is_retry(&lock(&world, &must_be_new(15, true)), 30));
     world.delete(40, "k", 50);
     assert!(lock(&world, &must_be_new(50, false)).is_ok());
@@ -122,7 +122,7 @@ fn keys_without_a_value_may_stay_unlocked() {
     let only = PessimisticLock { only_if_exists: true, ..request(30, "a b", 30) };
     assert!(
         matches!(lock(&world, &only), Err(MvccError::Invalid(_))),
-        "who asks so wants the values"
+        "only_if_exists requires returning values"
     );
     let only = PessimisticLock { wants: Wants::Values, ..only };
     assert_eq!(values(lock(&world, &only).unwrap()), [Some("1".to_owned()), None]);
@@ -139,7 +139,7 @@ fn who_was_rolled_back_gets_no_lock() {
     assert_eq!(lock(&world, &request(10, "k", 50)), refused);
 }
 
-/// tidb #43540, #40114: a request came after the end of its transaction, and its lock stayed.
+/// tidb #43540, #40114: a request arrived after its transaction had ended, and its lock stayed.
 #[test]
 fn a_late_request_locks_nothing_once_the_transaction_is_committed() {
     let world = World::default();
@@ -166,5 +166,5 @@ fn a_pessimistic_rollback_leaves_no_trace_and_takes_no_other_lock() {
     world.apply(pessimistic_rollback(&world.view(), ts(10), &keys, ts(20))).unwrap();
     let left = ["old", "new", "other", "written"].map(|at| world.lock(at).is_some());
     assert_eq!(left, [false, true, true, true]);
-    assert!(lock(&world, &request(10, "old", 40)).is_ok(), "it may come back");
+    assert!(lock(&world, &request(10, "old", 40)).is_ok(), "the key can be locked again");
 }

@@ -1,4 +1,4 @@
-//! Whether a transaction gets its locks.
+//! Tests of prewrite: conflict detection, assertions, and the locks that it writes.
 
 use quorate_proto::Tso;
 use quorate_store::core::txn::*;
@@ -60,7 +60,7 @@ fn who_read_before_a_commit_cannot_write_over_it() {
     assert_eq!(world.prewrite(&Txn::put(31, "k", "v")), Ok(Prewritten::TwoPhase));
 }
 
-/// It has changed nothing, and still others must not write over what it has read.
+/// A `Lock` mutation changes no value, but must still prevent concurrent writes to the key.
 #[test]
 fn a_committed_lock_conflicts_like_a_write() {
     let world = World::default();
@@ -75,7 +75,7 @@ fn an_insert_fails_on_a_live_value_only() {
     let insert = |start| Txn::new(start).and("k", MutationKind::Insert(key("v")));
     world.write(10, "k", "old", 20);
     assert_eq!(world.prewrite(&insert(30)), Err(MvccError::AlreadyExists { key: key("k") }));
-    // Also where something that changed nothing came after it.
+    // This also holds if a `Lock` record follows the value.
     world.prewrite(&Txn::new(31).and("k", MutationKind::Lock)).unwrap();
     world.commit(31, "k", 32).unwrap();
     assert_eq!(world.prewrite(&insert(33)), Err(MvccError::AlreadyExists { key: key("k") }));
@@ -114,7 +114,7 @@ fn claims_are_checked_as_far_as_asked_and_told_last() {
         );
         let wrong = world.prewrite(&claim("new", Assertion::Exist, level)).unwrap_err();
         assert!(matches!(wrong, MvccError::AssertionFailed { .. }));
-        // A conflict explains the wrong claim.
+        // A write conflict takes precedence, because it explains the failed assertion.
         let txn = claim("k", Assertion::NotExist, level).and_put("later", "v");
         assert_eq!(conflict(world.prewrite(&txn)), (ConflictReason::Optimistic, 32));
     }
@@ -157,11 +157,11 @@ fn who_lost_a_pessimistic_lock_goes_on_only_if_nothing_happened() {
     let txn = |start| Txn::put(start, "k", "v").locked(start);
     assert!(is_lost(&world.prewrite(&txn(19))));
     assert_eq!(world.prewrite(&txn(21)), Ok(Prewritten::TwoPhase));
-    assert!(is_lost(&world.prewrite(&txn(30))), "somebody else has it");
+    assert!(is_lost(&world.prewrite(&txn(30))), "another transaction holds the lock");
 }
 
-/// tikv #14311: the lock was lost with its leader, somebody committed, and a late repeat of the
-/// request locked again.
+/// tikv #14311: the lock was lost in a leader change, another transaction committed, and a delayed retry
+/// of the request locked the key again.
 #[test]
 fn a_pessimistic_lock_must_be_the_one_that_the_client_knows() {
     let world = World::default();

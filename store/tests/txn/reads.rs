@@ -1,4 +1,4 @@
-//! Reads of single keys.
+//! Tests of transactional point reads.
 
 use quorate_proto::Tso;
 use quorate_store::core::txn::*;
@@ -44,7 +44,7 @@ fn a_lock_blocks_whom_its_commit_could_concern() {
     let world = World::default();
     world.write(10, "k", "old", 20);
     world.prewrite(&Txn::put(30, "p", "v").and_put("k", "new")).unwrap();
-    assert_eq!(world.get(29, "k"), "old", "it began later than the read");
+    assert_eq!(world.get(29, "k"), "old", "the transaction started after the read");
     assert_eq!(world.get(30, "k"), "locked by 30");
     assert_eq!(world.get(99, "k"), "locked by 30");
     let deleting = Txn::put(40, "q", "v").and("d", MutationKind::Delete);
@@ -62,7 +62,7 @@ fn locks_that_change_nothing_block_no_read() {
         .apply(pessimistic_lock(&world.view(), &crate::pessimistic::request(30, "l", 30)))
         .unwrap();
     assert_eq!((world.get(50, "k"), world.get(50, "l")), ("old".into(), "old".into()));
-    // Nor does what the first leaves behind.
+    // Neither does the commit record of the `Lock` mutation.
     world.commit(30, "k", 60).unwrap();
     assert_eq!(world.get(70, "k"), "old");
 }
@@ -85,7 +85,7 @@ fn what_the_client_knows_of_a_lock_counts() {
     assert_eq!(world.get_at(&passed, "k").unwrap().unwrap(), "old");
     let committed = ReadAt { committed_locks: vec![ts(30)], ..ReadAt::new(ts(50)) };
     assert_eq!(world.get_at(&committed, "k").unwrap().unwrap(), "new");
-    // Also where the value is long, or there will be none.
+    // The same holds for a long value and for a delete.
     let long = long('x');
     world.prewrite(&Txn::put(31, "q", &long).and("d", MutationKind::Delete)).unwrap();
     let committed = ReadAt { committed_locks: vec![ts(31)], ..ReadAt::new(ts(50)) };
@@ -121,7 +121,7 @@ fn read_committed_ignores_locks() {
     assert_eq!(world.get_at(&at, "k").unwrap().unwrap(), "old");
 }
 
-/// tikv #9069 lost the others.
+/// tikv #9069: one locked key made the response lose the other keys.
 #[test]
 fn a_batch_tells_values_and_locks_apart() {
     let world = World::default();

@@ -1,4 +1,4 @@
-//! Reads of ranges.
+//! Tests of transactional scans.
 
 use proptest::prelude::*;
 use quorate_proto::{KeyRange, Tso};
@@ -11,7 +11,7 @@ fn request(start: &str, end: &str, limit: usize) -> TxnScan {
     TxnScan { range, reverse: false, limit, max_bytes: usize::MAX, key_only: false, sample_step: 0 }
 }
 
-/// The rows in few words: `a=1`, `b!` where it is locked.
+/// Runs a scan and formats its rows: `a=1` for a value, `b!` for a locked key.
 fn run(world: &World, at: &ReadAt, request: &TxnScan) -> String {
     let rows = scan(&world.view(), at, request).unwrap().unwrap();
     let show = |(key, row): Row| match row {
@@ -72,7 +72,7 @@ fn a_locked_key_is_a_row_in_its_place_and_the_scan_goes_on() {
     assert_eq!(run(&world, &ReadAt::new(ts(44)), &request("", "f", 100)), "a=1 c=3 d=new e=5");
 }
 
-/// Fewer rows than asked for mean that the region has no more.
+/// To a client, fewer rows than its limit mean that the region has no more.
 #[test]
 fn a_scan_goes_on_where_a_committed_lock_takes_rows_away() {
     let world = world();
@@ -113,7 +113,7 @@ fn a_key_with_many_versions_does_not_hide_its_neighbours() {
     assert_eq!(run(&world, &ReadAt::new(ts(5)), &request("", "", 100)), "a=1 c=3");
 }
 
-/// What a transaction of the test below does to a key.
+/// Generates one transaction's key and mutation.
 fn change() -> impl Strategy<Value = (u8, Option<MutationKind>)> {
     let kind = prop_oneof![
         4 => (0_u8..9).prop_map(|value| Some(MutationKind::Put(key(&value.to_string())))),
@@ -127,7 +127,7 @@ fn change() -> impl Strategy<Value = (u8, Option<MutationKind>)> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 200, ..ProptestConfig::default() })]
 
-    /// A scan returns what asking for each key returns, in both directions, page by page.
+    /// A paged scan, in either direction, returns the same rows as point reads of its keys.
     #[test]
     fn a_scan_equals_its_gets(
         changes in prop::collection::vec(change(), 0..60),

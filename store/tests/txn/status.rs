@@ -1,4 +1,4 @@
-//! What others do about a transaction that is in their way.
+//! Tests of `CheckTxnStatus`, `CheckSecondaryLocks` and transaction heartbeats.
 
 use quorate_proto::Tso;
 use quorate_store::core::txn::*;
@@ -6,7 +6,7 @@ use quorate_store::core::txn::*;
 use crate::pessimistic::request;
 use crate::world::{Txn, World, key, keys, ts};
 
-/// A question of somebody who does not read.
+/// Returns a status check from a caller that is not a reader, so it pushes no `min_commit_ts`.
 pub(crate) fn ask(start: u64, primary: &str, now: u64) -> CheckTxnStatus {
     CheckTxnStatus {
         primary: key(primary),
@@ -74,7 +74,7 @@ fn nothing_known_is_an_error_or_a_rollback_for_good() {
     let end = CheckTxnStatus { rollback_if_not_exist: true, ..ask(10, "p", 20) };
     assert_eq!(check(&world, &end), Ok(TxnStatus::LockNotExistRolledBack));
     assert!(world.prewrite(&Txn::put(10, "p", "late")).is_err());
-    // Whoever holds the key now has nothing to do with it.
+    // Another transaction's lock on the key is unaffected.
     world.prewrite(&Txn::put(30, "p", "v")).unwrap();
     assert_eq!(check(&world, &ask(10, "p", 999)), Ok(TxnStatus::RolledBack));
     assert!(world.lock("p").is_some());
@@ -93,7 +93,7 @@ fn readers_push_the_commit_behind_themselves() {
     assert_eq!(pushed(check(&world, &ask(10, "p", 60))), (false, ts(50).next()));
 }
 
-/// An old client would commit earlier than readers were told.
+/// An old client, which sets no `min_commit_ts`, would commit below the timestamp promised to readers.
 #[test]
 fn a_transaction_that_promised_nothing_is_not_pushed() {
     let world = World::default();
@@ -102,7 +102,7 @@ fn a_transaction_that_promised_nothing_is_not_pushed() {
     assert_eq!(pushed(check(&world, &reads)), (false, Tso::ZERO));
 }
 
-/// tidb #33641: it had been reported as committed.
+/// tidb #33641: a transaction that had been reported as committed was rolled back.
 #[test]
 fn a_transaction_that_commits_with_its_locks_is_neither_rolled_back_nor_pushed() {
     let world = World::default();
@@ -113,7 +113,8 @@ fn a_transaction_that_commits_with_its_locks_is_neither_rolled_back_nor_pushed()
     assert_eq!(check(&world, &forced), Ok(TxnStatus::TtlExpired));
 }
 
-/// client-rust #561: whoever met such a lock releases all that the region has of the transaction.
+/// client-rust #561: a client that meets such a lock releases all of the transaction's locks in the
+/// region.
 #[test]
 fn a_transaction_that_was_silent_under_a_pessimistic_lock_is_over() {
     let world = World::default();
@@ -122,13 +123,13 @@ fn a_transaction_that_was_silent_under_a_pessimistic_lock_is_over() {
     let met = |key| CheckTxnStatus { resolving_pessimistic_lock: true, ..ask(10, key, 999) };
     assert_eq!(check(&world, &met("p")), Ok(TxnStatus::TtlExpired));
     assert!(lock("p").is_err() && world.prewrite(&Txn::put(10, "p", "late")).is_err());
-    // Nor does one begin that is known by another key alone.
+    // A transaction that is known only from a secondary lock cannot lock its primary later either.
     let end = CheckTxnStatus { rollback_if_not_exist: true, ..met("q") };
     assert_eq!(check(&world, &end), Ok(TxnStatus::LockNotExistRolledBack));
     assert!(lock("q").is_err());
 }
 
-/// tidb #42937, #43243: the transaction had chosen another primary, and was judged by the old one.
+/// tidb #42937, #43243: the transaction had chosen a new primary, but its status was read from the old one.
 #[test]
 fn a_key_that_is_no_primary_decides_nothing() {
     let world = World::default();
@@ -137,7 +138,7 @@ fn a_key_that_is_no_primary_decides_nothing() {
     assert!(
         matches!(mismatch, Err(MvccError::PrimaryMismatch(info)) if info.lock.primary == key("p"))
     );
-    // A pessimistic lock with another primary is a leftover: whoever was prewritten names the right one.
+    // A pessimistic lock with another primary is stale: prewritten locks name the true primary.
     let leftover = PessimisticLock { primary: key("p"), ..request(20, "l", 20) };
     world.apply(pessimistic_lock(&world.view(), &leftover)).unwrap();
     let pessimistic = CheckTxnStatus { resolving_pessimistic_lock: true, ..ask(20, "l", 999) };

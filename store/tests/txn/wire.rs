@@ -1,4 +1,5 @@
-//! What clients of TiKV rely on in the answers they get.
+//! Tests of the wire format of transactional requests, and of the response details that TiKV's clients
+//! rely on.
 
 use bytes::Bytes;
 use quorate_proto::{KeyRange, Tso, memcomparable};
@@ -15,7 +16,7 @@ fn lock_info(start: u64) -> LockInfo {
     LockInfo { key: key("k"), lock: Box::new(world.lock("k").unwrap()) }
 }
 
-/// The Rust client looks at nothing else, and would see an empty range.
+/// The Rust client checks only the pairs, and would otherwise see an empty range.
 #[test]
 fn an_error_of_a_whole_scan_is_in_its_first_pair_too() {
     let too_old = MvccError::TooOld { ts: ts(1), safe_point: ts(2) };
@@ -36,7 +37,7 @@ fn a_locked_key_is_a_pair_with_its_lock() {
     assert_eq!(answer.error, None);
 }
 
-/// The Go client ends its process, the Rust one panics.
+/// Otherwise the Go client exits its process, and the Rust client panics.
 #[test]
 fn a_one_phase_commit_is_told_only_where_it_was_asked_for() {
     let world = World::default();
@@ -72,7 +73,7 @@ fn the_status_has_a_lock_exactly_where_it_has_a_ttl() {
     }
 }
 
-/// JuiceFS looks for these words.
+/// JuiceFS matches this text.
 #[test]
 fn a_lost_lock_is_named_in_words_that_clients_look_for() {
     let lost = MvccError::TxnLockNotFound { start_ts: ts(1), key: key("k") };
@@ -99,7 +100,7 @@ fn an_answer_to_a_lock_request_is_as_long_as_what_was_asked_for() {
 fn a_cleanup_tells_of_the_commit_it_met() {
     assert_eq!(cleaned(Ok(Cleaned::Committed(ts(5)))).commit_version, ts(5).0);
     let unknown = cleaned(Ok(Cleaned::Unknown(lock_info(10))));
-    assert!(unknown.error.unwrap().locked.is_some(), "the client comes back");
+    assert!(unknown.error.unwrap().locked.is_some(), "the client retries");
 }
 
 fn prewrite_request() -> kvrpcpb::PrewriteRequest {

@@ -1,4 +1,4 @@
-//! One region's worth of keys, and transactions in few words.
+//! The test fixture for the MVCC layer: the keys of one region, and a builder for transactions.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use quorate_consensus::engine::{Cf, Direction, Engine, MemoryEngine, Reader};
 use quorate_proto::{KeyRange, Tso};
 use quorate_store::core::txn::*;
 
-/// Timestamps of tests count milliseconds: those of transactions have a logical part as well.
+/// Returns the timestamp with this physical time and a logical part of 0.
 pub(crate) const fn ts(ms: u64) -> Tso {
     Tso::of_ms(ms)
 }
@@ -20,12 +20,12 @@ pub(crate) fn keys(text: &str) -> Vec<Bytes> {
     text.split_whitespace().map(key).collect()
 }
 
-/// A value that lies in a record of its own.
+/// Returns a value that is too long to be inlined in a lock or write record.
 pub(crate) fn long(letter: char) -> String {
     letter.to_string().repeat(SHORT_VALUE_BYTES + 1)
 }
 
-/// What a transaction prewrites. Its primary is the first key.
+/// A builder for a prewrite request. The first key is the primary.
 #[derive(Clone)]
 pub(crate) struct Txn(pub(crate) Prewrite);
 
@@ -72,7 +72,7 @@ impl Txn {
         self
     }
 
-    /// Commits with its locks; the secondaries are all keys but the first.
+    /// Selects async commit. All keys but the first are secondaries.
     pub(crate) fn async_commit(self) -> Self {
         self.with(|request| {
             let secondaries =
@@ -87,7 +87,7 @@ impl Txn {
         })
     }
 
-    /// Of a pessimistic transaction that has locked all of its keys.
+    /// Makes this the prewrite of a pessimistic transaction that has locked all of its keys.
     pub(crate) fn locked(self, for_update_ms: u64) -> Self {
         self.with(|request| {
             request.for_update_ts = Some(ts(for_update_ms));
@@ -98,7 +98,7 @@ impl Txn {
     }
 }
 
-/// See the module.
+/// An in-memory engine and its GC safe point.
 #[derive(Default)]
 pub(crate) struct World {
     pub(crate) engine: MemoryEngine,
@@ -110,7 +110,7 @@ impl World {
         View { reader: &self.engine, safe_point: self.safe_point }
     }
 
-    /// Applies what a request came to.
+    /// Applies a request's writes and returns its result.
     pub(crate) fn apply<A>(
         &self,
         effect: Result<TxnEffect<A>, TxnFailure>,
@@ -125,7 +125,7 @@ impl World {
         }
     }
 
-    /// A prewrite that gets this timestamp if it needs one.
+    /// Runs a prewrite, which gets `fresh_ms` if it needs a timestamp.
     pub(crate) fn prewrite_at(&self, txn: &Txn, fresh_ms: u64) -> Result<Prewritten, MvccError> {
         self.apply(prewrite(&self.view(), txn.0.clone()).map(|step| match step {
             PrewriteStep::Ready(effect) => effect,
@@ -142,7 +142,7 @@ impl World {
         self.apply(done).map(Tso::physical_ms)
     }
 
-    /// A transaction that puts one value, from its start to its commit.
+    /// Prewrites and commits one value.
     pub(crate) fn write(&self, start_ms: u64, at: &str, value: &str, commit_ms: u64) {
         assert_eq!(self.prewrite(&Txn::put(start_ms, at, value)), Ok(Prewritten::TwoPhase));
         assert_eq!(self.commit(start_ms, at, commit_ms), Ok(commit_ms));
@@ -166,7 +166,7 @@ impl World {
         }
     }
 
-    /// The value at that time, or who is in the way.
+    /// Returns the value at time `ms`, `none`, or `locked by <start time>`.
     pub(crate) fn get(&self, ms: u64, of: &str) -> String {
         match self.get_at(&ReadAt::new(ts(ms)), of) {
             Ok(found) => found.unwrap_or_else(|| "none".to_owned()),
@@ -182,7 +182,7 @@ impl World {
         page.locks.into_iter().find(|(at, _)| at.plain() == key(of)).map(|(_, lock)| lock)
     }
 
-    /// How many records each family has, by name.
+    /// Returns the number of records in each non-empty column family, by name.
     pub(crate) fn records(&self) -> BTreeMap<&'static str, usize> {
         let mut records = BTreeMap::new();
         for cf in Cf::REGIONAL {
