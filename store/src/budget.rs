@@ -1,13 +1,13 @@
 //! Store-wide limits on in-flight requests and on response memory.
 //!
-//! The request limits apply backpressure: a stream that would exceed them is not read until a request
-//! completes. To prevent starvation, every stream may always have a few requests in flight.
+//! The request limits apply backpressure: a stream that would exceed them is not read until a
+//! request completes. To prevent starvation, every stream may always have a few requests in flight.
 //!
 //! Responses are limited too, because they accumulate if a client does not read them. Memory for a
 //! potentially large response is reserved before the read and released when the response is written
-//! to the socket. Each connection has a quota ([`AnswerPlaces`]), so a slow client blocks only itself.
-//! If the store runs out of response memory, it closes the stalled connections that hold some
-//! ([`RoomHolders`]).
+//! to the socket. Each connection has a quota ([`AnswerPlaces`]), so a slow client blocks only
+//! itself. If the store runs out of response memory, it closes the stalled connections that hold
+//! some ([`RoomHolders`]).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -161,7 +161,8 @@ impl Budget {
         }
     }
 
-    /// Returns the bytes reserved for large responses that are being read or wait for the transport.
+    /// Returns the bytes reserved for large responses that are being read or wait for the
+    /// transport.
     pub(crate) fn answer_bytes(&self) -> u64 {
         ((self.answer_units - self.answers.available_permits()) * UNIT) as u64
     }
@@ -193,7 +194,8 @@ impl Room {
         }
     }
 
-    /// Resizes the reservation to the response's actual size. Returns false if it cannot grow enough.
+    /// Resizes the reservation to the response's actual size. Returns false if it cannot grow
+    /// enough.
     pub(crate) fn fit(&mut self, bytes: usize) -> bool {
         let needed = units(bytes);
         let grows = needed > self.line.num_permits();

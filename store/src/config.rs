@@ -86,9 +86,11 @@ pub struct StoreLimitsConfig {
     pub connections: usize,
     /// Maximum number of concurrent streams per connection.
     pub streams_per_connection: u32,
-    /// Maximum number of in-flight requests per batched stream. At the limit, reading from it pauses.
+    /// Maximum number of in-flight requests per batched stream. At the limit, reading from it
+    /// pauses.
     pub requests_per_stream: usize,
-    /// Maximum number of in-flight requests on this store. At the limit, reading from streams pauses.
+    /// Maximum number of in-flight requests on this store. At the limit, reading from streams
+    /// pauses.
     pub requests: usize,
     /// Maximum bytes of in-flight writes. At the limit, reading from streams pauses.
     pub write_bytes: u64,
@@ -121,7 +123,8 @@ pub struct StoreEngineConfig {
     pub background_jobs: u32,
     /// Maximum number of open SST files.
     pub open_files: u32,
-    /// Disk space to keep free, in MiB, capped at a quarter of the disk. Below it, writes are rejected.
+    /// Disk space to keep free, in MiB, capped at a quarter of the disk. Below it, writes are
+    /// rejected.
     pub reserve_mib: u64,
 }
 
@@ -192,7 +195,8 @@ impl Default for StoreEngineConfig {
 }
 
 impl StoreConfig {
-    /// Returns the number of network threads: the setting, or a default based on the number of cores.
+    /// Returns the number of network threads: the setting, or a default based on the number of
+    /// cores.
     pub fn effective_network_threads(&self) -> usize {
         by_cores(self.network_threads)
     }

@@ -1,5 +1,5 @@
-//! Acts on damaged storage: quarantines the affected replicas, has the engine excise the damage, and
-//! reports both. The decisions are in [`crate::core::quarantine`].
+//! Acts on damaged storage: quarantines the affected replicas, has the engine excise the damage,
+//! and reports both. The decisions are in [`crate::core::quarantine`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -81,7 +81,8 @@ impl DamageHandler {
         Ok(())
     }
 
-    /// Records an event for each damaged range that was contained, here or while installing a snapshot.
+    /// Records an event for each damaged range that was contained, here or while installing a
+    /// snapshot.
     fn report_findings(&self) {
         let findings = self.applier.lock().take_findings();
         for DamageFinding { reason, regions } in findings {

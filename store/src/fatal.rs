@@ -17,7 +17,8 @@ pub(crate) struct Fatal {
 }
 
 impl Fatal {
-    /// Reports a fatal error. Only the first is kept, because later ones are usually its consequences.
+    /// Reports a fatal error. Only the first is kept, because later ones are usually its
+    /// consequences.
     pub(crate) fn report(&self, error: StoreError) {
         let mut first = self.shared.0.lock();
         if first.is_none() {
@@ -44,7 +45,8 @@ impl Fatal {
         });
     }
 
-    /// Reports a task that panicked. Ignores cancellation, which means that the runtime is stopping.
+    /// Reports a task that panicked. Ignores cancellation, which means that the runtime is
+    /// stopping.
     pub(crate) fn task(&self, error: &JoinError) {
         if error.is_panic() {
             self.report(StoreError::Panicked(error.to_string()));

@@ -1,5 +1,5 @@
-//! The store's identity: assigned by placement on the first join, then read from the data directory.
-//! The simulator uses the same code.
+//! The store's identity: assigned by placement on the first join, then read from the data
+//! directory. The simulator uses the same code.
 
 use std::hash::{BuildHasher, Hasher, RandomState};
 use std::path::Path;
@@ -19,13 +19,15 @@ pub struct StoreIdentity {
     pub cluster_id: u64,
     /// The store id; 0 before the first join.
     pub store: StoreId,
-    /// A random id of the data directory. Lets placement distinguish a retried join from a new store.
+    /// A random id of the data directory. Lets placement distinguish a retried join from a new
+    /// store.
     pub data_id: u64,
 }
 
 impl StoreIdentity {
-    /// Reads the identity from the engine. An empty directory is assigned `data_id`, with an fsync, so
-    /// that a join can be retried if its response is lost. `folder` is used only in error messages.
+    /// Reads the identity from the engine. An empty directory is assigned `data_id`, with an fsync,
+    /// so that a join can be retried if its response is lost. `folder` is used only in error
+    /// messages.
     ///
     /// # Errors
     /// Fails if the directory has a newer format or is damaged.
@@ -51,7 +53,8 @@ impl StoreIdentity {
         Ok(identity)
     }
 
-    /// Checks the identity against placement's join response, and durably stores newly assigned ids.
+    /// Checks the identity against placement's join response, and durably stores newly assigned
+    /// ids.
     ///
     /// # Errors
     /// Fails if placement reports another cluster id or store id, or if the engine fails.
@@ -111,8 +114,8 @@ pub fn first_regions(answer: &JoinResponse) -> Result<Option<Vec<Region>>, Store
         .map_err(|error| StoreError::Refused(format!("invalid bootstrap regions: {error}")))
 }
 
-/// Returns a random nonzero id for a data directory or an incarnation. The randomness comes from the
-/// operating system, through the seed of `RandomState`.
+/// Returns a random nonzero id for a data directory or an incarnation. The randomness comes from
+/// the operating system, through the seed of `RandomState`.
 pub(crate) fn draw() -> u64 {
     RandomState::new().build_hasher().finish().max(1)
 }

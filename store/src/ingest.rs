@@ -1,5 +1,5 @@
-//! The gRPC service for [`core::ingest`](crate::core::ingest). The leader forwards a client's upload
-//! to all replicas, at the pace of the slowest one.
+//! The gRPC service for [`core::ingest`](crate::core::ingest). The leader forwards a client's
+//! upload to all replicas, at the pace of the slowest one.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -54,7 +54,8 @@ pub(crate) struct IngestService {
     monitor: Arc<Monitor>,
     time: Arc<PlacementTime>,
     writers: Arc<Semaphore>,
-    /// Regions being loaded through this store. Of two loads at the same epoch, only one could apply.
+    /// Regions being loaded through this store. Of two loads at the same epoch, only one could
+    /// apply.
     loading: Arc<Mutex<BTreeSet<RegionId>>>,
 }
 
@@ -110,7 +111,8 @@ impl IngestService {
         is_free.then(|| LoadGuard(self, region))
     }
 
-    /// Stages the rest of the stream on the given replicas. Returns the local files once all are done.
+    /// Stages the rest of the stream on the given replicas. Returns the local files once all are
+    /// done.
     async fn stage_all(
         &self,
         headers: Vec<(StoreId, IngestHeader)>,

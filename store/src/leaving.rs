@@ -1,5 +1,5 @@
-//! Graceful shutdown: transfers leadership away, then completes the in-flight requests. Every step has
-//! a deadline, so a hung component cannot block the shutdown.
+//! Graceful shutdown: transfers leadership away, then completes the in-flight requests. Every step
+//! has a deadline, so a hung component cannot block the shutdown.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -40,8 +40,8 @@ pub(crate) async fn leave(
     }
 }
 
-/// Asks the driver to transfer all leaders away within `time`. Returns the number of leaders left, or
-/// `None` if the driver has not responded shortly after that time.
+/// Asks the driver to transfer all leaders away within `time`. Returns the number of leaders left,
+/// or `None` if the driver has not responded shortly after that time.
 async fn hand_over(driver: &mpsc::Sender<DrainRequest>, time: Duration) -> Option<usize> {
     let (done, left) = oneshot::channel();
     let asked = async {
@@ -51,8 +51,8 @@ async fn hand_over(driver: &mpsc::Sender<DrainRequest>, time: Duration) -> Optio
     tokio::time::timeout(time + time / 4, asked).await.ok().flatten()
 }
 
-/// Ends the batched streams, idle ones first, and waits until no request is in flight. Returns false if
-/// the deadline passes first.
+/// Ends the batched streams, idle ones first, and waits until no request is in flight. Returns
+/// false if the deadline passes first.
 async fn drain(serving: &Serving, metrics: &StoreMetrics, deadline: Instant) -> bool {
     serving.end_streams(StreamEnding::Quiet);
     if drained(serving, metrics, deadline.min(Instant::now() + QUIETING)).await {

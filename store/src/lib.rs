@@ -1,6 +1,7 @@
 //! The store node: many regions on one engine.
 //!
-//! [`core`] holds the deterministic logic, without IO. The rest of this crate is the shell that runs it:
+//! [`core`] holds the deterministic logic, without IO. The rest of this crate is the shell that
+//! runs it:
 //!
 //! * [`run`](mod@run): startup and shutdown; the entry point is [`run()`].
 //! * [`config`]: the settings.
@@ -9,8 +10,8 @@
 //! * `placement`: joining the cluster, and the background work that [`core::agent`] decides on.
 //! * `status_pages`, `metrics`: the HTTP status pages and Prometheus metrics.
 //!
-//! The shell deliberately has no region state of its own, no per-region timers, and no connection to
-//! placement other than the SDK's client.
+//! The shell deliberately has no region state of its own, no per-region timers, and no connection
+//! to placement other than the SDK's client.
 
 pub mod config;
 pub mod core;

@@ -5,8 +5,8 @@
 //! memory reservations of encoded responses, and the time since the client last accepted data.
 //!
 //! HTTP/2 cannot take back data that is queued for a client, so a client that does not read is
-//! disconnected: after [`STALL_UNDER_PRESSURE`] if the store is out of response memory, and otherwise
-//! only if it pins a snapshot for too long.
+//! disconnected: after [`STALL_UNDER_PRESSURE`] if the store is out of response memory, and
+//! otherwise only if it pins a snapshot for too long.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -71,8 +71,8 @@ pub(crate) struct StreamReservation {
 }
 
 impl StreamedResponse {
-    /// Queues the response: under a request id, or in place of the response of a unary call. Must be
-    /// called while the body is polled, or before it exists.
+    /// Queues the response: under a request id, or in place of the response of a unary call. Must
+    /// be called while the body is polled, or before it exists.
     pub(crate) fn send(self: Box<Self>, request_id: Option<u64>) {
         if let Some(outbox) = self.outbox.upgrade() {
             let mut queue = outbox.queue.lock();
@@ -135,7 +135,8 @@ impl Outbox {
         let _queued = std::mem::replace(&mut *self.queue.lock(), closed);
     }
 
-    /// Records whether the body waits for the transport, which has just taken a frame, or the reverse.
+    /// Records whether the body waits for the transport, which has just taken a frame, or the
+    /// reverse.
     pub(crate) fn set_blocked(&self, is_blocked: bool) {
         self.blocked_since.store(if is_blocked { clock::now().0 } else { 0 }, Ordering::Relaxed);
     }

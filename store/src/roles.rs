@@ -1,8 +1,8 @@
 //! Persists the role bindings last received from placement, so that a store can start without it.
 //!
-//! A persisted empty set is not trusted at startup: the first role may have been granted since, and the
-//! store would then serve every client. In that case TLS clients get a retryable error until placement
-//! has sent the current bindings.
+//! A persisted empty set is not trusted at startup: the first role may have been granted since, and
+//! the store would then serve every client. In that case TLS clients get a retryable error until
+//! placement has sent the current bindings.
 
 use std::sync::Arc;
 

@@ -207,7 +207,8 @@ impl Store {
         self.pages.set_phase(StorePhase::Stopping);
         // After a failure, skip the graceful shutdown: acknowledged writes are already durable.
         service.conditions.conclude(result).await?;
-        // One deadline covers the whole shutdown. The last quarter is reserved for the Raft workers.
+        // One deadline covers the whole shutdown. The last quarter is reserved for the Raft
+        // workers.
         let (all, now) = (Duration::from_secs(self.config.shutdown_secs), Instant::now());
         tokio::select! {
             () = leaving::leave(
@@ -338,7 +339,8 @@ impl Store {
         Ok(Service { node, serving, tuning, hand_over, conditions, recovery, ingest, consistency })
     }
 
-    /// Starts the gRPC server. Returns a sender that stops it from accepting, and the server's task.
+    /// Starts the gRPC server. Returns a sender that stops it from accepting, and the server's
+    /// task.
     fn serve(
         &self,
         service: &Service,

@@ -8,7 +8,8 @@ use quorate_consensus::setting_ranges;
 use super::StoreConfig;
 use crate::budget::LEAST_ANSWER_BYTES;
 
-/// Maximum of a setting in ticks. With the longest tick, elections still fit into `u64` nanoseconds.
+/// Maximum of a setting in ticks. With the longest tick, elections still fit into `u64`
+/// nanoseconds.
 const MAX_TICKS: u64 = 100_000;
 
 /// The range of every numeric setting, in the order of [`HELP`](super::HELP).

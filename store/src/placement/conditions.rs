@@ -1,5 +1,5 @@
-//! Reports this machine's problems to placement. It uses a separate call, because the heartbeat stream
-//! may be blocked on the disk.
+//! Reports this machine's problems to placement. It uses a separate call, because the heartbeat
+//! stream may be blocked on the disk.
 
 use std::sync::Arc;
 
@@ -32,7 +32,8 @@ impl ConditionReporter {
         Ok(reporter)
     }
 
-    /// Returns the store's exit `result`, after reporting it to placement if it is a storage failure.
+    /// Returns the store's exit `result`, after reporting it to placement if it is a storage
+    /// failure.
     pub(crate) async fn conclude(&self, result: Result<(), StoreError>) -> Result<(), StoreError> {
         if let Err(StoreError::Engine(error)) = &result {
             self.monitor.report_failure(error, |report| self.send(report)).await;

@@ -1,7 +1,7 @@
 //! Runs the [`Agent`]: one task feeds it events and executes its effects.
 //!
-//! Slow work (calls to placement, scanning regions, waiting for proposals) runs in separate tasks, whose
-//! results come back as events.
+//! Slow work (calls to placement, scanning regions, waiting for proposals) runs in separate tasks,
+//! whose results come back as events.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -35,7 +35,8 @@ const OUTBOX: usize = 64;
 /// Maximum number of unreachable stores listed in a report.
 const UNHEARD: usize = 64;
 
-/// A request to transfer all leaders away by a deadline. The response is the number of leaders left.
+/// A request to transfer all leaders away by a deadline. The response is the number of leaders
+/// left.
 pub(crate) type DrainRequest = (Instant, oneshot::Sender<usize>);
 
 /// The driver's inputs from the Raft workers, the shutdown sequence and the dynamic settings.

@@ -78,8 +78,8 @@ impl Joiner {
         Ok(self.addresses.known.joined(&answer)?.map(|()| answer))
     }
 
-    /// Joins, and waits until the cluster is bootstrapped. Meanwhile calls `waiting` with the number
-    /// of missing stores. Returns this store's bootstrap regions.
+    /// Joins, and waits until the cluster is bootstrapped. Meanwhile calls `waiting` with the
+    /// number of missing stores. Returns this store's bootstrap regions.
     ///
     /// # Errors
     /// Fails if placement rejects this store, or if the engine fails.

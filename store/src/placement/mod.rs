@@ -37,8 +37,8 @@ use crate::serve::ClusterServices;
 const PAUSES: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
 /// Timeout of the first connection to the configured members, which verifies their cluster id.
 const GREETING: Duration = Duration::from_secs(2);
-/// Keys in one split request to placement, which takes at most 1,024. A group of this size completes
-/// well within the deadline of a call.
+/// Keys in one split request to placement, which takes at most 1,024. A group of this size
+/// completes well within the deadline of a call.
 const SPLIT_KEYS_PER_CALL: usize = 256;
 
 /// Waits before the next attempt.

@@ -11,12 +11,12 @@ use crate::error::StoreError;
 
 /// Runs a store until `shutdown` is ready, then stops it gracefully.
 ///
-/// Blocks, and creates its own runtime. `shutdown` is polled in that runtime, starting once the store
-/// has bound its addresses and locked its data directory.
+/// Blocks, and creates its own runtime. `shutdown` is polled in that runtime, starting once the
+/// store has bound its addresses and locked its data directory.
 ///
 /// # Errors
-/// Returns the reason why the store could not start or had to stop; the message says what to do. The
-/// process should exit with status 1.
+/// Returns the reason why the store could not start or had to stop; the message says what to do.
+/// The process should exit with status 1.
 pub fn run(
     config: StoreConfig,
     shutdown: impl Future<Output = ()> + Send + 'static,
@@ -48,8 +48,8 @@ pub(super) fn runtime(config: &StoreConfig) -> Result<Runtime, StoreError> {
     builder
         .thread_name("network")
         .enable_all()
-        // Threads for scans, sizing of large responses and disk reads, plus two for split checks and
-        // the shell's small writes.
+        // Threads for scans, sizing of large responses and disk reads, plus two for split checks
+        // and the shell's small writes.
         .max_blocking_threads(
             2 * config.limits.concurrent_scans + config.limits.concurrent_disk_reads + 2,
         )

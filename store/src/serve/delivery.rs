@@ -1,10 +1,12 @@
 //! The response body of every client call: tonic's messages, with streamed responses between them.
 //!
 //! It passes data to the transport in chunks, so that a client's progress is visible, and ties each
-//! response's memory reservation to its encoded bytes, so that it is released only once they are sent.
+//! response's memory reservation to its encoded bytes, so that it is released only once they are
+//! sent.
 //!
-//! gRPC cannot interleave the messages of one stream. Small responses therefore wait for the streamed
-//! response that is being transferred, but not for one that is being measured or is next in line.
+//! gRPC cannot interleave the messages of one stream. Small responses therefore wait for the
+//! streamed response that is being transferred, but not for one that is being measured or is next
+//! in line.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -55,7 +57,8 @@ where
         let Some(caller) = request.extensions().get::<Caller>().cloned() else {
             return Box::pin(self.0.call(request));
         };
-        // Every release of our SDK has a receive limit, and halves its pages if a response is refused.
+        // Every release of our SDK has a receive limit, and halves its pages if a response is
+        // refused.
         let agent = request.headers().get(header::USER_AGENT);
         let is_sdk = agent.is_some_and(|it| it.as_bytes().starts_with(USER_AGENT.as_bytes()));
         let outbox = Outbox::new(caller, !is_sdk);
@@ -177,8 +180,8 @@ impl DeliveryBody {
         Poll::Ready(Ok(()))
     }
 
-    /// Returns `data` as bytes that keep `held` alive. They may outlive this body in the transport, so
-    /// they also keep the outbox, through which a stalled client is found.
+    /// Returns `data` as bytes that keep `held` alive. They may outlive this body in the transport,
+    /// so they also keep the outbox, through which a stalled client is found.
     fn holding(&self, data: Bytes, held: impl Send + 'static) -> Bytes {
         Bytes::from_owner(BytesInFlight { data, _held: (held, Arc::clone(&self.outbox)) })
     }

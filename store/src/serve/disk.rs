@@ -1,13 +1,14 @@
 //! Estimates whether point reads that miss the block cache currently have to wait for the disk.
 //!
-//! A block that is not in the engine's cache may be in the OS page cache. Reading it then takes a few
-//! microseconds, and handing the read to another thread takes several times as long. A real disk read
-//! takes from a hundred microseconds to many milliseconds, and would block every request on the network
-//! thread. The two cases cannot be distinguished in advance, but recent reads predict the next one.
+//! A block that is not in the engine's cache may be in the OS page cache. Reading it then takes a
+//! few microseconds, and handing the read to another thread takes several times as long. A real
+//! disk read takes from a hundred microseconds to many milliseconds, and would block every request
+//! on the network thread. The two cases cannot be distinguished in advance, but recent reads
+//! predict the next one.
 //!
-//! Cache misses are therefore read on the network thread as long as their moving average latency is no
-//! higher than the cost of a handoff. Averaging the latency weights slow reads by how long they block
-//! other requests. The first slow reads still block the network thread.
+//! Cache misses are therefore read on the network thread as long as their moving average latency is
+//! no higher than the cost of a handoff. Averaging the latency weights slow reads by how long they
+//! block other requests. The first slow reads still block the network thread.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

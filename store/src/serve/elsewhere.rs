@@ -21,8 +21,8 @@ pub(super) const UNREAD: &str =
     "all read threads are busy, or the response buffer limit is reached (limits.answer_bytes)";
 
 impl Serving {
-    /// Runs a read on a blocking thread and completes `token` with the result. `lines` is the response
-    /// quota of the client's connection.
+    /// Runs a read on a blocking thread and completes `token` with the result. `lines` is the
+    /// response quota of the client's connection.
     pub(super) fn read_elsewhere(
         self: &Arc<Self>,
         read: Box<ReadRequest>,
@@ -55,7 +55,8 @@ impl Serving {
         let serving = Arc::clone(self);
         self.blocking.spawn(async move {
             let room = serving.budget.room(bytes, &lines, &readers);
-            // Wait for half of the request timeout: a busy error is more informative than a timeout.
+            // Wait for half of the request timeout: a busy error is more informative than a
+            // timeout.
             match tokio::time::timeout(serving.limits.timeout() / 2, room).await {
                 Ok(Some((room, reader))) => serving.read_into(room, reader, lines, read, token),
                 Ok(None) | Err(_) => {

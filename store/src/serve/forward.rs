@@ -1,13 +1,14 @@
-//! Relays calls with the metadata `tikv-forwarded-host` to the store at that address, for clients that
-//! cannot reach it.
+//! Relays calls with the metadata `tikv-forwarded-host` to the store at that address, for clients
+//! that cannot reach it.
 //!
-//! The relay copies HTTP/2 bodies without decoding them, so unary calls and `BatchCommands` work alike
-//! and flow control reaches from end to end. It dials only stores that placement has named. It replaces
-//! the metadata by the client's identity, which the target trusts only from a node and authorizes like a
-//! direct call. A call that carries an identity is never relayed again.
+//! The relay copies HTTP/2 bodies without decoding them, so unary calls and `BatchCommands` work
+//! alike and flow control reaches from end to end. It dials only stores that placement has named.
+//! It replaces the metadata by the client's identity, which the target trusts only from a node and
+//! authorizes like a direct call. A call that carries an identity is never relayed again.
 //!
-//! Each client connection has its own connection to a target. A shared one would let a client that does
-//! not read use up the flow control window and the target's response quota for all other clients.
+//! Each client connection has its own connection to a target. A shared one would let a client that
+//! does not read use up the flow control window and the target's response quota for all other
+//! clients.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -37,8 +38,8 @@ use crate::addresses::AddressBook;
 const FORWARDED_HOST: &str = "tikv-forwarded-host";
 /// Names the client of a relayed call: an [`OriginalCaller`] in JSON.
 const FORWARDED_FOR: &str = "quorate-forwarded-for";
-/// The first cluster version in which all stores read [`FORWARDED_FOR`]. An older one would serve the
-/// call with the rights of a node.
+/// The first cluster version in which all stores read [`FORWARDED_FOR`]. An older one would serve
+/// the call with the rights of a node.
 const FORWARDING_SINCE: u32 = 11;
 /// The store opens at most one relay connection per this many of `limits.connections`.
 const CONNECTIONS_PER_RELAY: usize = 4;
@@ -130,8 +131,8 @@ where
 }
 
 impl CallRelay {
-    /// Prepares a request for its next hop. Returns the target's address and a channel to it, or `None`
-    /// if this store serves it.
+    /// Prepares a request for its next hop. Returns the target's address and a channel to it, or
+    /// `None` if this store serves it.
     fn route(&self, request: &mut Request<Body>) -> Result<Option<(String, Channel)>, Status> {
         let headers = request.headers_mut();
         let target = headers.remove(FORWARDED_HOST);

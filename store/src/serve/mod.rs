@@ -10,14 +10,14 @@
 //! * [`streamed`]: responses of any size, read while they are sent; [`delivery`]: the response body
 //!   that sends them.
 //! * [`forward`]: calls that a client addresses to another store.
-//! * [`token`]: returns the result of a pending request to its stream or call; [`slots`]: the pending
-//!   requests of one stream.
+//! * [`token`]: returns the result of a pending request to its stream or call; [`slots`]: the
+//!   pending requests of one stream.
 //! * [`routes`]: calls to placement that requests cause.
 //! * [`reply`]: classifies responses for metrics, and accounts for their memory.
 //!
-//! Every request gets a response: from the state machine, from Raft, from its timeout, or, if its group
-//! is destroyed, from dropping its [`RequestToken`]. The response states one of three outcomes:
-//! applied, definitely not applied, or unknown (`stale_command`).
+//! Every request gets a response: from the state machine, from Raft, from its timeout, or, if its
+//! group is destroyed, from dropping its [`RequestToken`]. The response states one of three
+//! outcomes: applied, definitely not applied, or unknown (`stale_command`).
 
 mod delivery;
 mod disk;
@@ -94,7 +94,8 @@ pub(crate) struct Serving {
     disk: Disk,
     /// Permits for scans on blocking threads. Separate, so that scans cannot starve point reads.
     scans: Arc<Semaphore>,
-    /// Permits to measure a streamed response. That takes long, so other scans do not queue behind it.
+    /// Permits to measure a streamed response. That takes long, so other scans do not queue behind
+    /// it.
     measurements: Arc<Semaphore>,
     /// Permits for point reads on blocking threads.
     disk_reads: Arc<Semaphore>,
@@ -259,7 +260,8 @@ impl Serving {
         self.metrics.ended(kind, reply::outcome(&answer), at.map(|at| at.since(since)));
         if let Some(response) = streamed.filter(|_| answer.is_ok()) {
             response.send(None);
-            // The outbox drops this placeholder. It is an error, so it cannot be mistaken for the result.
+            // The outbox drops this placeholder. It is an error, so it cannot be mistaken for the
+            // result.
             answer = Err(RegionError::Busy("a large response was lost").into());
         }
         let mut response = to_wire(kind, answer);

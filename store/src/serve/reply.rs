@@ -53,9 +53,9 @@ pub(super) fn outcome(answer: &RequestResult) -> RequestOutcome {
 }
 
 impl Budget {
-    /// Reserves memory for a response until the transport has sent it, or replaces the response by a
-    /// busy error if it does not fit. Batched streams need this only for responses that are produced on
-    /// other threads, because the transport polls them for one message at a time.
+    /// Reserves memory for a response until the transport has sent it, or replaces the response by
+    /// a busy error if it does not fit. Batched streams need this only for responses that are
+    /// produced on other threads, because the transport polls them for one message at a time.
     pub(super) fn charge(&self, answer: &mut RequestResult, lines: &AnswerPlaces) {
         let bytes = weight(answer);
         if bytes < CHARGED {
@@ -141,9 +141,10 @@ fn row_overhead(found: &RequestOutput) -> usize {
     pairs.len() * size_of::<KvPair>() + errors * size_of::<KeyError>()
 }
 
-/// Replaces a response that exceeds the transport's limit by an error. Sending it would end the call,
-/// and with a batched stream all other requests on it. Reads stay within the limit by themselves, and so
-/// does the response to every applied write; this catches the rest, such as errors that quote a request.
+/// Replaces a response that exceeds the transport's limit by an error. Sending it would end the
+/// call, and with a batched stream all other requests on it. Reads stay within the limit by
+/// themselves, and so does the response to every applied write; this catches the rest, such as
+/// errors that quote a request.
 pub(super) fn within_limit(kind: RequestKind, region: RegionId, response: Response) -> Response {
     if response.encoded_len() <= MAX_FRAME_BYTES - ENVELOPE_BYTES {
         return response;

@@ -62,8 +62,8 @@ fn background_percent<T>(request: &Request<T>) -> Result<Option<u8>, Status> {
     }
 }
 
-/// Implements `Tikv`. Each unary method wraps its request in the `BatchCommands` enum, and unwraps the
-/// response.
+/// Implements `Tikv`. Each unary method wraps its request in the `BatchCommands` enum, and unwraps
+/// the response.
 macro_rules! calls {
     (
         $($name:ident $kind:ident $request:ident $response:ident,)*

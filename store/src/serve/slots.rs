@@ -1,7 +1,7 @@
 //! The pending requests of a batched stream, one slot each.
 //!
-//! Slots are reused. Each use has a generation, so that a result which arrives after its request timed
-//! out is discarded. Once the table has reached its peak size, it no longer allocates.
+//! Slots are reused. Each use has a generation, so that a result which arrives after its request
+//! timed out is discarded. Once the table has reached its peak size, it no longer allocates.
 
 use std::time::Duration;
 

@@ -1,8 +1,9 @@
 //! Advances a request on the current thread, and dispatches it when it has to wait.
 //!
-//! [`core::serving`](crate::core::serving) chooses each step, and this module executes it. Nothing slow
-//! runs on the network thread: a large scan is only prepared there, and a read that skips too many
-//! tombstones, copies too much or would wait for the disk is aborted and redone on a blocking thread.
+//! [`core::serving`](crate::core::serving) chooses each step, and this module executes it. Nothing
+//! slow runs on the network thread: a large scan is only prepared there, and a read that skips too
+//! many tombstones, copies too much or would wait for the disk is aborted and redone on a blocking
+//! thread.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -30,7 +31,8 @@ use crate::outbox::StreamedResponse;
 
 /// The state of a request after it has advanced as far as it can.
 pub(super) enum RequestProgress {
-    /// The request has completed. Holds its result, and the time of completion if the clock was read.
+    /// The request has completed. Holds its result, and the time of completion if the clock was
+    /// read.
     Ended(RequestResult, Option<Instant>),
     /// The request must wait for an operation on this region. A token delivers the outcome.
     Waits(RegionId, Errand),

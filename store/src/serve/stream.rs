@@ -1,20 +1,21 @@
 //! A `BatchCommands` stream: the hot path for client requests.
 //!
-//! One value handles both directions: when it is polled for the next outgoing message, it also reads the
-//! incoming ones. There is no task or channel in between. A request is decoded and started on the
-//! network thread, and lease reads complete in the same poll. All other requests wait in [`Slots`] until
-//! their result arrives in the stream's [`Inbox`].
+//! One value handles both directions: when it is polled for the next outgoing message, it also
+//! reads the incoming ones. There is no task or channel in between. A request is decoded and
+//! started on the network thread, and lease reads complete in the same poll. All other requests
+//! wait in [`Slots`] until their result arrives in the stream's [`Inbox`].
 //!
-//! An outgoing message carries all responses that are ready at the time of the poll, and never waits for
-//! more.
+//! An outgoing message carries all responses that are ready at the time of the poll, and never
+//! waits for more.
 //!
 //! Limits:
-//! * While too many requests are in flight ([`Budget`](crate::budget::Budget)), the stream is not read,
-//!   so HTTP/2 flow control applies backpressure. Decoded requests count even before they start.
-//! * An outgoing message stays within the size that all clients can decode ([`MAX_ANSWER_BYTES`]). A
-//!   single response that is larger gets a message of its own.
-//! * Reads on blocking threads share their connection's response quota ([`AnswerPlaces`]), so responses
-//!   cannot pile up for a client that does not read.
+//! * While too many requests are in flight ([`Budget`](crate::budget::Budget)), the stream is not
+//!   read, so HTTP/2 flow control applies backpressure. Decoded requests count even before they
+//!   start.
+//! * An outgoing message stays within the size that all clients can decode ([`MAX_ANSWER_BYTES`]).
+//!   A single response that is larger gets a message of its own.
+//! * Reads on blocking threads share their connection's response quota ([`AnswerPlaces`]), so
+//!   responses cannot pile up for a client that does not read.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -217,8 +218,8 @@ impl BatchStream {
         }
     }
 
-    /// Counts the decoded requests against the budget until all of them have started, because they may
-    /// be much larger than the started part of their message.
+    /// Counts the decoded requests against the budget until all of them have started, because they
+    /// may be much larger than the started part of their message.
     fn count_rest(&mut self) {
         let rest = self.requests.as_slice();
         if self.decoded.is_none() && !rest.is_empty() {
@@ -234,7 +235,8 @@ impl BatchStream {
         now: Instant,
         out: &mut OutgoingBatch,
     ) {
-        // Keepalives and unsupported commands get a response of their kind, unknown ones an empty one.
+        // Keepalives and unsupported commands get a response of their kind, unknown ones an empty
+        // one.
         let echo = match &request.cmd {
             Some(Asked::Empty(BatchCommandsEmptyRequest { test_id, .. })) => {
                 Some(Response::Empty(BatchCommandsEmptyResponse { test_id: *test_id }))
@@ -298,8 +300,8 @@ impl BatchStream {
 
     /// Returns true if the store is stopping and the client has been idle for [`LINGER`].
     ///
-    /// Closing a stream while requests are in transit would leave their outcome unknown to the client.
-    /// A client that has been redirected to the new leaders soon becomes idle.
+    /// Closing a stream while requests are in transit would leave their outcome unknown to the
+    /// client. A client that has been redirected to the new leaders soon becomes idle.
     fn lingered(&mut self, cx: &mut Context<'_>) -> bool {
         if self.serving.ending() == StreamEnding::Never {
             return false;
@@ -311,8 +313,8 @@ impl BatchStream {
     /// Fails the requests that have timed out. Checks eight times per timeout period.
     fn expire(&mut self, cx: &mut Context<'_>, out: &mut OutgoingBatch) {
         let longest = self.serving.limits.timeout();
-        // The stream is not polled while a large response is sent. Results that have arrived meanwhile
-        // must not be reported as lost.
+        // The stream is not polled while a large response is sent. Results that have arrived
+        // meanwhile must not be reported as lost.
         while self.slots.len() > 0 && self.verdicts.is_empty() {
             if !self.armed {
                 let next = tokio::time::Instant::now() + longest / 8;
@@ -393,8 +395,8 @@ impl OutgoingBatch {
         self.bytes < SOFT_BYTES && self.message.request_ids.len() < SOFT_ANSWERS
     }
 
-    /// Adds a response, or returns it if the message would exceed the size that all clients can decode.
-    /// The first response always fits ([`reply::within_limit`]).
+    /// Adds a response, or returns it if the message would exceed the size that all clients can
+    /// decode. The first response always fits ([`reply::within_limit`]).
     fn push(
         &mut self,
         request_id: u64,

@@ -1,10 +1,10 @@
-//! Runs a [`PagedRead`]: measures the response on a blocking thread, and later encodes it on a thread
-//! of its own, a chunk ahead of the transport.
+//! Runs a [`PagedRead`]: measures the response on a blocking thread, and later encodes it on a
+//! thread of its own, a chunk ahead of the transport.
 //!
-//! A response acquires a slot of its connection, a slot of the store, and memory for a few chunks, in
-//! that order. It never waits while it holds memory, and once it is measured it depends only on its
-//! client, so waiting reads cannot deadlock. A read that cannot acquire these within half of the request
-//! timeout is rejected as busy.
+//! A response acquires a slot of its connection, a slot of the store, and memory for a few chunks,
+//! in that order. It never waits while it holds memory, and once it is measured it depends only on
+//! its client, so waiting reads cannot deadlock. A read that cannot acquire these within half of
+//! the request timeout is rejected as busy.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +30,8 @@ use crate::outbox::{CHUNK_BYTES, StreamReservation, StreamedResponse};
 
 /// Streamed responses that one connection may have in progress.
 const PER_CONNECTION: usize = 4;
-/// Memory for the chunks between the encoder and the socket, and for the rows that a scan reads ahead.
+/// Memory for the chunks between the encoder and the socket, and for the rows that a scan reads
+/// ahead.
 const BUFFER_BYTES: usize = 8 * CHUNK_BYTES;
 /// Interval at which the watchdog of a response checks for a stalled client.
 const WATCHDOG_INTERVAL: Duration = Duration::from_secs(1);
@@ -72,7 +73,8 @@ impl Serving {
                     token.answer(WaitOutcome::Streamed(response));
                 }
             }
-            // The snapshot pins files and memtables, so a stalled client is dropped even without pressure.
+            // The snapshot pins files and memtables, so a stalled client is dropped even without
+            // pressure.
             while timeout(WATCHDOG_INTERVAL, &mut ended).await.is_err() {
                 lines.outbox().iter().for_each(|it| it.disconnect_if_stalled(SLOWEST_TRANSFER));
             }
@@ -116,7 +118,8 @@ impl Serving {
         })))
     }
 
-    /// Takes a confirmed snapshot and makes the first pass. The error says how the read continues instead.
+    /// Takes a confirmed snapshot and makes the first pass. The error says how the read continues
+    /// instead.
     fn measure(&self, read: ReadRequest) -> Result<(PagedRead, ResponseSize), RequestProgress> {
         let mut paged = None;
         let progress = self.read_by(read.clone(), clock::now(), Effort::Whole, |read, pass| {

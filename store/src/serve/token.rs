@@ -1,10 +1,10 @@
 //! Routes the result of a pending request back to its stream or call.
 //!
-//! A [`RequestToken`] travels with a command or read through the Raft worker, which also applies the
-//! command, and is completed exactly once. A token that is dropped first, because its group was
+//! A [`RequestToken`] travels with a command or read through the Raft worker, which also applies
+//! the command, and is completed exactly once. A token that is dropped first, because its group was
 //! destroyed or the process is stopping, completes itself as lost. Results for a batched stream are
-//! queued in its [`Inbox`]. That queue needs no limit of its own: it has at most one entry per in-flight
-//! request, and those are limited.
+//! queued in its [`Inbox`]. That queue needs no limit of its own: it has at most one entry per
+//! in-flight request, and those are limited.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -60,7 +60,8 @@ pub(crate) struct Inbox {
 }
 
 impl Inbox {
-    /// Queues a result. Returns true if the queue was empty, in which case the stream must be woken.
+    /// Queues a result. Returns true if the queue was empty, in which case the stream must be
+    /// woken.
     fn push(&self, place: StreamPlace, answer: WaitOutcome) -> bool {
         let mut queue = self.queue.lock();
         queue.push_back((place, answer));
@@ -126,8 +127,9 @@ impl RequestToken {
         self
     }
 
-    /// Converts a write's output to an outcome. A failed compare-and-swap returns a value of any size for
-    /// a small request. It changed nothing, so it can be rejected if response memory is short.
+    /// Converts a write's output to an outcome. A failed compare-and-swap returns a value of any
+    /// size for a small request. It changed nothing, so it can be rejected if response memory is
+    /// short.
     fn output(&self, output: WriteOutput) -> WaitOutcome {
         let has_failed = matches!(output, WriteOutput::Compared { swapped: false, .. });
         let mut answer = output.result();
@@ -144,7 +146,8 @@ impl RequestToken {
         }
     }
 
-    /// Completes the request. Returns the inbox that the caller must wake, unless it is already awake.
+    /// Completes the request. Returns the inbox that the caller must wake, unless it is already
+    /// awake.
     pub(crate) fn answer_quietly(mut self, answer: WaitOutcome) -> Option<Arc<Inbox>> {
         self.deliver(answer)
     }
@@ -219,7 +222,8 @@ impl ApplyListener<RequestToken> for ApplyNotifier {
                 }
             }
         }
-        // Waking each task from here would cost a system call each, and prevent batching of responses.
+        // Waking each task from here would cost a system call each, and prevent batching of
+        // responses.
         let network = self.network.as_ref().filter(|_| calls.len() > 1);
         let answer = move || calls.into_iter().for_each(|(token, verdict)| token.answer(verdict));
         match network {

@@ -1,7 +1,8 @@
 //! Runs each transactional request as a task that executes the steps chosen by
 //! [`core::transacting`](crate::core::transacting).
 //!
-//! A task always runs to completion, even if its client is gone, because other requests queue behind it.
+//! A task always runs to completion, even if its client is gone, because other requests queue
+//! behind it.
 
 use std::sync::Arc;
 
@@ -26,22 +27,24 @@ pub(super) type Called = Arc<Notify>;
 
 /// The calls to placement and to other stores that request handling needs.
 pub(crate) trait ClusterServices: Send + Sync + 'static {
-    /// Returns a timestamp greater than all issued before this call, or `None` if none is available.
+    /// Returns a timestamp greater than all issued before this call, or `None` if none is
+    /// available.
     fn timestamp(&self) -> BoxFuture<'_, Option<Tso>>;
     /// Commits or rolls back the transactions that own `locks`, and releases the locks. A lock that
     /// cannot be resolved is left for the next request that encounters it.
     fn end_transactions(&self, locks: Vec<LockInfo>) -> BoxFuture<'_, ()>;
-    /// Deletes all transactional data in a range of user keys, through the leader of each region, so
-    /// that a leader change cannot make it skip a region. After an error, some data may remain.
+    /// Deletes all transactional data in a range of user keys, through the leader of each region,
+    /// so that a leader change cannot make it skip a region. After an error, some data may remain.
     fn destroy_range(&self, start: Bytes, end: Bytes) -> BoxFuture<'_, Result<(), String>>;
 
-    /// Returns the chain of waits from the lock's holder to the waiter; empty if no deadlock is known.
+    /// Returns the chain of waits from the lock's holder to the waiter; empty if no deadlock is
+    /// known.
     fn detect_deadlock(&self, wait: Wait) -> BoxFuture<'_, Vec<Wait>>;
 
     /// Tells placement that its connection with this number belongs to a raw API V1 client.
     fn report_raw_client(&self, connection: u32) -> BoxFuture<'_, ()>;
-    /// Has placement split at the ascending `borders`. Returns the region at `start`, then the region
-    /// at each border. After an error, some of the borders may exist.
+    /// Has placement split at the ascending `borders`. Returns the region at `start`, then the
+    /// region at each border. After an error, some of the borders may exist.
     fn split(
         &self,
         start: Bytes,
@@ -147,8 +150,8 @@ impl Serving {
         (!way.is_empty()).then_some((wait, way))
     }
 
-    /// Proposes a command and waits for its outcome. There is no timeout, because the requests queued
-    /// behind it depend on that outcome.
+    /// Proposes a command and waits for its outcome. There is no timeout, because the requests
+    /// queued behind it depend on that outcome.
     pub(crate) async fn replicate(
         &self,
         region: RegionId,
@@ -215,8 +218,9 @@ impl Serving {
         });
     }
 
-    /// Resumes a read whose timestamp is ahead of the local estimate of placement's clock, if a fresh
-    /// timestamp shows that placement has reached it. That clock jumps when placement's leader changes.
+    /// Resumes a read whose timestamp is ahead of the local estimate of placement's clock, if a
+    /// fresh timestamp shows that placement has reached it. That clock jumps when placement's
+    /// leader changes.
     pub(super) fn read_ahead(self: &Arc<Self>, read: Box<ReadRequest>, token: RequestToken) {
         let serving = Arc::clone(self);
         self.blocking.spawn(async move {

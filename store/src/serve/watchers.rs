@@ -1,4 +1,5 @@
-//! Serves watch polls. Each watched region has one task, which runs the rounds of its [`FeedPolls`].
+//! Serves watch polls. Each watched region has one task, which runs the rounds of its
+//! [`FeedPolls`].
 
 use std::collections::HashMap;
 use std::future::poll_fn;

@@ -72,7 +72,8 @@ fn an_order_is_checked_against_what_is_here() {
     script.world.local(2).view().set_leader(Term(7), Some(PeerId(22)));
     assert_eq!(script.answer(transfer(1, 1, 3)), "r1 to 3");
     assert_eq!(script.answer(transfer(1, 1, 9)), "refused: r1 has no replica on s9");
-    // These are dropped silently, because reports reveal them: wrong epoch, wrong leader, no replica.
+    // These are dropped silently, because reports reveal them: wrong epoch, wrong leader, no
+    // replica.
     for overtaken in [transfer(1, 2, 3), transfer(2, 1, 3), transfer(7, 1, 3)] {
         assert_eq!(script.answer(overtaken), "");
     }

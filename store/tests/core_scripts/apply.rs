@@ -1,4 +1,5 @@
-//! Tests of the applier: it writes the data and the applied index, and returns one result per token.
+//! Tests of the applier: it writes the data and the applied index, and returns one result per
+//! token.
 
 use bytes::Bytes;
 use quorate_consensus::engine::{Engine, EngineError, MemoryEngine};

@@ -155,7 +155,8 @@ fn every_limit_has_its_words() {
     assert!(matches!(refused, Err(CommandError::TooLarge(bytes)) if bytes > MAX_ENTRY_BYTES));
     assert_eq!(delete_range(STAMP, b"b", b"a"), Err(CommandError::EmptyRange));
     assert_eq!(delete_range(STAMP, b"a", b"a"), Err(CommandError::EmptyRange));
-    // The successor of the longest key is a valid bound: it ends ranges and starts a scan's next page.
+    // The successor of the longest key is a valid bound: it ends ranges and starts a scan's next
+    // page.
     assert!(delete_range(STAMP, b"a", &long).is_ok());
     let longer = [long.as_slice(), b"k"].concat();
     assert_eq!(delete_range(STAMP, &longer, b""), Err(OutOfBounds::LongKey(longer.len()).into()));

@@ -1,4 +1,5 @@
-//! Tests of MVCC garbage collection: regions resolve old locks, report that, and remove old versions.
+//! Tests of MVCC garbage collection: regions resolve old locks, report that, and remove old
+//! versions.
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
-//! The engines that tests run on: the memory engine, and RocksDB in a temporary directory. A test that is
-//! generic over [`Disk`] runs on both: see [`on_both`](crate::on_both).
+//! The engines that tests run on: the memory engine, and RocksDB in a temporary directory. A test
+//! that is generic over [`Disk`] runs on both: see [`on_both`](crate::on_both).
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -79,8 +79,8 @@ impl Disk for RocksEngine {
         drop(self);
         open(folder)
     }
-    /// Reopens a copy of the files, as after a killed process. Unsynced writes survive only if they have
-    /// left the process's buffers.
+    /// Reopens a copy of the files, as after a killed process. Unsynced writes survive only if they
+    /// have left the process's buffers.
     fn crashed(self, folder: &TempDir, _keep: usize) -> (Self, TempDir) {
         open(frozen(folder.path()))
     }

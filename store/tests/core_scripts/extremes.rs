@@ -1,5 +1,5 @@
-//! Tests that requests with extreme numbers get a response, and leave no data that cannot be read or
-//! garbage-collected.
+//! Tests that requests with extreme numbers get a response, and leave no data that cannot be read
+//! or garbage-collected.
 
 use bytes::Bytes;
 use proptest::prelude::*;

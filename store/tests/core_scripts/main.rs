@@ -1,5 +1,5 @@
-//! Scenario and property tests of the store's deterministic core, on the memory engine. Some, such as
-//! those of merges, also run on RocksDB.
+//! Scenario and property tests of the store's deterministic core, on the memory engine. Some, such
+//! as those of merges, also run on RocksDB.
 #![allow(clippy::unwrap_used)]
 
 mod agent;

@@ -126,7 +126,8 @@ fn a_region_stops_and_its_right_neighbour_takes_it_in<D: Disk>() {
 
     let applied = keys::apply_states(&world.engine).unwrap();
     assert_eq!(applied.iter().map(|(id, _)| id.0).collect::<Vec<_>>(), [2, 3]);
-    // Commands rejected after the freeze do not advance the time, because not every replica applies them.
+    // Commands rejected after the freeze do not advance the time, because not every replica applies
+    // them.
     assert_eq!(applied[0].1.time_ms, 50);
     let states = keys::region_states(&world.engine).unwrap();
     assert_eq!(states[0].1.state(), PeerState::Tombstone);

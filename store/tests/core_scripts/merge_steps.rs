@@ -1,4 +1,5 @@
-//! Tests of the checks that a leader's store makes on placement's merge steps before it proposes them.
+//! Tests of the checks that a leader's store makes on placement's merge steps before it proposes
+//! them.
 
 use bytes::Bytes;
 use quorate_consensus::time::Instant;

@@ -1,5 +1,5 @@
-//! Tests of stores that missed a merge: the `Merged` notifications that they get, and the snapshots that
-//! replace their stale source replicas.
+//! Tests of stores that missed a merge: the `Merged` notifications that they get, and the snapshots
+//! that replace their stale source replicas.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! Tests of when a commit uses the timestamp that its client offers, and when it fetches a fresh one.
+//! Tests of when a commit uses the timestamp that its client offers, and when it fetches a fresh
+//! one.
 
 use quorate_proto::{Term, Tso};
 use quorate_store::core::serving::{ClientRequest, ReadStep};
@@ -140,7 +141,8 @@ fn other_keys_are_no_obstacle_and_later_readers_wait() {
     assert_eq!(prewritten(store.replicate(&mut write, step)).one_pc_commit_ts, 50);
 }
 
-/// tikv #8468: a leader does not know about reads under an earlier leader or other region boundaries.
+/// tikv #8468: a leader does not know about reads under an earlier leader or other region
+/// boundaries.
 #[test]
 fn an_offer_must_be_above_a_timestamp_that_was_fetched_under_this_leadership() {
     let mut store = Store::dated();

@@ -15,8 +15,8 @@ use quorate_store::core::{Applier, ApplyAnswer, PeerAdmission, RegionError, Repl
 
 use super::world::{STORE, World, context, dump, matched, region, stamp};
 
-/// Parses a list such as `1 2d 4l` into peers of region `id`. Each item is a store id with an optional
-/// role: `l` for learner, `i` for incoming voter, `d` for demoting voter.
+/// Parses a list such as `1 2d 4l` into peers of region `id`. Each item is a store id with an
+/// optional role: `l` for learner, `i` for incoming voter, `d` for demoting voter.
 fn peers(id: u64, list: &str) -> Vec<Peer> {
     let peer = |word: &str| {
         let digits = word.trim_end_matches(['l', 'i', 'd']);
@@ -181,7 +181,8 @@ fn the_only_voter_enters_the_joint_configuration_that_demotes_it_and_does_not_le
     let Ok(PeersPlan::Change { members, .. }) = planned else { panic!("{planned:?}") };
     let roles: Vec<Role> = members.iter().map(|member| member.role).collect();
     assert_eq!(roles, [Role::DemotingVoter, Role::IncomingVoter]);
-    // Only the incoming voter can lead afterwards, so it gets leadership and leaves the joint state.
+    // Only the incoming voter can lead afterwards, so it gets leadership and leaves the joint
+    // state.
     apply(&mut world, 1, "1d 4i");
     world.lead(1);
     let leave = Step::LeaveJoint(LeaveJoint {});

@@ -1,4 +1,5 @@
-//! Tests of unsafe recovery orders on logs with unapplied splits and merges, with a crash at each write.
+//! Tests of unsafe recovery orders on logs with unapplied splits and merges, with a crash at each
+//! write.
 
 use std::sync::Arc;
 
@@ -22,8 +23,8 @@ fn put(region: &Region, key: &str, value: &str) -> Bytes {
     command::put(stamp(region, 0), key.as_bytes(), value.as_bytes()).unwrap()
 }
 
-/// Returns a store with unapplied log entries in which `r2` is merged into `r1`, which then splits. If
-/// `rolls_back`, the log of `r2` rolls the merge back.
+/// Returns a store with unapplied log entries in which `r2` is merged into `r1`, which then splits.
+/// If `rolls_back`, the log of `r2` rolls the merge back.
 fn behind(rolls_back: bool) -> World {
     let mut world: World = World::three();
     world.put(3, "z", "beside");

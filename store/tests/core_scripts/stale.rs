@@ -79,7 +79,8 @@ fn it_serves_up_to_its_age() {
 #[test]
 fn a_clock_that_jumps_at_placement_makes_nothing_younger() {
     let world = world();
-    // Placement's clock has jumped by an hour. The leader's store knows that, but this one does not.
+    // Placement's clock has jumped by an hour. The leader's store knows that, but this one does
+    // not.
     world.local(1).view().set_closed_timestamp(3_700_900, at(1_000));
     assert!(admit(&world, 1_500, 500).is_ok());
     let refused = admit(&world, 1_501, 500).unwrap_err();

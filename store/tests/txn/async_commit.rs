@@ -106,7 +106,8 @@ fn a_transaction_with_async_locks_does_not_commit_in_one_phase() {
     assert!(matches!(world.prewrite_at(&txn.one_phase(), 50), Err(MvccError::Invalid(_))));
 }
 
-/// A read above the future commit timestamp must not miss the commit; a read below it need not wait.
+/// A read above the future commit timestamp must not miss the commit; a read below it need not
+/// wait.
 #[test]
 fn a_reader_waits_for_a_commit_that_may_concern_it() {
     let world = World::default();

@@ -58,8 +58,8 @@ fn nobody_leaves_before_his_turn() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 200, ..ProptestConfig::default() })]
 
-    /// In any schedule, latches are exclusive, every request eventually acquires its latches, and requests
-    /// that share a key acquire it in order of arrival.
+    /// In any schedule, latches are exclusive, every request eventually acquires its latches, and
+    /// requests that share a key acquire it in order of arrival.
     #[test]
     fn nobody_shares_a_key_or_waits_for_ever(
         wanted in prop::collection::vec((prop::collection::btree_set(0_u8..6, 0..4), any::<bool>()), 1..40),

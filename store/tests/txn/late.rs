@@ -33,8 +33,8 @@ fn a_prewrite_that_comes_after_its_rollback_fails() {
     assert_eq!(conflict(late).0, ConflictReason::SelfRolledBack);
 }
 
-/// tikv #8349, #8439: a rollback record and another transaction's commit record with the same timestamp
-/// overwrote each other.
+/// tikv #8349, #8439: a rollback record and another transaction's commit record with the same
+/// timestamp overwrote each other.
 #[test]
 fn a_rollback_and_the_commit_of_another_at_one_timestamp_are_both_remembered() {
     for rollback_first in [true, false] {
@@ -170,8 +170,8 @@ fn a_repeated_commit_succeeds_and_a_late_rollback_does_not() {
     assert_eq!(world.rollback(10, "k"), refused);
 }
 
-/// Otherwise the client could roll back a transaction that others are committing, or report a committed
-/// one as failed.
+/// Otherwise the client could roll back a transaction that others are committing, or report a
+/// committed one as failed.
 #[test]
 fn what_is_too_old_is_answered_as_before_or_not_at_all() {
     let mut world = World::default();

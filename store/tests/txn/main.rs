@@ -1,5 +1,5 @@
-//! Tests of the MVCC layer, request by request, on the memory engine. Each test covers one rule of TiKV's
-//! Percolator protocol, or one bug that another implementation had.
+//! Tests of the MVCC layer, request by request, on the memory engine. Each test covers one rule of
+//! TiKV's Percolator protocol, or one bug that another implementation had.
 #![allow(clippy::unwrap_used)]
 
 mod async_commit;

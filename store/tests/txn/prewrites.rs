@@ -160,8 +160,8 @@ fn who_lost_a_pessimistic_lock_goes_on_only_if_nothing_happened() {
     assert!(is_lost(&world.prewrite(&txn(30))), "another transaction holds the lock");
 }
 
-/// tikv #14311: the lock was lost in a leader change, another transaction committed, and a delayed retry
-/// of the request locked the key again.
+/// tikv #14311: the lock was lost in a leader change, another transaction committed, and a delayed
+/// retry of the request locked the key again.
 #[test]
 fn a_pessimistic_lock_must_be_the_one_that_the_client_knows() {
     let world = World::default();

@@ -93,7 +93,8 @@ fn readers_push_the_commit_behind_themselves() {
     assert_eq!(pushed(check(&world, &ask(10, "p", 60))), (false, ts(50).next()));
 }
 
-/// An old client, which sets no `min_commit_ts`, would commit below the timestamp promised to readers.
+/// An old client, which sets no `min_commit_ts`, would commit below the timestamp promised to
+/// readers.
 #[test]
 fn a_transaction_that_promised_nothing_is_not_pushed() {
     let world = World::default();
@@ -129,7 +130,8 @@ fn a_transaction_that_was_silent_under_a_pessimistic_lock_is_over() {
     assert!(lock("q").is_err());
 }
 
-/// tidb #42937, #43243: the transaction had chosen a new primary, but its status was read from the old one.
+/// tidb #42937, #43243: the transaction had chosen a new primary, but its status was read from the
+/// old one.
 #[test]
 fn a_key_that_is_no_primary_decides_nothing() {
     let world = World::default();

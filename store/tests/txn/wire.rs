@@ -1,5 +1,5 @@
-//! Tests of the wire format of transactional requests, and of the response details that TiKV's clients
-//! rely on.
+//! Tests of the wire format of transactional requests, and of the response details that TiKV's
+//! clients rely on.
 
 use bytes::Bytes;
 use quorate_proto::{KeyRange, Tso, memcomparable};
