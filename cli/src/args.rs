@@ -1,4 +1,4 @@
-//! The command line: which commands there are, and who runs them.
+//! Defines the command line and dispatches its commands.
 
 use clap::{Arg, ArgMatches, Command, FromArgMatches as _, Subcommand as _};
 use futures::future::LocalBoxFuture;
@@ -13,125 +13,125 @@ use crate::{admin, backup, bench, cert, cluster, demo, kv, manual, output, proce
 // are added in `command`. (A doc comment would become the program's help.)
 #[derive(Debug, clap::Subcommand)]
 enum Remote {
-    /// Start a cluster on this machine, or the one of last time again
+    /// Start a local cluster, or restart the previous one
     Up(cluster::UpArgs),
-    /// Stop it; its data stays
+    /// Stop the local cluster and keep its data
     Down(cluster::DownArgs),
     /// Read and write keys
     Kv(kv::KvCommand),
-    /// Certificates for TLS: an authority, and those of nodes and clients
+    /// Manage TLS certificates: the certificate authority, nodes and clients
     Cert(cert::CertArgs),
-    /// Who may read, write, monitor and administer
+    /// Manage role-based access control
     #[command(subcommand, after_help = admin::ROLE_HELP)]
     Role(admin::RoleCommand),
-    /// Named keyspaces for clients of API V2: create, list, remove
+    /// Create, list and remove keyspaces for API V2 clients
     #[command(subcommand)]
     Keyspace(admin::KeyspaceCommand),
-    /// Transactions: a key's versions, who holds which keys, and ending a stuck one
+    /// Inspect MVCC versions and locks, and resolve stuck transactions
     #[command(subcommand)]
     Txn(txn::Txn),
-    /// Backups in a folder or an S3 bucket: create, list, verify, restore
+    /// Create, list, verify and restore backups in a directory or an S3 bucket
     #[command(subcommand)]
     Backup(backup::BackupCommand),
-    /// One line of health, then who is there; exit code 0 healthy, 2 degraded or not known yet, 3 unavailable
+    /// Show cluster health and all processes; exit code 0 healthy, 2 degraded or unknown, 3 unavailable
     Status(admin::StatusArgs),
-    /// Whether a store or placement member can be stopped now; exit code 0 yes, 2 no, 3 no answer
+    /// Check whether a store or placement member can be stopped safely; exit code 0 yes, 2 no, 3 no response
     MayStop(admin::MayStopArgs),
-    /// A live view of stores, regions and hot ranges
+    /// Show a live view of stores, regions and hot ranges
     Top(admin::TopArgs),
-    /// Restart every process of the local cluster, one after the other, while it serves
+    /// Restart the local cluster's processes one at a time, without downtime
     RollingRestart(cluster::RestartArgs),
-    /// Regions: where they are, why they are as they are, and requests about one
+    /// Inspect, split, merge and move regions
     #[command(subcommand)]
     Region(admin::RegionCommand),
-    /// Operators: what placement is doing, step by step
+    /// List, show and cancel placement's scheduling operators
     #[command(subcommand)]
     Operator(admin::OperatorCommand),
-    /// Schedulers and checkers: list, pause, resume
+    /// List, pause and resume schedulers and checkers
     #[command(subcommand)]
     Scheduler(admin::SchedulerCommand),
-    /// Members on their way: a region's replica (r7/s4) or a placement member (placement/4)
+    /// Manage Raft membership changes of a region's replica (r7/s4) or a placement member (placement/4)
     #[command(subcommand)]
     Member(admin::MemberCommand),
-    /// After a lost majority: plan what can be saved, and carry it out
+    /// Plan and apply unsafe recovery after the permanent loss of a majority
     #[command(subcommand)]
     Recover(admin::RecoverCommand),
-    /// What happened, and with --follow what happens now
+    /// List cluster events, or stream them with --follow
     Events(admin::EventsArgs),
-    /// Settings of the whole cluster that can be changed while it runs
+    /// View and change cluster-wide settings at runtime
     #[command(subcommand)]
     Settings(admin::SettingsCommand),
-    /// Tell a story on a cluster of its own, from nothing to PASS or FAIL
+    /// Run a demo scenario on a temporary cluster and report PASS or FAIL
     #[command(subcommand)]
     Demo(demo::Demo),
-    /// Measure rate and latency of this cluster, or of etcd
+    /// Benchmark the throughput and latency of this cluster, or of etcd
     Bench(bench::BenchArgs),
-    /// Print the script that completes these commands in a shell
+    /// Print a shell completion script
     #[command(after_help = "\
 bash, in ~/.bashrc:               source <(quorate completions bash)
 zsh, in ~/.zshrc after compinit:  source <(quorate completions zsh)
 fish, in config.fish:             quorate completions fish | source")]
     Completions {
-        /// Which shell
+        /// The shell to generate the script for
         shell: clap_complete::Shell,
     },
     /// Write a man page for each command
     Man {
-        /// Where to, such as ~/.local/share/man/man1
+        /// Output directory, such as ~/.local/share/man/man1
         #[arg(value_hint = clap::ValueHint::DirPath)]
         folder: std::path::PathBuf,
     },
 }
 
-// What there is beside running a store.
+// Subcommands of `quorate store`. Without one, it runs a store.
 #[derive(Debug, clap::Subcommand)]
 enum StoreCommand {
     /// List the stores
     List(admin::ListArgs),
-    /// Start one more store of the local cluster
+    /// Add a store to the local cluster
     Add(cluster::AddArgs),
-    /// Take a store out of the cluster: leaders go first, then replicas
+    /// Decommission a store: its leaders are moved first, then its replicas
     Remove(admin::RemoveArgs),
-    /// Replace a store that will not come back
+    /// Replace a permanently lost store
     Replace(admin::ReplaceArgs),
 }
 
-// What there is beside running a placement member.
+// Subcommands of `quorate placement`. Without one, it runs a placement member.
 #[derive(Debug, clap::Subcommand)]
 enum PlacementCommand {
-    /// Let another member lead placement
+    /// Transfer placement's leadership to another member
     TransferLeader(admin::TransferArgs),
 }
 
-/// The whole command line.
+/// Builds the complete command-line definition.
 pub(crate) fn command() -> Command {
     let root = Command::new("quorate")
         .version(concat!(env!("CARGO_PKG_VERSION"), " (", env!("QUORATE_BUILD_COMMIT"), ")"))
         .about("A sharded, replicated key-value database that speaks TiKV's protocol")
         .after_help(
-            "Exit codes: 0 healthy or done, 1 error, 2 degraded or not known yet, 3 unavailable, \
+            "Exit codes: 0 healthy or done, 1 error, 2 degraded or unknown, 3 unavailable, \
              4 mismatch (kv cas).\n\
              Keys and values are UTF-8 with \\xNN for other bytes.",
         )
         .subcommand_required(true)
         .arg_required_else_help(true);
     let store = StoreCommand::augment_subcommands(process_command::<StoreConfig>("store"))
-        .about("Run a store (--join HOST:PORT: one more for a cluster that runs), or list, remove…")
+        .about("Run a store (--join HOST:PORT joins a running cluster), or manage stores")
         .args_conflicts_with_subcommands(true);
     let placement =
         PlacementCommand::augment_subcommands(process_command::<PlacementConfig>("placement"))
-            .about("Run a placement member, or let another one lead")
+            .about("Run a placement member, or transfer placement's leadership")
             .args_conflicts_with_subcommands(true);
     let shown = |name, about| Command::new(name).about(about).args(settings::show::own_flags());
     let show = Command::new("show")
         .about("Show every setting that a process would start with")
         .subcommand_required(true)
         .subcommand(
-            shown("placement", "Of a placement member").args(settings::flags::<PlacementConfig>()),
+            shown("placement", "Show placement settings").args(settings::flags::<PlacementConfig>()),
         )
-        .subcommand(shown("store", "Of a store").args(settings::flags::<StoreConfig>()));
+        .subcommand(shown("store", "Show store settings").args(settings::flags::<StoreConfig>()));
     let config = admin::ConfigCommand::augment_subcommands(Command::new("config"))
-        .about("Settings of a process")
+        .about("View and change the settings of individual processes")
         .subcommand_required(true)
         .subcommand(show);
     Remote::augment_subcommands(root).subcommand(placement).subcommand(store).subcommand(config)
@@ -140,14 +140,14 @@ pub(crate) fn command() -> Command {
 fn process_command<S: Settings>(name: &'static str) -> Command {
     let flags: Vec<Arg> = settings::flags::<S>();
     Command::new(name).args(flags).after_help(
-        "Flags win over the environment (QUORATE_…), which wins over the file given with --config.",
+        "Flags override environment variables (QUORATE_…), which override the --config file.",
     )
 }
 
-/// Runs what was asked for.
+/// Runs the parsed command.
 ///
 /// # Errors
-/// Whatever the command says.
+/// The command fails.
 pub(crate) fn run(matches: &ArgMatches) -> CliResult {
     match matches.subcommand() {
         Some(("placement", matches)) if matches.subcommand().is_some() => {
@@ -194,17 +194,17 @@ pub(crate) fn run(matches: &ArgMatches) -> CliResult {
     }
 }
 
-/// Runs a command that talks to a cluster. One thread is the cheapest way to wait for many
-/// answers; nodes bring their own runtimes.
+/// Runs a client command on a single-threaded runtime, the cheapest way to await many responses.
+/// Servers create their own runtimes.
 fn wait(command: impl Future<Output = CliResult>) -> CliResult {
-    // Boxed: a runtime's own code has three copies of what it polls.
+    // Boxed to reduce code size: the runtime instantiates three copies of each future type.
     let command: LocalBoxFuture<'_, CliResult> = Box::pin(command);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .map_err(|error| CliFailure::error(format!("the runtime cannot start: {error}")))?;
     let outcome = runtime.block_on(command);
-    // What still waits in the background must not hold up the end.
+    // Pending background tasks must not delay the exit.
     runtime.shutdown_background();
     outcome
 }
@@ -222,11 +222,11 @@ fn parsed<T>(result: Result<T, clap::Error>) -> CliResult<T> {
     result.map_err(|error| CliFailure::error(error.to_string()))
 }
 
-/// What the command line says, or how the process ends right away: help and versions go to
-/// stdout with code 0, a usage error to stderr with code 1 (2 would mean degraded).
+/// Parses the command line. Help and version go to stdout with exit code 0. A usage error goes to
+/// stderr with exit code 1, because clap's usual 2 would mean degraded.
 ///
 /// # Errors
-/// The way to end.
+/// The process should exit immediately with the returned code.
 pub(crate) fn parse() -> CliResult<ArgMatches> {
     command().try_get_matches().map_err(|error| {
         if error.use_stderr() {

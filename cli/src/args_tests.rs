@@ -1,4 +1,5 @@
-//! The command line is consistent, and what our texts say of it is true.
+//! Checks that the command line is consistent, and that docs and messages name only existing
+//! commands, flags and settings.
 
 #![allow(clippy::unwrap_used)]
 
@@ -9,18 +10,18 @@ use quorate_placement::core::settings::KNOWN;
 use super::*;
 use crate::tidy::{Workspace, names};
 
-/// clap checks itself only where debug assertions are on: `Cargo.toml` turns them on for it.
+/// clap validates a command only with debug assertions, which `Cargo.toml` enables for it.
 #[test]
 fn the_command_line_is_consistent() {
     let same_flag = || {
         let flag = |name: &'static str| Arg::new(name).long("flag");
         Command::new("twice").args([flag("one"), flag("other")]).debug_assert();
     };
-    assert!(std::panic::catch_unwind(same_flag).is_err(), "clap checks nothing");
+    assert!(std::panic::catch_unwind(same_flag).is_err(), "clap's assertions are disabled");
     command().debug_assert();
 }
 
-/// Commands as texts name them.
+/// Collects the names of a command, its flags and its subcommands.
 fn named(command: &Command) -> names::CliCommand {
     let mut flags = BTreeSet::from(["--help".to_owned(), "-h".to_owned()]);
     for arg in command.get_arguments() {
@@ -55,20 +56,20 @@ fn what_texts_name_is_there() {
             let product = !(path.contains("/tests/")
                 || path.starts_with("tests/process/")
                 || path.contains("/examples/"));
-            // Its examples are wrong on purpose.
+            // These files contain deliberately invalid examples.
             if path == "tests/src/tidy/names.rs" || path == "cli/src/args_tests.rs" {
                 continue;
             }
             let mut found = names::commands(&path, &text, &program);
             if product && ending != "sh" && !path.ends_with("tests.rs") {
-                // Also those in the help of the scripts that it names.
+                // Also accept the flags documented in the help of any script that this text names.
                 let helps = scripts.iter().filter(|(script, _)| text.contains(script.as_str()));
                 let lines = helps.flat_map(|(_, script)| script.lines());
                 let flags = lines.filter_map(|line| line.strip_prefix("#   --")?.split(' ').next());
                 program.flags.extend(flags.map(|name| format!("--{name}")));
                 found.extend(names::flags(&path, &text, &program));
                 program.flags.clone_from(&own_flags);
-                // Messages have fields with such names.
+                // Protobuf field names look like setting keys.
                 if ending != "proto" {
                     found.extend(names::settings(&path, &text, &known));
                 }

@@ -1,9 +1,9 @@
-//! What most of these commands take.
+//! Arguments shared by most admin commands.
 
 use crate::cluster::find::ConnectArgs;
 use crate::output;
 
-/// How it is shown, and whom it asks.
+/// Output format and cluster connection.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct AdminArgs {
     #[command(flatten)]

@@ -1,4 +1,4 @@
-//! `quorate config get|set|reset`: the settings of running processes, asked of each of them.
+//! `quorate config get|set|reset`: reads and changes settings by contacting each running process.
 
 use futures::{StreamExt as _, stream};
 use quorate_client::{Error, PlacementClient};
@@ -12,39 +12,39 @@ use super::id::{self, MemberId};
 use crate::exit::{CliFailure, CliResult, Code};
 use crate::output::{self, Table};
 
-/// Processes that are asked at once.
+/// Maximum number of processes contacted concurrently.
 const AT_ONCE: usize = 32;
 
-// Beside `show`. (A doc comment would become the help of `config`.)
+// Flattened next to `config show`. (A doc comment would become the help text of `config`.)
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum ConfigCommand {
     /// Show settings of running processes, and where each value comes from
     Get {
         #[command(flatten)]
         of: ConfigArgs,
-        /// Such as log.level; default: all
+        /// Setting keys, such as log.level [default: all]
         #[arg(value_name = "KEY")]
         keys: Vec<String>,
     },
-    /// Change settings of running processes, at once and across their restarts
+    /// Change settings of running processes; takes effect immediately and survives restarts
     Set {
         #[command(flatten)]
         of: ConfigArgs,
-        /// Such as log.level=debug
+        /// Assignments, such as log.level=debug
         #[arg(required = true, value_name = "KEY=VALUE", value_parser = assignment)]
         changes: Vec<ConfigChange>,
     },
-    /// Go back to what flags, environment and file said when the processes started
+    /// Restore the values that flags, environment and config file gave at startup
     Reset {
         #[command(flatten)]
         of: ConfigArgs,
-        /// Such as log.level
+        /// Setting keys, such as log.level
         #[arg(required = true, value_name = "KEY")]
         keys: Vec<String>,
     },
 }
 
-/// Whose settings.
+/// Selects the processes whose settings are read or changed.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ConfigArgs {
     /// A store (s2), a member (placement/1), or all of a kind: stores, placement
@@ -57,7 +57,7 @@ pub(crate) struct ConfigArgs {
 #[derive(Clone, Copy, Debug)]
 struct ProcessSelector {
     placement: bool,
-    /// Without one: all.
+    /// `None` selects all processes of the kind.
     node: Option<u64>,
 }
 
@@ -77,7 +77,7 @@ fn selector(text: &str) -> Result<ProcessSelector, String> {
         (_, Ok(store), _) => (false, Some(store.0)),
         (_, _, Ok(MemberId::Placement(member))) => (true, Some(member)),
         _ => {
-            return Err("first say whose settings: s2, placement/1, stores or placement".to_owned());
+            return Err("name a process first: s2, placement/1, stores or placement".to_owned());
         }
     };
     Ok(ProcessSelector { placement, node })
@@ -91,7 +91,7 @@ fn assignment(text: &str) -> Result<ConfigChange, &'static str> {
 /// Runs the command.
 ///
 /// # Errors
-/// A process refuses, or does not answer.
+/// A process rejects the request or does not respond.
 pub(crate) async fn config(command: ConfigCommand) -> CliResult {
     match command {
         ConfigCommand::Get { of, keys } => {
@@ -101,7 +101,7 @@ pub(crate) async fn config(command: ConfigCommand) -> CliResult {
                 client.config(&process.address, request).await
             };
             let answers = ask(processes, get).await;
-            // During an upgrade some refuse, and what the others say is wanted all the same.
+            // During an upgrade some processes reject the request; still show the other responses.
             if answers.iter().all(|(_, answer)| answer.is_err()) {
                 check(&answers)?;
             }
@@ -115,7 +115,8 @@ pub(crate) async fn config(command: ConfigCommand) -> CliResult {
     }
 }
 
-/// What one process refuses, none gets. One that is away does not hold up the others.
+/// Applies the changes unless any process rejects them in a dry run. An unreachable process does
+/// not block the others.
 async fn change(of: &ConfigArgs, changes: Vec<ConfigChange>) -> CliResult {
     let (client, processes) = of.select().await?;
     let send = async |to: &SelectedProcess, dry_run| {
@@ -144,7 +145,7 @@ async fn ask(
     calls.buffered(AT_ONCE).collect().await
 }
 
-/// Fails with the first refusal.
+/// Returns the first rejection as an error. Ignores unreachable processes.
 fn check(answers: &[ConfigAnswer]) -> CliResult {
     answers.iter().try_for_each(|(process, answer)| match answer {
         Ok(_) | Err(Error::Unavailable { .. }) => Ok(()),
@@ -157,7 +158,7 @@ impl SelectedProcess {
         let Self { name, address, .. } = self;
         match error {
             Error::Unavailable { last, .. } => CliFailure::unavailable(format!(
-                "{name} at {address} does not answer ({last}); repeat the command once it is back"
+                "{name} at {address} does not respond ({last}); repeat the command once it is back"
             )),
             Error::InvalidArgument(reason) | Error::Refused { reason, .. } => {
                 CliFailure::error(format!("{name}: {reason}"))

@@ -1,7 +1,7 @@
-//! `quorate events`: what happened in the cluster, and what happens now.
+//! `quorate events`: lists or follows cluster events.
 //!
-//! Placement keeps the last events. A follower that loses the member it listens to asks the next
-//! leader for what came after the last event it has seen, so that none is missed or told twice.
+//! Placement retains the most recent events. If the stream breaks, `--follow` resumes at the next
+//! leader after the last sequence number received, so no event is lost or duplicated.
 
 use std::time::Duration;
 
@@ -13,18 +13,18 @@ use crate::cluster::find::ConnectArgs;
 use crate::exit::{CliFailure, CliResult};
 use crate::output::{self, Format, Table};
 
-/// Between two attempts to listen.
+/// Delay before reconnecting.
 const PAUSE: Duration = Duration::from_millis(500);
-/// Attempts in a row without an event before a follower gives up.
+/// Maximum number of consecutive reconnects without an event.
 const ATTEMPTS: u32 = 20;
 
 /// Lists events.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct EventsArgs {
-    /// Go on with new ones as they come
+    /// Keep printing new events as they occur
     #[arg(short, long)]
     follow: bool,
-    /// Most kept ones, the newest of them
+    /// Maximum number of past events to show (the most recent ones)
     #[arg(long, value_name = "COUNT", default_value_t = 100)]
     limit: u32,
     #[command(flatten)]
@@ -36,13 +36,13 @@ pub(crate) struct EventsArgs {
 /// Runs the command.
 ///
 /// # Errors
-/// Nobody answers.
+/// Placement does not respond.
 pub(crate) async fn events(args: &EventsArgs) -> CliResult {
     let placement = args.connection.placement_client().await?;
     let format = args.shape.format();
     let request = EventsRequest { follow: args.follow, after: 0, limit: args.limit.max(1) };
     if args.follow {
-        // One by one, each a line of its own in every shape.
+        // Print one line per event in every output format.
         let show = |event: &Event| output::emit(&line(event, format)).map(|()| true);
         return follow(&placement, request, show).await;
     }
@@ -55,7 +55,7 @@ pub(crate) async fn events(args: &EventsArgs) -> CliResult {
     })
 }
 
-/// Events that placement has kept, oldest first.
+/// Returns the events that placement has retained, oldest first.
 pub(super) async fn kept(
     placement: &PlacementClient,
     request: EventsRequest,
@@ -69,13 +69,13 @@ pub(super) async fn kept(
 }
 
 fn broken(status: impl std::fmt::Display) -> CliFailure {
-    CliFailure::unavailable(format!("placement stopped to tell events: {status}; ask again"))
+    CliFailure::unavailable(format!("placement's event stream failed: {status}; try again"))
 }
 
-/// Hands every event to `take`, until that says false.
+/// Passes each event to `take` until it returns false.
 ///
 /// # Errors
-/// Nobody answers any more, or `take` fails.
+/// Placement stops responding, or `take` fails.
 pub(crate) async fn follow(
     placement: &PlacementClient,
     mut request: EventsRequest,
@@ -87,7 +87,7 @@ pub(crate) async fn follow(
         let ended = loop {
             match stream.message().await {
                 Ok(Some(event)) => {
-                    // Sequence 0 keeps the stream alive and tells nothing.
+                    // Sequence 0 is a keepalive.
                     if event.sequence <= request.after {
                         continue;
                     }
@@ -97,11 +97,11 @@ pub(crate) async fn follow(
                         return Ok(());
                     }
                 }
-                Ok(None) => break "the member that told them ended".to_owned(),
+                Ok(None) => break "the serving member closed the stream".to_owned(),
                 Err(status) => break status.message().to_owned(),
             }
         };
-        // From here on only what is missing, all of it.
+        // After a reconnect, fetch all missed events, without a limit.
         request.limit = 0;
         attempts += 1;
         if attempts >= ATTEMPTS {
@@ -111,7 +111,7 @@ pub(crate) async fn follow(
     }
 }
 
-/// One event as a line.
+/// Formats an event as one line.
 pub(super) fn line(event: &Event, format: Format) -> String {
     match format {
         Format::Json => format!("{}\n", object(event)),
@@ -137,7 +137,7 @@ fn row(event: &Event) -> Vec<Value> {
     ]
 }
 
-/// One event for programs.
+/// Converts an event to JSON.
 pub(super) fn object(event: &Event) -> Value {
     json!({
         "sequence": event.sequence,

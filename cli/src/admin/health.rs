@@ -1,4 +1,4 @@
-//! One line of health, and what it means for the exit code.
+//! Evaluates cluster health: the one-line summary and its exit code.
 
 use std::fmt;
 
@@ -12,22 +12,22 @@ use super::report::ClusterReport;
 use crate::exit::Code;
 use crate::output;
 
-/// How well the cluster is.
+/// Overall health of the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Level {
-    /// Everything is where it should be.
+    /// No problem is known.
     Healthy,
-    /// All keys are served, with less safety than there should be.
+    /// All keys are served, but with reduced fault tolerance.
     Degraded,
-    /// Placement has a new leader, which not all stores have reported to yet. Nothing is known to be
-    /// wrong with any key, nor that all is well: ask again in a second.
+    /// Not all stores have reported to the new placement leader yet. No key is known to be
+    /// unavailable, but health cannot be confirmed either. Retry in a second.
     Unknown,
     /// Some keys are not served.
     Unavailable,
 }
 
 impl Level {
-    /// The exit code that says so.
+    /// Returns the exit code for this level.
     pub(crate) fn code(self) -> Code {
         match self {
             Self::Healthy => Code::Done,
@@ -51,35 +51,36 @@ impl fmt::Display for Level {
 /// The level and the figures behind it; shown as one line.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Health {
-    /// How well it is.
+    /// Overall health.
     pub(crate) level: Level,
-    /// What is wrong, gravest first.
+    /// Descriptions of the problems, most severe first.
     pub(crate) troubles: Vec<String>,
     /// Stores that may fail before the worst region has no majority of live, caught-up voters.
     pub(crate) survives: u64,
-    /// The same for the members of placement.
+    /// Placement members that may fail before placement loses its quorum.
     pub(crate) placement_survives: u64,
-    /// How many of the troubles are placement rules that the stores cannot satisfy.
+    /// Number of `troubles` that are placement rules which the stores cannot satisfy.
     unsatisfiable_rules: usize,
-    /// Regions, with the sentinel.
+    /// Number of regions, including the sentinel.
     pub(crate) regions: u64,
-    /// Regions with fewer live replicas than wanted.
+    /// Regions with fewer live replicas than their target.
     pub(crate) under_replicated: u64,
     /// Operators in flight.
     pub(crate) moving: u32,
     /// Share of the fullest store's disk that is used, in percent.
     pub(crate) fullest_percent: Option<u64>,
-    /// Operations a second of all stores.
+    /// Operations per second, summed over all stores.
     pub(crate) operations_per_second: u64,
 }
 
 impl Health {
-    /// True where nothing is wrong.
+    /// Returns whether there is no problem.
     pub(crate) fn is_healthy(&self) -> bool {
         self.level == Level::Healthy
     }
 
-    /// Returns whether nothing is wrong that waiting could fix. An unsatisfiable rule needs a person.
+    /// Returns whether no problem remains that waiting could fix. An unsatisfiable rule needs
+    /// manual action.
     pub(crate) fn is_settled(&self) -> bool {
         self.troubles.len() == self.unsatisfiable_rules
     }
@@ -108,7 +109,7 @@ impl fmt::Display for Health {
     }
 }
 
-/// Judges what placement says.
+/// Evaluates the cluster's health from placement's report.
 pub(crate) fn judge(report: &ClusterReport) -> Health {
     let status = &report.status;
     let mut grave = Vec::new();
@@ -117,8 +118,8 @@ pub(crate) fn judge(report: &ClusterReport) -> Health {
     if !status.bootstrapped {
         grave.push(match status.missing_stores {
             0 => "not bootstrapped yet".to_owned(),
-            1 => "waits for 1 more store".to_owned(),
-            n => format!("waits for {n} more stores"),
+            1 => "waiting for 1 more store".to_owned(),
+            n => format!("waiting for {n} more stores"),
         });
     }
     if status.leaderless > 0 {
@@ -131,12 +132,12 @@ pub(crate) fn judge(report: &ClusterReport) -> Health {
         ));
     }
     if status.stopped > 0 {
-        grave.push(format!("{} regions stopped by a merge for long", status.stopped));
+        grave.push(format!("{} regions blocked by a stalled merge", status.stopped));
     }
-    // Placement of an older form tells neither number: then they are equal.
+    // An older placement release reports neither number, so both are 0.
     if status.reported_stores < status.reporting_stores {
         let (told, of) = (status.reported_stores, status.reporting_stores);
-        unknown.push(format!("recent: {told} of {of} stores have reported to the new leader"));
+        unknown.push(format!("only {told} of {of} stores have reported to the new leader"));
     }
     mild.extend(status.stores.iter().filter_map(|store| store_trouble(report, store)));
     let mut rules = Vec::new();
@@ -144,7 +145,7 @@ pub(crate) fn judge(report: &ClusterReport) -> Health {
         let troubles = match condition.kind.as_str() {
             KEYS_WITHOUT_REGION => &mut grave,
             RULE_UNSATISFIABLE => &mut rules,
-            // The store's state has already said so.
+            // Already reported through the store's state.
             STORE_SILENT if is_shown_as_silent(report, &condition.process) => continue,
             _ => &mut mild,
         };
@@ -155,7 +156,7 @@ pub(crate) fn judge(report: &ClusterReport) -> Health {
     }
     for member in &status.members {
         if !member.healthy {
-            mild.push(format!("{} is away", member.name));
+            mild.push(format!("{} is unreachable", member.name));
         } else if !member.learner && is_lagging(report, member) {
             mild.push(format!("{} is catching up", member.name));
         }
@@ -177,7 +178,7 @@ pub(crate) fn judge(report: &ClusterReport) -> Health {
         troubles: grave,
         survives: match &report.resilience {
             Some(measured) => measured.tolerated_store_failures.into(),
-            // An older leader does not measure it: claim a reserve only if nothing is wrong.
+            // An older leader does not measure this: claim fault tolerance only if healthy.
             None if level == Level::Healthy => (status.replicas.saturating_sub(1) / 2).into(),
             None => 0,
         },
@@ -217,7 +218,7 @@ pub(super) fn store_id(entry: &StoreStatus) -> StoreId {
     StoreId(entry.store.as_ref().map_or(0, |store| store.id))
 }
 
-/// True for a store that does its work.
+/// Returns whether the store is serving requests.
 pub(super) fn is_serving(store: &StoreStatus) -> bool {
     matches!(store.state.as_str(), "Up" | "Leaving")
 }
@@ -227,7 +228,7 @@ pub(super) fn is_lagging(report: &ClusterReport, member: &MemberStatus) -> bool 
     report.resilience.as_ref().is_some_and(|it| it.lagging_member_ids.contains(&member.id))
 }
 
-/// Share of its disk that is used, in percent.
+/// Returns the store's disk usage in percent.
 pub(crate) fn used_percent(store: &StoreStatus) -> Option<u64> {
     let report = store.last.as_ref().filter(|report| report.capacity_bytes > 0)?;
     let used = report.capacity_bytes.saturating_sub(report.available_bytes);
@@ -243,7 +244,7 @@ mod tests {
 
     use super::*;
 
-    /// Judges the status as that of an older leader.
+    /// Evaluates the status as if it came from an older leader.
     fn judge(status: &StatusResponse) -> Health {
         super::judge(&ClusterReport::new(status.clone(), None))
     }
@@ -329,7 +330,7 @@ mod tests {
         status.members[0].healthy = false;
         let health = judge(&status);
         assert_eq!(health.level.code(), Code::Unavailable);
-        assert_eq!(health.troubles, ["2 regions without a leader", "placement-1 is away"]);
+        assert_eq!(health.troubles, ["2 regions without a leader", "placement-1 is unreachable"]);
     }
 
     #[test]
@@ -338,7 +339,7 @@ mod tests {
         status.stopped = 1;
         let health = judge(&status);
         assert_eq!(health.level, Level::Unavailable);
-        assert_eq!(health.troubles, ["1 regions stopped by a merge for long"]);
+        assert_eq!(health.troubles, ["1 regions blocked by a stalled merge"]);
     }
 
     #[test]
@@ -364,9 +365,9 @@ mod tests {
         let health = judge(&status);
         assert_eq!((health.level, health.level.code()), (Level::Unknown, Code::Degraded));
         let line = health.to_string();
-        let told = "UNKNOWN · recent: 1 of 3 stores have reported to the new leader · survives no";
+        let told = "UNKNOWN · only 1 of 3 stores have reported to the new leader · survives no";
         assert!(line.starts_with(told), "{line}");
-        // What is amiss for sure is said with it, and what is grave comes first.
+        // Known problems are listed too, and a more severe level takes precedence.
         status.stores[1] = store(2, "Suspect");
         assert_eq!(judge(&status).level, Level::Unknown);
         assert_eq!(judge(&status).troubles.len(), 2);
@@ -381,6 +382,6 @@ mod tests {
         let status = StatusResponse { missing_stores: 2, ..StatusResponse::default() };
         let health = judge(&status);
         assert_eq!(health.level, Level::Unavailable);
-        assert!(health.to_string().contains("waits for 2 more stores"));
+        assert!(health.to_string().contains("waiting for 2 more stores"));
     }
 }

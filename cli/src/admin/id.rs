@@ -1,15 +1,15 @@
-//! Ids as people write them: as they are shown, or as bare numbers.
+//! Parses ids from the command line, either as they are displayed or as bare numbers.
 
 use std::fmt;
 
 use quorate_proto::{RegionId, StoreId};
 
-/// `17` or `r17`.
+/// Parses `17` or `r17`.
 pub(crate) fn region_id(text: &str) -> Result<RegionId, String> {
     number(text, 'r').map(RegionId).ok_or_else(|| "a region is written as 17 or r17".to_owned())
 }
 
-/// `2` or `s2`.
+/// Parses `2` or `s2`.
 pub(crate) fn store_id(text: &str) -> Result<StoreId, String> {
     number(text, 's').map(StoreId).ok_or_else(|| "a store is written as 2 or s2".to_owned())
 }
@@ -28,14 +28,14 @@ pub(crate) enum MemberId {
 }
 
 impl MemberId {
-    /// As the wire says it: the region, 0 for placement, and the node.
+    /// Returns the wire representation: the region id (0 for placement) and the node id.
     pub(crate) fn wire(self) -> (u64, u64) {
         match self {
             Self::Replica(region, store) => (region.get(), store.get()),
             Self::Placement(member) => (0, member),
         }
     }
-    /// From the wire's words.
+    /// Creates an id from its wire representation.
     pub(crate) fn of(region: u64, node: u64) -> Self {
         match region {
             0 => Self::Placement(node),
@@ -53,7 +53,7 @@ impl fmt::Display for MemberId {
     }
 }
 
-/// `r7/s4` or `placement/4`.
+/// Parses `r7/s4` or `placement/4`.
 pub(crate) fn target(text: &str) -> Result<MemberId, String> {
     let wrong = || {
         "a member is written as r7/s4 (the replica of region r7 on store s4) or placement/4 (the \
@@ -70,7 +70,7 @@ pub(crate) fn target(text: &str) -> Result<MemberId, String> {
     }
 }
 
-/// A group of members: a region, or placement.
+/// A Raft group: a region, or placement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum GroupId {
     /// `r7`
@@ -79,7 +79,7 @@ pub(crate) enum GroupId {
     Placement,
 }
 
-/// `r7` or `placement`.
+/// Parses `r7` or `placement`.
 pub(crate) fn group(text: &str) -> Result<GroupId, String> {
     if text == "placement" {
         return Ok(GroupId::Placement);

@@ -19,16 +19,16 @@ use super::common::AdminArgs;
 use crate::exit::{CliFailure, CliResult};
 use crate::output::{self, Table};
 
-/// Deleting a keyspace's raw keys may take so many times `--timeout`.
+/// Timeout for deleting a keyspace's raw keys, as a multiple of `--timeout`.
 const DELETE_TIMEOUTS: u64 = 30;
-/// Bytes of a key that a message shows.
+/// Maximum number of bytes of a key shown in a message.
 const SHOWN_BYTES: usize = 64;
 
 #[derive(Clone, Debug, clap::Subcommand)]
 pub(crate) enum KeyspaceCommand {
     /// List the keyspaces with their ids and key prefixes
     List {
-        /// Also the removed ones, whose ids stay reserved
+        /// Include removed keyspaces, whose ids stay reserved
         #[arg(long)]
         all: bool,
         #[command(flatten)]
@@ -42,10 +42,10 @@ pub(crate) enum KeyspaceCommand {
 
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct CreateArgs {
-    /// Up to 64 letters, digits, - and _
+    /// Keyspace name: up to 64 letters, digits, - and _
     #[arg(value_parser = new_name)]
     name: String,
-    /// Its id [default: the next unused one]
+    /// Keyspace id [default: the next unused one]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_ID)))]
     id: Option<u32>,
     /// Take over the keys and grants that exist under the prefixes of --id
@@ -57,10 +57,10 @@ pub(crate) struct CreateArgs {
 
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct RemoveArgs {
-    /// Which keyspace
+    /// Keyspace name
     #[arg(value_parser = new_name)]
     name: String,
-    /// Confirm that its data is to be deleted for good
+    /// Confirm that the keyspace's data is to be deleted permanently
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
@@ -165,7 +165,7 @@ async fn remove(args: &RemoveArgs) -> CliResult<KeyspaceEntry> {
     let id = find(&placement.keyspaces().await?, name)?.id;
     if !args.yes {
         return Err(CliFailure::error(format!(
-            "this deletes all raw and transactional keys of {name} (id {id}) for good, and revokes \
+            "this deletes all raw and transactional keys of {name} (id {id}) permanently, and revokes \
              its grants; stop its clients, then add --yes"
         )));
     }

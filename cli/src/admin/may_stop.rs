@@ -1,7 +1,7 @@
 //! `quorate may-stop`: whether a store or a placement member can be stopped without an outage.
 //!
 //! A process may stop if every Raft group in which it votes keeps a majority of live, caught-up
-//! voters without it. The answer reserves nothing: it holds for one process at a time.
+//! voters without it. The check reserves nothing, so it holds for one process at a time.
 
 use std::fmt;
 use std::time::{Duration, Instant};
@@ -20,7 +20,7 @@ use super::report::ClusterReport;
 use crate::exit::{CliFailure, CliResult, Code};
 use crate::output::{self, Format};
 
-/// Time between two questions to placement.
+/// Interval for polling placement.
 const POLL: Duration = Duration::from_millis(200);
 /// A store that has not reported for this long is already known to be silent and is not awaited.
 const LONGEST_WAIT_MS: u64 = 5_000;
@@ -30,7 +30,7 @@ const LONGEST_WAIT_MS: u64 = 5_000;
 pub(crate) struct MayStopArgs {
     /// A store (s2), a placement member (placement/2 or its name), or the HOST:PORT of either
     process: String,
-    /// Seconds to wait for the answer to become yes
+    /// Seconds to wait for stopping to become safe
     #[arg(long, value_name = "SECONDS", default_value_t = 0,
           value_parser = clap::value_parser!(u64).range(0..=86_400))]
     wait: u64,
@@ -38,7 +38,7 @@ pub(crate) struct MayStopArgs {
     common: AdminArgs,
 }
 
-/// The answer, with its reason.
+/// Whether a process is safe to stop, with the reason.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum StopVerdict {
     /// Every group keeps its majority.
@@ -159,7 +159,7 @@ fn member_verdict(report: &ClusterReport, member: &MemberStatus) -> StopVerdict 
     let mut causes = String::new();
     for other in voters.filter(|other| other.id != member.id) {
         if !other.healthy {
-            causes += &format!("; {} is away", other.name);
+            causes += &format!("; {} is unreachable", other.name);
         } else if health::is_lagging(report, other) {
             causes += &format!("; {} is catching up", other.name);
         } else {

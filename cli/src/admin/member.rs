@@ -15,13 +15,13 @@ use crate::cluster::find::ConnectArgs;
 use crate::exit::{CliFailure, CliResult};
 use crate::output::{self, Table};
 
-/// Members on their way. A member is written as r7/s4 (the replica of region r7 on store s4) or
-/// placement/4 (the placement member 4).
+/// Manages membership changes. A member is written as r7/s4 (the replica of region r7 on store s4)
+/// or placement/4 (the placement member 4).
 #[derive(Clone, Debug, clap::Subcommand)]
 pub(crate) enum MemberCommand {
-    /// List lifecycles: state, how far it is, since when, why
+    /// List membership changes with their state, replication progress, age and reason
     List {
-        /// Only those of a group: r7 or placement
+        /// Show only this Raft group: r7 or placement
         #[arg(value_parser = group)]
         group: Option<GroupId>,
         #[command(flatten)]
@@ -29,9 +29,9 @@ pub(crate) enum MemberCommand {
         #[command(flatten)]
         connection: ConnectArgs,
     },
-    /// Tell every transition as it happens
+    /// Print member state transitions as they happen
     Watch {
-        /// Only those of a group: r7 or placement
+        /// Show only this Raft group: r7 or placement
         #[arg(value_parser = group)]
         group: Option<GroupId>,
         #[command(flatten)]
@@ -39,35 +39,35 @@ pub(crate) enum MemberCommand {
         #[command(flatten)]
         connection: ConnectArgs,
     },
-    /// Make a learner a voter, as soon as the rules allow it
+    /// Promote a learner to voter as soon as the safety rules allow it
     Promote(MemberArgs),
-    /// Make a voter a learner
+    /// Demote a voter to learner
     Demote(MemberArgs),
-    /// Let it go no further until it is released
+    /// Pause a member's change until it is released
     Hold(MemberArgs),
-    /// Let a held one go on
+    /// Resume the change of a held member
     Release(MemberArgs),
-    /// Give up its way: it ends as a learner, or not there at all
+    /// Cancel a member's change; the member remains a learner or is removed
     Cancel(MemberArgs),
-    /// Take it out of its group
+    /// Remove a member from its Raft group
     Remove(MemberArgs),
-    /// Let another one take its place
+    /// Replace a member with one on another store or placement process
     Replace {
         #[command(flatten)]
         change: MemberArgs,
-        /// The store, or the placement member, that takes its place: s5, placement/5 or 5
+        /// The replacement store or placement member: s5, placement/5 or 5
         #[arg(long, value_name = "ID", value_parser = node)]
         with: u64,
     },
 }
 
-/// Which member, and how.
+/// Arguments of a membership change.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct MemberArgs {
     /// The member: r7/s4 or placement/4
     #[arg(value_parser = target)]
     member: MemberId,
-    /// Override rules that a person may override; never those that keep data safe
+    /// Override policy checks; checks that protect data still apply
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -85,7 +85,7 @@ fn node(text: &str) -> Result<u64, String> {
 /// Runs the command.
 ///
 /// # Errors
-/// Nobody answers, or a rule stands in the way.
+/// Placement does not respond, or rejects the change.
 pub(crate) async fn member(command: MemberCommand) -> CliResult {
     let (action, change, with) = match command {
         MemberCommand::List { group, shape, connection } => {
@@ -99,7 +99,7 @@ pub(crate) async fn member(command: MemberCommand) -> CliResult {
             let request = EventsRequest { follow: true, after: 0, limit: 1 };
             let mut first = true;
             return events::follow(&placement, request, |event| {
-                // The newest kept one tells from where on to listen.
+                // The most recent retained event only marks where the stream starts.
                 let old = std::mem::take(&mut first)
                     && output::ago(event.at_ms, SystemTime::now()).as_secs() > 60;
                 if !old && is_about(event, group) {
@@ -120,7 +120,7 @@ pub(crate) async fn member(command: MemberCommand) -> CliResult {
     let (region_id, node_id) = change.member.wire();
     if action == Action::Replace && with == node_id {
         return Err(CliFailure::error(format!(
-            "{} cannot take its own place: name another one with --with",
+            "{} cannot replace itself: name another member with --with",
             change.member
         )));
     }
@@ -139,13 +139,13 @@ pub(crate) async fn member(command: MemberCommand) -> CliResult {
     }
     let operator = placement.change_member(request).await?;
     let words = match action {
-        Action::Promote => "is promoted once it is ready",
-        Action::Demote => "becomes a learner",
+        Action::Promote => "will be promoted once it is ready",
+        Action::Demote => "will be demoted to learner",
         Action::Hold => "is held",
-        Action::Release => "goes on",
-        Action::Cancel => "is given up",
-        Action::Remove => "is taken out",
-        Action::Replace => "is replaced",
+        Action::Release => "is released",
+        Action::Cancel => "has its change cancelled",
+        Action::Remove => "will be removed",
+        Action::Replace => "will be replaced",
     };
     if region_id == 0 && !matches!(action, Action::Hold | Action::Release) {
         // Placement's own group has no operators.
@@ -159,12 +159,12 @@ pub(crate) async fn member(command: MemberCommand) -> CliResult {
     )
 }
 
-/// Who else is touched, said before it is.
+/// Formats the notice, printed before a change, of the other members that it affects.
 fn go_along(region_id: u64, member: &MemberId, along: &[u64]) -> String {
     let names: Vec<String> =
         along.iter().map(|node| MemberId::of(region_id, *node).to_string()).collect();
     format!(
-        "{member} takes {} along: voters go in pairs, so that their number stays odd",
+        "changing {member} also changes {}: voters change in pairs to keep their number odd",
         names.join(" and ")
     )
 }
@@ -179,7 +179,7 @@ fn asked(group: Option<GroupId>) -> MembersRequest {
     }
 }
 
-/// True for a transition of a member of that group.
+/// Returns whether the event is a member transition in `group`.
 fn is_about(event: &Event, group: Option<GroupId>) -> bool {
     let of_group = match group {
         None => true,
@@ -189,7 +189,7 @@ fn is_about(event: &Event, group: Option<GroupId>) -> bool {
     of_group && event.kind.starts_with("member-")
 }
 
-/// Lifecycles as rows.
+/// Formats member lifecycles as a table.
 pub(super) fn table(members: &[MemberLifecycle], now: SystemTime) -> Table {
     let mut table = Table::new(&[
         "member", "replica", "state", "role", "match", "behind", "since", "held", "reason",
@@ -246,9 +246,9 @@ mod tests {
     #[test]
     fn whoever_goes_along_is_named() {
         let words = go_along(7, &MemberId::of(7, 4), &[5]);
-        assert!(words.starts_with("r7/s4 takes r7/s5 along"), "{words}");
+        assert!(words.starts_with("changing r7/s4 also changes r7/s5"), "{words}");
         let words = go_along(0, &MemberId::of(0, 4), &[5]);
-        assert!(words.starts_with("placement/4 takes placement/5 along"), "{words}");
+        assert!(words.starts_with("changing placement/4 also changes placement/5"), "{words}");
     }
 
     #[test]

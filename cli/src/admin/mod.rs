@@ -1,4 +1,4 @@
-//! What an operator asks: is it healthy, where is what, why, and requests to change it.
+//! Admin commands, which inspect and change a running cluster.
 
 mod common;
 mod config;

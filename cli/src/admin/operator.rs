@@ -1,4 +1,4 @@
-//! `quorate operator list|show|cancel`: what placement is doing, step by step, and why.
+//! `quorate operator list|show|cancel`: placement's scheduling operators, their steps and reasons.
 
 use std::fmt::Write as _;
 use std::time::SystemTime;
@@ -11,27 +11,27 @@ use crate::cluster::find::ConnectArgs;
 use crate::exit::{CliFailure, CliResult};
 use crate::output::{self, Format, Table};
 
-/// Operators: changes that placement orders, step by step.
+/// Manages operators: multi-step changes to a region that placement schedules.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub(crate) enum OperatorCommand {
-    /// List those under way
+    /// List running operators
     List {
-        /// Also those that ended lately, and how
+        /// Include recently finished operators and their outcomes
         #[arg(long)]
         ended: bool,
         #[command(flatten)]
         common: AdminArgs,
     },
-    /// Show the steps of one, and what it waits for
+    /// Show an operator's steps and what it is waiting for
     Show {
-        /// Its id
+        /// Operator id
         operator: u64,
         #[command(flatten)]
         common: AdminArgs,
     },
-    /// Give one up; what it has done stays done, and a joint configuration is always completed
+    /// Cancel an operator; finished steps are not undone, and joint consensus is always completed
     Cancel {
-        /// Its id
+        /// Operator id
         operator: u64,
         #[command(flatten)]
         connection: ConnectArgs,
@@ -41,7 +41,7 @@ pub(crate) enum OperatorCommand {
 /// Runs the command.
 ///
 /// # Errors
-/// Nobody answers, or there is no such operator.
+/// Placement does not respond, or the operator does not exist.
 pub(crate) async fn operator(command: OperatorCommand) -> CliResult {
     match command {
         OperatorCommand::List { ended, common } => {
@@ -71,13 +71,13 @@ pub(crate) async fn operator(command: OperatorCommand) -> CliResult {
         }
         OperatorCommand::Cancel { operator, connection } => {
             connection.placement_client().await?.cancel_operator(operator).await?;
-            output::note(&format!("operator {operator} is given up"));
+            output::note(&format!("operator {operator} is cancelled"));
             Ok(())
         }
     }
 }
 
-/// Operators as rows.
+/// Formats operators as a table.
 pub(super) fn table(operators: &[OperatorStatus], now: SystemTime) -> Table {
     let mut table = Table::new(&["operator", "region", "kind", "step", "age", "state", "reason"])
         .with_sentences(&["state", "reason"]);
@@ -95,7 +95,7 @@ pub(super) fn table(operators: &[OperatorStatus], now: SystemTime) -> Table {
     table
 }
 
-/// What it waits for, or how it ended.
+/// Describes the operator's outcome, or what it is waiting for.
 fn state(operator: &OperatorStatus) -> String {
     if !operator.ended.is_empty() {
         operator.ended.clone()
@@ -106,7 +106,7 @@ fn state(operator: &OperatorStatus) -> String {
     }
 }
 
-/// One operator with all its steps.
+/// Formats an operator with all its steps.
 pub(super) fn story(operator: &OperatorStatus, now: SystemTime) -> String {
     let title = format!(
         "operator {} {}: {}",
@@ -146,7 +146,7 @@ pub(super) fn story(operator: &OperatorStatus, now: SystemTime) -> String {
     text
 }
 
-/// One operator for programs.
+/// Converts an operator to JSON.
 pub(super) fn object(operator: &OperatorStatus) -> Value {
     json!({
         "operator": operator.id,
@@ -162,7 +162,7 @@ pub(super) fn object(operator: &OperatorStatus) -> Value {
     })
 }
 
-/// Says that a request was taken: on stdout for programs, in words for people.
+/// Reports an accepted request: the operator id on stdout, and a note for the user on stderr.
 ///
 /// # Errors
 /// Stdout cannot be written.
@@ -170,7 +170,7 @@ pub(super) fn accepted(operator: u64, words: &str, format: Format) -> CliResult 
     match (format, operator) {
         (Format::Json, _) => output::emit(&format!("{}\n", json!({ "operator": operator }))),
         (Format::Table | Format::Plain, 0) => {
-            output::note(&format!("{words}; nothing had to be ordered"));
+            output::note(&format!("{words}; no operator was needed"));
             Ok(())
         }
         (Format::Table | Format::Plain, operator) => {

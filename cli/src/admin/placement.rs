@@ -1,13 +1,13 @@
-//! `quorate placement transfer-leader`: another member leads placement.
+//! `quorate placement transfer-leader`: transfers placement's leadership to another member.
 
 use crate::cluster::find::ConnectArgs;
 use crate::exit::CliResult;
 use crate::output;
 
-/// Lets another member lead placement.
+/// Transfers placement's leadership.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct TransferArgs {
-    /// The member that shall lead [default: any other]
+    /// Id of the new leader [default: any other member]
     member: Option<u64>,
     #[command(flatten)]
     connection: ConnectArgs,
@@ -16,10 +16,10 @@ pub(crate) struct TransferArgs {
 /// Runs the command.
 ///
 /// # Errors
-/// Nobody answers, or that member cannot lead.
+/// Placement does not respond, or the member cannot become leader.
 pub(crate) async fn transfer_leader(args: &TransferArgs) -> CliResult {
     let placement = args.connection.placement_client().await?;
     let leader = placement.transfer_placement_leader(args.member.unwrap_or(0)).await?;
-    output::note(&format!("placement/{leader} leads"));
+    output::note(&format!("placement/{leader} is the leader"));
     Ok(())
 }

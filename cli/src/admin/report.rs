@@ -1,4 +1,4 @@
-//! What placement reports about the cluster's health, from a leader of this release or an older one.
+//! Fetches placement's health report, from a leader of this release or an older one.
 
 use quorate_client::{Error, PlacementClient};
 use quorate_placement::core::leader::availability::{RULE_UNSATISFIABLE, SILENT, STORE_SILENT};
@@ -17,7 +17,7 @@ pub(crate) struct ClusterReport {
 }
 
 impl ClusterReport {
-    /// Asks the placement leader.
+    /// Fetches the report from the placement leader.
     ///
     /// # Errors
     /// No leader responds, or it refuses.
@@ -26,13 +26,14 @@ impl ClusterReport {
             Ok(mut resilience) => {
                 Ok(Self::new(resilience.status.take().unwrap_or_default(), Some(resilience)))
             }
-            // An older leader does not know the call. Any other refusal is repeated by this one.
+            // An older leader lacks this RPC. Any other rejection recurs in the fallback call.
             Err(Error::Refused { .. }) => Ok(Self::new(placement.status().await?, None)),
             Err(error) => Err(error),
         }
     }
 
-    /// Marks the silent stores. An older leader does not name them, so their last report decides.
+    /// Creates a report and marks the silent stores. An older leader does not list them, so the age
+    /// of their last heartbeat decides.
     pub(crate) fn new(mut status: StatusResponse, resilience: Option<ResilienceResponse>) -> Self {
         for entry in status.stores.iter_mut().filter(|entry| entry.state == "Up") {
             let name = format!("s{}", entry.store.as_ref().map_or(0, |store| store.id));
@@ -51,7 +52,7 @@ impl ClusterReport {
 }
 
 /// Prints a warning for each placement rule that the stores cannot satisfy. The caller's change is
-/// already made, so a failure to ask is not an error.
+/// already made, so a failure to fetch the status is ignored.
 pub(super) async fn warn_of_unsatisfiable_rules(placement: &PlacementClient) {
     let conditions = placement.status().await.map(|status| status.conditions).unwrap_or_default();
     for condition in conditions.iter().filter(|it| it.kind == RULE_UNSATISFIABLE) {

@@ -1,4 +1,4 @@
-//! `quorate role`: who may do what.
+//! `quorate role`: role-based access control.
 
 use quorate_proto::access::RoleGrant;
 use quorate_proto::keyspace;
@@ -12,12 +12,12 @@ use crate::exit::{CliFailure, CliResult, Code};
 use crate::output::{self, Format, Table};
 
 pub(crate) const ROLE_HELP: &str = "\
-A grant is NAME=ROLE or NAME=ROLE:PREFIX, where NAME stands in a client's certificate:
+A grant is NAME=ROLE or NAME=ROLE:PREFIX, where NAME is the name in a client's certificate:
   read     read and watch keys
-  write    that, and change them
+  write    read, watch and write keys
   monitor  see status, events, metrics and the console
   admin    everything
-Without grants, every client may do everything. From the first one on, only what is granted:
+Without grants, every client may do everything. Once a grant exists, clients need one:
   quorate role grant admin=admin shop=write:shop/
 With --keyspace, a grant covers the raw and the transactional keys of that keyspace:
   quorate role grant shop=write --keyspace shop";
@@ -26,14 +26,14 @@ With --keyspace, a grant covers the raw and the transactional keys of that keysp
 pub(crate) enum RoleCommand {
     /// List the grants
     List(AdminArgs),
-    /// Add grants, all or none of them
+    /// Add grants atomically
     #[command(after_help = ROLE_HELP)]
     Grant(GrantArgs),
-    /// Remove grants, also for connections that are open; exit code 2 while a store has not confirmed it
+    /// Remove grants, also for open connections; exit code 2 if a store has not confirmed the change
     Revoke(GrantArgs),
     /// Remove all grants, so that every client may do everything again
     Clear {
-        /// Say that this is meant
+        /// Confirm that all grants are to be removed
         #[arg(long, required = true)]
         yes: bool,
         #[command(flatten)]
@@ -43,10 +43,10 @@ pub(crate) enum RoleCommand {
 
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct GrantArgs {
-    /// Such as shop=write:shop/
+    /// Grants, such as shop=write:shop/
     #[arg(required = true, value_name = "NAME=ROLE[:PREFIX]")]
     grants: Vec<RoleGrant>,
-    /// Apply the grants to this keyspace; a PREFIX is then one within it
+    /// Apply the grants to this keyspace; PREFIX is then relative to the keyspace
     #[arg(long, value_name = "NAME")]
     keyspace: Option<String>,
     #[command(flatten)]
@@ -54,7 +54,7 @@ pub(crate) struct GrantArgs {
 }
 
 impl GrantArgs {
-    /// Returns the grants as they are stored: one in a keyspace is two, one for each of its prefixes.
+    /// Returns the grants as they are stored. A keyspace grant becomes two, one for each prefix.
     fn expanded(&self, keyspaces: &[KeyspaceEntry], is_grant: bool) -> CliResult<Vec<RoleGrant>> {
         let Some(name) = &self.keyspace else { return Ok(self.grants.clone()) };
         let entry = super::keyspace::find(keyspaces, name)?;
@@ -79,7 +79,7 @@ impl GrantArgs {
 /// Runs the command.
 ///
 /// # Errors
-/// Nobody answers, the change is refused, or a store lacks it.
+/// Placement does not respond or rejects the change, or a store has not confirmed it.
 pub(crate) async fn role(command: RoleCommand) -> CliResult {
     let common = match &command {
         RoleCommand::List(common) | RoleCommand::Clear { common, .. } => common,
@@ -97,7 +97,7 @@ pub(crate) async fn role(command: RoleCommand) -> CliResult {
         }
         RoleCommand::Revoke(args) => {
             let grants = args.expanded(&keyspaces, false)?;
-            // A slip of the pen must not pass for a right that is gone.
+            // A mistyped grant must not look like a successful revocation.
             let known = &answer.rules.get_or_insert_default().bindings;
             if let Some(grant) = grants.iter().find(|it| !known.contains(&(*it).into())) {
                 return Err(CliFailure::error(format!(
@@ -129,7 +129,7 @@ pub(crate) async fn role(command: RoleCommand) -> CliResult {
         return Ok(());
     }
     let words = format!(
-        "changed, but not confirmed by {}: a store goes by the old roles until it reaches placement",
+        "changed, but not confirmed by {}: a store enforces the old roles until it reaches placement",
         behind.join(", ")
     );
     Err(CliFailure { code: Code::Degraded, words })

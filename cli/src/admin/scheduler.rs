@@ -1,4 +1,4 @@
-//! `quorate scheduler list|pause|resume`: who moves load and repairs regions, and what each did last.
+//! `quorate scheduler list|pause|resume`: the schedulers and checkers that balance and repair regions.
 
 use quorate_proto::wire::placement::SchedulerStatus;
 use serde_json::json;
@@ -7,26 +7,26 @@ use crate::cluster::find::ConnectArgs;
 use crate::exit::CliResult;
 use crate::output::{self, Table};
 
-/// Schedulers and checkers of placement.
+/// Manages placement's schedulers and checkers.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub(crate) enum SchedulerCommand {
-    /// List them: what each did last, or why it does nothing
+    /// List schedulers and checkers with their last action, or the reason why they are idle
     List {
         #[command(flatten)]
         shape: output::OutputArgs,
         #[command(flatten)]
         connection: ConnectArgs,
     },
-    /// Let one begin nothing new until it is resumed; what is under way goes on
+    /// Stop a scheduler from creating operators; running operators continue
     Pause {
-        /// Its name, such as balance-region
+        /// Scheduler name, such as balance-region
         name: String,
         #[command(flatten)]
         connection: ConnectArgs,
     },
-    /// Let it go on
+    /// Resume a paused scheduler
     Resume {
-        /// Its name
+        /// Scheduler name
         name: String,
         #[command(flatten)]
         connection: ConnectArgs,
@@ -36,7 +36,7 @@ pub(crate) enum SchedulerCommand {
 /// Runs the command.
 ///
 /// # Errors
-/// Nobody answers, or there is none of that name.
+/// Placement does not respond, or no scheduler has that name.
 pub(crate) async fn scheduler(command: SchedulerCommand) -> CliResult {
     let (name, connection, paused) = match command {
         SchedulerCommand::List { shape, connection } => {
@@ -47,11 +47,11 @@ pub(crate) async fn scheduler(command: SchedulerCommand) -> CliResult {
         SchedulerCommand::Resume { name, connection } => (name, connection, false),
     };
     connection.placement_client().await?.set_scheduler(&name, paused).await?;
-    output::note(&format!("{name} {}", if paused { "is paused" } else { "goes on" }));
+    output::note(&format!("{name} {}", if paused { "is paused" } else { "is resumed" }));
     Ok(())
 }
 
-/// Schedulers as rows.
+/// Formats schedulers as a table.
 pub(super) fn table(schedulers: &[SchedulerStatus]) -> Table {
     let mut table =
         Table::new(&["scheduler", "state", "operators", "last"]).with_sentences(&["last"]);

@@ -1,6 +1,6 @@
-//! `quorate settings list|set|reset`: what can be changed for the whole cluster while it runs.
+//! `quorate settings list|set|reset`: cluster-wide settings, which can be changed at runtime.
 //!
-//! The settings of one process are another matter: files, variables and flags, shown by
+//! Per-process settings come from files, environment variables and flags; see
 //! `quorate config show`.
 
 use quorate_placement::core::settings::{BadSetting, CLUSTER_VERSION_NAME};
@@ -11,25 +11,25 @@ use super::common::AdminArgs;
 use crate::exit::{CliFailure, CliResult};
 use crate::output::{self, Table};
 
-/// Settings of the cluster.
+/// Manages cluster-wide settings.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub(crate) enum SettingsCommand {
-    /// List them with their defaults and what they mean
+    /// List the settings with their values, defaults and descriptions
     List {
         #[command(flatten)]
         common: AdminArgs,
     },
-    /// Change some, all or none of them; at once and for good
+    /// Change settings atomically; takes effect immediately and is persistent
     Set {
-        /// Such as replicas=5, gc.retention_ms=2h or merge.max_bytes=10MiB
+        /// Assignments, such as replicas=5, gc.retention_ms=2h or merge.max_bytes=10MiB
         #[arg(required = true, value_name = "NAME=VALUE", value_parser = assignment)]
         settings: Vec<(String, String)>,
         #[command(flatten)]
         common: AdminArgs,
     },
-    /// Set some back to their defaults
+    /// Reset settings to their defaults
     Reset {
-        /// Such as gc.retention_ms
+        /// Setting names, such as gc.retention_ms
         #[arg(required = true, value_name = "NAME")]
         names: Vec<String>,
         #[command(flatten)]
@@ -37,7 +37,7 @@ pub(crate) enum SettingsCommand {
     },
 }
 
-/// Pairs each name with its default, as the cluster's own program lists it in `known`.
+/// Pairs each name with its default in `known`, the list reported by the running cluster.
 fn defaults(names: Vec<String>, known: &[Setting]) -> CliResult<Vec<(String, String)>> {
     let default = |name: String| match known.iter().find(|setting| setting.name == name) {
         // Its default is the newest version, and raising it cannot be undone.
@@ -62,7 +62,7 @@ fn assignment(text: &str) -> Result<(String, String), String> {
 /// Runs the command.
 ///
 /// # Errors
-/// Nobody answers, or a name or a value is refused.
+/// Placement does not respond, or rejects a name or value.
 pub(crate) async fn settings(command: SettingsCommand) -> CliResult {
     let (settings, changed, common) = match command {
         SettingsCommand::List { common } => {

@@ -1,4 +1,4 @@
-//! `quorate status`: one line of health, then who is there.
+//! `quorate status`: a health summary, followed by the placement members and stores.
 
 use quorate_consensus::build_info;
 use quorate_proto::wire::placement::{CollectionStatus, MemberStatus, ProcessBuild};
@@ -13,8 +13,7 @@ use crate::cluster::find::ConnectArgs;
 use crate::exit::{CliFailure, CliResult};
 use crate::output::{self, Format, Table};
 
-/// How the cluster is; exit code 0 healthy, 2 degraded or not known yet, 3
-/// unavailable.
+/// Shows the cluster's health. Exit code: 0 healthy, 2 degraded or unknown, 3 unavailable.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct StatusArgs {
     #[command(flatten)]
@@ -26,7 +25,7 @@ pub(crate) struct StatusArgs {
 /// Runs the command.
 ///
 /// # Errors
-/// Nobody answers, or the cluster is not healthy.
+/// Placement does not respond, or the cluster is not healthy.
 pub(crate) async fn status(args: &StatusArgs) -> CliResult {
     let placement = args.connection.placement_client().await.map_err(without_placement)?;
     let report = ClusterReport::fetch(&placement).await;
@@ -60,7 +59,7 @@ fn render(report: &ClusterReport, health: &Health, format: Format) -> String {
             let kept = kept.map(|words| format!("collection\t{words}\n")).unwrap_or_default();
             let (members, stores) = (members.labelled("placement"), stores.labelled("store"));
             let tls: String = tls.iter().map(|line| format!("tls\t{line}\n")).collect();
-            // Lines of their own, so that the others keep their fields.
+            // Builds get separate lines, so that the fields of the other lines stay stable.
             let line = |it: &ProcessBuild| {
                 format!("build\t{}\t{}\t{}\n", it.process, it.version, it.commit)
             };
@@ -71,7 +70,7 @@ fn render(report: &ClusterReport, health: &Health, format: Format) -> String {
     }
 }
 
-/// For programs, and for the console.
+/// Returns the status as JSON, for `-o json` and the console.
 pub(super) fn document(report: &ClusterReport, health: &Health) -> Value {
     let (status, builds) = (&report.status, builds(report));
     json!({
@@ -117,16 +116,16 @@ fn with_builds(table: Table, builds: &[ProcessBuild]) -> Table {
         .with_column("commit", |process| cell(process, |build| &build.commit))
 }
 
-/// Up to when old versions go, and what holds that back, for a person.
+/// Describes the GC safe point and anything that holds it back.
 fn kept(collection: &CollectionStatus) -> Option<String> {
     let CollectionStatus { now_ms, gc_safe_point_ms, held_by, held_until_ms, .. } = collection;
     let minutes = |later: &u64, earlier: &u64| later.saturating_sub(*earlier).div_ceil(60_000);
     let until = match held_until_ms {
-        0 => "until it lets go".to_owned(),
+        0 => "until released".to_owned(),
         end => format!("for {} more min at most", minutes(end, now_ms)),
     };
     let why = if !held_by.is_empty() {
-        // A service names itself, with whatever it likes.
+        // The service chooses its own name, so escape it.
         format!(", held back by {held_by:?} {until}")
     } else if collection.resolved_ms < *gc_safe_point_ms {
         ", once every region has resolved older locks".to_owned()
@@ -236,7 +235,7 @@ mod tests {
             format!("{point}, once every region has resolved older locks")
         );
         let text = shown(collection("cdc", 0, 0), Format::Table);
-        assert!(text.contains("by \"cdc\" until it lets go\n"), "{text}");
+        assert!(text.contains("by \"cdc\" until released\n"), "{text}");
         let never = shown(CollectionStatus::default(), Format::Table);
         assert!(!never.contains("safe point"), "{never}");
         let text = shown(collection("cdc", 0, 0), Format::Json);

@@ -1,4 +1,4 @@
-//! What `quorate status` says of TLS: nothing of a plain cluster on loopback.
+//! The TLS section of `quorate status`. It is empty for a plaintext cluster on loopback.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use crate::cert::{RENEW_DAYS, days_left};
 use crate::output;
 
-/// For a person.
+/// Formats the TLS modes, the earliest certificate expiry and any warnings.
 pub(super) fn lines(all: &[TransportStatus], now_ms: u64) -> Vec<String> {
     let mut lines = Vec::new();
     if let Some(first) = all.iter().filter(|it| it.expires_ms != 0).min_by_key(|it| it.expires_ms) {
@@ -27,7 +27,7 @@ pub(super) fn lines(all: &[TransportStatus], now_ms: u64) -> Vec<String> {
         all.iter().filter(|it| !it.exposed.is_empty()).map(|it| it.process.as_str()).collect();
     if !exposed.is_empty() {
         lines.push(format!(
-            "warning: open beyond loopback without TLS: {}; see `quorate cert --help`",
+            "warning: listening on a non-loopback address without TLS: {}; see `quorate cert --help`",
             exposed.join(", ")
         ));
     }
@@ -38,7 +38,7 @@ pub(super) fn lines(all: &[TransportStatus], now_ms: u64) -> Vec<String> {
     lines
 }
 
-/// Who has which, where they differ.
+/// Lists the TLS modes in use, with their processes if the modes differ.
 fn modes(all: &[TransportStatus]) -> String {
     let mut modes: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for one in all {
@@ -51,7 +51,7 @@ fn modes(all: &[TransportStatus]) -> String {
     said.collect::<Vec<_>>().join(", ")
 }
 
-/// For a program.
+/// Converts the TLS status of all processes to JSON.
 pub(super) fn document(all: &[TransportStatus]) -> Value {
     let one = |it: &TransportStatus| {
         json!({
@@ -85,7 +85,7 @@ mod tests {
             lines(&[at([0; 4]), expired], 9),
             [
                 "TLS mode allow (s2), mode off (s1) · first certificate (s2) has expired: renew it",
-                "warning: open beyond loopback without TLS: s1; see `quorate cert --help`",
+                "warning: listening on a non-loopback address without TLS: s1; see `quorate cert --help`",
             ]
         );
     }

@@ -1,4 +1,4 @@
-//! An S3 client from flags and `AWS_*` variables, with the precedence of Amazon's own tools.
+//! Builds an S3 client from flags and `AWS_*` variables, with the same precedence as the AWS CLI.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,9 +14,9 @@ use reqwest::Url;
 
 use super::http::{self, BucketConnector};
 
-/// Limit for one request with its body: several chunks may share a slow link.
+/// Timeout for one request including its body. Several chunks may share a slow link.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(300);
-/// Longest pause between two attempts.
+/// Maximum delay between retries.
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
 /// The flags for a repository in a bucket.
@@ -25,7 +25,7 @@ pub(super) struct BucketArgs {
     /// An S3-compatible server instead of Amazon's [default: AWS_ENDPOINT_URL_S3, else AWS_ENDPOINT_URL]
     #[arg(long, value_name = "URL")]
     s3_endpoint: Option<Url>,
-    /// Without an access key, ask the cloud for the credentials of this machine or pod
+    /// Without an access key, fetch the credentials of this instance or pod from the cloud provider
     #[arg(long)]
     s3_instance_credentials: bool,
     /// Seconds to retry a request while the server throttles or is down
@@ -39,19 +39,19 @@ impl BucketArgs {
     pub(super) fn open(&self, address: &str) -> Result<Arc<dyn ObjectStore>, String> {
         let (bucket, prefix) = address.split_once('/').unwrap_or((address, ""));
         if bucket.is_empty() || !is_host_name(bucket) {
-            return Err("that is no name of a bucket; write s3://BUCKET/PREFIX".to_owned());
+            return Err("invalid bucket name; write s3://BUCKET/PREFIX".to_owned());
         }
         let prefix = Path::parse(prefix).map_err(|error| error.to_string())?;
         let variables = std::env::vars_os().filter_map(|(name, value)| {
             Some((name.into_string().ok()?, value.into_string().ok()?))
         });
         let builder = self.configure(variables)?.with_bucket_name(bucket);
-        // It fails where there is one already.
+        // Fails harmlessly if a provider is already installed.
         #[allow(deprecated, reason = "reqwest takes the provider of the process")]
         let _ = rustls::crypto::ring::default_provider().install_default();
         let retry = RetryConfig {
             backoff: BackoffConfig { max_backoff: MAX_BACKOFF, ..BackoffConfig::default() },
-            // The time alone is the limit: the default of ten retries lasts only seconds.
+            // Limit retries by time only: the default of ten retries lasts only seconds.
             max_retries: usize::MAX,
             retry_timeout: Duration::from_secs(self.s3_retry),
         };
@@ -82,7 +82,7 @@ impl BucketArgs {
         }
         let given = [AccessKeyId, SecretAccessKey, Token, Region]
             .map(|key| builder.get_config_value(&key).unwrap_or_default());
-        // The library would turn to the cloud's metadata address unasked.
+        // Otherwise the library would silently query the cloud's metadata endpoint.
         if given[..2].iter().any(String::is_empty) && !self.s3_instance_credentials {
             return Err(
                 "no credentials; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or pass \
@@ -90,9 +90,9 @@ impl BucketArgs {
                     .to_owned(),
             );
         }
-        // They go into headers.
+        // These values are sent in HTTP headers.
         if !given.concat().bytes().all(|byte| byte.is_ascii_graphic()) {
-            return Err("the credentials or the region hold a space, a line end or the like".into());
+            return Err("the credentials or the region contain whitespace or invalid characters".into());
         }
         match self.endpoint(&variables)? {
             Some(url) => Ok(builder

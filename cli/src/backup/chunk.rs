@@ -1,8 +1,8 @@
-//! Chunks: where a run of records is cut, and what a piece looks like as a file. Plain values.
+//! Content-defined chunking of records, and the chunk file format. Does no IO.
 //!
-//! Whether a chunk ends behind a record depends on that record's key and size, not on its position. So a
-//! change alters the chunk that it is in, seldom the next, and all others keep their checksum, which is
-//! their name.
+//! Whether a chunk ends after a record depends on that record's key and size, not on its position.
+//! So a change alters its own chunk and rarely the next one. All other chunks keep their checksum,
+//! which is also their file name, and are shared between backups.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -10,14 +10,14 @@ use quorate_client::bulk::BulkRecord;
 
 use super::manifest::{BackupFormat, ChunkEntry, DataKind};
 
-/// What a record counts beside its key and value, so that tiny ones do not fill the memory.
+/// Bytes charged per record on top of its key and value, so that tiny records cannot exhaust memory.
 const OVERHEAD: u64 = 32;
-/// No chunk is larger once decompressed: four times the largest average, and the largest record.
+/// Maximum decompressed chunk size: four times the largest average, plus the largest record.
 const MAX_BYTES: usize = 80 << 20;
-/// Instead of the length that begins a compressed file: the records follow as they are. From format 2 on.
+/// Marks an uncompressed file, in place of a compressed file's length prefix. Since format 2.
 const UNCOMPRESSED: [u8; 4] = [0xff; 4];
 
-/// Gathers records until a chunk ends.
+/// Groups records into chunks.
 pub(super) struct Chunker {
     average: u64,
     bytes: u64,
@@ -25,12 +25,12 @@ pub(super) struct Chunker {
 }
 
 impl Chunker {
-    /// For chunks of about so many bytes: from a quarter of that to four times as much.
+    /// Creates a chunker for chunks of about `average` bytes, between a quarter and four times that.
     pub(super) fn new(average: u64) -> Self {
         Self { average, bytes: 0, records: Vec::new() }
     }
 
-    /// The chunk that ends with this record, if one does.
+    /// Adds a record. Returns the chunk if it ends with this record.
     pub(super) fn push(&mut self, record: BulkRecord) -> Option<Vec<BulkRecord>> {
         let (size, least) = (record.size() as u64 + OVERHEAD, self.average / 4);
         self.bytes += size;
@@ -39,15 +39,15 @@ impl Chunker {
         if ends || self.bytes >= self.average * 4 { self.flush() } else { None }
     }
 
-    /// What was gathered, unless that is nothing.
+    /// Returns the buffered records as a chunk, if there are any.
     pub(super) fn flush(&mut self) -> Option<Vec<BulkRecord>> {
         self.bytes = 0;
         Some(std::mem::take(&mut self.records)).filter(|records| !records.is_empty())
     }
 }
 
-/// FNV-1a, mixed once more for keys that differ in their last byte. The same in every version, which the
-/// standard library's hash is not.
+/// FNV-1a with an extra mixing step for keys that differ in their last byte. Unlike the standard
+/// library's hash, it is stable across versions.
 fn hash(key: &[u8]) -> u64 {
     let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3);
     let hash = key.iter().fold(0xcbf2_9ce4_8422_2325, step);
@@ -70,7 +70,7 @@ struct ChunkRecord {
     expires_ms: Option<u64>,
 }
 
-/// The file of these records, and what a manifest says of it.
+/// Encodes records as a chunk. Returns its manifest entry and the file contents.
 pub(super) fn encode(
     format: BackupFormat,
     kind: DataKind,
@@ -81,9 +81,9 @@ pub(super) fn encode(
     let body = ChunkBody { records: records.into_iter().map(stored).collect() };
     let mut plain = Vec::with_capacity(UNCOMPRESSED.len() + body.encoded_len());
     plain.extend(UNCOMPRESSED);
-    body.encode(&mut plain).expect("a vector has room");
+    body.encode(&mut plain).expect("encoding into a Vec cannot fail");
     let compressed = lz4_flex::compress_prepend_size(&plain[UNCOMPRESSED.len()..]);
-    // By an eighth, as the stores have it.
+    // Compress only if it saves at least an eighth, the threshold that the stores use.
     let pays = format == BackupFormat::V1 || compressed.len() <= plain.len() / 8 * 7;
     let file = if pays { compressed } else { plain };
     let entry = ChunkEntry {
@@ -99,7 +99,7 @@ pub(super) fn encode(
     (entry, file.into())
 }
 
-/// The records of a file, or what is wrong with it.
+/// Verifies a chunk file against its manifest entry and decodes its records.
 pub(super) fn decode(entry: &ChunkEntry, file: &Bytes) -> Result<Vec<BulkRecord>, &'static str> {
     if entry.digest.format().digest(file) != entry.digest {
         return Err("its checksum does not match");
@@ -107,7 +107,7 @@ pub(super) fn decode(entry: &ChunkEntry, file: &Bytes) -> Result<Vec<BulkRecord>
     let body = decompress(file)
         .and_then(|body| ChunkBody::decode(body).ok())
         .filter(|body| body.records.len() as u64 == entry.keys)
-        .ok_or("it does not hold what the manifest says")?;
+        .ok_or("its contents do not match the manifest")?;
     let record = |ChunkRecord { key, value, expires_ms }| BulkRecord { key, value, expires_ms };
     Ok(body.records.into_iter().map(record).collect())
 }

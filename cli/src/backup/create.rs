@@ -1,4 +1,4 @@
-//! `backup create`: one scan of all keys, whose chunks are stored while it goes on.
+//! `backup create`: scans all keys once and uploads the chunks during the scan.
 
 use std::time::{Duration, Instant};
 
@@ -22,29 +22,30 @@ use crate::exit::{CliFailure, CliResult};
 use crate::kv::progress::FileProgress;
 use crate::output::{self, OutputArgs};
 
-/// For how long a backup that was killed keeps old versions, and is resumed.
+/// How long an interrupted backup holds back the GC safe point and can be resumed.
 const HOLD: Duration = BACKUP_HOLD;
 const RENEW_EVERY: Duration = Duration::from_secs(30);
-/// A limited rate is read in so many pages a second, of at least so many bytes: writers wait behind each.
+/// Pages per second and minimum page size in bytes for a rate-limited scan. Pages are kept small
+/// because each one delays writers.
 const PAGES: (usize, usize) = (256, 64 << 10);
-/// With that, writers on a machine of two cores hardly notice a backup (`docs/benchmarks.md`).
+/// Default CPU share. It barely affects writers on a two-core machine (`docs/benchmarks.md`).
 const CPU_PERCENT: u8 = 3;
 
-/// What `backup create` takes.
+/// Arguments of `backup create`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct BackupCreateArgs {
     #[command(flatten)]
     to: RepositoryArgs,
-    /// Most keys and values to read in a second; 0 for no limit
+    /// Maximum read rate in MiB of keys and values per second; 0 for no limit
     #[arg(long, value_name = "MIB", default_value_t = 32)]
     mib_per_sec: u32,
-    /// Share of a store's cores to take while others use it [default: 3, with --mib-per-sec 0: 100]
+    /// Maximum share of a store's CPU while it serves other requests [default: 3, or 100 with --mib-per-sec 0]
     #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(1..=100))]
     cpu_percent: Option<u8>,
-    /// Average size of a chunk; backups share chunks only where this is the same
+    /// Average chunk size; only backups with the same value share chunks
     #[arg(long, value_name = "KIB", default_value_t = 4096, value_parser = clap::value_parser!(u64).range(16..=16_384))]
     chunk_kib: u64,
-    /// Start over, read the chunks that are there already, and write damaged ones anew
+    /// Start over, verify the existing chunks, and rewrite damaged ones
     #[arg(long)]
     repair: bool,
     #[command(flatten)]
@@ -53,7 +54,7 @@ pub(crate) struct BackupCreateArgs {
     connection: ConnectArgs,
 }
 
-/// A chunk on its way; in the end, with the bytes that had to be written.
+/// A chunk upload in flight. Yields the manifest entry and the number of bytes written.
 type ChunkUpload = JoinHandle<CliResult<(ChunkEntry, u64)>>;
 
 struct BackupJob<'a> {
@@ -63,7 +64,7 @@ struct BackupJob<'a> {
 }
 
 pub(super) async fn create(args: &BackupCreateArgs) -> CliResult {
-    // It may share its processors with a store.
+    // This process may share its CPUs with a store.
     background::yield_to_others();
     let deadline = Duration::from_secs(args.connection.timeout * TIMEOUTS);
     let percent = args.cpu_percent.unwrap_or(if args.mib_per_sec == 0 { 100 } else { CPU_PERCENT });
@@ -89,7 +90,8 @@ pub(super) async fn create(args: &BackupCreateArgs) -> CliResult {
     };
     let name = manifest.name();
     let path = format!("backups/{name}");
-    // Another run may have resumed this one, and ended first: a restore may rest on its manifest.
+    // Another run may have resumed this backup and finished first. Keep its manifest, because a
+    // restore may depend on it.
     let manifest = match job
         .repository
         .put_new(&path, manifest.encode())
@@ -107,7 +109,7 @@ pub(super) async fn create(args: &BackupCreateArgs) -> CliResult {
     let tidied = job.repository.delete(&job.pending()).await.and(job.repository.sweep(HOLD).await);
     if let Err(failure) = released.and(tidied) {
         output::note(&format!(
-            "the backup is complete, but was not tidied up after: {}",
+            "the backup is complete, but its cleanup failed: {}",
             failure.words
         ));
     }
@@ -131,7 +133,7 @@ pub(super) async fn create(args: &BackupCreateArgs) -> CliResult {
 }
 
 impl BackupJob<'_> {
-    /// The unfinished backup where it can be gone on with, else a new one. Its versions are held.
+    /// Resumes the unfinished backup if possible, or starts a new one. Holds its GC safe point.
     async fn begin(&self) -> CliResult<BackupManifest> {
         let file = self.repository.get(&self.pending()).await?;
         match file.map(|file| BackupManifest::decode(&file)) {
@@ -144,8 +146,8 @@ impl BackupJob<'_> {
                 if is_complete || self.args.repair {
                     self.hold(&earlier, Duration::ZERO).await?;
                 } else if earlier.idle_for(now) > HOLD {
-                    // Tonight's run must not pass last night's data off as new.
-                    output::note(&format!("starting over: backup {name} was given up long ago"));
+                    // A scheduled run must not present an earlier run's data as current.
+                    output::note(&format!("starting over: backup {name} was abandoned too long ago"));
                 } else if self.hold(&earlier, HOLD).await? {
                     output::note(&format!("resuming backup {name}"));
                     return Ok(earlier.resumed(now));
@@ -165,7 +167,7 @@ impl BackupJob<'_> {
                 continue;
             }
             if let Err(failure) = self.repository.put(&self.pending(), manifest.encode()).await {
-                // Nothing can be resumed. Where this fails too, the hold ends by itself.
+                // There is nothing to resume. If the release fails too, the hold expires.
                 let _ = self.hold(&manifest, Duration::ZERO).await;
                 return Err(failure);
             }
@@ -173,7 +175,7 @@ impl BackupJob<'_> {
         }
     }
 
-    /// Reads what `begun` lacks; waits while the repository is behind.
+    /// Reads the ranges that `begun` lacks. Applies backpressure if the uploads fall behind.
     async fn read(&self, begun: &BackupManifest, uploads: mpsc::Sender<ChunkUpload>) -> CliResult {
         let mut throttle = ByteThrottle::new(self.args.mib_per_sec);
         let page_bytes = match self.args.mib_per_sec as usize {
@@ -189,7 +191,7 @@ impl BackupJob<'_> {
             };
             let mut scan = scan.with_page_bytes(page_bytes);
             let send = async |chunk: Option<Vec<BulkRecord>>| {
-                // Where nobody receives, the backup has failed there.
+                // A closed channel means that the receiver has already failed the backup.
                 if let Some(records) = chunk
                     && let Ok(place) = uploads.reserve().await
                 {
@@ -204,7 +206,7 @@ impl BackupJob<'_> {
                 for record in page {
                     if kind == DataKind::Raw && record.key.ends_with(MARKER) {
                         output::note(
-                            "a restore into this cluster is unfinished: so is its data in this backup",
+                            "a restore into this cluster is unfinished: this backup will contain partial data",
                         );
                     } else {
                         send(chunker.push(record)).await;
@@ -216,14 +218,14 @@ impl BackupJob<'_> {
         Ok(())
     }
 
-    /// Lists chunks in their order as they become durable. Also returns the bytes written.
+    /// Adds chunks to the manifest in order as they become durable. Also returns the bytes written.
     async fn record(
         &self,
         mut manifest: BackupManifest,
         mut uploads: mpsc::Receiver<ChunkUpload>,
     ) -> CliResult<(BackupManifest, u64)> {
         let mut progress = FileProgress::new("backup", None);
-        // Placement is not asked again: a backup outlasts its elections.
+        // Use the local clock rather than the TSO, so that a backup survives placement elections.
         let (begun_ms, begun) = (manifest.checkpoint_ms, Instant::now());
         let (mut read, mut written, mut due) = (0, 0, begun);
         while let Some(upload) = uploads.recv().await {
@@ -236,14 +238,15 @@ impl BackupJob<'_> {
             if now >= due {
                 manifest.checkpoint_ms = begun_ms + now.duration_since(begun).as_millis() as u64;
                 self.repository.put(&self.pending(), manifest.encode()).await?;
-                // However long the manifest grows, it takes a twentieth of the time at most.
+                // Spend at most 5 % of the time on checkpoints, however large the manifest grows.
                 due = now + CHECKPOINT_EVERY.max(now.elapsed() * 20);
             }
         }
         Ok((manifest, written))
     }
 
-    /// Ends only where the versions are lost. A renewal that fails is followed by many more in time.
+    /// Renews the safe point hold. Returns only if GC has passed the backup's timestamp. A failed
+    /// renewal is harmless, because many more follow before the hold expires.
     async fn keep_holding(&self, manifest: &BackupManifest) -> CliFailure {
         loop {
             tokio::time::sleep(RENEW_EVERY).await;
@@ -255,7 +258,7 @@ impl BackupJob<'_> {
         }
     }
 
-    /// False where it is too late.
+    /// Holds the GC safe point at the backup's timestamp. Returns false if it has already passed.
     async fn hold(&self, manifest: &BackupManifest, ttl: Duration) -> CliResult<bool> {
         let (service, at) = (format!("{BACKUP_SERVICE}{}", manifest.name()), manifest.at());
         Ok(self.client.placement().hold_safe_point(&service, at, ttl).await? <= at)
@@ -277,7 +280,7 @@ async fn upload(
         joined(tokio::task::spawn_blocking(move || chunk::encode(format, kind, records))).await?;
     let (path, size) = (entry.path(), entry.stored_bytes);
     let is_there = match repair {
-        // One that cannot be read is written anew, too.
+        // An unreadable chunk is rewritten too.
         true => to.get(&path).await.is_ok_and(|there| there.as_ref() == Some(&file)),
         false => to.size(&path).await? == Some(size),
     };
@@ -291,7 +294,7 @@ async fn upload(
 fn explained(failure: CliFailure) -> CliFailure {
     resumable(match failure.words.contains(EXPIRY_CF) {
         true => {
-            CliFailure::error("a store runs a program from before backups, and must be upgraded")
+            CliFailure::error("a store runs a version without backup support and must be upgraded")
         }
         false => failure,
     })

@@ -24,10 +24,10 @@ use crate::output;
 
 /// How long connection errors are retried if the server has never responded.
 const FIRST_CONTACT: Duration = Duration::from_secs(10);
-/// Limit for the response headers of a request whose body has at most [`SMALL_BODY`] bytes.
+/// Timeout for the response headers of a request whose body has at most [`SMALL_BODY`] bytes.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 const SMALL_BODY: usize = 64 << 10;
-/// Characters of an error text; a proxy may respond with a whole HTML page.
+/// Maximum length of an error text; a proxy may respond with a whole HTML page.
 const MAX_ERROR_CHARS: usize = 800;
 
 /// Makes the HTTP clients of one repository.
@@ -103,7 +103,7 @@ impl BucketService {
         };
         let status = response.status();
         if status == StatusCode::NOT_IMPLEMENTED {
-            // object_store would retry it like any 5xx; servers without conditional PUT respond so.
+            // Servers without conditional PUT return this; object_store would retry it like any 5xx.
             let error = io::Error::other(format!("the server responds {status}"));
             return Err(HttpError::new(HttpErrorKind::Decode, error));
         }
@@ -124,7 +124,7 @@ impl BucketService {
         Ok(HttpResponse::from_parts(head, body.into()))
     }
 
-    /// Explains the first pause of a command.
+    /// Prints a note about retrying, once per command.
     fn warn(&self, cause: &str) {
         if !self.has_warned.swap(true, Ordering::Relaxed) {
             output::note(&format!("the S3 server is busy or unavailable ({cause}); retrying"));

@@ -1,4 +1,4 @@
-//! `backup list` and `backup verify`, which need no cluster. One damaged file hides nothing of the others.
+//! `backup list` and `backup verify`, which need no cluster. Both continue past a damaged file.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use crate::exit::{CliFailure, CliResult, Code};
 use crate::kv::progress::FileProgress;
 use crate::output::{self, Format, OutputArgs, Table};
 
-/// What `backup list` takes.
+/// Arguments of `backup list`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct BackupListArgs {
     #[command(flatten)]
@@ -21,12 +21,12 @@ pub(crate) struct BackupListArgs {
     shape: OutputArgs,
 }
 
-/// What `backup verify` takes.
+/// Arguments of `backup verify`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct BackupVerifyArgs {
     #[command(flatten)]
     from: RepositoryArgs,
-    /// Which backup: a name from `backup list`, or `latest` [default: all]
+    /// Backup name from `backup list`, or `latest` [default: all]
     name: Option<String>,
     #[command(flatten)]
     shape: OutputArgs,
@@ -48,7 +48,7 @@ pub(super) async fn list(args: &BackupListArgs) -> CliResult {
         for file in files {
             let name = output::written(file.as_bytes());
             table.push(match repository.manifest(&format!("{folder}/{file}")).await {
-                // Numbers of 64 bits as texts: readers of JSON would round them.
+                // 64-bit numbers are strings, because JSON parsers would round them.
                 Ok(manifest) => vec![
                     if folder == "backups" { name } else { json!(manifest.name()) },
                     json!(state),
@@ -98,12 +98,12 @@ pub(super) async fn verify(args: &BackupVerifyArgs) -> CliResult {
         return shown;
     }
     Err(CliFailure::error(format!(
-        "{} cannot be restored: bring those files back from a copy, or run `quorate backup create --repair`",
+        "{} cannot be restored: replace the damaged files from a copy, or run `quorate backup create --repair`",
         output::plural(failed, "backup")
     )))
 }
 
-/// What is wrong with a backup's chunks. Those in `checked`, which it shares with others, are not read again.
+/// Returns the problems of a backup's chunks. Shared chunks already in `checked` are not reread.
 async fn problems(
     repository: &Repository,
     manifest: &BackupManifest,

@@ -1,4 +1,4 @@
-//! What a backup consists of. A plain value; its file is a line of JSON and a line with that line's SHA-256.
+//! The backup manifest. Its file has one line of JSON, followed by a line with that line's SHA-256.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -8,21 +8,22 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 
 use super::keyspaces::SavedKeyspace;
 
-/// Of manifests and chunks. There is a new one with every change that an older program would misread.
+/// The format version of manifests and chunks. Raised for any change that an older release would
+/// misread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "u32", try_from = "u32")]
 pub(super) enum BackupFormat {
     /// Chunks are compressed, and named by SHA-256.
     V1 = 1,
-    /// Chunks are compressed where that pays, and named by BLAKE3: on processors without instructions for
-    /// SHA-256, that took two fifths of a restore.
+    /// Chunks are compressed only if that saves enough, and named by BLAKE3. On CPUs without SHA
+    /// instructions, SHA-256 took 40 % of a restore.
     V2 = 2,
 }
 
 impl BackupFormat {
     pub(super) const LATEST: Self = Self::V2;
 
-    /// The name of a chunk with that file.
+    /// Computes the checksum of a chunk file, which is also its name.
     pub(super) fn digest(self, file: &[u8]) -> ChunkDigest {
         match self {
             Self::V1 => ChunkDigest::Sha256(sha256(file)),
@@ -45,7 +46,7 @@ impl TryFrom<u32> for BackupFormat {
         [Self::V1, Self::V2].into_iter().find(|format| u32::from(*format) == number).ok_or_else(
             || {
                 format!(
-                    "has format {number}, and this program reads up to {latest}: use a newer one"
+                    "has format {number}, and this program reads up to {latest}: use a newer release"
                 )
             },
         )
@@ -61,7 +62,7 @@ pub(super) enum ChunkDigest {
 }
 
 impl ChunkDigest {
-    /// Of its chunk.
+    /// Returns the format of the chunk that has this digest.
     pub(super) fn format(&self) -> BackupFormat {
         match self {
             Self::Sha256(_) => BackupFormat::V1,
@@ -75,23 +76,23 @@ impl ChunkDigest {
     }
 }
 
-/// One backup, or as much of one as is stored.
+/// Describes a complete backup, or the stored part of an unfinished one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct BackupManifest {
     pub(super) format: BackupFormat,
     pub(super) cluster_id: u64,
     timestamp: u64,
-    /// When its progress was last written down, by placement's clock.
+    /// Time of the last checkpoint, by placement's clock.
     #[serde(default)]
     pub(super) checkpoint_ms: u64,
     /// The named keyspaces at the start of the backup.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) keyspaces: Vec<SavedKeyspace>,
-    /// By kind, then by key.
+    /// Sorted by kind, then by key.
     pub(super) chunks: Vec<ChunkEntry>,
 }
 
-/// In the order in which they are backed up.
+/// The kind of data in a chunk. Kinds are backed up in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum DataKind {
@@ -99,7 +100,7 @@ pub(super) enum DataKind {
     Raw,
 }
 
-/// One chunk.
+/// Describes one chunk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ChunkEntry {
     pub(super) kind: DataKind,
@@ -111,13 +112,13 @@ pub(super) struct ChunkEntry {
     pub(super) last_key: Vec<u8>,
     pub(super) longest_key: usize,
     pub(super) keys: u64,
-    /// Of keys and values.
+    /// Total size of the keys and values.
     pub(super) bytes: u64,
-    /// Of its file.
+    /// Size of the chunk file.
     pub(super) stored_bytes: u64,
 }
 
-/// What every version's manifest has.
+/// The field that manifests of all formats share.
 #[derive(Deserialize)]
 struct ManifestFormat {
     format: u32,
@@ -136,22 +137,22 @@ impl BackupManifest {
         }
     }
 
-    /// The same unfinished backup, worked on again.
+    /// Marks an unfinished backup as resumed at `now`.
     pub(super) fn resumed(self, now: Timestamp) -> Self {
         Self { checkpoint_ms: now.physical_ms, ..self }
     }
 
-    /// For how long nobody has worked on an unfinished backup.
+    /// Returns the time since the last checkpoint of an unfinished backup.
     pub(super) fn idle_for(&self, now: Timestamp) -> Duration {
         Duration::from_millis(now.physical_ms.saturating_sub(self.checkpoint_ms))
     }
 
-    /// The moment of its transactional data.
+    /// Returns the snapshot timestamp of the transactional data.
     pub(super) fn at(&self) -> Timestamp {
         Timestamp::from_u64(self.timestamp)
     }
 
-    /// That moment in UTC, such as `20260131T093005.120Z`: names sort by age.
+    /// Returns the backup's name: its time in UTC, such as `20260131T093005.120Z`. Names sort by age.
     pub(super) fn name(&self) -> String {
         let moment = UNIX_EPOCH + Duration::from_millis(self.at().physical_ms);
         humantime::format_rfc3339_millis(moment).to_string().replace(['-', ':'], "")
@@ -161,7 +162,7 @@ impl BackupManifest {
         self.chunks.iter().map(of).fold(0, u64::saturating_add)
     }
 
-    /// What an unfinished backup has yet to read.
+    /// Returns the ranges that an unfinished backup still has to read.
     pub(super) fn remaining(&self) -> Vec<(DataKind, KeyRange)> {
         let rest = |kind| match self.chunks.last() {
             Some(last) if last.kind > kind => None,
@@ -174,39 +175,39 @@ impl BackupManifest {
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {
-        let line = serde_json::to_string(self).expect("numbers and texts are JSON") + "\n";
+        let line = serde_json::to_string(self).expect("a manifest always serializes to JSON") + "\n";
         format!("{line}{}\n", sha256(line.as_bytes())).into()
     }
 
-    /// The manifest in a file, or the end of a sentence about that file.
+    /// Parses a manifest file. The error text is phrased to follow the file's name.
     pub(super) fn decode(file: &[u8]) -> Result<Self, String> {
         let (line, checksum) = file.split_at(file.len().saturating_sub(65));
         if checksum != (sha256(line) + "\n").as_bytes() {
             return Err("is damaged: its checksum does not match".to_owned());
         }
-        let unreadable = |error| format!("is no manifest: {error}");
+        let unreadable = |error| format!("is not a manifest: {error}");
         let ManifestFormat { format } = serde_json::from_slice(line).map_err(unreadable)?;
         BackupFormat::try_from(format)?;
         let manifest: Self = serde_json::from_slice(line).map_err(unreadable)?;
-        // They become paths.
+        // Validate the digests, because they are used in file paths.
         let is_hash =
             |text: &str| text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
         match manifest.chunks.iter().all(|chunk| is_hash(chunk.digest.text())) {
             true => Ok(manifest),
-            false => Err("is no manifest: a chunk's name is no checksum".to_owned()),
+            false => Err("is not a manifest: a chunk name is not a checksum".to_owned()),
         }
     }
 }
 
 impl ChunkEntry {
-    /// Where it is in a repository.
+    /// Returns the chunk's path in the repository.
     pub(super) fn path(&self) -> String {
         let name = self.digest.text();
         format!("chunks/{}/{name}", &name[..2])
     }
 }
 
-/// As `sha256sum` prints it.
+/// Returns the SHA-256 in hexadecimal, as `sha256sum` prints it.
 pub(super) fn sha256(bytes: &[u8]) -> String {
     let digest = ring::digest::digest(&ring::digest::SHA256, bytes);
     digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()

@@ -1,10 +1,10 @@
-//! `quorate backup`: a cluster's data into a folder or a bucket, and back.
+//! `quorate backup`: backs up a cluster's data to a directory or an S3 bucket, and restores it.
 //!
-//! This program is a client like any other, and the only one that touches the [`repository`]. A backup is
-//! a [`manifest`] that lists [`chunk`]s; those two and the [`plan`] of a restore are plain values.
+//! The command is an ordinary client, and only it accesses the [`repository`]. A backup is a
+//! [`manifest`] that lists [`chunk`]s. Those two modules and the restore [`plan`] do no IO.
 //!
-//! Invariants: a manifest names only chunks that are durable. No record leaves a chunk before all of that
-//! chunk was checked. Progress is recorded behind the work, and all work may be done twice.
+//! Invariants: a manifest lists only durable chunks. A chunk is verified in full before any of its
+//! records is used. Progress is recorded after the work, and all work is idempotent.
 
 mod bucket;
 mod chunk;
@@ -29,30 +29,30 @@ use tokio::{task::JoinHandle, time::Instant};
 use crate::exit::{CliFailure, CliResult};
 use crate::output::{self, Format, OutputArgs, Table};
 
-/// Between two records of progress, at least.
+/// Minimum interval between checkpoints.
 const CHECKPOINT_EVERY: Duration = Duration::from_secs(1);
-/// A page or a chunk may take as long as so many operations: long work outlasts locks and elections.
+/// Deadline for a page or chunk as a multiple of `--timeout`, to outlast locks and elections.
 const TIMEOUTS: u64 = 6;
-/// Chunks on their way to or from the repository.
+/// Maximum number of concurrent chunk transfers.
 const TRANSFERS: usize = 4;
 
-/// What can be done with backups.
+/// Subcommands of `quorate backup`.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum BackupCommand {
-    /// Back up a running cluster; stores only what the repository lacks, and resumes after a kill
+    /// Back up a running cluster; stores only new chunks, and resumes after an interruption
     Create(create::BackupCreateArgs),
     /// List the backups, oldest first
     List(inspect::BackupListArgs),
-    /// Read backups in full, and name every file that is damaged or missing
+    /// Read backups in full and report every damaged or missing file
     Verify(inspect::BackupVerifyArgs),
-    /// Write a backup into an empty cluster of any size; resumes after a kill
+    /// Restore a backup into an empty cluster of any size; resumes after an interruption
     Restore(restore::BackupRestoreArgs),
 }
 
 /// Runs the command.
 ///
 /// # Errors
-/// Bad input, a damaged backup, or a cluster or repository that does not answer.
+/// The input is invalid, the backup is damaged, or the cluster or repository does not respond.
 pub(crate) async fn run(command: BackupCommand) -> CliResult {
     match command {
         BackupCommand::Create(args) => create::create(&args).await,
@@ -62,7 +62,7 @@ pub(crate) async fn run(command: BackupCommand) -> CliResult {
     }
 }
 
-/// Keeps to a rate. Time that was lost is not made up for in a burst.
+/// Limits a byte rate. Unused time does not accumulate into a burst.
 struct ByteThrottle {
     /// 0 for no limit.
     mib_per_sec: u32,
@@ -74,7 +74,7 @@ impl ByteThrottle {
         Self { mib_per_sec, due: Instant::now() }
     }
 
-    /// Ends when so many more bytes are within the rate.
+    /// Returns a future that completes once `bytes` more bytes fit within the rate.
     fn admit(&mut self, bytes: u64) -> impl Future<Output = ()> + use<> {
         let micros = bytes.saturating_mul(1_000_000).checked_div(u64::from(self.mib_per_sec) << 20);
         self.due = Instant::now().max(self.due + Duration::from_micros(micros.unwrap_or(0)));
@@ -112,11 +112,11 @@ async fn joined<T>(task: JoinHandle<T>) -> CliResult<T> {
 }
 
 fn resumable(failure: CliFailure) -> CliFailure {
-    let words = format!("{}; once that is put right, the same command resumes", failure.words);
+    let words = format!("{}; after fixing that, the same command resumes", failure.words);
     CliFailure { words, ..failure }
 }
 
-/// What was done: a sentence for people, one row or object for programs.
+/// Prints the result: a sentence in table format, otherwise one row or JSON object.
 fn report(shape: OutputArgs, sentence: &str, fields: Vec<(&'static str, Value)>) -> CliResult {
     let (columns, row): (Vec<_>, Vec<_>) = fields.into_iter().unzip();
     let mut table = Table::new(&columns);

@@ -1,4 +1,4 @@
-//! The plan of a restore: which chunks go together, and where regions are split for them.
+//! Plans a restore: groups chunks into region-sized spans and picks the split keys between them.
 
 use bytes::Bytes;
 use quorate_proto::limits::{MAX_KEY_BYTES, SENTINEL_START};
@@ -6,10 +6,10 @@ use quorate_proto::memcomparable;
 
 use super::manifest::{ChunkEntry, DataKind};
 
-/// What a key counts at least: by default stores split at about one key for so many bytes.
+/// Minimum size charged per key. Matches the ratio of the stores' default size and key limits.
 const KEY_BYTES: u64 = 100;
 
-/// Runs of chunks of one kind that fill a region of about `region_bytes` each.
+/// Groups consecutive chunks of one kind into spans of about `region_bytes`.
 pub(super) fn spans(chunks: &[ChunkEntry], region_bytes: u64) -> Vec<&[ChunkEntry]> {
     let (mut spans, mut first, mut bytes) = (Vec::new(), 0, 0_u64);
     for (at, chunk) in chunks.iter().enumerate() {
@@ -22,8 +22,8 @@ pub(super) fn spans(chunks: &[ChunkEntry], region_bytes: u64) -> Vec<&[ChunkEntr
     spans
 }
 
-/// Borders between the spans of each kind. Each is a key as stores have it, so that the clients of that key
-/// can decode it. The sentinel is left to the stores.
+/// Returns the split keys between spans of the same kind. Each is a real key in storage encoding,
+/// so that clients can decode it. The stores split off the sentinel themselves.
 pub(super) fn borders(spans: &[&[ChunkEntry]], prefix: &[u8]) -> Vec<Bytes> {
     let mut borders = Vec::new();
     for pair in spans.windows(2).filter(|pair| pair[0][0].kind == pair[1][0].kind) {

@@ -1,13 +1,13 @@
-//! The folder or bucket that backups are in.
+//! The backup repository: a directory or an S3 bucket.
 //!
 //! ```text
-//! backups/NAME       a manifest; written last, and never again
-//! chunks/AB/DIGEST   shared by all backups that have it
-//! pending/CLUSTER    the manifest so far of that cluster's unfinished backup
-//! pending/.chunk-ID  in a folder, a chunk while it is written
+//! backups/NAME       a manifest; written last, and never overwritten
+//! chunks/AB/DIGEST   a chunk, shared by all backups that contain it
+//! pending/CLUSTER    the partial manifest of that cluster's unfinished backup
+//! pending/.chunk-ID  a chunk that is being written (directories only)
 //! ```
 //!
-//! A file appears whole and durable, or not at all. Files with other names are ignored.
+//! Files are created atomically and durably. Files with other names are ignored.
 
 use std::{error::Error, fmt::Display, fs, io, path::PathBuf, sync::Arc, time::Duration};
 
@@ -25,31 +25,31 @@ use super::manifest::{BackupFormat, BackupManifest, ChunkEntry};
 use super::{chunk, http, joined};
 use crate::exit::{CliFailure, CliResult};
 
-/// How the name of a chunk begins while it is written.
+/// File name prefix of a chunk that is being written.
 const PARTIAL: &str = ".chunk-";
 
-/// Where backups are.
+/// The location of a repository.
 #[derive(Clone, Debug, clap::Args)]
 pub(super) struct RepositoryArgs {
-    /// A folder, or s3://BUCKET/PREFIX (with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION)
+    /// A directory, or s3://BUCKET/PREFIX (with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION)
     #[arg(value_hint = clap::ValueHint::DirPath, value_parser = clap::builder::NonEmptyStringValueParser::new())]
     repository: String,
     #[command(flatten)]
     bucket: BucketArgs,
 }
 
-/// An open one. Cheap to clone.
+/// An open repository. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct Repository {
     store: Arc<dyn ObjectStore>,
     location: String,
-    /// Unless it is a bucket.
+    /// The root directory, or `None` for a bucket.
     folder: Option<PathBuf>,
 }
 
 impl RepositoryArgs {
-    /// Opens it, and makes its folder where there is none. From now on, only the owner has access to the
-    /// files and folders that this process creates.
+    /// Opens the repository, creating its directory if needed. Sets the umask so that only the owner
+    /// can access the files and directories that this process creates.
     pub(super) fn create(&self) -> CliResult<Repository> {
         if !self.repository.contains("://") {
             // object_store has no option for the mode of what it creates.
@@ -63,7 +63,7 @@ impl RepositoryArgs {
     pub(super) fn open(&self) -> CliResult<Repository> {
         let store = match self.repository.split_once("://") {
             Some(("s3", rest)) => self.bucket.open(rest).map_err(|why| self.unusable(why))?,
-            Some(_) => return Err(self.unusable("name a folder, or s3://BUCKET/PREFIX")),
+            Some(_) => return Err(self.unusable("expected a directory or s3://BUCKET/PREFIX")),
             None => {
                 std::fs::read_dir(&self.repository).map_err(|error| self.unusable(error))?;
                 let folder = LocalFileSystem::new_with_prefix(&self.repository);
@@ -107,7 +107,7 @@ impl Repository {
         let Some(root) = &self.folder else {
             let listed = self.store.list_with_delimiter(Some(&folder.into())).await;
             let files = listed.map_err(|error| self.failed(folder, "listed", &error))?.objects;
-            // A folder marker is listed under the path of the folder itself.
+            // S3 lists a directory marker under the path of the directory itself.
             let files = files.iter().filter(|file| file.location.as_ref() != folder);
             return Ok(files.filter_map(|file| file.location.filename()).map(Into::into).collect());
         };
@@ -120,20 +120,20 @@ impl Repository {
         }
     }
 
-    /// The names of all complete backups, oldest first; at least one.
+    /// Returns the names of all complete backups, oldest first. Fails if there is none.
     pub(super) async fn backups(&self) -> CliResult<Vec<String>> {
         let none = || CliFailure::error(format!("{} holds no complete backup", self.location));
         Some(self.names("backups").await?).filter(|names| !names.is_empty()).ok_or_else(none)
     }
 
-    /// The complete backup of that name, which may be `latest`.
+    /// Loads the manifest of the complete backup `name`, which may be `latest`.
     pub(super) async fn backup(&self, name: &str) -> CliResult<BackupManifest> {
         if name != "latest" {
             return self.manifest(&format!("backups/{name}")).await;
         }
         let mut names = self.backups().await?;
         let latest = self.manifest(&format!("backups/{}", names.pop().unwrap_or_default())).await?;
-        // After a disaster the newest one may be of the new cluster, which is still empty.
+        // After a disaster, the newest backup may be of the replacement cluster, which is still empty.
         for name in names.iter().rev() {
             let file = self.get(&format!("backups/{name}")).await?.unwrap_or_default();
             if BackupManifest::decode(&file).is_ok_and(|one| one.cluster_id != latest.cluster_id) {
@@ -146,7 +146,8 @@ impl Repository {
         Ok(latest)
     }
 
-    /// That of its oldest intact manifest: a backup in another one would share no chunk with those before.
+    /// Returns the format of the oldest intact manifest. A backup in another format would share no
+    /// chunks with earlier ones.
     pub(super) async fn format(&self) -> CliResult<BackupFormat> {
         for folder in ["backups", "pending"] {
             for name in self.names(folder).await? {
@@ -161,17 +162,17 @@ impl Repository {
     }
 
     pub(super) async fn manifest(&self, path: &str) -> CliResult<BackupManifest> {
-        let missing = || self.fault(path, "is missing: `quorate backup list` shows what there is");
+        let missing = || self.fault(path, "is missing: `quorate backup list` lists the backups");
         let file = self.get(path).await?.ok_or_else(missing)?;
         BackupManifest::decode(&file).map_err(|why| self.fault(path, why))
     }
 
-    /// The records of a chunk, once all of it was checked.
+    /// Reads and verifies a chunk, and returns its records.
     pub(super) async fn chunk(&self, entry: &ChunkEntry) -> CliResult<Vec<BulkRecord>> {
         self.check(entry).await?
     }
 
-    /// As [`Self::chunk`]. The outer failure is the repository's, the inner one that chunk's.
+    /// Like [`Self::chunk`], but separates repository errors (outer) from chunk errors (inner).
     pub(super) async fn check(&self, entry: &ChunkEntry) -> CliResult<CliResult<Vec<BulkRecord>>> {
         let (path, entry) = (entry.path(), entry.clone());
         let file = match self.read(&path).await? {
@@ -183,11 +184,11 @@ impl Repository {
         Ok(records.map_err(|why| self.fault(&path, format!("is damaged: {why}"))))
     }
 
-    /// A file that should be there. The outer failure is the repository's, the inner one that file's.
+    /// Reads a file that should exist. Separates repository errors (outer) from file errors (inner).
     async fn read(&self, path: &str) -> CliResult<CliResult<Bytes>> {
         match self.get(path).await {
             Ok(file) => Ok(file.ok_or_else(|| self.fault(path, "is missing"))),
-            // In a folder that is the file's fault; in a bucket most often the network's.
+            // In a directory, the file is at fault; in a bucket, it is usually the network.
             Err(failure) if self.folder.is_some() => Ok(Err(failure)),
             Err(failure) => Err(failure),
         }
@@ -207,24 +208,26 @@ impl Repository {
         put.map(drop).map_err(|error| self.failed(path, "written", &error))
     }
 
-    /// As [`Self::put`], but false where there is such a file already.
+    /// Like [`Self::put`], but returns false if the file already exists.
     pub(super) async fn put_new(&self, path: &str, file: impl Into<Bytes>) -> CliResult<bool> {
         let file = file.into();
-        // Some servers ignore the condition below.
+        // Some servers ignore the conditional PUT below.
         if self.size(path).await?.is_some() {
             return Ok(false);
         }
         match self.store.put_opts(&path.into(), file.clone().into(), PutMode::Create.into()).await {
             Ok(_) => Ok(true),
-            // Also while the other's is still on its way, and has no size.
+            // Also returned while a concurrent upload is in flight and the file is not visible yet.
             Err(AlreadyExists { .. }) => Ok(false),
-            // Others refuse it, as do file systems without hard links. Failing may have taken long.
+            // Some servers reject conditional PUT, as do file systems without hard links. Check again,
+            // because the failed attempt may have taken a long time.
             Err(_) if self.size(path).await?.is_some() => Ok(false),
             Err(_) => self.put(path, file).await.map(|()| true),
         }
     }
 
-    /// As [`Self::put`]. A folder may share its disk with a store, whose log would wait for all of a large file.
+    /// Like [`Self::put`], but writes to a directory in pieces. The disk may be shared with a store,
+    /// whose log fsync would otherwise wait for the whole file.
     pub(super) async fn put_chunk(&self, path: &str, file: Bytes) -> CliResult {
         let Some(folder) = &self.folder else { return self.put(path, file).await };
         let name = format!("pending/{PARTIAL}{:016x}", rand::random::<u64>());
@@ -242,7 +245,7 @@ impl Repository {
         put.inspect_err(|_| drop(fs::remove_file(partial)))
     }
 
-    /// Removes the chunks that runs have left half written, at least so long ago.
+    /// Removes partial chunks older than `age`, left behind by interrupted runs.
     pub(super) async fn sweep(&self, age: Duration) -> CliResult {
         let Some(folder) = &self.folder else { return Ok(()) };
         for name in self.files("pending").await?.iter().filter(|name| name.starts_with(PARTIAL)) {

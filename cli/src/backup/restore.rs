@@ -1,7 +1,8 @@
-//! `backup restore`: looks, splits, then fills region after region: by files where it can, else by writes.
+//! `backup restore`: checks the target, pre-splits it, then fills each region by ingesting SST
+//! files if possible, or else by ordinary writes.
 //!
-//! How far it is stands in the cluster itself, under one raw key that goes in the end. So the repository is
-//! only read, any machine can resume, and the record cannot outlive the cluster that it speaks of.
+//! Progress is stored in the target cluster, under a raw key that is deleted at the end. So the
+//! repository is only read, any machine can resume, and the checkpoint cannot outlive its cluster.
 
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
@@ -23,35 +24,35 @@ use crate::exit::{CliFailure, CliResult};
 use crate::kv::{self, progress::FileProgress};
 use crate::output::{self, OutputArgs};
 
-/// The key of a restore's progress, behind its prefix.
+/// The key of the restore checkpoint, appended to the restore's prefix.
 pub(super) const MARKER: &[u8] = b"\0quorate/unfinished-restore";
-/// Borders in one request: what a region takes in one split.
+/// Split keys per request: the most that a region accepts in one split.
 const SPLIT_KEYS: usize = 64;
-/// Less is not worth a file.
+/// Minimum span size for SST ingestion. Smaller spans use ordinary writes.
 const FILE_BYTES: u64 = 1 << 20;
-/// Pauses before further attempts by files: a new region elects its leader, or placement has moved that.
+/// Backoff between ingestion attempts, to wait out a new region's election or a leader transfer.
 const PAUSES_MS: [u64; 5] = [20, 100, 400, 1_000, 3_000];
 
-/// What `backup restore` takes.
+/// Arguments of `backup restore`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct BackupRestoreArgs {
     #[command(flatten)]
     from: RepositoryArgs,
-    /// Which backup: a name from `backup list`, or `latest`
+    /// Backup name from `backup list`, or `latest`
     name: String,
-    /// Put this before every key; only the keys that begin so must be absent
+    /// Prepend this prefix to every key; only the range under the prefix must be empty
     #[arg(long, value_name = "PREFIX")]
     into_prefix: Option<String>,
-    /// Restore over data: the backup's keys replace those that are there, all others stay
+    /// Restore over existing data: keys in the backup are replaced, all others are kept
     #[arg(long)]
     overwrite: bool,
-    /// Most keys and values to write in a second; 0 for no limit
+    /// Maximum write rate in MiB of keys and values per second; 0 for no limit
     #[arg(long, value_name = "MIB", default_value_t = 0)]
     mib_per_sec: u32,
-    /// Regions that are filled at a time
+    /// Number of regions restored concurrently
     #[arg(long, value_name = "COUNT", default_value_t = 8, value_parser = clap::value_parser!(u8).range(1..=64))]
     concurrency: u8,
-    /// Size of the regions that are split off beforehand
+    /// Size of the regions created by pre-splitting
     #[arg(long, value_name = "MIB", default_value_t = 48, value_parser = clap::value_parser!(u32).range(1..))]
     region_mib: u32,
     #[command(flatten)]
@@ -65,13 +66,13 @@ pub(crate) struct BackupRestoreArgs {
 struct RestoreCheckpoint {
     backup: String,
     manifest_sha256: String,
-    /// Tells runs apart: the later one takes over, and the earlier one stops.
+    /// Random id of this run. A later run takes over, and the earlier one stops.
     run: u32,
-    /// So many chunks of the manifest are written.
+    /// Number of manifest chunks restored so far.
     chunks: usize,
-    /// Keys of those that were left out.
+    /// Number of expired keys skipped in those chunks.
     expired: usize,
-    /// It goes over data, whatever the run that resumes it says.
+    /// Whether the restore overwrites data. Stays set even if a resuming run omits `--overwrite`.
     overwrites: bool,
 }
 
@@ -87,9 +88,9 @@ struct RestoreJob<'a> {
     repository: Repository,
     prefix: Bytes,
     throttle: RefCell<ByteThrottle>,
-    /// Of keys and values that went in as files.
+    /// Bytes of keys and values ingested as SST files.
     ingested_bytes: Cell<u64>,
-    /// Files have failed for the last span: the next one does not insist.
+    /// Ingestion failed for the previous span, so the next span tries it only once.
     is_falling_back: Cell<bool>,
     /// See [`RestoreCheckpoint::overwrites`].
     overwrites: Cell<bool>,
@@ -102,7 +103,7 @@ pub(super) async fn restore(args: &BackupRestoreArgs) -> CliResult {
     let client = args.connection.client_with(options).await?;
     require_version(&client, OPERATIONS_SINCE).await?;
     let client = client.with_deadline(Duration::from_secs(args.connection.timeout * TIMEOUTS));
-    // The same command resumes the same backup, whatever has been made since.
+    // Repeating the command resumes the same backup, even if `latest` has changed since.
     let marker =
         client.get([&prefix[..], MARKER].concat()).await?.filter(|_| args.name == "latest");
     let unfinished =
@@ -117,7 +118,7 @@ pub(super) async fn restore(args: &BackupRestoreArgs) -> CliResult {
             "the backup's longest key leaves {room} bytes for a prefix: shorten it"
         )));
     }
-    // Behind a prefix, keys are in no keyspace.
+    // Prefixed keys no longer belong to a keyspace.
     let saved_keyspaces = if prefix.is_empty() { &manifest.keyspaces[..] } else { &[] };
     super::keyspaces::check(&client, saved_keyspaces).await?;
     let job = RestoreJob {
@@ -162,7 +163,7 @@ pub(super) async fn restore(args: &BackupRestoreArgs) -> CliResult {
 }
 
 impl RestoreJob<'_> {
-    /// Claims the cluster, or says in one line why not.
+    /// Claims the cluster by writing the checkpoint, resuming an unfinished restore if it matches.
     async fn begin(&self, manifest: &BackupManifest) -> CliResult<RestoreCheckpoint> {
         let (backup, manifest_sha256) = (manifest.name(), sha256(&manifest.encode()));
         let found = self.client.get(self.prefixed(MARKER)).await?;
@@ -198,12 +199,12 @@ impl RestoreJob<'_> {
         let Some((key, _)) = raw.first().or(transactional.first()) else { return Ok(()) };
         Err(CliFailure::error(format!(
             "the target is not empty (it has the key `{}`): restore into a new cluster, \
-             --into-prefix one that is unused, or --overwrite",
+             pass an unused --into-prefix, or --overwrite",
             key::display(&key[..key.len().min(64)])
         )))
     }
 
-    /// Counts chunks and expired keys in `done`, and returns the latter.
+    /// Restores the remaining chunks, counting chunks and expired keys in `done`. Returns the latter.
     async fn write_all(
         &self,
         manifest: &BackupManifest,
@@ -220,7 +221,7 @@ impl RestoreJob<'_> {
         progress.skip(position);
         let fills =
             spans.iter().map(async |span| self.fill(span).await.map(|expired| (*span, expired)));
-        // Stores give up on a stream that waits too long for its share of the rate.
+        // Limit concurrency at low rates: stores abort a stream that is throttled for too long.
         let most = match self.args.mib_per_sec {
             0 => usize::MAX,
             rate => rate.div_ceil(2) as usize,
@@ -237,12 +238,12 @@ impl RestoreJob<'_> {
         Ok(expired)
     }
 
-    /// Only for speed: regions split by themselves too.
+    /// Pre-splits the regions. This is only an optimization, since regions also split automatically.
     async fn split(&self, spans: &[&[ChunkEntry]]) {
         for keys in plan::borders(spans, &self.prefix).chunks(SPLIT_KEYS) {
             let request = SplitRegionRequest { keys: keys.to_vec(), region_id: 0 };
             if let Err(error) = self.client.placement().split_region(request).await {
-                return output::note(&format!("going on without splitting first: {error}"));
+                return output::note(&format!("continuing without pre-splitting: {error}"));
             }
         }
     }
@@ -250,7 +251,7 @@ impl RestoreJob<'_> {
     /// Restores a span; returns how many of its keys have expired.
     async fn fill(&self, span: &[ChunkEntry]) -> CliResult<usize> {
         let bytes: u64 = span.iter().map(|chunk| chunk.bytes).sum();
-        // Only writes heed the locks and snapshots of those who use the keys that are there.
+        // Only ordinary writes respect the locks and snapshots of clients that use existing keys.
         if self.overwrites.get() || bytes < FILE_BYTES {
             return self.write(span).await;
         }
@@ -267,12 +268,12 @@ impl RestoreJob<'_> {
             }
         };
         if !self.is_falling_back.replace(true) {
-            output::note(&format!("going on by writes, which is slower: {error}"));
+            output::note(&format!("falling back to ordinary writes, which are slower: {error}"));
         }
         self.write(span).await
     }
 
-    /// The outer failure ends the restore, the inner one this attempt.
+    /// Ingests a span as SST files. An outer error ends the restore, an inner one only this attempt.
     async fn ingest(&self, span: &[ChunkEntry]) -> CliResult<quorate_client::Result<usize>> {
         let mut ingestion = match span[0].kind {
             DataKind::Raw => Ingestion::raw(&self.client),
@@ -301,7 +302,7 @@ impl RestoreJob<'_> {
         Ok(expired)
     }
 
-    /// Chunk after chunk, checked and within the rate.
+    /// Streams the span's chunks, verified and rate-limited.
     fn read(&self, span: &[ChunkEntry]) -> impl Stream<Item = CliResult<Vec<BulkRecord>>> {
         stream::iter(span).then(move |entry| async move {
             let turn = self.throttle.borrow_mut().admit(entry.bytes);
@@ -331,7 +332,7 @@ impl RestoreJob<'_> {
         }
     }
 
-    /// By a swap, so that one which arrives late does not bring the key back.
+    /// Writes the checkpoint by compare-and-swap, so that a delayed write cannot recreate the key.
     async fn record(&self, before: Option<Bytes>, checkpoint: &RestoreCheckpoint) -> CliResult {
         match self.client.compare_and_swap(self.prefixed(MARKER), before, checkpoint.encode()).await
         {

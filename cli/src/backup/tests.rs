@@ -1,4 +1,4 @@
-//! Chunks, manifests and plans.
+//! Tests of chunks, manifests and restore plans.
 
 use bytes::Bytes;
 use quorate_client::{Timestamp, bulk::BulkRecord};
@@ -70,7 +70,7 @@ fn every_flipped_bit_and_every_cut_is_found() {
     }
 }
 
-/// A restore that an older program began knows its backup by these bytes.
+/// A restore started by an older release identifies its backup by the hash of these bytes.
 #[test]
 fn a_manifest_of_format_1_is_written_as_it_was_read() {
     let line = format!(

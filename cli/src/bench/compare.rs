@@ -1,4 +1,4 @@
-//! `quorate bench compare`: two results side by side.
+//! `quorate bench compare`: shows two benchmark results side by side.
 
 use std::fs::File;
 use std::io::{BufReader, Read as _};
@@ -10,9 +10,9 @@ use super::report::{PARTS, rounded};
 use crate::exit::{CliFailure, CliResult};
 use crate::output::{self, Table};
 
-/// Far more than any result has.
+/// Maximum size of a result file; far larger than any real one.
 const MAX_BYTES: u64 = 1 << 20;
-/// What is compared.
+/// The measurements that are compared.
 const FIGURES: [&str; 7] = [
     "operations_per_second",
     "latency_us",
@@ -22,17 +22,17 @@ const FIGURES: [&str; 7] = [
     "cpu_us_per_operation",
     "syncs_per_second",
 ];
-/// What differs between any two runs.
+/// Totals that differ between any two runs, and are not shown.
 const AMOUNTS: [&str; 3] = ["seconds", "operations", "deliveries"];
-/// What makes a run a poor measurement.
+/// Counters that make a run unreliable if they are not zero.
 const FLAWS: [&str; 3] = ["errors", "misses", "unsent"];
 
-/// Two results.
+/// Arguments of `quorate bench compare`.
 #[derive(Clone, Debug, clap::Args)]
 pub(super) struct CompareArgs {
-    /// What `quorate bench -o json` wrote
+    /// Output of `quorate bench -o json` for the baseline run
     before: PathBuf,
-    /// The same of another run
+    /// Output of the run to compare with the baseline
     after: PathBuf,
     #[command(flatten)]
     shape: output::OutputArgs,
@@ -41,7 +41,7 @@ pub(super) struct CompareArgs {
 /// Runs the command.
 ///
 /// # Errors
-/// A file holds no result.
+/// A file does not contain a benchmark result.
 pub(super) fn compare(args: &CompareArgs) -> CliResult {
     let table = side_by_side(&read(&args.before)?, &read(&args.after)?);
     output::emit(&table.render(args.shape.format()))
@@ -50,14 +50,14 @@ pub(super) fn compare(args: &CompareArgs) -> CliResult {
 fn read(path: &Path) -> CliResult<Value> {
     let wrong = |why: &dyn std::fmt::Display| {
         let path = path.display();
-        CliFailure::error(format!("{path}: {why}; name what one `quorate bench -o json` wrote"))
+        CliFailure::error(format!("{path}: {why}; expected the output of one `quorate bench -o json`"))
     };
     let file = BufReader::new(File::open(path).map_err(|error| wrong(&error))?.take(MAX_BYTES));
     let result: Value = serde_json::from_reader(file).map_err(|error| wrong(&error))?;
     if result[FIGURES[0]].is_number() { Ok(result) } else { Err(wrong(&"it has no rate")) }
 }
 
-/// First what was not alike in the runs, or went wrong; then the figures that both have.
+/// Lists differing parameters and error counts first, then the measurements that both runs have.
 fn side_by_side(before: &Value, after: &Value) -> Table {
     let mut table = Table::new(&["what", "before", "after", "ratio"]);
     let fields = [before, after].into_iter().filter_map(Value::as_object).flatten();

@@ -1,4 +1,4 @@
-//! Which key comes next: seeded, and the same for every system.
+//! Generates keys and values from a seed, identically for every benchmarked system.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,22 +16,22 @@ const ZETA_OF_THETA: f64 = -99.423_512_977_7;
 const RANKS: u64 = 10_000_000_000;
 /// A prime above any number of keys: multiplying by it shuffles them.
 const SHUFFLE: u64 = 2_654_435_761;
-/// Random bytes that values are cut from, so that nothing compresses them away.
+/// Size of the random pool that values are sliced from, so that they are incompressible.
 const POOL_BYTES: usize = 1 << 20;
 
-/// How keys are drawn.
+/// The distribution of key accesses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Distribution {
-    /// Every key as often as any other.
+    /// All keys are equally likely.
     Uniform,
-    /// Few keys very often (theta 0.99, as in YCSB), spread over the key space.
+    /// A few hot keys (theta 0.99, as in YCSB), spread over the key space.
     Zipfian,
-    /// As skewed, and the keys that were inserted last most often.
+    /// Zipfian, with the most recently inserted keys the hottest.
     Latest,
 }
 
 impl Distribution {
-    /// What reports call it.
+    /// Returns the name used in reports.
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Uniform => "uniform",
@@ -46,9 +46,9 @@ impl Distribution {
 pub(super) struct BenchKeys {
     prefix: String,
     pub(super) loaded: u64,
-    /// Ends the keys that are inserted, so that they are new in a second run too.
+    /// Suffix of inserted keys, so that they are also new in a second run.
     run: u32,
-    /// The next record to insert, and those on their way.
+    /// The next record to insert, and the inserts in flight.
     inserts: Mutex<(u64, BTreeSet<u64>)>,
 }
 
@@ -62,22 +62,23 @@ impl BenchKeys {
         }
     }
 
-    /// The loaded key with that number; keys have the order of their numbers.
+    /// Returns the loaded key with this number. Keys sort by number.
     pub(super) fn key(&self, number: u64) -> Bytes {
         format!("{}{number:013}", self.prefix).into()
     }
 
-    /// One of any number of further keys between that key and the next.
+    /// Returns extra key `which`, which sorts between loaded key `number` and the next one.
     pub(super) fn behind(&self, number: u64, which: u64) -> Bytes {
         format!("{}{number:013}.{which:x}.{:x}", self.prefix, self.run).into()
     }
 
-    /// Where one of so many equal parts begins.
+    /// Returns the first key of one of `parts` equal ranges.
     pub(super) fn edge(&self, part: u64, parts: u64) -> Bytes {
         self.key(part * self.loaded / parts)
     }
 
-    /// The key of a record, by age. As with YCSB's hashed order, new ones lie all over the keys.
+    /// Returns the key of a record, numbered by age. As in YCSB's hashed order, new records are
+    /// spread over the key space.
     pub(super) fn record(&self, record: u64) -> Bytes {
         let number = record % self.loaded * SHUFFLE % self.loaded;
         match record / self.loaded {
@@ -86,7 +87,7 @@ impl BenchKeys {
         }
     }
 
-    /// A new record; neither it nor a later one is drawn before [`Self::end_insert`].
+    /// Allocates a record. Neither it nor a later one is drawn before [`Self::end_insert`].
     pub(super) fn begin_insert(&self) -> u64 {
         let (next, pending) = &mut *self.inserts.lock();
         pending.insert(*next);
@@ -103,7 +104,7 @@ impl BenchKeys {
     }
 }
 
-/// Draws keys and values.
+/// A seeded generator of keys and values.
 #[derive(Clone, Debug)]
 pub(super) struct Draw {
     random: SmallRng,
@@ -115,7 +116,7 @@ pub(super) struct Draw {
 }
 
 impl Draw {
-    /// Draws among `keys`; the same seed draws the same.
+    /// Creates a generator over `keys`. The same seed gives the same sequence.
     pub(super) fn new(
         seed: u64,
         keys: BenchKeys,
@@ -129,18 +130,18 @@ impl Draw {
         Self { random, keys, distribution, zipfian, pool: pool.into(), value_bytes }
     }
 
-    /// The draws of the client with that number.
+    /// Returns an independent generator for the given client.
     pub(super) fn fork(&self, client: u64) -> Self {
         let seed = self.random.clone().random::<u64>() ^ client;
         Self { random: SmallRng::seed_from_u64(seed), ..self.clone() }
     }
 
-    /// What is drawn from.
+    /// Returns the key space.
     pub(super) fn space(&self) -> &BenchKeys {
         &self.keys
     }
 
-    /// The next key.
+    /// Returns the next key.
     pub(super) fn key(&mut self) -> Bytes {
         let Self { keys, random, zipfian, .. } = self;
         match self.distribution {
@@ -155,13 +156,13 @@ impl Draw {
         }
     }
 
-    /// The next value.
+    /// Returns the next value.
     pub(super) fn value(&mut self) -> Bytes {
         let at = self.random.random_range(0..POOL_BYTES);
         self.pool.slice(at..at + self.value_bytes)
     }
 
-    /// Any number below `end`.
+    /// Returns a random number below `end`.
     pub(super) fn below(&mut self, end: usize) -> usize {
         self.random.random_range(0..end)
     }
@@ -186,7 +187,7 @@ impl Zipfian {
         Self { items, zeta, eta }
     }
 
-    /// The rank (0 is the most frequent) for a number between 0 and 1.
+    /// Maps a uniform number between 0 and 1 to a rank; 0 is the most frequent.
     fn rank(&self, uniform: f64) -> u64 {
         let scaled = uniform * self.zeta;
         let rank = if scaled < 1.0 + 0.5f64.powf(THETA) {

@@ -1,4 +1,4 @@
-//! One run: from rest, until every operation that was sent is answered.
+//! Executes one benchmark run, from idle until every operation sent has completed.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,40 +13,40 @@ use super::usage::{Usage, Watched};
 use super::workload::BenchClient;
 use crate::exit::{CliFailure, CliResult};
 
-/// Longest latency that is told apart, in microseconds: a day, as an open loop can be far behind.
+/// Maximum recorded latency in microseconds: a day, because an open loop can fall far behind.
 const MAX_MICROS: u64 = 86_400_000_000;
-/// After an error a client waits this long, so that a dead system is not hammered.
+/// Client backoff after an error, so that a dead system is not hammered.
 const AFTER_ERROR: Duration = Duration::from_millis(20);
 
-/// What happened in a run. Times in histograms are microseconds.
+/// The measurements of a run. Histograms are in microseconds.
 #[derive(Clone)]
 pub(super) struct BenchResult {
-    /// Its length.
+    /// Duration of the run.
     pub(super) elapsed: Duration,
-    /// Latencies of reads, from when they were due.
+    /// Read latencies, measured from when each operation was due.
     pub(super) reads: Histogram<u64>,
-    /// The same of writes.
+    /// Write latencies, measured in the same way.
     pub(super) writes: Histogram<u64>,
-    /// Of an open loop: the times of both from when they were sent.
+    /// Open loop only: service times of reads and writes, measured from when each was sent.
     pub(super) service: Histogram<u64>,
-    /// Of an open loop: operations that were due and never sent.
+    /// Open loop only: operations that were due but never sent.
     pub(super) unsent: u64,
     /// Reads that found nothing.
     pub(super) misses: u64,
     /// Operations that failed.
     pub(super) errors: u64,
-    /// What the first of them said.
+    /// The message of the first error.
     pub(super) first_error: Option<String>,
-    /// What the processes used.
+    /// Resource usage of the processes.
     pub(super) usage: Usage,
-    /// Changes that watchers got, where there are watchers.
+    /// Changes delivered to watchers, if there are any watchers.
     pub(super) deliveries: Option<u64>,
 }
 
 impl BenchResult {
     pub(super) fn empty() -> CliResult<Self> {
         let histogram = Histogram::new_with_bounds(1, MAX_MICROS, 3)
-            .map_err(|error| CliFailure::error(format!("no histogram: {error}")))?;
+            .map_err(|error| CliFailure::error(format!("cannot create a histogram: {error}")))?;
         Ok(Self {
             elapsed: Duration::ZERO,
             reads: histogram.clone(),
@@ -65,7 +65,7 @@ impl BenchResult {
 /// Runs all clients and measures; `rate` and `grace` as in [`Timetable::start`].
 ///
 /// # Errors
-/// There is no histogram.
+/// The histograms cannot be created.
 pub(super) async fn run(
     clients: &mut Vec<BenchClient>,
     until: Until,

@@ -1,8 +1,8 @@
 //! `quorate bench`: one load generator for this cluster and for etcd.
 //!
-//! Same keys, same values, same loop, same number of connections. The
-//! generator runs on one thread: with many requests in flight on few connections
-//! that is the cheapest way, and what it costs is reported beside the rest.
+//! Both systems get the same keys, values, client loop and number of connections. The generator
+//! runs on one thread, which is cheapest for many requests in flight on few connections. Its own
+//! CPU time is reported with the results.
 
 mod compare;
 mod keys;
@@ -34,15 +34,15 @@ use crate::cluster::find::{self, ConnectArgs};
 use crate::exit::{CliFailure, CliResult};
 use crate::output;
 
-/// The counter of syncs in this cluster's metrics.
+/// The fsync counter in Quorate's metrics.
 const OWN_SYNCS: &str = "quorate_engine_syncs_total";
-/// The counter of syncs in etcd's metrics.
+/// The fsync counter in etcd's metrics.
 const ETCD_SYNCS: &str = "etcd_disk_wal_fsync_duration_seconds_count";
 /// Longest phase of a run: its end must be a time that the clock can represent.
 const MAX_SECONDS: f64 = 31_536_000.0;
-/// Pause between the load and the run, for what the load left to do.
+/// Pause between loading and measuring, to let background work finish.
 const SETTLE: Duration = Duration::from_secs(1);
-/// Most memory for the pairs that clients remember in order to swap them.
+/// Memory limit for the key-value pairs that clients cache for compare-and-swap.
 const MAX_REMEMBERED_BYTES: u64 = 1 << 30;
 
 #[derive(Clone, Debug, clap::Subcommand)]
@@ -51,85 +51,85 @@ enum BenchCommand {
     Compare(compare::CompareArgs),
 }
 
-/// Measures rate and latency.
+/// Measures throughput and latency.
 #[derive(Clone, Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct BenchArgs {
     #[command(subcommand)]
     command: Option<BenchCommand>,
-    /// What clients do
+    /// The workload to run
     #[arg(long, value_enum, default_value_t = Workload::Mixed)]
     workload: Workload,
     /// Share of reads of the mixed workload, in percent
     #[arg(long, value_name = "PERCENT", default_value_t = 50,
           value_parser = clap::value_parser!(u8).range(0..=100))]
     reads: u8,
-    /// How keys are drawn [default: uniform; for a to f as in YCSB]
+    /// Key distribution [default: uniform; for workloads a to f, as in YCSB]
     #[arg(long, value_enum)]
     distribution: Option<Distribution>,
-    /// Keys there are
+    /// Number of keys
     #[arg(long, value_name = "COUNT", default_value_t = 100_000,
           value_parser = clap::value_parser!(u64).range(1..=1_000_000_000))]
     keys: u64,
-    /// What keys begin with; 13 digits follow
+    /// Key prefix; 13 digits follow it
     #[arg(long, value_name = "TEXT", default_value = "key")]
     prefix: String,
-    /// Bytes of a value
+    /// Value size in bytes
     #[arg(long, value_name = "BYTES", default_value_t = 256)]
     value_size: usize,
-    /// Clients, each with one operation at a time
+    /// Number of clients, each with one operation in flight
     #[arg(long, value_name = "COUNT", default_value_t = 64,
           value_parser = clap::value_parser!(u16).range(1..=10_000))]
     clients: u16,
-    /// Open loop: that many operations a second in all; latencies count from when each was due
+    /// Run an open loop at this total rate per second; latency is measured from when each operation was due
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=100_000_000))]
     rate: Option<u32>,
     /// Write without operation ids, as TiKV's clients do
     #[arg(long)]
     no_operation_ids: bool,
-    /// Watchers of the keys, on a set of connections of their own
+    /// Number of watchers, which use a separate set of connections
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=10_000))]
     watchers: Option<u64>,
-    /// What each of them watches
+    /// The keys that each watcher watches
     #[arg(long, value_enum, default_value_t = WatchShape::Share, requires = "watchers")]
     watch: WatchShape,
-    /// Sets of connections that clients share in turn; as many as clients: each its own
+    /// Number of connection sets, assigned to clients round-robin
     #[arg(long, value_name = "COUNT", default_value_t = 1,
           value_parser = clap::value_parser!(u16).range(1..=10_000))]
     connections: u16,
     /// Split the keys into this many regions first
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=100_000))]
     regions: Option<u64>,
-    /// Write every key once first
+    /// Write every key once before the run
     #[arg(long)]
     load: bool,
-    /// Write every key that often instead: transactions keep what was there before for a while
+    /// With --load, write every key this many times; transactions retain the old MVCC versions until GC
     #[arg(long, value_name = "COUNT", default_value_t = 1, requires = "load",
           value_parser = clap::value_parser!(u32).range(1..=10_000))]
     versions: u32,
-    /// Behind every key write that many more, which expire after five seconds
+    /// With --load, write this many extra keys after each key, with a TTL of five seconds
     #[arg(long, value_name = "COUNT", default_value_t = 0, requires = "load")]
     expiring: u16,
-    /// Wait until leaders are spread over the stores within a tenth
+    /// Wait until the stores' leader counts are within 10 % of each other
     #[arg(long)]
     balanced: bool,
-    /// Only prepare: --regions, --load, --balanced
+    /// Only prepare (--regions, --load, --balanced), without measuring
     #[arg(long)]
     prepare: bool,
-    /// Length of the measured run
+    /// Duration of the measured run
     #[arg(long, value_name = "SECONDS", default_value_t = 10.0)]
     seconds: f64,
-    /// Instead of a length: operations of the measured run
+    /// Measure this many operations instead of a fixed duration
     #[arg(long, value_name = "COUNT", conflicts_with = "seconds",
           value_parser = clap::value_parser!(u64).range(1..))]
     ops: Option<u64>,
-    /// Length of the run before that, which does not count
+    /// Duration of the warm-up, which is not measured
     #[arg(long, value_name = "SECONDS", default_value_t = 1.0)]
     warm_up: f64,
-    /// Seed of keys and values
+    /// Random seed for keys and values
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// The system that is measured
+    /// The system to benchmark
     #[arg(long, value_enum, default_value_t = System::Quorate)]
     target: System,
     /// Client addresses of etcd
@@ -140,7 +140,7 @@ pub(crate) struct BenchArgs {
         required_if_eq_any([("target", "etcd"), ("target", "etcd-transactions")])
     )]
     endpoints: Vec<String>,
-    /// Processes whose processor time counts [default: those of `quorate up`]
+    /// Processes whose CPU time is measured [default: those started by `quorate up`]
     #[arg(long, value_name = "PID,…", value_delimiter = ',')]
     pids: Vec<u32>,
     #[command(flatten)]
@@ -152,7 +152,7 @@ pub(crate) struct BenchArgs {
 /// Runs the command.
 ///
 /// # Errors
-/// Nobody answers, preparing failed, or operations failed.
+/// The target does not respond, preparation fails, or operations fail.
 pub(crate) async fn bench(args: BenchArgs) -> CliResult {
     if let Some(BenchCommand::Compare(files)) = &args.command {
         return compare::compare(files);
@@ -207,7 +207,7 @@ pub(crate) async fn bench(args: BenchArgs) -> CliResult {
     judge(&report)
 }
 
-/// What cannot be measured, before anybody is asked.
+/// Validates the arguments before connecting.
 fn check(args: &BenchArgs) -> Result<(), String> {
     let BenchArgs { keys, clients, value_size, .. } = *args;
     if value_size > MAX_VALUE_BYTES {
@@ -229,16 +229,16 @@ fn check(args: &BenchArgs) -> Result<(), String> {
     if args.watchers > Some(keys) {
         return Err(format!("each watcher needs a key of its own: raise --keys {keys}"));
     }
-    // A pair takes about a hundred bytes more than its parts.
+    // A cached pair has about 100 bytes of overhead.
     let most = MAX_REMEMBERED_BYTES / (args.prefix.len() + value_size + 100) as u64;
     if swaps && !(u64::from(clients)..=most).contains(&keys) {
         return Err(format!(
-            "clients that swap remember keys of their own: --keys must be at least --clients \
+            "with --workload cas each client caches its own keys: --keys must be at least --clients \
              ({clients}), and with this --value-size at most {most}"
         ));
     }
     if swaps && args.distribution.is_some_and(|asked| asked != Distribution::Uniform) {
-        return Err("--workload cas draws uniformly: leave --distribution out".to_owned());
+        return Err("--workload cas picks keys uniformly: omit --distribution".to_owned());
     }
     Ok(())
 }
@@ -282,7 +282,7 @@ async fn measure(
     Ok(measured)
 }
 
-/// A run in which operations failed, or were left out, is no measurement.
+/// Fails if any operation failed or was never sent, because the measurement is then invalid.
 fn judge(report: &BenchReport) -> CliResult {
     let measured = &report.measured;
     if measured.misses > 0 {
@@ -325,7 +325,7 @@ async fn prepare(args: &BenchArgs, targets: &[BenchTarget], draw: &Draw) -> CliR
     Ok(())
 }
 
-/// Whose processor time and syncs count.
+/// Returns the processes whose CPU time and fsyncs are measured.
 fn watched(args: &BenchArgs) -> CliResult<Watched> {
     let mut watched = Watched { pids: args.pids.clone(), ..Watched::default() };
     match args.target {

@@ -1,8 +1,8 @@
-//! When operations are due.
+//! Schedules the operations of a closed or open loop.
 //!
-//! In a closed loop that is whenever a client is free, so a system that stalls is asked less, and
-//! the stall shows in few latencies: coordinated omission. In an open loop operation `n` is due
-//! `n / rate` after the start, whatever became of the others, and its latency counts from then.
+//! In a closed loop an operation is due whenever a client is free. A stalled system then gets fewer
+//! requests, and the stall shows in few latencies (coordinated omission). In an open loop operation
+//! `n` is due `n / rate` after the start regardless of the others, and its latency counts from then.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Semaphore;
 
-/// When a run ends.
+/// The end condition of a run.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Until {
     /// After that time.
@@ -22,10 +22,10 @@ pub(super) enum Until {
 /// Hands out the operations of one run to its clients.
 pub(super) struct Timetable {
     pub(super) begun: Instant,
-    /// Operations a second of an open loop.
+    /// Operations per second, for an open loop.
     rate: Option<u32>,
     operations: u64,
-    /// Nothing is sent later than that after the start.
+    /// Time since the start after which no operation is sent.
     cutoff: Duration,
     taken: AtomicU64,
     /// One permit for each operation of an open loop that is due.
@@ -33,7 +33,7 @@ pub(super) struct Timetable {
 }
 
 impl Timetable {
-    /// Begins now. An open loop that is behind at its end has `grace` to catch up.
+    /// Starts the schedule now. An open loop that is behind at its end has `grace` to catch up.
     pub(super) fn start(until: Until, rate: Option<u32>, grace: Duration) -> Arc<Self> {
         let (operations, cutoff) = match (until, rate) {
             (Until::Elapsed(time), None) => (u64::MAX, time),
@@ -52,7 +52,7 @@ impl Timetable {
         table
     }
 
-    /// Waits until an operation is due, and says since when; none at the end.
+    /// Waits for the next operation and returns its due time, or `None` if the run is over.
     pub(super) async fn next(&self) -> Option<Instant> {
         if self.rate.is_some()
             && let Ok(permit) = self.released.acquire().await
@@ -67,12 +67,12 @@ impl Timetable {
         (number <= self.operations).then(|| self.rate.map_or(now, |rate| self.due(number, rate)))
     }
 
-    /// Operations that were handed out.
+    /// Returns the number of operations handed out.
     pub(super) fn sent(&self) -> u64 {
         self.taken.load(Relaxed).min(self.operations)
     }
 
-    /// Operations of an open loop that were not.
+    /// Returns the number of open-loop operations that were not handed out.
     pub(super) fn unsent(&self) -> u64 {
         self.rate.map_or(0, |_| self.operations - self.sent())
     }
@@ -90,7 +90,7 @@ impl Timetable {
             self.released.add_permits((due - released) as usize);
             released = due;
         }
-        // All are due: nobody waits any more.
+        // All operations are due, so clients no longer need permits.
         self.released.close();
     }
 }

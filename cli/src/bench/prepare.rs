@@ -1,4 +1,4 @@
-//! Before a run: the wanted regions, all keys with a value, leaders spread.
+//! Prepares a run: splits regions, loads the keys, and waits for leaders to balance.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -14,20 +14,20 @@ use super::target::{BenchTarget, System};
 use crate::exit::{CliFailure, CliResult};
 use crate::output;
 
-/// Keys of one split request.
+/// Split keys per request.
 const SPLIT_KEYS: usize = 16;
-/// Writes at the same time while loading.
+/// Concurrent writes while loading.
 const LOAD_CONCURRENCY: usize = 256;
-/// How long leaders may take to spread.
+/// Timeout for leaders to become balanced.
 const BALANCE: Duration = Duration::from_secs(120);
-/// How long keys live that are loaded to expire.
+/// TTL of the keys written for `--expiring`.
 const TTL: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(200);
 
 /// Splits the key space of the benchmark evenly into that many regions.
 ///
 /// # Errors
-/// Placement refuses, or does not answer.
+/// Placement rejects the request or does not respond.
 pub(super) async fn split(
     placement: &PlacementClient,
     system: System,
@@ -41,7 +41,7 @@ pub(super) async fn split(
         .map(|number| {
             let key = keys.edge(number, regions);
             match system {
-                // Those of transactions lie elsewhere.
+                // Transactional keys are stored in memcomparable encoding.
                 System::Transactions | System::Snapshots => memcomparable::encode(&key).into(),
                 System::Quorate | System::Etcd | System::EtcdTransactions => key,
             }
@@ -56,7 +56,7 @@ pub(super) async fn split(
     Ok(())
 }
 
-/// Writes every key so many times, and behind each so many that expire.
+/// Writes every key `versions` times, each followed by `expiring` extra keys with a TTL.
 ///
 /// # Errors
 /// A write failed.
@@ -103,10 +103,10 @@ fn written(done: Option<Result<(), String>>) -> CliResult {
         .map_err(|words| CliFailure::error(format!("loading stopped: {words}")))
 }
 
-/// Waits until no store leads more than a tenth more regions than another.
+/// Waits until the stores' leader counts differ by at most a tenth of their mean.
 ///
 /// # Errors
-/// That does not happen in time.
+/// The leaders are not balanced within the timeout.
 pub(super) async fn balance(placement: &PlacementClient) -> CliResult {
     let deadline = Instant::now() + BALANCE;
     loop {
@@ -117,7 +117,7 @@ pub(super) async fn balance(placement: &PlacementClient) -> CliResult {
         }
         if Instant::now() >= deadline {
             return Err(CliFailure::error(format!(
-                "leaders are not spread within {} s: {leaders:?} per store; see `quorate store list`",
+                "leaders are not balanced within {} s: {leaders:?} per store; see `quorate store list`",
                 BALANCE.as_secs()
             )));
         }

@@ -1,4 +1,4 @@
-//! What a run says: one JSON object, or the same as a table.
+//! Formats the result of a benchmark run as a JSON object or a table.
 
 use hdrhistogram::Histogram;
 use serde_json::{Map, Value, json};
@@ -6,20 +6,20 @@ use serde_json::{Map, Value, json};
 use super::load::BenchResult;
 use crate::output::{Format, Table, count};
 
-/// Parts of a figure, in the order in which a person reads them.
+/// The sub-fields of a measurement, in display order.
 pub(super) const PARTS: [&str; 9] =
     ["mean", "p50", "p90", "p99", "p999", "max", "system", "generator", "total"];
 
-/// A measured run with what was asked for.
+/// The parameters and measurements of a run.
 pub(super) struct BenchReport {
-    /// System, workload, clients…: what was asked for, in order.
+    /// The run's parameters (system, workload, clients…), in display order.
     pub(super) asked: Vec<(&'static str, Value)>,
-    /// What came out.
+    /// The measurements.
     pub(super) measured: BenchResult,
 }
 
 impl BenchReport {
-    /// The report in that shape.
+    /// Formats the report in the given output format.
     pub(super) fn render(&self, format: Format) -> String {
         let fields = self.fields();
         match format {
@@ -42,7 +42,7 @@ impl BenchReport {
                     }
                 }
                 let text = table.render(format);
-                // The header says nothing here.
+                // Drop the header, which adds no information here.
                 match format {
                     Format::Table => text.split_once('\n').map_or("", |(_, rest)| rest).to_owned(),
                     Format::Plain | Format::Json => text,
@@ -51,7 +51,7 @@ impl BenchReport {
         }
     }
 
-    /// One line for a person who watches.
+    /// Returns a one-line summary of throughput and latency.
     pub(super) fn line(&self) -> String {
         let all = self.all();
         format!(
@@ -118,7 +118,7 @@ impl BenchReport {
     }
 }
 
-/// To two decimals; null for what is no number.
+/// Rounds to two decimals. Returns null for NaN and infinity.
 pub(super) fn rounded(number: f64) -> Value {
     json!((number * 100.0).round() / 100.0)
 }

@@ -1,8 +1,8 @@
-//! What is measured: this cluster through the SDK, or etcd through its own protocol.
+//! The benchmark's targets: Quorate through the SDK, or etcd through its own protocol.
 //!
-//! Both get the same shape: `connections` sets of connections, shared by the
-//! clients in turn; a set has one HTTP/2 connection to each process and carries
-//! any number of requests at once. etcd's clients are spread over the endpoints.
+//! Both use `connections` sets of connections, assigned to the clients round-robin. A set has one
+//! HTTP/2 connection to each process and multiplexes any number of requests. etcd's clients are
+//! spread over the endpoints.
 
 use std::time::Duration;
 
@@ -16,29 +16,29 @@ use self::wire::response_op::Response as Given;
 use crate::cluster::find::ConnectArgs;
 use crate::exit::{CliFailure, CliResult};
 
-/// etcd's messages, from names and numbers.
+/// Generated types for the subset of etcd's protocol in `etcd.proto`.
 #[allow(missing_docs, unreachable_pub, clippy::all)]
 mod wire {
     tonic::include_proto!("etcdserverpb");
 }
 
-/// Which system is measured.
+/// The system to benchmark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum System {
-    /// This cluster.
+    /// Quorate, with the raw API.
     Quorate,
-    /// This cluster, and each operation is a transaction.
+    /// Quorate, with one transaction per operation.
     Transactions,
-    /// The same, but a hundred reads share one transaction, and so its timestamp.
+    /// Like transactions, but 100 reads share one transaction and its timestamp.
     Snapshots,
     /// etcd, version 3, at `--endpoints`.
     Etcd,
-    /// The same, and each operation is one of its transactions.
+    /// etcd, with one etcd transaction per operation.
     EtcdTransactions,
 }
 
 impl System {
-    /// What reports call it.
+    /// Returns the name used in reports.
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Quorate => "quorate",
@@ -50,16 +50,16 @@ impl System {
     }
 }
 
-/// One client's way to the system.
+/// One benchmark client's connection to the system.
 #[derive(Clone)]
 pub(super) enum BenchTarget {
-    /// Routed by the SDK.
+    /// The SDK's raw API.
     Quorate(Client),
-    /// The same, in transactions.
+    /// The SDK's transactional API.
     Transactions(TxnTarget),
     /// Any endpoint; etcd forwards to its leader.
     Etcd(KvClient<Channel>),
-    /// The same.
+    /// Like `Etcd`, with each operation wrapped in a transaction.
     EtcdTransactions(KvClient<Channel>),
 }
 
@@ -68,7 +68,7 @@ pub(super) enum BenchTarget {
 pub(super) struct TxnTarget {
     client: Client,
     reads_of_one: u32,
-    /// With the reads that it has had.
+    /// The open transaction and the number of reads that it has served.
     open: Option<(Transaction, u32)>,
 }
 
@@ -87,10 +87,10 @@ impl TxnTarget {
 }
 
 impl BenchTarget {
-    /// The ways of `clients` clients over that many sets of connections.
+    /// Returns one target per client, sharing `connections` sets of connections.
     ///
     /// # Errors
-    /// Nobody answers.
+    /// The system does not respond.
     pub(super) async fn connect(
         system: System,
         connection: &ConnectArgs,
@@ -128,12 +128,12 @@ impl BenchTarget {
         Ok((0..clients).map(|number| sets[number % sets.len()].clone()).collect())
     }
 
-    /// The SDK, for what only its raw calls do.
+    /// Returns the SDK client, for operations that only the raw API has.
     pub(super) fn raw(&self) -> Result<&Client, String> {
         match self {
             Self::Quorate(client) => Ok(client),
             Self::Transactions(_) | Self::Etcd(_) | Self::EtcdTransactions(_) => {
-                Err("that needs --target quorate".to_owned())
+                Err("this operation needs --target quorate".to_owned())
             }
         }
     }
@@ -159,7 +159,7 @@ impl BenchTarget {
         }
     }
 
-    /// Reads a value, linearizably, or at a timestamp of that moment; false where there is none.
+    /// Reads a value, linearizably or at the transaction's snapshot. Returns whether it exists.
     pub(super) async fn get(&mut self, key: Bytes) -> Result<bool, String> {
         match self {
             Self::Quorate(client) => match client.get(key).await {
@@ -183,7 +183,7 @@ impl BenchTarget {
         }
     }
 
-    /// Reads the first `limit` pairs from `key` on; false where there is none.
+    /// Reads up to `limit` pairs starting at `key`. Returns whether there were any.
     pub(super) async fn scan(&mut self, key: Bytes, limit: usize) -> Result<bool, String> {
         match self {
             Self::Quorate(client) => {
@@ -196,7 +196,7 @@ impl BenchTarget {
                 read.map(|pairs| !pairs.is_empty()).map_err(|error| error.to_string())
             }
             Self::Etcd(client) | Self::EtcdTransactions(client) => {
-                // A zero byte as its end: there is none.
+                // In etcd, a range end of one zero byte means unbounded.
                 let (range_end, limit) = (Bytes::from_static(&[0]), limit as i64);
                 range(client, wire::RangeRequest { key, range_end, limit, serializable: false })
                     .await
@@ -213,7 +213,7 @@ async fn range(
     Ok(!answer.into_inner().kvs.is_empty())
 }
 
-/// One operation, as a transaction without a condition.
+/// Runs one operation as an unconditional etcd transaction.
 async fn transact(client: &mut KvClient<Channel>, asked: Asked) -> Result<Option<Given>, String> {
     let request = wire::TxnRequest { success: vec![wire::RequestOp { request: Some(asked) }] };
     let answer = client.txn(request).await.map_err(|status| status.to_string())?;

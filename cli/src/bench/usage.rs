@@ -1,4 +1,4 @@
-//! What a run costs: processor time of all processes, and syncs, from their own counters.
+//! Measures the cost of a run: the CPU time and fsyncs of all processes, from their own counters.
 
 use std::fs;
 
@@ -10,26 +10,26 @@ use crate::cluster::probe;
 pub(super) struct Watched {
     /// Pids of the measured system.
     pub(super) pids: Vec<u32>,
-    /// Where their metrics are.
+    /// Status addresses that serve the processes' metrics.
     pub(super) status: Vec<String>,
     pub(super) dialer: quorate_client::Dialer,
-    /// The counter of syncs in them.
+    /// Name of the fsync counter in those metrics.
     pub(super) sync_metric: String,
 }
 
-/// Counters at one moment, or between two.
+/// A reading of the counters, or the difference between two readings.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(super) struct Usage {
-    /// Processor time of the measured system, in microseconds.
+    /// CPU time of the measured system, in microseconds.
     pub(super) system_micros: u64,
-    /// Processor time of this process, in microseconds.
+    /// CPU time of this process, in microseconds.
     pub(super) own_micros: u64,
-    /// Syncs of the measured system; `None` where it does not say.
+    /// Number of fsyncs of the measured system, or `None` if it reports none.
     pub(super) syncs: Option<f64>,
 }
 
 impl Usage {
-    /// What was used since an earlier moment.
+    /// Returns the usage since an earlier reading.
     pub(super) fn since(&self, earlier: &Self) -> Self {
         Self {
             system_micros: self.system_micros.saturating_sub(earlier.system_micros),
@@ -55,7 +55,8 @@ impl Watched {
     }
 }
 
-/// User and system time of a process, all threads, in microseconds; resolution: one clock tick.
+/// Returns the user and system time of all threads of a process, in microseconds. The resolution
+/// is one clock tick.
 fn processor_micros(pid: u32) -> Option<u64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let fields = fields_after_name(&stat)?;
@@ -66,7 +67,7 @@ fn processor_micros(pid: u32) -> Option<u64> {
     Some(ticks * 1_000_000 / per_second)
 }
 
-/// The sum of a metric over its labels, in Prometheus's text format.
+/// Sums a metric over all its labels in a page of Prometheus text.
 fn counter(page: &str, name: &str) -> Option<f64> {
     let values: Vec<f64> = page
         .lines()

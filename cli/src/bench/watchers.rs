@@ -1,5 +1,5 @@
-//! Watchers beside the writers. What they get is counted against what was written: a feed that
-//! delivers nothing would be cheap.
+//! Watchers that run alongside the writers. Their deliveries are checked against the writes,
+//! because a feed that delivers nothing would look cheap.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -15,21 +15,21 @@ use tokio::task::JoinSet;
 use super::keys::BenchKeys;
 use crate::exit::{CliFailure, CliResult};
 
-/// Watches that are being opened at the same time.
+/// Maximum number of watches opened concurrently.
 const OPENING: usize = 32;
 const POLL: Duration = Duration::from_millis(5);
 
-/// What one watcher watches.
+/// The keys that one watcher watches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum WatchShape {
     /// One key
     Key,
-    /// Its share of all keys, so that every write is delivered once
+    /// An equal share of all keys, so that every write is delivered once
     Share,
 }
 
 impl WatchShape {
-    /// What reports call it.
+    /// Returns the name used in reports.
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Key => "key",
@@ -41,7 +41,7 @@ impl WatchShape {
 /// All watchers of a run; there may be none.
 #[derive(Default)]
 pub(super) struct Audience {
-    /// In order, and apart.
+    /// The watched ranges, sorted and disjoint.
     ranges: Vec<Range<Bytes>>,
     due: AtomicU64,
     delivered: AtomicU64,
@@ -49,7 +49,7 @@ pub(super) struct Audience {
 }
 
 impl Audience {
-    /// Watchers spread evenly over the keys; no more of them than keys.
+    /// Spreads watchers evenly over the keys. There must be no more watchers than keys.
     pub(super) fn new(keys: &BenchKeys, watchers: u64, shape: WatchShape) -> Self {
         let edge = |watcher| keys.edge(watcher, watchers);
         let range = |watcher| match shape {
@@ -59,7 +59,7 @@ impl Audience {
         Self { ranges: (0..watchers).map(range).collect(), ..Self::default() }
     }
 
-    /// Opens the watches, which are read as long as the result is kept.
+    /// Opens the watches, which are consumed until the returned set is dropped.
     pub(super) async fn listen(self: &Arc<Self>, client: &Client) -> CliResult<JoinSet<()>> {
         let watches = self.ranges.iter().map(|range| client.watch(range.clone()));
         let mut watches = stream::iter(watches).buffer_unordered(OPENING);
@@ -74,7 +74,7 @@ impl Audience {
         Ok(readers)
     }
 
-    /// That key is about to be written.
+    /// Records that `key` is about to be written, so that its delivery is expected.
     pub(super) fn announce(&self, key: &Bytes) {
         let at = self.ranges.partition_point(|range| range.end <= key);
         if self.ranges.get(at).is_some_and(|range| range.contains(key)) {
@@ -82,10 +82,10 @@ impl Audience {
         }
     }
 
-    /// Waits for the writes since the last call, and says how many were delivered.
+    /// Waits for delivery of the writes since the last call, and returns their number.
     ///
     /// # Errors
-    /// More or fewer than were written.
+    /// The number of deliveries differs from the number of writes.
     pub(super) async fn deliveries(&self, patience: Duration) -> CliResult<u64> {
         let (due, begun) = (self.due.swap(0, Relaxed), Instant::now());
         while self.delivered.load(Relaxed) < due && begun.elapsed() < patience {
@@ -96,7 +96,7 @@ impl Audience {
             return Ok(delivered);
         }
         let why = self.trouble.lock().take().unwrap_or_else(|| {
-            "allow a longer --timeout, and a --prefix that nobody else writes".to_owned()
+            "allow a longer --timeout, and a --prefix that no other client writes to".to_owned()
         });
         Err(CliFailure::error(format!("watchers got {delivered} changes for {due} writes: {why}")))
     }

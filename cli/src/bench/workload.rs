@@ -1,4 +1,4 @@
-//! What clients do: the workloads, and one operation of each kind.
+//! The benchmark workloads and their operations.
 //!
 //! A to F are YCSB's core workloads (Cooper et al., "Benchmarking cloud serving systems with YCSB",
 //! 2010, and its files `workloads/workload?`). A record is one value, so an update writes all of it.
@@ -12,10 +12,10 @@ use super::keys::{Distribution, Draw};
 use super::target::BenchTarget;
 use super::watchers::Audience;
 
-/// Keys of a scan; the most of one of YCSB E.
+/// Keys per scan, and the maximum for YCSB E.
 const SCANNED: usize = 100;
 
-/// What clients do.
+/// The mix of operations that clients run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum Workload {
     /// Only writes
@@ -26,7 +26,7 @@ pub(super) enum Workload {
     Scan,
     /// Reads and writes, see --reads
     Mixed,
-    /// Only compare-and-swaps that succeed: each client has keys of its own
+    /// Only successful compare-and-swaps: each client has its own keys
     Cas,
     /// YCSB A: half reads, half updates, zipfian
     A,
@@ -43,7 +43,7 @@ pub(super) enum Workload {
 }
 
 impl Workload {
-    /// Name, share of reads in percent, and the distribution where none is asked for.
+    /// Returns the workload's name, read percentage and default key distribution.
     pub(super) fn shape(self, reads: u8) -> (&'static str, u8, Distribution) {
         match self {
             Self::Put => ("put", 0, Distribution::Uniform),
@@ -73,7 +73,7 @@ pub(super) struct BenchClient {
 }
 
 impl BenchClient {
-    /// Reads the keys that this client is to swap, so that a swap is one request.
+    /// Reads and caches this client's keys, so that each compare-and-swap is a single request.
     pub(super) async fn adopt(&mut self, numbers: impl Iterator<Item = u64>) -> Result<(), String> {
         for key in numbers.map(|number| self.draw.space().key(number)) {
             let value = self.target.raw()?.get(key.clone()).await.map_err(|e| e.to_string())?;
@@ -83,7 +83,7 @@ impl BenchClient {
         Ok(())
     }
 
-    /// One read; false where it found nothing.
+    /// Performs one read. Returns whether it found anything.
     pub(super) async fn read(&mut self) -> Result<bool, String> {
         use Workload::{A, B, C, Cas, D, E, F, Get, Mixed, Put, Scan};
         let key = self.draw.key();
@@ -94,7 +94,7 @@ impl BenchClient {
         }
     }
 
-    /// One write; false where it read first and found nothing.
+    /// Performs one write. Returns false if the read of a read-modify-write found nothing.
     pub(super) async fn write(&mut self) -> Result<bool, String> {
         use Workload::{A, B, C, Cas, D, E, F, Get, Mixed, Put, Scan};
         match self.workload {
@@ -132,7 +132,7 @@ impl BenchClient {
             Ok(Swap::Swapped) => Ok(()),
             Ok(Swap::Found(found)) => {
                 *known = found;
-                Err("somebody else writes these keys: choose others with --prefix".to_owned())
+                Err("another client writes these keys: choose others with --prefix".to_owned())
             }
             Err(error) => Err(error.to_string()),
         }

@@ -1,5 +1,7 @@
-//! A folder of certificates. Keys are ECDSA P-256, which every client of TiKV's takes, and nobody but
-//! their owner can ever read them. Files are replaced in one step, since running nodes read them.
+//! A directory of certificates and keys.
+//!
+//! Keys are ECDSA P-256, which every TiKV client supports, and are only ever readable by their
+//! owner. Files are replaced atomically, because running nodes reload them.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
@@ -18,22 +20,22 @@ use rustls::pki_types::CertificateDer;
 use super::{RENEW_DAYS, days_left, now_ms};
 use crate::exit::{CliFailure, CliResult};
 
-/// The name of the authority's files.
+/// Base name of the certificate authority's files.
 pub(crate) const AUTHORITY: &str = "ca";
 const DAY: Duration = Duration::from_secs(86_400);
 const SECRET: u32 = 0o600;
 const PUBLIC: u32 = 0o644;
 
-/// Whom a certificate is for.
+/// The kind of holder that a certificate is issued to.
 #[derive(Clone, Copy)]
 pub(crate) enum CertificateHolder<'a> {
-    /// Serves at those hosts, and dials.
+    /// A node, which is both a server at these hosts and a client.
     Node(&'a [String]),
-    /// Only dials.
+    /// A client only.
     Client,
 }
 
-/// See the module.
+/// A directory that holds `NAME.crt` and `NAME.key` files.
 #[derive(Clone, Copy)]
 pub(crate) struct CertificateFolder<'a>(pub(crate) &'a Path);
 
@@ -56,13 +58,13 @@ impl CertificateFolder<'_> {
         Ok(chain_expiry(&read_certificates(&self.cert(name))?, &authorities))
     }
 
-    /// True where it is missing or expires soon.
+    /// Returns whether the certificate is missing or due for renewal.
     pub(crate) fn is_due(self, name: &str) -> CliResult<bool> {
         Ok(!self.cert(name).exists()
             || days_left(self.info(name)?.expires_ms, now_ms()) < RENEW_DAYS)
     }
 
-    /// A new authority, in front of those that there are.
+    /// Creates a new authority and prepends it to any existing ones in `ca.crt`.
     pub(crate) fn add_authority(self, days: u32) -> CliResult {
         let path = self.cert(AUTHORITY);
         let mut params = params(&format!("Quorate CA {:08x}", rand::random::<u32>()), &[], days)?;
@@ -74,7 +76,7 @@ impl CertificateFolder<'_> {
         let key = KeyPair::generate()?;
         let mut all = params.self_signed(&key)?.pem();
         all.extend(read_certificates(&path)?.iter().map(|(der, _)| pem(der)));
-        // In this order, the key that is there belongs to one of them at any moment.
+        // Write the certificates first, so that the key on disk always matches one of them.
         self.write(&path, &all, PUBLIC)?;
         self.write(&self.key(AUTHORITY), &key.serialize_pem(), SECRET)
     }
@@ -88,7 +90,7 @@ impl CertificateFolder<'_> {
         self.write(path, &certificates.into_iter().map(|der| pem(der)).collect::<String>(), PUBLIC)
     }
 
-    /// Signs a certificate, for the key of that name where there is one.
+    /// Issues a certificate, reusing the existing key of that name if there is one.
     pub(crate) fn issue(self, name: &str, holder: CertificateHolder<'_>, days: u32) -> CliResult {
         let (authority, signing) = self.authority()?;
         let mut params = match holder {
@@ -112,19 +114,19 @@ impl CertificateFolder<'_> {
         let wrong = |words| CliFailure::error(format!("{} {words}", path.display()));
         if !path.exists() {
             return Err(wrong(
-                "does not exist; run `quorate cert ca`, or name its folder with --dir",
+                "does not exist; run `quorate cert ca`, or pass its directory with --dir",
             ));
         }
         let key = self.key_of(AUTHORITY)?;
         let mut all = read_certificates(&self.cert(AUTHORITY))?.into_iter();
         match all.find(|(_, info)| info.public_key == key.public_key_raw()) {
             Some((der, info)) if info.expires_ms > now_ms() => Ok((der, key)),
-            Some(_) => Err(wrong("is of an expired authority; run `quorate cert ca --rotate`")),
+            Some(_) => Err(wrong("belongs to an expired authority; run `quorate cert ca --rotate`")),
             None => Err(wrong("belongs to no authority in ca.crt; restore the two together")),
         }
     }
 
-    /// Made where there is none.
+    /// Loads the key with this name, generating it if it does not exist.
     fn key_of(self, name: &str) -> CliResult<KeyPair> {
         let path = self.key(name);
         match fs::read_to_string(&path) {
@@ -167,9 +169,9 @@ impl CertificateFolder<'_> {
 fn params(name: &str, hosts: &[String], days: u32) -> CliResult<CertificateParams> {
     let mut params = CertificateParams::new(hosts)?;
     params.distinguished_name.push(DnType::CommonName, name);
-    // By default it is made of the key, and would be the same after a renewal.
+    // The default serial number is derived from the key, so a renewal would reuse it.
     params.serial_number = Some(rand::random::<[u8; 16]>().to_vec().into());
-    // For machines whose clocks are behind.
+    // Backdate to tolerate clock skew.
     params.not_before = (SystemTime::now() - DAY).into();
     params.not_after = (SystemTime::now() + DAY * days).into();
     params.key_usages.push(KeyUsagePurpose::DigitalSignature);
@@ -183,6 +185,6 @@ fn pem(der: &[u8]) -> String {
 
 impl From<rcgen::Error> for CliFailure {
     fn from(error: rcgen::Error) -> Self {
-        Self::error(format!("the certificate cannot be made: {error}"))
+        Self::error(format!("cannot create the certificate: {error}"))
     }
 }

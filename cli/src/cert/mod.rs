@@ -1,4 +1,4 @@
-//! `quorate cert`: an authority of one's own, and certificates signed by it. Needs no cluster.
+//! `quorate cert`: manages a private certificate authority and its certificates. Needs no cluster.
 
 mod folder;
 mod retire;
@@ -15,10 +15,10 @@ pub(crate) use self::folder::{AUTHORITY, CertificateFolder, CertificateHolder};
 use crate::exit::{CliFailure, CliResult};
 use crate::output::{self, OutputArgs, Table};
 
-/// How long certificates last by default.
+/// Default validity of a certificate, in days.
 pub(crate) const DAYS: u32 = 365;
 pub(crate) const AUTHORITY_DAYS: u32 = 3_650;
-/// With fewer days left, it is time to renew.
+/// A certificate is due for renewal if fewer days than this remain.
 pub(crate) const RENEW_DAYS: i64 = 30;
 
 #[derive(Clone, Debug, clap::Args)]
@@ -28,7 +28,7 @@ quorate cert node db1 db1.example.com 10.0.0.1
 quorate cert client shop
 Nodes and commands take the files as --tls-ca, --tls-cert and --tls-key. Keep ca.key off the nodes.")]
 pub(crate) struct CertArgs {
-    /// Where the certificates and their keys are
+    /// Directory of the certificates and their keys
     #[arg(long, global = true, value_name = "FOLDER", default_value = "certs")]
     dir: PathBuf,
     #[command(subcommand)]
@@ -37,30 +37,30 @@ pub(crate) struct CertArgs {
 
 #[derive(Clone, Debug, clap::Subcommand)]
 enum CertCommand {
-    /// Make an authority: ca.crt and ca.key
+    /// Create a certificate authority: ca.crt and ca.key
     Ca {
-        /// Make a successor, which signs from now on; ca.crt goes on trusting the former ones
+        /// Create a new authority for future signing; ca.crt keeps trusting the previous ones
         #[arg(long)]
         rotate: bool,
-        /// Remove the former ones from ca.crt, once all that they signed is renewed
+        /// Remove the previous authorities from ca.crt, after all their certificates are renewed
         #[arg(long, conflicts_with_all = ["rotate", "days"])]
         retire: bool,
-        /// With --retire: go ahead although certificates in the folder would no longer be trusted
+        /// With --retire: proceed even if certificates in the directory would no longer be trusted
         #[arg(long, requires = "retire")]
         force: bool,
-        /// How long it lasts
+        /// Validity in days
         #[arg(long, default_value_t = AUTHORITY_DAYS, value_parser = days())]
         days: u32,
     },
-    /// Make the certificate of a store or a placement member
+    /// Issue a certificate for a store or placement member
     Node {
         #[command(flatten)]
         issue: IssueArgs,
-        /// Every host name and IP address at which it is reached [with --renew: as before]
+        /// All host names and IP addresses of the node [with --renew: unchanged]
         #[arg(value_name = "HOST", required_unless_present = "renew", value_parser = host)]
         hosts: Vec<String>,
     },
-    /// Make the certificate of a person or an application; roles are granted to its name
+    /// Issue a certificate for a user or application; roles are granted to its name
     Client(IssueArgs),
     /// List the certificates and when they expire
     List(OutputArgs),
@@ -68,13 +68,13 @@ enum CertCommand {
 
 #[derive(Clone, Debug, clap::Args)]
 struct IssueArgs {
-    /// The files are NAME.crt and NAME.key
+    /// Certificate name; the files are NAME.crt and NAME.key
     #[arg(value_parser = name)]
     name: String,
-    /// Replace the certificate; its key stays, unless that file was removed
+    /// Replace the certificate, keeping its key unless the key file was removed
     #[arg(long)]
     renew: bool,
-    /// How long it lasts
+    /// Validity in days
     #[arg(long, default_value_t = DAYS, value_parser = days())]
     days: u32,
 }
@@ -107,7 +107,7 @@ fn host(text: &str) -> Result<String, String> {
 /// Runs the command.
 ///
 /// # Errors
-/// A file is in the way, missing or cannot be written.
+/// A file already exists, is missing, or cannot be written.
 pub(crate) fn run(args: &CertArgs) -> CliResult {
     let certs = CertificateFolder(&args.dir);
     let name = match &args.command {
@@ -139,13 +139,13 @@ impl IssueArgs {
         replaces(certs, &self.name, self.renew, "--renew")?;
         let before = self.renew.then(|| certs.info(&self.name)).transpose()?;
         let holder = match (holder, &before) {
-            // The key stays: whoever has it must not become something else.
+            // The key is reused, so its holder must not change between client and node.
             (_, Some(before))
                 if before.is_named(&[NODE_NAME.to_owned()])
                     == matches!(holder, CertificateHolder::Client) =>
             {
                 return Err(CliFailure::error(
-                    "a client's certificate is not renewed as a node's, nor a node's as a client's; \
+                    "cannot renew a client certificate as a node certificate, or the reverse; \
                      choose another name",
                 ));
             }
@@ -157,12 +157,12 @@ impl IssueArgs {
     }
 }
 
-/// A certificate is replaced where that is `asked` for, and only there.
+/// Checks that the certificate exists if and only if its replacement was requested.
 fn replaces(certs: CertificateFolder<'_>, name: &str, asked: bool, flag: &str) -> CliResult {
     let path = certs.cert(name);
     let words = match (path.exists(), asked) {
-        (true, false) => format!("exists already; add {flag}, or choose another folder with --dir"),
-        (false, true) => format!("does not exist; leave {flag} out, or name its folder with --dir"),
+        (true, false) => format!("exists already; add {flag}, or choose another directory with --dir"),
+        (false, true) => format!("does not exist; omit {flag}, or pass its directory with --dir"),
         (true, true) | (false, false) => return Ok(()),
     };
     Err(CliFailure::error(format!("{} {words}", path.display())))
@@ -171,7 +171,7 @@ fn replaces(certs: CertificateFolder<'_>, name: &str, asked: bool, flag: &str) -
 fn list(certs: CertificateFolder<'_>) -> CliResult<Table> {
     let entries = std::fs::read_dir(certs.0).map_err(|error| {
         CliFailure::error(format!(
-            "cannot read {}: {error}; name the folder with --dir",
+            "cannot read {}: {error}; pass the directory with --dir",
             certs.0.display()
         ))
     })?;
@@ -195,12 +195,12 @@ fn list(certs: CertificateFolder<'_>) -> CliResult<Table> {
     Ok(table)
 }
 
-/// Since the Unix epoch.
+/// Returns the milliseconds since the Unix epoch.
 pub(crate) fn now_ms() -> u64 {
     u64::try_from(output::ago(0, SystemTime::now()).as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Whole days; negative once it has expired.
+/// Returns the whole days until expiry; negative after it.
 pub(crate) fn days_left(expires_ms: u64, now_ms: u64) -> i64 {
     expires_ms.wrapping_sub(now_ms).cast_signed().div_euclid(86_400_000)
 }

@@ -1,8 +1,8 @@
 //! `quorate cert ca --retire`: removes former authorities from `ca.crt`.
 //!
-//! Nodes reload `ca.crt` within a second, so retiring an authority too early locks out every holder of
-//! its certificates. The command refuses while the folder has such a certificate. It cannot see those that
-//! are kept elsewhere, so it also saves the previous file.
+//! Nodes reload `ca.crt` within a second, so retiring an authority too early locks out every holder
+//! of its certificates. The command refuses while the directory has such a certificate. It cannot
+//! see those that are kept elsewhere, so it also saves the previous file.
 
 use std::fs;
 
@@ -12,10 +12,11 @@ use super::{AUTHORITY, CertificateFolder, now_ms};
 use crate::exit::{CliFailure, CliResult};
 use crate::output;
 
-/// Keeps only the authority that signs.
+/// Keeps only the current signing authority.
 ///
 /// # Errors
-/// Without `force`: an unexpired certificate in the folder would no longer be trusted, or is unreadable.
+/// Without `force`: an unexpired certificate in the directory would no longer be trusted, or is
+/// unreadable.
 pub(super) fn retire(certs: CertificateFolder<'_>, force: bool) -> CliResult {
     let (path, (current, _)) = (certs.cert(AUTHORITY), certs.authority()?);
     let all: Vec<_> = read_certificates(&path)?.into_iter().map(|(der, _)| der).collect();

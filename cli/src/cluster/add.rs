@@ -1,4 +1,4 @@
-//! `quorate store add`: one more store for the cluster of `quorate up`, remembered with the others.
+//! `quorate store add`: adds a store to the local cluster and records it in `cluster.toml`.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -12,16 +12,16 @@ use super::spawn::Bond;
 use crate::exit::{CliFailure, CliResult};
 use crate::output;
 
-/// Between two looks at whether the store has joined.
+/// Interval for polling whether the store has joined.
 const POLL: Duration = Duration::from_millis(100);
 
 /// Starts one more store process of the local cluster.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct AddArgs {
-    /// The data folder given to `quorate up` [default: the nearest data/dev, or the last one]
+    /// The data directory given to `quorate up` [default: the nearest data/dev, or the last one]
     #[arg(long, value_name = "FOLDER")]
     data: Option<PathBuf>,
-    /// Seconds to wait until it has joined
+    /// Seconds to wait for the store to join
     #[arg(long, value_name = "SECONDS", default_value_t = 60,
           value_parser = clap::value_parser!(u64).range(1..=86_400))]
     wait: u64,
@@ -36,7 +36,7 @@ pub(crate) async fn add(args: &AddArgs) -> CliResult {
     let mut local = LocalCluster::open(&folder, Bond::None)?;
     if !local.cluster().may_answer() {
         return Err(CliFailure::unavailable(
-            "the cluster does not run: start it with `quorate up`, then add the store",
+            "the cluster is not running: start it with `quorate up`, then add the store",
         ));
     }
     let deadline = Instant::now() + Duration::from_secs(args.wait);
@@ -46,11 +46,11 @@ pub(crate) async fn add(args: &AddArgs) -> CliResult {
 }
 
 impl LocalCluster {
-    /// Adds a store, starts it, and waits until placement takes it for up; its name, its id, and
-    /// what placement says then.
+    /// Adds a store, starts it, and waits until placement reports it as up. Returns its name, its
+    /// id, and the cluster status at that point.
     ///
     /// # Errors
-    /// It ends, or does not join in time.
+    /// The store exits, or does not join in time.
     pub(crate) async fn add_store(
         &mut self,
         deadline: Instant,
@@ -80,13 +80,13 @@ impl LocalCluster {
     }
 }
 
-/// What a new store may expect: its share of all replicas, without those of the sentinel region.
+/// Describes how many regions will move to a new store, not counting the sentinel region.
 pub(crate) fn share(status: &StatusResponse) -> String {
     let stores = status.stores.iter().filter(|entry| entry.state == "Up").count() as u64;
     let regions = status.regions.saturating_sub(1);
     let share = (regions * u64::from(status.replicas) / stores.max(1)).min(regions);
     match share {
-        0 => "there is too little to share yet, regions come as the data grows".to_owned(),
+        0 => "there is too little data to rebalance yet; it gets regions as the data grows".to_owned(),
         share => format!(
             "about {share} of {} will move to it, see `quorate operator list`",
             output::plural(regions, "region")

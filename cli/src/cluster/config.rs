@@ -1,4 +1,4 @@
-//! Settings that `quorate up` gives to all processes of a kind and keeps with their data.
+//! The config files that `quorate up` passes to all processes of a role and stores with their data.
 
 use std::fs;
 use std::path::Path;
@@ -10,12 +10,14 @@ use super::description::ProcessRole;
 use crate::exit::{CliFailure, CliResult};
 use crate::settings::{Layers, Settings};
 
-/// Settings of one of the two kinds of processes.
+/// The settings of one process role.
 pub(super) trait OfRole: Settings {
     const ROLE: ProcessRole;
 
+    /// Validates the settings.
+    ///
     /// # Errors
-    /// The first bound that makes no sense.
+    /// Describes the first invalid value.
     fn check(&self) -> Result<(), String>;
 }
 
@@ -35,11 +37,11 @@ impl OfRole for StoreConfig {
     }
 }
 
-/// Keeps a copy of a settings file, so that the next `up` uses the same. True where it says something
-/// else than the one before.
+/// Copies a config file into the data directory, so that the next `up` reuses it. Returns whether
+/// it differs from the previous copy.
 ///
 /// # Errors
-/// The file cannot be read, or its settings are not valid: nothing is started with them.
+/// The file cannot be read, or its settings are invalid; no process is started with them.
 pub(super) fn keep<S: OfRole>(folder: &Path, from: Option<&Path>) -> CliResult<bool> {
     let Some(from) = from else { return Ok(false) };
     let layers = Layers::of_file(from)?;

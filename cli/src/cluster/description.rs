@@ -1,4 +1,4 @@
-//! `cluster.toml`: what a local cluster consists of.
+//! `cluster.toml`: the description of a local cluster and its processes.
 
 use std::fmt;
 use std::fs;
@@ -13,15 +13,15 @@ use super::whereabouts::Whereabouts;
 use super::{members, tls};
 use crate::exit::{CliFailure, CliResult};
 
-/// The file in the data folder.
+/// Name of the file in the data directory.
 pub(crate) const FILE: &str = "cluster.toml";
-/// The format that this program writes and the greatest that it reads. The first one had no
-/// `replicas`, the second no `founders` and no `cluster_id`.
+/// The format that this release writes, and the newest that it reads. Format 1 had no `replicas`,
+/// format 2 no `founders` and no `cluster_id`.
 const FORMAT: u32 = 3;
-/// Replicas of a region where there are stores enough.
+/// Replicas per region if there are enough stores.
 const REPLICAS: u32 = 3;
 
-/// What a process is.
+/// The role of a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum ProcessRole {
@@ -44,7 +44,7 @@ impl fmt::Display for ProcessRole {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ProcessDescription {
-    /// What it is.
+    /// The process's role.
     pub(crate) role: ProcessRole,
     /// Counted from 1 in each role.
     pub(crate) number: u16,
@@ -58,7 +58,7 @@ pub(crate) struct ProcessDescription {
 }
 
 impl ProcessDescription {
-    /// A member that was not started yet, at a port of this machine and the next one.
+    /// Describes a member that has not started yet, on loopback `port` and `port + 1`.
     pub(crate) fn at(role: ProcessRole, number: u16, port: u16) -> Self {
         Self {
             role,
@@ -68,16 +68,16 @@ impl ProcessDescription {
             process: None,
         }
     }
-    /// Where it listens.
+    /// Returns the ports that the process listens on.
     pub(crate) fn ports(&self) -> impl Iterator<Item = u16> + use<> {
         let port = |address: &str| address.rsplit_once(':')?.1.parse().ok();
         [port(&self.address), port(&self.status_address)].into_iter().flatten()
     }
-    /// `store-1`.
+    /// Returns the process's name, such as `store-1`.
     pub(crate) fn name(&self) -> String {
         format!("{}-{}", self.role, self.number)
     }
-    /// The process, while it runs.
+    /// Returns the process's identity if it is running.
     pub(crate) fn running(&self) -> Option<&ProcessIdentity> {
         self.process.as_ref().filter(|process| process.is_alive())
     }
@@ -88,17 +88,17 @@ impl ProcessDescription {
 #[serde(deny_unknown_fields)]
 pub(crate) struct ClusterDescription {
     format: u32,
-    /// `down` removes the data.
+    /// Whether `down` removes the data.
     pub(crate) ephemeral: bool,
-    /// Replicas that a region was set up with, and so the stores that the cluster waited for.
+    /// The initial replica count, which is also the number of stores needed to bootstrap.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     replicas: Option<u32>,
-    /// Which cluster it is, once placement has said so: whoever answers at one of its addresses may
-    /// belong to another.
+    /// The cluster id, once placement has reported it. Guards against another cluster that listens
+    /// on one of the recorded addresses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) cluster_id: Option<u64>,
-    /// The placement group as it was founded, as `ID=HOST:PORT`. Unknown of one that had changed before
-    /// that was written down.
+    /// The initial placement members, as `ID=HOST:PORT`. Empty if the group had already changed
+    /// before this field was introduced.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     founders: Vec<String>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -108,16 +108,16 @@ pub(crate) struct ClusterDescription {
     /// The node certificate that its settings files name, if `up --tls` did not set TLS up.
     #[serde(skip)]
     pub(super) configured_tls: Option<quorate_client::TlsFiles>,
-    /// Placement members first.
+    /// All processes, placement members first.
     #[serde(rename = "member")]
     pub(crate) members: Vec<ProcessDescription>,
-    /// Members of placement that joined it later, and are no processes of this folder.
+    /// Placement members that joined later and are not managed from this directory.
     #[serde(skip)]
     joined: Vec<String>,
 }
 
 impl ClusterDescription {
-    /// A cluster that was not started yet.
+    /// Describes a cluster that has not started yet.
     pub(crate) fn new(ephemeral: bool, members: Vec<ProcessDescription>) -> Self {
         let (founders, joined) = (Vec::new(), Vec::new());
         let (replicas, cluster_id) = (None, None);
@@ -137,7 +137,7 @@ impl ClusterDescription {
         cluster
     }
 
-    /// What older formats do not say.
+    /// Fills in the fields that older formats lack.
     fn complete(&mut self) {
         self.replicas = Some(self.replicas());
         if self.founders.is_empty() && !self.has_grown() {
@@ -147,18 +147,18 @@ impl ClusterDescription {
         self.format = FORMAT;
     }
 
-    /// Replicas that a region of this cluster is set up with, and the stores that it waits for
-    /// when it is new: with fewer stores than three there is one of each.
+    /// Returns the initial replica count, which is also the number of stores needed to bootstrap.
+    /// It is 1 if there are fewer than three stores.
     pub(crate) fn replicas(&self) -> u32 {
         let by_stores =
             || if self.of(ProcessRole::Store).count() < REPLICAS as usize { 1 } else { REPLICAS };
         self.replicas.unwrap_or_else(by_stores)
     }
 
-    /// The description in a data folder; `None` where there is none.
+    /// Loads the description from a data directory, or returns `None` if there is none.
     ///
     /// # Errors
-    /// It cannot be read, or is of a newer format.
+    /// The file cannot be read, or has a newer format.
     pub(crate) fn load(folder: &Path) -> CliResult<Option<Self>> {
         let path = folder.join(FILE);
         let text = match fs::read_to_string(&path) {
@@ -170,17 +170,17 @@ impl ClusterDescription {
         };
         let damaged = |error: toml::de::Error| {
             CliFailure::error(format!(
-                "{} is damaged ({}); restore it, or choose another folder with --data",
+                "{} is damaged ({}); restore it, or choose another directory with --data",
                 path.display(),
                 error.message()
             ))
         };
-        // The format first: a newer one may have keys that this program does not know.
+        // Check the format first: a newer one may have keys that this release does not know.
         let table: toml::Table = toml::from_str(&text).map_err(damaged)?;
         let format = table.get("format").and_then(toml::Value::as_integer);
         if format.is_some_and(|format| format > i64::from(FORMAT)) {
             return Err(CliFailure::error(format!(
-                "{} was written by a newer quorate; use that one, or choose another folder with \
+                "{} was written by a newer quorate; use that one, or choose another directory with \
                  --data",
                 path.display()
             )));
@@ -192,7 +192,7 @@ impl ClusterDescription {
         }
         cluster.complete();
         for member in &mut cluster.members {
-            // A copy of a folder names the processes of the original.
+            // A copied directory still lists the processes of the original.
             if Self::whereabouts(folder, member) == Some(Whereabouts::Elsewhere) {
                 member.process = None;
             }
@@ -200,20 +200,20 @@ impl ClusterDescription {
         Ok(Some(cluster))
     }
 
-    /// Where the process of a member works, while it runs.
+    /// Checks which data directory the member's process uses, if it is running.
     pub(super) fn whereabouts(folder: &Path, member: &ProcessDescription) -> Option<Whereabouts> {
         let (data, log) = (Self::folder_of(folder, member), Self::log_of(folder, member));
         member.running().map(|process| Whereabouts::of(process.pid, &data, &log))
     }
 
-    /// Writes the description so that a crash leaves the old one or the new one.
+    /// Writes the description atomically and durably.
     ///
     /// # Errors
-    /// The folder cannot be written.
+    /// The directory cannot be written.
     pub(crate) fn save(&self, folder: &Path) -> CliResult {
         let path = folder.join(FILE);
         let text = toml::to_string(self).map_err(|error| {
-            CliFailure::error(format!("the cluster cannot be described: {error}"))
+            CliFailure::error(format!("cannot serialize the cluster description: {error}"))
         })?;
         let fresh = folder.join(format!("{FILE}.new"));
         let write = || {
@@ -225,29 +225,29 @@ impl ClusterDescription {
         };
         write().map_err(|error: std::io::Error| {
             CliFailure::error(format!(
-                "cannot write {}: {error}; check the disk's space and the folder's permissions",
+                "cannot write {}: {error}; check the disk's space and the directory's permissions",
                 path.display()
             ))
         })
     }
 
-    /// The members of a role.
+    /// Returns the members with this role.
     pub(crate) fn of(&self, role: ProcessRole) -> impl Iterator<Item = &ProcessDescription> {
         self.members.iter().filter(move |member| member.role == role)
     }
 
-    /// The addresses of the placement members: those of this folder, and those that joined later.
+    /// Returns the addresses of all placement members, including those that joined later.
     pub(crate) fn placement(&self) -> Vec<String> {
         let own = self.own_placement();
         let joined = self.joined.iter().filter(|address| !own.contains(address));
         own.iter().chain(joined).cloned().collect()
     }
 
-    /// A client of its placement. One of another cluster that answers at a remembered address is passed
-    /// over.
+    /// Connects to the cluster's placement, skipping any member of another cluster that listens on a
+    /// recorded address.
     ///
     /// # Errors
-    /// Nobody answers who belongs to this cluster.
+    /// No member of this cluster responds.
     pub(crate) async fn connect(&self, options: PlacementOptions) -> CliResult<PlacementClient> {
         self.connect_with(self.dialer()?, options).await
     }
@@ -261,7 +261,7 @@ impl ClusterDescription {
         Ok(PlacementClient::connect_with(dialer, id, &self.placement(), options).await?)
     }
 
-    /// Dials as its administrator.
+    /// Returns a dialer that authenticates as the cluster's administrator.
     ///
     /// # Errors
     /// A certificate cannot be used.
@@ -269,28 +269,28 @@ impl ClusterDescription {
         tls::local_dialer(self)
     }
 
-    /// The folder of its certificates, where it has TLS.
+    /// Returns the certificate directory if the cluster uses TLS.
     pub(super) fn certificates(&self) -> Option<&Path> {
         self.certificates.as_deref()
     }
 
-    /// From the next start of its processes on.
+    /// Enables TLS, which takes effect when the processes next start.
     pub(super) fn use_tls(&mut self, folder: &Path) {
         (self.tls, self.certificates) = (true, Some(folder.join(tls::FOLDER)));
     }
 
-    /// The addresses of the placement members that are processes of this folder.
+    /// Returns the addresses of the placement members managed from this directory.
     pub(super) fn own_placement(&self) -> Vec<String> {
         self.of(ProcessRole::Placement).map(|member| member.address.clone()).collect()
     }
 
-    /// The placement group as it was founded, where that is known.
+    /// Returns the initial placement members, if known.
     pub(super) fn founders(&self) -> &[String] {
         &self.founders
     }
 
-    /// True where this member, started without its data, would found a second group: it was alone at
-    /// first, and nobody else is asked.
+    /// Returns whether starting this member would bootstrap a second placement group: it has lost
+    /// its data, and was the only initial member, so it would contact no other.
     pub(super) fn would_found_again(&self, folder: &Path, member: &ProcessDescription) -> bool {
         let has_data = || {
             let mut files = fs::read_dir(Self::folder_of(folder, member)).into_iter().flatten();
@@ -302,18 +302,18 @@ impl ClusterDescription {
             && !has_data()
     }
 
-    /// True where placement has members that are no processes of this folder.
+    /// Returns whether placement has members that are not managed from this directory.
     pub(super) fn has_grown(&self) -> bool {
         !self.joined.is_empty()
     }
 
-    /// True where placement may answer: a member of it runs here, or there are others.
+    /// Returns whether placement may be reachable: a local member runs, or external members exist.
     pub(super) fn may_answer(&self) -> bool {
         self.has_grown() || self.of(ProcessRole::Placement).any(|member| member.running().is_some())
     }
 
-    /// The number of a further member: above all that are there, and one that has no folder. Whoever was
-    /// taken out of the cluster is forgotten, but its folder stays, and nobody may start from it.
+    /// Returns the number for a new member: above all current ones, and without an existing data
+    /// directory. A removed member's directory stays on disk and must never be reused.
     pub(super) fn next_number(&self, folder: &Path, role: ProcessRole) -> u16 {
         let first = self.of(role).map(|member| member.number).max().unwrap_or(0) + 1;
         let is_free = |number: &u16| {
@@ -322,12 +322,12 @@ impl ClusterDescription {
         (first..u16::MAX).find(is_free).unwrap_or(u16::MAX)
     }
 
-    /// Where a member keeps its data.
+    /// Returns the member's data directory.
     pub(crate) fn folder_of(folder: &Path, member: &ProcessDescription) -> PathBuf {
         folder.join(member.name())
     }
 
-    /// Where a member logs.
+    /// Returns the path of the member's log file.
     pub(crate) fn log_of(folder: &Path, member: &ProcessDescription) -> PathBuf {
         folder.join("logs").join(format!("{}.log", member.name()))
     }

@@ -1,4 +1,4 @@
-//! What is written about a cluster is read again, by this program and by later ones.
+//! Tests that `cluster.toml` round-trips and stays compatible across formats.
 
 #![allow(clippy::unwrap_used)]
 
@@ -66,7 +66,7 @@ fn a_cluster_of_the_first_format_keeps_its_replicas_when_it_grows() {
     );
     cluster.save(folder.path()).unwrap();
     let again = ClusterDescription::load(folder.path()).unwrap().unwrap();
-    assert_eq!(again.replicas(), 1, "what it was set up with, not what it could have");
+    assert_eq!(again.replicas(), 1, "the initial replica count is kept");
     assert_eq!(again.members[0].ports().collect::<Vec<_>>(), [7, 8]);
 }
 
@@ -84,7 +84,7 @@ fn a_group_is_founded_once() {
 
     fs::write(folder.path().join(members::FILE), "host:2\nhost:3\n").unwrap();
     let grown = load();
-    assert!(grown.founders().is_empty(), "who was there at first is not known any more");
+    assert!(grown.founders().is_empty(), "the initial members are unknown");
     assert!(grown.would_found_again(folder.path(), &grown.members[0]), "its data is lost");
     fs::create_dir(&data).unwrap();
     assert!(grown.would_found_again(folder.path(), &grown.members[0]));

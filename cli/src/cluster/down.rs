@@ -1,4 +1,4 @@
-//! `quorate down`: ends exactly the processes that `quorate up` started.
+//! `quorate down`: stops exactly the processes that `quorate up` started.
 
 use std::path::{Path, PathBuf};
 use std::time::Instant;
@@ -15,10 +15,10 @@ use crate::output;
 /// Stops the cluster that `quorate up` started; its data stays.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct DownArgs {
-    /// The data folder given to `quorate up` [default: the nearest data/dev, or the last one]
+    /// The data directory given to `quorate up` [default: the nearest data/dev, or the last one]
     #[arg(long, value_name = "FOLDER")]
     data: Option<PathBuf>,
-    /// Kill what does not end in time
+    /// Kill processes that do not exit in time
     #[arg(long)]
     force: bool,
 }
@@ -26,14 +26,14 @@ pub(crate) struct DownArgs {
 /// Runs the command.
 ///
 /// # Errors
-/// No cluster is known, or a process did not end.
+/// No cluster is found, or a process does not exit.
 pub(crate) fn down(args: &DownArgs) -> CliResult {
     let (folder, cluster) = match &args.data {
         Some(folder) => match ClusterDescription::load(folder)? {
             Some(cluster) => (folder.canonicalize().unwrap_or_else(|_| folder.clone()), cluster),
             None => {
                 return Err(CliFailure::error(format!(
-                    "{} holds no cluster: name the folder that `quorate up` was given",
+                    "{} holds no cluster: pass the directory that `quorate up` was given",
                     folder.display()
                 )));
             }
@@ -42,8 +42,8 @@ pub(crate) fn down(args: &DownArgs) -> CliResult {
     };
     let _lock = FolderLock::take(&folder)?;
     let begun = Instant::now();
-    // Stores first: they need placement to hand over. One after the other, so that each finds
-    // another one to hand over to.
+    // Stop stores first, because they need placement to transfer their leaders. Stop them one at a
+    // time, so that each has another store to transfer them to.
     let stores = running(&cluster, ProcessRole::Store);
     let mut left = Vec::new();
     for store in &stores {
@@ -53,7 +53,7 @@ pub(crate) fn down(args: &DownArgs) -> CliResult {
     left.extend(stop(&members, args.force)?);
     if !left.is_empty() {
         return Err(CliFailure::error(format!(
-            "still running after {} s: {}; wait and run `quorate down` again, or end them with \
+            "still running after {} s: {}; wait and run `quorate down` again, or kill them with \
              --force",
             PATIENCE.as_secs(),
             left.join(", ")
@@ -77,8 +77,8 @@ fn running(cluster: &ClusterDescription, role: ProcessRole) -> Vec<&ProcessDescr
     cluster.of(role).filter(|member| member.running().is_some()).collect()
 }
 
-/// Removes the data of a cluster that was to be discarded: what `up` made, and the folder only
-/// where nothing else is in it.
+/// Removes the files that `up` created for an ephemeral cluster, and the directory itself only if
+/// it is then empty.
 fn discard(folder: &Path, cluster: &ClusterDescription) -> CliResult {
     find::forget(folder);
     let folders =
@@ -132,7 +132,7 @@ mod tests {
         fs::write(folder.path().join("letter.txt"), "mine").unwrap();
         discard(folder.path(), &cluster).unwrap();
         let left: Vec<_> = fs::read_dir(folder.path()).unwrap().collect();
-        assert_eq!(left.len(), 1, "the letter stays: {left:?}");
+        assert_eq!(left.len(), 1, "the unrelated file stays: {left:?}");
         fs::remove_file(folder.path().join("letter.txt")).unwrap();
         discard(folder.path(), &cluster).unwrap();
         assert!(!folder.path().exists());

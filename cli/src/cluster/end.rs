@@ -1,18 +1,18 @@
-//! Ends processes of a local cluster: by asking, and where that was allowed, by force.
+//! Stops processes of a local cluster with SIGTERM, and with SIGKILL if forced.
 
 use std::time::{Duration, Instant};
 
 use super::description::ProcessDescription;
 use crate::exit::{CliFailure, CliResult};
 
-/// How long processes get to hand over and end, by themselves: longer than they give themselves.
+/// Timeout for a graceful shutdown. Longer than the processes' own shutdown timeout.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(40);
-/// How long the system gets to end a process that was killed.
+/// Timeout for a process to disappear after SIGKILL.
 const AFTER_KILL: Duration = Duration::from_secs(5);
-/// Between two looks at whether a process has ended.
+/// Interval for polling whether a process has exited.
 const POLL: Duration = Duration::from_millis(20);
 
-/// Ends members together and gives the names of those that do not end.
+/// Stops the members concurrently. Returns the names of those that are still running.
 ///
 /// # Errors
 /// A process cannot be signalled.
@@ -22,7 +22,7 @@ pub(crate) fn stop(members: &[&ProcessDescription], force: bool) -> CliResult<Ve
     if force && !left.is_empty() { kill(&left) } else { Ok(names(&left)) }
 }
 
-/// kill -9 of members, without a word to them; the names of those that are there all the same.
+/// Sends SIGKILL to the members. Returns the names of those that are still running.
 ///
 /// # Errors
 /// A process cannot be signalled.
@@ -51,7 +51,7 @@ fn signal(members: &[&ProcessDescription], signal: libc::c_int) -> CliResult {
     Ok(())
 }
 
-/// Those that still run after that long.
+/// Waits for the members to exit. Returns those that are still running at the timeout.
 fn wait<'a>(members: &[&'a ProcessDescription], patience: Duration) -> Vec<&'a ProcessDescription> {
     let deadline = Instant::now() + patience;
     let mut left = members.to_vec();
@@ -75,7 +75,7 @@ mod tests {
     fn processes_are_waited_for_longer_than_they_give_themselves() {
         let store = StoreConfig::default().shutdown_secs;
         let placement = PlacementConfig::default().shutdown_secs;
-        // A moment beside it for the runtime and the engine.
+        // Leave a margin for shutting down the runtime and the engine.
         assert!(PATIENCE.as_secs() >= store.max(placement) + 5);
     }
 }

@@ -1,7 +1,8 @@
-//! Where the cluster is, without flags: `--placement`, then `QUORATE_PLACEMENT`,
-//! then the data folder that `QUORATE_CLUSTER` names, then the nearest
-//! `data/dev/cluster.toml` from the current folder up, then the one that
-//! `quorate up` started last.
+//! Finds the cluster that a command connects to.
+//!
+//! In order of precedence: `--placement`, `QUORATE_PLACEMENT`, the data directory in
+//! `QUORATE_CLUSTER`, the nearest `data/dev/cluster.toml` in or above the current directory, and
+//! the cluster that `quorate up` started last.
 
 use std::env;
 use std::fs;
@@ -15,19 +16,19 @@ use super::members;
 use super::tls::TlsArgs;
 use crate::exit::{CliFailure, CliResult};
 
-/// The data folder of `quorate up`, unless `--data` names another.
+/// The default data directory of `quorate up`.
 pub(crate) const DEFAULT_DATA: &str = "data/dev";
 
-/// The variable that names another one, for all commands.
+/// The environment variable that selects a data directory for all commands.
 pub(super) const DATA_VARIABLE: &str = "QUORATE_CLUSTER";
 
-/// How a command reaches the cluster.
+/// Flags for connecting to a cluster.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct ConnectArgs {
-    /// Placement members; one that answers is enough. Default: the cluster `quorate up` started.
+    /// Placement addresses; one reachable member is enough. Default: the cluster `quorate up` started.
     #[arg(long, env = "QUORATE_PLACEMENT", value_name = "HOST:PORT,…", value_delimiter = ',')]
     pub(crate) placement: Vec<String>,
-    /// Seconds that one operation may take with all its retries.
+    /// Timeout for one operation including its retries, in seconds.
     #[arg(long, value_name = "SECONDS", default_value_t = 10,
           value_parser = clap::value_parser!(u64).range(1..=3600))]
     pub(crate) timeout: u64,
@@ -35,11 +36,11 @@ pub(crate) struct ConnectArgs {
     tls: TlsArgs,
 }
 
-/// The cluster that a command speaks to.
+/// The cluster that a command connects to.
 enum Meant {
-    /// Named by these members of placement.
+    /// A cluster given by the addresses of its placement members.
     Named(Vec<String>),
-    /// The local one, with its data folder.
+    /// The local cluster, with its data directory.
     Local(PathBuf, ClusterDescription),
 }
 
@@ -55,7 +56,7 @@ impl Meant {
             }
             Self::Local(folder, cluster) => {
                 let placement = cluster.connect_with(dialer, options).await?;
-                // What the next command needs to know.
+                // Record the current placement members for later commands.
                 members::keep(folder, cluster, &placement);
                 Ok(placement)
             }
@@ -71,7 +72,7 @@ impl ConnectArgs {
         local().map(|(folder, cluster)| Meant::Local(folder, cluster))
     }
 
-    /// How the cluster's processes are dialled.
+    /// Returns the dialer for the cluster's processes.
     ///
     /// # Errors
     /// A certificate cannot be used.
@@ -82,18 +83,18 @@ impl ConnectArgs {
         }
     }
 
-    /// A client of the whole cluster.
+    /// Connects a key-value client to the cluster.
     ///
     /// # Errors
-    /// No cluster is known, or none answers.
+    /// No cluster is found, or it does not respond.
     pub(crate) async fn client(&self) -> CliResult<Client> {
         self.client_with(ClientOptions::default()).await
     }
 
-    /// A client of the whole cluster with those options; the deadline is ours.
+    /// Connects a key-value client with `options`, except that `--timeout` sets the deadline.
     ///
     /// # Errors
-    /// No cluster is known, or none answers.
+    /// No cluster is found, or it does not respond.
     pub(crate) async fn client_with(&self, options: ClientOptions) -> CliResult<Client> {
         let options = ClientOptions { deadline: Duration::from_secs(self.timeout), ..options };
         let ClientOptions { deadline, connect_timeout, keepalive, .. } = options;
@@ -102,10 +103,10 @@ impl ConnectArgs {
             .await?)
     }
 
-    /// A client of placement alone.
+    /// Connects a client to placement only.
     ///
     /// # Errors
-    /// No cluster is known, or none answers.
+    /// No cluster is found, or it does not respond.
     pub(crate) async fn placement_client(&self) -> CliResult<PlacementClient> {
         let deadline = Duration::from_secs(self.timeout);
         let options = PlacementOptions { deadline, ..PlacementOptions::default() };
@@ -129,13 +130,13 @@ impl From<quorate_client::Error> for CliFailure {
     }
 }
 
-/// The local cluster that is meant where nobody says which, and its data folder.
+/// Returns the default local cluster and its data directory.
 ///
 /// # Errors
-/// There is none.
+/// No local cluster is found.
 pub(crate) fn local() -> CliResult<(PathBuf, ClusterDescription)> {
     let here = env::current_dir().map_err(|error| {
-        CliFailure::error(format!("the current folder cannot be read: {error}"))
+        CliFailure::error(format!("the current directory cannot be read: {error}"))
     })?;
     let named = env::var_os(DATA_VARIABLE).filter(|name| !name.is_empty()).map(PathBuf::from);
     let folder = named.or_else(|| nearest(&here)).or_else(remembered).ok_or_else(|| {
@@ -153,10 +154,10 @@ pub(crate) fn local() -> CliResult<(PathBuf, ClusterDescription)> {
     }
 }
 
-/// The data folder that is meant: the one named, else that of [`local`].
+/// Returns the given data directory, or else that of [`local`].
 ///
 /// # Errors
-/// There is none.
+/// No directory is given and no local cluster is found.
 pub(super) fn folder(named: Option<&Path>) -> CliResult<PathBuf> {
     match named {
         Some(folder) => Ok(folder.canonicalize().unwrap_or_else(|_| folder.to_owned())),
@@ -164,13 +165,13 @@ pub(super) fn folder(named: Option<&Path>) -> CliResult<PathBuf> {
     }
 }
 
-/// The data folder of the nearest development cluster, from a folder up.
+/// Returns the data directory of the nearest development cluster in or above `here`.
 fn nearest(here: &Path) -> Option<PathBuf> {
     here.ancestors().map(|up| up.join(DEFAULT_DATA)).find(|folder| folder.join(FILE).is_file())
 }
 
-/// Remembers a data folder for commands run elsewhere. Not being able to is no failure:
-/// only commands far from the folder need it.
+/// Records a data directory as the last one used. A failure is only a warning, because only
+/// commands run from unrelated directories need the record.
 pub(super) fn remember(folder: &Path) {
     let Some(pointer) = pointer() else { return };
     let written = pointer
@@ -180,17 +181,17 @@ pub(super) fn remember(folder: &Path) {
         .and_then(|_| fs::write(&pointer, format!("{}\n", folder.display())));
     if let Err(error) = written {
         crate::output::note(&format!(
-            "{} cannot be written ({error}); from other folders, name the cluster with \
+            "{} cannot be written ({error}); from other directories, name the cluster with \
              --placement",
             pointer.display()
         ));
     }
 }
 
-/// Forgets a data folder that is gone.
+/// Removes the record of a deleted data directory.
 pub(super) fn forget(folder: &Path) {
     if remembered_in(pointer().as_deref()).is_some_and(|remembered| remembered == folder) {
-        // Where it stays, it points to a folder without a cluster and is passed over.
+        // If this fails, the stale record points to a directory without a cluster and is ignored.
         let _ = pointer().map(fs::remove_file);
     }
 }
@@ -204,12 +205,12 @@ fn remembered_in(pointer: Option<&Path>) -> Option<PathBuf> {
     Some(PathBuf::from(text.trim_end_matches('\n')))
 }
 
-/// The file in the user's state folder.
+/// Returns the path of the file that records the last data directory.
 fn pointer() -> Option<PathBuf> {
     Some(state()?.join("cluster"))
 }
 
-/// What is kept for all clusters of a user.
+/// Returns Quorate's per-user state directory.
 pub(crate) fn state() -> Option<PathBuf> {
     let set = |name| env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     let state = set("XDG_STATE_HOME").or_else(|| Some(set("HOME")?.join(".local/state")))?;

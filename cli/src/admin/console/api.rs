@@ -1,4 +1,4 @@
-//! The JSON that the page asks for. Keys go both ways as people write them ([`key`]).
+//! The console's JSON API. Keys in requests and responses use the text syntax of [`key`].
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -21,13 +21,13 @@ use super::source::ConsoleSource;
 use crate::admin::{events, id, region};
 use crate::output;
 
-/// How long all browsers get the same overview.
+/// Time for which the overview is cached and shared by all browsers.
 const SHARED_FOR: Duration = Duration::from_millis(250);
-/// Regions of one page.
+/// Regions per page.
 const PAGE: u32 = 50;
 
 type Source = State<Arc<ConsoleSource>>;
-/// A failure is a sentence, as plain text.
+/// Errors are returned as plain text.
 type ApiResult<T = Json<Value>> = Result<T, (StatusCode, String)>;
 
 pub(super) fn routes(source: Arc<ConsoleSource>) -> Router {
@@ -65,7 +65,7 @@ struct HeatQuery {
 }
 
 async fn heat(State(source): Source, Query(query): Query<HeatQuery>) -> ApiResult<Response> {
-    // Some milliseconds of work, kept from the thread that gives out timestamps.
+    // Takes several milliseconds, so keep it off the thread that serves timestamps.
     let answer = tokio::task::spawn_blocking(move || {
         let map = source.heat.lock().map(query.period, query.metric);
         let columns = map.columns.iter().map(|column| {
@@ -91,7 +91,7 @@ async fn heat(State(source): Source, Query(query): Query<HeatQuery>) -> ApiResul
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct RegionsQuery {
-    /// Instead of a range: the one region with this key.
+    /// Selects the region that contains this key, instead of a range.
     key: Option<String>,
     from: String,
     to: String,
@@ -124,7 +124,7 @@ async fn regions(State(source): Source, Query(query): Query<RegionsQuery>) -> Ap
     Ok(Json(json!({ "total": page.total, "page": PAGE, "regions": rows })))
 }
 
-/// A row of `quorate region list`, with the region's state, size and traffic.
+/// Builds a row of `quorate region list`, extended with the region's state, size and traffic.
 fn row(listed: ListedRegion, window_ms: u64) -> Option<Value> {
     let region = Region::try_from(listed.region?).ok()?;
     let leader = listed.leader.and_then(|leader| region.peer_on(StoreId(leader.store_id)).copied());
@@ -158,7 +158,7 @@ fn invalid(why: impl ToString) -> (StatusCode, String) {
 fn failed(error: Error) -> (StatusCode, String) {
     match error {
         Error::InvalidArgument(why) => invalid(why),
-        // No such region, or a leader too old to know the call.
+        // The region does not exist, or the leader's release lacks this RPC.
         Error::Refused { reason, .. } => (StatusCode::NOT_FOUND, reason),
         error => (StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
     }

@@ -1,9 +1,9 @@
 //! The console: a read-only page on the status address of every placement member.
 //!
-//! It is a client of placement like the commands beside it, and shows the documents that they print
-//! with `-o json`. So it works on any member, and cannot disagree with `quorate status`.
+//! The console is a placement client like the other admin commands, and shows the documents that
+//! they print with `-o json`. So it works on any member and always agrees with `quorate status`.
 //!
-//! The page is `assets/`, as it is written: no build step, nothing from elsewhere.
+//! The files in `assets/` are served as they are, with no build step and no external resources.
 
 mod api;
 mod source;
@@ -34,14 +34,14 @@ const ASSETS: [(&str, &str, &str); 10] = [
     ("activity.js", SCRIPT, include_str!("assets/activity.js")),
 ];
 
-/// Nothing inline, nothing from elsewhere, and no text is ever parsed as markup.
+/// Content Security Policy: no inline code, no external resources, no text parsed as markup.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
     connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
     require-trusted-types-for 'script'; trusted-types 'none'";
 
-/// The console of that member. It samples the cluster until the routes are dropped.
+/// Returns the console's routes for `member`. Samples the cluster until they are dropped.
 pub(crate) fn console(member: &PlacementMember, dialer: Dialer) -> Router {
-    // Relative, so that a proxy may put it below a path of its own.
+    // Relative, so that a reverse proxy can serve the console under a path prefix.
     let to_page = get(async || Redirect::temporary("console/"));
     let mut router = Router::new()
         .route("/", to_page.clone())
@@ -59,7 +59,7 @@ async fn with_headers(mut response: Response) -> Response {
         (header::CONTENT_SECURITY_POLICY, POLICY),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (header::REFERRER_POLICY, "no-referrer"),
-        // Keys stay off the browser's disk, and an upgrade needs no more than a reload.
+        // Keeps keys out of the browser's disk cache, and lets a reload pick up an upgrade.
         (header::CACHE_CONTROL, "no-store"),
     ] {
         response.headers_mut().insert(name, HeaderValue::from_static(value));

@@ -1,4 +1,4 @@
-//! Where the console's data comes from, and what it remembers for a time without a leader.
+//! Fetches the console's data, and caches it for periods in which placement has no leader.
 
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
@@ -14,21 +14,22 @@ use crate::admin::report::ClusterReport;
 use crate::admin::{events, health, operator, scheduler, status};
 use crate::exit::{CliFailure, CliResult};
 
-/// How long the leader is looked for: an election passes unnoticed.
+/// Timeout for finding the leader. Long enough to cover an election.
 const DEADLINE: Duration = Duration::from_secs(3);
-/// Often enough to miss no window.
+/// Short enough that no traffic window is missed.
 const SAMPLE_EVERY: Duration = Duration::from_millis(WINDOW_MS * 2 / 5);
-/// How old the overview gets while nobody looks. People come once something is wrong.
+/// Refresh interval of the overview while no browser is open. Users tend to open the console only
+/// after a failure, when it may no longer be possible to fetch one.
 const UNWATCHED: Duration = Duration::from_secs(30);
 /// Events in the overview.
 const EVENTS: u32 = 50;
 
-/// One member's connection to the leader, and its memory.
+/// A member's connection to the placement leader, and its cached data.
 pub(super) struct ConsoleSource {
     member: PlacementMember,
     dialer: Dialer,
     client: OnceLock<PlacementClient>,
-    /// Held while the leader is asked, so that all browsers share one question.
+    /// Held during a fetch, so that all browsers share one request.
     overview: tokio::sync::Mutex<CachedOverview>,
     pub(super) heat: Mutex<HeatHistory>,
 }
@@ -37,14 +38,14 @@ pub(super) struct ConsoleSource {
 struct CachedOverview {
     /// When the last attempt ended.
     asked: Option<Instant>,
-    /// Why it failed.
+    /// The error of the last attempt, if it failed.
     error: Option<String>,
-    /// The last one that succeeded.
+    /// The last successful fetch and its time.
     known: Option<(Instant, Value)>,
 }
 
 impl ConsoleSource {
-    /// Samples in the background until it is dropped.
+    /// Creates the source, which samples in the background until it is dropped.
     pub(super) fn start(member: &PlacementMember, dialer: Dialer) -> Arc<Self> {
         let (client, overview, heat) = Default::default();
         let source = Arc::new(Self { member: member.clone(), dialer, client, overview, heat });
@@ -52,7 +53,7 @@ impl ConsoleSource {
         source
     }
 
-    /// A client that finds the leader through this member.
+    /// Returns a client that finds the leader through this member.
     pub(super) async fn client(&self) -> quorate_client::Result<&PlacementClient> {
         if let Some(client) = self.client.get() {
             return Ok(client);
@@ -63,7 +64,7 @@ impl ConsoleSource {
         Ok(self.client.get_or_init(|| client))
     }
 
-    /// The cluster as it was known last, how long ago that was, and why nothing newer is known.
+    /// Returns the last known cluster state, its age, and the error of the last refresh, if any.
     pub(super) async fn overview(&self, max_age: Duration) -> Value {
         let cached = self.refreshed(max_age).await;
         json!({
@@ -77,9 +78,9 @@ impl ConsoleSource {
     async fn refreshed(&self, max_age: Duration) -> tokio::sync::MutexGuard<'_, CachedOverview> {
         let mut cached = self.overview.lock().await;
         if cached.asked.is_none_or(|at| at.elapsed() >= max_age) {
-            // The stream of events has no deadline of its own.
+            // The event stream has no deadline of its own.
             let asked = tokio::time::timeout(2 * DEADLINE, self.cluster()).await;
-            let silent = |_| Err(CliFailure::unavailable("the leader stopped answering"));
+            let silent = |_| Err(CliFailure::unavailable("the leader stopped responding"));
             match asked.unwrap_or_else(silent) {
                 Ok(cluster) => {
                     (cached.known, cached.error) = (Some((Instant::now(), cluster)), None)
@@ -122,7 +123,7 @@ async fn keep_sampling(source: Weak<ConsoleSource>) {
         tokio::time::sleep(SAMPLE_EVERY).await;
         let Some(source) = source.upgrade() else { return };
         if let Err(error) = source.sample().await {
-            tracing::debug!(%error, "the heat map has a gap");
+            tracing::debug!(%error, "failed to sample traffic for the heat map");
         }
         drop(source.refreshed(UNWATCHED).await);
     }

@@ -1,4 +1,4 @@
-//! The plan as a file: a line that names its form, a checksum, and the message.
+//! The recovery plan file: a format header line, a checksum, and the protobuf message.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};
@@ -12,12 +12,12 @@ use crate::exit::{CliFailure, CliResult};
 
 const HEADER: &[u8] = b"quorate recovery plan 1\n";
 
-/// Replaces an older plan, and nothing else.
+/// Writes the plan. Overwrites an existing plan, but no other non-empty file.
 pub(super) fn write(path: &Path, plan: &RecoveryPlan) -> CliResult {
     let shown = path.display();
     let has_content = fs::metadata(path).is_ok_and(|found| found.len() > 0);
     if has_content && !body(path).is_ok_and(|body| body.is_some()) {
-        return Err(CliFailure::error(format!("{shown} exists and is no plan: name another file")));
+        return Err(CliFailure::error(format!("{shown} exists and is not a plan: use another path")));
     }
     let message = plan.encode_to_vec();
     fs::write(path, [HEADER, &crc64(&[&message]).to_be_bytes(), &message].concat())
@@ -29,14 +29,14 @@ pub(super) fn read(path: &Path) -> CliResult<RecoveryPlan> {
         CliFailure::error(format!("{} {why}: `quorate recover plan` writes one", path.display()))
     };
     let body = body(path).map_err(|error| refused(&format!("cannot be read ({error})")))?;
-    let body = body.ok_or_else(|| refused("is no plan"))?;
+    let body = body.ok_or_else(|| refused("is not a plan"))?;
     body.split_first_chunk()
         .filter(|(sum, message)| u64::from_be_bytes(**sum) == crc64(&[message]))
         .and_then(|(_, message)| RecoveryPlan::decode(message).ok())
         .ok_or_else(|| refused("is a damaged plan"))
 }
 
-/// What follows the header; `None` without one.
+/// Returns the bytes after the header, or `None` if the header is missing.
 fn body(path: &Path) -> io::Result<Option<Vec<u8>>> {
     let (mut file, mut header, mut body) = (File::open(path)?, Vec::new(), Vec::new());
     (&file).take(HEADER.len() as u64).read_to_end(&mut header)?;

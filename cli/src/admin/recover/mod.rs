@@ -1,4 +1,7 @@
-//! `quorate recover`: after a lost majority. Placement's core plans; this asks, shows and hands on.
+//! `quorate recover`: unsafe recovery after the loss of a quorum.
+//!
+//! Placement's core computes the plan. This module surveys the stores, prints the plan and sends
+//! its orders to the stores.
 
 mod file;
 mod placement;
@@ -20,41 +23,41 @@ use super::id::{region_id, store_id};
 use crate::exit::{CliFailure, CliResult};
 use crate::output::{self, plural};
 
-/// Between two looks at a cluster that is still changing.
+/// Interval for polling a cluster that is still changing.
 const LOOK: Duration = Duration::from_millis(200);
 
 #[derive(Clone, Debug, clap::Subcommand)]
 pub(crate) enum RecoverCommand {
-    /// Say which regions have no majority and what may be lost, and write the plan; changes nothing
+    /// Report regions without a majority and the data at risk, and write a plan; changes nothing
     Plan {
-        /// Where the plan is written
+        /// File to write the plan to
         #[arg(default_value = "recovery.plan", value_hint = clap::ValueHint::FilePath)]
         file: PathBuf,
-        /// All stores that never come back
+        /// All permanently lost stores
         #[arg(long, value_name = "STORE,…", value_delimiter = ',', value_parser = store_id)]
         lost: Vec<StoreId>,
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// Carry out exactly that plan; cannot be undone, and may be repeated
+    /// Apply a recovery plan; cannot be undone, but is safe to repeat
     Apply {
-        /// The plan
+        /// The plan file
         #[arg(value_hint = clap::ValueHint::FilePath)]
         file: PathBuf,
-        /// The plan's regions that begin empty: their keys are given up
+        /// The plan's regions that are recreated empty; their keys are lost
         #[arg(long, value_name = "REGION,…", value_delimiter = ',', value_parser = region_id)]
         accept_empty: Vec<RegionId>,
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// Rebuild placement's own group, from a former member's folder or from the stores alone
+    /// Rebuild placement from a former member's data directory or from the stores alone
     Placement(placement::RebuildArgs),
 }
 
 /// Runs the command.
 ///
 /// # Errors
-/// Somebody does not answer, or the cluster is not as the command says.
+/// A process does not respond, or the cluster's state contradicts the arguments or the plan.
 pub(crate) async fn recover(command: RecoverCommand) -> CliResult {
     match command {
         RecoverCommand::Plan { file, lost, admin } => {
@@ -73,8 +76,8 @@ pub(crate) async fn recover(command: RecoverCommand) -> CliResult {
             apply(&plan, &admin).await?;
             show::ranges(&plan, admin.shape.format())?;
             output::note(&format!(
-                "{} recovered, with one voter each; placement adds replicas where there are stores \
-                 enough: see `quorate status`",
+                "{} recovered, with one voter each; placement adds replicas if there are enough \
+                 stores: see `quorate status`",
                 plural(plan.ranges.len() as u64, "range")
             ));
             Ok(())
@@ -83,10 +86,10 @@ pub(crate) async fn recover(command: RecoverCommand) -> CliResult {
     }
 }
 
-/// Adds what to do to a failure to reach placement.
+/// Appends a recovery hint to an error caused by placement having no leader.
 pub(super) fn without_placement(mut failure: CliFailure) -> CliFailure {
     if failure.words.contains("knows no leader") {
-        failure.words += "; where most members are lost for good, see `quorate recover placement`";
+        failure.words += "; if a majority of members is permanently lost, see `quorate recover placement`";
     }
     failure
 }
@@ -116,18 +119,19 @@ async fn plan(lost: &[u64], admin: &AdminArgs) -> CliResult<RecoveryPlan> {
     }
 }
 
-/// The ids are those of this plan alone, so a yes to another one does not count.
+/// Checks that `accepted` names exactly the plan's empty regions. Their ids are unique to this
+/// plan, so a confirmation for another plan does not match.
 fn check_accepted(plan: &RecoveryPlan, accepted: &[RegionId]) -> CliResult {
     let empty: BTreeSet<RegionId> = show::holes(plan).map(|hole| hole.region_id()).collect();
     if empty == accepted.iter().copied().collect() {
         return Ok(());
     }
     if empty.is_empty() {
-        return Err(CliFailure::error("no region of this plan is empty: leave --accept-empty out"));
+        return Err(CliFailure::error("no region of this plan is empty: omit --accept-empty"));
     }
     let keys: Vec<String> = show::holes(plan).map(|hole| hole.keys().to_string()).collect();
     Err(CliFailure::error(format!(
-        "no store has any data of {}: to give up exactly these keys, say --accept-empty {}",
+        "no store has any data of {}: to accept the loss of these keys, pass --accept-empty {}",
         keys.join(", "),
         show::list(empty)
     )))
@@ -144,11 +148,11 @@ async fn apply(plan: &RecoveryPlan, admin: &AdminArgs) -> CliResult {
     let fence = FenceRequest { cluster_id, lost: plan.lost.clone(), id_floor: 0 };
     placement.fence(&fence).await?;
     stores.fence(&fence).await?;
-    // Until the fence stood, a lost store could still reach the others.
+    // Check again: until it was fenced, a lost store could still reach the others.
     let stores = checked(plan, &placement, admin).await?;
     for order in &plan.orders {
         stores.recover(order).await?;
-        // Store by store: a plan that is made after this one broke off knows nothing of these.
+        // Announce after each store: if this run is interrupted, the next plan omits these ranges.
         let is_here = |store: StoreId| store.0 == order.store_id && !order.create.is_empty();
         let begun: Vec<_> = plan.ranges.iter().filter(|it| is_here(it.store())).cloned().collect();
         placement.announce_recovery(&begun).await?;
@@ -160,7 +164,7 @@ async fn apply(plan: &RecoveryPlan, admin: &AdminArgs) -> CliResult {
         while placement.get_region(region.start_key.clone()).await?.region.epoch.version < version {
             if Instant::now() >= deadline {
                 return Err(CliFailure::unavailable(format!(
-                    "the plan is carried out, and r{} has not reported yet: see `quorate status`",
+                    "the plan was applied, but r{} has not reported yet: see `quorate status`",
                     region.id
                 )));
             }
@@ -170,7 +174,7 @@ async fn apply(plan: &RecoveryPlan, admin: &AdminArgs) -> CliResult {
     Ok(())
 }
 
-/// The survivors, where they are as the plan expects them.
+/// Surveys the surviving stores and checks that their state still matches the plan.
 async fn checked(
     plan: &RecoveryPlan,
     placement: &PlacementClient,

@@ -1,4 +1,4 @@
-//! `quorate recover placement`: writes the folder of a new placement group of one.
+//! `quorate recover placement`: creates the data directory of a new single-member placement group.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -21,23 +21,23 @@ use crate::output::{self, Table};
 
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct RebuildArgs {
-    /// An empty folder for the new member
+    /// Empty data directory for the new member
     #[arg(long, value_name = "FOLDER", value_hint = clap::ValueHint::DirPath)]
     data: PathBuf,
-    /// Where it will be reached; at a former member's address, stores and clients find it by themselves
+    /// Address of the new member; stores and clients find it automatically at a former member's address
     #[arg(long, value_name = "HOST:PORT", value_parser = address)]
     advertise: String,
-    /// The folder of a former member, which is stopped
+    /// Data directory of a stopped former member
     #[arg(long, value_name = "FOLDER", value_hint = clap::ValueHint::DirPath)]
     from: Option<PathBuf>,
-    /// Stores that run; one is enough, it knows the others
+    /// Addresses of running stores; one is enough to discover the others
     #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',', value_parser = address,
         required_unless_present = "from")]
     stores: Vec<String>,
-    /// All stores that never come back
+    /// All permanently lost stores
     #[arg(long, value_name = "STORE,…", value_delimiter = ',', value_parser = store_id)]
     lost: Vec<StoreId>,
-    /// Do it; without, only say what would be kept and lost
+    /// Perform the rebuild; without this flag, only report what would be kept and lost
     #[arg(long)]
     apply: bool,
     #[command(flatten)]
@@ -55,7 +55,7 @@ fn failed(error: PlacementError) -> CliFailure {
 pub(super) async fn rebuild(args: &RebuildArgs) -> CliResult {
     let former = args.from.as_ref().map(|path| {
         MemberFolder::former(path).map_err(failed)?.ok_or_else(|| {
-            let words = "holds no placement member's state: name another, or only --stores";
+            let words = "holds no placement member's state: use another directory, or only --stores";
             CliFailure::error(format!("{} {words}", path.display()))
         })
     });
@@ -69,19 +69,19 @@ pub(super) async fn rebuild(args: &RebuildArgs) -> CliResult {
     let rebuilt = remains.rebuild(&stores.surveys, member).map_err(CliFailure::error)?;
     output::emit(&summary(args, &rebuilt, &stores).render(args.admin.shape.format()))?;
     output::note(match former {
-        Some(_) => "Lost: operators under way, and changes that this member had not heard of.",
+        Some(_) => "Lost: running operators, and changes that this member had not received.",
         None => {
-            "Lost: settings, placement rules, events, operators under way, and what services keep of \
-             old versions."
+            "Lost: settings, placement rules, events, running operators, and the GC safe points of \
+             services."
         }
     });
     if !args.apply {
-        output::note("Nothing has changed yet. To carry it out, add --apply.");
+        output::note("Nothing has changed yet. To rebuild, add --apply.");
         return Ok(());
     }
 
     let data = args.data.to_string_lossy();
-    let taken = || CliFailure::error(format!("{data} is not empty: name a new folder with --data"));
+    let taken = || CliFailure::error(format!("{data} is not empty: pass a new directory with --data"));
     if args.from.as_ref() == Some(&args.data) {
         return Err(taken());
     }
@@ -93,7 +93,7 @@ pub(super) async fn rebuild(args: &RebuildArgs) -> CliResult {
     folder.found(rebuilt).map_err(failed)?;
     let quoted = |text| shlex::try_quote(text).unwrap_or_default();
     output::note(&format!(
-        "Rebuilt. Never start a former member's folder again. Start this one, then let others join:\n  \
+        "Rebuilt. Never start a former member again. Start the new one, then let others join:\n  \
          quorate placement --data {} --listen {}",
         quoted(&data),
         quoted(&args.advertise)
@@ -101,18 +101,18 @@ pub(super) async fn rebuild(args: &RebuildArgs) -> CliResult {
     Ok(())
 }
 
-/// Asks the stores that are named, those that these know of, and so on.
+/// Surveys the stores given on the command line and, transitively, all stores that they know.
 async fn find_stores(args: &RebuildArgs, remains: &PlacementRemains) -> CliResult<SurveyedStores> {
     let mut stores = SurveyedStores::default();
     stores.cluster_id = remains.state().cluster().map_or(0, |cluster| cluster.id);
     stores.ask(args.stores.clone(), &args.admin.connection).await;
     if let Some((address, Some(why))) = stores.asked.iter().find(|(_, why)| why.is_some()) {
-        let words = format!("{address}: {why}; --stores names stores of this cluster that run");
+        let words = format!("{address}: {why}; --stores must list running stores of this cluster");
         return Err(CliFailure::unavailable(words));
     }
     let known = loop {
         let known = remains.stores(&stores.surveys);
-        // Every address that anybody has: some may be out of date.
+        // Try every address from every source, because some may be out of date.
         let told =
             stores.surveys.iter().flat_map(|it| &it.stores).map(|it| (StoreId(it.id), &it.address));
         let all = told.chain(remains.state().stores().values().map(|it| (it.id, &it.address)));
@@ -125,7 +125,7 @@ async fn find_stores(args: &RebuildArgs, remains: &PlacementRemains) -> CliResul
         stores.ask(new.into_iter().collect(), &args.admin.connection).await;
     };
     if let Some(store) = args.lost.iter().find(|store| !known.contains_key(store)) {
-        return Err(CliFailure::error(format!("nobody knows of a store {store}: check --lost")));
+        return Err(CliFailure::error(format!("unknown store {store}: check --lost")));
     }
     let expected =
         known.values().filter(|it| it.life != StoreLife::Left && !args.lost.contains(&it.id));
@@ -133,7 +133,7 @@ async fn find_stores(args: &RebuildArgs, remains: &PlacementRemains) -> CliResul
     Ok(stores)
 }
 
-/// Two groups of one cluster would both hand out timestamps.
+/// Checks that the old placement group is stopped. Otherwise both would allocate timestamps.
 async fn check_stopped(
     args: &RebuildArgs,
     remains: &PlacementRemains,
@@ -148,17 +148,17 @@ async fn check_stopped(
         (connection.link(address).ok()?.member_of().await? == stores.cluster_id).then_some(address)
     });
     match join_all(answers).await.into_iter().flatten().next() {
-        // This command may not reach a group that the stores do.
+        // The stores may reach a group that this command cannot.
         None => match stores.surveys.iter().find(|survey| survey.hears_placement) {
             None => Ok(()),
             Some(survey) => Err(CliFailure::error(format!(
-                "placement is alive, since s{} hears its leader: there is nothing to rebuild",
+                "placement is alive, since s{} is in contact with its leader: there is nothing to rebuild",
                 survey.store_id
             ))),
         },
         Some(address) => Err(CliFailure::error(format!(
-            "a placement member is alive at {address}: if its group has lost its majority for good, \
-             stop it, and name its folder with --from"
+            "a placement member is alive at {address}: if its group has permanently lost its majority, \
+             stop it, and pass its data directory with --from"
         ))),
     }
 }

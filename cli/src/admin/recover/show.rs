@@ -1,4 +1,4 @@
-//! A plan, as a person reads it.
+//! Formats a recovery plan for the user.
 
 use std::path::Path;
 
@@ -9,7 +9,7 @@ use serde_json::json;
 use crate::exit::CliResult;
 use crate::output::{self, Format, Table, plural};
 
-/// One row for each range without a majority.
+/// Prints one row for each range without a majority.
 pub(super) fn ranges(plan: &RecoveryPlan, format: Format) -> CliResult {
     let mut table = Table::new(&[
         "region",
@@ -61,36 +61,36 @@ fn risk(range: &RecoveredRange, leader_index: u64) -> String {
     }
 }
 
-/// What the plan comes to, and what to do next.
+/// Summarizes the plan and gives the command that applies it.
 pub(super) fn advice(plan: &RecoveryPlan, file: &Path) -> String {
     if plan.orders.is_empty() {
         return "every region has a majority: there is nothing to recover, and no plan was written"
             .to_owned();
     }
     let mut words = match plan.ranges.len() {
-        0 => "every region has a majority; replicas of former ones are left to remove".to_owned(),
+        0 => "every region has a majority; replicas of obsolete regions remain to be removed".to_owned(),
         count => format!("{} without a majority", plural(count as u64, "range")),
     };
     if !plan.lost.is_empty() {
         words +=
-            &format!("; {} will be fenced for good", list(plan.lost.iter().copied().map(StoreId)));
+            &format!("; {} will be fenced permanently", list(plan.lost.iter().copied().map(StoreId)));
     }
     let file = file.to_string_lossy();
     let file = shlex::try_quote(&file).unwrap_or_default();
     words +=
-        &format!("\nNothing has changed yet. To carry it out:\n  quorate recover apply {file}");
+        &format!("\nNothing has changed yet. To apply the plan:\n  quorate recover apply {file}");
     if holes(plan).next().is_some() {
         words += &format!(" --accept-empty {}", list(holes(plan).map(RecoveredRange::region_id)));
     }
     words
 }
 
-/// Ranges of which nobody has any data.
+/// Returns the ranges that have no surviving replica.
 pub(super) fn holes(plan: &RecoveryPlan) -> impl Iterator<Item = &RecoveredRange> {
     plan.ranges.iter().filter(|range| range.survivor.is_none())
 }
 
-/// As a flag takes them.
+/// Joins ids with commas, as flags expect them.
 pub(super) fn list(ids: impl IntoIterator<Item = impl ToString>) -> String {
     ids.into_iter().map(|id| id.to_string()).collect::<Vec<_>>().join(",")
 }

@@ -1,4 +1,4 @@
-//! The stores, asked directly: each one either answers or is named as lost.
+//! Surveys the stores directly. Each store must either respond or be declared lost.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,22 +12,22 @@ use super::show::list;
 use crate::cluster::find::ConnectArgs;
 use crate::exit::{CliFailure, CliResult};
 
-/// Those that have answered.
+/// The stores that responded to the survey.
 #[derive(Default)]
 pub(super) struct SurveyedStores {
     pub(super) surveys: Vec<StoreSurvey>,
     links: BTreeMap<StoreId, RecoveryLink>,
-    /// Addresses that were asked, and why nothing came of it.
+    /// The addresses contacted, each with its error if it failed.
     pub(super) asked: BTreeMap<String, Option<String>>,
-    /// 0: that of the first one to answer.
+    /// If 0, taken from the first store that responds.
     pub(super) cluster_id: u64,
 }
 
 impl SurveyedStores {
-    /// All that placement knows of.
+    /// Surveys all stores known to placement.
     pub(super) async fn of(known: &PrepareResponse, connection: &ConnectArgs) -> CliResult<Self> {
         let mut stores = Self { cluster_id: known.cluster_id, ..Self::default() };
-        // The lost ones too: one that placement does not hear may serve all the same.
+        // Include the lost stores: one that is cut off from placement may still be serving.
         let all = known.survivors.iter().chain(&known.lost);
         stores.ask(all.map(|store| store.address.clone()).collect(), connection).await;
         let lost: Vec<_> = known.lost.iter().map(|store| StoreId(store.id)).collect();
@@ -36,7 +36,7 @@ impl SurveyedStores {
         Ok(stores)
     }
 
-    /// Asks whoever is at these addresses.
+    /// Surveys the stores at these addresses.
     pub(super) async fn ask(&mut self, addresses: Vec<String>, connection: &ConnectArgs) {
         let answers = addresses.iter().map(|address| async move {
             let link = connection.link(address).map_err(|failure| failure.words)?;
@@ -50,7 +50,7 @@ impl SurveyedStores {
 
     fn take(&mut self, link: RecoveryLink, survey: StoreSurvey) -> Result<(), String> {
         if ![0, survey.cluster_id].contains(&self.cluster_id) {
-            return Err(format!("it is of cluster {}, not {}", survey.cluster_id, self.cluster_id));
+            return Err(format!("it belongs to cluster {}, not {}", survey.cluster_id, self.cluster_id));
         }
         self.cluster_id = survey.cluster_id;
         if self.links.insert(StoreId(survey.store_id), link).is_none() {
@@ -59,14 +59,14 @@ impl SurveyedStores {
         Ok(())
     }
 
-    /// Whether all that are `expected` have answered, and none that is `lost`.
+    /// Checks that every `expected` store responded and no `lost` store did.
     pub(super) fn check<'a>(
         &self,
         expected: impl Iterator<Item = (StoreId, &'a str)>,
         lost: &[StoreId],
     ) -> CliResult {
         if let Some(store) = lost.iter().find(|store| self.links.contains_key(store)) {
-            let words = format!("{store} is alive: name only stores that never come back");
+            let words = format!("{store} is alive: --lost must list only permanently lost stores");
             return Err(CliFailure::error(words));
         }
         let silent: Vec<_> =
@@ -75,10 +75,10 @@ impl SurveyedStores {
         let why = self.asked.get(*address).and_then(Option::as_deref);
         let silent = silent.iter().map(|(store, _)| store);
         Err(CliFailure::unavailable(format!(
-            "no answer from {} ({first} at {address}: {}); start what can be started, which loses \
-             nothing; if they never come back, plan with --lost {}",
+            "no response from {} ({first} at {address}: {}); restart them if possible, which loses \
+             no data; if they are permanently lost, plan with --lost {}",
             list(silent.clone()),
-            why.unwrap_or("another store is there"),
+            why.unwrap_or("another store has this address"),
             list(lost.iter().chain(silent))
         )))
     }
@@ -92,13 +92,13 @@ impl SurveyedStores {
 
     pub(super) async fn recover(&self, order: &RecoveryOrder) -> CliResult {
         let store = StoreId(order.store_id);
-        let link = self.links.get(&store).ok_or_else(|| broken_off(store, "it was not asked"))?;
+        let link = self.links.get(&store).ok_or_else(|| broken_off(store, "it was not surveyed"))?;
         link.recover(order).await.map_err(|why| broken_off(store, &why))
     }
 }
 
 impl ConnectArgs {
-    /// The way to one process.
+    /// Returns a recovery client for the process at `address`.
     pub(super) fn link(&self, address: &str) -> CliResult<RecoveryLink> {
         let deadline = Duration::from_secs(self.timeout);
         Ok(RecoveryLink::new(
@@ -110,5 +110,5 @@ impl ConnectArgs {
 }
 
 fn broken_off(store: StoreId, why: &str) -> CliFailure {
-    CliFailure::error(format!("the recovery broke off at {store}: {why}; run this command again"))
+    CliFailure::error(format!("the recovery failed at {store}: {why}; run this command again"))
 }

@@ -17,12 +17,12 @@ use super::AdminArgs;
 use crate::exit::{CliFailure, CliResult, Code};
 use crate::output::{self, Table};
 
-/// Maximum number of concurrent checks; a store takes part in eight.
+/// Maximum number of concurrent checks. A store accepts up to eight.
 const CONCURRENT: usize = 4;
 /// Pause before a check that could not start is retried.
 const RETRY: Duration = Duration::from_millis(200);
 
-/// What to check.
+/// Arguments of `quorate region check`.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct RegionCheckArgs {
     /// A region (17 or r17), `placement` for placement's own state, or `all` for everything
@@ -52,7 +52,7 @@ fn scope(text: &str) -> Result<CheckScope, String> {
     }
 }
 
-/// How the attempts to check one group ended.
+/// The outcome of checking one Raft group.
 enum CheckEnd {
     Report(CheckReport),
     /// No leader could run the check, for this reason.
@@ -112,7 +112,7 @@ pub(super) async fn check(RegionCheckArgs { scope, key, common }: RegionCheckArg
                 unavailable += 1;
                 unchecked("unavailable", reason)
             }
-            CheckEnd::Merged => unchecked("merged", "it was merged into a neighbour meanwhile"),
+            CheckEnd::Merged => unchecked("merged", "it was merged into a neighbour during the check"),
         });
     }
     output::emit(&table.render(common.shape.format()))?;
@@ -129,7 +129,7 @@ pub(super) async fn check(RegionCheckArgs { scope, key, common }: RegionCheckArg
     }
 }
 
-/// Asks the group's leader for a check, and retries for up to `patience` while none can start.
+/// Requests a check from the group's leader. Retries for up to `patience` if it cannot start.
 async fn check_group(
     placement: &PlacementClient,
     dialer: &Dialer,

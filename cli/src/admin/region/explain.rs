@@ -1,4 +1,4 @@
-//! `quorate region explain`: everything that placement knows of one region, and its reasons.
+//! `quorate region explain`: placement's view of one region, and its recent scheduling decisions.
 
 use std::fmt::Write as _;
 use std::time::SystemTime;
@@ -11,7 +11,7 @@ use super::super::{member, operator};
 use super::replicas;
 use crate::output::{self, Format, Table};
 
-/// The answer in that shape.
+/// Formats the response in the given output format.
 pub(super) fn render(told: &ExplainRegionResponse, format: Format, now: SystemTime) -> String {
     match format {
         Format::Json => format!("{}\n", document(told, now)),
@@ -20,7 +20,7 @@ pub(super) fn render(told: &ExplainRegionResponse, format: Format, now: SystemTi
     }
 }
 
-/// What it is about, as name and value.
+/// Returns the region's properties as name-value pairs.
 fn facts(told: &ExplainRegionResponse) -> Vec<(&'static str, String)> {
     let region = told.region.clone().unwrap_or_default();
     let epoch = region.region_epoch.unwrap_or_default();
@@ -46,7 +46,7 @@ fn facts(told: &ExplainRegionResponse) -> Vec<(&'static str, String)> {
         ),
         ("written", rate(told.written_bytes_per_second, told.written_keys_per_second)),
         ("read", format!("{} keys/s", output::count(told.read_keys_per_second as f64))),
-        // Told only while something is going on: what was written since is not reported.
+        // Reported only while the region is changing, so later writes are not reflected.
         (
             "last entry",
             if told.last_index == 0 { String::new() } else { told.last_index.to_string() },
@@ -67,7 +67,7 @@ fn page(told: &ExplainRegionResponse, now: SystemTime) -> String {
     let _ = write!(text, "\n{}", replicas::peers(told).render(Format::Table));
     let _ = match &told.operator {
         Some(operator) => write!(text, "\n{}", operator::story(operator, now)),
-        None => writeln!(text, "\nno operator is under way"),
+        None => writeln!(text, "\nno operator is running"),
     };
     if !told.lifecycles.is_empty() {
         let _ = write!(text, "\n{}", member::table(&told.lifecycles, now).render(Format::Table));
@@ -78,7 +78,7 @@ fn page(told: &ExplainRegionResponse, now: SystemTime) -> String {
     text
 }
 
-/// One fact a line, each with its kind first.
+/// Formats plain output: one item per line, with its kind in the first field.
 fn lines(told: &ExplainRegionResponse, now: SystemTime) -> String {
     let mut text = String::new();
     for (name, value) in facts(told) {
@@ -96,7 +96,7 @@ fn lines(told: &ExplainRegionResponse, now: SystemTime) -> String {
     text
 }
 
-/// For programs.
+/// Converts the response to JSON.
 pub(in crate::admin) fn document(told: &ExplainRegionResponse, now: SystemTime) -> Value {
     let facts = facts(told).into_iter();
     let mut document: serde_json::Map<String, Value> =

@@ -1,4 +1,4 @@
-//! `quorate region merge`: has one region merged into its neighbour, and shows what happens.
+//! `quorate region merge`: merges a region into its neighbour and shows the progress.
 
 use std::time::Duration;
 
@@ -12,22 +12,22 @@ use super::AdminArgs;
 use crate::exit::{CliFailure, CliResult};
 use crate::output::{self, Format};
 
-/// Pause between two looks at what has become of it.
+/// Interval for polling the operator.
 const GLANCE: Duration = Duration::from_millis(100);
 
-/// What is asked for.
+/// Arguments of `quorate region merge`.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct MergeArgs {
-    /// The region that is merged: 17 or r17
+    /// The source region: 17 or r17
     #[arg(value_parser = super::region_id)]
     source: RegionId,
-    /// The neighbour that it is merged into; without it the one that suits best
+    /// The neighbour to merge into [default: the most suitable one]
     #[arg(long, value_name = "REGION", value_parser = super::region_id)]
     into: Option<RegionId>,
-    /// Do not wait until it is done
+    /// Do not wait for the merge to finish
     #[arg(long, conflicts_with = "cancel")]
     no_wait: bool,
-    /// Give up the merge of this region that is under way: if it is stopped, it goes on
+    /// Cancel this region's running merge; if the merge has blocked the region, it serves again
     #[arg(long, conflicts_with = "into")]
     cancel: bool,
     #[command(flatten)]
@@ -37,7 +37,7 @@ pub(crate) struct MergeArgs {
 /// Runs the command.
 ///
 /// # Errors
-/// Nobody answers, placement refuses, or the merge did not come about.
+/// Placement does not respond or rejects the request, or the merge fails.
 pub(super) async fn merge(args: MergeArgs) -> CliResult {
     let MergeArgs { source, into, no_wait, cancel, common } = args;
     let placement = common.connection.placement_client().await?;
@@ -47,15 +47,15 @@ pub(super) async fn merge(args: MergeArgs) -> CliResult {
     let (id, target) = placement.merge_region(source, into).await?;
     let format = common.shape.format();
     if no_wait {
-        return operator::accepted(id, &format!("{target} is to take {source} in"), format);
+        return operator::accepted(id, &format!("merging {source} into {target}"), format);
     }
-    output::note(&format!("{target} is to take {source} in (operator {id})"));
+    output::note(&format!("merging {source} into {target} (operator {id})"));
     let ended = follow(&placement, id, source).await?;
     let came_about = match &ended {
         None => true,
         Some(ended) => match ended.kind.as_str() {
             "merge" => ended.ended == "done",
-            // It came too late: the other region has the keys.
+            // The operator became a rollback, which is too late if the source is already gone.
             _ => placement.get_region_by_id(source).await?.is_none(),
         },
     };
@@ -66,19 +66,19 @@ pub(super) async fn merge(args: MergeArgs) -> CliResult {
                 json!({ "operator": id, "source": source.to_string(), "target": target.to_string() })
             )),
             Format::Table | Format::Plain => {
-                output::note(&format!("{target} took {source} in"));
+                output::note(&format!("merged {source} into {target}"));
                 output::emit(&format!("{target}\n"))
             }
         };
     }
     let why = ended.map(|ended| ended.reason).unwrap_or_default();
     Err(CliFailure::error(format!(
-        "{target} did not take {source} in ({why}); see `quorate region explain {source}`"
+        "failed to merge {source} into {target} ({why}); see `quorate region explain {source}`"
     )))
 }
 
-/// Tells each step once, until the operator has ended. `None` where another leader of placement does
-/// not know it any more and the region is gone.
+/// Prints each step once until the operator ends. Returns `None` if a new placement leader does not
+/// know the operator and the source region no longer exists.
 async fn follow(
     placement: &PlacementClient,
     id: u64,
@@ -95,7 +95,7 @@ async fn follow(
             return match placement.get_region_by_id(source).await? {
                 None => Ok(None),
                 Some(_) => Err(CliFailure::error(format!(
-                    "operator {id} has ended, and placement's new leader does not know how; see \
+                    "operator {id} has ended, but placement's new leader does not know its outcome; see \
                      `quorate region explain {source}`"
                 ))),
             };
@@ -131,11 +131,11 @@ async fn give_up(placement: &PlacementClient, source: RegionId) -> CliResult {
         .find(|operator| operator.region_id == source.get() && operator.kind == "merge");
     let Some(merge) = merge else {
         return Err(CliFailure::error(format!(
-            "no merge of {source} is under way: see `quorate operator list`"
+            "no merge of {source} is running: see `quorate operator list`"
         )));
     };
     placement.cancel_operator(merge.id).await?;
-    output::note(&format!("the merge of {source} is given up; if it was stopped, it goes on"));
+    output::note(&format!("the merge of {source} is cancelled; the region resumes serving"));
     Ok(())
 }
 

@@ -1,4 +1,4 @@
-//! `quorate region …`: where regions are, why they are as they are, and requests about one.
+//! `quorate region …`: lists, inspects and changes regions.
 
 mod check;
 pub(super) mod explain;
@@ -21,12 +21,12 @@ use crate::exit::{CliFailure, CliResult};
 use crate::kv::written;
 use crate::output::{self, Format, Table};
 
-/// Regions: where they are, and requests about one.
+/// Inspects and changes regions.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub(crate) enum RegionCommand {
-    /// List regions in the order of their keys
+    /// List regions in key order
     List {
-        /// Most regions
+        /// Maximum number of regions
         #[arg(long, value_name = "COUNT", default_value_t = 100_000)]
         limit: usize,
         #[command(flatten)]
@@ -34,60 +34,60 @@ pub(crate) enum RegionCommand {
     },
     /// Show one region and its replicas
     Show {
-        /// Its id: 17 or r17
+        /// Region id: 17 or r17
         #[arg(required_unless_present = "key", value_parser = region_id)]
         region: Option<RegionId>,
-        /// Instead of an id: a key in it
+        /// Select the region that contains this key
         #[arg(long, conflicts_with = "region")]
         key: Option<String>,
         #[command(flatten)]
         common: AdminArgs,
     },
-    /// Split at keys, or one region in half
+    /// Split regions at the given keys, or split one region in half
     Split {
-        /// First keys of the new regions
+        /// Start keys of the new regions
         #[arg(required_unless_present = "region")]
         keys: Vec<String>,
-        /// Instead of keys: halve this region by size
+        /// Split this region in half by size, instead of at given keys
         #[arg(long, value_parser = region_id, conflicts_with = "keys")]
         region: Option<RegionId>,
         #[command(flatten)]
         common: AdminArgs,
     },
-    /// Have a region merged into its neighbour; waits until it is done
+    /// Merge a region into its neighbour and wait for the result
     Merge(merge::MergeArgs),
     /// Compare the checksums of replicas; a divergent minority is rebuilt
     Check(check::RegionCheckArgs),
-    /// Let another store lead a region
+    /// Transfer a region's leadership to another store
     TransferLeader {
-        /// Its id: 17 or r17
+        /// Region id: 17 or r17
         #[arg(value_parser = region_id)]
         region: RegionId,
-        /// The store that shall lead: 2 or s2
+        /// Store of the new leader: 2 or s2
         #[arg(value_parser = store_id)]
         store: StoreId,
         #[command(flatten)]
         common: AdminArgs,
     },
-    /// Why a region is as it is: its replicas, what is under way, the last decisions
+    /// Explain a region's state: replicas, running operator and recent scheduling decisions
     Explain {
-        /// Its id: 17 or r17
+        /// Region id: 17 or r17
         #[arg(value_parser = region_id)]
         region: RegionId,
         #[command(flatten)]
         common: AdminArgs,
     },
-    /// Its replicas: role, how far each is, when its store was heard of
+    /// List a region's replicas with role, replication progress and time since the last heartbeat
     Peers {
-        /// Its id: 17 or r17
+        /// Region id: 17 or r17
         #[arg(value_parser = region_id)]
         region: RegionId,
         #[command(flatten)]
         common: AdminArgs,
     },
-    /// Snapshots on their way to its replicas
+    /// List the snapshots being sent to a region's replicas
     SnapshotInfo {
-        /// Its id: 17 or r17
+        /// Region id: 17 or r17
         #[arg(value_parser = region_id)]
         region: RegionId,
         #[command(flatten)]
@@ -101,13 +101,13 @@ pub(crate) enum RegionCommand {
         /// The store: 4 or s4
         #[arg(value_parser = store_id)]
         store: StoreId,
-        /// It stays a learner: for reads that shall not touch the voters
+        /// Keep the replica a learner, to serve reads without loading the voters
         #[arg(long)]
         learner: bool,
         #[command(flatten)]
         common: AdminArgs,
     },
-    /// Remove the replica of a store
+    /// Remove a region's replica from a store
     RemoveReplica {
         /// The region: 17 or r17
         #[arg(value_parser = region_id)]
@@ -123,10 +123,10 @@ pub(crate) enum RegionCommand {
         /// The region: 17 or r17
         #[arg(value_parser = region_id)]
         region: RegionId,
-        /// The store that gives it away: 1 or s1
+        /// The source store: 1 or s1
         #[arg(value_parser = store_id)]
         from: StoreId,
-        /// The store that takes it: 4 or s4
+        /// The target store: 4 or s4
         #[arg(value_parser = store_id)]
         to: StoreId,
         #[command(flatten)]
@@ -137,7 +137,7 @@ pub(crate) enum RegionCommand {
 /// Runs the command.
 ///
 /// # Errors
-/// Nobody answers, no such region, or placement refuses.
+/// Placement does not respond or rejects the request, or the region does not exist.
 pub(crate) async fn region(command: RegionCommand) -> CliResult {
     match command {
         RegionCommand::List { limit, common } => {
@@ -165,7 +165,7 @@ pub(crate) async fn region(command: RegionCommand) -> CliResult {
         RegionCommand::TransferLeader { region, store, common } => {
             let placement = common.connection.placement_client().await?;
             placement.transfer_leader(region, store).await?;
-            output::note(&format!("asked {store} to lead {region}"));
+            output::note(&format!("requested a leader transfer of {region} to {store}"));
             Ok(())
         }
         RegionCommand::Explain { region, common } => {
@@ -183,26 +183,26 @@ pub(crate) async fn region(command: RegionCommand) -> CliResult {
             let told = placement.explain_region(region).await?;
             let snapshots = replicas::snapshots(&told);
             if snapshots.is_empty() {
-                output::note(&format!("no snapshot is on its way to a replica of {region}"));
+                output::note(&format!("no snapshot is being sent to a replica of {region}"));
             }
             output::emit(&snapshots.render(common.shape.format()))
         }
         RegionCommand::AddReplica { region, store, learner, common } => {
-            let words = format!("{region} gets a replica on {store}");
+            let words = format!("adding a replica of {region} on {store}");
             change(region, None, Some(store), learner, &common, words).await
         }
         RegionCommand::RemoveReplica { region, store, common } => {
-            let words = format!("the replica of {region} on {store} is removed");
+            let words = format!("removing the replica of {region} on {store}");
             change(region, Some(store), None, false, &common, words).await
         }
         RegionCommand::MoveReplica { region, from, to, common } => {
-            let words = format!("the replica of {region} on {from} moves to {to}");
+            let words = format!("moving the replica of {region} from {from} to {to}");
             change(region, Some(from), Some(to), false, &common, words).await
         }
     }
 }
 
-/// Asks for another set of replicas.
+/// Requests that a replica be added, removed or moved.
 async fn change(
     region: RegionId,
     remove: Option<StoreId>,

@@ -1,4 +1,4 @@
-//! Replicas of one region, and snapshots on their way to them.
+//! Tables of a region's replicas and of the snapshots being sent to them.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::role_name;
 use crate::output::{self, Table};
 
-/// Each replica: who it is, how far it is.
+/// Returns a table of the replicas with their roles and replication progress.
 pub(super) fn peers(told: &ExplainRegionResponse) -> Table {
     let mut table = Table::new(&[
         "replica",
@@ -43,7 +43,7 @@ pub(super) fn peers(told: &ExplainRegionResponse) -> Table {
     table
 }
 
-/// Snapshots under way.
+/// Returns a table of the snapshots in flight.
 pub(super) fn snapshots(told: &ExplainRegionResponse) -> Table {
     let mut table = Table::new(&["replica", "store", "sent", "of", "share"]);
     for replica in told.replicas.iter().filter(|replica| replica.snapshot_total_bytes > 0) {

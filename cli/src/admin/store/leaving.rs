@@ -1,4 +1,4 @@
-//! How far a store is on its way out: a plain value, fed with what placement says.
+//! Tracks the progress of a store's removal from samples of its replica count. Does no IO.
 
 use std::time::Duration;
 
@@ -7,18 +7,18 @@ use quorate_proto::wire::placement::OperatorStatus;
 use crate::output;
 use crate::screen;
 
-/// A look at the replicas that still have to go.
+/// A sample of the replicas that remain on the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct LeavingSample {
-    /// Since the start of the watch.
+    /// Time since the watch started.
     pub(super) at: Duration,
-    /// Replicas that are left.
+    /// Number of remaining replicas.
     pub(super) left: u64,
     /// Regions that the store still leads.
     pub(super) leaders: u64,
 }
 
-/// The whole way.
+/// The progress of a store's removal.
 #[derive(Debug)]
 pub(super) struct LeavingProgress {
     total: u64,
@@ -28,12 +28,12 @@ pub(super) struct LeavingProgress {
 }
 
 impl LeavingProgress {
-    /// So many replicas have to go.
+    /// Creates a tracker for a store with `total` replicas.
     pub(super) fn new(total: u64) -> Self {
         Self { total, first: None, last: None, moved_at: Duration::ZERO }
     }
 
-    /// Takes a look into account.
+    /// Records a sample.
     pub(super) fn look(&mut self, look: LeavingSample) {
         self.total = self.total.max(look.left);
         if self.last.as_ref().is_none_or(|last| last.left != look.left) {
@@ -43,12 +43,12 @@ impl LeavingProgress {
         self.last = Some(look);
     }
 
-    /// How long the number of replicas has not changed.
+    /// Returns how long the replica count has been unchanged.
     pub(super) fn still_for(&self) -> Duration {
         self.last.as_ref().map_or(Duration::ZERO, |last| last.at.saturating_sub(self.moved_at))
     }
 
-    /// What is left to do at the rate so far; `None` until something moved.
+    /// Estimates the remaining time from the rate so far. Returns `None` until a replica has moved.
     pub(super) fn eta(&self) -> Option<Duration> {
         let (first, last) = (self.first.as_ref()?, self.last.as_ref()?);
         let moved = first.left.checked_sub(last.left).filter(|moved| *moved > 0)?;
@@ -56,9 +56,9 @@ impl LeavingProgress {
         Some(took.mul_f64(last.left as f64 / moved as f64))
     }
 
-    /// A bar, what is left, and when it ends.
+    /// Formats a progress bar with the replica count and the ETA.
     pub(super) fn line(&self) -> String {
-        let Some(last) = &self.last else { return "asking placement".to_owned() };
+        let Some(last) = &self.last else { return "waiting for placement".to_owned() };
         let gone = self.total.saturating_sub(last.left);
         let mut line = format!(
             "{} {gone} of {} gone",
@@ -75,7 +75,7 @@ impl LeavingProgress {
     }
 }
 
-/// The region that waits for longest among these operators, and why; `None` where none waits.
+/// Describes the oldest waiting operator and what it waits for, if there is one.
 pub(super) fn longest_wait(operators: &[&OperatorStatus]) -> Option<String> {
     let under_way = operators.iter().filter(|operator| operator.ended.is_empty());
     let waits = under_way.filter(|operator| !operator.waits_for.is_empty());

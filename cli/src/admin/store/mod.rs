@@ -1,4 +1,4 @@
-//! `quorate store list|remove|replace`: stores, and how they leave.
+//! `quorate store list|remove|replace`: lists and decommissions stores.
 
 mod leaving;
 mod remove;
@@ -28,13 +28,13 @@ pub(crate) struct ListArgs {
 /// Runs the command.
 ///
 /// # Errors
-/// Nobody answers.
+/// Placement does not respond.
 pub(crate) async fn list(args: &ListArgs) -> CliResult {
     let report = ClusterReport::fetch(&args.connection.placement_client().await?).await?;
     output::emit(&stores(&report.status.stores).render(args.shape.format()))
 }
 
-/// Stores as a table.
+/// Formats stores as a table.
 pub(super) fn stores(stores: &[StoreStatus]) -> Table {
     let mut table = Table::new(&[
         "store",

@@ -13,19 +13,19 @@ use crate::cluster::find::ConnectArgs;
 use crate::exit::{CliFailure, CliResult};
 use crate::output::{self, Format};
 
-/// Takes a store out of the cluster.
+/// Decommissions a store.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct RemoveArgs {
     /// The store: 2 or s2
     #[arg(value_parser = store_id)]
     store: StoreId,
-    /// Watch until it has left: how far it is, and which region waits and why
+    /// Show progress, including stalled regions and their reasons, until the store is removed
     #[arg(long, conflicts_with = "cancel")]
     watch: bool,
-    /// Take it back in, before it has left
+    /// Cancel a removal that has not finished yet
     #[arg(long)]
     cancel: bool,
-    /// It is dead and will not come back: do not wait for it
+    /// The store is permanently lost: do not wait for it
     #[arg(long, conflicts_with = "cancel")]
     dead: bool,
     #[command(flatten)]
@@ -34,16 +34,16 @@ pub(crate) struct RemoveArgs {
     connection: ConnectArgs,
 }
 
-/// Replaces a store that will not come back.
+/// Replaces a permanently lost store.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct ReplaceArgs {
-    /// The store that is gone: 3 or s3
+    /// The lost store: 3 or s3
     #[arg(value_parser = store_id)]
     store: StoreId,
-    /// A store that is up and has room for its replicas: 5 or s5
+    /// The replacement, a store that is up and has space for the replicas: 5 or s5
     #[arg(long, value_name = "STORE", value_parser = store_id)]
     with: StoreId,
-    /// Watch until it has left
+    /// Show progress until the old store is removed
     #[arg(long)]
     watch: bool,
     #[command(flatten)]
@@ -55,7 +55,7 @@ pub(crate) struct ReplaceArgs {
 /// Runs `store remove`.
 ///
 /// # Errors
-/// Nobody answers, or it could never end: refused up front.
+/// Placement does not respond, or rejects a removal that could never finish.
 pub(crate) async fn remove(args: &RemoveArgs) -> CliResult {
     let RemoveArgs { store, cancel, dead, .. } = args;
     let placement = args.connection.placement_client().await?;
@@ -63,7 +63,7 @@ pub(crate) async fn remove(args: &RemoveArgs) -> CliResult {
     let request = RemoveStoreRequest { store_id, cancel, dead, with_store_id: 0 };
     let replicas = placement.remove_store(request).await?;
     let words = if cancel {
-        format!("{store} stays: what has not moved yet stays on it")
+        format!("removal cancelled: {store} stays and keeps the replicas that have not moved yet")
     } else {
         format!("{store} is leaving: {} to move", output::plural(replicas, "replica"))
     };
@@ -97,13 +97,13 @@ pub(crate) async fn replace(args: &ReplaceArgs) -> CliResult {
     if args.watch { watch(&placement, args.store, replicas).await } else { Ok(()) }
 }
 
-/// What becomes of the replicas.
+/// Describes where the old store's replicas will be rebuilt.
 fn words(old: StoreId, silent: &str, new: StoreId, answer: &RemoveStoreResponse) -> String {
     let RemoveStoreResponse { replicas, not_to_it, why } = answer;
     let replicas = output::plural(*replicas, "replica");
-    let mut words = format!("{old} silent {silent}; {replicas} to make anew, on {new}");
+    let mut words = format!("{old} silent {silent}; {replicas} to rebuild on {new}");
     if *not_to_it > 0 {
-        words += &format!(" but for {not_to_it}, which go where it is best: {}", why.join("; "));
+        words += &format!(", except {not_to_it} placed on other stores: {}", why.join("; "));
         if *not_to_it > why.len() as u64 {
             words += "; …";
         }
@@ -111,7 +111,7 @@ fn words(old: StoreId, silent: &str, new: StoreId, answer: &RemoveStoreResponse)
     words
 }
 
-/// How long the old store has been silent, where both are as a replacement needs them.
+/// Checks that the old store is not up and the new one is. Returns the old store's downtime.
 fn check(status: &StatusResponse, old: StoreId, new: StoreId) -> CliResult<String> {
     let find = |id: StoreId| {
         let is_it = |entry: &&StoreStatus| entry.store.as_ref().is_some_and(|s| s.id == id.get());
@@ -121,7 +121,7 @@ fn check(status: &StatusResponse, old: StoreId, new: StoreId) -> CliResult<Strin
     };
     if old == new {
         return Err(CliFailure::error(format!(
-            "{old} cannot replace itself: name another with --with"
+            "{old} cannot replace itself: name another store with --with"
         )));
     }
     let (gone, fresh) = (find(old)?, find(new)?);
@@ -133,7 +133,7 @@ fn check(status: &StatusResponse, old: StoreId, new: StoreId) -> CliResult<Strin
     }
     if gone.state == "Up" {
         return Err(CliFailure::error(format!(
-            "{old} is up: take it out with `quorate store remove {old}`, which moves its replicas \
+            "{old} is up: remove it with `quorate store remove {old}`, which moves its replicas \
              while it still serves"
         )));
     }
@@ -173,10 +173,10 @@ mod tests {
             why: why.iter().map(ToString::to_string).collect(),
         };
         let told = |answer: &RemoveStoreResponse| words(StoreId(3), "12 min", StoreId(5), answer);
-        assert_eq!(told(&answer(0, &[])), "s3 silent 12 min; 13 replicas to make anew, on s5");
+        assert_eq!(told(&answer(0, &[])), "s3 silent 12 min; 13 replicas to rebuild on s5");
         assert_eq!(
             told(&answer(1, &["r7: s5 has a replica already"])),
-            "s3 silent 12 min; 13 replicas to make anew, on s5 but for 1, which go where it is best: \
+            "s3 silent 12 min; 13 replicas to rebuild on s5, except 1 placed on other stores: \
              r7: s5 has a replica already"
         );
         assert!(told(&answer(9, &["r7: s5 has a replica already"])).ends_with("already; …"));

@@ -1,4 +1,4 @@
-//! Watches a store on its way out, until it has left.
+//! Shows the progress of a store's removal until it completes.
 
 use std::time::{Duration, Instant};
 
@@ -12,19 +12,19 @@ use super::leaving::{LeavingProgress, LeavingSample, longest_wait};
 use crate::exit::{CliFailure, CliResult};
 use crate::screen::Screen;
 
-/// Between two looks.
+/// Interval for polling placement.
 const POLL: Duration = Duration::from_secs(1);
-/// Looks in a row that may fail while placement changes its leader.
+/// Consecutive failed polls that are tolerated, for example during a placement election.
 const PATIENCE: u32 = 5;
-/// Most regions that are counted.
+/// Maximum number of regions scanned.
 const REGIONS: usize = 1_000_000;
-/// After this long without a move, the reasons are asked for.
+/// If no replica moves for this long, the reason is fetched from placement.
 const STILL: Duration = Duration::from_secs(5);
 
 /// Watches until the store has left.
 ///
 /// # Errors
-/// Nobody answers any more, or somebody else took the store back in.
+/// Placement stops responding, or the removal is cancelled.
 pub(super) async fn watch(placement: &PlacementClient, store: StoreId, total: u64) -> CliResult {
     let mut screen = Screen::new();
     let mut watcher = LeaveWatcher::new(store, total);
@@ -33,7 +33,7 @@ pub(super) async fn watch(placement: &PlacementClient, store: StoreId, total: u6
         match watcher.look(placement).await {
             Ok(None) => {
                 screen.clear();
-                screen.say(&format!("{store} has left: its process can be stopped for good"));
+                screen.say(&format!("{store} has left: its process can be stopped permanently"));
                 return Ok(());
             }
             Ok(Some(rows)) => {
@@ -47,7 +47,7 @@ pub(super) async fn watch(placement: &PlacementClient, store: StoreId, total: u6
     }
 }
 
-/// Looks at one store again and again.
+/// Polls the progress of one store's removal.
 pub(crate) struct LeaveWatcher {
     store: StoreId,
     begun: Instant,
@@ -55,15 +55,15 @@ pub(crate) struct LeaveWatcher {
 }
 
 impl LeaveWatcher {
-    /// So many replicas have to go.
+    /// Creates a watcher for a store with `total` replicas.
     pub(crate) fn new(store: StoreId, total: u64) -> Self {
         Self { store, begun: Instant::now(), leaving: LeavingProgress::new(total) }
     }
 
-    /// How far it is, in rows; `None` where the store has left.
+    /// Returns the current progress as display rows, or `None` if the store has left.
     ///
     /// # Errors
-    /// Placement does not answer, or the store is in again.
+    /// Placement does not respond, or the removal was cancelled.
     pub(crate) async fn look(
         &mut self,
         placement: &PlacementClient,
@@ -77,7 +77,7 @@ impl LeaveWatcher {
             "Left" => return Ok(None),
             state @ ("Up" | "Joining") => {
                 return Err(CliFailure::error(format!(
-                    "{store} is {} again: somebody took it back in",
+                    "{store} is {} again: its removal was cancelled",
                     state.to_lowercase()
                 )));
             }
@@ -103,8 +103,8 @@ impl LeaveWatcher {
         Ok(Some(rows))
     }
 
-    /// The region that waits, and why; where nothing says so, the last decision about one that
-    /// does not move.
+    /// Describes the longest-waiting operator. If none waits and the removal has stalled, describes
+    /// the last decision about a region that has no operator.
     async fn who_waits(
         &self,
         placement: &PlacementClient,
@@ -133,12 +133,12 @@ fn hosts(info: &RegionInfo, store: StoreId) -> bool {
     info.region.peers.iter().any(|peer| peer.store == store)
 }
 
-/// Why a region does not move: the last decision about it.
+/// Explains why a region is not moving, using the last scheduling decision about it.
 async fn reason(placement: &PlacementClient, info: &RegionInfo) -> CliResult<String> {
     let id = info.region.id;
     let told = placement.explain_region(id).await?;
     Ok(match told.decisions.last() {
         Some(decision) => format!("{id} waits: {} ({})", decision.what, decision.by),
-        None => format!("{id} waits for its turn"),
+        None => format!("{id} waits to be scheduled"),
     })
 }

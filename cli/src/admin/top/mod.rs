@@ -1,6 +1,7 @@
-//! `quorate top`: stores, regions and their load, live. Without a terminal, once.
+//! `quorate top`: a live view of stores, regions and their load. Prints once without a terminal.
 //!
-//! Placement is asked apart from drawing: keys work, and the last figures stay, while it is silent.
+//! Sampling is independent of drawing, so the keyboard works and the last figures stay visible
+//! while placement is unresponsive.
 
 mod sample;
 mod view;
@@ -23,23 +24,23 @@ use crate::exit::CliResult;
 use crate::output::{self, Format};
 use crate::terminal::{self, TerminalGuard};
 
-/// Regions that placement is asked about for one refresh, beside the busiest.
+/// Regions sampled per refresh, in addition to the busiest ones.
 const REGIONS_AT_ONCE: usize = 256;
 
 /// Shows stores and regions.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "\
 Keys: q quits; l, r, w, s and k sort by load, reads, writes, size and key; arrows, Page Up, Page Down, \
-Home and End scroll. Rates are keys a second; those of a store are of the regions that it leads.")]
+Home and End scroll. Rates are in keys per second; a store's rates cover the regions that it leads.")]
 pub(crate) struct TopArgs {
-    /// Seconds between two refreshes
+    /// Refresh interval in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 1,
           value_parser = clap::value_parser!(u64).range(1..=3600))]
     interval: u64,
-    /// Order of the regions
+    /// Sort order of the regions
     #[arg(long, value_name = "BY", value_enum, default_value = "load")]
     sort: TopOrder,
-    /// Print once and end, as without a terminal or with -o json
+    /// Print once and exit; implied without a terminal or with -o json
     #[arg(long)]
     once: bool,
     #[command(flatten)]
@@ -49,7 +50,7 @@ pub(crate) struct TopArgs {
 /// Runs the command.
 ///
 /// # Errors
-/// Nobody answers at first, or the terminal is gone.
+/// The first sample fails, or the terminal is closed.
 pub(crate) async fn top(args: &TopArgs) -> CliResult {
     let mut sampler = TopSampler::new(args.common.connection.placement_client().await?);
     let format = args.common.shape.format();
@@ -83,7 +84,7 @@ pub(crate) async fn top(args: &TopArgs) -> CliResult {
     }
 }
 
-/// In one write, so that nothing flickers.
+/// Draws a frame with a single write, to avoid flicker.
 fn draw(view: &mut TopView) -> io::Result<()> {
     let size = crossterm::terminal::size().ok().filter(|(width, height)| *width > 0 && *height > 0);
     let (width, height) = size.unwrap_or((80, 24));

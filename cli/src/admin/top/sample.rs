@@ -1,5 +1,5 @@
-//! What `top` asks placement. A region's load takes a question of its own, so in a large cluster the
-//! regions take turns, and only the busiest are asked about every time.
+//! Samples the cluster for `top`. Each region's load needs its own RPC, so in a large cluster the
+//! regions are sampled round-robin, and only the busiest ones on every refresh.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,9 +11,9 @@ use quorate_proto::{KeyRange, RegionId, StoreId};
 
 use crate::admin::report::ClusterReport;
 
-/// Regions that are asked about out of turn.
+/// Number of busiest regions that are sampled on every refresh.
 const BUSIEST: usize = 32;
-/// Questions at the same time.
+/// Maximum number of concurrent RPCs.
 const CONCURRENCY: usize = 16;
 
 /// The cluster at one moment.
@@ -24,7 +24,7 @@ pub(super) struct TopSample {
     pub(super) regions: Vec<TopRegion>,
 }
 
-/// A region and its load, in keys a second.
+/// A region and its load, in keys per second.
 #[derive(Clone)]
 pub(super) struct TopRegion {
     pub(super) id: RegionId,
@@ -47,7 +47,7 @@ impl TopRegion {
     }
 }
 
-/// Which regions come first.
+/// The sort order of regions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum TopOrder {
     Load,
@@ -58,7 +58,7 @@ pub(super) enum TopOrder {
 }
 
 impl TopOrder {
-    /// Equal ones stand in the order of their keys.
+    /// Sorts the regions, breaking ties by start key.
     pub(super) fn sort(self, regions: &mut [TopRegion]) {
         regions.sort_by_cached_key(|region| {
             let weight = match self {
@@ -73,11 +73,11 @@ impl TopOrder {
     }
 }
 
-/// See the module.
+/// Samples region load round-robin and keeps each region's latest figures.
 pub(super) struct TopSampler {
     placement: PlacementClient,
     known: BTreeMap<RegionId, TopRegion>,
-    /// Those whose turn in this round is still to come.
+    /// Regions not yet sampled in this round.
     waiting: Vec<TopRegion>,
 }
 
@@ -86,7 +86,7 @@ impl TopSampler {
         Self { placement, known: BTreeMap::new(), waiting: Vec::new() }
     }
 
-    /// Gives `count` more regions their turn.
+    /// Samples the busiest regions and the next `count` regions of the round.
     pub(super) async fn sample(&mut self, count: usize) -> Result<TopSample> {
         let placement = &self.placement;
         let (report, operators) =
@@ -112,7 +112,7 @@ impl TopSampler {
                     let (bytes, keys) = (told.approximate_bytes, told.approximate_keys);
                     self.known.insert(region.id, TopRegion { reads, writes, bytes, keys, ..region })
                 }
-                // Merged away since it was listed.
+                // The region was merged after it was listed.
                 Err(Error::Refused { .. } | Error::InvalidArgument(_)) => {
                     self.known.remove(&region.id)
                 }

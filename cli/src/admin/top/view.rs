@@ -1,4 +1,4 @@
-//! What `top` shows of a sample in a window of some size. No IO.
+//! Renders a `top` sample for a given terminal size. Does no IO.
 
 use std::time::SystemTime;
 
@@ -12,21 +12,21 @@ use crate::admin::health::{self, Level};
 use crate::admin::operator;
 use crate::output::{self, Format, Table};
 
-/// Characters of a bar for all load.
+/// Width of the load bar at 100 %.
 const BAR: usize = 10;
-/// Columns that a narrow window does without, the first one first.
+/// Columns that are dropped, in this order, to fit a narrow window.
 const DISPENSABLE: [&str; 10] =
     ["address", "keys", "load", "disk", "end", "data", "size", "regions", "leaders", "leader"];
-/// Characters that a key is cut to before a column goes.
+/// Width to which keys are truncated before any column is dropped.
 const KEY_WIDTH: usize = 16;
 
-/// A sample, and how the user looks at it.
+/// A sample with its sort order and scroll position.
 pub(super) struct TopView {
     sample: TopSample,
-    /// Why the sample is not the newest.
+    /// The error of the last refresh, if the sample is stale.
     trouble: Option<String>,
     order: TopOrder,
-    /// Regions above the window, and within it.
+    /// Number of regions scrolled off the top; `page` is the number of visible ones.
     scrolled: usize,
     page: usize,
 }
@@ -57,7 +57,7 @@ impl TopView {
         };
     }
 
-    /// All of it, with whole keys.
+    /// Formats the whole sample, without truncating keys.
     pub(super) fn report(&mut self, format: Format, now: SystemTime) -> String {
         self.order.sort(&mut self.sample.regions);
         let health = health::judge(&self.sample.report);
@@ -86,7 +86,7 @@ impl TopView {
         }
     }
 
-    /// Exactly `height` lines, none wider than `width` or with a control character.
+    /// Renders exactly `height` lines, none wider than `width` or with a control character.
     pub(super) fn frame(
         &mut self,
         width: usize,
@@ -96,7 +96,7 @@ impl TopView {
         self.order.sort(&mut self.sample.regions);
         let health = health::judge(&self.sample.report);
         let (headline, colour) = match (&self.trouble, health.level) {
-            (Some(why), _) => (format!("NO ANSWER · these figures are old · {why}"), Color::Red),
+            (Some(why), _) => (format!("NO ANSWER · these figures are stale · {why}"), Color::Red),
             (None, Level::Healthy) => (health.to_string(), Color::Green),
             (None, Level::Degraded | Level::Unknown) => (health.to_string(), Color::Yellow),
             (None, Level::Unavailable) => (health.to_string(), Color::Red),
@@ -112,7 +112,7 @@ impl TopView {
         }
 
         let all = &self.sample.regions;
-        // An empty line, the header and the last line are no regions.
+        // Reserve three lines: a blank one, the header and the help line.
         self.page = height.saturating_sub(lines.len() + 3).min(all.len());
         self.scrolled = self.scrolled.min(all.len() - self.page);
         let table = |keys| self.regions(&all[self.scrolled..][..self.page], Format::Table, keys);
@@ -140,7 +140,7 @@ impl TopView {
             "address",
         ]);
         let mut entries: Vec<_> = self.sample.report.status.stores.iter().collect();
-        // Where not all fit, those in trouble are seen.
+        // Unhealthy stores come first, so that they stay visible if not all fit.
         entries.retain(|entry| entry.state != "Left");
         entries.sort_by_key(|entry| entry.state == "Up");
         let total = self.total();
@@ -199,7 +199,7 @@ fn rates(format: Format) -> [&'static str; 2] {
     }
 }
 
-/// A part of all load: a bar for people, percent for programs.
+/// Formats a share of the total load: a bar in a table, a percentage otherwise.
 fn share(part: u64, total: u64, format: Format) -> Value {
     match format {
         Format::Table => json!(crate::screen::bar_of(part, total, BAR)),
@@ -215,13 +215,13 @@ fn fits(table: &Table, width: usize) -> bool {
     table.aligned().lines().all(|line| line.width() <= width)
 }
 
-/// The fewest columns without which the table fits.
+/// Returns the fewest columns that must be dropped for the table to fit.
 fn dropped(table: &Table, width: usize) -> &'static [&'static str] {
     let mut choices = (0..DISPENSABLE.len()).map(|count| &DISPENSABLE[..count]);
     choices.find(|columns| fits(&table.without(columns), width)).unwrap_or(&DISPENSABLE)
 }
 
-/// An empty line, the header, and at most `most` lines below it.
+/// Renders a blank line, the header, and up to `most` rows.
 fn section(table: &Table, most: usize, width: usize) -> Vec<StyledContent<String>> {
     let text = table.aligned();
     let (header, rows) = text.split_once('\n').unwrap_or_default();
@@ -233,7 +233,8 @@ fn section(table: &Table, most: usize, width: usize) -> Vec<StyledContent<String
     [vec![String::new().stylize(), format!("{header:width$}").reverse()], rows].concat()
 }
 
-/// Text within so many columns. Keys are escaped before; this also stops what a message may hold.
+/// Truncates text to `width` columns and blanks out control characters. Keys are already escaped,
+/// but error messages are not.
 fn cut(text: &str, width: usize) -> String {
     let text = text.replace(char::is_control, " ");
     if text.width() <= width {
@@ -249,7 +250,7 @@ mod tests {
 
     use super::*;
 
-    /// Fifty regions: r49 is written most, r0 read most.
+    /// Returns a view of fifty regions: r49 has the most writes, r0 the most reads.
     fn view() -> TopView {
         let key = |id: u64| format!("{id:02}\x1b[2J\u{9b}\n{}", "日本".repeat(30)).into();
         let region = |id| TopRegion {
