@@ -1,7 +1,7 @@
-//! A local cluster in the hands of one command: its processes started, watched and ended.
+//! Starts, monitors and stops the processes of a local cluster.
 //!
-//! Whoever holds a [`LocalCluster`] holds the lock of its data folder, so that no two commands
-//! start or end the same processes.
+//! A [`LocalCluster`] holds the lock of its data directory, so that no two commands start or stop
+//! the same processes.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -22,14 +22,14 @@ use crate::admin::report::ClusterReport;
 use crate::exit::{CliFailure, CliResult, Code};
 use crate::output;
 
-/// How long members of placement that are elsewhere may take to say who the members are.
+/// Timeout for getting the member list from external placement members.
 const OTHERS: Duration = Duration::from_secs(3);
-/// Between two looks at whether a process is ready.
+/// Interval for polling whether a process is ready.
 const POLL: Duration = Duration::from_millis(50);
-/// After this long without being ready, a line says who is waited for.
+/// Delay before printing which processes are not ready yet.
 const REMARK_AFTER: Duration = Duration::from_secs(5);
 
-/// See the module.
+/// A local cluster, locked for exclusive management by this command.
 pub(crate) struct LocalCluster {
     folder: PathBuf,
     cluster: ClusterDescription,
@@ -38,22 +38,22 @@ pub(crate) struct LocalCluster {
 }
 
 impl LocalCluster {
-    /// Takes the cluster of a data folder in hand.
+    /// Locks and opens the cluster in a data directory.
     ///
     /// # Errors
-    /// Another command holds it, or there is none.
+    /// Another command holds the lock, or the directory has no cluster.
     pub(crate) fn open(folder: &Path, bond: Bond) -> CliResult<Self> {
         let lock = FolderLock::take(folder)?;
         match ClusterDescription::load(folder)? {
             Some(cluster) => Ok(Self::new(folder.to_owned(), cluster, bond, lock)),
             None => Err(CliFailure::error(format!(
-                "{} holds no cluster: name the folder that `quorate up` was given",
+                "{} holds no cluster: pass the directory that `quorate up` was given",
                 folder.display()
             ))),
         }
     }
 
-    /// A cluster whose lock is taken already.
+    /// Wraps a cluster whose lock the caller already holds.
     pub(super) fn new(
         folder: PathBuf,
         mut cluster: ClusterDescription,
@@ -64,18 +64,18 @@ impl LocalCluster {
         Self { folder, cluster, bond, _lock: lock }
     }
 
-    /// Its data folder.
+    /// Returns the data directory.
     pub(crate) fn folder(&self) -> &Path {
         &self.folder
     }
-    /// Which processes it consists of.
+    /// Returns the cluster's description.
     pub(crate) fn cluster(&self) -> &ClusterDescription {
         &self.cluster
     }
-    /// A member by its name, such as `store-2`.
+    /// Looks up a member by name, such as `store-2`.
     ///
     /// # Errors
-    /// There is none of that name.
+    /// No member has that name.
     pub(crate) fn member(&self, name: &str) -> CliResult<&ProcessDescription> {
         self.cluster
             .members
@@ -88,12 +88,12 @@ impl LocalCluster {
         Launch { folder: &self.folder, cluster: &self.cluster, bond: self.bond }
     }
 
-    /// Starts every member that does not run, and writes down each as soon as it does.
+    /// Starts every member that is not running, and records each process immediately.
     ///
-    /// The stores of a new cluster join one after the other, so that store-1 is s1.
+    /// The stores of a new cluster join one at a time, so that store-1 gets the id s1.
     ///
     /// # Errors
-    /// A port in the way, a process that ends, or a store that does not join in time.
+    /// A port is in use, a process exits, or a store does not join in time.
     pub(crate) async fn start_missing(&mut self, deadline: Instant) -> CliResult {
         let fresh = self.cluster.members.iter().all(|member| member.process.is_none());
         let missing = |local: &Self, role| -> Vec<ProcessDescription> {
@@ -101,7 +101,7 @@ impl LocalCluster {
             members.filter(|member| member.running().is_none()).cloned().collect()
         };
         if self.cluster.has_grown() {
-            // One that was taken out is not started. Where the others are away, all of ours are needed.
+            // Do not start removed members. If the external members are unreachable, start all of ours.
             let soon = deadline.min(Instant::now() + OTHERS);
             let _ = self.forget_left(soon).await;
         }
@@ -124,11 +124,11 @@ impl LocalCluster {
         Ok(())
     }
 
-    /// Stores and members of placement that were taken out of the cluster never come back: ends their
-    /// processes and forgets them. Their folders stay.
+    /// Stops the stores and placement members that were removed from the cluster, and drops them
+    /// from the description. Their data directories are kept.
     ///
     /// # Errors
-    /// Placement does not answer, or the folder cannot be written.
+    /// Placement does not respond, or the directory cannot be written.
     pub(crate) async fn forget_left(&mut self, deadline: Instant) -> CliResult {
         let status = self.status(deadline).await?;
         let has = |member: &ProcessDescription, left: bool| {
@@ -159,16 +159,16 @@ impl LocalCluster {
         if gone.is_empty() { Ok(()) } else { self.cluster.save(&self.folder) }
     }
 
-    /// Starts one member and writes down its process.
+    /// Starts one member and records its process.
     ///
     /// # Errors
-    /// A port in the way, or the process cannot be started.
+    /// A port is in use, or the process cannot be started.
     pub(crate) fn start(&mut self, name: &str) -> CliResult {
         let member = self.member(name)?;
         if self.cluster.would_found_again(&self.folder, member) {
             return Err(CliFailure::error(format!(
-                "{name} has no data any more, and its placement group goes on without it: restore \
-                 {}, or let another one take its place with `quorate member replace placement/{}`",
+                "{name} has lost its data, and its placement group continues without it: restore \
+                 {}, or replace it with `quorate member replace placement/{}`",
                 ClusterDescription::folder_of(&self.folder, member).display(),
                 member.number
             )));
@@ -186,7 +186,7 @@ impl LocalCluster {
     /// Adds a member to the description, without starting it.
     ///
     /// # Errors
-    /// No port is free, or the folder cannot be written.
+    /// No port is free, or the directory cannot be written.
     pub(crate) fn add(&mut self, role: ProcessRole) -> CliResult<String> {
         let number = self.cluster.next_number(&self.folder, role);
         let taken: Vec<u16> =
@@ -207,11 +207,11 @@ impl LocalCluster {
         Ok(name)
     }
 
-    /// Waits until placement knows that many stores.
+    /// Waits until placement knows at least `stores` stores.
     async fn joined(&self, stores: usize, deadline: Instant) -> CliResult {
         loop {
             self.nobody_ended()?;
-            // Until there is a leader, nobody answers.
+            // The call fails until placement has elected a leader.
             let known = match self.status(deadline).await {
                 Ok(status) => status.stores.len(),
                 Err(_) => 0,
@@ -238,15 +238,15 @@ impl LocalCluster {
         }
     }
 
-    /// What placement says of the cluster.
+    /// Fetches the cluster status from placement.
     ///
     /// # Errors
-    /// Nobody answers until then.
+    /// No placement member responds before the deadline.
     pub(crate) async fn status(&self, deadline: Instant) -> CliResult<StatusResponse> {
         Ok(self.report(deadline).await?.status)
     }
 
-    /// [`Self::status`] with the failures that the cluster tolerates.
+    /// Like [`Self::status`], but also returns the failures that the cluster tolerates.
     ///
     /// # Errors
     /// No placement member responds before the deadline.
@@ -262,17 +262,18 @@ impl LocalCluster {
         self.cluster.connect(PlacementOptions { deadline, ..PlacementOptions::default() }).await
     }
 
-    /// Placement saves routes behind: after a restart, a part of a recent split may have yet to report.
+    /// Returns whether placement's regions cover the whole key space. Routes are persisted lazily, so
+    /// after a restart a recently split region may not have reported yet.
     async fn knows_all_regions(&self, deadline: Instant) -> CliResult<bool> {
         let regions = self.placement(deadline).await?.scan_regions("", "", 0).await?;
         let ranges = regions.iter().map(|info| &info.region.range);
         Ok(KeyRange::default().first_hole(ranges).is_none())
     }
 
-    /// The id that placement gave each store: `store-4` → 40.
+    /// Maps each store's name to the id that placement gave it: `store-4` → 40.
     ///
     /// # Errors
-    /// Nobody answers until then.
+    /// No placement member responds before the deadline.
     pub(crate) async fn store_ids(&self, deadline: Instant) -> CliResult<BTreeMap<String, u64>> {
         let status = self.status(deadline).await?;
         let stores = status.stores.into_iter().filter_map(|entry| entry.store);
@@ -283,10 +284,10 @@ impl LocalCluster {
         Ok(stores.filter_map(|store| Some((name_of(&store.address)?, store.id))).collect())
     }
 
-    /// Waits until every process of those that count says that it is ready.
+    /// Waits until every process selected by `counts` reports that it is ready.
     ///
     /// # Errors
-    /// One has ended, or is not ready in time.
+    /// A process exits, or is not ready in time.
     pub(crate) async fn ready(
         &self,
         counts: impl Fn(&ProcessDescription) -> bool,
@@ -328,7 +329,7 @@ impl LocalCluster {
     /// Waits until every key has a region, with its replicas and a leader, and every store reports.
     ///
     /// # Errors
-    /// That is not so in time.
+    /// The cluster is not healthy by the deadline.
     pub(crate) async fn healthy(&mut self, deadline: Instant) -> CliResult<StatusResponse> {
         loop {
             let report = self.report(deadline).await?;
@@ -353,17 +354,17 @@ impl LocalCluster {
         }
     }
 
-    /// The process of a member, while it runs.
+    /// Returns the running process of a member.
     ///
     /// # Errors
-    /// There is no such member, or it does not run.
+    /// The member does not exist, or is not running.
     pub(crate) fn process(&self, name: &str) -> CliResult<&ProcessIdentity> {
         let member = self.member(name)?;
         member.running().ok_or_else(|| self.launch().ended(member))
     }
 }
 
-/// Nobody else listens where a member is to listen.
+/// Checks that the member's ports are free.
 fn free(member: &ProcessDescription) -> CliResult {
     match member.ports().find_map(ports::in_the_way) {
         Some(holder) => Err(CliFailure::error(format!(

@@ -1,4 +1,4 @@
-//! One command at a time starts or ends the processes of a data folder, and one at a time chooses ports.
+//! File locks that serialize the management of a data directory, and the choice of ports.
 
 use std::fs::File;
 use std::io;
@@ -10,20 +10,20 @@ use super::find;
 use crate::exit::{CliFailure, CliResult};
 use crate::output;
 
-/// Between two tries to take a lock that is waited for.
+/// Interval between attempts to take a contended lock.
 const POLL: Duration = Duration::from_millis(50);
-/// Tries before a line says what is waited for.
+/// Attempts before a note about the wait is printed.
 const QUIETLY: u32 = 20;
 
-/// Held while it lives; the system frees it when the process ends, however that happens.
+/// A file lock, held until dropped. The OS releases it however the process exits.
 #[derive(Debug)]
 pub(crate) struct FolderLock {
     _file: File,
 }
 
 impl FolderLock {
-    /// Waits for its turn to choose ports, which are free until the processes of a new cluster listen on
-    /// them. None where that cannot be locked: then two commands at once may choose the same.
+    /// Waits for the lock on port selection, to be held until the new cluster's processes listen.
+    /// Returns `None` if locking is impossible; concurrent commands may then choose the same ports.
     pub(super) async fn ports() -> Option<Self> {
         Self::ports_of(&find::state()?).await
     }
@@ -38,35 +38,35 @@ impl FolderLock {
                 Err(_) => return None,
             }
             if tries == QUIETLY {
-                output::note("waiting for another cluster that is starting, to take other ports");
+                output::note("waiting for another starting cluster to bind its ports");
             }
             tokio::time::sleep(POLL).await;
         }
         Some(Self { _file: file })
     }
 
-    /// Takes the lock of a data folder.
+    /// Takes the lock of a data directory.
     ///
     /// # Errors
-    /// Another command holds it, or the folder cannot be written.
+    /// Another command holds it, or the directory cannot be written.
     pub(super) fn take(folder: &Path) -> CliResult<Self> {
         let path = folder.join("lock");
         let file = File::create(&path).map_err(|error| {
             CliFailure::error(format!(
-                "cannot write {}: {error}; choose another folder with --data",
+                "cannot write {}: {error}; choose another directory with --data",
                 path.display()
             ))
         })?;
         let Err(error) = lock(&file) else { return Ok(Self { _file: file }) };
         Err(CliFailure::error(if error.kind() == io::ErrorKind::WouldBlock {
-            format!("another `quorate` command works on {}; wait for it to end", folder.display())
+            format!("another `quorate` command is using {}; wait for it to finish", folder.display())
         } else {
             format!("cannot lock {}: {error}", path.display())
         }))
     }
 }
 
-/// Takes the lock of a file, or says at once that another one has it.
+/// Takes an exclusive lock on a file without blocking.
 pub(crate) fn lock(file: &File) -> io::Result<()> {
     // SAFETY: the descriptor is open for the whole call.
     match unsafe { libc::flock(file.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) } {
@@ -95,7 +95,7 @@ mod tests {
     fn only_one_holds_it_and_letting_go_frees_it() {
         let folder = tempfile::tempdir().unwrap();
         let first = FolderLock::take(folder.path()).unwrap();
-        assert!(FolderLock::take(folder.path()).unwrap_err().words.contains("wait for it to end"));
+        assert!(FolderLock::take(folder.path()).unwrap_err().words.contains("wait for it to finish"));
         drop(first);
         FolderLock::take(folder.path()).unwrap();
     }

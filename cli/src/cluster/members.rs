@@ -1,6 +1,7 @@
-//! Members of placement beyond the processes of `quorate up`: they joined later, perhaps on another
-//! machine. Commands remember them beside the description, so that they find placement when those
-//! that `up` started are gone.
+//! Records external placement members: those that joined later, perhaps from another machine.
+//!
+//! Commands save them next to `cluster.toml`, so that they can still find placement after the
+//! members that `quorate up` started are gone.
 
 use std::fs;
 use std::path::Path;
@@ -9,17 +10,17 @@ use quorate_client::PlacementClient;
 
 use super::description::ClusterDescription;
 
-/// The file in the data folder: one HOST:PORT a line.
+/// Name of the file in the data directory. It has one HOST:PORT per line.
 pub(super) const FILE: &str = "members";
 
-/// Those that were remembered last.
+/// Loads the recorded addresses.
 pub(super) fn load(folder: &Path) -> Vec<String> {
     let text = fs::read_to_string(folder.join(FILE)).unwrap_or_default();
     text.lines().map(str::trim).filter(|line| !line.is_empty()).map(str::to_owned).collect()
 }
 
-/// Remembers whom placement names. Not being able to is no failure: the folder may be somebody
-/// else's.
+/// Records the external members that placement currently reports. Ignores write errors, because
+/// the directory may belong to another user.
 pub(super) fn keep(folder: &Path, cluster: &ClusterDescription, placement: &PlacementClient) {
     let named = placement.known_members();
     let own = cluster.own_placement();

@@ -1,11 +1,10 @@
-//! A whole cluster on this machine: `quorate up`, `down`, `store add`, `rolling-restart`.
+//! Manages a local cluster: `quorate up`, `down`, `store add` and `rolling-restart`.
 //!
-//! Its description lives in the data folder (`cluster.toml`): which processes,
-//! at which addresses, and which pids they had last. Placement members keep
-//! their addresses in their replicated state, so addresses are chosen once and
-//! kept for good. Processes are detached: they outlive the command, and `down`
-//! ends exactly those that `up` started, also where the folder was moved since, and none of the
-//! original's where it is a copy.
+//! `cluster.toml` in the data directory lists the processes, their addresses and their last pids.
+//! Placement members keep their addresses in their replicated state, so addresses are chosen once
+//! and never change. Processes are detached and outlive the command. `down` stops exactly those
+//! that `up` started, even if the directory has been moved. In a copy of the directory, it stops
+//! none of the original's processes.
 
 mod add;
 mod config;

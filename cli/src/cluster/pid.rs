@@ -1,35 +1,35 @@
-//! Which process is meant: its pid and when it started.
+//! Identifies a process by its pid and start time.
 //!
-//! A pid alone is reused by the system; together with the start time it names
-//! one process for good, so that none of somebody else is ever signalled.
+//! The OS reuses pids. Together with the start time a pid is unique, so an unrelated process is
+//! never signalled.
 
 use std::io;
 
 use serde::{Deserialize, Serialize};
 
-/// One process of this machine, past or present.
+/// The identity of a local process, which may have exited.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ProcessIdentity {
-    /// Its number.
+    /// The process id.
     pub(crate) pid: u32,
-    /// When it started, in the system's own words.
+    /// The start time, in an OS-specific format.
     pub(crate) started: String,
 }
 
 impl ProcessIdentity {
-    /// The process that has this pid now; `None` where there is none, or only its remains.
+    /// Returns the process that has this pid now, or `None` if there is none or it is a zombie.
     pub(crate) fn of(pid: u32) -> Option<Self> {
         Some(Self { pid, started: started(pid)? })
     }
-    /// True while that very process runs.
+    /// Returns whether this exact process is still running.
     pub(crate) fn is_alive(&self) -> bool {
         Self::of(self.pid).as_ref() == Some(self)
     }
-    /// Sends a signal to that very process. False where it is gone.
+    /// Sends a signal to this exact process. Returns false if it has exited.
     ///
     /// # Errors
-    /// The process is somebody else's.
+    /// The process belongs to another user.
     pub(crate) fn signal(&self, signal: libc::c_int) -> io::Result<bool> {
         if !self.is_alive() {
             return Ok(false);
@@ -44,7 +44,7 @@ impl ProcessIdentity {
     }
 }
 
-/// Clock ticks from the boot to the start of the process, and which boot that was.
+/// Returns the process's start time in clock ticks since boot, together with the boot id.
 #[cfg(target_os = "linux")]
 fn started(pid: u32) -> Option<String> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
@@ -53,14 +53,14 @@ fn started(pid: u32) -> Option<String> {
     (!has_ended(&fields)?).then_some(format!("{}@{}", fields.get(19)?, boot.trim()))
 }
 
-/// A zombie holds its pid but runs no more. While it has other threads, those may still write.
+/// Returns whether the process is a zombie with no other threads, which could still write.
 #[cfg(target_os = "linux")]
 fn has_ended(fields: &[&str]) -> Option<bool> {
     let threads: u32 = fields.get(17)?.parse().ok()?;
     Some(matches!(*fields.first()?, "Z" | "X") && threads <= 1)
 }
 
-/// Start time as `ps` prints it: systems without /proc.
+/// Returns the start time as `ps` prints it, for systems without `/proc`.
 #[cfg(not(target_os = "linux"))]
 fn started(pid: u32) -> Option<String> {
     let mut command = std::process::Command::new("ps");
@@ -70,7 +70,7 @@ fn started(pid: u32) -> Option<String> {
     (!state.starts_with('Z')).then_some(start.trim().to_owned())
 }
 
-/// The fields of `/proc/PID/stat` from the state on. The name before them may contain
+/// Returns the fields of `/proc/PID/stat` from the state on. The name before them may contain
 /// spaces and parentheses.
 pub(crate) fn fields_after_name(stat: &str) -> Option<Vec<&str>> {
     Some(stat.rsplit_once(')')?.1.split_whitespace().collect())
@@ -89,7 +89,7 @@ mod tests {
         assert!(me.is_alive());
         let earlier = ProcessIdentity { started: format!("0{}", me.started), ..me.clone() };
         assert!(!earlier.is_alive());
-        // Signal 0 asks only whether it could be sent.
+        // Signal 0 only checks whether a signal could be sent.
         assert!(me.signal(0).unwrap());
         assert!(!earlier.signal(libc::SIGKILL).unwrap(), "would have ended this test");
     }

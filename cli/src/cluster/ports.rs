@@ -1,22 +1,22 @@
-//! Ports of a local cluster: free ones are found, and one in use names who holds it.
+//! Finds free ports for a local cluster, and identifies the process that holds a port in use.
 
 use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 
-/// Where the search for placement's ports starts: what clients of this protocol expect.
+/// First port tried for placement: PD's default, which TiKV's clients expect.
 pub(crate) const PLACEMENT_PORT: u16 = 2379;
-/// Where the search for the stores' ports starts.
+/// First port tried for stores.
 pub(crate) const STORE_PORT: u16 = 20160;
-/// Ports between two processes of a role.
+/// Distance between the ports of two processes of a role.
 const STEP: u16 = 10;
-/// Ports that one process needs next to each other: service, then status.
+/// Consecutive ports that one process needs: service, then status.
 const EACH: u16 = 2;
-/// Ports between two attempts. Stays below the range from which systems pick ports for
-/// outgoing connections (32768 and up on Linux).
+/// Distance between two search attempts. The search stays below the ephemeral port range (32768 and
+/// up on Linux).
 const NEXT_ATTEMPT: u16 = 100;
 const ATTEMPTS: u16 = 100;
 
-/// Who listens on a port, as far as can be seen.
+/// A port in use, with the listening process if it is visible.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Holder {
     port: u16,
@@ -32,7 +32,7 @@ impl fmt::Display for Holder {
     }
 }
 
-/// First ports of `count` processes, one for each, found by searching from `base` up.
+/// Returns the first port for each of `count` processes, searching upward from `base`.
 pub(crate) fn choose(base: u16, count: u16) -> Option<Vec<u16>> {
     let attempts = (0..ATTEMPTS).map_while(|attempt| base.checked_add(attempt * NEXT_ATTEMPT));
     attempts.take_while(|base| *base < 32_000).find_map(|base| {
@@ -41,8 +41,8 @@ pub(crate) fn choose(base: u16, count: u16) -> Option<Vec<u16>> {
     })
 }
 
-/// First port of one further process of a cluster that has these ports, found from `base` up in
-/// the steps of its others.
+/// Returns the first port for one more process, avoiding `taken`. Searches upward from `base` with
+/// the cluster's usual spacing.
 pub(crate) fn beside(base: u16, taken: &[u16]) -> Option<u16> {
     let candidates = (0..ATTEMPTS).map_while(|step| base.checked_add(step * STEP));
     candidates.take_while(|port| *port < 32_000).find(|port| {
@@ -50,10 +50,10 @@ pub(crate) fn beside(base: u16, taken: &[u16]) -> Option<u16> {
     })
 }
 
-/// First ports of `count` processes from exactly `base`.
+/// Returns the first port for each of `count` processes, starting exactly at `base`.
 ///
 /// # Errors
-/// Who holds a port that is needed; `None` for ports above 65535.
+/// Returns the holder of a required port, or `None` if the ports would exceed 65535.
 pub(crate) fn fixed(base: u16, count: u16) -> Result<Vec<u16>, Option<Holder>> {
     let ports = spaced(base, count).ok_or(None)?;
     match ports.iter().find_map(|port| first_taken(*port)) {
@@ -62,7 +62,7 @@ pub(crate) fn fixed(base: u16, count: u16) -> Result<Vec<u16>, Option<Holder>> {
     }
 }
 
-/// Who holds a port, if it cannot be listened on.
+/// Returns the holder of a port if it cannot be bound.
 pub(crate) fn in_the_way(port: u16) -> Option<Holder> {
     (!is_free(port)).then(|| holder(port))
 }
@@ -84,7 +84,7 @@ fn holder(port: u16) -> Holder {
     Holder { port, process: listening_inode(port).and_then(owner) }
 }
 
-/// The socket that listens on a port, from the kernel's tables.
+/// Returns the inode of the socket that listens on a port, from the kernel's tables.
 fn listening_inode(port: u16) -> Option<String> {
     ["/proc/net/tcp", "/proc/net/tcp6"].iter().find_map(|table| {
         let text = std::fs::read_to_string(table).ok()?;
@@ -98,7 +98,7 @@ fn listening_inode(port: u16) -> Option<String> {
     })
 }
 
-/// The process that has that socket open: only those of the same user can be seen.
+/// Returns the process that has the socket open. Only processes of the same user are visible.
 fn owner(inode: String) -> Option<(u32, String)> {
     let wanted = format!("socket:[{inode}]");
     for process in std::fs::read_dir("/proc").ok()?.flatten() {

@@ -1,4 +1,4 @@
-//! Asks a process for `/ready` over HTTP, in the few lines that takes.
+//! A minimal HTTP client for a process's status pages, such as `/ready`.
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -8,32 +8,32 @@ use std::time::Duration;
 use quorate_proto::tls::{Dialer, server_name};
 use rustls::{ClientConnection, StreamOwned};
 
-/// Longest wait for one answer, for each step of the exchange.
+/// Timeout for each step of a request: connect, write and read.
 const PATIENCE: Duration = Duration::from_millis(500);
-/// Longest answer that is read, in bytes; a page of metrics of a large cluster fits.
+/// Maximum response size in bytes; large enough for the metrics of a large cluster.
 const MAX_ANSWER: u64 = 64 * 1024 * 1024;
 
-/// What a status page said.
+/// The response of a status page.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct StatusPage {
     /// The HTTP status.
     pub(crate) status: u16,
-    /// The text.
+    /// The response body.
     pub(crate) body: String,
 }
 
 /// Fetches a page from a status address.
 ///
 /// # Errors
-/// Nobody answers in time, or not in HTTP.
+/// The process does not respond in time, or the response is not HTTP.
 pub(crate) fn page(dialer: &Dialer, address: &str, path: &str) -> io::Result<StatusPage> {
     let address: SocketAddr = address.parse().map_err(|_| {
-        io::Error::new(io::ErrorKind::InvalidInput, "no address of the form IP:PORT")
+        io::Error::new(io::ErrorKind::InvalidInput, "expected an address of the form IP:PORT")
     })?;
     let stream = TcpStream::connect_timeout(&address, PATIENCE)?;
     stream.set_read_timeout(Some(PATIENCE))?;
     stream.set_write_timeout(Some(PATIENCE))?;
-    // In one piece: who answers before the rest is sent would break the connection.
+    // Send in a single write: a server that responds early would break the connection.
     let ask = format!("GET {path} HTTP/1.0\r\nHost: {address}\r\nConnection: close\r\n\r\n");
     let Some(own) = dialer.certificates() else { return exchange(stream, &ask) };
     let tls = ClientConnection::new(
@@ -48,7 +48,7 @@ fn exchange(mut stream: impl Read + Write, ask: &str) -> io::Result<StatusPage> 
     let mut answer = Vec::new();
     stream.take(MAX_ANSWER).read_to_end(&mut answer)?;
     parse(&String::from_utf8_lossy(&answer))
-        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "the answer is not HTTP"))
+        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "the response is not HTTP"))
 }
 
 fn parse(answer: &str) -> Option<StatusPage> {

@@ -1,10 +1,10 @@
-//! `quorate rolling-restart`: every process of the local cluster, one after the other.
+//! `quorate rolling-restart`: restarts the processes of the local cluster one at a time.
 //!
-//! A process is told to end, hands its leaders over, and is started again; the next one's turn
-//! comes when the cluster is whole: every process ready, every region with all its replicas and a
-//! leader, and `quorate may-stop` agrees. If that is not so, ending one more could cost a quorum, so
-//! the command stops and says what is missing. Placement members come last: stores that leave need
-//! placement.
+//! Each process gets SIGTERM, transfers its leaders away, and is started again. The next one is
+//! stopped only when the cluster is fully healthy: every process is ready, every region has all its
+//! replicas and a leader, and `quorate may-stop` agrees. Otherwise stopping another process could
+//! cost a quorum, so the command aborts and reports why. Placement members come last, because
+//! stores need placement to shut down gracefully.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -21,25 +21,25 @@ use crate::admin::{StopVerdict, health, stop_verdict};
 use crate::exit::{CliFailure, CliResult, Code};
 use crate::output;
 
-/// Between two looks at whether a process has caught up.
+/// Interval for polling whether a process has caught up.
 const POLL: Duration = Duration::from_millis(200);
 
-/// Restarts every process, one after the other.
+/// Restarts every process, one at a time.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct RestartArgs {
-    /// The data folder given to `quorate up` [default: the nearest data/dev, or the last one]
+    /// The data directory given to `quorate up` [default: the nearest data/dev, or the last one]
     #[arg(long, value_name = "FOLDER")]
     data: Option<PathBuf>,
-    /// Only the stores, or only the placement members
+    /// Restart only the stores, or only the placement members
     #[arg(long, value_name = "ROLE")]
     only: Option<Only>,
-    /// Seconds to wait for each process until the cluster is whole again
+    /// Seconds to wait, per process, for the cluster to become healthy again
     #[arg(long, value_name = "SECONDS", default_value_t = 120,
           value_parser = clap::value_parser!(u64).range(1..=86_400))]
     wait: u64,
 }
 
-/// A part of the cluster.
+/// The process role to restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Only {
     /// The stores.
@@ -51,14 +51,14 @@ pub(crate) enum Only {
 /// Runs the command.
 ///
 /// # Errors
-/// The cluster is not whole, or a process does not end or come back in time.
+/// The cluster is not healthy, or a process does not exit or come back in time.
 pub(crate) async fn restart(args: &RestartArgs) -> CliResult {
     let folder = find::folder(args.data.as_deref())?;
     let mut local = LocalCluster::open(&folder, Bond::None)?;
     let begun = Instant::now();
     if !local.cluster().may_answer() {
         return Err(CliFailure::unavailable(
-            "the cluster does not run: start it with `quorate up`",
+            "the cluster is not running: start it with `quorate up`",
         ));
     }
     local.forget_left(begun + Duration::from_secs(args.wait)).await?;
@@ -86,7 +86,7 @@ pub(crate) async fn restart(args: &RestartArgs) -> CliResult {
     ))
 }
 
-/// Ends one and starts it again; how long each took, in words.
+/// Stops one process and starts it again. Returns a description of how long each step took.
 async fn one(local: &mut LocalCluster, name: &str, deadline: Instant) -> CliResult<String> {
     let begun = Instant::now();
     let member = local.member(name)?.clone();
@@ -96,7 +96,7 @@ async fn one(local: &mut LocalCluster, name: &str, deadline: Instant) -> CliResu
     let left = end::stop(&[&member], false)?;
     if !left.is_empty() {
         return Err(CliFailure::error(format!(
-            "{name} does not end; see its log, and go on with `quorate down --force` and `quorate \
+            "{name} does not exit; see its log, then run `quorate down --force` and `quorate \
              up`"
         )));
     }
@@ -104,13 +104,13 @@ async fn one(local: &mut LocalCluster, name: &str, deadline: Instant) -> CliResu
     local.start(name)?;
     local.ready(|other| other.name() == name, deadline).await?;
     Ok(format!(
-        "handed over and ended in {}, ready again after {}",
+        "stopped gracefully in {}, ready again after {}",
         output::time(ended),
         output::time(begun.elapsed())
     ))
 }
 
-/// Lets another placement member lead, where this one does.
+/// Transfers placement's leadership away if this member is the leader.
 async fn step_down(local: &LocalCluster, address: &str, deadline: Instant) -> CliResult {
     let status = local.status(deadline).await?;
     let others = status.members.len() > 1;
@@ -127,7 +127,7 @@ async fn client(local: &LocalCluster, deadline: Instant) -> CliResult<PlacementC
     local.cluster().connect(options).await
 }
 
-/// Waits until one more process may be ended without harm.
+/// Waits until the process `next` can be stopped safely.
 async fn whole(local: &LocalCluster, next: &str, deadline: Instant) -> CliResult {
     loop {
         let Some(why) = in_the_way(local, next, deadline).await? else { return Ok(()) };
@@ -135,8 +135,8 @@ async fn whole(local: &LocalCluster, next: &str, deadline: Instant) -> CliResult
             return Err(CliFailure {
                 code: Code::Degraded,
                 words: format!(
-                    "stopped before {next}: {why}; ending one more process could cost a quorum. \
-                     Repair that (see `quorate status`), then run this again"
+                    "stopped before {next}: {why}; stopping one more process could cost a quorum. \
+                     Fix that (see `quorate status`), then run this again"
                 ),
             });
         }
@@ -152,7 +152,7 @@ async fn in_the_way(
 ) -> CliResult<Option<String>> {
     let members = &local.cluster().members;
     if let Some(away) = members.iter().find(|member| member.running().is_none()) {
-        return Ok(Some(format!("{} does not run", away.name())));
+        return Ok(Some(format!("{} is not running", away.name())));
     }
     let dialer = local.cluster().dialer()?;
     let is_ready =
@@ -167,7 +167,7 @@ async fn in_the_way(
     let placement = client(local, deadline).await?;
     match stop_verdict(&placement, &local.member(next)?.address).await? {
         StopVerdict::Safe(_) => Ok(None),
-        // No better moment will come.
+        // Waiting cannot help, so proceed.
         StopVerdict::OnlyVoter(reason) => {
             output::note(&format!("{reason}: requests to it wait until {next} is back"));
             Ok(None)

@@ -1,4 +1,4 @@
-//! Starts one process of a local cluster, detached from the command that does.
+//! Starts one process of a local cluster, detached from the calling command.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Read as _, Seek as _, SeekFrom};
@@ -10,7 +10,7 @@ use super::description::{ClusterDescription, ProcessDescription, ProcessRole};
 use super::pid::ProcessIdentity;
 use crate::exit::{CliFailure, CliResult};
 
-/// Variables that would give all processes the same address, folder or file.
+/// Environment variables that would give all processes the same address, directory or file.
 const NOT_INHERITED: [&str; 10] = [
     "QUORATE_CONFIG",
     "QUORATE_ADVERTISE",
@@ -23,28 +23,28 @@ const NOT_INHERITED: [&str; 10] = [
     "QUORATE_TLS_CERT",
     "QUORATE_TLS_KEY",
 ];
-/// How much of the end of a log is read to say why a process ended.
+/// Bytes read from the end of a log to explain why a process exited.
 const TAIL_BYTES: u64 = 4096;
 
-/// What all processes of a cluster are started with.
+/// The context for starting a cluster's processes.
 pub(super) struct Launch<'a> {
-    /// The data folder of the cluster.
+    /// The cluster's data directory.
     pub(super) folder: &'a Path,
-    /// Its description.
+    /// The cluster's description.
     pub(super) cluster: &'a ClusterDescription,
-    /// What ties them to this command.
+    /// How the processes are tied to this command.
     pub(super) bond: Bond,
 }
 
-/// What ties a process to the command that starts it.
+/// How a process is tied to the command that starts it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Bond {
-    /// Nothing: it has a session of its own.
+    /// Fully detached: the process has its own session.
     None,
-    /// It stays in this login session.
+    /// The process stays in this login session.
     ThisSession,
-    /// It stays in this login session, and ends when the command does, however that happens
-    /// (on Linux; elsewhere only where the command can still end it).
+    /// The process stays in this login session and dies with the command. On Linux this holds
+    /// however the command exits; elsewhere only if the command can still kill it.
     ThisProcess,
 }
 
@@ -52,7 +52,7 @@ impl Launch<'_> {
     /// Starts a member.
     ///
     /// # Errors
-    /// The process cannot be started, or ended at once.
+    /// The process cannot be started, or exits immediately.
     pub(super) fn start(&self, member: &ProcessDescription) -> CliResult<ProcessIdentity> {
         let name = member.name();
         let failed = |what: &str, error: &io::Error| {
@@ -97,16 +97,16 @@ impl Launch<'_> {
         ProcessIdentity::of(child.id()).ok_or_else(|| self.ended(member))
     }
 
-    /// Why a process that should run does not: in its own words, else with the end of its log.
+    /// Builds the error for a process that has exited, from its final error or the end of its log.
     pub(super) fn ended(&self, member: &ProcessDescription) -> CliFailure {
         let path = ClusterDescription::log_of(self.folder, member);
         let last = tail(&path).unwrap_or_default();
-        // The way in which every command ends that fails.
+        // Every failing command ends its output with such a line.
         if let Some(words) = last.lines().last().and_then(|line| line.strip_prefix("quorate: ")) {
-            return CliFailure::error(format!("{} ended: {words}", member.name()));
+            return CliFailure::error(format!("{} exited: {words}", member.name()));
         }
         let last: Vec<&str> = last.lines().rev().take(3).collect();
-        let mut words = format!("{} ended; its log ({}) says:", member.name(), path.display());
+        let mut words = format!("{} exited; its log ({}) ends with:", member.name(), path.display());
         for line in last.iter().rev() {
             words.push_str("\n  ");
             words.push_str(line);
@@ -126,8 +126,8 @@ impl Launch<'_> {
             ProcessRole::Placement => {
                 let replicas = self.cluster.replicas();
                 arguments.push(format!("--id={}", member.number));
-                // As it was founded: one whose folder was lost asks the others, and is told so. Where
-                // that is not known, its folder says it.
+                // Pass the initial members, so that a member that lost its data contacts the others and
+                // detects the loss. If they are unknown, the member reads them from its data directory.
                 let founders = self.cluster.founders();
                 if !founders.is_empty() {
                     arguments.push(format!("--members={}", founders.join(",")));
@@ -148,7 +148,7 @@ impl Launch<'_> {
     }
 }
 
-/// What a system call says, as a result.
+/// Converts a system call's return value to a result.
 fn checked(returned: libc::c_int) -> io::Result<()> {
     if returned < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }

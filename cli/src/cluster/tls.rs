@@ -1,4 +1,4 @@
-//! The certificates that a command shows, and those of a local cluster.
+//! TLS flags of client commands, and the certificates of a local cluster.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -17,29 +17,29 @@ use crate::exit::{CliFailure, CliResult};
 use crate::output;
 use crate::settings::Layers;
 
-/// In the data folder.
+/// The certificate directory within the data directory.
 pub(super) const FOLDER: &str = "certs";
-/// The files of all its processes.
+/// Name of the certificate that all processes of the cluster share.
 const NODE: &str = "node";
-/// Who commands are unless they say otherwise.
+/// Name of the client certificate that commands use by default.
 const ADMIN: &str = "admin";
 
 // (A doc comment would become the help of commands.)
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(crate) struct TlsArgs {
-    /// Connect with TLS, and trust these authorities. Default: that of `quorate up --tls`.
+    /// Connect with TLS and trust these authorities. Default: the authority of `quorate up --tls`.
     #[arg(long, env = "QUORATE_TLS_CA", value_name = "FILE")]
     tls_ca: Option<PathBuf>,
-    /// The certificate to show.
+    /// The client certificate.
     #[arg(long, env = "QUORATE_TLS_CERT", value_name = "FILE", requires = "tls_key")]
     tls_cert: Option<PathBuf>,
-    /// Its private key.
+    /// The client certificate's private key.
     #[arg(long, env = "QUORATE_TLS_KEY", value_name = "FILE", requires = "tls_cert")]
     tls_key: Option<PathBuf>,
 }
 
 impl TlsArgs {
-    /// What is not given is taken from the `local` cluster's certificates.
+    /// Builds a dialer from the flags, defaulting to the certificates in the directory `local`.
     ///
     /// # Errors
     /// A file is missing, or cannot be used.
@@ -51,7 +51,7 @@ impl TlsArgs {
             (None, None) => Dialer::default(),
             (None, Some(_)) => {
                 return Err(CliFailure::error(
-                    "--tls-cert needs --tls-ca: name the cluster's ca.crt",
+                    "--tls-cert needs --tls-ca: pass the cluster's ca.crt",
                 ));
             }
             (Some(ca), None) => Dialer::tls(TlsFiles::new(ca))?,
@@ -64,7 +64,7 @@ impl TlsArgs {
     }
 }
 
-/// Warns, once in a process, if the certificate in the file `cert` or an authority above it expires soon.
+/// Warns, once per process, if the certificate in `cert` or an authority above it expires soon.
 fn warn_of_expiry(dialer: &Dialer, cert: &Path) {
     static WARNING: Once = Once::new();
     let Some(expires_ms) = dialer.certificates().map(|own| own.current().expires_ms) else {
@@ -88,7 +88,7 @@ impl From<CertificateError> for CliFailure {
     }
 }
 
-/// Returns the files with which the settings kept in a data `folder` make processes dial, if any.
+/// Returns the TLS files that the config files in a data directory give the processes, if any.
 pub(super) fn configured(folder: &Path) -> Option<TlsFiles> {
     // A process that starts with invalid settings reports them itself.
     fn kept<S: OfRole>(folder: &Path) -> Option<S> {
@@ -97,14 +97,14 @@ pub(super) fn configured(folder: &Path) -> Option<TlsFiles> {
     }
     let placement = kept::<PlacementConfig>(folder).map(|settings| settings.tls);
     let stores = kept::<StoreConfig>(folder).map(|settings| settings.tls);
-    // In the round that introduces `allow`, some processes do not serve TLS yet.
+    // While `allow` is being rolled out, some processes do not serve TLS yet.
     let mut all = placement.into_iter().chain(stores);
     let tls = all.find(|tls| !tls.ca.is_empty() && tls.mode != TlsMode::Allow)?;
     Some(TlsFiles::new(tls.ca).with_identity(tls.cert, tls.key))
 }
 
-/// Returns the dialer of commands that start and stop the processes of a local cluster: with the
-/// administrator's certificate of `up --tls`, or else as the processes themselves dial.
+/// Returns the dialer for commands that manage a local cluster's processes. It uses the admin
+/// certificate of `up --tls`, or else the same files as the processes.
 ///
 /// # Errors
 /// A certificate cannot be used.
@@ -123,15 +123,15 @@ pub(super) fn local_dialer(cluster: &ClusterDescription) -> CliResult<Dialer> {
     Ok(if is_plain { Dialer::default() } else { dialer })
 }
 
-/// Makes the certificates that a local cluster lacks, and renews those that expire soon.
+/// Creates the certificates that a local cluster lacks, and renews those that expire soon.
 ///
 /// # Errors
-/// TLS is `wanted` of one that runs without; the folder cannot be written.
+/// TLS is requested for a cluster that is running without it, or the directory cannot be written.
 pub(super) fn prepare(cluster: &mut ClusterDescription, folder: &Path, wanted: bool) -> CliResult {
     if wanted && cluster.certificates().is_none() {
         if cluster.members.iter().any(|member| member.running().is_some()) {
             return Err(CliFailure::error(
-                "this cluster runs without TLS: end it with `quorate down` first",
+                "this cluster runs without TLS: stop it with `quorate down` first",
             ));
         }
         cluster.use_tls(folder);
@@ -151,7 +151,7 @@ pub(super) fn prepare(cluster: &mut ClusterDescription, folder: &Path, wanted: b
     Ok(())
 }
 
-/// What each of its processes is started with.
+/// Returns the TLS flags for each of the cluster's processes.
 pub(super) fn node_flags(folder: &Path) -> [String; 3] {
     let certs = CertificateFolder(folder);
     [
@@ -162,7 +162,7 @@ pub(super) fn node_flags(folder: &Path) -> [String; 3] {
     .map(|(flag, file)| format!("{flag}={}", file.display()))
 }
 
-/// A line for `quorate up`.
+/// Returns the TLS line of the `quorate up` summary.
 pub(super) fn summary(cluster: &ClusterDescription, data: &str) -> String {
     let line =
         |_| format!("TLS     {data}/{FOLDER} (for clients: ca.crt, {ADMIN}.crt, {ADMIN}.key)\n");

@@ -1,4 +1,4 @@
-//! `quorate up`: a cluster from nothing, or the one of yesterday again.
+//! `quorate up`: creates a local cluster, or restarts an existing one.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -18,10 +18,10 @@ use super::whereabouts::Whereabouts;
 use crate::exit::{CliFailure, CliResult};
 use crate::output;
 
-/// Starts placement members and stores on this machine, or the same ones again.
+/// Starts a new or existing local cluster of placement members and stores.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct UpArgs {
-    /// Where the cluster keeps its data, logs and description.
+    /// Directory for the cluster's data, logs and description.
     #[arg(long, value_name = "FOLDER", default_value = DEFAULT_DATA, env = DATA_VARIABLE)]
     data: PathBuf,
     /// Placement members of a new cluster: 1, 3 or 5 [default: 3]
@@ -33,7 +33,7 @@ pub(crate) struct UpArgs {
     /// Discard the data at `quorate down`
     #[arg(long)]
     ephemeral: bool,
-    /// Require TLS from now on, with certificates made in FOLDER/certs; later commands find them
+    /// Require TLS from now on, with certificates created in DIR/certs; later commands use them
     #[arg(long)]
     tls: bool,
     /// First port of the placement members; every tenth is used [default: 2379, or free ones]
@@ -42,18 +42,18 @@ pub(crate) struct UpArgs {
     /// First port of the stores; every tenth is used [default: 20160, or free ones]
     #[arg(long, value_name = "PORT")]
     store_port: Option<u16>,
-    /// Settings for every placement member, kept with the data
+    /// Config file for all placement members; a copy is kept with the data
     #[arg(long, value_name = "FILE")]
     placement_config: Option<PathBuf>,
-    /// Settings for every store, kept with the data [default: regions of 4 MiB, to see them split]
+    /// Config file for all stores; a copy is kept with the data [default: 4 MiB regions, to make splits visible]
     #[arg(long, value_name = "FILE")]
     store_config: Option<PathBuf>,
-    /// Seconds to wait until everything is healthy
+    /// Seconds to wait for the cluster to become healthy
     #[arg(long, value_name = "SECONDS", default_value_t = 60,
           value_parser = clap::value_parser!(u64).range(1..=86_400))]
     wait: u64,
-    /// Stay in this login session (the scheduler shares processors by session, so that what is
-    /// compared with each other must run in one)
+    /// Keep the processes in this login session (the OS shares CPU time by session, so systems that
+    /// are benchmarked against each other must run in the same one)
     #[arg(long)]
     same_session: bool,
 }
@@ -68,7 +68,7 @@ fn odd(text: &str) -> Result<u16, String> {
 /// Runs the command.
 ///
 /// # Errors
-/// A port or folder in the way, a process that ends, or no health in time.
+/// A port or directory is in use, a process exits, or the cluster is not healthy in time.
 pub(crate) async fn up(args: UpArgs) -> CliResult {
     let shown = args.data.display().to_string();
     let folder = absolute(&args.data)?;
@@ -93,7 +93,7 @@ pub(crate) async fn up(args: UpArgs) -> CliResult {
     }
     if already > 0 && (placement || stores) {
         output::note(
-            "the new settings count from each process's next start: `quorate rolling-restart`",
+            "the new settings take effect at each process's next start: `quorate rolling-restart`",
         );
     }
     let deadline = Instant::now() + Duration::from_secs(args.wait);
@@ -113,7 +113,7 @@ pub(crate) async fn up(args: UpArgs) -> CliResult {
             if runs > 0 {
                 let runs = output::plural(runs as u64, "process").replace("processs", "processes");
                 failure.words.push_str(&format!(
-                    "; {runs} of this cluster go on running: try again, or end them with `quorate \
+                    "; {runs} of this cluster left running: try again, or stop them with `quorate \
                      down`"
                 ));
             }
@@ -123,26 +123,26 @@ pub(crate) async fn up(args: UpArgs) -> CliResult {
     output::emit(&summary(local.cluster(), &status, &shown))
 }
 
-/// The folder's full path, created where it is missing.
+/// Creates the directory if needed and returns its absolute path.
 fn absolute(data: &Path) -> CliResult<PathBuf> {
     let created = std::fs::create_dir_all(data).and_then(|()| data.canonicalize());
     let folder = created.map_err(|error| {
         CliFailure::error(format!(
-            "cannot create the data folder {}: {error}; choose another with --data",
+            "cannot create the data directory {}: {error}; choose another with --data",
             data.display()
         ))
     })?;
-    // Settings are texts, and so are the paths in them.
+    // Settings are strings, so paths in them must be UTF-8.
     match folder.to_str() {
         Some(_) => Ok(folder),
         None => Err(CliFailure::error(format!(
-            "the path of the data folder {} is not UTF-8; choose another with --data",
+            "the path of the data directory {} is not UTF-8; choose another with --data",
             folder.display()
         ))),
     }
 }
 
-/// A cluster that exists: its shape and its addresses are what they were.
+/// Checks that the flags match an existing cluster, whose size and addresses cannot change here.
 fn again(
     cluster: ClusterDescription,
     args: &UpArgs,
@@ -152,7 +152,7 @@ fn again(
     for member in &cluster.members {
         if let Some(Whereabouts::Moved(from)) = ClusterDescription::whereabouts(folder, member) {
             return Err(CliFailure::error(format!(
-                "{} still runs from {}, where this folder was: end it with `quorate down --data \
+                "{} still runs from {}, this directory's old location: stop it with `quorate down --data \
                  {shown}`, then start it again",
                 member.name(),
                 from.display()
@@ -167,26 +167,26 @@ fn again(
         .or_else(|| differs(ProcessRole::Store, args.stores));
     if let Some((role, count, asked)) = difference {
         return Err(CliFailure::error(format!(
-            "the cluster in {shown} has {count} {role} processes, not {asked}: leave the count \
-             out, or choose another folder with --data"
+            "the cluster in {shown} has {count} {role} processes, not {asked}: omit the count, \
+             or choose another directory with --data"
         )));
     }
     if args.ephemeral && !cluster.ephemeral {
         return Err(CliFailure::error(format!(
-            "the cluster in {shown} keeps its data: leave --ephemeral out, or choose another \
-             folder with --data"
+            "the cluster in {shown} keeps its data: omit --ephemeral, or choose another \
+             directory with --data"
         )));
     }
     if args.placement_port.is_some() || args.store_port.is_some() {
         return Err(CliFailure::error(format!(
-            "the cluster in {shown} has its addresses for good: leave the ports out, or choose \
-             another folder with --data"
+            "the cluster in {shown} has fixed addresses: omit the ports, or choose \
+             another directory with --data"
         )));
     }
     Ok(cluster)
 }
 
-/// A new cluster: counts and ports.
+/// Chooses the process counts and ports of a new cluster.
 fn plan(args: &UpArgs) -> CliResult<ClusterDescription> {
     let mut members = Vec::new();
     let roles = [
@@ -206,12 +206,12 @@ fn plan(args: &UpArgs) -> CliResult<ClusterDescription> {
                     |holder| holder.to_string(),
                 );
                 CliFailure::error(format!(
-                    "{why}: stop it, or leave --{role}-port out to take free ones"
+                    "{why}: stop it, or omit --{role}-port to use free ports"
                 ))
             })?,
             None => ports::choose(base, count).ok_or_else(|| {
                 CliFailure::error(format!(
-                    "no free ports found from {base} up: name some with --{role}-port"
+                    "no free ports found from {base} up: choose some with --{role}-port"
                 ))
             })?,
         };
@@ -222,9 +222,9 @@ fn plan(args: &UpArgs) -> CliResult<ClusterDescription> {
     Ok(ClusterDescription::new(args.ephemeral, members))
 }
 
-/// A cluster for a while, discarded by `down`, at free ports away from those of [`up`]; another
-/// process that does the same looks for them elsewhere first. They are its own once its processes
-/// listen; until then, the lock is to be held.
+/// Describes an ephemeral cluster on free ports away from those of [`up`]. The search starts at a
+/// port derived from the pid, so that concurrent callers rarely collide. Hold the returned lock
+/// until the cluster's processes listen.
 ///
 /// # Errors
 /// No ports are free.
@@ -247,16 +247,16 @@ pub(crate) async fn temporary(
     Ok((ClusterDescription::new(true, members), choosing))
 }
 
-/// Settings of the stores of a new cluster: small regions, so that a person sees them split.
+/// Default store settings of a new cluster: small regions, so that users can watch them split.
 const SMALL_REGIONS: &str = "\
 # Settings of this cluster's stores, written by `quorate up`; change them and start it again.
-# Small regions, so that they split before your eyes. Without these lines: 96 MiB.
+# Small regions, so that splits are easy to observe. The default is 96 MiB.
 [split]
 region_bytes = 4194304
 check_interval_ms = 500
 ";
 
-/// Writes the settings of a new cluster's stores, unless there are some.
+/// Writes the default store settings, unless a config file exists.
 fn demonstrate(folder: &Path) -> CliResult {
     let path = folder.join("store.toml");
     if path.exists() {
@@ -267,12 +267,12 @@ fn demonstrate(folder: &Path) -> CliResult {
     })
 }
 
-/// How this program was called, so that the next command can be copied.
+/// Returns the program name as it was invoked, so that suggested commands can be copied.
 fn program() -> String {
     std::env::args().next().unwrap_or_else(|| "quorate".to_owned())
 }
 
-/// What a person sees at the end.
+/// Formats the summary that `up` prints at the end.
 fn summary(cluster: &ClusterDescription, status: &StatusResponse, data: &str) -> String {
     let leader = status.members.iter().find(|member| member.leader);
     let leader = leader.map_or_else(
@@ -289,7 +289,7 @@ fn summary(cluster: &ClusterDescription, status: &StatusResponse, data: &str) ->
     let line = |role: ProcessRole, what: &str| {
         let members: Vec<&ProcessDescription> = cluster.of(role).collect();
         let name = match members.as_slice() {
-            // All of them joined from elsewhere.
+            // All members are external.
             [] => role.to_string(),
             [only] => only.name(),
             [first, .., last] => format!("{}..{}", first.name(), last.number),

@@ -1,26 +1,26 @@
-//! Whose processes those of a data folder are.
+//! Determines whether a running process belongs to a given data directory.
 //!
-//! A folder may be moved while its processes run, and a copy of it names the processes of the
-//! original: they are not the copy's to end, and none of its own runs.
+//! A directory may be moved while its processes run. A copy of it lists the original's processes,
+//! which must not be stopped through the copy and do not count as running there.
 
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-/// Where a process works, as seen from a member's data folder.
+/// Which data directory a process uses, relative to a member's directory.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Whereabouts {
-    /// In that folder.
+    /// The member's directory.
     Here,
-    /// In that folder, which was elsewhere when the process was started.
+    /// The member's directory, which had this other path when the process started.
     Moved(PathBuf),
-    /// In another folder.
+    /// A different directory.
     Elsewhere,
 }
 
 impl Whereabouts {
-    /// Of a process that was started as a member with the folder `data`, and logs to `log`. What the
-    /// system does not tell counts as here.
+    /// Locates the process of a member with data directory `data` and log file `log`. Returns `Here`
+    /// if the OS does not reveal the process's arguments.
     pub(super) fn of(pid: u32, data: &Path, log: &Path) -> Self {
         let Some(started_with) = data_of(pid) else { return Self::Here };
         let (theirs, ours) = (started_with.metadata(), data.metadata());
@@ -37,7 +37,7 @@ fn is_same(one: &Metadata, other: &Metadata) -> bool {
     (one.dev(), one.ino()) == (other.dev(), other.ino())
 }
 
-/// The data folder that a process was started with.
+/// Returns the data directory that a process was started with.
 fn data_of(pid: u32) -> Option<PathBuf> {
     arguments(pid)?.iter().find_map(|argument| argument.strip_prefix("--data=").map(PathBuf::from))
 }
@@ -49,7 +49,7 @@ fn arguments(pid: u32) -> Option<Vec<String>> {
     Some(line.split(|byte| *byte == 0).map(one).collect())
 }
 
-/// Systems without /proc: what `ps` prints, cut before each flag.
+/// Splits the output of `ps` before each flag, for systems without `/proc`.
 #[cfg(not(target_os = "linux"))]
 fn arguments(pid: u32) -> Option<Vec<String>> {
     let mut command = std::process::Command::new("ps");
@@ -58,7 +58,7 @@ fn arguments(pid: u32) -> Option<Vec<String>> {
     Some(line.trim().split(" --").map(|flag| format!("--{flag}")).collect())
 }
 
-/// Whether its output goes to that file, wherever that is by now.
+/// Returns whether the process's stdout is this file, even if the file has been moved.
 #[cfg(target_os = "linux")]
 fn logs_to(pid: u32, log: &Path) -> bool {
     let open = std::fs::metadata(format!("/proc/{pid}/fd/1"));
@@ -88,7 +88,7 @@ mod tests {
         }
     }
 
-    /// A process that is called as a store is.
+    /// Starts a process with the command line of a store.
     fn start(folder: &Path) -> Process {
         fs::create_dir_all(folder.join("store-1")).unwrap();
         let log = File::create(folder.join("log")).unwrap();
@@ -96,7 +96,7 @@ mod tests {
         let mut command = Command::new("sh");
         command.args(["-c", "read -r _", "store", &data]).stdin(Stdio::piped()).stdout(log);
         let process = Process(command.spawn().unwrap());
-        // Its arguments can be read a moment after it has begun.
+        // The arguments become readable shortly after the process starts.
         while data_of(process.0.id()).is_none() {
             std::thread::yield_now();
         }
@@ -121,7 +121,7 @@ mod tests {
         let was = Whereabouts::Moved(first.join("store-1"));
         assert_eq!(whereabouts(&process, &moved), was);
         if cfg!(target_os = "linux") {
-            // Another cluster lives at the old place by now.
+            // Another cluster now uses the old path.
             let _other = start(&first);
             assert_eq!(whereabouts(&process, &moved), was);
         }

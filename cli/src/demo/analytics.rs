@@ -1,4 +1,4 @@
-//! Learners that stay learners: they serve scans, and the voters' writes do not wait for them.
+//! Analytics demo: permanent learners serve scans without slowing down the voters' writes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -20,20 +20,20 @@ use crate::output;
 
 /// Regions of the cluster.
 const REGIONS: usize = 12;
-/// Places that the load works at.
+/// Number of key ranges that the load writes to.
 const PLACES: usize = 12;
-/// How long each way to scan is measured.
+/// Measurement time for each scan mode.
 const MEASURED: Duration = Duration::from_secs(8);
-/// By how much the slowest hundredth of writes may be slower while learners serve scans than without
-/// scans, or with scans from leaders: what they share is the machine's processors, and nothing else.
+/// Allowed increase in write p99 while learners serve scans, over the worse of no scans and leader
+/// scans. Learners share nothing with the voters except the machine's CPUs.
 const SLOWER: Duration = Duration::from_millis(250);
-/// Who would move voters to the store of the learners.
+/// Schedulers that would move voters to the learners' store.
 const PAUSED: [&str; 2] = ["balance-region", "balance-leader"];
 
-/// Runs it.
+/// Runs the demo.
 ///
 /// # Errors
-/// It cannot be run to its end.
+/// The demo cannot run to completion.
 pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoVerdict> {
     let shape = StageShape { placements: 3, stores: 3, store_settings: "" };
     let mut stage = DemoStage::set("analytics", common, &shape).await?;
@@ -76,7 +76,7 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoVerdict> {
         stage.pause().await;
     }
     teller.tell(&stage, watched);
-    stage.screen.say(&format!("every region has a learner on {store} ({name}), which stays one"));
+    stage.screen.say(&format!("every region has a learner on {store} ({name}), which will not be promoted"));
 
     let alone = measure(&mut stage, &load, None, "no scans").await?;
     let leaders =
@@ -102,13 +102,13 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoVerdict> {
     let records = stage.records.keys.len() as u64;
     verdict.check(
         learners.least.is_some_and(|least| least >= records),
-        format!("no whole scan of the learners found all {records} records"),
+        format!("a full scan of the learners did not find all {records} records"),
     );
     let pages = records / PAGE as u64;
-    verdict.figure(format!("{name} answered {served} scans as a learner"));
+    verdict.figure(format!("{name} served {served} scans as a learner"));
     verdict.check(
         served >= pages,
-        format!("{name} answered {served} scans, one of all records takes {pages}"),
+        format!("{name} served {served} scans, but one full scan needs {pages}"),
     );
     let allowed = alone.p99.max(leaders.p99) + SLOWER;
     verdict.check(
@@ -134,22 +134,22 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoVerdict> {
     Ok(verdict)
 }
 
-/// Scans that a store has answered with pairs, by its own count.
+/// Returns the number of successful scans that a store has served, from its metrics.
 fn scans_served(stage: &DemoStage, name: &str) -> CliResult<u64> {
     let member = stage.local.member(name)?;
     let page = probe::page(&quorate_client::Dialer::default(), &member.status_address, "/metrics")
-        .map_err(|error| CliFailure::error(format!("{name} does not show its metrics: {error}")))?;
+        .map_err(|error| CliFailure::error(format!("cannot fetch the metrics of {name}: {error}")))?;
     let wanted = r#"quorate_store_requests_total{kind="raw_scan",outcome="ok"} "#;
     let count = page.body.lines().find_map(|line| line.strip_prefix(wanted)?.trim().parse().ok());
-    // Not shown before the first one.
+    // The metric is absent before the first scan.
     Ok(count.unwrap_or(0))
 }
 
-/// Writes while scans run.
+/// Write latency and scan throughput during one measurement.
 struct WriteSample {
     p99: Duration,
     pairs: f64,
-    /// The fewest pairs that a whole scan found.
+    /// The fewest pairs that a full scan found.
     least: Option<u64>,
 }
 
@@ -194,7 +194,7 @@ async fn measure(
     Ok(WriteSample { p99: figures.p99, pairs, least })
 }
 
-/// Scans everything, again and again, on a thread of its own.
+/// Scans the whole key space repeatedly, on its own thread.
 struct Scanner {
     stop: Arc<AtomicBool>,
     whole: Arc<AtomicU64>,
@@ -219,22 +219,22 @@ impl Scanner {
         Ok(Self { stop, whole, thread })
     }
 
-    /// Whole scans so far.
+    /// Returns the number of full scans so far.
     fn whole(&self) -> u64 {
         self.whole.load(Ordering::Relaxed)
     }
 
-    /// Pairs of all scans, and the fewest of a whole one.
+    /// Stops scanning. Returns the total pairs scanned, and the fewest found by a full scan.
     fn stop(self) -> CliResult<(u64, Option<u64>)> {
         self.stop.store(true, Ordering::Relaxed);
         match self.thread.join() {
             Ok(found) => found,
-            Err(_) => Err(CliFailure::error("scans ended on their own")),
+            Err(_) => Err(CliFailure::error("the scan thread panicked")),
         }
     }
 }
 
-/// Pairs read at once.
+/// Pairs per scan request.
 const PAGE: usize = 1_000;
 
 async fn scan(

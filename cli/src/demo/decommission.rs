@@ -1,4 +1,5 @@
-//! A store leaves while it serves; another one may not, because that could never end.
+//! Decommission demo: a store is removed under load. Removing a second one is refused, because its
+//! replicas would have nowhere to go.
 
 use quorate_client::Error;
 use quorate_proto::StoreId;
@@ -14,15 +15,15 @@ use crate::output;
 
 /// Regions of the cluster.
 const REGIONS: usize = 30;
-/// Places that the load works at.
+/// Number of key ranges that the load writes to.
 const PLACES: usize = 24;
-/// The store that leaves: one of the first three, so that it has much to give.
+/// The store to remove: one of the first three, so that it has many replicas.
 const LEAVING: &str = "store-1";
 
-/// Runs it.
+/// Runs the demo.
 ///
 /// # Errors
-/// It cannot be run to its end.
+/// The demo cannot run to completion.
 pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoVerdict> {
     let shape = StageShape { placements: 3, stores: 4, store_settings: "" };
     let mut stage = DemoStage::set("decommission", common, &shape).await?;
@@ -57,11 +58,11 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoVerdict> {
         None => Ok(0),
     };
     end::stop(&[stage.local.member(LEAVING)?], false)?;
-    stage.screen.say(&format!("{LEAVING} is stopped for good"));
+    stage.screen.say(&format!("{LEAVING} is stopped permanently"));
     let silent = load.elapsed();
     while !load.silent(silent, 5).is_empty() {
         stage.screen.rows(vec![load.line()]);
-        stage.in_time("all places are written without it")?;
+        stage.in_time("all key ranges are written without it")?;
         stage.pause().await;
     }
     stage.screen.clear();
@@ -71,7 +72,7 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoVerdict> {
 
     let mut verdict = DemoVerdict::default();
     verdict.figure(format!(
-        "{leaving} gave {} away and left in {}, longest gap of any region {}",
+        "{leaving} moved {} and left in {}, longest gap of any region {}",
         output::plural(replicas, "replica"),
         output::time(took),
         output::time(gap)
@@ -82,11 +83,11 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoVerdict> {
     );
     match refused {
         Err(Error::Refused { reason, .. }) => {
-            stage.screen.say(&format!("the next one is refused: {reason}"));
-            verdict.figure("a removal that could not end was refused");
+            stage.screen.say(&format!("removing another store is refused: {reason}"));
+            verdict.figure("a removal that could not finish was refused");
         }
         Err(other) => verdict.check(false, other.to_string()),
-        Ok(_) => verdict.check(false, "a removal that can never end was begun"),
+        Ok(_) => verdict.check(false, "a removal that can never finish was accepted"),
     }
     verdict.load(&tally, Faults::None);
     verdict.records(stage.verify().await);

@@ -1,4 +1,4 @@
-//! kill -9 of one store after the other, while clients write and read.
+//! Failover demo: kills each store in turn with SIGKILL while clients write and read.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,46 +13,46 @@ use crate::exit::{CliFailure, CliResult};
 use crate::load::{CheckedLoad, WritePace};
 use crate::output;
 
-/// Failover is what the default settings give: nothing is shortened.
+/// Default settings, so that failover takes as long as in production.
 const SETTINGS: &str = "";
-/// Acknowledged writes of every place that say that it is served again.
+/// Acknowledged writes per key range that show that it is served again.
 const ENOUGH: usize = 10;
 /// How long the load runs undisturbed before the first kill.
 const BEFORE: Duration = Duration::from_secs(5);
-/// The longest gap wanted at default settings on a machine that is not overloaded.
+/// Target for the longest write gap, with default settings on a machine that is not overloaded.
 const WANTED: Duration = Duration::from_millis(1_500);
-/// A gap is looked for from so long before a kill on, so that the last write before it counts.
+/// Gaps are measured from this long before a kill, so that the last write before it counts.
 const LOOK_BACK: Duration = Duration::from_millis(300);
 
-/// What this demo takes beyond what all take.
+/// Arguments of the failover demo.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct FailoverArgs {
     #[command(flatten)]
     pub(super) common: DemoArgs,
-    /// Regions, each with a place that the load works at
+    /// Number of regions, each with one writer
     #[arg(long, value_name = "COUNT", default_value_t = 24,
           value_parser = clap::value_parser!(u16).range(3..=1_000))]
     regions: u16,
-    /// Kills: of each store in turn
+    /// Number of kills; the stores are killed in turn
     #[arg(long, value_name = "COUNT", default_value_t = 3,
           value_parser = clap::value_parser!(u16).range(1..=1_000))]
     kills: u16,
-    /// Write only to the regions that the next victim leads, so that many regions are no great load
+    /// Write only to the regions that the next victim leads, to keep the load low with many regions
     #[arg(long)]
     led_only: bool,
-    /// Milliseconds between an answer and the next write to the same place
+    /// Milliseconds between a response and the same writer's next write
     #[arg(long, value_name = "MS", default_value_t = 20,
           value_parser = clap::value_parser!(u16).range(1..=1_000))]
     pause: u16,
-    /// Milliseconds without a write of a region from which on the demo has failed
+    /// Fail if any region accepts no write for this many milliseconds
     #[arg(long, value_name = "MS", default_value_t = 1_500)]
     within: u64,
 }
 
-/// Runs it.
+/// Runs the demo.
 ///
 /// # Errors
-/// It cannot be run to its end.
+/// The demo cannot run to completion.
 pub(super) async fn run(args: &FailoverArgs) -> CliResult<DemoVerdict> {
     let shape = StageShape { placements: 3, stores: 3, store_settings: SETTINGS };
     let mut stage = DemoStage::set("failover", &args.common, &shape).await?;
@@ -120,7 +120,7 @@ pub(super) async fn run(args: &FailoverArgs) -> CliResult<DemoVerdict> {
     Ok(verdict)
 }
 
-/// Kills a store and waits until every place is written again; the longest gap of one of them.
+/// Kills a store and waits until every key range is written again. Returns the longest write gap.
 async fn kill(stage: &mut DemoStage, load: &CheckedLoad, name: &str) -> CliResult<Duration> {
     let led = led_places(stage, load, name).await?;
     let process = stage.local.process(name)?.pid;
@@ -128,13 +128,13 @@ async fn kill(stage: &mut DemoStage, load: &CheckedLoad, name: &str) -> CliResul
     end::kill(&[stage.local.member(name)?])?;
     let count = led.len();
     stage.screen.say(&format!("kill -9 {process}: {name}, which led {count} of the regions"));
-    served(stage, load, "all places are written again").await?;
+    served(stage, load, "all key ranges are written again").await?;
     let (busy, to) = (load.busy(), load.elapsed());
     let counts = |place| busy.contains(&place);
     Ok(load.with_timeline(|timeline| timeline.longest_gap_of(counts, from, to)).0)
 }
 
-/// Writes only to the regions that a store leads.
+/// Restricts the load to the regions that a store leads.
 async fn focus(stage: &DemoStage, load: &CheckedLoad, name: &str) -> CliResult {
     let led = led_places(stage, load, name).await?;
     if led.is_empty() {
@@ -144,7 +144,7 @@ async fn focus(stage: &DemoStage, load: &CheckedLoad, name: &str) -> CliResult {
     Ok(())
 }
 
-/// Places whose regions a store leads.
+/// Returns the key ranges whose regions a store leads.
 async fn led_places(
     stage: &DemoStage,
     load: &CheckedLoad,
@@ -156,7 +156,7 @@ async fn led_places(
     Ok(led_by(store, &stage.regions().await?, load.places()))
 }
 
-/// Waits until every place has been written some times.
+/// Waits until every key range has had enough acknowledged writes.
 async fn served(stage: &mut DemoStage, load: &CheckedLoad, what: &str) -> CliResult {
     let since = load.elapsed();
     loop {
@@ -164,7 +164,7 @@ async fn served(stage: &mut DemoStage, load: &CheckedLoad, what: &str) -> CliRes
         if silent.is_empty() {
             return Ok(());
         }
-        stage.screen.rows(vec![load.line(), format!("{} places wait", silent.len())]);
+        stage.screen.rows(vec![load.line(), format!("{} key ranges are waiting", silent.len())]);
         stage.in_time(what)?;
         stage.pause().await;
     }

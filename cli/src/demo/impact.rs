@@ -1,5 +1,5 @@
-//! What changes of replicas cost those who write: p99 of writes while regions grow, shrink and move,
-//! and while a store arrives, against the time before each, under the same load.
+//! Impact demo: measures how membership changes affect writers. Compares the write p99 while voters
+//! are added, removed or moved, or a store joins, with the p99 just before, under the same load.
 
 use std::time::Duration;
 
@@ -14,38 +14,38 @@ use crate::exit::CliResult;
 use crate::load::{CheckedLoad, WritePace};
 use crate::output;
 
-/// Places that the load works at, each written at this pace: some 500 writes a second.
+/// Number of key ranges written. At [`PACE`], they add up to about 500 writes per second.
 const PLACES: usize = 24;
 const PACE: Duration = Duration::from_millis(50);
-/// Replicas that move at once when some move on request.
+/// Number of replicas moved at once.
 const SWAPS: usize = 8;
-/// Nothing is under way once no operator has been for so long.
+/// The cluster counts as idle after this long without an operator.
 const RESTS: Duration = Duration::from_secs(3);
-/// By how much p99 may grow.
+/// Maximum allowed ratio of the p99 during a change to the p99 before it.
 const WANTED: f64 = 3.0;
-/// Keeps replicas where they were put, but for while a store arrives.
+/// The scheduler that is paused to keep replicas in place, except while a store joins.
 const BALANCE: &str = "balance-region";
 
-/// What this demo takes beyond what all take.
+/// Arguments of the impact demo.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct ImpactArgs {
     #[command(flatten)]
     pub(super) common: DemoArgs,
-    /// How often everything is done
+    /// Number of rounds of all changes
     #[arg(long, value_name = "COUNT", default_value_t = 1,
           value_parser = clap::value_parser!(u16).range(1..=100))]
     rounds: u16,
-    /// Seconds of each window before a change
+    /// Seconds of baseline measurement before each change
     #[arg(long, value_name = "SECONDS", default_value_t = 10,
           value_parser = clap::value_parser!(u16).range(1..=3_600))]
     seconds: u16,
-    /// Regions
+    /// Number of regions
     #[arg(long, value_name = "COUNT", default_value_t = 24,
           value_parser = clap::value_parser!(u16).range(3..=1_000))]
     regions: u16,
 }
 
-/// What is done.
+/// The kind of change that is measured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ImpactKind {
     Growth,
@@ -67,17 +67,17 @@ impl ImpactKind {
     }
 }
 
-/// Runs it.
+/// Runs the demo.
 ///
 /// # Errors
-/// It cannot be run to its end.
+/// The demo cannot run to completion.
 pub(super) async fn run(args: &ImpactArgs) -> CliResult<DemoVerdict> {
     let shape = StageShape { placements: 3, stores: 5, store_settings: "" };
     let mut stage = DemoStage::set("impact", &args.common, &shape).await?;
     stage.import_all().await?;
     stage.split_into(args.regions.into()).await?;
     stage.screen.say(&format!(
-        "demo settings: all defaults; {BALANCE} is paused but for while a store arrives"
+        "demo settings: all defaults; {BALANCE} is paused except while a store joins"
     ));
     let load = stage.paced_load(PLACES, WritePace::Every(PACE))?;
     let window = Duration::from_secs(args.seconds.into());
@@ -93,7 +93,7 @@ pub(super) async fn run(args: &ImpactArgs) -> CliResult<DemoVerdict> {
 
     let mut verdict = DemoVerdict::default();
     verdict.figure(format!(
-        "p99 of writes during against before, median of {} (wanted: at most {WANTED})",
+        "p99 of writes during each change relative to before, median of {} (wanted: at most {WANTED})",
         output::plural(args.rounds.into(), "round")
     ));
     for kind in ImpactKind::ALL {
@@ -121,7 +121,7 @@ struct Rounds {
 }
 
 impl Rounds {
-    /// One window of rest, one change, and how p99 of both compare.
+    /// Measures a baseline window, performs one change, and records the ratio of their p99.
     async fn measure(&mut self, round: u16, kind: ImpactKind) -> CliResult {
         self.stage.placement.set_scheduler(BALANCE, kind != ImpactKind::Arrival).await?;
         self.stage.rests(&self.load, RESTS).await?;
@@ -157,7 +157,7 @@ impl Rounds {
         }
     }
 
-    /// Waits until all regions are as they should be and nothing is under way.
+    /// Waits until `done` holds for the regions and no operator is running.
     async fn until(&mut self, what: &str, done: impl Fn(&[RegionInfo]) -> bool) -> CliResult {
         loop {
             let busy = self.stage.placement.operators(0, false).await?;
@@ -165,7 +165,7 @@ impl Rounds {
                 return Ok(());
             }
             let row =
-                format!("{what}: {} under way", output::plural(busy.len() as u64, "operator"));
+                format!("{what}: {} running", output::plural(busy.len() as u64, "operator"));
             self.stage.screen.rows(vec![row, self.load.line()]);
             self.stage.in_time(what)?;
             self.stage.pause().await;
@@ -181,7 +181,7 @@ impl Rounds {
         Ok(None)
     }
 
-    /// Some regions, spread over all, give a follower to a store that has none of theirs.
+    /// Moves one follower of several evenly spaced regions to a store without a replica of theirs.
     async fn swap(&mut self) -> CliResult<Option<(String, StoreId)>> {
         let stores = self.stage.ids().await?;
         let regions = self.stage.regions().await?;
@@ -211,7 +211,7 @@ impl Rounds {
         Ok(None)
     }
 
-    /// A store arrives and gets its share.
+    /// Adds a store and waits until it has its share of replicas and leaders.
     async fn arrive(&mut self) -> CliResult<(String, StoreId)> {
         let (name, id) = self.stage.add_store().await?;
         let stores = self.stage.ids().await?;
@@ -220,7 +220,7 @@ impl Rounds {
         Ok((name, id))
     }
 
-    /// The store leaves again, so that every round begins as the first one did.
+    /// Removes the added store, so that every round starts from the same state.
     async fn take_out(&mut self, name: &str, id: StoreId) -> CliResult {
         let request =
             RemoveStoreRequest { store_id: id.get(), cancel: false, dead: false, with_store_id: 0 };
@@ -240,7 +240,7 @@ impl Rounds {
     }
 }
 
-/// A follower of a region, and a store that has none of its replicas; with every number others.
+/// Picks a follower's store and a store without a replica of the region. `number` varies the choice.
 fn exchange(info: &RegionInfo, stores: &[StoreId], number: usize) -> Option<(StoreId, StoreId)> {
     let leader = info.leader.map(|leader| leader.store);
     let peers = info.region.peers.iter();

@@ -1,5 +1,5 @@
-//! Two stores arrive: their learners pair and are promoted together, three voters become five. Then
-//! one arrives alone: its learners wait for partners in vain, and stand by.
+//! Join demo: two stores join, and their learners are promoted in pairs, from three voters to five.
+//! Then one store joins alone. Its learners find no partner and become standby learners.
 
 use std::collections::BTreeSet;
 
@@ -16,15 +16,15 @@ use crate::output;
 
 /// Regions of the cluster.
 const REGIONS: usize = 6;
-/// Places that the load works at.
+/// Number of key ranges that the load writes to.
 const PLACES: usize = 12;
-/// Who would move replicas to the new stores while the story is told.
+/// The scheduler that would move replicas to the new stores during the demo.
 const PAUSED: &str = "balance-region";
 
-/// Runs it.
+/// Runs the demo.
 ///
 /// # Errors
-/// It cannot be run to its end.
+/// The demo cannot run to completion.
 pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoVerdict> {
     let shape = StageShape { placements: 3, stores: 3, store_settings: "" };
     let mut stage = DemoStage::set("join", common, &shape).await?;
@@ -47,7 +47,7 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoVerdict> {
         JoinStory { watched, teller: Teller::listen(&stage.placement), even: Vec::new() };
 
     stage.change(&[("replicas", "5")]).await?;
-    stage.screen.say(&format!("of all regions, this tells the story of {watched}"));
+    stage.screen.say(&format!("showing the membership events of {watched}"));
     let began = stage.screen.elapsed();
     stage.add_store().await?;
     stage.add_store().await?;
@@ -71,14 +71,14 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoVerdict> {
         .map(|one| one.region)
         .collect();
     verdict.figure(format!(
-        "3→5 voters in {} regions after {}, in pairs by their events",
+        "3→5 voters in {} regions after {}, promoted in pairs",
         REGIONS,
         output::time(took)
     ));
     let alone: Vec<String> =
         ordinary_ids.difference(&pairs).map(|region| region.to_string()).collect();
     verdict.check(alone.is_empty(), format!("not promoted as a pair: {}", alone.join(", ")));
-    // Each tells of a configuration that is applied.
+    // Each event reports a configuration that was applied.
     let even = promoted.iter().filter(|one| one.voters % 2 == 0);
     story.even.extend(even.map(|one| format!("{} had {} voters", one.region, one.voters)));
     verdict.figure(format!("{standby} lone learners on {name} stand by"));
@@ -92,16 +92,16 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoVerdict> {
     Ok(verdict)
 }
 
-/// What is watched while members join.
+/// The observations made while members join.
 struct JoinStory {
     watched: RegionId,
     teller: Teller,
-    /// Configurations with an even number of voters on a side, in words.
+    /// Descriptions of configurations with an even number of voters, in either half of a joint one.
     even: Vec<String>,
 }
 
 impl JoinStory {
-    /// One look at all regions: tells what happened, and notes even voter sets.
+    /// Prints new events and records even voter sets. Returns each region's old and new voter counts.
     async fn look(&mut self, stage: &DemoStage) -> CliResult<Vec<(usize, usize)>> {
         self.teller.tell(stage, self.watched);
         let regions = stage.regions().await?;
@@ -116,7 +116,7 @@ impl JoinStory {
         Ok(all)
     }
 
-    /// Waits until every region has so many voters, outside of joint changes.
+    /// Waits until every region has `wanted` voters and has left joint consensus.
     async fn until(
         &mut self,
         stage: &mut DemoStage,
@@ -137,13 +137,13 @@ impl JoinStory {
         }
     }
 
-    /// The last region, which holds no records.
+    /// Returns the id of the sentinel region, which holds no records.
     async fn sentinel(&self, stage: &DemoStage) -> CliResult<u64> {
         let regions = stage.regions().await?;
         Ok(regions.last().map_or(0, |info| info.region.id.get()))
     }
 
-    /// Waits until every region's learner on that store stands by; how many do.
+    /// Waits until every region's learner on `store` is a standby learner. Returns their number.
     async fn standby(
         &mut self,
         stage: &mut DemoStage,

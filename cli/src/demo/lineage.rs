@@ -1,33 +1,33 @@
-//! Which region split off from which: a plain value, fed with what placement knows.
+//! Reconstructs the tree of region splits from successive region listings. Does no IO.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use quorate_proto::{RegionId, key};
 
-/// A split that was seen.
+/// An observed split.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct SeenSplit {
-    /// The region that gave a part of its range away.
+    /// The region that was split.
     pub(super) parent: RegionId,
-    /// The one that took it.
+    /// The new region.
     pub(super) child: RegionId,
-    /// Where they meet.
+    /// The split key.
     pub(super) at: Bytes,
 }
 
 /// The regions seen so far.
 #[derive(Debug, Default)]
 pub(super) struct Lineage {
-    /// Start of each region, at the last look.
+    /// The start key of each region in the last listing.
     starts: BTreeMap<Bytes, RegionId>,
     children: BTreeMap<RegionId, Vec<RegionId>>,
     roots: Vec<RegionId>,
 }
 
 impl Lineage {
-    /// Looks at all regions, in the order of their keys: id and start. The splits since the last
-    /// look; several in a row are told from what they left.
+    /// Takes the id and start key of all regions, in key order, and returns the splits since the
+    /// last call. Several splits between two calls are inferred from their result.
     pub(super) fn observe(&mut self, regions: &[(RegionId, Bytes)]) -> Vec<SeenSplit> {
         let first = self.starts.is_empty();
         let known: Vec<RegionId> = self.starts.values().copied().collect();
@@ -36,7 +36,7 @@ impl Lineage {
             if first {
                 self.roots.push(*id);
             } else if !known.contains(id) && !self.is_child(*id) {
-                // A parent keeps the right end of its range: it is the next region that was known.
+                // A parent keeps the right end of its range, so it is the next known region.
                 let mut after = regions[place + 1..].iter().map(|(other, _)| *other);
                 let parent = after.find(|other| known.contains(other));
                 let Some(parent) = parent.or_else(|| self.covering(start)) else { continue };
@@ -53,12 +53,12 @@ impl Lineage {
         self.children.values().flatten().any(|child| *child == id)
     }
 
-    /// The region that held a key at the last look.
+    /// Returns the region that held `key` in the last listing.
     fn covering(&self, key: &Bytes) -> Option<RegionId> {
         self.starts.range(..=key.clone()).next_back().map(|(_, id)| *id)
     }
 
-    /// The whole tree, one region a line; at most `most` lines.
+    /// Renders the tree with one region per line, truncated to `most` lines.
     pub(super) fn tree(&self, most: usize) -> Vec<String> {
         let starts: BTreeMap<RegionId, &Bytes> =
             self.starts.iter().map(|(start, id)| (*id, start)).collect();

@@ -1,11 +1,11 @@
-//! `quorate demo NAME`: a story on a cluster of its own, from nothing to PASS or FAIL.
+//! `quorate demo NAME`: runs a scenario on a temporary cluster and reports PASS or FAIL.
 //!
-//! Each demo starts real processes in a temporary folder, loads real records, does something to
-//! the cluster while clients write and read, and checks every answer. What happens is told on
-//! stderr as it happens; the verdict is the only line on stdout. Exit code 0 is PASS, 1 is FAIL.
+//! Each demo starts real processes in a temporary directory, loads real records, disturbs the
+//! cluster while clients write and read, and checks every response. Progress goes to stderr; the
+//! result is the only line on stdout. Exit code 0 is PASS, 1 is FAIL.
 //!
-//! Demos use smaller regions and shorter limits than a cluster has by default, so that a person
-//! sees the end of them; each says which.
+//! Demos use smaller regions and shorter delays than the defaults, so that they finish quickly.
+//! Each prints the settings that it changes.
 
 mod analytics;
 mod bank;
@@ -28,68 +28,67 @@ use crate::exit::{CliFailure, CliResult, Code};
 use crate::load::{LoadError, LoadTally};
 use crate::output;
 
-/// Which story is told.
+/// The demo scenarios.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub(crate) enum Demo {
-    /// Real data is loaded, and regions split while it is
+    /// Load real data and watch regions split
     Split(DemoArgs),
-    /// kill -9 of every store in turn: how long writes wait, and that none is lost
+    /// Kill every store in turn; measure the write gap and check that no write is lost
     Failover(failover::FailoverArgs),
-    /// A fourth store arrives: replicas and leaders level out, then nothing moves
+    /// Add a fourth store; check that replicas and leaders rebalance and then stay put
     Rebalance(rebalance::RebalanceArgs),
-    /// Learners join, pair and are promoted, 3→5 voters; a lone one waits and stands by
+    /// Promote learners in pairs from 3 to 5 voters; a learner without a partner becomes a standby
     Join(DemoArgs),
-    /// A store leaves while it serves; one that could not leave is refused
+    /// Remove a store under load; check that an impossible removal is refused
     Decommission(DemoArgs),
-    /// Learners that stay learners serve scans
+    /// Serve scans from permanent learners
     Analytics(DemoArgs),
-    /// Transfers between accounts in many regions while stores are killed: the sum never differs
+    /// Transfer money between accounts in many regions while stores are killed; check the total
     Bank(DemoArgs),
-    /// Regions grow, shrink and move, a store arrives: p99 of writes during each, against before
+    /// Compare write p99 before and during replica additions, removals, moves and a store join
     Impact(impact::ImpactArgs),
 }
 
-/// What all demos take.
+/// Arguments shared by all demos.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct DemoArgs {
     /// KEY TAB VALUE lines to load [default: Debian's package index, by scripts/dataset.sh]
     #[arg(long, value_name = "FILE", env = "QUORATE_RECORDS")]
     records: Option<PathBuf>,
-    /// Records to load at the most
+    /// Maximum number of records to load
     #[arg(long, value_name = "COUNT", default_value_t = 100_000)]
     count: usize,
-    /// Seconds after which the demo has failed
+    /// Time limit in seconds; the demo fails if it takes longer
     #[arg(long, value_name = "SECONDS", default_value_t = 180,
           value_parser = clap::value_parser!(u64).range(..=31_536_000))]
     limit: u64,
-    /// Keep the folder with data and logs
+    /// Keep the directory with data and logs
     #[arg(long)]
     keep: bool,
 }
 
-/// What a demo found.
+/// The result of a demo.
 #[derive(Debug, Default)]
 struct DemoVerdict {
-    /// What is said in either case, in order.
+    /// Measurements, printed in order whether the demo passes or fails.
     figures: Vec<String>,
-    /// What should have been otherwise.
+    /// Descriptions of the failed checks.
     failed: Vec<String>,
 }
 
 impl DemoVerdict {
-    /// A figure, for the last line.
+    /// Adds a measurement to the final line.
     fn figure(&mut self, text: impl Into<String>) {
         self.figures.push(text.into());
     }
-    /// A condition; `otherwise` says what is wrong where it does not hold.
+    /// Records the failure `otherwise` unless the condition holds.
     fn check(&mut self, holds: bool, otherwise: impl Into<String>) {
         if !holds {
             self.failed.push(otherwise.into());
         }
     }
-    /// What came of the load: nothing may be lost, no answer may be wrong, and enough must have
-    /// happened for that to mean something. Where no process was `Killed`, no operation may have
-    /// failed either.
+    /// Checks the load's results: no write is lost, no read is wrong, and enough operations ran for
+    /// that to be meaningful. Unless stores were killed, no operation may have failed either.
     fn load(&mut self, tally: &LoadTally, faults: Faults) {
         let LoadTally { acknowledged, lost, reads, violated, words, undetermined, failures } =
             tally;
@@ -100,9 +99,9 @@ impl DemoVerdict {
         }
         self.check(*lost == 0, format!("{lost} acknowledged writes are gone"));
         self.check(*violated == 0, words.join("; "));
-        self.check(*acknowledged >= 500, format!("only {acknowledged} writes went through"));
-        self.check(*reads >= 100, format!("only {reads} reads were answered"));
-        // A write without an outcome is told above: a leader that hands over may leave one.
+        self.check(*acknowledged >= 500, format!("only {acknowledged} writes were acknowledged"));
+        self.check(*reads >= 100, format!("only {reads} reads succeeded"));
+        // Undetermined writes are reported above and allowed: a leader transfer may cause one.
         let failed = failures.iter().filter(|(kind, _)| **kind != UNDETERMINED);
         let words: Vec<String> = failed.map(|(kind, count)| format!("{count} {kind}")).collect();
         if !words.is_empty() {
@@ -117,13 +116,13 @@ impl DemoVerdict {
             self.check(holds, format!("{count} operations failed with `{kind}`"));
         }
     }
-    /// That it was over within its limit.
+    /// Checks that the demo finished within its time limit.
     fn within(&mut self, took: Duration, limit: Duration) {
         let words = format!("{} of {} allowed", output::time(took), output::time(limit));
         self.check(took <= limit, format!("it took {words}"));
         self.figure(words);
     }
-    /// The records, all read back and compared.
+    /// Records the result of reading back and comparing all records.
     fn records(&mut self, compared: CliResult<u64>) {
         match compared {
             Ok(count) => self.figure(format!("{count} records equal")),
@@ -142,24 +141,24 @@ impl From<LoadError> for CliFailure {
     }
 }
 
-/// What was done to the processes while the load ran.
+/// The faults injected while the load ran.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Faults {
-    /// Nothing that a client may notice by more than a pause.
+    /// None that a client may notice, other than as a pause.
     None,
     /// Stores were killed.
     Killed,
 }
 
-/// The failure of a write of which nobody can say whether it was applied.
+/// The failure kind of a write whose outcome is unknown.
 const UNDETERMINED: &str = "undetermined";
-/// Failures that a client may meet while processes are killed.
+/// Failure kinds that are acceptable while processes are killed.
 const EXPECTED: [&str; 3] = ["timeout", "unavailable", "without quorum"];
 
-/// Runs a demo to its verdict.
+/// Runs a demo and prints its result.
 ///
 /// # Errors
-/// FAIL, said already.
+/// The demo failed; the reason is already printed.
 pub(crate) async fn demo(demo: Demo) -> CliResult {
     let begun = Instant::now();
     let (name, common) = match &demo {

@@ -1,4 +1,4 @@
-//! A fourth store arrives: replicas and leaders level out, then nothing moves any more.
+//! Rebalance demo: a fourth store joins, replicas and leaders rebalance, and then nothing moves.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,39 +10,39 @@ use crate::exit::CliResult;
 use crate::load::CheckedLoad;
 use crate::output;
 
-/// Places that the load works at.
+/// Number of key ranges that the load writes to.
 const PLACES: usize = 24;
-/// The skew wanted, in percent of the mean.
+/// Maximum allowed skew, in percent of the mean.
 const WANTED: f64 = 10.0;
-/// The move is over once no operator has been under way for so long.
+/// Rebalancing counts as finished after this long without an operator.
 const RESTS: Duration = Duration::from_secs(15);
-/// Operators that are told of, where some begin that should not.
+/// Maximum number of unexpected operators that are reported.
 const SHOWN: usize = 5;
-/// How long the load runs undisturbed before.
+/// How long the load runs undisturbed before the store joins.
 const BEFORE: Duration = Duration::from_secs(5);
 
-/// What this demo takes beyond what all take.
+/// Arguments of the rebalance demo.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct RebalanceArgs {
     #[command(flatten)]
     pub(super) common: DemoArgs,
-    /// Regions before the store arrives
+    /// Number of regions before the store joins
     #[arg(long, value_name = "COUNT", default_value_t = 60,
           value_parser = clap::value_parser!(u16).range(3..=1_000))]
     regions: u16,
-    /// Seconds, after all has come to rest and the load has ended, in which nothing may begin
+    /// Seconds after rebalancing and the load have ended during which no operator may start
     #[arg(long, value_name = "SECONDS", default_value_t = 0,
           value_parser = clap::value_parser!(u64).range(..=31_536_000))]
     still: u64,
-    /// Leave all settings as they are by default
+    /// Keep all settings at their defaults
     #[arg(long)]
     defaults: bool,
 }
 
-/// Runs it.
+/// Runs the demo.
 ///
 /// # Errors
-/// It cannot be run to its end.
+/// The demo cannot run to completion.
 pub(super) async fn run(args: &RebalanceArgs) -> CliResult<DemoVerdict> {
     let shape = StageShape { placements: 3, stores: 3, store_settings: "" };
     let mut stage = DemoStage::set("rebalance", &args.common, &shape).await?;
@@ -65,7 +65,7 @@ pub(super) async fn run(args: &RebalanceArgs) -> CliResult<DemoVerdict> {
     let mut verdict = DemoVerdict::default();
     let spread = level(&mut stage, &load).await?;
     let (to, took) = (load.elapsed(), stage.screen.elapsed() - began);
-    stage.screen.say(&format!("level after {}: {}", output::time(took), spread.words()));
+    stage.screen.say(&format!("balanced after {}: {}", output::time(took), spread.words()));
     let moving = load.with_timeline(|timeline| timeline.figures(from, to));
     stage.rests(&load, RESTS).await?;
     let rested = stage.screen.elapsed() - began - RESTS;
@@ -88,7 +88,7 @@ pub(super) async fn run(args: &RebalanceArgs) -> CliResult<DemoVerdict> {
     if begun.is_empty() {
         verdict.figure(format!("then nothing moved for {}", output::time(RESTS + still)));
     }
-    verdict.check(begun.is_empty(), format!("began without a reason: {}", begun.join("; ")));
+    verdict.check(begun.is_empty(), format!("unexpected operators: {}", begun.join("; ")));
     verdict.check(is_level(&spread), format!("uneven: {}", spread.words()));
     verdict.load(&tally, Faults::None);
     verdict.records(stage.verify().await);
@@ -100,12 +100,12 @@ pub(super) async fn run(args: &RebalanceArgs) -> CliResult<DemoVerdict> {
     Ok(verdict)
 }
 
-/// True where the skew is as wanted, or where so few are spread that nothing could be more even.
+/// Returns whether the skew is within the limit, or the counts are as even as they can be.
 fn is_level(spread: &Spread) -> bool {
     spread.is_even() || (spread.replica_skew() <= WANTED && spread.leader_skew() <= WANTED)
 }
 
-/// Waits until the skew is as wanted.
+/// Waits until the skew is within the limit.
 async fn level(stage: &mut DemoStage, load: &CheckedLoad) -> CliResult<Spread> {
     let stores = stage.ids().await?;
     loop {
@@ -114,12 +114,12 @@ async fn level(stage: &mut DemoStage, load: &CheckedLoad) -> CliResult<Spread> {
             return Ok(spread);
         }
         show(stage, load, &spread);
-        stage.in_time(&format!("replicas and leaders level out ({})", spread.words()))?;
+        stage.in_time(&format!("replicas and leaders are balanced ({})", spread.words()))?;
         stage.pause().await;
     }
 }
 
-/// Operators that begin within so long, those included that have ended already.
+/// Returns the operators that start within `still`, including those that have already ended.
 async fn begun_within(stage: &mut DemoStage, still: Duration) -> CliResult<Vec<String>> {
     let known: BTreeSet<u64> =
         stage.placement.operators(0, true).await?.iter().map(|one| one.id).collect();
@@ -133,8 +133,8 @@ async fn begun_within(stage: &mut DemoStage, still: Duration) -> CliResult<Vec<S
             }
         }
         let left = still.saturating_sub(stage.screen.elapsed() - since);
-        stage.screen.rows(vec![format!("nothing may begin for {} more", output::time(left))]);
-        stage.in_time("nothing has begun for long enough")?;
+        stage.screen.rows(vec![format!("no operator may start for {} more", output::time(left))]);
+        stage.in_time("no operator has started for long enough")?;
         stage.pause().await;
     }
     Ok(begun.into_values().collect())

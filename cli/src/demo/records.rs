@@ -1,5 +1,5 @@
-//! The real records of a demo: a file that is given, or Debian's package index as
-//! `scripts/dataset.sh` writes it.
+//! The records that a demo loads: a given file, or Debian's package index as written by
+//! `scripts/dataset.sh`.
 
 use std::fs::File;
 use std::io::{BufRead as _, BufReader, BufWriter, Write as _};
@@ -11,20 +11,20 @@ use bytes::Bytes;
 use crate::exit::{CliFailure, CliResult};
 use crate::kv::lines;
 
-/// What makes the data set, from the root of a checkout.
+/// The script that generates the data set, relative to the root of a checkout.
 const SCRIPT: &str = "scripts/dataset.sh";
 
-/// Records in a file of our own, and their keys.
+/// The demo's own copy of the records, and their keys.
 #[derive(Debug)]
 pub(super) struct Records {
-    /// KEY TAB VALUE lines, each good.
+    /// The file of valid KEY TAB VALUE lines.
     pub(super) file: PathBuf,
-    /// Their keys, sorted, each once.
+    /// The keys, sorted and deduplicated.
     pub(super) keys: Vec<Bytes>,
 }
 
 impl Records {
-    /// Takes the first `limit` good lines of `given`, else of the data set, into `folder`.
+    /// Copies the first `limit` valid lines of `given`, or else of the data set, into `folder`.
     ///
     /// # Errors
     /// There is no file and no data set, or it cannot be read, or has too few records.
@@ -65,17 +65,17 @@ impl Records {
         Ok(Self { file, keys })
     }
 
-    /// So many keys, evenly spread.
+    /// Returns `count` evenly spaced keys.
     pub(super) fn spread(&self, count: usize) -> Vec<Bytes> {
         let step = self.keys.len() as f64 / count as f64;
         (0..count).map(|at| self.keys[((at as f64 + 0.5) * step) as usize].clone()).collect()
     }
 }
 
-/// Fewer records show nothing.
+/// Minimum number of records for a meaningful demo.
 const MIN_RECORDS: usize = 1_000;
 
-/// Runs the script of the checkout that the current folder is in.
+/// Runs the data set script of the checkout that contains the current directory.
 fn make(folder: &Path) -> CliResult<PathBuf> {
     let missing = || {
         CliFailure::error(format!(

@@ -1,4 +1,4 @@
-//! Real data comes in, and regions split while clients write and read.
+//! Split demo: real data is loaded, and regions split while clients write and read.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -16,17 +16,17 @@ use crate::output;
 /// Small regions, so that the records make about two dozen of them.
 const SETTINGS: &str =
     "[split]\nregion_bytes = 1048576\nregion_keys = 5000\ncheck_interval_ms = 200\n";
-/// Places that the load works at.
+/// Number of key ranges that the load writes to.
 const PLACES: usize = 24;
 /// Lines of the tree that are shown.
 const TREE: usize = 40;
-/// Splits have ended where there was none for that long after the records are in.
+/// Splitting counts as finished after the import if no split occurs for this long.
 const STILL: Duration = Duration::from_secs(3);
 
-/// Runs it.
+/// Runs the demo.
 ///
 /// # Errors
-/// It cannot be run to its end.
+/// The demo cannot run to completion.
 pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoVerdict> {
     let shape = StageShape { placements: 3, stores: 3, store_settings: SETTINGS };
     let mut stage = DemoStage::set("split", common, &shape).await?;
@@ -44,7 +44,7 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoVerdict> {
         for split in &splits {
             last_split = stage.screen.elapsed();
             stage.screen.say(&format!(
-                "{} gave its keys below {} to {}",
+                "{} split: keys below {} moved to {}",
                 split.parent,
                 key::display(&split.at),
                 split.child
@@ -58,10 +58,10 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoVerdict> {
         if import.is_finished() && still {
             break;
         }
-        stage.in_time("the records are loaded and regions stop to split")?;
+        stage.in_time("the records are loaded and regions stop splitting")?;
         stage.pause().await;
     }
-    import.await.map_err(|error| CliFailure::error(format!("the import broke: {error}")))??;
+    import.await.map_err(|error| CliFailure::error(format!("the import task failed: {error}")))??;
     stage.screen.clear();
     stage.screen.say(&format!("{} records loaded", counted.load(Ordering::Relaxed)));
     for line in lineage.tree(TREE) {
@@ -100,7 +100,7 @@ async fn look(
     Ok(lineage.observe(&seen))
 }
 
-/// No gap, no overlap, from the first key to the last.
+/// Returns whether the regions cover the whole key space without gaps or overlaps.
 fn covers(regions: &[RegionInfo]) -> bool {
     let mut end = bytes::Bytes::new();
     for (number, info) in regions.iter().enumerate() {

@@ -1,4 +1,4 @@
-//! How replicas and leaders are spread over stores: a plain value, made from what placement knows.
+//! The distribution of replicas and leaders over stores, computed from a region listing.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,19 +14,19 @@ pub(super) struct Spread {
     stores: BTreeMap<StoreId, StoreCounts>,
 }
 
-/// What one store has.
+/// The replica and leader counts of one store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct StoreCounts {
-    /// Replicas that vote.
+    /// Number of voters.
     pub(super) voters: u64,
-    /// Replicas that do not.
+    /// Number of learners.
     pub(super) learners: u64,
-    /// Regions that it leads.
+    /// Number of leaders.
     pub(super) leaders: u64,
 }
 
 impl Spread {
-    /// Of these stores, which may have nothing.
+    /// Counts replicas and leaders on `stores`, including stores that have none.
     pub(super) fn of(regions: &[RegionInfo], stores: &[StoreId]) -> Self {
         let mut counts: BTreeMap<StoreId, StoreCounts> =
             stores.iter().map(|store| (*store, StoreCounts::default())).collect();
@@ -45,22 +45,22 @@ impl Spread {
         Self { stores: counts }
     }
 
-    /// What a store has.
+    /// Returns the counts of one store.
     pub(super) fn on(&self, store: StoreId) -> StoreCounts {
         self.stores.get(&store).copied().unwrap_or_default()
     }
 
-    /// Largest minus smallest number of voters, over the mean, in percent.
+    /// Returns the largest minus the smallest voter count, in percent of the mean.
     pub(super) fn replica_skew(&self) -> f64 {
         skew(self.stores.values().map(|counts| counts.voters))
     }
 
-    /// The same of leaders.
+    /// Returns the same measure for leaders.
     pub(super) fn leader_skew(&self) -> f64 {
         skew(self.stores.values().map(|counts| counts.leaders))
     }
 
-    /// True where stores differ by one, or by a tenth of the mean, at the most.
+    /// Returns whether the stores differ by at most one, or by at most a tenth of the mean.
     pub(super) fn is_even(&self) -> bool {
         let even = |of: fn(&StoreCounts) -> u64| {
             let counts = self.stores.values().map(of);
@@ -71,7 +71,7 @@ impl Spread {
         even(|counts| counts.voters) && even(|counts| counts.leaders)
     }
 
-    /// A row for each store.
+    /// Renders one row of bars per store.
     pub(super) fn rows(&self) -> Vec<String> {
         let most = |of: fn(&StoreCounts) -> u64| self.stores.values().map(of).max().unwrap_or(0);
         let (replicas, leaders) = (most(|c| c.voters + c.learners), most(|c| c.leaders));
@@ -93,7 +93,7 @@ impl Spread {
             .collect()
     }
 
-    /// All of it in a few words.
+    /// Returns a short summary of all counts.
     pub(super) fn words(&self) -> String {
         let each = |of: fn(&StoreCounts) -> u64| {
             let counts = self.stores.values().map(|counts| of(counts).to_string());
@@ -112,13 +112,13 @@ fn skew(counts: impl Iterator<Item = u64> + Clone) -> f64 {
     (most - least) as f64 * 100.0 * f64::from(count) / sum as f64
 }
 
-/// The regions without the sentinel.
+/// Returns the regions other than the sentinel.
 pub(super) fn ordinary(regions: &[RegionInfo]) -> impl Iterator<Item = &RegionInfo> {
     regions.iter().filter(|info| !info.region.is_sentinel())
 }
 
-/// Those of these places, by their numbers, whose region that store leads. Regions are in the order
-/// of their keys.
+/// Returns the indexes of the keys in `places` whose region `store` leads. `regions` must be in
+/// key order.
 pub(super) fn led_by(store: StoreId, regions: &[RegionInfo], places: &[Bytes]) -> BTreeSet<usize> {
     let of = |place: &Bytes| {
         let after = regions.partition_point(|info| info.region.range.start <= *place);

@@ -1,5 +1,5 @@
-//! The cluster of a demo: processes in a temporary folder, which end with the demo however that
-//! ends. The user's own cluster, its ports and its memory are not touched.
+//! A demo's temporary cluster. Its processes stop with the demo, however that ends. The user's own
+//! cluster, its ports and the record of the last cluster used are not touched.
 
 use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
@@ -26,40 +26,40 @@ use crate::load::{CheckedLoad, Keys, LoadOptions, PAUSE, WritePace};
 use crate::output;
 use crate::screen::{self, Screen};
 
-/// Between two looks at a condition.
+/// Interval for polling a condition.
 const POLL: Duration = Duration::from_millis(200);
-/// How long one call of the demo's own clients may take.
+/// Deadline for one call of the demo's own clients.
 const DEADLINE: Duration = Duration::from_secs(20);
-/// Tasks that read under load.
+/// Number of reader tasks in the load.
 const READERS: u64 = 4;
 
-/// What a demo's cluster is made of.
+/// The size and settings of a demo's cluster.
 pub(super) struct StageShape {
-    /// Placement members.
+    /// Number of placement members.
     pub(super) placements: u16,
-    /// Stores.
+    /// Number of stores.
     pub(super) stores: u16,
     /// Settings of every store, as TOML.
     pub(super) store_settings: &'static str,
 }
 
-/// See the module.
+/// A running demo cluster with its clients, records and display.
 pub(super) struct DemoStage {
-    /// What a person sees.
+    /// The progress display.
     pub(super) screen: Screen,
-    /// The processes. They end before their folder goes.
+    /// The processes. Declared before the directory, so that they stop before it is removed.
     pub(super) local: Processes,
-    /// A client of their placement.
+    /// A placement client.
     pub(super) placement: PlacementClient,
-    /// The records.
+    /// The records to load.
     pub(super) records: Records,
-    /// When the demo must be over.
+    /// The time by which the demo must finish.
     pub(super) deadline: Instant,
     client: Client,
     _folder: Folder,
 }
 
-/// A folder that goes with the demo.
+/// A temporary directory that is removed on drop, unless it is to be kept.
 struct Folder {
     path: PathBuf,
     keep: bool,
@@ -70,7 +70,7 @@ impl Folder {
         let path = std::env::temp_dir().join(format!("quorate-demo-{name}-{}", std::process::id()));
         std::fs::create_dir_all(&path).map_err(|error| {
             CliFailure::error(format!(
-                "cannot create {}: {error}; name another place with TMPDIR",
+                "cannot create {}: {error}; choose another directory with TMPDIR",
                 path.display()
             ))
         })?;
@@ -88,7 +88,7 @@ impl Drop for Folder {
     }
 }
 
-/// The demo's cluster: from its first process on, all of them end with this.
+/// The demo's processes, all of which are killed on drop.
 pub(super) struct Processes(LocalCluster);
 
 impl Deref for Processes {
@@ -107,7 +107,7 @@ impl DerefMut for Processes {
 impl Drop for Processes {
     fn drop(&mut self) {
         let members: Vec<_> = self.cluster().members.iter().collect();
-        // What cannot be ended now ends with this process.
+        // Any process that survives this dies when this process exits.
         match end::kill(&members) {
             Ok(left) if left.is_empty() => {}
             Ok(left) => output::note(&format!("still running: {}", left.join(", "))),
@@ -117,7 +117,7 @@ impl Drop for Processes {
 }
 
 impl DemoStage {
-    /// Takes the records, starts the cluster, and waits until it is healthy.
+    /// Prepares the records, starts the cluster, and waits until it is healthy.
     ///
     /// # Errors
     /// There are no records, or the cluster does not start.
@@ -149,51 +149,51 @@ impl DemoStage {
         Ok(Self { screen, local, placement, records, deadline, client, _folder: folder })
     }
 
-    /// The folder of the demo.
+    /// Returns the demo's directory.
     pub(super) fn folder(&self) -> &Path {
         self.local.folder()
     }
 
-    /// What placement says.
+    /// Fetches the cluster status.
     ///
     /// # Errors
-    /// It does not answer.
+    /// Placement does not respond.
     pub(super) async fn status(&self) -> CliResult<StatusResponse> {
         Ok(self.placement.status().await?)
     }
 
-    /// All regions in the order of their keys.
+    /// Returns all regions in key order.
     ///
     /// # Errors
-    /// Placement does not answer.
+    /// Placement does not respond.
     pub(super) async fn regions(&self) -> CliResult<Vec<RegionInfo>> {
         Ok(self.placement.scan_regions(Bytes::new(), Bytes::new(), 100_000).await?)
     }
 
-    /// Starts the checked load at so many places.
+    /// Starts the checked load on `places` key ranges.
     ///
     /// # Errors
-    /// It cannot be started.
+    /// The load cannot be started.
     pub(super) fn load(&self, places: usize) -> CliResult<CheckedLoad> {
         self.paced_load(places, WritePace::After(PAUSE))
     }
 
-    /// [`Self::load`] with writers at a pace of the caller's choice.
+    /// Like [`Self::load`], with a given write pace.
     ///
     /// # Errors
-    /// It cannot be started.
+    /// The load cannot be started.
     pub(super) fn paced_load(&self, places: usize, pace: WritePace) -> CliResult<CheckedLoad> {
         let placement = self.local.cluster().placement();
         let options = LoadOptions { readers: READERS, pace, keys: Keys::Same };
         let load = CheckedLoad::start(placement, &self.records.spread(places), options)?;
         self.screen.say(&format!(
-            "load: one writer at each of {places} places, {READERS} readers; every answer is checked"
+            "load: one writer in each of {places} key ranges, {READERS} readers; every response is checked"
         ));
         Ok(load)
     }
 
-    /// Begins to load the records, apart from this task; the count of those written, and what
-    /// waits for the end.
+    /// Starts importing the records in a background task. Returns a counter of the records written,
+    /// and the task's handle.
     pub(super) fn import(&self) -> (Arc<AtomicU64>, tokio::task::JoinHandle<CliResult>) {
         let loading = Loading {
             file: self.records.file.clone(),
@@ -208,10 +208,10 @@ impl DemoStage {
         (counted, task)
     }
 
-    /// Loads the records, and shows how far that is.
+    /// Imports the records and shows the progress.
     ///
     /// # Errors
-    /// They are not taken.
+    /// The import fails or exceeds the time limit.
     pub(super) async fn import_all(&mut self) -> CliResult {
         let (counted, task) = self.import();
         while !task.is_finished() {
@@ -222,19 +222,19 @@ impl DemoStage {
             }
             tokio::time::sleep(POLL).await;
         }
-        task.await.map_err(|error| CliFailure::error(format!("the import broke: {error}")))??;
+        task.await.map_err(|error| CliFailure::error(format!("the import task failed: {error}")))??;
         self.screen.clear();
         self.screen.say(&format!("{} records loaded", counted.load(Ordering::Relaxed)));
         Ok(())
     }
 
-    /// A bar of the import.
+    /// Renders the import's progress bar.
     pub(super) fn import_row(&self, counted: &AtomicU64) -> String {
         let (done, all) = (counted.load(Ordering::Relaxed), self.records.keys.len() as u64);
         format!("import {} {done} of {all} records", screen::bar(done, all))
     }
 
-    /// Reads every record back and compares; how many there are.
+    /// Reads back and compares every record. Returns their number.
     ///
     /// # Errors
     /// Records are missing or differ, or cannot be read in time.
@@ -249,10 +249,10 @@ impl DemoStage {
         }
     }
 
-    /// Loads the records, cuts them into so many regions, and starts the load at so many places.
+    /// Imports the records, splits them into `regions`, and starts the load on `places` key ranges.
     ///
     /// # Errors
-    /// One of them cannot be done in time.
+    /// A step fails or exceeds the time limit.
     pub(super) async fn furnish(
         &mut self,
         regions: usize,
@@ -263,10 +263,10 @@ impl DemoStage {
         self.load(places)
     }
 
-    /// Splits the records into so many regions, and spreads their leaders.
+    /// Splits the records into `regions` regions, and waits until they are balanced.
     ///
     /// # Errors
-    /// Placement refuses, or leaders are not spread in time.
+    /// Placement rejects a split, or the stores are not balanced in time.
     pub(super) async fn split_into(&self, regions: usize) -> CliResult {
         let step = self.records.keys.len() / regions;
         let keys: Vec<Bytes> =
@@ -283,7 +283,7 @@ impl DemoStage {
     /// Waits until every store has its share of replicas and leaders.
     ///
     /// # Errors
-    /// That is not so in time.
+    /// The stores are not balanced in time.
     pub(super) async fn balanced(&self) -> CliResult {
         let ids = self.ids().await?;
         loop {
@@ -296,10 +296,10 @@ impl DemoStage {
         }
     }
 
-    /// Shortens what slows down how replicas move, so that a person sees the end of it.
+    /// Relaxes the settings that throttle replica moves, so that the demo finishes quickly.
     ///
     /// # Errors
-    /// Placement refuses.
+    /// Placement rejects the change.
     pub(super) async fn move_fast(&self) -> CliResult {
         self.change(&[
             ("lifecycle.stable_ms", "500"),
@@ -309,10 +309,10 @@ impl DemoStage {
         .await
     }
 
-    /// Changes settings of the cluster, and says so.
+    /// Changes cluster settings and prints the changes.
     ///
     /// # Errors
-    /// Placement refuses.
+    /// Placement rejects the change.
     pub(super) async fn change(&self, settings: &[(&str, &str)]) -> CliResult {
         let changes =
             settings.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
@@ -329,10 +329,10 @@ impl DemoStage {
         Ok(())
     }
 
-    /// Adds a store and waits until it has joined; its name and its id.
+    /// Adds a store and waits until it has joined. Returns its name and id.
     ///
     /// # Errors
-    /// It does not join in time.
+    /// The store does not join in time.
     pub(super) async fn add_store(&mut self) -> CliResult<(String, StoreId)> {
         let (name, id, _) = self.local.add_store(self.deadline).await?;
         let id = StoreId(id);
@@ -340,10 +340,10 @@ impl DemoStage {
         Ok((name, id))
     }
 
-    /// Fails where the demo has taken too long.
+    /// Checks the demo's time limit.
     ///
     /// # Errors
-    /// It has; `what` says what it still waited for.
+    /// The limit has passed; `what` describes the awaited condition.
     pub(super) fn in_time(&self, what: &str) -> CliResult {
         if Instant::now() < self.deadline {
             return Ok(());
@@ -354,10 +354,10 @@ impl DemoStage {
         )))
     }
 
-    /// Waits until no operator has been under way for so long.
+    /// Waits until no operator has run for `time`.
     ///
     /// # Errors
-    /// That is not so in time.
+    /// The time limit passes first.
     pub(super) async fn rests(&mut self, load: &CheckedLoad, time: Duration) -> CliResult {
         let mut since = self.screen.elapsed();
         while self.screen.elapsed() - since < time {
@@ -371,21 +371,21 @@ impl DemoStage {
         Ok(())
     }
 
-    /// Ids of all stores.
+    /// Returns the ids of all stores.
     ///
     /// # Errors
-    /// Placement does not answer.
+    /// Placement does not respond.
     pub(super) async fn ids(&self) -> CliResult<Vec<StoreId>> {
         let ids = self.local.store_ids(self.deadline).await?;
         Ok(ids.into_values().map(StoreId).collect())
     }
 
-    /// Lets some time pass.
+    /// Sleeps for one polling interval.
     pub(super) async fn pause(&self) {
         tokio::time::sleep(POLL).await;
     }
 
-    /// Names of the stores in order.
+    /// Returns the names of the stores, in order.
     pub(super) fn stores(&self) -> Vec<String> {
         self.local.cluster().of(ProcessRole::Store).map(|member| member.name()).collect()
     }

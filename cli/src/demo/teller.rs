@@ -1,4 +1,4 @@
-//! Events of the demo's cluster, as they come.
+//! Follows the events of a demo's cluster.
 
 use std::collections::BTreeSet;
 
@@ -11,28 +11,28 @@ use tokio::task::JoinHandle;
 use super::stage::DemoStage;
 use crate::admin::events;
 
-/// Listens until it is dropped.
+/// Collects cluster events until it is dropped.
 pub(super) struct Teller {
     events: UnboundedReceiver<Event>,
     task: JoinHandle<()>,
     said: BTreeSet<String>,
-    /// Of all regions, in the order of the events.
+    /// The promotions in all regions, in event order.
     promoted: Vec<Promoted>,
 }
 
-/// Learners became voters, as an event tells it once the configuration is applied.
+/// A promotion of learners to voters, as reported once the configuration is applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Promoted {
-    /// Of which region.
+    /// The region.
     pub(super) region: RegionId,
-    /// How many at once.
+    /// Number of learners promoted together.
     pub(super) together: usize,
-    /// Voters afterwards.
+    /// Number of voters afterwards.
     pub(super) voters: usize,
 }
 
 impl Promoted {
-    /// From words such as `r7 s4+s5 promoted, voters 5`.
+    /// Parses an event text such as `r7 s4+s5 promoted, voters 5`.
     fn read(event: &Event) -> Option<Self> {
         let (who, rest) = event.text.split_once(" promoted")?;
         let together = who.rsplit(' ').next()?.split('+').count();
@@ -42,13 +42,13 @@ impl Promoted {
 }
 
 impl Teller {
-    /// From now on.
+    /// Starts following new events.
     pub(super) fn listen(placement: &PlacementClient) -> Self {
         let (sender, events) = unbounded_channel();
         let placement = placement.clone();
         let task = tokio::spawn(async move {
             let request = EventsRequest { follow: true, after: 0, limit: 1 };
-            // Where nobody tells any more, the demo goes on without the words.
+            // If the event stream fails, the demo continues without events.
             let _ =
                 events::follow(&placement, request, |event| Ok(sender.send(event.clone()).is_ok()))
                     .await;
@@ -56,7 +56,7 @@ impl Teller {
         Self { events, task, said: BTreeSet::new(), promoted: Vec::new() }
     }
 
-    /// Says what happened to the members of a region since the last look.
+    /// Prints the member events of `region` since the last call, and records all promotions.
     pub(super) fn tell(&mut self, stage: &DemoStage, region: RegionId) {
         while let Ok(event) = self.events.try_recv() {
             if event.kind == "member-promoted" {
@@ -69,12 +69,12 @@ impl Teller {
         }
     }
 
-    /// All promotions so far.
+    /// Returns all promotions so far.
     pub(super) fn promoted(&self) -> &[Promoted] {
         &self.promoted
     }
 
-    /// True once that kind of event was said.
+    /// Returns whether an event of this kind has been printed.
     pub(super) fn has_said(&self, kind: &str) -> bool {
         self.said.contains(kind)
     }

@@ -1,5 +1,5 @@
-//! Money moves between accounts in many regions, while stores are killed and regions split. Whoever adds
-//! up all accounts finds the same sum at any moment.
+//! Bank demo: transactions move money between accounts in many regions, while stores are killed and
+//! regions split. Every snapshot of all accounts must have the same total.
 
 mod office;
 
@@ -17,21 +17,21 @@ use crate::cluster::end;
 use crate::exit::CliResult;
 use crate::output;
 
-/// Failover is what the default settings give: nothing is shortened.
+/// Default settings, so that failover takes as long as in production.
 const SETTINGS: &str = "";
-/// Accounts, named after records, so that they lie all over the key space.
+/// Number of accounts. They are named after records, so that they span the key space.
 const ACCOUNTS: usize = 240;
-/// Regions at first. Each store that is killed makes as many more.
+/// Initial number of regions. As many are added after each killed store.
 const REGIONS: usize = 12;
-/// How long the bank works undisturbed before the first kill.
+/// Undisturbed time before the first kill.
 const BEFORE: Duration = Duration::from_secs(5);
-/// Transfers of every teller that say that the bank works again.
+/// Transfers that every teller must complete to show that the bank has recovered.
 const ENOUGH: u64 = 5;
 
-/// Runs it.
+/// Runs the demo.
 ///
 /// # Errors
-/// It cannot be run to its end.
+/// The demo cannot run to completion.
 pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoVerdict> {
     let shape = StageShape { placements: 3, stores: 3, store_settings: SETTINGS };
     let mut stage = DemoStage::set("bank", common, &shape).await?;
@@ -78,12 +78,12 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoVerdict> {
     Ok(verdict)
 }
 
-/// Splits regions between accounts: each round at other ones. Where transactions have left data, only the
-/// memcomparable form of a key is a border.
+/// Splits regions between accounts, at different ones in each round. In transactional data, a
+/// split key must be in memcomparable encoding.
 async fn split(stage: &DemoStage, accounts: &[Bytes], round: usize, rounds: usize) -> CliResult {
     let step = accounts.len() / (REGIONS * rounds);
     let at = |number: usize| &accounts[(number * rounds + round) * step];
-    // The first account of all would leave a region without any.
+    // Splitting at the very first account would create an empty region.
     let numbers = usize::from(round == 0)..REGIONS;
     let keys: Vec<Bytes> = numbers.map(|number| memcomparable::encode(at(number)).into()).collect();
     let count = keys.len();
@@ -117,7 +117,7 @@ fn judge(verdict: &mut DemoVerdict, report: &Report) {
     }
     verdict.check(*lost == 0, format!("{lost} acknowledged transfers are gone"));
     verdict.check(wrong.is_empty(), wrong.iter().take(3).cloned().collect::<Vec<_>>().join("; "));
-    verdict.check(*transfers >= 500, format!("only {transfers} transfers went through"));
+    verdict.check(*transfers >= 500, format!("only {transfers} transfers committed"));
     verdict.check(*audits >= 50, format!("only {audits} sums were taken"));
 }
 

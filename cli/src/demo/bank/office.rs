@@ -1,8 +1,8 @@
-//! Tellers and auditors, on a thread and connections of their own: what the demo waits for does not slow
-//! them down.
+//! The bank workload: tellers transfer money and auditors sum all accounts. They have their own
+//! thread and connections, so that the demo's waits do not slow them down.
 //!
-//! Each teller counts its transfers under a key of its own, in the same transaction. So a transfer that was
-//! acknowledged and is gone shows, although the sum would not.
+//! Each teller increments its own counter key in the same transaction as the transfer. This reveals
+//! a lost acknowledged transfer, which the sum alone would not.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,35 +22,35 @@ use crate::exit::{CliFailure, CliResult};
 use crate::load::{PAUSE, WriteTimeline};
 use crate::output;
 
-/// What every account begins with.
+/// Initial balance of every account.
 pub(super) const DEPOSIT: u64 = 1_000;
-/// Tasks that transfer.
+/// Number of tasks that transfer money.
 pub(super) const TELLERS: usize = 12;
-/// Tasks that add up.
+/// Number of tasks that sum all accounts.
 pub(super) const AUDITORS: u64 = 2;
-/// The most that is transferred at once.
+/// Maximum amount of one transfer.
 const MOST: u64 = 100;
-/// Where accounts begin, and end.
+/// Start and end of the accounts' key range.
 const ACCOUNTS: (&str, &str) = ("account/", "account0");
 
-/// What came of it.
+/// The results of the bank workload.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Report {
     /// Transfers that were acknowledged.
     pub(super) transfers: u64,
-    /// Of those: gone in the end.
+    /// Acknowledged transfers that are missing at the end.
     pub(super) lost: u64,
-    /// Sums that were taken.
+    /// Number of audits, each a sum of all accounts.
     pub(super) audits: u64,
-    /// Those that were not what they should be, in words.
+    /// Descriptions of the invariant violations found.
     pub(super) wrong: Vec<String>,
-    /// Transfers of which nobody can say whether they were made.
+    /// Transfers whose outcome is unknown.
     pub(super) undetermined: u64,
-    /// What else failed, and how often.
+    /// Counts of other failures, by kind.
     pub(super) failures: BTreeMap<String, u64>,
-    /// Median time of a transfer, with all its attempts.
+    /// Median latency of a transfer, including retries.
     pub(super) p50: Duration,
-    /// Time of 99 of 100.
+    /// 99th percentile of that latency.
     pub(super) p99: Duration,
 }
 
@@ -58,7 +58,7 @@ struct Shared {
     stop: AtomicBool,
     origin: Instant,
     accounts: Vec<Bytes>,
-    /// Acknowledged transfers of each teller, and those that may have been made as well.
+    /// For each teller, the number of acknowledged and of undetermined transfers.
     tellers: Vec<(AtomicU64, AtomicU64)>,
     audits: AtomicU64,
     wrong: Mutex<Vec<String>>,
@@ -66,14 +66,14 @@ struct Shared {
     timeline: Mutex<WriteTimeline>,
 }
 
-/// A bank that works. Dropped without [`Office::close`], it ends without a judgement.
+/// The running bank workload. Dropping it without [`Office::close`] stops it unchecked.
 pub(super) struct Office {
     shared: Arc<Shared>,
     thread: Option<JoinHandle<CliResult<Report>>>,
 }
 
 impl Office {
-    /// Opens accounts of these names, and begins.
+    /// Opens accounts with these names and starts the workload.
     ///
     /// # Errors
     /// The thread cannot be started.
@@ -96,24 +96,24 @@ impl Office {
                 let runtime = tokio::runtime::Builder::new_current_thread()
                     .enable_all()
                     .build()
-                    .map_err(|error| CliFailure::error(format!("the bank cannot work: {error}")))?;
+                    .map_err(|error| CliFailure::error(format!("cannot start the bank's runtime: {error}")))?;
                 runtime.block_on(run(work, placement))
             })
             .map_err(|error| CliFailure::error(format!("the bank cannot be started: {error}")))?;
         Ok(Self { shared, thread: Some(thread) })
     }
 
-    /// Keys of all accounts, in order.
+    /// Returns the keys of all accounts, in order.
     pub(super) fn accounts(&self) -> &[Bytes] {
         &self.shared.accounts
     }
 
-    /// Acknowledged transfers of each teller.
+    /// Returns the number of acknowledged transfers of each teller.
     pub(super) fn transfers(&self) -> Vec<u64> {
         self.shared.tellers.iter().map(|(made, _)| made.load(Ordering::Relaxed)).collect()
     }
 
-    /// One line of how it goes.
+    /// Returns a one-line progress summary.
     pub(super) fn line(&self) -> String {
         let now = self.shared.origin.elapsed();
         let second = now.saturating_sub(Duration::from_secs(1));
@@ -127,36 +127,36 @@ impl Office {
         )
     }
 
-    /// Fails where the bank has ended on its own, with the reason.
+    /// Checks that the workload is still running.
     ///
     /// # Errors
-    /// It has.
+    /// The workload has stopped unexpectedly.
     pub(super) fn still_open(&self) -> CliResult {
         if self.thread.as_ref().is_some_and(|thread| !thread.is_finished()) {
             return Ok(());
         }
         let failures = self.shared.failures.lock();
         let words: Vec<&str> = failures.keys().map(String::as_str).collect();
-        Err(CliFailure::error(format!("the bank has ended on its own: {}", words.join("; "))))
+        Err(CliFailure::error(format!("the bank stopped unexpectedly: {}", words.join("; "))))
     }
 
-    /// Ends it, and looks at what is left.
+    /// Stops the workload and checks the final state.
     ///
     /// # Errors
-    /// That is not known until `deadline`.
+    /// The check fails to run, or does not finish by `deadline`.
     pub(super) async fn close(mut self, deadline: Instant) -> CliResult<Report> {
         self.shared.stop.store(true, Ordering::Relaxed);
         while self.thread.as_ref().is_some_and(|thread| !thread.is_finished()) {
             if Instant::now() >= deadline {
                 return Err(CliFailure::error(
-                    "not done in time: the bank closes its books (allow more with --limit SECONDS)",
+                    "not done in time: the bank's final audit (allow more with --limit SECONDS)",
                 ));
             }
             tokio::time::sleep(PAUSE).await;
         }
         match self.thread.take().map(JoinHandle::join) {
             Some(Ok(report)) => report,
-            Some(Err(_)) | None => Err(CliFailure::error("the bank ended on its own".to_owned())),
+            Some(Err(_)) | None => Err(CliFailure::error("the bank's thread panicked".to_owned())),
         }
     }
 }
@@ -176,7 +176,7 @@ impl Shared {
         let kind = match error {
             TxnError::Conflict { .. } => "still a conflict after many attempts".to_owned(),
             TxnError::Blocked { .. } => "blocked by a transaction that did not end".to_owned(),
-            TxnError::RolledBack { .. } => "rolled back by others again and again".to_owned(),
+            TxnError::RolledBack { .. } => "repeatedly rolled back by other transactions".to_owned(),
             other => other.to_string(),
         };
         *self.failures.lock().entry(kind).or_default() += 1;
@@ -204,7 +204,7 @@ async fn run(shared: Arc<Shared>, placement: Vec<String>) -> CliResult<Report> {
     judge(&shared, &client).await
 }
 
-/// Moves money for as long as the bank is open.
+/// Transfers money until the workload stops.
 async fn transfer(shared: Arc<Shared>, client: Client, teller: usize) {
     let mut random = SmallRng::seed_from_u64(teller as u64);
     let (made, maybe) = &shared.tellers[teller];
@@ -216,7 +216,7 @@ async fn transfer(shared: Arc<Shared>, client: Client, teller: usize) {
         let begun = Instant::now();
         let done = client.transaction(|txn| async move {
             let (had, has) = (number(&txn, from).await?, number(&txn, to).await?);
-            // Nobody is let overdraw.
+            // No overdrafts.
             let amount = amount.min(had);
             txn.put(from.clone(), (had - amount).to_string())?;
             txn.put(to.clone(), (has + amount).to_string())?;
@@ -245,17 +245,17 @@ fn counter(teller: usize) -> Bytes {
     format!("teller/{teller}").into()
 }
 
-/// What a key holds; 0 for nothing.
+/// Reads a key as a number. A missing key is 0.
 async fn number(txn: &Transaction, at: &Bytes) -> TxnResult<u64> {
     let Some(value) = txn.get(at.clone()).await? else { return Ok(0) };
     let text = str::from_utf8(&value).ok().and_then(|text| text.parse().ok());
     text.ok_or_else(|| {
         let (at, value) = (key::display(at), key::display(&value));
-        TxnError::stop(format!("{at} holds {value}, which nobody wrote"))
+        TxnError::stop(format!("{at} holds {value}, which was never written"))
     })
 }
 
-/// Adds up for as long as the bank is open.
+/// Audits the accounts until the workload stops.
 async fn audit(shared: Arc<Shared>, client: Client) {
     while !shared.stopped() {
         sum(&shared, &client).await;
@@ -263,7 +263,7 @@ async fn audit(shared: Arc<Shared>, client: Client) {
     }
 }
 
-/// Adds up once. True where that could be done.
+/// Sums all accounts once and records any violation. Returns whether the read succeeded.
 async fn sum(shared: &Shared, client: &Client) -> bool {
     let read = async {
         let txn = client.begin().await?;
@@ -293,10 +293,10 @@ async fn sum(shared: &Shared, client: &Client) -> bool {
     }
 }
 
-/// Compares the books with what was acknowledged.
+/// Compares the tellers' counters with the acknowledged transfers.
 async fn judge(shared: &Shared, client: &Client) -> CliResult<Report> {
     if !sum(shared, client).await {
-        return Err(CliFailure::error("the last sum cannot be taken".to_owned()));
+        return Err(CliFailure::error("the final audit could not read the accounts".to_owned()));
     }
     let mut report = Report::default();
     let txn = client.begin().await?;
