@@ -1,24 +1,26 @@
-//! How a command ends: exit codes and the one sentence on stderr.
+//! Exit codes, and the error message that a failed command prints on stderr.
 //!
-//! 0 healthy or done, 1 error, 2 degraded (it works, with less than it should
-//! have) or not known yet (placement has a new leader), 3 unavailable (nobody answers),
-//! 4 a mismatch of `kv cas`. Usage errors are errors: 1.
+//! - 0: healthy, or done.
+//! - 1: error, including usage errors.
+//! - 2: degraded, or health unknown because placement has a new leader.
+//! - 3: unavailable; the cluster does not respond.
+//! - 4: mismatch in `kv cas`.
 
 use std::io::Write as _;
 use std::process::ExitCode;
 
-/// How a command that did not simply succeed ends.
+/// The exit code of a command that ends early or fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Code {
-    /// Done; used where there is nothing more to say (a reader went away).
+    /// Success, for an early exit that needs no message, such as after a closed pipe.
     Done,
-    /// Something was wrong: input, environment, a refused request.
+    /// Invalid input, a problem with the environment, or a rejected request.
     Error,
-    /// It works, with less than it should have, or nobody can say yet.
+    /// The cluster works with reduced redundancy, or its health is not known yet.
     Degraded,
-    /// Nobody answers.
+    /// The cluster does not respond.
     Unavailable,
-    /// A compare-and-swap found something else than was expected, and wrote nothing.
+    /// A compare-and-swap found an unexpected value and wrote nothing.
     Mismatch,
 }
 
@@ -40,37 +42,37 @@ impl From<Code> for ExitCode {
     }
 }
 
-/// Why a command did not succeed, in words that say what to do.
+/// A command's failure: an exit code and a message that says what to do.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct CliFailure {
     /// The process's exit code.
     pub(crate) code: Code,
-    /// For stderr; empty where everything was said already.
+    /// The message for stderr; empty if the command has already printed everything.
     pub(crate) words: String,
 }
 
 impl CliFailure {
-    /// Exit code 1.
+    /// Creates a failure with exit code 1.
     pub(crate) fn error(words: impl Into<String>) -> Self {
         Self { code: Code::Error, words: words.into() }
     }
-    /// Exit code 3.
+    /// Creates a failure with exit code 3.
     pub(crate) fn unavailable(words: impl Into<String>) -> Self {
         Self { code: Code::Unavailable, words: words.into() }
     }
-    /// That code, without words.
+    /// Creates a failure that only sets the exit code.
     pub(crate) fn quiet(code: Code) -> Self {
         Self { code, words: String::new() }
     }
-    /// Writes the words to stderr and gives the exit code.
+    /// Writes the message to stderr and returns the exit code.
     pub(crate) fn finish(self) -> ExitCode {
         if !self.words.is_empty() {
-            // Nobody is left to tell where stderr is closed.
+            // If stderr is closed, there is nowhere to report that.
             let _ = writeln!(std::io::stderr(), "quorate: {}", self.words);
         }
         self.code.into()
     }
 }
 
-/// What every command returns.
+/// The result type of every command.
 pub(crate) type CliResult<T = ()> = Result<T, CliFailure>;

@@ -1,10 +1,10 @@
-//! The one binary, `quorate`.
+//! The `quorate` binary.
 //!
-//! It starts processes (`placement`, `store`), whole clusters on one machine
-//! (`up`, `down`, `rolling-restart`), talks to a cluster (`kv`, `status`, `top`, `region`, `store list`,
-//! `operator`, `member`, `events`, `bench`), and tells stories on one of its own (`demo`). Nothing here decides anything about the cluster: [`args`] finds out
-//! what is wanted, each command has a module of its own, and all of them end the
-//! way [`exit`] says, with data on stdout the way [`output`] says.
+//! It runs servers (`placement`, `store`), manages local clusters (`up`, `down`, `rolling-restart`),
+//! acts as a client (`kv`, `status`, `top`, `region`, `store list`, `operator`, `member`, `events`,
+//! `bench`), and runs demos on temporary clusters (`demo`). It has no cluster logic of its own.
+//! [`args`] parses the command line, each command has its own module, [`exit`] defines the exit
+//! codes, and [`output`] formats the data on stdout.
 
 mod admin;
 mod args;
@@ -22,7 +22,7 @@ mod process;
 mod screen;
 mod settings;
 mod terminal;
-// Rules about texts, which know nothing of the program.
+// The tidy checks, for tests that compare the docs with the command line and settings.
 #[cfg(test)]
 #[path = "../../tests/src/tidy/mod.rs"]
 #[allow(dead_code, unreachable_pub)]
@@ -31,7 +31,7 @@ mod txn;
 
 use std::process::ExitCode;
 
-/// Runs the command line of this process and gives its exit code.
+/// Runs this process's command line and returns its exit code.
 pub fn run() -> ExitCode {
     quorate_consensus::build_info::set_commit(env!("QUORATE_BUILD_COMMIT"));
     process::panics::install();

@@ -1,4 +1,4 @@
-//! The program `quorate`: all of it is in the library beside this file.
+//! The entry point of `quorate`. All logic is in the `quorate_cli` library.
 
 use std::process::ExitCode;
 

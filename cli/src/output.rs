@@ -1,7 +1,7 @@
-//! What goes to stdout: data, in three shapes.
+//! Formats data for stdout.
 //!
-//! `table` for people, `json` for programs, `plain` (one record a line, fields
-//! separated by tabs, no header) for pipes; plain where stdout is no terminal.
+//! There are three formats: `table` for users, `json` for programs, and `plain` (one record per line,
+//! tab-separated, no header) for pipes. The default is `plain` if stdout is not a terminal.
 //! Everything that is not data goes to stderr.
 
 use std::io::{self, IsTerminal as _, Write as _};
@@ -13,10 +13,10 @@ use unicode_width::UnicodeWidthStr as _;
 
 use crate::exit::{CliFailure, CliResult, Code};
 
-/// Widest column of a table: a longer cell pushes the rest of its own line aside, not that of all others.
+/// Maximum column width. A longer cell shifts only the rest of its own row.
 pub(crate) const MAX_WIDTH: usize = 72;
 
-/// The shape of the data on stdout.
+/// The output format of the data on stdout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Format {
     /// Aligned columns with a header.
@@ -28,7 +28,7 @@ pub(crate) enum Format {
 }
 
 impl Format {
-    /// What was asked for; else a table on a terminal and plain text elsewhere.
+    /// Returns the requested format, or else `Table` on a terminal and `Plain` otherwise.
     pub(crate) fn choose(asked: Option<Self>) -> Self {
         match asked {
             Some(format) => format,
@@ -38,16 +38,16 @@ impl Format {
     }
 }
 
-/// The flag that asks for a shape.
+/// The `--output` flag.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(crate) struct OutputArgs {
-    /// Shape of the data on stdout [default: table on a terminal, else plain]
-    #[arg(short, long, value_name = "SHAPE", value_enum)]
+    /// Output format [default: table on a terminal, else plain]
+    #[arg(short, long, value_name = "FORMAT", value_enum)]
     output: Option<Format>,
 }
 
 impl OutputArgs {
-    /// The shape to write.
+    /// Returns the format to use.
     pub(crate) fn format(self) -> Format {
         Format::choose(self.output)
     }
@@ -57,22 +57,22 @@ impl OutputArgs {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Table {
     columns: Vec<&'static str>,
-    /// The columns whose cells may be folded.
+    /// The columns whose cells may be word-wrapped.
     sentences: &'static [&'static str],
     rows: Vec<Vec<Value>>,
 }
 
 impl Table {
-    /// An empty table.
+    /// Creates an empty table.
     pub(crate) fn new(columns: &[&'static str]) -> Self {
         Self { columns: columns.to_vec(), sentences: &[], rows: Vec::new() }
     }
-    /// Names the columns that hold sentences, which a narrow window folds. All others stay whole:
-    /// a key or a value with a break in it would be another one.
+    /// Marks the columns that hold prose, which is word-wrapped in a narrow window. Other columns are
+    /// never wrapped, because a line break would change a key or value.
     pub(crate) fn with_sentences(self, sentences: &'static [&'static str]) -> Self {
         Self { sentences, ..self }
     }
-    /// True without a row.
+    /// Returns whether the table has no rows.
     pub(crate) fn is_empty(&self) -> bool {
         self.rows.is_empty()
     }
@@ -80,7 +80,7 @@ impl Table {
     pub(crate) fn push(&mut self, row: Vec<Value>) {
         self.rows.push(row);
     }
-    /// The rows as JSON objects.
+    /// Returns the rows as JSON objects.
     pub(crate) fn to_json(&self) -> Value {
         let object = |row: &Vec<Value>| {
             let fields = self.columns.iter().zip(row);
@@ -92,7 +92,7 @@ impl Table {
         };
         Value::Array(self.rows.iter().map(object).collect())
     }
-    /// The rows in that shape, every line ended.
+    /// Renders the rows in the given format. Every line ends with a newline.
     pub(crate) fn render(&self, format: Format) -> String {
         match format {
             Format::Json => format!("{}\n", self.to_json()),
@@ -104,7 +104,7 @@ impl Table {
         }
     }
 
-    /// Plain rows, each behind a word that tells it from those of other tables.
+    /// Renders plain rows, each prefixed with a label that distinguishes them from other tables.
     pub(crate) fn labelled(&self, label: &str) -> String {
         self.render(Format::Plain).lines().map(|line| format!("{label}\t{line}\n")).collect()
     }
@@ -122,7 +122,7 @@ impl Table {
         self
     }
 
-    /// The same table without these columns.
+    /// Returns a copy of the table without these columns.
     pub(crate) fn without(&self, names: &[&str]) -> Self {
         let kept = |row: &Vec<Value>| {
             let cells = self.columns.iter().zip(row).filter(|(name, _)| !names.contains(name));
@@ -132,8 +132,8 @@ impl Table {
         Self { columns, sentences: self.sentences, rows: self.rows.iter().map(kept).collect() }
     }
 
-    /// Columns, or one line for each cell where a window of that width would break every row again and
-    /// again.
+    /// Renders aligned columns, or one line per cell if the rows are more than twice as wide as the
+    /// window.
     fn fitting(&self, columns: Option<usize>) -> String {
         let text = self.aligned();
         let widest = text.lines().map(|line| line.width()).max().unwrap_or(0);
@@ -156,7 +156,7 @@ impl Table {
         self.rows.iter().map(record).collect::<Vec<_>>().join("\n")
     }
 
-    /// The rows under a header, in columns.
+    /// Renders a header and the rows in aligned columns.
     pub(crate) fn aligned(&self) -> String {
         let header: Vec<String> = self.columns.iter().map(|name| name.to_uppercase()).collect();
         let body = self.rows.iter().map(|row| row.iter().map(shown).collect());
@@ -191,9 +191,9 @@ impl Table {
     }
 }
 
-/// How wide the window is that shows stdout, where there is one.
+/// Returns the terminal's width, if stdout is a terminal.
 fn columns() -> Option<usize> {
-    // The window in which unit tests run must not change what they see.
+    // Unit tests must not depend on the terminal that they run in.
     if cfg!(test) {
         return None;
     }
@@ -201,24 +201,24 @@ fn columns() -> Option<usize> {
     Some(usize::from(width.0))
 }
 
-/// A sentence, or a line of parts between dots. In a narrow window several lines, each of whole parts;
-/// a part that is too wide by itself breaks between its words. No word is cut.
+/// Wraps a line to the terminal's width. Breaks at ` · ` separators if possible, and otherwise
+/// between words. Never splits a word.
 pub(crate) fn folded(line: &str) -> String {
     fold(line, columns().unwrap_or(usize::MAX))
 }
 
-/// [`folded`] for a window of that width.
+/// Like [`folded`], for a given width.
 pub(crate) fn fold(line: &str, columns: usize) -> String {
     let lines = filled(line.split(" · "), " · ", columns);
     lines.iter().map(|line| wrap(line, columns)).collect::<Vec<_>>().join("\n")
 }
 
-/// Each break takes the place of one blank, and nothing else changes: a sentence may name a key.
+/// Word-wraps text. Each break replaces one space and nothing else changes, since it may quote a key.
 fn wrap(sentence: &str, columns: usize) -> String {
     filled(sentence.split(' '), " ", columns).join("\n")
 }
 
-/// A label, and behind it a sentence that breaks between its words in the room that is left.
+/// Formats a label followed by text that is word-wrapped in the remaining width.
 pub(crate) fn folded_beside(label: &str, text: &str) -> String {
     fold_beside(label, text, columns().unwrap_or(usize::MAX))
 }
@@ -227,7 +227,7 @@ fn fold_beside(label: &str, text: &str, columns: usize) -> String {
     if label.width() + text.width() <= columns {
         return format!("{label}{text}");
     }
-    // A label that takes most of the window has the text below it.
+    // If the label takes most of the width, put the text below it.
     let (label, indent) = if 2 * label.width() > columns {
         (wrap(label.trim_end(), columns) + "\n  ", 2)
     } else {
@@ -237,7 +237,7 @@ fn fold_beside(label: &str, text: &str, columns: usize) -> String {
     format!("{label}{}", text.replace('\n', &format!("\n{}", " ".repeat(indent))))
 }
 
-/// Lines of as many pieces as fit, and of one at least.
+/// Packs pieces into lines greedily, with at least one piece per line.
 fn filled<'a>(pieces: impl Iterator<Item = &'a str>, gap: &str, columns: usize) -> Vec<String> {
     let mut lines: Vec<String> = Vec::new();
     for piece in pieces {
@@ -252,13 +252,13 @@ fn filled<'a>(pieces: impl Iterator<Item = &'a str>, gap: &str, columns: usize) 
     lines
 }
 
-/// A key, or another text of users, as a cell. One that is `-` is written out, since that stands for
-/// nothing at all.
+/// Escapes a key or other user data as a cell. A literal `-` is escaped too, because `-` marks an
+/// empty cell.
 pub(crate) fn written(bytes: &[u8]) -> Value {
     Value::String(if bytes == b"-" { r"\x2d".to_owned() } else { key::display(bytes) })
 }
 
-/// A cell as text.
+/// Formats a cell as text.
 pub(crate) fn shown(cell: &Value) -> String {
     match cell {
         Value::Null => "-".to_owned(),
@@ -270,16 +270,16 @@ pub(crate) fn shown(cell: &Value) -> String {
     }
 }
 
-/// Writes to stdout. A reader that went away (`| head`) ends the command quietly.
+/// Writes to stdout. A closed pipe (`| head`) ends the command quietly.
 ///
 /// # Errors
-/// Stdout cannot be written, with why.
+/// Stdout cannot be written.
 pub(crate) fn emit(text: &str) -> CliResult {
     let mut stdout = io::stdout().lock();
     stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()).map_err(write_failure)
 }
 
-/// What a failed write to stdout means.
+/// Converts an error from writing to stdout into the command's failure.
 pub(crate) fn write_failure(error: io::Error) -> CliFailure {
     if error.kind() == io::ErrorKind::BrokenPipe {
         return CliFailure::quiet(Code::Done);
@@ -287,13 +287,13 @@ pub(crate) fn write_failure(error: io::Error) -> CliFailure {
     CliFailure::error(format!("cannot write to stdout: {error}; is the disk full?"))
 }
 
-/// A line on stderr: progress and remarks, never data.
+/// Prints a line on stderr. For progress and warnings, never for data.
 pub(crate) fn note(text: &str) {
-    // Nobody is left to tell where stderr is closed.
+    // If stderr is closed, there is nowhere to report that.
     let _ = writeln!(io::stderr(), "{text}");
 }
 
-/// Bytes in the unit a person reads: `1.4 GiB`.
+/// Formats a size in human-readable units: `1.4 GiB`.
 pub(crate) fn bytes(count: u64) -> String {
     const UNITS: [&str; 5] = ["KiB", "MiB", "GiB", "TiB", "PiB"];
     if count < 1024 {
@@ -308,7 +308,7 @@ pub(crate) fn bytes(count: u64) -> String {
     format!("{size:.1} {}", UNITS[unit])
 }
 
-/// A time in the unit a person reads: `1.25 s`, `850 ms`, `40 µs`.
+/// Formats a duration in human-readable units: `1.25 s`, `850 ms`, `40 µs`.
 pub(crate) fn time(time: Duration) -> String {
     match time {
         long if long >= Duration::from_secs(120) => {
@@ -324,7 +324,7 @@ pub(crate) fn time(time: Duration) -> String {
     }
 }
 
-/// A moment, from milliseconds since the Unix epoch, in UTC: `2026-01-31T09:30:05Z`; `-` for 0.
+/// Formats Unix milliseconds as a UTC time: `2026-01-31T09:30:05Z`, or `-` for 0.
 pub(crate) fn moment(unix_ms: u64) -> String {
     if unix_ms == 0 {
         return "-".to_owned();
@@ -345,18 +345,18 @@ pub(crate) fn moment(unix_ms: u64) -> String {
     format!("{year:04}-{month:02}-{date:02}T{hour:02}:{minute:02}:{second:02}Z")
 }
 
-/// How long ago a moment was, from milliseconds since the Unix epoch.
+/// Returns the time elapsed since `unix_ms`, in milliseconds since the Unix epoch.
 pub(crate) fn ago(unix_ms: u64, now: SystemTime) -> Duration {
     let now = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     now.saturating_sub(Duration::from_millis(unix_ms))
 }
 
-/// `1 region`, `2 regions`.
+/// Formats a count with its noun: `1 region`, `2 regions`.
 pub(crate) fn plural(count: u64, one: &str) -> String {
     if count == 1 { format!("1 {one}") } else { format!("{count} {one}s") }
 }
 
-/// A count in the unit a person reads: `8.1k`.
+/// Formats a count in human-readable units: `8.1k`.
 pub(crate) fn count(number: f64) -> String {
     if number < 1_000.0 {
         format!("{number:.0}")

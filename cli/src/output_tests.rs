@@ -1,4 +1,4 @@
-//! What people and programs read.
+//! Tests of tables, word wrapping and units.
 
 #![allow(clippy::unwrap_used)]
 

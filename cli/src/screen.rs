@@ -1,7 +1,7 @@
-//! What a person sees while something takes its time: lines that stay, and below them rows that change.
+//! A progress display for long commands: permanent log lines, with live status rows below them.
 //!
-//! On a terminal the rows are redrawn in place. Elsewhere they are written as one line, every few
-//! seconds and only where they changed. All of it goes to stderr: only the outcome is data.
+//! On a terminal the rows are redrawn in place. Otherwise they are printed as one line every few
+//! seconds, if they have changed. Everything goes to stderr, because only the outcome is data.
 
 use std::io::{self, IsTerminal as _};
 use std::time::{Duration, Instant};
@@ -10,12 +10,12 @@ use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 use crate::output;
 
-/// Between two lines where stderr is no terminal.
+/// Interval between status lines if stderr is not a terminal.
 const LINE_EVERY: Duration = Duration::from_secs(5);
-/// Characters of a whole bar.
+/// Width of a progress bar.
 const BAR: usize = 24;
 
-/// See the module.
+/// The progress display of one command.
 pub(crate) struct Screen {
     begun: Instant,
     drawn: Option<Drawn>,
@@ -30,7 +30,7 @@ struct Drawn {
 }
 
 impl Screen {
-    /// Nothing shown yet.
+    /// Creates an empty display.
     pub(crate) fn new() -> Self {
         let drawn = io::stderr().is_terminal().then(|| Drawn {
             all: MultiProgress::with_draw_target(ProgressDrawTarget::stderr_with_hz(8)),
@@ -40,27 +40,27 @@ impl Screen {
         Self { begun: now, drawn, last_line: now, last_rows: Vec::new() }
     }
 
-    /// Since the start.
+    /// Returns the time since the display was created.
     pub(crate) fn elapsed(&self) -> Duration {
         self.begun.elapsed()
     }
 
-    /// A line that stays, with the seconds since the start.
+    /// Prints a permanent line, prefixed with the seconds since the start.
     pub(crate) fn say(&self, text: &str) {
         let line = format!("{:>5.1} s  {text}", self.begun.elapsed().as_secs_f64());
         match &self.drawn {
-            // A terminal that cannot be written is no reason to stop.
+            // Ignore terminal write errors.
             Some(drawn) => drop(drawn.all.println(line)),
             None => output::note(&line),
         }
     }
 
-    /// The rows as they are now; `brief` stands for them where there is no terminal.
+    /// Updates the status rows, or shows `brief` instead if there is no terminal.
     pub(crate) fn rows_or(&mut self, rows: Vec<String>, brief: impl FnOnce() -> String) {
         if self.drawn.is_some() { self.rows(rows) } else { self.rows(vec![brief()]) }
     }
 
-    /// The rows as they are now.
+    /// Updates the status rows.
     pub(crate) fn rows(&mut self, rows: Vec<String>) {
         if let Some(drawn) = &mut self.drawn {
             drawn.show(&rows);
@@ -71,7 +71,7 @@ impl Screen {
         self.last_rows = rows;
     }
 
-    /// Takes the rows away.
+    /// Removes the status rows.
     pub(crate) fn clear(&mut self) {
         if let Some(drawn) = &mut self.drawn {
             drawn.show(&[]);
@@ -108,12 +108,12 @@ impl Drawn {
     }
 }
 
-/// A bar for a share of a whole: `██████······`.
+/// Renders a progress bar: `██████······`.
 pub(crate) fn bar(part: u64, whole: u64) -> String {
     bar_of(part, whole, BAR)
 }
 
-/// [`bar`] of so many characters.
+/// Like [`bar`], with a given width.
 pub(crate) fn bar_of(part: u64, whole: u64, width: usize) -> String {
     let full = if whole == 0 { 0 } else { (part.min(whole) * width as u64).div_ceil(whole) };
     let full = usize::try_from(full).unwrap_or(width).min(width);
@@ -129,8 +129,8 @@ mod tests {
         assert_eq!(bar(0, 10), "·".repeat(BAR));
         assert_eq!(bar(10, 10), "█".repeat(BAR));
         assert_eq!(bar(5, 10), format!("{}{}", "█".repeat(BAR / 2), "·".repeat(BAR / 2)));
-        assert_eq!(bar(20, 10), "█".repeat(BAR), "more than the whole is the whole");
+        assert_eq!(bar(20, 10), "█".repeat(BAR), "capped at 100 %");
         assert_eq!(bar(1, 0), "·".repeat(BAR));
-        assert!(bar(1, 1_000).starts_with('█'), "something is seen");
+        assert!(bar(1, 1_000).starts_with('█'), "any progress is visible");
     }
 }

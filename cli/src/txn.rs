@@ -1,5 +1,5 @@
-//! `quorate txn`: what transactions have committed under a key, what they hold at the moment, and how
-//! to end one that is stuck.
+//! `quorate txn`: shows a key's MVCC versions and the current locks, and resolves stuck
+//! transactions.
 
 use std::time::SystemTime;
 
@@ -12,40 +12,40 @@ use crate::exit::{CliFailure, CliResult, Code};
 use crate::kv::written;
 use crate::output::{self, Table};
 
-/// Looks at transactions.
+/// Inspects and resolves transactions.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub(crate) enum Txn {
-    /// A key's lock, who waits for it, and its values back to its last deletion or the safe point, the newest first; exit code 1 with neither lock nor value
+    /// Show a key's lock, its waiters, and its versions (newest first) back to the last deletion or the GC safe point; exit code 1 if there is no lock or version
     Show {
         /// UTF-8, with \xNN for other bytes
         #[arg(allow_negative_numbers = true)]
         key: String,
-        /// Most values
+        /// Maximum number of versions
         #[arg(long, value_name = "COUNT", default_value_t = 20, value_parser = clap::builder::RangedU64ValueParser::<usize>::new().range(1..))]
         limit: usize,
         #[command(flatten)]
         options: Options,
     },
-    /// Keys that transactions hold, for how long, and which other transactions wait for them
+    /// List locks with their age and the transactions that wait for them
     Locks {
-        /// First key; empty or absent: from the first key there is
+        /// Start key (inclusive); if empty or absent, start at the first key
         #[arg(allow_negative_numbers = true)]
         start: Option<String>,
-        /// First key beyond; empty or absent: to the last key there is
+        /// End key (exclusive); if empty or absent, continue to the last key
         #[arg(allow_negative_numbers = true)]
         end: Option<String>,
-        /// Most keys
+        /// Maximum number of locks
         #[arg(long, value_name = "COUNT", default_value_t = 100)]
         limit: usize,
         #[command(flatten)]
         options: Options,
     },
-    /// End the transaction that locks a key: complete it if its primary has committed, else roll it back
+    /// Resolve the transaction that locks a key: commit it if its primary has committed, else roll it back
     Resolve {
         /// A key that `quorate txn locks` lists
         #[arg(allow_negative_numbers = true)]
         key: String,
-        /// Also if its TTL has not expired; the commit of a client that is still running then fails
+        /// Resolve it even if its TTL has not expired; a client that is still running then fails to commit
         #[arg(long)]
         force: bool,
         #[command(flatten)]
@@ -53,7 +53,7 @@ pub(crate) enum Txn {
     },
 }
 
-/// What all of them take.
+/// Flags shared by all `txn` commands.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct Options {
     #[command(flatten)]
@@ -74,7 +74,7 @@ impl From<TxnError> for CliFailure {
 /// Runs the command.
 ///
 /// # Errors
-/// Bad input, a key without anything, or nobody answers.
+/// The input is invalid, the key has no lock or version, or the cluster does not respond.
 pub(crate) async fn run(command: Txn) -> CliResult {
     match command {
         Txn::Show { key: text, limit, options } => {
@@ -86,7 +86,7 @@ pub(crate) async fn run(command: Txn) -> CliResult {
             let waits = waits(&client, &locks).await?;
             if versions.is_empty() && locks.is_empty() {
                 let words = format!(
-                    "no transaction has left a value under {text}; `quorate kv get` reads what was \
+                    "no transaction has left a value under {text}; `quorate kv get` reads raw keys, which are \
                      written without one"
                 );
                 return Err(CliFailure { code: Code::Error, words });
@@ -108,7 +108,7 @@ pub(crate) async fn run(command: Txn) -> CliResult {
     }
 }
 
-/// Ends the transaction that locks the key written as `text`, and prints its outcome.
+/// Resolves the transaction that locks the key `text`, and prints its outcome.
 async fn resolve(text: &str, force: bool, options: &Options) -> CliResult {
     let key = written(text, "key")?;
     let client = options.connection.client().await?;
@@ -122,7 +122,7 @@ async fn resolve(text: &str, force: bool, options: &Options) -> CliResult {
         Err(TxnError::Blocked { .. }) => {
             return Err(CliFailure::error(format!(
                 "transaction {start} may still be running: its TTL of {} has not expired; --force \
-                 ends it anyway",
+                 resolves it anyway",
                 output::time(lock.life)
             )));
         }
@@ -135,19 +135,19 @@ async fn resolve(text: &str, force: bool, options: &Options) -> CliResult {
     output::emit(&table.render(options.shape.format()))
 }
 
-/// Who waits for these locks.
+/// Fetches the current lock waits from placement, unless there are no locks.
 async fn waits(client: &Client, locks: &[TxnLock]) -> CliResult<Vec<LockWait>> {
     if locks.is_empty() { Ok(Vec::new()) } else { Ok(client.placement().lock_waits().await?) }
 }
 
-/// Those of them that wait for `lock`.
+/// Returns the start timestamps of the transactions that wait for `lock`.
 fn waiters<'a>(waits: &'a [LockWait], lock: &'a TxnLock) -> impl Iterator<Item = Timestamp> + 'a {
     let theirs =
         waits.iter().filter(|wait| wait.key == lock.key && wait.holder == lock.start.as_u64());
     theirs.map(|wait| Timestamp::from_u64(wait.waiter))
 }
 
-/// Timestamps are shown as they are written everywhere else, and as a person reads them.
+/// Formats a timestamp's physical part as a UTC time.
 fn moment(at: Timestamp) -> Value {
     json!(output::moment(at.physical_ms))
 }

@@ -1,4 +1,4 @@
-//! Reads an import file into batches, in a thread of its own, a few batches ahead.
+//! Reads an import file into batches on a separate thread, a few batches ahead of the writer.
 
 use std::collections::{BTreeSet, HashSet};
 use std::fs::File;
@@ -16,25 +16,25 @@ use super::rows::{CsvColumns, rows};
 use super::tsv_header::TsvColumns;
 use crate::exit::{CliFailure, CliResult};
 
-/// Pairs of a batch.
+/// Maximum pairs per batch.
 const BATCH_PAIRS: usize = 256;
-/// Bytes of a batch: it is full with the pair that passes this.
+/// Target batch size in bytes. The pair that crosses it completes the batch.
 const BATCH_BYTES: usize = 512 * 1024;
 /// Batches read ahead.
 const READ_AHEAD: usize = 4;
-/// Bytes that are looked at to tell the format: more than any key takes before its TAB.
+/// Bytes inspected to detect the format. Longer than any key before its TAB.
 const HEAD_BYTES: u64 = 64 << 10;
 
-/// How a file is to be read.
+/// Options for parsing an import file.
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
 pub(super) struct Dialect {
-    /// Format of the file [default: as its first line shows, else as its name ends]
+    /// File format [default: detected from the first line, or else from the file extension]
     #[arg(long, value_enum)]
     format: Option<FileFormat>,
-    /// TSV: take the double quotes off that spreadsheets put around some keys and values
+    /// TSV: remove the double quotes that spreadsheets put around some keys and values
     #[arg(long)]
     unquote: bool,
-    /// There is no header: every row is KEY,VALUE, or with --format tsv KEY TAB VALUE
+    /// The file has no header: every row is KEY,VALUE, or with --format tsv KEY TAB VALUE
     #[arg(long)]
     no_header: bool,
 }
@@ -47,25 +47,25 @@ impl std::fmt::Display for Dialect {
     }
 }
 
-/// Gives the next record of a file, and `None` at its end.
+/// Returns the next record of a file, or `None` at its end.
 type NextLine<'a> = Box<dyn FnMut() -> io::Result<Option<Line>> + 'a>;
 
-/// What the reader hands over.
+/// An item that the reader thread sends to the importer.
 pub(super) enum ImportEvent {
-    /// Pairs with distinct keys, and the byte of the file behind them.
+    /// Pairs with distinct keys, and the file offset after them.
     Batch(Vec<KvPair>, u64),
-    /// A line that is none.
+    /// An invalid line, with its number.
     Bad(u64, BadLine),
-    /// The first line of which this is to be said.
+    /// A warning, with the number of the first line that it applies to.
     Odd(u64, Oddity),
-    /// The file cannot be read on.
+    /// Reading the file failed.
     Broken(io::Error),
 }
 
-/// The file and its size, where it has one.
+/// Opens a file, or stdin for `-`. Also returns the size if it is a regular file.
 ///
 /// # Errors
-/// It cannot be read.
+/// The file cannot be opened.
 pub(super) fn open(path: &Path) -> CliResult<(Box<dyn Read + Send>, Option<u64>)> {
     if path.as_os_str() == "-" {
         return Ok((Box::new(io::stdin()), None));
@@ -74,7 +74,7 @@ pub(super) fn open(path: &Path) -> CliResult<(Box<dyn Read + Send>, Option<u64>)
         let file = File::open(path)?;
         let about = file.metadata()?;
         if about.is_dir() {
-            return Err(io::Error::other("it is a folder"));
+            return Err(io::Error::other("it is a directory"));
         }
         Ok((file, about.is_file().then_some(about.len())))
     };
@@ -84,12 +84,12 @@ pub(super) fn open(path: &Path) -> CliResult<(Box<dyn Read + Send>, Option<u64>)
     Ok((Box::new(file), size))
 }
 
-/// Text as it is, without the mark that some programs put before it; UTF-16 that has one is decoded.
+/// Strips a byte order mark, and decodes UTF-16 that has one. Other text passes through unchanged.
 fn decoded(source: Box<dyn Read + Send>) -> impl Read {
     DecodeReaderBytesBuilder::new().utf8_passthru(true).strip_bom(true).build(source)
 }
 
-/// The records of a file whose name suggests the format `named`.
+/// Returns a reader of the file's records. `named` is the format that its extension suggests.
 pub(super) fn records<'a>(
     mut source: impl BufRead + 'a,
     dialect: Dialect,
@@ -97,7 +97,7 @@ pub(super) fn records<'a>(
 ) -> io::Result<NextLine<'a>> {
     let (mut head, mut start) = (Vec::new(), 0);
     let mut limited = source.by_ref().take(HEAD_BYTES);
-    // Of empty rows, spreadsheets leave the delimiters.
+    // Spreadsheets write empty rows as bare delimiters.
     while limited.read_until(b'\n', &mut head)? > 0
         && (head[start..].trim_ascii().iter().all(|byte| b",;".contains(byte)))
     {
@@ -138,7 +138,7 @@ pub(super) fn records<'a>(
     Ok(Box::new(move || lines.next()))
 }
 
-/// Parses a file in a thread of its own, a few batches ahead.
+/// Parses a file on a separate thread, a few batches ahead.
 pub(super) fn read_batches(
     source: Box<dyn Read + Send>,
     path: &Path,
@@ -147,7 +147,7 @@ pub(super) fn read_batches(
     let (sender, receiver) = mpsc::channel(READ_AHEAD);
     let named = FileFormat::of(path);
     std::thread::spawn(move || {
-        // A receiver that is gone wants no more.
+        // Stop once the receiver is dropped.
         let mut send = |event| sender.blocking_send(event).is_ok();
         match records(BufReader::with_capacity(1 << 18, decoded(source)), dialect, named) {
             Ok(next) => ImportBatch::default().read(next, &mut send),
@@ -157,7 +157,7 @@ pub(super) fn read_batches(
     receiver
 }
 
-/// Pairs on their way into one batch.
+/// A batch that is being filled.
 #[derive(Default)]
 struct ImportBatch {
     pairs: Vec<KvPair>,
@@ -167,7 +167,7 @@ struct ImportBatch {
 }
 
 impl ImportBatch {
-    /// Reads to the end. `None` where nobody takes the events any more.
+    /// Reads to the end of the file. Returns `None` if the receiver was dropped.
     fn read(
         &mut self,
         mut next: NextLine<'_>,
@@ -198,7 +198,7 @@ impl ImportBatch {
                     self.position = line.position;
                 }
                 Err(why) => {
-                    // In the order of the file: what came before is on its way first.
+                    // Keep file order: send the preceding pairs first.
                     self.flush(send)?;
                     send(ImportEvent::Bad(line.number, why)).then_some(())?;
                 }
@@ -270,7 +270,7 @@ mod tests {
             assert_eq!(next(), (Bytes::from("é"), Bytes::from("1")));
             assert_eq!(next(), (Bytes::from("b"), Bytes::from("日本")));
         }
-        // What is no UTF-8 stays as it is, to be refused by line.
+        // Invalid UTF-8 passes through, to be rejected line by line.
         let mut latin1 = Vec::new();
         decoded(Box::new(&b"caf\xe9\t1"[..])).read_to_end(&mut latin1).unwrap();
         assert_eq!(latin1, b"caf\xe9\t1");

@@ -1,6 +1,6 @@
-//! How far an import or export got, kept in the user's state folder so that `--resume` goes on there.
+//! Checkpoints of imports and exports, kept in the user's state directory for `--resume`.
 //!
-//! A checkpoint may lag behind the work, never be ahead of it. Losing one costs time, never data.
+//! A checkpoint may lag behind the work but is never ahead of it. Losing one costs time, never data.
 
 use std::fs::{self, Metadata};
 use std::io;
@@ -15,14 +15,14 @@ use crate::cluster::find;
 use crate::exit::{CliFailure, CliResult};
 use crate::output;
 
-/// Between two checkpoints.
+/// Minimum interval between checkpoints.
 const EVERY: Duration = Duration::from_millis(500);
 
-/// The checkpoint of one file. The default keeps nothing: for pipes.
+/// The checkpoint of one file. The default value saves nothing, which suits pipes.
 #[derive(Default)]
 pub(super) struct FileCheckpoint {
     path: Option<PathBuf>,
-    /// All that has to be the same for a later run to go on.
+    /// Describes the parameters that must match for a later run to resume.
     job: String,
     saved: Option<Instant>,
 }
@@ -34,10 +34,10 @@ impl FileCheckpoint {
         Self { path, job, saved: None }
     }
 
-    /// What an earlier run saved, if that is to be resumed; else it is forgotten.
+    /// Returns the earlier run's checkpoint if `resume` is set, and otherwise deletes it.
     ///
     /// # Errors
-    /// The earlier run did something else.
+    /// The earlier run had different parameters.
     pub(super) fn begin<T: DeserializeOwned>(&self, resume: bool) -> CliResult<Option<T>> {
         if !resume {
             self.remove();
@@ -47,7 +47,7 @@ impl FileCheckpoint {
         match text.and_then(|text| serde_json::from_slice::<(String, T)>(&text).ok()) {
             Some((job, reached)) if job == self.job => Ok(Some(reached)),
             Some((job, _)) => Err(CliFailure::error(format!(
-                "cannot resume: the earlier run had {job}, this one has {}; leave --resume out to \
+                "cannot resume: the earlier run had {job}, this one has {}; omit --resume to \
                  start over",
                 self.job
             ))),
@@ -58,12 +58,12 @@ impl FileCheckpoint {
         }
     }
 
-    /// True where it is time to save.
+    /// Returns whether it is time to save a checkpoint.
     pub(super) fn is_due(&self) -> bool {
         self.path.is_some() && self.saved.is_none_or(|saved| saved.elapsed() >= EVERY)
     }
 
-    /// Saves how far the work got. Where that fails it says so once, and the work goes on.
+    /// Saves the progress. On failure, warns once and continues without checkpoints.
     pub(super) fn save(&mut self, reached: &impl Serialize) {
         let Some(path) = &self.path else { return };
         let write = || -> io::Result<()> {
@@ -74,15 +74,15 @@ impl FileCheckpoint {
         };
         if let Err(error) = write() {
             let path = path.display();
-            output::note(&format!("cannot write {path}: {error}; going on without checkpoints"));
+            output::note(&format!("cannot write {path}: {error}; continuing without checkpoints"));
             self.path = None;
         }
         self.saved = Some(Instant::now());
     }
 
-    /// Leaves nothing to resume.
+    /// Deletes the checkpoint.
     pub(super) fn remove(&self) {
-        // Mostly there is none.
+        // Usually the file does not exist.
         let _ = self.path.as_ref().map(fs::remove_file);
     }
 }

@@ -1,7 +1,7 @@
-//! `quorate kv export`: a range of keys into a file that `kv import` reads.
+//! `quorate kv export`: writes a key range to a file that `kv import` can read.
 //!
-//! The file grows as FILE.partial and gets its name when it is whole and on disk, so that half an
-//! export never passes for one.
+//! The data goes to FILE.partial, which is renamed once it is complete and synced, so that a partial
+//! export is never mistaken for a complete one.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, IsTerminal as _, Write as _};
@@ -26,7 +26,7 @@ use crate::output::{self, Format};
 /// Writes pairs to a file.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "\
-An export is no snapshot: a key that is written meanwhile has its old value or its new one. TTLs are \
+An export is not a snapshot: a key written during it may have its old or its new value. TTLs are \
 not exported.")]
 pub(crate) struct ExportArgs {
     /// The file, or - for stdout
@@ -34,13 +34,13 @@ pub(crate) struct ExportArgs {
     file: PathBuf,
     #[command(flatten)]
     range: RangeArgs,
-    /// Format of the file [default: as its name ends, else tsv]
+    /// File format [default: from the file extension, or else tsv]
     #[arg(long, value_enum)]
     format: Option<FileFormat>,
     /// Do not escape text that a spreadsheet would evaluate: it starts with =, +, - or @
     #[arg(long)]
     allow_formulas: bool,
-    /// Go on where the same export was interrupted
+    /// Resume an interrupted export
     #[arg(long)]
     resume: bool,
     /// Replace the file if it exists
@@ -52,19 +52,19 @@ pub(crate) struct ExportArgs {
     shape: output::OutputArgs,
 }
 
-/// What is in the file so far.
+/// The progress of an export.
 #[derive(Default, Deserialize, Serialize)]
 struct Exported {
     bytes: u64,
     records: u64,
-    /// The first key that is not.
+    /// The first key that is not exported yet.
     next: Vec<u8>,
 }
 
 /// Runs the command.
 ///
 /// # Errors
-/// Bad input, a file that cannot be written, or a scan that failed.
+/// The input is invalid, the file cannot be written, or a scan fails.
 pub(super) async fn export(args: ExportArgs, cluster: &LazyClient) -> CliResult {
     let range = args.range.ordered()?;
     let stream = args.stream().map_err(|error| args.unwritable(error))?;
@@ -76,7 +76,7 @@ pub(super) async fn export(args: ExportArgs, cluster: &LazyClient) -> CliResult 
         return Err(CliFailure::error(format!("{name} exists: replace it with --force")));
     }
     let client = cluster.client().await?;
-    // A bar would come between the records.
+    // A progress bar would interleave with the records.
     let mut progress = if stream.as_ref().is_some_and(File::is_terminal) {
         FileProgress::counted(Default::default())
     } else {
@@ -113,7 +113,7 @@ impl ExportArgs {
         self.format.unwrap_or_else(|| FileFormat::of(&self.file))
     }
 
-    /// Stdout, a pipe or a device: what is written to and never replaced.
+    /// Opens the target if it is stdout, a pipe or a device, which is written to and never replaced.
     fn stream(&self) -> io::Result<Option<File>> {
         if self.file == Path::new("-") || self.file == Path::new("/dev/stdout") {
             return Ok(Some(io::stdout().as_fd().try_clone_to_owned()?.into()));
@@ -137,14 +137,14 @@ impl ExportArgs {
         progress: &mut FileProgress,
     ) -> CliResult<Exported> {
         let failed = |error| self.unwritable(error);
-        // What a link points to is replaced, not the link.
+        // Replace the target of a symlink, not the link itself.
         let path = self.file.canonicalize().unwrap_or_else(|_| self.file.clone());
         let mut partial = path.clone().into_os_string();
         partial.push(".partial");
         let file = open_alone(partial.as_ref()).map_err(failed)?;
         let replaced = path.metadata().ok().map(|about| about.permissions());
         if let Some(replaced) = &replaced {
-            // As private as that from the start, but a later run has to write to it.
+            // Apply the replaced file's permissions from the start, but keep it writable for a resume.
             file.set_permissions(Permissions::from_mode(replaced.mode() | 0o200))
                 .map_err(failed)?;
         }
@@ -167,7 +167,7 @@ impl ExportArgs {
         file.set_len(done.bytes).map_err(failed)?;
         let done = self.copy(client, range, &file, done, &mut checkpoint, progress).await;
         let done = done.map_err(|failure| CliFailure {
-            words: format!("{}; the same command with --resume goes on", failure.words),
+            words: format!("{}; repeat the command with --resume to continue", failure.words),
             ..failure
         })?;
         if let Some(replaced) = replaced {
@@ -178,7 +178,7 @@ impl ExportArgs {
         Ok(done)
     }
 
-    /// Appends the range to what is `done`.
+    /// Appends the range to the file, continuing from `done`.
     async fn copy(
         &self,
         client: &Client,
@@ -209,7 +209,7 @@ impl ExportArgs {
     }
 }
 
-/// Opens a file for appending, unless another export has it.
+/// Opens a file for appending. Fails if another export has locked it.
 fn open_alone(path: &Path) -> io::Result<File> {
     let file = File::options().append(true).create(true).open(path)?;
     if lock(&file).is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {

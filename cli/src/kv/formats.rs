@@ -1,10 +1,10 @@
-//! The formats of files, each of which keeps any bytes.
+//! The import and export file formats. Each can represent arbitrary bytes.
 //!
-//! TSV has the escapes of the command line. CSV and JSON lines are for other programs and have quoting
-//! of their own: text stands in them as it is, and a record that is no text is in base64 and says so.
+//! TSV uses the escapes of the command line. CSV and JSON lines are meant for other programs and use
+//! their own quoting: text is written as it is, and a binary record is in base64 and marked as such.
 //!
-//! A spreadsheet evaluates a cell that starts with `=`, `+`, `-` or `@`. TSV and CSV hide such cells with
-//! the escapes that they already have, so every reader of these formats gets the same bytes back. The usual
+//! A spreadsheet evaluates a cell that starts with `=`, `+`, `-` or `@`. TSV and CSV hide such cells
+//! with their existing escapes, so every reader of these formats gets the same bytes back. The usual
 //! remedy, a leading apostrophe, would change the data.
 
 use std::borrow::Cow;
@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use super::lines::BadLine;
 use super::tsv_header::TsvColumns;
 
-/// How records stand in a file.
+/// The format of an import or export file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum FileFormat {
     /// KEY TAB VALUE, both UTF-8 with \xNN for other bytes
@@ -28,12 +28,12 @@ pub(super) enum FileFormat {
     Tsv,
     /// Columns key, value and, for records in base64, encoding
     Csv,
-    /// A JSON object a line, with the same fields
+    /// One JSON object per line, with the same fields as CSV
     #[value(alias = "ndjson")]
     Jsonl,
 }
 
-/// What an export does with text that a spreadsheet would evaluate.
+/// How an export treats text that a spreadsheet would evaluate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Formulas {
     /// Writes it with the format's escapes.
@@ -60,7 +60,7 @@ impl Formulas {
 }
 
 impl FileFormat {
-    /// What the name of a file suggests.
+    /// Returns the format that a file's extension suggests.
     pub(super) fn of(path: &Path) -> Self {
         match path.extension().unwrap_or_default().to_ascii_lowercase().to_str() {
             Some("csv") => Self::Csv,
@@ -77,7 +77,7 @@ impl FileFormat {
         }
     }
 
-    /// Records as text; `first`: at the top of a file.
+    /// Encodes records. `first` means that they start the file, which may need a header.
     pub(super) fn encode(
         self,
         pairs: &[KvPair],
@@ -116,7 +116,8 @@ impl FileFormat {
     }
 }
 
-/// Also escapes what an import would take for an empty line, or a spreadsheet for quotes or a formula.
+/// Encodes a TSV field. Also escapes a first character that would make an import see a blank line,
+/// or a spreadsheet see a quote or a formula.
 fn tsv_field(bytes: &[u8], formulas: Formulas) -> String {
     let text = key::display(bytes);
     let is_special = text.starts_with([' ', '"']) || formulas.escapes_start(&text);
@@ -135,7 +136,7 @@ fn escape_first(text: &str) -> String {
 pub(super) struct TextRecord<'a> {
     pub(super) key: Cow<'a, str>,
     pub(super) value: Cow<'a, str>,
-    /// Of key and value: empty, or `base64`.
+    /// The encoding of both key and value: empty, or `base64`.
     #[serde(default, skip_serializing_if = "str::is_empty")]
     pub(super) encoding: Cow<'a, str>,
 }
@@ -172,7 +173,7 @@ impl<'a> TextRecord<'a> {
         record
     }
 
-    /// The bytes that it stands for.
+    /// Decodes and validates the key and value.
     pub(super) fn decode(self) -> Result<KvPair, BadLine> {
         let bytes = |text: Cow<'_, str>| match self.encoding.trim() {
             "" => Ok(text.into_owned().into_bytes()),
@@ -186,11 +187,11 @@ impl<'a> TextRecord<'a> {
     }
 }
 
-/// Reads one line of JSON lines.
+/// Parses one line of a JSON lines file.
 pub(super) fn parse_json(line: &[u8]) -> Result<KvPair, BadLine> {
     let text = str::from_utf8(line).map_err(|_| BadLine::NotText)?;
     let record: TextRecord<'_> = serde_json::from_str(text).map_err(|error| {
-        // The parser sees one line only, and quotes from it.
+        // The parser's line number is always 1, and its message may quote the input.
         let why: String = error.to_string().replace(" line 1 ", " ").chars().take(200).collect();
         BadLine::Json(key::display(why.as_bytes()))
     })?;

@@ -1,4 +1,4 @@
-//! What is exported is imported unchanged; what others wrote is read as it was meant, or refused.
+//! Tests that exports round-trip, and that files from other programs are read correctly or rejected.
 
 #![allow(clippy::unwrap_used)]
 
@@ -9,7 +9,7 @@ use bytes::Bytes;
 use super::*;
 use crate::kv::batches::{Dialect, records};
 
-/// Each record or complaint behind the number of its line.
+/// Returns each record or error, prefixed with its line number.
 fn read(name: &str, source: impl io::Read) -> Vec<String> {
     let mut seen = Vec::new();
     let all = || {

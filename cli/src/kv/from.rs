@@ -1,24 +1,24 @@
-//! `--read`: which replica answers.
+//! The `--read` flag, which selects the replica that serves a read.
 
 use std::time::Duration;
 
 use quorate_client::{ReadFrom, ReadOptions};
 
-/// How old a stale read may be where no bound is given.
+/// Default staleness bound of a stale read.
 const STALE: Duration = Duration::from_secs(10);
 
-/// The flag.
+/// The `--read` flag.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(crate) struct From {
-    /// Who answers: `leader`, `follower` (any other replica, which asks the leader), `learner` (one
-    /// without a vote where there is one; it asks the leader, too), or `stale:MS`
-    /// (any replica that is at most MS milliseconds old; `stale` alone: 10,000)
-    #[arg(long = "read", value_name = "WHO", default_value = "leader", value_parser = parse)]
+    /// Replica to read from: `leader`, `follower` (any other replica, via ReadIndex), `learner` (a
+    /// learner if there is one, also via ReadIndex), or `stale:MS` (any replica that is at most MS
+    /// milliseconds behind; `stale` alone means 10,000)
+    #[arg(long = "read", value_name = "REPLICA", default_value = "leader", value_parser = parse)]
     from: ReadFrom,
 }
 
 impl From {
-    /// For the client.
+    /// Returns the SDK's read options.
     pub(crate) fn options(self) -> ReadOptions {
         ReadOptions { from: self.from, deadline: None }
     }
@@ -32,7 +32,7 @@ fn parse(text: &str) -> Result<ReadFrom, String> {
         None if text == "stale" => Ok(ReadFrom::Stale(STALE)),
         Some(("stale", millis)) => match millis.parse::<u64>() {
             Ok(millis) if millis > 0 => Ok(ReadFrom::Stale(Duration::from_millis(millis))),
-            Ok(_) | Err(_) => Err(format!("`{millis}` is no number of milliseconds above 0")),
+            Ok(_) | Err(_) => Err(format!("`{millis}` is not a positive number of milliseconds")),
         },
         None | Some(_) => Err("write leader, follower, learner, stale, or stale:MS".to_owned()),
     }

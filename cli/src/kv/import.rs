@@ -1,13 +1,12 @@
-//! `quorate kv import`: a file of records, as fast as the cluster takes it.
+//! `quorate kv import`: loads a file of records as fast as the cluster accepts them.
 //!
-//! A thread reads and parses; batches go out with bounded concurrency. Later
-//! lines win over earlier ones with the same key: no two batches in flight hold
-//! the same key, and no batch holds a key twice. Therefore a batch whose outcome
-//! is unknown may simply be written again: nobody of this import wrote its keys
-//! in between.
+//! A thread reads and parses the file, and batches are written with bounded concurrency. The last
+//! line with a given key wins: no two batches in flight share a key, and no batch has a key twice.
+//! So a batch whose outcome is unknown can simply be retried, because this import has not written
+//! its keys in between.
 //!
-//! The checkpoint is the byte before the oldest batch in flight. A resumed import parses the file from
-//! its top, for the header and the numbers of lines, and writes what comes behind that byte.
+//! The checkpoint is the file offset of the oldest batch in flight. A resumed import parses the file
+//! from the start, to get the header and line numbers, and writes only the records after that offset.
 
 use std::collections::{BTreeMap, HashSet};
 use std::os::unix::fs::MetadataExt as _;
@@ -29,14 +28,14 @@ use super::{LazyClient, verify};
 use crate::exit::{CliFailure, CliResult, Code};
 use crate::output::{self, Format};
 
-/// Between two attempts at a batch.
+/// Delay before a batch is retried.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// Loads records.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "\
-Of lines with the same key the last one counts; empty lines are passed over. Files are UTF-8, or \
-UTF-16 with its mark. `kv export` writes all three formats, and `kv scan -o plain` writes TSV.")]
+If a key occurs more than once, the last line wins; empty lines are skipped. Files are UTF-8, or \
+UTF-16 with a byte order mark. `kv export` writes all three formats, and `kv scan -o plain` writes TSV.")]
 pub(crate) struct ImportArgs {
     /// The file, or - for stdin
     pub(super) file: PathBuf,
@@ -45,17 +44,17 @@ pub(crate) struct ImportArgs {
     strict: bool,
     #[command(flatten)]
     dialect: Dialect,
-    /// Go on where an import of the same file was interrupted
+    /// Resume an interrupted import of the same file
     #[arg(long)]
     resume: bool,
     /// Read every record back and compare
     #[arg(long)]
     verify: bool,
-    /// Batches written at the same time
+    /// Number of batches written concurrently
     #[arg(long, value_name = "COUNT", default_value_t = 16,
           value_parser = clap::value_parser!(u16).range(1..=256))]
     concurrency: u16,
-    /// Seconds to go on trying a batch while the cluster does not take it
+    /// Seconds to keep retrying a batch that the cluster does not accept
     #[arg(long, value_name = "SECONDS", default_value_t = 60,
           value_parser = clap::value_parser!(u64).range(0..=86_400))]
     retry: u64,
@@ -63,23 +62,23 @@ pub(crate) struct ImportArgs {
     shape: output::OutputArgs,
 }
 
-/// How a file is loaded.
+/// The options of an import.
 #[derive(Clone, Debug)]
 pub(crate) struct Loading {
     /// The file, or `-` for stdin.
     pub(crate) file: PathBuf,
     /// Stop at the first bad line instead of skipping it.
     pub(crate) strict: bool,
-    /// Batches written at the same time.
+    /// Number of batches written concurrently.
     pub(crate) concurrency: u16,
-    /// How long to go on trying a batch while the cluster does not take it.
+    /// How long to keep retrying a batch that the cluster does not accept.
     pub(crate) retry: Duration,
 }
 
-/// Runs the command. Exit code 2 where lines were skipped.
+/// Runs the command. The exit code is 2 if lines were skipped.
 ///
 /// # Errors
-/// The file cannot be read, a batch was not taken in time, a record read back differs.
+/// The file cannot be read, a batch is not accepted in time, or verification finds a difference.
 pub(super) async fn import(args: ImportArgs, cluster: &LazyClient) -> CliResult {
     let loading = Loading {
         file: args.file.clone(),
@@ -151,10 +150,10 @@ pub(super) async fn import(args: ImportArgs, cluster: &LazyClient) -> CliResult 
     if bad > 0 { Err(CliFailure::quiet(Code::Degraded)) } else { Ok(()) }
 }
 
-/// Loads a file and counts its records in `counted` as they are written; bad lines are refused.
+/// Imports a file and counts the written records in `counted`. Bad lines are not imported.
 ///
 /// # Errors
-/// As the command's.
+/// The same as for the command.
 pub(crate) async fn load_counted(
     client: &Client,
     loading: &Loading,
@@ -167,7 +166,7 @@ pub(crate) async fn load_counted(
         .map(|_| ())
 }
 
-/// Reads every record of a file back and compares; how many there are.
+/// Reads back and compares every record of a file. Returns their number.
 ///
 /// # Errors
 /// Records are missing or differ, or cannot be read.
@@ -181,12 +180,12 @@ pub(crate) async fn verify_counted(
     verify::verify(client, events, FileProgress::counted(counted)).await
 }
 
-/// What a person calls the file.
+/// Returns the file's name for messages.
 fn named(path: &Path) -> std::borrow::Cow<'_, str> {
     if path.as_os_str() == "-" { "stdin".into() } else { path.to_string_lossy() }
 }
 
-/// Writes everything and says how many lines were bad.
+/// Writes all batches and returns the number of bad lines.
 async fn load(
     client: &Client,
     mut events: mpsc::Receiver<ImportEvent>,
@@ -199,7 +198,7 @@ async fn load(
     let mut bad = 0;
     while let Some(event) = events.recv().await {
         match event {
-            // An earlier run wrote it.
+            // Already written by an earlier run.
             ImportEvent::Batch(_, position) if position <= in_flight.position => {}
             ImportEvent::Batch(pairs, position) => {
                 while writing.len() >= usize::from(loading.concurrency) || in_flight.holds(&pairs) {
@@ -217,7 +216,7 @@ async fn load(
                         finished(done, &mut in_flight, progress)?;
                     }
                     return Err(CliFailure::error(format!(
-                        "{line}; stopped, with {} records written (leave --strict out to skip bad \
+                        "{line}; stopped, with {} records written (omit --strict to skip bad \
                          lines)",
                         progress.records()
                     )));
@@ -238,7 +237,7 @@ async fn load(
             }
             ImportEvent::Broken(error) => {
                 return Err(CliFailure::error(format!(
-                    "{} cannot be read on: {error}; run the import again: writing a record twice \
+                    "{} cannot be read to its end: {error}; run the import again: writing a record twice \
                      is harmless",
                     named(&loading.file)
                 )));
@@ -267,7 +266,7 @@ fn finished(
     let done = done.map_err(|failure| CliFailure {
         words: format!(
             "{}; {} records are written: run the import again, writing a record twice is harmless \
-             (--resume skips what is written of a file)",
+             (--resume skips the part of a file that is already imported)",
             failure.words,
             progress.records()
         ),
@@ -278,7 +277,7 @@ fn finished(
     Ok(())
 }
 
-/// Writes one batch, again and again until it is certainly written.
+/// Writes one batch, retrying until it succeeds or the timeout passes.
 async fn write(
     client: Client,
     pairs: Vec<KvPair>,
@@ -299,7 +298,7 @@ async fn write(
     }
 }
 
-/// True where the same batch may succeed later; what may have been written already is harmless.
+/// Returns whether a batch should be retried. Rewriting records that were applied is harmless.
 fn again(error: &Error) -> bool {
     error.is_undetermined() || error.is_retryable()
 }
@@ -307,10 +306,10 @@ fn again(error: &Error) -> bool {
 /// The keys of all batches that are being written.
 #[derive(Default)]
 struct InFlight {
-    /// The byte of the file behind the newest batch.
+    /// The file offset after the newest batch.
     position: u64,
     keys: HashSet<Bytes>,
-    /// By the byte before them, which is their id.
+    /// The keys of each batch, by its starting offset, which serves as its id.
     batches: BTreeMap<u64, Vec<Bytes>>,
     checkpoint: FileCheckpoint,
 }
@@ -334,7 +333,7 @@ impl InFlight {
             self.checkpoint.save(&self.written());
         }
     }
-    /// The byte up to which all is written.
+    /// Returns the file offset up to which all records are written.
     fn written(&self) -> u64 {
         self.batches.keys().next().copied().unwrap_or(self.position)
     }

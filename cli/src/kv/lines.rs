@@ -1,7 +1,7 @@
-//! Lines of an import file: KEY TAB VALUE, both in the key syntax, or JSON objects.
+//! Parses the lines of an import file: KEY TAB VALUE in the key syntax, or JSON objects.
 //!
-//! What would be read as something else than was meant is refused: the marks of another encoding, and
-//! records that lost the ends of their lines.
+//! Lines that would be misread are rejected: those with signs of another encoding, and records that
+//! have run together because their line endings are missing.
 
 use std::io::{self, BufRead};
 
@@ -12,20 +12,20 @@ use thiserror::Error;
 
 use super::tsv_header::TsvColumns;
 
-/// Longest line in bytes: JSON may write a byte of key or value in six, and names stand around them.
+/// Maximum line length in bytes. JSON may take six bytes per byte of key or value, plus field names.
 pub(super) const MAX_LINE_BYTES: usize = 6 * (MAX_KEY_BYTES + MAX_VALUE_BYTES) + 1024;
 
-/// Why a line is none. The rest of the file is not affected.
+/// The reason why a line is invalid. The rest of the file is not affected.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub(crate) enum BadLine {
     /// There is no TAB.
     #[error("no TAB between key and value")]
     NoTab,
-    /// Bytes that are no UTF-8.
+    /// The line is not valid UTF-8.
     #[error("not UTF-8: save the file as UTF-8, or write other bytes as \\xNN")]
     NotText,
-    /// A zero byte beside the TAB.
-    #[error("UTF-16 without its mark: save the file as UTF-8, or write zero bytes as \\x00")]
+    /// A zero byte next to the TAB, which indicates UTF-16.
+    #[error("UTF-16 without a byte order mark: save the file as UTF-8, or write zero bytes as \\x00")]
     Utf16,
     /// Several records in one line.
     #[error("a carriage return between two TABs: end lines with \\n, or write it as \\x0d")]
@@ -38,60 +38,60 @@ pub(crate) enum BadLine {
         "value: bad escape at byte {at}: write \\xNN (two hex digits), or \\\\ for a backslash"
     )]
     Value {
-        /// Where in the value's text, in bytes.
+        /// Byte offset in the value's text.
         at: usize,
     },
     /// Key or value cannot be stored.
     #[error(transparent)]
     OutOfBounds(#[from] OutOfBounds),
-    /// More bytes than key and value can have.
+    /// The line is longer than any valid record.
     #[error("longer than any key and value, {MAX_LINE_BYTES} bytes")]
     LongLine,
-    /// A row of CSV does not fit its header.
+    /// A CSV row does not match its header.
     #[error(
         "{expected} fields expected, not {found}: a field with a delimiter needs double quotes"
     )]
     Fields {
-        /// In the row.
+        /// Number of fields in the row.
         found: usize,
-        /// In the header.
+        /// Number of fields in the header.
         expected: usize,
     },
-    /// A line of TSV does not fit its header.
+    /// A TSV line does not match its header.
     #[error("{expected} fields expected, not {found}: write a TAB in a key or value as \\x09")]
     TabFields {
-        /// In the line.
+        /// Number of fields in the line.
         found: usize,
-        /// In the header.
+        /// Number of fields in the header.
         expected: usize,
     },
-    /// What the parser of JSON says.
-    #[error(r#"{0}: write one {{"key": "…", "value": "…"}} a line"#)]
+    /// The line is not a valid JSON record.
+    #[error(r#"{0}: write one {{"key": "…", "value": "…"}} per line"#)]
     Json(String),
-    /// An encoding that there is not.
+    /// The encoding is unknown.
     #[error("the encoding is neither empty nor base64")]
     Encoding,
-    /// It says base64 and is none.
-    #[error("key or value is not base64: the encoding counts for both")]
+    /// The record is marked as base64 but cannot be decoded.
+    #[error("key or value is not base64: the encoding applies to both")]
     Base64,
 }
 
-/// What may have been meant otherwise than it is taken.
+/// A warning about a line that is accepted, but perhaps not read as intended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Error)]
 pub(crate) enum Oddity {
-    /// Key or value are in quotes, as spreadsheets write some.
+    /// The key or value is in double quotes, as spreadsheets sometimes write them.
     #[error("double quotes around a key or value are taken as part of it: --unquote removes them")]
     Quoted,
-    /// There is a TAB behind the value.
-    #[error("a second TAB is taken as part of the value, with all that stands behind it")]
+    /// There is a TAB after the value.
+    #[error("a second TAB is taken as part of the value, along with everything after it")]
     Tab,
-    /// A row of CSV holds more than a record.
-    #[error("columns other than key, value and encoding are left out")]
+    /// A CSV row has extra columns.
+    #[error("columns other than key, value and encoding are ignored")]
     Columns,
-    /// A header of CSV has spaces beside its delimiters, and so will the rows.
+    /// The CSV header has spaces around its delimiters, so the rows probably do too.
     #[error("spaces beside a delimiter are taken as part of the key or value")]
     Spaces,
-    /// A line of TSV looks like the names of its columns.
+    /// A TSV line looks like a header.
     #[error("this looks like a header but is taken as a record: a header must be the first line")]
     Header,
     /// The header of a TSV file could also be a record.
@@ -113,14 +113,14 @@ impl Oddity {
     }
 }
 
-/// What stands between the quotes, where the text is in quotes as a whole: those within it are doubled.
+/// Returns the unescaped text if it is entirely in double quotes, with inner quotes doubled.
 fn unquoted(text: &str) -> Option<String> {
     let inner = text.strip_prefix('"')?.strip_suffix('"')?;
     let parts: Vec<&str> = inner.split("\"\"").collect();
     (!parts.iter().any(|part| part.contains('"'))).then(|| parts.join("\""))
 }
 
-/// [`parse`] for a line in which spreadsheets have put some keys and values into quotes.
+/// Like [`parse`], but removes spreadsheet quoting from the key and value.
 fn parse_unquoted(line: &[u8]) -> Result<(Bytes, Bytes), BadLine> {
     let text = std::str::from_utf8(line).map_err(|_| BadLine::NotText)?;
     let bare = |text: &str| unquoted(text).unwrap_or_else(|| text.to_owned());
@@ -130,7 +130,7 @@ fn parse_unquoted(line: &[u8]) -> Result<(Bytes, Bytes), BadLine> {
     }
 }
 
-/// Reads one line, without its end.
+/// Parses one line, given without its line ending.
 pub(crate) fn parse(line: &[u8]) -> Result<(Bytes, Bytes), BadLine> {
     let tab = line.iter().position(|byte| *byte == b'\t').unwrap_or(line.len());
     if line[..tab].ends_with(b"\0") || line[tab..].starts_with(b"\t\0") {
@@ -153,15 +153,15 @@ pub(crate) fn parse(line: &[u8]) -> Result<(Bytes, Bytes), BadLine> {
 pub(super) struct Line {
     /// Counted from 1.
     pub(super) number: u64,
-    /// Bytes of the file up to and with this line.
+    /// File offset after this line.
     pub(super) position: u64,
-    /// What it says.
+    /// The parsed record.
     pub(super) pair: Result<(Bytes, Bytes), BadLine>,
-    /// What may have been meant otherwise.
+    /// A warning about the line, if any.
     pub(super) odd: Option<Oddity>,
 }
 
-/// The lines of a file, one after the other, each of bounded length.
+/// Reads a file line by line, with a bound on the line length.
 pub(super) struct LineReader<R> {
     source: R,
     number: u64,
@@ -169,11 +169,11 @@ pub(super) struct LineReader<R> {
     buffer: Vec<u8>,
     syntax: LineSyntax,
     header: TsvHeader,
-    /// Reported with the next record that has no oddity of its own.
+    /// A warning to attach to the next record that has none of its own.
     pending: Option<Oddity>,
 }
 
-/// What is known about the header of a TSV file.
+/// The header detection state of a TSV file.
 #[derive(Clone, Copy)]
 enum TsvHeader {
     /// No line with a TAB was read yet.
@@ -182,22 +182,22 @@ enum TsvHeader {
     Present(TsvColumns),
 }
 
-/// What a line holds.
+/// The syntax of a line.
 #[derive(Clone, Copy)]
 pub(super) enum LineSyntax {
     /// KEY TAB VALUE.
     Tsv,
-    /// The same, where quotes around keys and values are no part of them.
+    /// KEY TAB VALUE, with optional double quotes around the key and value.
     QuotedTsv,
-    /// An object.
+    /// A JSON object.
     Json,
 }
 
-/// The record in a line, and what may have been meant otherwise.
+/// A line's parsed record and its warning, if any.
 pub(super) type LineContent = (Result<(Bytes, Bytes), BadLine>, Option<Oddity>);
 
 impl LineSyntax {
-    /// Reads one line, without its end.
+    /// Parses one line, given without its line ending.
     pub(super) fn read(self, line: &[u8]) -> LineContent {
         match self {
             Self::Tsv => (parse(line), Oddity::of(line)),
@@ -210,7 +210,7 @@ impl LineSyntax {
 }
 
 impl<R: BufRead> LineReader<R> {
-    /// From the start of a file.
+    /// Creates a reader at the start of a file.
     pub(super) fn new(source: R, syntax: LineSyntax) -> Self {
         let header = match syntax {
             LineSyntax::Tsv | LineSyntax::QuotedTsv => TsvHeader::Possible,
@@ -224,16 +224,16 @@ impl<R: BufRead> LineReader<R> {
         Self { header: TsvHeader::Absent, ..self }
     }
 
-    /// The next line that is not empty; `None` at the end.
+    /// Returns the next non-empty line, or `None` at the end of the file.
     ///
     /// # Errors
-    /// The file cannot be read on.
+    /// Reading the file fails.
     pub(super) fn next(&mut self) -> io::Result<Option<Line>> {
         while let Some(whole) = self.fill()? {
             self.number += 1;
             let line = self.buffer.strip_suffix(b"\n").unwrap_or(&self.buffer);
             let line = line.strip_suffix(b"\r").unwrap_or(line);
-            // Of whole empty rows, spreadsheets leave the TABs.
+            // Spreadsheets write empty rows as bare TABs.
             if whole && line.iter().all(|byte| b" \t".contains(byte)) {
                 continue;
             }
@@ -256,7 +256,7 @@ impl<R: BufRead> LineReader<R> {
         Ok(None)
     }
 
-    /// Takes a line into the buffer; false where it was too long to keep.
+    /// Reads a line into the buffer. Returns `Some(false)` if it was too long, and `None` at the end.
     fn fill(&mut self) -> io::Result<Option<bool>> {
         self.buffer.clear();
         let mut whole = true;

@@ -1,7 +1,6 @@
-//! `quorate kv`: single keys, ranges, and files of them.
+//! `quorate kv`: reads and writes keys and ranges, and imports and exports files.
 //!
-//! Keys and values are written in one syntax everywhere: UTF-8, with `\xNN` for
-//! every byte that is not printable.
+//! Keys and values use one syntax everywhere: UTF-8, with `\xNN` for every unprintable byte.
 
 mod batches;
 mod checkpoint;
@@ -45,25 +44,25 @@ pub(crate) struct KvCommand {
     connection: ConnectArgs,
 }
 
-// One command, or many.
+// A single command, or the shell.
 #[derive(Clone, Debug, clap::Subcommand)]
 enum KvMode {
     #[command(flatten)]
     One(Box<Kv>),
-    /// Type these commands with history, completion and hints, or pipe them in, one a line
+    /// Run these commands interactively with history and completion, or from a pipe, one per line
     Shell {
-        /// From a pipe: go on after a command that failed, and end with the first one's exit code
+        /// When reading from a pipe, continue after a failed command and exit with the first failure's code
         #[arg(long)]
         keep_going: bool,
     },
 }
 
-// What the command line and the shell both take.
+// The commands shared by the command line and the shell.
 #[derive(Clone, Debug, clap::Subcommand)]
 enum Kv {
     /// Write a value
     #[command(
-        after_help = "What begins with a dash stands behind two: quorate kv put -- -key -value"
+        after_help = "Put -- before arguments that begin with a dash: quorate kv put -- -key -value"
     )]
     Put {
         /// UTF-8, with \xNN for other bytes
@@ -74,12 +73,12 @@ enum Kv {
         #[command(flatten)]
         options: WriteArgs,
     },
-    /// Read a value; exit code 1 where there is none
+    /// Read a value; exit code 1 if the key does not exist
     Get {
         /// UTF-8, with \xNN for other bytes
         #[arg(allow_negative_numbers = true)]
         key: String,
-        /// Write the value's bytes as they are, without escapes and without a line end
+        /// Print the value's raw bytes, without escapes or a trailing newline
         #[arg(long)]
         raw: bool,
         #[command(flatten)]
@@ -87,7 +86,7 @@ enum Kv {
         #[command(flatten)]
         options: KvArgs,
     },
-    /// Delete a key; deleting one that is not there is no error
+    /// Delete a key; deleting a missing key is not an error
     Delete {
         /// UTF-8, with \xNN for other bytes
         #[arg(allow_negative_numbers = true)]
@@ -104,10 +103,10 @@ enum Kv {
         /// UTF-8, with \xNN for other bytes
         #[arg(allow_negative_numbers = true)]
         key: String,
-        /// Only if the key has this value now
+        /// Write only if the key currently has this value
         #[arg(long, value_name = "OLD", allow_negative_numbers = true, group = "condition")]
         expect: Option<String>,
-        /// Only if the key has no value now
+        /// Write only if the key does not exist
         #[arg(long, group = "condition")]
         absent: bool,
         #[command(flatten)]
@@ -120,13 +119,13 @@ enum Kv {
         /// UTF-8, with \xNN for other bytes
         #[arg(allow_negative_numbers = true)]
         key: String,
-        /// What to add; may be negative
+        /// Amount to add; may be negative
         #[arg(allow_negative_numbers = true, default_value_t = 1)]
         by: i64,
         #[command(flatten)]
         options: WriteArgs,
     },
-    /// Tell how long a key has left to live; exit code 1 where it has no value
+    /// Show a key's remaining time to live; exit code 1 if the key does not exist
     Ttl {
         /// UTF-8, with \xNN for other bytes
         #[arg(allow_negative_numbers = true)]
@@ -134,19 +133,19 @@ enum Kv {
         #[command(flatten)]
         options: KvArgs,
     },
-    /// Tell what became of a write that was given --operation
+    /// Show the outcome of a write that was made with --operation
     #[command(after_help = "Exit code 0 committed, 1 failed, 2 pending, replicated or unknown.")]
     Operation {
-        /// The name that the write was given
+        /// The operation id given to the write
         #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
         id: String,
-        /// The key that it wrote: only its region is asked, instead of all
+        /// The key that was written; limits the lookup to its region instead of all regions
         #[arg(long, allow_negative_numbers = true)]
         key: Option<String>,
         #[command(flatten)]
         shape: output::OutputArgs,
     },
-    /// List pairs in the order of their keys
+    /// List key-value pairs in key order
     Scan(scan::ScanArgs),
     /// Count the keys and bytes of a range, with a CRC-64 over its pairs
     Checksum {
@@ -172,16 +171,16 @@ impl Kv {
     }
 }
 
-/// What to write, and for how long.
+/// The value to write and its TTL.
 #[derive(Clone, Debug, clap::Args)]
 struct ValueArgs {
     /// UTF-8, with \xNN for other bytes
     #[arg(allow_negative_numbers = true, required_unless_present = "file")]
     value: Option<String>,
-    /// Instead of VALUE: the bytes of this file as they are, or of stdin with -
+    /// Instead of VALUE: the raw bytes of this file, or of stdin with -
     #[arg(long, conflicts_with = "value")]
     file: Option<PathBuf>,
-    /// Let the key expire after this time: seconds, or 15m, 1h30m, 7d [default: never]
+    /// Expire the key after this time: seconds, or 15m, 1h30m, 7d [default: never]
     #[arg(long, value_name = "TIME", allow_negative_numbers = true, value_parser = write::parse_ttl)]
     ttl: Option<Duration>,
 }
@@ -195,10 +194,10 @@ impl ValueArgs {
     }
 }
 
-/// What all `kv` commands on single keys take.
+/// Flags shared by all single-key `kv` commands.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct KvArgs {
-    /// Say on stderr which region and leader served it, and how long that took
+    /// Print the serving region and leader, and the latency, on stderr
     #[arg(short, long)]
     verbose: bool,
     #[command(flatten)]
@@ -206,7 +205,7 @@ pub(crate) struct KvArgs {
 }
 
 impl KvArgs {
-    /// What an operation on the key that a person wrote begins with.
+    /// Parses the key, connects, and starts timing the operation.
     async fn begin<'a>(
         &self,
         cluster: &'a LazyClient,
@@ -219,7 +218,7 @@ impl KvArgs {
     }
 }
 
-/// Connects when first needed: bad input is refused without a cluster, and a shell connects once.
+/// Connects on first use, so that bad input is rejected without a cluster and a shell connects once.
 struct LazyClient {
     connection: ConnectArgs,
     client: OnceCell<Client>,
@@ -234,7 +233,7 @@ impl LazyClient {
 /// Runs the command.
 ///
 /// # Errors
-/// Bad input, an operation that failed, or a key that is not there.
+/// The input is invalid, the operation fails, or the key does not exist.
 pub(crate) async fn run(KvCommand { mode, connection }: KvCommand) -> CliResult {
     let cluster = LazyClient { connection, client: OnceCell::new() };
     match mode {
@@ -268,14 +267,14 @@ async fn execute(command: Kv, cluster: &LazyClient) -> CliResult {
     }
 }
 
-/// Reads what a person wrote.
+/// Parses a key or value from the command line. `what` names it in the error.
 pub(crate) fn written(text: &str, what: &str) -> CliResult<Bytes> {
     key::parse(text)
         .map(Bytes::from)
         .map_err(|error| CliFailure::error(format!("the {what} `{text}` cannot be read: {error}")))
 }
 
-/// The bytes of a file that is to be a value; no more than a little over what one may have.
+/// Reads a file as a value, stopping just past the maximum value size.
 fn read(file: &Path) -> CliResult<Bytes> {
     use std::io::Read as _;
     let (source, _) = batches::open(file)?;
@@ -284,7 +283,7 @@ fn read(file: &Path) -> CliResult<Bytes> {
     read.map_err(|error| CliFailure::error(format!("cannot read {}: {error}", file.display())))?;
     if value.len() > MAX_VALUE_BYTES {
         return Err(CliFailure::error(format!(
-            "{} is longer than a value may be, {MAX_VALUE_BYTES} bytes: store it in parts",
+            "{} exceeds the maximum value size, {MAX_VALUE_BYTES} bytes: store it in parts",
             file.display()
         )));
     }
@@ -341,7 +340,7 @@ async fn checksum(cluster: &LazyClient, range: &range::RangeArgs, format: Format
     answer(format, table.render(format).trim_end(), &table.to_json()[0])
 }
 
-/// Writes the text, or for programs the document.
+/// Prints `text`, or `document` for JSON output.
 fn answer(format: Format, text: impl std::fmt::Display, document: &Value) -> CliResult {
     output::emit(&match format {
         Format::Table | Format::Plain => format!("{text}\n"),
@@ -349,7 +348,7 @@ fn answer(format: Format, text: impl std::fmt::Display, document: &Value) -> Cli
     })
 }
 
-/// Who serves a key, and since when an operation on it runs.
+/// The route and start time of an operation, for `--verbose`.
 struct TimedOperation {
     begun: Instant,
     route: Option<String>,

@@ -1,4 +1,4 @@
-//! How far a long command is: a bar on a terminal, a line now and then elsewhere.
+//! Shows the progress of a long command: a bar on a terminal, periodic lines otherwise.
 
 use std::io::{self, IsTerminal as _};
 use std::sync::Arc;
@@ -9,9 +9,9 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressState, ProgressStyle};
 
 use crate::output;
 
-/// Between two lines where stderr is no terminal.
+/// Interval between progress lines if stderr is not a terminal.
 const LINE_EVERY: Duration = Duration::from_secs(5);
-/// Remarks that are printed; further ones are only counted by the caller.
+/// Maximum number of warnings printed. The caller only counts further ones.
 const MAX_REMARKS: u32 = 20;
 
 /// Progress through a file of known or unknown size.
@@ -21,24 +21,24 @@ pub(crate) struct FileProgress {
     begun: Instant,
     last_line: Instant,
     records: u64,
-    /// Bytes that an earlier run has done.
+    /// Bytes already processed by an earlier run.
     skipped: u64,
     shown: Shown,
     remarks: u32,
 }
 
-/// Where progress is seen.
+/// How progress is shown.
 enum Shown {
-    /// On a terminal.
+    /// As a bar on a terminal.
     Bar(ProgressBar),
-    /// In a line now and then.
+    /// As periodic lines.
     Lines,
-    /// By whoever looks at the count of records.
+    /// As a shared record counter, which the caller displays.
     Count(Arc<AtomicU64>),
 }
 
 impl FileProgress {
-    /// Starts at nothing of `total` bytes.
+    /// Starts at 0 of `total` bytes.
     pub(crate) fn new(what: &'static str, total: Option<u64>) -> Self {
         let now = Instant::now();
         let shown =
@@ -46,7 +46,7 @@ impl FileProgress {
         Self { what, total, begun: now, last_line: now, records: 0, skipped: 0, shown, remarks: 0 }
     }
 
-    /// Says nothing: the caller shows the count.
+    /// Creates a tracker that only updates `count`, which the caller displays.
     pub(crate) fn counted(count: Arc<AtomicU64>) -> Self {
         let now = Instant::now();
         let shown = Shown::Count(count);
@@ -54,7 +54,7 @@ impl FileProgress {
         Self { what, total, begun: now, last_line: now, records: 0, skipped: 0, shown, remarks: 0 }
     }
 
-    /// Starts at that byte instead.
+    /// Sets the starting offset of a resumed run.
     pub(crate) fn skip(&mut self, position: u64) {
         self.skipped = position;
         if let Shown::Bar(bar) = &self.shown {
@@ -63,7 +63,7 @@ impl FileProgress {
         }
     }
 
-    /// So many more records are done, up to that byte of the file.
+    /// Adds `records` to the count and moves to the file offset `position`.
     pub(crate) fn advance(&mut self, records: u64, position: u64) {
         self.records += records;
         match &self.shown {
@@ -92,7 +92,7 @@ impl FileProgress {
         output::note(&format!("{}: {} records, {rate}/s{share}", self.what, self.records));
     }
 
-    /// A line about one record, above the bar. Beyond twenty, one line says that there are more.
+    /// Prints a warning about a record above the bar. After twenty, prints one final note instead.
     pub(crate) fn remark(&mut self, text: &str) {
         self.remarks += 1;
         let text = match self.remarks {
@@ -106,17 +106,17 @@ impl FileProgress {
         }
     }
 
-    /// Records done.
+    /// Returns the number of records processed.
     pub(crate) fn records(&self) -> u64 {
         self.records
     }
 
-    /// Seconds since the start.
+    /// Returns the seconds since the start.
     pub(crate) fn seconds(&self) -> f64 {
         self.begun.elapsed().as_secs_f64()
     }
 
-    /// Records a second since the start.
+    /// Returns the average records per second.
     pub(crate) fn rate(&self) -> f64 {
         self.records as f64 / self.seconds().max(1e-9)
     }
@@ -139,7 +139,7 @@ fn bar(what: &'static str, total: Option<u64>) -> ProgressBar {
     };
     bar.set_draw_target(ProgressDrawTarget::stderr_with_hz(10));
     let left = |state: &ProgressState, out: &mut dyn std::fmt::Write| {
-        // A bar that cannot be drawn is no reason to stop.
+        // Ignore drawing errors.
         let _ = write!(out, "{} s left", state.eta().as_secs());
     };
     if let Ok(style) = ProgressStyle::with_template(template) {

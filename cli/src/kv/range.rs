@@ -1,4 +1,4 @@
-//! A range of keys on the command line, and its pairs in parts of bounded size.
+//! Key range arguments, and a reader that scans a range in pages of bounded size.
 
 use quorate_client::{Client, IntoKeyRange as _, KvPair, ReadOptions};
 use quorate_proto::{KeyRange, key};
@@ -6,29 +6,29 @@ use quorate_proto::{KeyRange, key};
 use super::written;
 use crate::exit::{CliFailure, CliResult};
 
-/// Pairs read at once, at first: as many of the largest that there can be still fit into memory.
+/// Pairs in the first page. Few enough to fit in memory even at the maximum value size.
 const FIRST: usize = 16;
-/// Pairs read at once, at most.
+/// Maximum pairs per page.
 pub(super) const PAGE: usize = 1024;
-/// Bytes read at once, about.
+/// Target page size in bytes.
 pub(super) const PAGE_BYTES: usize = 4 << 20;
 
-/// Which keys.
+/// Selects a key range.
 #[derive(Clone, Debug, clap::Args)]
 pub(super) struct RangeArgs {
-    /// First key; empty or absent: from the first key there is
+    /// Start key (inclusive); if empty or absent, start at the first key
     #[arg(allow_negative_numbers = true)]
     pub(super) start: Option<String>,
-    /// First key beyond; empty or absent: to the last key there is
+    /// End key (exclusive); if empty or absent, continue to the last key
     #[arg(allow_negative_numbers = true)]
     pub(super) end: Option<String>,
-    /// Keys that begin with this, instead of START and END
+    /// Select keys with this prefix, instead of START and END
     #[arg(long, allow_negative_numbers = true, conflicts_with_all = ["start", "end"])]
     prefix: Option<String>,
 }
 
 impl RangeArgs {
-    /// The range as it was written.
+    /// Parses the range without checking its order.
     pub(super) fn parse(&self) -> CliResult<KeyRange> {
         Ok(match &self.prefix {
             Some(prefix) => quorate_client::prefix(written(prefix, "prefix")?).into_key_range(),
@@ -39,7 +39,7 @@ impl RangeArgs {
         })
     }
 
-    /// Refuses a range that can hold no key: an empty result would pass for the truth.
+    /// Parses the range and rejects an empty one, whose empty result could be mistaken for real data.
     pub(super) fn ordered(&self) -> CliResult<KeyRange> {
         let range = self.parse()?;
         if is_empty(&range) {
@@ -54,7 +54,7 @@ fn is_empty(range: &KeyRange) -> bool {
     !range.end.is_empty() && range.start >= range.end
 }
 
-/// A range within a sentence.
+/// Describes a range for use in a message.
 pub(super) fn named(range: &KeyRange) -> String {
     let (start, end) = (key::display(&range.start), key::display(&range.end));
     match (start.is_empty(), end.is_empty()) {
@@ -65,9 +65,9 @@ pub(super) fn named(range: &KeyRange) -> String {
     }
 }
 
-/// Reads a range part by part.
+/// Reads a range page by page.
 pub(super) struct RangeReader {
-    /// What is not read yet; nothing behind the last part.
+    /// The range still to be read, or `None` after the last page.
     pub(super) rest: Option<KeyRange>,
     reverse: bool,
     options: ReadOptions,
@@ -79,7 +79,7 @@ impl RangeReader {
         Self { rest: Some(range), reverse, options, at_once: FIRST }
     }
 
-    /// The next pairs, at most `limit`.
+    /// Returns the next page, of at most `limit` pairs.
     pub(super) async fn next(&mut self, client: &Client, limit: usize) -> CliResult<Vec<KvPair>> {
         let Some(mut rest) = self.rest.clone() else { return Ok(Vec::new()) };
         let (KeyRange { start, end }, wanted) = (rest.clone(), limit.min(self.at_once));
@@ -88,7 +88,7 @@ impl RangeReader {
         } else {
             client.scan_with(start, end, wanted, self.options).await?
         };
-        // The next part begins right behind the last key of this one.
+        // The next page starts right after the last key of this one.
         match part.last() {
             Some((last, _)) if self.reverse => rest.end = last.clone(),
             Some((last, _)) => rest.start = [last.as_ref(), &[0]].concat().into(),
@@ -100,13 +100,13 @@ impl RangeReader {
     }
 }
 
-/// How many pairs to read behind these.
+/// Returns the size of the next page, based on the pairs in this one.
 pub(super) fn fitting(part: &[KvPair]) -> usize {
     let most = (part.len() * 64).clamp(1, PAGE);
     (PAGE_BYTES * part.len() / bytes(part).max(1)).clamp(1, most)
 }
 
-/// Bytes of keys and values.
+/// Returns the total size of the keys and values.
 pub(super) fn bytes(pairs: &[KvPair]) -> usize {
     pairs.iter().map(|(key, value)| key.len() + value.len()).sum()
 }

@@ -1,4 +1,4 @@
-//! Rows of a CSV file. Its header tells the columns and the delimiter, so that nothing is guessed.
+//! Parses CSV files. The header determines the columns and the delimiter, so nothing is guessed.
 
 use std::io::{self, BufRead, Read};
 
@@ -8,12 +8,12 @@ use quorate_client::KvPair;
 use super::formats::TextRecord;
 use super::lines::{BadLine, Line, MAX_LINE_BYTES, Oddity};
 
-/// Where in a row what stands.
+/// The delimiter and column positions of a CSV file.
 #[derive(Clone, Copy)]
 pub(super) struct CsvColumns {
     delimiter: u8,
     header: bool,
-    /// Names have spaces around them.
+    /// Whether the header's names have spaces around them.
     padded: bool,
     count: usize,
     key: usize,
@@ -22,7 +22,7 @@ pub(super) struct CsvColumns {
 }
 
 impl CsvColumns {
-    /// Of a file without a header.
+    /// The layout of a file without a header.
     pub(super) const BARE: Self = Self {
         delimiter: b',',
         header: false,
@@ -33,7 +33,7 @@ impl CsvColumns {
         encoding: None,
     };
 
-    /// What the first line of a file says, if it is a header.
+    /// Parses the first line of a file as a header, if it is one.
     pub(super) fn of(line: &[u8]) -> Option<Self> {
         b",;\t|".iter().find_map(|&delimiter| {
             let mut reader = ReaderBuilder::new().delimiter(delimiter).from_reader(line);
@@ -71,12 +71,12 @@ impl CsvColumns {
     }
 }
 
-/// The rows of a file, each of bounded length.
+/// Returns a reader of the file's rows, with a bound on the row length.
 pub(super) fn rows(
     source: impl BufRead,
     mut columns: CsvColumns,
 ) -> impl FnMut() -> io::Result<Option<Line>> {
-    // With an end behind the last line, only a row with an open quote runs into the end of the file.
+    // With a newline appended, only a row with an unclosed quote reaches the end of the file.
     let source = source.chain(&b"\n"[..]).take(0);
     let mut reader = ReaderBuilder::new()
         .delimiter(columns.delimiter)
@@ -107,12 +107,12 @@ pub(super) fn rows(
     }
 }
 
-/// Hands the parser no more than a line at a time, and so knows which one it is in: the parser's own
-/// count is off behind empty lines and CRLF.
+/// Feeds the parser at most one line at a time, to track the line number. The parser's own count is
+/// wrong after empty lines and CRLF.
 struct LineByLine<R> {
     source: R,
     number: u64,
-    /// The end of line `number` is still to come.
+    /// Whether line `number` has not been read to its end yet.
     within: bool,
     ended: bool,
 }

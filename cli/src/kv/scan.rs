@@ -1,4 +1,4 @@
-//! `quorate kv scan`: pairs in the order of their keys, page by page.
+//! `quorate kv scan`: prints key-value pairs in key order, page by page.
 
 use quorate_client::KvPair;
 use quorate_proto::key;
@@ -9,7 +9,7 @@ use super::range::{PAGE, PAGE_BYTES, RangeArgs, RangeReader, bytes};
 use crate::exit::CliResult;
 use crate::output::{self, Format, Table};
 
-/// Characters of a value that a table shows.
+/// Maximum characters of a value shown in a table.
 const SHOWN: usize = 1_000;
 
 /// Lists pairs.
@@ -17,13 +17,13 @@ const SHOWN: usize = 1_000;
 pub(crate) struct ScanArgs {
     #[command(flatten)]
     range: RangeArgs,
-    /// Most pairs
+    /// Maximum number of pairs
     #[arg(long, value_name = "COUNT", default_value_t = 100)]
     limit: usize,
-    /// Everything, however much it is
+    /// List all pairs, without a limit
     #[arg(long, conflicts_with = "limit")]
     all: bool,
-    /// Largest key first
+    /// Scan in descending key order
     #[arg(long)]
     reverse: bool,
     #[command(flatten)]
@@ -35,7 +35,7 @@ pub(crate) struct ScanArgs {
 /// Runs the command.
 ///
 /// # Errors
-/// Bad input, or a scan that failed.
+/// The input is invalid, or the scan fails.
 pub(super) async fn scan(args: ScanArgs, cluster: &LazyClient) -> CliResult {
     let mut reader = RangeReader::new(args.range.parse()?, args.reverse, args.from.options());
     let client = cluster.client().await?;
@@ -49,11 +49,11 @@ pub(super) async fn scan(args: ScanArgs, cluster: &LazyClient) -> CliResult {
     output::emit(&pages.end())
 }
 
-/// Pages as they come: memory stays bounded however long the list is.
+/// Formats pages as they arrive, so that memory stays bounded however long the scan is.
 struct ScanOutput {
     format: Format,
     shown: usize,
-    /// Read and not shown yet.
+    /// Pairs that are read but not printed yet.
     waiting: Vec<KvPair>,
 }
 
@@ -62,7 +62,7 @@ impl ScanOutput {
         Self { format, shown: 0, waiting: Vec::new() }
     }
 
-    /// What is to be shown now: nothing until there is a page of it, or no more comes.
+    /// Buffers pairs and returns the text to print, which is empty until a page is full or the last.
     fn take(&mut self, part: Vec<KvPair>, last: bool) -> String {
         self.waiting.extend(part);
         let page = self.waiting.len() >= PAGE || bytes(&self.waiting) >= PAGE_BYTES;
@@ -109,7 +109,7 @@ impl ScanOutput {
     }
 }
 
-/// As much of a value as people read.
+/// Formats a value as a table cell, truncating a long one.
 pub(super) fn brief(value: &[u8]) -> Value {
     let shown = key::display(&value[..value.len().min(4 * SHOWN)]);
     match shown.char_indices().nth(SHOWN) {

@@ -1,5 +1,5 @@
-//! The optional header of a TSV file. It says which columns hold key and value; the fields keep the
-//! escapes of TSV.
+//! The optional header of a TSV file, which names the key and value columns. The fields still use
+//! TSV's escapes.
 
 use super::formats::TextRecord;
 use super::lines::{BadLine, LineContent, LineSyntax, Oddity};

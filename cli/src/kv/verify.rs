@@ -12,12 +12,12 @@ use super::batches::ImportEvent;
 use super::progress::FileProgress;
 use crate::exit::{CliFailure, CliResult};
 
-/// Batches read at the same time.
+/// Number of batches read concurrently.
 const CONCURRENCY: usize = 16;
-/// Differences that are kept; with more, something is wrong with all of it.
+/// Maximum number of differences tracked. Beyond that, verification fails immediately.
 const MAX_SUSPECTS: usize = 100_000;
 
-/// Says how many records were compared, all of them equal.
+/// Compares every record with the cluster and returns their number.
 ///
 /// # Errors
 /// Records are missing or differ, or cannot be read.
@@ -34,7 +34,7 @@ pub(super) async fn verify(
             Some(ImportEvent::Batch(pairs, position)) => {
                 reading.push_back(read(client.clone(), pairs, position));
             }
-            // Reported by the import; the file ends where it ended then.
+            // The import has already reported these, and stopped at the same point.
             Some(ImportEvent::Bad(..) | ImportEvent::Odd(..) | ImportEvent::Broken(_)) => {}
             None => {
                 let Some(done) = reading.next().await else { break };
@@ -57,8 +57,8 @@ async fn read(client: Client, pairs: Vec<KvPair>, position: u64) -> CliResult<Re
     Ok((pairs, found, position))
 }
 
-/// Keys whose value is not that of a line, told in the order of the file. Where a
-/// later line has the same key, that line's value counts.
+/// Keys whose stored value differs from the file. Lines are compared in file order, so a later line
+/// with the same key overrides an earlier mismatch.
 #[derive(Default)]
 struct Suspects {
     keys: BTreeMap<Bytes, Difference>,
@@ -82,7 +82,7 @@ impl Suspects {
         }
         if self.keys.len() > MAX_SUSPECTS {
             return Err(CliFailure::error(format!(
-                "more than {MAX_SUSPECTS} records differ from the file: is another writer at work?"
+                "more than {MAX_SUSPECTS} records differ from the file: is another client writing?"
             )));
         }
         Ok(())
@@ -97,8 +97,8 @@ impl Suspects {
         let key = key::display(key);
         let count = self.keys.len();
         Err(CliFailure::error(format!(
-            "{count} of {records} records differ from the file: {key} {what}; is another writer \
-             at work? If not, keep the data folder and report this"
+            "{count} of {records} records differ from the file: {key} {what}; is another client \
+             writing? If not, keep the data directory and report this"
         )))
     }
 }

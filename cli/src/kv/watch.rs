@@ -1,6 +1,6 @@
-//! `quorate kv watch`: changes as they happen, and the revision from which a later watch goes on.
+//! `quorate kv watch`: prints changes as they happen, and the revision from which to resume.
 //!
-//! A revision is told only once all events before it are written: resuming never skips one.
+//! A revision is printed only after all events before it, so resuming never skips an event.
 
 use futures::{FutureExt as _, StreamExt as _};
 use quorate_client::{IntoKeyRange as _, Revision, WatchEvent, Watcher};
@@ -13,37 +13,37 @@ use crate::exit::{CliFailure, CliResult, Code};
 use crate::output::{self, Format};
 use crate::terminal;
 
-/// Bytes written at once where events wait, about.
+/// Approximate number of bytes buffered per write while more events are ready.
 const BURST_BYTES: usize = 16 << 10;
 
 /// Prints changes.
 #[derive(Clone, Debug, clap::Args)]
 #[command(
-    mut_arg("start", |arg| arg.index(1).value_name("KEY").help("The key, or with END the first of a range; absent: all keys")),
-    mut_arg("end", |arg| arg.index(2).help("First key beyond the range; empty: to the last key there is")),
-    mut_arg("prefix", |arg| arg.help("Keys that begin with this, instead of KEY and END")),
+    mut_arg("start", |arg| arg.index(1).value_name("KEY").help("The key, or with END the start of a range [default: all keys]")),
+    mut_arg("end", |arg| arg.index(2).help("End of the range (exclusive); if empty, the range is unbounded")),
+    mut_arg("prefix", |arg| arg.help("Watch keys with this prefix, instead of KEY and END")),
     after_help = "\
-A line for each event: put KEY VALUE, delete KEY, expire KEY, delete-range START END, or missed START \
+Prints one line per event: put KEY VALUE, delete KEY, expire KEY, delete-range START END, or missed START \
 END for changes that are no longer kept (then the exit code is 2). The revision is on stderr when the \
 watch is ready and when it ends, and with -o json in every event."
 )]
 pub(crate) struct WatchArgs {
     #[command(flatten)]
     range: RangeArgs,
-    /// Go on behind this revision of an earlier watch, with the keys of that watch
+    /// Resume an earlier watch after this revision, with the same keys
     #[arg(long, allow_hyphen_values = true, conflicts_with_all = ["start", "end", "prefix"])]
     revision: Option<Revision>,
-    /// End after so many events
+    /// Exit after this many events
     #[arg(long, value_name = "COUNT")]
     limit: Option<u64>,
     #[command(flatten)]
     shape: output::OutputArgs,
 }
 
-/// Runs the command. Exit code 2 where changes were missed.
+/// Runs the command. The exit code is 2 if changes were missed.
 ///
 /// # Errors
-/// Bad input, or the watch cannot go on.
+/// The input is invalid, or the watch fails.
 pub(super) async fn watch(args: WatchArgs, cluster: &LazyClient) -> CliResult {
     let range = match (&args.range.start, &args.range.end) {
         (Some(key), None) if !key.is_empty() => {
@@ -65,21 +65,21 @@ pub(super) async fn watch(args: WatchArgs, cluster: &LazyClient) -> CliResult {
         () = ended => Ok(()),
         outcome = printer.print(args.limit.unwrap_or(u64::MAX), args.shape.format()) => outcome,
     };
-    // Nobody knows how much a reader took before it went away.
+    // After a closed pipe it is unknown how many events were consumed, so print no revision.
     if outcome != Err(CliFailure::quiet(Code::Done)) {
-        // A revision also moves on without events, and the newest is kept the longest.
+        // Prefer the newest revision: it advances even without events, and stays valid the longest.
         let revision = if printer.writing { printer.printed } else { printer.watch.revision() };
-        output::note(&format!("to go on, replace the keys by --revision {revision}"));
+        output::note(&format!("to resume, replace the keys with --revision {revision}"));
     }
     outcome?;
     if printer.missed { Err(CliFailure::quiet(Code::Degraded)) } else { Ok(()) }
 }
 
-/// A watch, and how much of it has reached stdout.
+/// A watch, and the revision up to which its events have reached stdout.
 struct WatchPrinter {
     watch: Watcher,
     printed: Revision,
-    /// Events behind `printed` are taken from the watch and not written yet.
+    /// Whether events after `printed` have been received but not written yet.
     writing: bool,
     missed: bool,
 }
@@ -105,7 +105,7 @@ impl WatchPrinter {
                 let keys = range::named(range);
                 output::note(&format!(
                     "missed changes to {keys}, which are no longer kept: `quorate kv scan` reads \
-                     what is there now"
+                     the current values"
                 ));
             }
             self.writing = true;

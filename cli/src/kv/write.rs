@@ -1,4 +1,4 @@
-//! `quorate kv put|delete|cas|incr`, and `kv operation`, which tells what became of one of them.
+//! `quorate kv put|delete|cas|incr`, and `kv operation`, which reports the outcome of such a write.
 
 use std::time::Duration;
 
@@ -11,17 +11,17 @@ use super::{KvArgs, LazyClient, answer, written};
 use crate::exit::{CliFailure, CliResult, Code};
 use crate::output::{self, Format};
 
-/// What all writes take.
+/// Flags shared by all writes.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct WriteArgs {
-    /// A name for this write: repeated with it, the write is applied once and answered as at first
+    /// Idempotency key: if the write is repeated with the same id, it is applied once and returns the same result
     #[arg(long, value_name = "ID", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     operation: Option<String>,
     #[command(flatten)]
     common: KvArgs,
 }
 
-/// Awaits a method of the named operation where there is one, else the same method of the client.
+/// Calls a write method with the operation id if one is given, and otherwise on the client itself.
 macro_rules! send {
     ($cluster:ident, $args:ident, $method:ident($key:ident $(, $more:expr)*)) => {{
         let (client, key, timed) = $args.common.begin($cluster, $key).await?;
@@ -34,7 +34,7 @@ macro_rules! send {
     }};
 }
 
-/// Reads a TTL. Stores count it in whole seconds.
+/// Parses a TTL, which must be in whole seconds.
 pub(super) fn parse_ttl(text: &str) -> Result<Duration, String> {
     let ttl = text.parse().map(Duration::from_secs).or_else(|_| humantime::parse_duration(text));
     let ttl = ttl.ok().filter(|ttl| !ttl.is_zero() && ttl.subsec_nanos() == 0);
@@ -66,7 +66,7 @@ pub(super) async fn incr(cluster: &LazyClient, key: &str, by: i64, args: &WriteA
     answer(args.common.shape.format(), sum, &json!({"key": key, "value": sum}))
 }
 
-/// On a mismatch stdout has the value that was found, as `kv get` writes it: the next one to expect.
+/// Runs `kv cas`. On a mismatch, prints the current value as `kv get` does, ready for `--expect`.
 pub(super) async fn cas(
     cluster: &LazyClient,
     key: &str,

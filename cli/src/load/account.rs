@@ -1,39 +1,39 @@
-//! What the load wrote, and what the cluster may answer: a plain value.
+//! Tracks the writes to one key and checks reads against them. Does no IO.
 //!
-//! Each key has one writer, which writes 1, 2, 3… and waits for every answer. So a read must never
-//! find less than what was acknowledged, or seen by another read, before it was sent; nor more
-//! than was ever written. A write that nobody can say whether it was applied may be applied later:
-//! its key is written no more, and what was asked of it still holds.
+//! Each key has one writer, which writes 1, 2, 3… and waits for each response. So a read must never
+//! return less than what was acknowledged, or seen by another read, before it was sent, nor more
+//! than was ever written. A write with an unknown outcome may still be applied later, so its key is
+//! not written again; the checks on that key still hold.
 
 use std::collections::BTreeSet;
 use std::fmt;
 
 use bytes::Bytes;
 
-/// One key and its story.
+/// The write history of one key.
 #[derive(Clone, Debug)]
 pub(super) struct KeyAccount {
     key: Bytes,
     attempted: u64,
     acknowledged: u64,
     seen: u64,
-    /// Certainly not applied.
+    /// Writes that were definitely not applied.
     refused: BTreeSet<u64>,
     writes: u64,
 }
 
-/// What must hold of a read that begins now.
+/// The lowest value that a read may return, fixed when the read starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ReadFloor(u64);
 
-/// How an answer contradicts the account.
+/// A way in which a read contradicts the write history.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum AccountViolation {
-    /// Less than what was acknowledged or seen before.
+    /// The value is older than one acknowledged or seen before.
     WentBack { key: String, found: u64, floor: u64 },
-    /// A value that nobody wrote.
+    /// The value was never written.
     NeverWritten { key: String, found: String },
-    /// A write that was refused with the promise that nothing was applied.
+    /// The value is from a write that was rejected as definitely not applied.
     Refused { key: String, found: u64 },
 }
 
@@ -52,37 +52,37 @@ impl fmt::Display for AccountViolation {
 }
 
 impl KeyAccount {
-    /// A key that was not written yet.
+    /// Creates the history of a key that has not been written yet.
     pub(super) fn new(key: Bytes) -> Self {
         Self { key, attempted: 0, acknowledged: 0, seen: 0, refused: BTreeSet::new(), writes: 0 }
     }
-    /// Its key.
+    /// Returns the key.
     pub(super) fn key(&self) -> &Bytes {
         &self.key
     }
-    /// Writes that were acknowledged.
+    /// Returns the number of acknowledged writes.
     pub(super) fn writes(&self) -> u64 {
         self.writes
     }
-    /// The next write: its number, and the value that says so.
+    /// Starts the next write. Returns its number and the value that encodes it.
     pub(super) fn begin_write(&mut self) -> (u64, Bytes) {
         self.attempted += 1;
         (self.attempted, value(self.attempted))
     }
-    /// That write is durable.
+    /// Records that a write was acknowledged.
     pub(super) fn acknowledge(&mut self, number: u64) {
         self.acknowledged = self.acknowledged.max(number);
         self.writes += 1;
     }
-    /// That write was certainly not applied, and never will be.
+    /// Records that a write was not applied and never will be.
     pub(super) fn refuse(&mut self, number: u64) {
         self.refused.insert(number);
     }
-    /// What a read that begins now must find at least.
+    /// Returns the lowest value that a read starting now may return.
     pub(super) fn floor(&self) -> ReadFloor {
         ReadFloor(self.acknowledged.max(self.seen))
     }
-    /// Judges what a read found that had begun at `floor`.
+    /// Checks the result of a read that started at `floor`.
     pub(super) fn judge(
         &mut self,
         floor: ReadFloor,
@@ -109,7 +109,7 @@ impl KeyAccount {
         self.seen = self.seen.max(number);
         Ok(())
     }
-    /// Acknowledged writes that are gone, where the key holds `found` in the end.
+    /// Returns the number of acknowledged writes lost, given the key's final value.
     pub(super) fn lost(&self, found: Option<&[u8]>) -> u64 {
         let number = found.and_then(read).unwrap_or(0);
         if number >= self.acknowledged {
@@ -120,9 +120,9 @@ impl KeyAccount {
     }
 }
 
-/// Bytes of a value: as large as a small record.
+/// Value size, comparable to a small record.
 const VALUE_BYTES: usize = 128;
-/// Digits of the number in it.
+/// Digits of the write number in a value.
 const DIGITS: usize = 20;
 
 fn value(number: u64) -> Bytes {
@@ -160,7 +160,7 @@ mod tests {
         let words = slot.judge(floor, Some(&value(2))).unwrap_err().to_string();
         assert_eq!(words, "k held 2 after 3 was acknowledged");
         assert!(slot.judge(floor, None).is_err());
-        // One that is under way may be found or not; once it was found it stays.
+        // A write in flight may or may not be visible, but once seen it must stay.
         let (_, fourth) = slot.begin_write();
         assert_eq!(slot.judge(floor, Some(&value(3))), Ok(()));
         assert_eq!(slot.judge(floor, Some(&fourth)), Ok(()));

@@ -1,12 +1,12 @@
-//! Writes and reads that go on while a demo or a test does things to the cluster, and are checked.
+//! A checked workload that writes and reads while a demo or test injects faults.
 //!
-//! The load works at **places**: keys of the data set, spread over the key space, so that every
-//! region has some. Each place has one writer, which writes keys right behind the place's own, one
-//! after the other; how long a place goes without an acknowledged write tells how long its region
-//! could not be written. Readers read all those keys meanwhile, from leaders and from followers.
-//! [`account`] says what they may find; in the end every key is read back.
+//! The load writes to several **key ranges**, each identified by a prefix from the data set. They
+//! are spread over the key space so that every region has some. Each range has one sequential
+//! writer, so the time that a range goes without an acknowledged write measures how long its region
+//! was unavailable. Readers concurrently read the same keys from leaders and followers, and
+//! [`account`] checks the results. At the end every key is read back.
 //!
-//! It runs on a thread and connections of its own: what others wait for does not slow it down.
+//! The load has its own thread and connections, so that the caller's waits do not slow it down.
 
 mod account;
 mod tasks;
@@ -25,59 +25,59 @@ use quorate_client::{Dialer, Error};
 use self::account::{AccountViolation, KeyAccount};
 pub use self::timeline::{Figures, WriteTimeline};
 
-/// Keys that a writer writes in turn, unless each write has one of its own.
+/// Number of keys that a writer cycles through with [`Keys::Same`].
 const KEYS: usize = 8;
-/// Pause after each operation: bounds the rate, so that the machine has room for the cluster.
+/// Pause after each operation. Limits the rate, to leave CPU time for the cluster.
 pub const PAUSE: Duration = Duration::from_millis(20);
-/// How far back a line about the load looks for gaps.
+/// The window in which the progress line looks for write gaps.
 const LOOK_BACK: Duration = Duration::from_secs(10);
-/// Violations that are kept with their words.
+/// Maximum number of violations kept with their descriptions.
 const MAX_WORDS: usize = 5;
 
-/// Why a load gives no judgement.
+/// The reason why a load could not produce a result.
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
-    /// There is no thread for it.
+    /// The load's thread or runtime could not be started.
     #[error("the load cannot be started: {0}")]
     Start(#[from] std::io::Error),
-    /// What it wrote cannot be read back.
+    /// A client call failed while connecting or reading the keys back.
     #[error(transparent)]
     Client(#[from] Error),
-    /// Not until the moment that was given.
-    #[error("not done in time: the load ends and reads back what it wrote")]
+    /// The load did not finish by the deadline.
+    #[error("not done in time: stopping the load and reading its keys back")]
     Late,
-    /// A fault of the load.
-    #[error("the load ended on its own")]
+    /// The load's thread panicked.
+    #[error("the load's thread panicked")]
     Broken,
 }
 
-/// What a writer writes.
+/// The keys that a writer writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Keys {
-    /// The same few again and again: little is left behind.
+    /// A few keys repeatedly, which leaves little data behind.
     Same,
-    /// A new one for each write: each is looked for in the end.
+    /// A new key for each write, so that every write is verified at the end.
     New,
 }
 
-/// How hard a load works.
+/// The options of a load.
 #[derive(Clone, Copy, Debug)]
 pub struct LoadOptions {
-    /// Tasks that read.
+    /// Number of reader tasks.
     pub readers: u64,
-    /// When writers write.
+    /// The pace of the writers.
     pub pace: WritePace,
-    /// What they write.
+    /// The keys that the writers write.
     pub keys: Keys,
 }
 
-/// When a writer writes next.
+/// The schedule of a writer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WritePace {
-    /// So long after each answer.
+    /// Closed loop: the next write starts this long after each response.
     After(Duration),
-    /// One write is due in every such time, answered or not, and its latency counts from when it
-    /// was due: those that had to wait for a slow one are slow too, and none is left out.
+    /// Open loop: a write is due at this interval, and its latency counts from when it was due. This
+    /// avoids coordinated omission.
     Every(Duration),
 }
 
@@ -87,7 +87,7 @@ impl WritePace {
             Self::After(time) | Self::Every(time) => time,
         }
     }
-    /// When the write after one that was due then, and was answered now, is due.
+    /// Returns when the next write is due, after one that was due at `due` and completed at `now`.
     fn next(self, due: Instant, now: Instant) -> Instant {
         match self {
             Self::After(time) => now + time,
@@ -96,16 +96,16 @@ impl WritePace {
     }
 }
 
-/// What all tasks share.
+/// State shared by all tasks.
 struct LoadShared {
     stop: AtomicBool,
     origin: Instant,
     options: LoadOptions,
     places: Vec<Bytes>,
-    /// Places that are written now, and since when just these, in milliseconds after `origin`.
+    /// Which key ranges are being written. `since_ms` is when that last changed, after `origin`.
     busy: Vec<AtomicBool>,
     since_ms: AtomicU64,
-    /// Slots of each place; those closed come first.
+    /// The histories of each range's keys, including keys that are no longer written.
     slots: Vec<Mutex<Vec<KeyAccount>>>,
     timeline: Mutex<WriteTimeline>,
     reads: AtomicU64,
@@ -115,33 +115,33 @@ struct LoadShared {
     violated: AtomicU64,
 }
 
-/// A load that runs. Dropped without [`CheckedLoad::stop`], it ends without a judgement.
+/// A running load. Dropping it without [`CheckedLoad::stop`] stops it unchecked.
 pub struct CheckedLoad {
     shared: Arc<LoadShared>,
     thread: Option<JoinHandle<Result<LoadTally, LoadError>>>,
 }
 
-/// What came of a load.
+/// The results of a load.
 #[derive(Clone, Debug, Default)]
 pub struct LoadTally {
     /// Writes that were acknowledged.
     pub acknowledged: u64,
-    /// Of those: gone in the end.
+    /// Acknowledged writes that are missing at the end.
     pub lost: u64,
-    /// Reads that were answered.
+    /// Successful reads.
     pub reads: u64,
-    /// Answers that contradict the account.
+    /// Reads that contradict the write history.
     pub violated: u64,
-    /// The first of them in words.
+    /// Descriptions of the first few violations.
     pub words: Vec<String>,
-    /// Writes of which nobody can say whether they were applied.
+    /// Writes whose outcome is unknown.
     pub undetermined: u64,
     /// Operations that failed, by kind.
     pub failures: BTreeMap<&'static str, u64>,
 }
 
 impl CheckedLoad {
-    /// Starts at these places, on a cluster with these placement members.
+    /// Starts a load on the key ranges with these prefixes, given the placement addresses.
     ///
     /// # Errors
     /// The thread cannot be started.
@@ -153,10 +153,10 @@ impl CheckedLoad {
         Self::start_with(Dialer::default(), placement, places, options)
     }
 
-    /// [`Self::start`] through a dialer.
+    /// Like [`Self::start`], with a given dialer.
     ///
     /// # Errors
-    /// As there.
+    /// The thread cannot be started.
     pub fn start_with(
         dialer: Dialer,
         placement: Vec<String>,
@@ -193,12 +193,12 @@ impl CheckedLoad {
         Ok(Self { shared, thread: Some(thread) })
     }
 
-    /// Since the start.
+    /// Returns the time since the start.
     pub fn elapsed(&self) -> Duration {
         self.shared.origin.elapsed()
     }
 
-    /// From now on only these places are written; the others rest. All are read.
+    /// Restricts writes to the key ranges with these indexes. All ranges are still read.
     pub fn focus(&self, places: &BTreeSet<usize>) {
         for (place, busy) in self.shared.busy.iter().enumerate() {
             busy.store(places.contains(&place), Ordering::Relaxed);
@@ -207,29 +207,29 @@ impl CheckedLoad {
         self.shared.since_ms.store(now, Ordering::Relaxed);
     }
 
-    /// The places that are written.
+    /// Returns the indexes of the key ranges being written.
     pub fn busy(&self) -> BTreeSet<usize> {
         let busy = self.shared.busy.iter().enumerate();
         busy.filter(|(_, busy)| busy.load(Ordering::Relaxed)).map(|(place, _)| place).collect()
     }
 
-    /// Keys of all places, in order.
+    /// Returns the prefixes of all key ranges, in order.
     pub fn places(&self) -> &[Bytes] {
         &self.shared.places
     }
 
-    /// What was acknowledged so far, for a look at it.
+    /// Calls `look` with the timeline of the writes acknowledged so far.
     pub fn with_timeline<T>(&self, look: impl FnOnce(&WriteTimeline) -> T) -> T {
         look(&self.shared.timeline.lock())
     }
 
-    /// Places that are written and have fewer than so many acknowledged writes since a moment.
+    /// Returns the active key ranges with fewer than `enough` acknowledged writes after `since`.
     pub fn silent(&self, since: Duration, enough: usize) -> Vec<usize> {
         let written = self.with_timeline(|timeline| timeline.writes_after(since));
         self.busy().into_iter().filter(|place| written[*place] < enough).collect()
     }
 
-    /// One line of how it goes: over the last second.
+    /// Returns a one-line progress summary. The rate and p99 cover the last second.
     pub fn line(&self) -> String {
         let now = self.elapsed();
         let second = now.saturating_sub(Duration::from_secs(1));
@@ -242,7 +242,7 @@ impl CheckedLoad {
         });
         let violated = self.shared.violated.load(Ordering::Relaxed);
         format!(
-            "load {} writes/s, p99 {}, {} reads, longest gap of a place {}, {violated} wrong answers",
+            "load {} writes/s, p99 {}, {} reads, longest write gap {}, {violated} wrong reads",
             crate::output::count(figures.rate),
             crate::output::time(figures.p99),
             crate::output::count(self.shared.reads.load(Ordering::Relaxed) as f64),
@@ -250,10 +250,10 @@ impl CheckedLoad {
         )
     }
 
-    /// Ends it, reads every key back, and judges.
+    /// Stops the load, reads every key back, and returns the results.
     ///
     /// # Errors
-    /// The keys cannot be read, or not until `deadline`.
+    /// The keys cannot be read back, or not by `deadline`.
     pub async fn stop(mut self, deadline: Instant) -> Result<LoadTally, LoadError> {
         self.shared.stop.store(true, Ordering::Relaxed);
         while self.thread.as_ref().is_some_and(|thread| !thread.is_finished()) {
@@ -276,7 +276,8 @@ impl Drop for CheckedLoad {
     }
 }
 
-/// The key of a slot: right behind its place. A new generation takes the place of one that is closed.
+/// Returns a key under a range's prefix. A new generation replaces a key that was retired after a
+/// write with an unknown outcome.
 pub fn key(place: &[u8], number: usize, generation: u64) -> Bytes {
     let mut key = BytesMut::from(place);
     key.put_slice(format!("/load/{number:07}.{generation}").as_bytes());

@@ -1,4 +1,4 @@
-//! What a load does all the time: its writers, its readers, and the judgement in the end.
+//! The tasks of a load: writers, readers, and the final verification.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -13,12 +13,12 @@ use tokio::task::JoinSet;
 use super::account::KeyAccount;
 use super::{KEYS, LoadError, LoadShared, LoadTally, PAUSE, WritePace, key};
 
-/// How long one operation may take with all its retries.
+/// Deadline for one operation, including its retries.
 const DEADLINE: Duration = Duration::from_secs(20);
 /// Keys read back at once.
 const PAGE: usize = 256;
 
-/// Works until the load is stopped, and judges.
+/// Runs the writers and readers until the load is stopped, then verifies all keys.
 pub(super) async fn run(
     shared: Arc<LoadShared>,
     dialer: Dialer,
@@ -44,7 +44,7 @@ async fn write(shared: Arc<LoadShared>, client: Client, place: u16, at: Bytes) {
         slots.push(KeyAccount::new(key(&at, number, generation)));
         slots.len() - 1
     };
-    // Which slot of the list writes each of the keys that are written again.
+    // The index in `slots` of each key that the writer cycles through.
     let mut open: Vec<usize> = (0..slots.lock().len()).collect();
     let mut generation = 0;
     let mut due = Instant::now();
@@ -103,7 +103,7 @@ async fn read(shared: Arc<LoadShared>, client: Client, seed: u64) {
             let Some(slot) = slots.get(at) else { continue };
             (at, slot.key().clone(), slot.floor())
         };
-        // All of them are linearizable, wherever they are answered.
+        // Leader and follower reads are both linearizable.
         let from = if turn % 3 == 0 { ReadOptions::follower() } else { ReadOptions::default() };
         match client.get_with(key, from).await {
             Ok(found) => {

@@ -1,10 +1,10 @@
-//! When each place was written, and how long that took: a plain value.
+//! Records the time and latency of each acknowledged write, by key range. Does no IO.
 
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
 
-/// Longest latency that is told apart, in microseconds.
+/// Maximum recorded latency, in microseconds.
 const MAX_MICROS: u64 = 60_000_000;
 
 /// One acknowledged write.
@@ -16,42 +16,42 @@ struct AcknowledgedWrite {
     took_micros: u32,
 }
 
-/// All acknowledged writes in the order of their answers.
+/// All acknowledged writes, in the order of their responses.
 #[derive(Clone, Debug, Default)]
 pub struct WriteTimeline {
     written: Vec<AcknowledgedWrite>,
     places: u16,
 }
 
-/// Rate and latencies between two moments.
+/// The write rate and latencies in a time window.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Figures {
-    /// Writes a second.
+    /// Writes per second.
     pub rate: f64,
     /// Median latency.
     pub p50: Duration,
-    /// Latency of 99 of 100.
+    /// 99th percentile latency.
     pub p99: Duration,
 }
 
 impl WriteTimeline {
-    /// Of so many places.
+    /// Creates a timeline for this many key ranges.
     pub(crate) fn new(places: usize) -> Self {
         Self { written: Vec::new(), places: u16::try_from(places).unwrap_or(u16::MAX) }
     }
-    /// A write was acknowledged.
+    /// Records an acknowledged write.
     pub(crate) fn record(&mut self, place: u16, at: Duration, took: Duration) {
         let took_micros = u32::try_from(took.as_micros()).unwrap_or(u32::MAX);
         self.written.push(AcknowledgedWrite { place, at, took_micros });
     }
-    /// The writes between two moments, both included. They are in order, so nobody waits long for
-    /// a look at the end of a long load.
+    /// Returns the writes from `from` to `to` inclusive. Uses binary search, so that the lock is held
+    /// only briefly even in a long load.
     fn between(&self, from: Duration, to: Duration) -> &[AcknowledgedWrite] {
         let first = self.written.partition_point(|written| written.at < from);
         let last = self.written.partition_point(|written| written.at <= to);
         &self.written[first..last.max(first)]
     }
-    /// Writes of each place after a moment.
+    /// Returns the number of writes to each key range after a given time.
     pub fn writes_after(&self, after: Duration) -> Vec<usize> {
         let mut writes = vec![0; usize::from(self.places)];
         for written in self.written.iter().rev().take_while(|written| written.at > after) {
@@ -61,11 +61,11 @@ impl WriteTimeline {
         }
         writes
     }
-    /// The longest that one place was not written between two moments, and which one.
+    /// Returns the longest time in the window that a key range went unwritten, and that range's index.
     pub fn longest_gap(&self, from: Duration, to: Duration) -> (Duration, usize) {
         self.longest_gap_of(|_| true, from, to)
     }
-    /// [`Self::longest_gap`] of some of the places.
+    /// Like [`Self::longest_gap`], for the key ranges that `counts` selects.
     pub fn longest_gap_of(
         &self,
         counts: impl Fn(usize) -> bool,
@@ -87,7 +87,7 @@ impl WriteTimeline {
         }
         longest
     }
-    /// Rate and latencies between two moments.
+    /// Returns the write rate and latencies in a time window.
     pub fn figures(&self, from: Duration, to: Duration) -> Figures {
         let mut histogram = Histogram::<u64>::new_with_max(MAX_MICROS, 3).ok();
         let mut count = 0u32;
@@ -120,7 +120,7 @@ mod tests {
         let (first, second) = ([10, 20, 30, 40, 500], [15, 300, 480]);
         let mut all: Vec<(u64, u16)> = first.map(|at| (at, 0)).into();
         all.extend(second.map(|at| (at, 1)));
-        // In the order of their answers, as a load records them.
+        // In response order, as a load records them.
         all.sort_unstable();
         for (at, place) in all {
             timeline.record(place, millis(at), millis(1 + u64::from(place)));

@@ -1,4 +1,4 @@
-//! What a person who starts a store sees: under which id it serves, and what comes its way.
+//! Prints a starting store's id, and the regions that it has or will get, once it has joined.
 
 use std::time::Duration;
 
@@ -10,12 +10,12 @@ use quorate_store::StoreConfig;
 
 use crate::{cluster, output};
 
-/// Between two looks at whether the store has joined.
+/// Interval for polling whether the store has joined.
 const POLL: Duration = Duration::from_millis(200);
 
-/// Says so on stdout, once, when placement lists the store. A thread of its own: the store does
-/// not wait for it. Not to be called before the store has its address: until then, the store that
-/// placement lists there may be another process.
+/// Prints one line on stdout once placement lists the store. Polls on a separate thread, so that
+/// the store does not wait. Call this only after the store has bound its address; before that, the
+/// store that placement lists there may be another process.
 pub(super) fn announce(config: &StoreConfig) {
     let addresses = addresses(config);
     if addresses.is_empty() {
@@ -35,15 +35,15 @@ pub(super) fn announce(config: &StoreConfig) {
                 tokio::time::sleep(POLL).await;
             }
         });
-        // Nobody may be there to read it: a store is not stopped by that.
+        // A closed stdout must not stop the store.
         let _ = output::emit(&format!("{words}\n"));
     };
-    // Without that thread a store runs all the same, and its log says what this would.
+    // The store also runs without this thread, and its log has the same information.
     drop(std::thread::Builder::new().name("joined".to_owned()).spawn(look));
 }
 
-/// What placement may call the store: as it was told, or what a name that it listens on stands for.
-/// Nothing where any free port will do: which one it became is in the log.
+/// Returns the addresses under which placement may list the store: the advertised one, or else the
+/// resolved listen addresses. Returns none for port 0; the log then shows the chosen port.
 fn addresses(config: &StoreConfig) -> Vec<String> {
     if !config.advertise.is_empty() {
         return vec![config.advertise.clone()];
@@ -60,7 +60,7 @@ async fn look(dialer: &Dialer, placement: &[String], addresses: &[String]) -> Op
     told(&client.status().await.ok()?, addresses)
 }
 
-/// What there is to say of the store at one of these addresses; `None` while it is not up.
+/// Describes the store at one of these addresses, or returns `None` if it is not up yet.
 fn told(status: &StatusResponse, addresses: &[String]) -> Option<String> {
     let is_it = |entry: &&StoreStatus| {
         entry.store.as_ref().is_some_and(|store| addresses.contains(&store.address))
@@ -73,7 +73,7 @@ fn told(status: &StatusResponse, addresses: &[String]) -> Option<String> {
         ("Up", true, hosted) => {
             Some(format!("serving as s{id} with {}", output::plural(u64::from(hosted), "region")))
         }
-        // With all of them there, the first region is a moment away.
+        // If no store is missing, the bootstrap is imminent, so keep polling.
         ("Joining" | "Up", false, _) if status.missing_stores > 0 => Some(format!(
             "joined as s{id}; the cluster waits for {}",
             output::plural(u64::from(status.missing_stores), "more store")

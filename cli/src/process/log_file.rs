@@ -49,7 +49,7 @@ impl io::Write for &LogFile {
     }
 }
 
-/// Handles SIGHUP from now on: it reopens `file`, if there is one, and never ends the process.
+/// Installs a SIGHUP handler that reopens `file`, if there is one, and never exits the process.
 ///
 /// The handler has its own thread, so that it also works while the process opens its data.
 pub(super) fn reopen_on_hangup(file: Option<Arc<LogFile>>) -> io::Result<()> {

@@ -1,8 +1,8 @@
-//! `quorate placement` and `quorate store`: one long-lived process.
+//! `quorate placement` and `quorate store`: runs a server process.
 //!
-//! Settings in, logging on, then the node runs until it fails or is told to end:
-//! SIGTERM or SIGINT let it hand over and drain; a second one ends it at once.
-//! SIGHUP reopens the log file.
+//! Loads the settings, starts logging, and runs the node until it fails or is signalled. SIGTERM or
+//! SIGINT starts a graceful shutdown that transfers leaders and drains requests; a second one exits
+//! immediately. SIGHUP reopens the log file.
 
 mod joined;
 mod log_file;
@@ -24,13 +24,13 @@ use crate::exit::{CliFailure, CliResult};
 use crate::settings::dynamic::RunningSettings;
 use crate::settings::{Layered, Layers, Settings};
 
-/// The exit code of a process that was told twice to end: 128 + SIGINT.
+/// The exit code after a second shutdown signal: 128 + SIGINT.
 const ENDED_AT_ONCE: i32 = 130;
 
-/// Runs a placement member until it ends.
+/// Runs a placement member until it stops.
 ///
 /// # Errors
-/// The wrong processor, bad settings, or why the member cannot run.
+/// The CPU is unsupported, the settings are invalid, or the member fails.
 pub(crate) async fn placement(matches: &ArgMatches) -> CliResult {
     processor::check()?;
     let (node, source) = settings::<PlacementConfig>(matches)?;
@@ -38,10 +38,10 @@ pub(crate) async fn placement(matches: &ArgMatches) -> CliResult {
     conclude(ended.map_err(|error| error.to_string()))
 }
 
-/// Runs a store until it ends. Blocks: a store brings its own runtime.
+/// Runs a store until it stops. Blocks, because a store creates its own runtime.
 ///
 /// # Errors
-/// The wrong processor, bad settings, or why the store cannot run.
+/// The CPU is unsupported, the settings are invalid, or the store fails.
 pub(crate) fn store(matches: &ArgMatches) -> CliResult {
     processor::check()?;
     let (node, source) = settings::<StoreConfig>(matches)?;
@@ -53,17 +53,17 @@ pub(crate) fn store(matches: &ArgMatches) -> CliResult {
     conclude(ended.map_err(|error| error.to_string()))
 }
 
-/// The settings of this process. From here on it logs as they say.
+/// Loads this process's settings and starts logging accordingly.
 fn settings<S: Settings>(matches: &ArgMatches) -> CliResult<(S, Arc<RunningSettings>)> {
     let layers = Layers::of_process::<S>(matches)?;
     let misspelt = layers.misspelt();
     let Layered { node, log, settings } = layers.clone().apply::<S>()?;
     let filter = telemetry::start(&log)?;
     for (variable, meant) in misspelt {
-        warn!(%variable, %meant, "the variable sets nothing");
+        warn!(%variable, %meant, "ignoring unknown environment variable");
     }
     for (key, value) in &layers.overrides {
-        info!(%key, %value, "set by `quorate config set`, which wins over flags, environment and file");
+        info!(%key, %value, "set by `quorate config set`, which overrides flags, environment and file");
     }
     Ok((node, Arc::new(RunningSettings::new(layers, &settings, filter))))
 }
@@ -81,7 +81,7 @@ fn conclude(ended: Result<(), String>) -> CliResult {
     }
 }
 
-/// Resolves when the process is told to end. The second time ends it at once.
+/// Resolves at the first shutdown signal. A second one exits the process immediately.
 async fn shutdown() {
     let listen = || {
         let terminate = signal(SignalKind::terminate())?;
@@ -91,13 +91,13 @@ async fn shutdown() {
     let (mut terminate, mut interrupt) = match listen() {
         Ok(signals) => signals,
         Err(error) => {
-            error!(%error, "signals cannot be listened to, ending");
+            error!(%error, "cannot install signal handlers; shutting down");
             return;
         }
     };
     let name = either(&mut terminate, &mut interrupt).await;
     supervisor::stopping();
-    info!(signal = name, "told to end, draining; a second signal ends at once");
+    info!(signal = name, "shutting down gracefully; a second signal exits immediately");
     tokio::spawn(async move {
         either(&mut terminate, &mut interrupt).await;
         std::process::exit(ENDED_AT_ONCE);

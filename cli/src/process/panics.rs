@@ -1,7 +1,7 @@
-//! No panic reaches a user: one sentence, then the process aborts.
+//! The panic hook, which prints a one-line message and aborts the process.
 //!
-//! A panic means that a promise of our own was broken. Going on could harm
-//! data, so the process stops; the log on disk brings it back.
+//! A panic means that an internal invariant was violated. Continuing could damage data, so the
+//! process stops; on restart it recovers from its durable log.
 
 use std::io::Write as _;
 
@@ -18,11 +18,10 @@ pub(crate) fn install() {
         let place = info
             .location()
             .map_or_else(String::new, |place| format!(" at {}:{}", place.file(), place.line()));
-        // One write, so that lines of other threads cannot come between; nobody is left to
-        // tell where stderr is closed.
+        // A single write, so that other threads' lines cannot interleave. Ignore a closed stderr.
         let _ = std::io::stderr().write_all(
             format!(
-                "quorate: stopped on a broken promise of its own ({}{place}); no acknowledged \
+                "quorate: aborting on an internal error ({}{place}); no acknowledged \
                  data is lost: start it again, and report this line as a bug\n",
                 what.replace('\n', " ")
             )

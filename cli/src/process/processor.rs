@@ -1,18 +1,18 @@
-//! What the engine takes for granted of the processor (see `.cargo/config.toml`).
+//! Checks for the CPU features that the storage engine requires (see `.cargo/config.toml`).
 
 use crate::exit::CliResult;
 
-/// Whether this processor has what the engine was compiled for.
+/// Checks that the CPU has the features that the engine was compiled for.
 ///
 /// # Errors
-/// It is of before 2010, or an emulator that pretends to be.
+/// The CPU predates 2010, or is emulated as such a model.
 #[cfg(target_arch = "x86_64")]
 pub(super) fn check() -> CliResult {
     use std::arch::is_x86_feature_detected;
 
     use crate::exit::CliFailure;
 
-    // What cargo told the compiler of C++, for whichever of the targets this is.
+    // The C++ flags that cargo set for this target.
     let flags = [
         option_env!("CXXFLAGS_x86_64_unknown_linux_gnu"),
         option_env!("CXXFLAGS_x86_64_unknown_linux_musl"),
@@ -23,13 +23,13 @@ pub(super) fn check() -> CliResult {
         return Ok(());
     }
     Err(CliFailure::error(
-        "this processor has no SSE 4.2 with PCLMULQDQ, which the storage engine was compiled for; \
-         run it on one of 2010 or later (in a virtual machine: let it see the host's processor), \
-         or take the flags out of .cargo/config.toml and build anew",
+        "this CPU lacks SSE 4.2 with PCLMULQDQ, which the storage engine was compiled for; \
+         use a CPU from 2010 or later (in a virtual machine, pass the host's CPU model through), \
+         or remove the flags from .cargo/config.toml and rebuild",
     ))
 }
 
-/// Others have nothing that is taken for granted.
+/// Does nothing, because other architectures need no special features.
 #[cfg(not(target_arch = "x86_64"))]
 pub(super) fn check() -> CliResult {
     Ok(())

@@ -12,32 +12,33 @@ use super::log_file::{LogFile, reopen_on_hangup};
 use crate::exit::{CliFailure, CliResult};
 use crate::settings::LogSettings;
 
-/// Decides what this process logs.
+/// A handle for changing this process's log filter at runtime.
 pub(crate) struct LogFilter(reload::Handle<EnvFilter, Registry>);
 
 impl LogFilter {
-    /// From now on.
+    /// Replaces the filter.
     pub(crate) fn set(&self, filter: EnvFilter) {
         // Fails only once the subscriber is gone, which lives as long as the process.
         let _ = self.0.reload(filter);
     }
 }
 
-/// What `log.level` says. The audit log stays, unless it is named: a quieter log must not end that record.
+/// Builds the filter for `log.level`. The audit log stays enabled unless the filter names it, so
+/// that lowering verbosity does not stop auditing.
 ///
 /// # Errors
-/// It is no filter.
+/// The text is not a valid filter.
 pub(crate) fn filter(level: &str) -> CliResult<EnvFilter> {
     let names_audit = level.split(',').any(|part| part.trim_start().starts_with("audit="));
     let directives = if names_audit { level.to_owned() } else { format!("{level},audit=info") };
     EnvFilter::try_new(directives).map_err(|error| no_level(level, &error.to_string()))
 }
 
-/// Every part of a filter has to end in a level: a misspelt one passes for the name of a module, and
-/// silences all others.
+/// Checks that every directive of a filter ends in a level. A misspelt level would be taken as a
+/// module name and silence all other modules.
 ///
 /// # Errors
-/// One does not.
+/// A directive does not end in a level.
 pub(crate) fn check_levels(filter: &str) -> CliResult {
     let is_level = |word: &str| !word.is_empty() && word.parse::<LevelFilter>().is_ok();
     let is_good = |part: &str| {
@@ -51,7 +52,7 @@ pub(crate) fn check_levels(filter: &str) -> CliResult {
 
 fn no_level(level: &str, why: &str) -> CliFailure {
     CliFailure::error(format!(
-        "log.level = {level:?} is no level: {why}; write error, warn, info, debug, trace, or a \
+        "log.level = {level:?} is invalid: {why}; write error, warn, info, debug, trace, or a \
          filter such as info,quorate_store=debug"
     ))
 }
@@ -75,8 +76,8 @@ pub(crate) fn start(settings: &LogSettings) -> CliResult<LogFilter> {
     let writer = file.clone().map_or_else(|| BoxMakeWriter::new(io::stderr), BoxMakeWriter::new);
     reopen_on_hangup(file)
         .map_err(|error| CliFailure::error(format!("cannot handle SIGHUP: {error}")))?;
-    // A line that cannot be written (the disk is full, nobody reads stderr) is lost. To complain
-    // about it on stderr would end the process: that is what a failed `eprintln!` does.
+    // Drop lines that cannot be written (full disk, closed stderr). Reporting that on stderr could
+    // abort the process, because `eprintln!` panics on failure.
     let logs = tracing_subscriber::fmt::layer().with_writer(writer).log_internal_errors(false);
     let plain = std::env::var_os("NO_COLOR").is_some_and(|set| !set.is_empty());
     let colours = to_terminal && !plain && io::IsTerminal::is_terminal(&io::stderr());

@@ -1,6 +1,6 @@
-//! The topmost layer: what `quorate config set` changes in a running process.
+//! The topmost settings layer: overrides that `quorate config set` makes in a running process.
 //!
-//! It lies in the data folder and is durable before it takes effect, so a restart changes nothing
+//! They are stored durably in the data directory before they take effect, so they survive a restart
 //! (`docs/adr/0051-dynamic-settings.md`).
 
 use std::collections::BTreeMap;
@@ -19,13 +19,13 @@ use crate::exit::{CliFailure, CliResult};
 use crate::output;
 use crate::process::telemetry::{self, LogFilter};
 
-/// In the data folder.
+/// Name of the overrides file in the data directory.
 const FILE: &str = "overrides.toml";
 const HEADER: &str = "# Written by `quorate config set`. Wins over flags, environment and file.\n";
 const LEVEL: &str = "log.level";
 const CACHE: &str = "engine.block_cache_mib";
 
-/// The keys that can be changed while such a process runs.
+/// Returns the keys that can be changed at runtime for this kind of process.
 pub(super) fn keys<S: Settings>() -> impl Iterator<Item = &'static str> {
     [LEVEL].into_iter().chain(S::DYNAMIC.iter().copied())
 }
@@ -34,7 +34,7 @@ fn is_dynamic<S: Settings>(key: &str) -> bool {
     keys::<S>().any(|dynamic| dynamic == key)
 }
 
-/// What was set for the process of that folder.
+/// Loads the overrides stored in a data directory.
 ///
 /// # Errors
 /// The file is damaged.
@@ -54,7 +54,7 @@ pub(super) fn load<S: Settings>(folder: &Path) -> CliResult<BTreeMap<String, Val
     }
 }
 
-/// Moves a stored number into its range: an earlier release accepted it, so the process must start.
+/// Clamps a stored number to its range. An earlier release accepted it, so the process must start.
 fn clamp<S: Settings>(path: &Path, (key, value): (String, Value)) -> (String, Value) {
     let range = S::RANGES.iter().find(|range| range.key == key);
     let stored = value.as_integer().and_then(|number| u64::try_from(number).ok());
@@ -78,16 +78,16 @@ fn save(folder: &Path, overrides: &BTreeMap<String, Value>) -> CliResult {
     })
 }
 
-/// The settings of this process.
+/// The current settings of this process.
 pub(crate) struct RunningSettings {
     layers: Mutex<Layers>,
-    /// The most that the block cache of this process can take.
+    /// The size to which this process's block cache can grow.
     max_cache_mib: i64,
     log: LogFilter,
 }
 
 impl RunningSettings {
-    /// Of a process that started with these layers, which made those settings.
+    /// Creates the runtime settings from the startup layers and the settings that they produced.
     pub(crate) fn new(layers: Layers, settings: &[Setting], log: LogFilter) -> Self {
         let max_cache_mib = cache_mib(settings).saturating_mul(RocksEngine::CACHE_GROWTH as i64);
         Self { layers: Mutex::new(layers), max_cache_mib, log }
@@ -107,7 +107,7 @@ impl RunningSettings {
         let (cache, most) = (cache_mib(&settings), self.max_cache_mib);
         if cache != cache_mib(&before) && !(1..=most).contains(&cache) {
             return Err(CliFailure::error(format!(
-                "{CACHE} would be {cache}; the running process takes 1 to {most}, {} times what it \
+                "{CACHE} would be {cache}; the running process accepts 1 to {most}, {} times what it \
                  started with. For more, restart it with --{} and without that key in {}",
                 RocksEngine::CACHE_GROWTH,
                 flag(CACHE),
@@ -147,7 +147,7 @@ fn changed<S: Settings>(mut layers: Layers, changes: &[ConfigChange]) -> CliResu
         check_known::<S>(key)?;
         if !is_dynamic::<S>(key) {
             return Err(CliFailure::error(format!(
-                "{key} is read only at the start: set it in the configuration file, in {} or with \
+                "{key} cannot be changed at runtime: set it in the configuration file, in {} or with \
                  --{}, and restart the process",
                 variable(key),
                 flag(key)
@@ -167,7 +167,7 @@ fn check_known<S: Settings>(key: &str) -> CliResult {
         return Ok(());
     }
     let advice = if KNOWN.iter().any(|known| known.name == key) {
-        "it is one of the whole cluster, see `quorate settings list`".to_owned()
+        "it is a cluster-wide setting, see `quorate settings list`".to_owned()
     } else if let Some(near) = file::nearest(key, &known) {
         format!("did you mean {near}?")
     } else {
@@ -176,7 +176,7 @@ fn check_known<S: Settings>(key: &str) -> CliResult {
     Err(CliFailure::error(format!("the process has no setting {key:?}; {advice}")))
 }
 
-/// Those that are named, or all.
+/// Returns the settings named in `keys`, or all if it is empty.
 fn entries<S: Settings>(settings: Vec<Setting>, keys: &[String]) -> CliResult<Vec<ConfigEntry>> {
     keys.iter().try_for_each(|key| check_known::<S>(key))?;
     let named = settings.into_iter().filter(|one| keys.is_empty() || keys.contains(&one.key));

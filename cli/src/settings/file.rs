@@ -1,5 +1,5 @@
-//! Reads a configuration file: bytes of a person, so everything is checked and
-//! every refusal names the line.
+//! Reads a configuration file. It is user input, so everything is validated and every error names
+//! its line.
 
 use std::path::Path;
 
@@ -10,13 +10,13 @@ use super::value::{integer, integer_form};
 use super::{flatten, get};
 use crate::exit::{CliFailure, CliResult};
 
-/// Ends what is said of a file that is no TOML.
+/// Suffix of the error for a file that is not valid TOML.
 pub(super) const ADVICE: &str = "; correct it, or start without --config";
 
-/// The text of the file, without the mark that some editors put before it.
+/// Reads the file's text, without any byte order mark.
 ///
 /// # Errors
-/// It cannot be read, or is no text.
+/// The file cannot be read, or is not UTF-8.
 pub(super) fn read(path: &Path) -> CliResult<String> {
     let shown = path.display();
     let not_text =
@@ -27,7 +27,7 @@ pub(super) fn read(path: &Path) -> CliResult<String> {
             "cannot read the configuration {shown}: {error}; check the path"
         )),
     })?;
-    // Plain letters in UTF-16 are UTF-8 as well, with a zero behind each.
+    // ASCII text in UTF-16 is also valid UTF-8, with a zero byte after each letter.
     if text.contains('\0') {
         return Err(not_text());
     }
@@ -35,10 +35,10 @@ pub(super) fn read(path: &Path) -> CliResult<String> {
     Ok(unmarked.unwrap_or(text))
 }
 
-/// The settings a file names, by key path.
+/// Parses the settings in a file, by key path.
 ///
 /// # Errors
-/// No TOML, an unknown key, or a value of the wrong type; each with its line.
+/// The file is not TOML, or has an unknown key or a value of the wrong type. Errors name the line.
 pub(super) fn parse(path: &Path, text: &str, known: &Table) -> CliResult<Vec<(String, Value)>> {
     let document = DeTable::parse(text).map_err(|error| syntax(path, text, &error))?;
     let names: Vec<String> = flatten(known).into_iter().map(|(key, _)| key).collect();
@@ -65,7 +65,7 @@ fn check(
     prefix: &str,
     names: &[String],
 ) -> CliResult {
-    // In the order of the file, so that the first mistake is the one reported.
+    // Check in file order, so that the first mistake is the one reported.
     let mut entries: Vec<(&Spanned<_>, &Spanned<DeValue<'_>>)> = table.iter().collect();
     entries.sort_by_key(|(key, _)| key.span().start);
     for (key, value) in entries {
@@ -100,14 +100,14 @@ fn check(
     Ok(())
 }
 
-/// What the default's type is called.
+/// Describes the type of a default value, for error messages.
 fn kind(key: &str, default: &Value) -> String {
     let name = match default {
-        Value::String(_) => "a text in quotes",
+        Value::String(_) => "a string in quotes",
         Value::Integer(_) => return integer_form(key),
         Value::Float(_) => "a number",
         Value::Boolean(_) => "true or false",
-        Value::Array(_) => "a list of texts in quotes",
+        Value::Array(_) => "a list of strings in quotes",
         Value::Datetime(_) => "a date",
         Value::Table(_) => "a section",
     };
@@ -150,12 +150,12 @@ fn line(text: &str, at: usize) -> usize {
     1 + text.as_bytes().iter().take(at).filter(|byte| **byte == b'\n').count()
 }
 
-/// The known name closest to `name`, if it is near enough to be a slip.
+/// Returns the known name closest to `name`, if it is close enough to be a typo.
 pub(super) fn nearest<'a>(name: &str, names: &'a [String]) -> Option<&'a str> {
     let last = name.rsplit('.').next().unwrap_or(name);
     let distance_to = |candidate: &str| {
         let tail = candidate.rsplit('.').next().unwrap_or(candidate);
-        // A right name in the wrong section is one step away.
+        // A correct name in the wrong section counts as one edit.
         distance(name, candidate).min(distance(last, tail) + 1)
     };
     let (steps, best) = names

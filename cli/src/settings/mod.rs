@@ -1,11 +1,11 @@
-//! Settings of a process in layers: defaults, then a TOML file, then the
-//! environment (`QUORATE_…`), then flags, then `quorate config set`. The last one that speaks
-//! wins, and every value remembers where it came from.
+//! The layered settings of a process: defaults, then a TOML file, the environment (`QUORATE_…`),
+//! flags, and `quorate config set`. Later layers override earlier ones, and every value records its
+//! origin.
 //!
-//! The one list of settings is the `Default` of a node's configuration, beside the
-//! `log` section that every process has; its key paths (`raft.tick_ms`) give the
-//! flag (`--raft-tick-ms`) and the variable (`QUORATE_RAFT_TICK_MS`). What the file
-//! says and nobody knows is refused with its line and the nearest key that exists.
+//! The list of settings is the `Default` of a node's configuration, plus the `log` section that every
+//! process has. A key path (`raft.tick_ms`) determines the flag (`--raft-tick-ms`) and the variable
+//! (`QUORATE_RAFT_TICK_MS`). An unknown key in the file is rejected with its line and the nearest
+//! existing key.
 
 pub(crate) mod dynamic;
 mod file;
@@ -37,15 +37,15 @@ const OTHER_VARIABLES: [&str; 5] =
 
 /// A set of settings with defaults.
 pub(crate) trait Settings: Default + Serialize + DeserializeOwned + 'static {
-    /// What each key means, with units and bounds. Covers every key (a test checks it).
+    /// The description of each key, with units and bounds. A test checks that it covers every key.
     const HELP: &'static [(&'static str, &'static str)];
     /// The keys that can be changed while the process runs.
     const DYNAMIC: &'static [&'static str];
     /// The ranges of the numeric settings.
     const RANGES: &'static [SettingRange<Self>];
-    /// The data folder.
+    /// Returns the data directory.
     fn folder(&self) -> &Path;
-    /// Names the first value that is out of bounds.
+    /// Checks the bounds, and describes the first value that violates them.
     fn validate(&self) -> Result<(), String>;
 }
 
@@ -73,13 +73,13 @@ impl Settings for PlacementConfig {
     }
 }
 
-/// How a process logs.
+/// The logging settings of a process.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct LogSettings {
     /// A level, or a filter such as `info,quorate_store=debug`.
     pub(crate) level: String,
-    /// Appended to; empty: stderr.
+    /// The file to append to, or empty for stderr.
     pub(crate) file: String,
     /// `text` or `json`.
     pub(crate) format: String,
@@ -97,21 +97,21 @@ pub(crate) const LOG_HELP: &[(&str, &str)] = &[
     ("log.format", "text or json"),
 ];
 
-/// Every setting of that kind of process with what it means.
+/// Returns every setting of this kind of process with its description.
 fn help<S: Settings>() -> impl Iterator<Item = &'static (&'static str, &'static str)> {
     S::HELP.iter().chain(LOG_HELP)
 }
 
-/// Where a value came from.
+/// The layer that a value came from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Origin {
-    /// Nobody set it.
+    /// The built-in default.
     Default,
     /// The configuration file.
     File(PathBuf),
-    /// That variable of the environment.
+    /// The named environment variable.
     Environment(String),
-    /// That flag.
+    /// The named flag.
     Flag(String),
     /// `quorate config set`.
     Override,
@@ -129,23 +129,23 @@ impl fmt::Display for Origin {
     }
 }
 
-/// One setting as it stands.
+/// One setting with its effective value.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Setting {
-    /// Its path in the file: `raft.tick_ms`.
+    /// The key path: `raft.tick_ms`.
     pub(crate) key: String,
-    /// Its value.
+    /// The effective value.
     pub(crate) value: Value,
-    /// Who set it.
+    /// The layer that set the value.
     pub(crate) origin: Origin,
 }
 
-/// Settings with everything applied, and who said what.
+/// The result of applying all layers, with each value's origin.
 #[derive(Debug)]
 pub(crate) struct Layered<S> {
     /// The node's own configuration.
     pub(crate) node: S,
-    /// How it logs.
+    /// The logging settings.
     pub(crate) log: LogSettings,
     /// Every setting, by key.
     pub(crate) settings: Vec<Setting>,
@@ -154,18 +154,18 @@ pub(crate) struct Layered<S> {
 /// The layers above the defaults.
 #[derive(Clone, Default)]
 pub(crate) struct Layers {
-    /// Path and text of the configuration file, where there is one.
+    /// Path and text of the configuration file, if there is one.
     pub(crate) file: Option<(PathBuf, String)>,
     /// The environment.
     pub(crate) environment: BTreeMap<String, String>,
     /// Flags that were given: key path and text.
     pub(crate) flags: BTreeMap<String, String>,
-    /// What `quorate config set` has set, by key path.
+    /// The overrides from `quorate config set`, by key path.
     pub(crate) overrides: BTreeMap<String, Value>,
 }
 
 impl Layers {
-    /// The layers of this process: `--config`, its environment, its flags, its data folder.
+    /// Collects this process's layers: `--config`, the environment, flags and stored overrides.
     ///
     /// # Errors
     /// The configuration file cannot be read.
@@ -186,16 +186,16 @@ impl Layers {
         Ok(Self { overrides, ..given })
     }
 
-    /// A configuration file alone.
+    /// Returns layers that consist only of a configuration file.
     ///
     /// # Errors
-    /// It cannot be read.
+    /// The file cannot be read.
     pub(crate) fn of_file(path: &Path) -> CliResult<Self> {
         let file = Some((path.to_owned(), file::read(path)?));
         Ok(Self { file, ..Self::default() })
     }
 
-    /// Variables that set nothing, each with the one that was probably meant.
+    /// Returns the unknown `QUORATE_` variables that resemble a known one, each with that one.
     pub(crate) fn misspelt(&self) -> Vec<(String, String)> {
         let keys = help::<StoreConfig>().chain(help::<PlacementConfig>());
         let mut known: Vec<String> = keys.map(|(key, _)| variable(key)).collect();
@@ -206,7 +206,7 @@ impl Layers {
         unknown.filter_map(meant).collect()
     }
 
-    /// The text of the configuration file.
+    /// Returns the text of the configuration file.
     pub(crate) fn text(&self) -> &str {
         self.file.as_ref().map_or("", |(_, text)| text)
     }
@@ -214,7 +214,7 @@ impl Layers {
     /// Applies the layers to the defaults.
     ///
     /// # Errors
-    /// An unknown key in the file, or a malformed value, with where and what to write.
+    /// The file has an unknown key, or a value is malformed. The error names its origin.
     pub(crate) fn apply<S: Settings>(self) -> CliResult<Layered<S>> {
         let mut table = defaults::<S>()?;
         let mut origins = BTreeMap::new();
@@ -260,7 +260,7 @@ impl Layers {
     }
 }
 
-/// The flags of a set of settings, for a `clap` command.
+/// Returns the `clap` flags for a set of settings.
 pub(crate) fn flags<S: Settings>() -> Vec<Arg> {
     let config = Arg::new("config")
         .long("config")
@@ -274,7 +274,7 @@ pub(crate) fn flags<S: Settings>() -> Vec<Arg> {
         let long: &'static str = Box::leak(flag(key).into_boxed_str());
         let help = format!("{help} [{}]", variable(key));
         let arg = Arg::new(*key).long(long).value_name("VALUE").help(help);
-        // What a store is told to say that it joins a cluster which runs.
+        // `--join` reads better when a store joins a running cluster.
         if *key == "placement" { arg.visible_alias("join") } else { arg }
     });
     std::iter::once(config).chain(settings).collect()
@@ -290,16 +290,16 @@ fn variable(key: &str) -> String {
     format!("QUORATE_{}", key.replace('.', "_").to_uppercase())
 }
 
-/// The defaults as a table: also the list of keys that exist.
+/// Returns the defaults as a table, which also defines the keys that exist.
 pub(crate) fn defaults<S: Settings>() -> CliResult<Table> {
-    let broken = |error| CliFailure::error(format!("the default settings are no table: {error}"));
+    let broken = |error| CliFailure::error(format!("the default settings are not a TOML table: {error}"));
     let mut table = Table::try_from(S::default()).map_err(broken)?;
     let log = Table::try_from(LogSettings::default()).map_err(broken)?;
     table.insert("log".to_owned(), Value::Table(log));
     Ok(table)
 }
 
-/// Every leaf of a table with its path, sorted: plain keys before sections.
+/// Returns every leaf of a table with its path, sorted with plain keys before sections.
 fn flatten(table: &Table) -> Vec<(String, Value)> {
     let mut leaves = Vec::new();
     let mut sections = Vec::new();
@@ -316,7 +316,7 @@ fn flatten(table: &Table) -> Vec<(String, Value)> {
     leaves
 }
 
-/// The value at a path.
+/// Returns the value at a key path.
 fn get<'a>(table: &'a Table, key: &str) -> Option<&'a Value> {
     match key.split_once('.') {
         Some((section, rest)) => get(table.get(section)?.as_table()?, rest),
@@ -324,7 +324,7 @@ fn get<'a>(table: &'a Table, key: &str) -> Option<&'a Value> {
     }
 }
 
-/// A value as it is written in a flag.
+/// Formats a value as it would be written in a flag.
 fn written(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),

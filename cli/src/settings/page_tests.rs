@@ -1,4 +1,4 @@
-//! `docs/settings.md` has every setting, as it is here.
+//! Checks that the tables in `docs/settings.md` match the settings in the code.
 #![allow(clippy::unwrap_used)]
 
 use quorate_placement::core::settings::{KNOWN, SettingKind};
@@ -7,7 +7,7 @@ use super::*;
 use crate::output;
 use crate::tidy::{Workspace, tables};
 
-/// A default as it is written, and in a unit that a person reads.
+/// Formats a default value, adding a human-readable form for sizes and durations.
 fn shown(key: &str, text: &str) -> String {
     let unit = text.parse::<u64>().ok().and_then(|number| {
         if key.ends_with("bytes") && number >= 1024 {
@@ -56,7 +56,7 @@ fn of_process<S: Settings>() -> String {
     table
 }
 
-/// The settings that do not take every number.
+/// Renders the table of the numeric settings that have bounds.
 fn of_ranges<S: Settings>() -> String {
     let mut table = "| Key | At least | At most |\n|---|---|---|\n".to_owned();
     for SettingRange { key, least, most, .. } in S::RANGES {

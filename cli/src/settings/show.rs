@@ -1,4 +1,4 @@
-//! `quorate config show`: every setting as it stands, and who set it.
+//! `quorate config show`: prints every setting's effective value and its origin.
 
 use clap::{Arg, ArgAction, ArgMatches};
 use serde_json::{Value as Json, json};
@@ -8,18 +8,18 @@ use super::{Layers, Setting, Settings};
 use crate::exit::CliResult;
 use crate::output::{self, Format, Table};
 
-/// The flags of the command itself.
+/// Returns the command's own flags, as opposed to the settings' flags.
 pub(crate) fn own_flags() -> [Arg; 2] {
     [
         Arg::new("origin").long("origin").action(ArgAction::SetTrue).help(
-            "Say where each value comes from: default, file, environment, flag or config set",
+            "Show where each value comes from: default, file, environment, flag or config set",
         ),
         Arg::new("output")
             .short('o')
             .long("output")
-            .value_name("SHAPE")
+            .value_name("FORMAT")
             .value_parser(clap::value_parser!(Format))
-            .help("Shape of the data on stdout [default: table on a terminal, else plain]"),
+            .help("Output format [default: table on a terminal, else plain]"),
     ]
 }
 
@@ -30,10 +30,10 @@ pub(crate) fn own_flags() -> [Arg; 2] {
 pub(crate) fn show<S: Settings>(matches: &ArgMatches) -> CliResult {
     let layers = Layers::of_process::<S>(matches)?;
     for (variable, meant) in layers.misspelt() {
-        output::note(&format!("{variable} sets nothing: did you mean {meant}?"));
+        output::note(&format!("{variable} is not a known variable: did you mean {meant}?"));
     }
     let layered = layers.apply::<S>()?;
-    // Still shown: the origins tell where to correct it.
+    // Still print invalid settings: their origins show where to correct them.
     if let Err(reason) = layered.node.validate() {
         output::note(&format!("a process would refuse these settings: {reason}"));
     }

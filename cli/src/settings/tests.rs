@@ -1,5 +1,5 @@
 #![allow(clippy::unwrap_used)]
-//! Precedence, unknown keys, types: what a person gets wrong in a configuration.
+//! Tests of layer precedence, and of the errors for unknown keys and wrong types.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -108,7 +108,7 @@ fn a_wrong_type_names_its_line_and_what_is_wanted() {
     let words = refusal("\n[raft]\ntick_ms = 'soon'\n", &[], &[]);
     assert!(words.contains("line 3: `raft.tick_ms` must be a whole number"), "{words}");
     let words = refusal("placement = [1]\n", &[], &[]);
-    assert!(words.contains("`placement` must be a list of texts"), "{words}");
+    assert!(words.contains("`placement` must be a list of strings"), "{words}");
     let words = refusal("raft = 1\n", &[], &[]);
     assert!(words.contains("`raft` must be a section"), "{words}");
     let words = refusal("listen = \n", &[], &[]);
@@ -142,7 +142,7 @@ fn lists_are_written_with_commas() {
     assert_eq!(layered.node.placement, ["a:1", "b:2"]);
 }
 
-/// Every setting has a flag with words, and every flag a setting.
+/// Asserts that every setting has a description, and every description a setting.
 fn explains_itself<S: Settings>() {
     let settings: Vec<String> =
         flatten(&defaults::<S>().unwrap()).into_iter().map(|(key, _)| key).collect();

@@ -22,15 +22,15 @@ use super::syntax;
 use crate::cluster::find;
 use crate::{output, terminal};
 
-/// Lines of history that are kept.
+/// Maximum number of history lines.
 const HISTORY: usize = 1_000;
-/// Keys that Tab offers.
+/// Maximum number of keys that Tab offers.
 const OFFERED: usize = 40;
-/// How long Tab waits for them.
+/// Timeout for fetching key completions.
 const PATIENCE: Duration = Duration::from_secs(2);
 const MENU: &str = "completions";
 
-/// An editor, to be used outside the thread of the runtime.
+/// Creates an editor. It must not be used on the runtime's thread.
 pub(super) fn new(client: Client) -> Reedline {
     let mut keys = reedline::default_emacs_keybindings();
     let tab = vec![ReedlineEvent::Menu(MENU.to_owned()), ReedlineEvent::MenuNext];
@@ -60,21 +60,21 @@ pub(super) fn new(client: Client) -> Reedline {
 pub(super) fn read(editor: &mut Reedline) -> io::Result<Signal> {
     let name = DefaultPromptSegment::Basic("quorate".to_owned());
     let read = editor.read_line(&DefaultPrompt::new(name, DefaultPromptSegment::Empty));
-    // At once, so that a kill loses nothing. A full disk is no reason to refuse the command.
+    // Save immediately, so that a kill loses nothing. Still run the command if the disk is full.
     let _ = editor.sync_history();
     read
 }
 
 fn history() -> io::Result<FileBackedHistory> {
-    let folder = find::state().ok_or_else(|| io::Error::other("there is no home folder"))?;
+    let folder = find::state().ok_or_else(|| io::Error::other("there is no home directory"))?;
     fs::create_dir_all(&folder)?;
     let path = folder.join("history");
-    // It holds values.
+    // The history contains values, so keep it private.
     File::options().append(true).create(true).mode(0o600).open(&path)?;
     FileBackedHistory::with_file(HISTORY, path).map_err(io::Error::other)
 }
 
-/// Emacs keys, where typing closes the menu: an open one would take Enter for itself.
+/// Emacs key bindings in which typing closes the menu, which would otherwise capture Enter.
 struct ShellKeys(Emacs);
 
 impl EditMode for ShellKeys {
@@ -91,7 +91,7 @@ impl EditMode for ShellKeys {
     }
 }
 
-/// Behind the cursor: the rest of an earlier line, else the names of the arguments to come.
+/// Shows a hint after the cursor: the rest of a history line, or else the remaining argument names.
 struct ShellHinter {
     grammar: Command,
     earlier: DefaultHinter,
@@ -107,7 +107,7 @@ impl Hinter for ShellHinter {
         cwd: &str,
     ) -> String {
         let names = || syntax::hint(&self.grammar, line).unwrap_or_default();
-        // Without colours an earlier line would look typed.
+        // Without colours, a history hint would look like typed text.
         if !colours {
             return names();
         }
@@ -140,7 +140,7 @@ impl Completer for ShellCompleter {
         };
         match self.offers(before, begun).filter(|offers| !offers.is_empty()) {
             Some(offers) => offers.into_iter().map(suggestion).collect(),
-            // The word as it is, so that no empty menu opens.
+            // Suggest the unchanged word, so that no empty menu opens.
             None => vec![Suggestion { append_whitespace: false, ..suggestion(begun.to_owned()) }],
         }
     }
@@ -172,7 +172,7 @@ impl ShellCompleter {
         Some(offers)
     }
 
-    /// Keys that begin so, each up to its next separator, as a shell offers folders.
+    /// Returns the keys with this prefix, each cut after its next separator, like path completion.
     async fn keys(&self, begun: Bytes) -> quorate_client::Result<Vec<String>> {
         let KeyRange { mut start, end } = prefix(begun.clone()).into_key_range();
         let folder = |key: &Bytes| {
@@ -191,7 +191,8 @@ impl ShellCompleter {
                 None => [key.as_ref(), &[0]].concat().into(),
             };
         }
-        // Tab fills in what all offers share: with the last key, that is what all keys share.
+        // Tab inserts the common prefix of the offers. Adding the last key makes that the common
+        // prefix of all matching keys.
         offers.extend(
             self.client.reverse_scan(start, end, 1).await?.iter().map(|(key, _)| offer(key)),
         );

@@ -1,7 +1,7 @@
-//! `quorate kv shell`: the commands of `kv`, one a line, over one connection.
+//! `quorate kv shell`: runs `kv` commands, one per line, over one connection.
 //!
-//! On a terminal with an editor, where a failure or Ctrl-C ends only the command. From a pipe as a
-//! script, which ends at the first failure with that command's exit code.
+//! On a terminal the shell has a line editor, and a failure or Ctrl-C ends only the current command.
+//! From a pipe it runs a script, which stops at the first failure with that command's exit code.
 
 mod editor;
 mod syntax;
@@ -22,7 +22,7 @@ use crate::terminal::{self, TerminalGuard};
 /// Runs the command.
 ///
 /// # Errors
-/// Nobody answers, or a command of a script failed.
+/// The cluster does not respond, or a command of a script fails.
 pub(super) async fn shell(cluster: &LazyClient, keep_going: bool) -> CliResult {
     cluster.client().await?;
     let mut shell = KvShell { cluster, grammar: syntax::grammar() };
@@ -33,7 +33,8 @@ pub(super) async fn shell(cluster: &LazyClient, keep_going: bool) -> CliResult {
     }
 }
 
-/// The work is asked first, so that a watch, which hears the same signal, tells its revision.
+/// Runs `work` until `signal`. Polls the work first, so that a watch, which receives the same
+/// signal, can print its revision.
 async fn until<T>(
     signal: impl Future<Output = ()>,
     work: impl Future<Output = CliResult<T>>,
@@ -41,7 +42,7 @@ async fn until<T>(
     tokio::select! {
         biased;
         outcome = work => outcome,
-        () = signal => Err(CliFailure::error("interrupted; a write under way may still be applied")),
+        () = signal => Err(CliFailure::error("interrupted; a write in flight may still be applied")),
     }
 }
 
@@ -54,7 +55,7 @@ impl KvShell<'_> {
     async fn converse(&mut self) -> CliResult {
         let _guard = TerminalGuard;
         let mut editor = editor::new(self.cluster.client().await?.clone());
-        output::note(&output::folded("help lists commands · Tab completes · Ctrl-D leaves"));
+        output::note(&output::folded("help lists commands · Tab completes · Ctrl-D exits"));
         loop {
             let read;
             (read, editor) = terminal::blocking(|| (editor::read(&mut editor), editor)).await?;
@@ -63,7 +64,7 @@ impl KvShell<'_> {
                 Signal::CtrlD => return Ok(()),
                 _ => continue,
             };
-            // Pasted lines come together, and stop at a failure as a script does.
+            // Pasted lines arrive together; stop at the first failure, as a script does.
             for line in text.lines() {
                 match until(terminal::signalled(terminal::INTERRUPT)?, self.execute(line)).await {
                     Ok(ControlFlow::Continue(())) => {}
@@ -86,7 +87,7 @@ impl KvShell<'_> {
             // A signal that ended a watch ends the script here, before its next command.
             tokio::task::yield_now().await;
             if typed {
-                // Nobody is left to prompt where stderr is closed.
+                // Ignore a closed stderr.
                 let _ = write!(io::stderr(), "quorate> ");
             }
             let line = terminal::blocking(read_line).await?.map_err(|error| {
@@ -97,7 +98,7 @@ impl KvShell<'_> {
             }
             match self.execute(line.trim_start_matches('\u{feff}')).await {
                 Ok(ControlFlow::Continue(())) => {}
-                // Nobody reads its output. Later writes may be left out, so it is no success.
+                // Stdout is closed. Later writes of the script are skipped, so this is a failure.
                 Err(CliFailure { code: Code::Done, .. }) => {
                     return Err(CliFailure::quiet(Code::Error));
                 }
@@ -140,7 +141,7 @@ impl KvShell<'_> {
     }
 }
 
-/// A line of stdin with its end; empty behind the last one.
+/// Reads a line from stdin, including its line ending. Returns an empty string at the end.
 fn read_line() -> io::Result<String> {
     let mut line = Vec::new();
     io::stdin().lock().take(MAX_LINE_BYTES as u64 + 1).read_until(b'\n', &mut line)?;

@@ -1,21 +1,21 @@
-//! What a line of the shell means, and what may follow the part of one that is typed.
+//! The shell's syntax: word splitting, parsing, and the arguments expected after a partial line.
 
 use clap::{Arg, Command, Subcommand as _};
 use quorate_proto::key;
 
 use crate::kv::Kv;
 
-// What a line may say. (A doc comment would become the help.)
+// The commands of the shell. (A doc comment would become the help.)
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum ShellCommand {
     #[command(flatten)]
     Kv(Box<Kv>),
-    /// Leave the shell
+    /// Exit the shell
     #[command(alias = "quit")]
     Exit,
 }
 
-/// The parser of a line's words.
+/// Returns the parser for a line's words.
 pub(super) fn grammar() -> Command {
     let mut grammar = ShellCommand::augment_subcommands(Command::new("shell"))
         .multicall(true)
@@ -25,15 +25,16 @@ pub(super) fn grammar() -> Command {
     grammar
 }
 
-/// Splits a line as `sh` does, except that `\xNN` and `\\` need no quotes. `None`: a quote is open.
+/// Splits a line as `sh` does, except that `\xNN` and `\\` need no quotes. Returns `None` if a quote
+/// is not closed.
 pub(super) fn words(line: &str) -> Option<Vec<String>> {
-    // A zero byte stands in for each backslash that is not there for a double quote.
+    // Temporarily replace each backslash that does not escape a double quote with a zero byte.
     let line = line.trim_end_matches(['\r', '\n']).replace('\0', r"\x00").replace(r"\\", "\0\0");
     let parts: Vec<String> = line.split("\\\"").map(|part| part.replace('\\', "\0")).collect();
     Some(shlex::split(&parts.join("\\\""))?.iter().map(|word| word.replace('\0', "\\")).collect())
 }
 
-/// A key as one word that needs no quotes.
+/// Escapes a key as a single word that needs no quotes.
 pub(super) fn word(key: &[u8]) -> String {
     let escaped = |(at, c): (usize, char)| match (at, c) {
         (_, ' ' | '"' | '\'') | (0, '-' | '#') => format!("\\x{:02x}", u32::from(c)),
@@ -42,7 +43,7 @@ pub(super) fn word(key: &[u8]) -> String {
     key::display(key).char_indices().map(escaped).collect()
 }
 
-/// The command that these words begin, and the arguments that are still to come, the next one first.
+/// Returns the command that `words` start, and its remaining arguments in order.
 pub(super) fn expected<'a>(
     grammar: &'a Command,
     words: &[String],
@@ -68,7 +69,7 @@ pub(super) fn expected<'a>(
     Some((command, positionals))
 }
 
-/// The names of what is still to be typed behind a space.
+/// Returns the names of the remaining arguments, if the line ends with a space.
 pub(super) fn hint(grammar: &Command, line: &str) -> Option<String> {
     let (_, arguments) = expected(grammar, &words(line.strip_suffix(' ')?)?)?;
     let names = arguments.iter().filter_map(|arg| arg.get_value_names()?.first());
