@@ -33,9 +33,11 @@ enum Remote {
     /// Create, list, verify and restore backups in a directory or an S3 bucket
     #[command(subcommand)]
     Backup(backup::BackupCommand),
-    /// Show cluster health and all processes; exit code 0 healthy, 2 degraded or unknown, 3 unavailable
+    /// Show cluster health and all processes; exit code 0 healthy, 2 degraded or unknown, 3
+    /// unavailable
     Status(admin::StatusArgs),
-    /// Check whether a store or placement member can be stopped safely; exit code 0 yes, 2 no, 3 no response
+    /// Check whether a store or placement member can be stopped safely; exit code 0 yes, 2 no, 3 no
+    /// response
     MayStop(admin::MayStopArgs),
     /// Show a live view of stores, regions and hot ranges
     Top(admin::TopArgs),
@@ -50,7 +52,8 @@ enum Remote {
     /// List, pause and resume schedulers and checkers
     #[command(subcommand)]
     Scheduler(admin::SchedulerCommand),
-    /// Manage Raft membership changes of a region's replica (r7/s4) or a placement member (placement/4)
+    /// Manage Raft membership changes of a region's replica (r7/s4) or a placement member
+    /// (placement/4)
     #[command(subcommand)]
     Member(admin::MemberCommand),
     /// Plan and apply unsafe recovery after the permanent loss of a majority

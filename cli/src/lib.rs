@@ -1,10 +1,10 @@
 //! The `quorate` binary.
 //!
-//! It runs servers (`placement`, `store`), manages local clusters (`up`, `down`, `rolling-restart`),
-//! acts as a client (`kv`, `status`, `top`, `region`, `store list`, `operator`, `member`, `events`,
-//! `bench`), and runs demos on temporary clusters (`demo`). It has no cluster logic of its own.
-//! [`args`] parses the command line, each command has its own module, [`exit`] defines the exit
-//! codes, and [`output`] formats the data on stdout.
+//! It runs servers (`placement`, `store`), manages local clusters (`up`, `down`,
+//! `rolling-restart`), acts as a client (`kv`, `status`, `top`, `region`, `store list`, `operator`,
+//! `member`, `events`, `bench`), and runs demos on temporary clusters (`demo`). It has no cluster
+//! logic of its own. [`args`] parses the command line, each command has its own module, [`exit`]
+//! defines the exit codes, and [`output`] formats the data on stdout.
 
 mod admin;
 mod args;

@@ -1,7 +1,7 @@
 //! Formats data for stdout.
 //!
-//! There are three formats: `table` for users, `json` for programs, and `plain` (one record per line,
-//! tab-separated, no header) for pipes. The default is `plain` if stdout is not a terminal.
+//! There are three formats: `table` for users, `json` for programs, and `plain` (one record per
+//! line, tab-separated, no header) for pipes. The default is `plain` if stdout is not a terminal.
 //! Everything that is not data goes to stderr.
 
 use std::io::{self, IsTerminal as _, Write as _};
@@ -67,8 +67,8 @@ impl Table {
     pub(crate) fn new(columns: &[&'static str]) -> Self {
         Self { columns: columns.to_vec(), sentences: &[], rows: Vec::new() }
     }
-    /// Marks the columns that hold prose, which is word-wrapped in a narrow window. Other columns are
-    /// never wrapped, because a line break would change a key or value.
+    /// Marks the columns that hold prose, which is word-wrapped in a narrow window. Other columns
+    /// are never wrapped, because a line break would change a key or value.
     pub(crate) fn with_sentences(self, sentences: &'static [&'static str]) -> Self {
         Self { sentences, ..self }
     }
@@ -213,7 +213,8 @@ pub(crate) fn fold(line: &str, columns: usize) -> String {
     lines.iter().map(|line| wrap(line, columns)).collect::<Vec<_>>().join("\n")
 }
 
-/// Word-wraps text. Each break replaces one space and nothing else changes, since it may quote a key.
+/// Word-wraps text. Each break replaces one space and nothing else changes, since it may quote a
+/// key.
 fn wrap(sentence: &str, columns: usize) -> String {
     filled(sentence.split(' '), " ", columns).join("\n")
 }

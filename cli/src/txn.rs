@@ -15,7 +15,8 @@ use crate::output::{self, Table};
 /// Inspects and resolves transactions.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub(crate) enum Txn {
-    /// Show a key's lock, its waiters, and its versions (newest first) back to the last deletion or the GC safe point; exit code 1 if there is no lock or version
+    /// Show a key's lock, its waiters, and its versions (newest first) back to the last deletion or
+    /// the GC safe point; exit code 1 if there is no lock or version
     Show {
         /// UTF-8, with \xNN for other bytes
         #[arg(allow_negative_numbers = true)]
@@ -40,12 +41,14 @@ pub(crate) enum Txn {
         #[command(flatten)]
         options: Options,
     },
-    /// Resolve the transaction that locks a key: commit it if its primary has committed, else roll it back
+    /// Resolve the transaction that locks a key: commit it if its primary has committed, else roll
+    /// it back
     Resolve {
         /// A key that `quorate txn locks` lists
         #[arg(allow_negative_numbers = true)]
         key: String,
-        /// Resolve it even if its TTL has not expired; a client that is still running then fails to commit
+        /// Resolve it even if its TTL has not expired; a client that is still running then fails to
+        /// commit
         #[arg(long)]
         force: bool,
         #[command(flatten)]
@@ -86,7 +89,7 @@ pub(crate) async fn run(command: Txn) -> CliResult {
             let waits = waits(&client, &locks).await?;
             if versions.is_empty() && locks.is_empty() {
                 let words = format!(
-                    "no transaction has left a value under {text}; `quorate kv get` reads raw keys, which are \
+                    "no transaction has left a value under {text}; `quorate kv get` reads values \
                      written without one"
                 );
                 return Err(CliFailure { code: Code::Error, words });

@@ -216,7 +216,7 @@ async fn what_is_resumed_is_recent_and_goes_on_as_it_began() {
         [false, true],
         "another run may write the new one"
     );
-    assert!(again.stderr.contains("given up long ago"), "{again:?}");
+    assert!(again.stderr.contains("abandoned too long ago"), "{again:?}");
     assert_ne!(json(again)["name"], name);
 
     let over = command(&cluster, "restore repo latest --overwrite --mib-per-sec 1");
@@ -338,7 +338,7 @@ async fn every_replica_gets_files_and_writes_stand_in_where_one_is_away() {
     assert_eq!(client.begin().await.unwrap().get("k/00007").await.unwrap().unwrap(), "later");
 
     let ran = backup(&target, "restore repo latest --into-prefix old/");
-    assert!(ran.stderr.contains("going on by writes"), "{ran:?}");
+    assert!(ran.stderr.contains("falling back to ordinary writes"), "{ran:?}");
     assert_eq!(json(ran)["ingested_bytes"], 0);
     assert_eq!(contents(&client).await.map(|all| all.len()), wanted.map(|all| 2 * all.len()));
 }

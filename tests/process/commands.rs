@@ -98,7 +98,7 @@ fn one_more_store_is_remembered_and_every_process_restarted() {
     // With one store away, one more could cost a quorum.
     kill_9(&[after[1]]);
     let refused = cluster.run(&["rolling-restart", "--only", "stores", "--wait", "4"]);
-    refused.refused(2, &["stopped before store-1: store-1 does not run", "could cost"]);
+    refused.refused(2, &["stopped before store-1: store-1 is not running", "could cost"]);
     let left = cluster.pids().into_iter().filter(|pid| is_alive(*pid)).count();
     assert_eq!(left, 4, "nobody else was ended");
 

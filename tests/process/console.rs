@@ -220,7 +220,7 @@ async fn without_a_leader_all_is_marked_old(browser: &Browser, cluster: &mut Clu
     others.iter().for_each(|other| cluster.placements[*other].kill());
     // Also for somebody who comes only now.
     browser.open(&format!("http://{}/console", cluster.placements[own].status_address)).await;
-    browser.shows("#notice", "reaches no placement leader. What you see is old").await;
+    browser.shows("#notice", "reaches no placement leader. This data is stale").await;
     browser.shows(".old #health", "Last known").await;
     browser.shows(".old #stores", &cluster.stores[0].address).await;
 

@@ -73,7 +73,7 @@ async fn the_largest_are_read_back_in_every_way(cluster: &Cluster, client: &Clie
     std::fs::write(&file, vec![0; MAX_VALUE_BYTES + 1]).unwrap();
     cluster
         .quorate(&["kv", "put", "large", "--file", "large"])
-        .refused(1, &["longer than a value"]);
+        .refused(1, &["maximum value size"]);
     client.delete_range("k", "m").await.unwrap();
 }
 
@@ -149,7 +149,7 @@ async fn files_as_people_save_them(cluster: &Cluster, client: &Client) {
     client.delete_range("", "").await.unwrap();
     for (name, bytes, words) in [
         ("latin1", &b"caf\xe9\t1\n"[..], "line 1: not UTF-8: save the file as UTF-8"),
-        ("unmarked", &utf16, "line 1: UTF-16 without its mark"),
+        ("unmarked", &utf16, "line 1: UTF-16 without a byte order mark"),
         ("mac", b"a\t1\rb\t2\r", "line 1: a carriage return between two TABs"),
         ("spaces", b"a 1\n", "line 1: no TAB"),
     ] {

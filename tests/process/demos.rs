@@ -85,7 +85,7 @@ fn join() {
 
 #[test]
 fn decommission() {
-    let words = ["left in", "a removal that could not end was refused"];
+    let words = ["left in", "a removal that could not finish was refused"];
     passed(demo("decommission", 10_000), "decommission", &words);
 }
 

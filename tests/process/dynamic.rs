@@ -33,9 +33,9 @@ async fn settings_change_at_once_and_stay() {
         ("s1 split.concurrent=-1", "write 0 or more"),
         ("s1 split.concurrent=many", "a whole number"),
         ("s1 split.concurent=2", "did you mean split.concurrent?"),
-        ("s1 merge.enabled=off", "whole cluster"),
+        ("s1 merge.enabled=off", "cluster-wide"),
         ("s1 engine.block_cache_mib=7", "1 to 6"),
-        ("placement log.level=debgu", "is no level"),
+        ("placement log.level=debgu", "is invalid"),
         ("s9 log.level=debug", "no such process"),
     ] {
         ask(&cluster, &format!("config set {line}")).refused(1, &[words]);
@@ -89,7 +89,7 @@ async fn settings_change_at_once_and_stay() {
     cluster.stores[0].kill();
     ask(&cluster, "config set stores snapshot.sending=1").refused(2, &["s1 at", "repeat"]);
     shows(&cluster, &format!("config get {second}"), "sending\t1\tconfig set");
-    ask(&cluster, "config get s1").refused(3, &["does not answer"]);
+    ask(&cluster, "config get s1").refused(3, &["does not respond"]);
 
     let kept = "block_cache_mib\t6\tconfig set";
     shows(&cluster, "config show store --data store-1 --origin", kept);

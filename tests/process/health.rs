@@ -106,7 +106,7 @@ async fn health_covers_placement_members_and_rules() {
     let may_stop = format!("may-stop {}", cluster.placements[other].address);
     says(&cluster, &may_stop, 0, &["2 of 3 voters"]);
     cluster.placements[away].kill();
-    says(&cluster, &may_stop, 2, &["no majority", "is away"]);
+    says(&cluster, &may_stop, 2, &["no majority", "is unreachable"]);
     let leader = cluster.placement_leader().await;
     has_metric(&cluster.placements[leader], "quorate_placement_silent_members 1");
     has_metric(&cluster.placements[leader], "quorate_placement_unsatisfiable_rules 1");

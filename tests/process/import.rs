@@ -40,7 +40,7 @@ async fn twenty_thousand_lines_while_regions_split() {
     let path = path.to_str().unwrap().to_owned();
 
     let strict = cluster.quorate(&["kv", "import", &path, "--strict"]);
-    strict.refused(1, &["line 12", "no TAB", "leave --strict out"]);
+    strict.refused(1, &["line 12", "no TAB", "omit --strict"]);
 
     let import = cluster.quorate(&["kv", "import", &path, "--verify", "-o", "json"]).with_code(2);
     let said: serde_json::Value = serde_json::from_str(&import.stdout).unwrap();

@@ -82,7 +82,7 @@ async fn one_store_of_three_is_enough_and_the_others_never_come_back() {
     write(&client, "a", "first").await;
     swap(&client, "100").await;
     cluster.stores[1].kill();
-    ask(&cluster, "recover plan").refused(3, &["no answer from", "--lost"]);
+    ask(&cluster, "recover plan").refused(3, &["no response from", "--lost"]);
     says(&cluster, &format!("recover plan early.plan --lost {lost}"), 0, "3 ranges without");
 
     // It was only away.
@@ -101,8 +101,8 @@ async fn one_store_of_three_is_enough_and_the_others_never_come_back() {
     *bytes.last_mut().unwrap() ^= 1;
     fs::write(cluster.home().join("early.plan"), bytes).unwrap();
     ask(&cluster, "recover apply early.plan").refused(1, &["damaged"]);
-    ask(&cluster, "recover apply store-1.log").refused(1, &["is no plan"]);
-    ask(&cluster, &format!("recover plan store-1.log --lost {lost}")).refused(1, &["is no plan"]);
+    ask(&cluster, "recover apply store-1.log").refused(1, &["not a plan"]);
+    ask(&cluster, &format!("recover plan store-1.log --lost {lost}")).refused(1, &["not a plan"]);
 
     let (ranges, apply) = recover(&cluster, &lost);
     assert!(ranges.iter().all(|range| range["survivor"] == ids[0].to_string()), "{ranges:?}");

@@ -43,7 +43,7 @@ fn what_is_wrong_is_said_in_one_sentence() {
         (b"[raft]\ntick_ms = 5.5\n", &["line 2", "`raft.tick_ms` must be a whole number"]),
         (b"[raft]\ntick_ms = -5\n", &["raft.tick_ms is -5", "bad.toml", "write 0 or more"]),
         (b"[engine]\nopen_files = 5000000000\n", &["engine.open_files", "not valid"]),
-        (b"placement = 'a:1'\n", &["line 1", "`placement` must be a list of texts in quotes"]),
+        (b"placement = 'a:1'\n", &["line 1", "`placement` must be a list of strings in quotes"]),
         (b"placement = ['a:1'\n", &["bad.toml line", "correct it"]),
         (b"data = C:\\data\n", &["bad.toml line 1", "correct it"]),
         (b"data = 'a'\ndata = 'b'\n", &["bad.toml line 2", "duplicate key"]),

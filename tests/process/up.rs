@@ -104,7 +104,7 @@ fn a_port_in_use_names_who_has_it_and_two_commands_at_once_take_turns() {
     one_sentence(&refused);
     let port = format!("port {} is in use by", taken.local_addr().unwrap().port());
     let pid = format!("(pid {})", std::process::id());
-    refused.refused(1, &["store-1 cannot start", &port, &pid, "go on running", "quorate down"]);
+    refused.refused(1, &["store-1 cannot start", &port, &pid, "left running", "quorate down"]);
     drop(taken);
     let both: Vec<Ran> = std::thread::scope(|scope| {
         let started = [(); 2].map(|()| scope.spawn(|| up.up(&[])));
@@ -114,7 +114,7 @@ fn a_port_in_use_names_who_has_it_and_two_commands_at_once_take_turns() {
     assert!(!done.is_empty(), "{refused:?}");
     for ran in refused {
         one_sentence(&ran);
-        ran.refused(1, &["another `quorate` command works on", "wait for it to end"]);
+        ran.refused(1, &["another `quorate` command is using", "wait for it to finish"]);
     }
     up.run(&["status"]).with_code(0);
     up.down().with_code(0);

@@ -132,15 +132,16 @@ async fn create(args: &CreateArgs) -> CliResult<KeyspaceEntry> {
     Ok(created)
 }
 
-/// Returns the id after the highest one. After the largest possible id, returns the lowest unused one.
+/// Returns the id after the highest one. After the largest possible id, returns the lowest unused
+/// one.
 fn next_id(all: &[KeyspaceEntry]) -> Option<u32> {
     let next = all.last().map_or(1, |last| last.id.saturating_add(1));
     let is_unused = |id: &u32| all.binary_search_by_key(id, |entry| entry.id).is_err();
     (next..=MAX_ID).chain(1..=MAX_ID).find(is_unused)
 }
 
-/// Refuses an id under whose prefixes there are keys or grants: of API V1, or of a keyspace whose name
-/// was lost.
+/// Refuses an id under whose prefixes there are keys or grants: of API V1, or of a keyspace whose
+/// name was lost.
 async fn check_unused(client: &Client, id: u32, grants: &[RoleBinding]) -> CliResult {
     let grant = grants.iter().find(|grant| keyspace::id_of(&grant.prefix) == Some(id));
     let mut found = grant.map(|grant| format!("the grant {}", shown(grant)));

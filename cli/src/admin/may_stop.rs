@@ -60,7 +60,8 @@ impl fmt::Display for StopVerdict {
 /// Runs the command.
 ///
 /// # Errors
-/// The process must not be stopped (exit code 2), is unknown (1), or placement does not respond (3).
+/// The process must not be stopped (exit code 2), is unknown (1), or placement does not respond
+/// (3).
 pub(crate) async fn may_stop(args: &MayStopArgs) -> CliResult {
     let deadline = Instant::now() + Duration::from_secs(args.wait);
     let verdict = loop {
@@ -210,7 +211,8 @@ fn region_verdict(store: StoreId, needed: Option<&NeededStore>, causes: &str) ->
     }
 }
 
-/// Checks a healthy cluster region by region: during an upgrade the leader may not measure resilience.
+/// Checks a healthy cluster region by region: during an upgrade the leader may not measure
+/// resilience.
 async fn verdict_of_older_leader(
     placement: &PlacementClient,
     store: StoreId,

@@ -29,7 +29,8 @@ pub(crate) enum RoleCommand {
     /// Add grants atomically
     #[command(after_help = ROLE_HELP)]
     Grant(GrantArgs),
-    /// Remove grants, also for open connections; exit code 2 if a store has not confirmed the change
+    /// Remove grants, also for open connections; exit code 2 if a store has not confirmed the
+    /// change
     Revoke(GrantArgs),
     /// Remove all grants, so that every client may do everything again
     Clear {

@@ -1,4 +1,5 @@
-//! `quorate scheduler list|pause|resume`: the schedulers and checkers that balance and repair regions.
+//! `quorate scheduler list|pause|resume`: the schedulers and checkers that balance and repair
+//! regions.
 
 use quorate_proto::wire::placement::SchedulerStatus;
 use serde_json::json;

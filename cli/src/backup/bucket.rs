@@ -22,7 +22,8 @@ const MAX_BACKOFF: Duration = Duration::from_secs(5);
 /// The flags for a repository in a bucket.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(super) struct BucketArgs {
-    /// An S3-compatible server instead of Amazon's [default: AWS_ENDPOINT_URL_S3, else AWS_ENDPOINT_URL]
+    /// An S3-compatible server instead of Amazon's [default: AWS_ENDPOINT_URL_S3, else
+    /// AWS_ENDPOINT_URL]
     #[arg(long, value_name = "URL")]
     s3_endpoint: Option<Url>,
     /// Without an access key, fetch the credentials of this instance or pod from the cloud provider

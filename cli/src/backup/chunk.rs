@@ -10,7 +10,8 @@ use quorate_client::bulk::BulkRecord;
 
 use super::manifest::{BackupFormat, ChunkEntry, DataKind};
 
-/// Bytes charged per record on top of its key and value, so that tiny records cannot exhaust memory.
+/// Bytes charged per record on top of its key and value, so that tiny records cannot exhaust
+/// memory.
 const OVERHEAD: u64 = 32;
 /// Maximum decompressed chunk size: four times the largest average, plus the largest record.
 const MAX_BYTES: usize = 80 << 20;
@@ -25,7 +26,8 @@ pub(super) struct Chunker {
 }
 
 impl Chunker {
-    /// Creates a chunker for chunks of about `average` bytes, between a quarter and four times that.
+    /// Creates a chunker for chunks of about `average` bytes, between a quarter and four times
+    /// that.
     pub(super) fn new(average: u64) -> Self {
         Self { average, bytes: 0, records: Vec::new() }
     }

@@ -39,7 +39,8 @@ pub(crate) struct BackupCreateArgs {
     /// Maximum read rate in MiB of keys and values per second; 0 for no limit
     #[arg(long, value_name = "MIB", default_value_t = 32)]
     mib_per_sec: u32,
-    /// Maximum share of a store's CPU while it serves other requests [default: 3, or 100 with --mib-per-sec 0]
+    /// Maximum share of a store's CPU while it serves other requests [default: 3, or 100 with
+    /// --mib-per-sec 0]
     #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(1..=100))]
     cpu_percent: Option<u8>,
     /// Average chunk size; only backups with the same value share chunks

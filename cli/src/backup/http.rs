@@ -1,9 +1,9 @@
 //! The HTTP layer below object_store's S3 client, and the wording of its errors.
 //!
-//! object_store does the retries, and decides on them by status code and [`HttpErrorKind`]. This layer
-//! corrects its input, so that a long retry period covers outages but does not delay the report of a wrong
-//! endpoint or an untrusted certificate. It also removes keys that object_store cannot parse from
-//! listings, since one such key would fail the whole listing.
+//! object_store does the retries, and decides on them by status code and [`HttpErrorKind`]. This
+//! layer corrects its input, so that a long retry period covers outages but does not delay the
+//! report of a wrong endpoint or an untrusted certificate. It also removes keys that object_store
+//! cannot parse from listings, since one such key would fail the whole listing.
 
 use std::error::Error;
 use std::io;
@@ -77,8 +77,8 @@ impl HttpService for BucketService {
         if is_known && !is_final {
             self.warn(&describe(&error));
         }
-        // Every request of a backup may be repeated. object_store always retries the kind `Request`,
-        // and never the kind `Unknown`.
+        // Every request of a backup may be repeated. object_store always retries the kind
+        // `Request`, and never the kind `Unknown`.
         let kind = if is_final { HttpErrorKind::Unknown } else { HttpErrorKind::Request };
         Err(HttpError::new(kind, TransportFailure(error)))
     }
@@ -103,7 +103,8 @@ impl BucketService {
         };
         let status = response.status();
         if status == StatusCode::NOT_IMPLEMENTED {
-            // Servers without conditional PUT return this; object_store would retry it like any 5xx.
+            // Servers without conditional PUT return this; object_store would retry it like any
+            // 5xx.
             let error = io::Error::other(format!("the server responds {status}"));
             return Err(HttpError::new(HttpErrorKind::Decode, error));
         }

@@ -152,7 +152,8 @@ impl BackupManifest {
         Timestamp::from_u64(self.timestamp)
     }
 
-    /// Returns the backup's name: its time in UTC, such as `20260131T093005.120Z`. Names sort by age.
+    /// Returns the backup's name: its time in UTC, such as `20260131T093005.120Z`. Names sort by
+    /// age.
     pub(super) fn name(&self) -> String {
         let moment = UNIX_EPOCH + Duration::from_millis(self.at().physical_ms);
         humantime::format_rfc3339_millis(moment).to_string().replace(['-', ':'], "")

@@ -90,7 +90,8 @@ impl ByteThrottle {
 async fn require_version(client: &Client, needed: u32) -> CliResult {
     let version = match client.placement().status().await {
         Ok(status) => status.cluster_version,
-        // The status needs the role `monitor`. A cluster that enforces roles has at least this version.
+        // The status needs the role `monitor`. A cluster that enforces roles has at least this
+        // version.
         Err(error)
             if error.to_string().contains("lacks the role") && needed <= OPERATIONS_SINCE =>
         {

@@ -31,7 +31,8 @@ const PARTIAL: &str = ".chunk-";
 /// The location of a repository.
 #[derive(Clone, Debug, clap::Args)]
 pub(super) struct RepositoryArgs {
-    /// A directory, or s3://BUCKET/PREFIX (with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION)
+    /// A directory, or s3://BUCKET/PREFIX (with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY,
+    /// AWS_REGION)
     #[arg(value_hint = clap::ValueHint::DirPath, value_parser = clap::builder::NonEmptyStringValueParser::new())]
     repository: String,
     #[command(flatten)]
@@ -48,8 +49,8 @@ pub(super) struct Repository {
 }
 
 impl RepositoryArgs {
-    /// Opens the repository, creating its directory if needed. Sets the umask so that only the owner
-    /// can access the files and directories that this process creates.
+    /// Opens the repository, creating its directory if needed. Sets the umask so that only the
+    /// owner can access the files and directories that this process creates.
     pub(super) fn create(&self) -> CliResult<Repository> {
         if !self.repository.contains("://") {
             // object_store has no option for the mode of what it creates.
@@ -92,7 +93,8 @@ impl Repository {
         Ok(self.listing(folder).await?.0)
     }
 
-    /// Returns the manifests in `backups` or `pending`, and the other files that are not hidden; sorted.
+    /// Returns the manifests in `backups` or `pending`, and the other files that are not hidden;
+    /// sorted.
     pub(super) async fn listing(&self, folder: &str) -> CliResult<(Vec<String>, Vec<String>)> {
         let mut names = self.files(folder).await?;
         names.retain(|name| !name.starts_with('.'));
@@ -111,7 +113,8 @@ impl Repository {
             let files = files.iter().filter(|file| file.location.as_ref() != folder);
             return Ok(files.filter_map(|file| file.location.filename()).map(Into::into).collect());
         };
-        // object_store fails a whole listing if one file name has a control character or is not UTF-8.
+        // object_store fails a whole listing if one file name has a control character or is not
+        // UTF-8.
         let name = |entry: fs::DirEntry| entry.file_name().to_string_lossy().into_owned();
         let entries = fs::read_dir(root.join(folder));
         match entries.and_then(|entries| entries.map(|entry| entry.map(name)).collect()) {
@@ -133,7 +136,8 @@ impl Repository {
         }
         let mut names = self.backups().await?;
         let latest = self.manifest(&format!("backups/{}", names.pop().unwrap_or_default())).await?;
-        // After a disaster, the newest backup may be of the replacement cluster, which is still empty.
+        // After a disaster, the newest backup may be of the replacement cluster, which is still
+        // empty.
         for name in names.iter().rev() {
             let file = self.get(&format!("backups/{name}")).await?.unwrap_or_default();
             if BackupManifest::decode(&file).is_ok_and(|one| one.cluster_id != latest.cluster_id) {
@@ -184,7 +188,8 @@ impl Repository {
         Ok(records.map_err(|why| self.fault(&path, format!("is damaged: {why}"))))
     }
 
-    /// Reads a file that should exist. Separates repository errors (outer) from file errors (inner).
+    /// Reads a file that should exist. Separates repository errors (outer) from file errors
+    /// (inner).
     async fn read(&self, path: &str) -> CliResult<CliResult<Bytes>> {
         match self.get(path).await {
             Ok(file) => Ok(file.ok_or_else(|| self.fault(path, "is missing"))),
@@ -219,15 +224,15 @@ impl Repository {
             Ok(_) => Ok(true),
             // Also returned while a concurrent upload is in flight and the file is not visible yet.
             Err(AlreadyExists { .. }) => Ok(false),
-            // Some servers reject conditional PUT, as do file systems without hard links. Check again,
-            // because the failed attempt may have taken a long time.
+            // Some servers reject conditional PUT, as do file systems without hard links. Check
+            // again, because the failed attempt may have taken a long time.
             Err(_) if self.size(path).await?.is_some() => Ok(false),
             Err(_) => self.put(path, file).await.map(|()| true),
         }
     }
 
-    /// Like [`Self::put`], but writes to a directory in pieces. The disk may be shared with a store,
-    /// whose log fsync would otherwise wait for the whole file.
+    /// Like [`Self::put`], but writes to a directory in pieces. The disk may be shared with a
+    /// store, whose log fsync would otherwise wait for the whole file.
     pub(super) async fn put_chunk(&self, path: &str, file: Bytes) -> CliResult {
         let Some(folder) = &self.folder else { return self.put(path, file).await };
         let name = format!("pending/{PARTIAL}{:016x}", rand::random::<u64>());

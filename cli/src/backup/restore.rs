@@ -204,7 +204,8 @@ impl RestoreJob<'_> {
         )))
     }
 
-    /// Restores the remaining chunks, counting chunks and expired keys in `done`. Returns the latter.
+    /// Restores the remaining chunks, counting chunks and expired keys in `done`. Returns the
+    /// latter.
     async fn write_all(
         &self,
         manifest: &BackupManifest,
@@ -238,7 +239,8 @@ impl RestoreJob<'_> {
         Ok(expired)
     }
 
-    /// Pre-splits the regions. This is only an optimization, since regions also split automatically.
+    /// Pre-splits the regions. This is only an optimization, since regions also split
+    /// automatically.
     async fn split(&self, spans: &[&[ChunkEntry]]) {
         for keys in plan::borders(spans, &self.prefix).chunks(SPLIT_KEYS) {
             let request = SplitRegionRequest { keys: keys.to_vec(), region_id: 0 };
@@ -273,7 +275,8 @@ impl RestoreJob<'_> {
         self.write(span).await
     }
 
-    /// Ingests a span as SST files. An outer error ends the restore, an inner one only this attempt.
+    /// Ingests a span as SST files. An outer error ends the restore, an inner one only this
+    /// attempt.
     async fn ingest(&self, span: &[ChunkEntry]) -> CliResult<quorate_client::Result<usize>> {
         let mut ingestion = match span[0].kind {
             DataKind::Raw => Ingestion::raw(&self.client),

@@ -81,7 +81,8 @@ pub(crate) struct BenchArgs {
     #[arg(long, value_name = "COUNT", default_value_t = 64,
           value_parser = clap::value_parser!(u16).range(1..=10_000))]
     clients: u16,
-    /// Run an open loop at this total rate per second; latency is measured from when each operation was due
+    /// Run an open loop at this total rate per second; latency is measured from when each operation
+    /// was due
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=100_000_000))]
     rate: Option<u32>,
     /// Write without operation ids, as TiKV's clients do
@@ -103,7 +104,8 @@ pub(crate) struct BenchArgs {
     /// Write every key once before the run
     #[arg(long)]
     load: bool,
-    /// With --load, write every key this many times; transactions retain the old MVCC versions until GC
+    /// With --load, write every key this many times; transactions retain the old MVCC versions
+    /// until GC
     #[arg(long, value_name = "COUNT", default_value_t = 1, requires = "load",
           value_parser = clap::value_parser!(u32).range(1..=10_000))]
     versions: u32,

@@ -2,7 +2,8 @@
 //!
 //! In a closed loop an operation is due whenever a client is free. A stalled system then gets fewer
 //! requests, and the stall shows in few latencies (coordinated omission). In an open loop operation
-//! `n` is due `n / rate` after the start regardless of the others, and its latency counts from then.
+//! `n` is due `n / rate` after the start regardless of the others, and its latency counts from
+//! then.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};

@@ -1,7 +1,8 @@
 //! The benchmark workloads and their operations.
 //!
 //! A to F are YCSB's core workloads (Cooper et al., "Benchmarking cloud serving systems with YCSB",
-//! 2010, and its files `workloads/workload?`). A record is one value, so an update writes all of it.
+//! 2010, and its files `workloads/workload?`). A record is one value, so an update writes all of
+//! it.
 
 use std::sync::Arc;
 

@@ -81,7 +81,7 @@ impl CertificateFolder<'_> {
         self.write(&self.key(AUTHORITY), &key.serialize_pem(), SECRET)
     }
 
-    /// Writes certificates to a file in this folder.
+    /// Writes certificates to a file in this directory.
     pub(super) fn write_certificates<'d>(
         self,
         path: &Path,

@@ -29,7 +29,7 @@ quorate cert client shop
 Nodes and commands take the files as --tls-ca, --tls-cert and --tls-key. Keep ca.key off the nodes.")]
 pub(crate) struct CertArgs {
     /// Directory of the certificates and their keys
-    #[arg(long, global = true, value_name = "FOLDER", default_value = "certs")]
+    #[arg(long, global = true, value_name = "DIR", default_value = "certs")]
     dir: PathBuf,
     #[command(subcommand)]
     command: CertCommand,

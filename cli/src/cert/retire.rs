@@ -45,7 +45,8 @@ pub(super) fn retire(certs: CertificateFolder<'_>, force: bool) -> CliResult {
     Ok(())
 }
 
-/// Returns the files with an unexpired certificate that one of `authorities` signed, but not `current`.
+/// Returns the files with an unexpired certificate that one of `authorities` signed, but not
+/// `current`.
 fn dependants(
     certs: CertificateFolder<'_>,
     authorities: &[impl AsRef<[u8]>],

@@ -19,7 +19,7 @@ const POLL: Duration = Duration::from_millis(100);
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct AddArgs {
     /// The data directory given to `quorate up` [default: the nearest data/dev, or the last one]
-    #[arg(long, value_name = "FOLDER")]
+    #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
     /// Seconds to wait for the store to join
     #[arg(long, value_name = "SECONDS", default_value_t = 60,

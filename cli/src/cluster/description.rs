@@ -243,8 +243,8 @@ impl ClusterDescription {
         own.iter().chain(joined).cloned().collect()
     }
 
-    /// Connects to the cluster's placement, skipping any member of another cluster that listens on a
-    /// recorded address.
+    /// Connects to the cluster's placement, skipping any member of another cluster that listens on
+    /// a recorded address.
     ///
     /// # Errors
     /// No member of this cluster responds.

@@ -16,7 +16,7 @@ use crate::output;
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct DownArgs {
     /// The data directory given to `quorate up` [default: the nearest data/dev, or the last one]
-    #[arg(long, value_name = "FOLDER")]
+    #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
     /// Kill processes that do not exit in time
     #[arg(long)]

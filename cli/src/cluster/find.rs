@@ -25,7 +25,8 @@ pub(super) const DATA_VARIABLE: &str = "QUORATE_CLUSTER";
 /// Flags for connecting to a cluster.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct ConnectArgs {
-    /// Placement addresses; one reachable member is enough. Default: the cluster `quorate up` started.
+    /// Placement addresses; one reachable member is enough. Default: the cluster `quorate up`
+    /// started.
     #[arg(long, env = "QUORATE_PLACEMENT", value_name = "HOST:PORT,…", value_delimiter = ',')]
     pub(crate) placement: Vec<String>,
     /// Timeout for one operation including its retries, in seconds.

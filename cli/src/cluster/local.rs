@@ -101,7 +101,8 @@ impl LocalCluster {
             members.filter(|member| member.running().is_none()).cloned().collect()
         };
         if self.cluster.has_grown() {
-            // Do not start removed members. If the external members are unreachable, start all of ours.
+            // Do not start removed members. If the external members are unreachable, start all of
+            // ours.
             let soon = deadline.min(Instant::now() + OTHERS);
             let _ = self.forget_left(soon).await;
         }
@@ -262,8 +263,8 @@ impl LocalCluster {
         self.cluster.connect(PlacementOptions { deadline, ..PlacementOptions::default() }).await
     }
 
-    /// Returns whether placement's regions cover the whole key space. Routes are persisted lazily, so
-    /// after a restart a recently split region may not have reported yet.
+    /// Returns whether placement's regions cover the whole key space. Routes are persisted lazily,
+    /// so after a restart a recently split region may not have reported yet.
     async fn knows_all_regions(&self, deadline: Instant) -> CliResult<bool> {
         let regions = self.placement(deadline).await?.scan_regions("", "", 0).await?;
         let ranges = regions.iter().map(|info| &info.region.range);
@@ -369,7 +370,7 @@ fn free(member: &ProcessDescription) -> CliResult {
     match member.ports().find_map(ports::in_the_way) {
         Some(holder) => Err(CliFailure::error(format!(
             "{} cannot start: {holder}; stop that process, or start another cluster with --data \
-             FOLDER",
+             DIR",
             member.name()
         ))),
         None => Ok(()),

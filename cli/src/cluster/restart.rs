@@ -28,7 +28,7 @@ const POLL: Duration = Duration::from_millis(200);
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct RestartArgs {
     /// The data directory given to `quorate up` [default: the nearest data/dev, or the last one]
-    #[arg(long, value_name = "FOLDER")]
+    #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
     /// Restart only the stores, or only the placement members
     #[arg(long, value_name = "ROLE")]

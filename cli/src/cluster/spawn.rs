@@ -126,8 +126,9 @@ impl Launch<'_> {
             ProcessRole::Placement => {
                 let replicas = self.cluster.replicas();
                 arguments.push(format!("--id={}", member.number));
-                // Pass the initial members, so that a member that lost its data contacts the others and
-                // detects the loss. If they are unknown, the member reads them from its data directory.
+                // Pass the initial members, so that a member that lost its data contacts the others
+                // and detects the loss. If they are unknown, the member reads them from its data
+                // directory.
                 let founders = self.cluster.founders();
                 if !founders.is_empty() {
                     arguments.push(format!("--members={}", founders.join(",")));

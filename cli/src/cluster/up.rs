@@ -22,7 +22,7 @@ use crate::output;
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct UpArgs {
     /// Directory for the cluster's data, logs and description.
-    #[arg(long, value_name = "FOLDER", default_value = DEFAULT_DATA, env = DATA_VARIABLE)]
+    #[arg(long, value_name = "DIR", default_value = DEFAULT_DATA, env = DATA_VARIABLE)]
     data: PathBuf,
     /// Placement members of a new cluster: 1, 3 or 5 [default: 3]
     #[arg(long, value_name = "COUNT", value_parser = odd)]
@@ -45,7 +45,8 @@ pub(crate) struct UpArgs {
     /// Config file for all placement members; a copy is kept with the data
     #[arg(long, value_name = "FILE")]
     placement_config: Option<PathBuf>,
-    /// Config file for all stores; a copy is kept with the data [default: 4 MiB regions, to make splits visible]
+    /// Config file for all stores; a copy is kept with the data [default: 4 MiB regions, to make
+    /// splits visible]
     #[arg(long, value_name = "FILE")]
     store_config: Option<PathBuf>,
     /// Seconds to wait for the cluster to become healthy

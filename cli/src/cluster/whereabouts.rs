@@ -19,8 +19,8 @@ pub(super) enum Whereabouts {
 }
 
 impl Whereabouts {
-    /// Locates the process of a member with data directory `data` and log file `log`. Returns `Here`
-    /// if the OS does not reveal the process's arguments.
+    /// Locates the process of a member with data directory `data` and log file `log`. Returns
+    /// `Here` if the OS does not reveal the process's arguments.
     pub(super) fn of(pid: u32, data: &Path, log: &Path) -> Self {
         let Some(started_with) = data_of(pid) else { return Self::Here };
         let (theirs, ours) = (started_with.metadata(), data.metadata());

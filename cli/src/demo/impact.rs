@@ -240,7 +240,8 @@ impl Rounds {
     }
 }
 
-/// Picks a follower's store and a store without a replica of the region. `number` varies the choice.
+/// Picks a follower's store and a store without a replica of the region. `number` varies the
+/// choice.
 fn exchange(info: &RegionInfo, stores: &[StoreId], number: usize) -> Option<(StoreId, StoreId)> {
     let leader = info.leader.map(|leader| leader.store);
     let peers = info.region.peers.iter();

@@ -101,7 +101,8 @@ struct JoinStory {
 }
 
 impl JoinStory {
-    /// Prints new events and records even voter sets. Returns each region's old and new voter counts.
+    /// Prints new events and records even voter sets. Returns each region's old and new voter
+    /// counts.
     async fn look(&mut self, stage: &DemoStage) -> CliResult<Vec<(usize, usize)>> {
         self.teller.tell(stage, self.watched);
         let regions = stage.regions().await?;

@@ -1,6 +1,7 @@
 //! Checkpoints of imports and exports, kept in the user's state directory for `--resume`.
 //!
-//! A checkpoint may lag behind the work but is never ahead of it. Losing one costs time, never data.
+//! A checkpoint may lag behind the work but is never ahead of it. Losing one costs time, never
+//! data.
 
 use std::fs::{self, Metadata};
 use std::io;

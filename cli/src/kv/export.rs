@@ -1,7 +1,7 @@
 //! `quorate kv export`: writes a key range to a file that `kv import` can read.
 //!
-//! The data goes to FILE.partial, which is renamed once it is complete and synced, so that a partial
-//! export is never mistaken for a complete one.
+//! The data goes to FILE.partial, which is renamed once it is complete and synced, so that a
+//! partial export is never mistaken for a complete one.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, IsTerminal as _, Write as _};
@@ -113,7 +113,8 @@ impl ExportArgs {
         self.format.unwrap_or_else(|| FileFormat::of(&self.file))
     }
 
-    /// Opens the target if it is stdout, a pipe or a device, which is written to and never replaced.
+    /// Opens the target if it is stdout, a pipe or a device, which is written to and never
+    /// replaced.
     fn stream(&self) -> io::Result<Option<File>> {
         if self.file == Path::new("-") || self.file == Path::new("/dev/stdout") {
             return Ok(Some(io::stdout().as_fd().try_clone_to_owned()?.into()));
@@ -144,7 +145,8 @@ impl ExportArgs {
         let file = open_alone(partial.as_ref()).map_err(failed)?;
         let replaced = path.metadata().ok().map(|about| about.permissions());
         if let Some(replaced) = &replaced {
-            // Apply the replaced file's permissions from the start, but keep it writable for a resume.
+            // Apply the replaced file's permissions from the start, but keep it writable for a
+            // resume.
             file.set_permissions(Permissions::from_mode(replaced.mode() | 0o200))
                 .map_err(failed)?;
         }

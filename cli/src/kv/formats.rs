@@ -1,11 +1,12 @@
 //! The import and export file formats. Each can represent arbitrary bytes.
 //!
-//! TSV uses the escapes of the command line. CSV and JSON lines are meant for other programs and use
-//! their own quoting: text is written as it is, and a binary record is in base64 and marked as such.
+//! TSV uses the escapes of the command line. CSV and JSON lines are meant for other programs and
+//! use their own quoting: text is written as it is, and a binary record is in base64 and marked as
+//! such.
 //!
-//! A spreadsheet evaluates a cell that starts with `=`, `+`, `-` or `@`. TSV and CSV hide such cells
-//! with their existing escapes, so every reader of these formats gets the same bytes back. The usual
-//! remedy, a leading apostrophe, would change the data.
+//! A spreadsheet evaluates a cell that starts with `=`, `+`, `-` or `@`. TSV and CSV hide such
+//! cells with their existing escapes, so every reader of these formats gets the same bytes back.
+//! The usual remedy, a leading apostrophe, would change the data.
 
 use std::borrow::Cow;
 use std::io::{self, Write as _};
@@ -51,8 +52,8 @@ impl Formulas {
         self == Self::Escape && trimmed.starts_with(signs)
     }
 
-    /// Returns whether a CSV field needs escaping. Depending on its locale, a spreadsheet also starts a
-    /// cell after a semicolon, a TAB or a line end.
+    /// Returns whether a CSV field needs escaping. Depending on its locale, a spreadsheet also
+    /// starts a cell after a semicolon, a TAB or a line end.
     fn escapes_csv(self, text: &str) -> bool {
         let starts_cell = |cell: &str| !cell.starts_with(' ') && self.escapes_start(cell);
         self.escapes_start(text) || text.split([';', '\t', '\n']).skip(1).any(starts_cell)

@@ -1,4 +1,5 @@
-//! Tests that exports round-trip, and that files from other programs are read correctly or rejected.
+//! Tests that exports round-trip, and that files from other programs are read correctly or
+//! rejected.
 
 #![allow(clippy::unwrap_used)]
 

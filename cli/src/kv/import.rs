@@ -5,8 +5,9 @@
 //! So a batch whose outcome is unknown can simply be retried, because this import has not written
 //! its keys in between.
 //!
-//! The checkpoint is the file offset of the oldest batch in flight. A resumed import parses the file
-//! from the start, to get the header and line numbers, and writes only the records after that offset.
+//! The checkpoint is the file offset of the oldest batch in flight. A resumed import parses the
+//! file from the start, to get the header and line numbers, and writes only the records after that
+//! offset.
 
 use std::collections::{BTreeMap, HashSet};
 use std::os::unix::fs::MetadataExt as _;

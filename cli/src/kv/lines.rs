@@ -12,7 +12,8 @@ use thiserror::Error;
 
 use super::tsv_header::TsvColumns;
 
-/// Maximum line length in bytes. JSON may take six bytes per byte of key or value, plus field names.
+/// Maximum line length in bytes. JSON may take six bytes per byte of key or value, plus field
+/// names.
 pub(super) const MAX_LINE_BYTES: usize = 6 * (MAX_KEY_BYTES + MAX_VALUE_BYTES) + 1024;
 
 /// The reason why a line is invalid. The rest of the file is not affected.
@@ -256,7 +257,8 @@ impl<R: BufRead> LineReader<R> {
         Ok(None)
     }
 
-    /// Reads a line into the buffer. Returns `Some(false)` if it was too long, and `None` at the end.
+    /// Reads a line into the buffer. Returns `Some(false)` if it was too long, and `None` at the
+    /// end.
     fn fill(&mut self) -> io::Result<Option<bool>> {
         self.buffer.clear();
         let mut whole = true;

@@ -51,7 +51,8 @@ enum KvMode {
     One(Box<Kv>),
     /// Run these commands interactively with history and completion, or from a pipe, one per line
     Shell {
-        /// When reading from a pipe, continue after a failed command and exit with the first failure's code
+        /// When reading from a pipe, continue after a failed command and exit with the first
+        /// failure's code
         #[arg(long)]
         keep_going: bool,
     },
@@ -218,7 +219,8 @@ impl KvArgs {
     }
 }
 
-/// Connects on first use, so that bad input is rejected without a cluster and a shell connects once.
+/// Connects on first use, so that bad input is rejected without a cluster and a shell connects
+/// once.
 struct LazyClient {
     connection: ConnectArgs,
     client: OnceCell<Client>,

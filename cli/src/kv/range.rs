@@ -39,7 +39,8 @@ impl RangeArgs {
         })
     }
 
-    /// Parses the range and rejects an empty one, whose empty result could be mistaken for real data.
+    /// Parses the range and rejects an empty one, whose empty result could be mistaken for real
+    /// data.
     pub(super) fn ordered(&self) -> CliResult<KeyRange> {
         let range = self.parse()?;
         if is_empty(&range) {

@@ -14,7 +14,8 @@ use crate::output::{self, Format};
 /// Flags shared by all writes.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct WriteArgs {
-    /// Idempotency key: if the write is repeated with the same id, it is applied once and returns the same result
+    /// Idempotency key: if the write is repeated with the same id, it is applied once and returns
+    /// the same result
     #[arg(long, value_name = "ID", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     operation: Option<String>,
     #[command(flatten)]

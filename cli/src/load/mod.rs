@@ -76,8 +76,8 @@ pub struct LoadOptions {
 pub enum WritePace {
     /// Closed loop: the next write starts this long after each response.
     After(Duration),
-    /// Open loop: a write is due at this interval, and its latency counts from when it was due. This
-    /// avoids coordinated omission.
+    /// Open loop: a write is due at this interval, and its latency counts from when it was due.
+    /// This avoids coordinated omission.
     Every(Duration),
 }
 

@@ -44,8 +44,8 @@ impl WriteTimeline {
         let took_micros = u32::try_from(took.as_micros()).unwrap_or(u32::MAX);
         self.written.push(AcknowledgedWrite { place, at, took_micros });
     }
-    /// Returns the writes from `from` to `to` inclusive. Uses binary search, so that the lock is held
-    /// only briefly even in a long load.
+    /// Returns the writes from `from` to `to` inclusive. Uses binary search, so that the lock is
+    /// held only briefly even in a long load.
     fn between(&self, from: Duration, to: Duration) -> &[AcknowledgedWrite] {
         let first = self.written.partition_point(|written| written.at < from);
         let last = self.written.partition_point(|written| written.at <= to);
@@ -61,7 +61,8 @@ impl WriteTimeline {
         }
         writes
     }
-    /// Returns the longest time in the window that a key range went unwritten, and that range's index.
+    /// Returns the longest time in the window that a key range went unwritten, and that range's
+    /// index.
     pub fn longest_gap(&self, from: Duration, to: Duration) -> (Duration, usize) {
         self.longest_gap_of(|_| true, from, to)
     }

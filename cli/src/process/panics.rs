@@ -21,7 +21,7 @@ pub(crate) fn install() {
         // A single write, so that other threads' lines cannot interleave. Ignore a closed stderr.
         let _ = std::io::stderr().write_all(
             format!(
-                "quorate: aborting on an internal error ({}{place}); no acknowledged \
+                "quorate: aborting on a broken promise (internal invariant violated: {}{place}); no acknowledged \
                  data is lost: start it again, and report this line as a bug\n",
                 what.replace('\n', " ")
             )

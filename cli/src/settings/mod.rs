@@ -2,10 +2,10 @@
 //! flags, and `quorate config set`. Later layers override earlier ones, and every value records its
 //! origin.
 //!
-//! The list of settings is the `Default` of a node's configuration, plus the `log` section that every
-//! process has. A key path (`raft.tick_ms`) determines the flag (`--raft-tick-ms`) and the variable
-//! (`QUORATE_RAFT_TICK_MS`). An unknown key in the file is rejected with its line and the nearest
-//! existing key.
+//! The list of settings is the `Default` of a node's configuration, plus the `log` section that
+//! every process has. A key path (`raft.tick_ms`) determines the flag (`--raft-tick-ms`) and the
+//! variable (`QUORATE_RAFT_TICK_MS`). An unknown key in the file is rejected with its line and the
+//! nearest existing key.
 
 pub(crate) mod dynamic;
 mod file;

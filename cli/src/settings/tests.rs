@@ -161,7 +161,8 @@ fn every_setting_of_every_process_is_explained() {
     explains_itself::<PlacementConfig>();
 }
 
-/// Applies and validates one value of a store from the file, the environment and a flag, which must agree.
+/// Applies and validates one value of a store from the file, the environment and a flag, which must
+/// agree.
 fn from_every_layer(key: &str, text: &str) -> Option<Value> {
     let in_file = if text.parse::<i64>().is_ok() { text.to_owned() } else { format!("'{text}'") };
     let results = [

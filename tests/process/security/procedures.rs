@@ -64,7 +64,7 @@ fn a_reader_takes_a_backup_that_only_its_owner_can_read() {
     as_holder("some", "backup create repo").refused(1, &["lacks the role read"]);
     let created = as_holder("all", "backup create repo -o json").with_code(0);
     assert!(
-        created.stdout.contains("\"keys\":1,") && !created.stderr.contains("tidied"),
+        created.stdout.contains("\"keys\":1,") && !created.stderr.contains("cleanup"),
         "{created:?}"
     );
     as_holder("all", "backup restore repo latest --into-prefix b").refused(1, &["lacks the role"]);

@@ -22,13 +22,14 @@ use crate::output::{self, Table};
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct RebuildArgs {
     /// Empty data directory for the new member
-    #[arg(long, value_name = "FOLDER", value_hint = clap::ValueHint::DirPath)]
+    #[arg(long, value_name = "DIR", value_hint = clap::ValueHint::DirPath)]
     data: PathBuf,
-    /// Address of the new member; stores and clients find it automatically at a former member's address
+    /// Address of the new member; stores and clients find it automatically at a former member's
+    /// address
     #[arg(long, value_name = "HOST:PORT", value_parser = address)]
     advertise: String,
     /// Data directory of a stopped former member
-    #[arg(long, value_name = "FOLDER", value_hint = clap::ValueHint::DirPath)]
+    #[arg(long, value_name = "DIR", value_hint = clap::ValueHint::DirPath)]
     from: Option<PathBuf>,
     /// Addresses of running stores; one is enough to discover the others
     #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',', value_parser = address,
@@ -55,7 +56,7 @@ fn failed(error: PlacementError) -> CliFailure {
 pub(super) async fn rebuild(args: &RebuildArgs) -> CliResult {
     let former = args.from.as_ref().map(|path| {
         MemberFolder::former(path).map_err(failed)?.ok_or_else(|| {
-            let words = "holds no placement member's state: use another directory, or only --stores";
+            let words = "holds no placement member's state: fix --from, or use only --stores";
             CliFailure::error(format!("{} {words}", path.display()))
         })
     });

@@ -64,7 +64,8 @@ enum CheckEnd {
 /// Runs the command.
 ///
 /// # Errors
-/// Exit code 2 if replicas differ or some have no checksum, 3 if a group could not be checked at all.
+/// Exit code 2 if replicas differ or some have no checksum, 3 if a group could not be checked at
+/// all.
 pub(super) async fn check(RegionCheckArgs { scope, key, common }: RegionCheckArgs) -> CliResult {
     let placement = common.connection.placement_client().await?;
     let groups = match scope {

@@ -1,4 +1,5 @@
-//! The shell's line editor: history, hints, and completion of commands, flags and the cluster's keys.
+//! The shell's line editor: history, hints, and completion of commands, flags and the cluster's
+//! keys.
 
 use std::fs::{self, File};
 use std::io;

@@ -1,7 +1,8 @@
 //! `quorate kv shell`: runs `kv` commands, one per line, over one connection.
 //!
-//! On a terminal the shell has a line editor, and a failure or Ctrl-C ends only the current command.
-//! From a pipe it runs a script, which stops at the first failure with that command's exit code.
+//! On a terminal the shell has a line editor, and a failure or Ctrl-C ends only the current
+//! command. From a pipe it runs a script, which stops at the first failure with that command's exit
+//! code.
 
 mod editor;
 mod syntax;

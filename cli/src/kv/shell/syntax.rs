@@ -25,8 +25,8 @@ pub(super) fn grammar() -> Command {
     grammar
 }
 
-/// Splits a line as `sh` does, except that `\xNN` and `\\` need no quotes. Returns `None` if a quote
-/// is not closed.
+/// Splits a line as `sh` does, except that `\xNN` and `\\` need no quotes. Returns `None` if a
+/// quote is not closed.
 pub(super) fn words(line: &str) -> Option<Vec<String>> {
     // Temporarily replace each backslash that does not escape a double quote with a zero byte.
     let line = line.trim_end_matches(['\r', '\n']).replace('\0', r"\x00").replace(r"\\", "\0\0");

@@ -1,11 +1,11 @@
-// What placement does and why, and what has happened.
+// The scheduling and events views: what placement is doing and why, and what has happened.
 
 import { h } from "./dom.js";
 import { badge, card, choice, empty, exact, moment, muted, regionLink, table } from "./widgets.js";
 
-/** Items of a list that are drawn at first. */
+/** Number of list items shown initially. */
 const SHOWN = 100;
-/** More events than placement keeps. */
+/** An event limit above the number that placement retains. */
 const KEPT = 5000;
 
 export const scheduling = {
@@ -21,12 +21,12 @@ export const scheduling = {
       ["Name", (one) => one.scheduler],
       ["State", (one) => badge(one.state === "paused" ? "warn" : "good", one.state)],
       ["Operators", (one) => exact(one.operators), "number"],
-      ["What it did last, or why it does nothing", (one) => one.last || null, "wide"],
+      ["Last action, or reason for being idle", (one) => one.last || null, "wide"],
     ]);
     return [
       card("schedulers", "Checkers and schedulers", null, schedulers),
-      list("running", "Under way", running, "Nothing is being moved or repaired."),
-      list("ended", "Ended lately", ended, "No operator has ended lately."),
+      list("running", "Running", running, "Nothing is being moved or repaired."),
+      list("ended", "Recently ended", ended, "No operator has ended recently."),
     ];
   },
 };
@@ -51,13 +51,13 @@ export function operatorList(operators) {
   return h("ul.log", operators.map(item));
 }
 
-/** Newest first. */
+/** Lists the items newest first. */
 export function decisionList(decisions) {
   const item = ({ at, by, decision }) => entry(null, at, h("strong", by), h("p", decision));
   return h("ul.log", decisions.map(item).reverse());
 }
 
-/** Newest first. */
+/** Lists the items newest first. */
 export function eventList(all) {
   const item = ({ sequence, at, severity, event, what, region }) => {
     const grave = severity !== "info" && badge(severity === "warning" ? "warn" : "bad", severity);
@@ -67,7 +67,7 @@ export function eventList(all) {
   return all.length ? h("ul.log", all.map(item).reverse()) : empty("No events.");
 }
 
-/** Events are fetched once each, and collected here. */
+/** Caches events, so that each is fetched only once. */
 const log = { cluster: null, events: [], filter: "", shown: SHOWN };
 const newest = () => log.events.at(-1)?.sequence ?? 0;
 
@@ -75,7 +75,7 @@ export const events = {
   title: "Events",
   requests({ answers, cluster }) {
     if (!cluster) return {};
-    // Another cluster at the same address counts from 1 again.
+    // A new cluster at the same address restarts its sequence numbers at 1.
     if (log.cluster !== cluster.status.cluster_id) {
       Object.assign(log, { cluster: cluster.status.cluster_id, events: [] });
       delete answers.events;

@@ -1,7 +1,7 @@
-// Views build elements anew each time; `patch` changes only what differs on the page, so focus,
-// selected text, scrolling and what is being typed outlive a refresh. Strings become text, never markup.
+// Views rebuild their elements on every render. `patch` applies only the differences, so focus,
+// selection, scrolling and typed input survive a refresh. Strings become text, never markup.
 
-/** An element. `name` may carry classes: `td.number`. Children that are null or false are left out. */
+/** Creates an element. `name` may have classes: `td.number`. Skips null and false children. */
 export function h(name, ...children) {
   const [tag, ...classes] = name.split(".");
   const element = document.createElement(tag);
@@ -17,7 +17,7 @@ export function h(name, ...children) {
   return element;
 }
 
-/** Gives `parent` these children. Those with an `id` or a `data-key` are recognised where they move. */
+/** Updates the children of `parent`. Those with an `id` or `data-key` are tracked across moves. */
 export function patch(parent, children) {
   const focused = document.activeElement;
   patchChildren(parent, h("div", children));

@@ -1,4 +1,4 @@
-// The heat map: time across, keys down. One pixel of a canvas for each cell, stretched.
+// The heat map: time on the x axis, keys on the y axis. Each cell is one scaled canvas pixel.
 
 import { h } from "./dom.js";
 import { regionTable } from "./regions.js";
@@ -39,7 +39,7 @@ const LISTED = 8;
 /** `{ key, ms }`, not a row and a column: it stays in place as time passes and regions change. */
 let selected = null;
 
-/** An answer, laid out: `columns` has a place for each time, empty where nothing was sampled. */
+/** Lays out a response: `columns` has one slot per interval, empty if nothing was sampled. */
 class Grid {
   static of(answer) {
     return answer?.data?.columns.length ? (answer.grid ??= new Grid(answer)) : null;
@@ -86,14 +86,14 @@ class Grid {
     return this.within((selected.ms - this.first) / this.step, y);
   }
 
-  /** What asks for the regions under the cursor. */
+  /** Returns the request for the regions under the cursor. */
   filters() {
     const [, y] = this.cursor();
     return { from: this.rows[y], to: this.rows[y + 1], order: this.metric };
   }
 }
 
-/** A written key with one character for each byte, so that it compares as the key does. */
+/** Unescapes a key to one character per byte, so that strings compare in key order. */
 function sortable(key) {
   const raw = String.fromCharCode(...new TextEncoder().encode(key));
   const byte = (_, hex) => (hex ? String.fromCharCode(parseInt(hex, 16)) : "\\");
@@ -111,7 +111,7 @@ export const heat = {
     const grid = Grid.of(answers.heat);
     const tools = [choice("Metric", "metric", METRICS), choice("Period", "period", PERIODS)];
     const show = () =>
-      grid ? figure(grid, update) : empty("The first sample takes some seconds.");
+      grid ? figure(grid, update) : empty("The first sample takes a few seconds.");
     return [
       card("heat-map", "Heat map", h("div.tools", tools), loaded(answers.heat, show)),
       grid && cell(grid, answers.row),
@@ -220,7 +220,7 @@ function cell(grid, answer) {
   );
 }
 
-/** Colours are read off the legend, which has them from the style sheet. */
+/** Colours are read from the legend, which gets them from the style sheet. */
 function paint(grid) {
   const legend = document.querySelector("#scale").getContext("2d", { willReadFrequently: true });
   const stops = getComputedStyle(document.body).getPropertyValue("--heat").trim().split(" ");
@@ -235,7 +235,7 @@ function paint(grid) {
   for (let at = 0; at < pixels.length; at++) {
     const rate = grid.rate(at % image.width, Math.floor(at / image.width));
     if (rate === undefined) continue;
-    // The root keeps light load visible beside a hot spot; the offset tells it from none.
+    // The root keeps light load visible beside a hot spot; the offset sets it apart from zero.
     pixels[at] = palette[rate && 15 + Math.round(240 * Math.sqrt(rate / grid.peak))];
   }
   document.querySelector("#plot canvas").getContext("2d").putImageData(image, 0, 0);

@@ -1,4 +1,4 @@
-// Asks, and draws. A view names what it needs (`requests`) and turns the answers into elements (`render`).
+// Fetches and renders. A view lists its `requests`, and `render` turns the responses into elements.
 
 import { events, scheduling } from "./activity.js";
 import { h, patch } from "./dom.js";
@@ -11,9 +11,9 @@ const VIEWS = new Map(Object.entries({ overview, heat, regions, scheduling, even
 const REFRESH_MS = 1000;
 const TIMEOUT_MS = 10000;
 
-/** By name: `{ url, data, at, error }`. A failure keeps what the same URL answered before. */
+/** Responses by name: `{ url, data, at, error }`. A failure keeps the same URL's earlier data. */
 const answers = {};
-/** By name, the URL that is being asked: one at a time. */
+/** The URL in flight for each name; at most one per name. */
 const asking = new Map();
 let paused = false;
 
@@ -29,7 +29,7 @@ async function get(url) {
   try {
     response = await fetch(`api/${url}`, { signal: AbortSignal.timeout(TIMEOUT_MS) });
   } catch {
-    throw new Error(`${location.host} does not answer.`);
+    throw new Error(`${location.host} does not respond.`);
   }
   if (!response.ok) throw new Error((await response.text()) || response.statusText);
   return response.json();
@@ -47,7 +47,7 @@ async function load(name, url) {
   update();
 }
 
-/** Draws, and asks for what is missing; with `refresh` for everything. */
+/** Renders, and fetches missing data; with `refresh`, fetches everything. */
 function update(refresh = false) {
   const requests = { overview: "overview", ...currentView().requests?.(context()) };
   for (const [name, url] of Object.entries(requests)) {
@@ -57,7 +57,7 @@ function update(refresh = false) {
   draw();
 }
 
-/** Why what is shown is old, where it is. */
+/** Returns why the displayed data is stale, if it is. */
 function outage() {
   const { data, error } = answers.overview ?? {};
   if (error) {
@@ -66,7 +66,7 @@ function outage() {
   }
   if (!data?.error) return null;
   const title = `${data.member} reaches no placement leader.`;
-  const advice = "Start the members that are away, or repair the network: a majority must be up.";
+  const advice = "Start the members that are down, or repair the network: a majority must be up.";
   return { label: "No leader", title, advice, error: data.error };
 }
 
@@ -108,7 +108,7 @@ function header(view, state) {
 function notice({ title, advice, error }, asOf) {
   return h(
     "div.problem",
-    h("p", h("strong", title), asOf && ` What you see is old: it is from ${asOf}.`),
+    h("p", h("strong", title), asOf && ` This data is stale: it is from ${asOf}.`),
     h("p", advice),
     h("p.detail", { "aria-live": "off" }, error),
   );
@@ -132,7 +132,7 @@ addEventListener("hashchange", () => {
   shown = route();
   update(!paused);
   if (shown.view !== before.view) scrollTo(0, 0);
-  // The keyboard follows to what was opened, and is not left on something that is gone.
+  // Move the focus to the opened view, so that it does not stay on a removed element.
   if (shown.params.region !== before.params.region) document.querySelector("#region")?.focus();
   if (document.activeElement === document.body) {
     document.querySelector("main").focus({ preventScroll: true });

@@ -1,4 +1,4 @@
-// Is it healthy, and if not: why, and what now. The verdict is that of `quorate status`.
+// The overview: health as in `quorate status`, the causes of any problem, and what to do.
 
 import { eventList } from "./activity.js";
 import { h } from "./dom.js";
@@ -17,7 +17,7 @@ import {
 
 const VERDICTS = {
   HEALTHY: ["good", "Healthy", "All keys are served."],
-  DEGRADED: ["warn", "Degraded", "Keys are served, with less safety than there should be."],
+  DEGRADED: ["warn", "Degraded", "Keys are served, but with reduced fault tolerance."],
   UNKNOWN: ["warn", "Unknown", "Placement has a new leader, which waits for the stores' reports."],
   UNAVAILABLE: ["bad", "Unavailable", "Some keys are not served."],
 };
@@ -85,16 +85,16 @@ function advice(status) {
       if (address) steps.push(`Start ${store} at ${address}.`);
     } else if (address) {
       const replace = command(`store replace ${store} --with STORE`);
-      steps.push([`Start ${store} at ${address}. If it is lost for good: `, replace]);
+      steps.push([`Start ${store} at ${address}. If it is permanently lost: `, replace]);
     } else {
       const remove = command(`store remove ${store} --dead`);
-      steps.push([`Another store has the address of ${store}. Take it off the list: `, remove]);
+      steps.push([`Another store has the address of ${store}. Remove the old store: `, remove]);
     }
   }
   if (status.without_quorum) {
     const lost = away.map(({ store }) => store).join(",") || "STORES";
     const reason = `Without a majority: ${plural(status.without_quorum, "region")}. `;
-    steps.push([reason, "If the stores are lost for good: ", command(`recover plan --lost ${lost}`)]);
+    steps.push([reason, "If the stores are permanently lost: ", command(`recover plan --lost ${lost}`)]);
   }
   for (const { placement, address, state } of status.placement) {
     if (state !== "up") steps.push(`Start ${placement} at ${address}, or repair its network.`);

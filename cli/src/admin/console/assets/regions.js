@@ -1,4 +1,4 @@
-// Regions, a page at a time; the region of a key; why one region is as it is.
+// The regions view: a paged list, a search by key, and the details of one region.
 
 import { decisionList, operatorList } from "./activity.js";
 import { h } from "./dom.js";
@@ -29,7 +29,7 @@ const ORDERS = [
   ["size", "Size"],
 ];
 
-/** Why the last search found nothing. */
+/** The error of the last search, if any. */
 let searchError = null;
 
 export const regions = {

@@ -1,4 +1,4 @@
-// What all views are made of, and their addresses: `#view?name=value`.
+// Widgets shared by all views, and helpers for view addresses: `#view?name=value`.
 
 import { h } from "./dom.js";
 
@@ -7,13 +7,13 @@ export function route() {
   return { view, params: Object.fromEntries(new URLSearchParams(search)) };
 }
 
-/** `path?name=value`, without the parameters that are empty. */
+/** Builds `path?name=value`, omitting empty parameters. */
 export function address(path, params = {}) {
   const search = new URLSearchParams(Object.entries(params).filter(([, value]) => value));
   return search.size ? `${path}?${search}` : path;
 }
 
-/** The present address with some parameters changed. */
+/** Returns the current address with some parameters changed. */
 export function changed(changes) {
   const { view, params } = route();
   return address(`#${view}`, { ...params, ...changes });
@@ -23,7 +23,7 @@ export const link = (href, text) => h("a", { href }, text);
 export const regionLink = (region) => link(address("#regions", { region }), region);
 export const muted = (...text) => h("span.muted", text);
 export const empty = (text) => h("p.empty", text);
-/** A state in words; its tone (good, warn, bad, idle) only underlines them. */
+/** A state label. Its tone (good, warn, bad, idle) only adds colour to the text. */
 export const badge = (tone, text) => h(`span.badge.${tone}`, text);
 
 export function card(id, title, aside, ...body) {
@@ -31,7 +31,7 @@ export function card(id, title, aside, ...body) {
   return h("section.card", { id, "aria-labelledby": `${id}-title`, tabindex: -1 }, head, body);
 }
 
-/** One of several values of a parameter; the first is the default. */
+/** A selector for the values of a parameter; the first is the default. */
 export function choice(label, name, options) {
   const current = route().params[name] ?? options[0][0];
   const option = ([value, text]) => {
@@ -58,18 +58,18 @@ export function facts(pairs) {
   return h("dl.facts", pairs.map(fact));
 }
 
-/** Shows an answer, and says where it is missing or could not be renewed. */
+/** Renders a response, with a notice if it is missing or could not be refreshed. */
 export function loaded({ data, error, at } = {}, show) {
   if (!error) return h("div", data ? show(data) : empty("Loading…"));
   const problem = h("p.problem", { role: "alert" }, data && `As of ${clock(at)}: `, error);
   return [problem, data && h("div.old", show(data))];
 }
 
-/** A key, or the words for an open end. A long one loses its middle: neighbours differ at the end. */
+/** Renders a key or an open-end label. Long keys lose their middle: neighbours differ at the end. */
 export function keyText(key, open, most = 36) {
   if (!key) return muted(open);
   if (key.length <= most) return h("code.key", key);
-  // Whole characters and whole escapes.
+  // Never cut inside a character or an escape.
   const letters = key.match(/\\x..|\\\\|./gsu);
   const fitting = (all, room) => all.filter((letter) => (room -= letter.length) >= 0);
   const first = fitting(letters.slice(0, most), most / 2);
@@ -96,10 +96,10 @@ export function duration(ms) {
   return ms < 7200e3 ? `${Math.round(ms / 60e3)} min` : `${Math.round(ms / 3600e3)} h`;
 }
 
-/** In UTC, as logs and commands say it. */
+/** Formats a time in UTC, like logs and commands. */
 export const clock = (ms) => new Date(ms).toISOString().slice(11, 19);
 
-/** A moment as the API writes it; with its date unless that is today. */
+/** Formats a time from the API, with its date unless that is today. */
 export function moment(text) {
   const [date, time] = text.split(/[TZ]/);
   const today = new Date().toISOString().startsWith(date);
