@@ -1,8 +1,8 @@
-//! How long placement takes to see and to plan: 10,000 regions on three stores, a fourth one new.
+//! Benchmarks the schedulers: 10,000 regions on three stores, plus a fourth, empty store.
 //!
-//! `cargo run --release -p quorate-placement --example plan [REGIONS [STORES]]` prints the time to take the
-//! view of the cluster and to plan from it, each as the median and the maximum of many rounds,
-//! and what the regions, their rates and one view take in memory.
+//! `cargo run --release -p quorate-placement --example plan [REGIONS [STORES]]` prints the median
+//! and maximum time to build a cluster view and to plan from it, and the memory used by the
+//! regions, their load rates and one view.
 #![allow(clippy::unwrap_used)]
 
 use std::alloc::{GlobalAlloc, Layout, System};
@@ -25,7 +25,7 @@ use quorate_placement::core::tree::{RegionStats, RegionStatus, RegionTree};
 use quorate_placement::core::view::{ClusterView, Sources};
 use quorate_proto::{Epoch, KeyRange, Peer, PeerId, Region, RegionId, Role, StoreId, Term};
 
-/// The system's allocator, which counts.
+/// The system allocator, wrapped to count the bytes in use.
 struct Counting;
 
 static IN_USE: AtomicUsize = AtomicUsize::new(0);
@@ -109,11 +109,11 @@ fn main() {
         drafted = schedulers.plan(&view, 256, now).len();
         planning.push(start.elapsed());
     }
-    print("to see", seeing);
+    print("to build a view", seeing);
     print(&format!("to plan {drafted} moves"), planning);
 
-    // The worst case: stores are uneven, and the rules let nothing move. The new store may hold
-    // some regions, so it counts, and none that there are.
+    // The worst case: the stores are unbalanced, but the rules forbid every move. The new store is
+    // eligible for a key range that has no regions, so it counts but can receive nothing.
     let text = format!("3 voters where host!=h{stores}; 1 voter from \"zzz\" where host=h{stores}");
     let rules = RuleSet::parse(&text, 3).unwrap();
     let policy = Arc::new(Policy { rules, ..Policy::of_replicas(3).unwrap() });
@@ -132,7 +132,7 @@ fn main() {
         assert!(!drafts.iter().any(uses_new));
     }
     print("to find that nothing may move", stuck);
-    print("to remember it", again);
+    print("to plan again from the cached result", again);
 }
 
 fn print(what: &str, mut times: Vec<Duration>) {
@@ -155,7 +155,7 @@ fn store(id: u64) -> StoreInfo {
     }
 }
 
-/// Three replicas on the stores that were there before the new one.
+/// Returns a region with three replicas, none of them on the new store.
 fn region(number: u64, of: u64, stores: u64) -> RegionStatus {
     let key = |n: u64| if n == 0 { Vec::new() } else { format!("key{n:012}").into_bytes() };
     let end = if number + 1 == of { Vec::new() } else { key(number + 1) };

@@ -1,7 +1,7 @@
-//! Every setting of a placement member, with its default.
+//! The configuration of a placement member, with defaults and validation.
 //!
-//! Each leaf is a number, a text, a switch or a list of texts, so that a flag, a variable of the
-//! environment and a line of a TOML file can all set it; [`HELP`] says what each one means.
+//! Each leaf is a number, a string, a boolean or a list of strings, so that it can be set by a
+//! flag, an environment variable or a TOML file. [`HELP`] describes each key.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -16,44 +16,44 @@ use serde::{Deserialize, Serialize};
 
 use crate::core::command::PlacementMember;
 
-/// Settings of a placement member. Keys that nobody knows are refused.
+/// Configuration of a placement member. Unknown keys are rejected.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct PlacementConfig {
-    /// Which of the members this one is. At least 1.
+    /// This member's id in the placement group. At least 1.
     pub id: u64,
-    /// A name for people; empty: `placement-ID`.
+    /// Display name. If empty, `placement-ID`.
     pub name: String,
-    /// `HOST:PORT` to listen on for clients, stores and the other members. Port 0: any free port,
-    /// for a member on its own.
+    /// `HOST:PORT` to listen on for clients, stores and the other members. Port 0 picks a free
+    /// port, for a single-member group.
     pub listen: String,
-    /// `HOST:PORT` of `/health`, `/ready` and `/metrics`; empty: none.
+    /// `HOST:PORT` of `/health`, `/ready` and `/metrics`. Disabled if empty.
     pub status_address: String,
-    /// Certificates, and what is required of those who connect.
+    /// TLS certificates and client authentication.
     pub tls: TlsConfig,
-    /// The data folder; created where it is missing.
+    /// The data directory. Created if missing.
     pub data: PathBuf,
-    /// The placement group as it is first started, as `ID=HOST:PORT`: 1, 3 or 5 members, this one
-    /// among them, the same list on all of them. Empty: a group of this member alone, or the list
-    /// it was first started with.
+    /// The initial placement group, as `ID=HOST:PORT`: 1, 3 or 5 members including this one. All
+    /// members must use the same list. If empty, the list from the first start is used, or else
+    /// this member forms a group alone.
     pub members: Vec<String>,
-    /// `HOST:PORT` of members of a running group that this one shall join; its data folder is
-    /// empty then, and its id is given to it. Not used once it has joined.
+    /// `HOST:PORT` of members of a running group to join. The data directory must be empty, and the
+    /// group assigns the id. Not used after the member has joined.
     pub join: Vec<String>,
-    /// `HOST:PORT` under which others reach this member; empty: as in `members`, or as `listen`.
+    /// `HOST:PORT` at which others reach this member. If empty, taken from `members` or `listen`.
     pub advertise: String,
-    /// How many stores the first regions of a new cluster wait for. 0: 3 for a new cluster, what
-    /// it was set up with for an existing one. Another number for an existing cluster is refused.
+    /// Number of stores that a new cluster waits for before it bootstraps. 0 means 3 for a new
+    /// cluster and the original value for an existing one, which rejects any other value.
     pub initial_stores: u32,
-    /// Voters that a region of a new cluster shall have: 1, 3 or 5.
+    /// Voters per region in a new cluster: 1, 3 or 5.
     pub replicas: u32,
-    /// Seconds that a graceful shutdown may take.
+    /// Graceful shutdown timeout, in seconds.
     pub shutdown_secs: u64,
-    /// Milliseconds after which a request without an outcome is answered as undetermined.
+    /// Request timeout, in milliseconds. A proposal that times out is reported as undetermined.
     pub request_timeout_ms: u64,
-    /// Milliseconds between two writes of changed routes for the next leader.
+    /// Interval in milliseconds at which changed routes are persisted for the next leader.
     pub save_interval_ms: u64,
-    /// Bounds on what others may ask for at once.
+    /// Connection and stream limits.
     pub limits: PlacementLimitsConfig,
     /// The storage engine.
     pub engine: PlacementEngineConfig,
@@ -61,33 +61,33 @@ pub struct PlacementConfig {
     pub raft: RaftConfig,
 }
 
-/// Bounds on what others may ask for at once.
+/// Connection and stream limits.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct PlacementLimitsConfig {
-    /// Connections to the listen address; further ones are closed at once.
+    /// Maximum number of connections to the listen address. Further ones are closed immediately.
     pub connections: usize,
-    /// Streams on one connection; further ones wait.
+    /// Maximum number of concurrent streams per connection. Further ones wait.
     pub streams_per_connection: u32,
 }
 
-/// The storage engine.
+/// Configuration of the storage engine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct PlacementEngineConfig {
-    /// MiB of blocks, indexes and filters kept in memory.
+    /// Size of the block cache (data, index and filter blocks), in MiB.
     pub block_cache_mib: u64,
-    /// MiB of memtables.
+    /// Size of the memtables, in MiB.
     pub memtable_mib: u64,
-    /// MiB of write-ahead log at which memtables are flushed; bounds recovery time.
+    /// WAL size in MiB at which memtables are flushed. Bounds the recovery time.
     pub wal_mib: u64,
 }
 
-/// The Raft group.
+/// Configuration of placement's Raft group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct RaftConfig {
-    /// Milliseconds of one tick; elections start after 6 ticks and more.
+    /// Raft tick interval in milliseconds. The election timeout is at least 6 ticks.
     pub tick_ms: u64,
 }
 
@@ -122,7 +122,7 @@ impl Default for PlacementLimitsConfig {
 }
 
 impl Default for PlacementEngineConfig {
-    /// Small: placement keeps some kilobytes for each store and region.
+    /// The defaults are small: placement keeps only a few kilobytes per store and region.
     fn default() -> Self {
         Self { block_cache_mib: 16, memtable_mib: 8, wal_mib: 16 }
     }
@@ -134,10 +134,10 @@ impl Default for RaftConfig {
     }
 }
 
-/// What each key means, with its unit.
+/// The description of each key, with its unit.
 pub const HELP: &[(&str, &str)] = &[
-    ("id", "which of the members this one is"),
-    ("name", "a name for people (empty: placement-ID)"),
+    ("id", "id of this member in the placement group"),
+    ("name", "display name (empty: placement-ID)"),
     ("listen", "HOST:PORT to listen on for clients, stores and the other members"),
     ("status_address", "HOST:PORT of the console, /health, /ready and /metrics (empty: none)"),
     TLS_HELP[0],
@@ -146,24 +146,24 @@ pub const HELP: &[(&str, &str)] = &[
     TLS_HELP[3],
     TLS_HELP[4],
     TLS_HELP[5],
-    ("data", "data folder, created where it is missing"),
-    ("members", "the group as first started: 1, 3 or 5 of ID=HOST:PORT (empty: this one alone)"),
-    ("join", "HOST:PORT of members of a running group to join, with an empty data folder"),
+    ("data", "data directory, created if missing"),
+    ("members", "initial group: 1, 3 or 5 entries ID=HOST:PORT (empty: this member alone)"),
+    ("join", "HOST:PORT of members of a running group to join; needs an empty data directory"),
     (
         "advertise",
-        "HOST:PORT under which others reach this member (empty: as in members, or as listen)",
+        "HOST:PORT at which others reach this member (empty: taken from members or listen)",
     ),
-    ("initial_stores", "stores that a new cluster's first regions wait for (0: 3, or as set up)"),
-    ("replicas", "voters that a region of a new cluster shall have: 1, 3 or 5"),
-    ("shutdown_secs", "seconds that a graceful shutdown may take"),
-    ("request_timeout_ms", "milliseconds until a request without an outcome is answered"),
-    ("save_interval_ms", "milliseconds between two writes of changed routes for the next leader"),
-    ("limits.connections", "connections to the listen address"),
-    ("limits.streams_per_connection", "streams on one connection"),
-    ("engine.block_cache_mib", "MiB of blocks, indexes and filters kept in memory"),
-    ("engine.memtable_mib", "MiB of memtables"),
-    ("engine.wal_mib", "MiB of write-ahead log at which memtables are flushed"),
-    ("raft.tick_ms", "milliseconds of one Raft tick"),
+    ("initial_stores", "stores needed to bootstrap a cluster (0: 3, or the original value)"),
+    ("replicas", "voters per region in a new cluster: 1, 3 or 5"),
+    ("shutdown_secs", "graceful shutdown timeout in seconds"),
+    ("request_timeout_ms", "milliseconds after which a pending request times out"),
+    ("save_interval_ms", "milliseconds between saves of changed routes for the next leader"),
+    ("limits.connections", "maximum number of connections to the listen address"),
+    ("limits.streams_per_connection", "maximum number of concurrent streams per connection"),
+    ("engine.block_cache_mib", "block cache size in MiB (data, index and filter blocks)"),
+    ("engine.memtable_mib", "memtable size in MiB"),
+    ("engine.wal_mib", "write-ahead log size in MiB at which memtables are flushed"),
+    ("raft.tick_ms", "Raft tick interval in milliseconds"),
 ];
 
 /// The settings that can be changed while a member runs.
@@ -185,25 +185,25 @@ pub const RANGES: &[SettingRange<PlacementConfig>] = setting_ranges! {
     raft.tick_ms: 100, 10_000;
 };
 
-/// Sorted files that the engine keeps open.
+/// Maximum number of SST files that the engine keeps open.
 pub(crate) const OPEN_FILES: u32 = 128;
-/// Members of a placement group that it can start with.
+/// Allowed sizes of the initial placement group.
 const GROUP_SIZES: [usize; 3] = [1, 3, 5];
-/// Stores that a cluster waits for when it is not told how many.
+/// Number of stores that a new cluster waits for if `initial_stores` is 0.
 pub const DEFAULT_INITIAL_STORES: u32 = 3;
-/// Most stores a cluster can be told to wait for.
+/// Upper bound of `initial_stores`.
 const MAX_INITIAL_STORES: u32 = 1_000;
 
 impl PlacementConfig {
-    /// The first bound that makes no sense, in words that say what to write instead.
+    /// Validates the configuration.
     ///
     /// # Errors
-    /// A setting that is zero where zero means "never", or out of its range.
+    /// Describes the first invalid setting and how to correct it.
     pub fn check(&self) -> Result<(), String> {
         RANGES.iter().try_for_each(|range| range.check(self))?;
         if !matches!(self.replicas, 1 | 3 | 5) {
             return Err(format!(
-                "replicas is {}; set it to 1, 3 or 5: an even number costs more and survives no \
+                "replicas is {}; set it to 1, 3 or 5: an even number costs more and tolerates no \
                  more failures",
                 self.replicas
             ));
@@ -216,7 +216,7 @@ impl PlacementConfig {
         }
         if !self.join.is_empty() && !self.members.is_empty() {
             return Err("members and join are both set: members is for the first start of a new \
-                        group, join for one more member of a running one; leave one of them out"
+                        group, join adds a member to a running group; remove one of them"
                 .to_owned());
         }
         for (key, addresses) in
@@ -230,24 +230,24 @@ impl PlacementConfig {
         let own = group.iter().find(|member| member.id == NodeId(self.id));
         match own.filter(|own| !self.advertise.is_empty() && own.address != self.advertise) {
             Some(own) => Err(format!(
-                "advertise is {}, members says {} for this member; leave advertise out, or set \
-                 members to it on all members",
+                "advertise is {}, but members lists {} for this member; remove advertise, or put its \
+                 address into members on all members",
                 self.advertise, own.address
             )),
             None => Ok(()),
         }
     }
 
-    /// The name of this member.
+    /// Returns the configured name, or `placement-ID` if there is none.
     pub fn effective_name(&self) -> String {
         if self.name.is_empty() { name_of(NodeId(self.id)) } else { self.name.clone() }
     }
 
-    /// The group that `members` lists, in order of ids; empty where it lists none.
+    /// Parses `members` and returns the group sorted by id. The result is empty if `members` is.
     ///
     /// # Errors
-    /// A member that is not `ID=HOST:PORT`, a number of members that is not 1, 3 or 5, an id or
-    /// address twice, or this member not among them.
+    /// Fails if an entry is not `ID=HOST:PORT`, the number of members is not 1, 3 or 5, an id or
+    /// address is duplicated, or this member is not listed.
     pub fn group(&self) -> Result<Vec<PlacementMember>, String> {
         let mut group = Vec::with_capacity(self.members.len());
         for text in &self.members {
@@ -270,7 +270,7 @@ impl PlacementConfig {
         if !GROUP_SIZES.contains(&group.len()) {
             return Err(format!(
                 "{} members are listed; list 1, 3 or 5: an even number of voters costs more and \
-                 survives no more failures",
+                 tolerates no more failures",
                 group.len()
             ));
         }
@@ -278,11 +278,11 @@ impl PlacementConfig {
         let addresses: BTreeSet<&str> =
             group.iter().map(|member| member.address.as_str()).collect();
         if ids.len() < group.len() || addresses.len() < group.len() {
-            return Err("two members have one id or one address; give each its own".to_owned());
+            return Err("two members have the same id or address; make them unique".to_owned());
         }
         if !ids.contains(&NodeId(self.id)) {
             return Err(format!(
-                "this member's id is {}, which is none of the listed members; set id to one of them",
+                "this member's id is {}, which is not listed in members; set id to a listed id",
                 self.id
             ));
         }
@@ -292,7 +292,7 @@ impl PlacementConfig {
 }
 
 impl PlacementEngineConfig {
-    /// The engine's own options.
+    /// Returns the corresponding RocksDB options.
     pub(crate) fn options(&self) -> RocksOptions {
         RocksOptions {
             block_cache_bytes: usize::try_from(self.block_cache_mib << 20).unwrap_or(usize::MAX),

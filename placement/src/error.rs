@@ -1,13 +1,13 @@
-//! Why a placement member could not start, or had to stop: one sentence each, with what to do.
+//! Errors that keep a placement member from starting or force it to stop.
 
 use quorate_consensus::engine::EngineError;
 use quorate_consensus::node::listen::ListenError;
 use thiserror::Error;
 
-/// Why a placement member could not start, or had to stop. Nothing acknowledged is lost by any of
-/// them.
+/// An error that keeps a placement member from starting or forces it to stop. None of them loses
+/// acknowledged writes.
 #[derive(Debug, Error)]
-#[allow(missing_docs, reason = "each says what it is in its own words")]
+#[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum PlacementError {
     #[error("configuration: {0}")]
     Config(String),
@@ -16,35 +16,35 @@ pub enum PlacementError {
     #[error(transparent)]
     Engine(#[from] EngineError),
     #[error(
-        "the data folder {folder} holds something else than a placement member's data, perhaps a \
-         store's; name another folder"
+        "the data directory {folder} contains data that is not a placement member's, perhaps a \
+         store's; use another directory"
     )]
     ForeignFolder { folder: String },
     #[error(
-        "the data folder {folder} is that of placement member {found}, this one has id {configured}; \
-         name the right folder or the right id"
+        "the data directory {folder} belongs to placement member {found}, but this member has id \
+         {configured}; correct the directory or the id"
     )]
     OtherMember { folder: String, found: u64, configured: u64 },
     #[error(
-        "this member was first started with members {first}, its group is {present} by now, and \
-         members says {now}; a running group is not changed by its list: leave members out, and \
-         let new members join"
+        "this member was first started with members {first}, its group is now {present}, and \
+         members is set to {now}; editing members does not change a running group: remove it, and \
+         add new members with --join"
     )]
     MembersChanged { first: String, present: String, now: String },
     #[error(
-        "this group was founded already, as {by} says, and not with the data folder {folder}: what \
-         this member knew and promised there may be lost; start it with --join and an empty data \
-         folder, then `quorate member replace placement/{member} --with` the id it gets"
+        "{by} reports that this group was already bootstrapped, without data directory {folder}: \
+         this member may have lost its Raft log and votes; start it with --join and an empty data \
+         directory, then run `quorate member replace placement/{member} --with` its new id"
     )]
     FoundedAlready { by: String, member: u64, folder: String },
     #[error(
-        "the data folder {folder} is that of the founding member {found}, which has no group to \
-         join: leave join out, or name an empty data folder"
+        "the data directory {folder} belongs to initial member {found}, which cannot join a \
+         group: remove join, or use an empty data directory"
     )]
     NotEmpty { folder: String, found: u64 },
     #[error(
-        "the data folder {folder} is that of a member that has asked to join a group and has no \
-         answer yet; start it with join again, or name an empty data folder"
+        "the data directory {folder} belongs to a member whose join request has not completed \
+         yet; start it with join again, or use an empty data directory"
     )]
     JoinBegun { folder: String },
     #[error("cannot join the placement group: {0}")]
@@ -53,30 +53,30 @@ pub enum PlacementError {
     MoveRefused(String),
     #[error(
         "placement-{member}, whose data is in {folder} or was copied there, runs at {address} already, and \
-         two processes never vote as one: stop that one first, or let this one join with --join and an \
-         empty data folder"
+         two processes must not vote as one member: stop that one first, or start this one with \
+         --join and an empty data directory"
     )]
     RunsElsewhere { member: u64, address: String, folder: String },
     #[error(
-        "its group knows this member as {joined}, and it would be at {now} now, where nobody looks \
-         for it: start it with its first address, or take it out and let an empty data folder join"
+        "this member is registered at {joined} and its group cannot reach it at {now}: start it \
+         with its registered address, or remove it and join with an empty data directory"
     )]
     AddressMoved { joined: String, now: String },
     #[error("{0}")]
     Left(String),
     #[error(
-        "this cluster was set up to start with {first} stores, which is done once and for good; \
-         leave initial_stores out (now {now}): further stores simply join"
+        "this cluster was set up to start with {first} stores, which cannot be changed; \
+         remove initial_stores (now {now}): further stores can join without it"
     )]
     InitialStoresChanged { first: u32, now: u32 },
     #[error(
-        "the data folder {folder} has format {found}, this version reads up to {known}; start the \
+        "the data directory {folder} has format {found}, this version reads up to {known}; start the \
          newer version of quorate that wrote it"
     )]
     NewerFormat { folder: String, found: u32, known: u32 },
     #[error(
-        "the data folder {folder} is damaged: {what}; put the folder aside and replace this member \
-         (`quorate member replace`): an older copy of the folder has forgotten what it promised"
+        "the data directory {folder} is damaged: {what}; move it aside and replace this member \
+         (`quorate member replace`): do not restore an older copy, which lacks recent votes and log entries"
     )]
     Damaged { folder: String, what: String },
     #[error("cannot {what}: {error}")]

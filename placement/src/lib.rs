@@ -1,17 +1,17 @@
 //! The placement driver: regions, stores, timestamps, scheduling.
 //!
-//! One Raft group of 1, 3 or 5 members (the group `r0`, on the same machinery as the regions)
-//! keeps what a cluster must never forget: its id, its stores, which ids were handed out, how far
-//! timestamps went. The leader of that group also keeps what can be learnt again: the region tree
-//! and the load of the stores, from the reports of the stores; it writes the tree behind, so that
-//! the next leader routes at once.
+//! One Raft group of 1, 3 or 5 members (group `r0`, on the same Raft implementation as the
+//! regions) replicates the cluster's durable metadata: its id, its stores, and the high-water marks
+//! of allocated ids and timestamps. The group's leader also keeps soft state that it can rebuild
+//! from store heartbeats: the region tree and the load of each store. It persists the tree in the
+//! background, so that the next leader can serve routes immediately.
 //!
-//! [`core`] decides and touches nothing: no clock, no randomness, no thread. [`run`] is the shell
-//! around it: gRPC, HTTP, the Raft node, the disk. Begin with [`core::driver`] (a whole member),
-//! [`core::state::ClusterState`] (what is replicated) and [`core::leader::Leader`] (what only the
-//! leader knows).
+//! [`core`] is deterministic: it has no IO, clock, randomness or threads. [`run`] is the shell
+//! around it: gRPC, HTTP, the Raft node and the disk. Start reading at [`core::driver`] (a whole
+//! member), [`core::state::ClusterState`] (the replicated state) and [`core::leader::Leader`] (the
+//! leader's soft state).
 //!
-//! Absent on purpose: the store's side of all this, and anything that reads or writes user data.
+//! This crate does not contain the store's side of the protocol, and never touches user data.
 
 pub mod config;
 pub mod core;

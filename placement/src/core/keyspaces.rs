@@ -9,7 +9,7 @@ use quorate_proto::keyspace::{DEFAULT_NAME, MAX_ID, MAX_KEYSPACES, check_name};
 use quorate_proto::wire::placement::keyspace_entry::State;
 use quorate_proto::wire::placement::{KeyspaceChange, KeyspaceEntry};
 
-/// See the module.
+/// All keyspaces and the tombstones of removed ones, indexed by id and by name.
 #[derive(Clone, Debug, PartialEq)]
 pub struct KeyspaceRegistry {
     by_id: BTreeMap<u32, KeyspaceEntry>,
@@ -41,17 +41,17 @@ impl KeyspaceRegistry {
         self.by_id.range(first_id..).map(|(_, entry)| entry)
     }
 
-    /// Returns the entry that a change leads to.
+    /// Validates a change and returns the resulting entry.
     ///
     /// # Errors
-    /// Why the change is refused, and what to do.
+    /// The reason why the change is refused, as a user-visible message.
     pub fn changed(&self, change: &KeyspaceChange) -> Result<KeyspaceEntry, String> {
         let &KeyspaceChange { id, ref name, state, at_ms } = change;
         check_name(name)?;
         if !(1..=MAX_ID).contains(&id) {
-            return Err(format!("a keyspace id is between 1 and {MAX_ID}"));
+            return Err(format!("a keyspace id must be between 1 and {MAX_ID}"));
         }
-        let wanted = State::try_from(state).map_err(|_| format!("{state} is no keyspace state"))?;
+        let wanted = State::try_from(state).map_err(|_| format!("{state} is not a valid keyspace state"))?;
         let before = self.get(id);
         if let Some(other) = before.filter(|it| it.name != *name) {
             return Err(format!(

@@ -1,4 +1,4 @@
-//! Which stores respond now, and which replicas have been lagging for a while.
+//! Detects stores that have stopped responding, and replicas that keep lagging.
 //!
 //! This is the fast failure detector behind the status, the metrics and `quorate may-stop`: it reacts
 //! within three seconds, as clients do. Scheduling uses the slow one in [`stores`](super::stores), so
@@ -27,7 +27,7 @@ pub const UNREACHABLE_AFTER: Duration = Duration::from_secs(2);
 /// Time for which a replica must be pending before it counts as lagging. A burst of writes or a new
 /// leader makes replicas pending for one report.
 const LAGGING_AFTER: Duration = Duration::from_millis(1_500);
-/// The most that the time between two ticks of the leader adds to any silence.
+/// Maximum silence that one interval between two ticks of the leader can add.
 const LONGEST_TICK: Duration = Duration::from_millis(500);
 
 /// The state of the detector. Its size is bounded by that of the reports.
@@ -40,7 +40,7 @@ pub struct Responsiveness {
     behind: BTreeMap<RegionId, BTreeMap<PeerId, Instant>>,
 }
 
-/// Times are running times of the leader.
+/// A store's last report. Times are measured in the leader's running time, excluding pauses.
 #[derive(Debug)]
 struct LastReport {
     at: Duration,

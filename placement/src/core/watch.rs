@@ -48,7 +48,7 @@ pub struct Watch {
     stopped: BTreeMap<RegionId, u64>,
     /// Regions in a joint configuration: since when, and whether an event was recorded.
     joint: BTreeMap<RegionId, (u64, bool)>,
-    /// The descriptions of the placement rules that were unsatisfiable at the last look.
+    /// The descriptions of the placement rules that were unsatisfiable at the last scan.
     unmet_rules: Vec<String>,
 }
 
@@ -146,8 +146,8 @@ impl Watch {
         Some(News::new(severity, kind, format!("{name} {what}"), at_ms).about(member))
     }
 
-    /// Reports each placement rule that has become unsatisfiable, and that none is left. A new
-    /// leader repeats the warning: its predecessor may not have replicated it.
+    /// Returns an event for each newly unsatisfiable rule, or one when all are satisfiable again. A
+    /// new leader repeats the warning, because its predecessor may not have replicated it.
     pub fn rules(&mut self, unmet: Vec<String>, at_ms: u64) -> Vec<News> {
         let before = std::mem::replace(&mut self.unmet_rules, unmet);
         if self.unmet_rules.is_empty() && !before.is_empty() {

@@ -1,4 +1,4 @@
-//! Roles on their way to the stores, and the record of what administrators ask for.
+//! The access service: distribution of role bindings to stores, and the audit log.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,15 +21,15 @@ use super::cluster::ServiceContext;
 use crate::core::driver::LeaderRequest;
 use crate::core::driver::requests::audit::{AdminAct, AuditEntry};
 
-/// How long a change waits for the stores and the other members to confirm it.
+/// Maximum time that a role change waits for the stores and the other members to confirm it.
 const CONFIRMED: Duration = Duration::from_secs(3);
-/// Pause between two queries for the rules that another member enforces.
+/// Interval at which another member is polled for the revision of its role bindings.
 const MEMBER_POLL: Duration = Duration::from_millis(20);
 
-/// What each store has reported to this member last.
+/// The transport status that each store last reported to this member.
 pub(crate) type StoreTransports = BTreeMap<StoreId, TransportStatus>;
 
-/// The service.
+/// Implements the `Access` gRPC service.
 pub(crate) struct AccessService(pub(crate) Arc<ServiceContext>);
 
 #[tonic::async_trait]
@@ -40,7 +40,7 @@ impl Access for AccessService {
     }
 
     async fn change_roles(&self, request: Request<RoleChange>) -> GrpcResult<RolesResponse> {
-        // Then all that it hears dial with TLS: rules, which end plain connections, cut nobody off.
+        // Role bindings disable plaintext. Requiring TLS first ensures that no process is cut off.
         if !self.0.security.requires_tls() && !request.get_ref().grant.is_empty() {
             let words =
                 "roles are bound to certificates: switch TLS on first, up to tls.mode=require";
@@ -59,7 +59,7 @@ impl Access for AccessService {
 }
 
 impl AccessService {
-    /// A slip in the first grant must not lock out whoever makes it.
+    /// Rejects a first grant that would leave the caller without the admin role.
     fn check_first(&self, request: &Request<RoleChange>) -> Result<(), Status> {
         let rules = self.0.state.read().roles().cloned().filter(|rules| rules.is_empty());
         let Some(Ok(after)) = rules.map(|rules| rules.changed(request.get_ref())) else {
@@ -76,11 +76,11 @@ impl AccessService {
 }
 
 impl ServiceContext {
-    /// [`ServiceContext::answer`] for what changes the cluster. It is recorded before it is done: afterwards
-    /// the caller may have hung up, or another member lead.
+    /// Like [`ServiceContext::answer`], for a request that changes the cluster. The audit entry is
+    /// written first, because afterwards the caller may have disconnected or leadership may be lost.
     ///
     /// # Errors
-    /// As there.
+    /// See [`ServiceContext::ask`].
     pub(crate) async fn administer<A: AdminAct, R>(
         &self,
         request: Request<A>,
@@ -96,7 +96,7 @@ impl ServiceContext {
         self.audit(caller, format!("asked to {words}")).await?;
         let answer = self.ask(into(act)).await;
         if let Err(status) = &answer {
-            // The caller is to hear the first error.
+            // Ignore an audit failure: the caller must get the original error.
             let _ = self.audit(caller, format!("failed to {words}: {}", status.message())).await;
         }
         answer.map(Response::new)
@@ -104,14 +104,14 @@ impl ServiceContext {
 
     async fn audit(&self, caller: &Caller, act: String) -> Result<(), Status> {
         tracing::info!(target: "audit", %caller, act);
-        // Without TLS there is no name to tell.
+        // A plaintext caller has no identity to record.
         if *caller.principal() == Principal::Plain {
             return Ok(());
         }
         self.ask(AuditEntry(format!("{caller} {act}"))).await
     }
 
-    /// Takes in what a store says of itself. Returns the rules where it lacks them.
+    /// Records a store's transport status. Returns the role bindings if the store's are outdated.
     pub(super) fn rules_for(&self, store: StoreId, told: TransportStatus) -> Option<RoleBindings> {
         let revision = told.rules_revision;
         self.transports.send_modify(|all| drop(all.insert(store, told)));
@@ -119,8 +119,8 @@ impl ServiceContext {
         (revision < Some(rules.revision())).then(|| rules.as_ref().into())
     }
 
-    /// Waits until the other members enforce `revision`. They apply it after the leader does, and serve
-    /// pages and settings on their own. A member that cannot be reached is skipped.
+    /// Waits until the other members enforce `revision`. They apply it after the leader does, and
+    /// serve status pages and settings themselves. An unreachable member is skipped.
     async fn await_members(&self, revision: u64) {
         let members = self.state.read().members().clone().into_values();
         let others = members.filter(|member| member.id != self.local.me.id);
@@ -138,13 +138,13 @@ impl ServiceContext {
         let _ = tokio::time::timeout(CONFIRMED, join_all(confirmations)).await;
     }
 
-    /// Sends new rules to all stores. Returns those that do not confirm them in time.
+    /// Pushes new role bindings to all stores. Returns the stores that do not confirm them in time.
     pub(super) async fn spread(&self, rules: &RoleBindings) -> Vec<u64> {
         let stores = self.state.read().stores().clone().into_values();
         let mut behind: Vec<StoreId> =
             stores.filter(|it| !it.life.is_gone()).map(|it| it.id).collect();
         for store in &behind {
-            // What is not taken goes with the answer to the next report.
+            // If the push fails, the bindings are sent in the next heartbeat response.
             self.streams
                 .push(*store, StoreOrders { rules: Some(rules.clone()), ..StoreOrders::default() });
         }

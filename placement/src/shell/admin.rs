@@ -1,5 +1,5 @@
-//! Between our own processes and placement: joining, heartbeats, ids for splits, and what the
-//! command line asks for.
+//! The `Placement` gRPC service, used by Quorate's own processes: joining, store heartbeats, ids
+//! for splits, and some CLI requests.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use super::{orders, status};
 use crate::core::driver::requests::group::TransferPlacementLeader;
 use crate::core::driver::requests::regions::{SplitRegions, TransferRegionLeader};
 
-/// The service.
+/// Implements the `Placement` gRPC service.
 pub(crate) struct PlacementService(pub(crate) Arc<ServiceContext>);
 
 #[tonic::async_trait]

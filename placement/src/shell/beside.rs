@@ -1,4 +1,4 @@
-//! What TiKV's clients ask at the placement address beside PD's own service.
+//! Stubs of the etcd and meta storage services that TiKV's clients expect at PD's address.
 
 use std::sync::Arc;
 
@@ -9,9 +9,9 @@ use tonic::{Request, Response, Status};
 
 use super::cluster::ServiceContext;
 
-/// An etcd without any keys. TiKV's Go client looks there for the safe point of TiDB's collector, and reads
-/// nothing any more where nobody has answered for a while. The stores themselves refuse what was
-/// collected, so that every member may answer.
+/// An etcd with no keys. TiKV's Go client polls it for TiDB's GC safe point, and fails all reads
+/// if it gets no response for a while. Any member may respond, because the stores themselves reject
+/// reads below the safe point.
 pub(crate) struct EtcdService(pub(crate) Arc<ServiceContext>);
 
 #[tonic::async_trait]

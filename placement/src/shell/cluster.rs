@@ -1,5 +1,5 @@
-//! What every service of a member shares: its driver, the replicated state, and the ways out of the
-//! process. Decides nothing: it hands in what happens and carries out what follows.
+//! The context that all services of a member share: the driver, the replicated state and the IO
+//! handles. It makes no decisions: it feeds events to the driver and executes the effects.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -28,42 +28,41 @@ use crate::core::driver::{
 use crate::core::leader::Leader;
 use crate::core::state::ClusterState;
 
-/// Where events come from that nobody waits for. As many as the driver has begun things, and changes
-/// of leadership.
+/// Sends events to the driver. The queue is bounded in practice by the operations that the driver
+/// has started, plus leadership changes.
 pub(crate) type DriverEvents = mpsc::UnboundedSender<DriverEvent>;
 
-/// Shared by all services. See the module.
+/// The state shared by all gRPC services and status pages of a member.
 pub(crate) struct ServiceContext {
-    /// This member.
     pub(crate) local: Arc<LocalMember>,
     pub(crate) state: Arc<RwLock<ClusterState>>,
     pub(crate) metrics: PlacementMetrics,
     pub(crate) security: Arc<Security>,
     pub(crate) transports: watch::Sender<StoreTransports>,
-    /// Streams of stores that report to this member.
+    /// The heartbeat streams of the stores connected to this member.
     pub(crate) streams: Streams,
-    /// Client connections that were given rounded borders.
+    /// Client connections that were given rounded region boundaries.
     pub(crate) connections: NumberedConnections,
-    /// Set once the process is told to end.
+    /// Set when shutdown begins.
     pub(crate) stopping: watch::Sender<bool>,
-    /// Why it ends by itself, once it does.
+    /// Set to the reason if the member must stop of its own accord.
     pub(crate) ending: watch::Sender<Option<MemberEnding>>,
-    /// Whether it may take part in its group.
+    /// Whether this member's membership is confirmed, so that it may take part in Raft.
     pub(crate) entered: watch::Sender<Certainty>,
     pub(crate) events: DriverEvents,
     request_timeout: Duration,
     raft: OnceLock<Arc<Node<ProposalToken>>>,
-    /// Locked before `state`.
+    /// Lock order: before `state`.
     driver: Mutex<PlacementDriver>,
-    /// The term in which this member leads, 0 where it does not.
+    /// The term in which this member is leader, or 0.
     leading: watch::Sender<Term>,
-    /// Changes whenever something has that calls may wait for.
+    /// Signaled whenever a waiting request may be able to make progress.
     news: watch::Sender<()>,
 }
 
 impl ServiceContext {
-    /// Without a Raft node yet (see [`ServiceContext::attach`]). What comes out of the other end
-    /// has to go into [`drive`].
+    /// Creates a context without a Raft node (see [`ServiceContext::attach`]). The returned receiver
+    /// must be passed to [`drive`].
     pub(crate) fn new(
         local: LocalMember,
         certainty: Certainty,
@@ -72,7 +71,7 @@ impl ServiceContext {
         security: &Arc<Security>,
     ) -> (Arc<Self>, mpsc::UnboundedReceiver<DriverEvent>) {
         let (events, happened) = mpsc::unbounded_channel();
-        // That there are none is believed only with the next entry: the first may have been missed.
+        // Trust empty bindings only after the next applied entry: the first grant may have been missed.
         if let Some(rules) = state.roles().filter(|rules| !rules.is_empty()) {
             security.enforce(rules);
         }
@@ -98,22 +97,22 @@ impl ServiceContext {
         (Arc::new(cluster), happened)
     }
 
-    /// Gives the member its Raft node. Called once, before the driver can ask for anything.
+    /// Attaches the Raft node. Must be called once, before the driver can emit a Raft effect.
     pub(crate) fn attach(&self, raft: Arc<Node<ProposalToken>>) {
         assert!(self.raft.set(raft).is_ok(), "a member has one raft node");
     }
 
-    /// True once it takes part in Raft.
+    /// Returns true once the Raft node is attached.
     pub(crate) fn is_attached(&self) -> bool {
         self.raft.get().is_some()
     }
 
-    /// What is known of its machine, from then on.
+    /// Returns the host monitor, which exists once the Raft node is attached.
     pub(crate) fn monitor(&self) -> Option<&Arc<Monitor>> {
         self.raft.get().map(|raft| raft.monitor())
     }
 
-    /// Runs something of the driver, and carries out what follows from it.
+    /// Calls `act` on the driver and executes the resulting effects.
     pub(crate) fn with_driver<R>(
         &self,
         act: impl FnOnce(&mut PlacementDriver, &ClusterState, Moment) -> R,
@@ -121,8 +120,8 @@ impl ServiceContext {
         self.run(|driver, state, at| (act(driver, state, at), driver.effects()))
     }
 
-    /// One after the other, so that time does not go back, and what the driver has said last is what is
-    /// carried out last. Nothing of that waits.
+    /// Holds the driver lock throughout, so that the driver sees monotonic time and its effects are
+    /// executed in order. No effect blocks.
     fn run<R>(
         &self,
         act: impl FnOnce(&mut PlacementDriver, &ClusterState, Moment) -> (R, Vec<DriverEffect>),
@@ -134,15 +133,15 @@ impl ServiceContext {
         result
     }
 
-    /// Looks at what the leader knows, where this member is it. Without proof: for pages.
+    /// Reads the leader's state, if this member is leader. Checks no lease, so it may be stale.
     pub(crate) fn look<R>(&self, look: impl FnOnce(&Leader, &ClusterState) -> R) -> Option<R> {
         self.with_driver(|driver, state, _| driver.planner().map(|leader| look(leader, state)))
     }
 
-    /// Asks the leader, if this member is it.
+    /// Executes a request that only the leader can serve.
     ///
     /// # Errors
-    /// What the request is refused with; UNAVAILABLE where another member leads, or none.
+    /// The request's own error, or `UNAVAILABLE` if this member is not the leader.
     pub(crate) async fn ask<R>(&self, request: R) -> Result<R::Answer, Status>
     where
         R: driver::LeaderRequest + Send,
@@ -171,10 +170,10 @@ impl ServiceContext {
         }
     }
 
-    /// [`ServiceContext::ask`] for a request that is the message itself.
+    /// Like [`ServiceContext::ask`], for a gRPC message that is itself the request.
     ///
     /// # Errors
-    /// As there.
+    /// See [`ServiceContext::ask`].
     pub(crate) async fn answer<R>(&self, request: Request<R>) -> Result<Response<R::Answer>, Status>
     where
         R: driver::LeaderRequest + Send,
@@ -183,7 +182,7 @@ impl ServiceContext {
         Ok(Response::new(self.ask(request.into_inner()).await?))
     }
 
-    /// How it ended; nothing where nobody can say.
+    /// Submits a request to the Raft node. Returns `None` if its outcome is unknown.
     pub(super) async fn ask_raft(
         &self,
         ask: impl FnOnce(&Node<ProposalToken>, ProposalToken),
@@ -232,7 +231,7 @@ impl ServiceContext {
                         MemberAnswer::No(refusal) => MemberAnswer::No(refusal),
                         MemberAnswer::Silence(why) => MemberAnswer::Silence(why),
                     };
-                    // Nobody listens any more where the process ends.
+                    // The receiver is gone during shutdown.
                     let _ = events.send(DriverEvent::Told(number, told));
                 });
             }
@@ -241,15 +240,15 @@ impl ServiceContext {
         }
     }
 
-    /// The refusal of a member that does not lead, with the one that does.
+    /// Returns the not-leader error, with a hint of the current leader.
     pub(crate) fn not_leader(&self) -> Status {
         self.with_driver(|driver, state, _| driver.not_leader(state)).into()
     }
 
-    /// Refuses a stream at once where another member leads.
+    /// Fails fast unless this member is the leader or is taking over. Used before opening a stream.
     ///
     /// # Errors
-    /// UNAVAILABLE, with the one that does.
+    /// `UNAVAILABLE`, with a leader hint.
     pub(crate) fn may_lead(&self) -> Result<(), Status> {
         let refuse = |driver: &mut PlacementDriver, state: &ClusterState, _| {
             (!driver.leads() && !driver.takes_over()).then(|| driver.not_leader(state))
@@ -257,48 +256,48 @@ impl ServiceContext {
         self.with_driver(refuse).map_or(Ok(()), |refusal| Err(refusal.into()))
     }
 
-    /// True where this member may answer without asking the others.
+    /// Returns true if this member holds a valid leader lease.
     pub(crate) fn holds_lease(&self) -> bool {
         self.with_driver(|driver, _, at| driver.lease(at.now).is_some())
     }
 
-    /// The cluster's id; 0 until there is one.
+    /// Returns the cluster id, or 0 if none is assigned yet.
     pub(crate) fn cluster_id(&self) -> u64 {
         self.state.read().cluster().map_or(0, |cluster| cluster.id)
     }
 
-    /// Tells everybody that the services end. Those who watch its health hear that as their last
-    /// word: the server waits for its streams.
+    /// Signals shutdown to all services. Drops `healthy`, so that health watch streams end after
+    /// reporting it: the server waits for open streams.
     pub(crate) fn stop(&self, healthy: watch::Sender<bool>) {
         healthy.send_replace(false);
         self.stopping.send_replace(true);
     }
 
-    /// The term in which this member leads, 0 where it does not.
+    /// Returns the term in which this member is leader, or 0.
     pub(crate) fn leads_in(&self) -> Term {
         *self.leading.borrow()
     }
 
-    /// Resolves once this member does not lead in that term any more. Nothing of the channel is handed out:
-    /// the driver writes to it while it is locked, so nobody may look into it and ask the driver.
+    /// Resolves once this member is no longer leader in `term`. The channel is not exposed: it is
+    /// written under the driver lock, so calling the driver while borrowing it would deadlock.
     pub(crate) async fn is_over(&self, term: Term) {
         let _ = self.leading.subscribe().wait_for(|now| *now != term).await;
     }
 
-    /// Resolves once the member is to end by itself.
+    /// Resolves once the member must stop of its own accord.
     pub(crate) async fn ended(&self) -> MemberEnding {
         let mut ending = self.ending.subscribe();
         loop {
             if let Some(ending) = ending.borrow_and_update().clone() {
                 return ending;
             }
-            // The sender lives as long as this.
+            // The sender lives as long as `self`.
             let _ = ending.changed().await;
         }
     }
 }
 
-/// Hands in what happens, and lets time pass. Never ends by itself.
+/// Feeds events and ticks to the driver. Never returns.
 pub(crate) async fn drive(
     cluster: Arc<ServiceContext>,
     mut happened: mpsc::UnboundedReceiver<DriverEvent>,

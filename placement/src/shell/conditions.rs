@@ -1,4 +1,4 @@
-//! Reports of what is wrong with a machine: those that come in, and this member's own.
+//! Reports of host problems, such as a full disk: receives those of others and sends this member's.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,12 +16,12 @@ use tonic::Request;
 use super::GrpcResult;
 use super::cluster::ServiceContext;
 
-/// With less free, a member's disk is full. It writes little, and refuses nothing for that.
+/// Free space below which the disk is reported as full. A member writes little and rejects nothing.
 pub(super) const RESERVE_BYTES: u64 = 64 << 20;
-/// How long a report may take.
+/// Timeout for sending a report.
 const PATIENCE: Duration = Duration::from_secs(4);
 
-/// The service.
+/// Implements the `Conditions` gRPC service.
 pub(crate) struct ConditionsService(pub(crate) Arc<ServiceContext>);
 
 #[tonic::async_trait]
@@ -34,17 +34,17 @@ impl Conditions for ConditionsService {
     }
 }
 
-/// Tells the leader whatever there is to tell. Never ends.
+/// Reports this member's conditions to the leader. Never returns.
 pub(super) async fn keep_reporting(cluster: Arc<ServiceContext>, monitor: Arc<Monitor>) {
     monitor.keep_reporting(|report| send(&cluster, report, true)).await;
 }
 
-/// Tells the other members why this one ends: its own log takes nothing any more.
+/// Reports a fatal engine error to the other members, since the local log is no longer writable.
 pub(super) async fn report_failure(cluster: &ServiceContext, monitor: &Monitor, why: &EngineError) {
     monitor.report_failure(why, |report| send(cluster, report, false)).await;
 }
 
-/// To all members at once: one whose disk hangs does not learn who leads by now.
+/// Sends to all members concurrently: a member with a stalled disk may not know the current leader.
 async fn send(cluster: &ServiceContext, report: ConditionReport, may_lead: bool) -> bool {
     let report = &ConditionReport { cluster_id: cluster.cluster_id(), placement: true, ..report };
     let members: Vec<_> = cluster.local.members(&cluster.state.read()).cloned().collect();

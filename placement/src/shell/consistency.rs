@@ -29,9 +29,9 @@ use crate::core::settings::CHECK_INTERVAL;
 const CONCURRENT: usize = 2;
 /// How often the schedule advances.
 const TICK: Duration = Duration::from_secs(1);
-/// Attempts to start a check, a tick apart. A region that still has no leader waits for its next turn.
+/// Attempts to start a check, a tick apart. A region that stays leaderless waits for the next round.
 const ATTEMPTS: usize = 3;
-/// In the meta family of a member that diverged: the reason. It keeps a restart from serving that state.
+/// Meta key that holds the reason why this member diverged. It keeps a restart from serving.
 const DIVERGED: &[u8] = b"diverged";
 
 /// The consistency checks of one member.
@@ -163,7 +163,7 @@ impl CheckHost for MemberCheckHost {
             match ended.await {
                 Some(RaftOutcome::Applied(_)) => Ok(()),
                 Some(RaftOutcome::Refused(refusal)) => Err(refusal.to_string()),
-                Some(RaftOutcome::ReadAt) | None => Err("no commit in time".to_owned()),
+                Some(RaftOutcome::ReadAt) | None => Err("timed out waiting for the commit".to_owned()),
             }
         })
     }

@@ -1,6 +1,6 @@
-//! What people ask of placement while it runs: to explain, to change, to watch.
+//! The `Admin` gRPC service: inspects the cluster, changes it, and streams its events.
 //!
-//! A change is answered once it is replicated, so that it survives this leader.
+//! A change is acknowledged only after it is replicated, so it survives a leader change.
 
 use std::sync::Arc;
 
@@ -15,14 +15,14 @@ use super::cluster::ServiceContext;
 use super::{follow, upgrade};
 use crate::core::driver;
 
-/// Events that wait for a slow reader; it is waited for.
+/// Events buffered for a slow reader before backpressure applies.
 const EVENTS: usize = 256;
 
-/// The service.
+/// Implements the `Admin` gRPC service.
 pub(crate) struct AdminService(pub(crate) Arc<ServiceContext>);
 
-/// The service. All but the stream of events is answered by the request itself; those of the second
-/// list change the cluster, and are audited.
+/// Generates the service's methods. Each one but the event stream delegates to its request type.
+/// The methods in the second list change the cluster and are audited.
 macro_rules! answered {
     ($($name:ident($request:ident),)* ; $($act:ident($change:ident),)*) => {
         #[tonic::async_trait]
@@ -69,7 +69,7 @@ macro_rules! answered {
                     let ended =
                         follow::send_events(&cluster, &caller, kept, after, follow, &sender).await;
                     if let Err(status) = ended {
-                        // Nobody may be listening any more.
+                        // The client may have disconnected.
                         let _ = sender.send(Err(status)).await;
                     }
                 });

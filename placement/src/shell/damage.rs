@@ -1,8 +1,8 @@
 //! Repairs a member whose files are damaged (`docs/adr/0055`).
 //!
-//! A running member serves from its state in memory, which is intact. It transfers leadership and then asks
-//! for a snapshot, whose installation excises the damage. Until then nothing is changed on disk, so the
-//! quarantine needs no durable marker: a restart meets the damage again.
+//! A running member serves from its in-memory state, which is intact. It transfers leadership and
+//! then requests a snapshot, whose installation removes the damaged data. Nothing changes on disk
+//! until then, so the quarantine needs no durable marker: a restart detects the damage again.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -15,7 +15,7 @@ use super::cluster::ServiceContext;
 use super::machine::ProposalToken;
 use crate::core::driver::applied::GROUP;
 
-/// Interval between two looks at the damage that the engine has met.
+/// Interval at which the engine is polled for detected damage.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Watches the engine until the member stops.
@@ -45,7 +45,7 @@ fn act(
     let voters: Vec<NodeId> = others.map(|member| member.id).collect();
     drop(state);
     let can_rebuild = damage.is_some() && !voters.is_empty();
-    // A quarantined leader takes no proposals. This one keeps serving if nobody can take over.
+    // A quarantined leader accepts no proposals, so keep serving if no voter can take over.
     let leads = local.view.is_leader();
     local.view.set_quarantined(can_rebuild && !leads);
     if can_rebuild && leads {

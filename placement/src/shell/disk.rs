@@ -1,8 +1,11 @@
-//! What a member keeps beside the replicated state, and how it opens its folder.
+//! A member's local metadata, and opening its data directory.
 //!
-//! In the engine's meta column family: `identity` (which member of which group, written once; by
-//! one that joins twice: before it asks for its id, and with it; and whenever it has moved), `folders` (the data folders that the
-//! group was founded with; before that: this one), and what [`AppliedStatus`] keeps there.
+//! The engine's meta column family holds:
+//! - `identity`: the member's id and group. An initial member writes it once. A joining member
+//!   writes it before it requests an id, when it has the id, and whenever its address changes.
+//! - `folders`: the ids of the data directories that the group was bootstrapped with. Before the
+//!   bootstrap, only this directory's id.
+//! - The keys of [`AppliedStatus`].
 
 #[cfg(test)]
 mod tests;
@@ -23,53 +26,53 @@ use crate::core::founding::Folders;
 use crate::core::state::ClusterState;
 use crate::error::PlacementError;
 
-/// Newest format of a folder that this version reads.
+/// Newest data directory format that this version can read.
 const FORMAT: u32 = KNOWN_VERSION;
-/// Of a founding member's folder.
+/// Format of an initial member's data directory.
 const FOUNDING: u32 = 1;
-/// Of a folder that joined: an older version would take it for one with another group's list.
+/// Format of a joined member's directory. An older version would mistake it for another group's.
 const JOINED: u32 = 2;
 
 const IDENTITY: &[u8] = b"identity";
 const FOLDERS: &[u8] = b"folders";
 
-/// What a folder held.
+/// The contents of a data directory.
 #[derive(Debug)]
 pub(crate) struct OpenedFolder {
     pub(crate) applied: AppliedStatus,
     pub(crate) state: ClusterState,
-    /// The group as it was first started.
+    /// The initial members of the group.
     pub(crate) first: Vec<PlacementMember>,
 }
 
-/// Which member a folder is.
+/// Identifies the member that owns a data directory.
 #[derive(Debug)]
 pub(crate) struct Identity {
-    /// Its id; 0 while it has asked to join and has no answer yet.
+    /// The member id, or 0 while the join request is pending.
     pub(crate) member: NodeId,
-    /// The group as it was first started; of one that joined, those it was told of.
+    /// The initial members of the group. For a joined member, those in the join response.
     pub(crate) first: Vec<PlacementMember>,
-    /// How it joined; a founding member did not.
+    /// Set if the member joined a running group; `None` for an initial member.
     pub(crate) joined: Option<JoinedMember>,
 }
 
-/// How a member joined a running group.
+/// The identity of a member that joined a running group.
 #[derive(Clone, Debug)]
 pub(crate) struct JoinedMember {
-    /// Drawn once for the folder. Never 0.
+    /// Random id of the data directory. Never 0.
     pub(crate) data_id: u64,
-    /// By what members know each other; 0 until it is told.
+    /// The group's fingerprint, or 0 until the join response arrives.
     pub(crate) fingerprint: u64,
-    /// Its name; empty until it has an id, where nobody chose one.
+    /// The member's name. If none is configured, empty until the id is assigned.
     pub(crate) name: String,
-    /// Where the others reach it.
+    /// The address at which the other members reach it.
     pub(crate) address: String,
 }
 
-/// Reads the folder of a founding member, or begins one for a member of `group`.
+/// Loads an initial member's data directory, or initializes it for a member of `group`.
 ///
 /// # Errors
-/// The folder is another member's, another group's, a store's, or damaged.
+/// Fails if the directory is damaged, or belongs to another member, another group or a store.
 pub(crate) fn open(
     engine: &Arc<dyn Engine>,
     folder: &Path,
@@ -85,7 +88,7 @@ pub(crate) fn open(
         Some(known) => known.first,
         None => {
             must_be_empty(engine.as_ref(), folder)?;
-            // A group that begins alone is told from one that lost its disk by its folder, too.
+            // The directory id also distinguishes a new one-member group from one that lost its disk.
             let folders = match group.len() {
                 1 => Folders::from([(id, waiting(engine.as_ref(), folder)?)]),
                 _ => Folders::new(),
@@ -105,22 +108,22 @@ pub(crate) fn open(
     Ok(OpenedFolder { applied, state, first })
 }
 
-/// Reads what a folder holds that has been begun.
+/// Loads an initialized data directory.
 ///
 /// # Errors
-/// It is damaged.
+/// Fails if the directory is damaged.
 pub(crate) fn load(
     engine: &Arc<dyn Engine>,
     folder: &Path,
 ) -> Result<(AppliedStatus, ClusterState), PlacementError> {
     let found = AppliedStatus::load(engine.as_ref())?;
-    found.ok_or_else(|| damaged(&folder.display().to_string(), "the record of what is applied"))
+    found.ok_or_else(|| damaged(&folder.display().to_string(), "the applied state is missing"))
 }
 
-/// Which member the folder is, if it has been begun.
+/// Returns the directory's identity, or `None` if it is not initialized.
 ///
 /// # Errors
-/// The engine cannot be read, or the identity in it.
+/// Fails if the identity cannot be read or decoded, or has a newer format.
 pub(crate) fn identity(
     engine: &dyn Engine,
     folder: &Path,
@@ -139,11 +142,11 @@ pub(crate) fn identity(
     Ok(Some(Identity { member: NodeId(member_id), first, joined }))
 }
 
-/// From [`OPERATIONS_SINCE`] on, a folder's format is its cluster's version: an older program says that
-/// it is too old, before it meets records that it would call damaged.
+/// Raises the directory's format to the cluster version, from [`OPERATIONS_SINCE`] on. An older
+/// binary then reports that it is too old, instead of reporting newer records as damaged.
 ///
 /// # Errors
-/// The engine cannot be read.
+/// Fails if the engine cannot be read.
 pub(crate) fn require_version(
     engine: &dyn Engine,
     batch: &mut WriteBatch,
@@ -157,10 +160,10 @@ pub(crate) fn require_version(
     Ok(())
 }
 
-/// Begins the folder of one that is about to ask.
+/// Initializes the data directory of a member that is about to send its join request.
 ///
 /// # Errors
-/// Something else lives there.
+/// Fails if the directory is not empty.
 pub(crate) fn begin_joining(
     engine: &dyn Engine,
     folder: &Path,
@@ -172,10 +175,10 @@ pub(crate) fn begin_joining(
     Ok(engine.write_synced(batch)?)
 }
 
-/// It has its id. The group's state comes by a snapshot.
+/// Persists the id assigned by the group. The replicated state arrives later in a snapshot.
 ///
 /// # Errors
-/// The engine failed.
+/// Fails if the write fails.
 pub(crate) fn joined(
     engine: &dyn Engine,
     member: NodeId,
@@ -187,10 +190,10 @@ pub(crate) fn joined(
     Ok(engine.write_synced(batch)?)
 }
 
-/// The group knows the member at the address in `joined` from now on.
+/// Persists the new address in `joined`, after the group has registered it.
 ///
 /// # Errors
-/// The engine failed.
+/// Fails if the write fails.
 pub(crate) fn moved(
     engine: &dyn Engine,
     member: NodeId,
@@ -233,7 +236,7 @@ pub(super) fn is_empty(engine: &dyn Engine) -> Result<bool, EngineError> {
     let mut empty = true;
     for cf in Cf::ALL {
         engine.scan(cf, b"", b"", Direction::Forward, &mut |key, _| {
-            // One that only waited for its group to be founded has done nothing yet.
+            // A directory that only waited for the bootstrap counts as empty.
             let waited = cf == Cf::Meta && key == FOLDERS;
             empty &= waited;
             if waited { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
@@ -242,10 +245,10 @@ pub(super) fn is_empty(engine: &dyn Engine) -> Result<bool, EngineError> {
     Ok(empty)
 }
 
-/// The number of a folder that waits for its group to be founded; drawn and kept at the first call.
+/// Returns the id of a directory that awaits the bootstrap. The first call generates and persists it.
 ///
 /// # Errors
-/// Something else lives there, or it is damaged.
+/// Fails if the directory is not empty or is damaged.
 pub(crate) fn waiting(engine: &dyn Engine, folder: &Path) -> Result<u64, PlacementError> {
     must_be_empty(engine, folder)?;
     if let Some(number) = folders(engine, folder)?.values().next() {
@@ -253,20 +256,20 @@ pub(crate) fn waiting(engine: &dyn Engine, folder: &Path) -> Result<u64, Placeme
     }
     let number = rand::random::<u64>().max(1);
     let mut batch = WriteBatch::new();
-    // It is not known yet as whom it is founded: 0 stands for that.
+    // The member id is not fixed until the bootstrap, so use 0.
     put_folders(&Folders::from([(NodeId(0), number)]), &mut batch);
     engine.write_synced(batch)?;
     Ok(number)
 }
 
-/// The folders that the group was founded with; none where that was not kept.
+/// Returns the ids of the directories that the group was bootstrapped with, if they were recorded.
 ///
 /// # Errors
-/// The record is damaged.
+/// Fails if the record is damaged.
 pub(crate) fn folders(engine: &dyn Engine, folder: &Path) -> Result<Folders, PlacementError> {
     let shown = folder.display().to_string();
     let Some(bytes) = engine.get(Cf::Meta, FOLDERS)? else { return Ok(Folders::new()) };
-    let known: wire::FoundingFolders = decode(&shown, "the list of founding folders", &bytes)?;
+    let known: wire::FoundingFolders = decode(&shown, "the list of initial data directories", &bytes)?;
     Ok(known.folders.iter().map(|one| (NodeId(one.member_id), one.number)).collect())
 }
 
@@ -279,10 +282,10 @@ fn put_folders(folders: &Folders, batch: &mut WriteBatch) {
     batch.put(Cf::Meta, FOLDERS, folders.encode_to_vec());
 }
 
-/// Begins the folder of a founding member, in a group that is founded with these `folders`.
+/// Initializes an initial member's directory, in a group that is bootstrapped with `folders`.
 ///
 /// # Errors
-/// The engine failed.
+/// Fails if the write fails.
 pub(crate) fn begin(
     engine: &dyn Engine,
     id: NodeId,
@@ -292,7 +295,7 @@ pub(crate) fn begin(
     engine.write_synced(beginning(id, group, folders))
 }
 
-/// What [`begin`] writes.
+/// Returns the batch that [`begin`] writes.
 pub(super) fn beginning(id: NodeId, group: &[PlacementMember], folders: &Folders) -> WriteBatch {
     let identity = wire::Identity {
         format: FOUNDING,
@@ -327,14 +330,14 @@ fn damaged(shown: &str, what: &str) -> PlacementError {
     PlacementError::Damaged { folder: shown.to_owned(), what: what.to_owned() }
 }
 
-/// A group as its members are configured.
+/// Formats a group in the syntax of the `members` setting.
 pub(crate) fn list(group: &[PlacementMember]) -> String {
     let one = |member: &PlacementMember| format!("{}={}", member.id.0, member.address);
     group.iter().map(one).collect::<Vec<_>>().join(",")
 }
 
-/// Tells groups apart before they have a cluster id: equal on members that were started with one
-/// list. FNV-1a; never 0.
+/// Hashes the member list with FNV-1a, to distinguish groups that have no cluster id yet. Members
+/// started with the same list get the same value. Never 0.
 pub(crate) fn fingerprint(group: &[PlacementMember]) -> u64 {
     let hash = list(group).bytes().fold(0xcbf2_9ce4_8422_2325u64, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)

@@ -1,4 +1,4 @@
-//! Events for those who follow them.
+//! Streams cluster events to a client.
 
 use std::time::Duration;
 
@@ -12,11 +12,11 @@ use super::cluster::ServiceContext;
 use crate::core::driver::requests;
 use crate::core::events::ClusterEvent;
 
-/// Pause between two looks at events.
+/// Interval at which the event log is polled.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Sends the kept events, then new ones as they are replicated. Ends with this leadership, so that
-/// the reader goes on at the next leader, after the last number it has.
+/// Sends the retained events, then new ones as they are replicated. Ends when leadership is lost;
+/// the client resumes at the next leader from its last sequence number.
 pub(super) async fn send_events(
     cluster: &ServiceContext,
     caller: &Caller,

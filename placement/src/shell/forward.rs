@@ -31,7 +31,7 @@ use tonic::transport::Channel;
 use super::cluster::ServiceContext;
 use super::server::told_to_stop;
 
-/// Metadata with the URL of the member that the client takes for the leader.
+/// Metadata with the URL of the member that the client believes to be the leader.
 const FORWARDED_HOST: &str = "pd-forwarded-host";
 /// Metadata that allows a follower to serve a lookup. Our followers have no current region map, so
 /// they forward it.
@@ -44,8 +44,8 @@ const MAX_UPSTREAMS: usize = 256;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Forwards the calls that ask for it, and passes the others to this member's services. Callers must
-/// have been authorized.
+/// Forwards the calls that request it, and passes the others to this member's services. Callers
+/// must have been authorized.
 #[derive(Clone)]
 pub(super) struct Forwarder {
     routes: Routes,
@@ -60,14 +60,14 @@ pub(super) struct Upstream {
     _permit: OwnedSemaphorePermit,
 }
 
-/// Where a client connection keeps its [`Upstream`].
+/// Holds the [`Upstream`] of a client connection.
 type UpstreamSlot = Arc<Mutex<Option<Arc<Upstream>>>>;
 
 /// How a call is forwarded.
 enum Mode {
-    /// As it is: the table of calls says all that the caller needs.
+    /// Relayed unchanged: the per-RPC requirement is the only authorization check.
     Relay(Requirement),
-    /// By its service, which first checks the message against the caller's role.
+    /// Forwarded by its service, which first checks the message against the caller's role.
     ByService,
 }
 

@@ -1,5 +1,5 @@
-//! Asks and answers at the very first start of a group, until [`founding`](crate::core::founding) has a
-//! verdict.
+//! The bootstrap handshake at the first start of a group. Polls the other members and responds to
+//! them until [`founding`](crate::core::founding) reaches a decision.
 
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -25,18 +25,18 @@ use crate::core::founding::{Asker, Folders, FoundingVerdict, Heard, response};
 use crate::core::state::ClusterState;
 use crate::error::PlacementError;
 
-/// How long another member may take to answer.
+/// Timeout for another member's response.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// Pause between two rounds of asking.
+/// Interval between polling rounds.
 const PAUSE: Duration = Duration::from_millis(50);
-/// How often it is said whom this member waits for.
+/// Interval at which the missing members are logged.
 const SAY: Duration = Duration::from_secs(5);
 
-/// Answers the others.
+/// Responds to the bootstrap handshake of other members.
 pub(crate) struct FoundingService(FoundingResponse);
 
 impl FoundingService {
-    /// Of a member that takes part in Raft.
+    /// Creates the service of a member whose group is already bootstrapped.
     pub(crate) fn founded(me: NodeId, fingerprint: u64, folders: &Folders) -> Self {
         Self(response(me, fingerprint, true, folders))
     }
@@ -48,25 +48,26 @@ impl Founding for FoundingService {
         &self,
         request: Request<FoundingRequest>,
     ) -> Result<Response<FoundingResponse>, Status> {
-        tracing::debug!(member = request.get_ref().member_id, "asks whether the group is founded");
+        tracing::debug!(member = request.get_ref().member_id, "received a bootstrap query");
         Ok(Response::new(self.0.clone()))
     }
 }
 
-/// Where a member listens: clients and members, and the status pages.
+/// A member's listening sockets: one for gRPC and an optional one for the status pages.
 pub(crate) struct Sockets {
     pub(crate) security: Arc<Security>,
     pub(crate) serving: TcpListener,
     pub(crate) pages: Option<TcpListener>,
-    /// What is served there beside the status pages.
+    /// Additional pages to serve on the status address.
     pub(crate) extra: super::ExtraPages,
 }
 
-/// Waits until the group is founded, and begins this member's folder then. Meanwhile it serves as a
-/// member does that knows no leader, but takes no part in Raft.
+/// Waits until the group is bootstrapped, then initializes this member's data directory. Meanwhile
+/// the member responds as if it knew no leader, and does not take part in Raft.
 ///
 /// # Errors
-/// The group was founded with another folder; the folder holds something else; a socket failed.
+/// Fails if the group was bootstrapped with another directory, this directory holds other data, or
+/// a socket fails.
 pub(crate) async fn found(
     config: &PlacementConfig,
     engine: &Arc<dyn Engine>,
@@ -77,7 +78,7 @@ pub(crate) async fn found(
     let fingerprint = disk::fingerprint(group);
     let asker = Asker { me: NodeId(config.id), folder, fingerprint };
     let Some(me) = group.iter().find(|member| member.id == asker.me) else { return Ok(()) };
-    // Of the services' use only: nobody leads, and nothing is replicated.
+    // This context only backs the services: there is no leader, and nothing is replicated.
     let state = ClusterState::load(&**engine)?;
     let local = start::local(config, me, group, fingerprint);
     let cluster = ServiceContext::new(local, Certainty::Known, state, config, &sockets.security).0;
@@ -91,7 +92,7 @@ pub(crate) async fn found(
 }
 
 impl Asker {
-    /// Asks the others, round after round, until they let this member begin.
+    /// Polls the other members until their responses allow this member to start.
     async fn ask(
         &self,
         dialer: Dialer,
@@ -104,11 +105,11 @@ impl Asker {
             let others = group.iter().filter(|member| member.id != self.me);
             let heard = others.map(|member| async move {
                 let asked = tokio::time::timeout(PATIENCE, call(dialer, member, self.me)).await;
-                (member.clone(), asked.unwrap_or_else(|_| Err("no answer in time".to_owned())))
+                (member.clone(), asked.unwrap_or_else(|_| Err("request timed out".to_owned())))
             });
             match self.judge(&join_all(heard).await) {
                 FoundingVerdict::Begin(folders) => {
-                    tracing::info!(members = group.len(), "the placement group is founded");
+                    tracing::info!(members = group.len(), "the placement group is bootstrapped");
                     return Ok(folders);
                 }
                 FoundingVerdict::Refuse(by) => {
@@ -119,7 +120,7 @@ impl Asker {
                 FoundingVerdict::Wait(missing) if clock::now().since(said) >= SAY => {
                     tracing::warn!(
                         %missing,
-                        "the first start of a placement group needs all of its members once; waits"
+                        "the first start of a placement group needs all of its members once; waiting"
                     );
                     said = clock::now();
                 }
@@ -132,7 +133,7 @@ impl Asker {
 
 pub(super) async fn call(dialer: &Dialer, member: &PlacementMember, me: NodeId) -> Heard {
     let channel =
-        dialer.dial(&member.address).await.map_err(|why| format!("nobody answers: {why}"))?;
+        dialer.dial(&member.address).await.map_err(|why| format!("unreachable: {why}"))?;
     let answer = FoundingClient::new(channel).compare(FoundingRequest { member_id: me.0 }).await;
     answer.map(Response::into_inner).map_err(|status| match status.code() {
         Code::Unimplemented => "it runs an older version: restart it with this one".to_owned(),

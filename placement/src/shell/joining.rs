@@ -1,4 +1,4 @@
-//! A process that asks the members of a placement group: to become one, or whether it still is one.
+//! The client side of `JoinPlacement`: joins a group, or checks that this process is still a member.
 
 use std::error::Error as _;
 use std::time::Duration;
@@ -11,15 +11,15 @@ use quorate_proto::wire::placement::{
 use super::refusals::refused;
 use crate::core::driver::{Inquiry, MemberAnswer};
 
-/// How long one member may take to answer.
+/// Timeout for one member's response.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// Pause between two rounds.
+/// Interval between rounds of attempts.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// Asks until the leader answers.
+/// Retries the join request until the leader responds.
 ///
 /// # Errors
-/// Its refusal, in words.
+/// Returns the leader's error message if it rejects the request.
 pub(crate) async fn join(
     dialer: &Dialer,
     seeds: &[String],
@@ -35,13 +35,13 @@ pub(crate) async fn join(
         }
         if said != inquiry.why() {
             inquiry.why().clone_into(&mut said);
-            tracing::warn!(reason = said, "the group does not let it in yet; trying again");
+            tracing::warn!(reason = said, "cannot join the placement group yet; retrying");
         }
         tokio::time::sleep(PAUSE).await;
     }
 }
 
-/// Asks one member.
+/// Sends the request to one member.
 pub(crate) async fn call(
     dialer: &Dialer,
     address: &str,
@@ -60,5 +60,5 @@ pub(crate) async fn call(
         }
     };
     let answered = tokio::time::timeout(PATIENCE, call).await;
-    answered.unwrap_or_else(|_| MemberAnswer::Silence("no answer in time".to_owned()))
+    answered.unwrap_or_else(|_| MemberAnswer::Silence("request timed out".to_owned()))
 }

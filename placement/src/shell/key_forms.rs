@@ -1,4 +1,4 @@
-//! What each connection has revealed about its key form, and the service by which stores correct it.
+//! Tracks the key encoding that each connection uses, and serves the stores' corrections of it.
 //!
 //! The state of a connection is one word in its [`Caller`]: three flags, and above them its number. A
 //! connection gets a number with its first rounded route. None of this is replicated, and losing it
@@ -30,15 +30,15 @@ pub(super) fn is_sdk<R>(request: &Request<R>) -> bool {
     agent.is_some_and(|agent| agent.as_bytes().starts_with(quorate_proto::USER_AGENT.as_bytes()))
 }
 
-/// Returns the form in which to answer a lookup of `keys`, and records what they reveal about the
-/// connection. Every call that returns regions to a client gets its form here.
+/// Returns the key form for the response to a lookup of `keys`, and records what they reveal about
+/// the connection. Every call that returns regions to a client gets its form here.
 pub(super) fn key_form<'k, R>(
     cluster: &ServiceContext,
     request: &Request<R>,
     keys: impl IntoIterator<Item = &'k [u8]>,
 ) -> KeyForm {
     if is_sdk(request) {
-        // The SDK rounds borders itself.
+        // The SDK rounds region boundaries itself.
         return KeyForm::Plain;
     }
     let note = request.extensions().get::<Caller>().map(|caller| &caller.note);
@@ -107,7 +107,7 @@ impl NumberedConnections {
     }
 }
 
-/// The service that stores report to.
+/// Implements the `Routes` gRPC service, to which stores report raw clients.
 pub(crate) struct RoutesService(pub(crate) Arc<ServiceContext>);
 
 #[tonic::async_trait]

@@ -15,7 +15,7 @@ use tonic::Request;
 use super::GrpcResult;
 use super::cluster::ServiceContext;
 
-/// Both services.
+/// Implements the `Keyspace` and `Keyspaces` gRPC services.
 pub(crate) struct KeyspaceService(pub(crate) Arc<ServiceContext>);
 
 #[tonic::async_trait]

@@ -1,5 +1,5 @@
-//! What the Raft node is given: the replicated state machine, whoever waits for its answers, and where
-//! the other members are.
+//! Placement's implementations of the Raft node's traits: the replicated state machine, the
+//! completion callbacks and the address resolver.
 
 use std::sync::{Arc, Weak};
 
@@ -21,19 +21,19 @@ use crate::core::driver::applied::{AppliedStatus, Changes, GROUP};
 use crate::core::driver::{DriverEvent, PlacementDriver, RaftOutcome};
 use crate::core::state::ClusterState;
 
-/// Who waits for the end of a request. Dropping it means: nobody can say.
+/// Identifies the waiter of a Raft request. Dropping the token means that the outcome is unknown.
 #[derive(Debug)]
 pub(crate) enum ProposalToken {
-    /// Somebody who asked.
+    /// An RPC handler.
     Call(oneshot::Sender<RaftOutcome>),
-    /// The driver, under that number.
+    /// The driver, with its proposal number.
     Own(u64, DriverEvents),
 }
 
 impl ProposalToken {
-    /// Tells whoever still waits.
+    /// Delivers the outcome to the waiter.
     pub(crate) fn end(self, ended: RaftOutcome) {
-        // Whoever gave up waiting needs no answer.
+        // The waiter may have timed out.
         match self {
             ProposalToken::Call(sender) => _ = sender.send(ended),
             ProposalToken::Own(number, events) => {
@@ -43,7 +43,7 @@ impl ProposalToken {
     }
 }
 
-/// The state machine. See the module.
+/// Applies committed entries and snapshots to the `ClusterState`.
 pub(crate) struct StateMachine {
     engine: Arc<dyn Engine>,
     state: Arc<RwLock<ClusterState>>,
@@ -56,7 +56,7 @@ pub(crate) struct StateMachine {
 }
 
 impl StateMachine {
-    /// From what the folder held. `state` is shared with those who read it.
+    /// Creates the state machine from the loaded data directory. `state` is shared with its readers.
     pub(crate) fn new(
         engine: Arc<dyn Engine>,
         state: Arc<RwLock<ClusterState>>,
@@ -107,13 +107,13 @@ impl Machine for StateMachine {
     }
 
     fn destroy(&mut self, _group: RegionId, _peer: PeerId) -> Result<(), EngineError> {
-        // The folder stays as it is, and says so at the next start; the process ends.
+        // The process exits. The data directory is kept, and the next start reports the removal.
         let _ = self.events.send(DriverEvent::Removed);
         Ok(())
     }
 }
 
-/// Passes on what ends without an applied entry, and changes of leadership.
+/// Delivers outcomes that have no applied entry, and leadership changes.
 pub(crate) struct DriverReplies(pub(crate) DriverEvents);
 
 impl Replies<ProposalToken> for DriverReplies {
@@ -122,12 +122,12 @@ impl Replies<ProposalToken> for DriverReplies {
     }
 
     fn leader_changed(&self, _change: LeaderChange) {
-        // Nobody listens any more where the process ends.
+        // The receiver is gone during shutdown.
         let _ = self.0.send(DriverEvent::LeaderChanged);
     }
 }
 
-/// Where the members are, as their driver knows. The cluster holds the Raft node, which holds this.
+/// Resolves member addresses through the driver. Weak, because the context owns the Raft node.
 pub(crate) struct AppliedMembers(pub(crate) Weak<ServiceContext>);
 
 impl Addresses for AppliedMembers {
@@ -148,7 +148,7 @@ impl Addresses for AppliedMembers {
 
     fn learn(&self, node: NodeId, at: Whereabouts) {
         if let Some(cluster) = self.0.upgrade() {
-            // Nobody listens any more where the process ends.
+            // The receiver is gone during shutdown.
             let _ = cluster.events.send(DriverEvent::Heard(node, at));
         }
     }

@@ -1,4 +1,4 @@
-//! What a member counts, and what it shows beside that.
+//! The Prometheus metrics of a placement member.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ use crate::core::lifecycle::MemberState;
 use crate::core::operators::{End, Goal};
 use crate::core::stores::StoreState;
 
-/// Kinds of events that alerts look for: there from the beginning, so that the first one is growth.
+/// Event kinds used by alerts. They are exported at 0, so that the first event shows as an increase.
 const ALERTED: [&str; 6] = [
     "data-damaged",
     "disk-failed",
@@ -26,7 +26,7 @@ const ALERTED: [&str; 6] = [
     "store-suspect",
 ];
 
-/// Everything that is counted.
+/// The counters of a member.
 #[derive(Default)]
 pub(crate) struct PlacementMetrics {
     pub(crate) timestamps: Counter,
@@ -37,17 +37,17 @@ pub(crate) struct PlacementMetrics {
     events: Mutex<Counted>,
 }
 
-/// Events by their kind.
+/// Event counts by kind.
 #[derive(Default)]
 struct Counted {
-    /// The number of the last one.
+    /// Sequence number of the last counted event.
     last: u64,
     kinds: BTreeMap<String, u64>,
 }
 
 impl Counted {
-    /// Counts those that were replicated since it was last called. After a snapshot the numbers may
-    /// have leapt; what was dropped meanwhile is not counted.
+    /// Counts the events replicated since the last call. A snapshot may skip sequence numbers; the
+    /// skipped events are not counted.
     fn count(&mut self, events: &EventLog) {
         for event in events.after(self.last, 0) {
             self.last = event.sequence;
@@ -56,7 +56,7 @@ impl Counted {
     }
 }
 
-/// Writes all of it. What only the leader knows is 0 or missing elsewhere.
+/// Writes all metrics. Leader-only metrics are 0 or absent on followers.
 pub(super) fn write(cluster: &ServiceContext, engine: &dyn Engine, page: &mut Exposition) {
     if let Some(monitor) = cluster.monitor() {
         monitor.write(page);
@@ -73,60 +73,60 @@ pub(super) fn write(cluster: &ServiceContext, engine: &dyn Engine, page: &mut Ex
         let standing = PeerStanding::of(cluster.local.me.id, view, |_| None, at.now);
         let operators = || leader.into_iter().flat_map(|leader| leader.operators().iter());
         for (name, help, value) in [
-            ("leading", "1 where this member leads placement", leads.into()),
-            ("term", "term of the placement group", view.term().0),
-            ("committed_index", "last committed entry", view.committed().0),
-            ("applied_index", "last applied entry", view.applied().0),
-            ("stores", "stores of the cluster", state.stores().len() as u64),
+            ("leading", "1 if this member is the placement leader, else 0", leads.into()),
+            ("term", "Raft term of the placement group", view.term().0),
+            ("committed_index", "index of the last committed entry", view.committed().0),
+            ("applied_index", "index of the last applied entry", view.applied().0),
+            ("stores", "stores in the cluster", state.stores().len() as u64),
             ("regions", "regions with a known route", regions),
-            ("operators", "operators under way", operators().count() as u64),
-            ("store_streams", "stores that report to this member", streams),
+            ("operators", "running operators", operators().count() as u64),
+            ("store_streams", "stores with a heartbeat stream to this member", streams),
             ("wal_bytes", "bytes of write-ahead log files", engine.wal_bytes),
-            ("syncs", "syncs of the write-ahead log since the start", engine.syncs),
+            ("syncs", "fsyncs of the write-ahead log since startup", engine.syncs),
             (
                 "under_replicated_regions",
-                "regions with fewer healthy voters than wanted, at the leader",
+                "regions with fewer healthy voters than configured (leader only)",
                 counts.under_replicated,
             ),
             (
                 "leaderless_regions",
-                "regions that nobody known to be alive leads, at the leader",
+                "regions with no known live leader (leader only)",
                 counts.leaderless,
             ),
             (
                 "partitions",
-                "pairs of stores that do not hear each other, at the leader",
+                "pairs of stores that cannot reach each other (leader only)",
                 counts.partitions,
             ),
             (
                 "unreported_regions",
-                "regions that may have a leader which has not reported to this leader yet",
+                "regions whose leader, if any, has not yet reported to this placement leader",
                 counts.unreported,
             ),
             (
                 "regions_without_quorum",
-                "regions without a live majority of their voters, at the leader",
+                "regions without a live majority of their voters (leader only)",
                 counts.without_quorum,
             ),
             (
                 "tolerated_store_failures",
-                "stores that may fail before some region loses its majority, at the leader",
+                "store failures that every region can tolerate without losing quorum (leader only)",
                 counts.tolerated_failures.into(),
             ),
             (
                 "silent_members",
-                "placement members that do not respond, at the leader",
+                "placement members that do not respond (leader only)",
                 standing.silent().count() as u64,
             ),
             (
                 "unsatisfiable_rules",
-                "placement rules with too few matching stores, at the leader",
+                "placement rules with too few matching stores (leader only)",
                 unsatisfiable as u64,
             ),
-            ("last_event", "number of the last event", state.events().last()),
+            ("last_event", "sequence number of the last event", state.events().last()),
             (
                 "gc_safe_point_ms",
-                "milliseconds since the Unix epoch up to which old versions may be removed",
+                "GC safe point in Unix milliseconds; older MVCC versions may be removed",
                 state.safe_points().gc.physical_ms(),
             ),
         ] {
@@ -136,24 +136,24 @@ pub(super) fn write(cluster: &ServiceContext, engine: &dyn Engine, page: &mut Ex
         let states = leader.into_iter().flat_map(|leader| {
             state.stores().values().map(|store| (leader.state_name(store, at.now), 1))
         });
-        let help = "stores by the state of their life, at the leader";
+        let help = "stores by state (leader only)";
         let names = [&StoreState::NAMES[..], &[SILENT]].concat();
         tally(page, "stores_by_state", help, "state", &names, states);
         let members = leader.into_iter().flat_map(|leader| leader.members().iter());
         let states = members.map(|(_, record)| (record.state.name(), 1));
-        let help = "replicas on their way by the state of their lifecycle, at the leader";
+        let help = "replicas in a membership change, by lifecycle state (leader only)";
         tally(page, "members_by_state", help, "state", &MemberState::NAMES, states);
         let kinds = operators().map(|operator| (operator.goal.kind(), 1));
-        let help = "operators under way by their kind, at the leader";
+        let help = "running operators by kind (leader only)";
         tally(page, "operators_by_kind", help, "kind", &Goal::KINDS, kinds);
         let ends = leader.into_iter().flat_map(|leader| leader.operators().ends());
         let ends = ends.map(|(end, count)| (*end, *count));
-        let help = "operators that ended since this member leads, by what became of them";
+        let help = "operators finished since this member became leader, by outcome";
         tally(page, "operators_ended", help, "end", &End::NAMES, ends);
         metrics.events.lock().count(state.events());
     });
     let name = "quorate_placement_events_total";
-    let help = "events by kind, those that were kept when this member started included";
+    let help = "events by kind, including those retained from before this member started";
     page.family(name, "counter", help);
     let mut kinds = metrics.events.lock().kinds.clone();
     for kind in ALERTED {
@@ -162,20 +162,20 @@ pub(super) fn write(cluster: &ServiceContext, engine: &dyn Engine, page: &mut Ex
     for (kind, count) in kinds {
         page.sample(name, &[("kind", &kind)], count);
     }
-    let help = "reported regions that were older than what was known";
+    let help = "region reports ignored as stale";
     for (name, help, counter) in [
-        ("timestamps", "timestamps handed out", &metrics.timestamps),
-        ("lookups", "lookups of regions", &metrics.lookups),
-        ("reports", "reports of stores", &metrics.reports),
+        ("timestamps", "timestamps allocated", &metrics.timestamps),
+        ("lookups", "region lookups", &metrics.lookups),
+        ("reports", "store heartbeats received", &metrics.reports),
         ("stale_regions", help, &metrics.stale_regions),
-        ("orders", "orders sent to stores", &metrics.orders),
+        ("orders", "operator steps sent to stores", &metrics.orders),
     ] {
         page.single(&format!("quorate_placement_{name}_total"), "counter", help, counter.get());
     }
 }
 
-/// A sample for each word, with the sum of its counts. Those in `always` are shown at 0, too, so that an
-/// alert on one does not wait for its first.
+/// Writes one sample per label value, with the sum of its counts. Values in `always` are written
+/// even at 0, so that alerts have a series before the first occurrence.
 fn tally(
     page: &mut Exposition,
     name: &str,

@@ -1,9 +1,10 @@
-//! The production shell: one placement member as a process runs it.
+//! The production shell: runs one placement member as a process.
 //!
-//! One port serves clients, stores and the other members; a second one the status pages. The
-//! order of starting: settings, sockets (so that a port in use stops nothing else), the folder,
-//! the Raft node, the services. The order of stopping: hand leadership over, end the streams,
-//! let calls finish, stop the Raft node.
+//! One port serves clients, stores and the other members; a second one serves the status pages.
+//!
+//! Startup order: configuration, sockets (so that a port in use has no side effects), data
+//! directory, Raft node, services. Shutdown order: transfer leadership, close the streams, drain
+//! the calls, stop the Raft node.
 
 mod access;
 mod admin;
@@ -62,15 +63,16 @@ use founding::{FoundingService, Sockets};
 use machine::{AppliedMembers, DriverReplies, ProposalToken, StateMachine};
 pub use pages::ExtraPages;
 
-/// How a call of a service ends.
+/// The result of a gRPC handler.
 type GrpcResult<T> = Result<tonic::Response<T>, tonic::Status>;
 
-/// Runs a placement member until `shutdown` resolves, then hands over, drains and returns.
+/// Runs a placement member until `shutdown` resolves, then transfers leadership, drains and returns.
 ///
-/// Needs a tokio runtime with time and network. Uses threads of its own for the Raft group.
+/// Needs a tokio runtime with timers and IO enabled. The Raft group runs on dedicated threads.
 ///
 /// # Errors
-/// Bad settings, a folder or a port that cannot be used; later a failed disk or server.
+/// Fails on an invalid configuration, an unusable data directory or port, or a later disk or server
+/// failure.
 pub async fn run(
     config: PlacementConfig,
     shutdown: impl Future<Output = ()> + Send + 'static,
@@ -78,10 +80,10 @@ pub async fn run(
     start(config, |_, _| axum::Router::new(), None, Box::pin(shutdown)).await
 }
 
-/// [`run`], with further pages on the status address, and settings that can be changed meanwhile.
+/// Like [`run`], with additional pages on the status address and dynamic configuration.
 ///
 /// # Errors
-/// As [`run`].
+/// See [`run`].
 pub async fn run_with(
     config: PlacementConfig,
     extra: ExtraPages,
@@ -94,7 +96,7 @@ pub async fn run_with(
 type MemberConfigSource = Option<Arc<dyn ConfigSource<PlacementConfig>>>;
 type Boxed<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
-/// Boxed, so that all of it is compiled here, not again in each caller.
+/// Boxes the future, so that it is compiled once here and not in each caller.
 fn start(
     config: PlacementConfig,
     extra: ExtraPages,
@@ -132,7 +134,7 @@ async fn member(
     let start = tokio::select! {
         start = start::start(&config, &engine, bound, &sockets) => start?,
         never = supervisor::report(|| Err("waiting for the other members".into())) => match never {},
-        // Still waiting for an answer to its wish to join, or for the others to found the group.
+        // Shutdown while waiting for the join response or for the group's bootstrap.
         () = &mut shutdown => return Ok(()),
     };
     let start = place::settle(&config, &engine, bound, start, &security.dialer()).await?;
@@ -174,7 +176,7 @@ async fn member(
     .map_err(|error| PlacementError::System { what: "start the raft threads", error })?;
     security.report_to(node.monitor());
     node.watch_machine(&engine, &config.data, conditions::RESERVE_BYTES)
-        .map_err(|error| PlacementError::System { what: "watch the machine", error })?;
+        .map_err(|error| PlacementError::System { what: "start the host monitor", error })?;
     let (files, raft) = (Arc::downgrade(&engine), Arc::downgrade(&node));
     tokio::spawn(damage::watch(files, Arc::downgrade(&cluster), raft));
     cluster.attach(Arc::clone(&node));
@@ -194,7 +196,7 @@ async fn member(
                 if let Err(error) =
                     serve_pages(socket, pages, &security, std::future::pending()).await
                 {
-                    tracing::error!(%error, "the status pages are gone; the member goes on");
+                    tracing::error!(%error, "the status server failed; the member keeps running");
                 }
             }
             None => std::future::pending().await,
@@ -220,29 +222,29 @@ async fn member(
         [duties, pages, reports].iter().for_each(tokio::task::JoinHandle::abort);
         cluster.stopping.send_replace(true);
         conditions::report_failure(&cluster, node.monitor(), error).await;
-        // Nothing else is worth waiting for: what was acknowledged is durable, and the worker may be inside
-        // of a write that never returns.
+        // Exit without waiting: acknowledged writes are durable, and the Raft worker may be stuck in
+        // a write that never returns.
         return ended;
     }
     for task in [duties, pages, reports] {
         task.abort();
-        // Ends with the news that it was aborted.
+        // Returns a cancellation error.
         let _ = task.await;
     }
     let stopped = tokio::task::spawn_blocking(move || node.shutdown());
     match tokio::time::timeout(Duration::from_secs(config.shutdown_secs) / 2, stopped).await {
         Ok(stopped) => {
             stopped.map_err(|error| PlacementError::Node(error.to_string()))?;
-            // What was acknowledged is synced already; this spares the next start a replay.
+            // Acknowledged writes are already synced. This saves the next start a log replay.
             engine.sync()?;
         }
-        // What was acknowledged is durable; the process ends under it.
+        // Acknowledged writes are durable, so the process can exit with the worker still running.
         Err(_) => tracing::warn!("the raft worker did not stop within shutdown_secs"),
     }
     ended
 }
 
-/// Serves until told to end, the engine fails, or the server does.
+/// Serves until shutdown is requested or the engine or server fails.
 async fn serve(
     config: &PlacementConfig,
     cluster: &Arc<ServiceContext>,
@@ -254,14 +256,14 @@ async fn serve(
     let mut server = std::pin::pin!(server);
     tokio::select! {
         ended = &mut server => {
-            let words = ended.map_or_else(|error| error.to_string(), |()| "it ended".to_owned());
+            let words = ended.map_or_else(|error| error.to_string(), |()| "unexpected exit".to_owned());
             return Err(PlacementError::Server(words));
         }
         error = node.failed() => return Err(PlacementError::Engine((*error).clone())),
         ending = cluster.ended() => return Err(ending.into()),
         () = shutdown => {}
     }
-    // The other half is kept for the raft worker.
+    // The other half of the timeout is reserved for the Raft worker.
     let limit = Duration::from_secs(config.shutdown_secs) / 2;
     let hand_over = async {
         let is_wanted = |driver: &mut PlacementDriver, state: &ClusterState, _| {
@@ -272,15 +274,15 @@ async fn serve(
             return;
         }
         match cluster.ask(TransferPlacementLeader::default()).await {
-            Ok(to) => tracing::info!(to = to.0, "handed leadership over"),
+            Ok(to) => tracing::info!(to = to.0, "transferred leadership"),
             Err(status) => tracing::warn!(
                 reason = status.message(),
-                "leadership was not handed over; the others elect a leader by themselves"
+                "leadership transfer failed; the other members will elect a leader"
             ),
         }
     };
-    // Answers to the others are needed to hand over, so the server goes on meanwhile. What is not
-    // handed over in time is the others' to elect.
+    // The transfer needs Raft traffic, so the server keeps running. If it times out, the other
+    // members hold an election.
     tokio::select! {
         _ = tokio::time::timeout(limit, hand_over) => {}
         ended = &mut server => {
@@ -288,8 +290,7 @@ async fn serve(
         }
     }
     cluster.stop(healthy);
-    // Peers keep their streams open for good, so an end of all connections is not waited for
-    // any longer than calls may take.
+    // Peers never close their streams, so wait only long enough for in-flight calls to finish.
     let grace = limit.min(Duration::from_millis(500));
     match tokio::time::timeout(grace, server).await {
         Ok(Ok(())) | Err(_) => Ok(()),

@@ -1,8 +1,8 @@
-//! Stores' streams: reports in, answers and orders out.
+//! Serves the stores' heartbeat streams: receives reports and sends responses and orders.
 //!
-//! A report is answered with placement's clock and what the store is to do; what is planned in
-//! between is pushed at once (with sequence 0 and no clock). A stream ends with the session of the
-//! leader that holds it, so that the store looks for the next leader.
+//! The response to a report carries placement's clock and the store's orders. Orders planned
+//! between reports are pushed immediately, with sequence 0 and no clock. A stream ends when this
+//! member loses leadership, so that the store connects to the next leader.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,44 +20,44 @@ use super::streams::Orders;
 use crate::core::driver::DriverEvent;
 use crate::core::driver::requests::stores::{Heartbeat, ReportOutcome};
 
-/// Messages that wait for a slow store. What does not fit is sent again later.
+/// Messages buffered for a slow store. Orders that do not fit are resent later.
 const QUEUE: usize = 16;
-/// A stream that brings nothing for so long is given up.
+/// A stream that is idle for this long is closed.
 const SILENCE: Duration = Duration::from_secs(60);
 
 static STREAMS: AtomicU64 = AtomicU64::new(1);
 
 type OrdersResult = Result<wire::StoreOrders, Status>;
 
-/// Serves a store's stream from its first report on.
+/// Serves a store's heartbeat stream, starting with its first report.
 ///
 /// # Errors
-/// The stream brought no report, or one that is refused.
+/// Fails if no first report arrives or it is rejected.
 pub(crate) async fn serve(
     cluster: Arc<ServiceContext>,
     mut reports: Streaming<wire::StoreReport>,
 ) -> Result<mpsc::Receiver<OrdersResult>, Status> {
     let first = tokio::time::timeout(SILENCE, reports.next())
         .await
-        .map_err(|_| Status::deadline_exceeded("a stream begins with a report; none came"))?
-        .ok_or_else(|| Status::invalid_argument("a stream begins with a report; it ended"))??;
+        .map_err(|_| Status::deadline_exceeded("timed out waiting for the first store report"))?
+        .ok_or_else(|| Status::invalid_argument("the stream ended before its first report"))??;
     let (store, number) = (StoreId(first.store_id), STREAMS.fetch_add(1, Ordering::Relaxed));
     let (term, answer) = report(&cluster, first, number).await?;
     let (sender, receiver) = mpsc::channel(QUEUE);
-    // The queue is empty: there is room.
+    // Cannot fail: the queue is empty.
     let _ = sender.try_send(Ok(answer));
     cluster.streams.open(store, number, sender.clone());
     tracing::debug!(%store, "stream opened");
     tokio::spawn(async move {
         let ended = follow(&cluster, reports, &sender, (store, number, term)).await;
         cluster.streams.close(store, number);
-        // Nobody listens any more where the process ends.
+        // The receiver is gone during shutdown.
         let _ = cluster.events.send(DriverEvent::Disconnected(store, number));
         match ended {
             Ok(()) => tracing::debug!(%store, "stream closed"),
             Err(status) => {
                 tracing::debug!(%store, reason = status.message(), "stream ended");
-                // Nobody may be listening any more.
+                // The store may have disconnected.
                 let _ = sender.try_send(Err(status));
             }
         }
@@ -84,17 +84,17 @@ async fn follow(
         let Some(next) = next else { return Ok(()) };
         let next = next?;
         if next.store_id != store.0 {
-            return Err(Status::invalid_argument("a stream carries one store's reports"));
+            return Err(Status::invalid_argument("the store id changed within a stream"));
         }
         let (_, answer) = report(cluster, next, number).await?;
-        // Waits where the store does not read: its reports wait with it.
+        // Backpressure: while the store does not read, its reports are not processed.
         if sender.send(Ok(answer)).await.is_err() {
             return Ok(());
         }
     }
 }
 
-/// Hands a report in. Returns the leader's term with its answer.
+/// Processes one report. Returns the leader's term and the response.
 async fn report(
     cluster: &ServiceContext,
     mut report: wire::StoreReport,

@@ -1,4 +1,4 @@
-//! What a member tells on its status pages.
+//! The HTTP status pages of a member: health, readiness and metrics.
 
 use std::sync::Arc;
 
@@ -13,10 +13,10 @@ use super::cluster::ServiceContext;
 use super::metrics;
 use crate::core::command::PlacementMember;
 
-/// Makes further pages for the status address of a member.
+/// Builds additional pages for a member's status address.
 pub type ExtraPages = fn(&PlacementMember, Dialer) -> Router;
 
-/// What the pages tell of.
+/// The sources of the status pages.
 pub(crate) struct MemberPages {
     pub(crate) cluster: Arc<ServiceContext>,
     pub(crate) engine: Arc<dyn Engine>,
@@ -96,7 +96,7 @@ impl StatusPages for MemberPages {
                     "the first start of a placement group waits for all of its members; later a \
                      majority is enough"
                 }
-                _ => "this member waits until the others say that it still is one",
+                _ => "waiting for the group to confirm this member's membership",
             };
             return Err(words.to_owned());
         }

@@ -1,7 +1,7 @@
-//! What TiKV's clients ask placement, and ours.
+//! The `pdpb.PD` gRPC service, used by TiKV's clients and by the SDK.
 //!
-//! `GetMembers` is answered by every member, at any time and without a header; everything else by the
-//! leader alone, to which a follower may forward the call ([`forward`](super::forward)).
+//! Every member serves `GetMembers`, at any time and without a request header. Only the leader
+//! serves the other calls; a follower may forward them ([`forward`](super::forward)).
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ use crate::core::driver::requests::borders::{ByKey, Lookup};
 use crate::core::driver::requests::routes::Previous;
 use crate::core::driver::requests::time::Timestamps;
 
-/// Requests for timestamps that are answered together at most.
+/// Maximum number of timestamp requests served in one batch.
 const TSO_BATCH: usize = 256;
 
 /// The TiKV release whose protocol the stores implement, reported to TiKV's clients as the store
@@ -34,7 +34,7 @@ const TSO_BATCH: usize = 256;
 /// API V2. A higher number would promise features of later releases.
 const TIKV_PROTOCOL_VERSION: &str = "6.1.0";
 
-/// The service.
+/// Implements the `pdpb.PD` gRPC service.
 pub(crate) struct PdService(pub(crate) Arc<ServiceContext>);
 
 #[tonic::async_trait]
@@ -68,7 +68,7 @@ impl Pd for PdService {
         tokio::spawn(async move {
             let requests = request.into_inner();
             if let Err(status) = serve_tso(&cluster, &caller, requests, &sender).await {
-                // Nobody may be listening any more.
+                // The client may have disconnected.
                 let _ = sender.send(Err(status)).await;
             }
         });
@@ -126,7 +126,7 @@ impl Pd for PdService {
         self.0.may_lead()?;
         let (metadata, extensions, requests) = request.into_parts();
         let opened = Request::from_parts(metadata, extensions, ());
-        // Driven by the response body: a client that does not read is not read from either.
+        // Driven by the response body, so a client that does not read gets backpressure.
         let state = (Arc::clone(&self.0), opened, requests);
         let responses = futures::stream::try_unfold(state, |mut state| async {
             let (cluster, opened, requests) = &mut state;
@@ -240,13 +240,13 @@ fn report_protocol_version<'a>(
     }
 }
 
-/// Adds the form in which the request names keys.
+/// Attaches the connection's key form to a request.
 fn lookup<R: ByKey>(cluster: &ServiceContext, request: Request<R>) -> Request<Lookup<R>> {
     let form = key_form(cluster, &request, [request.get_ref().key()]);
     request.map(|request| Lookup { request, form })
 }
 
-/// Answers the next request of a `QueryRegion` stream. Returns `None` at the end of the stream.
+/// Serves the next request of a `QueryRegion` stream. Returns `None` at the end of the stream.
 async fn next_query(
     cluster: &ServiceContext,
     opened: &Request<()>,
@@ -273,7 +273,7 @@ async fn next_query(
     Ok(Some(cluster.ask(Lookup { request: query, form }).await?.into()))
 }
 
-/// Answers requests for timestamps, those that are there together at once.
+/// Serves a TSO stream, batching the requests that have already arrived.
 async fn serve_tso(
     cluster: &ServiceContext,
     caller: &Caller,

@@ -1,11 +1,12 @@
-//! Where a member is, compared with where the others look for it, before it takes part in anything.
+//! Compares a member's address with its registered address before it takes part in Raft.
 //!
-//! A data folder may have been copied, and started beside the original or on another machine: two
-//! processes would vote as one. So whoever answers where this member is known is asked who it is.
+//! A copy of a data directory may be started next to the original or on another machine, and two
+//! processes would then vote as one member. To detect this, the process at the registered address
+//! is asked for its identity.
 //!
-//! A founding member stays where its list says, since all are started with that list. One that is alone
-//! has nobody to tell: started to listen elsewhere, it writes its new address down. (One that joined asks
-//! its group, see [`super::start`].)
+//! An initial member must keep its address, because all members are started with the same list.
+//! The only member of a group may move: it persists its new address. A joined member registers a
+//! new address with its group; see [`super::start`].
 
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
@@ -25,13 +26,13 @@ use crate::core::record::StoredRecord;
 use crate::core::state::ClusterState;
 use crate::error::PlacementError;
 
-/// How long somebody may take to accept a connection, and then to answer.
+/// Timeout for connecting to the registered address, and again for the response.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// Compares, and moves a member that is alone.
+/// Checks the address. Updates it if this is the group's only member and it has moved.
 ///
 /// # Errors
-/// It runs elsewhere already, or it would be where nobody looks for it.
+/// Fails if the member already runs elsewhere, or its group could not reach it at the new address.
 pub(crate) async fn settle(
     config: &PlacementConfig,
     engine: &Arc<dyn Engine>,
@@ -63,11 +64,11 @@ pub(crate) async fn settle(
     match displaced.verdict() {
         AddressVerdict::Stays => {}
         AddressVerdict::Unreachable => {
-            tracing::warn!(address = %known, "nobody answers where others look for this member");
+            tracing::warn!(address = %known, "this member's registered address is unreachable");
         }
         AddressVerdict::MovesAlone(address) => {
             move_alone(engine, &mut start, &address)?;
-            tracing::info!(from = known, to = address, "moved; stores and clients are to be told");
+            tracing::info!(from = known, to = address, "address changed; update stores and clients");
         }
         AddressVerdict::RunsElsewhere => {
             let (member, folder) = (start.me.id.0, config.data.display().to_string());
@@ -80,7 +81,7 @@ pub(crate) async fn settle(
     Ok(start)
 }
 
-/// Whether nobody but this process can be at that address, since it holds the port.
+/// Returns true if `address` can only refer to this process, which has bound its port.
 fn is_here(address: &str, bound: SocketAddr) -> bool {
     let is_ours = |one: &SocketAddr| {
         one.port() == bound.port()
@@ -90,8 +91,8 @@ fn is_here(address: &str, bound: SocketAddr) -> bool {
     listen::resolved(address).is_ok_and(|all| all.iter().any(is_ours))
 }
 
-/// Whether the process that answers there is this very member. One behind whose address this process
-/// itself listens does not answer yet.
+/// Returns true if another instance of this member responds at the registered address. If that
+/// address forwards to this process, there is no response, because it is not serving yet.
 async fn runs_there(start: &Start, dialer: &Dialer) -> bool {
     match timeout(PATIENCE, founding::call(dialer, &start.me, start.me.id)).await {
         Ok(Ok(answer)) => {
@@ -103,7 +104,7 @@ async fn runs_there(start: &Start, dialer: &Dialer) -> bool {
     }
 }
 
-/// Writes the new address of the only member. Nothing but its own folder holds the group's state.
+/// Persists the new address of a group's only member, whose directory is the only copy of the state.
 fn move_alone(
     engine: &Arc<dyn Engine>,
     start: &mut Start,
@@ -112,7 +113,7 @@ fn move_alone(
     address.clone_into(&mut start.me.address);
     start.applied.members = vec![start.me.clone()];
     let mut batch = WriteBatch::new();
-    // Before the first entry of its log the state has no members yet.
+    // The state lists no members before the first log entry is applied.
     if start.state.members().contains_key(&start.me.id) {
         StoredRecord::Member(start.me.clone()).put(&mut batch);
     }

@@ -1,4 +1,4 @@
-//! Recovery: the leader's service, and the folders of a group that is rebuilt.
+//! Unsafe recovery: the leader's service, and offline access to data directories to rebuild a group.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -20,10 +20,10 @@ use crate::core::founding::Folders;
 use crate::core::recovery::rebuild::{PlacementRemains, RebuiltPlacement};
 use crate::error::PlacementError;
 
-/// In [`Cf::Meta`] of a folder that a new group was rebuilt from.
+/// Key in [`Cf::Meta`] that marks a data directory from which a new group was rebuilt.
 const SUPERSEDED: &[u8] = b"superseded";
 
-/// The service.
+/// Implements the `PlacementRecovery` gRPC service.
 pub(crate) struct PlacementRecoveryService(Arc<ServiceContext>);
 
 pub(super) fn server(
@@ -48,7 +48,7 @@ impl PlacementRecovery for PlacementRecoveryService {
     }
 }
 
-/// The folder of a member that does not run, and cannot start meanwhile.
+/// The data directory of a stopped member. It is locked, so the member cannot start meanwhile.
 pub struct MemberFolder {
     engine: RocksEngine,
     path: PathBuf,
@@ -60,10 +60,10 @@ impl MemberFolder {
         Ok(Self { engine, path: path.to_owned() })
     }
 
-    /// That of a former member, with what it has; `None` where it has no cluster's state.
+    /// Opens a former member's directory and reads its state. Returns `None` if it has no cluster state.
     ///
     /// # Errors
-    /// The member runs, or the folder cannot be read.
+    /// Fails if the member is running or the directory cannot be read.
     pub fn former(path: &Path) -> Result<Option<(Self, PlacementRemains)>, PlacementError> {
         // Opening would create it.
         if !path.join("db").is_dir() {
@@ -76,29 +76,29 @@ impl MemberFolder {
         Ok(PlacementRemains::read(&folder.engine)?.map(|remains| (folder, remains)))
     }
 
-    /// One for the new group; `None` where something lives there.
+    /// Opens a directory for the new group. Returns `None` if it is not empty.
     ///
     /// # Errors
-    /// It cannot be created.
+    /// Fails if the directory cannot be created.
     pub fn empty(path: &Path) -> Result<Option<Self>, PlacementError> {
         let folder = Self::open(path)?;
         Ok(disk::is_empty(&folder.engine)?.then_some(folder))
     }
 
-    /// Its member never starts again. It can still be rebuilt from.
+    /// Marks the directory so that its member never starts again. It remains usable for a rebuild.
     ///
     /// # Errors
-    /// The engine failed.
+    /// Fails if the write fails.
     pub fn supersede(&self) -> Result<(), PlacementError> {
         let mut batch = WriteBatch::new();
         batch.put(Cf::Meta, SUPERSEDED, Vec::new());
         Ok(self.engine.write_synced(batch)?)
     }
 
-    /// Founds the new group, in one write. The folder's number makes it a stranger to former members.
+    /// Bootstraps the new group atomically. The new directory id makes former members reject it.
     ///
     /// # Errors
-    /// The engine failed.
+    /// Fails if the write fails.
     pub fn found(&self, rebuilt: RebuiltPlacement) -> Result<(), PlacementError> {
         let RebuiltPlacement { member, mut batch, .. } = rebuilt;
         let folders = Folders::from([(member.id, disk::waiting(&self.engine, &self.path)?)]);
@@ -107,12 +107,12 @@ impl MemberFolder {
     }
 }
 
-/// Refuses a folder that a new group was rebuilt from: with one more former member it had a majority.
+/// Rejects a directory that a new group was rebuilt from: it could form a quorum of the old group.
 pub(super) fn check_not_superseded(engine: &dyn Engine, path: &Path) -> Result<(), PlacementError> {
     match engine.get(Cf::Meta, SUPERSEDED)? {
         None => Ok(()),
         Some(_) => Err(PlacementError::Left(format!(
-            "placement was rebuilt from the data folder {}, whose group is over: start the folder that \
+            "placement was rebuilt from the data directory {}, whose group is retired: use the directory that \
              `quorate recover placement` wrote, or join with an empty one",
             path.display()
         ))),

@@ -1,14 +1,14 @@
-//! Refusals as gRPC has them, and back again.
+//! Conversions between placement's errors and gRPC statuses.
 
 use tonic::{Code, Status};
 
 use crate::core::driver::{KnownGroup, MemberAnswer, PlacementRefusal, RefusalKind};
 
-/// Metadata that names the leader's address in a refusal.
+/// Metadata key for the leader's address in an error.
 const LEADER_HINT: &str = "quorate-leader";
-/// Metadata that says where a member that does not lead knows the one that asks.
+/// Metadata key for the address that a follower has on record for the requesting member.
 const KNOWN_AT: &str = "quorate-known-at";
-/// Metadata with its [`KnownGroup`]: three numbers.
+/// Metadata key for the follower's [`KnownGroup`], encoded as three numbers.
 const KNOWN_GROUP: &str = "quorate-known-group";
 
 impl From<PlacementRefusal> for Status {
@@ -24,7 +24,7 @@ impl From<PlacementRefusal> for Status {
             RefusalKind::DeadlineExceeded => Code::DeadlineExceeded,
         };
         let mut status = Status::new(code, refusal.words);
-        // Nowhere is said as well: who says nothing is of an older version.
+        // Send an empty value if there is no address: a missing key indicates an older version.
         let known_at = Some(refusal.known_at.unwrap_or_default());
         let known_group = refusal.known_group.map(written);
         for (key, value) in
@@ -48,8 +48,8 @@ fn read(text: &str) -> Option<KnownGroup> {
     Some(KnownGroup { version, votes: votes == 1, enough: usize::try_from(enough).ok()? })
 }
 
-/// What came of a question to whoever is at an address. A member of an older version does not say where
-/// it knows `own`, the one that asks: it is taken to know it there.
+/// Converts a member's error status. An older version omits the requester's registered address,
+/// which is then assumed to be `own`.
 pub(crate) fn refused<A>(status: &Status, own: &str) -> MemberAnswer<A> {
     let kind = match status.code() {
         Code::InvalidArgument => RefusalKind::InvalidArgument,
@@ -59,13 +59,13 @@ pub(crate) fn refused<A>(status: &Status, own: &str) -> MemberAnswer<A> {
         Code::ResourceExhausted => RefusalKind::ResourceExhausted,
         Code::DeadlineExceeded => RefusalKind::DeadlineExceeded,
         Code::Aborted => RefusalKind::Undetermined,
-        // A server of something else has the address, and knows nothing of this group.
+        // Another kind of server has the address, and knows nothing about this group.
         Code::Unimplemented => {
             return MemberAnswer::Silence(
-                "whoever answers there is no member of placement".to_owned(),
+                "the server at that address is not a placement member".to_owned(),
             );
         }
-        // It may be otherwise in a moment, or elsewhere.
+        // A retry, later or at another member, may succeed.
         Code::Unavailable
         | Code::Ok
         | Code::Cancelled
@@ -104,7 +104,7 @@ mod tests {
         let known_group = Some(KnownGroup { version: 7, votes: true, enough: 2 });
         let said = PlacementRefusal { known_at: Some("m3:1".to_owned()), known_group, ..said };
         assert_eq!(refusal(told(said.clone().into())), said);
-        // One of an older version.
+        // A member that runs an older version.
         assert_eq!(known(told(Status::unavailable("no leader"))).as_deref(), Some("m4:1"));
     }
 }

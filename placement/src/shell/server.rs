@@ -1,4 +1,4 @@
-//! The services that every member offers, whether it takes part in Raft yet or not.
+//! The gRPC server of a member, which runs both before and after the member takes part in Raft.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,12 +37,12 @@ use super::{admin, beside, conditions, control, pd};
 use crate::config::PlacementConfig;
 use crate::error::PlacementError;
 
-/// What the health service knows by name.
+/// The service names that the health service accepts.
 const SERVICES: [&str; 2] = ["pdpb.PD", "quorate.placement.Placement"];
-/// How long calls may take to end before Raft begins.
+/// Time allowed for calls to drain before the Raft node starts.
 const GRACE: Duration = Duration::from_millis(300);
 
-/// All services but that of Raft. `health` follows whether this member serves.
+/// Returns all services except the Raft transport. `health` tracks whether this member is serving.
 pub(crate) fn routes(
     cluster: &Arc<ServiceContext>,
     founding: FoundingService,
@@ -78,10 +78,10 @@ pub(crate) fn routes(
         )
 }
 
-/// Serves until it is told to stop and the connections have ended.
+/// Serves until shutdown is signaled and all connections have closed.
 ///
 /// # Errors
-/// The server ended.
+/// Fails if the server fails.
 pub(crate) async fn serve(
     config: &PlacementConfig,
     cluster: &Arc<ServiceContext>,
@@ -93,19 +93,19 @@ pub(crate) async fn serve(
     server.serve_with_incoming_shutdown(door, incoming, told_to_stop(cluster)).await
 }
 
-/// Resolves once the services shall end.
+/// Resolves once shutdown is signaled.
 pub(crate) fn told_to_stop(cluster: &ServiceContext) -> impl Future<Output = ()> + Send + use<> {
     let mut stopping = cluster.stopping.subscribe();
     async move {
-        // The sender lives as long as the cluster, which outlives the server; without it: stop.
+        // The context owns the sender and outlives the server. If it is gone anyway, stop.
         let _ = stopping.wait_for(|stopping| *stopping).await;
     }
 }
 
-/// Serves as a member does that takes no part in Raft yet, until what it waits for has come.
+/// Serves without taking part in Raft until `come` resolves, and returns its output.
 ///
 /// # Errors
-/// The server ended, or cannot begin.
+/// Fails if the server cannot start or exits.
 pub(crate) async fn until<T>(
     come: impl Future<Output = T>,
     config: &PlacementConfig,
@@ -137,7 +137,7 @@ pub(crate) async fn until<T>(
             && let Err(error) =
                 serve_pages(socket, Arc::new(about), &sockets.security, told_to_stop(cluster)).await
         {
-            tracing::error!(%error, "there are no status pages while this member waits");
+            tracing::error!(%error, "cannot serve the status pages during startup");
         }
     };
     let served = async { tokio::join!(server, pages).0 };
@@ -145,12 +145,12 @@ pub(crate) async fn until<T>(
     let come = tokio::select! {
         come = come => come,
         ended = &mut served => {
-            let words = ended.map_or_else(|error| error.to_string(), |()| "it ended".to_owned());
+            let words = ended.map_or_else(|error| error.to_string(), |()| "unexpected exit".to_owned());
             return Err(PlacementError::Server(words));
         }
     };
     cluster.stop(healthy);
-    // Clients look for the leader again; what does not end by itself is cut off later.
+    // Clients will rediscover the leader. Connections that stay open are closed later.
     let _ = tokio::time::timeout(GRACE, served).await;
     Ok(come)
 }

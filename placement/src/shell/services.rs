@@ -1,8 +1,8 @@
-//! All services behind one port, and the one page that is there, too.
+//! Dispatches requests on the listen port to the gRPC services or to the one HTTP endpoint there.
 //!
-//! Services are reached by HTTP/2 alone: no web browser sends requests of gRPC in that form by itself, so no
-//! page that somebody opens can change a cluster next to them. TiKV's tools ask for the number of regions in
-//! plain HTTP at the same address; nothing else is answered there.
+//! The services accept only HTTP/2. Browsers do not send gRPC requests in that form, so a web page
+//! cannot change a cluster on the user's network. TiKV's tools query the region count over plain
+//! HTTP at the same address; no other HTTP path is served.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -22,10 +22,10 @@ use super::cluster::ServiceContext;
 use super::forward::Forwarder;
 use crate::core::driver::requests::routes::CountRegions;
 
-/// Where PD tells of all regions.
+/// The path of PD's region list.
 const REGIONS: &str = "/pd/api/v1/regions";
 
-/// Lets requests in.
+/// The top-level service of the listen port: authorizes and dispatches requests.
 #[derive(Clone)]
 pub(super) struct Door {
     routes: Authorized<Forwarder>,
@@ -33,7 +33,6 @@ pub(super) struct Door {
 }
 
 impl Door {
-    /// To these services.
     pub(super) fn new(routes: Routes, cluster: &Arc<ServiceContext>) -> Self {
         Self {
             routes: Authorized(Forwarder::new(routes.prepare(), cluster)),
@@ -63,13 +62,13 @@ impl Service<Request<Body>> for Door {
         if request.version() == Version::HTTP_2 {
             return Either::Left(self.routes.call(request));
         }
-        let words = "this is quorate's placement, which speaks gRPC here; its pages are at its status address\n";
+        let words = "this is quorate's placement gRPC port; the HTTP pages are at the status address\n";
         let refused = text(StatusCode::NOT_FOUND, words.to_owned());
         Either::Right(std::future::ready(Ok(refused)).boxed())
     }
 }
 
-/// How many regions there are; where another member leads, its address.
+/// Returns the region count, or a redirect if another member is the leader.
 async fn regions(cluster: &ServiceContext, caller: &Caller) -> Response<Body> {
     if let Err((status, words)) = authorize_page(caller, REGIONS) {
         return text(status, words);
@@ -99,7 +98,7 @@ async fn regions(cluster: &ServiceContext, caller: &Caller) -> Response<Body> {
     }
 }
 
-/// Each client is sent on the way it came: while TLS is switched on there are both kinds.
+/// Returns the URL scheme that the caller used. Both are in use while TLS is being enabled.
 pub(super) fn scheme(caller: &Caller) -> &'static str {
     if *caller.principal() == Principal::Plain { "http" } else { "https" }
 }

@@ -1,12 +1,12 @@
-//! Which member this process is: a founding one by its settings, one that joins a running group,
-//! or whichever its folder says.
+//! Determines this member's identity at startup: from the configuration for an initial member, by
+//! joining a running group, or from the data directory.
 //!
-//! One that joins draws a data id first and keeps it, so that it gets the same answer whenever it
-//! asks again; then it asks for its id and writes that down. It knows nothing of the group's state
-//! until the leader has sent it a snapshot.
+//! A joining member first generates and persists a data id, which makes its join request
+//! idempotent. It then requests a member id and persists that. It has no replicated state until the
+//! leader sends it a snapshot.
 //!
-//! One that joined asks the others before it takes part in anything: whether it still is a member, and
-//! to know it where it is now, since they would send its mail to where it was.
+//! On a restart, a joined member contacts the group before it takes part in Raft. It checks that it
+//! is still a member and registers its current address, so that Raft messages reach it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -32,38 +32,38 @@ use crate::core::founding::Folders;
 use crate::core::state::ClusterState;
 use crate::error::PlacementError;
 
-/// How long the others may take to let a member in before it answers their own questions: they may wait
-/// as well.
+/// Time to wait for the membership check before starting to serve the checks of other members,
+/// which may be waiting too.
 const QUICK: Duration = Duration::from_millis(500);
 
-/// What a member starts from.
+/// The identity and state that a member starts with.
 pub(crate) struct Start {
     pub(crate) me: PlacementMember,
     pub(crate) applied: AppliedStatus,
     pub(crate) state: ClusterState,
-    /// By what the members know each other: a hash of their first list.
+    /// Identifies the group: a hash of its initial member list.
     pub(crate) fingerprint: u64,
-    /// Those it was told of when it joined.
+    /// The members listed in the join response.
     pub(crate) told: Vec<PlacementMember>,
-    /// Of its folder; 0 of a founding member.
+    /// The id of the data directory, or 0 for an initial member.
     pub(crate) data_id: u64,
-    /// The folders that its group was founded with, where that is known.
+    /// The data directories that the group was bootstrapped with, if known.
     pub(crate) folders: Folders,
-    /// How sure it is that it still is a member.
+    /// Whether the membership is confirmed.
     pub(crate) certainty: Certainty,
 }
 
 impl Start {
-    /// The member as its driver knows it.
+    /// Returns the driver's description of this member.
     pub(crate) fn local(&self, config: &PlacementConfig) -> LocalMember {
-        // One that joined may be told of members that the state does not name yet.
+        // The join response may list members that are not in the local state yet.
         let first = if self.told.is_empty() { &self.applied.members } else { &self.told };
         let data_id = self.data_id;
         LocalMember { data_id, ..local(config, &self.me, first, self.fingerprint) }
     }
 }
 
-/// A founding member as its driver knows it.
+/// Returns the driver's description of an initial member.
 pub(super) fn local(
     config: &PlacementConfig,
     me: &PlacementMember,
@@ -71,7 +71,7 @@ pub(super) fn local(
     fingerprint: u64,
 ) -> LocalMember {
     let options = DriverOptions {
-        // 53 bits, so that every JSON reader can hold it; never 0.
+        // 53 bits, so that every JSON parser can represent it. Never 0.
         cluster_id: (rand::random::<u64>() >> 11).max(1),
         initial_stores: match config.initial_stores {
             0 => DEFAULT_INITIAL_STORES,
@@ -93,11 +93,12 @@ pub(super) fn local(
     }
 }
 
-/// Finds out; joins where that is wanted, or waits for the others at the first start of a group,
-/// for as long as it takes.
+/// Determines the member's identity. Joins a group if configured to, or waits for the other members
+/// at the first start of a group. There is no timeout.
 ///
 /// # Errors
-/// The folder is another member's, damaged, or not what the settings say; the group refuses.
+/// Fails if the data directory is damaged, belongs to another member or contradicts the
+/// configuration, or if the group rejects the member.
 pub(crate) async fn start(
     config: &PlacementConfig,
     engine: &Arc<dyn Engine>,
@@ -112,7 +113,7 @@ pub(crate) async fn start(
         Some(Identity { member: NodeId(0), .. }) => FolderHistory::Joining,
         Some(Identity { member, .. }) => FolderHistory::Joined(*member),
     };
-    // 1 is what nobody set.
+    // 1 is the default, so treat it as unset.
     let id = (config.id != 1).then_some(NodeId(config.id));
     let path = history.path(!config.join.is_empty(), id).map_err(|why| refused(config, why))?;
     let (joined, first) = known.map(|known| (known.joined, known.first)).unwrap_or_default();
@@ -139,7 +140,7 @@ pub(crate) async fn start(
             join(config, engine, sockets, joined).await
         }
         StartPath::Reenter(member) => {
-            let joined = joined.expect("the folder says that it joined");
+            let joined = joined.expect("the identity of a joined member has join data");
             let address = listen::advertised(&config.advertise, bound)?;
             let origin = MemberOrigin::JoinedBefore;
             let start = joined_member(config, engine, member, &joined, first, address, origin)?;
@@ -163,7 +164,7 @@ async fn join(
         known_address: String::new(),
         known_version: CLUSTER_VERSION,
     };
-    tracing::info!(through = %config.join.join(","), "asks to join the placement group");
+    tracing::info!(through = %config.join.join(","), "requesting to join the placement group");
     let answer = joining::join(&sockets.security.dialer(), &config.join, &request)
         .await
         .map_err(PlacementError::JoinRefused)?;
@@ -180,7 +181,7 @@ async fn join(
     });
     let told: Vec<PlacementMember> = told.collect();
     disk::joined(engine.as_ref(), member, &joined, &told)?;
-    tracing::info!(member = member.0, members = told.len(), "waits for the group's state");
+    tracing::info!(member = member.0, members = told.len(), "joined; waiting for a snapshot");
     let address = joined.address.clone();
     joined_member(config, engine, member, &joined, told, address, MemberOrigin::JustJoined)
 }
@@ -208,7 +209,7 @@ fn joined_member(
     Ok(Start { me, applied, state, fingerprint, told, data_id, folders, certainty })
 }
 
-/// Waits until the others know this member where it is.
+/// Waits until the group confirms the membership and has registered the current address.
 async fn enter(
     config: &PlacementConfig,
     engine: &Arc<dyn Engine>,
@@ -221,13 +222,13 @@ async fn enter(
         tracing::info!(
             from = joined.address,
             to = start.me.address,
-            "asks the group to know it there"
+            "registering a new address with the group"
         );
     }
     let local = LocalMember { known_address: joined.address.clone(), ..start.local(config) };
     let (cluster, happened) =
         ServiceContext::new(local, start.certainty, start.state.clone(), config, &sockets.security);
-    // Ends with this function, however that ends.
+    // Dropping the set aborts the task on every return path.
     let mut driving = JoinSet::new();
     driving.spawn(drive(Arc::clone(&cluster), happened));
     let mut certainty = cluster.entered.subscribe();
@@ -240,14 +241,14 @@ async fn enter(
     let entered = match tokio::time::timeout(QUICK, &mut entered).await {
         Ok(entered) => entered,
         Err(_) => {
-            tracing::info!("asks the others whether it still is a member, and where");
+            tracing::info!("waiting for the group to confirm this member and its address");
             let answers = FoundingService::founded(start.me.id, start.fingerprint, &start.folders);
             server::until(entered, config, engine, &cluster, answers, sockets).await?
         }
     };
     start.certainty = entered?;
     if moves {
-        tracing::info!(to = start.me.address, "the group knows this member at its new address");
+        tracing::info!(to = start.me.address, "the group registered this member's new address");
         joined.address.clone_from(&start.me.address);
         disk::moved(engine.as_ref(), start.me.id, &joined, &start.told)?;
     }
@@ -287,8 +288,8 @@ fn founding_member(
     let (me, certainty) = me.zip(certainty).ok_or_else(|| left(config, id))?;
     let folders = disk::folders(engine.as_ref(), &config.data)?;
     let mut fingerprint = disk::fingerprint(&first);
-    // Whoever joins the group of one gets its fingerprint from it, so the number can be a part of it:
-    // started with an empty folder, the first member is a stranger to the group that grew from it.
+    // Members that join a single-member group get the fingerprint from it, so it can include the
+    // directory id. If the first member restarts with an empty directory, the group rejects it.
     if let ([_], Some(number)) = (first.as_slice(), folders.get(&id)) {
         fingerprint = (fingerprint ^ number).max(1);
     }
@@ -296,13 +297,13 @@ fn founding_member(
     Ok(Start { me, applied, state, fingerprint, told, data_id, folders, certainty })
 }
 
-/// Where others will look for this member, as far as its settings say.
+/// Returns the address that this member advertises according to its configuration.
 pub(super) fn configured_address(config: &PlacementConfig, bound: SocketAddr) -> Option<String> {
     let listed = config.group().ok()?.into_iter().find(|member| member.id.0 == config.id);
     listed.map(|me| me.address).or_else(|| listen::advertised(&config.advertise, bound).ok())
 }
 
-/// The group that a founding member belongs to: as configured, as first started, or itself alone.
+/// Returns an initial member's group: the configured one, else the stored one, else itself alone.
 fn group_of(
     config: &PlacementConfig,
     engine: &dyn Engine,
@@ -326,8 +327,8 @@ fn group_of(
 fn left(config: &PlacementConfig, member: NodeId) -> PlacementError {
     let folder = config.data.display().to_string();
     PlacementError::Left(format!(
-        "placement-{}, whose data folder is {folder}, was taken out of its placement group; start \
-         it with an empty data folder and join, and it gets an id of its own",
+        "placement-{}, whose data directory is {folder}, was removed from its placement group; start \
+         it with an empty data directory and join to get a new id",
         member.0
     ))
 }

@@ -1,4 +1,4 @@
-//! How the cluster is: what the leader knows, and whether the other members are well.
+//! The cluster status: the leader's view, plus health probes of the other members.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,13 +17,13 @@ use tonic::{Request, Response, Status};
 use super::GrpcResult;
 use super::cluster::ServiceContext;
 
-/// How long another member may take to say that it is well.
+/// Timeout for probing another member.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// The answer to a request for the status.
+/// Serves a status request.
 ///
 /// # Errors
-/// This member does not lead.
+/// Fails if this member is not the leader.
 pub(crate) async fn status(
     cluster: &ServiceContext,
     request: wire::StatusRequest,
@@ -59,7 +59,7 @@ fn own_build() -> wire::ProcessBuild {
     wire::ProcessBuild { process: String::new(), version, commit }
 }
 
-/// What a member reports about itself. An older release omits the optional parts.
+/// A member's report about itself. An older release omits the optional parts.
 #[derive(Default)]
 struct MemberProbe {
     is_well: bool,
@@ -101,7 +101,7 @@ async fn probe_members(
     builds.into_iter().flatten().collect()
 }
 
-/// Asks a member about its health, its TLS and its version.
+/// Queries a member's health, TLS status and version.
 async fn ask(cluster: &ServiceContext, address: &str) -> Option<MemberProbe> {
     let channel = cluster.security.dialer().dial(address).await.ok()?;
     let mut resilience = ResilienceClient::new(channel.clone());

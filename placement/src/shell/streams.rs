@@ -1,4 +1,4 @@
-//! The streams of stores, for orders that are pushed between two reports.
+//! The registry of the stores' heartbeat streams, used to push orders between reports.
 
 use std::collections::BTreeMap;
 
@@ -8,15 +8,15 @@ use quorate_proto::wire::placement as wire;
 use tokio::sync::mpsc;
 use tonic::Status;
 
-/// Where a stream's messages go. Bounded.
+/// The bounded sender of a stream's responses.
 pub(crate) type Orders = mpsc::Sender<Result<wire::StoreOrders, Status>>;
 
-/// One for each store: the one with the greatest number, in whichever order they are opened.
+/// Keeps one stream per store: the one with the highest number, regardless of registration order.
 #[derive(Default)]
 pub(crate) struct Streams(Mutex<BTreeMap<StoreId, (u64, Orders)>>);
 
 impl Streams {
-    /// A store has opened one. It may have opened a newer one by now.
+    /// Registers a stream, unless the store already has a newer one.
     pub(crate) fn open(&self, store: StoreId, number: u64, orders: Orders) {
         let mut streams = self.0.lock();
         if streams.get(&store).is_none_or(|(known, _)| *known < number) {
@@ -24,7 +24,7 @@ impl Streams {
         }
     }
 
-    /// That one has ended.
+    /// Unregisters a stream, unless it was already replaced.
     pub(crate) fn close(&self, store: StoreId, number: u64) {
         let mut streams = self.0.lock();
         if streams.get(&store).is_some_and(|(known, _)| *known == number) {
@@ -32,18 +32,18 @@ impl Streams {
         }
     }
 
-    /// All of them end.
+    /// Unregisters all streams.
     pub(crate) fn clear(&self) {
         self.0.lock().clear();
     }
 
-    /// False where there is no room, or nobody to read it: it is sent again later.
+    /// Returns false if the stream is full or closed. The orders are then resent later.
     pub(crate) fn push(&self, store: StoreId, orders: wire::StoreOrders) -> bool {
         let streams = self.0.lock();
         streams.get(&store).is_some_and(|(_, sender)| sender.try_send(Ok(orders)).is_ok())
     }
 
-    /// How many there are.
+    /// Returns the number of streams.
     pub(crate) fn count(&self) -> usize {
         self.0.lock().len()
     }

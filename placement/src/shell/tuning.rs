@@ -1,4 +1,4 @@
-//! How the [dynamic settings](crate::config::DYNAMIC) of a member take effect.
+//! Applies the [dynamic settings](crate::config::DYNAMIC) of a member.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use quorate_proto::wire::placement::ProcessId;
 use super::cluster::ServiceContext;
 use crate::config::PlacementConfig;
 
-/// The parts of a member that have such settings.
+/// The components of a member that have dynamic settings.
 pub(super) struct MemberTuning {
     pub(super) cluster: Arc<ServiceContext>,
     pub(super) engine: RocksEngine,

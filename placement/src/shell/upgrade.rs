@@ -1,4 +1,4 @@
-//! Asks the other members which programs they run, before `cluster_version` is raised.
+//! Queries the versions that the other members support, before `cluster_version` is raised.
 
 use std::time::Duration;
 
@@ -11,13 +11,13 @@ use super::founding;
 use crate::core::driver::requests::upgrade::CheckUpgrade;
 use crate::core::settings::CLUSTER_VERSION_NAME;
 
-/// How long another member may take to answer.
+/// Timeout for another member's response.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// Whether these settings may be changed, as far as programs are concerned.
+/// Checks that the running binaries support the `cluster_version` that the request sets, if any.
 ///
 /// # Errors
-/// Who stands in the way; or this member does not lead.
+/// Names the processes that block the upgrade. Also fails if this member is not the leader.
 pub(super) async fn check(
     cluster: &ServiceContext,
     request: &ChangeSettingsRequest,

@@ -85,7 +85,7 @@ impl AppliedStatus {
             tracing::info!(file = %mark.file, "finished the installation of a snapshot");
         }
         let Some(bytes) = engine.get(Cf::Meta, APPLIED)? else { return Ok(None) };
-        let applied = Self::from_wire(decode("the record of what is applied", bytes)?)?;
+        let applied = Self::from_wire(decode("the applied state", bytes)?)?;
         match ClusterState::load(engine) {
             // Without its state a member cannot apply entries, so it cannot wait for a snapshot either.
             Err(EngineError::Damaged { reason, .. }) => Err(corrupt("placement's state", reason)),

@@ -1,4 +1,4 @@
-//! What clients experience now: which voters are live and caught up, and what follows for each region.
+//! Availability as clients experience it: which voters are live and caught up in each region.
 //!
 //! Everything here is derived from [`Responsiveness`](crate::core::responsiveness::Responsiveness) and
 //! the last report of each region. No scheduler or checker reads it.
@@ -69,7 +69,7 @@ fn majority(voters: usize) -> usize {
     voters / 2 + 1
 }
 
-/// Returns whether a majority of the voters passes the test, in both halves of a joint configuration.
+/// Returns whether a majority of the voters satisfies `counts`, in both halves if joint.
 pub(super) fn has_majority(info: &RegionStatus, counts: impl Fn(&Peer) -> bool) -> bool {
     let mut halves = halves(info).into_iter();
     halves.all(|half| half.clone().filter(|peer| counts(peer)).count() >= majority(half.count()))

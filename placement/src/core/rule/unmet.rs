@@ -1,4 +1,4 @@
-//! Which rules the stores of a cluster cannot satisfy, wherever replicas are moved.
+//! Finds the placement rules that the cluster's stores cannot satisfy, however replicas are moved.
 
 use std::collections::BTreeMap;
 

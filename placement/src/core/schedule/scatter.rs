@@ -32,7 +32,7 @@ pub const MAX_REGIONS: usize = 16_384;
 /// How long a region may take to scatter, and how long it then counts towards its group.
 pub const DEADLINE: Duration = Duration::from_secs(600);
 
-/// The requested regions.
+/// The regions that clients have asked to scatter.
 #[derive(Debug, Default)]
 pub struct Scatter {
     regions: BTreeMap<RegionId, Requested>,
@@ -45,21 +45,21 @@ struct Requested {
     group: String,
     /// When the region was requested or, once it has ended, when it ended.
     since: Instant,
-    /// The last step that was drafted.
+    /// The last proposed step.
     step: Option<Goal>,
     end: Option<End>,
 }
 
-/// How far the scattering of a region is.
+/// The progress of scattering a region.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ScatterStatus {
-    /// A step is running, or waits for its turn.
+    /// A step is running or waiting to start.
     Running,
     /// No further step will be taken.
     Ended(End),
 }
 
-/// What each store has of one group once the running steps are done.
+/// Each store's voters and leaders within one group, once the running steps are done.
 #[derive(Debug, Default)]
 struct GroupCounts {
     voters: Counts,
@@ -69,7 +69,7 @@ struct GroupCounts {
 #[derive(Debug, Default)]
 struct Counts(BTreeMap<StoreId, usize>);
 
-/// What a region does next.
+/// The next action for a region.
 enum Next {
     Step(Goal, String),
     Wait,
@@ -91,7 +91,7 @@ impl Scatter {
         has_room
     }
 
-    /// Drafts no further step for the region.
+    /// Stops proposing steps for the region.
     pub fn cancel(&mut self, region: RegionId, now: Instant) {
         if let Some(requested) = self.regions.get_mut(&region).filter(|it| it.end.is_none()) {
             (requested.end, requested.since) = (Some(End::Cancelled), now);
@@ -109,7 +109,7 @@ impl Scatter {
         std::mem::take(&mut self.notes)
     }
 
-    /// Drafts the next step of every region that can take one.
+    /// Proposes the next step of every region that can take one.
     pub(super) fn plan(&mut self, sheet: &mut Sheet<'_>, now: Instant) {
         self.regions.retain(|_, it| it.end.is_none() || now.since(it.since) < DEADLINE);
         if self.regions.values().all(|requested| requested.end.is_some()) {

@@ -1,7 +1,7 @@
 //! Durations and sizes in settings: `2h`, `1h30m`, `10MiB`, `1.5 GiB`.
 //!
-//! The end of a setting's name gives its unit, and a plain number counts in that unit. A value is
-//! converted where it enters: only plain numbers are stored or replicated, so older programs read them.
+//! The suffix of a setting's name gives its unit, which a plain number is in. Values are converted
+//! on input: only plain numbers are stored or replicated, so older binaries can read them.
 
 /// The unit of a numeric setting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,4 +1,4 @@
-//! Which member a folder is.
+//! Tests of the identity stored in a data directory.
 #![allow(clippy::unwrap_used)]
 
 use quorate_consensus::engine::MemoryEngine;

@@ -1,9 +1,9 @@
-//! Lookups by keys, in the form in which the caller names them.
+//! Region lookups by key, in the key encoding that the caller uses.
 //!
-//! Transactional and API V2 clients look up the memcomparable form of a key and decode the borders in
-//! the response, so they need rounded borders (see [`memcomparable`]). Raw API V1 clients use keys as
-//! they are and need exact borders. A raw key can be a valid memcomparable form, so a lookup does not
-//! always reveal which kind of client made it, and placement has to guess.
+//! Transactional and API V2 clients look up the memcomparable form of a key and decode the region
+//! boundaries in the response, so they need rounded boundaries (see [`memcomparable`]). Raw API V1
+//! clients use plain keys and need exact boundaries. A raw key can be a valid memcomparable form, so
+//! a lookup does not always reveal which kind of client made it, and placement has to guess.
 //!
 //! Correctness does not depend on the guess. If a wrong guess could go unnoticed, the region's id
 //! carries a [`RouteTag`], and the store refuses a request of the other kind (ADR 0058).
@@ -16,10 +16,10 @@ use quorate_wire::route::RouteTag;
 
 use crate::core::tree::{RegionStatus, RegionTree};
 
-/// The form in which a request names keys.
+/// The key encoding of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyForm {
-    /// The caller certainly wants exact borders: it is the SDK, or a key is not memcomparable.
+    /// The caller certainly needs exact boundaries: it is the SDK, or a key is not memcomparable.
     Plain,
     /// The request could come from either kind of client.
     Guessed(FormHints),
@@ -28,11 +28,11 @@ pub enum KeyForm {
 /// What a connection has revealed so far. All flags are false for a connection that clients share.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FormHints {
-    /// It has named a plain key, or a store has seen a raw API V1 request on one of its routes.
+    /// It has sent a plain key, or a store has seen a raw API V1 request on one of its routes.
     pub raw: bool,
-    /// It has named a memcomparable key.
+    /// It has sent a memcomparable key.
     pub memcomparable: bool,
-    /// It has requested a timestamp or a keyspace, so one of its clients decodes borders.
+    /// It has requested a timestamp or a keyspace, so one of its clients decodes boundaries.
     pub decodes: bool,
     /// Its number, by which a store can report it; 0 if it has none.
     pub connection: u32,
@@ -41,17 +41,17 @@ pub struct FormHints {
 }
 
 impl FormHints {
-    /// Returns true if the guess is a client that decodes borders.
+    /// Returns true if the client is assumed to decode boundaries.
     ///
     /// With both kinds on one connection, rounding wins: a raw client recovers from the store's
-    /// refusal, but a decoding client fails on an exact border. Without tags, nothing would refuse.
+    /// error, but a decoding client fails on an exact boundary. Without tags there is no such error.
     pub fn rounds(self) -> bool {
         (self.decodes && self.tags) || (self.memcomparable && !self.raw)
     }
 }
 
 impl KeyForm {
-    /// Returns the form of a request that also names `key`.
+    /// Returns the form of a request that also contains `key`.
     #[must_use]
     pub fn after(self, key: &[u8]) -> Self {
         match self {
@@ -92,7 +92,7 @@ impl KeyForm {
 }
 
 /// Returns true if `border` is a memcomparable form followed by more bytes. Clients ignore those bytes
-/// and get a border that is one key too low. Every other malformed border fails to decode.
+/// and get a boundary that is one key too low. Every other malformed boundary fails to decode.
 fn decodes_to_other_key(border: &[u8]) -> bool {
     let group = memcomparable::encoded_len(0);
     let mut ends = (group..border.len()).step_by(group);
@@ -100,23 +100,23 @@ fn decodes_to_other_key(border: &[u8]) -> bool {
     end.is_some_and(|end| memcomparable::decode(&border[..end]).is_ok())
 }
 
-/// A request that names keys.
+/// A request that contains keys.
 pub trait ByKey {
-    /// The first one.
+    /// Returns the first key.
     fn key(&self) -> &[u8];
 }
 
-/// A request that names keys in that form.
+/// A request together with its key encoding.
 #[derive(Clone, Debug)]
 pub struct Lookup<R> {
     /// The request.
     pub request: R,
-    /// The form.
+    /// The key encoding.
     pub form: KeyForm,
 }
 
 impl<R: ByKey> Lookup<R> {
-    /// From a caller that has shown that form before.
+    /// Creates a lookup. `before` is the form that the caller's earlier requests revealed.
     pub fn new(request: R, before: KeyForm) -> Self {
         let form = before.after(request.key());
         Self { request, form }
@@ -153,7 +153,7 @@ impl<R> Lookup<R> {
         form.show(tree.get(region)?)
     }
 
-    /// The first regions of the range.
+    /// Returns the first `limit` regions that overlap `range`, as the caller sees them.
     pub(super) fn scan(
         &self,
         tree: &RegionTree,

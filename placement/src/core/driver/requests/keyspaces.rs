@@ -96,7 +96,7 @@ impl AdminAct for KeyspaceChange {
     }
 }
 
-/// Cuts an unchecked name for a message.
+/// Truncates an unvalidated name for use in a message.
 fn bounded(name: &str) -> String {
     name.chars().take(MAX_NAME_BYTES + 1).collect()
 }

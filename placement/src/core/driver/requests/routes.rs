@@ -1,5 +1,5 @@
-//! Where regions and stores are. What is wrong with a request of the right cluster is said in the
-//! answer's header, as TiKV's clients expect it, never by leaving the header out.
+//! Region and store lookups. Every response has a header, and errors are reported in it, as TiKV's
+//! clients expect.
 
 use std::sync::Arc;
 
@@ -18,9 +18,9 @@ use crate::core::driver::{
 use crate::core::state::{ClusterState, StoreInfo, StoreLife};
 use crate::core::tree::{RegionStatus, RegionTree, first_hole};
 
-/// Most regions that one scan returns.
+/// Maximum number of regions that one scan returns.
 const MAX_SCANNED: usize = 16_384;
-/// Most ranges of one batched scan.
+/// Maximum number of ranges in one batch scan.
 const MAX_RANGES: usize = 1_024;
 
 pub(super) fn error(
@@ -37,7 +37,7 @@ fn header(state: &ClusterState) -> pdpb::ResponseHeader {
     pdpb::ResponseHeader { cluster_id, error: None }
 }
 
-/// What stands in the way of answering at all: a request for another cluster.
+/// Returns an error header if the request is for another cluster.
 fn refuse(
     state: &ClusterState,
     asked: Option<&pdpb::RequestHeader>,
@@ -48,7 +48,7 @@ fn refuse(
 }
 
 impl PlacementDriver {
-    /// The members of placement and who leads them, as every member knows, at any time.
+    /// Returns placement's members and leader. Any member serves this, at any time.
     pub fn get_members(
         &self,
         request: &pdpb::GetMembersRequest,
@@ -82,7 +82,7 @@ impl Leading<'_> {
         refuse(self.state, asked)
     }
 
-    /// The same, or that there are no regions yet.
+    /// Returns an error header if the request is for another cluster or there are no regions yet.
     pub(super) fn refuse_regions(
         &self,
         asked: Option<&pdpb::RequestHeader>,
@@ -116,7 +116,7 @@ impl LeaderRequest for Lookup<pdpb::GetRegionRequest> {
     }
 }
 
-/// The region before the one that holds a key.
+/// A request for the region before the one that holds a key.
 #[derive(Clone, Debug)]
 pub struct Previous(pub pdpb::GetRegionRequest);
 
@@ -140,7 +140,7 @@ impl Lookup<Previous> {
     pub fn find_previous(&self, tree: &RegionTree) -> Option<Arc<RegionStatus>> {
         let before = |info: &&Arc<RegionStatus>| tree.before(&info.region.range.start);
         let nearest = tree.before(&self.request.0.region_key);
-        // The caller knows nothing of those between that hold none of its keys.
+        // Skip regions that can hold none of the caller's keys.
         std::iter::successors(nearest, before).find_map(|info| self.seen(info))
     }
 }
@@ -154,7 +154,7 @@ impl LeaderRequest for Lookup<pdpb::GetRegionByIdRequest> {
     }
 }
 
-/// Regions that were found. To be made into an answer by whoever asked: that takes a while.
+/// The result of a scan. The caller converts it to a response outside the driver's lock.
 #[derive(Clone, Debug)]
 pub struct FoundRegions {
     header: Option<pdpb::ResponseHeader>,
@@ -162,7 +162,7 @@ pub struct FoundRegions {
 }
 
 impl FoundRegions {
-    /// As many as fit into one answer when each takes `times` its size.
+    /// Returns the regions that fit into one response if each is encoded `times` times.
     fn fitting(&self, times: usize) -> Vec<pdpb::Region> {
         let mut bytes = 0;
         let mut listed = Vec::with_capacity(self.regions.len());
@@ -180,7 +180,7 @@ impl FoundRegions {
 
 impl From<FoundRegions> for pdpb::ScanRegionsResponse {
     fn from(found: FoundRegions) -> Self {
-        // Everything is in it twice.
+        // The response lists every region twice.
         let regions = found.fitting(2);
         Self {
             header: found.header,
@@ -225,7 +225,7 @@ impl LeaderRequest for Lookup<pdpb::BatchScanRegionsRequest> {
         let request = &self.request;
         let asked = request.ranges.len();
         if asked > MAX_RANGES {
-            let words = format!("a scan names at most {MAX_RANGES} ranges, not {asked}");
+            let words = format!("a scan may contain at most {MAX_RANGES} ranges, not {asked}");
             return Err(PlacementRefusal::new(RefusalKind::InvalidArgument, words));
         }
         let (limit, mut hole) = (limit(request.limit), None);
@@ -241,7 +241,7 @@ impl LeaderRequest for Lookup<pdpb::BatchScanRegionsRequest> {
                 hole = hole.or_else(|| first_hole(&range, &within));
             }
             for info in within {
-                // A region that reaches into the next range is named once.
+                // A region that extends into the next range is listed once.
                 if regions.last().is_none_or(|last| last.region.id != info.region.id) {
                     regions.push(info);
                 }
@@ -250,7 +250,7 @@ impl LeaderRequest for Lookup<pdpb::BatchScanRegionsRequest> {
         let mut refused = led.refuse_regions(request.header.as_ref());
         if let (true, Some(key)) = (request.contain_all_key_range && refused.is_none(), hole) {
             let key = quorate_proto::key::display(&key);
-            let words = format!("no region is known that holds the key {key}; try again");
+            let words = format!("no known region holds the key {key}; try again");
             refused = Some(error(led.state, pdpb::ErrorType::RegionNotFound, words));
         }
         if refused.is_some() {
@@ -275,8 +275,8 @@ impl LeaderRequest for pdpb::GetStoreRequest {
         let refused = led.refuse(self.header.as_ref()).or_else(|| {
             // The Go client retries unless it finds `invalid store ID` and `not found`.
             let words = format!(
-                "invalid store ID {}, not found: {id} is not known; `quorate store list` shows those \
-                 that are",
+                "invalid store ID {}, not found: {id} is not known; `quorate store list` shows the \
+                 known stores",
                 id.0
             );
             store.is_none().then(|| error(led.state, pdpb::ErrorType::StoreTombstone, words))
@@ -304,7 +304,7 @@ impl LeaderRequest for pdpb::GetAllStoresRequest {
     }
 }
 
-/// How many regions there are.
+/// A request for the number of regions.
 #[derive(Clone, Copy, Debug)]
 pub struct CountRegions;
 

@@ -61,7 +61,7 @@ impl LeaderRequest for pdpb::GetOperatorRequest {
     type Answer = pdpb::GetOperatorResponse;
 
     fn answer(&mut self, led: &mut Leading<'_>) -> EvaluationResult<Self> {
-        // As a status: the Go client takes an error in the header for a finished scatter.
+        // Return a gRPC status: the Go client treats an error in the header as a finished scatter.
         led.check_cluster(self.header.map_or(0, |header| header.cluster_id))?;
         let (region, operators) = (region_of(self.region_id), led.leader.operators());
         let describe = |it: &Operator, status| (it.by.clone(), it.goal.kind(), status);
