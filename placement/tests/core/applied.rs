@@ -1,4 +1,4 @@
-//! Restarts and received snapshots, with crashes in between.
+//! Tests of applying entries and installing snapshots, with crashes and restarts.
 
 use std::ops::ControlFlow;
 
@@ -30,7 +30,7 @@ struct Replica {
 }
 
 impl Replica {
-    /// As a member starts: from what its disk has, or as a founding one.
+    /// Starts a member from its disk, or as an initial member if the disk is empty.
     fn open(engine: MemoryEngine) -> Self {
         let found = AppliedStatus::load(&engine).unwrap();
         let (applied, state) =
@@ -48,12 +48,12 @@ impl Replica {
         Ok(changes.answers.into_iter().map(|((), answer)| answer).collect())
     }
 
-    /// Applies one entry with these commands and returns their answers.
+    /// Applies one entry with these commands and returns their results.
     fn apply(&mut self, commands: &[Command]) -> Vec<CommandOutcome> {
         self.enter(commands.iter().flat_map(Command::encode).collect()).unwrap()
     }
 
-    /// One of a cluster with a store and its first regions.
+    /// Returns a member of a bootstrapped cluster with one store.
     fn filled() -> Self {
         let mut replica = Self::open(MemoryEngine::new());
         let commands = [initialize(9, 1), Command::JoinStore(joining(1)), Command::Bootstrap];
@@ -62,12 +62,12 @@ impl Replica {
             answers[1..],
             [CommandOutcome::Joined(StoreId(1)), CommandOutcome::Bootstrapped(true)]
         );
-        // The entry a new leader begins with.
+        // The empty entry that a new leader appends.
         replica.apply(&[]);
         replica
     }
 
-    /// Stages what `from` would send, and the installation of it.
+    /// Stages the snapshot that `from` would send, and returns the request to install it.
     fn receive(&self, from: &Replica) -> Install {
         let source = from.applied.snapshot(&from.state, &from.engine);
         let mut stage = self.engine.stage("received").unwrap();
@@ -93,7 +93,7 @@ impl Replica {
 fn a_crash_loses_only_what_the_log_replays() {
     let replica = Replica::filled();
     assert!(replica.engine.unsynced() > 0, "applying does not sync");
-    // Nothing of it was kept: back to the beginning, and the log does it again.
+    // No write survives the crash, so the member starts over and replays the log.
     let again = Replica::open(replica.engine.crash(|_| 0));
     assert_eq!(again.applied.index, LogIndex(INITIAL_INDEX));
     assert!(again.state.cluster().is_none());
@@ -136,7 +136,7 @@ fn an_installation_that_a_crash_interrupted_is_finished_at_the_next_start() {
     let sender = Replica::filled();
     let mut receiver = Replica::open(MemoryEngine::new());
     let install = receiver.receive(&sender);
-    // The data cannot be taken in: only the first step is done, the mark and the log's part.
+    // Make the ingestion fail, so that only the marker and the Raft state are written.
     let file = install.id.clone();
     receiver.engine.discard_staged(&file).unwrap();
     assert!(receiver.applied.install(&receiver.engine, install).is_err());
@@ -168,13 +168,13 @@ fn members_that_joined_are_found_after_a_restart_and_in_a_snapshot() {
     };
     let answers = replica.apply(&[at("127.0.0.1:44")]);
     let CommandOutcome::MemberJoined(id) = answers[0] else { panic!("not admitted: {answers:?}") };
-    assert!(id.0 > 3, "ids that founding members were given by hand are skipped");
+    assert!(id.0 > 3, "the ids of the initial members are skipped");
     let version = replica.state.counters().members_version;
     let voters = (1..=3).map(|id| (NodeId(id), Role::Voter));
     let members = voters.chain([(id, Role::Learner)]).collect();
     let answers = replica.apply(&[Command::ChangeMembers { version, members }]);
     assert_eq!(answers, [CommandOutcome::MembersChanged]);
-    // It moves: those who reach it, and the next start, know it there.
+    // The member changes its address, which must survive a restart.
     assert_eq!(replica.apply(&[at("127.0.0.1:55")]), [CommandOutcome::MemberJoined(id)]);
     let replica = Replica::open(replica.engine.crash(|written| written));
     let known = replica.applied.members.iter().find(|member| member.id == id).unwrap();

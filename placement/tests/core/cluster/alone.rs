@@ -1,4 +1,4 @@
-//! Regions with one voter: it moves like any other, and hands over on the way.
+//! Tests of single-voter regions, whose leadership is transferred in the middle of a move.
 
 use quorate_placement::core::stores::StoreState;
 use quorate_proto::{Peer, RegionId, Role, StoreId};
@@ -8,7 +8,7 @@ use super::stores::{remove, state};
 use super::{Cluster, FIRST};
 use crate::support::removes;
 
-/// One voter for each region, and what was done to get there forgotten.
+/// Returns a cluster with one voter per region, and an empty list of executed steps.
 fn cluster(stores: u64, regions: u64) -> Cluster {
     let mut cluster = Cluster::new(stores, regions);
     cluster.set("replicas", "1");
@@ -116,7 +116,7 @@ fn placement_that_fails_over_at_every_step_gets_there() {
     let mut cluster = cluster(4, 1);
     let from = alone_on(&cluster);
     move_replica(&mut cluster, from, 4);
-    // What is left of removed replicas is ordered away once in each term.
+    // Destroy orders are repeated once per term, so do not count them.
     let steps =
         |cluster: &Cluster| cluster.done.iter().filter(|step| !step.contains("destroys")).count();
     let mut seen = 0;
@@ -131,7 +131,7 @@ fn placement_that_fails_over_at_every_step_gets_there() {
     has_moved(&cluster, from, 4, "failover at every step");
 }
 
-/// Whoever may lead does, in turn: in the joint configuration that is either of the two.
+/// Leadership alternates between the two voters of the joint configuration.
 #[test]
 fn a_region_that_goes_back_and_forth_between_the_two_gets_there() {
     let mut cluster = cluster(4, 1);
@@ -152,8 +152,8 @@ fn a_region_that_goes_back_and_forth_between_the_two_gets_there() {
     has_moved(&cluster, from, 4, "back and forth");
 }
 
-/// Either store dies as soon as the joint configuration is in force. Nothing is done without it, and
-/// once it is back the move ends as it should.
+/// Either store dies as soon as the joint configuration takes effect. The move waits for it, and
+/// completes once it is back.
 #[test]
 fn it_waits_for_either_store_in_the_joint_configuration() {
     for dies in ["the old one", "the new one"] {

@@ -1,4 +1,4 @@
-//! All parts together: schedulers, checkers and lifecycles, from uneven to even and to rest.
+//! Tests that schedulers, checkers and lifecycles together balance a cluster and then stop.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use quorate_proto::{RegionId, StoreId, Term};
 use super::Cluster;
 use super::stores::{remove, state};
 
-/// Replicas and leaders of each store, without the sentinel, which is the last region.
+/// Returns each store's replica and leader counts, excluding the sentinel region.
 fn counts(cluster: &Cluster) -> BTreeMap<u64, (usize, usize)> {
     let stores = cluster.machine.state.stores().values();
     let stays = stores.filter(|store| store.life == StoreLife::Active);
@@ -29,7 +29,7 @@ fn counts(cluster: &Cluster) -> BTreeMap<u64, (usize, usize)> {
     counts
 }
 
-/// Largest minus smallest, over the mean: of replicas and of leaders.
+/// Returns (max - min) / mean for the replica counts and for the leader counts.
 fn skews(cluster: &Cluster) -> (f64, f64) {
     let counts = counts(cluster);
     let skew = |values: Vec<usize>| {
@@ -97,7 +97,7 @@ fn a_store_leaves_and_the_others_share_what_it_had() {
     assert_eq!(state(&cluster, 2), StoreState::Left);
     assert_even_and_at_rest(&mut cluster);
     assert!(!counts(&cluster).contains_key(&2));
-    // Nothing went to the store that left, and hardly more was copied than what it had.
+    // No replica moved to the removed store, and few more were copied than it had.
     let adds = cluster.done[before..].iter().filter(|step| step.contains("add"));
     assert!(adds.clone().all(|step| !step.ends_with("add s2")));
     assert!(adds.count() as u64 <= hosted + sentinel + 12);
@@ -105,7 +105,7 @@ fn a_store_leaves_and_the_others_share_what_it_had() {
     assert_eq!(known.life, StoreLife::Left);
 }
 
-/// Three stores with regions that are led as given, and the last one by the first store.
+/// Returns three stores whose regions have the given leaders. Store 1 leads the sentinel.
 fn led_by(leaders: &[u64]) -> Cluster {
     let mut cluster = Cluster::new(3, leaders.len() as u64);
     for (hosted, leader) in cluster.regions.values_mut().zip(leaders.iter().chain([&1])) {
@@ -116,14 +116,14 @@ fn led_by(leaders: &[u64]) -> Cluster {
     cluster
 }
 
-/// How many regions each store leads, ascending.
+/// Returns the leader counts of the stores, in ascending order.
 fn leaders(cluster: &Cluster) -> Vec<usize> {
     let mut leaders: Vec<usize> = counts(cluster).values().map(|count| count.1).collect();
     leaders.sort_unstable();
     leaders
 }
 
-/// Who gets orders after so many milliseconds, in which nobody reports.
+/// Advances time without any reports, and returns the stores that have orders waiting.
 fn due(cluster: &mut Cluster, millis: u64) -> Vec<StoreId> {
     cluster.now = cluster.now + Duration::from_millis(millis);
     cluster.leader.tick(&cluster.machine.state, cluster.now).into_iter().collect()
@@ -143,7 +143,7 @@ fn a_hundred_regions_on_one_store_level_out_in_seconds_and_stay() {
 #[test]
 fn no_leader_moves_before_every_store_has_told_what_it_leads() {
     let mut cluster = led_by(&[1; 6]);
-    // A new leader of placement has heard of one store only.
+    // The new placement leader has a report from only one store.
     cluster.leader = Leader::new(Term(2), &cluster.machine.state, cluster.now);
     cluster.report_led(1, true);
     for _ in 0..10 {
@@ -160,7 +160,7 @@ fn silent_and_stopping_stores_get_no_leaders() {
     let mut cluster = led_by(&[1; 30]);
     cluster.stores.get_mut(&3).unwrap().stopping = true;
     cluster.report_led(3, true);
-    // Store 2 falls silent for longer than the others.
+    // Store 2 stays silent for longer than the others.
     cluster.now = cluster.now + Duration::from_secs(25);
     cluster.report_led(1, true);
     assert_eq!(due(&mut cluster, 1_000), []);
@@ -195,6 +195,6 @@ proptest! {
         let moves = cluster.done.len();
         prop_assert!(moves <= led.len(), "no region moved twice");
         cluster.seconds(30);
-        prop_assert_eq!(cluster.done.len(), moves, "it rests");
+        prop_assert_eq!(cluster.done.len(), moves, "scheduling has converged");
     }
 }

@@ -1,11 +1,11 @@
-//! Merges among everything that may happen beside them, drawn from a seed: the model of the stores
-//! panics where a source goes on without a proof, or is merged at another epoch than it named.
+//! Randomized test of merges under faults. The store model panics if a source resumes without
+//! proof that the merge cannot commit, or is merged at an unexpected epoch.
 
 use quorate_proto::{RegionId, Role, StoreId};
 
 use super::Cluster;
 
-/// A generator that is good enough to draw what happens next.
+/// A linear congruential generator.
 struct Draw(u64);
 
 impl Draw {
@@ -25,7 +25,7 @@ impl Draw {
     }
 }
 
-/// Something happens, or nothing.
+/// Injects random requests and faults.
 fn happen(cluster: &mut Cluster, draw: &mut Draw) {
     if draw.one_in(12) {
         let (source, now) = (draw.region(cluster), cluster.now);
@@ -47,7 +47,7 @@ fn happen(cluster: &mut Cluster, draw: &mut Draw) {
         store.dead = !store.dead && dead == 0;
     }
     if draw.one_in(30) {
-        // It splits, or changes its members: what matters is the epoch.
+        // Simulate a split or a membership change; only the epoch matters.
         let region = draw.region(cluster);
         let hosted = cluster.regions.get_mut(&region).unwrap();
         match (hosted.merging, draw.one_in(2)) {
@@ -67,7 +67,7 @@ fn happen(cluster: &mut Cluster, draw: &mut Draw) {
         }
     }
     if draw.one_in(30) {
-        // What is on its way to a store is late, or arrives at last.
+        // Start delaying a store's orders, or deliver the delayed ones.
         let id = 1 + draw.below(3);
         let store = cluster.stores.get_mut(&id).unwrap();
         store.holds_all = true;
@@ -120,8 +120,8 @@ fn whatever_happens_nothing_stays_stopped_and_no_key_has_two_owners() {
             let known = cluster.leader.tree().get(one.region.id).map(|info| &info.region);
             assert_eq!(known, Some(&one.region), "{told}");
         }
-        merges += cluster.done.iter().filter(|step| step.contains("takes")).count();
-        rolled_back += cluster.done.iter().filter(|step| step.contains("goes on")).count();
+        merges += cluster.done.iter().filter(|step| step.contains("absorbs")).count();
+        rolled_back += cluster.done.iter().filter(|step| step.contains("resumes")).count();
     }
     assert!(merges > 150 && rolled_back > 15, "{merges} merges, {rolled_back} rolled back");
 }

@@ -1,4 +1,4 @@
-//! What those who watch are told: once, in words, and not one by one where many things happen.
+//! Tests of cluster events: each is recorded once, and mass changes are summarized.
 
 use quorate_placement::core::command::{Command, Plan};
 use quorate_placement::core::events::{EventBatch, KEPT, KEPT_GRAVE, MAX_BATCH, News, Severity};
@@ -8,7 +8,7 @@ use quorate_proto::{NodeId, RegionId, StoreId, Term};
 
 use super::Cluster;
 
-/// The events of one kind, in words.
+/// Returns the texts of the events of one kind.
 fn told(cluster: &Cluster, kind: &str) -> Vec<String> {
     let events = cluster.machine.state.events().after(0, 0).into_iter();
     events.filter(|event| event.news.kind == kind).map(|event| event.news.text).collect()
@@ -19,15 +19,15 @@ fn a_partition_between_stores_is_told_once_and_so_is_its_end() {
     let mut cluster = Cluster::settled(3, 3);
     cluster.stores.get_mut(&1).unwrap().unheard = vec![StoreId(3)];
     cluster.seconds(2);
-    assert_eq!(told(&cluster, "partition-found"), [""; 0], "it may be over in a moment");
+    assert_eq!(told(&cluster, "partition-found"), [""; 0], "it may be transient");
     cluster.seconds(20);
-    let found = ["s1 does not hear s3, though placement hears both"];
+    let found = ["s1 cannot reach s3, though placement reaches both"];
     assert_eq!(told(&cluster, "partition-found"), found);
     assert_eq!(told(&cluster, "partition-healed"), [""; 0]);
     cluster.stores.get_mut(&1).unwrap().unheard.clear();
     cluster.seconds(5);
     assert_eq!(told(&cluster, "partition-found"), found);
-    assert_eq!(told(&cluster, "partition-healed"), ["s1 hears s3 again"]);
+    assert_eq!(told(&cluster, "partition-healed"), ["s1 can reach s3 again"]);
 }
 
 #[test]
@@ -62,7 +62,7 @@ fn a_store_that_joins_is_told_of_and_those_that_were_there_are_not() {
     let mut cluster = Cluster::new(3, 1);
     cluster.seconds(3);
     assert_eq!(told(&cluster, "store-joined"), [""; 0]);
-    // Up before anybody has looked at it.
+    // The store is up before the first event scan sees it.
     let id = cluster.join(9);
     cluster.seconds(3);
     cluster.failover();
@@ -88,7 +88,7 @@ fn news(severity: Severity, text: &str) -> News {
     News { at_ms: 1, severity, kind, text, region: RegionId(0), node: NodeId(0) }
 }
 
-/// Tells so many, behind the first so many.
+/// Records `count` events, numbered after the first `told`.
 fn tell(cluster: &mut Cluster, severity: Severity, told: u64, count: u64) {
     let texts = (told..told + count).map(|number| news(severity, &format!("number {number}")));
     let all: Vec<News> = texts.collect();
@@ -127,12 +127,12 @@ fn truncated_logs_are_told_of_a_store_now_and_then() {
         };
         watch.compacted(StoreId(2), (incarnation, stats), at_ms).map(|news| news.text)
     };
-    assert_eq!(at(1, 500, 0), None, "what was before is not known");
+    assert_eq!(at(1, 500, 0), None, "the first observation is the baseline");
     assert_eq!(at(1, 900, 30_000), None, "not every second");
     let text = "s2 compacted logs of its regions: 600 entries in 60 steps within 61 s";
     assert_eq!(at(1, 1_100, 61_000).as_deref(), Some(text));
     assert_eq!(at(1, 1_100, 200_000), None, "nothing new");
-    assert_eq!(at(2, 50, 300_000), None, "it counts anew");
+    assert_eq!(at(2, 50, 300_000), None, "a restart resets the counters");
     let text = "s2 compacted logs of its regions: 10 entries in 1 steps within 90 s";
     assert_eq!(at(2, 60, 390_000).as_deref(), Some(text));
 }

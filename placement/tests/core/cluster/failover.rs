@@ -1,4 +1,4 @@
-//! Placement's leader changes, and regions change their own: at any step of the way.
+//! Tests of placement failovers and region leader changes at every step of an operator.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ fn whenever_placement_fails_over_a_move_is_finished_once() {
         cluster.run_with_failover(250, at);
         let told = format!("failover at tick {at}: {:?}", cluster.done);
         if at == 0 {
-            // Nobody but the former leader knew of it.
+            // The operator was not replicated yet, so it is lost.
             assert_eq!(cluster.voters(FIRST), [1, 2, 3], "{told}");
             continue;
         }
@@ -106,7 +106,7 @@ fn a_joint_configuration_without_an_operator_is_completed() {
     cluster.seconds(20);
     assert_eq!(cluster.voters(FIRST), [1, 3, 4]);
     assert_eq!(cluster.done[0], "r100 leave");
-    // What was demoted has no purpose that anybody knows of: another one is in its place.
+    // The demoted voter has no lifecycle record and was replaced, so it is removed.
     assert_eq!(cluster.learners(FIRST), [0; 0]);
     let told = cluster.decisions(FIRST);
     assert!(told.iter().any(|why| why.starts_with("joint-checker")), "{told:?}");
@@ -120,7 +120,7 @@ fn a_split_in_the_middle_of_a_move_that_stalls_keeps_no_store_in() {
     cluster.seconds(5);
     assert_eq!(cluster.learners(FIRST), [4]);
     let id = split_off(&mut cluster);
-    // The learners of both go stale, and get on at last.
+    // The learners of both regions become stale, and later make progress again.
     cluster.seconds(120);
     for region in [FIRST, id] {
         let stale = format!("{region} s4 is stale");
@@ -134,7 +134,7 @@ fn a_split_in_the_middle_of_a_move_that_stalls_keeps_no_store_in() {
     assert_eq!(state(&cluster, 2), StoreState::Left);
 }
 
-/// The first region splits, and the log of the child has only begun.
+/// Splits the first region. The new region has a very short log.
 fn split_off(cluster: &mut Cluster) -> RegionId {
     let child = cluster.regions.get_mut(&FIRST).unwrap().split_off("h", 0);
     let child = Hosted { term: 5, last: 10, ..child };
@@ -165,7 +165,7 @@ fn an_older_form_of_the_cluster_refuses_until_it_is_raised() {
     cluster.failover();
     cluster.seconds(3);
     let refused = request(&mut cluster, moves(2, 4)).unwrap_err();
-    assert!(refused.starts_with("replicas are changed from cluster_version 2 on"), "{refused}");
+    assert!(refused.starts_with("replica changes require cluster_version 2"), "{refused}");
     assert_eq!(cluster.machine.state.events().last(), 0);
     cluster.set("cluster_version", "2");
     move_replica(&mut cluster, 2, 4);
@@ -173,7 +173,7 @@ fn an_older_form_of_the_cluster_refuses_until_it_is_raised() {
     assert_eq!(cluster.voters(FIRST), [1, 3, 4]);
     let falls = vec![("cluster_version".to_owned(), "1".to_owned())];
     let bad = cluster.machine.state.check_settings(&falls).unwrap_err().to_string();
-    assert_eq!(bad, "cluster_version is 2 and never falls: what was written in that form stays");
+    assert_eq!(bad, "cluster_version is 2 and cannot be lowered: data may already use that format");
 }
 
 #[test]
@@ -181,7 +181,7 @@ fn routes_of_some_seconds_ago_destroy_nothing() {
     let mut cluster = Cluster::new(4, 1);
     cluster.saves_routes = false;
     cluster.seconds(2);
-    // What is saved is from before the learner came.
+    // The saved route predates the learner.
     let saved = cluster.leader.to_save(100);
     cluster.machine.apply(Command::SaveRegions(saved));
     cluster.stores.get_mut(&4).unwrap().stuck = true;
@@ -196,8 +196,7 @@ fn routes_of_some_seconds_ago_destroy_nothing() {
     assert!(cluster.stores[&4].destroyed.is_empty());
 }
 
-/// Another member of placement takes over, with the routes that were saved, and hears of nobody for
-/// a while.
+/// Fails over to a placement leader that has only the saved routes and gets no reports for a while.
 fn failover_in_silence(cluster: &mut Cluster) {
     cluster.replace_leader();
     for _ in 0..20 {
@@ -223,7 +222,7 @@ fn routes_of_before_a_joint_configuration_undo_nothing() {
         while cluster.voters(FIRST) != [1, 3, 4] || cluster.learners(FIRST) != wanted {
             cluster.tick();
         }
-        // What has become of the members is replicated, and the next step is not ordered.
+        // Replicate the members' new states without sending the next step.
         cluster.leader.tick(&cluster.machine.state, cluster.now);
         cluster.replicate();
         failover_in_silence(&mut cluster);
@@ -248,7 +247,7 @@ fn a_join_that_was_rolled_back_is_not_destroyed_where_it_may_yet_appear() {
     assert!(cluster.stores[&4].destroyed.is_empty(), "it was in no configuration");
 }
 
-/// The form that stores are told.
+/// Returns the cluster version that is sent to stores.
 fn form(cluster: &Cluster) -> Option<u32> {
     cluster.leader.common_version(&cluster.machine.state, cluster.now)
 }
@@ -277,12 +276,12 @@ fn no_form_is_told_while_a_store_has_yet_to_say_which_it_knows() {
         Behaviour { dead: true, old: true, ..Behaviour::default() };
     cluster.failover();
     assert_eq!(form(&cluster), None);
-    // One that only joins has nothing that could be too new for it.
+    // A joining store has no replicas, so it does not block the version.
     cluster.machine.apply(Command::JoinStore(joining(5)));
     cluster.stores.get_mut(&4).unwrap().dead = false;
     cluster.report_all(true);
     assert_eq!(form(&cluster), Some(0));
-    // Nobody waits for one that is given up.
+    // A store that is down no longer blocks the version.
     cluster.stores.get_mut(&4).unwrap().dead = true;
     cluster.failover();
     cluster.seconds(59);

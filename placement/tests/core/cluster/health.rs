@@ -1,4 +1,4 @@
-//! Health follows what stores report within seconds, long before a store is suspected.
+//! Tests that health reflects store reports within seconds, long before a store is suspect.
 
 use quorate_placement::core::command::{Command, CommandOutcome, Joining};
 use quorate_placement::core::tree::RegionStatus;
@@ -27,7 +27,7 @@ impl Cluster {
         needed.iter().map(|it| it.store_id).collect()
     }
 
-    /// Lets a second pass in which these stores report and say nothing about their quiescent regions.
+    /// Advances one second, in which these stores send reports that omit their quiescent regions.
     fn idle_second(&mut self, reporting: &[u64]) {
         for _ in 0..10 {
             self.now = self.now + std::time::Duration::from_millis(100);
@@ -93,7 +93,7 @@ fn a_voter_that_is_cut_off_from_its_leader_does_not_count() {
     let mut cluster = Cluster::settled(3, 1);
     cluster.stores.get_mut(&1).unwrap().unheard = vec![StoreId(3)];
     cluster.idle_second(&[1, 2, 3]);
-    assert_eq!(cluster.measured(), (0, 0, 1), "one report is a hiccup");
+    assert_eq!(cluster.measured(), (0, 0, 1), "a single report is not enough");
     cluster.idle_second(&[1, 2, 3]);
     assert_eq!((cluster.measured(), cluster.needed()), ((0, 1, 0), vec![1, 2]));
     assert_eq!(cluster.troubles(), ["s3 voters-unreachable"]);

@@ -1,5 +1,4 @@
-//! What takes long, or for ever: deadlines that end, lost voters that do not wait, failures that are
-//! remembered.
+//! Tests of slow and stuck operators: timeouts, preemption by repairs, and backoff after failures.
 
 use quorate_placement::core::lifecycle::ConfChange;
 use quorate_placement::core::operators::{CHANGE_AT_MOST, Draft, End, Goal, OperatorStep, Order};
@@ -10,7 +9,7 @@ use super::{Behaviour, Cluster, FIRST};
 use crate::support::{moves, removes};
 
 impl Behaviour {
-    /// True for an order that has no effect yet: it is lost, or lies in a log.
+    /// Returns true if the order has no effect for now: it is lost, or stays uncommitted in the log.
     pub fn swallows(&mut self, order: &Order) -> bool {
         let OperatorStep::Change(change) = &order.step else { return false };
         let held = self.holds
@@ -22,7 +21,7 @@ impl Behaviour {
         held || self.deaf
     }
 
-    /// Why it does not carry the step out, where it does not.
+    /// Returns the reason why the store refuses the step, if it does.
     pub fn refusal(&self, step: &OperatorStep) -> Option<String> {
         let changes = matches!(step, OperatorStep::Change(_));
         let may_refuse = changes || matches!(step, OperatorStep::PrepareMerge { .. });
@@ -59,7 +58,7 @@ fn a_learner_slower_than_the_writes_does_not_hold_its_region_for_ever() {
     cluster.stores.get_mut(&4).unwrap().slow = true;
     let id = move_replica(&mut cluster, 2, 4);
     cluster.seconds(CHANGE_AT_MOST.as_secs() - 60);
-    assert_eq!(ended(&cluster, id), None, "it gets on");
+    assert_eq!(ended(&cluster, id), None, "it is making progress");
     cluster.seconds(120);
     assert_eq!(ended(&cluster, id), Some(End::TimedOut));
     cluster.seconds(20);
@@ -142,7 +141,7 @@ fn a_joint_change_that_may_lie_in_a_log_is_not_given_up_for_refusals() {
     let id = move_replica(&mut cluster, 2, 4);
     cluster.seconds(60);
     let held = cluster.stores.get_mut(&leader).unwrap().entering.take().expect("an order to enter");
-    // Asked every two seconds, far more than ten times.
+    // The order was resent every two seconds, far more than ten times.
     let told = cluster.decisions(FIRST);
     assert!(told.iter().any(|why| why.ends_with("a change is pending")), "{told:?}");
     assert_eq!(ended(&cluster, id), None);
@@ -178,7 +177,7 @@ fn what_the_next_leader_has_not_heard_of_yet_keeps_its_lifecycles() {
     cluster.report_all(true);
     cluster.seconds(20);
     assert_eq!((cluster.voters(FIRST), cluster.learners(FIRST)), (vec![1, 3, 4], vec![]));
-    // That nobody reports it does not end it; that another region has its keys does.
+    // Missing reports do not end the operator. Another region that owns its keys does.
     cluster.stores.get_mut(&2).unwrap().stuck = true;
     let id = move_replica(&mut cluster, 4, 2);
     cluster.seconds(5);
@@ -207,13 +206,13 @@ fn a_store_that_fails_again_and_again_rests_for_longer_each_time() {
         let operators = cluster.leader.operators();
         operators.ended().filter(|one| one.operator.region == FIRST && failed(&one.end)).count()
     };
-    // A minute each, and 15 s, 30 s, 60 s… between them; at 15 s it would be twenty times.
+    // Each attempt takes a minute, with backoffs of 15 s, 30 s, 60 s… A fixed 15 s would give 20.
     let times = tried(&cluster);
     assert!((5..=9).contains(&times), "{times}");
     let told = cluster.decisions(FIRST);
-    let rests = "s4 could not take a replica of it";
+    let rests = "s4 failed to add this replica";
     assert!(told.iter().any(|why| why.contains(rests)), "{told:?}");
-    // Another store need not wait.
+    // The backoff does not apply to another store.
     let fifth = cluster.join(5);
     cluster.seconds(120);
     assert_eq!(cluster.voters(FIRST), [1, 2, fifth]);
@@ -237,16 +236,16 @@ fn a_joint_configuration_that_lasts_is_told_of_whoever_is_busy_with_it() {
     for store in [2, 3] {
         cluster.stores.get_mut(&store).unwrap().dead = true;
     }
-    let stuck = "r100 is in a joint configuration for long: it needs both majorities to leave it";
+    let stuck = "r100 is stuck in a joint configuration: it needs both majorities to leave it";
     let times = |cluster: &Cluster, text: &str| {
         cluster.events().iter().filter(|event| event.as_str() == text).count()
     };
     cluster.seconds(25);
     assert_eq!(times(&cluster, stuck), 0);
-    // The new side is whole, and helps nothing.
+    // A fully live incoming configuration is not enough for a quorum.
     assert_eq!(times(&cluster, "r100 lost its quorum: 1 of 3 voters are alive"), 1);
     cluster.seconds(15);
     assert_eq!(times(&cluster, stuck), 1);
     cluster.seconds(900);
-    assert_eq!(times(&cluster, stuck), 1, "told once");
+    assert_eq!(times(&cluster, stuck), 1, "recorded once");
 }

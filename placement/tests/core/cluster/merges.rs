@@ -1,4 +1,4 @@
-//! Merges: what is ordered, what is rolled back, and what becomes of it when placement fails over.
+//! Tests of merges: their orders, rollbacks, and behaviour across placement failovers.
 
 use quorate_placement::core::command::Command;
 use quorate_placement::core::operators::{End, Goal, Operator};
@@ -9,7 +9,7 @@ use super::{Cluster, FIRST};
 const SECOND: RegionId = RegionId(101);
 const THIRD: RegionId = RegionId(102);
 
-/// Region r101 is to be merged into r100.
+/// Requests a merge of r101 into r100.
 fn merge(cluster: &mut Cluster) -> u64 {
     ask(cluster, SECOND, Some(FIRST)).unwrap()
 }
@@ -38,7 +38,7 @@ fn a_region_stops_and_its_neighbour_takes_it_in() {
         cluster.repeats = repeats;
         let id = merge(&mut cluster);
         cluster.seconds(5);
-        assert_eq!(cluster.done, ["r101 stops for r100", "r100 takes r101 in"]);
+        assert_eq!(cluster.done, ["r101 freezes for r100", "r100 absorbs r101"]);
         assert_eq!(ended(&cluster, id).unwrap().1, End::Done);
         rests(&cluster);
         assert!(cluster.leader.tree().get(SECOND).is_none());
@@ -46,9 +46,9 @@ fn a_region_stops_and_its_neighbour_takes_it_in() {
         assert_eq!(one.region.id, FIRST);
         let events = cluster.events();
         let told = |words: &str| events.iter().any(|event| event == words);
-        assert!(told("r101 is to merge into r100: on request"), "{events:?}");
-        assert!(told("r100 took r101 in"), "{events:?}");
-        // Until the right neighbour, too.
+        assert!(told("r101 will merge into r100: on request"), "{events:?}");
+        assert!(told("r100 absorbed r101"), "{events:?}");
+        // Merge into the right neighbour, too.
         let id = ask(&mut cluster, FIRST, None).unwrap();
         cluster.seconds(5);
         assert_eq!(ended(&cluster, id).unwrap().1, End::Done);
@@ -63,7 +63,7 @@ fn nothing_is_ordered_before_it_is_replicated() {
     let id = merge(&mut cluster);
     cluster.seconds(3);
     assert!(cluster.done.is_empty());
-    // No order is out: it ends at once.
+    // No order was sent, so the operator ends at once.
     cluster.leader.cancel(id, cluster.now).unwrap();
     cluster.replicates = true;
     cluster.seconds(5);
@@ -75,11 +75,11 @@ fn nothing_is_ordered_before_it_is_replicated() {
 #[test]
 fn the_next_leader_knows_the_last_configuration_of_a_region_that_was_merged() {
     let mut cluster = Cluster::new(3, 3);
-    // A learner has come and gone since routes were written.
+    // A learner was added and removed since the routes were saved.
     cluster.regions.get_mut(&SECOND).unwrap().region.epoch.conf_ver = 7;
     cluster.report_all(false);
     merge(&mut cluster);
-    cluster.until("r100 takes r101 in");
+    cluster.until("r100 absorbs r101");
     cluster.failover();
     let last = cluster.leader.tree().former(SECOND).map(|info| info.region.epoch.conf_ver);
     assert_eq!(last, Some(7));
@@ -93,7 +93,7 @@ fn a_region_does_not_stop_before_its_route_is_replicated() {
     cluster.seconds(3);
     assert!(cluster.done.is_empty(), "{:?}", cluster.done);
     cluster.machine.apply(Command::SaveRegions(cluster.leader.to_save(usize::MAX)));
-    cluster.until("r100 takes r101 in");
+    cluster.until("r100 absorbs r101");
 }
 
 #[test]
@@ -103,9 +103,9 @@ fn whenever_placement_fails_over_a_merge_is_finished_once() {
         merge(&mut cluster);
         cluster.run_with_failover(200, at);
         let told = format!("failover at tick {at}: {:?}", cluster.done);
-        assert_eq!(cluster.done, ["r101 stops for r100", "r100 takes r101 in"], "{told}");
+        assert_eq!(cluster.done, ["r101 freezes for r100", "r100 absorbs r101"], "{told}");
         let events = cluster.events();
-        let merged = events.iter().filter(|event| *event == "r100 took r101 in").count();
+        let merged = events.iter().filter(|event| *event == "r100 absorbed r101").count();
         assert_eq!(merged, 1, "{told}: {events:?}");
         rests(&cluster);
     }
@@ -115,7 +115,7 @@ fn whenever_placement_fails_over_a_merge_is_finished_once() {
 fn a_source_with_a_dead_replica_goes_on_again() {
     for at in (1..300).step_by(5) {
         let mut cluster = Cluster::new(3, 3);
-        // Led by s2; the target by s1.
+        // s2 leads the source, and s1 the target.
         merge(&mut cluster);
         let mut stopped = 0;
         for tick in 0..600 {
@@ -129,7 +129,7 @@ fn a_source_with_a_dead_replica_goes_on_again() {
             cluster.tick();
         }
         let told = format!("failover at tick {at}: {:?}", cluster.done);
-        let steps = ["r101 stops for r100", "r100 refuses", "r101 goes on"];
+        let steps = ["r101 freezes for r100", "r100 refuses", "r101 resumes"];
         match cluster.regions.contains_key(&SECOND) {
             true => assert_eq!(cluster.done[..3], steps, "{told}"),
             false => assert!(stopped <= 2, "{told}"),
@@ -146,15 +146,15 @@ fn a_target_that_changes_lets_the_source_go() {
     // The store died unnoticed, so that the merge begins.
     cluster.regions.get_mut(&SECOND).unwrap().merging = None;
     let id = merge(&mut cluster);
-    cluster.until("r101 stops for r100");
-    // It splits, in more parts than one.
+    cluster.until("r101 freezes for r100");
+    // The target splits into several parts.
     cluster.regions.get_mut(&FIRST).unwrap().region.epoch.version += 7;
     cluster.stores.get_mut(&3).unwrap().dead = false;
     cluster.seconds(10);
-    assert_eq!(cluster.done, ["r101 stops for r100", "r101 goes on"]);
+    assert_eq!(cluster.done, ["r101 freezes for r100", "r101 resumes"]);
     let (operator, end) = ended(&cluster, id).unwrap();
     assert!(matches!(operator.goal, Goal::RollBackMerge { target: FIRST, .. }));
-    assert_eq!(operator.reason, "on request; given up: r100 changed meanwhile");
+    assert_eq!(operator.reason, "on request; given up: r100 changed during the merge");
     assert_eq!(end, End::Done);
     rests(&cluster);
 }
@@ -176,7 +176,7 @@ fn cancelled_at_any_moment_nothing_stays_stopped() {
             cluster.seconds(15);
             let told = format!("cancelled at tick {at}: {:?}", cluster.done);
             let taken = !cluster.regions.contains_key(&SECOND);
-            // A commit that was out already may win.
+            // A `CommitMerge` that was already sent may win.
             assert!(taken || !late, "{told}");
             rests(&cluster);
         }
@@ -192,7 +192,7 @@ fn an_order_to_stop_that_arrives_late_stops_nobody() {
     let busy = ask(&mut cluster, FIRST, Some(SECOND)).unwrap_err();
     assert!(busy.starts_with(&format!("r100 is busy with operator {id}")), "{busy}");
     cluster.leader.cancel(id, cluster.now).unwrap();
-    // Its neighbour goes into no third region before that is over.
+    // The target takes part in no other merge until the rollback ends.
     let busy = ask(&mut cluster, FIRST, Some(SECOND)).unwrap_err();
     assert!(busy.contains("is busy with operator"), "{busy}");
     cluster.seconds(5);
@@ -216,8 +216,8 @@ fn a_stopped_region_that_nobody_knows_of_goes_on() {
     cluster.replicates = true;
     cluster.failover();
     cluster.seconds(10);
-    assert_eq!(cluster.done, ["r100 refuses", "r101 goes on"]);
-    assert!(cluster.events().contains(&"r101 goes on: r100 did not merge it".to_owned()));
+    assert_eq!(cluster.done, ["r100 refuses", "r101 resumes"]);
+    assert!(cluster.events().contains(&"r101 resumed: r100 did not merge it".to_owned()));
     rests(&cluster);
 }
 
@@ -225,7 +225,7 @@ fn a_stopped_region_that_nobody_knows_of_goes_on() {
 fn an_older_epoch_of_the_target_proves_nothing() {
     let mut cluster = Cluster::new(3, 3);
     let mut target_epoch = cluster.regions[&FIRST].region.epoch;
-    // The target is known from a leader that is behind.
+    // Placement has a stale report of the target.
     target_epoch.version += 1;
     cluster.stop(SECOND, FIRST, target_epoch);
     cluster.seconds(30);
@@ -234,7 +234,7 @@ fn an_older_epoch_of_the_target_proves_nothing() {
     assert_eq!(operator.waits_for, "the newest epoch of r100, which is not reported yet");
     cluster.regions.get_mut(&FIRST).unwrap().region.epoch = target_epoch;
     cluster.seconds(5);
-    assert_eq!(cluster.done, ["r100 refuses", "r101 goes on"]);
+    assert_eq!(cluster.done, ["r100 refuses", "r101 resumes"]);
     rests(&cluster);
 }
 
@@ -266,7 +266,7 @@ fn what_cannot_be_merged_is_refused_with_the_rule() {
     for (source, into, words) in [
         (RegionId(7), None, "r7 is not known"),
         (FIRST, Some(FIRST), "r100 cannot be merged into itself"),
-        (FIRST, Some(THIRD), "r100 and r102 are no neighbours"),
+        (FIRST, Some(THIRD), "r100 and r102 are not neighbours"),
         (sentinel, None, "r104 is the cluster's last region"),
         (RegionId(103), Some(sentinel), "r104 is the cluster's last region"),
         (THIRD, Some(RegionId(103)), "r102 is on s1+s2+s3, r103 is on s2+s3+s4"),
@@ -281,13 +281,13 @@ fn what_cannot_be_merged_is_refused_with_the_rule() {
     cluster.stores.get_mut(&4).unwrap().old = true;
     cluster.seconds(2);
     let refused = ask(&mut cluster, FIRST, Some(SECOND)).unwrap_err();
-    assert!(refused.contains("run the newer program on all members"), "{refused}");
+    assert!(refused.contains("upgrade all placement members"), "{refused}");
     cluster.stores.get_mut(&4).unwrap().old = false;
     cluster.seconds(2);
     cluster.stores.get_mut(&3).unwrap().dead = true;
     cluster.seconds(2);
     let refused = ask(&mut cluster, FIRST, Some(SECOND)).unwrap_err();
-    assert!(refused.contains("is not well: its replica on s3 is silent"), "{refused}");
+    assert!(refused.contains("is unhealthy: its replica on s3 is silent"), "{refused}");
     let why = cluster.decisions(FIRST);
     assert!(why.last().unwrap().starts_with("request: merge: on request; refused:"), "{why:?}");
     rests(&cluster);

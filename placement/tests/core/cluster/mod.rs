@@ -1,5 +1,4 @@
-//! The leader of placement against a small model of stores that carry out what they are told, or
-//! misbehave.
+//! Tests of the placement leader against a small model of stores, with fault injection.
 
 mod alone;
 mod balance;
@@ -35,28 +34,28 @@ use quorate_proto::{Peer, PeerId, Region, RegionId, Role, StoreId, Term};
 
 use crate::support::{Machine, joining, region, report, seconds};
 
-/// A region as its stores have it.
+/// The actual state of a region on its stores.
 pub struct Hosted {
     pub region: Region,
     pub leader: StoreId,
     pub term: u64,
     pub last: u64,
     pub matched: BTreeMap<PeerId, u64>,
-    /// Where it is stopped for a merge.
+    /// Set while the region is frozen for a merge.
     pub merging: Option<ReportedMerge>,
     pub bytes: u64,
-    /// Keys written a second.
+    /// Keys written per second.
     pub written: u64,
 }
 
 impl Hosted {
-    /// Empty, and with the whole log on all of its replicas.
+    /// Creates an empty region whose replicas are all caught up.
     pub fn new(region: Region, leader: StoreId) -> Self {
         let matched = region.peers.iter().map(|peer| (peer.id, 1_000)).collect();
         Self { region, leader, term: 6, last: 1_000, matched, merging: None, bytes: 0, written: 0 }
     }
 
-    /// It splits: r500 takes the left part, with a peer beside each of these that has matched so much.
+    /// Splits the left part off as r500. Each new peer's match index is `matched`.
     pub fn split_off(&mut self, key: &'static str, matched: u64) -> Self {
         self.region.epoch.version += 1;
         let mut child = Region { id: RegionId(500), ..self.region.clone() };
@@ -70,40 +69,40 @@ impl Hosted {
     }
 }
 
-/// How a store behaves.
+/// The state and injected faults of a store.
 #[derive(Default)]
 pub struct Behaviour {
     pub dead: bool,
-    /// It refuses all changes of members, for this reason.
+    /// It refuses all membership changes, with this reason.
     pub refuses: Option<String>,
-    /// It hears no order to change members.
+    /// It drops all orders for membership changes.
     pub deaf: bool,
-    /// The first order to enter a joint configuration lies in its log, and further ones are refused.
+    /// Its first `EnterJoint` stays uncommitted in the log, and further changes are refused.
     pub holds: bool,
     pub entering: Option<Order>,
-    /// Its learners take nothing in.
+    /// Its learners make no progress.
     pub stuck: bool,
-    /// Orders to stop for a merge wait here, where there is such a place.
+    /// If set, `PrepareMerge` orders are delayed in this queue.
     pub held: Option<Vec<Order>>,
-    /// All orders wait there.
+    /// All orders are delayed in `held`.
     pub holds_all: bool,
-    /// Stores that it does not hear.
+    /// Stores that it cannot reach.
     pub unheard: Vec<StoreId>,
-    /// Its learners take in half of what is written.
+    /// Its learners replicate at half the write rate.
     pub slow: bool,
-    /// Its disk is.
+    /// Its disk is full.
     pub full: bool,
-    /// It gives its leaders away.
+    /// It is shutting down.
     pub stopping: bool,
-    /// It runs an older program.
+    /// It runs an older binary.
     pub old: bool,
-    /// Bytes beyond which it splits.
+    /// Its split threshold in bytes.
     pub splits_at: u64,
     /// Replicas it destroyed.
     pub destroyed: BTreeSet<PeerId>,
-    /// Replicas on its disk that no region names any more.
+    /// Number of replicas on its disk that no region lists any more.
     pub leftovers: u32,
-    /// Reports it has made; the one before the last was answered.
+    /// Number of reports sent. Each acknowledges the response to the previous one.
     pub reports: u64,
 }
 
@@ -114,11 +113,11 @@ pub struct Cluster {
     pub term: u64,
     pub regions: BTreeMap<RegionId, Hosted>,
     pub stores: BTreeMap<u64, Behaviour>,
-    /// Orders carried out, in words.
+    /// Descriptions of the executed orders.
     pub done: Vec<String>,
-    /// False: the log of placement takes nothing.
+    /// If false, placement's proposals fail.
     pub replicates: bool,
-    /// False: plans go into the log without their routes, as older versions write them.
+    /// If false, plans are replicated without their routes, as older versions do.
     pub saves_routes: bool,
     /// Each order arrives twice.
     pub repeats: bool,
@@ -128,14 +127,14 @@ pub struct Cluster {
 pub const FIRST: RegionId = RegionId(100);
 
 impl Cluster {
-    /// Regions on the stores 1 to 3, led in turn, in a cluster of that many stores.
+    /// Creates a cluster of `stores` stores. All regions are on stores 1 to 3, led round-robin.
     pub fn new(stores: u64, regions: u64) -> Self {
         Self::on(Machine::active(stores), stores, regions)
     }
 
-    /// The same, of that state.
+    /// Like `new`, from an existing replicated state.
     pub fn on(mut machine: Machine, stores: u64, regions: u64) -> Self {
-        // What balances by itself would blur the stories.
+        // Pause balancing, which would interfere with the scenarios.
         let paused = "balance-leader,balance-region,hot-region".to_owned();
         let change = vec![("schedule.paused".to_owned(), paused)];
         machine.apply(Command::ChangeSettings(change));
@@ -171,15 +170,15 @@ impl Cluster {
         cluster
     }
 
-    /// The same after two seconds, in which all stores have reported again.
+    /// Like `new`, after two seconds in which all stores have reported again.
     pub fn settled(stores: u64, regions: u64) -> Self {
         let mut cluster = Self::new(stores, regions);
         cluster.seconds(2);
         cluster
     }
 
-    /// Another member of placement takes over, with what is replicated. No former leader's time has
-    /// reached the ceiling that it finds.
+    /// Fails over to a new placement leader with the replicated state. The timestamp ceiling is
+    /// above the time of every former leader.
     pub fn failover(&mut self) {
         let ceiling_ms = self.leader.time_ms(self.now) + CEILING_AHEAD_MS + 1;
         self.machine.apply(Command::ExtendTime { ceiling_ms });
@@ -187,20 +186,20 @@ impl Cluster {
         self.report_all(true);
     }
 
-    /// The next leader of placement, which has heard of nobody yet.
+    /// Installs a new placement leader that has received no reports yet.
     pub fn replace_leader(&mut self) {
         self.term += 1;
         self.leader = Leader::new(Term(self.term), &self.machine.reloaded(), self.now);
     }
 
-    /// So many ticks, and a failover before one of them.
+    /// Runs `ticks` ticks, with a failover before tick `at`.
     pub fn run_with_failover(&mut self, ticks: u64, at: u64) {
         (0..at).for_each(|_| self.tick());
         self.failover();
         (at..ticks).for_each(|_| self.tick());
     }
 
-    /// Runs until that was done.
+    /// Runs until `step` has been executed.
     pub fn until(&mut self, step: &str) {
         for _ in 0..600 {
             if self.done.iter().any(|done| done == step) {
@@ -211,7 +210,7 @@ impl Cluster {
         panic!("{step} was not done: {:?}", self.done);
     }
 
-    /// A tenth of a second.
+    /// Advances by 100 ms.
     pub fn tick(&mut self) {
         self.ticks += 1;
         self.now = self.now + Duration::from_millis(100);
@@ -253,7 +252,7 @@ impl Cluster {
         }
     }
 
-    /// Writes, replication, elections, reports.
+    /// Simulates one second of writes, replication, elections and reports.
     fn second(&mut self) {
         let dead: BTreeSet<u64> = self.dead();
         for hosted in self.regions.values_mut() {
@@ -295,7 +294,7 @@ impl Cluster {
         }
     }
 
-    /// That store reports all that it leads.
+    /// Sends a report of all regions that the store leads.
     pub fn report_led(&mut self, store: u64, full: bool) {
         let led = self.regions.values().filter(|hosted| hosted.leader.0 == store);
         let led: Vec<RegionId> = led.map(|hosted| hosted.region.id).collect();
@@ -307,7 +306,7 @@ impl Cluster {
         self.take_report(report);
     }
 
-    /// A report arrives.
+    /// Delivers a report.
     pub fn take_report(&mut self, report: ReceivedReport) {
         if let Some(known) = self.machine.state.stores().get(&report.store).cloned() {
             self.leader.report(&known, report, self.now);
@@ -354,7 +353,7 @@ impl Cluster {
         stores
     }
 
-    /// Every region has its voters on these stores, the last one too.
+    /// Asserts that every region, including the sentinel, has its voters on these stores.
     #[track_caller]
     pub fn assert_all_on<const N: usize>(&self, stores: [u64; N]) {
         for region in self.regions.keys() {
@@ -367,7 +366,7 @@ impl Cluster {
         peers.filter(|peer| peer.role == Role::Learner).map(|peer| peer.store.0).collect()
     }
 
-    /// All events that are replicated, in words.
+    /// Returns the texts of all replicated events.
     pub fn events(&self) -> Vec<String> {
         let events = self.machine.state.events().after(0, 0);
         events.into_iter().map(|event| event.news.text).collect()
@@ -378,7 +377,7 @@ impl Cluster {
         assert_eq!(self.machine.apply(Command::ChangeSettings(change)), CommandOutcome::Done);
     }
 
-    /// A store more; its id.
+    /// Adds a store and returns its id.
     pub fn join(&mut self, store: u64) -> u64 {
         let answer = self.machine.apply(Command::JoinStore(joining(store)));
         let CommandOutcome::Joined(id) = answer else { panic!("{answer:?}") };

@@ -1,4 +1,4 @@
-//! What stores do with orders, and what they report.
+//! The store model: executes orders and builds reports.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use quorate_proto::{Epoch, KeyRange, LogIndex, Peer, RegionId, Role, StoreId};
 use super::{Cluster, Hosted};
 use crate::support::led;
 
-/// The lead that a stop gives to the version of a source.
+/// The amount by which freezing raises a merge source's version.
 const LEAD: u64 = 65_536;
 
 impl Hosted {
@@ -22,7 +22,7 @@ impl Hosted {
 }
 
 impl Cluster {
-    /// A store carries out an order, exactly at its epoch.
+    /// Delivers an order to a store, subject to its injected faults.
     pub fn obey(&mut self, store: StoreId, order: Order) {
         let behaviour = self.stores.get_mut(&store.0).unwrap();
         if let OperatorStep::Destroy { peer } = order.step {
@@ -41,26 +41,26 @@ impl Cluster {
         self.carry_out(store, order);
     }
 
-    /// What an order does to its region, or why nothing.
+    /// Executes an order if its epoch and leader match, or reports a refusal.
     pub fn carry_out(&mut self, store: StoreId, order: Order) {
         let behaviour = &self.stores[&store.0];
         // It was merged meanwhile.
         let Some(hosted) = self.regions.get(&order.region) else { return };
         let refused = if hosted.region.epoch != order.epoch {
-            Some("another epoch by now".to_owned())
+            Some("epoch mismatch".to_owned())
         } else if hosted.leader != store {
             Some("not leader".to_owned())
         } else {
             let stops = hosted.merging.is_some()
                 && !matches!(order.step, OperatorStep::RollbackMerge { .. });
-            let stopped = stops.then(|| "stopped".to_owned());
+            let stopped = stops.then(|| "frozen".to_owned());
             stopped.or_else(|| behaviour.refusal(&order.step))
         };
         if let Some(reason) = refused {
             let refusal = OrderRefusal { operator: order.operator, region: order.region, reason };
             return self.report(store.0, &[], false, vec![refusal]);
         }
-        // Whoever is dead takes nothing over.
+        // A dead store cannot take over leadership.
         if let OperatorStep::TransferLeader { to } = order.step
             && self.stores[&to.0].dead
         {
@@ -71,7 +71,7 @@ impl Cluster {
         self.report(leader, &[order.region], false, Vec::new());
     }
 
-    /// The region stops, as an order of somebody who is not known any more said.
+    /// Freezes the region for a merge that placement has no operator for.
     pub fn stop(&mut self, source: RegionId, target: RegionId, target_epoch: Epoch) {
         let (operator, reason) = (0, String::new());
         let epoch = self.regions[&source].region.epoch;
@@ -88,14 +88,14 @@ impl Cluster {
             OperatorStep::TransferLeader { to } => {
                 match hosted.region.peer_on(to).unwrap().role {
                     Role::Voter | Role::IncomingVoter => {}
-                    role @ (Role::Learner | Role::DemotingVoter) => panic!("{role:?} is to lead"),
+                    role @ (Role::Learner | Role::DemotingVoter) => panic!("{role:?} cannot lead"),
                 }
                 hosted.leader = to;
                 hosted.term += 1;
                 format!("leader {to}")
             }
             OperatorStep::Split { .. } | OperatorStep::Destroy { .. } => {
-                panic!("nobody asked for it")
+                panic!("unexpected order")
             }
             OperatorStep::Change(change) => {
                 let said = words(&change);
@@ -108,26 +108,26 @@ impl Cluster {
                 let frozen = LogIndex(hosted.last);
                 hosted.merging =
                     Some(ReportedMerge { target, target_epoch, frozen, on_all: false });
-                format!("stops for {target}")
+                format!("freezes for {target}")
             }
             OperatorStep::RefuseMerge => {
                 epoch.version += 1;
                 "refuses".to_owned()
             }
             OperatorStep::RollbackMerge { frozen, target } => {
-                let merging = hosted.merging.take().expect("only what is stopped goes on");
+                let merging = hosted.merging.take().expect("only a frozen region resumes");
                 let proof = target.epoch;
                 assert!(merging.target_epoch.is_stale_against(proof), "no newer epoch");
                 assert!(!proof.is_stale_against(merging.target_epoch), "an older epoch");
                 assert!(proof.version < epoch.version, "it may have been merged");
                 assert_eq!((merging.frozen, merging.target), (frozen, target.id));
                 epoch.version += 1;
-                "goes on".to_owned()
+                "resumes".to_owned()
             }
             OperatorStep::CommitMerge { source, frozen } => {
                 let taken = self.regions.remove(&source.id).unwrap();
                 let hosted = self.regions.get_mut(&region).unwrap();
-                let merging = taken.merging.expect("only what is stopped is merged");
+                let merging = taken.merging.expect("only a frozen region is merged");
                 assert_eq!((merging.target, merging.frozen), (region, frozen));
                 assert_eq!(merging.target_epoch, hosted.region.epoch);
                 assert_eq!(taken.region, source);
@@ -139,7 +139,7 @@ impl Cluster {
                 let epoch = &mut hosted.region.epoch;
                 epoch.version = epoch.version.max(source.epoch.version) + 1;
                 hosted.bytes += taken.bytes;
-                format!("takes {} in", source.id)
+                format!("absorbs {}", source.id)
             }
         };
         self.done.push(format!("{region} {said}"));

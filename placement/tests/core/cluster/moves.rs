@@ -1,4 +1,4 @@
-//! Replicas that are added, moved and removed, on request and by the checkers.
+//! Tests of adding, moving and removing replicas, on request and by the checkers.
 
 use quorate_placement::core::lifecycle::{MemberChange, ReplicaRole};
 use quorate_placement::core::operators::End;
@@ -49,7 +49,7 @@ fn a_replica_moves_on_request_step_by_step() {
     ] {
         assert!(events.iter().any(|event| event == told), "{told} is not among {events:?}");
     }
-    // And then it is left alone.
+    // No further steps follow.
     cluster.seconds(300);
     assert_eq!(cluster.done.len(), 6);
 }
@@ -82,7 +82,7 @@ fn five_replicas_are_reached_in_one_joint_change_and_three_again() {
     assert!(cluster.done.iter().any(|step| step == "r100 enter +0 -2"));
     let steps = cluster.done.len();
     cluster.seconds(300);
-    assert_eq!(cluster.done.len(), steps, "and then it is left alone");
+    assert_eq!(cluster.done.len(), steps, "no further steps follow");
 }
 
 #[test]
@@ -93,11 +93,11 @@ fn a_lone_learner_waits_and_is_never_removed() {
     assert_eq!((cluster.voters(FIRST), cluster.learners(FIRST)), (vec![1, 2, 3], vec![4]));
     cluster.seconds(3_600);
     assert_eq!((cluster.voters(FIRST), cluster.learners(FIRST)), (vec![1, 2, 3], vec![4]));
-    let stands_by = "r100 s4 stands by as a learner: no partner came in time";
+    let stands_by = "r100 s4 is now a standby learner: no partner became ready in time";
     assert!(cluster.events().iter().any(|event| event == stands_by));
     let stuck = cluster.decisions(FIRST);
     assert!(
-        stuck.iter().any(|why| why.starts_with("replica-checker: 4 of 5 voters; no store")),
+        stuck.iter().any(|why| why.starts_with("replica-checker: 4 of 5 voters; no eligible store")),
         "{stuck:?}"
     );
     let fifth = cluster.join(5);
@@ -161,7 +161,7 @@ fn nothing_is_ordered_before_it_is_replicated() {
     cluster.seconds(5);
     assert!(cluster.done.is_empty(), "{:?}", cluster.done);
     let waits = cluster.leader.operators().under_way().next().unwrap().waits_for.clone();
-    assert_eq!(waits, "what is planned is being replicated");
+    assert_eq!(waits, "the plan is being replicated");
     cluster.replicates = true;
     cluster.seconds(20);
     assert_eq!(cluster.voters(FIRST), [1, 3, 4]);

@@ -1,5 +1,5 @@
-//! What became of operators is known to the next leader of placement: it tells of them, and does not
-//! try at once again what has just failed.
+//! Tests that operator outcomes survive a failover: the next placement leader lists them and keeps
+//! their backoffs.
 
 use quorate_placement::core::command::{Command, NOTES_SINCE};
 use quorate_placement::core::ended::EndedOperators;
@@ -18,8 +18,7 @@ fn kept(kept: &EndedOperators) -> Vec<u64> {
     kept.iter().map(|ended| ended.operator.id).collect()
 }
 
-/// One move that is done, one that is given up because of its store's refusals, one that somebody
-/// cancelled.
+/// Runs three moves: one completes, one is aborted after its store refuses it, one is cancelled.
 fn with_history() -> (Cluster, [u64; 3]) {
     let mut cluster = Cluster::settled(4, 1);
     let done = move_replica(&mut cluster, 2, 4);
@@ -60,7 +59,7 @@ fn the_next_leader_tells_how_operators_ended_and_why() {
     ] {
         assert!(decisions.iter().any(|told| told == what), "{what} is not in {decisions:#?}");
     }
-    // And the one after that, although that one has ended none itself.
+    // They also survive a second failover, although that leader ended no operator itself.
     cluster.failover();
     assert_eq!(ended(&cluster), before);
     assert_eq!(cluster.machine.reloaded().ended(), cluster.machine.state.ended());
@@ -136,7 +135,7 @@ fn what_has_failed_is_not_tried_at_once_by_the_next_leader() {
     assert!((110_000..=120_000).contains(&before_ms), "{before_ms}");
     cluster.failover();
     let (times, after_ms) = rests(&cluster).unwrap();
-    assert_eq!(times, 4, "the fifth rest will be longer than the fourth");
+    assert_eq!(times, 4, "the fifth backoff will be longer than the fourth");
     assert!((before_ms - 5_000..=before_ms).contains(&after_ms), "{before_ms}, then {after_ms}");
     let tries = cluster.done.len();
     cluster.seconds(after_ms / 1_000 - 5);
@@ -156,7 +155,7 @@ fn an_older_form_of_the_cluster_takes_no_notes_until_it_is_raised() {
     assert_eq!(cluster.voters(FIRST), [1, 3, 4]);
     assert_eq!(kept(cluster.machine.state.ended()), [0; 0]);
     cluster.set("cluster_version", &NOTES_SINCE.to_string());
-    // What this leader knows goes with the next entry.
+    // The outcomes that this leader has are replicated with the next entry.
     let second = move_replica(&mut cluster, 4, 2);
     cluster.seconds(20);
     let known = kept(cluster.machine.state.ended());

@@ -1,4 +1,4 @@
-//! The repair of a lost voter overtakes other changes of its region, and wastes no copy.
+//! Tests that repairing a lost voter preempts its region's other changes and reuses their copies.
 
 use quorate_placement::core::lifecycle::{MemberChange, ReplicaRole};
 use quorate_placement::core::operators::{Draft, Goal};

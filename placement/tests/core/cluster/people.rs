@@ -1,4 +1,4 @@
-//! What people ask for, and what they are told.
+//! Tests of administrative requests and their responses.
 
 use quorate_placement::core::leader::{Leader, MemberAction};
 use quorate_placement::core::operators::{End, story};
@@ -21,7 +21,7 @@ fn refusals_say_what_to_do() {
         (adds(9), "s9 is not known to this cluster: name a store that is up"),
         (adds(2), "s2 has a replica of r100 already"),
         (removes(4), "s4 has no replica of r100"),
-        (removes(2), "r100 has 3 voters and 3 are wanted"),
+        (removes(2), "r100 has 3 voters and needs 3"),
     ] {
         let refused = request(&mut cluster, change).unwrap_err();
         assert!(refused.starts_with(words), "{refused}");
@@ -49,7 +49,7 @@ fn an_operator_is_cancelled_until_it_goes_only_forward() {
     let cancelled = cluster.leader.operators().ended().find(|ended| ended.operator.id == id);
     assert_eq!(cancelled.unwrap().end, End::Cancelled);
     let gone = cluster.leader.cancel(id, cluster.now).unwrap_err().to_string();
-    assert_eq!(gone, format!("operator {id} is not under way"));
+    assert_eq!(gone, format!("operator {id} is not running"));
 
     cluster.stores.get_mut(&4).unwrap().stuck = false;
     let id = move_replica(&mut cluster, 2, 4);
@@ -64,7 +64,7 @@ fn an_operator_is_cancelled_until_it_goes_only_forward() {
 fn members_are_held_promoted_and_demoted() {
     let mut cluster = Cluster::settled(5, 1);
     let refused = act(&mut cluster, 2, MemberAction::Hold).unwrap_err();
-    assert_eq!(refused, "s2 is no member on its way of r100");
+    assert_eq!(refused, "s2 is not a member with a pending change of r100");
     for store in [4, 5] {
         request(&mut cluster, adds(store)).unwrap();
         cluster.seconds(10);
@@ -77,7 +77,7 @@ fn members_are_held_promoted_and_demoted() {
     act(&mut cluster, 5, MemberAction::Release).unwrap();
     cluster.seconds(20);
     assert_eq!(cluster.voters(FIRST), [1, 2, 3, 4, 5]);
-    // Down again by hand.
+    // Shrink again with a manual demotion.
     cluster.set("replicas", "3");
     request(&mut cluster, demotes([4])).unwrap();
     cluster.seconds(20);
@@ -118,7 +118,7 @@ fn a_region_says_how_it_is() {
     assert_eq!(health(&cluster), "2 of 3 voters are alive");
     cluster.set("replicas", "5");
     cluster.seconds(1);
-    assert_eq!(health(&cluster), "2 of 3 voters are alive; 3 voters, 5 are wanted");
+    assert_eq!(health(&cluster), "2 of 3 voters are alive; 3 voters, 5 required");
     let counts = cluster.leader.counts(&cluster.machine.state, cluster.now);
     assert_eq!((counts.regions, counts.under_replicated), (2, 2));
 }
@@ -139,7 +139,7 @@ fn settings_are_checked_before_they_are_changed() {
     );
     assert_eq!(
         check("colour", "red"),
-        Err("there is no setting colour; `quorate settings list` shows those there are".into())
+        Err("there is no setting colour; `quorate settings list` shows all settings".into())
     );
     assert_eq!(
         check("store.suspect_ms", "86400000"),
@@ -159,18 +159,18 @@ fn a_forced_removal_names_who_goes_along_before_and_in_its_reason() {
     let partners =
         |leader: &Leader, change, force| leader.partners(state, FIRST, &change, force, now);
     let along = partners(&cluster.leader, removes(2), true).unwrap();
-    let [partner] = along[..] else { panic!("{along:?} go along") };
+    let [partner] = along[..] else { panic!("{along:?} are the partners") };
     let partner = StoreId::from(partner);
     assert_ne!(partner, StoreId(2));
-    assert_eq!(cluster.leader.operators().iter().count(), 0, "nothing has begun");
+    assert_eq!(cluster.leader.operators().iter().count(), 0, "no operator has started");
     assert!(partners(&cluster.leader, removes(2), false).is_err());
     assert_eq!(partners(&cluster.leader, demotes([2]), true).unwrap(), along);
     cluster.leader.change_replica(state, FIRST, removes(2), true, now).unwrap();
     let operator = cluster.leader.operators().iter().next().unwrap();
-    let reason = format!("on request, and {partner} with it: voters go in pairs");
+    let reason = format!("on request, and {partner} with it: voters change in pairs");
     assert_eq!(operator.reason, reason);
     cluster.seconds(30);
-    // As was said; what is missing then is repaired.
+    // Both are removed as previewed. The missing replicas are repaired afterwards.
     let events = cluster.events();
     for gone in [StoreId(2), partner] {
         let removed = format!("{FIRST} {gone} removed");
@@ -207,14 +207,14 @@ fn a_member_is_cancelled_only_by_its_own_name() {
     assert_eq!(
         act(&mut cluster, 3, MemberAction::Cancel).unwrap_err(),
         format!(
-            "operator {id} of r100 (move a replica from s2 to s4) is not about s3; cancel it with \
+            "operator {id} of r100 (move a replica from s2 to s4) does not involve s3; cancel it with \
              `quorate operator cancel {id}`"
         )
     );
     assert_eq!(act(&mut cluster, 4, MemberAction::Cancel), Ok(id));
     assert_eq!(
         act(&mut cluster, 4, MemberAction::Cancel).unwrap_err(),
-        "r100 has no operator under way"
+        "r100 has no running operator"
     );
 }
 

@@ -1,4 +1,4 @@
-//! A dead store is replaced by one that people name: its voters go there, as far as that can be.
+//! Tests of replacing a dead store with a named one, to which its voters move if possible.
 
 use quorate_placement::core::command::{CommandOutcome, NOTES_SINCE};
 use quorate_placement::core::stores::StoreState;
@@ -8,7 +8,7 @@ use super::moves::move_replica;
 use super::stores::{label, state};
 use super::{Cluster, FIRST};
 
-/// Replaces a dead store; what does not go to the other one, in words.
+/// Replaces a dead store. Returns its replica count and the reasons why some cannot go to `new`.
 fn replace(cluster: &mut Cluster, old: u64, new: u64) -> Result<(u64, Vec<String>), String> {
     let (known, now) = (&cluster.machine.state, cluster.now);
     let (old, new) = (StoreId(old), StoreId(new));
@@ -31,7 +31,7 @@ fn all_its_voters_go_to_the_store_that_was_named() {
     dies(&mut cluster, 3);
     assert_eq!(replace(&mut cluster, 3, 5), Ok((7, Vec::new())));
     cluster.seconds(5);
-    // What people wanted is replicated.
+    // The choice of replacement is replicated.
     cluster.failover();
     cluster.seconds(120);
     cluster.assert_all_on([1, 2, 5]);
@@ -63,7 +63,7 @@ fn replicas_do_not_stand_closer_together_for_it() {
     dies(&mut cluster, 3);
     let (replicas, told) = replace(&mut cluster, 3, 5).unwrap();
     assert_eq!((replicas, told.len()), (7, 7));
-    assert_eq!(told[0], "r100: s5 stands closer to the other replicas by zone");
+    assert_eq!(told[0], "r100: s5 would reduce replica isolation by zone");
     cluster.seconds(120);
     cluster.assert_all_on([1, 2, 4]);
 }
@@ -101,7 +101,7 @@ fn refusals_say_what_to_do() {
     dies(&mut cluster, 3);
     for (with, words) in [
         (9, "s9 is not known to this cluster"),
-        (3, "s3 is not up, or is the one that goes: name a store that is up"),
+        (3, "s3 is not up, or is the store being replaced: name a store that is up"),
     ] {
         let refused = replace(&mut cluster, 3, with).unwrap_err();
         assert!(refused.starts_with(words), "{refused}");

@@ -1,4 +1,4 @@
-//! Regions that a client asks to scatter.
+//! Tests of scattering regions at a client's request.
 
 use std::ops::Range;
 

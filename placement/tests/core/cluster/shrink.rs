@@ -1,4 +1,4 @@
-//! Small regions are merged by themselves, until the cluster is steady; and why others are not.
+//! Tests that the merge checker merges small regions, converges, and explains what it skips.
 
 use quorate_placement::core::operators::{Draft, Goal};
 use quorate_proto::{RegionId, StoreId};
@@ -8,7 +8,7 @@ use super::{Cluster, FIRST, Hosted};
 const MIB: u64 = 1024 * 1024;
 const MINUTE: u64 = 60;
 
-/// Regions of those sizes, over that many stores, with nothing paused and a short age.
+/// Returns a cluster with regions of these sizes, no paused scheduler, and a short merge age.
 fn cluster(stores: u64, sizes: &[u64]) -> Cluster {
     let mut cluster = Cluster::new(stores, sizes.len() as u64);
     cluster.set("merge.min_age_ms", "60000");
@@ -20,7 +20,7 @@ fn cluster(stores: u64, sizes: &[u64]) -> Cluster {
             peer.store = StoreId(1 + (number + place as u64) % stores);
         }
         hosted.leader = hosted.region.peers[0].store;
-        // Newer than what placement was told first.
+        // Newer than the first report.
         hosted.region.epoch.conf_ver += 1;
         hosted.region.epoch.version += 1;
     }
@@ -33,7 +33,7 @@ fn advice(cluster: &Cluster, region: RegionId) -> Option<String> {
     cluster.leader.merge_advice(&cluster.machine.state, region, cluster.now)
 }
 
-/// Nothing is under way, and nothing was done for so many minutes.
+/// Asserts that no step is executed for `minutes`, and that no operator is running.
 fn is_steady(cluster: &mut Cluster, minutes: u64) {
     let before = cluster.done.len();
     cluster.seconds(minutes * MINUTE);
@@ -131,7 +131,7 @@ fn a_region_on_other_stores_comes_closer_first_where_that_evens_them_out() {
     cluster.set("schedule.paused", "balance-leader,balance-region,hot-region");
     cluster.seconds(5 * MINUTE);
     let told = format!("{:?}", cluster.done);
-    assert!(told.contains("add s4") && told.contains("takes r100 in"), "{told}");
+    assert!(told.contains("add s4") && told.contains("absorbs r100"), "{told}");
     cluster.set("schedule.paused", "");
     cluster.seconds(5 * MINUTE);
     is_steady(&mut cluster, 10);
@@ -150,12 +150,12 @@ fn what_is_not_merged_says_why() {
     is(
         &cluster,
         100,
-        "it is small, but r100 was not seen with the same range and leader for 60 s yet",
+        "it is small, but r100 has not yet had the same range and leader for 60 s",
     );
-    is(&cluster, 101, "it is small, but with r102 it would be too large");
+    is(&cluster, 101, "it is small, but merging with r102 would exceed the size limit");
     assert_eq!(advice(&cluster, RegionId(102)), None);
     cluster.seconds(MINUTE);
-    is(&cluster, 100, "0 merges are under way");
+    is(&cluster, 100, "0 merges are already running");
     cluster.set("merge.at_once", "8");
     cluster.set("merge.enabled", "off");
     cluster.seconds(MINUTE);
@@ -169,7 +169,7 @@ fn what_is_not_merged_says_why() {
     assert!(cluster.done.is_empty());
     cluster.set("placement.rules", "");
     cluster.seconds(MINUTE);
-    assert_eq!(cluster.done[1], "r101 takes r100 in");
+    assert_eq!(cluster.done[1], "r101 absorbs r100");
 }
 
 #[test]
@@ -189,10 +189,10 @@ fn what_was_split_on_request_is_left_alone_for_an_hour() {
     cluster.regions.insert(child.region.id, child);
     cluster.seconds(50 * MINUTE);
     let said = advice(&cluster, RegionId(500)).unwrap();
-    assert_eq!(said, "it is small, but it was split from r100 on request lately");
+    assert_eq!(said, "it is small, but the region was recently split from r100 on request");
     assert!(cluster.done.is_empty());
     cluster.seconds(20 * MINUTE);
-    assert_eq!(cluster.done, ["r500 stops for r100", "r100 takes r500 in"]);
+    assert_eq!(cluster.done, ["r500 freezes for r100", "r100 absorbs r500"]);
 }
 
 #[test]
@@ -200,7 +200,7 @@ fn a_region_with_load_is_left_alone() {
     let mut cluster = cluster(3, &[MIB, 2 * MIB, 90 * MIB]);
     cluster.regions.get_mut(&FIRST).unwrap().written = 100;
     cluster.seconds(5 * MINUTE);
-    assert_eq!(advice(&cluster, FIRST).unwrap(), "it is small, but it has load");
+    assert_eq!(advice(&cluster, FIRST).unwrap(), "it is small, but the region has too much load");
     assert!(cluster.regions.contains_key(&FIRST));
     cluster.regions.get_mut(&FIRST).unwrap().written = 0;
     cluster.seconds(5 * MINUTE);

@@ -1,4 +1,4 @@
-//! Stores that die, leave, come back and stay away.
+//! Tests of store failure, removal and return.
 
 use std::collections::BTreeSet;
 
@@ -44,10 +44,10 @@ fn a_store_that_is_silent_for_long_is_replaced() {
     cluster.seconds(60);
     cluster.assert_all_on([1, 3, 4]);
     let events = cluster.events();
-    for told in ["s2 is silent, suspected", "s2 is down, its replicas are replaced"] {
+    for told in ["s2 has stopped responding and is suspect", "s2 is down, its replicas are being replaced"] {
         assert!(events.iter().any(|event| event == told), "{told} is not among {events:?}");
     }
-    // Back again, it is a store like any other.
+    // After it returns, the store is up again.
     cluster.stores.get_mut(&2).unwrap().dead = false;
     cluster.seconds(3);
     assert_eq!(state(&cluster, 2), StoreState::Up);
@@ -65,7 +65,7 @@ fn a_store_leaves_leaders_first_and_its_return_is_refused() {
     let first_add = cluster.done.iter().position(|step| step.contains("add")).unwrap();
     let leaders = cluster.done.iter().filter(|step| step.contains("leader")).count();
     let early = cluster.done[..first_add].iter().filter(|step| step.contains("leader")).count();
-    // The third is the last region's, whose leadership nobody balances: it goes with its replica.
+    // The third is the sentinel's leader, which is not evicted and moves with its replica.
     assert_eq!((leaders, early), (3, 2), "leaders go first: {:?}", cluster.done);
     assert_eq!(state(&cluster, 1), StoreState::Left);
     assert_eq!(cluster.stores[&1].destroyed.len(), 7);
@@ -74,7 +74,7 @@ fn a_store_leaves_leaders_first_and_its_return_is_refused() {
     let back = quorate_placement::core::command::Joining { store: Some(StoreId(1)), ..back };
     let refused = cluster.machine.state.may_join(&back);
     assert_eq!(refused, Err(JoinRefusal::Left { store: StoreId(1) }));
-    assert!(refused.unwrap_err().to_string().contains("start the store with an empty data folder"));
+    assert!(refused.unwrap_err().to_string().contains("start the store with an empty data directory"));
     assert_eq!(remove(&mut cluster, 1, true, false), Err("s1 has left already".to_owned()));
 }
 
@@ -88,7 +88,7 @@ fn what_could_never_end_is_refused_up_front() {
     );
     assert_eq!(
         remove(&mut cluster, 9, false, false).unwrap_err(),
-        "s9 is not known to this cluster; `quorate store list` shows those that are"
+        "s9 is not known to this cluster; `quorate store list` shows the known stores"
     );
     assert_eq!(
         remove(&mut cluster, 2, true, false).unwrap_err(),
@@ -113,11 +113,11 @@ fn what_could_never_end_is_refused_up_front() {
 fn a_store_that_was_let_go_counts_as_leaving_at_once() {
     let mut cluster = Cluster::settled(4, 1);
     let (state, now) = (&cluster.machine.state, cluster.now);
-    // Two ask at the same moment; neither command is replicated yet.
+    // Concurrent requests; neither command is replicated yet.
     assert!(cluster.leader.remove_store(state, StoreId(2), false, false, now).is_ok());
     assert!(cluster.leader.remove_store(state, StoreId(2), false, false, now).is_ok());
     assert!(cluster.leader.remove_store(state, StoreId(3), false, false, now).is_err());
-    // The first one was lost.
+    // The first command was lost.
     cluster.seconds(20);
     assert_eq!(remove(&mut cluster, 3, false, false), Ok(2));
 }
@@ -150,8 +150,8 @@ fn a_store_has_not_left_while_a_join_that_was_rolled_back_may_be_followed() {
         assert_eq!(state(&cluster, 4), StoreState::Leaving);
         assert_eq!(
             not_left_because(&cluster, 4),
-            "r100 was told to add a replica there, which was rolled back; its leader may have begun \
-             all the same, which shows within a minute, or once it has a quorum"
+            "adding a replica of r100 there was rolled back, but its leader may have started the \
+             change; this shows within a minute, or once it has a quorum"
         );
         let told = cluster.stores.get_mut(&1).unwrap();
         told.holds_all = false;
@@ -176,7 +176,7 @@ fn a_store_has_not_left_while_half_of_a_split_is_known() {
     (told.holds_all, told.held) = (true, Some(Vec::new()));
     move_replica(&mut cluster, 3, 4);
     remove(&mut cluster, 4, false, false).unwrap();
-    // Another store leads the new half. Who leads the old one is not heard, and has added the replica.
+    // Another store leads the new half. The old half's leader is silent and has added the replica.
     let mut half = model::info(&cluster.regions[&FIRST], &BTreeSet::new());
     half.region.id = RegionId(900);
     half.region.range.end = "k".into();
@@ -218,7 +218,7 @@ fn all_stores_are_exchanged_for_others_at_once() {
     for store in 1..=3 {
         assert_eq!(remove(&mut cluster, store, false, false), Ok(7));
     }
-    // Nobody of the voters shall lead for long, and one of them must.
+    // All voters are on leaving stores, and one of them must lead.
     cluster.seconds(240);
     cluster.assert_all_on([4, 5, 6]);
     for store in 1..=3 {
@@ -243,7 +243,7 @@ fn a_dead_store_is_not_waited_for() {
     let mut cluster = Cluster::settled(4, 2);
     assert_eq!(
         remove(&mut cluster, 2, false, true).unwrap_err(),
-        "s2 is alive: stop it first, or remove it without `dead` so that it serves meanwhile"
+        "s2 is alive: stop it first, or remove it without `dead` so it serves while draining"
     );
     cluster.stores.get_mut(&2).unwrap().dead = true;
     cluster.leader.disconnected(StoreId(2));
@@ -291,7 +291,7 @@ fn a_state_of_stores_is_applied_by_its_own_rules() {
     assert_eq!(change(9, StoreLife::Left), refused("s9 is not known to this cluster"));
     assert_eq!(change(1, StoreLife::Leaving { dead: false, to: None }), CommandOutcome::Done);
     assert_eq!(change(1, StoreLife::Left), CommandOutcome::Done);
-    assert_eq!(change(1, StoreLife::Active), refused("s1 has left, and does not come back"));
+    assert_eq!(change(1, StoreLife::Active), refused("s1 has left and cannot rejoin"));
 }
 
 pub fn label(cluster: &mut Cluster, store: u64, labels: &[(&str, &str)]) {
@@ -317,10 +317,10 @@ fn a_store_whose_voters_the_rules_want_nowhere_else_stays() {
         remove(&mut cluster, 1, false, false).unwrap_err(),
         "s1 cannot leave: no other store may take its voter of r100, where the rules are `1 voter \
          where zone=a; 2 voters where zone=b`: s2 has a replica already, s3 has a replica already, \
-         s4 is not where the placement rules want a replica; add a store that fits, or change the \
+         s4 does not match the placement rules; add a store that fits, or change the \
          rules"
     );
-    // The others' voters have a place on s4.
+    // The voters on the other stores can move to s4.
     assert_eq!(remove(&mut cluster, 2, false, false), Ok(2));
     cluster.seconds(60);
     assert_eq!(cluster.voters(FIRST), [1, 3, 4]);
@@ -344,7 +344,7 @@ fn a_leaving_store_gives_up_the_voter_that_is_one_too_many() {
     cluster.set("replicas", "5");
     cluster.seconds(40);
     assert_eq!(cluster.voters(FIRST).len(), 5);
-    // Nobody else could take it: all have one.
+    // No other store can take the voter: all have a replica already.
     let life = StoreLife::Leaving { dead: false, to: None };
     cluster.machine.apply(Command::ChangeStore { store: StoreId(5), life });
     cluster.seconds(5);
@@ -357,17 +357,17 @@ fn a_leaving_store_gives_up_the_voter_that_is_one_too_many() {
 #[test]
 fn what_an_empty_store_said_before_does_not_count_however_late_it_comes() {
     let mut cluster = Cluster::settled(4, 1);
-    // It has nothing yet. That is on its way for minutes.
+    // Delay for minutes a report that says the store is empty.
     let late = cluster.make_report(4, &[], false, Vec::new());
     move_replica(&mut cluster, 3, 4);
     cluster.seconds(60);
     assert_eq!(cluster.voters(FIRST), [1, 2, 4]);
-    // What is taken from it does not go.
+    // One removed replica stays on its disk.
     cluster.stores.get_mut(&4).unwrap().leftovers = 1;
     remove(&mut cluster, 4, false, false).unwrap();
     cluster.seconds(60);
     assert_eq!(cluster.voters(FIRST), [1, 2, 3]);
-    let has_more = "it still has 1 of what others removed, or of regions that are gone";
+    let has_more = "it still has 1 replicas that were removed or whose regions no longer exist";
     assert_eq!(not_left_because(&cluster, 4), has_more);
     cluster.take_report(late);
     cluster.replicate();

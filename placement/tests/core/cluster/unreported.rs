@@ -1,4 +1,4 @@
-//! A store does not leave while a region that nobody reports may have a replica there.
+//! Tests that a store's removal waits for unreported regions that may have a replica on it.
 
 use quorate_placement::core::command::Command;
 use quorate_placement::core::stores::StoreState;
@@ -8,8 +8,8 @@ use super::moves::move_replica;
 use super::stores::{not_left_because, remove, state};
 use super::{Cluster, FIRST};
 
-/// Placement fails over while nobody leads the first region, and s4 is declared dead. It stays for
-/// that reason until the region reports.
+/// Fails over while the first region has no leader, and declares s4 dead. Its removal must be
+/// blocked with `reason` until the region reports.
 fn leaves_once_reported(mut cluster: Cluster, reason: &str) {
     let unled = cluster.regions.remove(&FIRST).unwrap();
     cluster.failover();
@@ -40,14 +40,14 @@ fn the_next_leader_knows_where_a_replica_has_moved() {
 fn a_plan_is_kept_for_a_region_whose_route_was_never_saved() {
     let mut cluster = Cluster::new(4, 1);
     cluster.saves_routes = false;
-    // What is saved is the region that it was split from.
+    // The saved route is that of its parent region.
     let mut routes = cluster.leader.to_save(usize::MAX);
     routes[0].region.id = RegionId(99);
     routes[0].region.epoch.version -= 1;
     cluster.machine.apply(Command::SaveRegions(routes));
     move_replica(&mut cluster, 3, 4);
     cluster.replicate();
-    leaves_once_reported(cluster, "of r100 is under way");
+    leaves_once_reported(cluster, "of r100 is running");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Members that ask whether they still are some, and where.
+//! Tests of the membership check.
 
 use quorate_consensus::time::Instant;
 use quorate_consensus::view::{PeerProgress, Replication};
@@ -13,7 +13,7 @@ use quorate_proto::{LogIndex, NodeId, PeerId, Role, Term};
 
 use super::{Bench, member};
 
-/// The question that is asked now: its number, and whom.
+/// Waits for the next membership check request, and returns its number and target address.
 fn question(bench: &mut Bench) -> (u64, String) {
     loop {
         let asked = bench.wanted().into_iter().find_map(|effect| match effect {
@@ -27,17 +27,17 @@ fn question(bench: &mut Bench) -> (u64, String) {
     }
 }
 
-/// Answers the question that is asked next.
+/// Responds to the next membership check request.
 fn answer(bench: &mut Bench, told: MemberAnswer) {
     let (number, _) = question(bench);
     bench.happens(DriverEvent::Told(number, told));
 }
 
 fn silence() -> MemberAnswer {
-    MemberAnswer::Silence("nobody there".to_owned())
+    MemberAnswer::Silence("unreachable".to_owned())
 }
 
-/// One that does not lead, and knows whoever asks at that address.
+/// Returns the response of a follower that knows the requester at `address`.
 fn knows(address: &str, known_group: Option<KnownGroup>) -> MemberAnswer {
     let known_at = Some(address.to_owned());
     MemberAnswer::No(PlacementRefusal {
@@ -54,7 +54,7 @@ fn entered(bench: &mut Bench) -> Option<Certainty> {
     })
 }
 
-/// The group that it knows from its own log.
+/// Sets the member list in the member's own state.
 fn initialize(bench: &mut Bench, members: Vec<PlacementMember>) {
     let (cluster_id, initial_stores, replicas, version) = (9, 1, 1, CLUSTER_VERSION);
     bench.state.apply(Command::Initialize {
@@ -93,18 +93,18 @@ fn the_leader_says_whether_a_member_takes_part() {
 #[test]
 fn without_a_leader_a_majority_has_to_know_the_member_where_it_is() {
     let mut bench = Bench::new(Certainty::Asks, 5);
-    // One is down, the other one knows it elsewhere: it may have moved since.
+    // One member is down, and the other has a different address: the requester may have moved.
     answer(&mut bench, silence());
     answer(&mut bench, knows("m9:1", None));
     bench.pass(100);
     assert_eq!(entered(&mut bench), None);
-    // The next round, in which the other one has caught up.
+    // In the next round, the other member has caught up.
     answer(&mut bench, silence());
     answer(&mut bench, knows("m1:1", None));
     assert_eq!(entered(&mut bench), Some(Certainty::Assumed));
 
-    // Once there is a leader, it has the last word. It is asked for until then: one that was taken out
-    // would never hear of it.
+    // The check continues until a leader confirms it: a removed member would never learn of a
+    // leader through Raft.
     answer(&mut bench, silence());
     bench.view.set_leader(Term(7), Some(PeerId(2)));
     answer(&mut bench, MemberAnswer::Yes(LogIndex(12)));
@@ -112,7 +112,7 @@ fn without_a_leader_a_majority_has_to_know_the_member_where_it_is() {
     assert!(bench.wanted().iter().all(|effect| !matches!(effect, DriverEffect::Ask(..))));
 }
 
-/// Another cluster has the address of one of the others.
+/// A member of another cluster has taken the address of one of the members.
 #[test]
 fn a_stranger_says_nothing_of_the_group() {
     for leads in [true, false] {
@@ -123,7 +123,7 @@ fn a_stranger_says_nothing_of_the_group() {
         let mut bench = Bench::new(Certainty::Asks, 5);
         let mut ask_stranger = |bench: &mut Bench| {
             let (number, asked) = question(bench);
-            assert_eq!(asked, "m2:1", "the one before has had the last word");
+            assert_eq!(asked, "m2:1", "the previous response ended the round");
             let (cluster_id, member_id, address) = (10, 1, "m1:1".to_owned());
             let ours =
                 JoinPlacementRequest { cluster_id, member_id, address, ..Default::default() };
@@ -159,7 +159,7 @@ fn one_that_was_promoted_while_it_was_away_needs_those_who_vote_by_now() {
     let mut bench = Bench::new(Certainty::Asks, 5);
     let members = vec![PlacementMember { role: Role::Learner, ..member(1) }, member(2), member(3)];
     initialize(&mut bench, members);
-    // By its own list both have to know it, and one of them is gone.
+    // By its own member list, both must confirm it, and one of them is gone.
     for (group, enters) in [
         (KnownGroup { version: 0, votes: true, enough: 1 }, false),
         (KnownGroup { version: 4, votes: false, enough: 1 }, false),
@@ -181,13 +181,14 @@ fn a_voter_counts_that_has_not_applied_its_own_promotion() {
         let members = vec![(NodeId(1), Role::Voter), (NodeId(2), role), (NodeId(3), role)];
         bench.state.apply(Command::ChangeMembers { version, members });
     }
-    // The third one is gone for good: without this one the second can elect nobody.
+    // The third member is permanently gone, so the second needs this one for an election.
     answer(&mut bench, silence());
     answer(&mut bench, knows("m1:1", Some(KnownGroup { version: 0, votes: false, enough: 1 })));
     assert_eq!(entered(&mut bench), Some(Certainty::Assumed));
 }
 
-/// A process at that address, whose folder knows it at the other one; 0: it has no id yet.
+/// Builds a join request from `address`. `known_address` is the one in its data directory, and
+/// `member_id` is 0 if it has none yet.
 fn asks_at(address: &str, known_address: &str, member_id: u64) -> JoinPlacementRequest {
     JoinPlacementRequest {
         cluster_id: 9,
@@ -208,7 +209,7 @@ fn an_old_copy_of_a_member_that_moved_is_told_so_and_the_member_is_not() {
     let members = voters.chain([(NodeId(id), Role::Learner)]).collect();
     bench.state.apply(Command::ChangeMembers { version: 0, members });
 
-    // It runs there, as far as is known.
+    // The member still appears to be running at its old address.
     let refused = bench.ask(asks_at("new:1", "old:1", id)).unwrap_err();
     assert_eq!(refused.kind, RefusalKind::Unavailable, "{refused}");
     let silent = PeerProgress {
@@ -227,7 +228,7 @@ fn an_old_copy_of_a_member_that_moved_is_told_so_and_the_member_is_not() {
     let refused = bench.ask(asks_at("old:1", "old:1", id)).unwrap_err();
     assert_eq!(refused.kind, RefusalKind::NotFound);
     assert!(refused.words.contains("has moved to new:1"), "{refused}");
-    // The member itself may not have written down yet that it has moved, and moves on later.
+    // The member may not have persisted its move yet, and may move again later.
     bench.ask(asks_at("new:1", "old:1", id)).unwrap();
     bench.ask(asks_at("third:1", "new:1", id)).unwrap();
     assert_eq!(bench.state.members()[&NodeId(id)].address, "third:1");

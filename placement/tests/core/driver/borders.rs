@@ -1,4 +1,4 @@
-//! Raw and transactional clients on one map of regions.
+//! Tests of region lookups by raw and transactional clients in one key space.
 
 use quorate_placement::core::driver::LeaderRequest;
 use quorate_placement::core::driver::requests::borders::{ByKey, FormHints, KeyForm, Lookup};
@@ -12,17 +12,17 @@ use quorate_wire::route::RouteTag;
 use super::Bench;
 use crate::support::joining;
 
-/// A new connection to a cluster without route tags.
+/// Returns the key form of a new connection to a cluster without route tags.
 fn fresh() -> KeyForm {
     KeyForm::Guessed(FormHints::default())
 }
 
-/// The same after it has named a memcomparable key.
+/// Like `fresh`, after the connection has sent a memcomparable key.
 fn memcomparable() -> KeyForm {
     fresh().after(&encode(b"k"))
 }
 
-/// A leader of a map with these borders. Its regions are numbered from 100 on.
+/// Returns a leader whose regions have these boundaries, with ids from 100.
 pub(super) fn with_borders(borders: &[Vec<u8>]) -> Bench {
     let mut bench = Bench::leader(7);
     let joined = bench.ask(joining(1)).unwrap();
@@ -79,7 +79,7 @@ fn ranges(found: FoundRegions) -> Vec<(u64, Vec<u8>, Vec<u8>)> {
     regions.into_iter().map(range).collect()
 }
 
-/// Raw borders, memcomparable ones, and two between which no transactional key lies.
+/// Returns raw and memcomparable boundaries, two of them with no transactional key in between.
 fn mixed() -> Vec<Vec<u8>> {
     vec![b"\0".to_vec(), b"a".to_vec(), encode(b"b"), b"c".to_vec(), b"c\0".to_vec(), encode(b"d")]
 }
@@ -115,10 +115,10 @@ fn transactional_clients_decode_every_border_and_miss_no_key() {
     assert_eq!((before.id, decode(&before.end_key).unwrap()), (103, b"c".to_vec()));
     let none = ask(&mut bench, Previous(at(&encode(b""))), txn);
     assert_eq!((none.header.unwrap().error, none.region), (None, None));
-    // Newer clients name the beginning by an empty key.
+    // Newer clients use the empty key for the start of the key space.
     let first = ask(&mut bench, at(b""), memcomparable()).region.unwrap();
     assert_eq!(first.id, 101);
-    // The limit counts what is shown, and the range ends where its regions do.
+    // The limit counts only visible regions, and the scan stops at the end of the range.
     let some = ranges(ask(&mut bench, scan(&encode(b"b"), &encode(b"d"), 2), txn));
     assert_eq!(some.iter().map(|(id, ..)| *id).collect::<Vec<_>>(), [103, 105]);
     let end = ranges(ask(&mut bench, scan(&encode(b"b"), &encode(b"c"), 0), txn));
@@ -141,7 +141,7 @@ fn transactional_clients_decode_every_border_and_miss_no_key() {
 #[test]
 fn raw_clients_get_exact_borders_also_where_they_ask_for_a_memcomparable_one() {
     let mut bench = with_borders(&mixed());
-    // From region to region, as a scan goes.
+    // Walk from region to region, as a scan does.
     let (mut key, mut form, mut seen) = (Vec::new(), fresh(), Vec::new());
     loop {
         let lookup = Lookup::new(at(&key), form);
@@ -157,7 +157,7 @@ fn raw_clients_get_exact_borders_also_where_they_ask_for_a_memcomparable_one() {
     assert_eq!(seen, (100..=106).collect::<Vec<u64>>());
     assert_eq!(form, KeyForm::Plain);
     assert_eq!(ranges(ask(&mut bench, scan(b"", b"", 0), fresh())).len(), 7);
-    // One plain key tells, whatever was asked before.
+    // One plain key is conclusive, regardless of earlier lookups.
     assert_eq!(memcomparable().after(b"k"), KeyForm::Plain);
     let by_id = pdpb::GetRegionByIdRequest { header: None, region_id: 105 };
     let mut start =
@@ -192,7 +192,7 @@ fn a_route_is_tagged_if_a_wrong_guess_could_go_unnoticed() {
             assert_eq!(again.region, Some(found));
         }
     }
-    // Without tags no store would notice, so a connection with a raw client is never rounded for.
+    // Without tags no store detects a wrong guess, so a connection with a raw client gets exact keys.
     let old = KeyForm::Guessed(FormHints { tags: false, ..mixed });
     assert_eq!(ask(&mut bench, at(&encode(b"a")), old).region.unwrap().start_key, "a");
 }
