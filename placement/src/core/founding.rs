@@ -103,5 +103,5 @@ pub(crate) fn response(
 }
 
 #[cfg(test)]
-#[path = "founding_tests.rs"]
+#[path = "bootstrap_tests.rs"]
 mod tests;

@@ -1,4 +1,4 @@
-//! What is replicated keeps its form on the wire, whatever its types are called here.
+//! Tests that the wire format of replicated plans stays stable.
 
 use bytes::Bytes;
 use prost::Message;
@@ -8,7 +8,7 @@ use quorate_wire::placement_state::{
     self as wire, End, LifecycleAim as Aim, LifecycleState as State,
 };
 
-/// Decodes a plan of that version of the cluster, which comes out as it went in.
+/// Decodes a plan of the given cluster version, and checks that it encodes to the same bytes.
 fn read(version: u32, plan: wire::SavePlan) -> Plan {
     let command = wire::Command { version, kind: Some(wire::command::Kind::SavePlan(plan)) };
     let bytes = Bytes::from(command.encode_length_delimited_to_vec());

@@ -1,4 +1,4 @@
-//! Regions that placement hears of only from a replica without leader, and replicas that missed their
+//! Tests of regions that only a leaderless replica reports, and of replicas that missed their
 //! removal.
 
 use quorate_placement::core::command::Command;
@@ -30,7 +30,7 @@ impl Placement {
         Self { machine, leader }
     }
 
-    /// The first region, from `start` on, split so often.
+    /// Returns the first region, with the given start key and version.
     fn first(&self, start: &str, version: u64) -> Region {
         let mut region = self.machine.state.initial_regions().unwrap()[0].clone();
         region.range = KeyRange::new(start.as_bytes().to_vec(), region.range.end);
@@ -50,7 +50,7 @@ impl Placement {
     fn hosts(&mut self, store: u64, region: RegionId, peer: PeerId, conf_ver: u64) -> Vec<Order> {
         let hosted = vec![HostedReplica { region, peer, conf_ver }];
         self.told(ReceivedReport { hosted: hosted.clone(), ..report(store, false, Vec::new()) });
-        // Told again before the orders have left.
+        // A repeated report must not duplicate the order.
         self.told(ReceivedReport { hosted, ..report(store, false, Vec::new()) });
         self.leader.orders_for(StoreId(store), 10, seconds(1))
     }
@@ -65,19 +65,19 @@ fn a_region_that_lost_its_leader_before_it_was_reported_is_learnt_from_a_replica
     placement.told(report(1, false, vec![led(&parent, 1, 6)]));
     assert!(placement.leader.tree().find(b"a").is_none(), "a hole");
 
-    assert!(placement.tells_of(2, &child), "clients may hear of it");
+    assert!(placement.tells_of(2, &child), "the route changed");
     let info = placement.leader.tree().find(b"a").unwrap().clone();
     assert_eq!((info.region.clone(), info.leader, info.led), (child.clone(), None, false));
     let counts = placement.leader.counts(&placement.machine.state, seconds(1));
     assert_eq!((counts.regions, counts.leaderless), (3, 2), "with the sentinel");
-    let words = "r40 was unknown here: s2 has a replica and hears no leader";
+    let words = "r40 was unknown to placement: s2 has a leaderless replica";
     let decisions: Vec<&str> =
         placement.leader.history().of(child.id).map(|decision| decision.what.as_str()).collect();
     assert_eq!(decisions, [words]);
     let saved = placement.leader.to_save(10);
     assert!(saved.iter().any(|saved| saved.region == child), "the next leader knows it too");
 
-    // Once it is led, that counts.
+    // A report from its leader takes precedence.
     assert!(placement.told(report(3, false, vec![led(&child, 3, 7)])));
     let leader = placement.leader.tree().get(child.id).unwrap().leader.unwrap();
     assert_eq!(leader.store, StoreId(3));
@@ -90,12 +90,12 @@ fn what_is_known_is_not_replaced_by_what_a_replica_without_leader_says() {
     placement.told(report(1, false, vec![led(&parent, 1, 6), led(&region(40, "", "m", 2), 1, 6)]));
     let before = placement.leader.tree().clone();
     for claim in [
-        // Newer, and narrower: only a leader is believed.
+        // Newer and narrower: accepted only from a leader.
         region(40, "", "c", 9),
         // Another id.
         region(41, "", "m", 9),
         region(41, "a", "c", 9),
-        // What was before the split.
+        // The region before the split.
         placement.first("", 1),
     ] {
         assert!(!placement.tells_of(2, &claim), "{claim:?}");
@@ -133,7 +133,7 @@ fn a_replica_that_missed_its_removal_goes_though_its_region_was_merged_since() {
     placement.told(report(1, false, vec![led(&rest, 1, 6), led(&source, 1, 6)]));
     let saved = placement.leader.to_save(10);
     placement.machine.apply(Command::SaveRegions(saved));
-    // The region goes on without the replica on s3, and is merged before anybody saves that.
+    // The replica on s3 is removed, and the region is merged before its route is saved.
     let old = source.peer_on(StoreId(3)).unwrap().id;
     source.peers[2] = Peer { id: PeerId(999), store: StoreId(2), role: Role::Voter };
     source.peers.remove(1);
@@ -150,11 +150,11 @@ fn a_replica_that_missed_its_removal_goes_though_its_region_was_merged_since() {
             (*of, epoch.conf_ver, step),
             (source.id, 5, &OperatorStep::Destroy { peer: old })
         );
-        // One that was a member to the end may be needed yet.
+        // A replica in the last configuration may still be needed.
         assert_eq!(placement.hosts(2, source.id, PeerId(999), 1), []);
     };
     is_told(&mut placement);
-    // The next leader of placement knows it as well, and one that was started anew.
+    // The last configuration survives a failover and a restart.
     let saved = placement.leader.to_save(10);
     assert_eq!(saved.len(), 2);
     placement.machine.apply(Command::SaveRegions(saved));
@@ -162,7 +162,7 @@ fn a_replica_that_missed_its_removal_goes_though_its_region_was_merged_since() {
     assert_eq!(reloaded.saved_regions(), placement.machine.state.saved_regions());
     placement.leader = Leader::new(Term(2), &reloaded, seconds(1));
     is_told(&mut placement);
-    // It was not gone at all.
+    // The region turns out to still exist.
     let back = Region { epoch: Epoch { conf_ver: 6, version: 11 }, ..source.clone() };
     placement.told(report(1, false, vec![led(&back, 1, 6)]));
     assert!(placement.leader.tree().former(source.id).is_none());

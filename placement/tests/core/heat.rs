@@ -1,4 +1,4 @@
-//! The heat map, from stores' reports to rows and columns, and pages of the list of regions.
+//! Tests of the heat map and of the paged region list.
 
 use quorate_placement::core::heat::{
     COLUMNS, HOTTEST, HeatHistory, HeatMap, HeatPeriod, KEY_BYTES, KeyTraffic, MAX_ROWS,
@@ -14,14 +14,14 @@ use rand::{Rng as _, SeedableRng as _};
 
 use crate::support::{Machine, led, region, report, seconds};
 
-/// Where a column of each period begins.
+/// A time at which a column of every period starts.
 const START_MS: u64 = 86_400_000;
 
 fn writes(region: u64, written_keys: u64) -> (RegionId, KeyTraffic) {
     (RegionId(region), wire::TrafficCounts { written_keys, ..Default::default() }.into())
 }
 
-/// Regions from r100 on, which meet at these keys.
+/// Returns regions with these boundaries, with ids from 100.
 fn regions(borders: &[impl AsRef<str>]) -> Vec<RegionStatus> {
     let keys: Vec<&str> =
         [""].into_iter().chain(borders.iter().map(AsRef::as_ref)).chain([""]).collect();

@@ -1,4 +1,4 @@
-//! Keys of no known region are in the status once that has lasted, and only then.
+//! Tests that the status reports a hole in the region tree only if it lasts.
 
 use quorate_placement::core::holes::{HOLE_FOR_LONG, KEYS_WITHOUT_REGION};
 use quorate_placement::core::leader::Leader;
@@ -31,7 +31,7 @@ impl Placement {
         assert_eq!(self.leader.report(&store, report, seconds(self.second)).stale, 0);
     }
 
-    /// The first region reports that it was split, and begins there now.
+    /// Reports that the first region was split and now starts at `start`.
     fn split(&mut self, start: &str, version: u64) {
         let mut first = self.machine.state.initial_regions().unwrap()[0].clone();
         first.range = KeyRange::new(start.as_bytes().to_vec(), first.range.end);
@@ -39,7 +39,7 @@ impl Placement {
         self.told(&first);
     }
 
-    /// What the status says after so many seconds.
+    /// Advances `count` seconds and returns the text of the hole condition, if any.
     fn after(&mut self, count: u64) -> Option<String> {
         for _ in 0..count {
             self.second += 1;

@@ -1,4 +1,4 @@
-//! Isolation levels: how far apart stores stand.
+//! Tests of isolation levels and store locations.
 
 use std::collections::BTreeMap;
 
@@ -40,7 +40,7 @@ fn stores_are_apart_at_the_widest_level_that_differs() {
     assert_eq!(at[0].separated_at(&at[1]), Some(1));
     assert_eq!(at[0].separated_at(&at[2]), Some(0));
     assert_eq!(at[0].separated_at(&at[3]), Some(2));
-    assert_eq!(at[0].separated_at(&at[4]), None, "it may stand anywhere");
+    assert_eq!(at[0].separated_at(&at[4]), None, "a store without labels may be anywhere");
 }
 
 #[test]
@@ -61,7 +61,7 @@ fn a_wider_level_outweighs_narrower_ones() {
 }
 
 proptest! {
-    /// What one replica adds is the difference it makes to the group.
+    /// A replica's own isolation equals its contribution to the group's.
     #[test]
     fn a_groups_isolation_is_the_sum_of_its_pairs(
         stores in proptest::collection::vec((0u8..3, 0u8..3, 0u8..3), 1..7),

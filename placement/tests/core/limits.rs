@@ -1,4 +1,4 @@
-//! Store limits: tokens, bursts, credit.
+//! Tests of the store limits' token buckets.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Rates of regions' work, from reports at any distance.
+//! Tests of region load rates, with reports at varying intervals.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use quorate_proto::{RegionId, StoreId};
 
 use crate::support::{led, region, report, seconds};
 
-/// A report of region 7 by a store, with what it counted since its last one.
+/// Reports region 7 from `store`, with the counts since its last report.
 fn counted(loads: &mut Loads, store: u64, at: u64, written: u64, read: u64) {
     let mut info = led(&region(7, "a", "b", 1), store, 6);
     info.stats.written_keys = written;
@@ -45,7 +45,7 @@ fn steady_work_is_found_at_its_rate_however_often_it_is_told() {
 fn the_first_report_gives_no_rate_and_a_burst_a_small_one() {
     let mut loads = Loads::default();
     counted(&mut loads, 1, 0, 1_000_000, 0);
-    assert_eq!(load(&loads, 0), RegionLoad::default(), "nobody knows since when");
+    assert_eq!(load(&loads, 0), RegionLoad::default(), "the interval is unknown");
     counted(&mut loads, 1, 6, 6_000, 0);
     let burst = load(&loads, 6).written_keys;
     assert!((90.0..100.0).contains(&burst), "a tenth of 1000 a second: {burst}");
@@ -59,7 +59,7 @@ fn silence_lets_it_fade() {
     }
     let later = 600 + MEMORY.as_secs();
     assert!(near(load(&loads, later).written_keys, 100.0 / std::f64::consts::E));
-    // A region that is reported rarely, with what it did in all that time, comes back.
+    // A late report with the counts for the whole interval restores the rate.
     counted(&mut loads, 1, later, 100 * MEMORY.as_secs(), 0);
     assert!(near(load(&loads, later).written_keys, 100.0));
 }
@@ -70,7 +70,7 @@ fn a_new_leader_keeps_the_rate() {
     for at in 0..=600 {
         counted(&mut loads, 1, at, 100, 0);
     }
-    // It counts from when it began to lead.
+    // The new leader's counts start at its election.
     counted(&mut loads, 2, 603, 0, 0);
     assert!(near(load(&loads, 603).written_keys, 100.0));
     counted(&mut loads, 2, 604, 100, 0);

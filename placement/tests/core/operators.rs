@@ -1,4 +1,4 @@
-//! The operator controller, and what the leader does with requests.
+//! Tests of the operator controller and of the leader's request handling.
 
 use std::time::Duration;
 
@@ -45,7 +45,7 @@ fn an_order_is_sent_once_repeated_and_seen_done() {
     // The stream broke.
     operators.resend(StoreId(1));
     assert_eq!(operators.send(StoreId(1), &tree, 9, ms(0)).len(), 1);
-    // Nothing happened.
+    // The order had no effect, so it is resent.
     let later = ms(0) + RESEND_AFTER.as_millis() as u64;
     assert_eq!(operators.send(StoreId(1), &tree, 9, later).len(), 1);
     let done = led(&region(1, "", "", 1), 2, 7);
@@ -170,9 +170,9 @@ fn the_address_of_a_living_store_is_taken() {
     let address = joining(1).address;
     let refused = leader.may_use_address(&machine.state, &newcomer, seconds(1));
     assert_eq!(refused, Err(JoinRefusal::AddressInUse { store: StoreId(1), address }));
-    // Itself, after a restart.
+    // The same store, after a restart.
     assert_eq!(leader.may_use_address(&machine.state, &joining(1), seconds(1)), Ok(()));
-    // It has been silent for long.
+    // The store is suspect by now.
     let later = seconds(0) + SUSPECT_AFTER;
     assert_eq!(leader.may_use_address(&machine.state, &newcomer, later), Ok(()));
 }
@@ -191,7 +191,7 @@ fn a_copied_folder_does_not_join_beside_the_store_it_was_copied_from() {
     let address = joining(1).address;
     let refused = leader.may_use_address(&machine.state, &copy, seconds(1));
     assert_eq!(refused, Err(JoinRefusal::IdInUse { store: StoreId(1), address }));
-    // A restart at the old address needs no patience, one elsewhere waits for the silence.
+    // A restart at the old address may join at once. At a new address it waits for the timeout.
     let again = Joining { address: joining(1).address, ..copy.clone() };
     assert_eq!(leader.may_use_address(&machine.state, &again, seconds(1)), Ok(()));
     let moved = seconds(0) + SUSPECT_AFTER;
@@ -210,7 +210,7 @@ fn a_new_leader_routes_at_once_and_saves_what_changes() {
     assert!(leader.to_save(100).is_empty());
     leader.not_saved(&saved);
     machine.apply(Command::SaveRegions(leader.to_save(100)));
-    // The same again is no news.
+    // An identical report changes no route.
     leader.report(&store, report(1, false, vec![led(&first, 1, 6)]), seconds(1));
     assert!(leader.to_save(100).is_empty());
 
@@ -219,7 +219,7 @@ fn a_new_leader_routes_at_once_and_saves_what_changes() {
     assert_eq!(route.leader.unwrap().store, StoreId(1));
     assert_eq!(next.counts(&machine.state, seconds(9)).regions, 2);
     next.report(&store, report(1, true, vec![led(&first, 1, 6)]), seconds(9));
-    // It has lost the region meanwhile, and says so with its next full report.
+    // The store has lost the leadership, as its next full report shows.
     next.report(&store, report(1, true, Vec::new()), seconds(10));
     assert!(next.tree().find(b"a").unwrap().leader.is_some(), "the last known leader stays");
 }
@@ -239,20 +239,20 @@ fn a_new_leader_does_not_know_who_leads_before_the_stores_have_told() {
         let info = leader.tree().get(first.id).unwrap();
         leader.health(&machine.state, info, at)
     };
-    assert_eq!(counts(&leader, seconds(1)), (0, 2, (0, 3)), "neither well nor without leaders");
-    let waits = "its leader has not reported to this leader of placement yet";
+    assert_eq!(counts(&leader, seconds(1)), (0, 2, (0, 3)), "unreported, not leaderless");
+    let waits = "its leader has not reported to this placement leader yet";
     assert_eq!(state(&leader, seconds(1)), waits);
     leader.report(&stores[&StoreId(1)], report(1, true, vec![led(&first, 1, 6)]), seconds(1));
     assert_eq!(counts(&leader, seconds(1)), (0, 1, (1, 3)), "the other one may lead the rest");
     assert_eq!(state(&leader, seconds(1)), "healthy");
-    // A part of what a store leads is not all of it.
+    // A partial report does not mark the store as reported.
     leader.report(&stores[&StoreId(2)], report(2, false, Vec::new()), seconds(2));
     assert_eq!(counts(&leader, seconds(2)), (0, 1, (1, 3)));
     leader.report(&stores[&StoreId(2)], report(2, true, Vec::new()), seconds(2));
     leader.report(&stores[&StoreId(3)], report(3, true, Vec::new()), seconds(2));
-    assert_eq!(counts(&leader, seconds(2)), (1, 0, (3, 3)), "nobody leads it");
+    assert_eq!(counts(&leader, seconds(2)), (1, 0, (3, 3)), "it is leaderless");
 
-    // One that does not come back is not waited for longer than until it is suspected.
+    // A store that never reports is waited for only until it is suspect.
     let mut leader = Leader::new(Term(3), &machine.state, seconds(0));
     leader.report(&stores[&StoreId(1)], report(1, true, Vec::new()), seconds(19));
     leader.report(&stores[&StoreId(2)], report(2, true, Vec::new()), seconds(19));
@@ -260,6 +260,6 @@ fn a_new_leader_does_not_know_who_leads_before_the_stores_have_told() {
     assert_eq!(counts(&leader, seconds(0) + SUSPECT_AFTER), (2, 0, (2, 2)));
     assert_eq!(
         state(&leader, seconds(0) + SUSPECT_AFTER),
-        "2 of 3 voters are alive; no leader that reports"
+        "2 of 3 voters are alive; no reporting leader"
     );
 }

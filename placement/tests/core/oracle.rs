@@ -1,4 +1,4 @@
-//! Timestamps: strictly increasing through clock jumps, floods and failovers.
+//! Tests that timestamps strictly increase across clock jumps, high load and failovers.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::support::Machine;
 
 const NOON: u64 = 1_700_000_000_000;
 
-/// A moment by two clocks that agree.
+/// Returns a reading at which both clocks agree.
 fn at(wall_ms: u64) -> Moment {
     Moment { now: Instant::from_millis(wall_ms - NOON + 3_600_000), wall_ms }
 }
@@ -24,7 +24,7 @@ fn pass(at: &mut Moment, millis: u64) {
     at.wall_ms += millis;
 }
 
-/// The first thing a leader does in its term.
+/// Raises the ceiling and creates the oracle, as a new leader does.
 fn take_over(machine: &mut Machine, at: Moment) -> Oracle {
     let known = machine.state.counters().time_ceiling_ms;
     let ceiling_ms = Oracle::first_ceiling(known, at.wall_ms);
@@ -86,7 +86,7 @@ fn a_clock_that_was_ahead_runs_on_and_is_caught_up_with() {
     let hour = 3_600_000;
     let mut at = at(NOON + hour);
     let mut oracle = take_over(&mut machine, at);
-    // Corrected; and another leader, whose clock was right all the time, goes on from there.
+    // The clock is corrected. Then a leader whose clock was always right takes over.
     for failover in [false, true] {
         at.wall_ms = NOON;
         if failover {
@@ -169,7 +169,7 @@ enum Move {
     Failover {
         skew: i64,
     },
-    /// The old leader answers some more requests before it knows.
+    /// The deposed leader serves more requests before it learns of the failover.
     Deposed {
         count: u64,
     },
@@ -230,7 +230,7 @@ proptest! {
                 }
             }
         }
-        // Right after a raise there is always something to give.
+        // Allocation always succeeds right after the ceiling is raised.
         raise(&mut machine, &mut oracle, at);
         prop_assert!(oracle.allocate(1, at).is_ok());
     }

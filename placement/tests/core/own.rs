@@ -1,13 +1,13 @@
-//! The placement group changes its own members, told as stories: it grows by pairs while its
-//! leaders crash, replaces a dead member, and refuses what would cost it the quorum.
+//! Scenarios of the placement group's own membership changes: growth in pairs despite leader
+//! crashes, replacement of a dead member, and refusal of changes that would lose the quorum.
 
-#[path = "own_lone.rs"]
+#[path = "placement_membership_single.rs"]
 mod lone;
-#[path = "own_moves.rs"]
+#[path = "placement_membership_address.rs"]
 mod moves;
-#[path = "own_standby.rs"]
+#[path = "placement_membership_standby.rs"]
 mod standby;
-#[path = "own_watched.rs"]
+#[path = "placement_membership_admin.rs"]
 mod watched;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,7 +24,7 @@ use quorate_proto::{LogIndex, NodeId, Role, Term};
 
 use crate::support::{Machine, moves, removes, seconds};
 
-/// A placement group whose log takes everything at once, as long as a majority is alive.
+/// A placement group that commits every entry at once.
 struct Group {
     machine: Machine,
     leader: Leader,
@@ -32,11 +32,11 @@ struct Group {
     term: u64,
     now: Instant,
     last: u64,
-    /// Since when members are dead.
+    /// The dead members, and when they died.
     dead: BTreeMap<NodeId, Instant>,
-    /// Members that answer, and get no further than this in the log.
+    /// Members that respond, but whose log is stuck at this index.
     stuck: BTreeMap<NodeId, u64>,
-    /// What was done, in words.
+    /// Descriptions of the executed steps.
     done: Vec<String>,
 }
 
@@ -107,7 +107,7 @@ impl Group {
         PeerStanding { me: self.me, last, committed: last, others: others.map(other).collect() }
     }
 
-    /// One look of the leader, and what it leads to.
+    /// Advances the leader once and executes its step.
     fn look(&mut self) {
         self.now = self.now + Duration::from_millis(200);
         self.last += 1;
@@ -134,7 +134,7 @@ impl Group {
         assert_eq!(self.machine.reloaded().members(), self.machine.state.members());
     }
 
-    /// One look of the leader, whose step is not taken.
+    /// Advances the leader once without executing its step.
     fn look_without_a_step(&mut self) {
         let (standing, now) = (self.standing(), self.now);
         self.leader.advance_own(&self.machine.state, &standing, now);
@@ -143,7 +143,7 @@ impl Group {
         }
     }
 
-    /// What Raft would say.
+    /// Checks a configuration change as Raft would.
     fn check(&self, wanted: &[(NodeId, Role)]) {
         let present: Vec<GroupMember> =
             self.machine.state.members().values().map(PlacementMember::raft).collect();
@@ -171,7 +171,7 @@ impl Group {
         self.leader = Leader::new(Term(self.term), &self.machine.state, self.now);
     }
 
-    /// The leader loses what only it knows, and another voter goes on where there is one.
+    /// Drops the leader's soft state and elects the next live voter.
     fn crash(&mut self) {
         let members = self.machine.state.members().values();
         let voters = members.filter(|m| m.role != Role::Learner && !self.dead.contains_key(&m.id));
@@ -221,7 +221,7 @@ impl Group {
 fn a_lone_member_grows_to_three_and_to_five_by_pairs() {
     let mut group = Group::founded(1);
     let second = group.ask(2);
-    assert_eq!(group.ask(2), second, "the same folder has the same id");
+    assert_eq!(group.ask(2), second, "the same data directory has the same id");
     group.until("a lone learner waits for a partner", |group| {
         group.state_of(second) == Some("Pairing")
     });
@@ -246,16 +246,16 @@ fn a_lone_member_grows_to_three_and_to_five_by_pairs() {
             "leave the joint configuration".to_owned(),
         ]
     );
-    group.until("the news are told", |group| {
+    group.until("the events are recorded", |group| {
         group.told().iter().any(|text| text.ends_with("promoted, voters 5"))
     });
     let told = group.told();
     let has = |text: String| assert!(told.contains(&text), "{text} in {told:#?}");
     has(format!("placement-{two} joined as learner"));
     has(format!("placement-{two} ready, waiting for a partner (voters 1, target 3)"));
-    has(format!("placement-{two} stands by as a learner: no partner came in time"));
+    has(format!("placement-{two} is now a standby learner: no partner became ready in time"));
     has(format!("placement-{two}+placement-{three} promoted, voters 3"));
-    // A sixth stands by for good: more than five voters would only be slower.
+    // A sixth member stays on standby: the group has at most five voters.
     let sixth = group.ask(6);
     group.until("it stands by", |group| group.state_of(sixth) == Some("StandbyLearner"));
     assert_eq!(group.voters().len(), 5);
@@ -284,7 +284,7 @@ fn a_leader_that_crashes_at_any_look_leaves_the_next_one_to_go_on() {
         }
         group.until("five vote", |group| group.voters().len() == 5);
         let adds = group.done.iter().filter(|what| what.starts_with("add ")).count();
-        assert_eq!(adds, 4, "nobody is added twice: {:?}", group.done);
+        assert_eq!(adds, 4, "no member is added twice: {:?}", group.done);
     }
 }
 
@@ -315,13 +315,13 @@ fn a_dead_member_is_replaced_on_request_and_does_not_come_back() {
     group.look();
     let words = group.change(two, MemberAction::Change(removes(two.0)), false).unwrap_err();
     assert!(
-        words.contains("a voter goes only in exchange for another one"),
+        words.contains("a voter is removed only in exchange for another one"),
         "the rule is named: {words}"
     );
     let nobody = group.replace(two, 9).unwrap_err();
     assert_eq!(
         nobody,
-        "placement-9 is no member of placement; `quorate member list placement` shows them"
+        "placement-9 is not a placement member; `quorate member list placement` shows them"
     );
     let new = group.ask(4);
     group.until("it is ready", |group| group.state_of(new) == Some("Pairing"));
@@ -335,9 +335,9 @@ fn a_dead_member_is_replaced_on_request_and_does_not_come_back() {
     };
     assert_eq!(group.machine.state.may_join_group(&back), Err(MemberRefusal::Left(two)));
     let again = group.machine.state.may_join_group(&joining(4));
-    assert_eq!(again, Ok(Some(new)), "one that is in is told so");
+    assert_eq!(again, Ok(Some(new)), "an existing member gets its id");
     group
-        .until("the end is told", |group| group.told().contains(&"placement-2 removed".to_owned()));
+        .until("the event is recorded", |group| group.told().contains(&"placement-2 removed".to_owned()));
 }
 
 #[test]

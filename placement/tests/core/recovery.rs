@@ -1,4 +1,4 @@
-//! The planner of a recovery: stories of single regions, and survivors of random histories.
+//! Tests of the unsafe recovery planner: single-region scenarios, and random histories.
 
 use quorate_placement::core::recovery::{RecoveryRefusal, check, plan};
 use quorate_proto::wire::recovery::{PrepareResponse, RecoveryPlan, ReplicaSurvey, StoreSurvey};
@@ -6,7 +6,7 @@ use quorate_proto::{Epoch, KeyRange, Peer, PeerId, Region, RegionId, Role, Store
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-/// With a peer for each letter, on the stores from 1 on: Voter, Learner, Incoming, Demoting, or `-`.
+/// Builds a region with one letter of `roles` per store: Voter, Learner, Incoming, Demoting or `-`.
 fn region(id: u64, (start, end): (&str, &str), version: u64, roles: &str) -> Region {
     let peer = |(store, letter)| {
         let roles = [Role::Voter, Role::Learner, Role::IncomingVoter, Role::DemotingVoter];
@@ -64,9 +64,9 @@ fn a_majority_is_one_of_both_sides_that_would_really_vote() {
     assert_eq!(of("VVDI", "VVDI", 9), "");
     assert_eq!(of("VDVI", "VDVI", 9), "[, ∞) r1/s1");
     assert_eq!(of("VIVD", "VIVD", 9), "[, ∞) r1/s1");
-    // The first one counts on a vote that it never gets.
+    // The first replica needs a vote that it can never get.
     assert_eq!(of("VVVL", "LVVV", 11), "[, ∞) r1/s2");
-    // A voter without data is created when it is asked.
+    // A voter without data is created on its first Raft message.
     assert_eq!(told(&[store(1, &[(&region(1, ALL, 1, "VVV"), (6, 9))]), store(2, &[])]), "");
 }
 
@@ -117,7 +117,7 @@ fn a_plan_is_refused_once_a_log_has_grown_or_the_majority_is_back() {
     assert_eq!(check(&planned, &known(), &[at(2, 9)]), Err(RecoveryRefusal::Gone(StoreId(1))));
 }
 
-/// Regions split, merge and move; each of two survivors has them as of some moment.
+/// Splits, merges and moves regions at random. Each of two survivors is surveyed at a random time.
 fn survivors(rng: &mut SmallRng) -> Vec<StoreSurvey> {
     let all = ["VVV", "V-VV", "-VVV", "LVVV", "LLVVV", "--VVV", "VDVI", "VVVVV"];
     let mut regions = vec![region(1, ALL, 1, all[rng.random_range(0..all.len())])];
@@ -148,7 +148,7 @@ fn survivors(rng: &mut SmallRng) -> Vec<StoreSurvey> {
     surveys
 }
 
-/// Everybody who has the key, the newest last.
+/// Returns the replicas that hold `key`, newest last.
 fn holders(surveys: &[StoreSurvey], key: &[u8]) -> Vec<(Region, ReplicaSurvey)> {
     let replicas = surveys.iter().flat_map(|survey| survey.replicas.clone());
     let all = replicas.map(|it| (Region::try_from(it.region.clone().unwrap()).unwrap(), it));
@@ -157,7 +157,7 @@ fn holders(surveys: &[StoreSurvey], key: &[u8]) -> Vec<(Region, ReplicaSurvey)> 
     all
 }
 
-/// The stores after the plan, which holds at each step.
+/// Executes the plan, checking it after each order, and returns the resulting surveys.
 fn carried_out(
     planned: &RecoveryPlan,
     mut surveys: Vec<StoreSurvey>,
@@ -197,7 +197,7 @@ fn every_key_ends_in_one_region_that_can_serve_with_its_newest_data() {
         assert_eq!(plan(&known(), &after).unwrap().orders, [], "seed {seed}");
         for key in (b'a'..=b'z').map(|letter| [letter]) {
             let (had, mut has) = (holders(&before, &key).pop(), holders(&after, &key));
-            let (now, _) = has.pop().unwrap_or_else(|| panic!("seed {seed}: nobody has {key:?}"));
+            let (now, _) = has.pop().unwrap_or_else(|| panic!("seed {seed}: no replica has {key:?}"));
             let Some(range) = planned.ranges.iter().find(|range| range.keys().contains(&key))
             else {
                 kept += 1;

@@ -1,4 +1,4 @@
-//! Placement rules: read, checked, and fitted.
+//! Tests of parsing, validating and matching placement rules.
 
 use std::collections::BTreeMap;
 
@@ -46,15 +46,15 @@ fn rules_are_read_and_shown_alike() {
 fn what_cannot_be_read_says_what_to_write() {
     for (text, why) in [
         ("voters", "it begins with \"voters\", not a number"),
-        ("0 voters", "0 replicas are none: leave the rule away"),
+        ("0 voters", "the count must be at least 1"),
         ("3 peers", "replicas are voters or learners, not \"peers\""),
-        ("3 voters in zone", "\"in\" is none of from, to and where"),
-        ("3 voters from a", "a key stands between quotation marks"),
+        ("3 voters in zone", "expected from, to or where, found \"in\""),
+        ("3 voters from a", "a key must be in quotation marks"),
         ("3 voters from \"b\" to \"a\"", "its range ends before it begins"),
         ("3 voters from \"\\y\"", "bad escape at byte 0"),
-        ("3 voters where zone=", "\"\" is no value of a label"),
-        ("3 voters where =a", "\"\" is no name of a label"),
-        ("3 voters where", "\"\" is no name of a label"),
+        ("3 voters where zone=", "\"\" is not a valid label value"),
+        ("3 voters where =a", "\"\" is not a valid label name"),
+        ("3 voters where", "\"\" is not a valid label name"),
     ] {
         let error = RuleSet::parse(text, 3).unwrap_err().to_string();
         assert!(error.contains(why) && error.contains("write one as `3 voters`"), "{error}");
@@ -77,7 +77,7 @@ fn sets_that_cannot_be_are_refused() {
     assert_eq!(
         refused("1 voter from \"m\" to \"n\"; 1 voter from \"m\" to \"n\"").to_string(),
         "the region that begins at m would have 2 voters: a region has 1, 3, 5 or 7, as even \
-         numbers survive no more"
+         counts add no fault tolerance"
     );
 }
 
@@ -138,14 +138,14 @@ fn a_voter_where_no_rule_wants_it_is_misplaced() {
     let wanted = |role, store| wants(rules, role, without.iter(), StoreId(store), &stores);
     assert!(wanted(RuleRole::Voters, 4) && !wanted(RuleRole::Voters, 5));
     assert!(wanted(RuleRole::Learners, 5) && !wanted(RuleRole::Learners, 4));
-    assert!(!wanted(RuleRole::Voters, 9), "nobody knows that store");
+    assert!(!wanted(RuleRole::Voters, 9), "the store is unknown");
 }
 
 #[test]
 fn a_replica_that_fits_two_rules_makes_way() {
     let stores = stores(&[&[("zone", "a"), ("disk", "ssd")], &[("zone", "b"), ("disk", "ssd")]]);
     let set = RuleSet::parse("1 voter where disk=ssd; 2 voters where zone=a", 3).unwrap();
-    // The first replica would take the first rule's place, which is the only one for the second.
+    // Greedy matching would give the first replica the only slot that the second can fill.
     let both = peers(&[1, 2], &[]);
     let both = fit(set.at(b""), &both, &stores);
     assert!(both.misplaced.is_empty() && both.surplus.is_empty());
@@ -161,7 +161,7 @@ fn joint_roles_count_as_what_they_become() {
     assert_eq!(role_of(&peer(Role::DemotingVoter)), RuleRole::Learners);
 }
 
-/// The most replicas that rules can serve, by trying everything.
+/// Returns the size of a maximum matching, by brute force.
 fn most_served(rules: &[Rule], peers: &[Peer], stores: &Stores, left: &mut Vec<u32>) -> usize {
     let Some((peer, rest)) = peers.split_first() else { return 0 };
     let mut best = most_served(rules, rest, stores, left);

@@ -1,4 +1,4 @@
-//! From requested keys to one split for each region.
+//! Tests of grouping the requested split keys by region.
 
 use bytes::Bytes;
 use quorate_placement::core::operators::Goal;

@@ -11,7 +11,7 @@ use quorate_proto::{Epoch, RegionId, StoreId, Term, Tso};
 
 use crate::support::{Machine, initialize, joining, led, region};
 
-/// Everything that is replicated; the generation of the stores counts from the process's start.
+/// Compares the replicated state, ignoring the process-local generation counters.
 fn assert_same(left: &ClusterState, right: &ClusterState) {
     assert_eq!(left.cluster(), right.cluster());
     assert_eq!(left.members(), right.members());
@@ -77,7 +77,7 @@ fn first_regions_have_an_odd_number_of_voters() {
 #[test]
 fn joining_again_is_the_same_store() {
     let mut machine = Machine::cluster(1, 1);
-    // Its answer was lost: the folder has no id yet.
+    // The response was lost, so the store has no id yet.
     assert_eq!(machine.apply(Command::JoinStore(joining(1))), CommandOutcome::Joined(StoreId(1)));
     // It restarts with its id, at another address.
     let restarted = Joining {
@@ -149,7 +149,7 @@ fn ids_are_never_handed_out_twice_across_leaders() {
             panic!("no ids")
         };
         let mut range = IdRange::new(first, count);
-        // A leader falls with most of its range unused.
+        // The leader steps down with most of its range unused.
         for _ in 0..2 {
             let taken = range.take(3).unwrap();
             for id in taken..taken + 3 {
@@ -191,13 +191,13 @@ fn routes_are_saved_by_the_rules_of_the_tree_and_loaded_as_they_were() {
     let routes = vec![saved(led(&right, 2, 7)), saved(led(&left, 1, 6))];
     machine.apply(Command::SaveRegions(routes));
     assert_eq!(machine.state.saved_regions().len(), 3);
-    // Late news of the parent change nothing.
+    // A late report of the parent changes nothing.
     machine.apply(Command::SaveRegions(vec![saved(led(&parent, 3, 9))]));
     let tree = machine.state.saved_regions();
     assert_eq!(tree.find(b"a").unwrap().leader.unwrap().store, StoreId(1));
     assert_eq!(tree.find(b"x").unwrap().region.id, RegionId(500));
     assert_eq!(tree.find(b"x").unwrap().term, Term(7));
-    assert!(!tree.find(b"x").unwrap().led, "what was saved is not known to be led now");
+    assert!(!tree.find(b"x").unwrap().led, "a saved route has no reporting leader");
     assert_same(&machine.reloaded(), &machine.state);
 }
 
@@ -255,7 +255,7 @@ mod random {
     }
 
     proptest! {
-        /// Whatever was applied: a restart, or a snapshot, brings back the same state.
+        /// A restart or snapshot restores the same state after any sequence of commands.
         #[test]
         fn a_restart_at_any_point_loads_what_was_applied(
             commands in proptest::collection::vec(commands(), 1..60),

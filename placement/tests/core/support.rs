@@ -1,4 +1,4 @@
-//! The one place that touches the core's constructors.
+//! Shared test fixtures: the only place that calls the core's constructors.
 
 use quorate_consensus::engine::{Engine, MemoryEngine};
 use quorate_consensus::time::Instant;
@@ -19,7 +19,7 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// Of a cluster that was founded at that version, with so many stores, all of them active.
+    /// Creates a cluster at the given version, with `stores` active stores.
     pub fn older(version: u32, stores: u64) -> Self {
         let mut founded = initialize(77, 3);
         if let Command::Initialize { version: now, .. } = &mut founded {
@@ -34,7 +34,7 @@ impl Machine {
         machine
     }
 
-    /// Applies a command the way it comes out of the log, and writes what it leaves.
+    /// Applies a command after an encoding round trip, and writes its batch.
     pub fn apply(&mut self, command: Command) -> CommandOutcome {
         let mut bytes = command.encode();
         let decoded = Command::decode(&mut bytes).unwrap();
@@ -45,12 +45,12 @@ impl Machine {
         answer
     }
 
-    /// What a restarted member would load.
+    /// Returns the state that a restarted member would load.
     pub fn reloaded(&self) -> ClusterState {
         ClusterState::load(&self.engine).unwrap()
     }
 
-    /// A cluster with these stores, bootstrapped where that many are wanted.
+    /// Creates a cluster with `stores` stores. It is bootstrapped if that reaches `initial_stores`.
     pub fn cluster(initial_stores: u32, stores: u64) -> Self {
         let mut machine = Machine::default();
         machine.apply(initialize(77, initial_stores));
@@ -62,7 +62,7 @@ impl Machine {
         machine
     }
 
-    /// A cluster that starts with three stores, all of whose stores are active.
+    /// Creates a cluster with three initial stores, and activates all `stores`.
     pub fn active(stores: u64) -> Self {
         let mut machine = Self::cluster(3, stores);
         for store in 1..=stores {
@@ -90,17 +90,17 @@ pub fn initialize(cluster_id: u64, initial_stores: u32) -> Command {
     }
 }
 
-/// A replica more, that shall vote.
+/// Adds a replica that is meant to vote.
 pub fn adds(to: u64) -> MemberChange {
     MemberChange::Add { to: NodeId(to), role: ReplicaRole::Standard }
 }
 
-/// One in place of another.
+/// Moves a replica.
 pub fn moves(from: u64, to: u64) -> MemberChange {
     MemberChange::Move { from: NodeId(from), to: NodeId(to) }
 }
 
-/// One less.
+/// Removes a replica.
 pub fn removes(from: u64) -> MemberChange {
     MemberChange::Remove { from: NodeId(from) }
 }
@@ -113,7 +113,7 @@ pub fn demotes(nodes: impl IntoIterator<Item = u64>) -> MemberChange {
     MemberChange::Demote { nodes: nodes.into_iter().map(NodeId).collect() }
 }
 
-/// A store with an empty folder announces itself.
+/// Returns the join request of a store with an empty data directory.
 pub fn joining(number: u64) -> Joining {
     Joining {
         address: format!("127.0.0.1:{}", 20_000 + number),
@@ -137,7 +137,7 @@ pub fn region(id: u64, start: &str, end: &str, version: u64) -> Region {
     }
 }
 
-/// What the leader on `store` says of a region.
+/// Returns a region's status as reported by its leader on `store`.
 pub fn led(region: &Region, store: u64, term: u64) -> RegionStatus {
     RegionStatus {
         leader: region.peer_on(StoreId(store)).copied(),

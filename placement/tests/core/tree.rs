@@ -1,4 +1,4 @@
-//! The region tree against stories and against a naive model.
+//! Tests of the region tree: scenarios, and comparison with a naive model.
 
 use proptest::prelude::*;
 use quorate_placement::core::tree::{MAX_FORMER, RegionStatus, RegionTree, Stale};
@@ -27,7 +27,7 @@ fn a_split_replaces_the_parent_in_either_order() {
         assert_eq!(tree.len(), 2);
         assert_eq!(tree.find(b"").unwrap().region.id, RegionId(1));
         assert_eq!(tree.find(b"m").unwrap().region.id, RegionId(2));
-        // The parent comes late, from a store that has not heard of the split.
+        // A late report of the parent, from a store that missed the split.
         assert_eq!(tree.offer(parent.clone()), Err(Stale::Epoch(RegionId(1))));
     }
     // Only the right part is known yet: the late parent must not come back over it.
@@ -36,7 +36,7 @@ fn a_split_replaces_the_parent_in_either_order() {
     assert_eq!(offered.evicted, [RegionId(1)]);
     let stale = Stale::Overlap { region: RegionId(1), known: RegionId(2) };
     assert_eq!(tree.offer(parent), Err(stale));
-    assert!(tree.find(b"a").is_none(), "a hole, not a lie");
+    assert!(tree.find(b"a").is_none(), "a hole rather than a stale route");
 }
 
 #[test]
@@ -44,7 +44,7 @@ fn a_leader_of_an_older_term_is_not_believed() {
     let mut tree = tree_of([led(&region(1, "", "", 1), 2, 7)]);
     let late = led(&region(1, "", "", 1), 1, 6);
     assert_eq!(tree.offer(late.clone()), Err(Stale::Term(RegionId(1))));
-    // It knows of a newer epoch: that counts, its leadership does not.
+    // With a newer epoch, the epoch is accepted but the leader is not.
     let mut newer = late;
     newer.region.epoch.conf_ver = 2;
     assert!(tree.offer(newer).unwrap().routes);
@@ -120,7 +120,7 @@ fn ten_thousand_regions_are_cheap() {
     assert_eq!(tree.iter().filter(|info| !info.led).count(), 3_334);
 }
 
-/// The rules again, over a plain list.
+/// A naive implementation of the same rules over a list.
 #[derive(Default)]
 struct Naive(Vec<RegionStatus>);
 
@@ -167,7 +167,7 @@ fn infos() -> impl Strategy<Value = RegionStatus> {
             let end = start + length;
             let key = |number: u8| if number == 0 { String::new() } else { format!("{number:02}") };
             let end = if end > 14 { String::new() } else { key(end) };
-            // In one epoch a region is one thing.
+            // An epoch determines the region's range.
             let version = version * 1_000 + u64::from(start) * 30 + u64::from(length);
             led(&region(id, &key(start), &end, version), store, term)
         },

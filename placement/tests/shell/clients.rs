@@ -1,4 +1,4 @@
-//! What a client of TiKV asks, in the order in which it does.
+//! Tests of the requests that TiKV's clients make, in their usual order.
 
 use quorate_proto::limits::SENTINEL_START;
 use quorate_proto::memcomparable;
@@ -27,7 +27,7 @@ async fn a_client_starts_finds_its_regions_and_gets_timestamps() {
     assert_eq!(leader.client_urls, [format!("http://{}", member.address)]);
     assert_eq!((leader.member_id, leader.name.as_str()), (1, "placement-1"));
 
-    // No store has joined: said in the header, not left out.
+    // No store has joined yet. The error is reported in the header.
     let request = pdpb::GetRegionRequest { header: header(id), region_key: "k".into() };
     let early = pd.get_region(request.clone()).await.unwrap().into_inner();
     let error = early.header.unwrap().error.unwrap();
@@ -90,7 +90,7 @@ async fn a_client_starts_finds_its_regions_and_gets_timestamps() {
     member.stop().await;
 }
 
-/// What a transactional client asks beside PD's own lookups.
+/// Covers the requests that a transactional client makes in addition to region lookups.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_transactional_client_finds_what_it_looks_for() {
     let (_folder, member) = Member::lone().await;
@@ -135,7 +135,7 @@ async fn a_transactional_client_finds_what_it_looks_for() {
     member.stop().await;
 }
 
-/// The same key is asked for by a transactional client, and by a raw one on its way through all regions.
+/// A transactional client and a raw client that scans all regions look up the same key.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_connection_that_names_plain_keys_gets_exact_borders() {
     let (_folder, member) = Member::lone().await;

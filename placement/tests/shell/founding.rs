@@ -1,4 +1,4 @@
-//! The first start of a group, and members that come back without their disk.
+//! Tests of a group's bootstrap, and of members that restart with an empty disk.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ async fn a_lone_first_member_is_known_by_what_it_advertises() {
     let mut config = alone(folder.path());
     let port = config.listen.rsplit(':').next().unwrap().to_owned();
     config.listen = format!("0.0.0.0:{port}");
-    // While it is alone, that may change from one start to the next.
+    // A sole member may change its address between starts.
     for host in ["127.0.0.1", "127.0.0.2"] {
         config.advertise = format!("{host}:{port}");
         let mut member = Member::start(config.clone());
@@ -27,11 +27,11 @@ async fn a_lone_first_member_is_known_by_what_it_advertises() {
 async fn a_group_is_founded_once_all_its_members_have_started() {
     let folder = tempfile::tempdir().unwrap();
     let configs = group(folder.path(), 3);
-    // Two of three would be a majority; but nobody could tell them from two that lost their disks.
+    // Two of three are a majority, but are indistinguishable from two that lost their disks.
     let first = Member::start(configs[0].clone());
     let second = Member::start(configs[1].clone());
     for member in [&first, &second] {
-        eventually("it says whom it waits for", async || {
+        eventually("it reports that it is waiting", async || {
             let page = crate::support::page(&member.status_address, "/ready").await;
             page.is_some_and(|(status, words)| {
                 status == 503 && words.contains("all of its members")
@@ -39,7 +39,7 @@ async fn a_group_is_founded_once_all_its_members_have_started() {
         })
         .await;
     }
-    // One that is stopped while it waits is the same one afterwards.
+    // A member that restarts while waiting keeps its identity.
     second.stop().await;
     let second = Member::start(configs[1].clone());
     let third = Member::start(configs[2].clone());
@@ -62,8 +62,8 @@ async fn a_member_that_lost_its_disk_does_not_vote_again() {
     }
     let cluster = cluster_id(&mut members[0].as_ref().unwrap().pd()).await;
 
-    // The third is away, the second loses its disk, and the first is down: nobody who is there
-    // knows what was acknowledged.
+    // The second member loses its disk while the other two are down, so no running member knows
+    // what was acknowledged.
     for number in [2, 1, 0] {
         members[number].take().unwrap().stop().await;
     }
@@ -79,11 +79,11 @@ async fn a_member_that_lost_its_disk_does_not_vote_again() {
     let third = Member::start(configs[2].clone());
     let said = tokio::time::timeout(Duration::from_secs(30), empty.ended()).await.unwrap();
     let said = said.unwrap_err().to_string();
-    assert!(said.contains("founded already"), "{said}");
+    assert!(said.contains("already bootstrapped"), "{said}");
     assert!(said.contains("quorate member replace placement/2 --with"), "{said}");
 
-    // Those that have their disks go on, as the same cluster; and the lost one joins anew, with the
-    // folder that it was refused with.
+    // The members with intact disks continue as the same cluster. The refused one joins as a new
+    // member, with the same data directory.
     let first = Member::start(configs[0].clone());
     for member in [&first, &third] {
         member.ready().await;
@@ -93,7 +93,7 @@ async fn a_member_that_lost_its_disk_does_not_vote_again() {
     (newcomer.members, newcomer.join) = (Vec::new(), vec![configs[0].listen.clone()]);
     (newcomer.listen, newcomer.id) = (free_address(), 1);
     let newcomer = Member::start(newcomer);
-    within(Duration::from_secs(60), "it has joined under another number", async || {
+    within(Duration::from_secs(60), "it has joined with a new id", async || {
         let header = newcomer.members().await.ok().and_then(|members| members.header);
         header.is_some_and(|header| header.cluster_id == cluster)
     })

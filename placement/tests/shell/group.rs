@@ -1,4 +1,4 @@
-//! Restarts and failovers: what was promised stays promised.
+//! Tests that acknowledged state survives restarts and failovers.
 
 use std::collections::BTreeSet;
 
@@ -28,7 +28,7 @@ async fn a_restart_remembers_everything_and_routes_at_once() {
     store.split_at("m").await;
     let given: BTreeSet<u64> = store.regions.keys().copied().collect();
     let before = timestamp(&mut member.pd()).await.unwrap();
-    // Written behind: wait for it to be on disk.
+    // Routes are saved asynchronously, so wait for that.
     eventually("the new route is written", async || {
         let text = crate::support::page(&member.status_address, "/metrics").await.unwrap().1;
         text.contains("quorate_placement_regions 3")
@@ -80,7 +80,7 @@ async fn three_members_hand_over_and_timestamps_go_on() {
     assert_eq!(ids.len(), 1, "one cluster");
     let id = *ids.first().unwrap();
 
-    // Another member refuses, and says who leads.
+    // A follower refuses the request and names the leader.
     let follower = members
         .iter()
         .flatten()
@@ -96,7 +96,7 @@ async fn three_members_hand_over_and_timestamps_go_on() {
     let store = FakeStore::start(leading.placement(), join_request(1), true).await;
     let mut last = timestamp(&mut leading.pd()).await.unwrap();
 
-    // Handed over on request, then by a stop, each time with time going on.
+    // Transfer leadership on request, then by a shutdown. Timestamps must keep increasing.
     let to = leader % 3 + 1;
     let request = wire::TransferPlacementLeaderRequest { to_member: to };
     let moved = leading.placement().transfer_placement_leader(request).await.unwrap();

@@ -1,4 +1,4 @@
-//! The placement group changes its members while it serves.
+//! Tests of changing the placement group's members while it serves.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -15,10 +15,10 @@ use tonic::{Code, Status};
 use crate::group::timestamp;
 use crate::support::{Member, alone, channel, cluster_id, eventually, free_address, within};
 
-/// How long a change of members may take on a machine that is busy with other things.
+/// Timeout for a membership change, allowing for a busy machine.
 pub const GROWN: Duration = Duration::from_secs(120);
 
-/// Settings of one that joins.
+/// Returns the configuration of a member that joins.
 pub fn newcomer(folder: &Path, name: &str, through: &[&Member]) -> PlacementConfig {
     PlacementConfig {
         listen: free_address(),
@@ -29,12 +29,12 @@ pub fn newcomer(folder: &Path, name: &str, through: &[&Member]) -> PlacementConf
     }
 }
 
-/// Calls whoever leads.
+/// Tries each address until the leader responds.
 pub async fn at_leader<T>(
     addresses: &[String],
     call: impl AsyncFn(AdminClient<Channel>) -> Result<T, Status>,
 ) -> Result<T, Status> {
-    let mut last = Status::unavailable("nobody was asked");
+    let mut last = Status::unavailable("no address was tried");
     for address in addresses {
         match call(AdminClient::new(channel(address))).await {
             Err(status) if status.code() == Code::Unavailable => last = status,
@@ -44,7 +44,7 @@ pub async fn at_leader<T>(
     Err(last)
 }
 
-/// The members as the leader lists them: number and state.
+/// Returns the id and state of each member, as the leader lists them.
 pub async fn members(addresses: &[String]) -> Vec<(u64, String)> {
     let listed = at_leader(addresses, async |mut admin| {
         admin.members(wire::MembersRequest { region_id: 0, placement: true }).await
@@ -53,7 +53,7 @@ pub async fn members(addresses: &[String]) -> Vec<(u64, String)> {
     listed.into_iter().map(|member| (member.node_id, member.state)).collect()
 }
 
-/// The numbers of those that vote, once all members do. Those who left are remembered for a while.
+/// Returns the voters' ids once all members are active. Recently removed members are ignored.
 pub async fn active(addresses: &[String]) -> Vec<u64> {
     let mut members = members(addresses).await;
     members.retain(|(_, state)| state != "Removed");
@@ -81,7 +81,7 @@ pub async fn change(
     changed.await.map(|_| ())
 }
 
-/// Asks whoever leads for timestamps until told to stop; each is later than the one before.
+/// Requests timestamps from the leader until stopped, and checks that they increase.
 async fn ask_for_time(addresses: Vec<String>, stop: Arc<AtomicBool>) -> usize {
     let mut pds: Vec<PdClient<Channel>> =
         addresses.iter().map(|address| PdClient::new(channel(address))).collect();
@@ -121,7 +121,7 @@ async fn a_group_grows_under_load_and_replaces_a_member_that_died() {
     assert_eq!(cluster_id(&mut third.pd()).await, id, "it knows the cluster");
     assert_eq!(second.members().await.unwrap().members.len(), 3, "every member knows all");
 
-    // It dies, and another one takes its place.
+    // The second member dies and is replaced.
     let refused = change(&all, three[1], Action::Remove, 0).await.unwrap_err();
     assert_eq!(refused.code(), Code::FailedPrecondition);
     assert!(refused.message().contains("only in exchange for another one"), "{refused}");
@@ -153,7 +153,7 @@ async fn a_group_grows_under_load_and_replaces_a_member_that_died() {
     }
 }
 
-/// The number of the member at that address.
+/// Returns the id of the member at `address`.
 async fn eventually_listed(member: &Member, address: &str) -> u64 {
     let mut found = 0;
     eventually("the member is listed", async || {
@@ -178,23 +178,23 @@ async fn one_that_cannot_join_is_told_why_in_one_sentence() {
             .unwrap_err()
             .to_string()
     };
-    // The folder of another founding member.
+    // The data directory of another group's initial member.
     let founded = alone(&folder.path().join("founded"));
     let other = Member::serving(founded.clone()).await;
     other.stop().await;
     let mut config = founded;
     config.join = vec![first.address.clone()];
     let words = refused(config).await;
-    assert!(words.contains("leave join out, or name an empty data folder"), "{words}");
-    // Somebody alive is at that address.
+    assert!(words.contains("remove join, or use an empty data directory"), "{words}");
+    // A live member has that address.
     let mut config = newcomer(folder.path(), "taken", &[&first]);
     config.advertise = first.address.clone();
     let words = refused(config).await;
     assert!(words.contains("is the address of placement-1, which is alive"), "{words}");
-    // Both at once.
+    // Both `members` and `join` are set.
     let mut config = newcomer(folder.path(), "both", &[&first]);
     config.members = vec![format!("1={}", config.listen)];
     let words = refused(config).await;
-    assert!(words.contains("leave one of them out"), "{words}");
+    assert!(words.contains("remove one of them"), "{words}");
     first.stop().await;
 }

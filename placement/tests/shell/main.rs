@@ -1,4 +1,4 @@
-//! A placement member as a process runs it, over loopback.
+//! Tests of the placement shell, with real members on the loopback interface.
 #![allow(clippy::unwrap_used, missing_docs, unreachable_pub)]
 
 mod clients;

@@ -1,4 +1,4 @@
-//! Merges on request: refused with the rule, or told until the neighbour has the keys.
+//! Tests of manual merges: refusals, and progress reporting until completion.
 
 use quorate_placement::PlacementConfig;
 use quorate_proto::wire::placement::{self as wire, admin_client::AdminClient};
@@ -37,17 +37,17 @@ async fn a_merge_on_request_is_followed_until_it_is_done() {
     let ask = wire::OperatorsRequest { operator_id: begun.operator_id, ended: true };
     let told = admin.operators(ask).await.unwrap().into_inner().operators;
     let steps = [
-        format!("r{right} stops"),
+        format!("freeze r{right}"),
         format!("every replica of r{right} has its log"),
-        format!("r{left} takes r{right} in"),
+        format!("r{left} absorbs r{right}"),
     ];
     assert_eq!((told[0].kind.as_str(), told[0].steps.as_slice()), ("merge", &steps[..]));
     let busy = admin.merge_region(request(left, right)).await.unwrap_err();
     assert!(busy.message().contains("is busy with operator"), "{busy}");
     assert!(matches!(store.obey().await, wire::order::Step::PrepareMerge(_)));
     let explain = wire::ExplainRegionRequest { region_id: right };
-    let stopped = format!("stopped, to be merged into r{left}");
-    eventually("the region is known to be stopped", async || {
+    let stopped = format!("frozen for a merge into r{left}");
+    eventually("the region is known to be frozen", async || {
         admin.explain_region(explain).await.unwrap().into_inner().state == stopped
     })
     .await;

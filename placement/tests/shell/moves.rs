@@ -1,5 +1,5 @@
-//! A lone member that joined is started at another address. That others find one that moves is told
-//! with real processes, whose connections end with them.
+//! Tests restarting a sole joined member at another address. Moves within a larger group are
+//! covered by the process tests, where connections close when a process exits.
 
 use quorate_placement::PlacementConfig;
 use quorate_proto::wire::placement::change_member_request::Action;
@@ -7,7 +7,7 @@ use quorate_proto::wire::placement::change_member_request::Action;
 use crate::grow::{GROWN, active, change, members, newcomer};
 use crate::support::{Member, cluster_id, free_address, within};
 
-/// The addresses of all members, as that one knows them.
+/// Returns the addresses of all members, as `member` knows them.
 async fn known_to(member: &Member) -> Vec<String> {
     let members = member.members().await.unwrap_or_default().members;
     let urls = members.into_iter().flat_map(|member| member.client_urls);
@@ -36,11 +36,11 @@ async fn a_lone_member_is_replaced_and_the_one_in_its_place_moves() {
     change(&all, 1, Action::Replace, fresh).await.unwrap();
     within(GROWN, "it is alone", async || active(&all[1..]).await == [fresh]).await;
     let ended = first.ended().await.unwrap_err().to_string();
-    assert!(ended.contains("was taken out of its placement group"), "{ended}");
+    assert!(ended.contains("was removed from its placement group"), "{ended}");
     assert_eq!(cluster_id(&mut second.pd()).await, id);
     second.stop().await;
 
-    // It has nobody to ask, and says so to itself.
+    // With no other member to ask, it records the new address itself.
     let config = elsewhere(&config);
     let to = config.listen.clone();
     let moved = Member::start(config);

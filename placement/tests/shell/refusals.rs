@@ -1,4 +1,4 @@
-//! What a member refuses to start with, in words that help.
+//! Tests of the errors with which a member refuses to start.
 
 use std::future::{pending, ready};
 
@@ -22,14 +22,14 @@ async fn settings_that_make_no_sense() {
     for (config, words) in [
         (list(&["1=a:1", "2=b:1"]), "list 1, 3 or 5: an even number"),
         (list(&["2=a:1"]), "this member's id is 1"),
-        (list(&["1=a:1", "1=b:1", "2=c:1"]), "give each its own"),
-        (list(&["1=a:1", "2=a:1", "3=c:1"]), "give each its own"),
+        (list(&["1=a:1", "1=b:1", "2=c:1"]), "make them unique"),
+        (list(&["1=a:1", "2=a:1", "3=c:1"]), "make them unique"),
         (list(&["a:1"]), "write it as 1=10.0.0.1:2379"),
         (list(&["1=http://a:1"]), "scheme or a path"),
         (list(&["1=0.0.0.0:1"]), "every address"),
         (
             PlacementConfig { advertise: "b:1".to_owned(), ..list(&["1=a:1"]) },
-            "advertise is b:1, members says a:1",
+            "advertise is b:1, but members lists a:1",
         ),
         (PlacementConfig { advertise: "http://a:1".to_owned(), ..lone.clone() }, "scheme"),
         (PlacementConfig { listen: "0.0.0.0:0".to_owned(), ..lone.clone() }, "set advertise"),
@@ -64,8 +64,8 @@ async fn folders_that_belong_elsewhere() {
     assert!(said.contains("set up to start with 1 stores"), "{said}");
     let other = PlacementConfig { id: 2, members: Vec::new(), ..first.clone() };
     let said = refused(other).await;
-    assert!(said.contains("is that of placement member 1"), "{said}");
-    // The list may be left out, and the number too.
+    assert!(said.contains("belongs to placement member 1"), "{said}");
+    // `members` and `initial_stores` may be omitted on a restart.
     let bare = PlacementConfig { members: Vec::new(), initial_stores: 0, ..first };
     run(bare, ready(())).await.unwrap();
 

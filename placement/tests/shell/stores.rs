@@ -1,4 +1,4 @@
-//! Stores: joining, reporting, being told what to do.
+//! Tests of stores that join, report and receive orders.
 
 use quorate_placement::PlacementConfig;
 use quorate_proto::wire::placement as wire;
@@ -19,7 +19,7 @@ async fn stores_join_once_and_the_cluster_starts_when_enough_have() {
         assert!(!joined.bootstrapped);
         assert_eq!(u64::from(joined.missing_stores), 3 - number);
         assert!(joined.initial_regions.is_empty());
-        // Asking again while waiting is the same store.
+        // A retried join returns the same store.
         let again = client.join(join_request(number)).await.unwrap().into_inner();
         assert_eq!(again, joined);
     }
@@ -37,7 +37,7 @@ async fn stores_join_once_and_the_cluster_starts_when_enough_have() {
     let copied = wire::JoinRequest { store_id: 1, ..join_request(5) };
     let refused = client.join(copied).await.unwrap_err();
     assert_eq!(refused.code(), Code::AlreadyExists);
-    assert!(refused.message().contains("do not copy a store's folder"), "{refused}");
+    assert!(refused.message().contains("do not copy a store's directory"), "{refused}");
     let foreign = wire::JoinRequest { cluster_id: 1, ..join_request(5) };
     assert_eq!(client.join(foreign).await.unwrap_err().code(), Code::FailedPrecondition);
     let unknown = wire::JoinRequest { store_id: 50, ..join_request(5) };
@@ -82,7 +82,7 @@ async fn splits_on_request_go_to_the_leader_and_show_at_once() {
     let find = pdpb::GetRegionRequest { header: header(cluster), region_key: "d".into() };
     let found = pd.get_region(find).await.unwrap().into_inner().region.unwrap();
     assert_eq!(found, split.regions[0]);
-    // Again: it is so already.
+    // Repeating the request is a no-op.
     let again = client.split_region(request).await.unwrap().into_inner();
     assert_eq!(again.regions, split.regions);
 

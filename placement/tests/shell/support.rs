@@ -15,10 +15,10 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Status, Streaming};
 
-/// How long a test waits for what must happen.
+/// Default timeout for a condition.
 pub const PATIENCE: Duration = Duration::from_secs(30);
 
-/// A free address on the loopback, which no outgoing connection takes meanwhile.
+/// Returns a free loopback address whose port no outgoing connection will take.
 pub fn free_address() -> String {
     format!("127.0.0.1:{}", super::ports::free_port())
 }
@@ -31,7 +31,7 @@ pub struct Member {
     running: JoinHandle<Result<(), PlacementError>>,
 }
 
-/// Settings of a lone member in that folder.
+/// Returns the configuration of a single-member group in `folder`.
 pub fn alone(folder: &Path) -> PlacementConfig {
     PlacementConfig {
         listen: free_address(),
@@ -43,7 +43,7 @@ pub fn alone(folder: &Path) -> PlacementConfig {
     }
 }
 
-/// Settings of `count` members of one group.
+/// Returns the configurations of a group of `count` members.
 pub fn group(folder: &Path, count: u64) -> Vec<PlacementConfig> {
     let addresses: Vec<String> = (0..count).map(|_| free_address()).collect();
     let list = addresses.iter().enumerate();
@@ -79,20 +79,20 @@ impl Member {
         member
     }
 
-    /// A lone one that is ready, and its folder.
+    /// Starts a single-member group and returns its directory and the ready member.
     pub async fn lone() -> (TempDir, Self) {
         let folder = tempfile::tempdir().unwrap();
         let member = Self::serving(alone(folder.path())).await;
         (folder, member)
     }
 
-    /// The graceful way.
+    /// Shuts the member down gracefully.
     pub async fn stop(mut self) {
         self.stop.take().unwrap().send(()).unwrap();
         tokio::time::timeout(PATIENCE, self.running).await.unwrap().unwrap().unwrap();
     }
 
-    /// How it ends by itself.
+    /// Waits for the member to exit by itself.
     pub async fn ended(self) -> Result<(), PlacementError> {
         self.running.await.unwrap()
     }
@@ -105,12 +105,12 @@ impl Member {
         PlacementClient::new(channel(&self.address))
     }
 
-    /// The members of its group, as it knows them.
+    /// Calls `GetMembers`.
     pub async fn members(&self) -> Result<pdpb::GetMembersResponse, Status> {
         Ok(self.pd().get_members(pdpb::GetMembersRequest { header: None }).await?.into_inner())
     }
 
-    /// Waits until the member answers `/ready`.
+    /// Waits until `/ready` returns 200.
     pub async fn ready(&self) {
         eventually("the member is ready", async || {
             assert!(!self.running.is_finished(), "{} ended before it was ready", self.address);
@@ -124,12 +124,12 @@ pub fn channel(address: &str) -> Channel {
     Endpoint::from_shared(format!("http://{address}")).unwrap().connect_lazy()
 }
 
-/// Asks again until it is so.
+/// Polls `check` until it returns true.
 pub async fn eventually(what: &str, check: impl AsyncFnMut() -> bool) {
     within(PATIENCE, what, check).await;
 }
 
-/// [`eventually`] for what takes long.
+/// Like [`eventually`], with a custom timeout.
 pub async fn within(patience: Duration, what: &str, mut check: impl AsyncFnMut() -> bool) {
     let start = Instant::now();
     while !check().await {
@@ -138,7 +138,7 @@ pub async fn within(patience: Duration, what: &str, mut check: impl AsyncFnMut()
     }
 }
 
-/// Status and text of a page.
+/// Returns the HTTP status and body of a page.
 pub async fn page(address: &str, path: &str) -> Option<(u16, String)> {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     let mut stream = tokio::net::TcpStream::connect(address).await.ok()?;
@@ -159,7 +159,7 @@ pub async fn cluster_id(pd: &mut PdClient<Channel>) -> u64 {
     members.into_inner().header.unwrap().cluster_id
 }
 
-/// A store with that number joins for the first time.
+/// Returns the first join request of store `number`.
 pub fn join_request(number: u64) -> wire::JoinRequest {
     wire::JoinRequest {
         address: format!("127.0.0.1:{}", 20_000 + number),
@@ -172,11 +172,11 @@ pub fn join_request(number: u64) -> wire::JoinRequest {
     }
 }
 
-/// A store that does what it is told, without having any data.
+/// A store without data that executes orders.
 pub struct FakeStore {
     pub joined: wire::JoinResponse,
     pub regions: BTreeMap<u64, (metapb::Region, u64)>,
-    /// Those that are stopped for a merge.
+    /// The regions that are frozen for a merge.
     pub merging: BTreeMap<u64, wire::MergingReport>,
     client: PlacementClient<Channel>,
     reports: mpsc::Sender<wire::StoreReport>,
@@ -185,7 +185,7 @@ pub struct FakeStore {
 }
 
 impl FakeStore {
-    /// Joins, leads all its initial regions if it is to, and reports.
+    /// Joins, and reports its initial regions as led if `leads` is set.
     pub async fn start(
         mut client: PlacementClient<Channel>,
         request: wire::JoinRequest,
@@ -212,13 +212,13 @@ impl FakeStore {
         let answer = store.next().await.unwrap();
         assert_eq!(answer.sequence, 1);
         assert!(answer.time_ms > 0);
-        assert!(!answer.stores.is_empty(), "the first answer names the stores");
+        assert!(!answer.stores.is_empty(), "the first response lists the stores");
         store
     }
 
     pub async fn next(&mut self) -> Result<wire::StoreOrders, Status> {
         let next = tokio::time::timeout(PATIENCE, self.orders.message()).await.unwrap();
-        next.map(|orders| orders.expect("the stream goes on"))
+        next.map(|orders| orders.expect("the stream stays open"))
     }
 
     pub async fn report(&mut self, ids: &[u64]) {
@@ -228,7 +228,7 @@ impl FakeStore {
         self.reports.send(report).await.unwrap();
     }
 
-    /// Reads answers until one carries an order, and carries that out.
+    /// Reads responses until one has an order, and executes that order.
     pub async fn obey(&mut self) -> wire::order::Step {
         loop {
             let orders = self.next().await.unwrap().orders;
@@ -245,13 +245,13 @@ impl FakeStore {
                 wire::order::Step::ChangePeers(_)
                 | wire::order::Step::DestroyPeer(_)
                 | wire::order::Step::RollbackMerge(_)
-                | wire::order::Step::RefuseMerge(_) => panic!("nobody asked for {step:?}"),
+                | wire::order::Step::RefuseMerge(_) => panic!("unexpected order: {step:?}"),
             }
             return step;
         }
     }
 
-    /// Asks for a split at that key, and carries it out.
+    /// Requests a split at `key` and executes it.
     pub async fn split_at(&mut self, key: &'static str) -> wire::SplitRegionResponse {
         let mut client = self.client.clone();
         let request = wire::SplitRegionRequest { keys: vec![key.into()], region_id: 0 };

@@ -1,4 +1,4 @@
-//! Old versions go once their time is over, nobody holds them, and every region is ready for it.
+//! Tests that the GC safe point follows the retention, service safe points and lock resolution.
 
 use quorate_placement::core::driver::requests::stores::Heartbeat;
 use quorate_proto::Tso;
@@ -8,7 +8,7 @@ use quorate_wire::pdpb;
 use super::{Bench, NOON, leading};
 use crate::support::joining;
 
-/// A store that leads all regions and has resolved their locks up to there.
+/// Reports for a store that leads all regions and has resolved their locks up to `resolved`.
 fn report(
     bench: &mut Bench,
     regions: &[metapb::Region],
@@ -40,7 +40,7 @@ fn safe_points_follow_the_retention_and_stores_remove_once_all_regions_are_ready
     let regions = bench.ask(joining(1)).unwrap().initial_regions;
     set(&mut bench, "gc.retention_ms", "20000");
     bench.pass(5_000);
-    assert_eq!(bench.state.safe_points().txn, Tso::ZERO, "nobody uses transactions");
+    assert_eq!(bench.state.safe_points().txn, Tso::ZERO, "no timestamp was issued");
     bench.ask(pdpb::GetMinTsRequest::default()).unwrap();
     bench.pass(25_000);
     let txn = bench.state.safe_points().txn;
@@ -51,7 +51,7 @@ fn safe_points_follow_the_retention_and_stores_remove_once_all_regions_are_ready
 
     let told = report(&mut bench, &regions, &none).unwrap();
     assert_eq!((told.txn, told.gc), (txn.0, 0));
-    // One region is not enough: what became of its transactions may be written in the other.
+    // One region is not enough: the other may still hold locks of its transactions.
     report(&mut bench, &regions, &[txn, Tso::ZERO]);
     bench.pass(1_100);
     assert_eq!(report(&mut bench, &regions, &[txn, txn]).unwrap().gc, 0);
@@ -83,7 +83,7 @@ fn a_service_that_reads_older_versions_is_shown() {
     bench.pass(15_000);
     assert_eq!(collection(&mut bench).held_by, "", "its versions are younger than the retention");
     bench.pass(25_000);
-    // As far as whole steps go.
+    // The safe point advances in whole steps.
     let gc_ms = bench.state.safe_points().gc.physical_ms();
     assert!((NOON - 2_000..=NOON).contains(&gc_ms), "{gc_ms}");
     let status = collection(&mut bench);
@@ -91,6 +91,6 @@ fn a_service_that_reads_older_versions_is_shown() {
     assert!((NOON + 60_000..NOON + 61_000).contains(&status.held_until_ms));
     assert_eq!((status.gc_safe_point_ms, status.retention_ms), (gc_ms, 20_000));
     bench.pass(25_000);
-    assert!(bench.state.safe_points().gc > safe_point, "its time is over");
+    assert!(bench.state.safe_points().gc > safe_point, "the service safe point has expired");
     assert_eq!(collection(&mut bench).held_by, "");
 }

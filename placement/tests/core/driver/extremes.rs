@@ -1,4 +1,4 @@
-//! Requests, rules and settings with extreme numbers are answered or refused, and the leader goes on.
+//! Tests that the leader survives extreme numbers in requests, rules and settings.
 
 use proptest::prelude::*;
 use prost::Message;
@@ -15,7 +15,7 @@ use quorate_wire::pdpb;
 use super::Bench;
 use super::borders::with_borders;
 
-/// The edges of the integer types, beside the ids of a store and of two regions.
+/// The limits of the integer types, plus the ids of a store and two regions.
 const EXTREMES: [u64; 11] = [
     0,
     1,
@@ -54,7 +54,7 @@ fn set(bench: &mut Bench, name: &str, value: &str) -> Result<(), String> {
     bench.ask(request).map(drop).map_err(|refusal| format!("{refusal:?}"))
 }
 
-/// Sends every request of clients and operators that has a number. Any answer will do.
+/// Sends every client and admin request that has a numeric field, and ignores the responses.
 fn ask_all(bench: &mut Bench, numbers: &[u64]) {
     macro_rules! ask {
         ($($request:expr),* $(,)?) => { $(let _ = bench.ask($request);)* };

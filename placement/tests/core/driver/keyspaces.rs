@@ -1,4 +1,4 @@
-//! Keyspaces as clients of API V2 ask for them.
+//! Tests of the keyspace requests of API V2 clients.
 
 use quorate_placement::core::driver::Certainty;
 use quorate_proto::wire::placement::KeyspaceChange;

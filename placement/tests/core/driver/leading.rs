@@ -1,4 +1,4 @@
-//! Terms of leadership: how they begin, what they answer, and how they end.
+//! Tests of a leadership term: taking over, serving requests, and stepping down.
 
 use quorate_consensus::time::Instant;
 use quorate_placement::core::command::CLUSTER_VERSION;
@@ -37,7 +37,7 @@ fn a_leader_sets_the_cluster_up_and_serves_it() {
         bench.wanted().iter().any(|effect| matches!(effect, DriverEffect::Leads(Some(Term(6)))))
     );
     let first = bench.ask(Timestamps(vec![1, 5])).unwrap();
-    // The ceiling is kept ahead: more time passes than was set aside at once.
+    // The ceiling is kept ahead of the clock, even beyond its initial headroom.
     bench.pass(4 * CEILING_AHEAD_MS);
     let later = bench.ask(Timestamps(vec![1])).unwrap();
     assert!(first[0] < first[1] && first[1] < later[0]);
@@ -64,7 +64,7 @@ fn a_stream_begins_with_all_that_a_store_leads_and_gives_way_to_a_newer_one() {
     assert_eq!((refused.kind, refused.leader.as_deref()), (RefusalKind::Unavailable, Some("m1:1")));
     let heard = bench.ask(Heartbeat::new(report(true), 4).unwrap()).unwrap();
     assert_eq!((heard.orders.stores.len(), heard.orders.cluster_version.is_some()), (1, true));
-    // It is up now, and told so once.
+    // The store is now up, and receives the changed store list once.
     for stores in [1, 0] {
         let heard = bench.ask(Heartbeat::new(report(false), 4).unwrap()).unwrap();
         assert_eq!(heard.orders.stores.len(), stores);
@@ -72,7 +72,7 @@ fn a_stream_begins_with_all_that_a_store_leads_and_gives_way_to_a_newer_one() {
     bench.ask(Heartbeat::new(report(true), 5).unwrap()).unwrap();
     let refused = bench.ask(Heartbeat::new(report(false), 4).unwrap()).unwrap_err();
     assert_eq!(refused.kind, RefusalKind::Overtaken);
-    // The end of the older one is not that of the newer one.
+    // Closing the older stream does not affect the newer one.
     bench.happens(DriverEvent::Disconnected(1.into(), 4));
     bench.ask(Heartbeat::new(report(false), 5).unwrap()).unwrap();
     bench.happens(DriverEvent::Disconnected(1.into(), 5));
@@ -89,9 +89,9 @@ fn what_was_read_under_a_lease_that_lapsed_is_read_again() {
         call.step(&mut bench.driver, &bench.state, bench.at)
     };
     assert!(matches!(step(&mut bench, &mut call), CallStep::Again), "the lease is taken");
-    assert!(matches!(step(&mut bench, &mut call), CallStep::Again), "the answer is there");
+    assert!(matches!(step(&mut bench, &mut call), CallStep::Again), "the response is ready");
     bench.view.revoke();
-    assert!(matches!(step(&mut bench, &mut call), CallStep::Again), "and is not given");
+    assert!(matches!(step(&mut bench, &mut call), CallStep::Again), "but is not returned");
     assert!(matches!(step(&mut bench, &mut call), CallStep::ReadIndex));
     call.ended(RaftOutcome::ReadAt);
     assert!(matches!(step(&mut bench, &mut call), CallStep::Again));
@@ -108,14 +108,14 @@ fn a_leader_whose_log_stands_still_lets_go_until_it_moves() {
         |bench: &Bench| bench.driver.get_members(&pdpb::GetMembersRequest::default(), &bench.state);
     assert_eq!(members(&bench).leader.unwrap().member_id, 1);
 
-    // The disk does not sync. Raft does not say so: its worker waits for it.
+    // The fsync hangs. Raft does not report that, because its worker is blocked.
     bench.stands_still = true;
     bench.pass(2 * CEILING_AHEAD_MS);
     assert!(bench.wanted().iter().any(|effect| matches!(effect, DriverEffect::Leads(None))));
-    assert_eq!(members(&bench).leader, None, "nobody is sent to it");
+    assert_eq!(members(&bench).leader, None, "it names no leader");
     let refused = bench.ask(Timestamps(vec![1])).unwrap_err();
     assert_eq!((refused.kind, refused.leader.as_ref()), (RefusalKind::Unavailable, None));
-    assert!(refused.words.contains("stands still"), "{refused}");
+    assert!(refused.words.contains("is stalled"), "{refused}");
 
     bench.stands_still = false;
     bench.carry_out(Vec::new());
@@ -125,7 +125,7 @@ fn a_leader_whose_log_stands_still_lets_go_until_it_moves() {
     );
     assert_eq!(members(&bench).leader.unwrap().member_id, 1);
     bench.ask(Timestamps(vec![1])).unwrap();
-    assert!(bench.ask(Heartbeat::new(report(false), 4).unwrap()).is_err(), "its streams are over");
+    assert!(bench.ask(Heartbeat::new(report(false), 4).unwrap()).is_err(), "its streams were closed");
 }
 
 #[test]

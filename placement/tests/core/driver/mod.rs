@@ -1,4 +1,4 @@
-//! The whole member: what it does by itself, what it answers, and when it does neither.
+//! Tests of a whole placement member: its background tasks and its request handling.
 
 mod belonging;
 mod borders;
@@ -35,16 +35,16 @@ fn member(id: u64) -> PlacementMember {
     PlacementMember { id: NodeId(id), name, address, role: Role::Voter }
 }
 
-/// The first of three members. What it proposes is applied at once, unless its log stands still.
+/// Member 1 of a group of three. Its proposals are applied at once, unless its log is stalled.
 struct Bench {
     driver: PlacementDriver,
     state: ClusterState,
     view: Arc<GroupView>,
     at: Moment,
-    /// What it wants, beside proposals.
+    /// The effects that it has emitted, other than proposals.
     effects: Vec<DriverEffect>,
     stands_still: bool,
-    /// Proposals that wait for the log.
+    /// Proposals that are not yet applied.
     waiting: Vec<(u64, Command)>,
 }
 
@@ -84,7 +84,7 @@ impl Bench {
         }
     }
 
-    /// One that leads in that term, and answers.
+    /// Returns a member that is the serving leader in `term`.
     fn leader(term: u64) -> Self {
         let mut bench = Self::new(Certainty::Known, 0);
         bench.elect(term);
@@ -120,7 +120,7 @@ impl Bench {
         }
     }
 
-    /// Lets time pass, in milliseconds.
+    /// Advances time by `millis`.
     fn pass(&mut self, millis: u64) {
         let end = self.at.wall_ms + millis;
         while self.at.wall_ms < end {
@@ -130,7 +130,7 @@ impl Bench {
         }
     }
 
-    /// What it is answered, whatever that takes.
+    /// Runs a request to completion, advancing time as needed.
     fn ask<R: LeaderRequest>(&mut self, request: R) -> Result<R::Answer, PlacementRefusal> {
         let mut call = LeaderCall::new(request, self.at.now);
         loop {
@@ -153,7 +153,7 @@ impl Bench {
         }
     }
 
-    /// What it wanted since this was last called.
+    /// Takes the effects emitted since the last call.
     fn wanted(&mut self) -> Vec<DriverEffect> {
         std::mem::take(&mut self.effects)
     }

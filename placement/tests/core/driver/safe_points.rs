@@ -1,4 +1,4 @@
-//! Safe points as clients of different ages raise them and hold them back.
+//! Tests of the safe point requests of older and newer clients.
 
 use quorate_placement::core::driver::Certainty;
 use quorate_placement::core::safe_points::MAX_SERVICES;
@@ -7,7 +7,7 @@ use quorate_wire::pdpb;
 
 use super::{Bench, NOON};
 
-/// So many milliseconds after [`NOON`].
+/// Returns the timestamp `ms` milliseconds after [`NOON`].
 fn at(ms: u64) -> u64 {
     Tso::of_ms(NOON + ms).0
 }
@@ -29,7 +29,7 @@ fn refusal(header: Option<pdpb::ResponseHeader>) -> String {
     header.unwrap().error.unwrap().message
 }
 
-/// One that is ten seconds old, with the retention of an hour.
+/// Returns a leader that has run for ten seconds, with a retention of one hour.
 fn bench() -> Bench {
     let mut bench = Bench::leader(7);
     bench.pass(10_000);
@@ -63,7 +63,7 @@ fn newer_clients_advance_that_of_transactions_first() {
     assert!(refusal(bench.ask(gc).unwrap().header).contains("no safe point of its own"));
     gc.keyspace_scope = scope(u32::MAX);
     assert_eq!(bench.ask(gc).unwrap().new_gc_safe_point, at(1_500));
-    // Nobody could begin a transaction.
+    // A safe point in the future would keep every transaction from starting.
     let ahead = bench.ask(advance_txn(at(60_000))).unwrap();
     assert!(refusal(ahead.header).contains("ahead of placement's clock"));
     let safe_point = u64::MAX;
@@ -89,7 +89,7 @@ fn services_hold_safe_points_back_until_their_time_is_over() {
     bench.pass(5_000);
     let collector = bench.ask(service("gc_worker", at(4_000), i64::MAX)).unwrap();
     assert_eq!((collector.min_safe_point, &collector.service_id[..]), (at(3_000), &b"cdc"[..]));
-    // Too late for what is gone.
+    // A service safe point below the transaction safe point is ignored.
     let late = bench.ask(service("backup", at(1_000), 5)).unwrap();
     assert_eq!(late.min_safe_point, at(3_000));
     assert_eq!(bench.state.services().0.len(), 1);
@@ -104,7 +104,7 @@ fn services_hold_safe_points_back_until_their_time_is_over() {
         bench.ask(service(&format!("s{number}"), at(5_000), 60)).unwrap();
     }
     let refused = bench.ask(service("one more", at(5_000), 60)).unwrap_err();
-    assert!(refused.words.contains("let one of them go"), "{refused}");
+    assert!(refused.words.contains("remove one of them first"), "{refused}");
     bench.ask(service("s7", at(6_000), 60)).unwrap();
 }
 

@@ -1,4 +1,4 @@
-//! Splits on request, and how soon whoever asked hears what became of them.
+//! Tests that a manual split fails promptly if the store refuses it.
 
 use quorate_placement::core::driver::requests::regions::SplitRegions;
 use quorate_placement::core::driver::requests::stores::Heartbeat;

@@ -1,4 +1,4 @@
-//! What a process makes of its folder, its settings, and whoever answers at its address.
+//! Tests of the startup decisions based on the data directory, configuration and address probe.
 
 use quorate_placement::core::driver::starting::{
     AddressVerdict, Displaced, FolderHistory, Occupant, StartPath, StartRefusal,
@@ -23,7 +23,7 @@ fn only_an_empty_folder_founds_a_group_and_no_member_joins_twice() {
     }
 }
 
-/// A founding member of a group of one, which listens elsewhere now.
+/// Returns the only initial member of a group, restarted with a different listen address.
 fn displaced(occupant: Occupant) -> Displaced {
     let listens = Some("new:1".to_owned());
     Displaced { occupant, has_joined: false, is_alone: true, advertised: None, listens }

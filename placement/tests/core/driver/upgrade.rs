@@ -1,4 +1,4 @@
-//! Older programs hold `cluster_version` back, and are kept out once it is raised.
+//! Tests that older binaries block raising `cluster_version`, and cannot join after it is raised.
 
 use quorate_placement::core::command::{CLUSTER_VERSION, Command};
 use quorate_placement::core::driver::Certainty;
@@ -39,7 +39,7 @@ fn the_version_waits_for_all_programs_and_then_keeps_older_ones_out() {
     bench.ask(store(0)).unwrap();
     bench.ask(beat(8)).unwrap();
     let words = bench.ask(raise(&[0])).unwrap_err().words;
-    let who = "placement-2 runs an older program, placement-3 does not answer, s1 runs an older";
+    let who = "placement-2 runs an older program, placement-3 does not respond, s1 runs an older";
     assert!(words.contains(who), "{words}");
     bench.ask(raise(&[NEW, NEW])).unwrap_err();
     bench.ask(beat(NEW)).unwrap();

@@ -1,4 +1,4 @@
-//! A member that has moved, and the others.
+//! Tests of how a member's new address reaches the other members.
 
 use quorate_placement::core::driver::{Certainty, DriverEffect, DriverEvent, MemberAnswer};
 use quorate_proto::wire::peer::Whereabouts;

@@ -1,5 +1,4 @@
-//! What is given up, and what of it happens all the same: an order that lies in a log cannot be
-//! called back.
+//! Tests of aborted changes whose order is already in the Raft log and takes effect anyway.
 
 use quorate_placement::core::lifecycle::{Aim, ConfChange, ConfStep, MemberState};
 use quorate_proto::{NodeId, Role};
@@ -7,7 +6,7 @@ use quorate_proto::{NodeId, Role};
 use super::{World, member};
 use crate::support::{promotes, removes};
 
-/// Orders are held back until the next one enters a joint configuration; that one.
+/// Runs until the next step is `EnterJoint`, and returns that change without applying it.
 fn until_it_enters(world: &mut World) -> ConfChange {
     for _ in 0..60 {
         world.obeys = false;
@@ -18,7 +17,7 @@ fn until_it_enters(world: &mut World) -> ConfChange {
             ConfStep::Nothing | ConfStep::Wait(_) => {}
         }
     }
-    panic!("no joint change is wanted: {:?}", world.next);
+    panic!("no joint change was proposed: {:?}", world.next);
 }
 
 fn give_up(world: &mut World) {

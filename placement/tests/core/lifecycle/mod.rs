@@ -1,4 +1,4 @@
-//! The lifecycle machine against a small model of a group: told as stories, then at random.
+//! Scenario and property tests of the lifecycle state machine, against a model of a Raft group.
 
 mod given_up;
 mod pace;
@@ -18,7 +18,7 @@ use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Role};
 
 use crate::support::{adds, moves};
 
-/// A group that does what it is told, as its leader reports it, one report a second.
+/// A model of a Raft group that executes orders and reports once per second.
 pub struct World {
     pub group: Group,
     pub records: Vec<MemberRecord>,
@@ -26,15 +26,15 @@ pub struct World {
     pub now_ms: u64,
     /// Entries that the leader appends each second.
     pub writes: u64,
-    /// Entries a second that a learner takes in; without one it keeps up.
+    /// Entries per second that each learner replicates. A learner that is not listed keeps up.
     pub rates: BTreeMap<u64, u64>,
-    /// Entries a second that a member applies of what it has; without one it keeps up.
+    /// Entries per second that each member applies. A member that is not listed keeps up.
     pub applies: BTreeMap<u64, u64>,
-    /// False: orders are lost.
+    /// If false, orders are lost.
     pub obeys: bool,
-    /// What happened, in words.
+    /// The texts of the events so far.
     pub told: Vec<String>,
-    /// What was ordered, in order.
+    /// The configuration changes executed so far.
     pub changes: Vec<ConfChange>,
     pub next: ConfStep,
     next_peer: u64,
@@ -71,7 +71,7 @@ pub fn group(voters: u64, target: usize) -> Group {
 }
 
 impl World {
-    /// Voters on the nodes from 1 on, led by the first.
+    /// Creates a group with voters on nodes 1 to `voters`, led by node 1.
     pub fn new(voters: u64, target: usize) -> Self {
         Self {
             group: group(voters, target),
@@ -104,7 +104,7 @@ impl World {
         Ok(())
     }
 
-    /// The operator of [`Self::begin`] is given up.
+    /// Aborts the operator that [`Self::begin`] started.
     pub fn cancel(&mut self) {
         self.give_up(77);
     }
@@ -142,8 +142,7 @@ impl World {
         self.group.voters().map(|member| member.node.0).collect()
     }
 
-    /// A second passes: entries are written and replicated, the leader reports, and what is
-    /// ordered is done.
+    /// Advances one second: writes and replicates entries, steps the lifecycle, executes its order.
     pub fn second(&mut self) {
         self.now_ms += 1_000;
         self.group.last_index.0 += self.writes;
@@ -170,7 +169,7 @@ impl World {
         }
     }
 
-    /// What placement sees and decides; new peers get their ids as the replicated state gives them.
+    /// Runs one lifecycle step, and assigns ids to new peers as the replicated state would.
     pub fn look(&mut self) {
         let stepped = step(&self.group, &self.records, &self.limits, self.now_ms);
         self.records = stepped.records;
@@ -184,7 +183,7 @@ impl World {
         self.next = stepped.next;
     }
 
-    /// What the group does with the order.
+    /// Executes the pending order.
     pub fn obey(&mut self) {
         match self.next.clone() {
             ConfStep::Nothing | ConfStep::Wait(_) => {}
@@ -248,7 +247,7 @@ impl World {
         }
     }
 
-    /// A learner that is there already, of an earlier time.
+    /// Adds an existing learner with its record.
     pub fn with_learner(&mut self, node: u64, aim: Aim, state: MemberState) {
         let learner = member(node, Role::Learner);
         self.group.members.push(learner.clone());

@@ -1,4 +1,4 @@
-//! Who gets on, who stands still, and who only seems to.
+//! Tests of catch-up progress measurement and stall detection.
 
 use quorate_placement::core::lifecycle::{Aim, CatchUpPace, MAX_LAG, MemberState};
 use quorate_proto::LogIndex;
@@ -20,10 +20,10 @@ fn a_learner_that_stands_by_and_does_not_get_on_is_found_once() {
     world.seconds(4);
     assert!(world.record(4).stale);
     world.seconds(10 * stall);
-    assert_eq!((world.state(4), stale(&world)), (MemberState::StandbyLearner, 1), "told once");
+    assert_eq!((world.state(4), stale(&world)), (MemberState::StandbyLearner, 1), "recorded once");
     world.rates.remove(&4);
     world.seconds(5);
-    assert!(!world.record(4).stale, "it gets on again");
+    assert!(!world.record(4).stale, "it makes progress again");
     world.rates.insert(4, 0);
     world.seconds(stall + 2);
     assert_eq!(stale(&world), 2);
@@ -51,7 +51,7 @@ fn a_burst_after_a_long_rest_is_no_stall() {
     world.writes = 0;
     world.seconds(2 * world.limits.stall_ms / 1_000);
     assert_eq!(world.state(4), MemberState::Ready { ready_ms });
-    // It lacks much for some seconds: the stall clock begins with that, not with the rest.
+    // It lags for a few seconds. The stall timer starts now, not when the writes stopped.
     world.writes = 5_000;
     world.rates.insert(4, 0);
     world.seconds(3);
@@ -59,7 +59,7 @@ fn a_burst_after_a_long_rest_is_no_stall() {
     world.writes = 100;
     world.rates.remove(&4);
     world.seconds(4);
-    assert_eq!(world.state(4), MemberState::Ready { ready_ms }, "the promotion window runs on");
+    assert_eq!(world.state(4), MemberState::Ready { ready_ms }, "the promotion window continues");
 }
 
 #[test]
@@ -79,7 +79,7 @@ fn a_snapshot_that_waits_for_its_turn_gets_on_with_the_queue() {
     assert_eq!(
         (world.state(4), stale(&world)),
         (MemberState::StandbyLearner, 1),
-        "it moves no more"
+        "the queue has stopped"
     );
 }
 
@@ -88,7 +88,7 @@ fn a_learner_is_ready_by_the_bound_that_its_leader_promotes_by() {
     let mut world = World::new(3, 5);
     for node in [4, 5] {
         world.with_learner(node, Aim::Vote { replacing: None }, MemberState::Syncing);
-        // Fast enough for its lag, which never falls below what the leader's store refuses.
+        // Fast enough for its lag, but the lag stays above the store's limit for promotion.
         world.member(node).matched = Some(LogIndex(1_000));
         world.rates.insert(node, 10_000);
     }
@@ -105,7 +105,7 @@ fn a_lapse_across_placements_failover_does_not_begin_the_promotion_window_anew()
     world.with_learner(4, Aim::Vote { replacing: None }, MemberState::Syncing);
     world.seconds(5);
     let MemberState::Ready { ready_ms } = world.state(4) else { panic!("{:?}", world.state(4)) };
-    // It lags for some seconds, and meanwhile another leader of placement goes on with its record.
+    // It lags for a few seconds, during which a new placement leader takes over its record.
     world.writes = 5_000;
     world.rates.insert(4, 0);
     world.seconds(3);
@@ -118,7 +118,7 @@ fn a_lapse_across_placements_failover_does_not_begin_the_promotion_window_anew()
     world.rates.remove(&4);
     world.seconds(6);
     assert_eq!(world.state(4), MemberState::Ready { ready_ms });
-    // Not where it lagged for long.
+    // A long lapse does restart the promotion window.
     world.writes = 5_000;
     world.rates.insert(4, 4_000);
     world.seconds(world.limits.stall_ms / 1_000 + 5);
@@ -135,15 +135,15 @@ fn a_learner_that_has_the_log_is_ready_once_it_has_applied_it() {
     world.with_learner(4, Aim::Vote { replacing: None }, MemberState::Syncing);
     world.seconds(5);
     assert!(matches!(world.state(4), MemberState::Ready { .. }), "{:?}", world.state(4));
-    // It takes in everything and applies nothing more.
+    // It keeps replicating but stops applying.
     world.applies.insert(4, 0);
     world.seconds(MAX_LAG / world.writes);
     assert!(matches!(world.state(4), MemberState::Ready { .. }), "not far behind yet");
     world.seconds(2);
     assert_eq!(world.state(4), MemberState::Syncing);
     let why = "has the log but is 1100 entries behind in applying";
-    assert!(world.has_told(&format!("r7 s4 is not ready any more: {why}")), "{:?}", world.told);
-    // Standing still is a stall, though the log gets on; being slow is not.
+    assert!(world.has_told(&format!("r7 s4 is no longer ready: {why}")), "{:?}", world.told);
+    // Applying slowly is not a stall; not applying at all would be, even if the log grows.
     world.applies.insert(4, world.writes);
     world.seconds(2 * world.limits.stall_ms / 1_000);
     assert_eq!((world.state(4), stale(&world)), (MemberState::Syncing, 0));

@@ -1,4 +1,4 @@
-//! The rules as tables.
+//! Table-driven tests of the promotion rules and the safety check.
 
 use quorate_placement::core::lifecycle::{
     Aim, MemberRecord, MemberState, NoProof, choose, proof, safe_batch,
@@ -30,7 +30,7 @@ fn three_voters_and_a_hundred_learners_promote_two() {
     assert_eq!(world.voters(), [1, 2, 3, 4, 5]);
     world.seconds(400);
     assert_eq!(world.voters(), [1, 2, 3, 4, 5]);
-    assert_eq!(world.group.members.len(), 103, "nobody is expelled");
+    assert_eq!(world.group.members.len(), 103, "no learner is removed");
 }
 
 #[test]
@@ -46,7 +46,7 @@ fn three_voters_and_two_learners_change_once_and_one_learner_waits() {
     let mut world = super::World::new(3, 5);
     world.with_learner(4, Aim::Vote { replacing: None }, MemberState::Syncing);
     world.seconds(10_000);
-    assert!(world.changes.is_empty(), "(3,1) waits and is not expelled");
+    assert!(world.changes.is_empty(), "(3,1) waits and is not removed");
     assert_eq!(world.role(4), Some(Role::Learner));
 }
 
@@ -102,7 +102,7 @@ fn proof_before_proposal() {
     let lost = NoProof::NewQuorum { alive: 2, voters: 5 };
     assert_eq!(prove(&[3, 4, 5], &[4, 5], &[]), Err(lost));
     let worse = NoProof::Worse { before: 1, after: 0 };
-    assert_eq!(prove(&[4], &[4], &[2]), Err(worse.clone()), "no dead one comes in");
+    assert_eq!(prove(&[4], &[4], &[2]), Err(worse.clone()), "no dead learner is promoted");
     assert_eq!(prove(&[4, 5], &[4, 5], &[]), Err(worse));
     let mut joint = group(3, 3);
     joint.members[2].role = Role::DemotingVoter;

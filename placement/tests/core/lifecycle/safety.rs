@@ -1,5 +1,5 @@
-//! Whatever happens: no step leads to an even number of voters on either side, none is ordered
-//! without a live majority, a joint configuration is left forward, and healthy learners stay.
+//! Property test of the lifecycle's invariants: both halves keep an odd number of voters, every
+//! step has a live majority, joint configurations are completed, and healthy learners stay.
 
 use proptest::prelude::*;
 use quorate_placement::core::lifecycle::{
@@ -10,7 +10,7 @@ use quorate_proto::{LogIndex, NodeId, Role};
 
 use super::World;
 
-/// Something that happens.
+/// A random request or fault.
 #[derive(Clone, Debug)]
 enum Event {
     Begin(MemberChange, bool),
@@ -64,7 +64,7 @@ fn living<'a>(members: impl Iterator<Item = &'a MemberStatus>) -> bool {
     alive * 2 > all
 }
 
-/// What is ordered is proven on a copy of the group, before anybody obeys.
+/// Checks the safety of the pending order before it is executed.
 fn check(world: &World) {
     let ConfStep::Change(change) = &world.next else { return };
     let before: &Group = &world.group;
@@ -111,7 +111,7 @@ fn pass(world: &mut World, seconds: u64) {
         let led = world.group.led_by().is_some_and(|leader| leader.alive);
         let commits = living(world.group.voters()) && living(world.group.outgoing());
         if !led {
-            // Somebody who can is elected, if there is a majority.
+            // Elect an eligible voter if there is a quorum.
             let able = world.group.members.iter().find(|m| m.can_lead && commits);
             world.group.leader = able.map(|member| member.peer);
         }
@@ -173,7 +173,7 @@ proptest! {
                     pass(&mut world, seconds);
                     world.obeys = true;
                 }
-                // The next leader of placement knows what is replicated, and no pace.
+                // A placement failover: the records survive, but the progress measurements do not.
                 Event::Repeat => {
                     let now_ms = world.now_ms;
                     for record in &mut world.records {
@@ -188,7 +188,7 @@ proptest! {
                 Event::Seconds(seconds) => pass(&mut world, seconds),
             }
         }
-        // All heal: the group settles in a plain configuration, with nothing left to do.
+        // Heal all faults. The group must settle in a non-joint configuration with nothing to do.
         for node in 1..=NODES {
             world.rates.remove(&node);
             if world.role(node).is_some() {

@@ -1,4 +1,4 @@
-//! How members come, wait and go when all is well.
+//! Scenarios in which members join, wait and leave without faults.
 
 use quorate_placement::core::lifecycle::{
     Aim, ConfChange, ConfStep, MemberChange, MemberState, ReplicaRole,
@@ -19,7 +19,7 @@ fn two_learners_join_pair_and_are_promoted_in_one_joint_change() {
     world.add(5);
     world.seconds(10);
     assert_eq!(world.voters(), [1, 2, 3, 4, 5]);
-    assert!(world.records.is_empty(), "who votes is on its way no longer");
+    assert!(world.records.is_empty(), "a settled voter has no record");
     let told: Vec<&str> = world.told.iter().map(String::as_str).collect();
     assert_eq!(
         told,
@@ -45,7 +45,7 @@ fn a_lone_learner_waits_stands_by_and_is_promoted_once_a_partner_is_ready() {
     world.seconds(8);
     world.seconds(world.limits.pairing_ms / 1_000 + 1);
     assert_eq!(world.state(4), MemberState::StandbyLearner);
-    assert!(world.has_told("r7 s4 stands by as a learner: no partner came in time"));
+    assert!(world.has_told("r7 s4 is now a standby learner: no partner became ready in time"));
     // A day later it is still there, and healthy.
     world.seconds(24 * 3_600);
     assert_eq!(world.state(4), MemberState::StandbyLearner);
@@ -100,7 +100,7 @@ fn an_analytics_learner_stays_one() {
     world.begin(&MemberChange::Add { to: NodeId(4), role: ReplicaRole::Analytics });
     world.seconds(10);
     assert_eq!(world.state(4), MemberState::KeepAsLearner);
-    // It is no partner for anybody.
+    // It does not count as a partner for promotion.
     world.add(5);
     world.seconds(600);
     assert_eq!(world.voters(), [1, 2, 3]);
@@ -110,7 +110,7 @@ fn an_analytics_learner_stays_one() {
     );
     world.begin(&promotes(4));
     world.seconds(10);
-    assert_eq!(world.voters(), [1, 2, 3, 4, 5], "on request it is");
+    assert_eq!(world.voters(), [1, 2, 3, 4, 5], "it is promoted on request");
 }
 
 #[test]
@@ -132,7 +132,7 @@ fn five_voters_become_three_in_one_step() {
     assert_eq!(world.voters().len(), 3);
     assert_eq!(world.role(2), None);
     assert_eq!(world.group.members.len(), 3, "its partner is gone too");
-    assert_eq!(world.role(1), Some(Role::Voter), "the leader is nobody's partner");
+    assert_eq!(world.role(1), Some(Role::Voter), "the leader is never chosen as the partner");
     let joint = |change: &&ConfChange| matches!(change, ConfChange::EnterJoint { .. });
     assert_eq!(world.changes.iter().filter(joint).count(), 1);
 }
@@ -200,7 +200,7 @@ fn the_only_voter_hands_over_in_the_joint_configuration() {
         }
     }
     let peer = world.group.on(NodeId(4)).unwrap().peer;
-    assert_eq!(told, [2], "leadership goes over once, after the second change");
+    assert_eq!(told, [2], "leadership is transferred once, after the second change");
     assert_eq!(
         world.changes,
         [
@@ -222,7 +222,7 @@ fn the_only_voter_waits_for_one_that_could_lead() {
     while world.role(4) != Some(Role::IncomingVoter) {
         world.second();
     }
-    // It falls silent: nothing is left, and nobody is asked to lead, until it is back.
+    // The new voter stops responding. There is no transfer and no `LeaveJoint` until it is back.
     world.member(4).can_lead = false;
     world.member(4).alive = false;
     world.seconds(30);
@@ -247,7 +247,7 @@ fn a_voter_whose_replacement_stands_by_stays_until_it_is_wanted_anew() {
     }
     world.seconds(600);
     assert_eq!(world.state(4), MemberState::StandbyLearner);
-    assert_eq!(world.records.len(), 1, "the one that leads is to go no more: {:?}", world.records);
+    assert_eq!(world.records.len(), 1, "the leader is no longer being removed: {:?}", world.records);
     world.member(2).can_lead = true;
     world.seconds(60);
     assert_eq!(world.voters(), [1, 2, 3]);
@@ -269,7 +269,7 @@ fn voters_that_shall_all_go_lead_until_it_is_their_turn() {
     world.seconds(5);
     let leads = |world: &World| world.group.led_by().map(|member| member.node.0);
     assert!(matches!(leads(&world), Some(2 | 3)), "{:?}", leads(&world));
-    // One that stays is chosen where there is one.
+    // A voter that is not leaving is preferred.
     let leader = leads(&world).unwrap();
     world.exchange(leader, 5);
     while world.voters().contains(&leader) {

@@ -1,4 +1,4 @@
-//! How members fare when something goes wrong.
+//! Lifecycle scenarios with faults.
 
 use quorate_placement::core::lifecycle::{Aim, ConfChange, ConfStep, MemberState};
 use quorate_proto::{LogIndex, NodeId, PeerId, Role};
@@ -9,7 +9,7 @@ use super::{World, member};
 fn a_client_supplied_status_is_never_believed() {
     let mut world = World::new(3, 5);
     for node in [4, 5] {
-        // Whoever says so: the group's leader knows nothing of it.
+        // The record says ready, but the group leader's measurements do not.
         let ready = MemberState::Ready { ready_ms: world.now_ms };
         world.with_learner(node, Aim::Vote { replacing: None }, ready);
         world.member(node).matched = Some(LogIndex(1));
@@ -44,7 +44,7 @@ fn a_learner_that_makes_no_progress_is_found() {
     world.seconds(4);
     assert_eq!(world.state(4), MemberState::StandbyLearner);
     let stale = |told: &&String| told.starts_with("r7 s4 is stale, no progress for");
-    assert_eq!(world.told.iter().filter(stale).count(), 1, "told once");
+    assert_eq!(world.told.iter().filter(stale).count(), 1, "recorded once");
 }
 
 #[test]
@@ -58,7 +58,7 @@ fn a_snapshot_under_way_is_progress_however_long_it_takes() {
         world.second();
     }
     assert_eq!(world.state(4), MemberState::Syncing);
-    assert!(world.record(4).reason.starts_with("gets a snapshot, 600000 of 1000000"));
+    assert!(world.record(4).reason.starts_with("receiving a snapshot, 600000 of 1000000"));
 }
 
 #[test]
@@ -93,14 +93,14 @@ fn a_join_that_is_not_seen_in_time_is_rolled_back_whole() {
     world.seconds(world.limits.join_ms / 1_000);
     assert_eq!(world.state(4), MemberState::Removed);
     assert!(world.has_told("r7 s4 did not join in time, rolled back"));
-    // The entry was in a log all the time, and is applied now.
+    // The entry was in the log all along, and is applied now.
     let peer = world.record(4).peer;
     world.apply(ConfChange::AddLearner { node: NodeId(4), peer });
     world.obeys = true;
     world.seconds(2);
     assert_eq!(world.role(4), None);
     assert_eq!(world.changes, [ConfChange::RemoveLearner { peer }]);
-    // In the end nothing is left of it.
+    // The record is eventually dropped.
     world.seconds(700);
     assert!(world.records.is_empty());
 }
@@ -176,7 +176,7 @@ fn silence_before_it_came_in_makes_no_zombie() {
     world.add(4);
     world.rates.insert(4, 0);
     world.seconds(2);
-    // The leader's process and its own shared no group for an hour.
+    // Its process shared no group with the leader's for an hour.
     world.member(4).silent_ms = 3_600_000;
     world.seconds(3);
     assert_eq!(world.state(4), MemberState::Syncing);
@@ -187,12 +187,12 @@ fn silence_before_it_came_in_makes_no_zombie() {
 #[test]
 fn who_cannot_have_the_place_of_one_that_is_gone_stands_by() {
     let mut world = World::new(3, 3);
-    // As a split leaves it: it was to replace a voter that another one has replaced since.
+    // After a split: the voter that it was to replace has been replaced by another.
     let aim = Aim::Vote { replacing: Some(NodeId(9)) };
     world.with_learner(4, aim, MemberState::StandbyLearner);
     world.second();
     assert_eq!(world.record(4).aim, Aim::Vote { replacing: None });
-    // So it is there for the next one.
+    // It is available to replace the next voter.
     world.exchange(2, 4);
     world.seconds(30);
     assert_eq!(world.voters(), [1, 3, 4]);
@@ -223,7 +223,7 @@ fn a_joint_configuration_is_completed_whoever_finds_it() {
     let mut world = World::new(3, 3);
     world.group.members.push(member(4, Role::IncomingVoter));
     world.member(3).role = Role::DemotingVoter;
-    // Nobody knows where it came from.
+    // There is no record of this joint change.
     assert!(world.records.is_empty());
     // Both majorities are needed: 2 of {1, 2, 3} and 2 of {1, 2, 4}.
     world.member(2).alive = false;
@@ -231,7 +231,7 @@ fn a_joint_configuration_is_completed_whoever_finds_it() {
     world.seconds(100);
     match &world.next {
         ConfStep::Wait(why) => {
-            assert!(why.contains("only 1 of the 3 voters afterwards"), "{why}")
+            assert!(why.contains("only 1 of the 3 resulting voters"), "{why}")
         }
         other => panic!("{other:?}"),
     }
@@ -298,7 +298,7 @@ fn without_a_leader_or_a_majority_everything_waits() {
     world.exchange(2, 4);
     world.group.leader = None;
     world.seconds(5);
-    assert_eq!(world.next, ConfStep::Wait("the group has no leader that reports now".to_owned()));
+    assert_eq!(world.next, ConfStep::Wait("the group has no reporting leader".to_owned()));
     world.group.leader = Some(PeerId(10));
     world.member(2).alive = false;
     world.member(3).alive = false;
@@ -320,7 +320,7 @@ fn a_removed_member_that_others_removed_is_noticed() {
     world.group.conf_ver += 1;
     world.second();
     assert_eq!(world.state(4), MemberState::Removed);
-    assert_eq!(world.record(4).reason, "by a change from elsewhere");
+    assert_eq!(world.record(4).reason, "by an external change");
 }
 
 #[test]
@@ -331,8 +331,7 @@ fn an_old_configuration_decides_nothing() {
     world.rates.insert(4, 1);
     world.seconds(4);
     assert_eq!(world.state(4), MemberState::Syncing);
-    // The next leader of placement has saved routes of some seconds ago, or believes a store that
-    // does not know yet that it was deposed.
+    // A new placement leader has stale saved routes, or a report from a deposed region leader.
     let newest = std::mem::replace(&mut world.group, before);
     let records = world.records.clone();
     world.look();
@@ -352,7 +351,7 @@ fn who_is_missing_where_no_leader_has_reported_was_not_removed() {
     let mut world = World::new(3, 5);
     world.with_learner(4, Aim::Vote { replacing: None }, MemberState::Syncing);
     let learner = world.group.members.pop().unwrap();
-    // A new placement leader knows the group as it was last saved, which is before it came.
+    // A new placement leader has only the saved route, which predates the learner.
     world.group.leader = None;
     world.second();
     assert_eq!(world.state(4), MemberState::Syncing);

@@ -1,4 +1,4 @@
-//! What is wanted and cannot be is refused with the rule that stands in the way.
+//! Tests that invalid membership changes are refused with the rule that they violate.
 
 use quorate_placement::core::lifecycle::{Aim, MemberChange, MemberState, ReplicaRole};
 use quorate_proto::{NodeId, Role};
@@ -23,10 +23,10 @@ fn refusals_name_the_rule() {
         (moves(1, 2), "s2 has a replica of r7 already"),
         (
             removes(2),
-            "r7 has 3 voters and 3 are wanted: a voter goes only in exchange for another one, or \
-             when it is forced",
+            "r7 has 3 voters and needs 3: a voter is removed only in exchange for another one, or \
+             if the request is forced",
         ),
-        (promotes(2), "s2 is no learner of r7"),
+        (promotes(2), "s2 is not a learner of r7"),
     ];
     for (wanted, words) in cases {
         assert_eq!(refusal(&mut world, &wanted, false), words);
@@ -43,15 +43,15 @@ fn refusals_name_the_rule() {
             refusal(&mut world, &promotes(4), false),
             format!(
                 "with 3 voters and a target of {target}, 1 learners cannot be promoted: the number \
-                 of voters stays odd, so {needs}"
+                 of voters must stay odd, so {needs}"
             )
         );
     }
-    assert_eq!(refusal(&mut world, &demotes([4]), true), "s4 is no voter of r7");
+    assert_eq!(refusal(&mut world, &demotes([4]), true), "s4 is not a voter of r7");
     world.member(2).role = Role::DemotingVoter;
     assert_eq!(
         refusal(&mut world, &adds(5), false),
-        "r7 is being completed from a joint configuration; try again once that is done"
+        "r7 is in a joint configuration; try again once it has left it"
     );
 }
 

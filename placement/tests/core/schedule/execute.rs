@@ -1,4 +1,4 @@
-//! How operators go on in a model cluster: learner, copy, swap, removal, each in its time.
+//! Executes operators in the model cluster, with delays: add a learner, copy, swap, remove.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ impl Model {
             match self.take_step(id, &running.goal, running.done) {
                 false => {}
                 true => {
-                    // Copying takes its time: 50 MiB a second, beside what each step takes.
+                    // The copy runs at 50 MiB per second, on top of each step's delay.
                     let copying = if running.done == 0 { bytes / (50 * MIB / 1_000) } else { 0 };
                     running.done += 1;
                     let wait = 300 + copying + self.draw(700);
@@ -32,7 +32,7 @@ impl Model {
         }
     }
 
-    /// The next step of an operator; false once it was the last one.
+    /// Executes an operator's next step. Returns false if it was the last.
     fn take_step(&mut self, id: RegionId, goal: &Goal, done: usize) -> bool {
         self.next_peer += 1;
         let next_peer = PeerId(self.next_peer);

@@ -1,4 +1,4 @@
-//! Hot regions: spread by what they do, not by how many there are, and then left alone.
+//! Tests that hot regions are balanced by load, not by count, and then stay in place.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ fn hot(number: u64) -> RegionId {
     RegionId(100 + number)
 }
 
-/// Work of the regions each store leads.
+/// Returns the total load of the regions that each store leads.
 fn led_work(model: &Model) -> BTreeMap<StoreId, u64> {
     let mut work: BTreeMap<StoreId, u64> = model.stores.keys().map(|id| (*id, 0)).collect();
     for truth in model.truth.values() {
@@ -45,7 +45,7 @@ fn one_hot_region_stays_where_it_is() {
     model.fill(&even(30, 24 * MIB));
     model.truth.get_mut(&hot(0)).unwrap().reads = 50_000;
     model.run(10, STEP);
-    assert_eq!(model.begun.len(), 0, "moving it would only move the trouble");
+    assert_eq!(model.begun.len(), 0, "moving it would only move the hot spot");
     let status = &model.schedulers.list()[1];
     assert_eq!(status.name, "hot-region");
     assert_eq!(status.last, "1 regions are hot; no move would even them out noticeably");
@@ -122,7 +122,7 @@ fn while_hot_region_is_paused_its_regions_are_as_any_other() {
     model.run(4, STEP);
     assert_eq!(model.begun.len(), 0);
     model.schedulers.set_paused("balance-leader", false).unwrap();
-    // Counted by the model as hot, so its potential would not fall: by counts alone here.
+    // Remove the load: the model's potential would count these regions as hot and not decrease.
     for truth in model.truth.values_mut() {
         truth.reads = 0;
     }

@@ -1,4 +1,4 @@
-//! What has become of a model cluster: counts, skews, who went where.
+//! Measurements of the model cluster: counts, skews and the history of moves.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,7 +10,7 @@ use super::model::{Begun, Model, SENTINEL};
 use crate::support::seconds;
 
 impl Model {
-    /// How many replicas, and how many leaders, each living store has.
+    /// Returns the replicas, leaders and bytes of each live store.
     pub fn counts(&self) -> BTreeMap<StoreId, (usize, usize, u64)> {
         let mut counts: BTreeMap<StoreId, (usize, usize, u64)> = BTreeMap::new();
         for store in self.stores.keys().filter(|store| !self.dead.contains(store)) {
@@ -30,7 +30,7 @@ impl Model {
         counts
     }
 
-    /// Largest minus smallest over the mean: of replicas, of leaders, of bytes.
+    /// Returns (max - min) / mean for replicas, leaders and bytes.
     pub fn skews(&self) -> (f64, f64, f64) {
         let counts = self.counts();
         let skew = |values: Vec<f64>| {
@@ -46,25 +46,25 @@ impl Model {
         )
     }
 
-    /// Drafts that were begun in the last minutes.
+    /// Returns the operators started in the last `minutes`.
     pub fn begun_lately(&self, minutes: u64) -> Vec<&Draft> {
         let since = Duration::from_secs(minutes * 60);
         let lately = self.begun.iter().filter(|begun| self.now.since(begun.at) < since);
         lately.map(|begun| &begun.draft).collect()
     }
 
-    /// No replica and no leader came back to where it had been.
+    /// Asserts that no replica or leader returned to a store that it had left.
     pub fn assert_no_thrash(&self) {
         let mut left: BTreeSet<(RegionId, bool, StoreId)> = BTreeSet::new();
         for Begun { draft, .. } in &self.begun {
             let (leads, from, to) = match (&draft.goal, draft.goal.moves_replica()) {
                 (Goal::TransferLeader { from, to }, _) => (true, *from, *to),
                 (_, (Some(from), Some(to))) => (false, from, to),
-                (goal, _) => panic!("nobody asked for {goal}"),
+                (goal, _) => panic!("unexpected operator: {goal}"),
             };
             left.insert((draft.region, leads, from));
             let back = left.contains(&(draft.region, leads, to));
-            assert!(!back, "{} went to and fro: {}", draft.region, self.history(draft.region));
+            assert!(!back, "{} moved back and forth: {}", draft.region, self.history(draft.region));
         }
     }
 

@@ -1,4 +1,4 @@
-//! Clusters that come to balance, and then to rest.
+//! Tests that the schedulers balance a model cluster and then converge.
 
 mod execute;
 mod hot;
@@ -18,16 +18,16 @@ use quorate_proto::{RegionId, StoreId};
 
 const STEP: Duration = Duration::from_millis(250);
 
-/// Regions of one size on the stores 1 to 3, led in turn.
+/// Returns regions of equal size on stores 1 to 3, led round-robin.
 fn even(regions: usize, bytes: u64) -> Vec<(Vec<u64>, u64)> {
     let stores = |n: usize| (0..3).map(|k| (n as u64 + k) % 3 + 1).collect();
     (0..regions).map(|n| (stores(n), bytes)).collect()
 }
 
-/// Nothing was begun in the last five minutes.
+/// Asserts that no operator started in the last five minutes.
 fn assert_rests(model: &Model) {
     let lately = model.begun_lately(5);
-    assert!(lately.is_empty(), "still at it: {lately:?}");
+    assert!(lately.is_empty(), "still scheduling: {lately:?}");
     assert_eq!(model.view().moves + model.view().transfers, 0);
 }
 
@@ -75,7 +75,7 @@ fn the_store_limits_hold_at_any_minute() {
             *minutes.entry((minute, to, true)).or_default() += 1;
         }
     }
-    // One minute's tokens, those saved for ten seconds, and one taken on credit.
+    // One minute's tokens, a burst of ten seconds, and one token of debt.
     let most = |adds: &bool| if *adds { 12 + 2 + 1 } else { 6 + 1 + 1 };
     assert!(minutes.iter().all(|((.., adds), count)| *count <= most(adds)), "{minutes:?}");
     let (replicas, leaders, _) = model.skews();
@@ -166,7 +166,7 @@ fn a_zone_that_loses_one_of_its_stores_keeps_its_replicas() {
     model.run(DOWN_AFTER.as_secs() / 60 + 30, Duration::from_millis(500));
     let counts = model.counts();
     assert_eq!(counts[&StoreId(2)].0, 120, "zone a has one store left: {counts:?}");
-    assert_eq!(apart(&model), [3, 3, 3], "every region still stands in three zones");
+    assert_eq!(apart(&model), [3, 3, 3], "every region is still in three zones");
     assert_rests(&model);
     // Leaders are spread over the five that are left.
     assert!(model.skews().1 <= 0.10, "{counts:?}");
@@ -195,7 +195,7 @@ fn a_fourth_zone_takes_replicas_but_no_region_comes_closer_together() {
     model.assert_no_thrash();
 }
 
-/// A cluster for the property: stores with labels or without, regions anywhere.
+/// A random cluster: stores with or without zones, and regions on any of them.
 #[derive(Clone, Debug)]
 struct Any {
     zones: Vec<u64>,
@@ -220,8 +220,7 @@ fn any_cluster() -> impl Strategy<Value = Any> {
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(40))]
-    /// The model asserts with every plan that each draft lowers the potential and that no region's
-    /// replicas come closer together.
+    /// In every round, the model asserts that each operator lowers the potential and keeps isolation.
     #[test]
     fn any_cluster_comes_to_rest(any in any_cluster()) {
         let names: Vec<String> = any.zones.iter().map(|zone| format!("z{zone}")).collect();
@@ -237,7 +236,7 @@ proptest! {
         model.run(6, STEP);
         let begun = model.begun.len();
         model.run(3, STEP);
-        prop_assert_eq!(model.begun.len(), begun, "it rests");
+        prop_assert_eq!(model.begun.len(), begun, "scheduling has converged");
         if any.zones.iter().all(|zone| *zone == any.zones[0]) {
             let counts = model.counts();
             let replicas: Vec<usize> = counts.values().map(|count| count.0).collect();

@@ -1,8 +1,7 @@
-//! A model cluster: stores that report, operators that take their time, a checker that repairs.
+//! A model cluster for scheduler tests, in virtual time.
 //!
-//! It plays the parts around the schedulers under virtual time: it executes drafts with delays
-//! (learner, copy, swap, removal), reports what has become of them, and writes down every draft and
-//! every breach of what must always hold.
+//! It simulates everything around the schedulers: it executes operators with delays, sends store
+//! reports and repairs lost replicas. It records every operator and asserts the invariants.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,23 +28,23 @@ use crate::support::{Machine, joining, led, report, seconds};
 pub const MIB: u64 = 1024 * 1024;
 pub const SENTINEL: RegionId = RegionId(1);
 
-/// A region as it really is.
+/// The actual state of a region.
 #[derive(Clone, Debug)]
 pub struct Truth {
     pub region: Region,
     pub leader: StoreId,
     pub term: u64,
     pub bytes: u64,
-    /// Keys written and read a second.
+    /// Keys written and read per second.
     pub writes: u64,
     pub reads: u64,
     /// Learners that do not have the data yet.
     pub pending: Vec<PeerId>,
-    /// Something about it is to be reported.
+    /// Whether it has changed since its last report.
     pub changed: bool,
 }
 
-/// How far an operator got.
+/// The progress of a running operator.
 #[derive(Clone, Debug)]
 pub struct Running {
     pub goal: Goal,
@@ -53,7 +52,7 @@ pub struct Running {
     pub next: Instant,
 }
 
-/// A draft that was begun.
+/// An operator that was started.
 #[derive(Clone, Debug)]
 pub struct Begun {
     pub at: Instant,
@@ -83,7 +82,7 @@ pub struct Model {
 }
 
 impl Model {
-    /// So many stores with labels as given, without any region but the sentinel.
+    /// Creates one store per label set, with no region but the sentinel.
     pub fn new(labels: &[&[(&str, &str)]]) -> Self {
         let start = seconds(0);
         let mut model = Model {
@@ -114,7 +113,7 @@ impl Model {
         model
     }
 
-    /// Unlabelled stores.
+    /// Creates stores without labels.
     pub fn plain(stores: usize) -> Self {
         Self::new(&vec![&[][..]; stores])
     }
@@ -153,8 +152,8 @@ impl Model {
         self.truth.insert(id, truth);
     }
 
-    /// Regions over the whole key space; each has the stores and the bytes given, the first store
-    /// leads. Call it once.
+    /// Fills the key space with regions of the given stores and sizes. Each region's first store is
+    /// its leader. Call it only once.
     pub fn fill(&mut self, regions: &[(Vec<u64>, u64)]) {
         let key = |n: usize| if n == 0 { Vec::new() } else { format!("k{n:06}").into_bytes() };
         for (number, (stores, bytes)) in regions.iter().enumerate() {
@@ -165,7 +164,7 @@ impl Model {
         }
     }
 
-    /// A number below `bound`; the same ones in every run.
+    /// Returns a deterministic pseudo-random number below `bound`.
     pub fn draw(&mut self, bound: u64) -> u64 {
         self.chance ^= self.chance << 13;
         self.chance ^= self.chance >> 7;
@@ -186,7 +185,7 @@ impl Model {
         ClusterView::of(sources, under_way, self.running.keys().copied().collect(), self.now)
     }
 
-    /// What is promised of each region: who has a replica of it, and who leads it.
+    /// Returns each region's stores and leader as they will be once all running operators finish.
     pub fn promised(&self) -> BTreeMap<RegionId, potential::Promised> {
         let mut promised: BTreeMap<RegionId, potential::Promised> = BTreeMap::new();
         for (id, truth) in self.truth.iter().filter(|(id, _)| **id != SENTINEL) {
@@ -200,14 +199,14 @@ impl Model {
         promised
     }
 
-    /// Lets time pass: operators go on, stores report once a second.
+    /// Advances time: operators make progress, and stores report once per second.
     pub fn observe(&mut self, time: Duration) {
         self.now = self.now + time;
         self.advance();
         self.report();
     }
 
-    /// As [`Model::observe`], and placement plans.
+    /// Like [`Model::observe`], followed by a scheduling round.
     pub fn step(&mut self, time: Duration) {
         self.observe(time);
         let mut view = self.view();
@@ -240,11 +239,11 @@ impl Model {
         self.limits.began(&draft.goal, truth.bytes, self.now);
         let next = self.now + Duration::from_millis(200 + self.draw(800));
         let running = Running { goal: draft.goal.clone(), done: 0, next };
-        assert!(self.running.insert(draft.region, running).is_none(), "one operator a region");
+        assert!(self.running.insert(draft.region, running).is_none(), "one operator per region");
         self.begun.push(Begun { at: self.now, draft });
     }
 
-    /// A store dies; its leaders go to other voters.
+    /// Kills a store and moves its leaders to other voters.
     pub fn kill(&mut self, store: StoreId) {
         self.dead.insert(store);
         for truth in self.truth.values_mut() {
@@ -315,8 +314,7 @@ impl Model {
     }
 }
 
-/// The replica checker's part that the model needs: whoever stands on a store that is given up is
-/// replaced.
+/// A minimal replica checker: replaces the replicas on stores that are down.
 fn repair(view: &ClusterView) -> Vec<Draft> {
     let mut drafts = Vec::new();
     let mut view = view.clone();

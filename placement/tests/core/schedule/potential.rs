@@ -1,5 +1,5 @@
-//! The potential that every draft of a scheduler lowers, computed anew from the truth: who will
-//! have what once everything promised is done. See `placement/src/core/schedule/mod.rs`.
+//! The potential that every scheduler operator must lower, computed independently from the model's
+//! state once all running operators finish. See `placement/src/core/schedule/mod.rs`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,7 @@ use quorate_proto::{RegionId, StoreId};
 
 use super::model::Model;
 
-/// Who will have a region.
+/// A region's expected stores and leader.
 #[derive(Clone, Debug)]
 pub struct Promised {
     pub stores: BTreeSet<StoreId>,
@@ -30,14 +30,14 @@ impl Promised {
                 self.stores.insert(to);
                 self.leader = self.leader.filter(|leader| *leader != from);
             }
-            (goal, _) => panic!("nobody asked for {goal}"),
+            (goal, _) => panic!("unexpected operator: {goal}"),
         }
     }
 }
 
 type Plan = BTreeMap<RegionId, Promised>;
 
-/// (Φ, U, B, L) of the module's (E, Φ, U, B, L); the model marks no store.
+/// (Φ, U, B, L) of the schedulers' (E, Φ, U, B, L). E is 0, since the model evicts no store.
 type Potential = (f64, f64, f64, f64);
 
 fn potential(model: &Model, plan: &Plan, eligible: &BTreeSet<StoreId>) -> Potential {
@@ -54,7 +54,7 @@ fn potential(model: &Model, plan: &Plan, eligible: &BTreeSet<StoreId>) -> Potent
         if let Some(sum) = promised.leader.and_then(|leader| sums.get_mut(&leader)) {
             sum[2] += 1.0;
         }
-        // Hot ones are those the test made hot, and they are hot by one kind of work.
+        // The hot regions are those that the test gave load, all in one dimension.
         let truth = &model.truth[id];
         let load = (truth.writes + truth.reads) as f64;
         if load > 0.0 {
@@ -77,7 +77,7 @@ fn potential(model: &Model, plan: &Plan, eligible: &BTreeSet<StoreId>) -> Potent
     (phi, uneven, squares(1), squares(2))
 }
 
-/// Each draft lowers the potential, and the replicas of its region stand no closer together.
+/// Asserts that each operator lowers the potential and does not reduce its region's isolation.
 pub fn assert_falls(model: &Model, view: &ClusterView, drafts: &[Draft]) {
     if drafts.is_empty() {
         return;
@@ -86,7 +86,7 @@ pub fn assert_falls(model: &Model, view: &ClusterView, drafts: &[Draft]) {
     let eligible: BTreeSet<StoreId> = stores.map(|(id, _)| *id).collect();
     let mut plan = model.promised();
     let mut before = potential(model, &plan, &eligible);
-    // A swap is one step of two drafts.
+    // A swap is one step made of two operators.
     for step in drafts.chunk_by(|first, _| first.reason.contains("swapped")) {
         for draft in step {
             let promised = plan.get_mut(&draft.region).unwrap();
@@ -101,7 +101,7 @@ pub fn assert_falls(model: &Model, view: &ClusterView, drafts: &[Draft]) {
     }
 }
 
-/// Compared from left to right. Sums of shares that differ in their last digits are equal.
+/// Compares lexicographically, ignoring floating-point rounding.
 fn falls(before: Potential, after: Potential) -> bool {
     let parts =
         [(before.0, after.0), (before.1, after.1), (before.2, after.2), (before.3, after.3)];
@@ -110,7 +110,7 @@ fn falls(before: Potential, after: Potential) -> bool {
     differs.is_some_and(|(before, after)| after < before)
 }
 
-/// Pairs of stores that differ by zone, by rack, by host.
+/// Counts the pairs of stores that are separated by zone, by rack and by host.
 pub fn pairs_apart(model: &Model, stores: &BTreeSet<StoreId>) -> Vec<usize> {
     let labels: Vec<_> = stores.iter().map(|store| &model.stores[store].labels).collect();
     let mut apart = Vec::new();

@@ -1,4 +1,4 @@
-//! Golden scripts: pause, room, reasons, eviction, filters.
+//! Tests of pausing, operator limits, reasons, eviction and filters.
 
 use quorate_placement::core::checker::{CheckResult, boundary};
 use quorate_placement::core::filter::{
@@ -39,7 +39,7 @@ fn a_paused_scheduler_says_so_and_drafts_nothing() {
     let begun = model.begun.len();
     assert_eq!(model.schedulers.list()[2].begun, begun as u64);
     assert!(begun > 20 && model.begun.iter().all(|b| b.draft.by == "balance-region"));
-    assert_eq!(model.schedulers.list()[2].last, "stores have 30 to 30 replicas, 1 apart is even");
+    assert_eq!(model.schedulers.list()[2].last, "stores have 30 to 30 replicas, tolerance 1");
 }
 
 #[test]
@@ -59,7 +59,7 @@ fn a_plan_keeps_to_its_room_and_counts_with_what_it_drafted() {
 #[test]
 fn leaders_do_not_make_room_for_replicas_that_may_not_move() {
     let mut model = Model::plain(4);
-    // Even as they are, but uneven once replicas would go to the empty store, leaders and all.
+    // Leaders are balanced now, but would not be if replicas moved to the empty store.
     model.fill(&even(40, MIB));
     model.observe(STEP);
     let mut view = model.view();
@@ -67,7 +67,7 @@ fn leaders_do_not_make_room_for_replicas_that_may_not_move() {
     assert_eq!(model.schedulers.plan(&view, 100, model.now), []);
     let status = model.schedulers.list().iter().find(|status| status.name == "balance-region");
     let said = &status.unwrap().last;
-    assert!(said.contains("replicas are changed from cluster_version 2 on"), "{said}");
+    assert!(said.contains("replica changes require cluster_version 2"), "{said}");
 }
 
 #[test]
@@ -78,10 +78,10 @@ fn a_store_that_stops_gives_its_leaders_away() {
     let mut view = model.view();
     view.stores.get_mut(&StoreId(1)).unwrap().stopping = true;
     let drafts = model.schedulers.plan(&view, 100, model.now);
-    assert_eq!(drafts.len(), 10, "all at once, it waits for them");
+    assert_eq!(drafts.len(), 10, "all at once, since the store is waiting");
     for draft in &drafts {
         assert!(matches!(draft.goal, Goal::TransferLeader { from: StoreId(1), .. }));
-        assert_eq!((draft.by, draft.reason.as_str()), ("evict-leader", "s1 stops"));
+        assert_eq!((draft.by, draft.reason.as_str()), ("evict-leader", "s1 is stopping"));
     }
 }
 
@@ -110,10 +110,10 @@ fn every_store_that_is_not_eligible_says_why() {
         in_words(&filtered),
         "s1 has a replica already, s2 has a replica already, s3 has a replica already, \
          s4 is Suspect, s5 is stopping, s6 has 80 of 1000 MiB free, s7 is busy with 9 snapshots, \
-         s8 has not told yet what it leads"
+         s8 has not yet reported the regions it leads"
     );
     assert!(filtered.contains(&(StoreId(4), Filtered::State(StoreState::Suspect))));
-    // Three voters are all the rules want.
+    // The rules require only three voters.
     let more = select_target(&view, &info, None).unwrap_err();
     assert!(more.contains(&(StoreId(8), Filtered::Unwanted)));
     view.stores.get_mut(&StoreId(8)).unwrap().complete = true;
@@ -226,7 +226,7 @@ fn the_surplus_voter_is_the_one_least_missed() {
     let mut info = (*view.region(RegionId(100)).unwrap().info).clone();
     assert_eq!(select_surplus(&view, &info), None);
     info.region.peers.push(Peer { id: PeerId(77), store: StoreId(4), role: Role::Voter });
-    // Both of zone c are as little isolated; the fourth store has fewer replicas.
+    // The two voters in zone c are equally isolated, and s3 has more replicas.
     assert_eq!(select_surplus(&view, &info), Some(StoreId(3)));
     info.down = vec![info.region.peer_on(StoreId(1)).unwrap().id];
     assert_eq!(select_surplus(&view, &info), Some(StoreId(1)), "a dead one goes first");

@@ -1,4 +1,4 @@
-//! What people see and decide of placement's members.
+//! Tests of cancelling a placement member's join, and of events about unresponsive members.
 
 use std::time::Duration;
 
@@ -16,10 +16,10 @@ fn a_join_that_a_person_cancelled_is_not_tried_again_by_itself() {
         group.leader.ask_again(&group.machine.state, second, group.now);
         group.look();
     };
-    // Before it is there: the process still waits, and asks again and again.
+    // The member is not added yet, and its process keeps retrying.
     group.look_without_a_step();
     group.change(second, MemberAction::Cancel, false).unwrap();
-    // Also long after, and across placement's failover.
+    // The cancellation holds an hour later, and across a failover.
     for _ in 0..20 {
         ask_again(&mut group);
     }
@@ -43,6 +43,6 @@ fn a_member_that_falls_silent_is_told_of_and_so_is_its_return() {
     let silent = "placement-3 is silent";
     assert_eq!(group.told(), [silent]);
     group.dead.clear();
-    group.until("it is heard", |group| group.told().len() > 1);
-    assert_eq!(group.told(), [silent, "placement-3 is heard again"]);
+    group.until("it responds", |group| group.told().len() > 1);
+    assert_eq!(group.told(), [silent, "placement-3 is responding again"]);
 }

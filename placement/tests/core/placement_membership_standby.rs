@@ -1,4 +1,4 @@
-//! Members of placement that stand by take the place of voters that are lost.
+//! Tests that standby members of placement replace lost voters.
 
 use quorate_placement::core::command::{Command, CommandOutcome};
 use quorate_proto::NodeId;
@@ -17,7 +17,7 @@ fn a_voter_that_is_lost_for_long_is_replaced_by_one_that_stands_by() {
     group.until("the lost one is out", |group| {
         !group.machine.state.members().contains_key(&NodeId(3))
     });
-    // The next one does not wait until that one is forgotten, ten minutes later.
+    // The next replacement does not wait ten minutes for the removed member's record to expire.
     let next = group.ask(5);
     group.until("it is ready", |group| group.state_of(next) == Some("Pairing"));
     group.dead.insert(NodeId(2), group.now);

@@ -1,4 +1,4 @@
-//! A placement group of one: its member is replaced by one that joined.
+//! Tests of replacing the only member of a placement group.
 
 use quorate_placement::core::command::MemberRefusal;
 use quorate_placement::core::leader::{MemberAction, OWN};
@@ -9,7 +9,7 @@ use crate::support::{demotes, removes};
 
 const FIRST: NodeId = NodeId(1);
 
-/// A lone member, and one that joined and is ready to take its place.
+/// Returns a single-member group, and a joined learner that is ready to replace that member.
 fn group() -> (Group, NodeId) {
     let mut group = Group::founded(1);
     let new = group.ask(2);
@@ -49,7 +49,7 @@ fn whoever_leads_at_whatever_look_the_lone_member_is_replaced() {
     for crash_at in 0..40 {
         let (mut group, new) = group();
         group.replace(FIRST, new.0).unwrap();
-        // What a leader planned and nobody has replicated is forgotten with it.
+        // Replicate the plan first, or the crash would lose it.
         group.look();
         for look in 0..40 {
             if look == crash_at {
@@ -70,8 +70,8 @@ fn a_lone_member_does_not_just_go() {
     for goes in [removes(FIRST.0), demotes([FIRST.0])] {
         assert_eq!(
             group.change(FIRST, MemberAction::Change(goes), true).unwrap_err(),
-            "no voter of placement would be left: let another member join and put it in the place \
-             of the last one, or let two join"
+            "no voter of placement would be left: add a member and have it replace the last one, \
+             or add two members"
         );
     }
     assert_eq!(group.voters(), [FIRST].into());

@@ -1,5 +1,5 @@
-//! A member that joined moves to another address: it says so itself, with its folder's data id, and
-//! only where it is not heard of at the old one any more.
+//! Tests of changing a joined member's address. The member requests it with its data id, and may do
+//! so only once it has stopped responding at the old address.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use super::{Group, joining};
 
 const ELSEWHERE: &str = "10.9.9.9:2379";
 
-/// Three members, two of which joined; one of those.
+/// Returns a group of three and the id of one of its two joined members.
 fn group() -> (Group, NodeId) {
     let mut group = Group::founded(1);
     let second = group.ask(2);
@@ -23,17 +23,17 @@ fn group() -> (Group, NodeId) {
     (group, second)
 }
 
-/// The second one, as it is started at another address.
+/// Returns the second member's join request from its new address.
 fn moved(id: NodeId) -> JoiningMember {
     JoiningMember { id: Some(id), address: ELSEWHERE.to_owned(), ..joining(2) }
 }
 
-/// What is replicated of that. Its data id alone says which member it is.
+/// Returns that request as it is replicated. The data id alone identifies the member.
 fn command(id: NodeId) -> Command {
     Command::JoinMember(JoiningMember { id: None, ..moved(id) })
 }
 
-/// What the leader says to one that asks.
+/// Returns the leader's decision on a join request.
 fn asks(group: &Group, joining: &JoiningMember) -> Result<Option<NodeId>, MemberRefusal> {
     let state = &group.machine.state;
     let known = state.may_join_group(joining)?;
@@ -55,7 +55,7 @@ fn one_that_joined_moves_once_it_is_not_heard_of_where_it_was() {
     assert_eq!(asks(&group, &moved(second)), Ok(None));
     let before = group.machine.state.counters();
     let version = before.members_version;
-    // Twice, as a proposal that got no answer is made again.
+    // Apply it twice, as after a retried proposal.
     for _ in 0..2 {
         let answer = group.machine.apply(command(second));
         assert_eq!(answer, CommandOutcome::MemberJoined(second));
@@ -65,7 +65,7 @@ fn one_that_joined_moves_once_it_is_not_heard_of_where_it_was() {
     assert_eq!(group.machine.reloaded().members(), group.machine.state.members());
     assert_eq!(group.machine.reloaded().candidates(), group.machine.state.candidates());
     assert_eq!(asks(&group, &moved(second)), Ok(Some(second)), "it is known there now");
-    // The next change of members takes the address along.
+    // The next membership change keeps the new address.
     group.dead.clear();
     group.ask(4);
     group.until("the fourth one is there", |group| group.machine.state.members().len() == 4);
@@ -78,17 +78,17 @@ fn nobody_else_says_where_a_member_is() {
     let (mut group, second) = group();
     group.dead.insert(second, group.now);
     group.now = group.now + Duration::from_secs(6);
-    // Another folder, or none.
+    // A different data directory, or none.
     for data_id in [103, 7_777, 0] {
         let asks_for = JoiningMember { data_id, ..moved(second) };
         let refused = asks(&group, &asks_for);
         assert_eq!(refused, Err(MemberRefusal::Unknown(second)), "data id {data_id}");
     }
-    // Somebody alive is there.
+    // A live member has the address.
     let to = JoiningMember { address: "10.0.1.1:2379".to_owned(), ..moved(second) };
     let refused = asks(&group, &to);
     assert!(matches!(refused, Err(MemberRefusal::AddressInUse { .. })), "{refused:?}");
-    // A founding member has no number that the group knows.
+    // The group has no data id for an initial member.
     let first = JoiningMember {
         id: Some(NodeId(1)),
         address: ELSEWHERE.to_owned(),
@@ -96,7 +96,7 @@ fn nobody_else_says_where_a_member_is() {
     };
     assert_eq!(asks(&group, &first), Ok(Some(NodeId(1))));
     assert_eq!(address(&group, NodeId(1)), "10.0.1.1:2379");
-    // One that was taken out does not come back by moving.
+    // A removed member cannot rejoin by changing its address.
     let third = group.voters().into_iter().max().unwrap();
     for roles in [
         &[(second, Role::DemotingVoter), (third, Role::DemotingVoter)][..],
