@@ -97,7 +97,7 @@ async fn a_new_store_takes_the_address_of_one_that_has_left() {
     gone.terminate();
     assert_eq!(gone.ended(RECOVERY * 2).code(), Some(0));
     gone.start();
-    gone.refuses(SOON, &["was taken out of this cluster", "empty data folder"]);
+    gone.refuses(SOON, &["was removed from this cluster", "empty data directory"]);
 
     let placement = format!("--placement={}", cluster.placement_addresses().join(","));
     let addresses = (gone.address.clone(), gone.status_address.clone());

@@ -124,7 +124,7 @@ async fn a_placement_member_that_joined_is_started_at_another_address() {
     moving.start();
     until("the leader knows it there", GROWN, || {
         let log = cluster.placements[2].log_text();
-        log.contains("knows this member at its new address").then_some(()).ok_or(log)
+        log.contains("registered this member's new address").then_some(()).ok_or(log)
     });
     // It dies before the other one has heard of that: the one that moved is needed, and says it itself.
     cluster.placements[0].kill();

@@ -194,7 +194,7 @@ async fn a_store_leaves_and_does_not_come_back() {
     gone.terminate();
     gone.ended(Duration::from_secs(60));
     gone.start();
-    gone.refuses(RECOVERY, &["was taken out of this cluster", "empty data folder"]);
+    gone.refuses(RECOVERY, &["was removed from this cluster", "empty data directory"]);
     load.stop().await.check(300);
 }
 

@@ -129,7 +129,7 @@ fn merge(cluster: &Cluster, source: RegionId, into: RegionId, more: &[&str]) -> 
     until("the merge is taken on", RECOVERY, || {
         let ran = cluster.quorate(&asked);
         let is_refused = ran.code == 1 && ran.stderr.contains("merge_region refused");
-        let waits = is_refused && ran.stderr.contains("merges wait until it is");
+        let waits = is_refused && ran.stderr.contains("retry once it is healthy");
         if waits { Err(ran.stderr) } else { Ok(ran.with_code(0)) }
     })
 }

@@ -33,7 +33,7 @@ fn recover(cluster: &Cluster, lost: &str) -> (Vec<Value>, String) {
             says(cluster, &format!("recover plan -o json --lost {lost}"), 0, "recover apply");
         let apply = plan.stderr.rsplit_once("quorate ").unwrap().1.trim();
         let applied = ask(cluster, &format!("{apply} --timeout 60"));
-        if applied.stderr.contains("not as it was") {
+        if applied.stderr.contains("the plan was made") {
             return Err(applied.stderr);
         }
         applied.with_code(0);
@@ -92,7 +92,7 @@ async fn one_store_of_three_is_enough_and_the_others_never_come_back() {
     let place = client.watch("w".."x").await.unwrap().revision();
     write(&client, "a", "third").await;
     let mut fenced = kill_store(&mut cluster, ids[1]);
-    says(&cluster, "recover apply early.plan", 1, "not as it was");
+    says(&cluster, "recover apply early.plan", 1, "the plan was made");
     ask(&cluster, "settings set store.suspect_ms=3000").with_code(0);
     says(&cluster, "status", 3, "quorate recover plan");
     ask(&cluster, "settings set store.suspect_ms=20000").with_code(0);
@@ -132,7 +132,7 @@ async fn one_store_of_three_is_enough_and_the_others_never_come_back() {
         log.contains(&format!("n{} was taken out", ids[1].0)).then_some(()).ok_or(log)
     });
     cluster.placements[0].start();
-    fenced.refuses(PATIENCE, &["was taken out"]);
+    fenced.refuses(PATIENCE, &["was removed"]);
 
     fs::remove_dir_all(&fenced.data).unwrap();
     cluster.join_store(&[]);

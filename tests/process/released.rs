@@ -132,7 +132,7 @@ fn a_cluster_of_version_7_gets_the_whole_raw_api_once_it_is_raised() {
     counts_once();
     let left = up.run(&["kv", "ttl", "session"]).with_code(0).stdout;
     assert!(left.trim().parse::<u64>().is_ok_and(|seconds| seconds > 0), "{left}");
-    up.run(&["settings", "set", "cluster_version=8"]).refused(1, &["never falls"]);
+    up.run(&["settings", "set", "cluster_version=8"]).refused(1, &["cannot be lowered"]);
 }
 
 #[test]

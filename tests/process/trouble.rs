@@ -74,7 +74,7 @@ async fn processes_that_cannot_start_say_why() {
     cluster.placements[0].replace_flag("--initial-stores=3");
     cluster.placements[0].start();
     cluster.placements[0]
-        .refuses(SOON, &["set up to start with 1 stores", "leave initial_stores out"]);
+        .refuses(SOON, &["set up to start with 1 stores", "remove initial_stores"]);
     cluster.placements[0].replace_flag("--initial-stores=1");
     cluster.placements[0].start();
     cluster.healthy().await;
@@ -150,7 +150,7 @@ async fn folders_that_do_not_belong_are_refused_and_left_alone() {
     let mut confused = TestProcess::new(cluster.home(), "placement", 9, vec!["--id=1".to_owned()]);
     confused.replace_flag(&format!("--data={}", copy.display()));
     confused.start();
-    confused.refuses(SOON, &["something else than a placement member's data", "another folder"]);
+    confused.refuses(SOON, &["not a placement member's", "another directory"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

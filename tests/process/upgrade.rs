@@ -87,7 +87,7 @@ async fn a_cluster_rolls_forward_under_load_and_not_back() {
         if ran.stdout == "1\n" { Ok(()) } else { Err(ran.stderr) }
     });
     let lower = ["settings", "set", &format!("cluster_version={version}")];
-    cluster.quorate(&lower).refused(1, &["never falls"]);
+    cluster.quorate(&lower).refused(1, &["cannot be lowered"]);
 
     // With an empty folder, placement refuses the older program.
     let join = format!("--join={}", cluster.placement_addresses().join(","));
