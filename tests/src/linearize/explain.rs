@@ -1,14 +1,14 @@
-//! A refusal in words.
+//! Explains why a history is not linearizable.
 //!
-//! Long histories have long prefixes, and what went wrong shows at their end:
-//! every list is cut to [`SHOWN`] operations, and says how many it leaves out.
+//! The violation shows at the end of a prefix that may be long, so every list is truncated to its
+//! last [`SHOWN`] operations and states its full length.
 
 use std::collections::HashSet;
 use std::fmt::Write;
 
 use super::{Model, OperationOf};
 
-/// The most operations in one list.
+/// Maximum number of operations shown per list.
 const SHOWN: usize = 8;
 
 /// Explains that `stuck` cannot follow `prefix`; both index `ops`.

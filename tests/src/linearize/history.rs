@@ -1,21 +1,19 @@
-//! Writing a history down while clients run.
+//! Records a history while clients run.
 //!
-//! A [`Recorder`] is shared by all clients of a test. A client announces an
-//! operation before it sends it and reports the outcome after it has it, so the
-//! recorded interval contains the true one: the checker may miss a violation
-//! that is shorter than that slack, and never invents one.
+//! All clients of a test share one [`Recorder`]. A client records the invocation before it sends
+//! a request and the outcome after it receives it, so the recorded interval contains the true one.
+//! The checker may miss a violation shorter than that slack, but reports no false positives.
 //!
-//! Time comes from the closure that the recorder is made with, so a simulation
-//! passes its virtual clock and a test of processes a monotonic one. A caller
-//! that has the time at hand gives it to the `_at` methods instead.
+//! The clock is a closure: virtual time in the simulator, a monotonic clock in process tests.
+//! Callers that already have the time use the `_at` methods.
 //!
-//! The recorder keeps every operation: the length of the test is its bound.
+//! The recorder keeps every operation, so its memory grows with the length of the test.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::Operation;
 
-/// A history in the making. Clones share it.
+/// Records a history of operations. Clones share the history.
 pub struct Recorder<I, O> {
     shared: Arc<HistoryShared<I, O>>,
 }
@@ -37,14 +35,13 @@ struct HistoryShared<I, O> {
 }
 
 impl<I, O> Recorder<I, O> {
-    /// An empty history with `clock` for its time, which must never run
-    /// backwards. The unit is the caller's.
+    /// Creates an empty history. `clock` may use any unit, but must never run backwards.
     pub fn new(clock: impl Fn() -> u64 + Send + Sync + 'static) -> Recorder<I, O> {
         let slots = Mutex::new(Vec::new());
         Recorder { shared: Arc::new(HistoryShared { clock: Box::new(clock), slots }) }
     }
 
-    /// Announces an operation; call it before sending anything.
+    /// Records an invocation. Call it before sending the request.
     pub fn invoke(&self, client: u64, input: I) -> PendingOp<I, O> {
         self.invoke_at(client, input, (self.shared.clock)())
     }
@@ -57,8 +54,7 @@ impl<I, O> Recorder<I, O> {
         PendingOp { shared: Arc::clone(&self.shared), slot: slots.len() - 1 }
     }
 
-    /// The history so far, in the order of invocation. Operations that are
-    /// still pending have an unknown outcome in it.
+    /// Returns the history so far in invocation order. Pending operations have an unknown outcome.
     pub fn history(&self) -> Vec<Operation<I, O>>
     where
         I: Clone,
@@ -75,7 +71,7 @@ impl<I, O> Clone for Recorder<I, O> {
 }
 
 impl<I, O> PendingOp<I, O> {
-    /// The operation took effect and was answered with `output`.
+    /// Records that the operation took effect and returned `output`.
     ///
     /// # Panics
     /// When the clock ran backwards since the invocation.
@@ -93,27 +89,26 @@ impl<I, O> PendingOp<I, O> {
             let invoke = operation.invoke;
             assert!(
                 invoke <= now,
-                "the clock ran backwards: invoked at {invoke}, answered at {now}"
+                "the clock ran backwards: invoked at {invoke}, returned at {now}"
             );
             operation.output = Some(output);
             operation.ret = now;
         }
     }
 
-    /// The operation definitely did not and will not take effect: it is struck
-    /// from the history. A timeout is no such thing.
+    /// Removes an operation that did not and will never take effect. Do not use it for a timeout.
     pub fn fail(self) {
         self.shared.slots()[self.slot] = None;
     }
 
-    /// The operation may have taken effect, or still may: a timeout, a lost
-    /// connection, an answer that leaves it open. The same as dropping `self`.
+    /// Records that the operation may have taken effect or still may, as after a timeout, a lost
+    /// connection or an undetermined error. Equivalent to dropping `self`.
     pub fn unknown(self) {}
 }
 
 impl<I, O> HistoryShared<I, O> {
-    /// A panic in another client leaves whole operations behind: carry on, so
-    /// that the history that led to it can be looked at.
+    /// Locks the history, ignoring poisoning: entries stay consistent if another client panics,
+    /// and the history is needed to debug that panic.
     fn slots(&self) -> MutexGuard<'_, Vec<Option<Operation<I, O>>>> {
         self.slots.lock().unwrap_or_else(PoisonError::into_inner)
     }

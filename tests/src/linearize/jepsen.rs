@@ -3,10 +3,9 @@
 //! A line is an event: `INFO  jepsen.util - <process> <kind> <operation> <value>`
 //! with any white space between the fields. The kinds:
 //! - `:invoke` begins an operation; a process has one at a time.
-//! - `:ok` ends it with an answer.
-//! - `:fail` ends it without effect. For a compare-and-set that was refused it
-//!   is an answer too: the register held something else. For a read that timed
-//!   out it says nothing, and the read is dropped.
+//! - `:ok` ends it with a result.
+//! - `:fail` ends it without effect. A failed compare-and-set is also a result: the register held
+//!   another value. A read that timed out carries no information and is dropped.
 //! - `:info` ends the process, not the operation, which may take effect at any
 //!   later time.
 //!
@@ -22,14 +21,14 @@ use super::register::{RegisterInput, RegisterOutput};
 /// An operation on a register in a log.
 pub type RegisterOperation = Operation<RegisterInput, RegisterOutput>;
 
-/// A line that is not understood.
+/// A line that could not be parsed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ParseError {
     /// The name of the file, as the caller gave it.
     pub file: String,
     /// The number of the line, from 1.
     pub line: usize,
-    /// What is wrong with it.
+    /// The reason.
     pub problem: String,
 }
 
@@ -41,13 +40,13 @@ impl fmt::Display for ParseError {
 
 impl std::error::Error for ParseError {}
 
-/// The history in `text`, in order of invocation; `file` is for errors only.
+/// Parses a history, in invocation order. `file` is used only in errors.
 ///
 /// Operations that are still open at the end have an unknown outcome.
 ///
 /// # Errors
-/// At the first line that is not an event, ends what was not begun, or begins
-/// what is not ended.
+/// If a line is not an event, ends an operation that is not open, or invokes an operation while
+/// its process has one open.
 pub fn parse(file: &str, text: &str) -> Result<Vec<RegisterOperation>, ParseError> {
     let mut log = Log::default();
     for (number, line) in numbered(text) {
@@ -56,11 +55,11 @@ pub fn parse(file: &str, text: &str) -> Result<Vec<RegisterOperation>, ParseErro
     Ok(log.slots.into_iter().flatten().collect())
 }
 
-/// The verdicts in `text`, a file name and `true` (linearizable) or `false` a
-/// line, with a tab between; `file` is for errors only.
+/// Parses expected results: per line, a file name, a tab, and `true` (linearizable) or `false`.
+/// `file` is used only in errors.
 ///
 /// # Errors
-/// At the first line of another form.
+/// If a line has another form.
 pub fn parse_verdicts(file: &str, text: &str) -> Result<Vec<(String, bool)>, ParseError> {
     let verdict = |(number, line): (usize, &str)| match line.split_once('\t') {
         Some((name, "true")) => Ok((name.to_owned(), true)),
@@ -73,7 +72,7 @@ pub fn parse_verdicts(file: &str, text: &str) -> Result<Vec<(String, bool)>, Par
     numbered(text).map(verdict).collect()
 }
 
-/// The history as far as it is read.
+/// The history parsed so far.
 #[derive(Default)]
 struct Log {
     /// `None` for operations that did not happen.

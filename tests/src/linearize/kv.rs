@@ -1,13 +1,11 @@
 //! Histories over many keys.
 //!
-//! A history over independent objects is linearizable exactly if its part on
-//! each object is. So [`check_kv`] cuts it by key, and no key pays for the
-//! concurrency of another.
+//! A history over independent objects is linearizable if and only if each object's subhistory is.
+//! [`check_kv`] therefore partitions it by key, which keeps each search small.
 //!
-//! Batches and scans are cut as well, by [`parts`] and [`scanned`]: each key of
-//! them becomes an operation of its own over the same interval. That demands of
-//! a batch only what the raw API promises, atomicity a key. A history that is
-//! to prove a batch atomic as a whole needs another model.
+//! [`parts`] and [`scanned`] partition batches and scans into one operation per key over the same
+//! interval. This checks only per-key atomicity, which is what the raw API promises. Checking that
+//! a whole batch is atomic needs another model.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fmt;
@@ -18,36 +16,36 @@ use super::{DEFAULT_BUDGET, Illegal, Operation, Verdict, check_within};
 /// One operation on one key.
 pub type KvOperation = Operation<KeyedInput, KvOutput>;
 
-/// What a client asks, and of which key.
+/// A request and its key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyedInput {
     /// The key.
     pub key: Vec<u8>,
-    /// What is asked of it.
+    /// The request.
     pub input: KvInput,
 }
 
 impl KeyedInput {
-    /// `input` for `key`.
+    /// Pairs `input` with `key`.
     pub fn new(key: impl Into<Vec<u8>>, input: KvInput) -> KeyedInput {
         KeyedInput { key: key.into(), input }
     }
 }
 
-/// What [`check_kv`] found.
+/// The result of [`check_kv`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]
 pub enum KvVerdict {
     /// The history of every key is linearizable.
     Linearizable,
-    /// The history of this key is not, and it is the first such key.
+    /// The first key whose history is not linearizable.
     Illegal {
         /// The key.
         key: Vec<u8>,
-        /// Why; the indices are those of the whole history.
+        /// The violation. Its indices refer to the whole history.
         why: Illegal,
     },
-    /// The budget ran out on these keys, and no other key is at fault.
+    /// The budget ran out on some keys, and all others are linearizable.
     Unknown {
         /// The keys, in order.
         keys: Vec<Vec<u8>>,
@@ -71,7 +69,7 @@ impl fmt::Display for KvVerdict {
 
 /// Checks a history in which every key is absent at first.
 ///
-/// Spends at most [`DEFAULT_BUDGET`] model steps a key.
+/// Spends at most [`DEFAULT_BUDGET`] model steps per key.
 ///
 /// # Panics
 /// As [`check`](super::check).
@@ -79,7 +77,7 @@ pub fn check_kv(history: &[KvOperation]) -> KvVerdict {
     check_kv_within(history, DEFAULT_BUDGET)
 }
 
-/// [`check_kv`] with a budget of the caller's choice, in model steps a key.
+/// Like [`check_kv`], with a custom budget of model steps per key.
 ///
 /// # Panics
 /// As [`check`](super::check).
@@ -111,10 +109,10 @@ pub fn check_kv_within(history: &[KvOperation], budget: u64) -> KvVerdict {
     }
 }
 
-/// Cuts a batch into one operation a key, over the interval of the batch.
+/// Splits a batch into one operation per key, each with the batch's interval.
 ///
-/// The output holds the answer to each input, in their order, or is `None` when
-/// the outcome of the batch is unknown. A missing answer counts as unknown.
+/// The batch's output holds one response per input, in order, or is `None` if its outcome is
+/// unknown. A missing response counts as unknown.
 pub fn parts(
     batch: Operation<Vec<KeyedInput>, Vec<KvOutput>>,
 ) -> impl Iterator<Item = KvOperation> {
@@ -127,7 +125,7 @@ pub fn parts(
     })
 }
 
-/// A scan as gets: what it returned, and the keys it passed over as absent.
+/// Converts a scan into gets, one for each key that it returned or skipped as absent.
 ///
 /// `keys` are the keys that the test ever writes and that lie in the range that
 /// the scan covered. A scan that stopped at its limit covered its range only up
@@ -138,7 +136,7 @@ pub fn scanned(
 ) -> (Vec<KeyedInput>, Vec<KvOutput>) {
     let mut values: BTreeMap<&[u8], Option<&[u8]>> =
         keys.iter().map(|key| (key.as_slice(), None)).collect();
-    // A key that nobody writes must not be lost: it is a violation by itself.
+    // Keep returned keys that the test never writes: each is a violation in itself.
     values.extend(returned.iter().map(|(key, value)| (key.as_slice(), Some(value.as_slice()))));
     values
         .into_iter()
@@ -149,7 +147,7 @@ pub fn scanned(
         .unzip()
 }
 
-/// The values that some answer names or some compare-and-set expects.
+/// Returns the values that a response contains or a compare-and-set expects.
 fn seen_values<'a>(ops: impl Iterator<Item = &'a KvOperation>) -> HashSet<&'a [u8]> {
     let named = |op: &'a KvOperation| {
         let expected = match &op.input.input {
@@ -167,11 +165,11 @@ fn seen_values<'a>(ops: impl Iterator<Item = &'a KvOperation>) -> HashSet<&'a [u
     ops.flat_map(named).collect()
 }
 
-/// Whether an operation of unknown outcome can explain anything.
+/// Returns whether an operation with unknown outcome could explain any response.
 ///
-/// While the key holds a value that nobody saw and no compare-and-set expects,
-/// no answer can be explained but that of the next write, which would be the
-/// same without it. Tests under faults lose many writes, and most for good.
+/// A write of a value that is never observed or expected explains nothing: only another write can
+/// follow it, with the same result as without it. Dropping such writes matters because tests with
+/// faults produce many, most of which never take effect.
 fn may_matter(lost: &KvOperation, seen: &HashSet<&[u8]>) -> bool {
     match &lost.input.input {
         KvInput::Get => false,

@@ -1,4 +1,4 @@
-//! Is this history one that a single atomic object could have produced?
+//! Linearizability checker.
 //!
 //! A history is a list of [`Operation`]s, each with the moment it was invoked
 //! and the moment it returned. It is *linearizable* when every operation can be
@@ -6,10 +6,9 @@
 //! after another in the order of their instants yields the outputs that the
 //! clients saw. [`check`] decides that for any [`Model`].
 //!
-//! The method is the one of Wing and Gong, with the two refinements by Lowe:
-//! calls and returns form a doubly linked list out of which placed operations
-//! are lifted, and a cache of (set of placed operations, state) cuts off every
-//! branch that was refused before. Porcupine made the combination popular.
+//! The algorithm is Wing and Gong's with Lowe's two refinements, as in Porcupine. Calls and returns
+//! form a doubly linked list from which linearized ("placed") operations are lifted, and a cache
+//! of (placed operations, state) prunes branches that already failed.
 //!
 //! Invariants:
 //! - An operation whose outcome is unknown (`output: None`) may take effect at
@@ -17,11 +16,10 @@
 //! - Two events at the same time are concurrent: calls sort before returns.
 //!   That is lenient and never raises a false alarm.
 //! - The search is iterative and counts model steps against a budget. When the
-//!   budget runs out the answer is [`Verdict::Unknown`], never a guess.
+//!   budget runs out the result is [`Verdict::Unknown`], never a guess.
 //!
-//! Absent on purpose: objects that span several keys. Linearizability is local,
-//! so a history over many keys is cut into one history a key ([`kv`]), and that
-//! is what keeps the exponential part of the problem small.
+//! Multi-key objects are deliberately unsupported. Linearizability is local, so [`kv`] partitions
+//! a history by key, which keeps the exponential search small.
 
 mod explain;
 pub mod history;
@@ -45,21 +43,19 @@ pub const DEFAULT_BUDGET: u64 = 5_000_000;
 
 /// The sequential object that a history is compared with.
 pub trait Model {
-    /// What the object holds; equal states must behave the same for ever.
+    /// The object's state. Equal states must behave identically.
     type State: Clone + Eq + Hash + Debug;
-    /// What a client asks for.
+    /// A client's request.
     type Input: Eq + Hash + Debug;
-    /// What a client is told.
+    /// The response to a request.
     type Output: Debug;
 
     /// The state before the first operation.
     fn initial(&self) -> Self::State;
 
-    /// The state after `input`, or `None` when the object in `state` could not
-    /// have answered with `output`.
+    /// Returns the state after `input`, or `None` if `output` is impossible in `state`.
     ///
-    /// `output` is `None` when nobody knows the answer; the step must then have
-    /// the effect that the operation has in `state`.
+    /// If `output` is `None` (unknown outcome), the step must apply the operation to `state`.
     fn step(
         &self,
         state: &Self::State,
@@ -67,9 +63,8 @@ pub trait Model {
         output: Option<&Self::Output>,
     ) -> Option<Self::State>;
 
-    /// Whether an operation with this answer leaves *every* state that accepts
-    /// it unchanged. A read does; a write does not, even one that happens to
-    /// rewrite the present value.
+    /// Returns whether an operation with this output leaves *every* state that accepts it
+    /// unchanged. This is true of a read, but not of a write, even one of the current value.
     ///
     /// An observer is placed as soon as a state accepts it, without trying the
     /// alternatives. `false` is always correct, and slower.
@@ -77,7 +72,7 @@ pub trait Model {
         false
     }
 
-    /// An operation in words, for explanations.
+    /// Formats an operation for explanations.
     fn describe(&self, input: &Self::Input, output: Option<&Self::Output>) -> String {
         match output {
             Some(output) => format!("{input:?} -> {output:?}"),
@@ -85,7 +80,7 @@ pub trait Model {
         }
     }
 
-    /// A state in words, for explanations.
+    /// Formats a state for explanations.
     fn describe_state(&self, state: &Self::State) -> String {
         format!("{state:?}")
     }
@@ -94,11 +89,11 @@ pub trait Model {
 /// One operation of one client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operation<I, O> {
-    /// Who invoked it. Only explanations look at it.
+    /// The invoking client. Used only in explanations.
     pub client: u64,
-    /// What was asked.
+    /// The request.
     pub input: I,
-    /// What was answered; `None` when the outcome is unknown.
+    /// The response, or `None` if the outcome is unknown.
     pub output: Option<O>,
     /// When it was invoked, in any unit that all operations share.
     pub invoke: u64,
@@ -110,15 +105,15 @@ pub struct Operation<I, O> {
 /// An [`Operation`] of the model `M`.
 pub type OperationOf<M> = Operation<<M as Model>::Input, <M as Model>::Output>;
 
-/// What [`check`] found.
+/// The result of [`check`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]
 pub enum Verdict {
-    /// Some order explains every answer.
+    /// Some order explains every response.
     Linearizable,
-    /// No order does.
+    /// No order explains every response.
     Illegal(Illegal),
-    /// The budget ran out before an answer was found.
+    /// The budget ran out before the search finished.
     Unknown {
         /// The model steps that were spent.
         steps: u64,
@@ -131,24 +126,23 @@ impl Verdict {
         matches!(self, Verdict::Linearizable)
     }
 
-    /// Whether every order was refused.
+    /// Whether no valid order exists.
     pub fn is_illegal(&self) -> bool {
         matches!(self, Verdict::Illegal(_))
     }
 }
 
-/// Why a history was refused.
+/// A linearizability violation.
 ///
-/// Of all orders tried, the one that explains the answers up to the latest
-/// moment, and the operation that blocks it there. If a single answer is wrong,
-/// and the history is right without it, then that operation is the one named.
+/// Holds the order that explains the responses up to the latest time, and the operation that blocks
+/// it there. If the history has exactly one wrong response, that is the blocking operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Illegal {
     /// The order, as indices into the history.
     pub prefix: Vec<usize>,
     /// The operation that must come next and cannot, as an index.
     pub stuck: usize,
-    /// Both in words, over several lines.
+    /// A multi-line description of both.
     pub explanation: String,
 }
 
@@ -158,12 +152,12 @@ pub struct Illegal {
 ///
 /// # Panics
 /// When an operation with a known outcome returns before it was invoked: such a
-/// history was recorded wrongly, and no verdict on it means anything.
+/// history was recorded wrongly, and cannot be checked.
 pub fn check<M: Model>(model: &M, ops: &[OperationOf<M>]) -> Verdict {
     check_within(model, ops, DEFAULT_BUDGET)
 }
 
-/// [`check`] with a budget of the caller's choice, in model steps.
+/// Like [`check`], with a custom budget of model steps.
 ///
 /// # Panics
 /// As [`check`].

@@ -10,12 +10,12 @@ use super::Model;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Register;
 
-/// What a client asks of a [`Register`].
+/// A request to a [`Register`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum RegisterInput {
-    /// The present value.
+    /// Reads the current value.
     Read,
-    /// Put this value, whatever was there.
+    /// Writes the value unconditionally.
     Write(i64),
     /// Put `to` if the present value is `from`.
     Cas {
@@ -26,14 +26,14 @@ pub enum RegisterInput {
     },
 }
 
-/// What a [`Register`] answers.
+/// A response from a [`Register`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RegisterOutput {
     /// To a read: the value, `None` if never written.
     Value(Option<i64>),
     /// To a write.
     Written,
-    /// To a compare-and-set: whether it took place.
+    /// To a compare-and-set: whether it succeeded.
     Swapped(bool),
 }
 
@@ -71,16 +71,16 @@ impl Model for Register {
     }
 }
 
-/// One key of the raw API; absent at first, or as [`KvModel::holding`] says.
+/// One key of the raw API. It starts absent unless created with [`KvModel::holding`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KvModel {
     initial: Option<Vec<u8>>,
 }
 
-/// What a client asks of one key.
+/// A request on one key.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum KvInput {
-    /// The present value.
+    /// Reads the current value.
     Get,
     /// Put this value.
     Put(Vec<u8>),
@@ -88,14 +88,14 @@ pub enum KvInput {
     Delete,
     /// Put `to` if the key holds `expected`; `None` expects it to be absent.
     Cas {
-        /// What must be there.
+        /// The expected value.
         expected: Option<Vec<u8>>,
         /// The value to put.
         to: Vec<u8>,
     },
 }
 
-/// What one key answers.
+/// The response to a [`KvInput`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KvOutput {
     /// To a get: the value, `None` if absent.
@@ -104,9 +104,9 @@ pub enum KvOutput {
     Done,
     /// To a compare-and-set.
     Cas {
-        /// Whether it took place.
+        /// Whether it succeeded.
         swapped: bool,
-        /// The value before it.
+        /// The previous value.
         previous: Option<Vec<u8>>,
     },
 }

@@ -1,20 +1,19 @@
-//! The search for an order.
+//! Backtracking search for a linearization.
 //!
 //! At every node of the search some operations are *minimal*: their call stands
 //! before the first return in the [`Timeline`], so nothing forces another
 //! operation ahead of them. Each is a candidate for the next place. A candidate
-//! that the model accepts is lifted out of the list; a node without candidates
-//! left is given up, and its latest operation put back.
+//! that the model accepts is lifted out of the list. If a node has no candidates
+//! left, the search backtracks and restores the last placed operation.
 //!
 //! Operations of unknown outcome are what makes a search long: each may be
 //! placed anywhere or nowhere. So they come last among the candidates, and most
-//! of the cuts are about them. Each cut keeps the answer:
-//! - A node is dead if one with the same state and the same known operations
-//!   placed was reached before with no unknown ones but those placed here: what
-//!   completes this node completes that one. (The search visits a node once and
-//!   tries all its candidates. If an order exists, some visited node is nearest
-//!   to its end; the next node towards it is then visited, or gives way to a
-//!   visited node as near. Either is nearer: a contradiction.)
+//! pruning rules concern them. Each rule preserves the result:
+//! - A node is pruned if an earlier node had the same state, the same known operations and a subset
+//!   of its unknown ones, because any completion of this node also completes that one. (Proof: the
+//!   search tries all candidates of each visited node. If an order exists, some visited node is
+//!   closest to its end. The next node on that path is either visited or pruned in favour of an
+//!   equally close visited node. Both are closer, a contradiction.)
 //! - Of the unknown operations with equal input only the one called first is a
 //!   candidate. All are minimal if a later one is, and so they can be exchanged.
 //! - An unknown operation that changes nothing is not placed, nor is any write
@@ -35,7 +34,7 @@ use super::{Model, OperationOf};
 pub(super) enum SearchOutcome {
     /// Every operation with a known outcome was placed.
     Ordered,
-    /// Every order was refused; indices into the history.
+    /// No valid order exists. The fields are indices into the history.
     Refused {
         /// The order that gets furthest in time before it is blocked, and of
         /// several such the one with the most operations of known outcome and
@@ -72,7 +71,7 @@ enum SearchProgress {
     OutOfBudget,
 }
 
-/// Which candidates of a node are being looked at, in this order.
+/// The class of candidates being tried at a node, in the order of the passes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum CandidatePass {
     Observers,
@@ -88,7 +87,7 @@ struct Frame<S> {
     pass: CandidatePass,
 }
 
-/// The order that got furthest, and what blocked it.
+/// The order that got furthest, and the operation that blocked it.
 struct Blocked {
     by: OpId,
     at: TimelineNode,
@@ -100,7 +99,7 @@ struct OrderSearch<'a, M: Model> {
     model: &'a M,
     ops: &'a [OperationOf<M>],
     timeline: Timeline,
-    /// By operation: when it is a candidate.
+    /// For each operation, the pass in which it is a candidate.
     passes: Vec<CandidatePass>,
     /// By operation: the one before it with unknown outcome and equal input.
     twins: Vec<Option<OpId>>,
@@ -147,7 +146,7 @@ impl<'a, M: Model> OrderSearch<'a, M> {
         }
     }
 
-    /// Looks at one event.
+    /// Processes one timeline event.
     fn advance(&mut self, budget: u64) -> SearchProgress {
         let event = self.timeline.event(self.cursor);
         match (event.expect("an open operation has its return in the list"), self.pass) {
@@ -205,7 +204,7 @@ impl<'a, M: Model> OrderSearch<'a, M> {
         self.placed.insert(id);
         if !self.seen.insert(&self.placed, &after) {
             self.placed.remove(id);
-            // The fate of a node is the fate of its observer: both are dead.
+            // An observer has no alternatives, so if its successor is pruned, this node fails too.
             return match self.pass {
                 CandidatePass::Observers => self.retreat(),
                 CandidatePass::Known | CandidatePass::Unknown => SearchProgress::Onward,
@@ -233,7 +232,7 @@ impl<'a, M: Model> OrderSearch<'a, M> {
         without.is_some_and(|without| without == *after)
     }
 
-    /// Keeps the present order if none got as far. Nodes number events in time.
+    /// Records the current order if it is the furthest so far. Nodes are numbered in time order.
     fn blocked(&mut self, by: OpId) {
         let (at, open) = (self.cursor, self.open);
         let placed = self.stack.len();

@@ -1,4 +1,4 @@
-//! What the search has placed, and where it has been.
+//! The set of placed operations, and the cache of visited search nodes.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -68,8 +68,8 @@ impl Placed {
 
 /// The nodes that the search has reached.
 ///
-/// For each state and set of known operations, the sets of unknown ones; only
-/// the least, none a subset of another.
+/// For each state and set of known operations, stores the minimal sets of unknown operations:
+/// none is a subset of another.
 pub(super) struct SeenNodes<S> {
     nodes: HashMap<(PlacedBits, S), Vec<PlacedBits>>,
 }
@@ -83,7 +83,7 @@ impl<S> Default for SeenNodes<S> {
 }
 
 impl<S: Clone + Eq + Hash> SeenNodes<S> {
-    /// Whether the node is worth a visit; `false` when one as good was reached.
+    /// Records a node. Returns `false` if an already visited node subsumes it.
     pub(super) fn insert(&mut self, placed: &Placed, state: &S) -> bool {
         let unknown = placed.unknown();
         let sets = self.nodes.entry((placed.window(), state.clone())).or_default();

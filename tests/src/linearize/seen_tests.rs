@@ -1,4 +1,4 @@
-//! Tests of the bits: they are too many for the small histories to reach.
+//! Tests of multi-word bitsets, which small histories do not exercise.
 
 use super::seen::{Placed, SeenNodes};
 use super::timeline::OpId;
@@ -51,8 +51,8 @@ fn a_node_gives_way_to_one_with_fewer_unknown_operations() {
     assert!(!insert(&[a, b]));
     assert!(!insert(&[a, b, c]));
     assert!(insert(&[c]), "neither contains the other");
-    assert!(insert(&[b]), "fewer");
-    assert!(!insert(&[a, b]), "more than the fewer");
+    assert!(insert(&[b]), "a subset is new");
+    assert!(!insert(&[a, b]), "a superset is pruned");
     assert!(insert(&[]));
     assert!(!insert(&[a]));
 }

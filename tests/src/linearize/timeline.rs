@@ -1,9 +1,8 @@
 //! The calls and returns of a history in order of time, as a linked list.
 //!
-//! An operation that the search places is lifted out, and put back when the
-//! search retreats. Lifting and putting back cost the same few writes wherever
-//! the operation stands, because a lifted node keeps its own links. That works
-//! only if nodes return in the reverse order of their lifting.
+//! The search unlinks an operation when it places it and relinks it when it backtracks. Both take
+//! constant time because an unlinked node keeps its own links (dancing links). Nodes must be
+//! relinked in reverse order.
 
 use super::Operation;
 
@@ -12,11 +11,11 @@ use super::Operation;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct OpId(pub(super) usize);
 
-/// A place in the list; a greater one is later.
+/// A position in the list; greater is later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct TimelineNode(usize);
 
-/// What happens at a node.
+/// The event at a node.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum TimelineEvent {
     /// The operation may be placed from here on.
@@ -77,7 +76,7 @@ impl Timeline {
         Timeline { events, next, prev, returns, index, completed }
     }
 
-    /// How many operations have a known outcome.
+    /// Returns the number of operations with a known outcome.
     pub(super) fn completed(&self) -> usize {
         self.completed
     }
@@ -87,7 +86,7 @@ impl Timeline {
         id.0 < self.completed
     }
 
-    /// Where `id` stands in the history.
+    /// Returns the index of `id` in the history.
     pub(super) fn index(&self, id: OpId) -> usize {
         self.index[id.0]
     }
@@ -107,7 +106,7 @@ impl Timeline {
         TimelineNode(self.next[node.0])
     }
 
-    /// What happens at `node`; `None` past the end of the list.
+    /// Returns the event at `node`, or `None` past the end of the list.
     pub(super) fn event(&self, node: TimelineNode) -> Option<TimelineEvent> {
         self.events.get(node.0).copied()
     }

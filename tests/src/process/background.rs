@@ -1,14 +1,14 @@
-//! A command that runs beside a test.
+//! A command that runs in the background of a test.
 
 use std::process::{Child, Command};
 
 use super::spawner;
 
-/// Killed with SIGKILL when dropped.
+/// A child process that is killed with SIGKILL when dropped.
 pub struct BackgroundCommand(Child);
 
 impl BackgroundCommand {
-    /// Starts it.
+    /// Starts the command.
     ///
     /// # Panics
     /// When it cannot be started.
@@ -17,23 +17,23 @@ impl BackgroundCommand {
         Self(spawner::spawn(command).unwrap_or_else(|error| panic!("{program:?}: {error}")))
     }
 
-    /// Its process id.
+    /// Returns the process id.
     pub fn id(&self) -> u32 {
         self.0.id()
     }
 
-    /// How it has ended.
+    /// Returns the exit status.
     ///
     /// # Errors
-    /// It has not yet.
+    /// If the process is still running.
     pub fn ended(&mut self) -> Result<std::process::ExitStatus, String> {
-        self.0.try_wait().map_err(|error| error.to_string())?.ok_or_else(|| "it runs".to_owned())
+        self.0.try_wait().map_err(|error| error.to_string())?.ok_or_else(|| "still running".to_owned())
     }
 }
 
 impl Drop for BackgroundCommand {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // The process may have exited already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }

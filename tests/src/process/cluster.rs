@@ -1,4 +1,4 @@
-//! Placement members and stores of one cluster, and questions to all of it.
+//! A test cluster of placement and store processes, with cluster-wide queries.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -15,23 +15,23 @@ use super::load::{letters, split_keys};
 use super::permit::ClusterPermit;
 use super::{Ran, TestProcess, eventually, program, until};
 
-/// How long a cluster may take to be healthy: two busy processors are enough.
+/// Timeout for a cluster to become healthy; enough on two busy CPUs.
 const HEALTHY: Duration = Duration::from_secs(60);
-/// How long an operation of a test's client may take, with all retries.
+/// Timeout of one client operation, including retries.
 const DEADLINE: Duration = Duration::from_secs(10);
-/// The lines of a process's log that a failed test shows.
+/// Number of log lines printed per process when a test fails.
 const SHOWN_LINES: usize = 25;
 
-/// What a cluster is made of.
+/// The size and flags of a test cluster.
 #[derive(Clone, Debug)]
 pub struct ClusterShape {
     /// Placement members: 1, 3 or 5.
     pub placements: usize,
     /// Stores; with fewer than three a region has one replica.
     pub stores: usize,
-    /// Further flags of every placement member.
+    /// Extra flags for every placement member.
     pub placement_flags: Vec<String>,
-    /// Further flags of every store.
+    /// Extra flags for every store.
     pub store_flags: Vec<String>,
 }
 
@@ -43,12 +43,12 @@ impl Default for ClusterShape {
 }
 
 impl ClusterShape {
-    /// One member and one store: the least that serves.
+    /// Returns the smallest working cluster: one placement member and one store.
     pub fn small() -> ClusterShape {
         ClusterShape { placements: 1, stores: 1, ..ClusterShape::default() }
     }
 
-    /// Adds a flag of every store.
+    /// Adds a flag to every store.
     #[must_use]
     pub fn store_flag(mut self, flag: &str) -> ClusterShape {
         self.store_flags.push(flag.to_owned());
@@ -56,7 +56,7 @@ impl ClusterShape {
     }
 }
 
-/// A cluster of processes, in a folder that is removed with it (`QUORATE_KEEP=1` keeps it).
+/// A cluster of processes. Its directory is removed on drop unless `QUORATE_KEEP=1`.
 pub struct Cluster {
     /// The placement members; their ids are 1 and up in this order.
     pub placements: Vec<TestProcess>,
@@ -70,15 +70,15 @@ impl Cluster {
     /// Starts a cluster and waits until it is healthy.
     ///
     /// # Panics
-    /// When it is not within a minute.
+    /// If it is not healthy within a minute.
     pub async fn start(shape: ClusterShape) -> Cluster {
         Cluster::start_program(shape, &program::program()).await
     }
 
-    /// [`Cluster::start`] with another program in all processes.
+    /// Like [`Cluster::start`], with another binary for all processes.
     pub async fn start_program(shape: ClusterShape, program: &Path) -> Cluster {
-        let permit = tokio::task::spawn_blocking(ClusterPermit::take).await.expect("a turn comes");
-        let home = tempfile::Builder::new().prefix("quorate-").tempdir().expect("a temp folder");
+        let permit = tokio::task::spawn_blocking(ClusterPermit::take).await.expect("a cluster permit");
+        let home = tempfile::Builder::new().prefix("quorate-").tempdir().expect("a temp directory");
         let folder = home.path();
         let replicas = if shape.stores < 3 { 1 } else { 3 };
         let mut placements: Vec<TestProcess> = (1..=shape.placements)
@@ -109,7 +109,7 @@ impl Cluster {
         cluster
     }
 
-    /// Another store joins. Its place in [`Cluster::stores`] is the last one.
+    /// Starts another store and appends it to [`Cluster::stores`].
     ///
     /// # Panics
     /// When it is not ready within a minute.
@@ -123,9 +123,9 @@ impl Cluster {
         self.store_ids()[self.stores.len() - 1]
     }
 
-    /// The cluster's folder: data, logs, and room for files of the test.
+    /// Returns the directory that holds the data, the logs and the test's own files.
     pub fn home(&self) -> &Path {
-        self.home.as_ref().expect("the folder lives as long as the cluster").path()
+        self.home.as_ref().expect("the directory lives as long as the cluster").path()
     }
 
     /// Addresses of the placement members.
@@ -153,7 +153,7 @@ impl Cluster {
         client.unwrap_or_else(|error| panic!("no placement client: {error}"))
     }
 
-    /// Runs a command on this cluster to its end.
+    /// Runs a CLI command against this cluster and waits for it to exit.
     #[track_caller]
     pub fn quorate(&self, arguments: &[&str]) -> Ran {
         let mut command = program::command(self.home());
@@ -189,7 +189,7 @@ impl Cluster {
     /// The id of each store, in the order of [`Cluster::stores`].
     ///
     /// # Panics
-    /// When one does not answer.
+    /// If a store does not respond.
     pub fn store_ids(&self) -> Vec<StoreId> {
         let id = |node: &TestProcess| {
             let page =
@@ -199,16 +199,16 @@ impl Cluster {
         self.stores.iter().map(id).collect()
     }
 
-    /// Which placement member leads, as an index into [`Cluster::placements`].
+    /// Returns the index of the placement leader in [`Cluster::placements`].
     ///
     /// # Panics
-    /// When none does within 20 s.
+    /// If there is no leader within 20 s.
     pub async fn placement_leader(&self) -> usize {
         eventually("a placement member leads", Duration::from_secs(20), || async {
             let leads = |node: &TestProcess| {
                 node.health().is_ok_and(|page| page["role"] == "leader" && page["lease"] == true)
             };
-            self.placements.iter().position(leads).ok_or_else(|| "none does".to_owned())
+            self.placements.iter().position(leads).ok_or_else(|| "no leader".to_owned())
         })
         .await
     }
@@ -223,11 +223,11 @@ impl Cluster {
         answer.unwrap_or_else(|error| panic!("the split at {count} keys: {error}"));
     }
 
-    /// One region a letter of [`letters`], with leaders on all stores in turn. Returns who leads
-    /// which letter.
+    /// Creates one region per prefix in [`letters`] and spreads the leaders round-robin over the
+    /// stores. Returns the leader's store for each prefix.
     ///
     /// # Panics
-    /// When that is not so within a minute.
+    /// If that takes longer than a minute.
     pub async fn spread(&mut self) -> BTreeMap<u8, StoreId> {
         let placement = self.placement().await;
         self.split(&placement, split_keys()).await;
@@ -244,7 +244,7 @@ impl Cluster {
                 let wanted = ids[number % ids.len()];
                 if leaders.get(&letter) != Some(&wanted) {
                     let region = region_of(&placement, letter).await?;
-                    // Refused while another move is under way: the next look asks again.
+                    // Rejected while another operator is running; the next poll retries.
                     let _ = placement.transfer_leader(region, wanted).await;
                 }
             }
@@ -254,10 +254,10 @@ impl Cluster {
     }
 }
 
-/// Who leads the region of each letter, as placement knows it.
+/// Returns the leader's store for each key prefix, according to placement.
 ///
 /// # Errors
-/// Placement does not answer, or a letter has no leader.
+/// If placement does not respond or a region has no leader.
 pub(super) async fn leaders(placement: &PlacementClient) -> Result<BTreeMap<u8, StoreId>, String> {
     let mut leaders = BTreeMap::new();
     for letter in letters() {
@@ -278,7 +278,7 @@ async fn region_of(placement: &PlacementClient, letter: u8) -> Result<RegionId, 
 }
 
 impl Cluster {
-    /// Who leads the region of each letter, once all have a leader.
+    /// Waits until the region of each key prefix has a leader, and returns their stores.
     ///
     /// # Panics
     /// When that takes longer than a minute.
@@ -303,7 +303,7 @@ impl Cluster {
                 "{} does not start where the one before ends",
                 info.region.id
             );
-            assert!(number == 0 || !end.is_empty(), "a region lies behind the last one");
+            assert!(number == 0 || !end.is_empty(), "a region follows the unbounded last region");
             end = range.end.clone();
         }
         assert!(!regions.is_empty() && end.is_empty(), "the last region does not reach the end");

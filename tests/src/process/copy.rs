@@ -1,11 +1,11 @@
-//! Copies of data folders.
+//! Copies data directories.
 
 use std::path::Path;
 
-/// Copies a folder with all that is in it.
+/// Copies a directory recursively.
 ///
 /// # Panics
-/// When that cannot be read, or written there.
+/// On any IO error.
 pub fn copy_folder(from: &Path, to: &Path) {
     let copied = (|| {
         std::fs::create_dir_all(to)?;

@@ -1,12 +1,12 @@
-//! Clients that write and read while a test hurts the cluster.
+//! A workload that reads and writes while a test injects faults.
 //!
-//! Keys begin with one of twelve [`letters`], each of which has a region of its own after
-//! [`Cluster::spread`](super::Cluster::spread). For each letter, the load of the demos writes new keys,
-//! one after the other, so that the gaps between acknowledgements tell how long the region could not be
-//! written. Beside it, tasks contend for two keys a letter with puts of unique values, deletes, and gets
-//! from leaders and followers; all of that goes into the history.
+//! Keys start with one of twelve one-letter prefixes ([`letters`]), each in its own region after
+//! [`Cluster::spread`](super::Cluster::spread). For each prefix, the demos' load generator writes
+//! new keys sequentially, so gaps between acknowledgements measure the region's unavailability.
+//! Other tasks contend on two keys per prefix with puts of unique values, deletes, and leader and
+//! follower reads. Their operations form the history for the linearizability check.
 //!
-//! Every task pauses shortly after each operation, which bounds the rate and the history.
+//! Every task pauses briefly after each operation, which bounds the rate and the history's size.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,11 +25,11 @@ use crate::linearize::history::Recorder;
 use crate::linearize::kv::KeyedInput;
 use crate::linearize::register::{KvInput, KvOutput};
 
-/// Contended keys of a letter.
+/// Number of contended keys per prefix.
 const HOT_KEYS: u32 = 2;
-/// No operation of a client may take longer, whatever happens: its deadline is 10 s.
+/// An operation that takes longer than this has hung: the client's deadline is 10 s.
 const NEVER_LONGER: Duration = Duration::from_secs(20);
-/// How long it may take to read back what was written.
+/// Timeout for reading back all writes.
 const READ_BACK: Duration = Duration::from_secs(120);
 
 /// First bytes of the keys that a load uses.
@@ -37,20 +37,20 @@ pub fn letters() -> impl Iterator<Item = u8> + Clone {
     b'a'..=b'l'
 }
 
-/// Where to split so that each letter has a region.
+/// Returns the split keys that give each prefix its own region.
 pub fn split_keys() -> Vec<Bytes> {
     letters().skip(1).map(|letter| Bytes::copy_from_slice(&[letter])).collect()
 }
 
-/// The key that the load writes with that number.
+/// Returns the workload's key number `number` under the prefix `letter`.
 pub fn letter_key(letter: u8, number: usize) -> Bytes {
     load::key(&[letter], number, 0)
 }
 
-/// How hard a load works.
+/// The intensity of a workload.
 #[derive(Clone, Copy, Debug)]
 pub struct LoadOptions {
-    /// Tasks that contend.
+    /// Number of tasks on the contended keys.
     pub contenders: u64,
     /// Pause after each operation.
     pub pause: Duration,
@@ -68,7 +68,7 @@ struct TestLoadShared {
     recorder: Recorder<KeyedInput, KvOutput>,
 }
 
-/// A load that runs.
+/// A running workload.
 pub struct TestLoad {
     writers: load::CheckedLoad,
     shared: Arc<TestLoadShared>,
@@ -76,10 +76,10 @@ pub struct TestLoad {
 }
 
 impl TestLoad {
-    /// Starts on these clients, in turn.
+    /// Starts the workload, assigning `clients` to tasks round-robin.
     ///
     /// # Panics
-    /// When there is no thread for it.
+    /// If its thread cannot be spawned.
     pub fn start(clients: &[Client], options: LoadOptions) -> TestLoad {
         let places: Vec<Bytes> =
             letters().map(|letter| Bytes::copy_from_slice(&[letter])).collect();
@@ -105,28 +105,28 @@ impl TestLoad {
         TestLoad { writers, shared, tasks }
     }
 
-    /// Since the start.
+    /// Returns the time since the start.
     pub fn elapsed(&self) -> Duration {
         self.writers.elapsed()
     }
 
-    /// Waits until each of these letters has `more` acknowledged writes than now.
+    /// Waits until each prefix in `of` has had `more` further writes acknowledged.
     ///
     /// # Panics
     /// When that takes longer than `patience`.
     pub async fn progress(&self, of: &[u8], more: usize, patience: Duration) {
         let since = self.elapsed();
         let all: Vec<u8> = letters().collect();
-        eventually("writes go on", patience, || async {
+        eventually("writes make progress", patience, || async {
             let behind = self.writers.silent(since, more).into_iter().map(|place| all[place]);
             let behind: String =
                 behind.filter(|letter| of.contains(letter)).map(char::from).collect();
-            if behind.is_empty() { Ok(()) } else { Err(format!("letters {behind:?} wait")) }
+            if behind.is_empty() { Ok(()) } else { Err(format!("no progress on prefixes {behind:?}")) }
         })
         .await;
     }
 
-    /// Ends the load and hands over what it wrote down.
+    /// Stops the workload and returns its results.
     ///
     /// # Panics
     /// When a task of it panicked, or what was written cannot be read back.
@@ -182,8 +182,8 @@ async fn contend(shared: Arc<TestLoadShared>, client: Client, number: u64) {
                     error,
                     Error::InvalidArgument(_) | Error::WrongCluster { .. } | Error::Partial { .. }
                 );
-                assert!(faults_explain_it, "the load met what no fault explains: {error}");
-                // A refusal promises that nothing was applied: the history holds it to that.
+                assert!(faults_explain_it, "unexpected error in the workload: {error}");
+                // A definite error promises that nothing was applied; the checker verifies that.
                 if error.is_undetermined() { pending.unknown() } else { pending.fail() }
             }
         }
@@ -191,7 +191,7 @@ async fn contend(shared: Arc<TestLoadShared>, client: Client, number: u64) {
     }
 }
 
-/// The outcome of an operation, which must come: with or without an answer of the cluster.
+/// Awaits an operation, and panics if it outlives its deadline.
 async fn ends<T>(
     what: &str,
     key: &Bytes,

@@ -1,21 +1,19 @@
-//! Clusters of real processes, faults on them, and load whose history is checked.
+//! Harness for end-to-end tests: clusters of real processes, fault injection and a checked workload.
 //!
-//! A test starts a [`Cluster`] in a folder of its own: every placement member and every store is
-//! a process of the program `quorate`, a child of the test, so that each can be killed, paused,
-//! told to end, asked for its exit code, and started again as it was. Ports are found free.
-//! [`TestLoad`] writes and reads through the SDK meanwhile and keeps two accounts: the history of a
-//! few contended keys, for the checker of linearizability, and a ledger of what was acknowledged,
-//! which is read back in the end. A [`Witness`] looks at all regions meanwhile and remembers even
-//! numbers of voters.
+//! A test starts a [`Cluster`] in its own directory, on free ports. Every placement member and
+//! store is a `quorate` child process that the test can kill, pause, terminate and restart.
+//! [`TestLoad`] reads and writes through the SDK. It records the history of a few contended keys
+//! for the linearizability checker, and all acknowledged writes, which it reads back at the end.
+//! A [`Witness`] polls all regions and records any configuration with an even number of voters.
 //!
 //! Invariants:
-//! - A process that a test started ends with it: by `Drop`, and where the test itself is killed,
-//!   by the system (Linux: each child is bound to a thread that lives as long as the tests do).
-//! - Only children are ever signalled, through their own handle.
-//! - Nothing waits for a time to pass where it can wait for a condition; every wait has an end.
+//! - Child processes never outlive a test. `Drop` kills them; if the test binary is killed, Linux
+//!   does (each child is bound to a thread that lives as long as the binary).
+//! - Only child processes are signalled, through their own handle.
+//! - Tests wait for conditions instead of sleeping, and every wait has a timeout.
 //! - At most [`CLUSTERS`] clusters run at once, however many tests do.
 //!
-//! Absent on purpose: faults of the network and lost writes, which the simulator has.
+//! Network faults and lost disk writes are deliberately left to the simulator.
 
 mod accounts;
 mod background;

@@ -1,7 +1,7 @@
-//! Host names that are known to some processes, whatever this machine is called.
+//! Fake DNS for selected processes, independent of the host's configuration.
 //!
-//! A small library that is loaded into the process answers for the system's `getaddrinfo`: every name
-//! below `quorate.test` is the loopback address, and no name server is asked.
+//! An `LD_PRELOAD` library overrides `getaddrinfo` so that every name under `quorate.test` resolves
+//! to the loopback address without a DNS query.
 
 use std::io::{self, Error};
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ use std::process::Command;
 
 use super::{TestProcess, preload, program};
 
-/// What is loaded.
+/// Source of the preloaded library.
 const SOURCE: &str = r#"
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -25,34 +25,34 @@ int getaddrinfo(const char *name, const char *port, const struct addrinfo *hints
 }
 "#;
 
-/// See the module.
+/// A preloadable library that resolves `*.quorate.test` to the loopback address.
 pub struct HostNames {
     library: PathBuf,
 }
 
 impl HostNames {
-    /// The names, for the processes that are given them.
+    /// Builds the library in `home`.
     ///
     /// # Errors
-    /// There is no C compiler, or the program loads no such library.
+    /// If there is no C compiler or the binary does not load the library.
     pub fn new(home: &Path) -> io::Result<HostNames> {
         let names = HostNames { library: preload::build(home, "names", SOURCE)? };
-        // A program that is linked statically would ask the name servers of this machine.
+        // A statically linked binary would query the real name servers.
         let mut command = program::command(home);
         names.give_command(&mut command);
         let loaded = command.env("LD_TRACE_LOADED_OBJECTS", "1").arg("--version").output()?;
         if !String::from_utf8_lossy(&loaded.stdout).contains("names.so") {
-            return Err(Error::other("the program loads no library"));
+            return Err(Error::other("the binary ignores LD_PRELOAD"));
         }
         Ok(names)
     }
 
-    /// A process knows them from its next start on.
+    /// Preloads the library into a process from its next start.
     pub fn give(&self, node: &mut TestProcess) {
         node.set_variable("LD_PRELOAD", &self.library);
     }
 
-    /// A command knows them.
+    /// Preloads the library into a command.
     pub fn give_command(&self, command: &mut Command) {
         command.env("LD_PRELOAD", &self.library);
     }

@@ -1,4 +1,4 @@
-//! One process of a cluster: a child that is started, hurt, and started again as it was.
+//! One server process of a test cluster, which can be killed, paused and restarted.
 
 use std::ffi::OsString;
 use std::fs::{self, OpenOptions};
@@ -15,32 +15,32 @@ use super::program;
 use super::spawner;
 use super::wait::until;
 
-/// Longest wait for a step of one HTTP exchange.
+/// Timeout for each step of an HTTP request.
 const HTTP: Duration = Duration::from_secs(2);
-/// How long the system gets to end a process that was killed.
+/// Timeout for a process to exit after SIGKILL.
 const AFTER_KILL: Duration = Duration::from_secs(20);
 
-/// An answer of a status address.
+/// An HTTP response from the status server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HttpPage {
     /// The HTTP status.
     pub status: u16,
-    /// The text.
+    /// The response body.
     pub body: String,
 }
 
-/// A process of the program, or the place of one that is down.
+/// A server process, running or stopped.
 #[derive(Debug)]
 pub struct TestProcess {
-    /// `store-1`.
+    /// The name, such as `store-1`.
     pub name: String,
     /// `HOST:PORT` for clients and other processes.
     pub address: String,
     /// `HOST:PORT` of its status pages.
     pub status_address: String,
-    /// Its data folder.
+    /// The data directory.
     pub data: PathBuf,
-    /// What its next start runs.
+    /// The binary for the next start.
     pub program: PathBuf,
     home: PathBuf,
     arguments: Vec<String>,
@@ -51,8 +51,8 @@ pub struct TestProcess {
 }
 
 impl TestProcess {
-    /// A process that was not started yet. `role` is the command; address, status address and
-    /// data folder are given by flags, `more` are further ones.
+    /// Prepares a process on free ports without starting it. `role` is the subcommand, and `more`
+    /// holds flags beyond the addresses and the data directory.
     pub fn new(home: &Path, role: &str, number: usize, more: Vec<String>) -> TestProcess {
         let (address, status_address) = super::free_pair();
         TestProcess::at(home, role, &format!("{role}-{number}"), (address, status_address), more)
@@ -93,7 +93,7 @@ impl TestProcess {
         node
     }
 
-    /// Gives a flag (`--name=value`) another value from the next start on, or adds it.
+    /// Sets or replaces a flag (`--name=value`) for the next start.
     pub fn replace_flag(&mut self, flag: &str) {
         let name = flag.split_once('=').map_or(flag, |(name, _)| name);
         let is_same =
@@ -102,39 +102,39 @@ impl TestProcess {
         self.arguments.push(flag.to_owned());
     }
 
-    /// Has these arguments and no others from the next start on.
+    /// Replaces all arguments for the next start.
     pub fn set_arguments(&mut self, arguments: Vec<String>) {
         self.arguments = arguments;
     }
 
-    /// Listens elsewhere from the next start on.
+    /// Changes the listen and status addresses for the next start.
     pub fn move_to(&mut self, (address, status_address): (String, String)) {
         self.replace_flag(&format!("--listen={address}"));
         self.replace_flag(&format!("--status-address={status_address}"));
         (self.address, self.status_address) = (address, status_address);
     }
 
-    /// Has this variable from the next start on.
+    /// Sets an environment variable for the next start.
     pub fn set_variable(&mut self, name: &'static str, value: impl Into<OsString>) {
         self.environment.push((name, value.into()));
     }
 
-    /// Has this soft and this hard limit on open files from the next start on.
+    /// Sets the soft and hard limits on open files for the next start.
     pub fn limit_open_files(&mut self, soft: u64, hard: u64) {
         self.open_files = Some((soft, hard));
     }
 
-    /// Where it logs from the next start on.
+    /// Sets the log file for the next start.
     pub fn log_to(&mut self, path: &Path) {
         self.log = path.to_owned();
     }
 
-    /// Starts the process, with the arguments of every other time.
+    /// Starts or restarts the process with its current arguments.
     ///
     /// # Panics
-    /// When it runs already, or cannot be started.
+    /// If it is already running or cannot be spawned.
     pub fn start(&mut self) {
-        assert!(self.child.is_none(), "{} runs already", self.name);
+        assert!(self.child.is_none(), "{} is already running", self.name);
         let log = OpenOptions::new().create(true).append(true).open(&self.log);
         let log = log.unwrap_or_else(|error| panic!("{}: {error}", self.log.display()));
         let errors = log.try_clone().expect("a file can be opened twice");
@@ -155,25 +155,25 @@ impl TestProcess {
         self.child = Some(child.unwrap_or_else(|error| panic!("{}: {error}", self.name)));
     }
 
-    /// Its process id while it runs.
+    /// Returns the process id if it is running.
     pub fn pid(&self) -> Option<u32> {
         self.child.as_ref().map(Child::id)
     }
 
-    /// kill -9, and waits until it is gone.
+    /// Sends SIGKILL and waits for the process to exit.
     ///
     /// # Panics
-    /// When it does not run.
+    /// If it is not running.
     pub fn kill(&mut self) {
         self.signal(libc::SIGKILL);
         let status = self.ended(AFTER_KILL);
         assert_eq!(status.signal(), Some(libc::SIGKILL), "{} ended before the kill", self.name);
     }
 
-    /// Asks it to end. [`TestProcess::ended`] waits for that.
+    /// Sends SIGTERM. Use [`TestProcess::ended`] to wait for the exit.
     ///
     /// # Panics
-    /// When it does not run.
+    /// If it is not running.
     pub fn terminate(&self) {
         self.signal(libc::SIGTERM);
     }
@@ -186,42 +186,42 @@ impl TestProcess {
         self.signal(libc::SIGHUP);
     }
 
-    /// Takes its processor away.
+    /// Sends SIGSTOP.
     ///
     /// # Panics
-    /// When it does not run.
+    /// If it is not running.
     pub fn pause(&self) {
         self.signal(libc::SIGSTOP);
     }
 
-    /// Gives it back.
+    /// Sends SIGCONT.
     ///
     /// # Panics
-    /// When it does not run.
+    /// If it is not running.
     pub fn resume(&self) {
         self.signal(libc::SIGCONT);
     }
 
-    /// Waits until it has ended, and says how.
+    /// Waits for the process to exit and returns its status.
     ///
     /// # Panics
     /// When it does not end within `patience`, or was not started.
     #[track_caller]
     pub fn ended(&mut self, patience: Duration) -> ExitStatus {
-        let child = self.child.as_mut().unwrap_or_else(|| panic!("{} does not run", self.name));
-        let what = format!("{} ends", self.name);
+        let child = self.child.as_mut().unwrap_or_else(|| panic!("{} is not running", self.name));
+        let what = format!("{} exits", self.name);
         let status = until(&what, patience, || {
             let status = child.try_wait().map_err(|error| error.to_string())?;
-            status.ok_or_else(|| "it runs".to_owned())
+            status.ok_or_else(|| "still running".to_owned())
         });
         self.child = None;
         status
     }
 
-    /// Waits until it has ended by itself, with exit code 1 and a sentence that says these words.
+    /// Waits for the process to exit with code 1 and a last log line that contains all of `words`.
     ///
     /// # Panics
-    /// When it ends otherwise, or not within `patience`.
+    /// If it exits in another way, or not within `patience`.
     #[track_caller]
     pub fn refuses(&mut self, patience: Duration, words: &[&str]) {
         let status = self.ended(patience);
@@ -229,18 +229,18 @@ impl TestProcess {
         let last = log.lines().last().unwrap_or_default();
         assert_eq!(status.code(), Some(1), "{} ended with {status}: {log}", self.name);
         for word in words {
-            assert!(last.contains(word), "{} does not say {word:?} last: {log}", self.name);
+            assert!(last.contains(word), "the last log line of {} lacks {word:?}: {log}", self.name);
         }
         assert!(!log.contains("panicked"), "{} panicked: {log}", self.name);
     }
 
-    /// A page of its status address.
+    /// Fetches `path` from the status server.
     ///
     /// # Errors
-    /// Nobody answers in time, or not in HTTP.
+    /// On a connection error, a timeout or a malformed response.
     pub fn page(&self, path: &str) -> io::Result<HttpPage> {
         let mut known = self.status_address.to_socket_addrs()?;
-        let address = known.next().ok_or_else(|| io::Error::other("an address of nothing"))?;
+        let address = known.next().ok_or_else(|| io::Error::other("the address does not resolve"))?;
         let mut stream = TcpStream::connect_timeout(&address, HTTP)?;
         stream.set_read_timeout(Some(HTTP))?;
         stream.set_write_timeout(Some(HTTP))?;
@@ -248,7 +248,7 @@ impl TestProcess {
         let mut answer = Vec::new();
         stream.read_to_end(&mut answer)?;
         let answer = String::from_utf8_lossy(&answer);
-        let broken = || io::Error::other(format!("no HTTP: {answer}"));
+        let broken = || io::Error::other(format!("malformed HTTP response: {answer}"));
         let (head, body) = answer.split_once("\r\n\r\n").ok_or_else(broken)?;
         let status = head.split_whitespace().nth(1).and_then(|code| code.parse().ok());
         Ok(HttpPage { status: status.ok_or_else(broken)?, body: body.to_owned() })
@@ -257,13 +257,13 @@ impl TestProcess {
     /// `/health`, parsed.
     ///
     /// # Errors
-    /// As [`TestProcess::page`], and where it is no JSON.
+    /// As [`TestProcess::page`], or if the body is not JSON.
     pub fn health(&self) -> io::Result<Value> {
         let page = self.page("/health")?;
         serde_json::from_str(&page.body).map_err(io::Error::other)
     }
 
-    /// Waits until `/ready` says 200.
+    /// Waits until `/ready` returns 200.
     ///
     /// # Panics
     /// When it does not within `patience`, or the process ended.
@@ -282,12 +282,12 @@ impl TestProcess {
         });
     }
 
-    /// Where it logs.
+    /// Returns the path of the log file.
     pub fn log_path(&self) -> &Path {
         &self.log
     }
 
-    /// All that it logged; nothing where that went to a device.
+    /// Returns the whole log, or an empty string if it is not a regular file.
     pub fn log_text(&self) -> String {
         match fs::metadata(&self.log) {
             Ok(log) if log.is_file() => fs::read_to_string(&self.log).unwrap_or_default(),
@@ -296,7 +296,7 @@ impl TestProcess {
     }
 
     fn signal(&self, signal: libc::c_int) {
-        let pid = self.pid().unwrap_or_else(|| panic!("{} does not run", self.name));
+        let pid = self.pid().unwrap_or_else(|| panic!("{} is not running", self.name));
         let pid = libc::pid_t::try_from(pid).expect("a pid fits its own type");
         // SAFETY: kill has no memory effects. The pid is that of a child that was not waited for,
         // so the system has not given it to another process.
@@ -308,7 +308,7 @@ impl TestProcess {
 impl Drop for TestProcess {
     fn drop(&mut self) {
         if let Some(child) = &mut self.child {
-            // It may have ended by itself; then both fail and nothing is left to do.
+            // Both calls fail harmlessly if the process has already exited.
             let _ = child.kill();
             let _ = child.wait();
         }

@@ -1,19 +1,19 @@
-//! Bounds how many clusters run at once: more would only make each other slow.
+//! Limits the number of concurrent clusters, which would otherwise slow each other down.
 
 use parking_lot::{Condvar, Mutex};
 
-/// Clusters that run at the same time.
+/// Maximum number of concurrent clusters.
 pub const CLUSTERS: usize = 2;
 
 static RUNNING: Mutex<usize> = Mutex::new(0);
 static ENDED: Condvar = Condvar::new();
 
-/// The right to run one cluster.
+/// A permit to run one cluster.
 #[derive(Debug)]
 pub struct ClusterPermit(());
 
 impl ClusterPermit {
-    /// Waits for a turn.
+    /// Blocks until a permit is available.
     pub fn take() -> ClusterPermit {
         let mut running = RUNNING.lock();
         while *running >= CLUSTERS {

@@ -1,7 +1,7 @@
-//! Free ports below the range from which systems take ports for outgoing connections.
+//! Allocates free ports below the ephemeral range.
 //!
-//! Each test process starts its search elsewhere, and no port is given twice in one process, so
-//! that a port stays free for a process that is down for a while.
+//! Each test binary starts its search at a different offset and never hands out a port twice, so a
+//! stopped server's port stays free until it restarts.
 
 use std::net::TcpListener;
 use std::ops::Range;
@@ -9,12 +9,12 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 const FIRST: u16 = 22_000;
 const COUNT: u16 = 10_000;
-/// `quorate store add` takes the ports behind its cluster's: room is left for so many stores.
+/// Number of extra stores to reserve ports for: `quorate store add` uses the next ones.
 const ADDED: u16 = 3;
-/// How many ports were looked at.
+/// Number of ports tried so far.
 static NEXT: AtomicU32 = AtomicU32::new(0);
 
-/// A port of the loopback address that nobody listens on.
+/// Returns a free loopback port.
 ///
 /// # Panics
 /// When there is none.
@@ -22,7 +22,7 @@ pub fn free_port() -> u16 {
     reserve(1)
 }
 
-/// Two of them, as addresses.
+/// Returns two loopback addresses with free ports.
 ///
 /// # Panics
 /// When there are none.
@@ -30,8 +30,8 @@ pub fn free_pair() -> (String, String) {
     (format!("127.0.0.1:{}", free_port()), format!("127.0.0.1:{}", free_port()))
 }
 
-/// The first of free ports for so many processes of `quorate up`, which takes two of every ten, and
-/// for those that are added to them.
+/// Reserves ports for `processes` processes of `quorate up` (which uses two of every ten) and for
+/// stores added later. Returns the first port.
 ///
 /// # Panics
 /// When there are none.
@@ -39,7 +39,7 @@ pub fn free_ports(processes: u16) -> u16 {
     reserve(10 * (processes + ADDED))
 }
 
-/// The first of so many free ports in a row.
+/// Reserves `width` consecutive free ports and returns the first.
 fn reserve(width: u16) -> u16 {
     let own = std::process::id() * 61;
     let next = |_| row(own + NEXT.fetch_add(width.into(), Ordering::Relaxed), width);
@@ -48,7 +48,7 @@ fn reserve(width: u16) -> u16 {
     found.unwrap_or_else(|| panic!("no {width} ports in a row are free from {FIRST} on")).start
 }
 
-/// The ports from that place on; none where they would go beyond the last.
+/// Returns `width` ports at offset `place`, or `None` if they would exceed the range.
 fn row(place: u32, width: u16) -> Option<Range<u16>> {
     let first = u16::try_from(place % u32::from(COUNT)).ok()?;
     (first + width <= COUNT).then(|| FIRST + first..FIRST + first + width)
@@ -69,6 +69,6 @@ mod tests {
             }
             place += u32::from(width);
         }
-        assert_eq!(given.len(), 206 - 60, "one row lay across the end");
+        assert_eq!(given.len(), 206 - 60, "one range crossed the upper limit");
     }
 }

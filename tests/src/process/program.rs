@@ -1,4 +1,4 @@
-//! The program under test, and one command of it from start to end.
+//! Locates the binary under test and runs CLI commands.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -6,9 +6,9 @@ use std::process::{Child, Command, Stdio};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// Longest a command may take before the test fails.
+/// Default timeout of a command.
 const PATIENCE: Duration = Duration::from_secs(90);
-/// Between two looks at whether a command has ended.
+/// Interval at which a command is polled for its exit.
 const POLL: Duration = Duration::from_millis(5);
 
 /// Returns the program that `QUORATE_PROGRAM` names, else the release build in this target directory.
@@ -18,7 +18,7 @@ const POLL: Duration = Duration::from_millis(5);
 pub fn program() -> PathBuf {
     if let Some(named) = std::env::var_os("QUORATE_PROGRAM").filter(|name| !name.is_empty()) {
         let path = PathBuf::from(named);
-        assert!(path.is_file(), "QUORATE_PROGRAM names {}, which is no file", path.display());
+        assert!(path.is_file(), "QUORATE_PROGRAM names {}, which is not a file", path.display());
         return path;
     }
     let own = std::env::current_exe().expect("a test knows its own path");
@@ -33,13 +33,12 @@ pub fn program() -> PathBuf {
     })
 }
 
-/// The program with an environment of its own: nothing of the caller's settings reaches it, and
-/// what it remembers for later commands stays in `home`.
+/// Returns a `quorate` command that inherits no settings and keeps its CLI state in `home`.
 pub(super) fn command(home: &Path) -> Command {
     apart(Command::new(program()), home)
 }
 
-/// Another command in such an environment, which calls the program itself.
+/// Isolates `command` from the caller's `QUORATE_*` variables and keeps its CLI state in `home`.
 pub fn apart(mut command: Command, home: &Path) -> Command {
     for (name, _) in std::env::vars_os() {
         if name.to_str().is_some_and(|name| name.starts_with("QUORATE_")) {
@@ -50,24 +49,24 @@ pub fn apart(mut command: Command, home: &Path) -> Command {
     command
 }
 
-/// How a command ended.
+/// The exit code and output of a finished command.
 #[derive(Debug)]
 pub struct Ran {
-    /// What was asked, for words.
+    /// The arguments, for failure messages.
     pub asked: String,
     /// The exit code; -1 after a signal.
     pub code: i32,
-    /// Data.
+    /// Standard output.
     pub stdout: String,
-    /// Everything else.
+    /// Standard error.
     pub stderr: String,
 }
 
 impl Ran {
-    /// Itself, if it ended with `code`.
+    /// Asserts the exit code and returns `self`.
     ///
     /// # Panics
-    /// When it ended otherwise, with all that it said.
+    /// If the code differs. The message includes the command's output.
     #[track_caller]
     pub fn with_code(self, code: i32) -> Ran {
         assert_eq!(
@@ -78,17 +77,18 @@ impl Ran {
         self
     }
 
-    /// Checks a refusal: exit code, and one sentence on stderr with these words and no panic.
+    /// Asserts that the command failed with `code`, printed all of `words` on stderr and did not
+    /// panic.
     ///
     /// # Panics
-    /// When it is another.
+    /// If any of these checks fails.
     #[track_caller]
     pub fn refused(self, code: i32, words: &[&str]) {
         let ran = self.with_code(code);
         for word in words {
             assert!(
                 ran.stderr.contains(word),
-                "`quorate {}` does not say {word:?}: {}",
+                "`quorate {}` did not print {word:?}: {}",
                 ran.asked,
                 ran.stderr
             );
@@ -99,7 +99,7 @@ impl Ran {
     }
 }
 
-/// Runs one command to its end, with `home` as its folder.
+/// Runs `quorate` in `home` and waits for it to exit.
 ///
 /// # Panics
 /// When it does not end within 90 s.
@@ -108,13 +108,13 @@ pub fn run(home: &Path, arguments: &[&str]) -> Ran {
     finish(command(home).args(arguments), arguments)
 }
 
-/// Runs a prepared command to its end.
+/// Runs a prepared command and waits for it to exit.
 #[track_caller]
 pub fn finish(command: &mut Command, arguments: &[&str]) -> Ran {
     finish_within(command, arguments, PATIENCE)
 }
 
-/// [`finish`] for a command that may take long.
+/// Like [`finish`], with a custom timeout.
 ///
 /// # Panics
 /// When it does not end in time.
@@ -142,7 +142,7 @@ fn wait(child: &mut Child, asked: &str, patience: Duration) -> i32 {
             return status.code().unwrap_or(-1);
         }
         if Instant::now() >= deadline {
-            // It is our own child; it may have ended since.
+            // The child may have exited in the meantime.
             let _ = child.kill();
             let _ = child.wait();
             panic!("`quorate {asked}` did not end within {patience:?}");
@@ -154,7 +154,7 @@ fn wait(child: &mut Child, asked: &str, patience: Duration) -> i32 {
 fn drain(mut pipe: impl Read + Send + 'static) -> JoinHandle<String> {
     std::thread::spawn(move || {
         let mut bytes = Vec::new();
-        // What was read before a failure is what there is to show.
+        // After a read error, return what was read so far.
         let _ = pipe.read_to_end(&mut bytes);
         String::from_utf8_lossy(&bytes).into_owned()
     })

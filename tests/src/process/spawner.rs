@@ -1,8 +1,8 @@
-//! Starts children from one thread that never ends before the tests do.
+//! Spawns child processes from one thread that lives as long as the test binary.
 //!
-//! On Linux a child is told by the system when the *thread* that started it is gone. Tests run on
-//! threads that come and go; this one stays, so children outlive their test's threads and no
-//! child outlives the test program, even where that is killed.
+//! Linux sends `PR_SET_PDEATHSIG` when the spawning *thread* exits, and test threads are
+//! short-lived. With a dedicated thread, children outlive their test's threads but never the test
+//! binary, even if it is killed.
 
 use std::io;
 use std::process::{Child, Command};
@@ -21,7 +21,7 @@ pub fn spawn(mut command: Command) -> io::Result<Child> {
         let (sender, jobs) = channel::<SpawnJob>();
         std::thread::spawn(move || {
             for (mut command, answer) in jobs {
-                // Whoever asked waits for it.
+                // The caller is blocked on this channel.
                 let _ = answer.send(command.spawn());
             }
         });

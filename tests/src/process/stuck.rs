@@ -1,11 +1,11 @@
-//! A disk whose syncs do not return, or fail, while everything else in its process goes on.
+//! Makes fsync hang or fail in a process that otherwise keeps running.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use super::{TestProcess, preload};
 
-/// What is loaded: syncs wait for as long as one file exists, and fail while another does.
+/// Source of the preloaded library: fsync blocks or fails while the matching marker file exists.
 const SOURCE: &str = r#"
 #include <errno.h>
 #include <stdlib.h>
@@ -25,14 +25,14 @@ int fsync(int file) { return once_free(SYS_fsync, file); }
 int fdatasync(int file) { return once_free(SYS_fdatasync, file); }
 "#;
 
-/// See the module.
+/// Controls the fsync faults of one process.
 pub struct StuckDisk(PathBuf);
 
 impl StuckDisk {
-    /// The disk of that process from its next start on. It works so far.
+    /// Preloads the library into `node` from its next start, with no fault active.
     ///
     /// # Errors
-    /// There is no C compiler, or this system loads no such library.
+    /// If there is no C compiler or no `LD_PRELOAD` support.
     pub fn of(node: &mut TestProcess, home: &Path) -> io::Result<Self> {
         let name = format!("{}-stuck", node.name);
         let mark = home.join(&name);
@@ -42,7 +42,7 @@ impl StuckDisk {
         Ok(Self(mark))
     }
 
-    /// Lets syncs fail with an IO error, or succeed again.
+    /// Sets whether fsync fails with `EIO`.
     ///
     /// # Errors
     /// As [`StuckDisk::set_stuck`].
@@ -51,10 +51,10 @@ impl StuckDisk {
         if fails { fs::write(mark, "") } else { fs::remove_file(mark) }
     }
 
-    /// Holds syncs up, or lets them go on.
+    /// Sets whether fsync blocks.
     ///
     /// # Errors
-    /// The file that says so cannot be made or removed.
+    /// If the marker file cannot be created or removed.
     pub fn set_stuck(&self, stuck: bool) -> io::Result<()> {
         if stuck { fs::write(&self.0, "") } else { fs::remove_file(&self.0) }
     }

@@ -1,5 +1,5 @@
-//! The messages of a TiKV client, written down anew from the names and numbers of its protocol:
-//! what such a client sends and understands, and nothing of ours.
+//! A minimal TiKV client. Its protobuf messages are declared independently of Quorate's, from
+//! TiKV's names and field numbers, so that tests verify wire compatibility.
 //!
 //! Field numbers stand beside their fields; docs on them would only repeat the names.
 
@@ -177,12 +177,12 @@ impl Wire {
     /// Connects to `HOST:PORT`, with or without a scheme.
     ///
     /// # Errors
-    /// Nobody listens there.
+    /// If the connection fails.
     pub async fn connect(address: &str) -> Result<Wire, tonic::transport::Error> {
         let bare = address.trim_start_matches("http://");
         let endpoint = Channel::from_shared(format!("http://{bare}"));
         let endpoint = endpoint.unwrap_or_else(|error| panic!("{address}: {error}"));
-        // As much as the server sends: the client in Go has no bound, that in Rust is told one.
+        // No size limit: the Go client has none, and the Rust client's is configurable.
         let grpc = Grpc::new(endpoint.connect().await?).max_decoding_message_size(usize::MAX);
         Ok(Wire { grpc })
     }
@@ -211,7 +211,7 @@ impl Wire {
         self.unary(&format!("/tikvpb.Tikv/{name}"), request).await
     }
 
-    /// The timestamp stream, with these requests.
+    /// Opens the TSO stream and sends `requests`.
     ///
     /// # Errors
     /// The server's status.
@@ -222,7 +222,7 @@ impl Wire {
         self.ready().await?;
         let path = PathAndQuery::from_static("/pdpb.PD/Tso");
         let codec = ProstCodec::<TsoRequest, TsoResponse>::default();
-        // The stream stays open behind the last request, as a client's does.
+        // The stream stays open after the last request, as a real client's does.
         let requests =
             futures::StreamExt::chain(futures::stream::iter(requests), futures::stream::pending());
         let answer = self.grpc.streaming(Request::new(requests), path, codec).await?;

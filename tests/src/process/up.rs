@@ -1,13 +1,13 @@
-//! A cluster of `quorate up`, in a folder of its own, as a person has it.
+//! A local cluster started with `quorate up` in a temporary directory, as a user would.
 
 use std::path::{Path, PathBuf};
 
 use super::{ClusterPermit, Ran, free_ports, run};
 
-/// Its folder, and how it is called. Taken down in the end, wherever it was moved to.
+/// A `quorate up` cluster. Dropping it stops the cluster in `data`.
 pub struct Up {
     home: tempfile::TempDir,
-    /// Where its data are now.
+    /// The current data directory.
     pub data: PathBuf,
     _permit: ClusterPermit,
 }
@@ -19,30 +19,30 @@ impl Default for Up {
 }
 
 impl Up {
-    /// Nothing runs yet.
+    /// Creates the temporary directory without starting anything.
     ///
     /// # Panics
-    /// When there is no temporary folder.
+    /// If the directory cannot be created.
     pub fn new() -> Up {
         let _permit = ClusterPermit::take();
         let home = tempfile::Builder::new().prefix("quorate up ").tempdir();
-        let home = home.unwrap_or_else(|error| panic!("a temp folder: {error}"));
+        let home = home.unwrap_or_else(|error| panic!("a temp directory: {error}"));
         let data = home.path().join("my data");
         Up { home, data, _permit }
     }
 
-    /// The folder that everything of it is in; commands run there.
+    /// Returns the directory that contains the cluster. Commands run in it.
     pub fn home(&self) -> &Path {
         self.home.path()
     }
 
-    /// Runs a command to its end.
+    /// Runs a command and waits for it to exit.
     #[track_caller]
     pub fn run(&self, arguments: &[&str]) -> Ran {
         run(self.home(), arguments)
     }
 
-    /// Starts it for the first time, at ports that nobody else takes, and waits until it is healthy.
+    /// Creates the cluster on free ports and waits until it is healthy.
     #[track_caller]
     pub fn first(&self, placements: u16, stores: u16) -> Ran {
         let (first, second) = (free_ports(placements), free_ports(stores));
@@ -55,34 +55,34 @@ impl Up {
         self.up(&flags.each_ref().map(String::as_str))
     }
 
-    /// `quorate up` with its folder.
+    /// Runs `quorate up` on the data directory.
     #[track_caller]
     pub fn up(&self, more: &[&str]) -> Ran {
         let folder = self.data.display().to_string();
         self.run(&[&["up", "--data", &folder, "--wait", "80"], more].concat())
     }
 
-    /// `quorate down` with its folder.
+    /// Runs `quorate down` on the data directory.
     #[track_caller]
     pub fn down(&self) -> Ran {
         self.run(&["down", "--data", &self.data.display().to_string()])
     }
 
-    /// What its description says under a key, for each process.
+    /// Returns each process's value of `key` in `cluster.toml`.
     ///
     /// # Panics
-    /// When there is no description.
+    /// If the file cannot be read.
     pub fn described(&self, key: &str) -> Vec<String> {
         let text = std::fs::read_to_string(self.data.join("cluster.toml"));
-        let text = text.unwrap_or_else(|error| panic!("the description: {error}"));
+        let text = text.unwrap_or_else(|error| panic!("cluster.toml: {error}"));
         let values = text.lines().filter_map(|line| line.strip_prefix(&format!("{key} = ")));
         values.map(|value| value.trim_matches('"').to_owned()).collect()
     }
 
-    /// The processes that were started last.
+    /// Returns the ids of the most recently started processes.
     ///
     /// # Panics
-    /// When there is no description.
+    /// If `cluster.toml` cannot be read.
     pub fn pids(&self) -> Vec<u32> {
         self.described("pid").iter().filter_map(|pid| pid.parse().ok()).collect()
     }

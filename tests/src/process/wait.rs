@@ -1,14 +1,13 @@
-//! Waiting for conditions, each with an end and words for it.
+//! Polls conditions with a timeout and a description.
 
 use std::time::{Duration, Instant};
 
-/// Between two looks.
 const POLL: Duration = Duration::from_millis(20);
 
-/// Looks again and again until `look` succeeds; its last complaint is in the panic.
+/// Polls `look` until it succeeds.
 ///
 /// # Panics
-/// When it did not within `patience`.
+/// After `patience`, with the last error.
 #[track_caller]
 pub fn until<T>(what: &str, patience: Duration, mut look: impl FnMut() -> Result<T, String>) -> T {
     let deadline = Instant::now() + patience;
@@ -23,10 +22,10 @@ pub fn until<T>(what: &str, patience: Duration, mut look: impl FnMut() -> Result
     }
 }
 
-/// [`until`] for what has to be awaited.
+/// Async version of [`until`].
 ///
 /// # Panics
-/// When it did not succeed within `patience`, or one look took 20 s longer than that.
+/// After `patience`, or if one poll hangs for 20 s beyond that.
 pub async fn eventually<T, F>(what: &str, patience: Duration, mut look: impl FnMut() -> F) -> T
 where
     F: Future<Output = Result<T, String>>,
@@ -36,7 +35,7 @@ where
         let left = deadline.saturating_duration_since(Instant::now()) + Duration::from_secs(20);
         let seen = match tokio::time::timeout(left, look()).await {
             Ok(seen) => seen,
-            Err(_) => panic!("{what}: a look at it did not end"),
+            Err(_) => panic!("{what}: the check itself hung"),
         };
         match seen {
             Ok(found) => return found,

@@ -1,8 +1,7 @@
-//! A wall clock of its own for some processes: ahead of the machine's, and corrected while they run.
+//! A fake wall clock for selected processes, adjustable while they run.
 //!
-//! A small library that is loaded into the process answers for the system's `clock_gettime`, and adds to
-//! the wall clock what a file says at the moment. A suspension also moves the clock that counts
-//! from the boot; all others stay as they are.
+//! An `LD_PRELOAD` library overrides `clock_gettime` and adds an offset from a memory-mapped file to
+//! `CLOCK_REALTIME`. A simulated suspend also advances `CLOCK_BOOTTIME`. Other clocks are unchanged.
 
 use std::fs;
 use std::io::{self, Error};
@@ -11,7 +10,7 @@ use std::time::Duration;
 
 use super::{TestProcess, preload};
 
-/// What is loaded. The file holds seconds ahead and seconds suspended, in the machine's own order of bytes.
+/// Source of the library. The file holds seconds ahead and seconds suspended, in native byte order.
 const SOURCE: &str = r#"
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -40,17 +39,17 @@ int clock_gettime(clockid_t clock, struct timespec *time) {
 }
 "#;
 
-/// See the module.
+/// Controls the wall clock of the processes that preload it.
 pub struct WallClock {
     library: PathBuf,
     ahead: PathBuf,
 }
 
 impl WallClock {
-    /// A clock that is right, for the processes that are given it.
+    /// Builds the library, with an offset of zero.
     ///
     /// # Errors
-    /// There is no C compiler, or this system loads no such library.
+    /// If there is no C compiler or no `LD_PRELOAD` support.
     pub fn new(home: &Path) -> io::Result<WallClock> {
         let library = preload::build(home, "wall", SOURCE)?;
         let clock = WallClock { library, ahead: home.join("ahead") };
@@ -58,7 +57,7 @@ impl WallClock {
         Ok(clock)
     }
 
-    /// From now on, it is ahead of the machine's by so many whole seconds.
+    /// Sets the clock ahead of the system clock by `by`, in whole seconds.
     ///
     /// # Errors
     /// The file cannot be written.
@@ -66,7 +65,7 @@ impl WallClock {
         self.set(0, by)
     }
 
-    /// Its processes, which are paused, find that their machine was suspended for so long.
+    /// Makes paused processes observe a system suspend of duration `time`.
     ///
     /// # Errors
     /// The file cannot be written.
@@ -77,12 +76,12 @@ impl WallClock {
     fn set(&self, offset: u64, by: Duration) -> io::Result<()> {
         use std::os::unix::fs::FileExt as _;
         let seconds = i64::try_from(by.as_secs()).map_err(Error::other)?;
-        // In its place, since the processes have it mapped.
+        // Write in place, because the processes have the file mapped.
         let file = fs::OpenOptions::new().write(true).open(&self.ahead)?;
         file.write_all_at(&seconds.to_ne_bytes(), offset)
     }
 
-    /// A process has this clock from its next start on.
+    /// Makes a process use this clock from its next start.
     pub fn give(&self, node: &mut TestProcess) {
         node.set_variable("LD_PRELOAD", &self.library);
         node.set_variable("WALL_CLOCK_AHEAD", &self.ahead);

@@ -1,4 +1,4 @@
-//! Somebody who looks at all regions all the time and remembers what must never be seen.
+//! A background task that polls all regions and records even voter counts, which must never occur.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,21 +8,21 @@ use bytes::Bytes;
 use quorate_client::PlacementClient;
 use tokio::task::JoinHandle;
 
-/// Between two looks.
+/// Poll interval.
 const PAUSE: Duration = Duration::from_millis(20);
-/// Regions with an even number of voters that are kept in words.
+/// Maximum number of violations recorded.
 const KEPT: usize = 10;
 
-/// What a [`Witness`] saw.
+/// The observations of a [`Witness`].
 #[derive(Clone, Debug, Default)]
 pub struct WitnessReport {
-    /// Looks that placement answered.
+    /// Number of successful polls.
     pub looks: u64,
     /// Configurations in which one side had an even number of voters, the first few.
     pub even: Vec<String>,
 }
 
-/// Looks until it is asked what it saw. Dropped without that, it ends by itself.
+/// Polls the regions' voter counts until it is stopped or dropped.
 #[derive(Debug)]
 pub struct Witness {
     stop: Arc<AtomicBool>,
@@ -30,20 +30,20 @@ pub struct Witness {
 }
 
 impl Witness {
-    /// Begins. While placement has no leader, nothing is seen.
+    /// Starts polling. Nothing is observed while placement has no leader.
     pub fn start(placement: PlacementClient) -> Witness {
         let stop = Arc::new(AtomicBool::new(false));
         let task = tokio::spawn(watch(placement, Arc::clone(&stop)));
         Witness { stop, task }
     }
 
-    /// Ends it; what it saw.
+    /// Stops polling and returns the observations.
     ///
     /// # Panics
-    /// When it broke.
+    /// If the task panicked.
     pub async fn stop(mut self) -> WitnessReport {
         self.stop.store(true, Ordering::Relaxed);
-        (&mut self.task).await.unwrap_or_else(|error| panic!("the witness: {error}"))
+        (&mut self.task).await.unwrap_or_else(|error| panic!("the voter monitor: {error}"))
     }
 }
 

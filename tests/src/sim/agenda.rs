@@ -1,7 +1,7 @@
-//! What is going to happen, in the order of virtual time.
+//! The event queue, ordered by virtual time.
 //!
-//! Things that fall on one nanosecond come in an order drawn from the seed, so that no two parts
-//! of the world are ordered by habit.
+//! Simultaneous events are ordered by a seeded random number, so that no component systematically
+//! runs before another.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
@@ -38,7 +38,7 @@ impl<E> Ord for AgendaItem<E> {
     }
 }
 
-/// A heap of events. See the module.
+/// A priority queue of events that also holds the current virtual time.
 pub(crate) struct Agenda<E> {
     now: u64,
     number: u64,
@@ -55,22 +55,21 @@ impl<E> Agenda<E> {
         self.now
     }
 
-    /// Plans an event for `at`, or for now where that lies behind. `tie` orders it among others
-    /// of the same moment.
+    /// Schedules an event for `at`, or for now if `at` is past. `tie` orders simultaneous events.
     pub(crate) fn at(&mut self, at: u64, tie: u64, event: E) {
         self.number += 1;
         let slot = AgendaItem { at: at.max(self.now), tie, number: self.number, event };
         self.heap.push(Reverse(slot));
     }
 
-    /// The next event.
+    /// Removes the next event and advances the time to it.
     pub(crate) fn pop(&mut self) -> Option<E> {
         let Reverse(slot) = self.heap.pop()?;
         self.now = slot.at;
         Some(slot.event)
     }
 
-    /// True where the next event comes by `end`. Otherwise it is `end` now.
+    /// Returns whether an event is due by `end`. If not, advances the time to `end`.
     pub(crate) fn is_due_by(&mut self, end: u64) -> bool {
         let is_due = self.heap.peek().is_some_and(|Reverse(slot)| slot.at <= end);
         if !is_due {

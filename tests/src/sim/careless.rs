@@ -1,5 +1,5 @@
-//! Mutants of transactions and of the raw API: requests, commands and orders that are changed on their way. Most are bugs that
-//! others had.
+//! Mutants of the transactional and raw APIs, injected by altering requests, responses, commands
+//! and placement's orders in transit. Most reproduce bugs that other systems have had.
 
 use bytes::{Bytes, BytesMut};
 use prost::Message;
@@ -15,7 +15,7 @@ use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
 use super::cx::Cx;
 use super::mutant::Mutant;
 
-/// What a client asks of a store.
+/// Mutates a client's request to a store.
 pub(super) fn ask(asked: &mut Asked, cx: &Cx) {
     match asked {
         Asked::Once(ask) => {
@@ -58,7 +58,7 @@ pub(super) fn ask(asked: &mut Asked, cx: &Cx) {
         Asked::PessimisticLock(ask) if cx.is(Mutant::LeftLocksStay) => {
             ask.lock_ttl = u32::MAX.into();
         }
-        // Every other one: the rest keep transactions going.
+        // Only half of the requests, so that transactions still make progress.
         Asked::CheckTxnStatus(ask)
             if cx.is(Mutant::RegionRolledBack)
                 && ask.resolving_pessimistic_lock
@@ -72,13 +72,13 @@ pub(super) fn ask(asked: &mut Asked, cx: &Cx) {
     }
 }
 
-/// The timestamp that a client offers for its commit.
+/// Returns the commit timestamp that a prewrite offers, if any.
 pub(super) fn offered(asked: &Asked) -> Option<Tso> {
     let Asked::Prewrite(ask) = asked else { return None };
     (ask.max_commit_ts == 0 && ask.min_commit_ts > 0).then_some(Tso(ask.min_commit_ts))
 }
 
-/// What a store answers.
+/// Mutates a store's response.
 pub(super) fn answer(mut answer: Response, cx: &Cx) -> Response {
     match &mut answer {
         Response::Watch(it)
@@ -119,7 +119,7 @@ pub(super) fn answer(mut answer: Response, cx: &Cx) -> Response {
     answer
 }
 
-/// What a transactional request wants in the log.
+/// Mutates the commands that a transactional request proposes.
 pub(super) fn command(data: Bytes, cx: &Cx) -> Bytes {
     let changes = [
         Mutant::RollbackForgotten,
@@ -148,7 +148,7 @@ fn change(command: &mut Command, cx: &Cx) {
         command.writes.retain(|write| !is_pessimistic(write));
     }
     if cx.is(Mutant::CommitUnsigned) {
-        // One with a long value would not find that.
+        // Skip records with a long value, which is looked up by the start timestamp.
         let signed = |write: &&mut Write| is_in(write, Cf::Write) && !write.value.starts_with(b"V");
         for write in command.writes.iter_mut().filter(signed) {
             let mut value = write.value.to_vec();
@@ -157,7 +157,7 @@ fn change(command: &mut Command, cx: &Cx) {
         }
     }
     if cx.is(Mutant::DeletionCollectedFirst) {
-        // Of the records of a key, a deletion alone is removed after older ones.
+        // Among a key's records, only a delete marker is collected after older versions.
         let all = std::mem::take(&mut command.writes);
         let is_collected = |write: &Write| is_in(write, Cf::Write) && write.delete;
         let stays = |at: usize| {
@@ -186,7 +186,7 @@ fn is_pessimistic(write: &Write) -> bool {
         && lock.is_ok_and(|lock| lock.kind() == stored_lock::Kind::Pessimistic)
 }
 
-/// What placement wants of a store.
+/// Mutates placement's orders to a store.
 pub(super) fn orders(orders: &mut StoreOrders, cx: &Cx) {
     if let Some(points) = orders.safe_points.as_mut().filter(|_| cx.is(Mutant::CollectedUnsettled))
     {

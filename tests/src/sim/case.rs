@@ -1,52 +1,53 @@
-//! One world: a seed and the settings it drew, and perhaps a bug that is put in.
+//! A simulation case: a seed, the settings drawn from it, and an optional mutant.
 //!
-//! A case that found a bug is kept as a file with a sentence about the bug (`tests/pinned/`). Its
-//! settings are written down, so that a choice more among them does not make another world of it;
-//! settings that are newer than the file are off.
+//! A case that found a bug is pinned in `tests/pinned/` with a description. The file stores the
+//! settings, so changing how they are drawn does not change the case. Settings newer than the file
+//! default to off.
 
 use serde::{Deserialize, Serialize};
 
 use super::mutant::Mutant;
 use super::settings::SimSettings;
 
-/// See the module.
+/// The complete input of one simulation run.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Case {
-    /// What the bug was.
+    /// A description of the bug that the case found.
     pub story: String,
-    /// The bug, where it can be put back.
+    /// The mutant that reintroduces the bug, if there is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shows: Option<Mutant>,
-    /// What all chance follows from.
+    /// The seed of all randomness.
     pub seed: u64,
     pub(crate) settings: SimSettings,
-    /// The bug that was put in.
+    /// The enabled mutant.
     #[serde(skip)]
     pub(crate) mutant: Option<Mutant>,
-    /// Print everything that happens.
+    /// Whether to print every event.
     #[serde(skip)]
     pub(crate) print: bool,
 }
 
 impl Case {
-    /// True where it has transactional clients.
+    /// Returns whether the case has transactional clients.
     pub fn has_transactions(&self) -> bool {
         self.settings.transactors > 0
     }
 
-    /// True where clients use operation ids, times to live and watches.
+    /// Returns whether the case has clients that use operation ids, TTLs and watches.
     pub fn has_whole_raw_api(&self) -> bool {
         self.settings.owners > 0
     }
 
-    /// The world of a seed.
+    /// Creates the case for a seed.
     pub fn of(seed: u64) -> Self {
         let settings = SimSettings::draw(seed);
         Self { story: String::new(), shows: None, seed, settings, mutant: None, print: false }
     }
 
-    /// The same world, in which most stores are lost and recovered from; `None` for one that does not suit:
-    /// placement has to replace stores, and only plain clients bear the loss of writes.
+    /// Adds the loss of a majority of stores, followed by unsafe recovery. Returns `None` unless
+    /// placement replaces dead stores and all clients are plain raw clients, the only ones that
+    /// tolerate lost writes.
     pub fn with_disaster(mut self) -> Option<Self> {
         let settings = &mut self.settings;
         (
@@ -59,21 +60,21 @@ impl Case {
         (is_plain && settings.down_ms > 0 && settings.stores >= 3).then_some(self)
     }
 
-    /// The same world, in which some puts go in as files, as those of a restore do.
+    /// Carries out some puts by SST ingestion, as a restore does.
     #[must_use]
     pub fn with_ingestion(mut self) -> Self {
         self.settings.ingestion = true;
         self
     }
 
-    /// The same world, in which the files of one store get damaged again and again.
+    /// Repeatedly corrupts the files of one store.
     #[must_use]
     pub fn with_damage(mut self) -> Self {
         self.settings.deeds.damage = 6;
         self
     }
 
-    /// The same world with consistency checks, and with a replica that diverges at the end.
+    /// Enables consistency checks, and makes one replica diverge at the end.
     #[must_use]
     pub fn with_consistency_checks(mut self) -> Self {
         self.settings.consistency = true;
@@ -83,17 +84,17 @@ impl Case {
     /// Reads what [`Case::to_text`] wrote.
     ///
     /// # Errors
-    /// What is wrong with the text.
+    /// If the text is not a valid case.
     pub fn parse(text: &str) -> Result<Self, String> {
         serde_json::from_str(text).map_err(|error| error.to_string())
     }
 
-    /// As text, to be kept.
+    /// Serializes the case for pinning.
     pub fn to_text(&self) -> String {
         serde_json::to_string_pretty(self).expect("settings are plain numbers") + "\n"
     }
 
-    /// With a story. It is that of the bug that was put in, if one was.
+    /// Sets the description and records the enabled mutant, if any, in `shows`.
     #[must_use]
     pub fn with_story(mut self, story: &str) -> Self {
         self.shows = self.mutant.or(self.shows);
@@ -101,13 +102,13 @@ impl Case {
         self
     }
 
-    /// Another world with the same settings.
+    /// Returns a case with the same settings and another seed.
     #[must_use]
     pub fn another(&self, seed: u64) -> Self {
         Self { seed, ..self.clone() }
     }
 
-    /// With a bug put in.
+    /// Enables a mutant and the settings that it needs.
     #[must_use]
     pub fn with(mut self, mutant: Mutant) -> Self {
         self.mutant = Some(mutant);
@@ -118,7 +119,7 @@ impl Case {
         if needs_damage { self.with_damage() } else { self }
     }
 
-    /// Printing everything that happens.
+    /// Enables printing of every event.
     #[must_use]
     pub fn printed(mut self) -> Self {
         self.print = true;

@@ -1,8 +1,8 @@
-//! Chance: a stream of random numbers for each concern.
+//! Independent random number streams, one per component.
 //!
-//! All streams follow from the seed, and none knows of the others. So a message more on one link,
-//! a setting more or a new kind of trouble changes what it touches and not what every other part of
-//! the world draws next; what was pinned once stays itself for longer.
+//! Each stream derives from the seed and its own name. An extra message on one link, a new setting
+//! or a new fault therefore does not shift what other components draw, which keeps pinned cases
+//! valid for longer.
 
 use std::collections::BTreeMap;
 
@@ -13,19 +13,20 @@ use rand::{Rng, SeedableRng};
 
 use super::trace::fnv;
 
-/// From and to, both included.
+/// An inclusive range.
 pub(crate) type Span = (u64, u64);
 
-/// Whose chance it is.
+/// Identifies a random stream. Its `Debug` output seeds the stream, so renaming a variant (also of
+/// [`LinkLane`]) changes every run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Concern {
-    /// When the raft workers of a process come to their work, and its clock.
+    /// A process's Raft worker scheduling and its clock.
     Process(NodeId),
-    /// What its disk does, and when.
+    /// A process's disk faults and latencies.
     Disk(NodeId),
-    /// When its services come to their work.
+    /// The scheduling of a process's services.
     Services(NodeId),
-    /// What becomes of messages from one process to another.
+    /// The delay and loss of messages from one process to another.
     Link(NodeId, NodeId, LinkLane),
     Client(u64),
     Stamper(u64),
@@ -33,11 +34,11 @@ pub(crate) enum Concern {
     Nemesis,
     Mover,
     Merger,
-    /// How long a process takes to read and write snapshots, and to notice that one broke off.
+    /// A process's delays in reading and writing snapshots and in detecting a broken transfer.
     Transfers(NodeId),
 }
 
-/// The part of a link that messages of one kind take. Each keeps its order.
+/// A FIFO channel within a link, for one class of messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum LinkLane {
     Raft(Plane),
@@ -45,7 +46,7 @@ pub(crate) enum LinkLane {
     Services,
 }
 
-/// See the module.
+/// The random streams of one run, created on first use.
 #[derive(Debug)]
 pub(crate) struct Chance {
     seed: u64,
@@ -57,14 +58,14 @@ impl Chance {
         Self { seed, streams: BTreeMap::new() }
     }
 
-    /// The stream of a concern.
+    /// Returns the stream for `concern`.
     pub(crate) fn of(&mut self, concern: Concern) -> &mut SmallRng {
         let seed = self.seed;
         self.streams.entry(concern).or_insert_with(|| stream(seed, &format!("{concern:?}")))
     }
 }
 
-/// The stream of that name.
+/// Creates the stream for `seed` and `name`.
 pub(crate) fn stream(seed: u64, name: &str) -> SmallRng {
     SmallRng::seed_from_u64(fnv(&[&seed.to_le_bytes(), name.as_bytes()]))
 }
@@ -77,7 +78,7 @@ pub(crate) fn within(rng: &mut SmallRng, (low, high): Span) -> u64 {
     rng.random_range(low..=high)
 }
 
-/// True in that share of all cases.
+/// Returns true with probability `share`.
 pub(crate) fn happens(rng: &mut SmallRng, share: f64) -> bool {
     share > 0.0 && rng.random_bool(share)
 }

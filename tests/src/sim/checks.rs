@@ -1,4 +1,4 @@
-//! What must hold at every moment, whatever goes wrong.
+//! Safety invariants, checked throughout a run.
 
 mod clock;
 mod disks;
@@ -23,20 +23,20 @@ use super::promises::Promises;
 use super::trace::fnv;
 use crate::snapshot_isolation::Version;
 
-/// An entry as a replica applied it.
+/// The term and data hash of an applied entry.
 type AppliedEntry = (Term, u64);
 
-/// Everything that replicas have agreed on so far.
+/// The global state that invariants are checked against, and the run's statistics.
 #[derive(Debug, Default)]
 pub(crate) struct Checks {
-    /// The first broken promise.
+    /// The first invariant violation.
     pub(crate) broken: Option<String>,
     leaders: BTreeMap<(RegionId, Term), PeerId>,
     entries: BTreeMap<(RegionId, u64), AppliedEntry>,
     states: BTreeMap<(RegionId, u64), (u64, NodeId)>,
-    /// By region, version and version of the configuration.
+    /// Keyed by region id, `version` and `conf_ver`.
     regions: BTreeMap<(RegionId, u64, u64), (KeyRange, Vec<Peer>)>,
-    /// Replicas that a configuration was the first to be without: never used again.
+    /// Removed peers, with the first `conf_ver` that lacks them. They must never reappear.
     removed: BTreeMap<(RegionId, PeerId), u64>,
     /// Replicas that were destroyed.
     destroyed: BTreeSet<(RegionId, PeerId)>,
@@ -44,7 +44,7 @@ pub(crate) struct Checks {
     gone: BTreeMap<RegionId, u64>,
     /// Newest description of each region that any replica has applied.
     newest: BTreeMap<RegionId, Arc<Region>>,
-    /// What snapshots are of, by name.
+    /// The contents of snapshots, by snapshot id.
     snapshots: BTreeMap<String, SnapshotContent>,
     timestamps: BTreeMap<u64, u64>,
     highest_returned: u64,
@@ -54,71 +54,71 @@ pub(crate) struct Checks {
     pub(crate) splits: u64,
     /// Regions merged.
     pub(crate) merges: u64,
-    /// By the id of a region that was stopped and its version then: whether it went on.
+    /// Whether each prepared merge was rolled back, by source region and its version.
     pub(crate) stops: BTreeMap<(RegionId, u64), bool>,
-    /// Steps that somebody struck at.
+    /// Faults aimed at a specific step of an operation.
     pub(crate) spoiled: u64,
-    /// Requests that a store with a stalled disk sent elsewhere.
+    /// Requests redirected by a store with a stalled disk.
     pub(crate) sent_away: u64,
     /// Transactional reads that a follower served.
     pub(crate) follower_reads: u64,
     /// Snapshots installed.
     pub(crate) installs: u64,
-    /// What became of snapshots on their way.
+    /// Snapshot transfer counters.
     pub(crate) transfers: Transfers,
     /// Changes of leadership.
     pub(crate) elections: u64,
     /// Configurations of regions.
     pub(crate) configurations: u64,
     pub(crate) lives: Lives,
-    /// All that transactions have committed, before it is collected.
+    /// All committed MVCC versions, including those removed by GC.
     pub(crate) versions: BTreeSet<Version>,
     pub(crate) promises: Promises,
     pub(crate) clock: ClockReadings,
     told: Told,
     answers: Answers,
-    /// How far each replica has applied its log.
+    /// The highest applied index of each replica.
     reached: BTreeMap<(RegionId, NodeId), u64>,
 }
 
-/// What a snapshot is of.
+/// Identifies the contents of a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct SnapshotContent {
     pub(crate) group: RegionId,
     pub(crate) index: u64,
     pub(crate) range: KeyRange,
-    /// Of all data in the range.
+    /// A hash of all data in the range.
     pub(crate) hash: u64,
 }
 
-/// Counts what became of snapshots on their way.
+/// Counters of snapshot transfers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Transfers {
     /// Chunks that were staged.
     pub chunks: u64,
-    /// Calls that went on behind chunks of an earlier one.
+    /// Transfers resumed after the chunks of an earlier attempt.
     pub resumed: u64,
-    /// Those of them whose receiver had been started again in between.
+    /// Transfers resumed across a restart of the receiver.
     pub restored: u64,
-    /// Chunks that were damaged on their way.
+    /// Chunks corrupted in transit.
     pub damaged: u64,
-    /// Senders that were told to come again.
+    /// Transfers that the receiver deferred.
     pub postponed: u64,
-    /// Calls that were stopped because nobody wanted their snapshot any more.
+    /// Transfers cancelled because the snapshot was no longer needed.
     pub stopped: u64,
-    /// What was staged and gone on with by nobody.
+    /// Partial snapshots that were never resumed.
     pub abandoned: u64,
 }
 
 impl Checks {
-    /// Notes a broken promise; the first one counts.
+    /// Records an invariant violation. Only the first is kept.
     pub(crate) fn fail(&mut self, words: impl FnOnce() -> String) {
         if self.broken.is_none() {
             self.broken = Some(words());
         }
     }
 
-    /// One leader for each group and term.
+    /// Checks that each group has at most one leader per term.
     pub(crate) fn leader(&mut self, change: &LeaderChange) {
         let (group, term) = (change.group, change.term);
         let Some(leader) = change.leader else { return };
@@ -134,7 +134,7 @@ impl Checks {
         }
     }
 
-    /// The same entry at the same index on every replica, also when it is applied again.
+    /// Checks that all replicas apply the same entry at each index, also on replay.
     pub(crate) fn entries<T>(&mut self, node: NodeId, task: &ApplyTask<T>) {
         if let Some(last) = task.entries.last() {
             let reached = self.reached.entry((task.group, node)).or_default();
@@ -160,18 +160,18 @@ impl Checks {
         }
     }
 
-    /// A replica is read under its lease: nobody may have applied, and shown, more than it has.
+    /// Checks that no replica has applied more than the one serving a lease read.
     pub(crate) fn read_under_lease(&mut self, node: NodeId, group: RegionId) {
         let all = (group, NodeId(0))..=(group, NodeId(u64::MAX));
         let ahead = self.reached.range(all).max_by_key(|(_, reached)| **reached);
         let Some((&(_, other), &ahead)) = ahead else { return };
         let here = self.reached.get(&(group, node)).copied().unwrap_or_default();
         if here < ahead {
-            self.fail(|| format!("{node} reads {group} at {here}, and {other} has shown {ahead}"));
+            self.fail(|| format!("{node} reads {group} at {here}, and {other} has applied {ahead}"));
         }
     }
 
-    /// Equal state at equal applied index.
+    /// Checks that replicas have equal state at equal applied indexes.
     pub(crate) fn state(&mut self, node: NodeId, group: RegionId, index: u64, hash: u64) {
         let (known, first) = *self.states.entry((group, index)).or_insert((hash, node));
         if known != hash {
@@ -179,8 +179,8 @@ impl Checks {
         }
     }
 
-    /// One description for each region and epoch; disjoint on a store; epochs only grow; what was
-    /// destroyed is not here again.
+    /// Checks a store's regions: ranges are disjoint, epochs only grow, each epoch has one
+    /// descriptor, and destroyed peers do not reappear.
     pub(crate) fn directory(
         &mut self,
         node: NodeId,
@@ -190,7 +190,7 @@ impl Checks {
         for local in directory.hosted() {
             let (id, peer) = (local.id(), local.peer());
             if self.destroyed.contains(&(id, peer)) {
-                self.fail(|| format!("{peer} of {id} is on {node} again"));
+                self.fail(|| format!("destroyed {peer} of {id} reappeared on {node}"));
             }
         }
         let mut end = Some(bytes::Bytes::new());
@@ -233,27 +233,27 @@ impl Checks {
         }
     }
 
-    /// Data was read for a snapshot of that name.
+    /// Records the contents of a generated snapshot.
     pub(crate) fn snapshot_taken(&mut self, id: &str, snapshot: SnapshotContent) {
         self.snapshots.insert(id.to_owned(), snapshot);
     }
 
-    /// What a snapshot is of.
+    /// Returns the recorded contents of a snapshot.
     pub(crate) fn snapshot(&self, id: &str) -> Option<&SnapshotContent> {
         self.snapshots.get(id)
     }
 
-    /// What is installed is what was read, of the same moment.
+    /// Checks that an installed snapshot matches the generated one.
     pub(crate) fn installed(&mut self, node: NodeId, id: &str, found: &SnapshotContent) {
         self.installs += 1;
         let known = self.snapshots.get(id);
         if known != Some(found) {
             let known = known.cloned();
-            self.fail(|| format!("{node} installed {found:?} from {id}, which is of {known:?}"));
+            self.fail(|| format!("{node} installed {found:?} from {id}, which was generated as {known:?}"));
         }
     }
 
-    /// A region was merged into its neighbour.
+    /// Records that a region was merged into its neighbour.
     pub(crate) fn gone(&mut self, region: &Arc<Region>) {
         self.newest.remove(&region.id);
         if self.gone.insert(region.id, region.epoch.version).is_none() {
@@ -262,12 +262,12 @@ impl Checks {
         }
     }
 
-    /// True once the region has been merged into some replica of a neighbour.
+    /// Returns whether any replica has applied the merge of this region into a neighbour.
     pub(crate) fn is_gone(&self, region: RegionId) -> bool {
         self.gone.contains_key(&region)
     }
 
-    /// The replica's data is gone for good.
+    /// Records a destroyed replica and checks that it was no longer a member.
     pub(crate) fn destroyed(&mut self, node: NodeId, group: RegionId, peer: PeerId) {
         if let Some(region) = self.newest.get(&group).filter(|region| region.peer(peer).is_some()) {
             let epoch = region.epoch;
@@ -293,7 +293,7 @@ impl Checks {
             }
         }
         if self.gone.contains_key(&id) {
-            // A store that has not heard of it yet.
+            // This store has not applied the merge yet.
             return;
         }
         let Some(newest) = self.newest.get(&id) else {
@@ -308,7 +308,8 @@ impl Checks {
         }
     }
 
-    /// Voters are odd on both sides, a majority of each is there, and nobody is used again.
+    /// Checks that both halves of a configuration are odd and have a live quorum, and that no
+    /// removed peer is reused.
     fn configuration(&mut self, region: &Region) {
         self.configurations += 1;
         let (id, epoch) = (region.id, region.epoch);
@@ -331,12 +332,12 @@ impl Checks {
         holding.max_by_key(|region| (region.epoch.version, region.epoch.conf_ver)).cloned()
     }
 
-    /// All regions, newest descriptions.
+    /// Returns the newest descriptor of every region.
     pub(crate) fn regions(&self) -> impl Iterator<Item = &Arc<Region>> {
         self.newest.values()
     }
 
-    /// The same in the order of their keys.
+    /// Returns the newest descriptor of every region, in key order.
     pub(crate) fn regions_by_key(&self) -> Vec<Arc<Region>> {
         let mut regions: Vec<Arc<Region>> = self.regions().cloned().collect();
         regions.sort_by_key(|region| region.range.start.clone());
@@ -348,12 +349,12 @@ impl Checks {
         self.newest.get(&id)
     }
 
-    /// What a request for a timestamp must be above.
+    /// Returns the highest timestamp issued so far. Later requests must get a higher one.
     pub(crate) fn timestamp_floor(&self) -> u64 {
         self.highest_returned
     }
 
-    /// A timestamp returned to a request that was sent when `floor` was the highest returned one.
+    /// Checks that a timestamp is unique and above `floor`, the highest one at request time.
     pub(crate) fn timestamp(&mut self, member: NodeId, floor: u64, timestamp: u64) {
         if timestamp <= floor {
             self.fail(|| {
@@ -391,7 +392,7 @@ fn add_data(before: u64, reader: &dyn Reader, range: &KeyRange) -> Result<u64, E
     Ok(hash)
 }
 
-/// A hash of all a replica of a region holds: description, data, what is applied.
+/// Hashes a replica's descriptor, apply state and data.
 pub(crate) fn region_hash(engine: &MemoryEngine, region: &Region) -> Result<u64, EngineError> {
     let applied = engine.get(Cf::Meta, &keys::apply_state(region.id))?.unwrap_or_default();
     let head = format!("{region:?}");

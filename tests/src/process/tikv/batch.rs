@@ -1,5 +1,5 @@
-//! The batched stream of a TiKV client, as the Go client uses it for everything: up to 128
-//! requests of mixed kinds in a message, answers in any order and any number of messages.
+//! The `BatchCommands` stream as TiKV's Go client uses it: up to 128 mixed requests per message,
+//! with responses in any order and in any number of messages.
 
 #![allow(missing_docs)]
 
@@ -15,7 +15,7 @@ use super::{
     RawPutRequest, RawPutResponse, RawScanRequest, RawScanResponse, RegionError, Wire,
 };
 
-/// Most requests that the Go client puts into one message.
+/// Maximum number of requests per message in the Go client.
 pub const MOST: usize = 128;
 
 messages! {
@@ -96,7 +96,7 @@ pub enum RawRequest {
     Empty(Empty),
 }
 
-/// One answer. Those of the writes have one shape, and so have those of the scans.
+/// One response. Writes share a message layout, as do scans.
 #[derive(Clone, PartialEq, Oneof)]
 pub enum RawResponse {
     #[prost(message, tag = "13")]
@@ -145,10 +145,10 @@ impl Wire {
 }
 
 impl Batches {
-    /// Sends one message; the ids of its requests, in order.
+    /// Sends one message and returns its request ids, in order.
     ///
     /// # Panics
-    /// With more requests than such a client sends, or where the stream is gone.
+    /// If there are more than [`MOST`] requests or the stream is closed.
     pub fn send(&mut self, asks: Vec<RawRequest>) -> Vec<u64> {
         assert!(asks.len() <= MOST, "{} requests in one message", asks.len());
         let ids: Vec<u64> = (self.next..).take(asks.len()).collect();
@@ -160,25 +160,24 @@ impl Batches {
         ids
     }
 
-    /// Waits for the answers of all requests that were sent. Each is answered once, and as the
-    /// kind that was asked.
+    /// Waits for all outstanding responses and returns them by request id.
     ///
     /// # Errors
     /// The stream's status.
     ///
     /// # Panics
-    /// When an answer is none, or belongs to nothing.
+    /// If a response is empty, duplicated, unrequested or of the wrong kind.
     pub async fn answers(&mut self) -> Result<BTreeMap<u64, RawResponse>, Status> {
         let mut found = BTreeMap::new();
         while !self.sent.is_empty() {
             let message = self.answers.message().await?;
             let message = message.ok_or_else(|| Status::cancelled("the stream has ended"))?;
-            assert_eq!(message.responses.len(), message.request_ids.len(), "answers have ids");
+            assert_eq!(message.responses.len(), message.request_ids.len(), "one id per response");
             for (id, response) in message.request_ids.into_iter().zip(message.responses) {
-                let answer = response.cmd.unwrap_or_else(|| panic!("no answer to {id}"));
+                let answer = response.cmd.unwrap_or_else(|| panic!("empty response to {id}"));
                 let asked = self.sent.remove(&id);
-                let asked = asked.unwrap_or_else(|| panic!("{id} is answered twice: {answer:?}"));
-                assert_eq!(asked, answer.kind(), "the answer to {id}");
+                let asked = asked.unwrap_or_else(|| panic!("duplicate response to {id}: {answer:?}"));
+                assert_eq!(asked, answer.kind(), "the response to {id}");
                 found.insert(id, answer);
             }
         }

@@ -1,5 +1,5 @@
-//! A client that lives for long, as TiKV's do: it remembers members, regions, leaders and addresses
-//! until it is told otherwise, and asks for them only then.
+//! A long-lived TiKV-style client. It caches PD members, regions, leaders and store addresses, and
+//! refetches them only after an error.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -12,18 +12,18 @@ use super::{
     RawPutResponse, Region, RegionError, RequestHeader, Wire,
 };
 
-/// How long one call may take.
+/// Timeout of one RPC.
 const CALL: Duration = Duration::from_secs(2);
 /// Pause after a call that failed.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// See the module. One operation at a time.
+/// A TiKV-style client with a region cache. Runs one operation at a time.
 pub struct CachingClient {
-    /// Of the members of placement, as they were last named.
+    /// The last known URLs of the placement members.
     urls: Vec<String>,
     cluster_id: u64,
     pd: Option<Wire>,
-    /// By their first keys; each with the peer that is taken for the leader.
+    /// Regions by start key, each with its presumed leader.
     regions: BTreeMap<Vec<u8>, (Region, Peer)>,
     stores: BTreeMap<u64, Wire>,
     /// Why the last attempt failed.
@@ -37,10 +37,10 @@ impl CachingClient {
         CachingClient { urls, cluster_id: 0, pd: None, regions, stores, last: String::new() }
     }
 
-    /// Writes, again and again until that is acknowledged.
+    /// Writes a key, retrying until the write is acknowledged.
     ///
     /// # Panics
-    /// When it is not within `patience`.
+    /// If that takes longer than `patience`.
     pub async fn put(&mut self, key: &[u8], value: &[u8], patience: Duration) {
         let make = |context| RawPutRequest {
             context: Some(context),
@@ -53,10 +53,10 @@ impl CachingClient {
         assert_eq!(answer.error, "", "a put of {key:?}");
     }
 
-    /// Reads; `None` where there is nothing.
+    /// Reads a key. Returns `None` if it is absent.
     ///
     /// # Panics
-    /// When no leader answers within `patience`.
+    /// If no leader responds within `patience`.
     pub async fn get(&mut self, key: &[u8], patience: Duration) -> Option<Vec<u8>> {
         let make = |context| RawGetRequest {
             context: Some(context),
@@ -69,11 +69,11 @@ impl CachingClient {
         (!answer.not_found).then_some(answer.value)
     }
 
-    /// What timers do in TiKV's client for Go: it forgets its regions, and asks who the members of
-    /// placement are, here until the one at `address` is among them.
+    /// Imitates the Go client's periodic refresh: clears the region cache and refetches the
+    /// placement members until they include `address`.
     ///
     /// # Panics
-    /// When it is not within `patience`.
+    /// If that takes longer than `patience`.
     pub async fn refresh(&mut self, address: &str, patience: Duration) {
         self.regions.clear();
         let deadline = Instant::now() + patience;
@@ -112,7 +112,7 @@ impl CachingClient {
                         Some(error) => self.learn(key, peer, error),
                     },
                     Ok(Err(status)) => self.lost(key, peer, status.to_string()),
-                    Err(_) => self.lost(key, peer, "no answer in time".to_owned()),
+                    Err(_) => self.lost(key, peer, "timed out".to_owned()),
                 }
             }
             tokio::time::sleep(PAUSE).await;
@@ -120,7 +120,7 @@ impl CachingClient {
         panic!("a {name} of {:?} took more than {patience:?}: {}", key.escape_ascii(), self.last);
     }
 
-    /// The store that is taken for the leader's, from the cache or from placement.
+    /// Returns the presumed leader's store for `key`, from the cache or from placement.
     async fn route(&mut self, key: &[u8]) -> Option<(&mut Wire, Context)> {
         let known = self.regions.range(..=key.to_vec()).next_back();
         let holds = |region: &Region| region.end_key.is_empty() || key < region.end_key.as_slice();
@@ -143,7 +143,7 @@ impl CachingClient {
             match tokio::time::timeout(CALL, Wire::connect(&address)).await {
                 Ok(Ok(wire)) => _ = self.stores.insert(leader.store_id, wire),
                 Ok(Err(_)) | Err(_) => {
-                    self.lost(key, leader, format!("nobody answers at {address}"));
+                    self.lost(key, leader, format!("cannot connect to {address}"));
                     return None;
                 }
             }
@@ -161,7 +161,7 @@ impl CachingClient {
         Some(RequestHeader { cluster_id: self.cluster_id })
     }
 
-    /// A region error: what it says is believed, and where it says nothing placement is asked again.
+    /// Updates the cache from a region error. Without a hint, the region is evicted.
     fn learn(&mut self, key: &[u8], asked: Peer, error: RegionError) {
         self.last = format!("{error:?}");
         let at = self.regions.range(..=key.to_vec()).next_back().map(|(start, _)| start.clone());
@@ -184,7 +184,7 @@ impl CachingClient {
         }
     }
 
-    /// No answer: the store may be gone, and another one leads.
+    /// Evicts the store and the region after a failed RPC, since the leader may have moved.
     fn lost(&mut self, key: &[u8], asked: Peer, why: String) {
         self.last = why;
         self.stores.remove(&asked.store_id);
@@ -192,7 +192,7 @@ impl CachingClient {
         at.and_then(|at| self.regions.remove(&at));
     }
 
-    /// Asks the leader of placement once; finds it by the members that are known.
+    /// Sends one request to the placement leader, which it discovers through the known members.
     async fn placement<Q, A>(&mut self, name: &str, request: Q) -> Option<A>
     where
         Q: Message + Send + Sync + 'static,
@@ -200,13 +200,13 @@ impl CachingClient {
     {
         if self.pd.is_none() {
             self.find_leader().await;
-            // The header was made before the cluster was known.
+            // The request's header was built before the cluster id was known.
             return None;
         }
         match tokio::time::timeout(CALL, self.pd.as_mut()?.pd(name, request)).await {
             Ok(Ok(answer)) => return Some(answer),
             Ok(Err(status)) => self.last = format!("placement: {status}"),
-            Err(_) => "placement: no answer in time".clone_into(&mut self.last),
+            Err(_) => "placement: timed out".clone_into(&mut self.last),
         }
         self.pd = None;
         None
@@ -229,6 +229,6 @@ impl CachingClient {
                 return;
             }
         }
-        "placement has no leader that answers".clone_into(&mut self.last);
+        "no reachable placement leader".clone_into(&mut self.last);
     }
 }

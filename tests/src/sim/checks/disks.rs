@@ -1,8 +1,8 @@
-//! What a process has told others is on its disk after it lost power.
+//! Checks that everything a process acknowledged survives a power loss.
 //!
-//! An answer to entries, or a vote, leaves only once it is durable; what a replica forgets of it may
-//! cost an acknowledged write, but only where several things go wrong together. So each disk is
-//! looked at when its process has died.
+//! Append responses and votes may be sent only after the state is durable. Forgetting that state
+//! loses an acknowledged write only if several faults coincide, so each disk is inspected directly
+//! after a crash.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,26 +16,26 @@ use raft::eraftpb::MessageType;
 
 use super::Checks;
 
-/// Raft's records of a group begin with its number and one of these; an entry's ends with its index.
+/// Raft keys are the group id, one of these tags and, for entries, the index.
 const HARD_STATE: u8 = 1;
 const TRUNCATED: u8 = 2;
 const ENTRY: u8 = 3;
 
-/// What others rely on.
+/// The state that must be durable because other processes rely on it.
 #[derive(Debug, Default)]
 pub(super) struct Told {
-    /// The newest term in which a replica answered, and the last entry that it said to have then.
+    /// The highest term in which each replica responded, and the last index it acknowledged in it.
     logs: BTreeMap<(NodeId, RegionId), (u64, u64)>,
     /// The newest replica of a region that was removed from a store.
     removed: BTreeMap<(NodeId, RegionId), PeerId>,
-    /// The entry at which a region was last stopped for a merge.
+    /// The index at which each region was last frozen for a merge.
     frozen: BTreeMap<RegionId, LogIndex>,
-    /// Regions that were merged since the disks were last looked at.
+    /// Regions merged since the disks were last inspected.
     merged: Vec<Arc<Region>>,
 }
 
 impl Checks {
-    /// A message leaves.
+    /// Records the vote or append acknowledgement in an outgoing message.
     pub(crate) fn told(&mut self, node: NodeId, message: &Envelope) {
         let votes = message.kind == MessageType::MsgRequestVoteResponse as u32;
         if message.reject || !(votes || message.kind == MessageType::MsgAppendResponse as u32) {
@@ -51,12 +51,12 @@ impl Checks {
         }
     }
 
-    /// Nobody relies on what a replica had, once it is gone.
+    /// Forgets the acknowledgements of a destroyed replica.
     pub(crate) fn forget_log(&mut self, node: NodeId, group: RegionId) {
         self.told.logs.remove(&(node, group));
     }
 
-    /// A tombstone is on its disk from now on.
+    /// Records that the peer's tombstone must be on disk from now on.
     pub(super) fn buried(&mut self, node: NodeId, group: RegionId, peer: PeerId) {
         self.told.removed.insert((node, group), peer);
     }
@@ -70,14 +70,15 @@ impl Checks {
         self.told.merged.push(Arc::clone(region));
     }
 
-    /// Once a region is merged anywhere, nobody may be left to send its log: each replica has it already.
+    /// Checks that every replica of a merged region has the log up to the freeze, since no leader
+    /// may remain to send it.
     pub(crate) fn merged_with_all_logs<'a>(
         &mut self,
         disk_of: impl Fn(NodeId) -> Option<&'a MemoryEngine>,
     ) {
         while let Some(region) = self.told.merged.pop() {
             let (id, frozen) = (region.id, self.told.frozen[&region.id]);
-            // One without records has merged it too.
+            // A replica without Raft state has already applied the merge.
             let lacks = |disk| number(disk, id, HARD_STATE).is_some() && !has(disk, id, frozen.0);
             let mut nodes = region.peers.iter().map(|peer| NodeId::from(peer.store));
             if let Some(node) = nodes.find(|node| disk_of(*node).is_some_and(lacks)) {
@@ -86,16 +87,16 @@ impl Checks {
         }
     }
 
-    /// What a process finds that has lost power.
+    /// Checks a disk after a power loss against what its process acknowledged.
     pub(crate) fn survived(&mut self, node: NodeId, disk: &MemoryEngine) {
         let all = (node, RegionId(0))..=(node, RegionId(u64::MAX));
         let forgotten = self.told.logs.range(all.clone()).find_map(|((_, group), told)| {
             let (term, last) = *told;
-            // One without records is gone, and is about to be forgotten here.
+            // A replica without Raft state was destroyed, and `forget_log` will follow.
             let now = number(disk, *group, HARD_STATE)?;
             // In a newer term, another leader may have replaced it.
             let keeps = now > term || (now == term && (last == 0 || has(disk, *group, last)));
-            (!keeps).then(|| format!("{node} forgot what it had of {group}: {last} in term {term}"))
+            (!keeps).then(|| format!("{node} lost acknowledged state of {group}: {last} in term {term}"))
         });
         let states = keys::region_states(disk).unwrap_or_default();
         let mut removed = self.told.removed.range(all);
@@ -108,7 +109,7 @@ impl Checks {
     }
 }
 
-/// True where the log of a group has that entry, or has had it.
+/// Returns whether a group's log contains the entry or was truncated past it.
 fn has(disk: &MemoryEngine, group: RegionId, index: u64) -> bool {
     disk.get(Cf::Raft, &record(group, ENTRY, Some(index))).is_ok_and(|entry| entry.is_some())
         || number(disk, group, TRUNCATED).is_some_and(|truncated| truncated >= index)
@@ -121,7 +122,7 @@ fn record(group: RegionId, tag: u8, index: Option<u64>) -> Bytes {
     key.into()
 }
 
-/// The first number of a record, behind its version: a term, or an index.
+/// Returns the first number after a record's version byte: a term or an index.
 fn number(disk: &MemoryEngine, group: RegionId, tag: u8) -> Option<u64> {
     let value = disk.get(Cf::Raft, &record(group, tag, None)).ok()??;
     Some(u64::from_be_bytes(value.get(1..9)?.try_into().ok()?))

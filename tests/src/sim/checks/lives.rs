@@ -1,9 +1,9 @@
-//! What must hold of stores and members of placement that come and go.
+//! Invariants of adding and removing stores and placement members.
 //!
-//! * A store that has left has no replica that counts or serves, and no region names it.
-//! * No configuration comes into force that a majority of either side is lost to, neither of a region
-//!   nor of placement's own group; and both sides are odd.
-//! * Who was taken out is told so and ends; nobody else is.
+//! * A removed store has no replica that votes or serves, and no region lists it.
+//! * Both halves of every configuration, of a region or of placement, have an odd number of voters
+//!   and a majority that is not permanently lost.
+//! * Removed processes, and only those, are notified and exit.
 
 use std::collections::BTreeSet;
 
@@ -16,61 +16,61 @@ use quorate_store::core::RegionDirectory;
 use super::Checks;
 use super::members::members;
 
-/// Who came and who went.
+/// The lifecycle state of stores and placement members.
 #[derive(Debug, Default)]
 pub(crate) struct Lives {
-    /// Majorities are lost on purpose, and stores are fenced while regions name them.
+    /// Whether the run loses majorities on purpose and fences stores that regions still list.
     pub(crate) is_disaster: bool,
     /// The newest entry of placement's log that any member has applied.
     placement: u64,
-    /// Processes that never come back.
+    /// Permanently lost processes.
     lost: BTreeSet<NodeId>,
-    /// Stores whose return is refused.
+    /// Stores that may not rejoin.
     out: BTreeSet<StoreId>,
-    /// Those of them that have left.
+    /// The subset of `out` whose removal is complete.
     left: BTreeSet<StoreId>,
-    /// Stores that were said to leave because they said themselves that they are empty.
+    /// Stores that were removed because they reported having no replicas.
     empty: BTreeSet<StoreId>,
-    /// Members of placement that were taken out.
+    /// Removed placement members.
     retired: BTreeSet<NodeId>,
     /// Members of placement, as applied last.
     members: BTreeSet<NodeId>,
 }
 
 impl Lives {
-    /// Stores that have left.
+    /// Returns the number of removed stores.
     pub(crate) fn removals(&self) -> u64 {
         self.left.len() as u64
     }
 
-    /// Processes that never come back.
+    /// Returns the number of permanently lost processes.
     pub(crate) fn losses(&self) -> u64 {
         self.lost.len() as u64
     }
 
-    /// True where the store's return is refused.
+    /// Returns whether the store may not rejoin.
     pub(crate) fn is_out(&self, store: StoreId) -> bool {
         self.out.contains(&store)
     }
 
-    /// True where the member was taken out of placement.
+    /// Returns whether the member was removed from placement.
     pub(crate) fn is_retired(&self, member: NodeId) -> bool {
         self.retired.contains(&member)
     }
 
-    /// True where the process never comes back.
+    /// Returns whether the process is permanently lost.
     pub(crate) fn is_lost(&self, node: NodeId) -> bool {
         self.lost.contains(&node)
     }
 }
 
 impl Checks {
-    /// A process never comes back.
+    /// Records that a process is permanently lost.
     pub(crate) fn lost(&mut self, node: NodeId) {
         self.lives.lost.insert(node);
     }
 
-    /// A recovery gives the keys of a region to another one.
+    /// Records that unsafe recovery reassigned the region's range to another region.
     pub(crate) fn retire(&mut self, region: RegionId) {
         self.newest.remove(&region);
         self.gone.entry(region).or_insert(u64::MAX);
@@ -82,15 +82,15 @@ impl Checks {
         last.map_or((0, 0), |((_, index), (term, _))| (term.0, *index))
     }
 
-    /// True where nobody has applied that entry of placement's log before.
+    /// Returns whether this is the first time any member applies this entry of placement's log.
     pub(crate) fn is_new_to_placement(&mut self, index: u64) -> bool {
         let is_new = index > self.lives.placement;
         self.lives.placement = self.lives.placement.max(index);
         is_new
     }
 
-    /// Placement's leader is about to say that a store has left, which said itself that it is empty
-    /// or was given up.
+    /// Records that placement's leader is about to complete a store's removal, because the store
+    /// was declared dead (`given_up`) or reported being empty.
     pub(crate) fn leaves(&mut self, store: StoreId, given_up: bool) {
         match given_up {
             true => self.lives.empty.remove(&store),
@@ -98,7 +98,7 @@ impl Checks {
         };
     }
 
-    /// What became of a store, as placement's log has it for the first time.
+    /// Records a store's lifecycle change when it is first applied.
     pub(crate) fn life(&mut self, store: StoreId, life: StoreLife) {
         match life {
             StoreLife::Joining | StoreLife::Active | StoreLife::Leaving { dead: false, .. } => {
@@ -119,7 +119,7 @@ impl Checks {
         }
     }
 
-    /// A store that runs looks at what it has.
+    /// Checks that a removed but running store holds no lease and, if it was empty, no replica.
     pub(crate) fn remains(&mut self, node: NodeId, directory: &RegionDirectory, now: Instant) {
         let store = StoreId::from(node);
         if !self.lives.left.contains(&store) {
@@ -137,7 +137,7 @@ impl Checks {
         }
     }
 
-    /// A configuration of a region has come into force.
+    /// Checks that a new region configuration lists no removed store and has a live quorum.
     pub(super) fn living(&mut self, region: &Region) {
         if self.lives.is_disaster {
             return;
@@ -159,22 +159,22 @@ impl Checks {
             let voters: Vec<NodeId> = voters.map(|member| member.node).collect();
             let lost = voters.iter().filter(|node| self.lives.lost.contains(node)).count();
             if lost * 2 >= voters.len().max(1) {
-                self.fail(|| format!("{what}: {lost} of the voters {voters:?} are lost for good"));
+                self.fail(|| format!("{what}: {lost} of the voters {voters:?} are permanently lost"));
             }
         }
     }
 
-    /// Raft is told on `node` who is in placement's group.
+    /// Checks that the placement configuration given to Raft on `node` has odd voter counts.
     pub(crate) fn told_members(&mut self, node: NodeId, members: &[GroupMember]) {
         let incoming = members.iter().filter(|member| member.is_incoming()).count();
         let outgoing = members.iter().filter(|member| member.is_outgoing()).count();
-        // A member that joins knows nobody before its first snapshot.
+        // A joining member has an empty configuration until its first snapshot.
         if !members.is_empty() && (incoming % 2 == 0 || outgoing % 2 == 0) {
             self.fail(|| format!("{node} has {incoming} and {outgoing} voters of placement"));
         }
     }
 
-    /// A configuration of placement's group is applied for the first time.
+    /// Checks a placement configuration when it is first applied.
     pub(crate) fn placement_changed(&mut self, members: &[GroupMember]) {
         let nodes: BTreeSet<NodeId> = members.iter().map(|member| member.node).collect();
         self.lives.retired.extend(self.lives.members.difference(&nodes));
