@@ -1,7 +1,7 @@
 //! Simulated clients: a few keys, unique values, and a cache of regions that may be stale.
 //!
-//! An operation is tried again only after a refusal that means "certainly not done". A write whose
-//! outcome nobody can say stays in the history as unknown.
+//! An operation is retried only after an error that guarantees it was not applied. A write with an
+//! undetermined outcome is recorded as unknown.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,37 +21,37 @@ use crate::linearize::register::{KvInput, KvOutput};
 
 mod answers;
 
-/// The history that all clients write.
+/// The history shared by all clients.
 pub(crate) type ClientHistory = Recorder<KeyedInput, KvOutput>;
 
 /// First node id of clients.
 pub(crate) const CLIENTS: u64 = 200_000;
-/// Bounds of stale reads. Most are about as short as a follower lags.
+/// Staleness bounds in milliseconds. Most are close to a follower's typical lag.
 const STALE_MS: [u64; 5] = [20, 50, 120, 300, 2_000];
 
-/// See the module.
+/// A raw KV client that runs one operation at a time.
 pub(crate) struct SimClient {
     number: u64,
     routes: BTreeMap<RegionId, SimRoute>,
     current: Option<CurrentOp>,
     operations: u64,
     calls: u64,
-    /// The member of placement that is asked.
+    /// The placement member that requests go to.
     placement: NodeId,
-    /// It asks the replicas of this store only, whoever leads: so somebody is there when two take
-    /// themselves for the leader.
+    /// Sends requests only to this store, regardless of the leader, so that a deposed leader still
+    /// gets traffic.
     sticks_to: Option<StoreId>,
     pub(crate) completed: u64,
     pub(crate) written: u64,
-    /// Gets that were answered without a lease or an index.
+    /// Gets served as stale reads, without a lease or ReadIndex.
     pub(crate) stale: u64,
-    /// Attempts that reached nobody.
+    /// Attempts that found the store unreachable.
     unreached: u64,
-    /// Begins no further operation of its own.
+    /// Whether it has stopped generating random operations.
     pub(crate) stopped: bool,
-    /// Operations to do before all others.
+    /// Scripted operations, which run before random ones.
     pub(crate) errands: Vec<ClientOp>,
-    /// For the history: parts of scans, and stale gets.
+    /// Extra history entries: the per-key parts of scans, and stale gets.
     pub(crate) reads: Vec<KvOperation>,
 }
 
@@ -65,12 +65,12 @@ struct CurrentOp {
     number: u64,
     begun: u64,
     pending: Option<PendingOp<KeyedInput, KvOutput>>,
-    /// An attempt without an answer yet.
+    /// The attempt in flight.
     under_way: Option<SimAttempt>,
     follower: bool,
-    /// How old a get may be that any replica answers; zero: it is linearizable.
+    /// The staleness bound of a get, or zero if it is linearizable.
     stale_ms: u64,
-    /// Its first attempt goes to some replica, as if the leader were not known.
+    /// Whether the first attempt goes to a random replica, as if the leader were unknown.
     wanders: bool,
 }
 
@@ -104,7 +104,7 @@ impl SimClient {
         NodeId(CLIENTS + self.number)
     }
 
-    /// False where it asks one store only, and may wait in vain.
+    /// Returns false if the client is pinned to one store and so may never make progress.
     pub(crate) fn roams(&self) -> bool {
         self.sticks_to.is_none()
     }
@@ -113,7 +113,7 @@ impl SimClient {
         Concern::Client(self.number)
     }
 
-    /// True without anything to do.
+    /// Returns whether no operation is running or queued.
     pub(crate) fn is_idle(&self) -> bool {
         self.current.is_none() && self.errands.is_empty()
     }
@@ -146,7 +146,7 @@ impl SimClient {
         let me = self.concern();
         let follower = errand.is_none() && cx.chance(me, cx.settings.followers);
         let wanders = errand.is_none() && cx.chance(me, cx.settings.wander);
-        // What links kept may hold an election up for some seconds after all is healed.
+        // Packets held on cut links can delay an election for seconds after healing.
         let patience = if errand.is_some() { 10_000 * MS } else { cx.settings.deadline };
         let may_be_stale = errand.is_none();
         let operation = errand.unwrap_or_else(|| self.draw(cx));
@@ -209,7 +209,7 @@ impl SimClient {
             self.calls += 1;
             let body = Body::Ask { call: self.calls, ask };
             cx.send(self.node(), self.placement, LinkLane::Services, body);
-            // Where no answer comes.
+            // Retry if placement does not respond.
             self.again(200 * MS, cx);
             return;
         };
@@ -248,7 +248,7 @@ impl SimClient {
         let answer = match output {
             OpOutput::Done => KvOutput::Done,
             OpOutput::Value(value) => KvOutput::Value(value.map(|value| value.to_vec())),
-            // As linearizable as a get that had begun then.
+            // Checked as a linearizable get that was invoked at `since`.
             OpOutput::Stale(value, since) => {
                 let input = KeyedInput::new(current.operation.key().to_vec(), KvInput::Get);
                 let output = Some(KvOutput::Value(value.map(|value| value.to_vec())));
@@ -282,14 +282,14 @@ impl SimClient {
     fn give_up(&mut self, cx: &mut Cx) {
         let Some(current) = &mut self.current else { return };
         match &current.under_way {
-            // Whoever was asked does not answer: somebody else may lead by now.
+            // The peer did not respond, so the leader may have changed.
             Some(attempt) => {
                 if let Some(route) = self.routes.get_mut(&attempt.region.id) {
                     route.leader = None;
                 }
             }
             None => {
-                // Every attempt was refused for good.
+                // Every attempt was definitely rejected.
                 if let Some(pending) = current.pending.take() {
                     pending.fail();
                 }
@@ -298,7 +298,7 @@ impl SimClient {
         self.end(cx);
     }
 
-    /// What has no answer by now stays unknown.
+    /// Finishes the current operation. If it has no response yet, its outcome stays unknown.
     fn end(&mut self, cx: &mut Cx) {
         if let Some(current) = self.current.take() {
             let operation = &current.operation;

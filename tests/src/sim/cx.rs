@@ -1,4 +1,4 @@
-//! What every part of the simulated world shares: time, chance, links, checks, the trace.
+//! The shared simulation context: time, randomness, network, invariant checks and trace.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -23,7 +23,7 @@ use super::placement::{MEMBERS, founders};
 use super::settings::SimSettings;
 use super::trace::Trace;
 
-/// When processes last asked for votes. The nemesis looks at it to strike at the right moment.
+/// When each process last campaigned. The nemesis uses this to time its faults.
 #[derive(Debug, Default)]
 pub(crate) struct Campaigns {
     times: BTreeMap<(RegionId, NodeId), (u64, u64)>,
@@ -38,48 +38,48 @@ impl Campaigns {
         }
     }
 
-    /// The last two, the newest second; zero where there was none.
+    /// Returns the times of the last two campaigns, newest second, or zero if there was none.
     pub(crate) fn of(&self, group: RegionId, node: NodeId) -> (u64, u64) {
         self.times.get(&(group, node)).copied().unwrap_or_default()
     }
 }
 
-/// A step that does harm where it is taken by half.
+/// An operator step that is dangerous to interrupt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Delicate {
-    /// A region stops, to be merged into its neighbour.
+    /// `PrepareMerge` freezes the source region.
     Stop,
-    /// It is merged into its neighbour.
+    /// The target region absorbs the source.
     CommitMerge,
     EnterJoint,
-    /// A replica is taken out of its region, and its store is about to hear of it.
+    /// A replica is removed from its region, and its store has not learned of it yet.
     Remove,
 }
 
-/// A store was ordered to take such a step. The nemesis strikes then.
+/// A critical step that a store was ordered to take. The nemesis aims faults at it.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Ordered {
     pub(crate) at: u64,
-    /// Who leads the region; of a replica that is taken out, its own store.
+    /// The region's leader or, for a removal, the store of the removed replica.
     pub(crate) node: NodeId,
     pub(crate) group: RegionId,
-    /// Of a merge.
+    /// The target region of a merge.
     pub(crate) target: RegionId,
     pub(crate) step: Delicate,
 }
 
-/// What the sender of a packet may find out.
+/// The outcome of sending a packet.
 struct SendResult {
-    /// Its stream broke, and it notices.
+    /// The sender detects that its stream broke.
     broken: bool,
     /// The packet never arrives.
     lost: bool,
 }
 
-/// How long it takes at most to notice that nobody is at the other end (as in production).
+/// Maximum time to detect a dead connection, as with the production keepalive.
 const KEPT_ALIVE: u64 = 4_000 * MS;
 
-/// See the module.
+/// The state shared by all simulated processes and clients.
 pub(crate) struct Cx {
     chance: Chance,
     pub(crate) agenda: Agenda<SimEvent>,
@@ -91,23 +91,23 @@ pub(crate) struct Cx {
     /// Raft messages of stores handed to the network so far.
     pub(crate) envelopes: u64,
     pub(crate) campaigns: Campaigns,
-    /// The last step of each kind that was ordered.
+    /// The most recently ordered critical step of each kind.
     pub(crate) ordered: Vec<Ordered>,
-    /// Stores that have joined: they do it in order, so that each gets the id it expects.
+    /// Number of stores that have joined. They join in order, so each gets the expected id.
     pub(crate) joined: u64,
-    /// Members of placement, as all who look for its leader know them.
+    /// The placement members known to all clients and stores.
     pub(crate) members: Vec<NodeId>,
-    /// Those that came later, and the data id of each.
+    /// The data ids of placement members that joined after bootstrap.
     pub(crate) grown: BTreeMap<NodeId, u64>,
-    /// The same of stores.
+    /// The data ids of stores.
     pub(crate) data_ids: BTreeMap<NodeId, u64>,
-    /// Processes that were told to end for good, until the world has ended them.
+    /// Processes that were removed from the cluster and that the simulator has yet to stop.
     pub(crate) ended: Vec<NodeId>,
-    /// Locks of old transactions that stores want to be rid of, until somebody looks after them.
+    /// Old locks that stores found during GC, queued for a client to resolve.
     pub(crate) leftovers: Vec<LockInfo>,
     /// A put that the replicas of its region are to stage.
     pub(crate) ingestion: Option<Box<super::store::SimIngestion>>,
-    /// Those that all of them have staged.
+    /// Number of ingestions staged on all replicas.
     pub(crate) ingested: u64,
     /// Replicas that were quarantined.
     pub(crate) quarantined: u64,
@@ -150,18 +150,18 @@ impl Cx {
         self.mutant == Some(mutant)
     }
 
-    /// True for the process of a member of placement, past or present.
+    /// Returns whether `node` is or was a placement member.
     pub(crate) fn is_member(&self, node: NodeId) -> bool {
         node.0 > MEMBERS || self.grown.contains_key(&node)
     }
 
-    /// The member of placement to ask after that one.
+    /// Returns the placement member to try after `after`, round-robin.
     pub(crate) fn next_member(&self, after: NodeId) -> NodeId {
         let at = self.members.iter().position(|member| *member == after);
         self.members[at.map_or(0, |at| (at + 1) % self.members.len())]
     }
 
-    /// A store hears an order.
+    /// Records an order received by a store, if it is a critical step.
     pub(crate) fn ordered(&mut self, mut node: NodeId, step: &Step) {
         let (group, target, step) = match step {
             Step::PrepareMerge(step) => (step.region_id, step.target_id, Delicate::Stop),
@@ -204,12 +204,12 @@ impl Cx {
         within(self.chance.of(concern), span)
     }
 
-    /// One of so many, counted from zero.
+    /// Returns a random index below `count`.
     pub(crate) fn one_of(&mut self, concern: Concern, count: usize) -> usize {
         within(self.chance.of(concern), (0, count as u64 - 1)) as usize
     }
 
-    /// Plans an event `after` nanoseconds from now.
+    /// Schedules an event `after` nanoseconds from now.
     pub(crate) fn after(&mut self, after: u64, event: SimEvent) {
         self.at(self.now() + after, event);
     }
@@ -219,7 +219,7 @@ impl Cx {
         self.agenda.at(at, tie, event);
     }
 
-    /// Sends raft messages. `life` is the sender's.
+    /// Sends Raft messages. `life` is the sender's incarnation.
     pub(crate) fn frame(
         &mut self,
         (from, life): (NodeId, u64),
@@ -238,12 +238,12 @@ impl Cx {
         }
     }
 
-    /// Sends anything else, once at most.
+    /// Sends any other message, at most once.
     pub(crate) fn send(&mut self, from: NodeId, to: NodeId, lane: LinkLane, body: Body) {
         self.transmit(Packet { from, to, lane, body }, false);
     }
 
-    /// Sends a piece of a call. What gets lost takes its connection along.
+    /// Sends a message of a snapshot stream. Losing it breaks the connection.
     pub(crate) fn piece(&mut self, from: NodeId, to: NodeId, piece: Piece) {
         let (call, lane) = (piece.call, LinkLane::Raft(Plane::Bulk));
         let body = Body::Piece(Box::new(piece));
@@ -253,7 +253,7 @@ impl Cx {
         }
     }
 
-    /// The connection of a call broke: each of these ends notices in its own time.
+    /// Breaks a snapshot stream. Each of `ends` detects that after its own random delay.
     pub(crate) fn hang_up(&mut self, call: SnapshotCall, ends: &[NodeId]) {
         for &node in ends {
             let own = Concern::Transfers(node);
@@ -281,13 +281,13 @@ impl Cx {
         SendResult { broken, lost: false }
     }
 
-    /// All links are up again: what they held comes in, in its order.
+    /// Heals all links and delivers their held packets in order.
     pub(crate) fn mend(&mut self) {
         let held = self.net.heal();
         self.release(held);
     }
 
-    /// That link is up again.
+    /// Heals one link and delivers its held packets in order.
     pub(crate) fn join(&mut self, from: NodeId, to: NodeId) {
         let held = self.net.join(from, to);
         self.release(held);

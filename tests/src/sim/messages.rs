@@ -1,4 +1,4 @@
-//! What travels between processes and clients of the simulated world, and what happens in it.
+//! The simulator's events, and the messages between simulated processes and clients.
 
 use std::sync::{Arc, OnceLock};
 
@@ -19,49 +19,49 @@ use super::chance::{Concern, LinkLane};
 use super::network::Link;
 use super::world::Deed;
 
-/// Names a request inside of one life of one process.
+/// Identifies a request within one incarnation of a process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SimToken(pub(crate) u64);
 
-/// Something that happens. Events of a process that has died since are dropped (`life`).
+/// A scheduled event. It is dropped if its process's incarnation (`life`) has ended.
 #[derive(Debug)]
 pub(crate) enum SimEvent {
-    /// The thread of a raft worker goes on, unless mail has woken it before.
+    /// Resumes a Raft worker thread, unless a message has already woken it.
     Turn { node: NodeId, life: u64, worker: usize, number: u64 },
-    /// Time to tell the neighbours that the process lives.
+    /// Sends the process's liveness heartbeats.
     Beat { node: NodeId, life: u64 },
     /// The streams to another process broke.
     Broken { node: NodeId, life: u64, to: NodeId },
-    /// The next step of something the process's services do.
+    /// Runs the next step of a request in the process's services.
     Job { node: NodeId, life: u64, job: u64 },
     /// Periodic work of the process's services.
     Duty { node: NodeId, life: u64 },
-    /// Something arrives.
+    /// A packet arrives.
     Packet(Box<Packet>),
     /// A process starts.
     Start(NodeId),
-    /// A client of timestamps goes on.
+    /// Wakes a timestamp client.
     Stamp { client: u64, call: u64 },
-    /// A transactional client goes on.
+    /// Wakes a transactional client.
     Transactor { client: u64, call: u64 },
-    /// A client goes on.
+    /// Wakes a raw client.
     Client { client: u64, wake: ClientWake },
-    /// Time for more trouble.
+    /// The nemesis injects its next fault.
     Nemesis,
-    /// Trouble that was planned before.
+    /// A previously scheduled fault.
     Deed(Deed),
-    /// Time to move a replica.
+    /// Advances the simulator's own replica moves.
     Move,
-    /// Time to go on with merges.
+    /// Advances the simulator's own merges.
     Merge,
     /// The next step of sending or receiving snapshots.
     Transfer { node: NodeId, life: u64, step: SnapshotStep },
-    /// One end of a call notices that its connection broke.
+    /// One end of a snapshot stream detects that its connection broke.
     HungUp { node: NodeId, call: SnapshotCall },
 }
 
 impl SimEvent {
-    /// Whose chance decides about its place among others of the same moment.
+    /// Returns the random stream that orders this event among simultaneous ones.
     pub(crate) fn concern(&self) -> Concern {
         match self {
             SimEvent::Turn { node, .. }
@@ -83,33 +83,33 @@ impl SimEvent {
     }
 }
 
-/// What a process does next about its snapshots.
+/// A delayed step of a snapshot transfer.
 #[derive(Debug, Clone)]
 pub(crate) enum SnapshotStep {
-    /// Looks whose turn it is.
+    /// Polls the send queue.
     Dispatch,
-    /// A chunk that was read leaves.
+    /// Sends a chunk that was read.
     Leave(SnapshotCall, Box<SnapshotChunk>),
-    /// A chunk that came is written.
+    /// Writes a received chunk.
     Write(SnapshotCall),
-    /// A call is not waited for any more.
+    /// Cancels a receiving stream.
     GiveUp(SnapshotCall),
-    /// Raft is told whether a snapshot was delivered.
+    /// Reports to Raft whether a snapshot was delivered.
     Tell(MakeSnapshot, bool),
 }
 
-/// Why a client wakes up.
+/// The reason for a client's wake-up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ClientWake {
     /// To begin another operation.
     Next,
-    /// To try the operation of that number again.
+    /// To retry the operation with this number.
     Retry(u64),
-    /// The operation of that number has taken too long.
+    /// The operation with this number has timed out.
     Deadline(u64),
 }
 
-/// Something on its way.
+/// A message in transit.
 #[derive(Debug, Clone)]
 pub(crate) struct Packet {
     pub(crate) from: NodeId,
@@ -133,74 +133,74 @@ pub(crate) enum Body {
     Frame(Vec<Envelope>),
     Beat(Box<Beat>),
     Piece(Box<Piece>),
-    /// A client asks a store.
+    /// A raw request to a store.
     Request(Box<StoreRequest>),
-    /// A store answers a client.
+    /// The response to a raw request.
     Response {
         call: u64,
         result: Result<OpOutput, OpFailure>,
     },
-    /// A transactional client asks a store.
+    /// A `BatchCommands` request to a store.
     Asked {
         call: u64,
         asked: Box<Asked>,
     },
-    /// The store's answer. `None`: nobody listens there.
+    /// The response to a `BatchCommands` request, or `None` if the store is down.
     Answered {
         call: u64,
         answer: Option<Box<Response>>,
     },
-    /// Somebody asks placement.
+    /// A request to placement.
     Ask {
         call: u64,
         ask: Box<PdRequest>,
     },
-    /// A placement member answers. Call 0: without being asked.
+    /// A response from placement. Call 0 is an unsolicited push.
     Told {
         call: u64,
         told: PdReply,
     },
 }
 
-/// What placement is asked.
+/// A request to placement.
 #[derive(Debug, Clone)]
 pub(crate) enum PdRequest {
     Join(Joining),
-    /// On the stream of that number.
+    /// A store heartbeat, and the number of its stream.
     Report(StoreReport, u64),
-    /// That stream is over. Nobody answers.
+    /// The heartbeat stream closed. Has no response.
     EndOfStream(StoreId, u64),
-    /// These stores are out for good.
+    /// Fences these stores permanently.
     Fence(Vec<u64>),
-    /// What a recovery plans from, and where to put it.
+    /// Fetches the input for an unsafe recovery plan into the given cell.
     PrepareRecovery(Arc<OnceLock<PrepareResponse>>),
-    /// Ids for the parts of a region.
+    /// Allocates ids for a split.
     SplitIds(wire::AskSplitRequest),
-    /// So many in a row; the answer is the lowest.
+    /// Allocates consecutive timestamps. The response holds the lowest.
     Timestamps(u8),
-    /// One transaction waits for another.
+    /// Reports a wait-for edge to the deadlock detector.
     Deadlock(LockWait),
     Region(Bytes),
     RegionById(RegionId),
-    /// Split wherever this key lies.
+    /// Splits the region that contains this key.
     Split(Bytes),
-    /// The region is to be merged into one of its neighbours.
+    /// Merges the region into one of its neighbours.
     Merge(RegionId),
     Transfer(wire::TransferLeaderRequest),
-    /// A replica more, one less, or one elsewhere.
+    /// Adds, removes or moves a replica.
     Replica(wire::ChangeReplicaRequest),
-    /// A store is to leave, or to stay after all.
+    /// Removes a store, or cancels its removal.
     RemoveStore(wire::RemoveStoreRequest),
-    /// A process wants to be a member of placement, or to know whether it still is one.
+    /// Joins placement, or checks that the process is still a member.
     JoinMember(JoiningMember),
-    /// Another member of placement is to take the place of one.
+    /// Replaces a placement member.
     ReplaceMember {
         member: NodeId,
         with: NodeId,
     },
 }
 
-/// What placement answers.
+/// A response from placement.
 #[derive(Debug, Clone)]
 pub(crate) enum PdReply {
     Joined(Box<wire::JoinResponse>),
@@ -215,13 +215,13 @@ pub(crate) enum PdReply {
         data_id: u64,
     },
     Done,
-    /// Another member leads, if any.
+    /// This member is not the leader. Holds the leader, if known.
     NotLeader(Option<NodeId>),
-    /// Any other refusal; a member that asks whether it is one gets each as it is.
+    /// Any other error. Membership checks receive all errors in this form.
     Refused(PlacementRefusal),
 }
 
-/// Names a call that brings a snapshot: one of a run of its sender's process.
+/// Identifies a snapshot stream by its sender, the sender's incarnation and a counter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SnapshotCall {
     pub(crate) from: NodeId,
@@ -229,7 +229,7 @@ pub(crate) struct SnapshotCall {
     pub(crate) number: u64,
 }
 
-/// A part of what one end of a call says. Each end numbers its own.
+/// One message of a snapshot stream. Each direction has its own sequence numbers.
 #[derive(Debug, Clone)]
 pub(crate) struct Piece {
     pub(crate) call: SnapshotCall,
@@ -239,18 +239,18 @@ pub(crate) struct Piece {
 
 #[derive(Debug, Clone)]
 pub(crate) enum SnapshotMessage {
-    /// The sender begins.
+    /// The sender opens the stream.
     Open(Box<SnapshotHeader>),
     Chunk(Box<SnapshotChunk>),
-    /// The receiver answers.
+    /// The receiver's response.
     Answer(SnapshotAnswer),
-    /// The end that says so has ended the call.
+    /// The other end closed the stream, for this reason.
     Ended(String),
-    /// Nobody here knows that call. Says who was not asked: it has no number.
+    /// The other end does not know the stream. Its sequence number is ignored.
     Unknown,
 }
 
-/// What a client asks of a store.
+/// A raw request to a store.
 #[derive(Debug, Clone)]
 pub(crate) struct StoreRequest {
     pub(crate) call: u64,
@@ -283,24 +283,24 @@ impl ClientOp {
     }
 }
 
-/// What an operation returns.
+/// The result of an operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum OpOutput {
     Done,
     Value(Option<Bytes>),
-    /// A value that is as new as it was at that time of the world, or newer.
+    /// A value at least as fresh as the given virtual time.
     Stale(Option<Bytes>, u64),
     /// All pairs of a range.
     Pairs(KeyRange, Vec<(Bytes, Bytes)>),
 }
 
-/// Why an operation failed.
+/// The error of a failed operation.
 #[derive(Debug, Clone)]
 pub(crate) enum OpFailure {
-    /// Certainly not done.
+    /// Definitely not applied.
     Region(RegionError),
-    /// Nobody listens there: certainly not done.
+    /// The store is down, so definitely not applied.
     Unreachable,
-    /// Nobody can say.
+    /// The operation may have been applied.
     Undetermined,
 }

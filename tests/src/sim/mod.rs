@@ -1,15 +1,16 @@
-//! The whole cluster in one thread, under virtual time and one seed.
+//! Deterministic simulation of a whole cluster in one thread, with virtual time and one seed.
 //!
-//! The real cores run here (raft groups, workers and transfers of snapshots of `consensus`,
-//! directory, applier and read path of `store`, state, leader and oracle of `placement`) behind a
-//! second interpreter: a heap of events ordered by virtual time instead of threads and sockets,
-//! [`MemoryEngine`]s that lose what was not synced instead of disks, and links that delay, lose,
-//! repeat and reorder. Everything that chance decides follows from the seed (`chance`), so that a
-//! seed replays exactly: [`SeedOutcome::hash`] is over every event.
+//! The production cores run here: Raft groups, workers and snapshot transfer from `consensus`; the
+//! region directory, applier and read path from `store`; the state machine, leader and timestamp
+//! oracle from `placement`. An event queue replaces threads and sockets, [`MemoryEngine`]s that lose
+//! unsynced writes replace disks, and links delay, drop, duplicate and reorder packets. All
+//! randomness derives from the seed, so a seed replays exactly; [`SeedOutcome::hash`] covers every
+//! event.
 //!
-//! One story each (`world::story`): start, work, trouble, healing; then there must be progress,
-//! equal replicas, sleep, and a linearizable history, also after a last act (`world::last_act`).
-//! Invariants are checked all along (`checks`).
+//! Each run starts a cluster, applies load and faults, and heals. The cluster must then make
+//! progress, replicas must be equal, groups must become quiescent, and the history must be
+//! linearizable. Some runs end with a scripted scenario and repeat these checks. Safety invariants
+//! (`checks`) are checked throughout.
 //!
 //! [`MemoryEngine`]: quorate_consensus::engine::MemoryEngine
 
@@ -39,7 +40,7 @@ pub use checks::Transfers;
 pub use mutant::Mutant;
 pub use world::{DisasterOutcome, SeedOutcome};
 
-/// Lives through a case.
+/// Runs one simulation.
 pub fn run(case: Case) -> SeedOutcome {
     world::World::new(case).run()
 }

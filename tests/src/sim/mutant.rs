@@ -1,64 +1,67 @@
-//! Bugs that are put back on purpose, to see whether the simulator notices.
+//! Mutants: deliberate bugs that the simulator must detect.
 //!
-//! All of them sit where the cores meet the simulated world: another effect, or another answer, as
-//! careless surroundings would give it. The cores know nothing of them.
+//! Each is injected at the boundary between a core and the simulator, by altering an effect or a
+//! response. The cores contain no mutant code.
 //!
-//! Some bugs that others had cannot be put back, since what they rest on is absent (`docs/adr/0045`):
-//! rollbacks do not lie among commits (tikv #8349), a commit lies behind its start, which is refused
-//! below a safe point (tikv #9526), no read moves commits on (tidb #25680, #57769: their effect is a
-//! mutant), and no client's clock sets a safe point ahead of placement's (juicefs #6217; up to there it
-//! may, `docs/operations.md`).
+//! Some bugs of other systems cannot be reproduced, because the design excludes their cause
+//! (`docs/adr/0045`):
+//! - Rollback records are stored apart from commit records (tikv #8349).
+//! - A commit timestamp follows its start timestamp, which is rejected below the safe point
+//!   (tikv #9526).
+//! - Reads do not push commit timestamps (tidb #25680, #57769; a mutant imitates their effect).
+//! - A client's clock cannot set a safe point ahead of placement's clock (juicefs #6217). It can
+//!   set one up to that time; see `docs/operations.md`.
 
 use serde::{Deserialize, Serialize};
 
-/// The enum and the list of its variants, so that none is left out of the tests.
+/// Declares the enum together with the list of its variants, so that tests cover all of them.
 macro_rules! mutants {
     ($($(#[$comment:meta])* $name:ident,)*) => {
-        /// One bug.
+        /// A deliberate bug.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
         pub enum Mutant {
             $($(#[$comment])* $name,)*
         }
 
         impl Mutant {
-            /// All of them.
+            /// All mutants.
             pub const ALL: [Mutant; [$(stringify!($name)),*].len()] = [$(Mutant::$name),*];
         }
     };
 }
 
 mutants! {
-    /// A group is told that its write is durable before it is.
+    /// A write is reported to Raft as durable before its fsync.
     PersistedBeforeSync,
-    /// Every fifth sync is skipped, and a crash loses what it stood for.
+    /// Every fifth fsync is skipped, so a crash loses those writes.
     SkippedSync,
-    /// A write is answered when it is proposed.
+    /// A write is acknowledged when it is proposed.
     AnsweredBeforeApplied,
-    /// A lease read is answered without looking at lease and region again.
+    /// A lease read does not recheck the lease and the region after reading.
     UnconfirmedRead,
-    /// A follower answers from what it has, without asking its leader for the index.
+    /// A follower serves reads without ReadIndex.
     FollowerWithoutIndex,
-    /// Restarted processes vote at once, whatever they promised before.
+    /// A restarted process votes at once, ignoring its vote promise.
     ForgottenPromise,
-    /// What was applied is forgotten by a restart, but not that it was applied.
+    /// A crash loses applied data but keeps the applied index.
     AppliedWithoutData,
-    /// A leader of placement hands out timestamps from its clock, ceiling or not.
+    /// Placement's leader issues timestamps beyond the persisted upper bound.
     TimestampsByClock,
-    /// A member of placement answers without proof that it still leads.
+    /// A placement member responds without confirming its leadership.
     UnprovenPlacement,
-    /// A leader reads under its lease what it has applied, though more is committed.
+    /// A leader serves lease reads while its applied index is behind its commit index.
     LeaseBeforeApplied,
-    /// A lease lasts longer than the promise that it rests on.
+    /// The leader lease is longer than the vote promise.
     LeaseOutlivesPromise,
-    /// A leader reads under its lease after it has offered leadership to another peer.
+    /// A leader serves lease reads after starting a leader transfer.
     LeaseThroughTransfer,
-    /// Nobody asks about a replica that is spoken to and is not there.
+    /// A store ignores Raft messages for unknown peers instead of asking placement about them.
     StrangersIgnored,
-    /// A snapshot lacks the last pair of its data.
+    /// A snapshot omits its last key.
     SnapshotWithoutAll,
     /// A snapshot made in a joint configuration names the incoming one only.
     SnapshotWithoutJoint,
-    /// Raft is not told of configurations that were applied.
+    /// Applied configuration changes are not passed to Raft.
     ConfigurationUntold,
     /// A joint configuration is left only by the store that led when it was entered.
     LeaveByWhoEntered,
@@ -66,129 +69,130 @@ mutants! {
     RemovedStays,
     /// A removed replica leaves no tombstone.
     DestroyedWithoutTombstone,
-    /// Nobody asks whether a replica whose leader is silent is still one.
+    /// A replica that has lost its leader never checks whether it is still a member.
     LostIgnored,
     /// A merge is committed before all replicas of the source have its log.
     CommitBeforeReplicated,
-    /// A merge is committed though the source was stopped for another epoch of the target.
+    /// A merge is committed although it was prepared for another epoch of the target.
     CommitAtAnyEpoch,
-    /// A source goes on because its merge was not committed for a while.
+    /// A merge is rolled back after a timeout, without proof that it cannot commit.
     RollbackWithoutProof,
-    /// A store reads from a region that is stopped.
+    /// A store serves reads from a region that is frozen for a merge.
     ServedWhileStopped,
-    /// The group of a region that was merged is not told.
+    /// The Raft group of a merged source region keeps running.
     SourceStaysHosted,
-    /// Nobody is told that a region is gone.
+    /// Stale replicas are not notified that their region was merged.
     MergedUntold,
-    /// Replicas that only ask are told by nobody that their region was merged.
+    /// Replicas that ask about their membership are not notified that their region was merged.
     AskersIgnored,
-    /// Placement is told of the replicas that a store leads, and of no others; nor are those that sleep
-    /// compared with what their leaders' beats say.
+    /// A store reports only the replicas that it leads, and does not compare quiescent groups with
+    /// their leaders' liveness heartbeats.
     HostedUntold,
-    /// Placement is not told of regions that it does not know.
+    /// Regions that placement does not know are not reported to it.
     UnknownUntold,
-    /// It is noted that chunks of a snapshot are durable before they are.
+    /// Snapshot chunks are checkpointed before they are durable.
     NotedBeforeStaged,
-    /// A snapshot that broke off is gone on with from another snapshot of the data.
+    /// An interrupted snapshot transfer resumes from a newer engine snapshot.
     SnapshotTakenAnew,
-    /// A group is told a later index than that at which the data of a snapshot was read.
+    /// Raft is given a later snapshot index than the one at which the data was read.
     SnapshotUntold,
-    /// A store that leaves is said to have left at once.
+    /// A store's removal completes at once, while regions still list it.
     LeftWhileListed,
-    /// A store tells placement that it has no replicas, whatever it has.
+    /// A store always reports that it has no replicas.
     EmptyReported,
-    /// Routes are not saved, and a store leaves whatever is planned for regions that are not known.
+    /// Routes are not persisted, and a store's removal ignores its replicas in unknown regions.
     UnknownRegionForgotten,
-    /// Routes are not saved, and a store leaves before the removal of its replicas is reported.
+    /// Routes are not persisted, and a store's removal completes before its replicas' is reported.
     RemovalUnawaited,
-    /// A store leaves though a join that was rolled back may still lie in a log.
+    /// A store's removal completes although a rolled-back `AddLearner` may still be in a Raft log.
     RolledBackJoinForgotten,
-    /// A store leaves because it said that it is empty, however long ago.
+    /// A store's removal completes on an outdated report that it is empty.
     OldEmptinessBelieved,
-    /// No store that leaves is given a region to lead.
+    /// A store that is being removed never receives a leader transfer.
     LeaversNeverLead,
-    /// A leader without a vote does not hand over.
+    /// A leader that was demoted to learner does not transfer leadership.
     DemotedLeaderStays,
-    /// A member of placement that starts counts learners of its group as voters.
+    /// A starting placement member counts learners as voters.
     MemberVotesEarly,
-    /// Rollbacks of transactions are not remembered (tikv #1649, #7364).
+    /// Rollback records are not written (tikv #1649, #7364).
     RollbackForgotten,
-    /// A commit does not say whose it is (tikv #10600, #12369, #12615, tidb #26359).
+    /// A commit record lacks its start timestamp (tikv #10600, #12369, #12615, tidb #26359).
     CommitUnsigned,
-    /// A transaction that needs a fresh timestamp gets one that was asked for before (tikv #8508, #8589,
-    /// tidb #21900).
+    /// A transaction that needs a fresh timestamp gets one that was requested earlier (tikv #8508,
+    /// #8589, tidb #21900).
     TimestampAskedBefore,
-    /// Readers do not wait for what is about to be committed (tikv #8589, #18117).
+    /// Reads do not wait for commits in flight (tikv #8589, #18117).
     ReadUnsettled,
-    /// A follower serves a transactional read after a read index alone (tikv #14715).
+    /// A follower serves a transactional read after ReadIndex, with no read barrier (tikv #14715).
     FollowerWithoutBarrier,
-    /// A transaction that commits with its locks is rolled back once it is silent (tidb #33641, client-rust #209).
+    /// An async commit is rolled back once its TTL expires (tidb #33641, client-rust #209).
     AsyncCommitRolledBack,
-    /// One of its locks is not in the list of those that commit it (tidb #69832).
+    /// An async commit's primary lock omits one secondary (tidb #69832).
     SecondaryUnlisted,
-    /// A pessimistic lock is lost, and its transaction does not look (tikv #14311).
+    /// A pessimistic lock is lost, and prewrite does not check for it (tikv #14311).
     PessimisticLockLost,
-    /// What a leader of before has decided counts whenever it comes.
+    /// A command evaluated by an earlier leader is applied in any term.
     DecidedInAnyTerm,
-    /// Old versions go, and the region goes on answering who wants them.
+    /// GC removes old versions, but the region still serves reads below the safe point.
     SafePointUntold,
-    /// Old versions go before all regions have settled what is older.
+    /// GC runs before all regions have resolved older locks.
     CollectedUnsettled,
-    /// Locks for two phases are answered as if they committed the transaction (tikv #9884, tidb #24384).
+    /// A prewrite that fell back to 2PC responds as an async commit (tikv #9884, tidb #24384).
     FallbackAnsweredAsAsync,
     /// A prewrite that meets its own rollback succeeds (tikv #10468, #10551, #10552).
     RollbackTakenForCommit,
-    /// A read of the newest ignores the locks of an async commit (tikv #8589, #14715).
+    /// A read at the maximum timestamp ignores async commit locks (tikv #8589, #14715).
     NewestPassesLocks,
     /// Keys that were never locked are not checked for conflicts (tikv #11187, #11264): as if writes were
     /// repeated blindly at a later timestamp (Jepsen on TiDB 2.1.7).
     ConflictUnchecked,
-    /// A read of many keys leaves out those that are locked (tikv #9069).
+    /// A batch get omits locked keys (tikv #9069).
     LockedRowsDropped,
-    /// A lock that is taken after a conflict comes without the newest value (tikv #10570).
+    /// A pessimistic lock acquired after a conflict does not return the newest value (tikv #10570).
     StaleValueAfterConflict,
-    /// Whoever meets a lock asks a key that is not its primary (tidb #42937, #43243).
+    /// Lock resolution checks the status on a key that is not the primary (tidb #42937, #43243).
     WrongPrimaryAsked,
-    /// Collection leaves the value behind a deletion that it removes (tikv #8439).
+    /// GC removes a delete marker but keeps the older value (tikv #8439).
     DeletionCollectedFirst,
-    /// A commit gets a timestamp that placement has not come to (tidb #25680, #57769).
+    /// A commit gets a timestamp that placement has not issued yet (tidb #25680, #57769).
     CommittedInTheFuture,
-    /// Nobody ends an async commit whose client is gone (client-rust #528).
+    /// The async commit of a crashed client is never resolved (client-rust #528).
     AsyncLocksOrphaned,
-    /// A transaction whose primary never came is an error for whoever asks (client-rust #543).
+    /// A status check fails if the primary was never written (client-rust #543).
     UnknownTransactionFails,
-    /// A pessimistic lock that is left behind, or comes late, stays (client-rust #547, tidb #40114, #43540).
+    /// An orphaned or late pessimistic lock never expires (client-rust #547, tidb #40114, #43540).
     LeftLocksStay,
-    /// Whoever meets a pessimistic lock rolls back all that a region has of its transaction (client-rust #561).
+    /// Resolving a pessimistic lock rolls back its transaction in the whole region
+    /// (client-rust #561).
     RegionRolledBack,
     /// A consistency check takes its snapshot after the batch of entries that holds its marker.
     ChecksumAfterBatch,
     /// A consistency check compares raw data only.
     ChecksumOfRawOnly,
-    /// A write is applied whenever it arrives.
+    /// Operation ids are ignored, so duplicates are applied.
     OperationIdIgnored,
-    /// Operations are forgotten where a region is split or merged.
+    /// Operation ids are forgotten in a split or merge.
     OperationsLostInSplit,
-    /// Only the leader that took an operation remembers it.
+    /// Only the leader that accepted an operation remembers its id.
     OperationsKeptByLeader,
-    /// A watch misses the first change behind a split or a merge.
+    /// A watch misses the first change after a split or merge.
     FeedSkipsAtSplit,
-    /// A watch that is resumed tells its last change again.
+    /// A resumed watch repeats its last change.
     FeedResumesEarly,
-    /// A commit gets the timestamp that its client offers, whoever has read later (tikv #8468).
+    /// A commit uses the timestamp that its client offers, despite later reads (tikv #8468).
     OfferAlwaysTaken,
     /// A scan leaves out the keys that are locked.
     ScanSkipsLocks,
-    /// A member of placement that lags behind its promotion is believed when it says that it has no vote.
+    /// A placement member that has not applied a promotion is trusted when it reports no vote.
     LaggardBelieved,
-    /// Groups that sleep take the beats of a restarted process for those of their leader, whatever these say,
-    /// and though it asks for their votes.
+    /// Quiescent groups treat a restarted process as their leader, regardless of its liveness
+    /// heartbeats and pre-vote requests.
     RestartUnnoticed,
-    /// Reads go on waiting for a commit that has got no timestamp.
+    /// Reads keep waiting for a commit that failed to get a timestamp.
     ReadersUncalled,
-    /// A replica counts as fresh as its leader says, before it has applied what the leader had then.
+    /// A replica adopts its leader's closed timestamp before applying up to the matching index.
     FreshBeforeApplied,
-    /// Leaders do not hear that the disk of a follower is full.
+    /// Leaders ignore that a follower's disk is full.
     FullDiskUnheard,
     /// A damaged range is excised while its replicas keep serving.
     ExcisedWithoutQuarantine,

@@ -1,8 +1,7 @@
 //! Links between processes: delay, loss, duplicates, reordering, one-way partitions.
 //!
-//! A broken link loses what is sent over it, holds it until it is whole again (as a stream does
-//! whose other end is not reached), or lets it through seconds late (as a stream does that breaks
-//! and comes back).
+//! A cut link drops a packet, holds it until the link heals (like a stalled TCP stream), or
+//! delivers it seconds late (like a stream that reconnects).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,50 +13,50 @@ use super::chance::{LinkLane, Span, happens, within};
 use super::messages::Packet;
 use super::settings::SimSettings;
 
-/// How late it may be what comes through a broken link.
+/// The delay of a packet that gets through a cut link.
 const LATE: Span = (200 * MS, 3_000 * MS);
-/// Packets that one lane of a broken link holds; more are lost.
+/// Maximum number of packets held per lane of a cut link. Further ones are dropped.
 const MOST_HELD: usize = 64;
 
-/// From, to, and the part of it.
+/// Sender, receiver and lane.
 pub(crate) type Link = (NodeId, NodeId, LinkLane);
 
-/// What becomes of a frame.
+/// The network's decision about one frame.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct FrameFate {
-    /// When its copies arrive; none: it is lost.
+    /// The arrival time of each copy. Empty if the frame is dropped or held.
     pub(crate) arrivals: Vec<u64>,
-    /// The link holds it.
+    /// Whether the link holds the frame until it heals.
     pub(crate) held: bool,
-    /// True where the sender notices that its stream broke.
+    /// Whether the sender detects that its stream broke.
     pub(crate) broken: bool,
 }
 
-/// See the module.
+/// The state of all links.
 #[derive(Debug, Default)]
 pub(crate) struct Network {
     cut: BTreeSet<(NodeId, NodeId)>,
     last: BTreeMap<Link, u64>,
     held: BTreeMap<Link, Vec<Packet>>,
-    /// When the last of what comes late is in.
+    /// The arrival time of the last late packet.
     pub(crate) late_until: u64,
-    /// Loss, duplicates and reordering happen.
+    /// Whether the fault phase is active, with loss, duplication and reordering.
     pub(crate) bad: bool,
 }
 
 impl Network {
-    /// Nothing gets from one to the other any more.
+    /// Cuts the link in one direction.
     pub(crate) fn cut(&mut self, from: NodeId, to: NodeId) {
         self.cut.insert((from, to));
     }
 
-    /// All links are whole. Returns what they held.
+    /// Heals all links and returns their held packets.
     pub(crate) fn heal(&mut self) -> Vec<Packet> {
         self.cut.clear();
         std::mem::take(&mut self.held).into_values().flatten().collect()
     }
 
-    /// That link is whole. Returns what it held.
+    /// Heals one link and returns its held packets.
     pub(crate) fn join(&mut self, from: NodeId, to: NodeId) -> Vec<Packet> {
         self.cut.remove(&(from, to));
         let (its, rest): (BTreeMap<Link, Vec<Packet>>, _) = std::mem::take(&mut self.held)
@@ -71,7 +70,7 @@ impl Network {
         self.cut.contains(&(from, to))
     }
 
-    /// False where it is lost.
+    /// Holds a packet on a cut link. Returns false if the buffer is full and it is dropped.
     pub(crate) fn hold(&mut self, packet: Packet) -> bool {
         let held = self.held.entry(packet.link()).or_default();
         let fits = held.len() < MOST_HELD;
@@ -81,7 +80,7 @@ impl Network {
         fits
     }
 
-    /// When something that keeps its place arrives.
+    /// Returns the arrival time of a packet that is delivered in order.
     pub(crate) fn in_order(
         &mut self,
         link: Link,
@@ -95,7 +94,7 @@ impl Network {
         *last
     }
 
-    /// Decides about one frame.
+    /// Decides whether and when a frame arrives.
     pub(crate) fn send(
         &mut self,
         link: Link,

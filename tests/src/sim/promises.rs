@@ -1,5 +1,5 @@
-//! What answers of stores have promised about transactions. A broken promise is noticed at once, long
-//! before some client happens to lose data by it.
+//! Checks that stores' transactional responses are consistent with their earlier ones. This
+//! detects a violation at once, long before a client would lose data to it.
 
 use std::collections::BTreeSet;
 
@@ -7,26 +7,26 @@ use bytes::Bytes;
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
 
-/// See the module.
+/// The guarantees that stores have given so far.
 #[derive(Debug, Default)]
 pub(crate) struct Promises {
-    /// Transactions, and keys that they never lock again.
+    /// Rolled-back (start timestamp, key) pairs, which must never be locked again.
     rolled_back: BTreeSet<(u64, Bytes)>,
-    /// Some store was told to collect up to there: no older transaction has a lock anywhere.
+    /// The highest GC safe point sent to any store. No older transaction may hold a lock.
     pub(crate) collected_up_to: u64,
-    /// Write records that replicas have removed.
+    /// Number of write records removed by GC.
     pub(crate) collected: u64,
 }
 
-/// What follows from the answer to a request, as of its arrival.
+/// The expectation for a response, determined when the request arrives.
 #[derive(Debug)]
 pub(crate) enum Expected {
     Anything,
-    /// That transaction does not get its locks.
+    /// The prewrite of this transaction must fail.
     Refusal(u64),
-    /// It is rolled back on these keys, if the answer says so.
+    /// If the response reports success, the transaction is rolled back on these keys.
     Rollback(u64, Vec<Bytes>),
-    /// No lock is as old as that.
+    /// All returned locks must be newer than this timestamp.
     LocksAfter(u64),
 }
 
@@ -45,8 +45,10 @@ impl Promises {
         }
     }
 
+    /// Checks a response against `expected` and records the guarantees that it gives.
+    ///
     /// # Errors
-    /// The answer breaks a promise.
+    /// If the response contradicts an earlier guarantee.
     pub(crate) fn answered(&mut self, expected: Expected, answer: &Response) -> Result<(), String> {
         match (expected, answer) {
             (Expected::Refusal(start), Response::Prewrite(answer)) if answer.errors.is_empty() => {

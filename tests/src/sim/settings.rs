@@ -1,8 +1,8 @@
-//! What one seed chooses: the size of the world, its speeds, and what goes wrong in it.
+//! The settings that a seed draws: cluster size, latencies and fault rates.
 //!
-//! Each setting is drawn from a stream of its own name, so that another setting does not change it.
-//! The default of each is what it was before it existed: pinned cases that do not name it stay as
-//! they are.
+//! Each setting is drawn from its own named stream, so adding one does not change the others. Each
+//! default reproduces the behaviour from before the setting existed, which keeps older pinned cases
+//! unchanged. The field names are the format of those cases.
 
 use bytes::Bytes;
 use quorate_consensus::multi_raft::RaftOptions;
@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::agenda::MS;
 use super::chance::{Span, pick, stream};
 
-/// The choices of a seed. Times are in nanoseconds.
+/// The settings of one run. Times are in nanoseconds.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct SimSettings {
@@ -27,19 +27,19 @@ pub(crate) struct SimSettings {
     pub(crate) raft: RaftOptions,
     /// A region with more keys is split.
     pub(crate) split_keys: u64,
-    /// How long the bad times last.
+    /// The duration of the fault phase.
     pub(crate) chaos: u64,
-    /// Between two deeds of the nemesis.
+    /// The interval between nemesis faults.
     pub(crate) nemesis: Span,
     pub(crate) deeds: Deeds,
     pub(crate) delay: Span,
     pub(crate) loss: f64,
     pub(crate) duplicate: f64,
-    /// Part of the frames that overtake others.
+    /// Fraction of frames that are reordered.
     pub(crate) reorder: f64,
-    /// Part of the frames that come seconds late through a broken link.
+    /// Fraction of frames that a cut link delivers seconds late.
     pub(crate) late: f64,
-    /// Part of the frames that a broken link holds until it is whole again.
+    /// Fraction of frames that a cut link holds until it heals.
     pub(crate) held: f64,
     pub(crate) sync: Span,
     pub(crate) stall: f64,
@@ -49,86 +49,86 @@ pub(crate) struct SimSettings {
     pub(crate) rates: Span,
     pub(crate) think: Span,
     pub(crate) deadline: u64,
-    /// Part of the operations that write.
+    /// Fraction of operations that write.
     pub(crate) writes: f64,
-    /// Part of the reads that ask a follower.
+    /// Fraction of reads that are follower reads.
     pub(crate) followers: f64,
-    /// Part of the gets that may be stale.
+    /// Fraction of gets that may be stale.
     pub(crate) stale: f64,
-    /// Part of the operations that ask some replica, although the leader is known.
+    /// Fraction of operations sent to a random replica although the leader is known.
     pub(crate) wander: f64,
-    /// Part of the operations that go to the first key.
+    /// Fraction of operations that go to the first key.
     pub(crate) hot: f64,
-    /// For each store there is a client that asks it only, and for each member of placement one.
+    /// Whether each store and each placement member has a client pinned to it.
     pub(crate) sticking: bool,
-    /// Part of what is applied that takes long.
+    /// Fraction of apply batches that stall.
     pub(crate) apply_stall: f64,
-    /// Between two looks of the mover of replicas; zero: replicas stay where they are.
+    /// The interval between steps of the simulator's replica mover. Zero disables moves.
     pub(crate) moves: Span,
-    /// Placement plans who replicates what; otherwise the mover alone does.
+    /// Whether placement's schedulers run. Otherwise only the simulator moves replicas.
     pub(crate) planned: bool,
-    /// Part of the removed replicas whose store is told.
+    /// Fraction of removed replicas whose store gets a destroy order.
     pub(crate) destroy_orders: f64,
-    /// A store may be lost for good while a voter elsewhere has no data yet.
+    /// Whether a store may be permanently lost while a voter elsewhere has no data yet.
     pub(crate) hollow: bool,
-    /// Part of the steps of a read after which its process stands still.
+    /// Fraction of read steps after which the process is paused.
     pub(crate) pause_in_read: f64,
-    /// Part of the reads that wait long for a thread once they are admitted, while their process goes on.
+    /// Fraction of admitted reads that wait long for a thread while their process keeps running.
     pub(crate) stall_in_read: f64,
-    /// Milliseconds of silence after which placement gives a store or a member up; its other limits
-    /// are as short. Zero: all of them are longer than a world lasts.
+    /// Milliseconds without a heartbeat after which placement declares a store or member down. Its
+    /// other timeouts are shortened to match. If zero, all of them outlast the run.
     pub(crate) down_ms: u64,
-    /// Placement begins with one member; others join, and take each other's place.
+    /// Whether placement starts with one member, and others join and replace each other.
     pub(crate) growth: bool,
     pub(crate) snapshots: Snapshots,
-    /// Each so manyth key lies behind all others, where the last region is; zero: none does.
+    /// Every nth key sorts at the end of the key space, near the last region. Zero for none.
     pub(crate) beyond: u64,
-    /// Clients of transactions, and their accounts.
+    /// The number of transactional clients, and of their bank accounts.
     pub(crate) transactors: u64,
     pub(crate) accounts: u64,
-    /// Clients of the whole raw API, in worlds without transactions.
+    /// The number of single-writer raw clients. Only in runs without transactions.
     #[serde(default)]
     pub(crate) owners: u64,
-    /// How long old versions are kept; zero: for longer than a world lasts.
+    /// The MVCC retention. If zero, it outlasts the run.
     pub(crate) retention_ms: u64,
-    /// The bad times end with the loss of most stores.
+    /// Whether the fault phase ends with the loss of a majority of stores.
     pub(crate) disaster: bool,
-    /// Once all is at rest, a process misses something that matters.
+    /// Whether the run ends with a scripted scenario.
     pub(crate) last_act: bool,
-    /// In the bad times, some puts go in as files.
+    /// Whether some puts use SST ingestion during the fault phase.
     pub(crate) ingestion: bool,
     /// Consistency checks run, and a replica diverges at the end.
     pub(crate) consistency: bool,
-    /// The cluster begins in an old version, which is raised at that time; zero: it begins in the newest.
+    /// When the cluster version is raised from an old one. If zero, it starts at the newest.
     pub(crate) raise_at: u64,
 }
 
-/// How snapshots travel.
+/// Snapshot transfer settings and fault rates.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Snapshots {
-    /// A chunk ends with the record that makes it so many bytes.
+    /// A chunk ends with the record that brings it to this size.
     pub(crate) chunk_bytes: usize,
-    /// A receiver makes what it has durable after so many bytes.
+    /// The receiver checkpoints after this many bytes.
     pub(crate) checkpoint_bytes: u64,
-    /// Bytes per second out of a store, and into it; zero: no limit. Members of placement, whose state
-    /// is that of a whole cluster, have a hundred times as much.
+    /// Bytes per second in each direction of a store, or zero for no limit. Placement members,
+    /// whose state covers the whole cluster, get a hundred times as much.
     pub(crate) rate: u64,
     /// Snapshots that a process sends at once.
     pub(crate) sending: usize,
     /// Snapshots that a process receives at once.
     pub(crate) receiving: usize,
-    /// How long a transfer that broke off may be gone on with.
+    /// How long an interrupted transfer can be resumed.
     pub(crate) resume: u64,
-    /// Part of the chunks that are damaged on their way.
+    /// Fraction of chunks corrupted in transit.
     pub(crate) damage: f64,
-    /// Part of the chunks with which their connection breaks.
+    /// Fraction of chunks at which the connection breaks.
     pub(crate) breaks: f64,
-    /// Part of the chunks behind which the process dies that writes them.
+    /// Fraction of chunks after which the receiver crashes.
     pub(crate) deaths: f64,
 }
 
-/// They travel fast, and nothing goes wrong.
+/// Unthrottled transfers without faults.
 impl Default for Snapshots {
     fn default() -> Self {
         Self {
@@ -145,7 +145,7 @@ impl Default for Snapshots {
     }
 }
 
-/// How often the nemesis does which deed, in relation to the others.
+/// The relative weights of the nemesis's faults.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Deeds {
@@ -159,37 +159,37 @@ pub(crate) struct Deeds {
     pub(crate) split: u64,
     /// All processes of one kind lose power at once.
     pub(crate) blackout: u64,
-    /// A leader loses all its followers while one of them could not hear it before.
+    /// A leader is cut off from all followers, one of which was already partitioned from it.
     pub(crate) usurp: u64,
-    /// A leader gives leadership away and hears of nobody from then on.
+    /// A leader transfers leadership and then receives no more messages.
     pub(crate) orphan: u64,
     /// The leader of placement dies.
     pub(crate) placement_kill: u64,
     /// The leader of placement is cut off.
     pub(crate) placement_cut: u64,
-    /// A store is lost for good; another one comes in its place.
+    /// A store is permanently lost and replaced by a new one.
     pub(crate) replace: u64,
-    /// The leader of a region dies in the middle of a change of its members.
+    /// A region's leader crashes during a membership change.
     pub(crate) joint_kill: u64,
     /// A region is merged with one of its neighbours.
     pub(crate) merge: u64,
-    /// The leader of a region that is stopped for a merge, or of its target, dies or is cut off.
+    /// The leader of a merge's frozen source or of its target crashes or is cut off.
     pub(crate) merge_trouble: u64,
     /// The receiver or the sender of a snapshot dies, or their connection breaks.
     pub(crate) snapshot_trouble: u64,
-    /// A store is asked to leave.
+    /// A store's removal is requested.
     pub(crate) leave: u64,
-    /// Something happens to a store that leaves, or to who looks after it.
+    /// A fault hits a store that is being removed, or the placement leader that manages it.
     pub(crate) leave_trouble: u64,
-    /// A member of placement is lost for good, or replaced on request.
+    /// A member of placement is permanently lost, or replaced on request.
     pub(crate) member: u64,
-    /// A store hands its leaders over, and ends.
+    /// A store transfers its leaders away and shuts down.
     pub(crate) stop: u64,
-    /// Somebody strikes while a merge, or a change of members, takes a step.
+    /// A fault is aimed at a critical step of a merge or membership change.
     pub(crate) spoil: u64,
     /// A disk is full, or hangs, for a while.
     pub(crate) disk: u64,
-    /// Damage to the files of a store; only in worlds that ask for it.
+    /// A store's files are corrupted. Only in cases that enable it.
     pub(crate) damage: u64,
 }
 
@@ -197,7 +197,7 @@ impl SimSettings {
     pub(crate) fn draw(seed: u64) -> Self {
         let of = |name: &str| stream(seed, name);
         let tick_ms = pick(&mut of("tick"), &[50, 100, 100]);
-        // Whoever misses a few entries gets a snapshot.
+        // With a short log, a replica that misses a few entries needs a snapshot.
         let short = of("short log").random_bool(0.4);
         let raft = RaftOptions {
             tick_ms,
@@ -233,7 +233,8 @@ impl SimSettings {
         let merge = deed("merge", &[0, 2, 4, 8]);
         let transactors = pick(&mut of("transactors"), &[0, 2, 3]);
         let owners = if transactors == 0 { pick(&mut of("owners"), &[0, 2]) } else { 0 };
-        // Versions and journals make regions that much larger: a snapshot has about as many chunks as without.
+        // MVCC versions and journals enlarge regions by this factor. Scale the chunk size to keep
+        // the number of chunks per snapshot similar.
         let bulk = if transactors + owners > 0 { 50 } else { 1 };
         let down_ms = pick(&mut of("down"), &[2_500, 4_000, 7_000]);
         Self {
@@ -337,7 +338,7 @@ impl SimSettings {
         }
     }
 
-    /// The key of that number.
+    /// Returns the key with this number.
     pub(crate) fn key(&self, number: u64) -> Bytes {
         let is_beyond = self.beyond > 0 && number.is_multiple_of(self.beyond);
         let prefix: &[u8] = match is_beyond {
@@ -346,17 +347,17 @@ impl SimSettings {
         };
         [prefix, format!("k{number:03}").as_bytes()].concat().into()
     }
-    /// Replicas move from store to store.
+    /// Returns whether replicas move between stores.
     pub(crate) fn moving(&self) -> bool {
         self.moves.1 > 0
     }
 
-    /// False where placement's patience with a silent store is longer than a world lasts.
+    /// Returns false if placement's timeout for a down store outlasts the run.
     pub(crate) fn replaces_stores(&self) -> bool {
         !self.planned || self.down_ms > 0
     }
 
-    /// Settings of the cluster under which what takes minutes in production takes seconds.
+    /// Returns cluster settings that shorten production timeouts from minutes to seconds.
     pub(crate) fn of_cluster(&self) -> Vec<(String, String)> {
         let down = self.down_ms;
         let settings = [
@@ -375,13 +376,13 @@ impl SimSettings {
         settings.iter().map(|(name, value)| ((*name).to_owned(), value.to_string())).collect()
     }
 
-    /// When a store splits a region.
+    /// Returns the split thresholds.
     pub(crate) fn split(&self) -> SplitOptions {
         SplitOptions { max_bytes: 1 << 20, max_keys: self.split_keys }
     }
 }
 
-/// 1.2 / 0.82 stays below the 1.5 that separates the vote promise from the lease.
+/// Draws the range of clock rates. 1.2 / 0.82 stays below 1.5, the ratio of vote promise to lease.
 fn rates(rng: &mut SmallRng) -> Span {
     pick(rng, &[(1_000_000, 1_000_000), (950_000, 1_050_000), (820_000, 1_200_000)])
 }

@@ -1,4 +1,4 @@
-//! Clients that ask placement for timestamps, one after the other, and compare.
+//! Clients that request timestamps from placement and check that they increase.
 
 use quorate_proto::NodeId;
 
@@ -8,20 +8,20 @@ use super::cx::Cx;
 use super::messages::{Body, PdReply, PdRequest, SimEvent};
 use super::placement::MEMBERS;
 
-/// First node id of stampers.
+/// First node id of timestamp clients.
 pub(crate) const STAMPERS: u64 = 300_000;
 
-/// See the module.
+/// A timestamp client with one request at a time.
 #[derive(Debug)]
 pub(crate) struct Stamper {
     number: u64,
     call: u64,
-    /// The highest timestamp anybody had when the present request was sent.
+    /// The highest timestamp that any client had when the current request was sent.
     floor: u64,
-    /// A request waits for its answer.
+    /// Whether a request is in flight.
     asking: bool,
     placement: NodeId,
-    /// It asks no other member.
+    /// Whether the client is pinned to one member.
     sticks: bool,
     pub(crate) stamped: u64,
 }
@@ -32,7 +32,7 @@ impl Stamper {
         Self { number, call: 0, floor: 0, asking: false, placement, sticks, stamped: 0 }
     }
 
-    /// False where it asks one member only, and may wait in vain.
+    /// Returns false if the client is pinned to one member and so may never make progress.
     pub(crate) fn roams(&self) -> bool {
         !self.sticks
     }
@@ -43,7 +43,7 @@ impl Stamper {
         }
     }
 
-    /// Asks, giving up on a request without an answer.
+    /// Sends a new request, abandoning any that is in flight.
     pub(crate) fn ask(&mut self, cx: &mut Cx) {
         self.call += 1;
         self.asking = true;
@@ -53,7 +53,7 @@ impl Stamper {
         cx.after(500 * MS, SimEvent::Stamp { client: self.number, call: self.call });
     }
 
-    /// Time to ask again, unless it has gone on already.
+    /// Sends the next request after a pause or timeout, unless `call` is outdated.
     pub(crate) fn wake(&mut self, call: u64, cx: &mut Cx) {
         if call == self.call {
             if self.asking {
@@ -63,7 +63,7 @@ impl Stamper {
         }
     }
 
-    /// An answer has come.
+    /// Handles a response from placement.
     pub(crate) fn told(&mut self, from: NodeId, call: u64, told: &PdReply, cx: &mut Cx) {
         if call != self.call {
             return;

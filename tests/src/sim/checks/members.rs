@@ -1,4 +1,4 @@
-//! Raft is told the members that the state machine has.
+//! Checks that a snapshot's Raft configuration matches its region descriptor.
 
 use quorate_consensus::multi_raft::{GroupMember, conf_of};
 use quorate_proto::wire::peer::{Envelope, SnapshotMeta};
@@ -15,7 +15,7 @@ pub(super) fn members(region: &Region) -> Vec<GroupMember> {
 }
 
 impl Checks {
-    /// A region's snapshot has come: Raft hears of the members that its description names.
+    /// Checks that a received snapshot's `ConfState` lists the peers of its region descriptor.
     pub(crate) fn described(&mut self, node: NodeId, message: &Envelope) {
         let Some(SnapshotMeta { conf, state, id, .. }) = &message.snapshot else { return };
         let named = parse_state(state.clone()).map(|state| conf_of(&members(&state.region)));

@@ -1,7 +1,8 @@
-//! Who has answered a leader and is restarted grants no pre-vote for a while: the leader's lease rests on
-//! that.
+//! Checks that a restarted peer grants no pre-vote within the vote promise of its last response to
+//! a leader. The leader lease depends on this.
 //!
-//! Two leaders show it only where the lease is in use, and the election ends in time.
+//! The check is direct because a violation rarely shows as two leaders: that needs an election to
+//! finish while the lease is in use.
 
 use std::collections::BTreeMap;
 
@@ -13,12 +14,13 @@ use raft::eraftpb::MessageType;
 use super::Checks;
 use crate::sim::agenda::MS;
 
-/// By process and group: in which life it last answered a leader, and when by its own clock.
+/// The incarnation and local time of the last response to a leader, by process and group.
 #[derive(Debug, Default)]
 pub(super) struct Answers(BTreeMap<(NodeId, u64), (u64, Instant)>);
 
 impl Checks {
-    /// A message leaves. Within one life a promise counts from the leader's message, which is not known here.
+    /// Checks an outgoing message. Only promises from earlier incarnations are checked: within one,
+    /// the promise counts from the leader's message, whose arrival time is not known here.
     pub(crate) fn keeps_promise(
         &mut self,
         (node, life): (NodeId, u64),
@@ -36,7 +38,7 @@ impl Checks {
         {
             let after = now.since(at);
             self.fail(|| {
-                format!("{node} would vote in r{group}, {after:?} after it answered a leader")
+                format!("{node} would vote in r{group}, {after:?} after responding to a leader")
             });
         }
     }

@@ -1,4 +1,4 @@
-//! What a client makes of the answers: where its regions are, and when it tries again.
+//! A raw client's response handling: region cache updates and retries.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use crate::sim::cx::Cx;
 use crate::sim::messages::{OpFailure, OpOutput, PdReply};
 
 impl SimClient {
-    /// Placement answers.
+    /// Handles a response from placement.
     pub(crate) fn told(&mut self, call: u64, told: PdReply, cx: &mut Cx) {
         if call != self.calls {
             return;
@@ -55,7 +55,7 @@ impl SimClient {
         self.routes.insert(region.id, SimRoute { region, leader });
     }
 
-    /// An answer has come.
+    /// Handles a response from a store.
     pub(crate) fn answer(&mut self, call: u64, result: Result<OpOutput, OpFailure>, cx: &mut Cx) {
         let Some(current) = &mut self.current else { return };
         let Some(attempt) = current.under_way.take_if(|attempt| attempt.call == call) else {
@@ -77,7 +77,7 @@ impl SimClient {
             Err(OpFailure::Unreachable) => {
                 self.unreached += 1;
                 if self.unreached.is_multiple_of(10) {
-                    // All of them may have left.
+                    // All cached peers may have been removed.
                     self.routes.remove(&attempt.region.id);
                 } else if let Some(route) = self.routes.get_mut(&attempt.region.id) {
                     route.leader = None;
@@ -88,7 +88,7 @@ impl SimClient {
         };
         let id = attempt.region.id;
         match refused {
-            // Another store may hear more, and lead.
+            // Another store may be healthier and become the leader.
             RegionError::NoQuorum { .. } | RegionError::DiskFull { .. } => {
                 if let Some(route) = self.routes.get_mut(&id) {
                     route.leader = None;
@@ -115,7 +115,7 @@ impl SimClient {
                 self.routes.remove(&id);
                 self.again(20 * MS, cx);
             }
-            // As the SDK does.
+            // Fall back to a linearizable read, as the SDK does.
             RegionError::DataIsNotReady { .. } => {
                 (current.stale_ms, current.follower) = (0, false);
                 self.again(5 * MS, cx);
@@ -134,7 +134,7 @@ impl SimClient {
             | RegionError::BadMerge { .. }
             | RegionError::BadPeers { .. }) => {
                 let client = self.number;
-                cx.checks.fail(|| format!("client {client} was told: {error}"));
+                cx.checks.fail(|| format!("client {client} got an unexpected error: {error}"));
             }
         }
     }

@@ -1,4 +1,4 @@
-//! What a member applies and proposes, looked at on its way.
+//! Applies a placement member's log, and feeds its commands and proposals to the invariant checks.
 
 use bytes::Bytes;
 use quorate_consensus::engine::EngineError;
@@ -21,7 +21,7 @@ impl MemberRole {
         tasks: Vec<ApplyTask<SimToken>>,
         host: &mut Host<'_>,
     ) -> Result<ApplyOutcome, EngineError> {
-        // Those that nobody has applied before.
+        // Commands that no member has applied before.
         let mut news = Vec::new();
         for entry in tasks.iter().flat_map(|task| &task.entries) {
             if host.cx.checks.is_new_to_placement(entry.index.0) {
@@ -50,7 +50,7 @@ impl MemberRole {
                     }
                 }
                 Command::ChangeMembers { members, .. } => {
-                    // One that was refused has changed nothing.
+                    // A rejected change has no matching reconfiguration.
                     let wanted = |now: &&Vec<GroupMember>| -> bool {
                         now.len() == members.len()
                             && members.iter().all(|(id, role)| {
@@ -86,7 +86,7 @@ impl MemberRole {
         Ok(outcome)
     }
 
-    /// Placement's leader may be about to say that a store has left.
+    /// Records any proposal that completes a store's removal.
     pub(super) fn look_at_proposal(&self, command: Bytes, host: &mut Host<'_>) {
         for command in decode(command) {
             if let Command::ChangeStore { store, life: StoreLife::Left } = command
@@ -116,7 +116,7 @@ impl MemberRole {
         Ok(Installed { members, merged: Vec::new() })
     }
 
-    /// What this member has applied is compared with what the others had there.
+    /// Compares this member's state with that of the others at the same applied index.
     fn check_state(&self, host: &mut Host<'_>) -> Result<(), EngineError> {
         let hash = data_hash(host.disk, &KeyRange::default())?;
         host.cx.checks.state(host.node, GROUP, self.applied.index.0, hash);
@@ -124,7 +124,7 @@ impl MemberRole {
     }
 }
 
-/// Commands of one entry. What cannot be read is found when it is applied.
+/// Decodes the commands of one entry. Decoding errors surface when the entry is applied.
 fn decode(mut data: Bytes) -> Vec<Command> {
     let mut commands = Vec::new();
     while !data.is_empty()

@@ -1,4 +1,4 @@
-//! What placement is asked in the simulated world, as the requests that its driver answers.
+//! Converts simulated placement requests into the production driver's requests.
 
 use quorate_consensus::time::Instant;
 use quorate_placement::core::command::JoiningMember;
@@ -20,18 +20,18 @@ use crate::sim::cx::Cx;
 use crate::sim::messages::{PdReply, PdRequest};
 use crate::sim::process::role::Host;
 
-/// A request under way.
+/// A request in progress.
 pub(super) struct PendingCall {
     pub(super) from: NodeId,
     pub(super) number: u64,
-    /// The process asks whether it is a member: its driver judges a refusal.
+    /// Whether this is a membership check, whose caller interprets errors itself.
     belongs: bool,
     pub(super) call: Box<dyn SimCall>,
-    /// It goes on with the next news.
+    /// Whether the request resumes on the next state change.
     pub(super) waits: bool,
 }
 
-/// A call whose answer is told.
+/// A leader call whose response is converted to a `PdReply`.
 pub(super) trait SimCall {
     fn step(
         &mut self,
@@ -67,13 +67,13 @@ fn telling<R: LeaderRequest + 'static>(
     Box::new(Telling(LeaderCall::new(request, now), told))
 }
 
-/// A call of whose answer nothing matters but that it came.
+/// Wraps a request whose response carries no needed data.
 fn done<R: LeaderRequest + 'static>(request: R, now: Instant) -> Box<dyn SimCall> {
     telling(request, now, |_| PdReply::Done)
 }
 
 impl PendingCall {
-    /// Fails where the request is refused at once.
+    /// Starts a request. Fails if it is invalid.
     pub(super) fn new(
         from: NodeId,
         number: u64,
@@ -83,7 +83,7 @@ impl PendingCall {
         let (belongs, now) = (matches!(ask, PdRequest::JoinMember(_)), host.now);
         let call = match ask {
             PdRequest::Join(joining) => telling(joining, now, |it| PdReply::Joined(Box::new(it))),
-            PdRequest::EndOfStream(..) => unreachable!("it is no call"),
+            PdRequest::EndOfStream(..) => unreachable!("EndOfStream has no response"),
             PdRequest::Report(report, stream) => {
                 let regions = report.regions.iter().filter_map(|it| it.region.as_ref());
                 let regions: Vec<u64> = regions.map(|region| region.id).collect();
@@ -107,7 +107,7 @@ impl PendingCall {
                 },
             ),
             PdRequest::Timestamps(count) => {
-                // Placement names the highest.
+                // Placement returns the highest timestamp of the batch.
                 let count = u64::from(count);
                 let lowest = move |highest: u64| PdReply::Timestamp(highest + 1 - count);
                 telling(Timestamps(vec![count]), now, move |given| lowest(given[0].composed()))
@@ -163,7 +163,7 @@ impl PendingCall {
         Ok(Self { from, number, belongs, call, waits: false })
     }
 
-    /// A refusal, as it is told.
+    /// Converts an error into a reply.
     pub(super) fn refused(&self, refusal: PlacementRefusal, cx: &Cx) -> PdReply {
         if refusal.kind == RefusalKind::Unavailable && !self.belongs {
             return PdReply::NotLeader(refusal.leader.and_then(|leader| member_at(&leader, cx)));
@@ -178,7 +178,7 @@ fn found(answer: pdpb::GetRegionResponse) -> PdReply {
     PdReply::Region(region.map(|region| (region, leader)))
 }
 
-/// What a process says of itself that asks to be a member, or whether it still is one.
+/// Builds the request with which a process joins placement or checks its membership.
 pub(crate) fn joining_member(id: Option<NodeId>, cluster_id: u64, data_id: u64) -> JoiningMember {
     let address = address(id.unwrap_or_default(), data_id);
     JoiningMember { cluster_id, id, name: String::new(), address, data_id }

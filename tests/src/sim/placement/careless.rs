@@ -1,4 +1,4 @@
-//! Mutants of placement, most of them of stores that leave: proposals and reports that are changed on their way, or made too early.
+//! Placement mutants, mostly of store removal: altered or premature proposals and reports.
 
 use bytes::Bytes;
 use quorate_placement::core::command::Command;
@@ -13,7 +13,7 @@ use crate::sim::messages::PdRequest;
 use crate::sim::mutant::Mutant;
 use crate::sim::process::role::Host;
 
-/// What the leader wants in its log.
+/// Mutates a proposal of the leader.
 pub(super) fn proposal(command: Bytes, cx: &Cx) -> Bytes {
     let forgets = cx.is(Mutant::UnknownRegionForgotten) || cx.is(Mutant::RemovalUnawaited);
     if forgets && let Ok(Command::SaveRegions(_)) = Command::decode(&mut command.clone()) {
@@ -27,7 +27,7 @@ fn leaves(store: &StoreInfo) -> bool {
 }
 
 impl MemberRole {
-    /// A report on its way in.
+    /// Mutates an incoming store report.
     pub(super) fn mishear(&mut self, ask: &mut PdRequest, cx: &Cx) {
         let PdRequest::Report(report, _) = ask else { return };
         let store = StoreId(report.store_id);
@@ -39,7 +39,7 @@ impl MemberRole {
         }
     }
 
-    /// What another member says of its group, on its way in.
+    /// Mutates another member's response to a membership check.
     pub(super) fn misread(&self, mut refusal: PlacementRefusal, cx: &Cx) -> PlacementRefusal {
         if let Some(group) = refusal.known_group.as_mut().filter(|_| cx.is(Mutant::LaggardBelieved))
         {
@@ -48,7 +48,7 @@ impl MemberRole {
         refusal
     }
 
-    /// Says that stores have left which the leader would keep.
+    /// Completes store removals that the real leader would still defer.
     pub(super) fn let_go_carelessly(&mut self, host: &mut Host<'_>) {
         let stores = self.state.stores().values();
         let early = stores.filter(|store| leaves(store) && self.seems_drained(store, host));
@@ -59,7 +59,7 @@ impl MemberRole {
         }
     }
 
-    /// True where the store is kept by nothing but what the mutant overlooks.
+    /// Returns whether only the condition that the mutant ignores blocks the store's removal.
     fn seems_drained(&self, store: &StoreInfo, host: &Host<'_>) -> bool {
         let Some(leader) = self.driver.planner() else { return false };
         let (cx, tree) = (&host.cx, leader.tree());

@@ -1,7 +1,7 @@
-//! A member of placement: its driver and its state machine, as production runs them, with their effects
-//! carried out in virtual time.
+//! A simulated placement member: the production driver and state machine, with their effects
+//! executed in virtual time.
 //!
-//! What a careless shell would do instead is done here: see [`Mutant`].
+//! Placement's [`Mutant`]s are injected here.
 
 mod applied;
 mod asked;
@@ -34,45 +34,45 @@ use crate::sim::messages::{Body, PdReply, PdRequest, SimToken};
 use crate::sim::mutant::Mutant;
 use crate::sim::process::role::Host;
 
-/// First node id of members: stores, which get theirs from placement, stay below.
+/// The base of the members' node ids. Store ids, which placement allocates, stay below it.
 pub(crate) const MEMBERS: u64 = 100_000;
-/// How long old versions are kept where a world does not say: longer than it lasts.
+/// The default MVCC retention, longer than any run.
 const KEPT_MS: u64 = 3_600_000;
 
-/// See the module.
+/// The state machine and services of a placement member.
 pub(crate) struct MemberRole {
     engine: MemoryEngine,
     pub(crate) state: ClusterState,
     applied: AppliedStatus,
     pub(crate) view: Arc<GroupView>,
     pub(crate) driver: PlacementDriver,
-    /// Whoever waits for a token.
+    /// The waiter for each outstanding token.
     waiting: BTreeMap<u64, PlacementWaiter>,
-    /// Requests that go on in a moment, or with the next news.
+    /// Requests that resume after a delay or on the next state change.
     asking: BTreeMap<u64, PendingCall>,
     next: u64,
-    /// What its wall clock is ahead of its monotonic one, in milliseconds.
+    /// The offset of the wall clock from the monotonic clock, in milliseconds.
     wall_offset: u64,
-    /// The group, until this member may take part in it.
+    /// The Raft group, held back until this member's membership is confirmed.
     outside: Option<Box<NewGroup>>,
-    /// For a mutant: stores that have said that they are empty.
+    /// For a mutant: stores that have ever reported being empty.
     once_empty: BTreeSet<StoreId>,
 }
 
 enum PlacementWaiter {
-    /// The driver, under that number.
+    /// The driver's own proposal with this number.
     Own(u64),
     Call(PendingCall),
 }
 
-/// The members that a world begins with.
+/// Returns the initial placement members.
 pub(crate) fn founders(count: u64) -> Vec<GroupMember> {
     (MEMBERS + 1..=MEMBERS + count)
         .map(|id| command::PlacementMember::peer(NodeId(id), Role::Voter))
         .collect()
 }
 
-/// Where a member is reached.
+/// Returns a member's address.
 fn address(member: NodeId, data_id: u64) -> String {
     match member.0 > MEMBERS {
         true => format!("m{}:1", member.0 - MEMBERS),
@@ -110,19 +110,19 @@ impl MemberRole {
         host.propose(GROUP, command, self.token(waiting), false);
     }
 
-    /// Tells the driver, and does what it says.
+    /// Steps the driver with an event and executes its effects.
     pub(crate) fn happened(&mut self, event: DriverEvent, host: &mut Host<'_>) {
         let effects = self.driver.step(event, &self.state, self.at(host));
         self.carry_out(effects, host);
     }
 
-    /// Lets time pass; every 50 ms.
+    /// Runs periodic work, every 50 ms.
     pub(crate) fn duty(&mut self, host: &mut Host<'_>) {
         self.happened(DriverEvent::Tick(Vec::new()), host);
         if !self.driver.leads() {
             return;
         }
-        // The settings of this world, unless placement has them.
+        // Propose this run's cluster settings until they are applied.
         let down_ms = host.cx.settings.down_ms;
         if down_ms > 0 && self.state.settings().number("store.down_ms") != down_ms {
             let settings = Command::ChangeSettings(host.cx.settings.of_cluster());
@@ -204,7 +204,7 @@ impl MemberRole {
                     if !host.cx.checks.lives.is_retired(node) {
                         host.cx
                             .checks
-                            .fail(|| format!("{node} is a member, and is told: {ending:?}"));
+                            .fail(|| format!("{node} is still a member, but was ordered to exit: {ending:?}"));
                     }
                     host.end();
                 }
@@ -212,7 +212,7 @@ impl MemberRole {
         }
     }
 
-    /// A request goes on in a moment.
+    /// Schedules the next step of a request after a short random delay.
     fn go_on(&mut self, asking: PendingCall, host: &mut Host<'_>) {
         let services = Concern::Services(host.node);
         let slow = host.cx.chance(services, 0.05);
@@ -242,7 +242,7 @@ impl MemberRole {
         host.cx.send(host.node, to, LinkLane::Services, Body::Told { call, told });
     }
 
-    /// Somebody asks.
+    /// Handles an incoming request.
     pub(crate) fn asked(
         &mut self,
         from: NodeId,
@@ -260,7 +260,7 @@ impl MemberRole {
         }
     }
 
-    /// The next step of a request.
+    /// Runs the next step of a request.
     pub(crate) fn job(&mut self, job: u64, host: &mut Host<'_>) {
         let Some(mut asking) = self.asking.remove(&job) else { return };
         let at = self.at(host);
@@ -285,7 +285,7 @@ impl MemberRole {
                 self.respond(asking.from, asking.number, told, host);
             }
         }
-        // What a request has led to comes after its own step: it may be news for others.
+        // Effects run after the request's own step, because they may wake other requests.
         self.carry_out(effects, host);
     }
 
@@ -310,22 +310,22 @@ impl MemberRole {
         }
     }
 
-    /// The end of something that was asked of the group.
+    /// Handles Raft's reply to a proposal or ReadIndex request.
     pub(crate) fn reply(&mut self, token: SimToken, reply: Reply, host: &mut Host<'_>) {
         let Some(waiting) = self.waiting.remove(&token.0) else {
             let node = host.node;
-            host.cx.checks.fail(|| format!("{node} answered {token:?} twice"));
+            host.cx.checks.fail(|| format!("{node} replied to {token:?} twice"));
             return;
         };
         self.ended(waiting, reply.into(), host);
     }
 
-    /// Another member answers.
+    /// Handles another member's response to a membership check.
     pub(crate) fn told(&mut self, call: u64, told: PdReply, host: &mut Host<'_>) {
         let told = match told {
             PdReply::MemberJoined { .. } => MemberAnswer::Yes(LogIndex(0)),
             PdReply::Refused(refusal) => MemberAnswer::No(self.misread(refusal, host.cx)),
-            // In the name of a process that is down.
+            // The simulator sends this on behalf of a process that is down.
             PdReply::NotLeader(_) => MemberAnswer::Silence("nobody listens".to_owned()),
             PdReply::Joined { .. }
             | PdReply::Orders(_)

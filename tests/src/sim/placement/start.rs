@@ -1,4 +1,4 @@
-//! What a member starts from: its disk, and what the world knows of it.
+//! Starts a simulated placement member from its disk and the run's settings.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use crate::sim::clock::WALL_MS;
 use crate::sim::cx::Cx;
 use crate::sim::mutant::Mutant;
 
-/// The oldest `cluster_version` that users have.
+/// The oldest released `cluster_version`.
 const FIRST_RELEASED: u32 = 5;
 
 impl MemberRole {
@@ -57,7 +57,7 @@ impl MemberRole {
             initial_stores: cx.settings.stores as u32,
             replicas: cx.settings.replicas,
             version: match (cx.settings.planned, cx.settings.raise_at) {
-                // Before that form of the cluster, nobody plans.
+                // Placement does not schedule below this cluster version.
                 (false, _) => PLANS_SINCE - 1,
                 (true, 0) => CLUSTER_VERSION,
                 (true, _) => FIRST_RELEASED,
@@ -78,7 +78,7 @@ impl MemberRole {
         let members = &mut group.members;
         if certainty.is_none() {
             if !cx.checks.lives.is_retired(id) {
-                cx.checks.fail(|| format!("{id} finds a group without it: {members:?}"));
+                cx.checks.fail(|| format!("{id} is missing from its own configuration: {members:?}"));
             }
             cx.ended.push(id);
         }
@@ -104,7 +104,7 @@ impl MemberRole {
             waiting: BTreeMap::new(),
             asking: BTreeMap::new(),
             next: 0,
-            // Wall clocks of different machines are seconds apart, and jump.
+            // Wall clocks differ by seconds between machines, and jump on restart.
             wall_offset: WALL_MS + cx.within(Concern::Services(id), (0, 10_000)),
             outside,
             once_empty: BTreeSet::new(),

@@ -1,8 +1,8 @@
-//! Calls that bring snapshots: what arrives of them, and to which end it goes.
+//! Snapshot streams: reorders incoming messages and dispatches them to the sender or receiver.
 //!
-//! A call is a stream in each direction. The network loses, delays and reorders what it is made
-//! of; a stream keeps its order, has no holes, and ends when its connection breaks. What is lost
-//! breaks it (`Cx::piece`); each end notices on its own.
+//! A transfer is a bidirectional stream. The network drops, delays and reorders packets, but a
+//! stream delivers them in order and without gaps. A dropped packet therefore breaks the
+//! connection (`Cx::piece`), which each end detects independently.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use super::Process;
 use crate::sim::cx::Cx;
 use crate::sim::messages::{Piece, SimEvent, SnapshotCall, SnapshotMessage, SnapshotStep};
 
-/// What one end hears, in its order.
+/// Restores the order of one direction of a stream.
 #[derive(Debug, Default)]
 pub(super) struct Ear {
     next: u64,
@@ -24,12 +24,12 @@ pub(super) struct Ear {
 }
 
 impl Ear {
-    /// The beginning was heard.
+    /// Creates a buffer for a stream whose opening message was already received.
     pub(super) fn open() -> Self {
         Self { next: 1, early: BTreeMap::new() }
     }
 
-    /// Returns what may be heard now.
+    /// Adds a message and returns those that are now deliverable, in order.
     pub(super) fn hear(&mut self, number: u64, words: SnapshotMessage) -> Vec<SnapshotMessage> {
         self.early.insert(number, words);
         let mut heard = Vec::new();
@@ -42,7 +42,7 @@ impl Ear {
 }
 
 impl Process {
-    /// A piece of a call has arrived.
+    /// Handles a message of a snapshot stream.
     pub(crate) fn heard(
         &mut self,
         from: NodeId,
@@ -74,7 +74,7 @@ impl Process {
         Ok(())
     }
 
-    /// The connection of a call is broken, or its other end knows nothing of it.
+    /// Handles a broken connection, or a stream that the other end does not know.
     pub(crate) fn hung_up(&mut self, call: SnapshotCall, cx: &mut Cx) -> Result<(), EngineError> {
         self.broke_off(call, "the connection broke", cx)
     }
@@ -92,13 +92,13 @@ impl Process {
         self.keep(call, reason, cx)
     }
 
-    /// Goes on with it after `wait` by the clock of this process, and `takes` besides.
+    /// Schedules `step` after `wait` on this process's clock plus `takes` of virtual time.
     pub(super) fn later(&self, wait: Duration, takes: u64, step: SnapshotStep, cx: &mut Cx) {
         let wait = self.clock.takes(wait.as_nanos() as u64);
         cx.after(wait + takes, SimEvent::Transfer { node: self.id, life: self.life, step });
     }
 
-    /// The next step of something that takes its time.
+    /// Runs a scheduled step of a snapshot transfer.
     pub(crate) fn transfer(&mut self, step: SnapshotStep, cx: &mut Cx) -> Result<(), EngineError> {
         match step {
             SnapshotStep::Dispatch => self.dispatch(cx)?,

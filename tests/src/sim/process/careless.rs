@@ -1,9 +1,9 @@
-//! A staged file that is written carelessly: a bug that is put in.
+//! The staged snapshot file of the `NotedBeforeStaged` mutant.
 
 use bytes::Bytes;
 use quorate_consensus::engine::{Cf, EngineError, Stage, StagedFile};
 
-/// Notes how far the chunks have come, and writes them afterwards.
+/// A stage that writes its checkpoint before the chunks that it covers.
 pub(super) struct Careless {
     stage: Box<dyn Stage>,
     unwritten: Vec<(Cf, Bytes, Bytes)>,

@@ -1,8 +1,7 @@
-//! One process: its disk, its clock, its raft workers, and what it is there for.
+//! A simulated process: its disk, clock, Raft workers, and role (store or placement member).
 //!
-//! Workers and transfers of snapshots are those of production (`consensus/src/{worker,snapshot}`),
-//! which decide what is done and in which order. Here it is done to a simulated disk and network, and
-//! takes virtual time.
+//! The production worker and snapshot code (`consensus/src/{worker,snapshot}`) decides what happens
+//! in which order. This module executes that on a simulated disk and network, in virtual time.
 
 mod calls;
 mod careless;
@@ -50,24 +49,24 @@ pub(crate) struct Process {
     pub(crate) id: NodeId,
     pub(crate) clock: SimClock,
     pub(crate) disk: MemoryEngine,
-    /// Counts its starts.
+    /// The incarnation: the number of starts so far.
     pub(crate) life: u64,
-    /// It stands still until then.
+    /// The process is paused until this time.
     pub(crate) paused_until: u64,
-    /// No sync of a Raft log ends before then.
+    /// No Raft log fsync completes before this time.
     pub(crate) hangs_until: u64,
-    /// Its disk has no room beside the reserve until then.
+    /// The disk is full, except for its reserve, until this time.
     pub(crate) full_until: u64,
     pub(crate) up: Option<Life>,
 }
 
-/// One run of a process.
+/// The volatile state of one incarnation of a process.
 pub(crate) struct Life {
     threads: Vec<Thread>,
     pub(crate) role: SimRole,
     pub(crate) sending: Sending,
     pub(crate) receiving: Receiving,
-    /// What beats say of the groups that sleep.
+    /// Tracks the liveness heartbeats that cover quiescent groups.
     liveness: StoreLiveness,
     quiescent: Arc<QuiescentGroups>,
     monitor: SimMonitor,
@@ -87,7 +86,7 @@ impl Process {
         self.clock.read(cx.now())
     }
 
-    /// Starts it from what its disk has.
+    /// Starts the process from its disk.
     pub(crate) fn start(&mut self, cx: &mut Cx) -> Result<(), EngineError> {
         self.life += 1;
         let (node, life) = (self.id, self.life);
@@ -133,7 +132,7 @@ impl Process {
         Ok(())
     }
 
-    /// Loses power, or is killed: what was not synced survives in part.
+    /// Crashes the process. Only some of its unsynced writes survive.
     pub(crate) fn crash(&mut self, cx: &mut Cx) {
         self.up = None;
         self.paused_until = 0;
@@ -153,27 +152,27 @@ impl Process {
         ));
     }
 
-    /// True where the event belongs to this run of the process.
+    /// Returns whether incarnation `life` is running.
     pub(crate) fn lives(&self, life: u64) -> bool {
         self.up.is_some() && self.life == life
     }
 
-    /// Where it runs, and is a store.
+    /// Returns the store role, if this is a running store.
     pub(crate) fn store(&self) -> Option<&StoreRole> {
         self.up.as_ref()?.role.store()
     }
 
-    /// Where it runs, and is a member of placement.
+    /// Returns the member role, if this is a running placement member.
     pub(crate) fn member(&self) -> Option<&MemberRole> {
         self.up.as_ref()?.role.member()
     }
 
-    /// False where a store has no address of that one.
+    /// Returns false if this is a store that does not know the address of `node`.
     fn reaches(&self, node: NodeId) -> bool {
         self.store().is_none_or(|store| store.known.address(node).is_some())
     }
 
-    /// Whether a snapshot may come in.
+    /// Returns whether an incoming snapshot is admitted.
     fn admits(&self, message: &Envelope) -> bool {
         self.store().is_none_or(|store| admit_snapshot(&store.directory, message).is_ok())
     }
@@ -186,7 +185,7 @@ impl Process {
         spread(group, self.up.as_ref().map_or(1, |up| up.threads.len()))
     }
 
-    /// Puts an event into the mailbox it belongs to.
+    /// Posts an event to the worker that owns its group.
     pub(crate) fn mail(&mut self, event: multi_raft::RaftEvent<SimToken>, cx: &mut Cx) {
         use multi_raft::RaftEvent as E;
         let group = match &event {
@@ -212,7 +211,7 @@ impl Process {
         self.post(self.worker_of(group), Mail::Event(event), cx);
     }
 
-    /// Every worker is to hear of it.
+    /// Posts an event to every worker.
     fn mail_all(&mut self, event: impl Fn() -> multi_raft::RaftEvent<SimToken>, cx: &mut Cx) {
         for worker in 0..self.life().threads.len() {
             self.post(worker, Mail::Event(event()), cx);
@@ -237,7 +236,7 @@ impl Process {
         self.mail_all(|| multi_raft::RaftEvent::Unreachable { node }, cx);
     }
 
-    /// Time for the services' periodic work.
+    /// Runs the services' periodic work.
     pub(crate) fn duty(&mut self, cx: &mut Cx) {
         let (node, life) = (self.id, self.life);
         cx.after(self.clock.takes(DUTY), SimEvent::Duty { node, life });
@@ -248,7 +247,7 @@ impl Process {
         });
     }
 
-    /// A frame of raft messages has arrived.
+    /// Handles an incoming frame of Raft messages.
     pub(crate) fn frame(&mut self, from: NodeId, envelopes: Vec<Envelope>, cx: &mut Cx) {
         for mut envelope in envelopes {
             if cx.is(Mutant::FreshBeforeApplied) {
@@ -262,7 +261,7 @@ impl Process {
         }
     }
 
-    /// For a mutant: the leader that a group sleeps under asks for votes.
+    /// For a mutant: returns whether this is a pre-vote request from a quiescent group's leader.
     fn sleeps_under_candidate(&mut self, message: &Envelope) -> bool {
         let view = self.life().role.view(RegionId(message.group));
         message.kind == MessageType::MsgRequestPreVote as u32
@@ -297,14 +296,14 @@ impl Process {
         }
     }
 
-    /// Placement's clock as a store knows it, for what it claims of its replicas.
+    /// Returns the store's estimate of placement's clock, used for closed timestamps.
     fn placement_ms(&self, now: Instant, cx: &Cx) -> u64 {
         let time_ms = self.store().map_or(0, |store| store.time_ms(now));
         cx.checks.clock.read(time_ms, cx.now());
         time_ms
     }
 
-    /// Runs something of the process's services, then mails what they want from the groups.
+    /// Runs `act` on the process's services, then posts the Raft events that it produced.
     pub(crate) fn with_role<R>(
         &mut self,
         cx: &mut Cx,
@@ -328,7 +327,7 @@ impl Process {
         result
     }
 
-    /// [`Process::with_role`] where it is a store; nothing happens in a member of placement.
+    /// Like [`Process::with_role`] for a store. Does nothing on a placement member.
     pub(crate) fn with_store<R>(
         &mut self,
         cx: &mut Cx,

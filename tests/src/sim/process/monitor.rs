@@ -1,4 +1,4 @@
-//! What a process finds out about its disk, and hears of those of the others.
+//! Disk fault detection of a simulated process.
 
 use quorate_consensus::conditions::{
     ConditionKind, FaultDetector, FullDisks, MachineSample, SAMPLE_EVERY,
@@ -12,7 +12,7 @@ use crate::sim::cx::Cx;
 const CAPACITY: u64 = 1 << 30;
 const RESERVE: u64 = 1 << 20;
 
-/// See the module.
+/// Detects a full or stalled local disk, and tracks which peers' disks are full.
 pub(crate) struct SimMonitor {
     pub(crate) detector: FaultDetector,
     pub(crate) full: FullDisks,
@@ -36,7 +36,7 @@ impl SimMonitor {
 }
 
 impl Process {
-    /// Takes a sample, where one is due. A full disk still has its reserve: no write fails.
+    /// Takes a sample if one is due. A full disk keeps its reserve, so no write fails.
     pub(super) fn watch_machine(&mut self, cx: &Cx) {
         let (node, now) = (self.id, self.local(cx));
         let available = if cx.now() < self.full_until { RESERVE / 2 } else { CAPACITY / 2 };

@@ -1,4 +1,4 @@
-//! Snapshots that a process receives: carries out what its desk decides.
+//! Receives snapshots in a simulated process, executing the decisions of `ReceiveDesk`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -23,20 +23,20 @@ use crate::sim::mutant::Mutant;
 use crate::sim::settings::Snapshots;
 use crate::sim::world::Deed;
 
-/// How long it takes to write a chunk, and to notice that a call was given up.
+/// The delay of writing a chunk, or of cancelling a stream.
 const WRITING: (u64, u64) = (0, 3 * MS);
 
-/// How long a process is down that dies while it writes.
+/// The downtime of a process that crashes while writing a chunk.
 const DOWN: (u64, u64) = (5 * MS, 800 * MS);
 
-/// See the module.
+/// The incoming snapshot transfers of a process.
 pub(crate) struct Receiving {
     desk: ReceiveDesk,
     bucket: TokenBucket,
     calls: BTreeMap<SnapshotCall, SnapshotReceiving>,
-    /// Calls that wait for the end of an earlier one of the same transfer.
+    /// Streams that wait for an earlier stream of the same transfer to close.
     waiting: Vec<(SnapshotCall, Arrival, Envelope)>,
-    /// Transfers that an earlier run of the process has left, and nobody has gone on with yet.
+    /// Partial transfers from an earlier incarnation that have not been resumed yet.
     found: BTreeSet<String>,
 }
 
@@ -45,12 +45,12 @@ struct SnapshotReceiving {
     message: Envelope,
     staging: Staging,
     ear: Ear,
-    /// Came, and not written yet.
+    /// Chunks received but not yet written.
     chunks: VecDeque<SnapshotChunk>,
 }
 
 impl Receiving {
-    /// Finds what earlier runs of the process have left.
+    /// Restores the partial transfers that earlier incarnations left on disk.
     pub(super) fn new(
         settings: &Snapshots,
         disk: &MemoryEngine,
@@ -70,12 +70,12 @@ impl Receiving {
         self.calls.get_mut(&call).map(|incoming| &mut incoming.ear)
     }
 
-    /// Open calls from a process.
+    /// Returns the open streams from `node`.
     pub(crate) fn calls_from(&self, node: NodeId) -> impl Iterator<Item = SnapshotCall> {
         self.calls.keys().filter(move |call| call.from == node).copied()
     }
 
-    /// Open calls of which something is staged.
+    /// Returns the open streams that have staged at least one chunk.
     pub(crate) fn begun(&self) -> impl Iterator<Item = SnapshotCall> {
         let begun = |(_, incoming): &(&SnapshotCall, &SnapshotReceiving)| {
             incoming.staging.position().next > 0
@@ -85,7 +85,7 @@ impl Receiving {
 }
 
 impl Process {
-    /// Somebody wants to send.
+    /// Handles the header of a new incoming stream.
     pub(super) fn arrive(
         &mut self,
         from: NodeId,
@@ -147,7 +147,7 @@ impl Process {
         Ok(())
     }
 
-    /// Opens the file of a transfer; returns the chunk that it lacks.
+    /// Opens the staged file of a transfer and returns the number of the next chunk needed.
     fn open(
         &mut self,
         call: SnapshotCall,
@@ -177,7 +177,7 @@ impl Process {
         Ok(at.next)
     }
 
-    /// A chunk has come. It is written when its bytes may.
+    /// Queues a received chunk, to be written when the rate limit allows.
     pub(super) fn take_in(&mut self, call: SnapshotCall, chunk: SnapshotChunk, cx: &mut Cx) {
         let Some(incoming) = self.life().receiving.calls.get_mut(&call) else { return };
         incoming.chunks.push_back(chunk);
@@ -196,7 +196,7 @@ impl Process {
         self.later(wait, takes, SnapshotStep::Write(call), cx);
     }
 
-    /// A chunk is written.
+    /// Writes the next queued chunk.
     pub(super) fn write(&mut self, call: SnapshotCall, cx: &mut Cx) -> Result<(), EngineError> {
         let (node, now) = (self.id, self.local(cx));
         let receiving = &mut self.life().receiving;
@@ -221,7 +221,7 @@ impl Process {
         }
     }
 
-    /// A call broke off. What came is kept.
+    /// Closes an interrupted stream and keeps its partial data.
     pub(super) fn keep(
         &mut self,
         call: SnapshotCall,
@@ -232,7 +232,7 @@ impl Process {
         self.conclude(call, Err(ReceiveEnd::Broken(reason.to_owned())), cx)
     }
 
-    /// Whoever writes what a call of that transfer brings is told to stop, and does so in a moment.
+    /// Cancels the open stream of transfer `id` after a short delay.
     fn give_up(&mut self, id: &str, cx: &mut Cx) {
         let its = |(call, incoming): (&SnapshotCall, &SnapshotReceiving)| {
             (incoming.arrival.id == id).then_some(*call)
@@ -271,7 +271,7 @@ impl Process {
         if !verdict.keep {
             disk.discard_staged(&id)?;
         }
-        // The first answer was number 0; this one ends the call.
+        // The first response had number 0; this one closes the stream.
         match verdict.answer {
             Ok(answer) => self.reply(call, 1, answer, cx),
             Err(reason) => cx.piece(
@@ -286,7 +286,7 @@ impl Process {
             .try_for_each(|(call, arrival, message)| self.let_in(call, arrival, message, cx))
     }
 
-    /// Removes what nobody goes on with.
+    /// Removes expired partial snapshots.
     pub(crate) fn expire(&mut self, cx: &mut Cx) -> Result<(), EngineError> {
         let now = self.local(cx);
         for id in self.life().receiving.desk.expire(now) {

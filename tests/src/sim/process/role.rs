@@ -1,4 +1,4 @@
-//! What a process is there for: its state machine and its services.
+//! The role of a simulated process: the state machine and services of a store or placement member.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use crate::sim::messages::{SimEvent, SimToken};
 use crate::sim::placement::{GROUP, MemberRole};
 use crate::sim::store::StoreRole;
 
-/// What services may do to the rest of their process and of the world.
+/// The services' interface to their process and to the simulator.
 pub(crate) struct Host<'a> {
     pub(crate) node: NodeId,
     pub(crate) life: u64,
@@ -28,19 +28,19 @@ pub(crate) struct Host<'a> {
     pub(crate) disk: &'a MemoryEngine,
     pub(crate) monitor: &'a SimMonitor,
     pub(crate) liveness: &'a StoreLiveness,
-    /// For the groups of this process.
+    /// Events to post to this process's Raft groups.
     pub(crate) mail: Vec<multi_raft::RaftEvent<SimToken>>,
-    /// The process stands still for so long from now on.
+    /// If nonzero, the process is paused for this long.
     pub(crate) pause: u64,
 }
 
 impl Host<'_> {
-    /// The process is told that it does not belong to the cluster: it ends for good.
+    /// Stops the process permanently, because it was removed from the cluster.
     pub(crate) fn end(&mut self) {
         self.cx.ended.push(self.node);
     }
 
-    /// Mails a command to its group.
+    /// Posts a proposal to its group.
     pub(crate) fn propose(
         &mut self,
         group: RegionId,
@@ -51,21 +51,21 @@ impl Host<'_> {
         self.mail.push(multi_raft::RaftEvent::Propose { group, command, token, suspends_lease });
     }
 
-    /// Goes on with a job of the services in a moment.
+    /// Schedules a service job after `after` nanoseconds.
     pub(crate) fn job(&mut self, after: u64, job: u64) {
         let (node, life) = (self.node, self.life);
         self.cx.after(after, SimEvent::Job { node, life, job });
     }
 }
 
-/// See the module.
+/// A store or a placement member.
 pub(crate) enum SimRole {
     Store(Box<StoreRole>),
     Member(Box<MemberRole>),
 }
 
 impl SimRole {
-    /// What the disk holds, and the groups to host.
+    /// Recovers the role from disk, and returns it with the Raft groups to host.
     pub(crate) fn start(
         node: NodeId,
         life: u64,
@@ -91,7 +91,7 @@ impl SimRole {
         }
     }
 
-    /// What is published of a group that is hosted here.
+    /// Returns the published view of a local Raft group.
     pub(crate) fn view(&self, group: RegionId) -> Option<Arc<GroupView>> {
         match self {
             SimRole::Store(store) => Some(Arc::clone(store.directory.get(group)?.view())),
@@ -114,7 +114,7 @@ impl SimRole {
     }
 }
 
-/// A mutant: the newest pair of data is gone, and nothing says so.
+/// For a mutant: silently deletes a random raw key.
 pub(crate) fn lose_data(node: NodeId, disk: &MemoryEngine, cx: &mut Cx) {
     use quorate_consensus::engine::{Cf, Direction, Engine, Reader, WriteBatch};
     let mut keys = Vec::new();

@@ -1,4 +1,4 @@
-//! Snapshots that a process sends: carries out what its queue asks for.
+//! Sends snapshots from a simulated process, executing the tasks of `SendQueue`.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -23,19 +23,19 @@ use crate::sim::messages::{Piece, SimToken, SnapshotCall, SnapshotMessage, Snaps
 use crate::sim::mutant::Mutant;
 use crate::sim::settings::Snapshots;
 
-/// How long it takes to read a chunk.
+/// The delay of reading a chunk.
 const READING: (u64, u64) = (0, 2 * MS);
-/// Logs of so many bytes are bounded by their entries alone.
+/// With a byte limit this large, only the entry limit bounds a Raft log.
 const LONG_LOG: u64 = 1 << 20;
 
-/// See the module.
+/// The outgoing snapshot transfers of a process.
 pub(crate) struct Sending {
     pub(super) queue: SendQueue,
     bucket: TokenBucket,
     calls: BTreeMap<SnapshotCall, SnapshotSending>,
-    /// Counts the calls.
+    /// Number of streams opened so far.
     called: u64,
-    /// When the queue is looked at again.
+    /// The time of the next queue poll.
     due: Option<u64>,
 }
 
@@ -44,9 +44,9 @@ struct SnapshotSending {
     make: MakeSnapshot,
     snapshot: Box<OutgoingSnapshot>,
     ear: Ear,
-    /// Pieces said so far.
+    /// Number of messages sent so far.
     said: u64,
-    /// The chunk to read next; `None` while the receiver has not said where to go on.
+    /// The next chunk to read, or `None` until the receiver reports where to resume.
     next: Option<u64>,
 }
 
@@ -69,7 +69,7 @@ impl Sending {
         self.calls.get_mut(&call).map(|outgoing| &mut outgoing.ear)
     }
 
-    /// Open calls to a process.
+    /// Returns the open streams to `node`.
     pub(crate) fn calls_to(&self, node: NodeId) -> impl Iterator<Item = SnapshotCall> {
         let its = self.calls.iter().filter(move |(_, outgoing)| outgoing.make.node == node);
         its.map(|(call, _)| *call)
@@ -77,7 +77,7 @@ impl Sending {
 }
 
 impl Process {
-    /// Whoever carries out what the queue asks for looks at it after `wait`.
+    /// Schedules a queue poll after `wait`, unless one is due sooner.
     pub(super) fn look_at_queue(&mut self, wait: u64, cx: &mut Cx) {
         let at = cx.now() + wait;
         let due = &mut self.life().sending.due;
@@ -87,7 +87,7 @@ impl Process {
         }
     }
 
-    /// Does what is to be done by now.
+    /// Executes all due tasks of the queue.
     pub(super) fn dispatch(&mut self, cx: &mut Cx) -> Result<(), EngineError> {
         let now = self.local(cx);
         self.life().sending.due = None;
@@ -160,7 +160,7 @@ impl Process {
         cx.piece(from, outgoing.make.node, Piece { call, number, words });
     }
 
-    /// The receiver of a call has answered.
+    /// Handles a response from the receiver.
     pub(super) fn answered(
         &mut self,
         call: SnapshotCall,
@@ -191,7 +191,7 @@ impl Process {
         self.read_next(call, cx)
     }
 
-    /// Reads a chunk, which leaves when its bytes may.
+    /// Reads the next chunk and schedules it for when the rate limit allows.
     fn read_next(&mut self, call: SnapshotCall, cx: &mut Cx) -> Result<(), EngineError> {
         let now = self.local(cx);
         let sending = &mut self.life().sending;
@@ -216,7 +216,7 @@ impl Process {
         Ok(())
     }
 
-    /// A chunk leaves.
+    /// Sends a chunk, possibly corrupting it or breaking the connection.
     pub(super) fn leave(
         &mut self,
         call: SnapshotCall,
@@ -245,8 +245,8 @@ impl Process {
         if last { Ok(()) } else { self.read_next(call, cx) }
     }
 
-    /// While Raft waits for a snapshot that gets on, the log behind it stays: until it is
-    /// longer than a log may be, counted from there.
+    /// Checks that the log after an in-flight snapshot's index is not truncated, unless that suffix
+    /// alone exceeds the log limit.
     fn check_log(&mut self, call: SnapshotCall, cx: &mut Cx) -> Result<(), EngineError> {
         let options = &cx.settings.raft;
         let Some(outgoing) = self.life().sending.calls.get(&call) else { return Ok(()) };
@@ -267,7 +267,7 @@ impl Process {
                 let (node, group, to) = (self.id, make.group, make.to);
                 cx.checks.fail(|| {
                     format!(
-                        "{node} has truncated {group} behind {index}, which is on its way to {to}"
+                        "{node} has truncated {group} past {index}, whose snapshot is in flight to {to}"
                     )
                 });
                 Ok(())
@@ -276,7 +276,7 @@ impl Process {
         }
     }
 
-    /// A call has ended.
+    /// Handles the end of a stream.
     pub(super) fn ended(&mut self, call: SnapshotCall, outcome: DeliveryOutcome, cx: &mut Cx) {
         let (node, now) = (self.id, self.local(cx));
         let sending = &mut self.life().sending;
@@ -288,7 +288,7 @@ impl Process {
         self.look_at_queue(0, cx);
     }
 
-    /// Nobody wants it sent any more.
+    /// Cancels a transfer that is no longer needed.
     fn stop(&mut self, ticket: SendTicket, cx: &mut Cx) {
         let mut calls = self.life().sending.calls.iter();
         let running = calls.find(|(_, outgoing)| outgoing.ticket == ticket);

@@ -1,6 +1,6 @@
-//! What a raft worker works with: the simulated disk, network and services of its process.
+//! The `Environment` of a Raft worker: the simulated disk, network and services of its process.
 //!
-//! Bugs that are put in are another effect here, or another answer.
+//! Mutants are injected here by altering effects and responses.
 
 use std::ops::DerefMut;
 
@@ -27,10 +27,10 @@ use crate::sim::cx::Cx;
 use crate::sim::messages::SimToken;
 use crate::sim::mutant::Mutant;
 
-/// How much later than its data a snapshot is said to be, where that bug is put in.
+/// The offset that the `SnapshotUntold` mutant adds to a snapshot's index.
 const LATER: u64 = 1 << 32;
 
-/// See the module.
+/// Connects one Raft worker to its simulated process.
 pub(super) struct SimEnvironment<'a> {
     pub(super) process: &'a mut Process,
     /// The worker's number.
@@ -120,7 +120,7 @@ impl Environment<SimToken> for SimEnvironment<'_> {
         self.process.look_at_queue(0, self.cx);
     }
 
-    /// Visible at once, and on the disk when its sync has had its time.
+    /// Makes the batch visible at once, and durable after the simulated fsync latency.
     fn write(&mut self, batch: WriteBatch, sync: bool) -> Result<(), EngineError> {
         self.process.disk.write(batch)?;
         if sync {
@@ -136,7 +136,7 @@ impl Environment<SimToken> for SimEnvironment<'_> {
     }
 
     fn discard(&mut self, id: &str) {
-        // Only a disk that fails refuses it, and then the process ends with the next write.
+        // Only a failed disk returns an error, and then the next write stops the process.
         let _ = self.process.disk.discard_staged(id);
     }
 
@@ -233,7 +233,7 @@ impl Machine for SimEnvironment<'_> {
 }
 
 impl SimEnvironment<'_> {
-    /// Replicas that are not to be hosted any more, as their groups are told.
+    /// Traces the replicas removed by a merge and returns those whose groups are to be stopped.
     fn gone(&mut self, merged: Vec<(RegionId, PeerId)>) -> Vec<(RegionId, PeerId)> {
         for (group, peer) in &merged {
             let node = self.process.id;
@@ -242,7 +242,7 @@ impl SimEnvironment<'_> {
         if self.cx.is(Mutant::SourceStaysHosted) { Vec::new() } else { merged }
     }
 
-    /// True where a leader without a vote offers leadership away.
+    /// Returns whether the message is a leader transfer from a leader that was demoted to learner.
     fn abdicates(&self, message: &Envelope) -> bool {
         let region = self.cx.checks.newest(RegionId(message.group));
         let sender = region.and_then(|region| region.peer_on(self.process.id.into()));
@@ -250,7 +250,7 @@ impl SimEnvironment<'_> {
             && sender.is_some_and(|peer| peer.role == Role::Learner)
     }
 
-    /// A mutant: who offers leadership away keeps half a lease.
+    /// For a mutant: a leader that transfers leadership keeps half a lease.
     fn keep_leases(&mut self, messages: &[OutgoingMessage]) {
         let half = self.cx.settings.raft.lease_ms / 2 * MS;
         let until = Instant(self.now().0 + half);

@@ -1,7 +1,7 @@
-//! The thread of a raft worker: how long its steps take, and what may happen between them.
+//! The simulated thread of a Raft worker, which models the latency of its steps.
 //!
-//! A step is taken at once; then the thread waits, for the disk or for a processor. Meanwhile the
-//! process may die or stand still, other workers go on, and requests are served.
+//! Each step is atomic. Between steps the thread waits for the disk or a CPU, and meanwhile the
+//! process may crash or pause, other workers run, and requests are served.
 
 use quorate_consensus::engine::{Engine, EngineError};
 use quorate_consensus::worker::{Mail, TurnStep, Worker};
@@ -14,18 +14,18 @@ use crate::sim::cx::Cx;
 use crate::sim::messages::{SimEvent, SimToken};
 use crate::sim::mutant::Mutant;
 
-/// See the module.
+/// A Raft worker with its mailbox and scheduling state.
 pub(super) struct Thread {
-    /// Absent while it takes a step.
+    /// `None` during a step.
     worker: Option<Box<Worker<SimToken>>>,
     mail: Vec<Mail<SimToken>>,
-    /// It waits for mail, or for its next tick.
+    /// Whether it is idle until the next message or tick.
     sleeps: bool,
-    /// Number of the event with which it goes on; mail may have woken it before an earlier one.
+    /// The number of the event that resumes it. Events with older numbers are ignored.
     event: u64,
-    /// When the disk will have synced what was written.
+    /// When the pending fsync completes.
     pub(super) synced_at: Option<u64>,
-    /// When it last began a turn, or ended a write.
+    /// When it last began a turn or completed a write.
     pub(super) moved: u64,
 }
 
@@ -36,12 +36,12 @@ impl Thread {
     }
 
     pub(super) fn worker(&self) -> &Worker<SimToken> {
-        self.worker.as_ref().expect("nobody looks at a worker while it takes a step")
+        self.worker.as_ref().expect("a worker is not accessed during its own step")
     }
 }
 
 impl Process {
-    /// Puts a mail into the mailbox of a worker.
+    /// Posts a message to a worker and wakes it.
     pub(super) fn post(&mut self, worker: usize, mail: Mail<SimToken>, cx: &mut Cx) {
         self.life().threads[worker].mail.push(mail);
         self.wake(worker, cx);
@@ -54,7 +54,7 @@ impl Process {
         }
     }
 
-    /// The thread goes on after that time.
+    /// Schedules the thread to resume after `after` nanoseconds.
     fn plan(&mut self, worker: usize, after: u64, cx: &mut Cx) {
         let (node, life) = (self.id, self.life);
         let thread = &mut self.life().threads[worker];
@@ -62,7 +62,7 @@ impl Process {
         cx.after(after, SimEvent::Turn { node, life, worker, number: thread.event });
     }
 
-    /// The thread of a worker goes on.
+    /// Resumes a worker thread.
     pub(crate) fn turn(
         &mut self,
         index: usize,
@@ -87,7 +87,7 @@ impl Process {
         Ok(())
     }
 
-    /// Takes one step, and others that follow at once. Returns how long the thread waits then.
+    /// Runs steps until one needs a delay, and returns that delay.
     fn take_steps(
         &mut self,
         worker: &mut Worker<SimToken>,
@@ -116,14 +116,14 @@ impl Process {
         match worker.sleeps_until().filter(|_| thread.mail.is_empty()) {
             Some(until) => {
                 thread.sleeps = true;
-                // Rounded up: not before its time.
+                // Round up, so that the thread never wakes early.
                 Ok(clock.takes(until.since(now).as_nanos() as u64) + 3)
             }
             None => Ok(cx.within(Concern::Process(self.id), (0, MS / 10))),
         }
     }
 
-    /// How long the thread waits before it takes that step.
+    /// Returns the delay before `step`.
     fn takes(&mut self, worker: usize, step: &TurnStep<SimToken>, cx: &mut Cx) -> u64 {
         let (disk, own) = (Concern::Disk(self.id), Concern::Process(self.id));
         match step {
@@ -136,7 +136,7 @@ impl Process {
                 let synced_at = self.life().threads[worker].synced_at;
                 synced_at.map_or(0, |at| at.saturating_sub(cx.now()))
             }
-            // Mostly no time worth mentioning. Sometimes it has to wait for a processor.
+            // Usually no delay, but sometimes the thread waits for a CPU.
             TurnStep::Collect(_)
             | TurnStep::Send(_)
             | TurnStep::Reply(_)
@@ -158,7 +158,7 @@ impl Process {
         }
     }
 
-    /// What was written is on the disk by now, or the disk says that it is not.
+    /// Completes the pending fsync, which may fail.
     fn sync(&mut self, worker: usize, cx: &mut Cx) -> Result<(), EngineError> {
         if cx.net.bad && cx.chance(Concern::Disk(self.id), cx.settings.sync_failure) {
             cx.note(format_args!("{} cannot sync", self.id));

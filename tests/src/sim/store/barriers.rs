@@ -36,7 +36,7 @@ impl StoreRole {
         self.go_on_after(TIMEOUT, ServingJob::BarrierTimeout(call), host);
     }
 
-    /// `None`: the leader's store is down, or did not answer in time.
+    /// Handles a read barrier's response. `None` means that the leader is down or timed out.
     pub(crate) fn barrier_answered(
         &mut self,
         call: u64,
@@ -46,11 +46,11 @@ impl StoreRole {
         let Some(TokenWaiter::Read(mut read)) = self.waiting.remove(&call) else { return };
         let response = response.map(|response| match response {
             Response::Scan(response) => &**response,
-            other => panic!("a read barrier is answered with {other:?}"),
+            other => panic!("unexpected response to a read barrier: {other:?}"),
         });
         match read.read.leader_answered(response) {
             Ok(()) => self.go_on(ServingJob::Next(read), host),
-            // `fail` takes any other invalid request for a bug of the client.
+            // `fail` treats any other invalid request as a client bug.
             Err(RequestFailure::Invalid(reason)) if reason.contains("is too old") => {
                 let kind = read.caller.kind.expect("only transactions send barriers");
                 let refusal = to_wire(kind, Err(RequestFailure::Invalid(reason)));

@@ -1,4 +1,4 @@
-//! Mutants of what a store does beside serving: effects and answers that are changed on their way.
+//! Mutants of a store's background work: altered reports, orders and proposals.
 
 use quorate_consensus::multi_raft::{GroupMember, is_joint};
 use quorate_proto::wire::placement::order::Step;
@@ -12,13 +12,13 @@ use crate::sim::cx::Cx;
 use crate::sim::mutant::Mutant;
 use crate::sim::process::role::Host;
 
-/// A report on its way out.
+/// Mutates an outgoing report.
 pub(super) fn report(report: &mut StoreReport, cx: &Cx) {
     if cx.is(Mutant::CommitBeforeReplicated) {
         let merging = report.regions.iter_mut().filter_map(|report| report.merging.as_mut());
         merging.for_each(|merging| merging.everywhere = true);
     }
-    // A replica that is left over is found in this way too: closed, so that the others are seen to matter.
+    // `hosted` also reveals stale replicas. Clear it, or it would mask these mutants.
     let closed =
         [Mutant::HostedUntold, Mutant::AskersIgnored, Mutant::LostIgnored, Mutant::MergedUntold];
     if closed.into_iter().any(|mutant| cx.is(mutant)) {
@@ -33,7 +33,7 @@ pub(super) fn report(report: &mut StoreReport, cx: &Cx) {
 }
 
 impl StoreRole {
-    /// Stopped regions go on after a while.
+    /// For a mutant: rolls back prepared merges at random, without proof that they cannot commit.
     pub(super) fn lose_patience(&mut self, host: &mut Host<'_>) {
         let now_and_then = Concern::Services(host.node);
         if !host.cx.is(Mutant::RollbackWithoutProof) || !host.cx.chance(now_and_then, 0.25) {
@@ -49,7 +49,7 @@ impl StoreRole {
         }
     }
 
-    /// A merge is committed as the order names it, whatever its source was stopped for.
+    /// For a mutant: commits merges as ordered, whichever target epoch they were prepared for.
     pub(super) fn commit_carelessly(
         &mut self,
         mut orders: StoreOrders,
@@ -79,7 +79,7 @@ impl StoreRole {
         }
     }
 
-    /// A joint configuration is left only by the store that led when it was entered.
+    /// For a mutant: lets only the store that entered a joint configuration leave it.
     pub(super) fn may_change(&mut self, id: RegionId, members: &[GroupMember], cx: &Cx) -> bool {
         if !cx.is(Mutant::LeaveByWhoEntered) {
             return true;
@@ -106,7 +106,7 @@ impl StoreRole {
         host: &mut Host<'_>,
     ) {
         if let Ok(command) = command {
-            // Of none of the agent's calls.
+            // 0 matches none of the agent's calls.
             host.propose(group, command, self.proposal(0), suspends_lease);
         }
     }

@@ -1,5 +1,5 @@
-//! Quarantines replicas with damaged data and excises the damage, one step per call, so that anything can
-//! happen in between.
+//! Quarantines replicas with damaged data and excises the damage. Runs one step per call, so that
+//! faults can occur between steps.
 
 use quorate_consensus::engine::{Cf, Engine, EngineError, WriteBatch};
 use quorate_consensus::multi_raft::RaftEvent;
@@ -25,7 +25,7 @@ impl StoreRole {
     }
 
     pub(crate) fn repair(&mut self, host: &mut Host<'_>) -> Result<(), EngineError> {
-        // These include what the installation of a snapshot has met.
+        // Includes damage found while installing a snapshot.
         let found = self.applier.take_findings().into_iter().flat_map(|finding| finding.regions);
         host.mail.extend(found.map(|group| RaftEvent::Wake { group }));
         let Some(damage) = host.disk.damage().into_iter().next().or(self.excising.last().cloned())

@@ -1,4 +1,4 @@
-//! Watchers that wait in a store.
+//! Serves watch long-polls in a simulated store.
 
 use quorate_proto::RegionId;
 use quorate_store::core::read::FeedPoll;
@@ -9,7 +9,7 @@ use super::serving::{ServingJob, SimCaller};
 use crate::sim::agenda::MS;
 use crate::sim::process::role::Host;
 
-/// Between two rounds: long enough for polls to meet.
+/// The interval between rounds, long enough for several polls to share one.
 const ROUND: u64 = 60 * MS;
 
 impl StoreRole {

@@ -1,5 +1,5 @@
-//! Puts that go in as files. Their clients know nothing of it, so the history has to be linearizable
-//! all the same.
+//! Carries out some puts by SST ingestion. This is invisible to clients, so the history must still
+//! be linearizable.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -16,7 +16,7 @@ use crate::sim::chance::Concern;
 use crate::sim::messages::{ClientOp, StoreRequest};
 use crate::sim::process::role::Host;
 
-/// What a leader wants all replicas to stage.
+/// An ingestion that the leader wants all replicas to stage.
 pub(crate) struct SimIngestion {
     pub(crate) leader: NodeId,
     pub(crate) plan: IngestPlan,
@@ -26,7 +26,7 @@ pub(crate) struct SimIngestion {
 }
 
 impl StoreRole {
-    /// False where the request goes its usual way.
+    /// Randomly turns a put into an ingestion. Returns false if it takes the normal write path.
     pub(super) fn begin_ingestion(
         &mut self,
         caller: SimCaller,
@@ -40,7 +40,7 @@ impl StoreRole {
         }
         let header = IngestHeader {
             context: Some(asked.context),
-            // It names the files. No two that are proposed have the same, as with placement's timestamps.
+            // Names the files. Unique among proposed ingestions, like a timestamp from placement.
             start_ts: cx.ingested + 1,
             ..IngestHeader::default()
         };
@@ -53,7 +53,7 @@ impl StoreRole {
         true
     }
 
-    /// All replicas have the `files`, or not. Anything may happen before the command is proposed.
+    /// Proposes the staged `files` after a random delay, or fails the put if staging failed.
     pub(crate) fn staged(
         &mut self,
         ingestion: &SimIngestion,
@@ -70,7 +70,8 @@ impl StoreRole {
         self.go_on_after(after, ServingJob::Ingest(caller, region, command), host);
     }
 
-    /// Far more often than in production: it must never take what a log still asks for.
+    /// Sweeps staged files far more often than in production, to check that the sweep never removes
+    /// files that a Raft log still references.
     pub(super) fn sweep_files(&mut self, host: &mut Host<'_>) {
         if host.cx.settings.ingestion {
             // A disk that has failed stops the process at its next write.
