@@ -1,8 +1,8 @@
-//! A hash of everything that happened, and the words of it where somebody wants to read them.
+//! The event trace: always hashed, and optionally printed.
 
 use std::fmt;
 
-/// FNV-1a over the words of every event.
+/// An FNV-1a hash over the text of every event.
 #[derive(Debug)]
 pub(crate) struct Trace {
     hash: u64,
@@ -27,7 +27,7 @@ impl Trace {
     pub(crate) fn note(&mut self, now: u64, words: fmt::Arguments<'_>) {
         self.lines += 1;
         self.add(&now.to_le_bytes());
-        // Formatting into the hash costs no memory.
+        // Formatting directly into the hash avoids an allocation.
         let _ = fmt::write(self, words);
         if self.print {
             println!("{:>10.3} ms  {words}", now as f64 / 1e6);

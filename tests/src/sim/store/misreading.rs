@@ -1,4 +1,4 @@
-//! Mutants of requests: what the cores say of a read, changed on its way to whoever carries it out.
+//! Mutants of the read path: wrappers that alter the steps that the core returns.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use crate::sim::process::role::Host;
 type Found = Result<RequestOutput, ReadError>;
 
 impl StoreRole {
-    /// [`ReadRequest::next`], for which what is committed may seem to be applied.
+    /// Calls [`ReadRequest::next`]. A mutant hides committed entries that are not yet applied.
     pub(super) fn next(&self, read: &ReadRequest, host: &Host<'_>) -> ReadStep {
         let local = self.directory.get(read.region());
         let Some(local) = local.filter(|_| host.cx.is(Mutant::LeaseBeforeApplied)) else {
@@ -29,14 +29,14 @@ impl StoreRole {
         next
     }
 
-    /// [`ReadRequest::look`], which may know nothing of what is about to be committed.
+    /// Calls [`ReadRequest::look`]. A mutant hides commits in flight.
     pub(super) fn look(&self, read: &ReadRequest, pass: &AdmittedRead, host: &Host<'_>) -> Found {
         let unaware = || ReadPath::new(Arc::clone(&self.directory), Arc::new(host.disk.clone()));
         let unaware = host.cx.is(Mutant::ReadUnsettled).then(unaware);
         read.look(unaware.as_ref().unwrap_or(&self.reads), pass, Effort::Whole)
     }
 
-    /// [`ReadRequest::looked`], or what was found as it is.
+    /// Calls [`ReadRequest::looked`]. A mutant returns the result without revalidating it.
     pub(super) fn looked(
         &self,
         read: &ReadRequest,
@@ -50,7 +50,7 @@ impl StoreRole {
         }
     }
 
-    /// The step that is taken in the place of `next`.
+    /// Returns `next`, or the step that a mutant takes instead.
     pub(super) fn misstep(
         &self,
         read: &mut PendingRead,
@@ -77,7 +77,7 @@ impl StoreRole {
         next
     }
 
-    /// A write has just been proposed.
+    /// For a mutant: acknowledges a write that has only been proposed.
     pub(super) fn answer_early(&self, caller: SimCaller, host: &mut Host<'_>) {
         if caller.kind.is_none() && host.cx.is(Mutant::AnsweredBeforeApplied) {
             self.respond(caller, Ok(OpOutput::Done), host);

@@ -1,7 +1,7 @@
-//! A store: the real directory, applier and read path behind simulated requests.
+//! A simulated store: the production region directory, applier and read path.
 //!
-//! Here is what it is and what it applies; [`serving`] has its requests, [`upkeep`] runs what it does
-//! beside them.
+//! This file holds its state and applies its logs. [`serving`] handles requests, and [`upkeep`] runs
+//! background work.
 
 mod barriers;
 mod careless;
@@ -48,7 +48,7 @@ use crate::sim::mutant::Mutant;
 use crate::sim::placement::MEMBERS;
 use crate::sim::process::role::Host;
 
-/// See the module.
+/// The state machine and services of a store.
 pub(crate) struct StoreRole {
     pub(crate) id: StoreId,
     pub(crate) applier: Applier,
@@ -59,43 +59,43 @@ pub(crate) struct StoreRole {
     transactions: Transactions<u64>,
     tasks: BTreeMap<u64, Task>,
     polls: BTreeMap<RegionId, FeedPolls<SimCaller>>,
-    /// It was told to stop, and has not yet.
+    /// Whether a graceful shutdown is in progress.
     pub(crate) is_stopping: bool,
-    /// A mutant: the last timestamp of a transaction.
+    /// For a mutant: the previous timestamp fetched for a transaction.
     stamp_before: Option<Tso>,
     next: u64,
-    /// Epochs of regions as last seen in this life.
+    /// The last region epochs seen in this incarnation.
     epochs: BTreeMap<RegionId, Epoch>,
-    /// A mutant: regions whose joint configurations were entered by this store.
+    /// For a mutant: regions whose joint configuration this store entered.
     entered: BTreeSet<RegionId>,
-    /// What it does beside serving.
+    /// The state machine of background work.
     agent: Agent,
-    /// Placement's clock.
+    /// The estimate of placement's clock.
     time: Arc<PlacementTime>,
-    /// Regions that the agent should hear of.
+    /// Changed regions that the agent has not been notified of.
     pub(crate) changed: BTreeSet<RegionId>,
     /// The agent's proposals, by token.
     proposed: BTreeMap<u64, u64>,
     identity: StoreIdentity,
     pub(crate) known: KnownCluster,
-    /// It has its first regions.
+    /// Whether the store has bootstrapped its first regions.
     hosting: bool,
     incarnation: u64,
-    /// The member of placement that is asked.
+    /// The placement member that requests go to.
     placement: NodeId,
-    /// Names its stream; a later one has a greater number.
+    /// The id of the current heartbeat stream. Ids increase.
     stream: u64,
     /// The member that its last report went to.
     reports_to: NodeId,
-    /// Questions to it, and when they were sent.
+    /// Placement requests in flight, with their send times.
     asked: BTreeMap<u64, (RequestPurpose, Instant)>,
-    /// Reports that wait until the one before is answered: a stream keeps their order.
+    /// Queued reports. Only one is in flight, to preserve the order of a stream.
     reports: VecDeque<StoreReport>,
     /// Damage whose replicas are quarantined and that is excised next.
     excising: Vec<Damage>,
 }
 
-/// Who the store with that disk is.
+/// Loads or creates the store's identity on `disk`.
 fn identity(node: NodeId, disk: &MemoryEngine, cx: &Cx) -> StoreIdentity {
     let data_id = cx.data_ids.get(&node).copied().unwrap_or(node.0);
     StoreIdentity::open(disk, Path::new(""), data_id).expect("the disk is that of a store")
@@ -133,7 +133,7 @@ impl StoreRole {
             directory,
             waiting: BTreeMap::new(),
             jobs: BTreeMap::new(),
-            // No number of an earlier life comes again.
+            // Keeps numbers unique across incarnations.
             next: incarnation << 32,
             epochs,
             entered: BTreeSet::new(),
@@ -174,7 +174,7 @@ impl StoreRole {
         let mut answers = Vec::new();
         let committed = self::versions::committed(&tasks, host);
         let outcome = self.apply_checked(tasks, &mut answers, host);
-        // Intact replicas note the same versions.
+        // If this store is damaged, intact replicas record the same versions.
         if !committed.is_empty() && !self.is_damaged(host.disk) {
             self::versions::note(&committed, host)?;
         }
@@ -190,7 +190,7 @@ impl StoreRole {
             }
             let Some(waiting) = self.waiting.remove(&answered.token.0) else {
                 let node = host.node;
-                host.cx.checks.fail(|| format!("{node} answered {:?} twice", answered.token));
+                host.cx.checks.fail(|| format!("{node} replied to {:?} twice", answered.token));
                 continue;
             };
             let result = |region| match answered.answer {
@@ -209,7 +209,7 @@ impl StoreRole {
                     (None, Err(failure)) => self.fail(caller, failure, host),
                 },
                 TokenWaiter::Read(read) => match result(read.read.region()) {
-                    // Its region's time has moved on.
+                    // The tick advanced the region's time, so retry the read.
                     Ok(_) => self.go_on(ServingJob::Next(read), host),
                     Err(failure) => self.fail(read.caller, failure, host),
                 },
@@ -265,7 +265,7 @@ impl StoreRole {
         Ok(installed)
     }
 
-    /// A group is gone from here: so is its data.
+    /// Deletes the data of a destroyed replica.
     pub(crate) fn destroy(
         &mut self,
         group: RegionId,
@@ -287,12 +287,12 @@ impl StoreRole {
         Ok(())
     }
 
-    /// Placement should hear of it at once.
+    /// Marks a region for an immediate report if this store became its leader.
     pub(crate) fn leader_changed(&mut self, change: LeaderChange) {
         self.changed.extend(change.is_local.then_some(change.group));
     }
 
-    /// Looks at what this store has.
+    /// Checks the invariants of this store's region directory.
     pub(crate) fn look_around(&mut self, host: &mut Host<'_>) {
         host.cx.checks.directory(host.node, &self.directory, &mut self.epochs);
     }

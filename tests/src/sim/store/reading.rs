@@ -1,4 +1,4 @@
-//! A read under way, and what it may be answered with.
+//! The state of a read in progress, and checks on its result.
 
 use quorate_proto::KeyRange;
 use quorate_store::core::StaleClock;
@@ -10,26 +10,26 @@ use crate::sim::messages::{ClientOp, OpOutput, StoreRequest};
 use crate::sim::process::role::Host;
 use crate::sim::transactor::OWNED;
 
-/// A read under way.
+/// A read in progress.
 pub(crate) struct PendingRead {
     pub(super) caller: SimCaller,
     pub(super) asked: StoreRequest,
     pub(super) read: serving::ReadRequest,
-    /// What its region had when it looked; nothing where that did not serve here then.
+    /// The region's range at the time of the engine read, or `None` if it was not hosted then.
     pub(super) looked_at: Option<KeyRange>,
-    /// Its region was merged into a neighbour, somewhere, before it came.
+    /// Whether some store had applied the region's merge before the read arrived.
     late: bool,
-    /// Its group has named an index.
+    /// Whether ReadIndex has completed.
     pub(super) indexed: bool,
     pub(super) has_waited: bool,
-    /// It has sent a read barrier.
+    /// Whether it has sent a read barrier.
     pub(super) is_on_follower: bool,
-    /// Where it is stale: it has to see what was acknowledged before that time of the world.
+    /// For a stale read: it must see all writes acknowledged before this virtual time.
     since: Option<u64>,
 }
 
 impl PendingRead {
-    /// `plain`: what a client meant by it that is answered with an [`OpOutput`].
+    /// Creates a read. `plain` is the original request of a client that expects an [`OpOutput`].
     pub(super) fn new(
         caller: SimCaller,
         plain: Option<StoreRequest>,
@@ -57,16 +57,17 @@ impl PendingRead {
         self.read.indexed();
     }
 
-    /// Whoever its region was merged into may have written since; so may whoever has the key by now.
+    /// Checks that the read was served by a region that was not merged away and that held the key.
+    /// Otherwise it could miss writes to the key's current region.
     pub(super) fn may_be_answered(&self, host: &mut Host<'_>) {
         let (node, region, key) = (host.node, self.read.region(), self.asked.operation.key());
         if self.late && self.since.is_none() {
-            host.cx.checks.fail(|| format!("{node} is read from {region}, which was merged"));
+            host.cx.checks.fail(|| format!("{node} served a read from {region}, which was merged"));
         }
         if self.looked_at.as_ref().is_none_or(|range| !range.contains(key)) {
             host.cx
                 .checks
-                .fail(|| format!("{node} has looked for {key:?} where no {region} has it"));
+                .fail(|| format!("{node} read {key:?} outside the range of {region}"));
         }
     }
 
@@ -92,7 +93,7 @@ impl PendingRead {
 }
 
 impl StoreRole {
-    /// A read without a lease takes what its replica has, where that is young enough.
+    /// Advances a stale read, which is served locally if the replica is fresh enough.
     pub(super) fn stale(&self, pending: &mut PendingRead, host: &Host<'_>) -> ReadStep {
         let vouched = |quiesced| host.liveness.vouched(quiesced);
         let latest_ms = self.time.latest(host.now);

@@ -1,8 +1,8 @@
-//! Requests of clients on their way through a store: the steps of production, each at its own time.
+//! Request handling in a simulated store.
 //!
-//! What is to be done next comes from `quorate_store::core::serving`; here it is done, in virtual
-//! time. Each step of a read is an event of its own, so that a pause, a split, a snapshot or a change
-//! of leadership can fall between any two of them. A mutant changes a step or an answer on its way.
+//! `quorate_store::core::serving` decides each step, and this module executes it in virtual time.
+//! Each step of a read is a separate event, so that a pause, split, snapshot or leader change can
+//! fall between any two. Mutants alter steps or responses.
 
 use quorate_consensus::engine::EngineError;
 use quorate_consensus::multi_raft::{self, Reply};
@@ -24,53 +24,53 @@ use crate::sim::messages::{
 };
 use crate::sim::process::role::Host;
 
-/// Between two steps of a request, mostly.
+/// The usual maximum delay between two steps of a request.
 const STEP: u64 = MS / 20;
-/// Where its thread has to wait for a processor.
+/// The maximum delay if the thread waits for a CPU.
 const SLOW_STEP: u64 = 20 * MS;
-/// Where all threads that read are busy.
+/// The maximum delay if all read threads are busy.
 const STALL: u64 = 1_000 * MS;
-/// Where its process stands still in the middle: long enough for another leader to be elected.
+/// A process pause in the middle of a request, long enough to elect another leader.
 const PAUSE: Span = (700 * MS, 2_500 * MS);
 
-/// Who asked.
+/// The client of a request.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SimCaller {
     pub(super) client: NodeId,
     pub(super) call: u64,
-    /// What a transactional client asks for; it is answered as such clients are.
+    /// The request kind, if the client expects a wire response instead of an [`OpOutput`].
     pub(super) kind: Option<RequestKind>,
 }
 
-/// Whoever waits for a token.
+/// The request that waits for a Raft token.
 pub(crate) enum TokenWaiter {
     Write {
         caller: SimCaller,
         region: RegionId,
     },
     Read(Box<PendingRead>),
-    /// The command of a task.
+    /// A transaction task's proposal.
     Transaction(u64, RegionId),
 }
 
-/// The next step of something.
+/// A scheduled step of a request.
 pub(super) enum ServingJob {
     Next(Box<PendingRead>),
     Look(Box<PendingRead>, AdmittedRead),
     Looked(Box<PendingRead>, AdmittedRead, Result<serving::RequestOutput, ReadError>),
-    /// It has met a commit that is about to be applied.
+    /// The read is blocked by a commit in flight.
     Settle(Box<PendingRead>),
-    /// The read barrier with this token has timed out, unless it was answered.
+    /// The read barrier with this token times out, if it is still pending.
     BarrierTimeout(u64),
     /// The next step of a task.
     Transaction(u64),
-    /// A round of its watchers.
+    /// Serves one round of a region's watch polls.
     Feed(RegionId),
-    /// A task has waited long enough.
+    /// Wakes a task whose wait has timed out.
     Call(u64),
-    /// The command of a task gets to its group at last.
+    /// Submits a task's delayed proposal.
     Propose(u64, RegionId, bytes::Bytes),
-    /// So does one that names files.
+    /// Submits a delayed ingest command.
     Ingest(SimCaller, RegionId, bytes::Bytes),
 }
 
@@ -103,7 +103,7 @@ impl StoreRole {
         host.cx.send(host.node, caller.client, LinkLane::Services, body);
     }
 
-    /// A client asks.
+    /// Handles a raw client's request.
     pub(crate) fn request(&mut self, client: NodeId, asked: StoreRequest, host: &mut Host<'_>) {
         let caller = SimCaller { client, call: asked.call, kind: None };
         if !self.begin_ingestion(caller, &asked, host) {
@@ -111,8 +111,8 @@ impl StoreRole {
         }
     }
 
-    /// A request as it came over the wire. `plain` is what a client meant by it that is answered with
-    /// an [`OpOutput`]; a transactional one gets the wire's answer.
+    /// Handles a wire request. `plain` is the original request of a client that expects an
+    /// [`OpOutput`]. Other clients get the wire response.
     pub(crate) fn serve(
         &mut self,
         client: NodeId,
@@ -159,7 +159,7 @@ impl StoreRole {
         }
     }
 
-    /// A request is about to wait for the first time. False where it is refused instead.
+    /// Admits a request to its first wait. Returns false after rejecting it for a stalled disk.
     fn may_wait(&self, caller: SimCaller, region: RegionId, host: &mut Host<'_>) -> bool {
         let Err(failure) = serving::may_wait(region, host.monitor.is_stalled()) else {
             return true;
@@ -174,7 +174,7 @@ impl StoreRole {
             || self.may_wait(read.caller, read.read.region(), host)
     }
 
-    /// The next step of something.
+    /// Runs a scheduled step.
     pub(crate) fn job(&mut self, job: u64, host: &mut Host<'_>) {
         let Some(job) = self.jobs.remove(&job) else { return };
         let (mut read, next) = match job {
@@ -235,9 +235,9 @@ impl StoreRole {
             ReadStep::Tick(group, command) => {
                 host.propose(group, command, self.token(TokenWaiter::Read(read)), false)
             }
-            ReadStep::Stale => unreachable!("the clocks have said how old it is"),
+            ReadStep::Stale => unreachable!("stale reads were resolved above"),
             ReadStep::Answer(answer) if read.caller.kind.is_some() => {
-                let kind = read.caller.kind.expect("just seen");
+                let kind = read.caller.kind.expect("checked by the guard");
                 host.cx.checks.follower_reads += u64::from(read.is_on_follower && answer.is_ok());
                 self.answer(read.caller, kind, answer, host);
             }
@@ -263,7 +263,7 @@ impl StoreRole {
             serving::RequestFailure::Region(refused) => OpFailure::Region(refused),
             serving::RequestFailure::Undetermined(_) => OpFailure::Undetermined,
             serving::RequestFailure::Invalid(words) => {
-                return host.cx.checks.fail(|| format!("{node} does not take a request: {words}"));
+                return host.cx.checks.fail(|| format!("{node} rejected a request as invalid: {words}"));
             }
             serving::RequestFailure::Engine(EngineError::Damaged { .. }) => {
                 OpFailure::Region(quorate_store::core::RegionError::Busy("the data is damaged"))
@@ -275,14 +275,14 @@ impl StoreRole {
         self.respond(caller, Err(failure), host);
     }
 
-    /// The end of something that was asked of a group.
+    /// Handles Raft's reply to a proposal or ReadIndex request.
     pub(crate) fn reply(&mut self, token: SimToken, reply: Reply, host: &mut Host<'_>) {
         if self.ends(token, &reply, host) {
             return;
         }
         let Some(waiting) = self.waiting.remove(&token.0) else {
             let node = host.node;
-            host.cx.checks.fail(|| format!("{node} answered {token:?} twice"));
+            host.cx.checks.fail(|| format!("{node} replied to {token:?} twice"));
             return;
         };
         match (waiting, reply) {
@@ -312,7 +312,7 @@ impl StoreRole {
     }
 }
 
-/// A request as clients send it.
+/// Converts a raw client's request to its wire form.
 fn wire(request: &StoreRequest) -> Asked {
     let context = Some(request.context);
     match request.operation.clone() {

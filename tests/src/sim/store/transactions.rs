@@ -1,4 +1,4 @@
-//! Transactional requests on their way through a store, each step at its own time.
+//! Runs transactional requests in a simulated store, one event per step.
 
 use std::time::Duration;
 
@@ -25,43 +25,43 @@ use crate::sim::mutant::Mutant;
 use crate::sim::process::role::Host;
 use crate::sim::promises::Expected;
 
-/// A request under way.
+/// A transactional request in progress.
 pub(super) struct Task {
     asker: TaskOrigin,
     transaction: Box<TxnTask>,
     next: Next,
     expected: Expected,
-    /// In which term it last decided something.
+    /// The term in which it was last evaluated.
     term: Term,
-    /// It was proposed in a later one.
+    /// Whether it was proposed in a later term than that.
     is_outdated: bool,
-    /// What it waits for, where placement may know that it does so in vain.
+    /// The lock wait that was sent to the deadlock detector.
     wait: Option<Wait>,
-    /// The timestamp that its client has offered for a commit.
+    /// The commit timestamp that its client offered.
     pub(super) offered: Option<Tso>,
 }
 
-/// How long the end of another transaction is waited for.
+/// How long a task waits for another transaction to be resolved.
 const ENDING: Duration = Duration::from_millis(300);
 
-/// Who waits for a request to end.
+/// The receiver of a task's result.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum TaskOrigin {
     Client(SimCaller, RequestKind),
-    /// The store's agent, under that number.
+    /// The store's agent, with its call number.
     Agent(u64),
-    /// A read that waits as the job of that number.
+    /// A blocked read, with its job number.
     Read(u64),
 }
 
-/// What a task waits for.
+/// The event that a task waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Next {
-    /// To be called.
+    /// A wake-up.
     Call,
     Advance,
     Confirm,
-    /// Something that is on its way.
+    /// A timestamp or the result of a proposal.
     Word,
 }
 
@@ -91,7 +91,7 @@ impl StoreRole {
         task
     }
 
-    /// The store itself wants something of its regions.
+    /// Starts a maintenance task, such as GC, for the agent.
     pub(super) fn chore(&mut self, call: u64, chore: Box<TxnTask>, host: &mut Host<'_>) {
         let expected = Expected::LocksAfter(host.cx.checks.promises.collected_up_to);
         self.begin_task(TaskOrigin::Agent(call), expected, chore, host);
@@ -114,7 +114,7 @@ impl StoreRole {
         host.cx.send(host.node, caller.client, LinkLane::Services, body);
     }
 
-    /// The next step of a task, unless it waits for something else.
+    /// Runs the next step of a task, unless it is blocked.
     pub(super) fn task(&mut self, number: u64, host: &mut Host<'_>) {
         let Some(task) = self.tasks.get(&number) else { return };
         let clock = (host.now, self.time_ms(host.now));
@@ -141,7 +141,7 @@ impl StoreRole {
         }
     }
 
-    /// Placement gave a timestamp, or none.
+    /// Resumes a task with a timestamp from placement, or `None` if the request failed.
     pub(super) fn stamped(&mut self, number: u64, timestamp: Option<u64>, host: &mut Host<'_>) {
         let (time_ms, mut timestamp) = (self.time_ms(host.now), timestamp.map(Tso));
         if host.cx.is(Mutant::CommittedInTheFuture) {
@@ -162,7 +162,7 @@ impl StoreRole {
         });
     }
 
-    /// Placement knows how others wait for it, if they do.
+    /// Handles the deadlock detector's response. A non-empty `way` is a wait-for cycle.
     pub(super) fn judged(&mut self, number: u64, way: Vec<LockWait>, host: &mut Host<'_>) {
         let task = self.tasks.get_mut(&number).filter(|task| task.next == Next::Call);
         let Some(wait) = task.and_then(|task| task.wait.take()).filter(|_| !way.is_empty()) else {
@@ -190,7 +190,7 @@ impl StoreRole {
         self.directory.get(region).map(|local| local.view().term()).unwrap_or_default()
     }
 
-    /// That became of its command.
+    /// Resumes a task with the result of its proposal.
     pub(super) fn replicated(
         &mut self,
         number: u64,
@@ -198,7 +198,7 @@ impl StoreRole {
         host: &mut Host<'_>,
     ) {
         if result.is_ok() && self.tasks.get(&number).is_some_and(|task| task.is_outdated) {
-            host.cx.checks.fail(|| "what was decided in one term is applied in another".to_owned());
+            host.cx.checks.fail(|| "a command was applied in a later term".to_owned());
         }
         self.step(number, host, |transaction, all, woken| transaction.ended(all, result, woken));
     }
@@ -247,7 +247,7 @@ impl StoreRole {
                 let command = careless::command(command, host.cx);
                 let thread = Concern::Services(host.node);
                 if host.cx.net.bad && host.cx.chance(thread, 0.02) {
-                    // Its thread stands still, while leadership may go and come back.
+                    // Stall the thread, so that leadership can be lost and regained meanwhile.
                     let pause = host.cx.within(thread, (0, 3_000 * MS));
                     self.go_on_after(pause, ServingJob::Propose(number, group, command), host);
                 } else {
@@ -256,7 +256,7 @@ impl StoreRole {
                 Next::Word
             }
             TxnStep::Elsewhere => {
-                return host.cx.checks.fail(|| "a patient reader is sent elsewhere".to_owned());
+                return host.cx.checks.fail(|| "a blocking read was deferred".to_owned());
             }
             TxnStep::Answer(answer) => {
                 if let Ok(serving::RequestOutput::Wire(answer)) = &answer
@@ -283,7 +283,7 @@ impl StoreRole {
         woken.into_iter().for_each(|number| self.call(number, host));
     }
 
-    /// Placement has said how late it is, or cannot.
+    /// Resumes a read with placement's current timestamp, or `None` if the request failed.
     pub(super) fn timed(&mut self, token: u64, fresh: Option<u64>, host: &mut Host<'_>) {
         let Some(TokenWaiter::Read(read)) = self.waiting.remove(&token) else { return };
         match read.read.check_time(fresh.map(Tso)) {
@@ -292,7 +292,7 @@ impl StoreRole {
         }
     }
 
-    /// A read has met what is about to be applied: it looks again once that is over.
+    /// Blocks a read on a commit in flight, and retries it afterwards.
     pub(super) fn settle(&mut self, read: Box<PendingRead>, host: &mut Host<'_>) {
         let number = self.number();
         match read.read.settle(&self.directory, &self.reads, &self.transactions, number) {
@@ -305,12 +305,13 @@ impl StoreRole {
         self.jobs.insert(number, ServingJob::Settle(read));
     }
 
-    /// No deadline ends such a wait here: a call that is lost shows when all else is at rest.
+    /// Returns whether a read is still blocked. These waits have no timeout in the simulator, so a
+    /// lost wake-up is detected at the end of the run.
     pub(crate) fn has_unsettled_reads(&self) -> bool {
         self.jobs.values().any(|job| matches!(job, ServingJob::Settle(_)))
     }
 
-    /// The chore is over that it has waited for.
+    /// Resumes a read after the maintenance task that it waited for.
     fn opened(&mut self, read: u64, answer: serving::RequestResult, host: &mut Host<'_>) {
         let Some(ServingJob::Settle(read)) = self.jobs.remove(&read) else { return };
         match answer {

@@ -1,8 +1,7 @@
-//! What a store does beside serving: runs its [`Agent`](quorate_store::core::agent::Agent) in virtual
-//! time.
+//! A store's background work: runs its [`Agent`](quorate_store::core::agent::Agent) in virtual time.
 //!
-//! A call to placement is a message each way, and fails where no answer comes for a second; the
-//! stream is a call for each report, one at a time.
+//! An RPC to placement is one message each way and times out after a second. The heartbeat stream
+//! is modelled as one RPC per report, one at a time.
 
 use std::path::Path;
 use std::time::Duration;
@@ -27,29 +26,29 @@ use crate::sim::messages::{Body, PdReply, PdRequest, SimToken};
 use crate::sim::mutant::Mutant;
 use crate::sim::process::role::Host;
 
-/// How long placement may take to answer.
+/// Timeout of a request to placement.
 const PATIENCE: u64 = 1_000 * MS;
-/// How long a store that stops hands leaders over.
+/// How long a stopping store tries to transfer its leaders.
 const STOPPING: Duration = Duration::from_secs(3);
-/// The cluster that placement makes.
+/// The cluster id.
 const CLUSTER: u64 = 7;
 
-/// What a store wanted of placement.
+/// The purpose of a request to placement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RequestPurpose {
     Join,
     Report,
     Region(RegionId),
     SplitIds(RegionId),
-    /// For a task.
+    /// A commit timestamp for this task.
     Timestamp(u64),
-    /// For the read with that token.
+    /// The current time, for the read with this token.
     Time(u64),
-    /// Of a task.
+    /// Deadlock detection for this task.
     Deadlock(u64),
 }
 
-/// What takes seconds in production takes less here.
+/// Returns agent options with shorter intervals than in production.
 pub(super) fn options(cx: &Cx) -> AgentOptions {
     let ignored = cx.is(Mutant::LostIgnored);
     AgentOptions {
@@ -65,7 +64,7 @@ pub(super) fn options(cx: &Cx) -> AgentOptions {
 }
 
 impl StoreRole {
-    /// Tells the agent, and does what it says.
+    /// Steps the agent with an event and executes its effects.
     pub(super) fn feed(&mut self, event: AgentEvent, host: &mut Host<'_>) {
         let mut next = std::collections::VecDeque::from([event]);
         while let Some(event) = next.pop_front() {
@@ -75,14 +74,14 @@ impl StoreRole {
         }
         if self.agent.due() <= host.now {
             let node = host.node;
-            host.cx.checks.fail(|| format!("{node} would never come to rest"));
+            host.cx.checks.fail(|| format!("the agent of {node} is due again at once"));
         }
     }
 
     fn carry_out(&mut self, effect: AgentEffect, host: &mut Host<'_>) -> Option<AgentEvent> {
         let node = host.node;
         match effect {
-            // They join in order, so that each gets the id it expects.
+            // Stores join in order, so that each gets the expected id.
             AgentEffect::Connect
                 if (host.cx.joined + 2..=host.cx.settings.stores).contains(&node.0) =>
             {
@@ -152,14 +151,14 @@ impl StoreRole {
         None
     }
 
-    /// Names a proposal of the agent.
+    /// Allocates the token for a proposal of the agent.
     pub(super) fn proposal(&mut self, call: u64) -> SimToken {
         let number = self.number();
         self.proposed.insert(number, call);
         SimToken(number)
     }
 
-    /// True where raft says that a proposal of the agent came to nothing.
+    /// Passes a rejected proposal to the agent. Returns false if `token` is not the agent's.
     pub(super) fn ends(&mut self, token: SimToken, reply: &Reply, host: &mut Host<'_>) -> bool {
         let Some(call) = self.proposed.remove(&token.0) else { return false };
         match reply {
@@ -181,7 +180,7 @@ impl StoreRole {
         host.cx.send(host.node, self.placement, LinkLane::Services, body);
     }
 
-    /// Who finds out that the stream is over, and how.
+    /// Returns the message that closes the heartbeat stream, and its receiver.
     pub(crate) fn end_of_stream(&self) -> (NodeId, Body) {
         let ask = Box::new(PdRequest::EndOfStream(self.id, self.stream));
         (self.reports_to, Body::Ask { call: 0, ask })
@@ -195,7 +194,7 @@ impl StoreRole {
         }
     }
 
-    /// Every 50 ms.
+    /// Runs periodic work, every 50 ms.
     pub(crate) fn duty(&mut self, host: &mut Host<'_>) {
         let now = host.now;
         host.cx.checks.remains(host.node, &self.directory, now);
@@ -217,13 +216,13 @@ impl StoreRole {
         self.sweep_files(host);
     }
 
-    /// The process will end soon.
+    /// Begins a graceful shutdown.
     pub(crate) fn stop(&mut self, host: &mut Host<'_>) {
         self.is_stopping = true;
         self.feed(AgentEvent::Stop(host.now + STOPPING), host);
     }
 
-    /// Placement answers, or (call 0) sends orders of its own accord.
+    /// Handles a response from placement, or pushed orders (call 0).
     pub(crate) fn told(&mut self, call: u64, told: PdReply, host: &mut Host<'_>) {
         let purpose = self.asked.remove(&call).map(|(purpose, _)| purpose);
         let event = match (purpose, told) {
@@ -232,7 +231,7 @@ impl StoreRole {
                 self.ordered(orders, host)
             }
             (None, PdReply::Orders(orders)) if call == 0 => self.ordered(orders, host),
-            // Too late.
+            // The request has already timed out.
             (None, _) => return,
             (Some(RequestPurpose::Region(id)), PdReply::Region(found)) => {
                 AgentEvent::Region(id, Ok(found.map(|(region, _)| region)))
@@ -271,7 +270,7 @@ impl StoreRole {
         self.feed(event, host);
     }
 
-    /// A question to placement was not answered.
+    /// Handles a failed request to placement.
     fn fail_to_ask(&mut self, purpose: RequestPurpose, why: &str, host: &mut Host<'_>) {
         let why = why.to_owned();
         let event = match purpose {
@@ -280,7 +279,7 @@ impl StoreRole {
             RequestPurpose::SplitIds(region) => AgentEvent::SplitIds(region, Err(why)),
             RequestPurpose::Timestamp(task) => return self.stamped(task, None, host),
             RequestPurpose::Time(read) => return self.timed(read, None, host),
-            // It asks again.
+            // The task retries by itself.
             RequestPurpose::Deadlock(_) => return,
         };
         self.feed(event, host);
@@ -289,13 +288,13 @@ impl StoreRole {
     fn ordered(&mut self, mut orders: StoreOrders, host: &mut Host<'_>) -> AgentEvent {
         crate::sim::careless::orders(&mut orders, host.cx);
         if !host.cx.settings.planned {
-            // Placement lives in a form of the cluster in which nobody plans; the stores need not.
+            // Placement runs an old cluster version only to disable scheduling. Stores use the newest.
             orders.cluster_version = Some(KNOWN_VERSION);
         }
         let answers_report = orders.sequence > 0;
         if answers_report && orders.cluster_version.is_none() && host.cx.settings.raise_at == 0 {
             let node = host.node;
-            host.cx.checks.fail(|| format!("{node} is not told the version that all stores know"));
+            host.cx.checks.fail(|| format!("{node} got no cluster version from placement"));
         }
         if let Some(news) = self.known.news(&mut orders, Vec::new(), WALL_MS + host.cx.now() / MS) {
             // A disk that has failed stops the process at its next write.
@@ -308,7 +307,7 @@ impl StoreRole {
         AgentEvent::Orders(self.commit_carelessly(orders, host))
     }
 
-    /// Placement knows this process, and may have the first regions of its store.
+    /// Handles a successful join, and bootstraps the first regions if there are any.
     fn join(&mut self, joined: JoinResponse, host: &mut Host<'_>) -> AgentEvent {
         let id = self.id;
         let confirmed = self.identity.confirm(&joined, host.disk, Path::new(""));
@@ -316,7 +315,7 @@ impl StoreRole {
             host.cx.checks.fail(|| format!("{id} joined as s{}: {confirmed:?}", joined.store_id));
         }
         if let Ok(Err(why)) = self.known.joined(&joined) {
-            host.cx.checks.fail(|| format!("{id} does not listen: {why}"));
+            host.cx.checks.fail(|| format!("{id} rejected the join response: {why}"));
         }
         host.cx.joined = host.cx.joined.max(id.0);
         if self.hosting {
@@ -337,7 +336,7 @@ impl StoreRole {
         AgentEvent::Connected
     }
 
-    /// Somebody speaks to a replica that is not here.
+    /// Handles a Raft message for a peer that this store does not host.
     pub(crate) fn stranger(
         &mut self,
         stranger: Stranger,
@@ -353,7 +352,7 @@ impl StoreRole {
     }
 }
 
-/// What a store says when it joins.
+/// Builds a store's join request.
 pub(crate) fn joining(store: StoreId, data_id: u64, incarnation: u64) -> Joining {
     let (store_id, address) = (store.0, format!("d{data_id}:1"));
     JoinRequest { store_id, address, incarnation, data_id, ..JoinRequest::default() }.into()

@@ -1,4 +1,4 @@
-//! Notes what transactions commit, before it may be collected.
+//! Records committed MVCC versions for the checker before GC can remove them.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use quorate_store::core::txn::{View, key_of, versions_of};
 use crate::sim::process::role::Host;
 use crate::snapshot_isolation::Version;
 
-/// The plain keys that entries commit something to.
+/// Returns the user keys to which these entries commit a version.
 pub(super) fn committed<T>(tasks: &[ApplyTask<T>], host: &mut Host<'_>) -> BTreeSet<Vec<u8>> {
     let entries = tasks.iter().flat_map(|task| &task.entries);
     let commands = entries.flat_map(|entry| Commands::new(entry.data.clone())).flatten();
@@ -24,7 +24,7 @@ pub(super) fn committed<T>(tasks: &[ApplyTask<T>], host: &mut Host<'_>) -> BTree
     records.into_iter().map(|write| plain(write.key).expect("a key is memcomparable")).collect()
 }
 
-/// Remembers all that these keys have.
+/// Records all current versions of these keys.
 pub(super) fn note(keys: &BTreeSet<Vec<u8>>, host: &mut Host<'_>) -> Result<(), EngineError> {
     let view = View { reader: host.disk, safe_point: Tso::ZERO };
     for key in keys {

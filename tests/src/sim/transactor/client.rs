@@ -1,4 +1,4 @@
-//! What a client of transactions does, and what it saw.
+//! The workload of a transactional client, and the history that it records.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -16,11 +16,11 @@ use super::routes::{Open, Routes};
 use crate::sim::agenda::MS;
 use crate::snapshot_isolation::{Outcome, Step, Transaction};
 
-/// In each account at first, when there is no record of it.
+/// The balance of an account that has never been written.
 const FIRST: i64 = 100;
-/// How long a transaction may be silent, in milliseconds.
+/// The lock TTL in milliseconds, beyond the transaction's current age.
 pub(super) const TTL_MS: u64 = 300;
-/// So many timestamps behind its start are taken with that, as the SDK does.
+/// Number of extra timestamps reserved with the start timestamp, as in the SDK.
 pub(super) const RESERVED: u8 = 2;
 
 pub(super) struct TransactorClient {
@@ -35,10 +35,10 @@ pub(super) struct Work {
     pub(super) name: String,
     pub(super) began: u64,
     pub(super) start: u64,
-    /// Of one that locks keys before it writes: it has seen all that was committed up to then.
+    /// The `for_update_ts` of a pessimistic transaction, else 0.
     pub(super) for_update: u64,
     pub(super) steps: Vec<Step>,
-    /// It names the earliest and the latest timestamp of its commit.
+    /// Whether it sets `min_commit_ts` and `max_commit_ts`.
     pub(super) sets_bounds: bool,
 }
 
@@ -47,7 +47,7 @@ impl TransactorClient {
         Self { number, accounts, world, routes: Routes::default() }
     }
 
-    /// Milliseconds from the start of a transaction for which its locks are to live.
+    /// Returns the lock TTL in milliseconds, counted from the transaction's start.
     pub(super) fn life(&self, work: &Work) -> u64 {
         (self.world.now() - work.began) / MS + TTL_MS
     }
@@ -61,7 +61,7 @@ impl TransactorClient {
     }
 
     pub(super) async fn run(self) {
-        // A reader that takes its time: what it needs may be collected meanwhile.
+        // A long-running reader, whose versions GC may remove in the meantime.
         let mut slow: Option<Work> = None;
         for number in 0.. {
             if self.world.0.borrow().stopped {
@@ -84,7 +84,7 @@ impl TransactorClient {
         }
     }
 
-    /// Reads all accounts, so that nothing is left to be resolved.
+    /// Reads all accounts, which resolves all remaining locks.
     pub(super) async fn sweep(self) {
         while !self.sum(self.begin(format!("t{}.last", self.number)).await).await {}
     }
@@ -113,7 +113,7 @@ impl TransactorClient {
         post.history.push(Transaction { name, began, ended, start_ts, steps, outcome });
     }
 
-    /// The newest value of one account, without a timestamp.
+    /// Reads one account at the maximum timestamp.
     async fn look(&self, name: String) {
         let (began, steps) = (self.world.now(), Vec::new());
         let mut work =
@@ -126,9 +126,9 @@ impl TransactorClient {
         self.end(work, outcome);
     }
 
-    /// All accounts at one moment: the sum is what it was at first. False where they could not be read.
+    /// Checks that the total balance in a snapshot is unchanged. Returns false if the read failed.
     async fn sum(&self, mut work: Work) -> bool {
-        // The last look has to meet the locks of notes, too.
+        // The final read must also hit the locks on note keys.
         let is_last = self.world.0.borrow().stopped;
         let read = match self.world.below(3) {
             0 if !is_last => self.read_all(&mut work).await,
@@ -137,7 +137,7 @@ impl TransactorClient {
         let outcome = match read {
             Ok(sum) if sum == FIRST * self.accounts as i64 => Outcome::Committed(0),
             Ok(sum) => {
-                self.fail(format!("{} at {} finds {sum} in all accounts", work.name, work.start));
+                self.fail(format!("{} at {} read a wrong total of {sum}", work.name, work.start));
                 return true;
             }
             Err(Open) => Outcome::Aborted,
@@ -193,7 +193,7 @@ impl TransactorClient {
         }
     }
 
-    /// One request for each region: a scan, or a read of many keys.
+    /// Sums all accounts with one scan or batch get per region.
     async fn read_regions(&self, work: &mut Work, scans: bool) -> Result<i64, Open> {
         let keys = (0..self.accounts).flat_map(|it| [self.key(it), list(it), note(it)]);
         let keys: Vec<Bytes> = keys.collect();
@@ -244,7 +244,7 @@ impl TransactorClient {
         Ok((0..self.accounts).map(|account| balance(value(account))).sum())
     }
 
-    /// Moves something from one account to one or two others.
+    /// Transfers money from one account to one or two others.
     async fn transfer(&self, name: String) {
         let mut work = self.begin(name).await;
         let outcome = self.transferred(&mut work).await;
@@ -258,7 +258,7 @@ impl TransactorClient {
         accounts.dedup();
         let locks = self.world.once_in(3);
         if locks && self.world.once_in(2) {
-            // Who locks them the other way round waits for others, and they for him.
+            // Lock in the opposite order, to provoke deadlocks.
             accounts.reverse();
         }
         let keys: Vec<Bytes> = accounts.iter().map(|account| self.key(*account)).collect();
@@ -284,7 +284,7 @@ impl TransactorClient {
                 return Outcome::Aborted;
             };
             let after = if place == 0 { before - amount * others } else { before + amount };
-            // Now and then too long for the record of its commit.
+            // Sometimes too long to be inlined in the write record.
             let tail =
                 if self.world.once_in(6) { "-".repeat(SHORT_VALUE_BYTES) } else { String::new() };
             let value = format!("{after}:{}{tail}", work.name).into();
@@ -307,7 +307,7 @@ impl TransactorClient {
     }
 }
 
-/// Versions of that time may have been collected.
+/// Returns whether the error says that the timestamp is below the GC safe point.
 fn is_too_old(error: &KeyError) -> bool {
     error.abort.contains("is too old")
 }
@@ -315,5 +315,5 @@ fn is_too_old(error: &KeyError) -> bool {
 pub(super) fn balance(value: Option<&[u8]>) -> i64 {
     let Some(value) = value else { return FIRST };
     let text = std::str::from_utf8(value).ok().and_then(|text| text.split(':').next());
-    text.and_then(|text| text.parse().ok()).expect("a balance, then the name of who wrote it")
+    text.and_then(|text| text.parse().ok()).expect("a balance, then the writer's name")
 }

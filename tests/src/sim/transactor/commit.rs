@@ -1,4 +1,4 @@
-//! How a transaction ends.
+//! The commit protocols of a simulated client: 2PC, async commit and 1PC.
 
 use bytes::Bytes;
 use quorate_wire::kvrpcpb::prewrite_request::PessimisticAction;
@@ -13,10 +13,10 @@ use super::lock::NOTE;
 use super::routes::Open;
 use crate::snapshot_isolation::Outcome;
 
-/// How long after its start a transaction with bounds wants to commit at the latest.
+/// The distance of `max_commit_ts` from the start timestamp, in milliseconds.
 const BOUND_MS: u64 = 100;
 
-/// How a transaction commits.
+/// A commit protocol.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Way {
     TwoPhase,
@@ -24,10 +24,10 @@ enum Way {
     OnePhase,
 }
 
-/// What came of a prewrite.
+/// The result of a prewrite.
 enum PrewriteOutcome {
     Locked,
-    /// It commits at that timestamp or later, as soon as all keys are locked.
+    /// Async commit, with this region's `min_commit_ts`.
     Async(u64),
     Committed(u64),
     Refused,
@@ -56,7 +56,7 @@ impl TransactorClient {
             }
             rest = &rest[part..];
             if self.world.once_in(10) {
-                // It dies, with some of its locks or all.
+                // The client crashes, leaving some or all of its locks.
                 return Outcome::Unknown;
             }
         }
@@ -84,7 +84,7 @@ impl TransactorClient {
         }
     }
 
-    /// `Err(true)`: later.
+    /// Commits one key. `Err(true)` means that the commit timestamp expired; retry with a newer one.
     async fn commit_key(
         &self,
         work: &Work,
@@ -103,7 +103,7 @@ impl TransactorClient {
         })
     }
 
-    /// The keys that decide nothing; it may die before it has done them all.
+    /// Commits the remaining keys of a decided transaction. The client may crash partway.
     async fn finish(&self, work: &Work, puts: &[Mutation], at: u64) {
         for Mutation { key, .. } in puts {
             if self.world.once_in(6) {
@@ -120,10 +120,10 @@ impl TransactorClient {
         part: &[Mutation],
         way: Way,
     ) -> Result<PrewriteOutcome, Open> {
-        // As Go's client: readers may push the commit, and one that would be late takes two phases.
+        // Like the Go client: readers may push the commit, and a late one falls back to 2PC.
         let (min_commit_ts, max_commit_ts) = match work.sets_bounds {
             true => (work.start + 1, work.start + (BOUND_MS << 18)),
-            // As the SDK, which may be held up before it sends.
+            // Like the SDK: offer a commit timestamp, possibly with a delay before sending.
             false if way == Way::OnePhase && work.for_update == 0 && !self.world.once_in(4) => {
                 let offered = match self.world.once_in(2) {
                     true => work.start + u64::from(RESERVED),
@@ -182,7 +182,7 @@ impl TransactorClient {
         }
     }
 
-    /// Makes sure that nothing comes of it any more, unless somebody has finished it.
+    /// Rolls back all keys. The outcome is unknown if any rollback fails.
     async fn rollback(&self, work: &Work, puts: &[Mutation]) -> Outcome {
         for Mutation { key, .. } in puts {
             let asked = self.routes.call(&self.world, key, |_, context| {
@@ -196,7 +196,7 @@ impl TransactorClient {
             });
             match asked.await {
                 Ok(Response::BatchRollback(answer)) if answer.error.is_none() => {}
-                // Committed, perhaps.
+                // Another client may have committed it.
                 Ok(_) | Err(Open) => return Outcome::Unknown,
             }
         }

@@ -1,8 +1,8 @@
-//! Lists beside the accounts: appended to, inserted once, deleted.
+//! A list workload next to the accounts: append, insert and delete.
 //!
-//! Every read is compared with all commits, so these few steps show what the classic workloads do:
-//! a lost append, a counter that falls, a long fork, an element that vanishes, a second insert. A
-//! transaction reads one list and writes another, which is write skew, and allowed.
+//! Every read is checked against all commits, so these few operations detect the classic anomalies:
+//! lost appends, decreasing counters, long forks, vanishing elements and duplicate inserts. A
+//! transaction reads one list and writes another, which produces write skew (allowed).
 
 use bytes::Bytes;
 use quorate_wire::kvrpcpb::{Mutation, Op};
@@ -38,7 +38,7 @@ impl TransactorClient {
         }
         let outcome = self.write(work, &mutations).await;
         if op == Op::Insert && before.is_some() && matches!(outcome, Outcome::Committed(_)) {
-            self.fail(format!("{} has inserted {key:?}, which was there", work.name));
+            self.fail(format!("{} has inserted {key:?}, which already existed", work.name));
         }
         Ok(outcome)
     }

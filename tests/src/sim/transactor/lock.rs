@@ -1,4 +1,4 @@
-//! Transactions that lock keys before they read them, and tell that they are alive.
+//! Pessimistic locks and transaction heartbeats.
 
 use bytes::Bytes;
 use quorate_wire::kvrpcpb::{
@@ -11,22 +11,23 @@ use super::client::{TTL_MS, TransactorClient, Work, balance};
 use super::routes::Open;
 use crate::snapshot_isolation::Step;
 
-/// The end of a [`note`].
+/// The suffix of a [`note`] key.
 pub(super) const NOTE: &str = "/note";
 
-/// A key that is never locked: only whoever holds the lock of its account writes it, like an index of a row.
+/// Returns a key that, like a row's index entry, is written under its account's lock but never
+/// locked itself.
 pub(super) fn note(account: u64) -> Bytes {
     format!("k{account:03}{NOTE}").into()
 }
 
-/// Whether the transaction with that start is like one of TiDB's whose first statement has failed: it leaves a
-/// lock behind that names a key which is a secondary in the end. Only clients that verify primaries meet those.
+/// Returns whether this transaction imitates a TiDB transaction whose first statement failed. It
+/// leaves a lock whose primary later becomes a secondary, so resolvers must verify the primary.
 pub(super) fn changes_primary(start: u64) -> bool {
     (start >> 18).is_multiple_of(3)
 }
 
 impl TransactorClient {
-    /// Locks a key, and returns what is in that account. `Err`: the transaction has to be given up.
+    /// Locks an account and returns its balance. On `Err` the transaction must abort.
     pub(super) async fn lock(
         &self,
         work: &mut Work,
@@ -75,7 +76,7 @@ impl TransactorClient {
         }
     }
 
-    /// Lets go of keys that are locked, or leaves that to others.
+    /// Releases pessimistic locks. Sometimes stops early and leaves them to be resolved.
     pub(super) async fn unlock(&self, work: &Work, keys: &[Bytes]) {
         for key in keys {
             if self.world.once_in(4) {
@@ -94,7 +95,7 @@ impl TransactorClient {
         let _ = asked.await;
     }
 
-    /// Takes its time, and says so.
+    /// Stays open beyond its TTL while sending heartbeats.
     pub(super) async fn linger(&self, work: &Work, primary: &Bytes) {
         for _ in 0..4 {
             self.world.sleep(TTL_MS / 2).await;
@@ -106,7 +107,7 @@ impl TransactorClient {
                     advise_lock_ttl: self.life(work),
                 }))
             });
-            // Somebody may have taken it for dead: the next step says so.
+            // If another client has rolled it back, the next step fails.
             let _ = asked.await;
         }
     }

@@ -1,10 +1,9 @@
-//! Transactional clients: accounts whose sum never changes, and whoever moves money between them;
-//! beside each account a list ([`lists`]).
+//! Simulated transactional clients that speak TiKV's protocol. They run a bank workload, whose total
+//! must stay constant, and a list workload ([`lists`]).
 //!
-//! What such a client does takes many steps, each of which may fail, so it is written as a future
-//! ([`client`], [`lock`], [`commit`], [`resolve`]). It gets on when something that it wished for has come, and knows no clock and
-//! no chance but its own. It speaks the messages of TiKV's clients.
-//! An [`owner`] runs in the same way.
+//! A transaction has many fallible steps, so each client is a future ([`client`], [`lock`],
+//! [`commit`], [`resolve`]). The simulator polls it when a request completes, and supplies its time
+//! and randomness. Single-writer raw clients ([`owner`]) run in the same way.
 
 mod client;
 mod commit;
@@ -38,28 +37,28 @@ use super::placement::MEMBERS;
 use super::settings::SimSettings;
 use crate::snapshot_isolation::Transaction;
 
-/// First node id of such clients.
+/// First node id of transactional clients.
 pub(crate) const TRANSACTORS: u64 = 350_000;
 
-/// How long an answer is waited for.
+/// Timeout of one request.
 const PATIENCE: u64 = 700 * MS;
 
-/// What a client wishes for.
+/// An IO request from a client's future to the simulator.
 enum Wish {
     Placement(Box<PdRequest>),
     Store(StoreId, Box<Asked>),
     Sleep(u64),
 }
 
-/// What came of a wish.
+/// The completion of a [`Wish`].
 enum TransactorNews {
     Told(PdReply),
     Answer(Box<Response>),
-    /// Nobody has answered, or time has passed.
+    /// A timeout, or the end of a sleep.
     Nothing,
 }
 
-/// What a client and the world leave for each other.
+/// The state shared between a client's future and the simulator.
 struct Post {
     rng: SmallRng,
     now: u64,
@@ -67,31 +66,31 @@ struct Post {
     waits: BTreeSet<u64>,
     heard: BTreeMap<u64, TransactorNews>,
     next: u64,
-    /// It begins no further transaction.
+    /// Whether the client should start no further transaction.
     stopped: bool,
     history: Vec<Transaction>,
     committed: u64,
-    /// Transactions that gave up since they waited for each other.
+    /// Transactions aborted by deadlock detection.
     deadlocks: u64,
-    /// Commits at the timestamp that it offered.
+    /// Commits at the timestamp that the client offered.
     offers_taken: u64,
-    /// A sum that was wrong.
+    /// A violation that the client detected, such as a wrong total.
     broken: Option<String>,
 }
 
-/// See the module.
+/// Drives the future of one client and executes its IO.
 pub(crate) struct Transactor {
     number: u64,
     placement: NodeId,
-    /// The last call that went there.
+    /// The last call sent to placement.
     asked_placement: u64,
     post: Rc<RefCell<Post>>,
-    /// Requests that arrive late, or once more, when their time has come.
+    /// Delayed or duplicated requests that have yet to be sent.
     late: BTreeMap<u64, (NodeId, Body)>,
     task: Option<Pin<Box<dyn Future<Output = ()>>>>,
 }
 
-/// The client's side of the [`Post`]: its only way to the world.
+/// The future's handle on [`Post`], and its only access to the simulator.
 #[derive(Clone)]
 struct TransactorPost(Rc<RefCell<Post>>);
 
@@ -116,12 +115,12 @@ impl TransactorPost {
         self.wish(Wish::Sleep(ms * MS)).await;
     }
 
-    /// A timestamp of placement, however long it takes.
+    /// Fetches a timestamp from placement, retrying indefinitely.
     async fn timestamp(&self) -> u64 {
         self.timestamps(1).await
     }
 
-    /// The first of so many in a row.
+    /// Fetches `count` consecutive timestamps and returns the first.
     async fn timestamps(&self, count: u8) -> u64 {
         loop {
             match self.wish(Wish::Placement(PdRequest::Timestamps(count).into())).await {
@@ -184,7 +183,7 @@ impl Transactor {
         NodeId(TRANSACTORS + self.number)
     }
 
-    /// It ends with the transaction that it is at.
+    /// Stops the client after its current transaction.
     pub(crate) fn stop(&self) {
         self.post.borrow_mut().stopped = true;
     }
@@ -209,7 +208,7 @@ impl Transactor {
         std::mem::take(&mut self.post.borrow_mut().history)
     }
 
-    /// Looks at all accounts once more: whatever others have left there is finished.
+    /// Reads all accounts once more, resolving any locks that other clients left.
     pub(crate) fn sweep(&mut self, accounts: u64, cx: &mut Cx) {
         let client =
             TransactorClient::new(self.number, accounts, TransactorPost(Rc::clone(&self.post)));
@@ -217,7 +216,7 @@ impl Transactor {
         self.go_on(cx);
     }
 
-    /// Brings transactions to their end, unless it is at others.
+    /// Resolves the transactions of these locks, unless the client is busy.
     pub(crate) fn end_transactions(&mut self, locks: Vec<LockInfo>, cx: &mut Cx) {
         if self.task.is_none() {
             let client =
@@ -227,7 +226,7 @@ impl Transactor {
         }
     }
 
-    /// Goes on as far as it gets.
+    /// Polls the client's future and executes the IO that it requested.
     pub(crate) fn go_on(&mut self, cx: &mut Cx) {
         self.post.borrow_mut().now = cx.now();
         if let Some(task) = &mut self.task
@@ -251,7 +250,7 @@ impl Transactor {
                         cx.after(PATIENCE, SimEvent::Transactor { client: self.number, call });
                         continue;
                     }
-                    // A store holds it for a second.
+                    // A store holds a watch poll for a second.
                     let times = if matches!(*asked, Asked::Watch(_)) { 3 } else { 1 };
                     (store.into(), Body::Asked { call, asked }, times * PATIENCE)
                 }
@@ -265,8 +264,8 @@ impl Transactor {
         }
     }
 
-    /// Now and then a copy of a request arrives much later: after its transaction has committed, was
-    /// rolled back, or is collected. True where only the copy does.
+    /// Sometimes schedules a much later duplicate of a request, which may arrive after commit,
+    /// rollback or GC. Returns true if the original is to be dropped.
     fn hold_back(&mut self, store: StoreId, call: u64, asked: &Asked, cx: &mut Cx) -> bool {
         let world = TransactorPost(Rc::clone(&self.post));
         if !cx.net.bad || !world.once_in(5) {
@@ -291,7 +290,7 @@ impl Transactor {
         }
     }
 
-    /// Time has passed; whoever was asked may have answered.
+    /// Handles a timer: a request timeout, the end of a sleep, or a delayed duplicate.
     pub(crate) fn wake(&mut self, call: u64, cx: &mut Cx) {
         if call == 0 {
             return self.go_on(cx);
@@ -302,7 +301,7 @@ impl Transactor {
             }
             return;
         }
-        // A pause or a silent store says nothing of placement.
+        // Switch members only if it was a placement request that timed out.
         if self.asked_placement == call && self.post.borrow().waits.contains(&call) {
             self.placement = cx.next_member(self.placement);
         }
@@ -316,7 +315,7 @@ impl Transactor {
         self.hear(call, TransactorNews::Told(told), cx);
     }
 
-    /// `None`: nobody listens there.
+    /// Handles a store's response. `None` means that the store is down.
     pub(crate) fn answered(&mut self, call: u64, answer: Option<Box<Response>>, cx: &mut Cx) {
         self.hear(call, answer.map_or(TransactorNews::Nothing, TransactorNews::Answer), cx);
     }

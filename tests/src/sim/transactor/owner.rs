@@ -1,5 +1,5 @@
-//! A client of the whole raw API. It alone writes its keys, so it knows every answer and every change that its
-//! watch must tell: while each write is sent until it is answered, often once more, and copies arrive late.
+//! A single-writer client of the full raw API. As the only writer of its keys, it can predict every
+//! response and watch event, even though its writes are retried and duplicates arrive late.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -19,20 +19,21 @@ use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
 use super::TransactorPost;
 use super::routes::Routes;
 
-/// In the keys of such clients, which lie between those of others.
+/// A marker byte in these clients' keys, which interleave with those of other clients.
 pub(crate) const OWNED: u8 = b'~';
 
 pub(super) struct Owner {
     world: TransactorPost,
     routes: Routes,
     counters: Vec<Bytes>,
-    /// Has a time to live.
+    /// The key that is written with a TTL.
     lease: Bytes,
-    /// For each key, the values that were written and that the watch has yet to tell.
+    /// For each key, the written values that the watch has yet to deliver.
     untold: RefCell<BTreeMap<Bytes, VecDeque<Option<Bytes>>>>,
     is_done: Cell<bool>,
-    /// Placement's clock leaps by up to 17 minutes here: enough for ids to be refused, too little for records to
-    /// go. So an id may be dated anew, where the SDK would have to give up.
+    /// The last known placement time. It jumps by up to 17 minutes here, enough for operation ids to
+    /// be rejected but not for their records to expire. This client can therefore refresh an id's
+    /// timestamp, where the SDK would have to give up.
     time_ms: Cell<u64>,
 }
 
@@ -45,7 +46,7 @@ fn expect<T: PartialEq + std::fmt::Debug>(
     if found == wanted {
         Ok(())
     } else {
-        Err(format!("{what} of {key:?} says {found:?}, not {wanted:?}"))
+        Err(format!("{what} of {key:?} returned {found:?}, not {wanted:?}"))
     }
 }
 
@@ -66,7 +67,7 @@ impl Owner {
             is_done: Cell::new(false),
             time_ms: Cell::new(0),
         };
-        // With holes between them, where other clients write.
+        // The ranges have gaps in which other clients write.
         let lease = quorate_client::only(&owner.lease);
         let mut watches = Vec::new();
         for keys in [KeyRange::new("k", "k002"), lease, KeyRange::new("k003", "k010")] {
@@ -82,7 +83,7 @@ impl Owner {
         }
     }
 
-    /// Until it is answered.
+    /// Sends a request, retrying until it gets a response.
     async fn call(
         &self,
         key: &[u8],
@@ -107,7 +108,7 @@ impl Owner {
         self.time_ms.set(Tso(self.world.timestamp().await).physical_ms());
     }
 
-    /// Now and then once more, as if the answer had been lost.
+    /// Sends an idempotent write, and sometimes repeats it as if the response had been lost.
     async fn once(
         &self,
         id: &OperationId,
@@ -129,7 +130,7 @@ impl Owner {
             Asked::RawGet(RawGetRequest { context, key: key.clone(), cf: String::new() })
         };
         let Response::RawGet(found) = self.call(key, get).await else {
-            panic!("a get is answered as one")
+            panic!("expected a RawGet response")
         };
         (!found.not_found).then_some(found.value)
     }
@@ -196,7 +197,7 @@ impl Owner {
                 }
                 3 => {
                     self.counters.iter().for_each(|key| set(key, Some(fresh)));
-                    // Each region gets its part once for each key, cut as it is then.
+                    // For each key, send the part of the batch that lies in its current region.
                     for key in &self.counters {
                         self.once(&id, key, |region, context| {
                             let inside = self.counters.iter().filter(|key| region.contains(key));
@@ -215,7 +216,7 @@ impl Owner {
                         .await?;
                     }
                 }
-                // What a read has called expired, no later leader finds.
+                // Once a read has seen the key as expired, no later leader may return it.
                 4 | 5 if self.get(&self.lease).await.is_none() => {
                     self.announce(&self.lease, Some(fresh));
                     let taken = self.swap(&id, &self.lease, (None, text(fresh)), 1).await?;
@@ -228,7 +229,7 @@ impl Owner {
                         Asked::Increment(IncrementRequest { context, key: key.clone(), by: 1 })
                     });
                     let Response::Increment(sum) = answer.await? else {
-                        panic!("an increment has a sum")
+                        panic!("expected an Increment response")
                     };
                     expect("an increment", key, sum.value, value)?;
                 }
@@ -250,12 +251,12 @@ impl Owner {
             }))
         };
         let Response::Watch(answer) = self.call(&cursor.feed_start, ask).await else {
-            panic!("a poll is answered as one")
+            panic!("expected a Watch response")
         };
         *answer
     }
 
-    /// Until all is told, and the last lease is collected.
+    /// Watches `keys` until all writes are delivered and the last TTL key has expired.
     async fn watch(&self, keys: KeyRange, mut cursors: Cursors) -> Result<(), String> {
         let mut is_leased = false;
         while !self.is_done.get()
@@ -282,7 +283,7 @@ impl Owner {
                         WatchEvent::Expire { .. }
                         | WatchEvent::DeleteRange { .. }
                         | WatchEvent::Missed { .. } => {
-                            return Err(format!("a watch tells {event:?}"));
+                            return Err(format!("unexpected watch event {event:?}"));
                         }
                     };
                     let Some(wanted) =
@@ -293,7 +294,7 @@ impl Owner {
                     expect("a watch", &key, Some(value), wanted)?;
                     is_leased |= key == self.lease;
                     if self.world.once_in(20) {
-                        // Its process ends, in the middle of an answer.
+                        // Simulate a client restart in the middle of a response.
                         cursors = Cursors::resume(cursors.positions().cloned().collect::<Vec<_>>());
                     }
                 }

@@ -1,4 +1,4 @@
-//! Whoever meets a lock finds out what became of its transaction, and finishes it where its client is gone.
+//! Percolator lock resolution: checks a lock's transaction and finishes it if its client is gone.
 
 use bytes::Bytes;
 use quorate_wire::kvrpcpb::{
@@ -12,31 +12,32 @@ use super::client::TransactorClient;
 use super::lock::changes_primary;
 use super::routes::Open;
 
-/// What became of a transaction.
+/// The status of a lock's transaction.
 enum Fate {
-    /// At that timestamp, or rolled back (0).
+    /// Committed at this timestamp, or rolled back (0).
     Ended(u64),
-    /// Its client is still at it.
+    /// Still running.
     Alive,
-    /// The same, and it commits later than the caller reads.
+    /// Still running, with `min_commit_ts` pushed beyond the caller's read timestamp.
     Pushed,
-    /// Nothing is known, but it does not need that pessimistic lock any more.
+    /// Unknown, but the pessimistic lock is stale and can be released.
     Leftover,
 }
 
 impl TransactorClient {
-    /// Makes way, or waits a little. What fails is tried again by whoever meets the lock again.
+    /// Resolves a lock or backs off. After a failure, the next client to hit the lock retries.
     pub(super) async fn resolve(&self, lock: &LockInfo) {
         self.pass(lock, 0).await;
     }
 
-    /// The same for a read at that timestamp. Returns the transaction if its locks may be ignored.
+    /// Like `resolve`, for a read at `reader`. Returns the transaction's start timestamp if its
+    /// locks can be bypassed.
     pub(super) async fn pass(&self, lock: &LockInfo, reader: u64) -> Option<u64> {
         let now = self.world.timestamp().await;
         self.resolve_at(lock, reader, now).await
     }
 
-    /// Brings transactions to their end, however long they want to live.
+    /// Resolves the transactions of these locks, regardless of their TTL.
     pub(super) async fn end_all(self, locks: Vec<LockInfo>) {
         for lock in &locks {
             self.resolve_at(lock, 0, u64::MAX).await;
@@ -51,7 +52,7 @@ impl TransactorClient {
             }
             Ok(Fate::Ended(commit_version)) => {
                 let start_version = lock.lock_version;
-                // All that the region has, or this key alone.
+                // Resolve either this key or all of the transaction's locks in the region.
                 let keys = if self.world.once_in(2) { vec![lock.key.clone()] } else { Vec::new() };
                 let asked = self.routes.call(&self.world, &lock.key, |_, context| {
                     Asked::ResolveLock(Box::new(ResolveLockRequest {
@@ -73,7 +74,7 @@ impl TransactorClient {
         None
     }
 
-    /// As SurrealDB's client does it: whoever is silent for too long is rolled back.
+    /// Resolves a lock with the `Cleanup` RPC, as SurrealDB's client does.
     async fn clean_up(&self, lock: &LockInfo) -> Result<Fate, Open> {
         let asked = self.routes.call(&self.world, &lock.primary_lock, |_, context| {
             Asked::Cleanup(Box::new(CleanupRequest {
@@ -108,7 +109,7 @@ impl TransactorClient {
         if is_old && !is_last && !verify_is_primary && self.world.once_in(4) {
             return self.clean_up(lock).await;
         }
-        // Some clients leave it to the stores to find out more.
+        // Some clients skip the further checks and leave them to the stores.
         let asks_all = is_last || self.world.once_in(2);
         loop {
             let asked = self.routes.call(&self.world, &lock.primary_lock, |_, context| {
@@ -145,14 +146,14 @@ impl TransactorClient {
             }
             match self.secondaries(&primary).await? {
                 Some(commit_ts) => return Ok(Fate::Ended(commit_ts)),
-                // It takes two phases after all.
+                // The transaction fell back to 2PC.
                 None => force_sync_commit = true,
             }
         }
     }
 
-    /// When a transaction that commits with its locks has committed; 0: never. `None`: not all of its locks
-    /// say so.
+    /// Checks the secondaries of an async commit. Returns its commit timestamp, 0 if it is rolled
+    /// back, or `None` if some lock is not an async commit lock.
     async fn secondaries(&self, primary: &LockInfo) -> Result<Option<u64>, Open> {
         let (mut commit_ts, mut all_async) = (primary.min_commit_ts, true);
         for key in &primary.secondaries {

@@ -1,4 +1,4 @@
-//! From a key to whoever leads its region.
+//! The region cache and retry loop of transactional clients.
 
 use std::cell::RefCell;
 
@@ -12,7 +12,7 @@ use super::{TransactorNews, TransactorPost, Wish};
 use crate::sim::agenda::MS;
 use crate::sim::messages::{PdReply, PdRequest};
 
-/// How long a request is repeated.
+/// How long a request is retried.
 const PATIENCE: u64 = 5_000 * MS;
 
 /// A region and its leader, as the client knows them.
@@ -27,18 +27,18 @@ impl TransactorRoute {
         self.region.range.contains(&memcomparable::encode(plain))
     }
 
-    /// The first plain key behind it; empty: there is none.
+    /// Returns the region's exclusive end as a user key, or empty if it is unbounded.
     pub(super) fn end(&self) -> Vec<u8> {
         let end = memcomparable::up(&self.region.range.end);
-        if end.is_empty() { end } else { memcomparable::decode(&end).expect("a rounded border") }
+        if end.is_empty() { end } else { memcomparable::decode(&end).expect("a rounded boundary decodes") }
     }
 }
 
-/// Nobody can say whether the request was carried out.
+/// The request's outcome is unknown.
 #[derive(Debug)]
 pub(super) struct Open;
 
-/// The regions that a client knows.
+/// A client's region cache.
 #[derive(Default)]
 pub(super) struct Routes {
     known: RefCell<Vec<TransactorRoute>>,
@@ -75,15 +75,15 @@ impl Routes {
         self.known.borrow_mut().retain(|known| !known.region.range.overlaps(&region.range));
     }
 
-    /// Asks whoever leads the region of a key, until there is an answer that is no region error. `make`
-    /// gets the route, and whether the request was sent before.
+    /// Sends a request to the leader of a key's region, retrying on region errors. `make` builds
+    /// each attempt from the route and the context.
     pub(super) async fn call(
         &self,
         world: &TransactorPost,
         plain: &[u8],
         make: impl Fn(&TransactorRoute, TxnContext) -> Asked,
     ) -> Result<Response, Open> {
-        // The flag must not let a follower take a write.
+        // Occasionally set `replica_read`, to check that a follower still rejects writes.
         self.send(world, plain, 16, make).await
     }
 
@@ -130,7 +130,7 @@ impl Routes {
             };
             match region_error(&mut answer) {
                 None => return Ok(*answer),
-                // Its keys lie in two regions by now: the client dies of it.
+                // A split separated the request's keys. Treat this as a client crash.
                 Some(error) if error.key_not_in_region.is_some() => return Err(Open),
                 Some(error) => self.learn(&route, &error),
             }
@@ -170,6 +170,6 @@ fn region_error(answer: &mut Response) -> Option<Box<errorpb::Error>> {
         Response::RawCas(answer) => answer.region_error.take(),
         Response::Increment(answer) => answer.region_error.take(),
         Response::Watch(answer) => answer.region_error.take(),
-        other => panic!("no such client asks for {other:?}"),
+        other => panic!("unexpected response {other:?}"),
     }
 }

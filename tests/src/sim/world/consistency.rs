@@ -1,7 +1,7 @@
-//! Consistency checks. They run one after another through all the trouble, and none may find a
-//! difference. At rest one replica is then made to diverge, and exactly that one must be found and rebuilt.
+//! Consistency checks. They run back to back during the fault phase and must find no difference.
+//! After healing, one replica is made to diverge, and exactly that one must be found and rebuilt.
 //!
-//! Markers go through the simulated logs; checksums reach the verdict without a network.
+//! Markers go through the simulated Raft logs. Checksums are collected directly, without a network.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
@@ -22,14 +22,14 @@ use crate::sim::agenda::MS;
 
 /// How long a check waits for checksums.
 const TIMEOUT: u64 = 500 * MS;
-/// How long a rebuild may take in a world at rest.
+/// Timeout of a rebuild in a healed cluster.
 const REBUILD_TIMEOUT: u64 = 60_000 * MS;
 /// Minimum time between the starts of two checks.
 const PAUSE: u64 = 50 * MS;
-/// Checks that may be incomplete in a world at rest before one has to reach a verdict.
+/// Maximum number of incomplete checks in a healed cluster.
 const ATTEMPTS: usize = 20;
 
-/// The running check, and what all checks have found.
+/// The running check and the results so far.
 #[derive(Debug, Default)]
 pub(crate) struct SimConsistency {
     pub(crate) running: Option<PendingCheck>,
@@ -47,7 +47,7 @@ pub(crate) struct SimConsistency {
 }
 
 impl World {
-    /// Ends the running check when it is due, and starts the next one during the trouble.
+    /// Ends the running check when it is due, and starts the next one during the fault phase.
     pub(super) fn run_consistency_checks(&mut self) {
         if !self.cx.settings.consistency {
             return;
@@ -80,7 +80,7 @@ impl World {
         }
         let region = Arc::clone(&led[self.draw((0, led.len() as u64 - 1)) as usize].1);
         let victim = self.one_of(&region.peers);
-        // Nothing but a check reads a stray entry in these.
+        // Only a consistency check reads a stray entry in these column families.
         let family = self.one_of(&[Cf::Data, Cf::Value, Cf::Journal]);
         let stray = Cf::region(&region.range.start, &region.range.end).into_iter().find_map(
             |(cf, range)| {

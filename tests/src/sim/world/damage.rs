@@ -1,4 +1,4 @@
-//! Damages the files of a store. Only one store per world is affected, so that intact copies remain.
+//! Damages the files of a store. Only one store per run is affected, so that intact copies remain.
 
 use quorate_consensus::engine::Cf;
 use quorate_proto::NodeId;
@@ -20,7 +20,7 @@ impl World {
         let from_key = self.cx.chance(Concern::Nemesis, 0.5);
         let start = if from_key { &key } else { &region.range.start };
         let parts = Cf::region(start, &region.range.end);
-        // Raw data comes first, and every world has it.
+        // Raw data comes first, and every run has it.
         let any_family = self.cx.chance(Concern::Nemesis, 0.5);
         let at = if any_family { self.cx.one_of(Concern::Nemesis, parts.len()) } else { 0 };
         let (cf, range) = &parts[at];

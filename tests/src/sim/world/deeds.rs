@@ -1,4 +1,4 @@
-//! What trouble does to the world, one deed at a time.
+//! The primitive faults and administrative actions, and their execution.
 
 use quorate_consensus::multi_raft;
 use quorate_proto::wire::placement::RemoveStoreRequest;
@@ -12,54 +12,55 @@ use crate::sim::chance::LinkLane;
 use crate::sim::messages::{PdRequest, SimEvent};
 use crate::sim::store::joining;
 
-/// Something bad that happens. Times are in nanoseconds.
+/// A fault or an administrative action. Times are in nanoseconds.
 #[derive(Debug, Clone)]
 pub(crate) enum Deed {
     /// A process loses power and starts again after `down`.
     Kill { node: NodeId, down: u64 },
-    /// A store is told that it will end.
+    /// A store begins a graceful shutdown.
     Stop { node: NodeId },
-    /// It ends, whatever happened since, and starts again after `down`.
+    /// A stopping store exits, whether or not it has drained, and restarts after `down`.
     End { node: NodeId, down: u64 },
-    /// A process stands still.
+    /// A process is paused.
     Pause { node: NodeId, pause: u64 },
-    /// Nothing gets from one to the other.
+    /// A link is cut in one direction.
     Cut { from: NodeId, to: NodeId },
-    /// Nothing gets to it and nothing from it.
+    /// All links to and from a process are cut.
     CutOff { node: NodeId },
-    /// Nothing gets to it.
+    /// All links to a process are cut.
     Deafen { node: NodeId },
-    /// What gets from one to the other gets there again.
+    /// A link is healed in one direction.
     Join { from: NodeId, to: NodeId },
-    /// It is reached again and reaches everybody.
+    /// All links to and from a process are healed.
     Rejoin { node: NodeId },
-    /// All links are whole.
+    /// All links are healed.
     Mend,
-    /// See [`Strike`].
+    /// A timed attack on the vote promise.
     Strike(Box<Strike>),
-    /// The store that takes the place of a lost one joins.
+    /// A replacement for a lost store joins.
     JoinStore,
-    /// As soon as some of a snapshot is staged, its receiver or its sender dies, or their connection
-    /// breaks; nothing happens where there is none until then.
+    /// Waits until `until` for a partly staged snapshot, then kills its receiver or sender or breaks
+    /// their connection.
     Ambush { until: u64 },
     /// A process asks to become a member of placement.
     JoinMember { data_id: u64 },
-    /// A store that is lost is said to be.
+    /// An administrator declares a lost store dead.
     Bury { store: StoreId },
-    /// Somebody looks after stores and members that come and go.
+    /// An administrator's periodic check on stores and placement members.
     Tend,
-    /// Whoever leads the group is told to hand it over.
+    /// The group's leader is asked to transfer leadership.
     HandOver { group: RegionId, to: NodeId },
-    /// Somebody waits for a step, to strike while it is taken.
+    /// Waits for a critical step and injects a fault during it.
     Spoil(Spoiler),
-    /// The order to merge a region comes, when its time may be over.
+    /// A delayed, possibly outdated merge order arrives.
     OrderLate { source: RegionId },
 }
 
-/// Against the promise not to vote after a start: `candidate` does not hear `leader` and wants
-/// votes; `others`, who have heard the leader and have its lease on their word, are started anew
-/// just before the candidate asks them again, and hear the leader no more. If they vote at once,
-/// two lead.
+/// A fault sequence that tests the vote promise across a restart.
+///
+/// `candidate` is partitioned from `leader` and campaigns. `others`, whose responses back the
+/// leader's lease, are restarted and cut off from the leader just before the next campaign. If they
+/// vote at once, a new leader is elected while the old lease is valid.
 #[derive(Debug, Clone)]
 pub(crate) struct Strike {
     pub(crate) group: RegionId,
@@ -69,19 +70,19 @@ pub(crate) struct Strike {
     pub(crate) since: u64,
 }
 
-/// Between two attempts to join.
+/// The retry interval of a join request.
 const JOIN_AGAIN: u64 = 300 * MS;
-/// A candidate that does not ask for so long is not waited for.
+/// How long to wait for the candidate to campaign.
 const STRIKE_PATIENCE: u64 = 3_000 * MS;
 /// How long before its next campaign its voters are killed.
 const STRIKE_AHEAD: u64 = 60 * MS;
 
 impl World {
-    /// Does it at once.
+    /// Executes a fault now.
     pub(super) fn perform(&mut self, deed: Deed) {
-        // Who joins goes on with it also when all is healed, and who was told to stop does.
+        // Joins and shutdowns complete even after the fault phase.
         let goes_on = match deed {
-            // Not a store that was told twice, and has been started again since.
+            // Skip a store that was stopped twice and has already restarted.
             Deed::End { node, .. } => self.store(node).is_none_or(|store| store.is_stopping),
             _ => matches!(deed, Deed::JoinStore | Deed::JoinMember { .. } | Deed::Tend),
         };
@@ -160,7 +161,7 @@ impl World {
     fn strike(&mut self, strike: Strike) {
         let now = self.cx.now();
         let (before, last) = self.cx.campaigns.of(strike.group, strike.candidate);
-        // The first one ends a wait of another length.
+        // The gap before the first campaign is not representative, so assume the default.
         let period = if before >= strike.since { last - before } else { 600 * MS };
         if last < strike.since || now < last + period.saturating_sub(STRIKE_AHEAD) {
             if now < strike.since + STRIKE_PATIENCE {
@@ -187,7 +188,7 @@ impl World {
         }
     }
 
-    /// Plans a deed.
+    /// Schedules a fault.
     pub(super) fn plan(&mut self, after: u64, deed: Deed) {
         self.cx.after(after, SimEvent::Deed(deed));
     }
@@ -196,7 +197,7 @@ impl World {
     pub(super) fn kill(&mut self, node: NodeId, down: u64) {
         let Some(process) = self.processes.get_mut(&node) else { return };
         if process.up.is_some() {
-            // Its system closes its connections.
+            // The operating system closes its connections.
             let stream = process.store().map(|store| store.end_of_stream());
             process.crash(&mut self.cx);
             if let Some((to, body)) = stream {
@@ -207,7 +208,7 @@ impl World {
         }
     }
 
-    /// A process is gone: the others notice that the calls broke which they had with it.
+    /// Breaks the snapshot streams that other processes have with a dead process.
     pub(super) fn hang_up_on(&mut self, gone: NodeId) {
         for process in self.processes.values() {
             let Some(up) = &process.up else { continue };
@@ -222,7 +223,7 @@ impl World {
         self.processes.keys().copied().collect()
     }
 
-    /// A process that runs and takes itself for the leader of a group.
+    /// Returns a running process that believes it leads the group.
     pub(super) fn leader_of(&self, group: RegionId) -> Option<NodeId> {
         let now = self.cx.now();
         let leads = |process: &&super::Process| {

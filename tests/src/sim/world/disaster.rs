@@ -1,9 +1,9 @@
-//! Another story: in the middle of trouble, half the stores or more are lost for good, and are recovered
-//! from as `quorate recover` does it, while survivors crash.
+//! Unsafe recovery: during the fault phase, at least half the stores are permanently lost. The
+//! cluster is recovered as by `quorate recover`, while survivors crash.
 //!
-//! Afterwards the world has to come to rest as any other: regions cover the key space, have their voters
-//! again and equal replicas, and nothing is left of the old ones. Where a survivor had in its log all that
-//! was ever applied of each region, nothing may be lost: the history is linearizable across the recovery.
+//! It must then converge as in any run: regions cover the key space, have all voters and equal
+//! replicas, and no replaced region remains. If for every region some survivor's log held all
+//! applied entries, nothing may be lost and the history must be linearizable across the recovery.
 
 use std::sync::{Arc, OnceLock};
 
@@ -18,28 +18,28 @@ use super::World;
 use crate::sim::agenda::MS;
 use crate::sim::messages::PdRequest;
 
-/// Plans that may be made, a second apart, until one finds nothing to do.
+/// Maximum number of recovery plans, a second apart, until one is empty.
 const PLANS: usize = 60;
 
-/// What a recovery has met.
+/// Statistics of an unsafe recovery.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct DisasterOutcome {
     /// Ranges without a majority.
     pub ranges: u64,
-    /// Those of which nobody had any data.
+    /// Ranges without any surviving replica.
     pub holes: u64,
-    /// Survivors with a merge under way.
+    /// Survivors with a merge in progress.
     pub merging: u64,
-    /// Stores that crashed in their order.
+    /// Stores that crashed while executing their recovery order.
     pub crashes: u64,
-    /// Something was applied that no survivor had.
+    /// Whether an applied entry was missing from all survivors.
     pub lossy: bool,
 }
 
 impl World {
-    /// From the end of the bad times on.
+    /// Runs the scenario, starting at the end of the fault phase.
     pub(super) fn disaster(&mut self) {
-        // At a bad moment, where one comes soon.
+        // Strike during a merge, if one starts soon.
         let stops = self.cx.checks.stops.len();
         self.wait(3_000 * MS, |it| it.cx.checks.stops.len() > stops);
         let wait = self.draw((0, 20 * self.cx.settings.delay.1 + 50 * MS));
@@ -56,7 +56,7 @@ impl World {
         }
         self.clients.iter_mut().for_each(|client| client.stopped = true);
         self.heal();
-        // No further versions become old, or regions would never sleep.
+        // Stop advancing the GC safe point, or regions would never become quiescent.
         self.cx.settings.retention_ms = 0;
         self.pass(self.cx.net.late_until.saturating_sub(self.cx.now()) + 4_000 * MS);
         self.until(10_000 * MS, "the end of all operations", World::is_idle);
@@ -76,9 +76,9 @@ impl World {
         self.read_all_keys();
     }
 
-    /// Makes one plan and carries it out. Fails unless there was nothing to do.
+    /// Makes and executes one plan. Returns `Ok` only if nothing was left to do.
     fn recover(&mut self, lost: &[u64]) -> Result<(), String> {
-        let known = self.fence(lost).ok_or("placement does not answer")?;
+        let known = self.fence(lost).ok_or("placement does not respond")?;
         let surveys = self.surveys().ok_or("a store is down")?;
         let plan = recovery::plan(&known, &surveys).map_err(|refusal| refusal.to_string())?;
         if plan.orders.is_empty() {
@@ -90,7 +90,7 @@ impl World {
         self.cx.note(format_args!("recovers by {plan:?}"));
         self.count(&plan, &surveys);
         for order in &plan.orders {
-            // As one does who repeats the command.
+            // Twice, like an operator who repeats the command.
             for may_crash in [true, false] {
                 self.until(5_000 * MS, "all stores", |it| {
                     it.processes.values().all(|it| it.up.is_some())
@@ -102,7 +102,7 @@ impl World {
                 self.pass(wait);
             }
         }
-        Err(format!("there was something to do: {plan:?}"))
+        Err(format!("the plan was not empty: {plan:?}"))
     }
 
     fn fence(&mut self, lost: &[u64]) -> Option<PrepareResponse> {
@@ -124,7 +124,7 @@ impl World {
         self.store_nodes().into_iter().map(of).collect()
     }
 
-    /// Regions whose keys the plan takes are over; something is lost where no survivor has all of one.
+    /// Retires the regions that the plan replaces, and records whether any of them loses entries.
     fn count(&mut self, plan: &RecoveryPlan, surveys: &[StoreSurvey]) {
         let replicas = || surveys.iter().flat_map(|survey| &survey.replicas);
         let is_over =
@@ -165,7 +165,7 @@ impl World {
                     store.look_around(host);
                 }
                 Err(RecoveryOrderError::Engine(_)) if fails_after.is_some() => {}
-                Err(error) => host.cx.checks.fail(|| format!("{node} refuses its order: {error}")),
+                Err(error) => host.cx.checks.fail(|| format!("{node} rejected its order: {error}")),
             }
         });
         carried_out.expect("orders go to stores");

@@ -1,4 +1,4 @@
-//! Disks that are full, or hang.
+//! Full and hung disks.
 
 use quorate_proto::NodeId;
 
@@ -7,9 +7,9 @@ use crate::sim::agenda::MS;
 use crate::sim::chance::Span;
 use crate::sim::messages::ClientOp;
 
-/// From less than an election takes to long enough to count as stalled.
+/// The duration of a disk fault: from less than an election to long enough to count as a stall.
 const TROUBLE: Span = (500 * MS, 9_000 * MS);
-/// For a process to find its disk full, and for its beats to tell the others.
+/// The time for a process to detect a full disk and announce it in its heartbeats.
 const NOTICED: u64 = 1_000 * MS;
 
 impl World {
@@ -31,7 +31,7 @@ impl World {
         self.processes.entry(node).and_modify(|process| process.hangs_until = until);
     }
 
-    /// In a world at rest, one disk has its trouble alone.
+    /// Injects a single disk fault into an otherwise healthy cluster.
     pub(super) fn bears_a_bad_disk(&mut self) {
         self.do_one_of(&[(2, World::refuses_what_does_not_fit), (1, World::outlasts_a_stall)]);
     }
@@ -49,8 +49,8 @@ impl World {
         }
     }
 
-    /// While one replica's disk is full its region is read and deleted from, and a put
-    /// waits until there is room again.
+    /// Checks that while one replica's disk is full, its region serves reads and deletes, and a put
+    /// waits until space is available.
     fn refuses_what_does_not_fit(&mut self) {
         let key = self.some_key();
         let Some(region) = self.cx.checks.region_of(&key) else { return };
@@ -64,10 +64,10 @@ impl World {
         self.pass(NOTICED);
         let is_unchanged = self.cx.checks.region_of(&key).is_some_and(|now| now == region);
         if is_unchanged && World::is_idle(self) {
-            self.cx.checks.fail(|| format!("{} takes a put while {node} is full", region.id));
+            self.cx.checks.fail(|| format!("{} accepted a put while {node} is full", region.id));
         }
         let written = self.clients[0].written + u64::from(!World::is_idle(self));
         self.fill(node, 0);
-        self.until(20_000 * MS, "a put once there is room", |it| it.clients[0].written == written);
+        self.until(20_000 * MS, "a put after space is freed", |it| it.clients[0].written == written);
     }
 }

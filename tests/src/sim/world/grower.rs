@@ -1,5 +1,5 @@
-//! Placement's own group grows from one member to three, and members take each other's place: on
-//! request, or because one is lost for good.
+//! Placement membership changes: the group grows from one member to three, and members are replaced
+//! on request or after a permanent loss.
 
 use quorate_proto::{NodeId, Role};
 
@@ -11,15 +11,15 @@ use crate::sim::chance::Span;
 use crate::sim::messages::PdRequest;
 use crate::sim::placement::joining_member;
 
-/// Members that placement shall have.
+/// The target number of placement members.
 const WANTED: usize = 3;
-/// When the first ones ask, after the bad times have begun.
+/// When the first new members ask to join, relative to the start of the fault phase.
 const FIRST: Span = (0, 2_000 * MS);
-/// Between two attempts to join.
+/// The retry interval of a join request.
 const JOIN_AGAIN: u64 = 300 * MS;
 
 impl World {
-    /// Two processes are going to join.
+    /// Schedules two more members to join, if growth is enabled.
     pub(super) fn begin_growth(&mut self) {
         if self.cx.settings.growth {
             for _ in 1..WANTED {
@@ -29,14 +29,14 @@ impl World {
         }
     }
 
-    /// A process begins to ask to become a member.
+    /// Schedules a new process to join placement.
     pub(super) fn add_a_member(&mut self, after: u64) {
         let data_id = self.next_arrival();
         self.candidates.insert(data_id);
         self.plan(after, Deed::JoinMember { data_id });
     }
 
-    /// It asks again until it is answered.
+    /// Sends a join request, retrying until it succeeds.
     pub(super) fn ask_to_be_a_member(&mut self, data_id: u64) {
         if self.candidates.contains(&data_id) {
             self.ask_placement(&PdRequest::JoinMember(joining_member(None, 0, data_id)));
@@ -44,7 +44,7 @@ impl World {
         }
     }
 
-    /// Placement knows a process that asked: it starts, and waits for the group's state.
+    /// Starts a process whose join was accepted. It then waits for a snapshot.
     pub(super) fn member_has_joined(&mut self, member: NodeId, data_id: u64) {
         if self.candidates.remove(&data_id) {
             self.cx.note(format_args!("{member} is going to be a member of placement"));
@@ -65,15 +65,15 @@ impl World {
         members.filter(|(_, role)| *role == wanted).map(|(node, _)| node).collect()
     }
 
-    /// A member is lost for good and another one comes, or another one comes and takes the place of
-    /// one on request.
+    /// Advances a member replacement: promotes a waiting learner in place of a voter, or else adds
+    /// a new member, possibly after permanently losing a voter.
     pub(super) fn replace_a_member(&mut self) {
         let members = self.own_members();
         let (voters, learners) = (self.members_as(Role::Voter), self.members_as(Role::Learner));
         let is_up = |(node, _): &(NodeId, Role)| {
             self.processes.get(node).is_some_and(|process| process.up.is_some())
         };
-        // Never the last majority, and one at a time.
+        // Keep a quorum, and replace one member at a time.
         let is_whole = voters.len() == WANTED && members.iter().all(is_up);
         if !is_whole || !self.candidates.is_empty() || self.arrivals >= MOST_ARRIVALS {
             return;
@@ -93,15 +93,15 @@ impl World {
         }
     }
 
-    /// It has applied a configuration in which the first member is no majority by itself any more. Until
-    /// one of the others has, that member is the last majority, whatever it knows itself.
+    /// Returns whether `node` has applied a configuration with more than one voter. Until another
+    /// member has, the first member is still the only quorum and must not be lost.
     fn has_grown(&self, node: NodeId) -> bool {
         let member = self.processes.get(&node).and_then(|it| it.member());
         let known = member.into_iter().flat_map(|member| member.state.members().values());
         known.filter(|it| it.role == Role::Voter).count() > 1
     }
 
-    /// Where members are missing, and nobody comes, another process joins.
+    /// Adds a member if placement has too few and none is joining.
     pub(super) fn tend_members(&mut self) {
         let members = self.own_members();
         let is_lost = |node: &NodeId| self.cx.checks.lives.is_lost(*node);
@@ -122,7 +122,7 @@ impl World {
         }
     }
 
-    /// Why placement's group is not as it shall be.
+    /// Returns why placement's membership has not converged, if it has not.
     pub(super) fn ungrown(&self) -> Option<String> {
         if !self.cx.settings.growth {
             return None;
@@ -139,7 +139,7 @@ impl World {
             self.cx.is_member(**node) && members.iter().all(|(member, _)| member != *node)
         });
         if let Some(node) = other {
-            return Some(format!("{node} is no member of placement, and runs"));
+            return Some(format!("{node} is still running outside placement's group"));
         }
         let voters = members.iter().filter(|(_, role)| *role == Role::Voter).count();
         let settled = members.iter().all(|(_, role)| matches!(role, Role::Voter | Role::Learner));
@@ -147,7 +147,7 @@ impl World {
         (!as_wanted).then(|| format!("placement has the members {members:?}"))
     }
 
-    /// Members of placement that joined while it ran, and vote.
+    /// Returns the number of voters that joined placement after bootstrap.
     pub(super) fn grown_voters(&self) -> u64 {
         let votes = |(node, role): &&(NodeId, Role)| {
             self.cx.grown.contains_key(node) && *role == Role::Voter

@@ -1,4 +1,4 @@
-//! The replicas of a region stage what their leader passes on, in no time.
+//! Stages ingested files on all replicas of a region, without simulated delay.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ impl World {
             writer.add(ingestion.records.clone()).ok()?;
             writer.finish().ok().map(Some)
         });
-        let leader = self.processes.get_mut(&ingestion.leader).expect("it has asked just now");
+        let leader = self.processes.get_mut(&ingestion.leader).expect("the leader has just run");
         leader
             .with_store(&mut self.cx, |store, host| store.staged(&ingestion, files.flatten(), host))
             .expect("it is a store");

@@ -1,8 +1,8 @@
-//! A last act, once the world has come to rest: a process misses something that matters, such as its removal,
-//! its promotion or a split. Then the world has to come to rest again.
+//! Scripted final scenarios. After the cluster has converged, a process misses an important event,
+//! such as its removal, its promotion or a split. The cluster must then converge again.
 //!
-//! Most take several losses in a row, which chance seldom draws; and later trouble mostly wipes out
-//! what they have left.
+//! Most scenarios need several consecutive message losses, which random faults rarely produce, and
+//! later faults would usually erase their effects.
 
 use quorate_proto::{NodeId, RegionId, Role, StoreId};
 use quorate_store::core::LocalRegion;
@@ -12,33 +12,34 @@ use super::nemesis::Act;
 use crate::sim::agenda::MS;
 use crate::sim::messages::{ClientOp, PdRequest};
 
-/// How long a step may take. Where it does not come about, the act goes on without it.
+/// Timeout of one step. The scenario continues without a step that times out.
 const PATIENCE: u64 = 5_000 * MS;
-/// Between two orders.
+/// The poll interval.
 const LOOK: u64 = 20 * MS;
-/// Less than it takes to be missed.
+/// An absence too short for failure detection.
 const UNMISSED: u64 = 400 * MS;
-/// For a store to give all its replicas away.
+/// The time for a store to move all its replicas away.
 const DRAIN: u64 = 20_000 * MS;
-/// Of a process that others go on without.
+/// A downtime long enough for the others to proceed without the process.
 const DOWN: u64 = 4_000 * MS;
-/// Longer logs are not filled.
+/// The largest log limit that a scenario exceeds with writes.
 const MOST_WRITES: u64 = 60;
 
-/// Who misses its removal.
+/// The kind of replica that misses its removal.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Removed {
-    /// One of the replicas that are there.
+    /// Any existing replica.
     Any,
     /// A learner that has no data yet.
     Empty,
     Learner,
-    /// A learner that is back at once. It stays in the other half, so the beats of its leader's process go on.
+    /// A learner that is only briefly isolated. Its store keeps a replica of the other half of the
+    /// split, so liveness heartbeats from the leader's process continue.
     Quiescent,
 }
 
 impl World {
-    /// Plays one that suits the world; afterwards all has to hold again.
+    /// Runs a scenario that suits the settings, then repeats the final checks.
     pub(super) fn last_act(&mut self) {
         let settings = &self.cx.settings;
         let is_short = settings.raft.max_log_entries <= MOST_WRITES;
@@ -51,7 +52,7 @@ impl World {
             (2 * u64::from(settings.planned), World::hold_a_merge_up),
         ];
         self.cx.note(format_args!("the last act begins"));
-        // What is lost stays lost.
+        // Lost messages must not be delivered later.
         (self.cx.settings.late, self.cx.settings.held, self.cx.settings.destroy_orders) =
             (0.0, 0.0, 0.0);
         self.do_one_of(&acts);
@@ -63,7 +64,7 @@ impl World {
         }
     }
 
-    /// Does that again and again, until it says that it is done or time is up.
+    /// Polls `is_done` until it returns true, or returns false after `within`.
     fn insist(&mut self, within: u64, mut is_done: impl FnMut(&mut World) -> bool) -> bool {
         let end = self.cx.now() + within;
         while self.cx.now() < end && self.cx.checks.broken.is_none() {
@@ -75,7 +76,7 @@ impl World {
         false
     }
 
-    /// A store or two are back before their beats are missed, and lead nothing any more.
+    /// Restarts one or two stores, which lose their leaders, before their absence is detected.
     fn restart_unmissed(&mut self) {
         for _ in 0..2 {
             let (node, down) = (self.one_of(&self.store_nodes()), self.draw((MS, UNMISSED / 2)));
@@ -83,8 +84,8 @@ impl World {
         }
     }
 
-    /// A region goes on without one of its replicas, which no order reaches. Its store is back before it
-    /// is missed, or after the region was merged.
+    /// Removes a replica while its store is isolated. The store returns before its absence is
+    /// detected, or after the region has been merged.
     fn miss_a_removal(&mut self) {
         let key = self.some_key();
         let Some(region) = self.cx.checks.region_of(&key) else { return };
@@ -123,7 +124,8 @@ impl World {
         }
     }
 
-    /// Returns when the learner has its data and sleeps, where groups do; or as soon as it is hosted.
+    /// Adds a learner and waits until it is hosted or, if `with_data`, initialized and quiescent
+    /// (if quiescence is enabled).
     fn join_as_a_learner(&mut self, id: RegionId, store: StoreId, with_data: bool) {
         let change = self.learner_on(store);
         self.order_change(id, change);
@@ -136,7 +138,7 @@ impl World {
         });
     }
 
-    /// Returns the part that is new, as soon as some store has it.
+    /// Splits just after `key`, and returns the new region once any store has it.
     fn split_behind(&mut self, key: &[u8]) -> Option<RegionId> {
         let before: Vec<RegionId> = self.cx.checks.regions().map(|region| region.id).collect();
         let splits = self.cx.checks.splits;
@@ -158,7 +160,7 @@ impl World {
         });
     }
 
-    /// Placement is asked for a merge while one of the replicas hears nothing.
+    /// Requests a merge while one replica is isolated.
     fn hold_a_merge_up(&mut self) {
         let key = self.some_key();
         let Some(id) = self.split_behind(&key) else { return };
@@ -176,7 +178,7 @@ impl World {
         voters.filter(|node| self.leader_of(id) != Some(*node)).collect()
     }
 
-    /// A store that leaves goes on reporting, and can remove nothing.
+    /// Removes a store whose disk hangs: it still sends heartbeats but cannot delete replicas.
     fn leave_with_a_hung_disk(&mut self) {
         let node = self.one_of(&self.store_nodes());
         let until = self.cx.now() + DRAIN;
@@ -190,14 +192,14 @@ impl World {
         self.pass(until.saturating_sub(self.cx.now()));
     }
 
-    /// A follower gets a snapshot of what is left of a region, and nothing of what was split off. That
-    /// loses another replica before placement has heard of it.
+    /// A follower misses a split and gets a snapshot of only the parent's remaining range. The new
+    /// region then loses another replica before placement learns of it.
     fn miss_a_split(&mut self) {
         let key = self.some_key();
         let Some(region) = self.cx.checks.region_of(&key) else { return };
         let [follower, lost] = self.followers(region.id)[..] else { return };
         self.isolate(follower);
-        // Its log is too short for the follower by then.
+        // Write enough to truncate the log past the follower.
         let values = 0..self.cx.settings.raft.max_log_entries + 2;
         let put = |value| ClientOp::Put { key: key.clone(), value: format!("last.{value}").into() };
         self.begin_errands(values.map(put));
@@ -213,15 +215,15 @@ impl World {
         }
     }
 
-    /// A member of placement is needed for a majority before it knows that it votes, by one that has
-    /// restarted and asks the others whether it belongs to them.
+    /// A restarted placement member checks its membership, and its quorum depends on a member that
+    /// has not yet learned of its own promotion.
     fn miss_a_promotion(&mut self) {
         if self.members_as(Role::Learner).is_empty() {
             self.add_a_member(0);
         }
         self.wait(PATIENCE, |it| !it.members_as(Role::Learner).is_empty());
         let mut voters = self.members_as(Role::Voter);
-        // A founder asks nobody.
+        // An initial member does not check its membership, so restart a later one.
         voters.sort_by_key(|node| self.cx.grown.contains_key(node));
         let (&[member, lost, restarted], &[with]) =
             (&voters[..], &self.members_as(Role::Learner)[..])

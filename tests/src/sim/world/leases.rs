@@ -1,7 +1,7 @@
-//! A lease on a region that has a newer leader: whoever reads under it misses what that one writes.
+//! Checks that no process holds a lease on a region that has a newer leader.
 //!
-//! A history shows that only where somebody reads and writes in just that moment, so the leases themselves
-//! are compared, on the clock of each process.
+//! A history reveals such a lease only if a read and a write happen to fall in that window, so the
+//! leases are compared directly, each on its process's clock.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use super::World;
 use crate::sim::agenda::MS;
 use crate::sim::placement::GROUP;
 
-/// Between two looks.
+/// The check interval.
 const LOOK: u64 = 2 * MS;
 
 impl World {
@@ -39,7 +39,7 @@ impl World {
             let (newer, leader) = leaders[&group];
             if newer > term {
                 let words =
-                    || format!("{node} has a lease on {group}, which {leader} leads by now");
+                    || format!("{node} has a lease on {group}, which {leader} now leads");
                 self.cx.checks.fail(words);
             }
         }

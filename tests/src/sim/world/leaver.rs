@@ -1,8 +1,7 @@
-//! Stores that leave, that are lost, and that come later; and what happens to them on the way.
+//! Store removal, loss and addition, and the faults aimed at them.
 //!
-//! Only where placement plans and is short of patience ([`SimSettings::of_cluster`]). Once all is
-//! healed, every removal must come to its end, and whoever is out must be told so when it comes
-//! back.
+//! Active only if placement schedules and has short timeouts ([`SimSettings::of_cluster`]). After
+//! healing, every removal must complete, and a removed store must be rejected if it restarts.
 //!
 //! [`SimSettings::of_cluster`]: crate::sim::settings::SimSettings::of_cluster
 
@@ -18,26 +17,26 @@ use crate::sim::chance::Concern;
 use crate::sim::messages::PdRequest;
 use crate::sim::placement::GROUP;
 
-/// Data ids of stores and members that come later begin here.
+/// The base of the data ids of stores and members added during the run.
 const FIRST_DATA: u64 = 1_000;
-/// Stores and members that come later, at most.
+/// Maximum number of stores and members added during the run.
 pub(super) const MOST_ARRIVALS: u64 = 16;
-/// Between two looks of who tends the cluster.
+/// The interval of the simulated administrator's checks.
 const TEND: u64 = 1_000 * MS;
 
 impl World {
-    /// Machines of stores, running or not.
+    /// Returns all store processes, running or not.
     pub(super) fn store_nodes(&self) -> Vec<NodeId> {
         self.processes.keys().filter(|node| !self.cx.is_member(**node)).copied().collect()
     }
 
-    /// What placement's leader has applied.
+    /// Returns the applied state of placement's leader.
     pub(super) fn placement_state(&self) -> Option<&ClusterState> {
         let leader = self.leader_of(GROUP)?;
         Some(&self.processes.get(&leader)?.member()?.state)
     }
 
-    /// Stores on their way out, which serve meanwhile.
+    /// Returns the live stores that are being removed.
     pub(super) fn leaving(&self) -> Vec<StoreId> {
         let stores = self.placement_state().into_iter().flat_map(|state| state.stores().values());
         let leaves = stores.filter(|store| match store.life {
@@ -47,13 +46,13 @@ impl World {
         leaves.map(|store| store.id).collect()
     }
 
-    /// The data id of a process that comes later.
+    /// Allocates the data id of a new process.
     pub(super) fn next_arrival(&mut self) -> u64 {
         self.arrivals += 1;
         FIRST_DATA + self.arrivals
     }
 
-    /// A store more.
+    /// Adds a store, unless one is already joining.
     pub(super) fn join_a_store(&mut self) {
         if self.joining.is_none() {
             self.joining = Some(self.next_arrival());
@@ -61,11 +60,11 @@ impl World {
         }
     }
 
-    /// Where placement plans, somebody may tell it of a lost store before it gives the store up.
+    /// If placement schedules, sometimes declares a lost store dead before placement does.
     pub(super) fn bury(&mut self, store: StoreId) {
         let down = self.cx.settings.down_ms * MS;
         if self.cx.settings.planned && self.cx.chance(Concern::Nemesis, 0.5) {
-            // Placement does not believe it before it suspects the store itself.
+            // Placement rejects this until it suspects the store itself.
             self.plan(down * 3 / 4, Deed::Bury { store });
             self.plan(down * 3 / 2, Deed::Bury { store });
         }
@@ -76,7 +75,7 @@ impl World {
         self.ask_to_leave(store);
     }
 
-    /// Where there are too few stores, another one comes first.
+    /// Requests a store's removal or, if too few stores would remain, adds a store instead.
     pub(super) fn ask_to_leave(&mut self, store: StoreId) {
         match self.room() <= self.cx.settings.replicas as usize {
             true => self.make_room(),
@@ -84,27 +83,27 @@ impl World {
         }
     }
 
-    /// Stores that may keep what they have.
+    /// Returns the number of stores that are neither removed nor being removed.
     fn room(&self) -> usize {
         let leaving = self.leaving();
         self.staying().iter().filter(|store| !leaving.contains(store)).count()
     }
 
-    /// Another store comes, unless there were many in bad times.
+    /// Adds a store, unless the fault phase has reached its limit of additions.
     fn make_room(&mut self) {
         if self.arrivals < MOST_ARRIVALS || !self.cx.net.bad {
             self.join_a_store();
         }
     }
 
-    /// Stores whose return is not refused.
+    /// Returns the stores that are not fenced.
     fn staying(&self) -> Vec<StoreId> {
         let stores = self.store_nodes().into_iter().map(StoreId::from);
         stores.filter(|store| !self.cx.checks.lives.is_out(*store)).collect()
     }
 
-    /// A store that leaves, or placement's leader meanwhile, dies or is cut off; or the store stays
-    /// after all; or one that has left comes back.
+    /// Disrupts a store removal: kills or isolates the store, kills placement's leader, cancels the
+    /// removal, or restarts a removed store.
     pub(super) fn trouble_a_leaver(&mut self) {
         let out = self.out();
         if !out.is_empty() && self.draw((0, 1)) == 0 {
@@ -128,15 +127,15 @@ impl World {
         }
     }
 
-    /// Processes of stores that were taken out.
+    /// Returns the fenced stores whose processes still exist.
     fn out(&self) -> Vec<NodeId> {
         let mut nodes = self.store_nodes();
         nodes.retain(|node| self.cx.checks.lives.is_out(StoreId::from(*node)));
         nodes
     }
 
-    /// Somebody looks after the cluster: restarts stores that are out, has stores join where replicas
-    /// have no place to go to, and members of placement where they are missing.
+    /// Acts as the administrator: restarts fenced stores, adds stores if replicas have nowhere to
+    /// go, and adds missing placement members.
     pub(super) fn tend(&mut self) {
         self.plan(TEND, Deed::Tend);
         if !self.cx.net.bad {
@@ -154,13 +153,13 @@ impl World {
         self.tend_members();
     }
 
-    /// Why stores that come or go are not where they shall be.
+    /// Returns why a store addition or removal is incomplete, if one is.
     pub(super) fn unfinished(&self) -> Option<String> {
         if self.cx.settings.down_ms == 0 {
             return None;
         }
         if self.placement_state().is_none() {
-            return Some("nobody leads placement".to_owned());
+            return Some("placement has no leader".to_owned());
         }
         if let Some(data_id) = self.joining {
             return Some(format!("the store with data id {data_id} has not joined"));
@@ -168,10 +167,10 @@ impl World {
         if let Some(store) = self.leaving().first() {
             return Some(self.what_keeps(*store));
         }
-        self.out().first().map(|node| format!("{node} has left, and runs"))
+        self.out().first().map(|node| format!("{node} was removed but is still running"))
     }
 
-    /// What a store has left to give, as it and as placement know.
+    /// Describes the replicas that block a store's removal, as the store and placement see them.
     fn what_keeps(&self, store: StoreId) -> String {
         let hosted = self.store(store.into()).into_iter().flat_map(|role| role.directory.hosted());
         let hosted: Vec<RegionId> = hosted.map(|local| local.id()).collect();
@@ -182,7 +181,7 @@ impl World {
         format!("{store} has not left: it has {hosted:?}, placement lists {listed:?} there{said}")
     }
 
-    /// What placement decided last for a region.
+    /// Describes placement's last decision for a region.
     fn said_of(&self, region: RegionId) -> String {
         let last = self.planner().and_then(|planner| planner.history().of(region).last());
         last.map(|last| format!("; {}: {}", last.by, last.what)).unwrap_or_default()
@@ -194,7 +193,7 @@ impl World {
         process.member()?.driver.planner()
     }
 
-    /// Why a region has not the replicas that it shall have on the stores that are there.
+    /// Returns a description if a region has the wrong number of voters for the available stores.
     pub(super) fn lacks_voters(&self, region: &Region) -> Option<String> {
         if self.cx.settings.down_ms == 0 {
             return None;
@@ -209,7 +208,7 @@ impl World {
     }
 }
 
-/// The wish that a store leaves.
+/// Builds a request to remove a store.
 pub(super) fn removal(store: StoreId) -> RemoveStoreRequest {
     RemoveStoreRequest { store_id: store.0, ..RemoveStoreRequest::default() }
 }

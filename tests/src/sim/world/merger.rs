@@ -1,11 +1,14 @@
-//! Merges regions in placement's name, where placement does not plan: looks at both as their leaders
-//! have them, and orders one step.
+//! Drives merges in placement's stead if its schedulers are off. Each poll inspects both regions on
+//! their leaders and orders one step.
 //!
-//! It keeps to what placement owes the stores: nobody is stopped before its last configuration is in
-//! placement's log, nor merged before all have the source's log; neither region takes part in another
-//! merge meanwhile, and a merge is over only when the source is gone, or serves at a newer epoch.
-//! Otherwise it is as bad as can be: it changes its mind, and offers whatever any store has of the
-//! target as a proof.
+//! It keeps placement's guarantees to the stores:
+//! - A source is frozen only after its last configuration is in placement's log.
+//! - A merge is committed only after all replicas have the source's log.
+//! - Neither region takes part in another merge meanwhile.
+//! - A merge ends only when the source is gone or serves at a newer epoch.
+//!
+//! Otherwise it is adversarial: it cancels merges at random, and offers any store's copy of the
+//! target as the proof for a rollback.
 
 use std::sync::Arc;
 
@@ -22,18 +25,18 @@ use crate::sim::agenda::MS;
 use crate::sim::chance::{Concern, Span};
 use crate::sim::messages::SimEvent;
 
-/// Between two looks.
+/// The poll interval.
 const LOOK: Span = (20 * MS, 400 * MS);
-/// A source that is not stopped by then is moved on.
+/// A merge whose source is not frozen within this time is refused, which bumps its epoch.
 const PATIENCE: u64 = 2_000 * MS;
-/// Merges at once.
+/// Maximum number of concurrent merges.
 const MOST: usize = 2;
 
-/// A merge under way.
+/// A merge in progress.
 #[derive(Debug, Clone)]
 pub(crate) struct Plot {
     source: RegionId,
-    /// Of the source when it was to stop.
+    /// The source's epoch when the merge was planned.
     at: Epoch,
     target: RegionId,
     target_epoch: Epoch,
@@ -41,7 +44,7 @@ pub(crate) struct Plot {
 }
 
 impl World {
-    /// One look.
+    /// Advances all merges by one step, and sometimes starts another.
     pub(super) fn merge_regions(&mut self) {
         if self.cx.settings.planned {
             return;
@@ -72,7 +75,7 @@ impl World {
         self.plot(source, target);
     }
 
-    /// A merge is pursued from now on, unless one of the two takes part in another.
+    /// Starts a merge, unless either region is already in one.
     pub(super) fn plot(&mut self, source: &Region, target: &Region) {
         let busy = |id: RegionId| self.plots.iter().any(|it| it.source == id || it.target == id);
         if busy(source.id) || busy(target.id) {
@@ -88,7 +91,7 @@ impl World {
         });
     }
 
-    /// The next step of a merge; false where it is over.
+    /// Orders the next step of a merge. Returns false if it has ended.
     fn pursue(&mut self, plot: &Plot) -> bool {
         if self.cx.checks.is_gone(plot.source) {
             return false;
@@ -113,11 +116,11 @@ impl World {
         true
     }
 
-    /// Placement's log tells of every replica that was removed from it.
+    /// Returns whether placement has persisted the region's current configuration.
     fn is_saved(&self, region: &Region) -> bool {
         let members = self.processes.values().filter_map(|it| it.member());
         let saved = members.filter_map(|member| member.state.saved_regions().get(region.id));
-        // Nobody is removed from the first configuration.
+        // The first configuration removed no replica, so it need not be saved.
         saved.map(|info| info.region.epoch.conf_ver).max().unwrap_or(1) >= region.epoch.conf_ver
     }
 
@@ -146,7 +149,7 @@ impl World {
         }
     }
 
-    /// What some store has of the target, old or new, is no proof unless it is one.
+    /// Orders a rollback with a random store's copy of the target, which may be an invalid proof.
     fn offer_any_proof(&mut self, store: StoreId, region: &Region, merging: PendingMerge) {
         let locals = self.stores().filter_map(|other| other.directory.get(merging.target));
         let known: Vec<_> = locals.filter_map(|local| local.replicated()).collect();

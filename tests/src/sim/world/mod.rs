@@ -1,4 +1,4 @@
-//! The world of one seed: processes, clients, trouble, and the order in which all of it happens.
+//! The simulated world of one run: processes, clients, faults and the event loop.
 
 mod consistency;
 mod damage;
@@ -44,10 +44,10 @@ use super::stamper::Stamper;
 use super::store::StoreRole;
 use super::transactor::Transactor;
 
-/// Events after which a world counts as running in circles.
+/// The number of events after which a run counts as livelocked.
 const MOST_EVENTS: u64 = 20_000_000;
 
-/// See the module.
+/// All processes and clients of one run.
 pub(crate) struct World {
     pub(crate) cx: Cx,
     pub(crate) processes: BTreeMap<NodeId, Process>,
@@ -55,21 +55,21 @@ pub(crate) struct World {
     pub(crate) history: ClientHistory,
     pub(crate) stampers: Vec<Stamper>,
     pub(crate) transactors: Vec<Transactor>,
-    /// Calls of the nemesis to placement.
+    /// Number of requests that the nemesis has sent to placement.
     pub(crate) calls: u64,
-    /// The data id of the store that joins, in the place of a lost one for the most part.
+    /// The data id of the store that is joining, usually to replace a lost one.
     pub(crate) joining: Option<u64>,
-    /// Stores and members that came later, or are on their way.
+    /// Number of stores and members added during the run, including those still joining.
     pub(crate) arrivals: u64,
     /// Data ids of processes that ask to become members of placement.
     pub(crate) candidates: BTreeSet<u64>,
-    /// All processes that there ever were.
+    /// All processes that have ever existed.
     pub(crate) known: BTreeSet<NodeId>,
-    /// Processes that came back once after they were told to go.
+    /// Removed processes that have been restarted once.
     pub(crate) returned: BTreeSet<NodeId>,
-    /// Replicas that the mover has made.
+    /// Number of replicas that the mover has created.
     pub(crate) made: u64,
-    /// Merges under way where placement does not plan.
+    /// The merges that the simulator is driving.
     pub(crate) plots: Vec<Plot>,
     pub(crate) events: u64,
     /// When leases are compared next.
@@ -89,7 +89,7 @@ impl World {
         let clients = clients(&cx.settings);
         let history = ClientHistory::new(|| 0);
         let stampers = stampers(&cx.settings);
-        // The last one only looks after what others have left.
+        // The last client only resolves locks that the others left.
         let janitor = u64::from(cx.settings.transactors > 0);
         let transactors = (1..=cx.settings.transactors + janitor + cx.settings.owners)
             .map(|number| Transactor::new(number, seed, &cx.settings))
@@ -119,17 +119,17 @@ impl World {
         world
     }
 
-    /// The store of that process, where it runs.
+    /// Returns the store role of a running process.
     fn store(&self, node: NodeId) -> Option<&StoreRole> {
         self.processes.get(&node)?.store()
     }
 
-    /// All stores that run.
+    /// Returns all running stores.
     fn stores(&self) -> impl Iterator<Item = &StoreRole> {
         self.processes.values().filter_map(Process::store)
     }
 
-    /// A machine more; its process starts within that time.
+    /// Adds a process that starts at a random time within `within`.
     fn add(&mut self, node: NodeId, within: u64) {
         let own = Concern::Process(node);
         let clock = SimClock {
@@ -146,7 +146,7 @@ impl World {
         let Some(event) = self.cx.agenda.pop() else { return };
         self.events += 1;
         if self.events > MOST_EVENTS {
-            self.cx.checks.fail(|| "the world runs in circles".to_owned());
+            self.cx.checks.fail(|| "livelock: too many events".to_owned());
             return;
         }
         let happened = self.happen(event);
@@ -172,7 +172,7 @@ impl World {
         }
     }
 
-    /// A process was told to go: it comes back once, and must be told again.
+    /// Stops a removed process. It restarts once, to check that it is rejected again.
     fn end(&mut self, node: NodeId) {
         let Some(process) = self.processes.get_mut(&node) else { return };
         self.cx.note(format_args!("{node} is told to go"));
@@ -185,13 +185,13 @@ impl World {
         }
     }
 
-    /// A process is there no more.
+    /// Deletes a process.
     fn remove(&mut self, node: NodeId) {
         self.processes.remove(&node);
         self.cx.members.retain(|member| *member != node);
     }
 
-    /// A process never comes back.
+    /// Permanently loses a process.
     fn lose(&mut self, node: NodeId) {
         self.cx.note(format_args!("{node} is lost for good"));
         self.remove(node);
@@ -206,7 +206,7 @@ impl World {
             | SimEvent::Job { node, life, .. }
             | SimEvent::Transfer { node, life, .. }
             | SimEvent::Duty { node, life } => (*node, *life),
-            // Its call says whom it means.
+            // The stream id identifies the incarnation.
             SimEvent::HungUp { node, .. } => {
                 (*node, self.processes.get(node).map_or(0, |process| process.life))
             }
