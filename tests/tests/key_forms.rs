@@ -1,4 +1,4 @@
-//! Models of TiKV's clients against the real lookup and serving cores, with binary keys and borders.
+//! Models of TiKV's clients against the real lookup and serving cores, with binary keys and boundaries.
 //!
 //! The property: an operation returns exactly the right result or fails, whatever placement guesses. On
 //! a connection of its own, it never fails. A failure prints its seed.
@@ -25,7 +25,7 @@ const OPERATIONS: usize = 40;
 
 type Key = Vec<u8>;
 
-/// Returns a non-empty key. Few distinct bytes put keys near borders and their rounded forms.
+/// Returns a non-empty key. Few distinct bytes put keys near boundaries and their rounded forms.
 fn random_key(rng: &mut SmallRng) -> Key {
     let short = |rng: &mut SmallRng| -> Key {
         (0..rng.random_range(1..=3)).map(|_| *[0, 1, b'p', 0xff].choose(rng).unwrap()).collect()

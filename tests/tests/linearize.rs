@@ -1,6 +1,5 @@
-//! Proof of the linearizability checker, from four sides: recorded histories
-//! with a published verdict, histories of a real atomic key, mutations of those
-//! that cannot be right, and a brute-force search on everything small.
+//! Tests of the linearizability checker: recorded histories with published results, generated
+//! linearizable histories, invalid mutations of those, and brute-force search on small ones.
 
 #[path = "linearize/cases.rs"]
 mod cases;
@@ -166,7 +165,7 @@ fn thousands_of_lost_writes_do_not_hide_a_violation() {
     let mut history: Vec<_> = history.into_iter().map(|op| keyed("key", op)).collect();
     assert_eq!(check_kv_within(&history, 100_000), KvVerdict::Linearizable);
 
-    // One lost write is seen late, and then unseen.
+    // Lost writes may appear late, but not reappear after being overwritten.
     let read = |value: &str, invoke| KeyOperation {
         client: 1,
         input: KvInput::Get,

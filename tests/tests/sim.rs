@@ -1,10 +1,10 @@
-//! The cluster under simulated trouble, one seed after another.
+//! Seed sweeps of the deterministic simulator.
 //!
-//! `QUORATE_SEEDS=1000` tries that many seeds instead of fifty, `QUORATE_FIRST=5000` begins
-//! elsewhere. A failing seed prints the command that replays it. To pin one that found a bug, give
-//! its replay a name and a sentence: `QUORATE_PIN=name QUORATE_STORY='What the bug was.'`.
+//! `QUORATE_SEEDS=1000` sets the number of seeds (default 50) and `QUORATE_FIRST=5000` the first
+//! one. A failing seed prints the command that replays it. To pin a seed that found a bug, replay it
+//! with `QUORATE_PIN=name QUORATE_STORY='What the bug was.'`.
 //!
-//! The mutation score, how many seeds notice which bug that was put back on purpose:
+//! The mutation score counts the seeds that detect each mutant:
 //! `scripts/cargo.sh test --release -p quorate-tests --test sim -- --ignored mutation_score --nocapture`
 //! (`QUORATE_SEEDS=200` seeds for each instead of a hundred).
 #![allow(clippy::unwrap_used)]
@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use quorate_tests::sim::{Case, Mutant, SeedOutcome, run};
 
-/// The program's: a seed spends much of its time on small blocks.
+/// The same allocator as the server's. A run spends much of its time on small allocations.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -25,7 +25,7 @@ fn from_environment(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|number| number.parse().unwrap())
 }
 
-/// Does the same for all items, on all processors. The results keep the order of the items.
+/// Maps `items` in parallel on all CPUs, preserving their order.
 fn for_all<T: Sync, R: Send>(items: &[T], act: impl Fn(&T) -> R + Sync) -> Vec<R> {
     let next = AtomicUsize::new(0);
     let work = || {
@@ -47,11 +47,11 @@ fn for_all<T: Sync, R: Send>(items: &[T], act: impl Fn(&T) -> R + Sync) -> Vec<R
 }
 
 thread_local! {
-    /// Panics of this thread are expected: what they say is an outcome, not noise.
+    /// Whether this thread's panics are captured as results instead of printed.
     static QUIET: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Lives through a case. A panic is a broken promise as well: raft-rs notices some bugs itself.
+/// Runs a case. A panic counts as a violation, since raft-rs detects some bugs itself.
 fn live(case: Case) -> Result<SeedOutcome, String> {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
@@ -68,7 +68,7 @@ fn live(case: Case) -> Result<SeedOutcome, String> {
     let outcome = outcome.map_err(|panic| {
         let words = panic.downcast_ref::<String>().cloned();
         let words = words.or_else(|| panic.downcast_ref::<&str>().map(|&words| words.to_owned()));
-        format!("it panics: {}", words.unwrap_or_default())
+        format!("panicked: {}", words.unwrap_or_default())
     })?;
     match &outcome.broken {
         Some(words) => Err(words.clone()),
@@ -79,8 +79,8 @@ fn live(case: Case) -> Result<SeedOutcome, String> {
 const REPLAY: &str =
     "scripts/cargo.sh test --release -p quorate-tests --test sim -- --exact replay --nocapture";
 
-/// Lives through the cases of thirty seeds that have one; none may break a promise. With
-/// `QUORATE_SEED`, that one alone, and all that happens in it.
+/// Runs the first 30 seeds for which `case` returns a case, and asserts that all pass. With
+/// `QUORATE_SEED`, runs only that seed and prints its events.
 fn sweep(case: impl Fn(u64) -> Option<Case>) -> Vec<SeedOutcome> {
     if let Some(seed) = from_environment("QUORATE_SEED") {
         return vec![live(case(seed).unwrap().printed()).unwrap()];
@@ -109,13 +109,13 @@ fn a_lost_majority_is_recovered_from() {
     );
     assert!(
         met.len() < 30 || (whole > 0 && holes > 0 && crashes > 0),
-        "the seeds have shown too little"
+        "the seeds covered too little"
     );
 }
 
 #[test]
 fn files_go_in_like_puts() {
-    // A recovery applies what is in a log too, files included.
+    // Unsafe recovery also applies logged entries, including ingestions.
     let outcomes = sweep(|seed| {
         let case = Case::of(seed).with_ingestion();
         case.clone().with_disaster().filter(|_| seed % 2 == 0).or(Some(case))
@@ -123,7 +123,7 @@ fn files_go_in_like_puts() {
     let count = outcomes.len() as u64;
     let ingested: u64 = outcomes.iter().map(|outcome| outcome.ingested).sum();
     println!("{ingested} ingestions in {count} seeds");
-    assert!(count < 30 || ingested > count, "the seeds have shown too little");
+    assert!(count < 30 || ingested > count, "the seeds covered too little");
 }
 
 #[test]
@@ -132,7 +132,7 @@ fn damaged_replicas_are_rebuilt() {
     let count = outcomes.len() as u64;
     let quarantined: u64 = outcomes.iter().map(|outcome| outcome.quarantined).sum();
     println!("{quarantined} quarantines in {count} seeds");
-    assert!(count < 30 || quarantined > count, "the seeds have shown too little");
+    assert!(count < 30 || quarantined > count, "the seeds covered too little");
 }
 
 #[test]
@@ -162,7 +162,7 @@ fn seeds_keep_all_promises() {
     let lived = for_all(&seeds, |seed| {
         live(Case::of(*seed)).map_err(|words| {
             let words = format!("seed {seed}: {words}");
-            // At once: a long sweep may be broken off.
+            // Print at once, since a long sweep may be interrupted.
             eprintln!("{words}");
             format!("{words}\nreplay it with:\n  QUORATE_SEED={seed} {REPLAY}\n")
         })
@@ -171,38 +171,38 @@ fn seeds_keep_all_promises() {
     assert!(broken.is_empty(), "\n{}", broken.join("\n"));
     let outcomes: Vec<SeedOutcome> = lived.into_iter().flatten().collect();
     let sum = |of: fn(&SeedOutcome) -> u64| outcomes.iter().map(of).sum::<u64>();
-    // What has to be seen at least, in a share of the seeds: well below what is usual.
+    // Minimum coverage of each kind of event, well below the typical counts.
     let mut rare = Vec::new();
     for (what, seen, least) in [
         ("merges", sum(|outcome| outcome.merges), count / 5),
-        ("regions stopped for one", sum(|outcome| outcome.stops), count / 4),
-        ("of them rolled back", sum(|outcome| outcome.rollbacks), count / 20),
-        ("steps that were struck at", sum(|outcome| outcome.spoiled), count / 3),
+        ("prepared merges", sum(|outcome| outcome.stops), count / 4),
+        ("rolled-back merges", sum(|outcome| outcome.rollbacks), count / 20),
+        ("targeted faults", sum(|outcome| outcome.spoiled), count / 3),
         ("transactions", sum(|outcome| outcome.transactions), count * 10),
-        ("of them at their client's timestamp", sum(|outcome| outcome.offers_taken), count / 10),
+        ("commits at an offered timestamp", sum(|outcome| outcome.offers_taken), count / 10),
         ("follower reads", sum(|outcome| outcome.follower_reads), count),
         ("deadlocks", sum(|outcome| outcome.deadlocks), count / 50),
         ("collected versions", sum(|outcome| outcome.collected), count),
         ("stale reads", sum(|outcome| outcome.stale), count),
-        ("refusals of a stalled store", sum(|outcome| outcome.sent_away), count),
+        ("redirects by a stalled store", sum(|outcome| outcome.sent_away), count),
         ("elections", sum(|outcome| outcome.elections), count),
         ("resumed snapshots", sum(|outcome| outcome.transfers.resumed), count / 10),
-        ("of them after a restart", sum(|outcome| outcome.transfers.restored), count / 50),
+        ("resumed after a restart", sum(|outcome| outcome.transfers.restored), count / 50),
         ("damaged chunks", sum(|outcome| outcome.transfers.damaged), count / 10),
         ("stopped snapshots", sum(|outcome| outcome.transfers.stopped), count / 20),
         ("removals", sum(|outcome| outcome.removals), count / 10),
-        ("members grown", sum(|outcome| outcome.grown), count / 5),
-        ("lost for good", sum(|outcome| outcome.lost), count / 20),
+        ("placement voters added", sum(|outcome| outcome.grown), count / 5),
+        ("processes lost", sum(|outcome| outcome.lost), count / 20),
     ] {
         println!("{what}: {seen} in {count} seeds");
         if count >= 50 && !only_raw && seen < least {
             rare.push(what);
         }
     }
-    assert!(rare.is_empty(), "{rare:?} are seen too seldom to prove anything");
+    assert!(rare.is_empty(), "{rare:?} occurred too rarely for meaningful coverage");
 }
 
-/// Cases that found a bug once, each with a sentence about it.
+/// Loads the pinned cases, each of which once found a bug.
 fn pinned() -> Vec<(PathBuf, Case)> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("pinned");
     let mut paths: Vec<PathBuf> =
@@ -213,7 +213,7 @@ fn pinned() -> Vec<(PathBuf, Case)> {
 
 fn read(path: &Path) -> Case {
     let text = std::fs::read_to_string(path).unwrap();
-    Case::parse(&text).unwrap_or_else(|error| panic!("{} is no case: {error}", path.display()))
+    Case::parse(&text).unwrap_or_else(|error| panic!("{} is not a valid case: {error}", path.display()))
 }
 
 #[test]
@@ -221,18 +221,18 @@ fn what_was_found_stays_fixed() {
     let broken = for_all(&pinned(), |(path, case)| {
         live(case.clone()).err().map(|words| {
             let (name, story) = (path.display(), &case.story);
-            format!("{story}\nAgain: {words}\nreplay it with:\n  QUORATE_CASE={name} {REPLAY}\n")
+            format!("{story}\nRegression: {words}\nreplay it with:\n  QUORATE_CASE={name} {REPLAY}\n")
         })
     });
     let broken: Vec<String> = broken.into_iter().flatten().collect();
     assert!(broken.is_empty(), "\n{}", broken.join("\n"));
 }
 
-/// Changes of the code move what happens in a seed. So the bug of a case may show in another seed by
-/// now, with the same settings; so many are tried.
+/// Number of following seeds to try with a pinned case's settings. Code changes shift a seed's
+/// events, so its bug may now show in another seed.
 const NEIGHBOURS: u64 = 400;
 
-/// `QUORATE_REWRITE=1` keeps the seed that was found; `QUORATE_SEEDS` says how many are tried then.
+/// `QUORATE_REWRITE=1` saves the seed that was found, and `QUORATE_SEEDS` then sets how many to try.
 #[test]
 fn pinned_cases_show_their_bugs() {
     let rewrites = std::env::var("QUORATE_REWRITE").is_ok();
@@ -246,10 +246,10 @@ fn pinned_cases_show_their_bugs() {
         let Some(seed) = (case.seed..case.seed + most).find(shows) else {
             let name = path.display();
             return Some(format!(
-                "{name} does not show {mutant:?} any more, nor do {most} like it"
+                "{name} no longer detects {mutant:?}, in any of {most} seeds"
             ));
         };
-        println!("{} shows {mutant:?} {} seeds on", path.display(), seed - case.seed);
+        println!("{} detects {mutant:?} at seed offset {}", path.display(), seed - case.seed);
         if rewrites && seed != case.seed {
             std::fs::write(path, case.another(seed).to_text()).unwrap();
         }
@@ -264,15 +264,15 @@ fn a_seed_replays_exactly() {
     for seed in [3, 8, 14, 62] {
         let (first, second) = (run(Case::of(seed)), run(Case::of(seed)));
         assert!(first.lines > 1_000, "seed {seed} did nothing");
-        assert_eq!(first.hash, second.hash, "seed {seed} went another way the second time");
+        assert_eq!(first.hash, second.hash, "seed {seed} is not deterministic");
         let written = Case::parse(&Case::of(seed).to_text()).unwrap();
-        assert_eq!(first.hash, run(written).hash, "seed {seed} is not what was written down");
+        assert_eq!(first.hash, run(written).hash, "seed {seed} differs after serialization");
     }
     assert_ne!(run(Case::of(3)).hash, run(Case::of(5)).hash);
 }
 
-/// Prints everything that happens in the seed that `QUORATE_SEED` names, or in the file that
-/// `QUORATE_CASE` names; with a bug put in where `QUORATE_MUTANT` names one.
+/// Prints every event of the seed in `QUORATE_SEED` or the case file in `QUORATE_CASE`, with the
+/// mutant in `QUORATE_MUTANT` if it is set.
 #[test]
 fn replay() {
     let case = match (from_environment("QUORATE_SEED"), std::env::var("QUORATE_CASE")) {
@@ -296,23 +296,23 @@ fn replay() {
     outcome.unwrap();
 }
 
-/// What a seed says about a bug that was put in.
+/// Returns the violation with which a seed detects a mutant, if it does.
 fn noticed(mutant: Mutant, seed: u64) -> Option<String> {
     live(Case::of(seed).with(mutant)).err()
 }
 
-/// Bugs that may need more seeds than a test can take. A pinned case shows each.
+/// Mutants that may need more seeds than a test can run. Each has a pinned case.
 const RARELY_NOTICED: [Mutant; 8] = [
-    // They need worlds where many stores leave, or many leaders die.
+    // These need runs in which many stores are removed or many leaders crash.
     Mutant::UnknownRegionForgotten,
     Mutant::RemovalUnawaited,
     Mutant::RolledBackJoinForgotten,
     Mutant::OldEmptinessBelieved,
     Mutant::LeaversNeverLead,
     Mutant::DemotedLeaderStays,
-    // It needs one kind of last act, with a loss at the right moment.
+    // Needs one particular final scenario, with a well-timed loss.
     Mutant::LaggardBelieved,
-    // Any later write to the region calls them.
+    // Masked by any later write to the region, which wakes the readers.
     Mutant::ReadersUncalled,
 ];
 
@@ -338,7 +338,7 @@ fn mutation_score() {
     let count = from_environment("QUORATE_SEEDS").unwrap_or(100);
     let only = std::env::var("QUORATE_MUTANT").ok();
     let like = std::env::var("QUORATE_CASE").ok().map(|path| read(Path::new(&path)));
-    println!("| Bug | noticed | of seeds | first | in which words |\n|---|---|---|---|---|");
+    println!("| Bug | noticed | of seeds | first | violation |\n|---|---|---|---|---|");
     for mutant in Mutant::ALL {
         if only.as_ref().is_some_and(|only| *only != format!("{mutant:?}")) {
             continue;

@@ -1,5 +1,5 @@
-//! Proof of the checker of snapshot isolation: histories with known faults, and random ones of a store
-//! that has none, before and after something is changed in them.
+//! Tests of the snapshot isolation checker: histories with known anomalies, and random valid
+//! histories before and after a mutation.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -70,7 +70,7 @@ fn what_snapshot_isolation_allows_passes() {
     expect("", &[]);
     // Write skew: both have read what the other one writes.
     expect("A 10-20 r:x=- r:y=- w:x=1 \n B 11-21 r:x=- r:y=- w:y=2 \n C 30-30 r:x=1 r:y=2", &[]);
-    // Its own writes come first, and nobody sees those of others early.
+    // A transaction reads its own writes, and never uncommitted writes of others.
     expect("A 10-20 w:x=1 r:x=1 w:x=- r:x=- \n B 15-15 r:x=- \n C 20-25 r:x=- w:x=3 r:x=3", &[]);
     expect("A 10-! w:x=1 \n B 11-20 r:x=- w:x=2 \n C 21-21 r:x=2", &[]);
     // A read of the newest may or may not see what is being committed.
@@ -105,7 +105,7 @@ fn known_faults_are_found() {
 fn what_was_acknowledged_is_seen_by_whoever_begins_then() {
     let mut late = history("A 10-50 w:x=1 \n B 30-31 r:x=-");
     assert_eq!(check(&late), Ok(()));
-    // A commit in the future: B begins after A was told, and does not see it.
+    // A commit in the future: B begins after A was acknowledged, but does not see it.
     (late[0].ended, late[1].began) = (Some(12), 13);
     assert_eq!(kinds(check(&late)), [ViolationKind::OutOfRealTime].into());
 }
@@ -146,7 +146,7 @@ fn the_data_knows_what_became_of_a_transaction() {
     assert_eq!(told("A 10-? w:x=-", ""), [ViolationKind::Undecidable].into());
 }
 
-/// A store with one clock and no faults.
+/// Generates a valid history from a fault-free store with one clock.
 fn random(rng: &mut SmallRng) -> Vec<Transaction> {
     let mut data: BTreeMap<Vec<u8>, BTreeMap<u64, Value>> = BTreeMap::new();
     let mut open: Vec<Transaction> = Vec::new();
@@ -223,7 +223,7 @@ fn a_store_without_faults_passes_and_each_change_is_noticed() {
             Some(_) | None => Some(b"other".to_vec()),
         };
         assert_eq!(kinds(check(&changed)), [ViolationKind::WrongRead].into(), "seed {seed}");
-        // One aborted writer is said to have committed, later than all.
+        // Mark one aborted writer as committed, after all others.
         let mut changed = history;
         let undone = changed.iter_mut().find(|of| {
             of.outcome == Outcome::Aborted

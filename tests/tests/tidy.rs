@@ -1,11 +1,11 @@
-//! The layout holds: modules say what they are for, cores stay pure, arrows point down.
+//! Runs the repository lints: module docs, pure cores, dependency direction, links and scripts.
 #![allow(clippy::unwrap_used)]
 
 use std::path::Path;
 
 use quorate_tests::tidy::{Workspace, crates, docs, source};
 
-/// Fails with everything that is wrong, not only the first.
+/// Fails with all problems, not only the first.
 fn assert_none(wrong: &[String]) {
     assert!(wrong.is_empty(), "\n  {}\n", wrong.join("\n  "));
 }
@@ -46,7 +46,7 @@ fn links_and_mentions_lead_somewhere() {
     for (page, text) in workspace.texts("md").unwrap() {
         for target in docs::links(&page, &text) {
             if !workspace.has(&target) {
-                wrong.push(format!("{page} links to {}, which is not there", target.display()));
+                wrong.push(format!("{page} links to {}, which does not exist", target.display()));
             }
         }
     }
@@ -54,7 +54,7 @@ fn links_and_mentions_lead_somewhere() {
         for target in docs::mentions(&text).iter().filter(|target| !workspace.has(target)) {
             // The rules' own examples.
             if path != "tests/src/tidy/docs.rs" {
-                wrong.push(format!("{path} speaks of {}, which is not there", target.display()));
+                wrong.push(format!("{path} mentions {}, which does not exist", target.display()));
             }
         }
     }

@@ -1,10 +1,10 @@
-//! The comparison with what must have been.
+//! Checks reads, writes and real-time order against the commit timestamps.
 
 use std::collections::BTreeMap;
 
 use super::{Key, Outcome, Step, Transaction, Value, Violation, ViolationKind, show, show_value};
 
-/// What was committed to one key.
+/// One committed write to a key.
 struct Commit<'a> {
     by: usize,
     /// See [`Step::Write`].
@@ -15,13 +15,13 @@ struct Commit<'a> {
 /// Per key, by commit timestamp.
 type Commits<'a> = BTreeMap<&'a Key, BTreeMap<u64, Commit<'a>>>;
 
-/// Compares a history with what snapshot isolation allows. See the module above.
+/// Checks that a history satisfies snapshot isolation.
 ///
 /// # Errors
-/// Everything that is wrong.
+/// Returns all violations.
 ///
 /// # Panics
-/// A transaction whose outcome is unknown: [`settle`] the history first.
+/// If a transaction's outcome is unknown. Call [`settle`] first.
 ///
 /// [`settle`]: super::settle
 pub fn check(transactions: &[Transaction]) -> Result<(), Vec<Violation>> {
@@ -67,7 +67,7 @@ fn sort<'a>(transactions: &'a [Transaction], wrong: &mut Vec<Violation>) -> Comm
     commits
 }
 
-/// Each writer of a key has seen the one before.
+/// Checks that each writer of a key saw the previous commit (no lost updates).
 fn check_writers(
     transactions: &[Transaction],
     key: &Key,
@@ -118,14 +118,15 @@ fn check_reads(
         if expected != value {
             let (name, key) = (&transaction.name, show(key));
             let (value, expected) = (show_value(value), show_value(expected));
-            let explanation = format!("{name} read {value} in {key} at {at}, where {expected} was");
+            let explanation = format!("{name} read {value} from {key} at {at}, expected {expected}");
             wrong.push(Violation { kind: ViolationKind::WrongRead, explanation });
         }
     }
 }
 
-/// A read of the newest may see any commit that was not acknowledged yet when it began, or the last one
-/// that was; but none that began after its end. Returns what it should have seen at least.
+/// Checks a read at the maximum timestamp. It may see the last commit acknowledged before it began
+/// or any later one, except from a transaction that began after it ended. On error, returns the
+/// oldest allowed value.
 fn read_newest<'a>(
     transactions: &[Transaction],
     reader: &Transaction,
@@ -145,7 +146,7 @@ fn read_newest<'a>(
     if value.is_none() { Ok(()) } else { Err(&None) }
 }
 
-/// Whoever begins sees what was acknowledged before.
+/// Checks that each transaction sees all commits acknowledged before it began.
 fn check_real_time(transactions: &[Transaction], wrong: &mut Vec<Violation>) {
     let mut begun: Vec<&Transaction> = transactions.iter().collect();
     begun.sort_by_key(|transaction| transaction.began);

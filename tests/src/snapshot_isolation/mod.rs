@@ -1,17 +1,17 @@
-//! Is this a history that transactions under snapshot isolation could have produced?
+//! Snapshot isolation checker.
 //!
-//! In general that is hard to say. Here it is easy, because every transaction has its timestamps: it
-//! sees what was committed up to its start, and is seen from its commit on. So [`check`] sorts all
-//! commits of each key and compares, in O(n log n) of what was read and written:
+//! The general problem is hard, but here every transaction has known timestamps: it sees commits up
+//! to its start and is visible from its commit. [`check`] therefore sorts each key's commits and
+//! verifies, in O(n log n) of the reads and writes, that:
 //!
-//! - a read returns the newest commit up to its timestamp, or what the transaction itself wrote before;
-//! - nobody else commits a key between the moment a writer saw it at and the writer's own commit;
-//! - a commit that was acknowledged before a transaction began lies before its start.
+//! - a read returns the newest commit up to its timestamp, or the transaction's own earlier write;
+//! - no other transaction commits a key between a writer's snapshot of it and the writer's commit;
+//! - a commit acknowledged before a transaction began is not later than its start timestamp.
 //!
 //! Write skew passes: snapshot isolation allows it.
 //!
-//! Where a client never heard what became of its transaction, the data knows: [`settle`] looks for its
-//! values among all [`Version`]s that were ever found. So values must be unique, and such a transaction
+//! If a client never learned its transaction's outcome, [`settle`] infers it by searching all
+//! committed [`Version`]s for its values. Values must therefore be unique, and such a transaction
 //! must put at least one.
 
 mod check;
@@ -24,63 +24,62 @@ pub use settle::settle;
 
 /// A key.
 pub type Key = Vec<u8>;
-/// A value; `None` where there is none.
+/// A value, or `None` if the key is absent.
 pub type Value = Option<Vec<u8>>;
 
 /// A transaction, as its client saw it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Transaction {
-    /// What explanations call it.
+    /// The name used in explanations.
     pub name: String,
-    /// When its client began, in any unit of real time that all transactions share, and when it knew
-    /// the outcome. `None`: never.
+    /// When its client began it, in a unit of real time that all transactions share.
     pub began: u64,
-    /// See `began`.
+    /// When its client learned the outcome, or `None` if it never did.
     pub ended: Option<u64>,
     /// The timestamp that it reads at.
     pub start_ts: u64,
-    /// What it did, in order.
+    /// Its reads and writes, in order.
     pub steps: Vec<Step>,
-    /// What became of it.
+    /// The outcome as the client saw it.
     pub outcome: Outcome,
 }
 
-/// One thing that a transaction did.
+/// One operation of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// It read a key.
+    /// A read.
     Read {
         /// The key.
         key: Key,
         /// The timestamp of that read; `u64::MAX` for the newest.
         at: u64,
-        /// What it found.
+        /// The value returned.
         value: Value,
     },
-    /// It wants to write a key.
+    /// A buffered write.
     Write {
         /// The key.
         key: Key,
-        /// Nobody may have committed the key between then and the commit: its start, or the
-        /// timestamp that it locked the key at.
+        /// The start of the conflict window, which lasts until the commit: the start timestamp, or
+        /// `for_update_ts` for a pessimistic lock.
         since: u64,
-        /// What it wants to be there.
+        /// The new value.
         value: Value,
     },
 }
 
-/// What became of a transaction.
+/// The outcome of a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// It committed at that timestamp, which means nothing where it wrote nothing.
+    /// Committed at this timestamp, which is ignored for a read-only transaction.
     Committed(u64),
-    /// It did not, and never will.
+    /// Not committed, and never will be.
     Aborted,
-    /// Nobody knows: see [`settle`].
+    /// Undetermined; see [`settle`].
     Unknown,
 }
 
-/// A value that a key had from a timestamp on, as the store tells it.
+/// A committed MVCC version, as found in a store.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Version {
     /// The key.
@@ -91,31 +90,31 @@ pub struct Version {
     pub value: Value,
 }
 
-/// Something that cannot be under snapshot isolation.
+/// A violation of snapshot isolation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// What kind of thing.
+    /// The kind of anomaly.
     pub kind: ViolationKind,
-    /// In words, with names and timestamps.
+    /// A description with transaction names and timestamps.
     pub explanation: String,
 }
 
-/// What can be wrong.
+/// The anomalies that the checker detects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ViolationKind {
     /// A read did not see the newest commit up to its timestamp.
     WrongRead,
-    /// Two transactions wrote a key and did not know of each other.
+    /// Two concurrent transactions both committed a write to one key.
     LostUpdate,
     /// A transaction did not see what had been acknowledged before it began.
     OutOfRealTime,
     /// A transaction committed no later than it began.
     CommittedTooEarly,
-    /// Some writes of a transaction are there and others are not, or at another timestamp.
+    /// A transaction's writes are partly or wholly missing, or have the wrong commit timestamp.
     Torn,
-    /// What an aborted transaction wrote is there.
+    /// An aborted transaction's write was committed.
     Undead,
-    /// A client never heard what became of a transaction, and its writes cannot tell.
+    /// A transaction's outcome is unknown and cannot be inferred from its writes.
     Undecidable,
 }
 

@@ -1,15 +1,15 @@
-//! What became of transactions whose clients never heard.
+//! Infers the outcome of undetermined transactions from the committed versions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Key, Outcome, Step, Transaction, Version, Violation, ViolationKind, show};
 
-/// Gives every transaction that is [`Outcome::Unknown`] the outcome that the versions show, and
-/// compares the others with them. `versions` are all that were ever there: where old ones are
-/// collected, look before.
+/// Replaces each [`Outcome::Unknown`] with the outcome that `versions` show, and checks the known
+/// outcomes against them. `versions` must hold every version ever committed, so record them before
+/// GC.
 ///
 /// # Errors
-/// What the versions say cannot be.
+/// If the versions contradict atomicity or a reported outcome, or cannot decide an unknown one.
 pub fn settle(
     transactions: &mut [Transaction],
     versions: &BTreeSet<Version>,
@@ -67,12 +67,12 @@ fn settle_one(
             return wrong(ViolationKind::Undecidable, format!("{name} put no value"));
         }
         (Outcome::Committed(told), Some(found)) if found != Some(told) => {
-            let found = found.map_or("it is not there".to_owned(), |ts| format!("it is, at {ts}"));
-            let words = format!("{name} was told that it committed at {told}, and {found}");
+            let found = found.map_or("its writes are missing".to_owned(), |ts| format!("its writes are at {ts}"));
+            let words = format!("{name} was reported committed at {told}, but {found}");
             return wrong(ViolationKind::Torn, words);
         }
         (Outcome::Aborted, Some(Some(ts))) => {
-            let words = format!("{name} was told that it failed, and it is there at {ts}");
+            let words = format!("{name} was reported aborted, but committed at {ts}");
             return wrong(ViolationKind::Undead, words);
         }
         (Outcome::Committed(_) | Outcome::Aborted, _) => {}

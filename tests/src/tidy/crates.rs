@@ -1,6 +1,6 @@
-//! Dependencies point down only.
+//! Checks the direction of dependencies between workspace crates.
 
-/// Each crate with those of ours that it may use.
+/// Each crate, with the workspace crates that it may depend on.
 const ARROWS: [(&str, &[&str]); 9] = [
     ("proto", &[]),
     ("wire", &["proto"]),
@@ -13,10 +13,10 @@ const ARROWS: [(&str, &[&str]); 9] = [
     ("tests/process", &["client", "consensus", "proto", "tests", "wire"]),
 ];
 
-/// What is wrong with the dependencies in `FOLDER/Cargo.toml`.
+/// Checks that the manifest of the crate in `folder` has only allowed dependencies.
 pub fn point_down(folder: &str, manifest: &str) -> Result<(), String> {
     let Some((_, allowed)) = ARROWS.iter().find(|(name, _)| *name == folder) else {
-        return Err("is not in the list of crates: say what it may use".to_owned());
+        return Err("has no allowed dependencies listed in tidy/crates.rs".to_owned());
     };
     for line in manifest.lines() {
         let Some(name) = line.trim().strip_prefix("quorate-") else { continue };

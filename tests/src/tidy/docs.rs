@@ -1,8 +1,8 @@
-//! Links in our own pages lead somewhere.
+//! Extracts links and file references from docs, for the link check.
 
 use std::path::{Component, Path, PathBuf};
 
-/// The targets of links in a page that are files of ours, as paths from the root.
+/// Returns the local link targets of a page, relative to the workspace root.
 pub fn links(page: &str, text: &str) -> Vec<PathBuf> {
     let folder = Path::new(page).parent().unwrap_or(Path::new(""));
     let mut targets = Vec::new();
@@ -19,7 +19,7 @@ pub fn links(page: &str, text: &str) -> Vec<PathBuf> {
     targets
 }
 
-/// Files below `docs/` that code and pages speak of: `docs/ARCHITECTURE.md`.
+/// Returns the paths under `docs/` that a text mentions, such as `docs/ARCHITECTURE.md`.
 pub fn mentions(text: &str) -> Vec<PathBuf> {
     let part_of_path = |c: char| c.is_ascii_alphanumeric() || "/._-".contains(c);
     let mut found = Vec::new();

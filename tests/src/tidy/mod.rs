@@ -1,8 +1,8 @@
-//! Holds the layout: what a core may use, which way dependencies point, that
-//! every module says what it is for, and that what texts name is there.
+//! Repository lints: no IO in cores, dependency direction, module docs, and valid links and names
+//! in the documentation.
 //!
-//! Each rule is a function from text to what is wrong with it, so that the tests
-//! can show that it catches what it should; [`Workspace`] only reads files.
+//! Each rule is a pure function from text to problems, so it can be unit tested. [`Workspace`] only
+//! reads files.
 
 pub mod crates;
 pub mod docs;
@@ -14,7 +14,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Folders without anything of ours in them.
+/// Directories that contain no source files of the project.
 const SKIPPED: [&str; 4] = [".git", "target", "data", "node_modules"];
 
 /// The files of the workspace, as text.
@@ -24,10 +24,10 @@ pub struct Workspace {
 }
 
 impl Workspace {
-    /// The workspace that this package is part of.
+    /// Lists the files of the workspace that contains this package.
     ///
     /// # Errors
-    /// A folder cannot be read.
+    /// If a directory cannot be read.
     pub fn open() -> io::Result<Self> {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").canonicalize()?;
         let mut files = Vec::new();
@@ -38,7 +38,7 @@ impl Workspace {
         Ok(Self { root, files })
     }
 
-    /// Files with that ending, by path from the root, with their text.
+    /// Returns the root-relative path and the text of each file with this extension.
     ///
     /// # Errors
     /// A file cannot be read.
@@ -52,13 +52,13 @@ impl Workspace {
             .collect()
     }
 
-    /// Files below a folder, by path from the root, with their full path.
+    /// Returns the root-relative and the absolute path of each file under a directory.
     pub fn below(&self, folder: &str) -> Vec<(String, PathBuf)> {
         let inside = self.files.iter().filter(|path| path.starts_with(folder));
         inside.map(|path| (path.to_string_lossy().into_owned(), self.root.join(path))).collect()
     }
 
-    /// True where there is a file or folder at that path from the root.
+    /// Returns whether a file or directory exists at this root-relative path.
     pub fn has(&self, path: &Path) -> bool {
         self.root.join(path).exists()
     }

@@ -1,21 +1,21 @@
-//! What our texts name is there: commands, flags, settings, metrics, pages.
+//! Checks that the commands, flags, settings, metrics and HTTP endpoints mentioned in texts exist.
 //!
-//! A text is a page, a script, or a source file, of which only comments and literals count. Which
-//! commands and settings there are, the program's own tests know (`cli/src/args_tests.rs`); which
-//! metrics and pages, those of its processes.
+//! A text is a doc page, a script, or the comments and string literals of a source file. The lists
+//! of commands and settings come from `cli/src/args_tests.rs`, and those of metrics and endpoints
+//! from the process tests.
 
 use std::collections::BTreeSet;
 
-/// A command of the program, as far as texts name it.
+/// A CLI command with its flags and subcommands.
 #[derive(Debug, Clone, Default)]
 pub struct CliCommand {
     /// Its name.
     pub name: String,
-    /// Its flags with their dashes, other names included.
+    /// Its flags and their aliases, with dashes.
     pub flags: BTreeSet<String>,
-    /// Commands below it.
+    /// Its subcommands.
     pub below: Vec<CliCommand>,
-    /// True where it does something by itself.
+    /// Whether it can run without a subcommand.
     pub runs: bool,
 }
 
@@ -33,20 +33,19 @@ const OTHERS: [&str; 11] = [
     "--error-unmatch",
     "--signal",
 ];
-/// What [`joined`] puts before a comment.
+/// The prefix that [`joined`] gives to comments.
 const COMMENT: &str = "// ";
-/// Endings of files, which are no settings.
+/// File extensions, which distinguish file names from setting keys.
 const ENDINGS: [&str; 7] = ["rs", "md", "sh", "toml", "proto", "txt", "members"];
 
 impl CliCommand {
-    /// All flags of it and of the commands below.
+    /// Returns the flags of this command and all its subcommands.
     pub fn all_flags(&self) -> BTreeSet<&str> {
         let below = self.below.iter().flat_map(CliCommand::all_flags);
         self.flags.iter().map(String::as_str).chain(below).collect()
     }
 
-    /// What is wrong with the words behind the program's name. Where somebody shall `run` them, they have
-    /// to be a whole command.
+    /// Checks the words after the program name. If `run` is set, they must form a runnable command.
     fn check(&self, words: &[String], run: bool) -> Result<(), String> {
         let mut command = self;
         let mut rest = words.iter().peekable();
@@ -54,16 +53,16 @@ impl CliCommand {
             let named = |name: &str| command.below.iter().find(|below| below.name == name);
             let mut names = word.split('|').map(named);
             match names.next().flatten() {
-                // `list|show`: all of them, and nothing behind them is known.
+                // In `list|show` all alternatives must exist. The remaining words are not checked.
                 Some(_) if word.contains('|') => {
                     return match names.all(|name| name.is_some()) {
                         true => Ok(()),
-                        false => Err(format!("`{}` is not all there", word)),
+                        false => Err(format!("not all commands in `{}` exist", word)),
                     };
                 }
                 Some(below) => command = below,
                 None if word.starts_with('-') || command.below.is_empty() => break,
-                // A name that the reader puts there.
+                // A placeholder such as `NAME`.
                 None if !word.starts_with(|c: char| c.is_ascii_lowercase()) => return Ok(()),
                 None => return Err(format!("there is no `{} {word}`", command.name)),
             }
@@ -83,15 +82,15 @@ impl CliCommand {
     }
 }
 
-/// What is wrong with the commands that a text names: `quorate …` between backticks, and in scripts and
-/// blocks of code where a line calls the program.
+/// Returns the problems in a text's `quorate …` commands: those in backticks, and invocations in
+/// scripts and code blocks.
 pub fn commands(path: &str, text: &str, root: &CliCommand) -> Vec<String> {
     let is_script = path.ends_with(".sh") || path.ends_with(".md");
     let mut wrong = Vec::new();
     for line in joined(path, text).lines() {
         let script = called(line.trim_start_matches(['$', ' '])).filter(|_| is_script);
         for words in spans(line).filter_map(called).chain(script) {
-            // A comment may speak of a group of commands.
+            // A comment may refer to a command group.
             let run = !line.starts_with(COMMENT);
             wrong.extend(root.check(&words_of(words), run).err());
         }
@@ -99,13 +98,13 @@ pub fn commands(path: &str, text: &str, root: &CliCommand) -> Vec<String> {
     wrong
 }
 
-/// The flags that a text names and that neither the program nor another one has.
+/// Returns a problem for each flag in a text that is neither the program's nor a known foreign one.
 pub fn flags(path: &str, text: &str, root: &CliCommand) -> Vec<String> {
     let known = root.all_flags();
     let part_of_flag = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
     let mut wrong = Vec::new();
     for part in said(path, text) {
-        // Such a line is another program's.
+        // These lines have cargo's flags.
         let ours = part.lines().filter(|line| !line.starts_with("cargo install "));
         for word in ours.flat_map(|line| line.split(|c: char| !part_of_flag(c))) {
             let is_flag = word.len() > 3 && word.starts_with("--") && !word.starts_with("---");
@@ -117,7 +116,7 @@ pub fn flags(path: &str, text: &str, root: &CliCommand) -> Vec<String> {
     wrong
 }
 
-/// The settings that a text names (`raft.tick_ms`) and that are not among the `known` ones.
+/// Returns a problem for each setting key (like `raft.tick_ms`) in a text that is not `known`.
 pub fn settings(path: &str, text: &str, known: &BTreeSet<&str>) -> Vec<String> {
     let sections: BTreeSet<&str> =
         known.iter().filter_map(|name| name.split_once('.')).map(|(section, _)| section).collect();
@@ -146,13 +145,13 @@ pub fn metrics(text: &str) -> BTreeSet<&str> {
     words.filter(|word| PROCESSES.iter().any(|start| word.starts_with(start))).collect()
 }
 
-/// The pages of a process that a text names: `/health`.
+/// Returns the HTTP endpoints in backticks in a text, such as `/health`.
 pub fn pages(text: &str) -> BTreeSet<&str> {
     spans(text).filter(|span| is_page(span)).collect()
 }
 
-/// The pages of a process that the sentences of a source name, with or without backticks. A literal
-/// that is only a path is said to nobody.
+/// Returns the HTTP endpoints in a source file's sentences, with or without backticks. A literal
+/// that is only a path is code, and is skipped.
 pub fn pages_in_source(path: &str, text: &str) -> BTreeSet<String> {
     let said = said(path, text);
     let words = said.iter().filter(|part| part.contains(' ')).flat_map(|part| part.split(' '));
@@ -167,13 +166,13 @@ fn is_page(word: &str) -> bool {
     !name.is_empty() && name.chars().all(|c| c.is_ascii_lowercase())
 }
 
-/// What stands behind the program's name, where the text begins with it.
+/// Returns the arguments, if the text starts with the program name.
 fn called(text: &str) -> Option<&str> {
     let names = ["quorate ", "./quorate ", "exec ./quorate ", "\"$QUORATE\" "];
     names.iter().find_map(|name| text.strip_prefix(name))
 }
 
-/// Words up to where the shell, or the sentence, goes on with something else.
+/// Splits arguments into words, up to the first shell operator or ellipsis.
 fn words_of(text: &str) -> Vec<String> {
     let ends = |word: &&str| !["|", "||", "&&", ";", ">", "<", "#", "…"].contains(word);
     let bare = |word: &str| word.trim_end_matches([',', ';', ')', '"']).to_owned();
@@ -185,7 +184,7 @@ fn spans(text: &str) -> impl Iterator<Item = &str> {
     text.split('`').skip(1).step_by(2).filter(|span| !span.contains('\n'))
 }
 
-/// What a text says to people: all of a page; literals and comments of a source, without its tests.
+/// Returns the human-readable text: a whole page, or a source file's non-test literals and comments.
 fn said(path: &str, text: &str) -> Vec<String> {
     if !path.ends_with(".rs") {
         return vec![joined(path, text)];
@@ -201,7 +200,7 @@ fn said(path: &str, text: &str) -> Vec<String> {
     said
 }
 
-/// Lines that are one for their reader are one: literals and commands that go on, comments.
+/// Joins continuation lines and consecutive comment lines.
 fn joined(path: &str, text: &str) -> String {
     let mark = match path.rsplit_once('.') {
         Some((_, "rs" | "proto")) => "//",

@@ -1,6 +1,6 @@
 //! Rules about one source file.
 
-/// What a core may not use, and why.
+/// Names banned in cores, each with the reason.
 const BANNED_IN_CORES: [(&str, &str); 10] = [
     ("tokio", "a core never waits"),
     ("tonic", "a core never sends"),
@@ -9,9 +9,9 @@ const BANNED_IN_CORES: [(&str, &str); 10] = [
     ("std::net", "a core has no sockets"),
     ("Instant::now", "time is an argument"),
     ("SystemTime", "time is an argument"),
-    ("thread_rng", "chance is an argument"),
-    ("rand::rng", "chance is an argument"),
-    ("from_os_rng", "chance is an argument"),
+    ("thread_rng", "randomness is an argument"),
+    ("rand::rng", "randomness is an argument"),
+    ("from_os_rng", "randomness is an argument"),
 ];
 
 /// Parts of `consensus` that are shells: threads, sockets, disks.
@@ -24,26 +24,26 @@ const SHELLS_OF_CONSENSUS: [&str; 6] = [
     "consensus/src/engine/writeback",
 ];
 
-/// True for files that hold deciding code: plain values without IO.
+/// Returns whether a file belongs to a core: deterministic logic without IO.
 pub fn is_core(path: &str) -> bool {
     path.contains("/src/core/")
         || (path.starts_with("consensus/src/")
             && !SHELLS_OF_CONSENSUS.iter().any(|shell| path.starts_with(shell)))
 }
 
-/// A module opens with prose.
+/// Checks that a file starts with a `//!` module doc.
 pub fn opens_with_prose(text: &str) -> Result<(), String> {
-    // Attributes and plain remarks about them may stand before it.
+    // Inner attributes and plain comments may precede it.
     let skipped =
         |line: &&str| line.trim().is_empty() || line.starts_with("#![") || line.starts_with("// ");
     let first = text.lines().find(|line| !skipped(line));
     match first {
         Some(line) if line.starts_with("//! ") && line.len() > 8 => Ok(()),
-        Some(_) | None => Err("does not open with `//!` and what it is for".to_owned()),
+        Some(_) | None => Err("does not start with a `//!` module doc".to_owned()),
     }
 }
 
-/// A core uses nothing that only a shell may.
+/// Checks that a core file uses no IO, clock or randomness.
 pub fn is_pure(path: &str, text: &str) -> Result<(), String> {
     if !is_core(path) {
         return Ok(());

@@ -1,13 +1,13 @@
-//! Tables of our pages that are made from what the code, or a running process, says.
+//! Generated tables in the docs.
 //!
-//! Such a table stands between `<!-- made: NAME -->` and `<!-- end -->`. A test makes it again and
-//! compares; where [`REWRITE`] is set, it writes it into the page instead.
+//! Such a table lies between `<!-- made: NAME -->` and `<!-- end -->`. A test regenerates and
+//! compares it or, if [`REWRITE`] is set, writes it into the page.
 
 use std::fs;
 
 use super::Workspace;
 
-/// The variable that lets tests write what they would compare.
+/// The environment variable that makes tests rewrite their expected output.
 pub const REWRITE: &str = "QUORATE_REWRITE";
 
 const END: &str = "<!-- end -->";
@@ -16,13 +16,13 @@ fn mark(name: &str) -> String {
     format!("<!-- made: {name} -->\n")
 }
 
-/// The table of that name in a page.
+/// Returns the named table of a page.
 pub fn table<'a>(page: &'a str, name: &str) -> Option<&'a str> {
     let (_, after) = page.split_once(&mark(name))?;
     Some(after.split_once(END)?.0)
 }
 
-/// The page with another table of that name.
+/// Returns the page with the named table replaced.
 fn with_table(page: &str, name: &str, table: &str) -> Option<String> {
     let mark = mark(name);
     let (before, after) = page.split_once(&mark)?;
@@ -30,16 +30,16 @@ fn with_table(page: &str, name: &str, table: &str) -> Option<String> {
     Some(format!("{before}{mark}{table}{END}{behind}"))
 }
 
-/// A row, with its cells as they are to be read.
+/// Formats a Markdown table row, escaping its cells.
 pub fn row<'a>(cells: impl IntoIterator<Item = &'a str>) -> String {
     let cells: Vec<String> = cells.into_iter().map(|cell| cell.replace('|', "\\|")).collect();
     format!("| {} |\n", cells.join(" | "))
 }
 
-/// Holds the tables of a page, by name, to what they have to be.
+/// Checks that the named tables of a page match their generated content.
 ///
 /// # Errors
-/// The first line that differs, and the `command` that writes the tables again.
+/// If a table differs. The message shows the first differing line and the `command` to regenerate it.
 pub fn hold(
     workspace: &Workspace,
     path: &str,
@@ -57,10 +57,10 @@ pub fn hold(
         if !rewrite {
             let lines = found.lines().zip(wanted.lines());
             let (is, should) =
-                lines.into_iter().find(|(is, should)| is != should).unwrap_or(("another end", ""));
+                lines.into_iter().find(|(is, should)| is != should).unwrap_or(("(a different number of rows)", ""));
             return Err(format!(
-                "{path}, table {name:?}, has\n  {is}\nwhere it has to have\n  {should}\nWrite it \
-                 again with\n  {REWRITE}=1 {command}"
+                "{path}, table {name:?}, has\n  {is}\nbut should have\n  {should}\nRegenerate \
+                 it with\n  {REWRITE}=1 {command}"
             ));
         }
         page = with_table(&page, name, wanted).ok_or_else(|| format!("{path}: {name:?}"))?;

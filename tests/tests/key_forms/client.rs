@@ -6,7 +6,7 @@
 //! | Java | cached | replaces overlapping routes | none |
 //! | Rust, Python | ignored | replaces overlapping routes | the caller's |
 //!
-//! Transactional scans, batch scans and range deletions end at the route's border.
+//! Transactional scans, batch scans and range deletions end at the route's boundary.
 
 use bytes::Bytes;
 use quorate_placement::core::driver::requests::borders::{FormHints, KeyForm, Lookup};
@@ -59,7 +59,7 @@ pub(crate) struct ModelClient {
     language: Language,
     connection: Connection,
     hints: FormHints,
-    /// Routes with decoded borders, sorted by their start.
+    /// Routes with decoded boundaries, sorted by their start.
     cache: Vec<Region>,
     rng: SmallRng,
 }
@@ -304,14 +304,14 @@ impl ModelClient {
         found.map(|info| self.decode((&info.region).into())).transpose()
     }
 
-    /// Decodes the borders as clients do: bytes after a complete form are ignored.
+    /// Decodes the boundaries as clients do: bytes after a complete form are ignored.
     fn decode(&self, region: Region) -> Outcome<Region> {
         let decode = |border: &Bytes| {
             if self.kind == ClientKind::RawV1 || border.is_empty() {
                 return Ok(border.clone());
             }
             let key = (0..=border.len()).find_map(|end| memcomparable::decode(&border[..end]).ok());
-            key.map(Bytes::from).ok_or("a border cannot be decoded")
+            key.map(Bytes::from).ok_or("a boundary cannot be decoded")
         };
         Ok(Region {
             start_key: decode(&region.start_key)?,

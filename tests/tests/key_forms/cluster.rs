@@ -102,7 +102,7 @@ impl ModelCluster {
         keys
     }
 
-    /// Makes `key` a border.
+    /// Splits at `key`.
     pub(crate) fn split(&mut self, key: &[u8]) {
         let region = self.region_at(key);
         if region.range.can_split_at(key) {

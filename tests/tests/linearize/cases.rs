@@ -13,7 +13,7 @@ use quorate_tests::linearize::{Operation, Verdict, check, check_within};
 
 type Op = Operation<RegisterInput, RegisterOutput>;
 
-/// The pending end of an operation with an unknown outcome.
+/// The return time of an operation with an unknown outcome.
 const NEVER: u64 = u64::MAX;
 
 fn write(value: i64, invoke: u64, ret: u64) -> Op {
@@ -83,7 +83,7 @@ fn an_unknown_swap_has_the_effect_of_its_place() {
     accepts(&[write(1, 0, 1), lost_swap(1, 2, 2), read(1, 3, 4), read(2, 5, 6)]);
     accepts(&[write(1, 0, 1), lost_swap(7, 2, 2), read(1, 3, 4)]);
     refuses(&[write(1, 0, 1), lost_swap(7, 2, 2), read(2, 3, 4)]);
-    // Only by way of the lost write does the lost swap find its value.
+    // The lost swap can succeed only if the lost write took effect.
     accepts(&[write(1, 0, 1), lost_swap(7, 2, 2), write(7, 2, NEVER), read(2, 3, 4)]);
 }
 

@@ -1,7 +1,7 @@
-//! Histories whose verdict is known, and a second opinion on the others.
+//! History generators and a brute-force reference checker.
 //!
 //! [`Simulated`] runs clients against atomic keys: every operation gets an
-//! interval and an instant in it, and the answers come from executing the
+//! interval and an instant in it, and the outputs come from executing the
 //! instants in order. Such a history is linearizable by construction.
 //! [`brute_force`] tries every order, and shares nothing with the checker but
 //! the model.
@@ -18,7 +18,7 @@ pub(crate) type KeyOperation = Operation<KvInput, KvOutput>;
 pub(crate) struct Simulated {
     pub(crate) clients: u64,
     pub(crate) operations: usize,
-    /// The most ticks between invocation and return.
+    /// Maximum number of ticks between invocation and return.
     pub(crate) latency: u64,
     /// The chance in percent that an outcome stays unknown.
     pub(crate) unknown: u32,
@@ -27,12 +27,12 @@ pub(crate) struct Simulated {
 }
 
 impl Simulated {
-    /// A history of one key: puts of unique values, gets, the rest if asked for.
+    /// Generates a history of one key, with unique values.
     pub(crate) fn run(&self, rng: &mut SmallRng) -> Vec<KeyOperation> {
         self.run_on(1, rng).into_iter().map(|(_, op)| op).collect()
     }
 
-    /// A history of several keys, with the number of the key.
+    /// Generates a history of several keys. Each operation comes with its key's number.
     pub(crate) fn run_on(&self, keys: usize, rng: &mut SmallRng) -> Vec<(usize, KeyOperation)> {
         let mut free_at = vec![0u64; self.clients as usize];
         // The instant of each operation; `None` for one that never takes effect.
@@ -88,7 +88,7 @@ pub(crate) fn unique(number: usize) -> Vec<u8> {
     format!("v{number}").into_bytes()
 }
 
-/// The atomic key itself, written apart from the model that it tests.
+/// Applies an operation to an atomic key. Deliberately independent of the model under test.
 fn apply(state: &mut Option<Vec<u8>>, input: &KvInput) -> KvOutput {
     match input {
         KvInput::Get => KvOutput::Value(state.clone()),
@@ -111,7 +111,7 @@ fn apply(state: &mut Option<Vec<u8>>, input: &KvInput) -> KvOutput {
     }
 }
 
-/// A short history with any intervals and any answers, over three values.
+/// Generates a short history with random intervals and outputs, over three values.
 pub(crate) fn arbitrary(rng: &mut SmallRng) -> Vec<KeyOperation> {
     let count = rng.random_range(1..=7);
     let span = rng.random_range(2..=24);

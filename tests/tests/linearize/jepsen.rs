@@ -1,5 +1,5 @@
-//! The recorded histories: each verdict, mutations of the sound ones, and what
-//! the parser says about bad lines.
+//! Tests on Jepsen's etcd histories: their published results, mutations of the valid ones, and
+//! parser errors.
 
 use std::path::{Path, PathBuf};
 
@@ -53,8 +53,8 @@ fn gives_the_published_verdicts() {
     }
 }
 
-/// The published verdicts take a refused compare-and-set for an observation. To
-/// take it for nothing at all is sound as well, and can only accept more.
+/// The published results treat a failed compare-and-set as an observation. Ignoring it is also
+/// sound, and can only accept more histories.
 #[test]
 fn accepts_no_less_without_refused_swaps() {
     for (name, mut history, expected) in logs() {

@@ -1,7 +1,6 @@
 //! Mutations after which no order can explain a history.
 //!
-//! Each turns on the values being unique: what a read returns names the one
-//! operation that wrote it.
+//! Each relies on unique values: a read's result identifies the operation that wrote it.
 
 use quorate_tests::linearize::register::{KvInput, KvOutput};
 use rand::Rng;
@@ -10,7 +9,7 @@ use rand::seq::IndexedRandom;
 
 use crate::generate::{KeyOperation, unique};
 
-/// A named mutation; `apply` is false where the history offers no place for it.
+/// A named mutation. `apply` returns false if the history has no suitable operation.
 pub(crate) struct Mutation {
     pub(crate) name: &'static str,
     pub(crate) apply: fn(&mut Vec<KeyOperation>, &mut SmallRng) -> bool,
@@ -39,7 +38,7 @@ pub(crate) const ALL: [Mutation; 6] = [
     Mutation { name: "two swaps of one value", apply: swap_twice },
 ];
 
-/// Changes the answer of a read to any value, which may well be right.
+/// Changes a read's result to a random value, which may still be valid.
 pub(crate) fn any_read(history: &mut [KeyOperation], rng: &mut SmallRng) {
     let value = rng.random_bool(0.8).then(|| unique(rng.random_range(0..history.len())));
     if let Some(i) = pick(history, rng, |op| is_read(&op.input, op.output.as_ref())) {
@@ -64,7 +63,7 @@ fn read_never_written(history: &mut [KeyOperation], rng: &mut SmallRng) -> bool 
     read.map(|i| history[i].output = Some(never_written())).is_some()
 }
 
-/// Put, later put, later read: the read gets the first of them.
+/// Makes a read return a value that was overwritten before it began.
 fn read_overwritten(history: &mut [KeyOperation], rng: &mut SmallRng) -> bool {
     let candidates = pairs(history, |read, put| {
         is_read(&read.input, read.output.as_ref())
@@ -76,7 +75,7 @@ fn read_overwritten(history: &mut [KeyOperation], rng: &mut SmallRng) -> bool {
     change(history, rng, candidates)
 }
 
-/// Read, later write: the read gets what is not there yet.
+/// Makes a read return a value that is written after it ends.
 fn read_from_the_future(history: &mut [KeyOperation], rng: &mut SmallRng) -> bool {
     let candidates = pairs(history, |read, put| {
         is_read(&read.input, read.output.as_ref())
@@ -86,7 +85,7 @@ fn read_from_the_future(history: &mut [KeyOperation], rng: &mut SmallRng) -> boo
     change(history, rng, candidates)
 }
 
-/// A put that is over, and no delete that may come after it.
+/// Makes a read return nothing after a completed put that no delete can follow.
 fn read_nothing(history: &mut [KeyOperation], rng: &mut SmallRng) -> bool {
     let put_before = |read: &KeyOperation, history: &[KeyOperation]| {
         history.iter().any(|put| {
@@ -102,7 +101,7 @@ fn read_nothing(history: &mut [KeyOperation], rng: &mut SmallRng) -> bool {
     read.map(|i| history[i].output = Some(KvOutput::Value(None))).is_some()
 }
 
-/// A value that somebody read is left without a writer.
+/// Removes the write of a value that was read.
 fn lose_a_write(history: &mut Vec<KeyOperation>, rng: &mut SmallRng) -> bool {
     let all = history.clone();
     let read = |value: &Vec<u8>| {
@@ -159,7 +158,7 @@ fn pairs(
     all.filter(|&(i, j)| fits(&history[i], &history[j])).collect()
 }
 
-/// Has the first of a random pair read what the second of it writes.
+/// Picks a random (read, write) pair and makes the read return the written value.
 fn change(
     history: &mut [KeyOperation],
     rng: &mut SmallRng,

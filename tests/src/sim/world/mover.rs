@@ -1,8 +1,8 @@
-//! Moves replicas: looks at a region as its leader has it, and orders one step.
+//! Moves replicas: each poll inspects a region on its leader and orders one step.
 //!
-//! In bad times any step that comes to mind, also such as must be refused; once all is healed only
-//! what brings a region to rest: a joint configuration is left, replicas on lost stores are
-//! replaced.
+//! During the fault phase the steps are random, including invalid ones that stores must reject.
+//! After healing it only repairs: it leaves joint configurations and replaces replicas on lost
+//! stores.
 
 use std::sync::Arc;
 
@@ -20,17 +20,17 @@ use crate::sim::agenda::MS;
 use crate::sim::chance::{Concern, LinkLane};
 use crate::sim::messages::{Body, PdReply, PdRequest, SimEvent};
 
-/// Ids of replicas that the mover makes.
+/// The base of the peer ids that the mover allocates.
 const FIRST_PEER: u64 = 1_000_000;
-/// Learners that a region has at most.
+/// Maximum number of learners per region.
 const MOST_LEARNERS: usize = 2;
-/// Voters that a region has at most.
+/// Maximum number of voters per region.
 const MOST_VOTERS: usize = 5;
-/// Between two looks once all is healed.
+/// The poll interval after healing.
 const CALM: u64 = 100 * MS;
 
 impl World {
-    /// One look.
+    /// Runs one poll and schedules the next.
     pub(super) fn move_replicas(&mut self) {
         if !self.cx.settings.moving() {
             return;
@@ -52,7 +52,7 @@ impl World {
         }
     }
 
-    /// The store that is `away` counts as lost.
+    /// Orders the next membership change of a region. The store `away` is treated as lost.
     pub(super) fn take_a_step(&mut self, id: RegionId, wild: bool, away: Option<StoreId>) {
         let Some((leader, region)) = self.region_at_leader(id) else { return };
         if let Some(change) = self.next_change(&region, leader, wild, away) {
@@ -82,7 +82,7 @@ impl World {
         self.cx.send(NodeId(NOBODY), store.into(), LinkLane::Services, body);
     }
 
-    /// Asks placement for a replica more, one less, or one elsewhere.
+    /// Asks placement to add, remove or move a replica.
     fn ask_for_move(&mut self, id: RegionId) {
         let Some((_, region)) = self.region_at_leader(id) else { return };
         let from = self.choose(&region.peers).store;
@@ -97,7 +97,7 @@ impl World {
         self.ask_placement(&PdRequest::Replica(request));
     }
 
-    /// Stores that are not lost and have no replica.
+    /// Returns the remaining stores that have no replica of the region.
     pub(super) fn spare(&self, region: &Region) -> Vec<StoreId> {
         let stores = self.store_nodes().into_iter().map(StoreId::from);
         stores.filter(|store| region.peer_on(*store).is_none()).collect()
@@ -151,7 +151,7 @@ impl World {
                 let peer_id = self.choose(&learners).id.0;
                 Some(Change::RemoveLearner(RemoveLearner { peer_id }))
             }
-            // An even number of voters: to be refused.
+            // An even number of voters, which the store must reject.
             9 if !learners.is_empty() => Some(joint(&learners[..1], &[])),
             9 => Some(joint(&[], &voters[..1])),
             _ => None,
@@ -172,7 +172,7 @@ impl World {
         Change::AddLearner(AddLearner { store_id: store.0, peer_id: FIRST_PEER + self.made })
     }
 
-    /// Some stores with a replica that the region is without are told so.
+    /// Sends destroy orders to a random subset of the stores with a removed replica of the region.
     fn destroy_leftovers(&mut self, id: RegionId) {
         let Some(newest) = self.cx.checks.newest(id).cloned() else { return };
         let hosts = self.stores().filter_map(|it| Some((it.id, it.directory.get(id)?.peer())));

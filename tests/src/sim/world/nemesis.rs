@@ -1,7 +1,8 @@
-//! Trouble: crashes, pauses, partitions, failing disks, leadership and splits at bad moments.
+//! The nemesis injects random faults: crashes, pauses, partitions, disk faults, and badly timed
+//! leader transfers and splits.
 //!
-//! Some deeds are plots of several steps that aim at one promise; chance alone would need too many
-//! seeds to break it.
+//! Some faults are multi-step sequences aimed at one invariant, which independent random faults
+//! would need too many seeds to violate.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,22 +19,22 @@ use crate::sim::messages::{Body, PdRequest, SimEvent};
 use crate::sim::placement::GROUP;
 use crate::sim::settings::Deeds;
 
-/// The nemesis, and whoever acts in placement's name.
+/// The node id of the nemesis, also used for orders sent in placement's stead.
 pub(super) const NOBODY: u64 = 400_000;
-/// More are not asked for.
+/// The region count at which the nemesis stops requesting splits.
 const MOST_REGIONS: usize = 30;
 
-/// How long a link stays broken, unless all are mended before.
+/// How long a link stays cut, unless all links are healed earlier.
 const BROKEN: Span = (300 * MS, 5_000 * MS);
 
-/// How long an ambush is laid, and how often it looks.
+/// How long to wait for a snapshot transfer to interrupt.
 const AMBUSH: Span = (500 * MS, 4_000 * MS);
 const AMBUSH_LOOK: u64 = 5 * MS;
 
 pub(super) type Act = fn(&mut World);
 
 impl World {
-    /// One deed, then the next is planned.
+    /// Injects one fault and schedules the next.
     pub(super) fn nemesis(&mut self) {
         if !self.cx.net.bad {
             return;
@@ -43,7 +44,7 @@ impl World {
         self.do_one_of(&acts(&self.cx.settings.deeds));
     }
 
-    /// Each is as likely as its weight says.
+    /// Runs one action, chosen at random by weight.
     pub(super) fn do_one_of(&mut self, acts: &[(u64, Act)]) {
         let all: u64 = acts.iter().map(|(weight, _)| weight).sum();
         let mut at = self.draw((0, all.max(1) - 1));
@@ -68,7 +69,7 @@ impl World {
         self.one_of(&nodes)
     }
 
-    /// A process to trouble: often one that leads where clients are.
+    /// Picks a process for a fault, often the leader of a region that clients use.
     pub(super) fn victim(&mut self) -> NodeId {
         let (region, anybody) = (self.some_region(), self.anybody());
         let aims = self.cx.chance(Concern::Nemesis, 0.5);
@@ -81,7 +82,7 @@ impl World {
         self.cx.settings.key(number)
     }
 
-    /// The region of some key.
+    /// Returns the region of a random key.
     fn some_region(&mut self) -> Option<Arc<Region>> {
         let key = self.some_key();
         self.cx.checks.region_of(&key)
@@ -92,7 +93,7 @@ impl World {
         self.perform(Deed::Kill { node, down });
     }
 
-    /// As when a store is restarted on purpose, with more or less patience.
+    /// Restarts a store gracefully, with a random drain timeout.
     fn stop_somebody(&mut self) {
         let (node, patience) = (self.victim(), self.draw((50 * MS, 3_000 * MS)));
         let down = self.draw((5 * MS, 800 * MS));
@@ -127,7 +128,7 @@ impl World {
         self.plan(after, Deed::Rejoin { node });
     }
 
-    /// All stores, or all members of placement, or everything loses power at the same moment.
+    /// Cuts the power of all stores, all placement members, or both.
     fn blackout(&mut self) {
         let kind = self.draw((0, 4));
         for node in self.nodes() {
@@ -139,7 +140,7 @@ impl World {
         }
     }
 
-    /// See [`Strike`].
+    /// Starts a [`Strike`] on a random region.
     fn usurp(&mut self) {
         let Some(region) = self.some_region() else { return };
         let Some(leader) = self.leader_of(region.id) else { return };
@@ -156,8 +157,8 @@ impl World {
         self.perform(Deed::Strike(Box::new(Strike { group, leader, candidate, others, since })));
     }
 
-    /// Against the lease that ends once leadership was offered away: the old leader does not hear
-    /// of the election that it has asked for.
+    /// Tests that a leader transfer ends the lease: the old leader is cut off from the election
+    /// that it triggered.
     fn orphan(&mut self) {
         let Some(region) = self.some_region() else { return };
         let Some(leader) = self.leader_of(region.id) else { return };
@@ -169,14 +170,14 @@ impl World {
         self.plan(wait + 1_000 * MS, Deed::Mend);
     }
 
-    /// Leadership of some region goes elsewhere.
+    /// Requests a leader transfer of a random region.
     fn transfer(&mut self) {
         let Some(region) = self.some_region() else { return };
         let (region_id, to_store) = (region.id.0, self.one_of(&region.peers).store.0);
         self.ask_placement(&PdRequest::Transfer(TransferLeaderRequest { region_id, to_store }));
     }
 
-    /// Some region splits.
+    /// Requests a split at a random key.
     pub(super) fn split_somewhere(&mut self) {
         let at = self.some_key();
         if self.cx.checks.regions().count() < MOST_REGIONS {
@@ -184,7 +185,7 @@ impl World {
         }
     }
 
-    /// Leadership of placement goes elsewhere.
+    /// Transfers placement's leadership to a random member.
     fn hand_placement_over(&mut self) {
         let members = self.cx.members.clone();
         let to = self.one_of(&members);
@@ -224,14 +225,14 @@ impl World {
             side(Role::IncomingVoter).min(side(Role::DemotingVoter)) < 3
                 || region.peers.iter().any(is_lost)
         };
-        // One at a time, and never the last majority of a region. A voter without data counts only
-        // where that is wanted: it may have missed the split that made the region, and placement may
-        // not have heard of the region yet.
+        // Lose one store at a time, and never a region's quorum. An uninitialized voter counts only
+        // with the `hollow` setting: it may have missed the split that created the region, which
+        // placement may not know yet.
         let is_whole = |it: &Arc<Region>| !is_hurt(it) && self.has_all_replicas(it);
         self.joining.is_none() && self.cx.checks.regions().all(is_whole)
     }
 
-    /// A store never comes back. Another one joins; the mover gives it the replicas.
+    /// Permanently loses a store and adds another to take over its replicas.
     pub(super) fn replace(&mut self, node: NodeId) {
         self.lose(node);
         self.hang_up_on(node);
@@ -239,7 +240,7 @@ impl World {
         self.bury(node.into());
     }
 
-    /// All replicas of a region are up, and have its data or, where that is wanted, may lack it.
+    /// Returns whether all replicas are running and, unless `hollow` is set, initialized.
     fn has_all_replicas(&self, region: &Region) -> bool {
         region.peers.iter().all(|peer| {
             let store = self.store(peer.store.into());
@@ -249,7 +250,7 @@ impl World {
         })
     }
 
-    /// The leader of a region in a joint configuration, or of one with a learner.
+    /// Kills the leader of a region that is in a joint configuration or has a learner.
     fn kill_in_joint(&mut self) {
         let is_changing =
             |region: &&Arc<Region>| region.peers.iter().any(|peer| peer.role != Role::Voter);
@@ -263,13 +264,13 @@ impl World {
         }
     }
 
-    /// Some region is merged into a neighbour.
+    /// Requests the merge of a random region.
     fn merge_somewhere(&mut self) {
         let Some(region) = self.some_region() else { return };
         self.ask_placement(&PdRequest::Merge(region.id));
     }
 
-    /// The leader of a region that is stopped for a merge, or of its target, dies, or is cut off.
+    /// Kills or isolates the leader of a merge's frozen source or of its target.
     fn trouble_a_merge(&mut self) {
         let locals = self.stores().flat_map(|store| store.directory.all());
         let stopped = locals.filter_map(|local| local.merging());
@@ -288,13 +289,13 @@ impl World {
         }
     }
 
-    /// See [`Deed::Ambush`].
+    /// Starts a [`Deed::Ambush`].
     fn trouble_a_snapshot(&mut self) {
         let until = self.cx.now() + self.draw(AMBUSH);
         self.perform(Deed::Ambush { until });
     }
 
-    /// Strikes at a snapshot of which some is staged, as soon as there is one.
+    /// Interrupts a partly staged snapshot transfer, waiting for one until `until`.
     pub(super) fn ambush(&mut self, until: u64) {
         let mut calls = Vec::new();
         for process in self.processes.values() {
@@ -319,7 +320,7 @@ impl World {
         }
     }
 
-    /// Asks all members of placement: one of them leads.
+    /// Sends a request to all placement members, so that it reaches the leader.
     pub(super) fn ask_placement(&mut self, ask: &PdRequest) {
         for member in self.cx.members.clone() {
             self.calls += 1;
@@ -329,7 +330,7 @@ impl World {
     }
 }
 
-/// Newer ones come last: they change nothing of what is drawn where their weight is zero.
+/// Returns the faults with their weights. Append new ones, so that a zero weight changes no draw.
 fn acts(deeds: &Deeds) -> [(u64, Act); 25] {
     [
         (deeds.kill, World::kill_somebody),

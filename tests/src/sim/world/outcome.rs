@@ -1,29 +1,29 @@
-//! What became of a seed, counted when its story is over.
+//! Runs a simulation and collects its result and statistics.
 
 use super::{DisasterOutcome, World};
 use crate::sim::checks::Transfers;
 use crate::sim::transactor::Transactor;
 
-/// What became of a seed. What is counted does not include its last act.
+/// The result of one run. The counters exclude the final scripted scenario.
 #[derive(Debug, Clone)]
 pub struct SeedOutcome {
-    /// Of every event; equal for equal seeds.
+    /// A hash of every event; equal for equal seeds.
     pub hash: u64,
     /// Lines of the trace.
     pub lines: u64,
-    /// The first broken promise.
+    /// The first invariant violation.
     pub broken: Option<String>,
-    /// Operations of clients that were answered.
+    /// Completed client operations.
     pub completed: u64,
-    /// Those of them that were stale reads.
+    /// Completed stale reads.
     pub stale: u64,
-    /// Requests that a store with a stalled disk sent elsewhere.
+    /// Requests redirected by a store with a stalled disk.
     pub sent_away: u64,
     /// Transactional reads that a follower served.
     pub follower_reads: u64,
     /// Transactions that committed.
     pub transactions: u64,
-    /// Transactions that gave up since they waited for each other.
+    /// Transactions aborted by deadlock detection.
     pub deadlocks: u64,
     /// Commits at the timestamp that their client offered.
     pub offers_taken: u64,
@@ -33,7 +33,7 @@ pub struct SeedOutcome {
     pub applied: u64,
     /// Elections won.
     pub elections: u64,
-    /// Regions when all was at rest.
+    /// Number of regions after convergence.
     pub regions: u64,
     /// Puts that were staged as files on all replicas.
     pub ingested: u64,
@@ -45,40 +45,40 @@ pub struct SeedOutcome {
     pub divergences: u64,
     /// Snapshots installed.
     pub installs: u64,
-    /// What became of snapshots on their way.
+    /// Snapshot transfer counters.
     pub transfers: Transfers,
     /// Regions that were merged into a neighbour.
     pub merges: u64,
-    /// Regions that were stopped for a merge.
+    /// Regions frozen for a merge.
     pub stops: u64,
-    /// Those of them that went on.
+    /// Merges that were rolled back.
     pub rollbacks: u64,
-    /// Steps of merges, and of changes of members, that were struck at.
+    /// Faults aimed at a critical step of a merge or membership change.
     pub spoiled: u64,
-    /// Configurations of regions, one after the other.
+    /// Distinct region configurations.
     pub configurations: u64,
-    /// Stores that left.
+    /// Stores that were removed.
     pub removals: u64,
-    /// Stores and members of placement that were lost for good, where others took their place.
+    /// Stores and placement members that were permanently lost and replaced.
     pub lost: u64,
-    /// Members of placement that joined while it ran, and vote.
+    /// Voters that joined placement after bootstrap.
     pub grown: u64,
-    /// After a lost majority.
+    /// Statistics of the unsafe recovery, if any.
     pub recovered: DisasterOutcome,
 }
 
 impl World {
-    /// Lives through the seed's whole story.
+    /// Runs the simulation and all final checks.
     pub(crate) fn run(mut self) -> SeedOutcome {
         self.story();
-        // Counted first: what a last act brings about says nothing of the bad times.
+        // Count first, so that the statistics measure the random fault phase only.
         let counted = self.counted();
         let settings = &self.cx.settings;
         (settings.last_act && !settings.disaster && self.cx.checks.broken.is_none())
             .then(|| self.last_act());
         (self.cx.checks.broken.is_none() && !self.recovered.lossy).then(|| self.check_history());
         self.cx.checks.broken.is_none().then(|| self.check_transactions());
-        // In the end everybody loses power: what was promised is on the disks.
+        // Finally crash every process, to check that all acknowledged state is durable.
         self.processes.values_mut().for_each(|process| process.crash(&mut self.cx));
         let (hash, lines) = (self.cx.trace.hash(), self.cx.trace.lines());
         SeedOutcome { hash, lines, broken: self.cx.checks.broken, ..counted }

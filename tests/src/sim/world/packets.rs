@@ -1,4 +1,4 @@
-//! Who gets what has arrived.
+//! Delivers packets to processes and clients.
 
 use quorate_consensus::engine::EngineError;
 use quorate_proto::{NodeId, StoreId};
@@ -86,10 +86,10 @@ impl World {
         Ok(())
     }
 
-    /// Placement knows the store that comes later: its process starts, as one whose answer was lost.
+    /// Starts a new store that placement has accepted, as if its join response had been lost.
     fn has_joined(&mut self, store: StoreId) {
         let node = NodeId::from(store);
-        // The answer may be to a store that has joined before.
+        // The response may be for a store that joined earlier.
         if self.known.contains(&node) {
             return;
         }
@@ -131,7 +131,7 @@ impl World {
         }
     }
 
-    /// The process is down: its system refuses connections.
+    /// Simulates a refused connection to a process that is down.
     fn nobody_there(&mut self, packet: Packet) {
         let Packet { from, to, body, .. } = packet;
         match body {

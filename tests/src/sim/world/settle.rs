@@ -1,4 +1,4 @@
-//! After the story: is everything as it should be, and does it come to rest?
+//! Final checks: the healed cluster must converge and become quiescent.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,19 +20,19 @@ use crate::sim::process::Process;
 use crate::sim::store::StoreRole;
 use crate::sim::transactor::OWNED;
 
-/// Between two looks at all replicas.
+/// The interval between convergence checks.
 const LOOK: u64 = 50 * MS;
 
 impl World {
-    /// Lets the world come to rest and looks at all of it.
+    /// Waits for the cluster to converge, then checks quiescence and wake-up.
     pub(crate) fn settle(&mut self) {
         let patience = match (self.cx.settings.moving(), self.cx.settings.down_ms > 0) {
-            // An operator that does not get on is given up after ten minutes.
+            // A stuck operator times out after ten minutes.
             (_, true) => 900_000 * MS,
             (true, false) => 60_000 * MS,
             (false, false) => 20_000 * MS,
         };
-        // It costs much to find out: not at every event.
+        // The check is too expensive to run after every event.
         let looked = Cell::new(0);
         let is_at_rest = |world: &World| {
             let due = world.cx.now() >= looked.get() + LOOK;
@@ -50,11 +50,11 @@ impl World {
         if self.cx.settings.raft.sleep_after_ticks == 0 {
             return;
         }
-        // What broken links kept may still arrive and wake whom it reaches; a region may still be
-        // split, or its leader moved. But then there must be silence.
+        // Late packets, splits and leader transfers may still wake regions, but eventually no
+        // messages may be sent.
         let mut sent = 0;
         for _ in 0..6 {
-            if !self.until(20_000 * MS, "sleep of all regions", |world| world.awake().is_empty()) {
+            if !self.until(20_000 * MS, "all regions to become quiescent", |world| world.awake().is_empty()) {
                 let awake = self.awake();
                 let broken = self.cx.checks.broken.take();
                 self.cx.checks.broken = broken.map(|words| format!("{words}: {awake:?}"));
@@ -68,20 +68,20 @@ impl World {
             }
         }
         if sent > 0 {
-            self.cx.checks.fail(|| format!("{sent} messages were sent while all regions slept"));
+            self.cx.checks.fail(|| format!("{sent} messages were sent while all regions were quiescent"));
         }
-        // They wake on demand.
+        // Quiescent regions must wake on demand.
         let starts: Vec<Bytes> =
             self.cx.checks.regions().map(|region| region.range.start.clone()).collect();
         let user =
             |start: &Bytes| start.is_empty() || (start.contains(&b'k') && !start.contains(&OWNED));
-        // No key is empty: the first one.
+        // Keys cannot be empty, so use the smallest valid key.
         let first = |key: Bytes| if key.is_empty() { Bytes::from_static(b"\0") } else { key };
         let gets = starts.into_iter().filter(user).map(|key| ClientOp::Get { key: first(key) });
         self.run_errands(gets);
     }
 
-    /// Replicas that think they are awake.
+    /// Returns the replicas that are not quiescent.
     fn awake(&self) -> Vec<(NodeId, RegionId)> {
         let mut awake = Vec::new();
         for store in self.stores() {
@@ -92,7 +92,7 @@ impl World {
         awake
     }
 
-    /// Why the replicas of the cluster are not equal, or do not cover the key space.
+    /// Returns why the cluster has not converged, if it has not.
     fn differences(&self) -> Option<String> {
         let mut hosts: BTreeMap<RegionId, BTreeMap<StoreId, PeerId>> = BTreeMap::new();
         for process in self.processes.values() {
@@ -114,9 +114,9 @@ impl World {
                 return Some(why);
             }
         }
-        // A store that was away may have missed the end of a region, or its own removal and that.
+        // A store that was down may have missed a region's merge, and also its own removal from it.
         if let Some((id, on)) = hosts.iter().find(|(id, _)| self.cx.checks.newest(**id).is_none()) {
-            return Some(format!("{id} is no region any more, and is on {on:?}"));
+            return Some(format!("{id} no longer exists, but is hosted on {on:?}"));
         }
         self.unfinished().or_else(|| self.ungrown()).or_else(|| self.uncovered()).or_else(|| {
             self.cx.checks.regions().find_map(|region| {
@@ -126,7 +126,7 @@ impl World {
         })
     }
 
-    /// A hole or an overlap between the regions.
+    /// Describes a gap or overlap between regions, if there is one.
     fn uncovered(&self) -> Option<String> {
         let mut end = Some(Bytes::new());
         for region in self.cx.checks.regions_by_key() {
@@ -135,10 +135,10 @@ impl World {
             }
             end = (!region.range.end.is_empty()).then(|| region.range.end.clone());
         }
-        end.map(|end| format!("nobody has the keys from {end:?} on"))
+        end.map(|end| format!("no region covers the keys from {end:?} on"))
     }
 
-    /// Why a region is not at rest: its replicas are elsewhere, or differ.
+    /// Returns why a region has not converged: its replicas are misplaced or differ.
     fn difference(&self, region: &Region, hosts: &BTreeMap<StoreId, PeerId>) -> Option<String> {
         let id = region.id;
         let wanted: BTreeMap<StoreId, PeerId> =
@@ -156,7 +156,7 @@ impl World {
         for store in wanted.keys() {
             let process = self.processes.get(&NodeId::from(*store))?;
             let here = process.store()?.directory.get(id)?;
-            let Some(here) = here.region() else { return Some(format!("{id} waits on {store}")) };
+            let Some(here) = here.region() else { return Some(format!("{id} is uninitialized on {store}")) };
             if here.is_sentinel()
                 && count_in(&process.disk, Cf::contents(&here.range.start, b"")) > 0
             {
@@ -172,7 +172,7 @@ impl World {
     }
 }
 
-/// What is on a store's disk beyond its regions.
+/// Describes any data on a store's disk that belongs to none of its regions.
 fn leftovers(process: &Process, store: &StoreRole) -> Option<String> {
     let node = process.id;
     let locals = store.directory.all();
@@ -192,8 +192,8 @@ fn leftovers(process: &Process, store: &StoreRole) -> Option<String> {
     let hosted: BTreeSet<u64> = store.directory.hosted().iter().map(|local| local.id().0).collect();
     let mut stray = None;
     let scanned = process.disk.scan(Cf::Raft, b"", b"", Direction::Forward, &mut |key, _| {
-        // Records of raft begin with the number of their group. The vote of a replica that never
-        // had data stays where nobody has told its store that it was removed.
+        // Raft keys start with the group id. Only log entries count: an uninitialized replica's
+        // vote remains if its store was never notified of the removal.
         let group = key.get(..8).and_then(|group| group.try_into().ok()).map(u64::from_be_bytes);
         let is_entry = key.len() > 9;
         stray = group.filter(|it| is_entry && gone.contains(it) && !hosted.contains(it));

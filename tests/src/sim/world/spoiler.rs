@@ -1,7 +1,7 @@
-//! Trouble at the worst moment: strikes while a store takes a step that it was ordered to take.
+//! Targeted faults, injected while a store executes a critical step.
 //!
-//! A merge takes some ten milliseconds where nothing is in its way, and so does a joint configuration.
-//! Trouble by chance seldom meets one.
+//! An undisturbed merge or joint configuration lasts only tens of milliseconds, so random faults
+//! rarely hit one.
 
 use std::sync::Arc;
 
@@ -17,17 +17,17 @@ use crate::sim::chance::{Concern, Span};
 use crate::sim::cx::{Delicate, Ordered};
 use crate::sim::messages::PdRequest;
 
-/// How long a step is waited for, and how often somebody looks.
+/// How long to wait for the step.
 const PATIENCE: Span = (500 * MS, 3_000 * MS);
 const LOOK: u64 = MS;
-/// How late an order may be that is sent again.
+/// The delay of a duplicated order.
 const LATE: Span = (0, 250 * MS);
-/// How long a store is cut off that shall miss something, and not be missed.
+/// An isolation long enough to miss a message but too short for failure detection.
 const MISSED: Span = (20 * MS, 600 * MS);
-/// Late orders for each merge.
+/// Number of late duplicates of each merge order.
 const LATE_ORDERS: usize = 3;
 
-/// Somebody who waits for a step.
+/// A fault that waits for a critical step.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Spoiler {
     step: Delicate,
@@ -36,7 +36,7 @@ pub(crate) struct Spoiler {
 }
 
 impl World {
-    /// Something delicate is to happen, and somebody waits for it.
+    /// Picks a critical step, starts a merge if it needs one, and waits for the step.
     pub(super) fn spoil(&mut self) {
         let mut steps = vec![Delicate::Stop, Delicate::CommitMerge, Delicate::CommitMerge];
         if self.cx.settings.moving() {
@@ -51,7 +51,7 @@ impl World {
         self.perform(Deed::Spoil(Spoiler { step, since, until }));
     }
 
-    /// Two regions become one whose replicas are together. Where there are none, one is split.
+    /// Merges two adjacent regions on the same stores, or splits a region if there is no such pair.
     fn merge_neighbours(&mut self) {
         let all = self.cx.checks.regions_by_key();
         let fits = |pair: &&[Arc<Region>]| can_merge(&pair[0], &pair[1]);
@@ -68,7 +68,7 @@ impl World {
         }
     }
 
-    /// Looks whether the step was ordered.
+    /// Injects the fault if the step has been ordered, and otherwise polls again.
     pub(super) fn lie_in_wait(&mut self, spoiler: Spoiler) {
         let mut ordered = self.cx.ordered.iter();
         let it = ordered.find(|it| it.at >= spoiler.since && it.step == spoiler.step).copied();
@@ -79,19 +79,19 @@ impl World {
         }
     }
 
-    /// The step is about to be proposed by a leader.
+    /// Injects a fault into a step that a leader is about to propose.
     fn strike_at(&mut self, Ordered { node, group, target, step, .. }: Ordered) {
         self.cx.checks.spoiled += 1;
         let settings = &self.cx.settings;
-        // While its command travels, becomes durable, or is applied.
+        // While the command is replicated, persisted or applied.
         let soon = (0, 2 * settings.delay.1 + settings.sync.1 + settings.apply.1);
         let soon = self.draw(soon);
         let (kind, down) = (self.draw((0, 5)), self.draw((5 * MS, 2_500 * MS)));
         match (step, kind) {
-            // It may miss its removal, and the order to go, and be back before it is missed.
+            // The store may miss its removal and the destroy order, and return undetected.
             (Delicate::Remove, 0..=2) => self.cut_off_for(node, MISSED),
             (Delicate::Remove, 3) => self.cut_off(node),
-            // It can still tell of itself, and hears nothing.
+            // The store can still send, but receives nothing.
             (Delicate::Remove, 4) => {
                 self.perform(Deed::Deafen { node });
                 self.plan(down, Deed::Rejoin { node });
@@ -119,8 +119,7 @@ impl World {
         }
     }
 
-    /// The target of a merge moves on while its source stops, and the order to commit the merge
-    /// comes late.
+    /// Bumps the target's epoch while the source freezes, then sends late orders to commit the merge.
     fn outdate(&mut self, source: RegionId, target: RegionId) {
         let Some((store, local)) = self.local_at_leader(target) else { return };
         let Some(region) = local.region() else { return };
@@ -132,13 +131,13 @@ impl World {
         }
     }
 
-    /// Orders what placement may have ordered before: that a region is merged at the epoch that it was
-    /// stopped for.
+    /// Repeats an order that placement may have sent earlier: to commit the merge at the target
+    /// epoch that it was prepared for.
     pub(super) fn order_late(&mut self, source: RegionId) {
         let Some((_, local)) = self.local_at_leader(source) else { return };
         let Some((region, merging)) = local.merging() else { return };
         let Some(leader) = self.leader_of(merging.target) else { return };
-        // Nobody may be merged before all have its log.
+        // A merge may be committed only after all replicas have the source's log.
         if local.view().lowest_match() < merging.frozen {
             return;
         }
@@ -152,7 +151,7 @@ impl World {
     }
 }
 
-/// Whether stores would merge them, now and here.
+/// Returns whether stores would accept a merge of these regions now.
 fn can_merge(left: &Region, right: &Region) -> bool {
     let stores = |region: &Region| -> Vec<StoreId> {
         let mut stores: Vec<StoreId> = region.peers.iter().map(|peer| peer.store).collect();

@@ -1,4 +1,4 @@
-//! What a world lives through: start, work, trouble, healing, rest.
+//! The phases of a run: startup, load, faults, healing and convergence.
 
 use super::{Deed, World};
 use crate::linearize::DEFAULT_BUDGET;
@@ -7,7 +7,7 @@ use crate::sim::agenda::MS;
 use crate::sim::client::SimClient;
 use crate::sim::messages::{ClientOp, ClientWake, SimEvent};
 
-/// Operations that a seed must complete, or its test has shown nothing.
+/// Minimum number of completed operations, to rule out a vacuous pass.
 const FLOOR: u64 = 10;
 
 impl World {
@@ -38,14 +38,14 @@ impl World {
             return self.disaster();
         }
         self.heal();
-        // What comes late through links that were broken may hold elections up.
+        // Late packets from cut links can delay elections.
         self.pass(self.cx.net.late_until.saturating_sub(self.cx.now()));
         if !self.serves_everybody() {
             return;
         }
         self.end_transactions();
-        // A store that was told to stop just before the healing would take an errand with it.
-        self.until(20_000 * MS, "the end of stores that stop", |world| {
+        // A store that is still shutting down could fail one of the final reads.
+        self.until(20_000 * MS, "graceful shutdowns to finish", |world| {
             world.stores().all(|store| !store.is_stopping)
         });
         self.read_all_keys();
@@ -65,7 +65,7 @@ impl World {
         }
     }
 
-    /// Each client gets on, and then stops.
+    /// Checks that each client makes progress, then stops the raw clients.
     pub(super) fn serves_everybody(&mut self) -> bool {
         let before: Vec<u64> = self.clients.iter().map(|client| client.completed).collect();
         if !self.until(20_000 * MS, "progress of each client after all is healed", |world| {
@@ -93,17 +93,17 @@ impl World {
         self.run_errands(gets);
     }
 
-    /// One client does these, each of which must be answered.
+    /// Runs scripted operations on the first client. All must succeed.
     pub(crate) fn run_errands(&mut self, errands: impl Iterator<Item = ClientOp>) {
         let wanted = self.begin_errands(errands);
-        self.until(30_000 * MS, "the end of all errands", World::is_idle);
+        self.until(30_000 * MS, "scripted operations to finish", World::is_idle);
         let failed = wanted - self.clients[0].completed;
         if failed > 0 {
-            self.cx.checks.fail(|| format!("{failed} of the errands in a healed world failed"));
+            self.cx.checks.fail(|| format!("{failed} scripted operations failed in a healed cluster"));
         }
     }
 
-    /// Returns how many operations that client has completed once all are answered.
+    /// Queues operations on the first client. Returns its completed count once all have succeeded.
     pub(super) fn begin_errands(&mut self, errands: impl Iterator<Item = ClientOp>) -> u64 {
         self.clients[0].errands = errands.collect();
         self.cx.after(0, SimEvent::Client { client: 1, wake: ClientWake::Next });
@@ -128,7 +128,7 @@ impl World {
         }
     }
 
-    /// [`World::wait`] for something that has to come about.
+    /// Like [`World::wait`], but a timeout is a violation.
     pub(crate) fn until(
         &mut self,
         within: u64,
@@ -137,12 +137,12 @@ impl World {
     ) -> bool {
         let has_come = self.wait(within, holds);
         if !has_come {
-            self.cx.checks.fail(|| format!("waited {} ms in vain for {what}", within / MS));
+            self.cx.checks.fail(|| format!("timed out after {} ms waiting for {what}", within / MS));
         }
         has_come
     }
 
-    /// Lets time pass until something holds. False where time is up before, or a promise is broken.
+    /// Runs events until `holds` is true. Returns false on a timeout or an invariant violation.
     pub(super) fn wait(&mut self, within: u64, holds: impl Fn(&World) -> bool) -> bool {
         let end = self.cx.now() + within;
         while !holds(self) {
@@ -163,7 +163,7 @@ impl World {
         for client in &mut self.clients {
             history.append(&mut client.reads);
         }
-        // A dozen clients on one key need more in one seed of thousands.
+        // With a dozen clients on one key, one seed in thousands exceeds the default budget.
         match check_kv_within(&history, 10 * DEFAULT_BUDGET) {
             KvVerdict::Linearizable => {}
             bad @ (KvVerdict::Illegal { .. } | KvVerdict::Unknown { .. }) => {

@@ -1,4 +1,4 @@
-//! The end of all transactions, and whether they are what snapshot isolation allows.
+//! Finishes all transactions and checks their history for snapshot isolation.
 
 use super::World;
 use crate::sim::agenda::MS;
@@ -6,7 +6,7 @@ use crate::sim::transactor::Transactor;
 use crate::snapshot_isolation::{Transaction, check, settle};
 
 impl World {
-    /// Stores have found locks of transactions whose time is over.
+    /// Resolves the old locks that stores found during GC.
     pub(super) fn end_old_transactions(&mut self) {
         let locks = std::mem::take(&mut self.cx.leftovers);
         if let Some(janitor) = self.transactors.last_mut() {
@@ -14,16 +14,16 @@ impl World {
         }
     }
 
-    /// Everybody ends what he is at; then one looks at all accounts, and finishes what the dead have left.
+    /// Lets all clients finish, then reads all accounts to resolve the locks of crashed clients.
     pub(super) fn end_transactions(&mut self) {
         let newest = self.cx.checks.versions.iter().map(|version| version.commit_ts).max();
         if let Some(newest) = newest.filter(|_| self.cx.settings.retention_ms > 0) {
-            // Placement's clock may have to catch up with one that was ahead.
+            // Placement's clock may have to catch up with an earlier leader's that was ahead.
             let is_collected = |world: &World| world.cx.checks.promises.collected_up_to >= newest;
-            self.until(120_000 * MS, "the collection of what was written in trouble", is_collected);
+            self.until(120_000 * MS, "GC of the versions from the fault phase", is_collected);
         }
         self.transactors.iter().for_each(Transactor::stop);
-        // No further versions become old, or regions would never sleep.
+        // Stop advancing the GC safe point, or regions would never become quiescent.
         self.cx.settings.retention_ms = 0;
         let is_idle = |world: &World| world.transactors.iter().all(Transactor::is_idle);
         if !self.until(60_000 * MS, "the end of all transactions", is_idle) {
@@ -31,7 +31,7 @@ impl World {
         }
         if let Some(first) = self.transactors.first_mut().filter(|_| self.cx.settings.owners == 0) {
             first.sweep(self.cx.settings.accounts, &mut self.cx);
-            self.until(60_000 * MS, "a last look at all accounts", is_idle);
+            self.until(60_000 * MS, "the final read of all accounts", is_idle);
         }
     }
 
