@@ -1,10 +1,10 @@
-//! What snapshots under way cost those who write: p99 of writes during a transfer against before.
+//! Measures the p99 write latency during snapshot transfers, compared with before.
 //!
-//! A cluster of real processes, one region a letter. Writes come at a fixed rate (open loop, and
-//! each latency counts from when the write was due, so nothing is omitted). In each round one store
-//! is killed, everything is overwritten so that the logs forget what it lacks, and the disks come to
-//! rest; then writes are measured for a while. The store is started again: now every region is sent
-//! to it as a snapshot, and writes are measured until the last one is installed.
+//! Runs real processes with one region per key prefix. Writes arrive at a fixed rate (open loop),
+//! and latency counts from each write's scheduled time, which avoids coordinated omission. Each
+//! round kills one store, overwrites all keys so that the logs are truncated past it, waits for
+//! compactions and measures a baseline. It then restarts the store, which needs a snapshot of every
+//! region, and measures until the last one is installed.
 //!
 //! ```text
 //! cargo run --release -p quorate-tests --example snapshot_impact -- [--rounds N] [--seconds N] [--mib N]
@@ -24,11 +24,11 @@ use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 
 const VALUE_BYTES: usize = 1024;
-/// Values in one batch while the store is away.
+/// Number of values per batch when filling.
 const BATCH: u64 = 128;
-/// Batches under way at once.
+/// Number of concurrent batches.
 const FILLERS: u64 = 4;
-/// How long a transfer may take before the measurement is given up.
+/// Timeout of a transfer.
 const PATIENCE: Duration = Duration::from_secs(300);
 
 struct Arguments {
@@ -90,7 +90,7 @@ async fn fill(client: &Client, keys: u64) {
     }
 }
 
-/// Writes at a fixed rate; latencies in microseconds, since they were last taken.
+/// An open-loop writer that collects latencies in microseconds.
 struct Writers {
     stop: Arc<AtomicBool>,
     latencies: Arc<Mutex<Vec<u64>>>,
@@ -158,7 +158,7 @@ fn metric(node: &TestProcess, name: &str) -> Option<f64> {
     Some(samples.filter_map(|line| line.rsplit_once(' ')?.1.parse::<f64>().ok()).sum())
 }
 
-/// Nanoseconds spent in syncs of the log, and how many they were, on the stores that lead.
+/// Returns the total duration in nanoseconds and the number of Raft log fsyncs on `nodes`.
 fn syncs(nodes: &[TestProcess]) -> (f64, f64) {
     let sum = |name: &str| nodes.iter().filter_map(|node| metric(node, name)).sum::<f64>();
     (sum("quorate_raft_log_nanoseconds_total"), sum("quorate_raft_log_syncs_total"))
@@ -169,7 +169,7 @@ fn mean_sync(from: (f64, f64), to: (f64, f64)) -> f64 {
     (to.0 - from.0) / (to.1 - from.1).max(1.0) / 1_000.0
 }
 
-/// Bytes that processes have had written to the disk.
+/// Returns the bytes that the processes have written to disk.
 fn written(nodes: &[TestProcess]) -> u64 {
     let of = |node: &TestProcess| {
         let text = std::fs::read_to_string(format!("/proc/{}/io", node.pid()?)).ok()?;
@@ -178,8 +178,8 @@ fn written(nodes: &[TestProcess]) -> u64 {
     nodes.iter().filter_map(of).sum()
 }
 
-/// Waits until what was written before is flushed and compacted: three seconds in which no more
-/// than half as much again is written as `usual` bytes a second.
+/// Waits for flushes and compactions to finish: until the disk write rate over three seconds is at
+/// most 1.5 times `usual` bytes per second.
 async fn rest(nodes: &[TestProcess], usual: u64) {
     const SPAN: u64 = 3;
     for _ in 0..PATIENCE.as_secs() / SPAN {
@@ -189,14 +189,14 @@ async fn rest(nodes: &[TestProcess], usual: u64) {
             return;
         }
     }
-    panic!("the disks do not come to rest");
+    panic!("compactions did not finish");
 }
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
 async fn main() {
     let arguments = arguments();
     let mut shape = ClusterShape { placements: 1, ..ClusterShape::default() }
-        // Small logs: what is overwritten while the store is away need not be much.
+        // Small logs, so that few writes truncate them past the stopped store.
         .store_flag("--raft-max-log-bytes=1048576")
         .store_flag("--raft-max-log-entries=1024")
         .store_flag("--split-region-bytes=1073741824");

@@ -1,4 +1,4 @@
-//! Addresses as people write them: names, IPv6, and what is none; in every flag that takes one.
+//! Host names, IPv6 and invalid addresses, in every flag that takes an address.
 
 use std::net::TcpListener;
 use std::process::Command;
@@ -12,7 +12,7 @@ use crate::RECOVERY;
 
 const SOON: Duration = Duration::from_secs(15);
 
-/// A member, one that joins it, a store and commands, all of which know each other by `host`.
+/// Runs two placement members, a store and CLI commands that all address each other by `host`.
 fn serves_at(host: &str, names: Option<&HostNames>) {
     let _permit = ClusterPermit::take();
     let home = tempfile::tempdir().unwrap();
@@ -24,9 +24,9 @@ fn serves_at(host: &str, names: Option<&HostNames>) {
         let mut node = TestProcess::at(home.path(), role, &name, (listen.to_owned(), free()), more);
         if let Some(names) = names {
             names.give(&mut node);
-            // Else a store would tell others its number, and they would never look its name up.
+            // Otherwise a store would advertise its IP address, and its name would never be resolved.
             node.replace_flag(&format!("--advertise={listen}"));
-            // The test itself does not know the name.
+            // The test process cannot resolve the name.
             node.status_address = node.status_address.replace(host, "127.0.0.1");
         }
         node.start();
@@ -131,7 +131,7 @@ fn what_is_no_address_is_refused_with_the_right_form() {
 #[test]
 fn a_name_that_nobody_knows_and_an_address_of_another_machine_end_quickly() {
     let home = tempfile::tempdir().unwrap();
-    // Longer than a name can be, so that nobody is asked for it.
+    // Too long for a DNS name, so no DNS query is sent.
     let name = format!("{}:20160", "n".repeat(64));
     for bad in [name.as_str(), "[::2]:20160"] {
         let status = format!("127.0.0.1:{}", free_port());

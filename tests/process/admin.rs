@@ -1,4 +1,4 @@
-//! What an operator types on a cluster of four stores, from explanations to a store that leaves.
+//! The admin commands on a cluster of four stores, from `region explain` to store removal.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::RECOVERY;
 
-/// How long a change may take on a machine with other work.
+/// Timeout of a membership or leader change on a busy machine.
 const CHANGE: Duration = Duration::from_secs(90);
 
 fn json(cluster: &Cluster, arguments: &[&str]) -> Value {
@@ -100,7 +100,7 @@ async fn replicas(cluster: &Cluster) {
         .find(|one| one["operator"].as_u64() == operator.parse().ok());
     assert_eq!(moved.expect("it is remembered")["ended"], "done", "{ended}");
 
-    // The store that gave it away takes a learner that stays one.
+    // Add a permanent learner on the store that lost the replica.
     let add = ["region", "add-replica", &region, &follower, "--learner"];
     eventually("a learner is taken", RECOVERY, || async {
         let ran = cluster.quorate(&add);
@@ -151,7 +151,7 @@ fn leaders(cluster: &Cluster) {
     let before = leads(&json(cluster, &["status"])).expect("a member leads");
     let ran = cluster.quorate(&["placement", "transfer-leader"]).with_code(0);
     assert!(ran.stderr.contains("placement/"), "{}", ran.stderr);
-    // Healthy again: until the stores have told the new leader what they lead, it is not.
+    // The cluster is unhealthy until the stores have reported to the new leader.
     until("another member leads placement", CHANGE, || {
         let ran = cluster.quorate(&["status", "-o", "json"]);
         if ran.code != 0 {
@@ -181,7 +181,7 @@ fn a_store_leaves(cluster: &Cluster) {
     cluster.quorate(&["store", "remove", &follower, "--cancel"]).refused(1, &["has left"]);
 }
 
-/// As on another machine: only placement's address is known.
+/// Joins a store with only placement's address, as on another machine.
 fn a_store_joins(cluster: &Cluster) {
     let join = format!("--join={}", cluster.placement_addresses().join(","));
     let mut node = TestProcess::new(cluster.home(), "store", 5, vec![join]);

@@ -1,4 +1,4 @@
-//! Regions with one replica each: their store leaves, under a checked load.
+//! Removes the only store of single-replica regions, under a checked workload.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use quorate_tests::process::{Cluster, ClusterShape, Witness, eventually};
 use crate::membership::{CHANGE, has_left, pause_balance, region_of, removal, settled};
 use crate::{RECOVERY, all_letters, retried, running_load};
 
-/// How many regions have a replica on that store.
+/// Returns the number of the workload's regions with a replica on `store`.
 async fn left_on(placement: &quorate_client::PlacementClient, store: StoreId) -> usize {
     let mut left = 0;
     for letter in all_letters() {
@@ -35,7 +35,7 @@ async fn the_only_store_leaves_while_placement_fails_over_and_nothing_is_lost() 
     let second = cluster.join_store(&[]);
     let replicas =
         retried("the removal begins", RECOVERY, || placement.remove_store(request)).await;
-    // Twelve letters and the last region.
+    // Twelve prefixes and the sentinel region.
     assert_eq!(replicas, 13);
     eventually("some have moved", CHANGE, || async {
         match left_on(&placement, first).await {
@@ -52,13 +52,13 @@ async fn the_only_store_leaves_while_placement_fails_over_and_nothing_is_lost() 
         let region = settled(&placement, letter, &[second]).await;
         assert_eq!(region.peers[0].role, Role::Voter);
     }
-    // Nobody needs the first one any more.
+    // The first store is no longer needed.
     let mut gone = cluster.stores.remove(0);
     gone.terminate();
     gone.ended(Duration::from_secs(60));
     load.progress(&all, 20, RECOVERY).await;
 
-    // How each move ended is known, also of those that the former leader of placement ended.
+    // Every move's outcome is recorded, including those finished by the former placement leader.
     let told = placement.operators(0, true).await.unwrap();
     let moves = told.iter().filter(|one| one.kind == "move-replica" && one.ended == "done");
     let mut regions: Vec<u64> = moves.map(|one| one.region_id).collect();

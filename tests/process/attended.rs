@@ -1,4 +1,4 @@
-//! A command that a test talks to while it runs: through pipes, or on a terminal of its own.
+//! Runs interactive commands through pipes or a pseudo-terminal.
 
 use std::fs::File;
 use std::io::{self, Read, Write as _};
@@ -13,7 +13,7 @@ use quorate_tests::process::{Cluster, Ran, apart, program, until};
 
 use crate::RECOVERY;
 
-/// A line of that shell, in which `$Q` is the program, which finds the cluster by itself.
+/// Builds a shell command in which `$Q` is the binary, configured to find the cluster.
 pub(crate) fn script(shell: &str, cluster: &Cluster, line: &str) -> Command {
     let mut command = apart(Command::new(shell), cluster.home());
     command.args(["-c", line]).env("Q", program());
@@ -21,14 +21,14 @@ pub(crate) fn script(shell: &str, cluster: &Cluster, line: &str) -> Command {
     command
 }
 
-/// Such a line of `sh`, with colours allowed.
+/// Like `script`, for `sh` with colours enabled.
 fn shell(cluster: &Cluster, line: &str) -> Command {
     let mut command = script("sh", cluster, line);
     command.env("TERM", "xterm").env_remove("NO_COLOR");
     command
 }
 
-/// Runs a line of `sh`, in which `$Q` is the program, to its end.
+/// Runs a line of `sh`, in which `$Q` is the binary, and waits for it to exit.
 pub(crate) fn sh(cluster: &Cluster, line: &str) -> Ran {
     let ended = shell(cluster, line).output().unwrap();
     let [stdout, stderr] =
@@ -39,7 +39,7 @@ pub(crate) fn sh(cluster: &Cluster, line: &str) -> Ran {
 pub(crate) struct Attended {
     child: Child,
     input: File,
-    /// Stdout and stderr behind what was last expected.
+    /// The output (stdout and stderr) after the last match of `expect`.
     unread: Arc<Mutex<Vec<u8>>>,
 }
 
@@ -56,7 +56,7 @@ impl Attended {
         let [ours, theirs] = &mut ends;
         // SAFETY: both numbers outlive the call, and the rest may be null.
         assert_eq!(unsafe { libc::openpty(ours, theirs, null_mut(), null_mut(), null_mut()) }, 0);
-        // SAFETY: they are open and nobody else's. The clones are not inherited by children.
+        // SAFETY: both are open and owned only here. Children do not inherit the clones.
         let [ours, theirs] = ends.map(|end| unsafe { File::from_raw_fd(end) }.try_clone().unwrap());
         resize(&ours, 120);
         let mut command = shell(cluster, &format!("exec {line} 2>&1"));
@@ -78,7 +78,7 @@ impl Attended {
             for byte in io::BufReader::new(output).bytes().map_while(Result::ok) {
                 let mut seen = seen.lock();
                 seen.push(byte);
-                // A line editor asks where the cursor is, and may have ended since.
+                // Respond to a line editor's cursor position query. It may have exited already.
                 if seen.ends_with(b"\x1b[6n") {
                     let _ = answers.write_all(b"\x1b[1;1R");
                 }
@@ -92,7 +92,7 @@ impl Attended {
         self
     }
 
-    /// Waits for that text; what came before it.
+    /// Waits for `text` and returns the output before it.
     #[track_caller]
     pub(crate) fn expect(&self, text: &str) -> String {
         until(&format!("{text:?} is written"), RECOVERY, || {
@@ -119,7 +119,7 @@ impl Attended {
         until("it ends", RECOVERY, || self.child.try_wait().unwrap().ok_or_else(String::new)).code()
     }
 
-    /// True where the terminal neither echoes nor waits for whole lines.
+    /// Returns whether the terminal is in raw mode: no echo and no line buffering.
     pub(crate) fn is_raw(&self) -> bool {
         // SAFETY: plain numbers, which the call fills in.
         let mut modes: libc::termios = unsafe { std::mem::zeroed() };
@@ -131,7 +131,7 @@ impl Attended {
 
 impl Drop for Attended {
     fn drop(&mut self) {
-        // Mostly it has ended already.
+        // The child has usually exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

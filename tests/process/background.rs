@@ -1,4 +1,4 @@
-//! A backup gives way to others.
+//! Stores throttle a backup in favour of foreground requests.
 
 use std::time::Duration;
 

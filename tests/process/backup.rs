@@ -1,4 +1,4 @@
-//! Backups that are killed, damaged and restored elsewhere, in a folder and in a bucket.
+//! Backups that are interrupted, corrupted and restored elsewhere, in a directory and in S3.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read as _, Write as _};
@@ -23,7 +23,7 @@ const SLOWLY: &str = "create repo --chunk-kib 16 --mib-per-sec 1";
 
 fn command(cluster: &Cluster, line: &str) -> Command {
     let mut command = Command::new(program());
-    // No credentials and no proxy of whoever runs the tests.
+    // Do not inherit the user's credentials or proxy.
     command.env_clear().arg("backup").args(line.split(' ')).args(["-o", "json"]);
     let mut command = apart(command, cluster.home());
     command.env("QUORATE_PLACEMENT", cluster.placement_addresses().join(","));
@@ -39,7 +39,7 @@ fn json(ran: Ran) -> Value {
     serde_json::from_str(&ran.with_code(0).stdout).unwrap()
 }
 
-/// A cluster in whose folder `repo` is that one.
+/// Starts a cluster whose `repo` directory links to `repository`.
 async fn start(stores: usize, repository: &tempfile::TempDir) -> (Cluster, Client) {
     let cluster = Cluster::start(ClusterShape { stores, ..ClusterShape::small() }).await;
     std::os::unix::fs::symlink(repository, cluster.home().join("repo")).unwrap();
@@ -65,14 +65,14 @@ async fn contents(client: &Client) -> [BTreeMap<Bytes, Bytes>; 2] {
     [raw, transactional].map(BTreeMap::from_iter)
 }
 
-/// Their inodes, which differ where one was written again.
+/// Returns the inodes of all chunk files. A rewritten chunk has a new inode.
 fn chunks(repository: &tempfile::TempDir) -> BTreeSet<u64> {
     let inside = |folder: PathBuf| folder.read_dir().unwrap().map(|item| item.unwrap().path());
     let files = inside(repository.path().join("chunks")).flat_map(inside);
     files.map(|file| file.metadata().unwrap().ino()).collect()
 }
 
-/// Kills a backup that has stored something; its name and timestamp.
+/// Starts a backup and kills it after its first checkpoint. Returns its name and timestamp.
 fn interrupted(cluster: &Cluster) -> (String, Timestamp) {
     let _running = BackgroundCommand::start(command(cluster, SLOWLY));
     unfinished(cluster)
@@ -90,10 +90,10 @@ fn unfinished(cluster: &Cluster) -> (String, Timestamp) {
     })
 }
 
-/// Has old versions go at once, until the safe point is at `least`; returns it.
+/// Shortens the GC retention until the safe point reaches `least`, and returns the safe point.
 async fn collect(cluster: &Cluster, least: u64) -> Timestamp {
     let placement = cluster.placement().await;
-    // The safe point takes no small steps: it would stay for good just short of one that is held.
+    // The safe point has a minimum step, so it could otherwise stall just below a held timestamp.
     let due_ms = Timestamp::from_u64(least).physical_ms + 1_500;
     eventually("one step is enough", PATIENCE, || async {
         let now = placement.timestamp().await.map_err(|error| error.to_string())?;
@@ -136,7 +136,7 @@ async fn everything_comes_back_in_a_larger_cluster_across_kills() {
     }
     let wanted = contents(&client).await;
 
-    // What is committed after its beginning is not in it, and collection waits for it.
+    // The backup excludes later commits, and holds back GC.
     let (name, at) = interrupted(&source);
     backup(&source, "restore repo latest").refused(1, &["no complete backup"]);
     commit(&client, &[(vec![0xff; 3].into(), "later".into()), ("z".into(), "later".into())]).await;
@@ -146,7 +146,7 @@ async fn everything_comes_back_in_a_larger_cluster_across_kills() {
     assert_ne!(first["resumed_keys"], 0);
     assert_eq!(first["keys"], wanted[0].len() + wanted[1].len());
 
-    // One whose hold has ended starts over. It stores what has changed.
+    // A backup whose safe point hold has expired starts over, and stores only changed chunks.
     let before = chunks(&repository);
     client.delete_range("k/00100", "k/00110").await.unwrap();
     let (late, at) = interrupted(&source);
@@ -199,7 +199,7 @@ async fn what_is_resumed_is_recent_and_goes_on_as_it_began() {
     let (cluster, client) = start(1, &repository).await;
     client.batch_put(rows(40_000)).await.unwrap();
     let (name, _) = interrupted(&cluster);
-    // As if that had been long ago; its versions are all there.
+    // Make the checkpoint look old, although none of its versions were collected.
     let pending = repository.path().join(format!("pending/{}", client.cluster_id()));
     let text = std::fs::read_to_string(&pending).unwrap();
     let mut manifest: Value = serde_json::from_str(text.lines().next().unwrap()).unwrap();
@@ -244,7 +244,7 @@ async fn of_two_runs_of_one_backup_the_first_to_end_counts() {
     let quick = json(backup(&cluster, "create repo"));
     let manifest = || std::fs::read(repository.path().join(format!("backups/{name}"))).unwrap();
     let first = manifest();
-    // The slow one has yet to read there, and must not replace what a restore may rest on.
+    // The slow run would still read this key. It must not replace a manifest that a restore may use.
     client.put("z", "later").await.unwrap();
     signal(libc::SIGCONT);
     assert!(until("the slow one has ended", PATIENCE, || slow.ended()).success());
@@ -277,7 +277,7 @@ async fn a_flipped_byte_is_named_never_restored_and_repaired() {
     }
     backup(&cluster, "list repo").refused(2, &[&name, "is damaged"]);
     flip(&manifest);
-    // One that cannot be read at all, as on a bad sector; not even by root.
+    // Make a chunk unreadable even for root, as on a bad sector.
     let chunk = only(only(repository.path().join("chunks")));
     std::fs::remove_file(&chunk).unwrap();
     std::os::unix::fs::symlink(&chunk, &chunk).unwrap();
@@ -308,7 +308,7 @@ async fn a_flipped_byte_is_named_never_restored_and_repaired() {
 async fn every_replica_gets_files_and_writes_stand_in_where_one_is_away() {
     let repository = tempfile::tempdir().unwrap();
     let (source, client) = start(1, &repository).await;
-    // On both sides of the length from which transactions store a value apart.
+    // Values on both sides of the limit for inlining in the write record.
     let pair = |n: usize| (format!("k/{n:05}").into(), vec![n as u8; n].into());
     let pairs: Vec<_> = (0..2_500).map(pair).collect();
     commit(&client, &pairs).await;
@@ -324,7 +324,7 @@ async fn every_replica_gets_files_and_writes_stand_in_where_one_is_away() {
     let ran = backup(&target, "restore repo latest --concurrency 1");
     let (notes, restored) = (ran.stderr.clone(), json(ran));
     assert_eq!(restored["ingested_bytes"], restored["bytes"], "{notes}");
-    // So somebody else leads each region.
+    // Kill each store in turn, so that other replicas serve the data.
     for store in 0..3 {
         target.stores[store].kill();
         assert!(contents(&client).await == wanted, "the data differs without store {store}");
@@ -343,7 +343,7 @@ async fn every_replica_gets_files_and_writes_stand_in_where_one_is_away() {
     assert_eq!(contents(&client).await.map(|all| all.len()), wanted.map(|all| 2 * all.len()));
 }
 
-/// moto, with the bucket `vault`; and its address.
+/// Starts moto with the bucket `vault`, and returns it with its endpoint.
 fn s3_server() -> (BackgroundCommand, String) {
     let moto = std::env::var_os("QUORATE_MOTO")
         .expect("QUORATE_MOTO names moto_server, as in scripts/test.sh");
@@ -377,7 +377,7 @@ async fn a_bucket_gets_what_dead_clients_had_committed_and_no_more() {
     let (_server, endpoint) = s3_server();
     let s3 = |line: &str, credentials: &[(&str, &str)]| {
         let mut command = command(&cluster, &format!("{line} --s3-endpoint {endpoint}"));
-        // Even a program that looked for credentials would stay with our server.
+        // Keep any credential lookup on the mock server.
         command.env("AWS_METADATA_ENDPOINT", &endpoint).envs(credentials.iter().copied());
         finish(&mut command, &[line])
     };

@@ -39,7 +39,7 @@ async fn a_tikv_client_batches_mixed_requests() {
     let (mut store, context) = client.route(b"batch/").await;
     let mut stream = store.batches().await.unwrap();
 
-    // Three full messages at once, before any answer is read.
+    // Three full messages at once, before any response is read.
     for message in 0..3 {
         let numbers = message * MOST..(message + 1) * MOST;
         stream.send(numbers.map(|number| put(&context, key(number), value(number))).collect());
@@ -53,7 +53,7 @@ async fn a_tikv_client_batches_mixed_requests() {
     what_the_writes_left(&mut stream, &context).await;
     refusals(&mut stream, &context).await;
 
-    // A stream of its own to another client, at the same time.
+    // A second stream works concurrently.
     let mut second = store.batches().await.unwrap();
     let id = second.send(vec![get(&context, key(1))])[0];
     stream.send(vec![get(&context, key(2))]);
@@ -63,7 +63,7 @@ async fn a_tikv_client_batches_mixed_requests() {
     stream.answers().await.unwrap();
 }
 
-/// Every kind in one message of 128: reads of what was written, writes elsewhere.
+/// Sends every request kind in one full message. Its reads and writes touch different keys.
 async fn mixed(stream: &mut Batches, context: &Context) {
     let some = || Some(context.clone());
     let cf = String::new;
@@ -141,7 +141,7 @@ async fn mixed(stream: &mut Batches, context: &Context) {
     assert!(
         matches!(&batch_get, RawResponse::BatchGet(got)
             if keys_of(&got.pairs) == [key(5), key(3)] && got.pairs[0].value == value(5)),
-        "those that are there, in the order asked: {batch_get:?}"
+        "existing keys, in request order: {batch_get:?}"
     );
     assert_eq!(batch_put, RawResponse::BatchPut(RawPutResponse::default()));
     assert_eq!(delete, RawResponse::Delete(RawDeleteResponse::default()));
@@ -161,7 +161,7 @@ async fn mixed(stream: &mut Batches, context: &Context) {
     );
 }
 
-/// The writes of the mixed message are there, and nothing else has changed.
+/// Checks that the mixed message's writes were applied and nothing else changed.
 async fn what_the_writes_left(stream: &mut Batches, context: &Context) {
     let gone = [300, 301, 302, 310, 315, 319];
     let there = [299, 303, 309, 320, 900, 909];
@@ -178,7 +178,7 @@ async fn what_the_writes_left(stream: &mut Batches, context: &Context) {
     }
 }
 
-/// A request that is refused does not touch its neighbours in the message.
+/// Checks that a rejected request does not affect the others in its message.
 async fn refusals(stream: &mut Batches, context: &Context) {
     let epoch = RegionEpoch { conf_ver: 1, version: 1_000 };
     let nowhere = Context { region_id: 999_999, ..context.clone() };

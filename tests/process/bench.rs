@@ -1,4 +1,4 @@
-//! `quorate bench` does to a cluster what it reports.
+//! Checks that `quorate bench` performs the operations that it reports.
 
 use quorate_tests::process::{Cluster, ClusterShape};
 use serde_json::Value;
@@ -35,7 +35,7 @@ async fn workloads_run_and_their_results_are_compared() {
         assert_eq!(client.scan_keys("", "", 1_000).await.unwrap().len(), keys, "{workload}");
     }
 
-    // All are due at once, so the last one has waited for all others.
+    // All requests are due at once, so the last one's latency includes all others.
     let open = run("--workload get --clients 1 --rate 100000000");
     let served = 200.0 * open["service_time_us"]["mean"].as_f64().unwrap();
     assert!(open["latency_us"]["max"].as_f64().unwrap() > 0.99 * served, "{open}");

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use quorate_tests::process::{eventually, free_port, spawner};
 
-/// For the browser to start, and for a page to show something: far more than either takes.
+/// A generous timeout for the browser to start or a page to update.
 const PATIENCE: Duration = Duration::from_secs(90);
 
 const FLAGS: [&str; 11] = [
@@ -22,11 +22,11 @@ const FLAGS: [&str; 11] = [
     "--disable-sync",
     "--no-proxy-server",
     "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
-    // The browser ends when the pipe does: with the driver, however that ends.
+    // The browser exits when this pipe closes, so it never outlives the driver.
     "--remote-debugging-pipe",
 ];
 
-/// One window. Every method panics where the browser refuses, or what is waited for does not come.
+/// One browser window. Every method panics on a WebDriver error or a timeout.
 pub(crate) struct Browser {
     driver: Child,
     http: reqwest::Client,
@@ -44,7 +44,7 @@ impl Browser {
             command.env(variable, home.path());
         }
         let driver = spawner::spawn(command).expect("chromedriver, as scripts/test.sh installs it");
-        // Another test may have been first.
+        // Another test may have installed it already.
         #[allow(deprecated, reason = "reqwest wants a provider even for plain HTTP")]
         let _ = rustls::crypto::ring::default_provider().install_default();
         let http = reqwest::Client::builder().no_proxy().timeout(PATIENCE);
@@ -73,7 +73,7 @@ impl Browser {
         self.post("/url", json!({ "url": url })).await;
     }
 
-    /// A window of that width, of somebody who prefers `light` or `dark`.
+    /// Sets the window width and the preferred colour scheme (`light` or `dark`).
     pub(crate) async fn emulate(&self, width: u32, scheme: &str) {
         let size =
             json!({ "width": width, "height": 900, "deviceScaleFactor": 1, "mobile": false });
@@ -84,7 +84,7 @@ impl Browser {
         }
     }
 
-    /// The value of a JavaScript expression, in which `$` finds an element.
+    /// Evaluates a JavaScript expression, in which `$` is `querySelector`.
     pub(crate) async fn evaluate(&self, expression: &str) -> Value {
         let script = format!("const $ = (css) => document.querySelector(css); return {expression}");
         self.post("/execute/sync", json!({ "script": script, "args": [] })).await
@@ -100,12 +100,12 @@ impl Browser {
         .await;
     }
 
-    /// Waits until the first such element shows that text.
+    /// Waits until the first element matching `css` contains `text`.
     pub(crate) async fn shows(&self, css: &str, text: &str) {
         self.until(&format!("$({})?.innerText.includes({})", json!(css), json!(text))).await;
     }
 
-    /// Clicks the middle of the first such element, once there is one.
+    /// Waits for an element matching `css` and clicks its centre.
     pub(crate) async fn click(&self, css: &str) {
         self.shows(css, "").await;
         let found = self.post("/element", json!({ "using": "css selector", "value": css })).await;
@@ -113,7 +113,7 @@ impl Browser {
         self.post(&format!("/element/{}/click", id.expect("an element")), json!({})).await;
     }
 
-    /// Presses keys, wherever the focus is.
+    /// Sends key presses to the focused element.
     pub(crate) async fn press(&self, keys: &str) {
         let stroke = |key| ["keyDown", "keyUp"].map(|kind| json!({ "type": kind, "value": key }));
         let actions: Value = keys.chars().flat_map(stroke).collect();
@@ -121,7 +121,7 @@ impl Browser {
         self.post("/actions", json!({ "actions": [keyboard] })).await;
     }
 
-    /// Exceptions and violations of the page's policy since the last call.
+    /// Returns the exceptions and Content Security Policy violations since the last call.
     pub(crate) async fn errors(&self) -> Vec<Value> {
         let log = self.post("/se/log", json!({ "type": "browser" })).await;
         let entries = log.as_array().expect("a log").iter();
@@ -133,7 +133,7 @@ impl Browser {
 
     async fn post(&self, path: &str, body: Value) -> Value {
         let request = self.http.post(format!("{}{path}", self.session)).json(&body);
-        let response = request.send().await.expect("an answer of chromedriver");
+        let response = request.send().await.expect("a response from chromedriver");
         let status = response.status();
         let mut answer: Value = response.json().await.expect("JSON from chromedriver");
         assert!(status.is_success(), "{path} {body}: {}", answer["value"]["message"]);

@@ -29,7 +29,7 @@ impl MockBucket {
         let served = Arc::clone(&bucket);
         std::thread::spawn(move || {
             for socket in listener.incoming().flatten() {
-                // The client reports what goes wrong.
+                // Errors surface on the client side.
                 let _ = match tls.clone().map(|tls| ServerConnection::new(tls).unwrap()) {
                     Some(tls) => Self::serve(&served, StreamOwned::new(tls, socket)),
                     None => Self::serve(&served, socket),

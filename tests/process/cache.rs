@@ -1,4 +1,4 @@
-//! Clients whose knowledge is old: they work, and they work without placement.
+//! Clients keep working with a stale region cache, and while placement is down.
 
 use std::time::{Duration, Instant};
 
@@ -9,7 +9,7 @@ use quorate_tests::process::{Cluster, ClusterShape, eventually, letter_key, lett
 
 use crate::RECOVERY;
 
-/// Writes and reads every letter `times` times.
+/// Writes and reads `times` keys under every prefix.
 async fn work(client: &Client, times: usize, tag: &str) {
     for number in 0..times {
         for letter in letters() {
@@ -24,13 +24,13 @@ async fn work(client: &Client, times: usize, tag: &str) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_old_cache_works_after_splits_moves_and_without_placement() {
     let mut cluster = Cluster::start(ClusterShape::default()).await;
-    // One region is all that this client knows.
+    // This client caches the single initial region.
     let old = cluster.client().await;
     work(&old, 1, "one region").await;
     cluster.spread().await;
     work(&old, 2, "after the splits").await;
 
-    // Every leader moves on, behind the client's back.
+    // Transfer every leader without the client's knowledge.
     let placement = cluster.placement().await;
     let (ids, before) = (cluster.store_ids(), cluster.leaders().await);
     let next = |store: &StoreId| {
@@ -43,7 +43,7 @@ async fn an_old_cache_works_after_splits_moves_and_without_placement() {
             let info = placement.get_region(Bytes::copy_from_slice(&[*letter])).await;
             let info = info.map_err(|error| error.to_string())?;
             if info.leader.is_none_or(|leader| leader.store == *store) {
-                // Refused while a move is under way; the next look asks again.
+                // Rejected while another operator is running; the next poll retries.
                 let _ = placement.transfer_leader(info.region.id, next(store)).await;
                 waiting.push(char::from(*letter));
             }
@@ -53,7 +53,7 @@ async fn an_old_cache_works_after_splits_moves_and_without_placement() {
     .await;
     work(&old, 2, "after the moves").await;
 
-    // Placement stands still: what is cached goes on, without a hiccup of a deadline.
+    // Pause placement. Requests with cached routes must not time out.
     for node in &cluster.placements {
         node.pause();
     }
@@ -63,7 +63,7 @@ async fn an_old_cache_works_after_splits_moves_and_without_placement() {
     for node in &cluster.placements {
         node.resume();
     }
-    // Then it is gone, longer than any lease of it.
+    // Keep placement down for longer than its lease.
     for node in &mut cluster.placements {
         node.kill();
     }

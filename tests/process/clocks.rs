@@ -12,7 +12,7 @@ use crate::placement::Asking;
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
-/// Each replica serves a read that may be two seconds old, without asking its leader.
+/// Checks that each replica serves a stale read with a two-second bound locally.
 async fn replicas_serve(cluster: &Cluster, when: &str) {
     let client = cluster.client().await;
     client.put("k", when.to_owned()).await.unwrap();
@@ -53,7 +53,7 @@ async fn a_wall_clock_an_hour_ahead_is_corrected_while_timestamps_are_given() {
             return;
         }
     };
-    // One member only has that clock. It shall lead.
+    // Give one member the fake clock, and later make it the leader.
     let wrong = (cluster.placement_leader().await + 1) % 3;
     clock.give(&mut cluster.placements[wrong]);
     cluster.placements[wrong].kill();
@@ -76,7 +76,7 @@ async fn a_wall_clock_an_hour_ahead_is_corrected_while_timestamps_are_given() {
     let name = cluster.placements[wrong].name.clone();
     event(&cluster, "clock-jumped", &[&name, "ahead by 3600 s"]).await;
 
-    // Corrected: it goes back by an hour. Nothing else does.
+    // Correct the clock by an hour. Timestamps must not go back.
     clock.set_ahead(Duration::ZERO).unwrap();
     let after = placement.timestamp().await.unwrap();
     assert!(after > ahead, "{after:?} after {ahead:?}");
@@ -85,8 +85,8 @@ async fn a_wall_clock_an_hour_ahead_is_corrected_while_timestamps_are_given() {
     event(&cluster, "clock-jumped", &[&name, "back by 3600 s"]).await;
     assert_eq!(metric(&cluster.placements[wrong], "quorate_clock_jumps_total"), 2);
     assert_eq!(metric(&cluster.stores[0], "quorate_clock_jumps_total"), 0);
-    // Nobody remembers but those who were there: a store that starts now, and leaders that have never
-    // seen that clock.
+    // Restart a store and change the leader, so that processes that never saw the wrong clock
+    // take over.
     cluster.stores[0].kill();
     cluster.stores[0].start();
     cluster.placements[wrong].kill();

@@ -1,14 +1,14 @@
-//! The commands as a person types them, on a cluster that `quorate up` made.
+//! CLI commands on a cluster started by `quorate up`.
 
 use parking_lot::Mutex;
 use quorate_tests::process::{Up, run};
 
 use crate::up::{is_alive, kill_9};
 
-/// The program looks for free ports and takes them later: two at once would find the same.
+/// Serializes these tests: `quorate up` finds free ports before binding them, so two runs would race.
 static ALONE: Mutex<()> = Mutex::new(());
 
-/// What the cluster consists of, without the processes that come and go.
+/// Returns the cluster's topology from `cluster.toml`, without process ids.
 fn description(cluster: &Up) -> [Vec<String>; 4] {
     ["role", "number", "address", "status_address"].map(|key| cluster.described(key))
 }
@@ -95,12 +95,12 @@ fn one_more_store_is_remembered_and_every_process_restarted() {
     assert!(after.len() == 5 && after.iter().all(|pid| !before.contains(pid)), "{after:?}");
     assert_eq!(cluster.run(&["kv", "get", "hello"]).with_code(0).stdout, "world\n");
 
-    // With one store away, one more could cost a quorum.
+    // With one store down, a restart could lose a quorum.
     kill_9(&[after[1]]);
     let refused = cluster.run(&["rolling-restart", "--only", "stores", "--wait", "4"]);
     refused.refused(2, &["stopped before store-1: store-1 is not running", "could cost"]);
     let left = cluster.pids().into_iter().filter(|pid| is_alive(*pid)).count();
-    assert_eq!(left, 4, "nobody else was ended");
+    assert_eq!(left, 4, "no other process was stopped");
 
     cluster.down().with_code(0);
     cluster.up(&[]).with_code(0);
@@ -108,7 +108,7 @@ fn one_more_store_is_remembered_and_every_process_restarted() {
     assert_eq!(stores.lines().count(), 4, "the fourth store is remembered: {stores}");
     assert_eq!(cluster.run(&["kv", "get", "hello"]).with_code(0).stdout, "world\n");
 
-    // One that was taken out is neither restarted nor started again.
+    // A removed store is neither restarted nor started by `up`.
     cluster.run(&["store", "remove", "s2", "--watch"]).with_code(0);
     let restarted = cluster.run(&["rolling-restart", "--wait", "80"]).with_code(0);
     assert!(restarted.stdout.starts_with("restarted 4 processes"), "{}", restarted.stdout);

@@ -1,6 +1,7 @@
-//! Faults of the machine as an operator sees them: in events, metrics and `quorate status`.
+//! Machine faults as reported in events, metrics and `quorate status`.
 //!
-//! Descriptors and suspension have their story here; disks and clocks in `disk`, `standstill` and `clocks`.
+//! This file covers file descriptors and system suspend. Other modules cover full disks, stalls and
+//! clocks.
 
 use std::time::Duration;
 
@@ -8,10 +9,10 @@ use futures::TryStreamExt as _;
 use quorate_proto::wire::placement::{Event, EventsRequest};
 use quorate_tests::process::{Cluster, TestProcess, eventually, until};
 
-/// For a fault to be noticed and told, on a busy machine.
+/// Timeout for a fault to be detected and reported on a busy machine.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Waits for an event that says these words; returns all that there are by then.
+/// Waits for an event of `kind` that contains all of `words`, and returns all events so far.
 pub(crate) async fn event(cluster: &Cluster, kind: &str, words: &[&str]) -> Vec<Event> {
     let placement = cluster.placement().await;
     eventually(&format!("an event {kind} says {words:?}"), PATIENCE, || async {
@@ -24,7 +25,7 @@ pub(crate) async fn event(cluster: &Cluster, kind: &str, words: &[&str]) -> Vec<
     .await
 }
 
-/// The value of one sample.
+/// Returns the value of one metric sample.
 pub(crate) fn metric(node: &TestProcess, sample: &str) -> u64 {
     until(&format!("{} shows {sample}", node.name), PATIENCE, || {
         let page = node.page("/metrics").map_err(|error| error.to_string())?.body;
@@ -33,7 +34,7 @@ pub(crate) fn metric(node: &TestProcess, sample: &str) -> u64 {
     })
 }
 
-/// Waits until a condition shows everywhere; returns what `quorate status` says.
+/// Waits until metrics, events and status report a condition. Returns the output of `quorate status`.
 pub(crate) async fn begins(cluster: &Cluster, node: &TestProcess, kind: &str) -> String {
     let name = shown(cluster, node, kind, true).await;
     event(cluster, kind, &[&format!("{name} ")]).await;
@@ -46,13 +47,13 @@ pub(crate) async fn begins(cluster: &Cluster, node: &TestProcess, kind: &str) ->
     .await
 }
 
-/// Waits until it is over everywhere.
+/// Waits until the condition is reported as ended.
 pub(crate) async fn ends(cluster: &Cluster, node: &TestProcess, kind: &str) {
     let name = shown(cluster, node, kind, false).await;
     event(cluster, &format!("{kind}-ended"), &[&format!("{name} ")]).await;
 }
 
-/// Waits until the process and placement say so; returns what placement calls the process.
+/// Waits until the process and placement agree on a condition. Returns the process's name in placement.
 async fn shown(cluster: &Cluster, node: &TestProcess, kind: &str, holds: bool) -> String {
     let page = until("it answers", PATIENCE, || node.health().map_err(|error| error.to_string()));
     let name = if page["role"] == "store" { format!("s{}", page["id"]) } else { node.name.clone() };
@@ -134,7 +135,7 @@ mod on_linux {
         disk.set_failing(false).unwrap();
         member.start();
         member.ready(PATIENCE);
-        assert!(!member.data.join("FAILURE").exists(), "it would be told at every start");
+        assert!(!member.data.join("FAILURE").exists(), "the failure would be reported at every start");
         event(cluster, "disk-failed", &["placement-1 is back", "Input/output error"]).await;
     }
 
@@ -152,7 +153,7 @@ mod on_linux {
         store.pause();
         member.pause();
         clock.set_suspended(HOUR).unwrap();
-        // Placement wakes first, and has not heard of the store for longer than `store.down_ms`.
+        // Placement resumes first, with no store heartbeat for longer than `store.down_ms`.
         member.resume();
         event(cluster, "process-paused", &["placement-1 did not run for 36"]).await;
         store.resume();

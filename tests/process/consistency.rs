@@ -67,7 +67,7 @@ async fn cluster_with_data(placements: usize) -> Cluster {
     cluster
 }
 
-/// Waits until every store counts so many unresolved regions. Followers hear a verdict after the command.
+/// Waits until every store reports `regions` unresolved regions. Followers learn the result late.
 fn await_unresolved(cluster: &Cluster, regions: u64) {
     until("all stores know the verdict", PATIENCE, || {
         let counts: Vec<_> = cluster.stores.iter().map(|store| metric(store, UNRESOLVED)).collect();

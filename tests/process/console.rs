@@ -1,4 +1,4 @@
-//! The console in a real browser, served by a follower, while the cluster works and then falls apart.
+//! The web console in a real browser, served by a follower, on a healthy and then a failing cluster.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ const ENTER: &str = "\u{e007}";
 const ESCAPE: &str = "\u{e00c}";
 const UP: &str = "\u{e013}";
 
-/// As long as a key can be, and no UTF-8.
+/// Returns a key of maximum length that is not valid UTF-8.
 fn longest_key() -> Bytes {
     vec![0xfe; MAX_KEY_BYTES].into()
 }
@@ -29,7 +29,7 @@ fn longest_key() -> Bytes {
 async fn an_operator_finds_a_hot_spot_and_sees_the_cluster_fail() {
     let mut cluster = Cluster::start(ClusterShape::default()).await;
     cluster.quorate(&["settings", "set", "merge.enabled=off"]).with_code(0);
-    // Refused until the stores have heard that all of them take long keys.
+    // Rejected until the stores learn that the cluster version allows long keys.
     eventually("the regions are split", RECOVERY, || async {
         let keys = vec![MARKUP.into(), "hot".into(), "read".into(), longest_key()];
         let request = SplitRegionRequest { keys, region_id: 0 };
@@ -37,7 +37,7 @@ async fn an_operator_finds_a_hot_spot_and_sees_the_cluster_fail() {
     })
     .await;
     let client = cluster.client().await;
-    // Far too little for a scheduler to hear of.
+    // Far below the hot-region scheduler's threshold.
     let load = tokio::spawn(async move {
         loop {
             let _ = tokio::join!(client.put("hot/1", "v"), client.get("read/1"));
@@ -201,7 +201,7 @@ async fn a_lost_store_is_explained(browser: &Browser, cluster: &mut Cluster) {
 }
 
 fn agrees_with_the_command_line(cluster: &Cluster, member: &TestProcess) {
-    // All names, and the values that do not change from one moment to the next.
+    // Compare all field names, but only the stable values.
     let steady = |status: &Value| {
         let names: Option<Vec<_>> = status.as_object().map(|fields| fields.keys().collect());
         json!([names, status["health"], status["under_replicated"], status["placement"]])
@@ -218,7 +218,7 @@ fn agrees_with_the_command_line(cluster: &Cluster, member: &TestProcess) {
 async fn without_a_leader_all_is_marked_old(browser: &Browser, cluster: &mut Cluster, own: usize) {
     let others = [(own + 1) % 3, (own + 2) % 3];
     others.iter().for_each(|other| cluster.placements[*other].kill());
-    // Also for somebody who comes only now.
+    // The stale data is also shown on a fresh page load.
     browser.open(&format!("http://{}/console", cluster.placements[own].status_address)).await;
     browser.shows("#notice", "reaches no placement leader. This data is stale").await;
     browser.shows(".old #health", "Last known").await;

@@ -1,4 +1,4 @@
-//! Data folders that are copied, reused, littered, or not to be written; too few open files.
+//! Data directories that are copied, reused, cluttered or unwritable, and a low open-file limit.
 
 use std::path::Path;
 use std::process::Command;
@@ -26,7 +26,7 @@ async fn a_copy_of_a_placement_member_does_not_vote_beside_it() {
     let copy = cluster.home().join("copy");
     copy_folder(&cluster.placements[1].data, &copy);
     let known = cluster.placements[1].address.clone();
-    // As it was started, and as its folder alone says who it is.
+    // Start the copy with the original member list, and with only its data directory.
     for list in [vec![format!("--members={}", members.join(","))], Vec::new()] {
         let flags = [&list[..], &["--id=2".to_owned()]].concat();
         let mut twin = TestProcess::at(cluster.home(), "placement", "twin", free_pair(), flags);
@@ -43,7 +43,7 @@ async fn a_copy_of_a_placement_member_does_not_vote_beside_it() {
 async fn a_lone_placement_member_is_started_at_another_port() {
     let mut cluster = Cluster::start(ClusterShape::small()).await;
     cluster.client().await.put("kept", "value").await.unwrap();
-    // The least that starts one: no list, no name.
+    // The minimal flags: no member list and no id.
     let (address, status) = free_pair();
     let flags = vec!["--initial-stores=1".to_owned(), "--replicas=1".to_owned()];
     let mut lone = TestProcess::at(cluster.home(), "placement", "lone", (address, status), flags);
@@ -67,7 +67,7 @@ async fn a_lone_placement_member_is_started_at_another_port() {
         lone.ready(RECOVERY);
         until("it names itself where it is now", RECOVERY, || named(&lone));
     }
-    // Its copy is not let in beside it.
+    // A copy is rejected while the original runs.
     let copy = cluster.home().join("copy");
     copy_folder(&lone.data, &copy);
     let mut twin = TestProcess::at(cluster.home(), "placement", "twin", free_pair(), Vec::new());
@@ -142,7 +142,7 @@ fn a_folder_that_cannot_be_written_is_named() {
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("file");
     std::fs::write(&file, "a file").unwrap();
-    // Where nobody writes, whoever asks.
+    // A path that even root cannot write.
     let system = Path::new("/sys/quorate");
     for (role, data) in
         [("store", file.as_path()), ("placement", &file.join("below")), ("store", system)]

@@ -1,7 +1,7 @@
 //! Seeded trials that damage one file of a stopped store or placement member and start it again.
 //!
-//! The process may refuse to start, stop later, repair the damage or be unaffected. It must never give a
-//! wrong answer, and no acknowledged write may be lost. `QUORATE_TRIALS` sets the number of trials and
+//! The process may refuse to start, stop later, repair the damage or be unaffected. It must never return a
+//! wrong result, and no acknowledged write may be lost. `QUORATE_TRIALS` sets the number of trials and
 //! `QUORATE_FIRST` the seed of the first.
 
 use std::collections::BTreeMap;
@@ -191,7 +191,7 @@ async fn no_damaged_file_causes_a_wrong_answer_or_a_lost_write() {
         subject.verify(&trial).await;
 
         let victim = subject.victim(is_store);
-        // In this order, the log of a process that has ended is complete.
+        // Check for the exit first, so that the log of an exited process is complete.
         let is_running = !has_ended(pid);
         let log = victim.log_text().split_off(log_length);
         assert!(!log.contains("panicked"), "{trial}: {log}");
@@ -200,7 +200,7 @@ async fn no_damaged_file_causes_a_wrong_answer_or_a_lost_write() {
             if log.contains("damage") { "reported" } else { "served" }
         } else if refused && !has_served {
             assert_eq!(victim.ended(PATIENCE).code(), Some(1), "{trial}: {log}");
-            // It has promised nothing since the copy was made.
+            // Restoring the copy is safe: the process has acknowledged nothing since.
             fs::remove_dir_all(&victim.data).unwrap();
             copy_folder(&intact.path().join("copy"), &victim.data);
             victim.start();

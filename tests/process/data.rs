@@ -1,5 +1,5 @@
-//! What people bring as data comes back as it was, and what the commands write is fit for pipes, files
-//! and narrow windows. One cluster for all of it.
+//! Unusual user data round-trips unchanged, and CLI output suits pipes, files and narrow terminals.
+//! All checks share one cluster.
 
 use bytes::Bytes;
 use quorate_client::Client;
@@ -11,7 +11,7 @@ use quorate_tests::tidy::{Workspace, names};
 use crate::wire::TikvClient;
 use crate::{RECOVERY, attended};
 
-/// Of a narrow window.
+/// The width of a narrow terminal.
 const COLUMNS: usize = 40;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -41,7 +41,7 @@ async fn the_largest_are_read_back_in_every_way(cluster: &Cluster, client: &Clie
         client.put(key, value).await.unwrap();
     }
     assert_eq!(client.get(key(b'2')).await.unwrap(), Some(value(b'2')));
-    // A page ends behind each of them, at a bound that is longer than a key may be.
+    // Each pair ends a page, so the next start key is longer than the key limit.
     assert_eq!(client.scan("k", "l", 10).await.unwrap(), pairs);
     let mut reversed = client.reverse_scan("k", "l", 10).await.unwrap();
     reversed.reverse();
@@ -49,7 +49,7 @@ async fn the_largest_are_read_back_in_every_way(cluster: &Cluster, client: &Clie
     let found = client.batch_get(pairs.iter().map(|(key, _)| key.clone()).collect()).await.unwrap();
     assert!(found.iter().zip(&pairs).all(|(found, pair)| found.1.as_ref() == Some(&pair.1)));
 
-    // As TiKV: a client that decodes so much gets it, whatever it was written by.
+    // As with TiKV, any client with a large enough message limit can read it.
     let mut tikv = TikvClient::connect(cluster).await;
     let (mut store, context) = tikv.route(&key(b'4')).await;
     let (context, cf) = (Some(context), String::new());
@@ -97,7 +97,7 @@ async fn keys_of_any_bytes(cluster: &Cluster, client: &Client) {
     cluster.quorate(&["kv", "import", "all.tsv", "--verify"]).with_code(0);
     assert_eq!(cluster.quorate(&["kv", "scan"]).with_code(0).stdout, shown);
 
-    // What looks like a number is one; what looks like a flag stands behind two dashes.
+    // Negative numbers are values. Keys that look like flags need `--`.
     assert_eq!(cluster.quorate(&["kv", "get", "-5"]).with_code(0).stdout, "-1\n");
     cluster.quorate(&["kv", "put", "temperature", "-3.5"]).with_code(0);
     cluster.quorate(&["kv", "get", "--all"]).refused(1, &["'--all'", "'-- --all'"]);
@@ -115,7 +115,7 @@ async fn ranges_without_bounds(client: &Client) {
     let found = client.batch_get(["a", "absent", "a"].map(Bytes::from).to_vec()).await.unwrap();
     let one = (Bytes::from("a"), Some(Bytes::from("1")));
     assert_eq!(found, [one.clone(), ("absent".into(), None), one]);
-    // Thousands of range deletes, and a key between each two.
+    // Thousands of range deletes, with one key left between each pair.
     let key = |number: u32| Bytes::from(format!("ranges/{number:04}"));
     client.batch_put((0..6_000).map(|number| (key(number), "v".into())).collect()).await.unwrap();
     for first in (0..6_000).step_by(200) {
@@ -164,7 +164,7 @@ async fn files_as_people_save_them(cluster: &Cluster, client: &Client) {
     assert_eq!(client.scan_keys("", "", 10).await.unwrap(), ["a", "b"]);
 }
 
-/// Each command that writes data, into a pipe that nobody reads, and into a narrow window.
+/// Runs each command that prints data into a closed pipe and into a narrow terminal.
 fn output_for_pipes_and_narrow_windows(cluster: &Cluster) {
     until("the status has its sentence about the safe point", RECOVERY, || {
         let status = cluster.quorate(&["status"]).stdout;
@@ -196,7 +196,7 @@ fn output_for_pipes_and_narrow_windows(cluster: &Cluster) {
             let script = format!("$Q {command} {shape} | true; exit ${{PIPESTATUS[0]}}");
             assert_eq!(bash(cluster, &script).with_code(0).stderr, "", "{command} {shape}");
             let shown = in_a_narrow_window(cluster, &format!("{command} {shape}"));
-            // No exception holds for the first line.
+            // The first line has no exemption from the width limit.
             let first = shown.lines().next().unwrap_or_default();
             let fits = first.chars().count() <= 2 * COLUMNS;
             assert!(shape.contains("json") || fits, "{command}: {first}");
@@ -206,15 +206,15 @@ fn output_for_pipes_and_narrow_windows(cluster: &Cluster) {
     }
 }
 
-/// What a command shows there.
+/// Returns a command's output in a narrow terminal.
 fn in_a_narrow_window(cluster: &Cluster, command: &str) -> String {
     let script = format!("stty rows 30 cols {COLUMNS} && NO_COLOR=1 $Q {command}");
     let narrow = bash(cluster, &format!("script -qec '{script}' /dev/null")).with_code(0);
     narrow.stdout.replace("\r\n", "\n")
 }
 
-/// The lines that are wider than they may be in a narrow window. Nothing is ever cut, so a line may
-/// be of any width where it has only one word, one key or one value.
+/// Returns the lines that are too wide for a narrow terminal. Output is never truncated, so a line
+/// with a single word, key or value may have any width.
 fn too_wide<'a>(command: &str, shown: &'a str) -> Vec<&'a str> {
     let mut wide = Vec::new();
     for paragraph in shown.split("\n\n") {
@@ -223,7 +223,7 @@ fn too_wide<'a>(command: &str, shown: &'a str) -> Vec<&'a str> {
         let fits = |line: &str| {
             let width = line.chars().count();
             if command.ends_with("--help") {
-                // The usage is never folded, and has whatever name the program's file has.
+                // The usage line is never wrapped, and contains the binary's file name.
                 width <= COLUMNS || !line.trim().contains(' ') || line.starts_with("Usage: ")
             } else if has_header {
                 // A row may break once. Wider tables are shown as records: `NAME  cell`.
@@ -239,7 +239,7 @@ fn too_wide<'a>(command: &str, shown: &'a str) -> Vec<&'a str> {
     wide
 }
 
-/// Sentences lose no word in a narrow window; keys and values, and the shapes for programs, stay whole.
+/// Checks that wrapping loses no words, and never splits keys, values or machine-readable output.
 fn only_our_own_words_are_folded(cluster: &Cluster) {
     let words = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
     let settings = cluster.quorate(&["settings", "list"]).with_code(0).stdout;
@@ -271,12 +271,12 @@ fn only_our_own_words_are_folded(cluster: &Cluster) {
     assert!(shown.contains(&format!("\nstart      {text}\n")), "{shown}");
 }
 
-/// Metrics and pages that our pages and scripts name are there, and the pages that the program's
-/// messages, help and comments name.
+/// Checks that the metrics and HTTP endpoints mentioned in docs and scripts exist, as do the
+/// endpoints mentioned in source messages, help and comments.
 fn names_in_our_texts(cluster: &Cluster) {
     let nodes = || cluster.placements.iter().chain(&cluster.stores);
     let metrics: String = nodes().map(|node| node.page("/metrics").unwrap().body).collect();
-    // Samples, and families, of which some have no sample yet.
+    // Include family names, since some have no samples yet.
     let names = metrics.lines().map(|line| line.strip_prefix("# TYPE ").unwrap_or(line));
     let known: Vec<&str> = names.filter_map(|line| line.split(['{', ' ']).next()).collect();
     let workspace = Workspace::open().unwrap();

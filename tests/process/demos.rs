@@ -1,4 +1,4 @@
-//! The demos as a person types them: from nothing to PASS, with nothing left behind.
+//! Each demo runs from scratch to PASS and leaves nothing behind.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use quorate_tests::process::{ClusterPermit, Ran, apart, finish_within, program, run, until};
 
-/// How long a demo may take where other tests run beside it.
+/// Timeout of a demo while other tests are running.
 const LIMIT: Duration = Duration::from_secs(420);
 
-/// Runs a demo on records of our own, at a machine that may be busy.
+/// Runs a demo on generated records.
 fn demo(name: &str, records: usize) -> Ran {
     demo_with(name, records, &[])
 }
@@ -37,7 +37,7 @@ fn demo_with(name: &str, records: usize, more: &[&str]) -> Ran {
     ran
 }
 
-/// Records such as a package index has: long shared prefixes, values of very different length.
+/// Generates records like a package index: long shared prefixes and varied value lengths.
 fn lines(count: usize) -> String {
     let mut text = String::new();
     for number in 0..count {
@@ -49,7 +49,7 @@ fn lines(count: usize) -> String {
     text
 }
 
-/// PASS as the last line on stdout, in a second's sight of what was checked.
+/// Asserts that stdout is a single PASS line that contains `words`.
 fn passed(ran: Ran, name: &str, words: &[&str]) {
     let ran = ran.with_code(0);
     let last = ran.stdout.lines().last().unwrap_or_default();
@@ -67,7 +67,7 @@ fn split() {
 
 #[test]
 fn failover() {
-    // Other tests run beside it.
+    // A loose limit, since other tests run concurrently.
     let ran = demo_with("failover", 20_000, &["--within", "10000"]);
     passed(ran, "failover", &["3 stores killed, longest gap", "(wanted: under"]);
 }
@@ -119,7 +119,7 @@ fn without_records_a_demo_says_what_to_give() {
     assert!(ran.stdout.starts_with("FAIL: split: no records: give a file"), "{}", ran.stdout);
 }
 
-/// Processes whose command line names something below a folder.
+/// Returns the command lines of store processes that mention `folder`.
 fn processes_of(folder: &Path) -> Vec<String> {
     let wanted = folder.to_string_lossy().into_owned();
     let all = std::fs::read_dir("/proc").unwrap().flatten();
@@ -137,7 +137,7 @@ fn a_demo_that_is_told_to_end_leaves_nothing_behind() {
     }
 }
 
-/// Ends a demo as soon as so many stores run.
+/// Sends SIGTERM to a demo as soon as `stores` stores are running.
 fn interrupted(stores: usize) {
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("records.tsv");

@@ -1,4 +1,4 @@
-//! A disk that is full: values are refused until there is room, and what was acknowledged is there.
+//! A full disk: puts are rejected until space is freed, and no acknowledged write is lost.
 
 use std::ffi::CString;
 use std::fs::File;
@@ -20,40 +20,40 @@ use crate::retried;
 const DISK_MIB: u64 = 320;
 const RESERVE_MIB: u64 = DISK_MIB / 4;
 const VALUE: usize = 256 << 10;
-/// More than a full disk lacks, and less than the reserve: a compaction of all of it fits.
+/// Enough data that deleting it ends the full condition, but small enough to compact in the reserve.
 const WRITES: usize = 160;
-/// Those that are not deleted.
+/// Number of values that are not deleted.
 const KEPT: usize = 8;
-/// More than a log keeps for a store that is away.
+/// Enough writes to truncate the log past a stopped store.
 const MISSED: usize = 48;
 
-/// A small disk in memory.
+/// A small tmpfs.
 struct Disk {
     path: PathBuf,
 }
 
 impl Disk {
-    /// Mounts one; that takes the rights of the administrator.
+    /// Mounts the tmpfs. Requires root.
     fn mount(path: &Path) -> io::Result<Disk> {
         std::fs::create_dir_all(path)?;
         mount(path)?;
         Ok(Disk { path: path.to_owned() })
     }
 
-    /// Another file grows or shrinks until so much is free.
+    /// Resizes a filler file so that `mib` MiB are free.
     fn leave(&self, mib: u64) {
         let other =
             File::options().create(true).append(true).open(self.path.join("other")).unwrap();
         let taken = other.metadata().unwrap().len();
         let wanted = (taken + space(&self.path).unwrap().available).saturating_sub(mib << 20);
         match wanted.checked_sub(taken) {
-            // The store may be quicker with the last bytes.
+            // The store may take the last bytes first.
             Some(more) => drop((&other).write_all(&vec![0; more as usize])),
             None => other.set_len(wanted).unwrap(),
         }
     }
 
-    /// Has a little less than the reserve free while that happens.
+    /// Keeps slightly less than the reserve free while `story` runs.
     async fn kept_full(&self, story: impl Future<Output = ()>) {
         let filling = async {
             loop {
@@ -75,7 +75,7 @@ impl Disk {
 fn mount(path: &Path) -> io::Result<()> {
     let target = CString::new(path.to_str().unwrap()).unwrap();
     let options = CString::new(format!("size={DISK_MIB}m")).unwrap();
-    // SAFETY: all pointers are to texts that end in a zero and live over the call.
+    // SAFETY: all pointers are to NUL-terminated strings that outlive the call.
     let done = unsafe {
         let (kind, options) = (c"tmpfs".as_ptr(), options.as_ptr().cast());
         libc::mount(kind, target.as_ptr(), kind, 0, options)
@@ -86,7 +86,7 @@ fn mount(path: &Path) -> io::Result<()> {
 impl Drop for Disk {
     fn drop(&mut self) {
         let target = CString::new(self.path.to_str().unwrap()).unwrap();
-        // SAFETY: the text ends in a zero and lives over the call.
+        // SAFETY: the string is NUL-terminated and outlives the call.
         let done = unsafe { libc::umount2(target.as_ptr(), libc::MNT_DETACH) };
         if done != 0 {
             eprintln!("{} stays mounted: {}", self.path.display(), io::Error::last_os_error());
@@ -98,20 +98,20 @@ fn key(number: usize) -> Bytes {
     Bytes::from(format!("fill/{number:05}"))
 }
 
-/// What a compaction cannot shrink, and different for every key.
+/// Returns an incompressible value that differs for every key.
 fn value(number: usize) -> Bytes {
     let mut value = vec![0; VALUE];
     SmallRng::seed_from_u64(number as u64).fill_bytes(&mut value);
     value.into()
 }
 
-/// Writes a key once that is possible.
+/// Writes a key, retrying until it succeeds.
 async fn put(client: &Client, key: impl Into<Bytes>, value: impl Into<Bytes>) {
     let (key, value) = (key.into(), value.into());
     retried("a write is taken", PATIENCE, || client.put(key.clone(), value.clone())).await;
 }
 
-/// With that leader, values are refused for the sake of the `full` store, and all else goes on.
+/// Checks that with `leader`, puts are rejected because of the `full` store, but reads and deletes work.
 async fn only_values_are_refused(cluster: &Cluster, leader: StoreId, full: StoreId) {
     let (client, placement) = (cluster.client().await, cluster.placement().await);
     let words = format!("disk full: no room on {full}");
@@ -173,7 +173,7 @@ async fn a_full_disk_loses_nothing_that_was_acknowledged() {
         put(&client, key(number), value(number)).await;
     }
 
-    // Somebody else takes the room, also what compactions give back meanwhile.
+    // The filler file takes the space, including any that compactions free.
     let is_full = async {
         begins(&cluster, &cluster.stores[0], "disk-full").await;
         only_values_are_refused(&cluster, ids[0], ids[0]).await;
@@ -181,12 +181,12 @@ async fn a_full_disk_loses_nothing_that_was_acknowledged() {
     };
     disk.kept_full(is_full).await;
 
-    // Deleting makes room, without anybody's help.
+    // Deleting data frees space without manual intervention.
     retried("most is deleted", PATIENCE, || client.delete_range(key(KEPT), key(WRITES))).await;
     ends(&cluster, &cluster.stores[0], "disk-full").await;
     put(&client, "more", "room").await;
 
-    // Without the full store the others go on; it takes no snapshot until it has room.
+    // The others continue without the full store, which accepts no snapshot until it has space.
     disk.kept_full(only_values_are_refused(&cluster, ids[1], ids[0])).await;
     cluster.stores[0].kill();
     for number in KEPT..KEPT + MISSED {
@@ -204,7 +204,7 @@ async fn a_full_disk_loses_nothing_that_was_acknowledged() {
         (installed > 0).then_some(()).ok_or("it is not".to_owned())
     });
 
-    // Without a reserve the disk runs out: the store says so and ends.
+    // Without a reserve the disk fills completely, and the store exits with an error.
     let store = &mut cluster.stores[0];
     store.kill();
     store.replace_flag("--engine-reserve-mib=0");
@@ -213,7 +213,7 @@ async fn a_full_disk_loses_nothing_that_was_acknowledged() {
     let words = ["no space left", "free some or grow the disk", "nothing acknowledged is lost"];
     eventually("the disk runs out", PATIENCE, || async {
         disk.leave(0);
-        // Taken by the others, or lost with its leader.
+        // The other replicas may commit this, or it may fail with its leader.
         let _ = client.put("more", value(0)).await;
         cluster.stores[0].log_text().contains(words[0]).then_some(()).ok_or("not yet".to_owned())
     })

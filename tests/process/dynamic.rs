@@ -1,4 +1,4 @@
-//! `quorate config set` changes what running processes do, and that outlives them.
+//! `quorate config set` takes effect on running processes and persists across restarts.
 
 use std::time::Duration;
 
@@ -82,7 +82,7 @@ async fn settings_change_at_once_and_stay() {
     .await;
     shows(&cluster, "events", "s1 changed split.region_keys from 960000 to 100");
 
-    // What one store refuses, none gets; one that is away does not hold up the others.
+    // If one store rejects a value, none gets it. A store that is down does not block the others.
     let second = cluster.join_store(&[]);
     ask(&cluster, "config set stores engine.block_cache_mib=100").refused(1, &["s1: "]);
     shows(&cluster, &format!("config get {second}"), "block_cache_mib\t64\tdefault");
