@@ -1,4 +1,4 @@
-//! Request fields that the SDK never sends, refusals as TiKV's clients read them, and followers.
+//! Request fields that the SDK never sends, errors as TiKV's clients see them, and follower reads.
 
 use bytes::Bytes;
 use futures::StreamExt as _;
@@ -157,7 +157,7 @@ async fn fields_are_obeyed_and_refusals_are_errors() {
     let checked = at.store.kv_check_secondary_locks(check).await.unwrap();
     is_final(checked.into_inner().region_error, "timestamp");
     let Response::Flush(flushed) = at.ask(Asked::Flush(UnsupportedRequest {})).await else {
-        panic!("it is answered in another kind")
+        panic!("expected a Flush response")
     };
     is_final(flushed.region_error, "pipelined transactions");
 
@@ -177,7 +177,7 @@ async fn followers_serve_snapshots_and_do_not_pass_for_leaders() {
     commit(&client, &["a", "b"], "new").await;
     let after = now(&client).await;
 
-    // Leadership may move at any time, so each attempt proves that it has asked a follower.
+    // Leadership may move at any time, so each attempt verifies that it reached a follower.
     eventually("reads on a follower", RECOVERY, || async {
         let mut at = Replica::find(&client, &Dialer::default(), false).await;
         let mut responses = Vec::new();

@@ -1,4 +1,4 @@
-//! Placement grows from one process to three while a cluster serves, and loses the first.
+//! Placement grows from one member to three while serving, and then loses the first.
 
 use std::time::Duration;
 
@@ -9,10 +9,10 @@ use serde_json::Value;
 
 use crate::{RECOVERY, retried};
 
-/// A newcomer syncs, waits for its partner and is promoted within seconds; this machine may be slow.
+/// Timeout for a new member to catch up, be paired and be promoted. It normally takes seconds.
 pub(crate) const GROWN: Duration = Duration::from_secs(90);
 
-/// The members of placement as the program lists them: name and state.
+/// Returns the name and state of each placement member, as listed by the CLI.
 pub(crate) fn members(cluster: &Cluster, through: &str) -> Result<Vec<(String, String)>, String> {
     let given = format!("--placement={through}");
     let ran = cluster.quorate(&["member", "list", "placement", "-o", "json", &given]);
@@ -51,7 +51,7 @@ async fn one_placement_member_becomes_three_and_the_first_may_die() {
     })
     .await;
     for store in &cluster.stores {
-        // The store was told of the first member only.
+        // The store was configured with the first member only.
         eventually("the store learns of the new members", RECOVERY, || async {
             let learnt = store.log_text().matches("learnt of a placement member").count();
             (learnt >= 2).then_some(()).ok_or_else(|| format!("{learnt} are learnt"))
@@ -68,7 +68,7 @@ async fn one_placement_member_becomes_three_and_the_first_may_die() {
     let fresh = cluster.client().await;
     assert_eq!(fresh.get("a/before").await.unwrap().as_deref(), Some(&b"one member"[..]));
     assert_eq!(fresh.get("a/after").await.unwrap().as_deref(), Some(&b"two of three"[..]));
-    // A store that starts anew was only ever given the address of the member that is gone.
+    // Restart a store whose flags name only the dead member.
     let all: Vec<String> = cluster.placements.iter().map(|node| node.address.clone()).collect();
     eventually("the store keeps the members", RECOVERY, || async {
         let log = cluster.stores[0].log_text();
@@ -89,7 +89,7 @@ async fn one_placement_member_becomes_three_and_the_first_may_die() {
         reports.filter(|count| *count > 0).map(|_| ()).ok_or_else(|| format!("{reports:?}"))
     })
     .await;
-    // Only the leader that stores report to can say so.
+    // Cluster health comes from the leader, so this also checks that the stores report to it.
     cluster.placements[0].start();
     cluster.healthy().await;
 }
@@ -113,7 +113,7 @@ async fn a_placement_member_that_joined_is_started_at_another_address() {
     let moving = &mut cluster.placements[2];
     moving.terminate();
     moving.ended(Duration::from_secs(60));
-    // What is left behind where it was.
+    // Leave a copy of the data directory at the old address.
     let flags = vec![format!("--join={first}")];
     let mut left = TestProcess::new(&moving.data.with_extension("old"), "placement", 3, flags);
     copy_folder(&moving.data, &left.data);
@@ -126,7 +126,8 @@ async fn a_placement_member_that_joined_is_started_at_another_address() {
         let log = cluster.placements[2].log_text();
         log.contains("registered this member's new address").then_some(()).ok_or(log)
     });
-    // It dies before the other one has heard of that: the one that moved is needed, and says it itself.
+    // Kill the leader before the second member learns the new address. The moved member is now
+    // needed for a quorum, and must announce its address itself.
     cluster.placements[0].kill();
     eventually("the other two serve", GROWN, || async { all_active(&members(&cluster, &to)?, 3) })
         .await;
@@ -135,8 +136,8 @@ async fn a_placement_member_that_joined_is_started_at_another_address() {
     let status = placement.status().await.unwrap();
     let known: Vec<String> = status.members.into_iter().map(|member| member.address).collect();
     assert!(known.len() == 3 && known.contains(&to) && !known.contains(&from), "{known:?}");
-    // It starts again without a leader: the other one knows it there. Another cluster that has the first
-    // one's address meanwhile says nothing of this one.
+    // Restart the moved member while there is no leader. The second member knows its new address,
+    // and an unrelated cluster at the first member's address must be ignored.
     let flags = vec![format!("--members=1={first}"), "--initial-stores=1".to_owned()];
     let addresses = (first.clone(), free_pair().1);
     let mut stranger = TestProcess::at(cluster.home(), "placement", "stranger", addresses, flags);
@@ -146,7 +147,7 @@ async fn a_placement_member_that_joined_is_started_at_another_address() {
     cluster.placements[2].start();
     cluster.placements[2].ready(GROWN);
     stranger.kill();
-    // The old copy of its folder is not used, whether the member itself is there or not.
+    // The old copy of the directory is rejected, whether or not the member is running.
     left.start();
     left.refuses(GROWN, &["has moved to", &to, "old copy"]);
     cluster.placements[0].start();

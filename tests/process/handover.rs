@@ -1,4 +1,4 @@
-//! A store that is told to end, and one that stands still: others lead, and no read is old.
+//! Leadership moves away from a store that shuts down or is paused, and no read is stale.
 
 use std::time::{Duration, Instant};
 
@@ -9,19 +9,19 @@ use quorate_tests::process::{Cluster, ClusterShape, until};
 
 use crate::{RECOVERY, all_letters, led_by, retried, running_load};
 
-/// How long a store may take to hand over and end.
+/// Timeout for a store to transfer its leaders and exit.
 const DRAIN: Duration = Duration::from_secs(30);
-/// Voters keep still for 600 ms after the last word of a leader.
+/// Less than the 600 ms after a leader's last message during which no election can succeed.
 const BEFORE_ELECTIONS: Duration = Duration::from_millis(500);
-/// How long a store stands still: longer than every lease and promise.
+/// The duration of a pause, longer than the leader lease and the vote promise.
 const PAUSE: Duration = Duration::from_secs(2);
 
-/// Puts again and again until the cluster says that it did: nobody else writes this key.
+/// Retries a put until it is acknowledged. Safe because the key has no other writer.
 async fn put_for_certain(client: &Client, key: &str, value: &'static str) {
     retried("a put is acknowledged", RECOVERY, || client.put(key.to_owned(), value)).await;
 }
 
-/// What a request of a TiKV client says about its region, addressed to `peer`.
+/// Builds a TiKV request context for `region`, addressed to `peer`.
 pub(crate) fn context_of(region: &Region, peer: Peer) -> tikv::Context {
     let epoch = region.epoch;
     tikv::Context {
@@ -46,12 +46,12 @@ async fn a_store_that_is_told_to_end_hands_over_first() {
         let status = cluster.stores[number].ended(DRAIN);
         assert_eq!(status.code(), Some(0), "{}", cluster.stores[number].log_text());
         println!("{id} with {} leaders ended after {:?}", led.len(), begun.elapsed());
-        // Handed over, not found dead: the others lead before an election could have ended.
+        // Leaders were transferred, not re-elected: they move faster than an election could.
         let others: Vec<_> = (0..ids.len()).filter(|other| *other != number).collect();
         let leaders = |other: &usize| cluster.stores[*other].health().unwrap()["leaders"].as_u64();
         until("the others lead all regions", BEFORE_ELECTIONS, || {
             let led: Option<u64> = others.iter().map(leaders).sum();
-            // 12 letters and the sentinel.
+            // 12 prefixes and the sentinel region.
             if led == Some(13) { Ok(()) } else { Err(format!("{led:?}")) }
         });
         load.progress(&all, 20, RECOVERY).await;
@@ -90,7 +90,7 @@ async fn a_leader_that_stood_still_does_not_answer_with_the_past() {
         };
         let first: tikv::RawGetResponse = direct.kv("RawGet", request.clone()).await.unwrap();
         if first.region_error.is_some() {
-            // Leaders are balanced: it leads another region by now.
+            // The leader balancer has moved this region in the meantime.
             continue;
         }
         assert_eq!(first.value, b"old");
@@ -98,10 +98,10 @@ async fn a_leader_that_stood_still_does_not_answer_with_the_past() {
 
         cluster.stores[number].pause();
         let paused = Instant::now();
-        // Others take over; a write there is acknowledged while the old leader stands still.
+        // A new leader acknowledges a write while the old one is paused.
         load.progress(&all, 5, RECOVERY).await;
         put_for_certain(&client, &key, "new").await;
-        // A read that waits in the socket of the old leader for the moment it goes on.
+        // This read waits in the old leader's socket until it resumes.
         let waiting =
             tokio::spawn(
                 async move { direct.kv::<_, tikv::RawGetResponse>("RawGet", request).await },
@@ -111,7 +111,7 @@ async fn a_leader_that_stood_still_does_not_answer_with_the_past() {
         let answer = waiting.await.unwrap().unwrap();
         assert!(
             answer.region_error.is_some() || answer.value == b"new",
-            "the old leader answered with the past: {answer:?}"
+            "the old leader served a stale read: {answer:?}"
         );
         load.progress(&all, 10, RECOVERY).await;
         cluster.healthy().await;

@@ -44,7 +44,7 @@ async fn health_follows_paused_and_killed_stores() {
     cluster.quorate(&["may-stop", "s999"]).refused(1, &["no store or placement member"]);
 
     cluster.stores[1].pause();
-    // Asked once: the answer must not rest on a report from before the pause.
+    // Ask only once: the result must not rely on a report from before the pause.
     let refused = cluster.quorate(&["may-stop", &ids[0].to_string()]).with_code(2);
     assert!(refused.stdout.contains("no majority"), "{}", refused.stdout);
     let silent = format!("{} silent", ids[1]);

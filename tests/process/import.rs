@@ -1,4 +1,4 @@
-//! A file loaded while regions split, with lines that are none.
+//! Imports a file with some malformed lines while regions split.
 
 use std::fmt::Write as _;
 
@@ -6,11 +6,11 @@ use quorate_tests::process::{Cluster, ClusterShape};
 
 const RECORDS: usize = 20_000;
 
-/// Keys in no order, values of 40 to 240 bytes, and four bad lines; the records and the file.
+/// Returns shuffled records with values of 40 to 240 bytes, and a file of them with four bad lines.
 fn lines() -> (Vec<(String, String)>, String) {
     let (mut records, mut file) = (Vec::new(), String::new());
     for number in 0..RECORDS {
-        // 7919 is prime to the count: every number once, far from its neighbours.
+        // 7919 is coprime to the count, so this is a permutation.
         let key = format!("record/{:05}", number * 7919 % RECORDS);
         let value = format!("{number}:{}", "v".repeat(40 + number % 200));
         writeln!(file, "{key}\t{value}").unwrap();
@@ -31,7 +31,7 @@ async fn twenty_thousand_lines_while_regions_split() {
     let shape = ClusterShape::default()
         .store_flag("--split-region-bytes=400000")
         .store_flag("--split-check-interval-ms=100")
-        // Bytes are known once they are in the memtable or in files: keys decide here.
+        // The key count triggers these splits, since sizes are only estimated from memtables and SSTs.
         .store_flag("--split-region-keys=2000");
     let mut cluster = Cluster::start(shape).await;
     let (mut records, file) = lines();
@@ -52,7 +52,7 @@ async fn twenty_thousand_lines_while_regions_split() {
     }
     println!("{}", import.stdout.trim());
 
-    // Every record once more, in the order of the keys and across all regions.
+    // Scan all records back, across all regions.
     let client = cluster.client().await;
     let mut found = Vec::new();
     let mut start = bytes::Bytes::from_static(b"record/");

@@ -1,5 +1,5 @@
-//! The Debian package and the compose file. Neither systemd nor a container engine runs here: their
-//! commands are started by hand, with paths below a folder of the test and with free ports of loopback.
+//! The Debian package and the compose file. The tests use neither systemd nor a container engine:
+//! they run the configured commands directly, under a test directory and on free loopback ports.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -24,7 +24,7 @@ fn succeeds(command: &mut Command) -> Ran {
     finish(command, &[&asked]).with_code(0)
 }
 
-/// dpkg, for a system that has nothing but this package.
+/// Runs dpkg on a root that has only this package.
 fn dpkg(root: &Path, arguments: &[&str]) -> String {
     let mut dpkg = Command::new("fakeroot");
     dpkg.args(["dpkg", "--force-script-chrootless,depends,bad-path", "--path-include=*"]);
@@ -50,7 +50,7 @@ fn serves(home: &Path, placement: &str) {
     assert_eq!(read.with_code(0).stdout, "world\n");
 }
 
-/// The command of an installed unit, and what it tells systemd.
+/// The process of an installed systemd unit, and the socket for its notifications.
 struct Unit {
     process: TestProcess,
     socket: UnixDatagram,
@@ -64,11 +64,11 @@ impl Unit {
         let value = |key| unit.lines().find_map(|line| line.strip_prefix(key)).unwrap();
         let copy = root.join(&name);
         fs::write(&copy, unit.replace("/usr/bin/", &below("/usr/bin/"))).unwrap();
-        // It only warns of a key or a value that it does not know.
+        // systemd-analyze only warns about unknown keys and values, so check its output.
         let said = succeeds(Command::new("systemd-analyze").args(["verify", "--man=no"]).arg(copy));
         assert!(!said.stderr.contains(&name), "{}", said.stderr);
 
-        // The only folder that the unit may write to.
+        // The only directory that the unit may write to.
         let state = format!("/var/lib/{}", value("StateDirectory="));
         edit(&root.join(format!("etc/quorate/{role}.toml")), &[(&state, &below(&state))]);
         let rooted = |word: &str| if word.starts_with('/') { below(word) } else { word.to_owned() };
@@ -79,7 +79,7 @@ impl Unit {
         Self::supervising(root, process)
     }
 
-    /// The first member of a group whose others never come.
+    /// Prepares the first member of a group whose other members never start.
     fn founder(root: &Path) -> Self {
         let (mut process, (two, three)) =
             (TestProcess::new(root, "placement", 2, Vec::new()), free_pair());
@@ -95,7 +95,7 @@ impl Unit {
         Self { process, socket }
     }
 
-    /// The next message with that line.
+    /// Waits for a notification that contains `line`, and returns it.
     fn says(&self, line: &str) -> String {
         let mut message = [0; 1024];
         loop {
@@ -157,7 +157,7 @@ fn the_package_is_installed_serves_and_is_purged() {
             ("127.0.0.1:20180", &store.process.status_address),
         ],
     );
-    // Who waits for other machines does not hold up the start of its own.
+    // A process that waits for other machines must not block its own machine's boot.
     let mut founder = Unit::founder(root);
     founder.process.start();
     store.process.start();
@@ -191,7 +191,7 @@ fn the_commands_of_the_compose_file_make_a_cluster() {
     let file = include_str!("../../scripts/packaging/compose.yaml");
     let pairs = || file.lines().filter_map(|line| line.trim().split_once(':'));
     let value = |wanted| pairs().find(|(key, _)| *key == wanted).unwrap().1.trim();
-    // Each port of each container gets one of loopback.
+    // Map each container port to a free loopback port.
     let mut ports = BTreeMap::new();
     let mut on_loopback = |text: &str, own: &str| -> String {
         let text = text.replace("0.0.0.0", own).replace("localhost", own);

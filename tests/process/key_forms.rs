@@ -1,4 +1,4 @@
-//! Clients of every key form on regions with arbitrary borders, and TiKV's `SplitRegion`.
+//! Clients of every key form on regions with arbitrary boundaries, and TiKV's `SplitRegion`.
 
 use bytes::Bytes;
 use quorate_proto::memcomparable::encode;
@@ -51,7 +51,7 @@ async fn a_wrong_guess_of_the_key_form_loses_no_keys() {
         sdk.get(key(number)).await.unwrap().unwrap();
     }
 
-    // 700 lies between the border 600 and its rounded form.
+    // 700 lies between the boundary 600 and its rounded form.
     for end in [700, 2_000] {
         let found = connect().await.scan_keys(key(248)..key(end), 10_000).await.unwrap();
         assert_eq!(found.len() as u64, end - 248);
@@ -75,7 +75,7 @@ async fn a_wrong_guess_of_the_key_form_loses_no_keys() {
     assert_eq!(found.map(Vec::from).collect::<Vec<_>>(), keys);
     reader.commit().await.unwrap();
 
-    // Region errors of raw API V2 requests have borders that decode, in calls and in streams.
+    // Region errors of raw API V2 requests have boundaries that decode, in calls and in streams.
     let (address, context) = route(&cluster, &encode(b"p")).await;
     let context = Some(Context { api_version: 2, region_epoch: None, ..context });
     let get = RawGetRequest { context, key: "p".into(), ..Default::default() };
@@ -121,7 +121,7 @@ async fn tikv_clients_split_regions_through_a_store() {
     let raw = split(&[b"t", b"c", b"t"], true, 0).await;
     assert_eq!(borders(&raw.regions), [&b""[..], b"c", b"t", last]);
     assert_eq!(raw.regions[2].id, before.region_id, "the Go client scatters all but the last");
-    // The route is tagged here, and the response has rounded borders.
+    // The route is tagged here, and the response has rounded boundaries.
     let transactional = split(&[b"m"], false, 0).await;
     assert_eq!(borders(&transactional.regions), [b"c", b"m", b"t"].map(|key| encode(key)));
     assert_eq!(transactional.left.as_ref(), transactional.regions.first());

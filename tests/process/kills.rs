@@ -1,4 +1,4 @@
-//! kill -9 of each role while clients write: nothing acknowledged is lost, and no answer lies.
+//! kill -9 of each role under load: no acknowledged write is lost, and the history is linearizable.
 
 use std::time::Duration;
 
@@ -62,6 +62,6 @@ async fn all_processes_at_once() {
     cluster.healthy().await;
     load.progress(&all, 20, Duration::from_secs(40)).await;
     load.stop().await.check(500);
-    // 12 letters and the sentinel.
+    // 12 prefixes and the sentinel region.
     assert_eq!(cluster.covering_regions().await.len(), 13);
 }

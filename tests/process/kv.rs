@@ -57,7 +57,7 @@ async fn a_killed_export_goes_on_and_keeps_every_byte(cluster: &Cluster) {
     client.batch_put(pairs.clone()).await.unwrap();
     for format in ["tsv", "csv", "jsonl"] {
         let file = format!("out.{format}");
-        // The system kills it in the middle of the write that passes this size.
+        // The kernel kills the export during the write that exceeds this file size.
         let export = format!("$Q kv export {file} --prefix f/");
         sh(cluster, &format!("ulimit -c 0; ulimit -f 20; exec {export}"));
         assert!(!cluster.home().join(&file).exists());

@@ -1,5 +1,5 @@
 //! Responses beyond 16 MiB: TiKV's clients get them whole, our SDK gets them in pages, and a client
-//! that does not read them holds up nobody.
+//! that does not read them blocks no other client.
 
 use std::collections::BTreeMap;
 
@@ -18,11 +18,11 @@ use tonic::transport::Channel;
 
 use crate::RECOVERY;
 
-/// So many values of [`VALUE_BYTES`] exceed [`MAX_FRAME_BYTES`].
+/// This many values of [`VALUE_BYTES`] exceed [`MAX_FRAME_BYTES`].
 const ROWS: usize = 280;
 const VALUE_BYTES: usize = 64 << 10;
 
-/// A connection of a TiKV client to the only store, and the way to its first region.
+/// A TiKV client's connection to the only store, with request contexts for its first region.
 struct StoreConnection {
     rpc: TikvClient<Channel>,
     raw: Option<Context>,
@@ -211,7 +211,7 @@ async fn every_kind_of_large_read_is_served_whole() {
     assert!(got.pairs == rows, "{:?}", got.region_error);
     assert!(refused.region_error.is_some() || !refused.error.is_empty());
 
-    // Our SDK depends on the refusal to keep its pages small.
+    // The SDK relies on this error to keep its pages small.
     let endpoint = quorate_proto::tls::endpoint(&cluster.stores[0].address).unwrap();
     let channel = endpoint.user_agent(quorate_proto::USER_AGENT).unwrap().connect().await.unwrap();
     let response = TikvClient::new(channel).raw_scan(store.raw_scan(10_240)).await.unwrap();
@@ -223,7 +223,7 @@ async fn every_kind_of_large_read_is_served_whole() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_that_do_not_read_make_way_for_others() {
-    // The least room, which allows two streamed responses at a time.
+    // The minimum limit, which allows two streamed responses at a time.
     let shape = ClusterShape::small().store_flag("--limits-answer-bytes=16777216");
     let (cluster, sdk, rows) = loaded(shape).await;
     let mut stalled = StoreConnection::open(&cluster, &sdk).await;

@@ -1,5 +1,5 @@
-//! One client of ours and one of TiKV's live through all that happens to a cluster over the months:
-//! splits, merges, the restart of every process, new ports, and a while without placement.
+//! A long-lived SDK client and a TiKV-style client survive splits, merges, restarts of every
+//! process, address changes and a placement outage.
 
 use std::time::Duration;
 
@@ -13,14 +13,14 @@ use quorate_tests::process::{
 use crate::grow::{GROWN, all_active, members};
 use crate::{RECOVERY, retried};
 
-/// Both of them.
+/// The SDK client and the TiKV-style client.
 struct Clients {
     ours: Client,
     theirs: CachingClient,
 }
 
 impl Clients {
-    /// Each writes every letter, and reads what the other one wrote.
+    /// Each client writes under every prefix and reads the other's write.
     async fn work(&mut self, when: &str) {
         for letter in letters() {
             let key = |who: &str| [&[letter], who.as_bytes()].concat();
@@ -35,7 +35,7 @@ impl Clients {
         }
     }
 
-    /// They, and the stores, find a placement member at its new address without being told, and go on.
+    /// Checks that clients and stores discover a placement member's new address by themselves.
     async fn follow(&mut self, cluster: &mut Cluster, number: usize, when: &str) {
         cluster.healthy().await;
         let address = cluster.placements[number].address.as_str();
@@ -44,7 +44,7 @@ impl Clients {
             let known = placement.known_members();
             if known.iter().any(|it| it == address) { Ok(()) } else { Err(known.join(",")) }
         });
-        // Reads and writes alone would do with what the clients remember.
+        // Force placement requests, since reads and writes would use cached routes.
         retried(when, RECOVERY, || placement.timestamp()).await;
         self.theirs.refresh(address, RECOVERY).await;
         self.work(when).await;
@@ -59,7 +59,7 @@ impl Clients {
     }
 }
 
-/// A new member, on new ports, takes the place of one that was founded with `--members`.
+/// Replaces an initial (`--members`) member with a new one on new ports.
 fn replace_founder(cluster: &mut Cluster, number: usize) {
     let all = cluster.placement_addresses().join(",");
     let flags = vec![format!("--join={all}")];
@@ -73,7 +73,7 @@ fn replace_founder(cluster: &mut Cluster, number: usize) {
     });
     let founder = format!("placement/{}", number + 1);
     cluster.quorate(&["member", "replace", &founder, "--with", &with]).with_code(0);
-    // Whoever was taken out ends by itself.
+    // A removed member exits by itself.
     cluster.placements[number].ended(GROWN);
     cluster.placements[number] = new;
     let all = cluster.placement_addresses().join(",");
@@ -95,7 +95,7 @@ fn absence() -> Duration {
 async fn clients_live_through_whatever_happens_to_a_cluster() {
     let absence = absence();
     let mut cluster = Cluster::start(ClusterShape::default()).await;
-    // What a minute does to addresses that are believed, a second does here.
+    // Shorten the store address cache's TTL from a minute to a second.
     let options = ClientOptions { address_ttl: Duration::from_secs(1), ..ClientOptions::default() };
     let ours = Client::connect(&cluster.placement_addresses(), options).await.unwrap();
     let theirs = CachingClient::new(cluster.placement_addresses());
@@ -115,7 +115,7 @@ async fn clients_live_through_whatever_happens_to_a_cluster() {
     }
     clients.work("nine regions").await;
 
-    // Every store ends and comes back somewhere else; one of them was killed.
+    // Restart every store on new ports, one of them after a kill.
     for number in 0..cluster.stores.len() {
         let store = &mut cluster.stores[number];
         if number == 0 {
@@ -135,8 +135,8 @@ async fn clients_live_through_whatever_happens_to_a_cluster() {
         clients.work(&format!("placement {number} restarted")).await;
         cluster.healthy().await;
     }
-    // Placement gets new ports twice over, until no address is left that anybody was given: founders
-    // stay where their list says and are replaced, and those that joined move with their folders.
+    // Change all of placement's ports twice, so that no configured address remains valid. Initial
+    // members cannot move and are replaced; joined members move with their data directories.
     for number in 0..cluster.placements.len() {
         replace_founder(&mut cluster, number);
         clients.follow(&mut cluster, number, &format!("placement {number} replaced")).await;
@@ -151,7 +151,7 @@ async fn clients_live_through_whatever_happens_to_a_cluster() {
         clients.follow(&mut cluster, number, &format!("placement {number} moved")).await;
     }
 
-    // Without placement, others take over from a store that dies, and are found.
+    // Without placement, the client still finds the new leaders after a store dies.
     for node in &mut cluster.placements {
         node.kill();
     }
@@ -166,7 +166,7 @@ async fn clients_live_through_whatever_happens_to_a_cluster() {
         })
         .await;
     }
-    // The store comes back, and leads again where the others end.
+    // The store returns and is needed again when another one dies.
     cluster.stores[1].start();
     cluster.stores[1].ready(RECOVERY);
     cluster.stores[2].kill();

@@ -1,7 +1,7 @@
-//! Stories of real processes: the program as a person and an application meet it, and what must
-//! stay true while its processes are killed, paused and told to end.
+//! End-to-end tests on real processes: the CLI and the SDK as users run them, and the guarantees
+//! that must hold while processes are killed, paused and terminated.
 //!
-//! The program has to be built before (`cargo build -p quorate-cli`); `scripts/test.sh` does so.
+//! Build the binary first (`cargo build --release -p quorate-cli`); `scripts/test.sh` does so.
 
 #![allow(clippy::unwrap_used)]
 
@@ -75,10 +75,10 @@ use quorate_client::Client;
 use quorate_proto::StoreId;
 use quorate_tests::process::{Cluster, LoadOptions, Ran, TestLoad, eventually, letters};
 
-/// How long writes may take to go on after a fault: far more than they should.
+/// A generous timeout for writes to resume after a fault.
 const RECOVERY: Duration = Duration::from_secs(20);
 
-/// Three clients, so that connections and caches differ.
+/// Returns three clients, each with its own connections and caches.
 async fn clients(cluster: &Cluster) -> Vec<Client> {
     let mut clients = Vec::new();
     for _ in 0..3 {
@@ -87,14 +87,14 @@ async fn clients(cluster: &Cluster) -> Vec<Client> {
     clients
 }
 
-/// A load of such clients, once it has written to every letter for a while.
+/// Starts a workload and waits until it has written under every prefix.
 async fn running_load(cluster: &Cluster) -> TestLoad {
     let load = TestLoad::start(&clients(cluster).await, LoadOptions::default());
     load.progress(&all_letters(), 20, RECOVERY).await;
     load
 }
 
-/// Calls again until it succeeds.
+/// Retries `call` until it succeeds.
 async fn retried<T, E: Display, F>(what: &str, patience: Duration, call: impl Fn() -> F) -> T
 where
     F: IntoFuture<Output = Result<T, E>>,
@@ -112,7 +112,7 @@ fn all_letters() -> Vec<u8> {
     letters().collect()
 }
 
-/// The letters whose regions a store leads.
+/// Returns the key prefixes whose regions `store` leads.
 async fn led_by(cluster: &Cluster, store: StoreId) -> Vec<u8> {
     let leaders = cluster.leaders().await.into_iter();
     leaders.filter_map(|(letter, leader)| (leader == store).then_some(letter)).collect()

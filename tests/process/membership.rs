@@ -1,4 +1,4 @@
-//! Replicas that move between real stores, and a store that leaves, under load.
+//! Replica moves and store removal on real processes, under load.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use quorate_tests::process::{Cluster, ClusterShape, eventually};
 
 use crate::{RECOVERY, all_letters, retried, running_load};
 
-/// How long a change of replicas may take on a machine with other work.
+/// Timeout of a membership change on a busy machine.
 pub(crate) const CHANGE: Duration = Duration::from_secs(90);
 
 pub(crate) async fn region_of(placement: &PlacementClient, letter: u8) -> Region {
@@ -27,7 +27,7 @@ async fn leader_of(placement: &PlacementClient, letter: u8) -> StoreId {
     .await
 }
 
-/// Begins a change, however often placement has to be asked.
+/// Requests a replica change, retrying until placement accepts it.
 pub(crate) async fn change(
     placement: &PlacementClient,
     request: wire::ChangeReplicaRequest,
@@ -35,7 +35,7 @@ pub(crate) async fn change(
     retried("a change of replicas begins", RECOVERY, || placement.change_replica(request)).await
 }
 
-/// Waits until a region's voters are on exactly these stores, and nothing else is of it.
+/// Waits until a region has voters on exactly these stores, and no other peers.
 pub(crate) async fn settled(placement: &PlacementClient, letter: u8, stores: &[StoreId]) -> Region {
     let mut wanted = stores.to_vec();
     wanted.sort_unstable();
@@ -78,7 +78,7 @@ async fn replicas_move_to_a_fourth_store_while_placement_fails_over() {
     let all = all_letters();
     let fourth = cluster.join_store(&[]);
 
-    // One that leads hands over first.
+    // Moving the leader's replica transfers leadership first.
     let region = region_of(&placement, b'a').await;
     let from = leader_of(&placement, b'a').await;
     let request = wire::ChangeReplicaRequest {
@@ -89,7 +89,7 @@ async fn replicas_move_to_a_fourth_store_while_placement_fails_over() {
     };
     let id = change(&placement, request).await;
     let moved = settled(&placement, b'a', &without(&three, from, fourth)).await;
-    // Add, enter, leave, remove.
+    // Add the learner, enter joint, leave joint, remove the old peer.
     assert_eq!(moved.epoch.conf_ver, region.epoch.conf_ver + 4);
     let ended = eventually("the operator has ended", RECOVERY, || async {
         let told = placement.operators(id, true).await.map_err(|error| error.to_string())?;
@@ -100,7 +100,7 @@ async fn replicas_move_to_a_fourth_store_while_placement_fails_over() {
     assert_eq!(ended.ended, "done", "{ended:?}");
     load.progress(&all, 20, RECOVERY).await;
 
-    // Another one, while placement's leader is killed.
+    // Move another replica while placement's leader is killed.
     let region = region_of(&placement, b'b').await;
     let from = *three.iter().find(|store| region.peer_on(**store).is_some()).unwrap();
     let request =
@@ -113,7 +113,7 @@ async fn replicas_move_to_a_fourth_store_while_placement_fails_over() {
     cluster.healthy().await;
     load.progress(&all, 20, RECOVERY).await;
 
-    // A learner for analytics, which stays one, is read from and goes again.
+    // Add a permanent analytics learner, then remove it.
     let region = region_of(&placement, b'c').await;
     let add = wire::ChangeReplicaRequest {
         region_id: region.id.0,
@@ -182,7 +182,7 @@ async fn a_store_leaves_and_does_not_come_back() {
     let fourth = cluster.join_store(&[]);
     let replicas =
         retried("the removal begins", RECOVERY, || placement.remove_store(request)).await;
-    // Twelve letters and the last region.
+    // Twelve prefixes and the sentinel region.
     assert_eq!(replicas, 13);
     has_left(&placement, leaving).await;
     let wanted = without(&three, leaving, fourth);

@@ -1,4 +1,4 @@
-//! Regions become one, by themselves and on request, while clients write and processes are killed.
+//! Automatic and manual region merges, under load and while processes are killed.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -15,23 +15,23 @@ use crate::membership::region_of;
 use crate::{RECOVERY, all_letters, clients, running_load};
 
 const RECORDS: usize = 12_000;
-/// Of so many records one is kept.
+/// Every nth record is kept.
 const KEPT: usize = 40;
-/// How long the last of the small regions may take to be merged.
+/// Timeout for all small regions to be merged.
 const MERGED: Duration = Duration::from_secs(180);
 
 fn key(number: usize) -> String {
     format!("record/{number:05}")
 }
 
-/// How many regions hold records.
+/// Returns the number of regions that hold records.
 async fn record_regions(placement: &PlacementClient) -> Result<usize, String> {
     let (from, to) = (Bytes::from_static(b"record/"), Bytes::from_static(b"record0"));
     let regions = placement.scan_regions(from, to, 10_000).await;
     regions.map(|regions| regions.len()).map_err(|error| error.to_string())
 }
 
-/// No operator is under way, and no region is stopped.
+/// Succeeds if no merge operator is running.
 async fn settled(placement: &PlacementClient) -> Result<(), String> {
     let operators = placement.operators(0, false).await.map_err(|error| error.to_string())?;
     let merges = operators.iter().filter(|operator| operator.kind.contains("merge"));
@@ -53,7 +53,7 @@ async fn regions_that_were_emptied_are_merged_by_themselves() {
     let placement = cluster.placement().await;
     let mut file = String::new();
     for number in 0..RECORDS {
-        // 7919 is prime to the count: every number once, far from its neighbours.
+        // 7919 is coprime to the count, so this is a permutation.
         let number = number * 7919 % RECORDS;
         writeln!(file, "{}\t{number}:{}", key(number), "v".repeat(40)).unwrap();
     }
@@ -74,12 +74,12 @@ async fn regions_that_were_emptied_are_merged_by_themselves() {
     for page in gone.chunks(500) {
         client.batch_delete(page.to_vec()).await.unwrap();
     }
-    // Well below what is split: a source, and three times that for both.
+    // Well below the split thresholds, even for a merged region of three times these limits.
     for set in ["merge.max_keys=400", "merge.max_bytes=100000", "merge.min_age_ms=2000"] {
         cluster.quorate(&["settings", "set", set]).with_code(0);
     }
     cluster.quorate(&["settings", "set", "merge.enabled=on"]).with_code(0);
-    // Whoever starts again measures its regions anew; merges begin meanwhile.
+    // Restarted processes measure their regions again, while merges begin.
     for number in 0..cluster.stores.len() {
         load.progress(&all, 10, RECOVERY).await;
         cluster.stores[number].kill();
@@ -120,8 +120,8 @@ async fn regions_that_were_emptied_are_merged_by_themselves() {
     assert_eq!(status.stopped, 0);
 }
 
-/// Asks for a merge, which must be taken on: at once, or as soon as placement has heard that the
-/// replicas of both are well. A process that was killed just before may still be behind.
+/// Requests a merge, retrying until placement considers the replicas of both regions healthy. A
+/// process that was just killed may still be catching up.
 #[track_caller]
 fn merge(cluster: &Cluster, source: RegionId, into: RegionId, more: &[&str]) -> Ran {
     let (source, into) = (source.to_string(), into.to_string());
@@ -154,7 +154,7 @@ async fn letters_are_merged_by_hand_while_processes_are_killed() {
         let taken = region_of(&placement, letter).await.id;
         let into = region_of(&placement, letter - 1).await.id;
         match round % 4 {
-            // By the command, which waits.
+            // The command waits for the merge.
             0 => {
                 let merged = merge(&cluster, taken, into, &[]);
                 assert_eq!(merged.stdout.trim(), into.to_string());
@@ -174,14 +174,14 @@ async fn letters_are_merged_by_hand_while_processes_are_killed() {
                         load.progress(&all, 5, RECOVERY).await;
                         cluster.placements[leader].start();
                     }
-                    // Too late or in time: it ends whole either way.
+                    // The cancellation may come too late. The merge is atomic either way.
                     _ => {
                         cluster.quorate(&["region", "merge", &taken.to_string(), "--cancel"]);
                     }
                 }
                 cluster.healthy().await;
                 eventually("the merge has ended", MERGED, || settled(&placement)).await;
-                // Rolled back, it is asked for again; at rest nothing stands in its way.
+                // If the merge was rolled back, request it again. It must succeed in a healthy cluster.
                 eventually("the regions are one", MERGED, || async {
                     if region_of(&placement, letter).await.id == into {
                         return Ok(());

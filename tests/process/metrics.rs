@@ -1,14 +1,14 @@
-//! `docs/metrics.md` has every metric, as processes tell it.
+//! Checks that `docs/metrics.md` lists every metric that the processes export.
 
 use std::collections::BTreeMap;
 
 use quorate_tests::process::{Cluster, ClusterShape};
 use quorate_tests::tidy::{Workspace, tables};
 
-/// What stands in the page for labels that no sample has shown: a person writes them there.
+/// The placeholder for the labels of a metric without samples. Fill them in by hand.
 const UNKNOWN: &str = "?";
 
-/// What a page of metrics says of one of them.
+/// The metadata of one metric family.
 #[derive(Default)]
 struct Family {
     kind: String,
@@ -37,7 +37,7 @@ fn families(page: &str) -> BTreeMap<String, Family> {
             let family = families.get_mut(family.unwrap_or(name)).unwrap_or_else(|| {
                 panic!("{line:?} belongs to nothing that has a type");
             });
-            // The bounds of a histogram are no label of ours.
+            // Skip `le`, the histogram bucket label.
             let names = labels.split(',').filter_map(|label| Some(label.split_once('=')?.0));
             let names: Vec<&str> = names.filter(|name| *name != "le").collect();
             let names: Vec<String> = names.iter().map(|name| format!("`{name}`")).collect();
@@ -47,7 +47,7 @@ fn families(page: &str) -> BTreeMap<String, Family> {
     families
 }
 
-/// The table of a process. What no sample shows is taken from the table as it stands.
+/// Generates a process's table. Labels of metrics without samples come from the `old` table.
 fn made(page: &str, old: &str) -> String {
     let mut table = "| Name | Type | Labels | Meaning |\n|---|---|---|---|\n".to_owned();
     for (name, family) in families(page) {

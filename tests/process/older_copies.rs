@@ -1,4 +1,4 @@
-//! A data directory that was restored from an older copy is refused, whoever leads.
+//! A data directory that was restored from an older copy is refused, regardless of the leader.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! Exactly once, watches and times to live, while stores are killed and regions split.
+//! Exactly-once writes, watches and TTLs, while stores are killed and regions split.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -64,7 +64,7 @@ async fn each_increment_counts_once_and_is_told_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_named_operation_tells_how_far_it_is() {
-    // A leader takes writes until it notices that it is alone: here, for some seconds.
+    // A leader accepts writes until it detects its lost quorum, which slow ticks delay by seconds.
     let shape = ClusterShape { placements: 1, ..ClusterShape::default() };
     let mut cluster = Cluster::start(shape.store_flag("--raft-tick-ms=400")).await;
     let client = cluster.client().await.with_deadline(2 * RECOVERY);
@@ -93,7 +93,7 @@ async fn a_named_operation_tells_how_far_it_is() {
     assert_eq!(eventually("a quorum", RECOVERY, again).await, 5);
     assert_eq!(order.status().await.unwrap(), OperationStatus::Committed);
     assert!(order.increment("k", 6).await.unwrap_err().to_string().contains("another write"));
-    // It would succeed by now.
+    // A new compare-and-swap would now succeed, but the retry returns the original result.
     assert_eq!(
         other.compare_and_swap("k", Some("5".into()), "0").await.unwrap(),
         Swap::Found(None)

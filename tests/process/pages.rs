@@ -1,4 +1,4 @@
-//! What every process tells over HTTP, and what a client of gRPC health is told.
+//! The HTTP endpoints of every process: `/health`, `/ready` and `/metrics`.
 
 use std::collections::BTreeSet;
 
@@ -47,7 +47,7 @@ async fn every_process_tells_how_it_is() {
         assert!(count > 10, "{} shows {count} samples", node.name);
     }
     alerts_are_about_metrics_that_exist(&cluster);
-    // What did not happen yet is there, at zero: growth from nothing is what alerts look for.
+    // Counters are exported at zero before their first event, so that alerts see the increase.
     let page = cluster.stores[0].page("/metrics").unwrap().body;
     let none = r#"quorate_store_requests_total{kind="raw_delete",outcome="ok"} 0"#;
     assert!(page.lines().any(|line| line == none), "{page}");
@@ -65,7 +65,7 @@ async fn every_process_tells_how_it_is() {
     assert_eq!(leaders, Some("quorate_store_leaders 2"));
 }
 
-/// Every metric that a ready rule names is on the page of some process.
+/// Checks that every metric in the shipped alert rules is exported by some process.
 fn alerts_are_about_metrics_that_exist(cluster: &Cluster) {
     let nodes = cluster.placements.iter().chain(&cluster.stores);
     let pages: String = nodes.map(|node| node.page("/metrics").unwrap().body).collect();

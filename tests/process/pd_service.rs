@@ -1,4 +1,4 @@
-//! What the current Go client asks of placement: start-up, lookups, forwarding, gzip and scatter.
+//! The PD requests of the current Go client: startup, lookups, forwarding, gzip and scatter.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -72,7 +72,7 @@ async fn followers_answer_at_start_and_forward_to_the_leader() {
     assert_eq!(found.region.unwrap().end_key, "m");
     assert_eq!(stranger.accept().unwrap_err().kind(), ErrorKind::WouldBlock);
 
-    // The raw client's lookup has no effect on the borders that a transactional client gets.
+    // The raw client's lookup has no effect on the boundaries that a transactional client gets.
     let mut txn = PdClient::new(dial(&follower).await);
     let (queries, queued) = mpsc::unbounded();
     let mut responses = txn.query_region(queued).await.unwrap().into_inner();
@@ -94,13 +94,13 @@ async fn followers_answer_at_start_and_forward_to_the_leader() {
     let refused = txn.scatter_region(forwarded(&leader, Default::default())).await.unwrap_err();
     assert_eq!(refused.code(), Code::InvalidArgument, "{refused}");
 
-    // Closed connections free their places: more than 256 are served, one after the other.
+    // Closed connections free their slots: more than 256 are served in sequence.
     for _ in 0..260 {
         let mut pd = PdClient::new(dial(&follower).await);
         pd.get_all_stores(forwarded(&leader, all())).await.unwrap();
     }
 
-    // Timestamps go on through the same connection after the leader is killed.
+    // Timestamps continue on the same connection after the leader is killed.
     let timestamp = async |mut pd: PdClient<Channel>| {
         let requests = futures::stream::iter([pdpb::TsoRequest { header: None, count: 1 }]);
         let mut responses = pd.tso(forwarded(&leader, requests)).await?.into_inner();

@@ -1,4 +1,4 @@
-//! Placement without its leader: time goes on, and the next leader knows the way at once.
+//! Placement leader failover: timestamps keep increasing, and routes are available at once.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -12,14 +12,14 @@ use tokio::task::JoinHandle;
 
 use crate::{RECOVERY, retried};
 
-/// One timestamp and the time in which it was asked for and given.
+/// A timestamp with the times of its request and response.
 struct Given {
     asked: Instant,
     answered: Instant,
     timestamp: Timestamp,
 }
 
-/// Clients that ask for timestamps until told to stop.
+/// Clients that request timestamps until stopped.
 pub(crate) struct Asking {
     clients: Vec<JoinHandle<Vec<Given>>>,
     stop: Arc<AtomicBool>,
@@ -38,7 +38,7 @@ impl Asking {
         asking
     }
 
-    /// Waits until some more were given, so that there are enough of every phase.
+    /// Waits for 20 more timestamps, so that every phase of a test is covered.
     pub(crate) async fn some_more(&self, when: &str) {
         let enough = self.given.load(Ordering::Relaxed) + 20;
         eventually(&format!("timestamps are given {when}"), RECOVERY, || async {
@@ -48,7 +48,7 @@ impl Asking {
         .await;
     }
 
-    /// All that were given are different and in order.
+    /// Stops the clients and checks that their timestamps are unique and ordered.
     pub(crate) async fn check(self) {
         self.stop.store(true, Ordering::Relaxed);
         let mut given = Vec::new();
@@ -60,7 +60,7 @@ impl Asking {
     }
 }
 
-/// Failures are passed over: the next one counts.
+/// Requests timestamps until stopped, ignoring failures.
 async fn ask(
     client: PlacementClient,
     stop: Arc<AtomicBool>,
@@ -78,7 +78,7 @@ async fn ask(
     given
 }
 
-/// All timestamps differ, and one that was asked for after another had been given is later.
+/// Asserts that timestamps are unique and consistent with real-time order.
 fn check_order(mut given: Vec<Given>) {
     let mut all: Vec<Timestamp> = given.iter().map(|one| one.timestamp).collect();
     all.sort_unstable();
@@ -108,18 +108,18 @@ async fn timestamps_grow_and_routes_are_there_when_leaders_are_killed() {
         let last = leading.timestamp().await.unwrap();
         cluster.placements[leader].kill();
         let killed = Instant::now();
-        // A client that never spoke to the old leader: only the new one can answer it.
+        // A new client with no cached routes, so that the new leader must respond.
         let options = PlacementOptions { deadline: RECOVERY, ..PlacementOptions::default() };
         let fresh = PlacementClient::connect(&cluster.placement_addresses(), options).await;
         let fresh = fresh.unwrap();
         for letter in letters() {
-            // At once, though maybe as it was before the last splits: those are saved behind, and
-            // a store that is asked for a region of before says which it has become.
+            // Routes are available at once, but may predate the last splits, which are persisted
+            // asynchronously. A store corrects such a route with `EpochNotMatch`.
             let info = fresh.get_region(Bytes::copy_from_slice(&[letter])).await.unwrap();
             assert!(info.region.range.contains(&[letter]));
             let known = info.leader.unwrap_or_else(|| panic!("{} has no route", info.region.id));
             assert_eq!(info.region.peers.len(), 3);
-            // Leaders may move meanwhile, but only to a store that was there.
+            // Leaders may move meanwhile, but only to a known store.
             assert!(before.values().any(|store| *store == known.store));
         }
         for letter in letters() {

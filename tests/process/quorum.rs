@@ -1,4 +1,4 @@
-//! A cluster that has lost too many stores says so at once, and goes on when one is back.
+//! A cluster without a quorum fails requests fast, and recovers when one store returns.
 
 use std::time::Duration;
 
@@ -12,18 +12,18 @@ use crate::{RECOVERY, retried};
 async fn without_a_quorum_writes_fail_fast_and_stale_reads_go_on() {
     let mut cluster =
         Cluster::start(ClusterShape { placements: 1, ..ClusterShape::default() }).await;
-    // Longer than this test waits for anything: no refusal comes of a deadline that has passed.
+    // Longer than any wait in this test, so that no error is due to the deadline.
     let options = ClientOptions { deadline: 4 * RECOVERY, ..ClientOptions::default() };
     let client = Client::connect(&cluster.placement_addresses(), options).await.unwrap();
     client.put("k", "1").await.unwrap();
     let ids = cluster.store_ids();
-    // The one that leads has the write; the others may lack it yet.
+    // The leader has the write; the followers may not yet.
     let leads = client.locate("k").await.unwrap().leader.store;
     let (kept, gone): (Vec<usize>, Vec<usize>) = (0..3).partition(|place| ids[*place] == leads);
     assert_eq!(kept.len(), 1, "{leads} of {ids:?}");
     gone.iter().for_each(|place| cluster.stores[*place].kill());
 
-    // As soon as the store that is left has noticed, it says so in words.
+    // Once the remaining store detects the lost quorum, it returns that as the reason.
     let refused = eventually("a write is refused with the reason", RECOVERY, || async {
         match client.put("k", "2").await {
             Err(error @ Error::NoQuorum { .. }) => Ok(error),
@@ -38,13 +38,13 @@ async fn without_a_quorum_writes_fail_fast_and_stale_reads_go_on() {
     cluster.quorate(&["kv", "put", "k", "2"]).refused(3, &[&silent, "start those stores again"]);
     cluster.quorate(&["kv", "get", "k"]).refused(3, &[&silent]);
 
-    // What may be old is read on.
+    // Stale reads still work.
     let shown = cluster.quorate(&["kv", "get", "k", "--read", "stale:3600000"]).with_code(0);
     assert!(["1", "2"].contains(&shown.stdout.trim()), "{}", shown.stdout);
     let hour = ReadOptions::stale(Duration::from_secs(3_600));
     assert!(client.get_with("k", hour).await.unwrap().is_some());
 
-    // One store more is a majority.
+    // One more store restores the quorum.
     cluster.stores[gone[0]].start();
     retried("writes go on", RECOVERY, || client.put("k", "3")).await;
     assert_eq!(client.get("k").await.unwrap().as_deref(), Some(&b"3"[..]));

@@ -1,4 +1,4 @@
-//! Stores and placement members that never come back, and `quorate recover`.
+//! Unsafe recovery (`quorate recover`) from permanently lost stores and placement members.
 
 use std::fs;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use crate::{ask, retried};
 
 const PATIENCE: Duration = Duration::from_secs(90);
 
-/// Until it ends with that code and these words.
+/// Repeats a command until it exits with `code` and prints `words`.
 #[track_caller]
 fn says(cluster: &Cluster, line: &str, code: i32, words: &str) -> Ran {
     until(line, PATIENCE, || {
@@ -26,7 +26,7 @@ fn says(cluster: &Cluster, line: &str, code: i32, words: &str) -> Ran {
     })
 }
 
-/// Plans, and runs the command that is printed; anew where a survivor has moved on in between.
+/// Makes a plan and runs the printed apply command. Replans if a survivor changed in between.
 fn recover(cluster: &Cluster, lost: &str) -> (Vec<Value>, String) {
     until("a plan is carried out", PATIENCE, || {
         let plan =
@@ -76,7 +76,7 @@ async fn one_store_of_three_is_enough_and_the_others_never_come_back() {
     ask(&cluster, &format!("recover plan --lost {lost}")).refused(1, &["is alive"]);
     ask(&cluster, "recover plan --lost s999").refused(1, &["no store s999"]);
 
-    // From now on nothing is acknowledged that the survivor does not have in its log.
+    // From now on, every acknowledged write is in the survivor's log.
     fs::remove_dir_all(&kill_store(&mut cluster, ids[2]).data).unwrap();
     write(&client, "z", "last").await;
     write(&client, "a", "first").await;
@@ -85,7 +85,7 @@ async fn one_store_of_three_is_enough_and_the_others_never_come_back() {
     ask(&cluster, "recover plan").refused(3, &["no response from", "--lost"]);
     says(&cluster, &format!("recover plan early.plan --lost {lost}"), 0, "3 ranges without");
 
-    // It was only away.
+    // The store was only temporarily down.
     cluster.stores[1].start();
     write(&client, "a", "second").await;
     ask(&cluster, "recover apply early.plan").refused(1, &["is alive"]);
@@ -113,7 +113,7 @@ async fn one_store_of_three_is_enough_and_the_others_never_come_back() {
     let event = tokio::time::timeout(PATIENCE, watcher.next()).await.unwrap();
     assert!(matches!(event, Some(Ok(WatchEvent::Missed { .. }))), "{event:?}");
 
-    // Neither a kill nor the same plan once more takes back what came after it.
+    // Neither a crash nor reapplying the plan undoes later writes.
     write(&client, "a", "fourth").await;
     cluster.stores[0].kill();
     cluster.stores[0].start();
@@ -124,7 +124,7 @@ async fn one_store_of_three_is_enough_and_the_others_never_come_back() {
     );
     ask(&cluster, &format!("store remove {} --cancel", ids[1])).refused(1, &["has left"]);
 
-    // The survivor refuses it by itself, and then placement does.
+    // The survivor rejects the fenced store on its own, and later placement does too.
     cluster.placements[0].kill();
     fenced.start();
     until("the survivor refuses", PATIENCE, || {
@@ -173,12 +173,12 @@ async fn keys_that_nobody_has_are_given_up_only_by_name() {
     write(&client, "h", "after").await;
     let after = cluster.covering_regions().await;
     for (place, key) in [(0, "a"), (2, "z")] {
-        assert_eq!(after[place], before[place], "who has a majority is left alone");
+        assert_eq!(after[place], before[place], "regions with a quorum are unchanged");
         assert_eq!(read(&client, key).await.unwrap(), "before");
     }
 }
 
-/// Rebuilds placement in the place of the first member, and starts it.
+/// Rebuilds placement at the first member's address and starts it. Returns the former members.
 fn rebuild(cluster: &mut Cluster, name: &str, flags: &str) -> Vec<TestProcess> {
     let TestProcess { address, status_address, .. } = &cluster.placements[0];
     let line = format!("recover placement --data {name} --advertise {address} {flags}");
@@ -199,7 +199,7 @@ async fn placement_is_rebuilt_from_a_folder_and_then_from_one_store() {
     let (before, ids) = (cluster.healthy().await, cluster.store_ids());
     let client = cluster.client().await;
     swap(&client, "100").await;
-    // From now on the third member has all that is acknowledged, until it is stopped itself.
+    // From now on, the third member has every acknowledged entry until it is stopped.
     cluster.placements[1].kill();
     says(&cluster, "settings set store.down_ms=7654321", 0, "");
     cluster.placements[0].kill();
@@ -218,7 +218,7 @@ async fn placement_is_rebuilt_from_a_folder_and_then_from_one_store() {
     former[2].start();
     former[2].refuses(PATIENCE, &["was rebuilt"]);
 
-    // Timestamps of an hour ahead, with which nothing is written.
+    // Issue timestamps an hour ahead, without writing with them.
     fs::remove_dir_all(&kill_store(&mut cluster, ids[2]).data).unwrap();
     write(&client, "a", "kept").await;
     cluster.split(&cluster.placement().await, vec!["m".into()]).await;
@@ -237,7 +237,7 @@ async fn placement_is_rebuilt_from_a_folder_and_then_from_one_store() {
     })
     .await;
 
-    // Nothing is left but one store, which has lost power too.
+    // Only one store remains, and it restarts too.
     cluster.placements[0].kill();
     kill_store(&mut cluster, ids[1]);
     cluster.stores[0].kill();

@@ -1,6 +1,6 @@
-//! Data of released programs opens, whole. Each archive in `tests/released` is the folder of a
-//! `quorate up` that ran the program of the commit in its name; `docs/operations.md` says which form that
-//! has. One whose name ends in `-backup` has only a backup of that program.
+//! Data written by earlier releases opens without loss. Each archive in `tests/released` is the
+//! `quorate up` directory of the commit in its name; `docs/operations.md` gives its format. An
+//! archive whose name ends in `-backup` holds only a backup.
 
 use std::path::Path;
 use std::process::Command;
@@ -9,8 +9,8 @@ use quorate_tests::process::{Up, until};
 
 use crate::RECOVERY;
 
-/// The folder as that program left it. Its processes listen on ports of its own from 21370 on: where a placement group was
-/// founded, there it stays.
+/// Unpacks a release's data directory. Its processes listen on fixed ports from 21370, because
+/// initial placement members cannot change their addresses.
 fn unpack(commit: &str, up: &Up) {
     let archive =
         Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../released/{commit}.tar.gz"));
@@ -19,13 +19,13 @@ fn unpack(commit: &str, up: &Up) {
     assert!(tar.unwrap().success());
 }
 
-/// Starts such a cluster, and finds all that it had.
+/// Starts a release's cluster and checks its data.
 fn open(commit: &str) -> Up {
     let up = Up::new();
     unpack(commit, &up);
     up.up(&[]).with_code(0);
 
-    // What was written, before and after regions were split and merged.
+    // The keys were written before and after splits and merges.
     let pairs = up
         .run(&["kv", "scan", "--prefix", "key/", "--limit", "1000", "-o", "plain"])
         .with_code(0)
@@ -40,7 +40,7 @@ fn open(commit: &str) -> Up {
     up
 }
 
-/// Its counter, expiry and transaction are there, and in what its backup restores.
+/// Checks the counter, the TTL and the transaction, in the cluster and in its restored backup.
 fn keeps_expiries_and_transactions_and_so_does_its_backup(up: &Up) {
     let printed = |arguments: &[&str]| up.run(arguments).with_code(0).stdout;
     assert_eq!(printed(&["kv", "get", "visits"]), "42\n");
@@ -50,21 +50,21 @@ fn keeps_expiries_and_transactions_and_so_does_its_backup(up: &Up) {
     for prefix in ["", "old/"] {
         let key = |name: &str| format!("{prefix}{name}");
         assert_eq!(printed(&["kv", "get", &key("key/0599")]), "value 599\n");
-        // Of 50 years.
+        // The TTL was 50 years.
         let left = printed(&["kv", "ttl", &key("lease")]);
         assert!(left.trim().parse::<u64>().is_ok_and(|seconds| seconds > 0), "{left}");
         let versions = printed(&["txn", "show", &key("txn0000000000003"), "-o", "plain"]);
         assert!(versions.ends_with("\tT\\x9d%\\xaa\\x94\\xd5!\\x05\n"), "{versions}");
     }
-    // A repository keeps its format, or no chunk would be shared with what is there.
+    // A repository keeps its format, so that new backups can share its chunks.
     let created = printed(&["backup", "create", backups.to_str().unwrap(), "-o", "plain"]);
     let manifest = backups.join("backups").join(created.split('\t').next().unwrap());
     assert!(std::fs::read(manifest).unwrap().starts_with(b"{\"format\":1,"));
     printed(&["backup", "verify", backups.to_str().unwrap()]);
 }
 
-/// `watched/a` and `watched/z` were watched, and `watched/m` between them was not. `revisions` has where
-/// those two watches ended.
+/// In this archive `watched/a` and `watched/z` were watched, but `watched/m` between them was not.
+/// `revisions` holds the positions at which the two watches ended.
 #[test]
 fn a_cluster_of_version_10_goes_on_with_watched_keys_that_lie_apart() {
     let up = open("0219d16");
@@ -74,7 +74,8 @@ fn a_cluster_of_version_10_goes_on_with_watched_keys_that_lie_apart() {
         let key = format!("watched/{name}");
         put(&key, "after");
         let ran = next(&std::fs::read_to_string(up.data.join("revisions").join(name)).unwrap());
-        // Recording ends about an hour after the folder was made. The write never passes in silence.
+        // Journaling expires about an hour after the archive was made. After that the watch must
+        // report `missed`, and never skip the write silently.
         let told =
             [(0, format!("put\t{key}\tafter\n")), (2, format!("missed\t{key}\t{key}\\x00\n"))];
         let event = (ran.code, ran.stdout);
@@ -90,7 +91,7 @@ fn a_cluster_of_version_10_goes_on_with_watched_keys_that_lie_apart() {
     keeps_expiries_and_transactions_and_so_does_its_backup(&up);
 }
 
-/// Its raw keys are in a compressed chunk, its transactional ones in one that is not.
+/// The backup's raw keys are in a compressed chunk, and its transactional keys in an uncompressed one.
 #[test]
 fn a_backup_of_format_2_is_restored() {
     let up = Up::new();
@@ -158,7 +159,7 @@ fn a_cluster_of_version_6_gets_transactions_once_it_is_raised() {
 #[test]
 fn a_cluster_of_version_5_goes_on_and_is_raised() {
     let up = open("f1725df");
-    // As long as it has its old form it keeps to the limits of that.
+    // The old size limit applies until the cluster version is raised.
     let large = up.home().join("large");
     std::fs::write(&large, vec![b'v'; 2 << 20]).unwrap();
     let put = ["kv", "put", "large", "--file", "large"];

@@ -1,4 +1,4 @@
-//! The SDK as its users meet it: the fake behaves as a cluster does, and the examples run.
+//! The SDK: its fake behaves like a real cluster, and its examples run.
 
 use std::process::Command;
 use std::time::Duration;
@@ -54,7 +54,7 @@ async fn the_examples_run() {
     }
 }
 
-/// `pass` lets time pass where it does not by itself.
+/// Runs the conformance suite. `pass` advances the fake's clock, and does nothing for a cluster.
 async fn conforms(kv: &impl RawKv, pass: impl Fn(Duration)) {
     ranges(kv).await;
     conditions(kv).await;
@@ -89,14 +89,14 @@ async fn ranges(kv: &impl RawKv) {
     assert_eq!(keys(kv.range(.."f").rev().limit(3)).await, "edc");
     assert_eq!(keys(kv.range("c".."c")).await + &keys(kv.range(..).limit(0)).await, "");
 
-    // Turned on its way, it hands out nothing twice.
+    // A scan that is reversed midway returns no key twice.
     let mut scan = kv.range(..).limit(6);
     assert_eq!(scan.try_next().await.unwrap().as_ref(), pairs.first());
     scan = scan.rev();
     assert_eq!(scan.try_next().await.unwrap().as_ref(), pairs.last());
     assert_eq!(keys(scan).await, "fedc");
 
-    // Pages are read when their turn comes.
+    // Pages are fetched lazily.
     let mut scan = kv.range(..);
     scan.try_next().await.unwrap();
     kv.batch_delete(vec!["g".into(), "c".into(), "none".into()]).await.unwrap();
