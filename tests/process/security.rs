@@ -45,7 +45,7 @@ async fn connect(dialer: Dialer, placement: &[String]) -> Client {
     Client::connect_with(dialer, placement, options).await.unwrap()
 }
 
-/// The whole answer, or why there is none.
+/// Sends an HTTPS GET and returns the whole response, or the error text.
 fn https(dialer: &Dialer, address: &str, path: &str) -> String {
     let config = dialer.certificates().unwrap().current().client.clone();
     let get = || {
@@ -60,7 +60,7 @@ fn https(dialer: &Dialer, address: &str, path: &str) -> String {
     get().unwrap_or_else(|error| error.to_string())
 }
 
-/// Waits until a text has those words.
+/// Waits until `text` returns a string that contains `wanted`.
 #[track_caller]
 fn shows(wanted: &str, text: impl Fn() -> String) {
     until(wanted, PATIENCE, || {
@@ -129,7 +129,7 @@ fn a_local_cluster_changes_its_authority_without_a_restart() {
     let run = |line: &str| quorate(up.home(), line);
     let (addresses, pages) = (up.described("address"), up.described("status_address"));
 
-    // A handshake that does not go on is in nobody's way.
+    // A stalled handshake blocks no other connection.
     let mut stalled = TcpStream::connect(&addresses[0]).unwrap();
     stalled.write_all(&[0x16]).unwrap();
     run("kv put hello world").with_code(0);
@@ -173,7 +173,7 @@ fn a_local_cluster_changes_its_authority_without_a_restart() {
     run("cert ca --retire").with_code(0);
     shows("UnknownCA", || get(former).stderr);
 
-    // A snapshot travels, too.
+    // Moving the replicas also sends snapshots over TLS.
     run("store add").with_code(0);
     run("store remove s1 --watch").with_code(0);
     assert_eq!(run("kv get hello").with_code(0).stdout.trim(), "world");
@@ -193,7 +193,8 @@ async fn tls_is_switched_on_under_load() {
     assert!(early.contains("connect refused") && early.contains("does not speak TLS"), "{early}");
     cluster.quorate(&words("role grant admin=admin")).refused(1, &["switch TLS on first"]);
 
-    // Clients change over between the steps. Their loads use the same keys, so each begins with none.
+    // The clients switch to TLS between the rounds. Both workloads use the same keys, so each
+    // round starts by deleting them.
     let mut client = plain.clone();
     for modes in [&["allow", "prefer"][..], &["require"]] {
         client.delete_range("", "").await.unwrap();

@@ -1,5 +1,5 @@
-//! Settings of a process as people write them into files: what editors add to them, and what is wrong in
-//! them, in one sentence each.
+//! Configuration files: BOMs and CRLF line endings are accepted, and each mistake gives a one-line
+//! error.
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! A snapshot that takes long is seen on its way, and its replica is waited for.
+//! A slow snapshot shows its progress, and placement waits for its replica.
 
 use std::time::Duration;
 
@@ -10,11 +10,11 @@ use quorate_tests::process::{Cluster, ClusterShape, eventually};
 
 use crate::membership::{change, pause_balance};
 
-/// A learner that does not get on for so long is stale: shorter than the snapshot takes.
+/// The stall timeout of a learner, shorter than the snapshot transfer.
 const STALL_MS: u64 = 4_000;
-/// What the snapshot has, at 1 MiB a second.
+/// The size of the snapshot, which is sent at 1 MiB/s.
 const MIB: u64 = 12;
-/// How long it may take on a machine with other work.
+/// Timeout of the transfer on a busy machine.
 const LONG: Duration = Duration::from_secs(120);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

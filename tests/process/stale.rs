@@ -1,4 +1,4 @@
-//! Reads that may be old, while stores are killed: how old they are, and that they go on.
+//! Stale reads keep their staleness bound and stay available while stores are killed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,19 +11,19 @@ use quorate_tests::process::{Cluster, ClusterShape, eventually};
 
 use crate::RECOVERY;
 
-/// What a writer had acknowledged, and when; the value is the number.
+/// The acknowledgement time of each number that the writer wrote.
 #[derive(Default)]
 struct Written(Mutex<BTreeMap<u64, Instant>>);
 
 impl Written {
-    /// The newest number that was acknowledged before then.
+    /// Returns the highest number acknowledged by `then`.
     fn before(&self, then: Instant) -> u64 {
         let written = self.0.lock();
         written.iter().rev().find(|(_, at)| **at <= then).map_or(0, |(number, _)| *number)
     }
 }
 
-/// Writes ascending numbers to `k` until told to stop.
+/// Writes ascending numbers to `k` until stopped.
 fn write(
     client: Client,
     written: Arc<Written>,
@@ -42,7 +42,7 @@ fn write(
     })
 }
 
-/// Reads `k`, and checks that nothing is missing that was acknowledged `bound` before.
+/// Reads `k` and asserts that it reflects all writes acknowledged at least `bound` ago.
 async fn read(client: &Client, written: &Written, bound: Duration) -> Result<u64, String> {
     let begun = Instant::now();
     let options =
@@ -65,7 +65,7 @@ fn metric(cluster: &Cluster, name: &str) -> u64 {
     pages.map(|page| of(page.body)).sum()
 }
 
-/// Stale reads that the stores have served by themselves.
+/// Returns the number of stale reads that stores served locally.
 fn served(cluster: &Cluster) -> u64 {
     metric(cluster, "quorate_store_stale_reads_total")
 }
@@ -84,7 +84,7 @@ async fn stale_reads_keep_their_bound_and_go_on_without_a_quorum() {
     })
     .await;
 
-    // One store of three is killed while writes and reads go on: no read is older than it may be.
+    // Kill one of three stores under load. No read may exceed its bound.
     let leader = cluster.leaders().await[&b'k'];
     let leads = cluster.store_ids().iter().position(|id| *id == leader).unwrap();
     cluster.stores[(leads + 1) % 3].kill();
@@ -97,7 +97,7 @@ async fn stale_reads_keep_their_bound_and_go_on_without_a_quorum() {
     writer.await.unwrap();
     let last = written.before(Instant::now());
 
-    // The group falls asleep; the beats of the two stores that are left vouch for it.
+    // The group becomes quiescent. The two remaining stores' liveness heartbeats keep it fresh.
     eventually("all groups sleep", RECOVERY * 2, || async {
         let asleep = metric(&cluster, "quorate_store_regions_asleep");
         let all = metric(&cluster, "quorate_store_regions");
@@ -112,8 +112,8 @@ async fn stale_reads_keep_their_bound_and_go_on_without_a_quorum() {
     })
     .await;
 
-    // Another store is killed, so that no majority is left. Within the bound reads go on; a read
-    // that may not be so old is not answered.
+    // Kill another store, so that the quorum is lost. Reads with a long bound still succeed, and
+    // those with a short one fail.
     cluster.stores[leads].kill();
     let hour = Duration::from_secs(3_600);
     for _ in 0..20 {
@@ -131,7 +131,7 @@ async fn stale_reads_keep_their_bound_and_go_on_without_a_quorum() {
         }
     })
     .await;
-    // What the beats said before the second store was lost is remembered.
+    // The closed timestamp from before the second store died still applies.
     let minute = read(&client, &written, Duration::from_secs(60)).await;
     assert!(minute.is_ok_and(|number| number >= last), "it was fresh less than a minute ago");
     let shown = cluster.quorate(&["kv", "get", "k", "--read", "stale:3600000"]).with_code(0);

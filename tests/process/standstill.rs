@@ -1,5 +1,5 @@
-//! Processes that hang: they are there, their connections are open, and nothing is answered. Others take
-//! over, and clients go on with them without waiting for a connection to break.
+//! Hung processes, whose connections stay open but do not respond. Other processes take over, and
+//! clients fail over without waiting for a connection to break.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::conditions::{PATIENCE, begins, ends, event, metric};
 use crate::handover::context_of;
 use crate::{RECOVERY, all_letters, led_by, retried};
 
-/// Longer than the test: no connection is found dead by its silence.
+/// A keepalive longer than the test, so that it never detects a dead connection.
 const LONG: Duration = Duration::from_secs(600);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -40,7 +40,7 @@ async fn clients_leave_a_store_that_hangs() {
 
     cluster.stores[0].pause();
     theirs.put(&key, b"after", RECOVERY).await;
-    // What was on its way is given up after the deadline; all that follows goes elsewhere.
+    // Requests in flight fail at their deadline, and later ones go to other stores.
     load.progress(&all, 20, RECOVERY).await;
     let begun = load.elapsed();
     load.progress(&all, 50, RECOVERY).await;
@@ -55,7 +55,7 @@ async fn clients_leave_a_store_that_hangs() {
     load.stop().await.check(500);
 }
 
-/// That of the second store, which goes on answering everybody.
+/// Stalls and then fails the second store's disk, while its process stays responsive.
 async fn a_disk_hangs_and_then_fails(cluster: &mut Cluster, disk: &StuckDisk, load: &TestLoad) {
     let (id, all) = (cluster.store_ids()[1], all_letters());
     let key = eventually("it leads something", PATIENCE, || async {
@@ -66,7 +66,7 @@ async fn a_disk_hangs_and_then_fails(cluster: &mut Cluster, disk: &StuckDisk, lo
     disk.set_stuck(true).unwrap();
     let status = begins(cluster, &cluster.stores[1], "disk-stalled").await;
     assert!(status.contains("survives no store failure"), "{status}");
-    // Whoever still takes it for the leader is sent away, not kept waiting.
+    // Requests to the former leader get `NotLeader` instead of blocking.
     let context = Some(context_of(&route.region, *route.region.peer_on(id).unwrap()));
     let put = RawPutRequest { context, key: key.to_vec(), value: vec![1], cf: String::new() };
     let mut store = Wire::connect(&cluster.stores[1].address).await.unwrap();
@@ -79,7 +79,7 @@ async fn a_disk_hangs_and_then_fails(cluster: &mut Cluster, disk: &StuckDisk, lo
     disk.set_failing(true).unwrap();
     cluster.stores[1].refuses(PATIENCE, &["Input/output error", "check the disk"]);
     disk.set_failing(false).unwrap();
-    // Its last words may not have got through in time: then the next process tells them.
+    // If the failure report did not reach placement in time, the restarted process sends it.
     cluster.stores[1].start();
     event(cluster, "disk-failed", &[&format!("{id} "), "Input/output error"]).await;
     cluster.healthy().await;
@@ -100,7 +100,7 @@ async fn clients_and_stores_leave_a_placement_member_that_hangs() {
     let after =
         retried("another member gives timestamps", RECOVERY, || placement.timestamp()).await;
     assert!(after > before, "{after:?} after {before:?}");
-    // A region is split only where placement gives ids, and its stores report to the new leader.
+    // A split needs ids from placement, so this checks that stores report to the new leader.
     cluster.split(&placement, vec!["m".into()]).await;
     let shown = cluster.quorate(&["kv", "put", "n", "a new client finds its way"]);
     shown.with_code(0);
@@ -148,7 +148,7 @@ async fn clients_and_stores_leave_a_placement_leader_whose_disk_is_stuck() {
     let node = &mut cluster.placements[member];
     node.refuses(PATIENCE, &["Input/output error", "check the disk"]);
     if node.data.join("FAILURE").exists() {
-        println!("its last words came too late for the leader");
+        println!("the failure report did not reach the leader in time");
         disk.set_failing(false).unwrap();
         node.start();
     }

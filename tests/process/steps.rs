@@ -1,14 +1,14 @@
-//! kill -9 of placement's leader, and of the store that leads the region, at every step of a change
-//! of members, under a checked load.
+//! kill -9 of the placement leader and of the region leader at every step of a membership change,
+//! under a checked workload.
 //!
-//! A step is made long enough to be hit, not guessed: snapshots are slow, members are held, and a
-//! configuration is kept from being left by standing still those whose votes it needs. A step that
-//! was over before the kill is tried again with another region, a bounded number of times; one that
-//! is never hit fails the test.
+//! Each step is prolonged so that the kill hits it reliably: snapshots are throttled, members are
+//! held, and a joint configuration is kept in force by pausing the voters needed to leave it. If a
+//! step ends before the kill, it is retried on another region, a bounded number of times. A step
+//! that is never hit fails the test.
 //!
-//! After each kill the victim is started again and the change ends as wanted. In the end nothing is
-//! under way, nobody has ever seen an even number of voters, each promotion was told once, and the
-//! load's accounts are right.
+//! After each kill the process is restarted and the change must complete. At the end no operator is
+//! running, no even voter count was observed, each promotion has exactly one event, and the
+//! workload's checks pass.
 
 mod look;
 mod story;
@@ -23,14 +23,14 @@ use self::look::{Look, Step, Wanted};
 use self::story::{Change, Down, Story, Victim};
 use crate::membership::{CHANGE, change, region_of, settled, without};
 
-/// Regions that are grown at the most: two are needed.
+/// Maximum number of regions to grow. At least two are needed.
 const GROWTHS: usize = 5;
-/// Regions with a replica that moves at the most: four are needed.
+/// Maximum number of regions in which to move a replica. At least four are needed.
 const SWAPS: usize = 9;
-/// Placement adds replicas by itself, or it does not.
+/// Settings that allow and forbid placement to add replicas.
 const ADDITIONS: (&str, &str) = ("store_limit.additions", "1000");
 const NO_ADDITIONS: (&str, &str) = ("store_limit.additions", "0");
-/// A snapshot of this takes some seconds at the rate of [`story`].
+/// Enough data for a throttled snapshot to take a few seconds.
 const DATA_KIB: usize = 3_072;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -38,7 +38,7 @@ async fn every_step_of_a_join_and_a_promotion_survives_either_leader() {
     let steps = [Step::Added, Step::Syncing, Step::Pairing, Step::Joint, Step::Left];
     let mut story = Story::begin(2, &steps).await;
     let (mut grown, mut rules) = (Vec::new(), Vec::new());
-    // The first region begins before the first letter, so that no rule is of it alone.
+    // Skip the first region: it starts before its prefix, so no rule would cover exactly its range.
     for letter in (b'b'..).take(GROWTHS) {
         let (from, to) = (char::from(letter), char::from(letter + 1));
         rules.push(format!("5 voters from \"{from}\" to \"{to}\""));
@@ -50,14 +50,14 @@ async fn every_step_of_a_join_and_a_promotion_survives_either_leader() {
     story.end(&grown).await;
 }
 
-/// Three voters become five, with all kills that are owed.
+/// Grows a region from three voters to five, performing the outstanding kills.
 async fn grow(story: &mut Story, letter: u8, rules: String) -> RegionId {
     let region = region_of(&story.placement, letter).await.id;
     let change = Change { region, wanted: Wanted::Growth };
     fill(&story.cluster, letter).await;
     story.set(&[("placement.rules", &rules), ADDITIONS]).await;
     story.strike(change, Step::Added).await;
-    // No partner comes before the first one has waited for it.
+    // Block the second learner, so that the first one enters the pairing state.
     story.set(&[NO_ADDITIONS]).await;
     story.strike(change, Step::Syncing).await;
     story.strike(change, Step::Pairing).await;
@@ -97,7 +97,7 @@ async fn every_step_of_a_move_survives_either_leader() {
     story.end(&moved).await;
 }
 
-/// A replica moves to the fourth store, with all kills that are owed.
+/// Moves a replica to the fourth store, performing the outstanding kills.
 async fn swap(story: &mut Story, letter: u8) -> RegionId {
     let region = region_of(&story.placement, letter).await;
     let to = story.stores[3];
@@ -129,10 +129,9 @@ async fn swap(story: &mut Story, letter: u8) -> RegionId {
 
 /// Releases the held learner and kills at the joint configuration, or right after it was left.
 ///
-/// While the newcomers and one of the old voters stand still, the old voters have a majority that
-/// can enter the joint configuration, and the new ones have none that could leave it. Once it is
-/// left, placement writes down what has become of its members before it orders the next step; so
-/// while its followers stand still, it does not.
+/// With the new voters and one old voter paused, the old majority can enter the joint configuration
+/// but the new majority cannot leave it. After it is left, placement persists the members' states
+/// before it orders the next step, so pausing placement's followers holds the region there.
 async fn strike_in_joint(
     story: &mut Story,
     change: Change,
@@ -192,7 +191,7 @@ async fn strike_after_joint(
     down
 }
 
-/// Writes random bytes to a letter's region.
+/// Writes random bytes to the region of a key prefix.
 async fn fill(cluster: &Cluster, letter: u8) {
     use rand::{Rng as _, SeedableRng as _};
     let mut random = rand::rngs::SmallRng::seed_from_u64(u64::from(letter));

@@ -8,9 +8,9 @@ use serde_json::Value;
 use crate::RECOVERY;
 use crate::attended::{Attended, sh};
 
-/// What the editor writes when it begins to read a line.
+/// The escape sequence that the line editor prints when it starts reading a line.
 const EDITING: &str = "\x1b[?2004h";
-/// Back from the alternate screen.
+/// The escape sequence that leaves the alternate screen.
 const LEFT: &str = "\x1b[?1049l";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -46,7 +46,7 @@ fn the_shell_completes_hints_and_remembers(cluster: &Cluster) {
     shell.send("watch\r").expect("watching from");
     shell.send("\x03").expect("to go on");
     shell.expect(EDITING);
-    // Neither a Tab without offers nor a menu that was typed past swallows Enter.
+    // Enter must work after a Tab with no completions, and after typing past an open menu.
     for keys in ["get none\t\r", "get \tnone\r"] {
         shell.send(keys).expect("no value under none");
         shell.expect(EDITING);

@@ -1,4 +1,4 @@
-//! Transactions on real processes: by TiKV's own client for Rust, which is unmodified, and by the SDK.
+//! Transactions on real processes, with TiKV's unmodified Rust client and with the SDK.
 
 mod bank;
 mod checked;
@@ -13,19 +13,19 @@ use tikv_client::{KvPair, TransactionClient};
 
 use super::RECOVERY;
 
-/// So many keys that begin with `account`, in three regions at first.
+/// Number of account keys. They initially span three regions.
 const ACCOUNTS: u32 = 12;
 
 fn account(number: u32) -> Vec<u8> {
     format!("account{number:02}").into_bytes()
 }
 
-/// Where a region may begin so that transactional clients and all others know the same border.
+/// Returns a split key in memcomparable form, so that all clients see the same boundary.
 fn border(key: &[u8]) -> Bytes {
     memcomparable::encode(key).into()
 }
 
-/// Three regions with keys of such clients in each.
+/// Starts a cluster with accounts in three regions, and connects TiKV's client.
 async fn start() -> (Cluster, TransactionClient) {
     let cluster = Cluster::start(ClusterShape::default()).await;
     let borders = [4, 8].map(|number| border(&account(number)));
@@ -79,7 +79,7 @@ async fn a_transactional_client_of_tikv_reads_writes_and_meets_others() {
     who_waits_is_seen(&cluster, &client).await;
 }
 
-/// `quorate txn locks` names who waits for a key, and gets it next.
+/// Checks that `quorate txn locks` shows the waiter for a key, which then gets the lock.
 async fn who_waits_is_seen(cluster: &Cluster, client: &TransactionClient) {
     let mut holder = client.begin_pessimistic().await.unwrap();
     holder.put(account(5), "held").await.unwrap();
@@ -100,7 +100,8 @@ async fn who_waits_is_seen(cluster: &Cluster, client: &TransactionClient) {
 async fn a_closure_that_only_writes_commits_with_its_start_and_a_later_commit_stays_unseen() {
     let cluster = Cluster::start(ClusterShape::small()).await;
     let client = cluster.client().await;
-    // The first commit under a leader, and the first after a read of the newest, ask placement.
+    // A leader's first commit, and the first after a read at the maximum timestamp, fetch a
+    // timestamp from placement.
     eventually("a store takes the offer", RECOVERY, || async {
         let put = |txn: Transaction| async move { txn.put("k", "old").map(|()| txn.start()) };
         client.transaction(put).await.unwrap();
@@ -110,7 +111,7 @@ async fn a_closure_that_only_writes_commits_with_its_start_and_a_later_commit_st
     })
     .await;
 
-    // Who began before `commit` was called, or while the closure waited, sees nothing of it.
+    // A reader that began before `commit`, or while the closure was suspended, sees no new write.
     for key in ["a", "b", "c"] {
         let writer = client.begin().await.unwrap();
         writer.put(key, "new").unwrap();
@@ -120,7 +121,7 @@ async fn a_closure_that_only_writes_commits_with_its_start_and_a_later_commit_st
         let client = &client;
         let waits = |txn: Transaction| async move {
             txn.delete(key)?;
-            // Or the timestamp could be there when it is first looked for.
+            // Yield, or the timestamp could be ready on the first poll.
             tokio::task::yield_now().await;
             client.begin().await
         };

@@ -1,4 +1,4 @@
-//! Bad input and bad surroundings: one clear sentence, the right exit code, and nothing lost.
+//! Bad input and bad environments give one clear error and the right exit code, and lose no data.
 
 use std::time::Duration;
 
@@ -15,10 +15,10 @@ use quorate_tests::process::{
 
 use crate::RECOVERY;
 
-/// How long a process that cannot start may take to say so.
+/// Timeout for a process that cannot start to exit with an error.
 const SOON: Duration = Duration::from_secs(15);
 
-/// A store of this cluster under another name, which takes part in nothing yet.
+/// Prepares another store of this cluster without starting it.
 fn another_store(cluster: &Cluster, name: &str, more: &[String]) -> TestProcess {
     let mut flags = vec![format!("--placement={}", cluster.placement_addresses().join(","))];
     flags.extend_from_slice(more);
@@ -39,14 +39,14 @@ async fn processes_that_cannot_start_say_why() {
     node.start();
     node.refuses(SOON, &[&taken, "is taken by another process", "free port"]);
 
-    // A data folder in use.
+    // A data directory in use.
     let in_use = format!("--data={}", cluster.stores[0].data.display());
     let mut node = another_store(&cluster, "folder", &[]);
     node.replace_flag(&in_use);
     node.start();
     node.refuses(SOON, &["in use by another process", "folder of its own"]);
 
-    // Settings that are none.
+    // Invalid settings.
     let config = cluster.home().join("bad.toml");
     for (text, words) in [
         (
@@ -68,7 +68,7 @@ async fn processes_that_cannot_start_say_why() {
         std::fs::remove_file(node.log_path()).unwrap();
     }
 
-    // A placement group is set up once.
+    // Bootstrap settings cannot change later.
     cluster.placements[0].terminate();
     assert_eq!(cluster.placements[0].ended(SOON).code(), Some(0));
     cluster.placements[0].replace_flag("--initial-stores=3");
@@ -87,7 +87,7 @@ async fn folders_that_do_not_belong_are_refused_and_left_alone() {
     let client = cluster.client().await;
     client.put("kept", "value").await.unwrap();
 
-    // Another cluster's placement: its id is there before any store is.
+    // Another cluster's placement, which has a cluster id before any store joins.
     let (address, status) = free_pair();
     let members = vec![format!("--members=1={address}"), "--initial-stores=1".to_owned()];
     let mut other =
@@ -106,7 +106,7 @@ async fn folders_that_do_not_belong_are_refused_and_left_alone() {
     lost.start();
     lost.refuses(RECOVERY, &["belongs to cluster", "placement"]);
 
-    // A copied folder: the store whose it is runs.
+    // A copied directory, while the original store is running.
     cluster.stores[0].start();
     cluster.healthy().await;
     let mut twin = another_store(&cluster, "twin", &[]);
@@ -116,7 +116,7 @@ async fn folders_that_do_not_belong_are_refused_and_left_alone() {
     cluster.healthy().await;
     assert_eq!(client.get("kept").await.unwrap().as_deref(), Some(&b"value"[..]));
 
-    // A newer version has written the folder.
+    // A newer version has written the directory.
     let has = format!("has format {}", KNOWN_VERSION + 1);
     let reads = format!("reads up to {KNOWN_VERSION}");
     make_newer(
@@ -146,7 +146,7 @@ async fn folders_that_do_not_belong_are_refused_and_left_alone() {
     other.start();
     other.refuses(SOON, &[&has, &reads, "newer version"]);
 
-    // A member does not start on a store's folder.
+    // A member does not start on a store's directory.
     let mut confused = TestProcess::new(cluster.home(), "placement", 9, vec!["--id=1".to_owned()]);
     confused.replace_flag(&format!("--data={}", copy.display()));
     confused.start();
@@ -170,13 +170,13 @@ async fn a_log_that_cannot_be_written_stops_nobody() {
     let client = cluster.client().await;
     client.put("kept", "value").await.unwrap();
     assert_eq!(client.get("kept").await.unwrap().as_deref(), Some(&b"value"[..]));
-    // It has something to say when it ends, too.
+    // Shutdown also writes to the log.
     let store = &mut cluster.stores[0];
     store.terminate();
     assert_eq!(store.ended(Duration::from_secs(30)).code(), Some(0));
 }
 
-/// Rewrites one record of a folder that no process has open.
+/// Rewrites one record in a data directory that no process has open.
 fn make_newer(folder: &std::path::Path, change: impl Fn(&[u8]) -> Vec<u8>, key: &[u8]) {
     let engine = RocksEngine::open(folder, &RocksOptions::default()).unwrap();
     let before = engine.get(Cf::Meta, key).unwrap().expect("every folder has an identity");
@@ -198,7 +198,7 @@ async fn input_beyond_a_limit_is_refused_by_the_command_and_by_the_store() {
         .quorate(&["kv", "import", "no-such-file"])
         .refused(1, &["cannot read", "check the path"]);
     cluster.quorate(&["region", "show", "999"]).refused(1, &["no region r999", "region list"]);
-    // A value over the limit does not fit a command line: a file has room for it.
+    // An oversized value does not fit on a command line, so use a file.
     let file = cluster.home().join("large.tsv");
     std::fs::write(&file, format!("large\t{}\n", "v".repeat(8 * 1024 * 1024 + 1))).unwrap();
     let import = cluster.quorate(&["kv", "import", file.to_str().unwrap(), "--strict"]);
@@ -213,7 +213,7 @@ async fn input_beyond_a_limit_is_refused_by_the_command_and_by_the_store() {
         Some(8 * 1024 * 1024)
     );
 
-    // A client that does not check is told by the store.
+    // The store rejects these from a client that does not check limits.
     let route = client.locate("large").await.unwrap();
     let context = crate::handover::context_of(&route.region, route.leader);
     let mut store = Wire::connect(&cluster.stores[0].address).await.unwrap();
@@ -245,7 +245,7 @@ async fn nobody_at_the_address_of_placement_ends_in_a_sentence() {
     run(home.path(), &["status"]).refused(3, &["no cluster is known", "quorate up"]);
     run(home.path(), &["down"]).refused(3, &["no cluster is known"]);
 
-    // A store waits for placement, says so, and can be told to end meanwhile.
+    // A store that waits for placement reports that, and can be terminated meanwhile.
     let mut store =
         TestProcess::new(home.path(), "store", 1, vec![format!("--placement={nobody}")]);
     store.start();

@@ -1,5 +1,5 @@
-//! `quorate up`, `down` and `status` in surroundings that change: folders that are moved and copied,
-//! ports in use, processes that died, members that joined from elsewhere.
+//! `quorate up`, `down` and `status` with moved and copied directories, ports in use, dead
+//! processes, and members that joined from elsewhere.
 
 use std::net::TcpListener;
 use std::path::Path;
@@ -10,16 +10,16 @@ use quorate_tests::process::{Ran, TestProcess, Up, copy_folder, program, run, un
 
 use crate::RECOVERY;
 
-/// A newcomer of placement syncs, waits for its partner and is promoted within seconds.
+/// Timeout for a new placement member to be promoted. It normally takes seconds.
 const GROWN: Duration = Duration::from_secs(90);
 
-/// True while a process runs; its remains do not count.
+/// Returns whether a process is running and not a zombie.
 pub(crate) fn is_alive(pid: u32) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit_once(')').is_some_and(|(_, rest)| !rest.trim_start().starts_with(['Z', 'X']))
 }
 
-/// kill -9 of processes of a cluster of our own.
+/// Sends SIGKILL to processes of the test's cluster and waits for them to exit.
 pub(crate) fn kill_9(pids: &[u32]) {
     for pid in pids {
         let number = libc::pid_t::try_from(*pid).unwrap();
@@ -45,7 +45,7 @@ fn folders_are_moved_and_copied_and_processes_die() {
     let pids = up.pids();
     assert_eq!(pids.len(), 2);
 
-    // A copy is a cluster of its own, of which nothing runs.
+    // A copy is a separate cluster with no running processes.
     let copy = up.home().join("copy");
     copy_folder(&up.data, &copy);
     let of_copy = copy.display().to_string();
@@ -58,7 +58,7 @@ fn folders_are_moved_and_copied_and_processes_die() {
     assert!(pids.iter().all(|pid| is_alive(*pid)), "the original goes on");
     assert_eq!(up.run(&["kv", "get", "hello"]).with_code(0).stdout, "world\n");
 
-    // Moved while it runs: it can be ended there, and started again.
+    // A directory moved while running can be stopped at its new path and started again.
     let moved = up.home().join("moved elsewhere");
     std::fs::rename(&up.data, &moved).unwrap();
     up.data = moved;
@@ -70,21 +70,21 @@ fn folders_are_moved_and_copied_and_processes_die() {
     up.up(&[]).with_code(0);
     assert_eq!(up.run(&["kv", "get", "hello"]).with_code(0).stdout, "world\n");
 
-    // From a folder that is far away, and after all processes were killed.
+    // Restart from another working directory, after all processes were killed.
     let pids = up.pids();
     kill_9(&pids);
     up.run(&["status", "--timeout", "1"]).refused(3, &["placement", "unreachable"]);
     let far = up.home().join("a/b c");
     std::fs::create_dir_all(&far).unwrap();
     let folder = up.data.display().to_string();
-    // What is remembered lies beside the first folder.
+    // Share the CLI state of the original working directory.
     let link = far.join("state");
     std::os::unix::fs::symlink(up.home().join("state"), &link).unwrap();
     run(&far, &["up", "--data", &folder]).with_code(0);
     assert_eq!(run(&far, &["kv", "get", "hello"]).with_code(0).stdout, "world\n");
     assert!(up.pids().iter().all(|pid| !pids.contains(pid)));
 
-    // The pids of another time are nobody's here, also where such a process runs.
+    // A stale pid is ignored, even if another process now has it.
     run(&far, &["down"]).with_code(0);
     let text = std::fs::read_to_string(up.data.join("cluster.toml")).unwrap();
     let stale =
@@ -119,7 +119,7 @@ fn a_port_in_use_names_who_has_it_and_two_commands_at_once_take_turns() {
     up.run(&["status"]).with_code(0);
     up.down().with_code(0);
 
-    // Another cluster has taken the addresses: no command takes it for this one.
+    // Another cluster has taken the addresses. No command may mistake it for this one.
     let port = |address: &String| address.rsplit_once(':').unwrap().1.to_owned();
     let ports: Vec<String> = up.described("address").iter().map(port).collect();
     let other = up.home().join("other").display().to_string();
@@ -148,7 +148,7 @@ fn settings_that_are_none_stop_nothing_that_runs() {
     assert!(!up.data.join("cluster.toml").exists(), "nothing was begun");
 }
 
-/// The members of placement that vote.
+/// Returns the number of active placement members in a listing.
 fn active(ran: &Ran) -> usize {
     ran.stdout.lines().filter(|line| line.contains("\tActive\t")).count()
 }
@@ -172,7 +172,7 @@ fn placement_grows_and_its_first_member_goes() {
         if active(&ran) == 3 { Ok(()) } else { Err(ran.stdout + &ran.stderr) }
     });
 
-    // The only one that `up` knows dies.
+    // Kill the only member that `up` started.
     kill_9(&up.pids()[..1]);
     until("commands go on with the others", RECOVERY, || {
         let ran = up.run(&["kv", "get", "hello", "--timeout", "2"]);
@@ -183,7 +183,7 @@ fn placement_grows_and_its_first_member_goes() {
     let again = up.up(&[]).with_code(0);
     assert!(again.stdout.contains("placement-1") && again.stdout.contains(&joined[0].address));
 
-    // It is replaced, and not started any more.
+    // Replace the first member. `up` must not start it again.
     joined.push(placement(&up, 4, &first));
     let id = until("a fourth one stands by", GROWN, || {
         let ran = up.run(&["member", "list", "placement", "-o", "json"]);

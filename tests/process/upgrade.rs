@@ -1,5 +1,5 @@
-//! From an older program to today's while the cluster serves, and no way back. `scripts/upgrade.sh`
-//! builds the older program and runs this; [`released`](crate::released) needs no such program.
+//! A rolling upgrade under load, after which a downgrade is rejected. `scripts/upgrade.sh` builds the
+//! older binary and runs this test; [`released`](crate::released) needs no older binary.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -39,7 +39,7 @@ async fn a_cluster_rolls_forward_under_load_and_not_back() {
     let raise = ["settings", "set", &format!("cluster_version={KNOWN_VERSION}")];
     load.progress(&all, 20, PATIENCE).await;
 
-    // Machine by machine, so that each program meets the other one in both roles.
+    // Upgrade machine by machine, so that old and new stores meet old and new members.
     for machine in 0..3 {
         restart(&mut cluster.stores[machine], &program());
         cluster.healthy().await;
@@ -68,7 +68,8 @@ async fn a_cluster_rolls_forward_under_load_and_not_back() {
         let key = vec![all[machine], b'~'];
         cluster.split(&cluster.placement().await, vec![key.into()]).await;
     }
-    // Programs that know version 8 have today's format of folders: until the raise there is a way back.
+    // Binaries that know version 8 have the current on-disk format, so a downgrade works until the
+    // cluster version is raised.
     if version >= 8 {
         for next in [&older, &program()] {
             restart(&mut cluster.stores[0], next);
@@ -89,7 +90,7 @@ async fn a_cluster_rolls_forward_under_load_and_not_back() {
     let lower = ["settings", "set", &format!("cluster_version={version}")];
     cluster.quorate(&lower).refused(1, &["cannot be lowered"]);
 
-    // With an empty folder, placement refuses the older program.
+    // Placement rejects an older binary that joins with an empty directory.
     let join = format!("--join={}", cluster.placement_addresses().join(","));
     for role in ["store", "placement"] {
         let mut late = TestProcess::new(cluster.home(), role, 4, vec![join.clone()]);
@@ -98,7 +99,7 @@ async fn a_cluster_rolls_forward_under_load_and_not_back() {
         is_refused(&mut late, &["too old", &format!("cluster_version {KNOWN_VERSION}")]);
     }
     load.progress(&all, 100, PATIENCE).await;
-    // With a folder of the newer one it refuses by itself, and leaves the folder usable.
+    // The older binary rejects a directory of the newer one, and leaves it usable.
     for process in [&mut cluster.stores[0], &mut cluster.placements[0]] {
         restart(process, &older);
         is_refused(process, &["newer", "up to"]);

@@ -1,4 +1,4 @@
-//! A client that knows only TiKV's messages, and starts as such clients do.
+//! Wire compatibility with a client that knows only TiKV's messages and follows its startup sequence.
 
 use quorate_tests::process::tikv::{
     Context, GetMembersRequest, GetMembersResponse, GetRegionByIdRequest, GetRegionRequest,
@@ -10,7 +10,7 @@ use quorate_tests::process::{Cluster, ClusterShape, eventually};
 
 use crate::RECOVERY;
 
-/// As much of such a client as a test needs: placement's leader, and routes asked for each time.
+/// A minimal TiKV client: it connects to placement's leader and looks up the route for every request.
 pub(crate) struct TikvClient {
     pd: Wire,
     header: Option<RequestHeader>,
@@ -21,7 +21,7 @@ impl TikvClient {
         let (mut ids, mut leader) = (Vec::new(), None);
         for address in cluster.placement_addresses() {
             let mut wire = Wire::connect(&address).await.unwrap();
-            // Without a header: the id of the cluster is what it wants to know.
+            // No header, since the client does not know the cluster id yet.
             let request = GetMembersRequest { header: None };
             let answer: GetMembersResponse = wire.pd("GetMembers", request).await.unwrap();
             let header = answer.header.expect("every answer has a header");
@@ -39,7 +39,7 @@ impl TikvClient {
         TikvClient { pd, header: Some(RequestHeader { cluster_id: ids[0] }) }
     }
 
-    /// The way to a key: the connection to its leader, and the context of a request.
+    /// Returns a connection to the leader of a key's region, and the request context.
     pub(crate) async fn route(&mut self, key: &[u8]) -> (Wire, Context) {
         let request = GetRegionRequest { header: self.header.clone(), region_key: key.to_vec() };
         let found: GetRegionResponse = self.pd.pd("GetRegion", request).await.unwrap();
@@ -119,7 +119,7 @@ async fn a_tikv_client_starts_reads_and_writes() {
     let page: RawScanResponse = store.kv("RawScan", scan.clone()).await.unwrap();
     let keys: Vec<&[u8]> = page.kvs.iter().map(|pair| pair.key.as_slice()).collect();
     assert_eq!(keys, [b"scan0", b"scan1", b"scan2", b"scan3"]);
-    // Reversed, such clients give the upper end as the start.
+    // In a reverse scan, TiKV's clients send the upper bound as the start key.
     let reverse = RawScanRequest {
         start_key: b"scao".to_vec(),
         end_key: b"scan".to_vec(),
@@ -142,7 +142,7 @@ async fn a_tikv_client_starts_reads_and_writes() {
     refusals(&mut cluster, &mut client).await;
 }
 
-/// What such a client learns from is there: region errors with their details, not statuses.
+/// Checks that routing errors are region errors with details, not gRPC statuses.
 async fn refusals(cluster: &mut Cluster, client: &mut TikvClient) {
     let get = |context: &Context| RawGetRequest {
         context: Some(context.clone()),
@@ -170,7 +170,7 @@ async fn refusals(cluster: &mut Cluster, client: &mut TikvClient) {
     let answer: RawGetResponse = leader.kv("RawGet", get(&nowhere)).await.unwrap();
     assert!(answer.region_error.unwrap().region_not_found.is_some());
 
-    // The route is there for whoever asks again, as soon as the split is done.
+    // A new lookup returns the new route once the split is done.
     let found = eventually("the new route is known", RECOVERY, || async {
         let mut again = TikvClient::connect(cluster).await;
         let (_, context) = again.route(b"scan5").await;

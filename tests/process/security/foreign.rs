@@ -64,7 +64,7 @@ fn expiry_is_that_of_the_verified_path() {
         (20, "root ca 20"),
         (20, "mid 20; cat mid.crt >> n.crt"),
         (20, "root ca 20; mid 800; cat mid.crt >> ca.crt"),
-        // An authority of the same name with another key signs nothing here.
+        // A CA with the same name but another key is not on the verified path.
         (20, "root ca 20; cp ca.crt t; key ca; root ca 900; cat t >> ca.crt"),
         // A renewed authority or intermediate replaces the old one beside it.
         (300, "cp ca.crt t; root ca 20; cat t >> ca.crt"),

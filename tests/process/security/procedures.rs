@@ -35,7 +35,7 @@ fn rolling_restarts_switch_tls_on_and_off() {
         fs::write(up.home().join("tls.toml"), if mode == "off" { "" } else { &text }).unwrap();
         up.up(&words("--store-config tls.toml --placement-config tls.toml")).with_code(0);
     };
-    // Settings that the running processes do not have yet do not cut them off.
+    // A TLS setting that running processes have not loaded yet must not lock the CLI out.
     configure("require");
     for mode in ["allow", "prefer", "require", "prefer", "allow", "off"] {
         configure(mode);

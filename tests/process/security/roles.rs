@@ -1,4 +1,4 @@
-//! Roles, as the SDK, TiKV's own client and the command line meet them, through restarts.
+//! Role enforcement for the SDK, TiKV's Rust client and the CLI, across restarts.
 
 use std::fmt::Debug;
 
@@ -47,7 +47,7 @@ async fn everybody_may_do_what_is_granted_and_no_more() {
     let shop = connect(as_shop.clone(), &members).await;
     shop.put("bank/1", "before any rule").await.unwrap();
 
-    // A store that misses the first rule does not take its absence for granted.
+    // A store that missed the first grant must not assume that there are no roles.
     store.kill();
     run("admin", "role grant shop=write:shop/").refused(1, &["NAME=admin"]);
     run("admin", "role grant admn=admin").refused(1, &["would lock \"admin\" out"]);
@@ -59,7 +59,7 @@ async fn everybody_may_do_what_is_granted_and_no_more() {
     answers(&as_shop, &address, "has not learnt the roles").await;
     start(&mut member);
     answers(&as_shop, &address, "permission denied").await;
-    // From then on it knows them by itself, also where its certificates were forgotten.
+    // The store has now persisted the roles, and enforces them even if started without TLS.
     member.kill();
     store.kill();
     store.start();
@@ -102,7 +102,7 @@ async fn everybody_may_do_what_is_granted_and_no_more() {
     assert_eq!(warned.stderr.matches("certs/shop.crt or its authority expires").count(), 1);
     assert_eq!(warned.stdout.trim(), "tea");
 
-    // It holds for a stream that is open.
+    // A revocation also applies to an open stream.
     run("admin", "role revoke shop=write:shop/");
     answers_put(&shop, false).await;
     run("admin", "role clear --yes");
@@ -135,7 +135,7 @@ async fn answers_put(client: &Client, is_allowed: bool) {
     .await;
 }
 
-/// Waits until a store answers a read of the bank's key in those words.
+/// Waits until a store's response to a read of `bank/1` contains `wanted`.
 async fn answers(dialer: &Dialer, store: &str, wanted: &str) {
     eventually(wanted, PATIENCE, || async {
         let get = RawGetRequest { key: "bank/1".into(), ..Default::default() };
@@ -221,7 +221,8 @@ async fn a_scan_without_an_end_returns_the_readable_keys(admin: &Client, as_shop
     assert!(at.store.raw_get(probe).await.unwrap().get_ref().region_error.is_some());
 }
 
-/// A transaction over everybody's keys, whose client went away after committing its primary.
+/// Resolves a transaction that spans several clients' prefixes and was abandoned after committing
+/// its primary.
 async fn a_reader_releases_only_its_own_locks(admin: &Client, shop: &Client, store: &str) {
     let now = || async { admin.placement().timestamp().await.unwrap().as_u64() };
     let region = admin.placement().get_region("bank/a").await.unwrap().region;
@@ -273,7 +274,7 @@ async fn a_reader_releases_only_its_own_locks(admin: &Client, shop: &Client, sto
     let left = writer.kv_scan_lock(scan.clone()).await.unwrap().into_inner().locks;
     assert_eq!(left.into_iter().map(|lock| lock.key).collect::<Vec<_>>(), ["bank/b"]);
 
-    // The same where locks that were taken ahead are given up without naming their keys.
+    // The same holds for a pessimistic rollback that names no keys.
     let holder = admin.begin().await.unwrap();
     for key in ["bank/c", "news/c"] {
         holder.get_for_update(key).await.unwrap();

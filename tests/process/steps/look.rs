@@ -1,4 +1,4 @@
-//! Where a region stands in a change of its members, as `quorate region explain` shows it.
+//! The progress of a region's membership change, as `quorate region explain` shows it.
 
 use quorate_client::PlacementClient;
 use quorate_proto::{Region, RegionId, Role, StoreId};
@@ -8,47 +8,47 @@ use quorate_proto::{Region, RegionId, Role, StoreId};
 pub(super) enum Step {
     /// The learner is a member.
     Added,
-    /// Its snapshot is on its way.
+    /// Its snapshot is in flight.
     Syncing,
     /// It is ready and waits for a partner.
     Pairing,
     /// The joint configuration is in force.
     Joint,
-    /// It is left again. For a promotion that is the end.
+    /// The joint configuration has been left. This is the last step of a promotion.
     Left,
-    /// The old learner of a swap is gone: its end.
+    /// The demoted peer has been removed. This is the last step of a swap.
     Removed,
 }
 
-/// What shall become of a region.
+/// The goal of a membership change.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Wanted {
     /// Five voters instead of three.
     Growth,
     /// A voter on another store.
     Swap {
-        /// Where it is.
+        /// The source store.
         from: StoreId,
-        /// Where it shall be.
+        /// The destination store.
         to: StoreId,
     },
 }
 
-/// One answer of placement.
+/// A region's state at one moment, according to placement.
 #[derive(Clone, Debug)]
 pub(super) struct Look {
-    /// As reported last.
+    /// The last reported descriptor.
     pub(super) region: Region,
-    /// Who leads it, dead or alive.
+    /// The last known leader's store, which may be dead.
     pub(super) leader: Option<StoreId>,
-    /// Members on their way, and how far each is.
+    /// The lifecycle state of each member that has one.
     pub(super) states: Vec<(StoreId, String)>,
-    /// True while a snapshot is on its way to one of them.
+    /// Whether a snapshot is in flight to one of them.
     snapshot: bool,
 }
 
 impl Look {
-    /// Asks placement.
+    /// Fetches the state from placement.
     pub(super) async fn at(placement: &PlacementClient, id: RegionId) -> Result<Look, String> {
         let told = placement.explain_region(id).await.map_err(|error| error.to_string())?;
         let region = told.region.ok_or("no region")?;
@@ -67,7 +67,7 @@ impl Look {
         })
     }
 
-    /// How far the member on a store is.
+    /// Returns the lifecycle state of the member on `store`.
     pub(super) fn state(&self, store: StoreId) -> Option<&str> {
         self.states.iter().find(|(on, _)| *on == store).map(|(_, state)| state.as_str())
     }
@@ -82,14 +82,14 @@ impl Look {
         !self.with(Role::IncomingVoter).is_empty() || !self.with(Role::DemotingVoter).is_empty()
     }
 
-    /// True where all learners are on their first way: not one has caught up.
+    /// Returns whether there are learners and none has caught up.
     fn is_catching_up(&self) -> bool {
         let learners = self.with(Role::Learner);
         let early = |store: &StoreId| matches!(self.state(*store), Some("Joining" | "Syncing"));
         !self.is_joint() && !learners.is_empty() && learners.iter().all(early)
     }
 
-    /// True where the region is at that step now.
+    /// Returns whether the region is at `step`.
     pub(super) fn is_at(&self, step: Step, wanted: Wanted) -> bool {
         match step {
             Step::Added => self.is_catching_up(),
@@ -101,7 +101,7 @@ impl Look {
         }
     }
 
-    /// True where the region is further than that step.
+    /// Returns whether the region is past `step`.
     pub(super) fn is_past(&self, step: Step, wanted: Wanted) -> bool {
         match step {
             Step::Added | Step::Syncing => {

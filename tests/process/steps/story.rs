@@ -1,4 +1,4 @@
-//! A cluster whose processes are killed at the steps of changes of members.
+//! A cluster whose leaders are killed at given steps of membership changes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,20 +14,20 @@ use super::look::{Look, Step, Wanted};
 use crate::membership::{CHANGE, pause_balance};
 use crate::{RECOVERY, all_letters, clients};
 
-/// Flags of every store. Snapshots are slow, so that one is found on its way; reports come more
-/// often than by default, so that what has caught up is soon known to have.
+/// Store flags. Snapshots are throttled so that one is observed in flight, and reports are frequent
+/// so that placement soon learns that a learner has caught up.
 const STORE_FLAGS: [&str; 2] = ["--snapshot-send-mib-per-sec=1", "--report-interval-ms=200"];
-/// Settings of the cluster: what has caught up is ready soon.
+/// Cluster settings under which a caught-up learner soon becomes ready.
 const SETTINGS: [(&str, &str); 2] =
     [("lifecycle.stable_ms", "300"), ("lifecycle.catch_up_ms", "5000")];
-/// How long one call may take while a configuration is kept from going on.
+/// Timeout of one request while a configuration change is blocked.
 const QUICK: Duration = Duration::from_millis(250);
-/// How long such a configuration is waited for. Leaders give up soon after.
+/// How long to wait for a blocked configuration. Leaders step down soon after.
 const GLIMPSE: Duration = Duration::from_secs(2);
-/// The load's pause: two of these clusters share a machine.
+/// The workload's pause between operations. Two of these clusters share a machine.
 const PACE: Duration = Duration::from_millis(12);
 
-/// Whose process is killed.
+/// The leader to kill.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Victim {
     /// The member that leads placement.
@@ -50,7 +50,7 @@ pub(super) struct Change {
     pub(super) wanted: Wanted,
 }
 
-/// The cluster, its load, and the kills that are still owed.
+/// The cluster, its workload, and the outstanding kills.
 pub(super) struct Story {
     pub(super) cluster: Cluster,
     pub(super) placement: PlacementClient,
@@ -62,8 +62,8 @@ pub(super) struct Story {
 }
 
 impl Story {
-    /// Three stores with the regions of all letters, then `more` empty ones, and a load. Each of
-    /// `steps` is owed a kill of either leader.
+    /// Starts three stores with a region per key prefix, `more` empty stores, and a workload. Each
+    /// of `steps` needs one kill of each kind of leader.
     pub(super) async fn begin(more: usize, steps: &[Step]) -> Story {
         let shape =
             STORE_FLAGS.iter().fold(ClusterShape::default(), |shape, flag| shape.store_flag(flag));
@@ -104,12 +104,12 @@ impl Story {
         .await;
     }
 
-    /// Who is to be killed at a step, if anybody still is.
+    /// Returns the next outstanding victim for `step`, if any.
     pub(super) fn owed(&self, step: Step) -> Option<Victim> {
         self.owed.iter().find(|(at, _)| *at == step).map(|(_, victim)| *victim)
     }
 
-    /// True once every step was hit with either victim.
+    /// Returns whether every step was hit with both victims.
     pub(super) fn is_done(&self) -> bool {
         self.owed.is_empty()
     }
@@ -119,13 +119,13 @@ impl Story {
         self.owed.remove(&(step, victim));
     }
 
-    /// A look at the region that must come.
+    /// Returns the region's state, retrying until placement responds.
     pub(super) async fn look(&self, change: Change) -> Look {
         eventually("a region is explained", RECOVERY, || Look::at(&self.placement, change.region))
             .await
     }
 
-    /// Waits for a step; none where the region is past it already.
+    /// Waits for a step. Returns `None` if the region is already past it.
     pub(super) async fn reach(&self, change: Change, step: Step) -> Option<Look> {
         eventually(&format!("{} comes to {step:?}", change.region), CHANGE, || async {
             let look = Look::at(&self.placement, change.region).await?;
@@ -138,7 +138,7 @@ impl Story {
         .await
     }
 
-    /// Looks for a step that does not last, as quickly as placement answers.
+    /// Polls for a short-lived step as fast as placement responds.
     pub(super) async fn glimpse(&self, change: Change, step: Step) -> Option<Look> {
         let looking = async {
             loop {
@@ -153,10 +153,10 @@ impl Story {
         tokio::time::timeout(GLIMPSE, looking).await.ok()
     }
 
-    /// kill -9 at a step that lasts a while, as soon as it is seen. It counts as hit where the
-    /// region was not further when the victim was gone.
+    /// Kills the victim as soon as a long-lived step is observed. The kill counts as a hit if the
+    /// region is not past the step afterwards.
     pub(super) async fn strike(&mut self, change: Change, step: Step) {
-        // Known before, so that nothing comes between the sight and the kill.
+        // Look up the leader first, to minimize the delay between observation and kill.
         let leader = self.cluster.placement_leader().await;
         let seen = self.reach(change, step).await;
         let (Some(victim), Some(seen)) = (self.owed(step), seen) else { return };
@@ -178,7 +178,7 @@ impl Story {
         Some(down)
     }
 
-    /// Starts it again, and lets the load go on everywhere.
+    /// Restarts the victim and waits for the workload to progress in all regions.
     pub(super) async fn restart(&mut self, down: Option<Down>) {
         if let Some(down) = down {
             let node = self.node(down);
@@ -199,7 +199,7 @@ impl Story {
         self.stores.iter().position(|one| *one == store).expect("a store of this cluster")
     }
 
-    /// Takes the processor away from stores, or gives it back.
+    /// Sends SIGSTOP to these stores.
     pub(super) fn pause(&self, stores: &[StoreId]) {
         stores.iter().for_each(|store| self.cluster.stores[self.place_of(*store)].pause());
     }
@@ -208,7 +208,7 @@ impl Story {
         stores.iter().for_each(|store| self.cluster.stores[self.place_of(*store)].resume());
     }
 
-    /// Holds a member on its way where it is, or lets it go on.
+    /// Holds a joining member in its current state, or releases it.
     pub(super) async fn hold(&self, change: Change, store: StoreId, held: bool) {
         use wire::change_member_request::Action;
         let action = if held { Action::Hold } else { Action::Release };
@@ -226,7 +226,8 @@ impl Story {
         .await;
     }
 
-    /// Waits until these members have caught up. False where they were held too late, and vote already.
+    /// Waits until these members have caught up. Returns false if they were held too late and are
+    /// already voters.
     pub(super) async fn ready(&self, change: Change, stores: &[StoreId]) -> bool {
         eventually("the learners are ready", CHANGE, || async {
             let look = Look::at(&self.placement, change.region).await?;
@@ -240,7 +241,7 @@ impl Story {
         .await
     }
 
-    /// Waits until nothing is under way any more.
+    /// Waits until no operator is running.
     pub(super) async fn rests(&self) {
         eventually("no operator is left", CHANGE, || async {
             let left = self.placement.operators(0, false).await;
@@ -250,8 +251,7 @@ impl Story {
         .await;
     }
 
-    /// Checks everything that must be true in the end. `promoted` regions have told of one
-    /// promotion each, whatever was killed meanwhile.
+    /// Runs the final checks. Each `promoted` region must have exactly one promotion event.
     pub(super) async fn end(mut self, promoted: &[RegionId]) {
         assert!(self.owed.is_empty(), "never hit: {:?}", self.owed);
         self.rests().await;
@@ -269,7 +269,7 @@ impl Story {
         }
         let seen = self.witness.stop().await;
         assert!(seen.even.is_empty(), "even numbers of voters: {:#?}", seen.even);
-        assert!(seen.looks >= 100, "only {} looks at all regions", seen.looks);
+        assert!(seen.looks >= 100, "only {} polls of all regions", seen.looks);
         let accounts = self.load.stop().await;
         accounts.check(1_000);
         self.cluster.covering_regions().await;

@@ -1,8 +1,8 @@
-//! A bank whose tellers and auditors are TiKV's own client: the sum of all accounts is the same whenever
-//! somebody adds up, while stores are killed and regions split.
+//! A bank workload on TiKV's Rust client: the total of all accounts is the same in every snapshot,
+//! while stores are killed and regions split.
 //!
-//! This client gives up after 1.5 s without a leader, and takes a commit that timed out for one that
-//! failed. So errors are no faults here; a wrong sum is, and so is a teller who never succeeds again.
+//! This client gives up after 1.5 s without a leader, and reports a timed-out commit as failed.
+//! Errors are therefore tolerated. The test fails on a wrong total or a teller that stops progressing.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,22 +16,21 @@ use tokio::task::JoinSet;
 
 use super::{ACCOUNTS, account, border, start};
 
-/// What is in each account at first.
+/// The initial balance of each account.
 const FIRST: i64 = 100;
-/// Tellers, each with a way of its own to commit.
+/// The commit mode of each teller.
 const WAYS: [Way; 4] = [Way::TwoPhases, Way::Locks, Way::OnePhase, Way::Pessimistic];
-/// Transfers of every teller, and sums, between two events.
+/// Number of transfers per teller, and of audits, required between two faults.
 const ENOUGH: u64 = 5;
-/// How long that may take: locks of a teller who gave up live for three seconds, or for twenty where they
-/// were taken ahead of the commit.
+/// Timeout for that progress. Abandoned locks live for 3 s, or 20 s if they are pessimistic.
 const PATIENCE: Duration = Duration::from_secs(150);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Way {
     TwoPhases,
-    /// Committed once all locks exist.
+    /// Async commit.
     Locks,
-    /// The same, in one request where one region has both accounts.
+    /// 1PC if both accounts are in one region, otherwise async commit.
     OnePhase,
     Pessimistic,
 }
@@ -63,13 +62,13 @@ impl Books {
         *self.errors.lock().entry(words).or_default() += 1;
     }
 
-    /// What was done by each teller, and by the auditor.
+    /// Returns the completed operations of each teller and of the auditor.
     fn progress(&self) -> Vec<u64> {
         let all = self.transfers.iter().chain([&self.sums]);
         all.map(|done| done.load(Ordering::Relaxed)).collect()
     }
 
-    /// Waits until all of them have done something since.
+    /// Waits until every teller and the auditor have made progress.
     async fn works(&self, what: &str) {
         let before = self.progress();
         eventually(what, PATIENCE, || async {
@@ -101,7 +100,7 @@ async fn transfer(
     let begun = client.begin_with_options(way.options()).await;
     let mut txn = begun.map_err(|error| (None, error))?;
     let moved: Result<(), Error> = async {
-        // In order: nobody waits in a circle.
+        // Lock in key order to avoid deadlocks.
         let (low, high) = (from.min(to), from.max(to));
         let (first, second) =
             (balance(&mut txn, way, low).await?, balance(&mut txn, way, high).await?);
@@ -111,7 +110,7 @@ async fn transfer(
     }
     .await;
     match moved {
-        // After a commit that failed nobody may roll back: it may have been applied.
+        // Do not roll back after a failed commit: it may have been applied.
         Ok(()) => txn.commit().await.map(drop).map_err(|error| (None, error)),
         Err(error) => Err((Some(txn), error)),
     }
@@ -131,7 +130,7 @@ async fn teller(client: Arc<TransactionClient>, books: Arc<Books>, number: usize
             Err((txn, error)) => {
                 books.failed(&format!("{way:?}"), &error);
                 if let Some(mut txn) = txn {
-                    // What is left goes once its time is over.
+                    // Any remaining locks expire with their TTL.
                     let _ = txn.rollback().await;
                 }
             }
@@ -139,7 +138,7 @@ async fn teller(client: Arc<TransactionClient>, books: Arc<Books>, number: usize
     }
 }
 
-/// Panics at a wrong sum.
+/// Reads all accounts, and panics if the total is wrong.
 async fn sum(client: &TransactionClient) -> Result<(), Error> {
     let options = TransactionOptions::new_optimistic().read_only();
     let mut txn = client.begin_with_options(options).await?;

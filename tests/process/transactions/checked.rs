@@ -1,7 +1,7 @@
-//! The SDK's transactions before the checker of snapshot isolation, while stores and placement's leader
-//! are killed and regions split and merge.
+//! Checks the SDK's transactions for snapshot isolation, while stores and placement's leader are
+//! killed and regions split and merge.
 //!
-//! Each reads some lists and appends its name to others, so every value is unique and tells its past.
+//! Each transaction reads lists and appends its name, so every value is unique and shows its history.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use rand::{Rng, SeedableRng};
 
 use super::{ACCOUNTS, RECOVERY, account, start};
 
-/// Of a list, so many bytes are kept: enough for values of their own records.
+/// Number of trailing bytes kept of a list, too many to inline in the write record.
 const KEPT: usize = 1_200;
 
 struct Load {
@@ -117,7 +117,7 @@ async fn histories_are_those_of_snapshot_isolation() {
         cluster.stores[store].start();
         cluster.healthy().await;
     }
-    // A border that is no memcomparable key, among the accounts.
+    // Split among the accounts at a boundary that is not a valid memcomparable key.
     let border = super::border(&account(6)).slice(..10);
     cluster.split(client.placement(), vec![border.clone()]).await;
     load.goes_on("after a split").await;
@@ -139,7 +139,7 @@ async fn histories_are_those_of_snapshot_isolation() {
         history.extend(one.await.unwrap());
     }
     eventually("the end of all locks", RECOVERY, || async {
-        // Whoever meets them releases them.
+        // A scan resolves the locks that it hits.
         let _ = client.begin().await.unwrap().scan("", "", 100).await;
         let mut locks = client.txn_locks("", "", 100).await.unwrap();
         locks.retain(|lock| lock.kind == "put");

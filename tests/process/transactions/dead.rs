@@ -1,8 +1,8 @@
-//! Clients that die in the middle of a transaction: what they leave is finished or removed by whoever meets
-//! it, and what they had committed is there.
+//! Clients that crash in the middle of a transaction. Other clients resolve their locks, and their
+//! committed writes survive.
 //!
-//! Each is a process of its own, this program once more, with TiKV's client in it. That has points at which
-//! it can be told to fail; there the process ends.
+//! Each client is this test binary run as a child process. It uses TiKV's Rust client and exits at
+//! one of that client's failpoints.
 
 use std::process::Command;
 use std::time::Duration;
@@ -12,26 +12,26 @@ use tikv_client::{CheckLevel, Error, TransactionClient, TransactionOptions};
 
 use super::{ACCOUNTS, account, start};
 
-/// How it dies, and where placement is.
+/// The environment variable that holds the crash point and placement's address.
 const DEATH: &str = "TEST_DEATH";
-/// Locks that were taken ahead of a commit live for twenty seconds, others for three.
+/// Timeout for locks to expire: pessimistic ones live for 20 s, others for 3 s.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// In which region each has its keys: one in each, so they are not in each other's way.
+/// The crash points. Each uses its own key in every region, so that they do not conflict.
 const DEATHS: [&str; 4] = ["locked", "async", "committed", "pessimistic"];
 
-/// Keys of a death: in the first, the second and the last region.
+/// Returns the keys of a crash point, one in each of the three regions.
 fn keys(death: &str) -> [Vec<u8>; 3] {
     let number = DEATHS.iter().position(|known| *known == death).unwrap() as u32;
     [number, number + 4, number + 8].map(account)
 }
 
 #[test]
-#[ignore = "not a test: a process that the next one starts, and that dies"]
+#[ignore = "not a test: a crashing client that other tests spawn"]
 fn a_client_that_dies() {
     let Ok(given) = std::env::var(DEATH) else { return };
     let (death, placement) = given.split_once('@').unwrap();
-    // One thread: what the client leaves for later never happens.
+    // With a single thread, the client's background tasks never run before the exit.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         let client = TransactionClient::new(vec![placement]).await.unwrap();
@@ -101,7 +101,7 @@ async fn what_dead_clients_leave_is_finished() {
     };
     assert_eq!(DEATHS.map(held), [3, 3, 2, 3], "{left}");
 
-    // Locks taken ahead of a commit are in no reader's way.
+    // Pessimistic locks do not block readers.
     for (death, value) in [
         ("pessimistic", "before"),
         ("committed", "after"),

@@ -1,4 +1,4 @@
-//! Transactions at their limits, beside raw data, and as they grow old.
+//! Transaction edge cases: size limits, coexistence with raw data, deadlocks and GC.
 
 use bytes::Bytes;
 use quorate_client::{Client, TxnError};
