@@ -24,7 +24,8 @@ fn serves_at(host: &str, names: Option<&HostNames>) {
         let mut node = TestProcess::at(home.path(), role, &name, (listen.to_owned(), free()), more);
         if let Some(names) = names {
             names.give(&mut node);
-            // Otherwise a store would advertise its IP address, and its name would never be resolved.
+            // Otherwise a store would advertise its IP address, and its name would never be
+            // resolved.
             node.replace_flag(&format!("--advertise={listen}"));
             // The test process cannot resolve the name.
             node.status_address = node.status_address.replace(host, "127.0.0.1");

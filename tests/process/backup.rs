@@ -244,7 +244,8 @@ async fn of_two_runs_of_one_backup_the_first_to_end_counts() {
     let quick = json(backup(&cluster, "create repo"));
     let manifest = || std::fs::read(repository.path().join(format!("backups/{name}"))).unwrap();
     let first = manifest();
-    // The slow run would still read this key. It must not replace a manifest that a restore may use.
+    // The slow run would still read this key. It must not replace a manifest that a restore may
+    // use.
     client.put("z", "later").await.unwrap();
     signal(libc::SIGCONT);
     assert!(until("the slow one has ended", PATIENCE, || slow.ended()).success());

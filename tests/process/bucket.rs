@@ -1,4 +1,5 @@
-//! Backups in a mock S3 bucket on loopback that has stray keys, Object Lock, outages or a private CA.
+//! Backups in a mock S3 bucket on loopback that has stray keys, Object Lock, outages or a private
+//! CA.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, BufRead as _, BufReader, Read, Write};

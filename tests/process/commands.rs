@@ -5,7 +5,8 @@ use quorate_tests::process::{Up, run};
 
 use crate::up::{is_alive, kill_9};
 
-/// Serializes these tests: `quorate up` finds free ports before binding them, so two runs would race.
+/// Serializes these tests: `quorate up` finds free ports before binding them, so two runs would
+/// race.
 static ALONE: Mutex<()> = Mutex::new(());
 
 /// Returns the cluster's topology from `cluster.toml`, without process ids.

@@ -34,7 +34,8 @@ pub(crate) fn metric(node: &TestProcess, sample: &str) -> u64 {
     })
 }
 
-/// Waits until metrics, events and status report a condition. Returns the output of `quorate status`.
+/// Waits until metrics, events and status report a condition. Returns the output of
+/// `quorate status`.
 pub(crate) async fn begins(cluster: &Cluster, node: &TestProcess, kind: &str) -> String {
     let name = shown(cluster, node, kind, true).await;
     event(cluster, kind, &[&format!("{name} ")]).await;
@@ -53,7 +54,8 @@ pub(crate) async fn ends(cluster: &Cluster, node: &TestProcess, kind: &str) {
     event(cluster, &format!("{kind}-ended"), &[&format!("{name} ")]).await;
 }
 
-/// Waits until the process and placement agree on a condition. Returns the process's name in placement.
+/// Waits until the process and placement agree on a condition. Returns the process's name in
+/// placement.
 async fn shown(cluster: &Cluster, node: &TestProcess, kind: &str, holds: bool) -> String {
     let page = until("it answers", PATIENCE, || node.health().map_err(|error| error.to_string()));
     let name = if page["role"] == "store" { format!("s{}", page["id"]) } else { node.name.clone() };

@@ -1,4 +1,5 @@
-//! Consistency checks on real processes. Replicas are made to diverge by editing a stopped process's engine.
+//! Consistency checks on real processes. Replicas are made to diverge by editing a stopped
+//! process's engine.
 
 use prost::Message as _;
 use quorate_consensus::engine::{Cf, Engine as _, RocksEngine, RocksOptions, WriteBatch};
@@ -28,7 +29,8 @@ fn tamper(node: &mut TestProcess, cf: Cf, key: &[u8], value: Option<&[u8]>) {
     node.ready(PATIENCE);
 }
 
-/// Repeats a check until `replicas` checksums were compared in every row. Returns exit code and rows.
+/// Repeats a check until `replicas` checksums were compared in every row. Returns exit code and
+/// rows.
 fn check(cluster: &Cluster, target: &str, replicas: usize) -> (i32, Vec<Value>) {
     until(&format!("{target} is checked"), PATIENCE, || {
         let ran = ask(cluster, &format!("region check {target} -o json"));

@@ -1,4 +1,5 @@
-//! The web console in a real browser, served by a follower, on a healthy and then a failing cluster.
+//! The web console in a real browser, served by a follower, on a healthy and then a failing
+//! cluster.
 
 use std::time::Duration;
 

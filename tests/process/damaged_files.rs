@@ -1,7 +1,8 @@
 //! Seeded trials that damage one file of a stopped store or placement member and start it again.
 //!
-//! The process may refuse to start, stop later, repair the damage or be unaffected. It must never return a
-//! wrong result, and no acknowledged write may be lost. `QUORATE_TRIALS` sets the number of trials and
+//! The process may refuse to start, stop later, repair the damage or be unaffected. It must never
+//! return a wrong result, and no acknowledged write may be lost. `QUORATE_TRIALS` sets the number
+//! of trials and
 //! `QUORATE_FIRST` the seed of the first.
 
 use std::collections::BTreeMap;

@@ -20,7 +20,8 @@ use crate::retried;
 const DISK_MIB: u64 = 320;
 const RESERVE_MIB: u64 = DISK_MIB / 4;
 const VALUE: usize = 256 << 10;
-/// Enough data that deleting it ends the full condition, but small enough to compact in the reserve.
+/// Enough data that deleting it ends the full condition, but small enough to compact in the
+/// reserve.
 const WRITES: usize = 160;
 /// Number of values that are not deleted.
 const KEPT: usize = 8;
@@ -111,7 +112,8 @@ async fn put(client: &Client, key: impl Into<Bytes>, value: impl Into<Bytes>) {
     retried("a write is taken", PATIENCE, || client.put(key.clone(), value.clone())).await;
 }
 
-/// Checks that with `leader`, puts are rejected because of the `full` store, but reads and deletes work.
+/// Checks that with `leader`, puts are rejected because of the `full` store, but reads and deletes
+/// work.
 async fn only_values_are_refused(cluster: &Cluster, leader: StoreId, full: StoreId) {
     let (client, placement) = (cluster.client().await, cluster.placement().await);
     let words = format!("disk full: no room on {full}");

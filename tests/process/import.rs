@@ -31,7 +31,8 @@ async fn twenty_thousand_lines_while_regions_split() {
     let shape = ClusterShape::default()
         .store_flag("--split-region-bytes=400000")
         .store_flag("--split-check-interval-ms=100")
-        // The key count triggers these splits, since sizes are only estimated from memtables and SSTs.
+        // The key count triggers these splits, since sizes are only estimated from memtables and
+        // SSTs.
         .store_flag("--split-region-keys=2000");
     let mut cluster = Cluster::start(shape).await;
     let (mut records, file) = lines();

@@ -181,7 +181,8 @@ async fn letters_are_merged_by_hand_while_processes_are_killed() {
                 }
                 cluster.healthy().await;
                 eventually("the merge has ended", MERGED, || settled(&placement)).await;
-                // If the merge was rolled back, request it again. It must succeed in a healthy cluster.
+                // If the merge was rolled back, request it again. It must succeed in a healthy
+                // cluster.
                 eventually("the regions are one", MERGED, || async {
                     if region_of(&placement, letter).await.id == into {
                         return Ok(());

@@ -91,7 +91,8 @@ fn a_cluster_of_version_10_goes_on_with_watched_keys_that_lie_apart() {
     keeps_expiries_and_transactions_and_so_does_its_backup(&up);
 }
 
-/// The backup's raw keys are in a compressed chunk, and its transactional keys in an uncompressed one.
+/// The backup's raw keys are in a compressed chunk, and its transactional keys in an uncompressed
+/// one.
 #[test]
 fn a_backup_of_format_2_is_restored() {
     let up = Up::new();

@@ -1,4 +1,5 @@
-//! TLS and roles as an operator sets them up: certificates, their renewal, and switching on under load.
+//! TLS and roles as an operator sets them up: certificates, their renewal, and switching on under
+//! load.
 
 mod foreign;
 mod forwarding;

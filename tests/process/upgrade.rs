@@ -1,5 +1,5 @@
-//! A rolling upgrade under load, after which a downgrade is rejected. `scripts/upgrade.sh` builds the
-//! older binary and runs this test; [`released`](crate::released) needs no older binary.
+//! A rolling upgrade under load, after which a downgrade is rejected. `scripts/upgrade.sh` builds
+//! the older binary and runs this test; [`released`](crate::released) needs no older binary.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! Wire compatibility with a client that knows only TiKV's messages and follows its startup sequence.
+//! Wire compatibility with a client that knows only TiKV's messages and follows its startup
+//! sequence.
 
 use quorate_tests::process::tikv::{
     Context, GetMembersRequest, GetMembersResponse, GetRegionByIdRequest, GetRegionRequest,
@@ -10,7 +11,8 @@ use quorate_tests::process::{Cluster, ClusterShape, eventually};
 
 use crate::RECOVERY;
 
-/// A minimal TiKV client: it connects to placement's leader and looks up the route for every request.
+/// A minimal TiKV client: it connects to placement's leader and looks up the route for every
+/// request.
 pub(crate) struct TikvClient {
     pd: Wire,
     header: Option<RequestHeader>,

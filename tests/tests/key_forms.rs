@@ -1,7 +1,8 @@
-//! Models of TiKV's clients against the real lookup and serving cores, with binary keys and boundaries.
+//! Models of TiKV's clients against the real lookup and serving cores, with binary keys and
+//! boundaries.
 //!
-//! The property: an operation returns exactly the right result or fails, whatever placement guesses. On
-//! a connection of its own, it never fails. A failure prints its seed.
+//! The property: an operation returns exactly the right result or fails, whatever placement
+//! guesses. On a connection of its own, it never fails. A failure prints its seed.
 #![allow(clippy::unwrap_used)]
 
 #[path = "key_forms/client.rs"]

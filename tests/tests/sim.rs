@@ -1,8 +1,8 @@
 //! Seed sweeps of the deterministic simulator.
 //!
 //! `QUORATE_SEEDS=1000` sets the number of seeds (default 50) and `QUORATE_FIRST=5000` the first
-//! one. A failing seed prints the command that replays it. To pin a seed that found a bug, replay it
-//! with `QUORATE_PIN=name QUORATE_STORY='What the bug was.'`.
+//! one. A failing seed prints the command that replays it. To pin a seed that found a bug, replay
+//! it with `QUORATE_PIN=name QUORATE_STORY='What the bug was.'`.
 //!
 //! The mutation score counts the seeds that detect each mutant:
 //! `scripts/cargo.sh test --release -p quorate-tests --test sim -- --ignored mutation_score --nocapture`

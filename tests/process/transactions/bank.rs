@@ -2,7 +2,8 @@
 //! while stores are killed and regions split.
 //!
 //! This client gives up after 1.5 s without a leader, and reports a timed-out commit as failed.
-//! Errors are therefore tolerated. The test fails on a wrong total or a teller that stops progressing.
+//! Errors are therefore tolerated. The test fails on a wrong total or a teller that stops
+//! progressing.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

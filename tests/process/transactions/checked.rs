@@ -1,7 +1,8 @@
 //! Checks the SDK's transactions for snapshot isolation, while stores and placement's leader are
 //! killed and regions split and merge.
 //!
-//! Each transaction reads lists and appends its name, so every value is unique and shows its history.
+//! Each transaction reads lists and appends its name, so every value is unique and shows its
+//! history.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! Harness for end-to-end tests: clusters of real processes, fault injection and a checked workload.
+//! Harness for end-to-end tests: clusters of real processes, fault injection and a checked
+//! workload.
 //!
 //! A test starts a [`Cluster`] in its own directory, on free ports. Every placement member and
 //! store is a `quorate` child process that the test can kill, pause, terminate and restart.

@@ -11,7 +11,8 @@ const PATIENCE: Duration = Duration::from_secs(90);
 /// Interval at which a command is polled for its exit.
 const POLL: Duration = Duration::from_millis(5);
 
-/// Returns the program that `QUORATE_PROGRAM` names, else the release build in this target directory.
+/// Returns the program that `QUORATE_PROGRAM` names, else the release build in this target
+/// directory.
 ///
 /// # Panics
 /// When it was not built.

@@ -1,6 +1,7 @@
 //! A fake wall clock for selected processes, adjustable while they run.
 //!
-//! An `LD_PRELOAD` library overrides `clock_gettime` and adds an offset from a memory-mapped file to
+//! An `LD_PRELOAD` library overrides `clock_gettime` and adds an offset from a memory-mapped file
+//! to
 //! `CLOCK_REALTIME`. A simulated suspend also advances `CLOCK_BOOTTIME`. Other clocks are unchanged.
 
 use std::fs;

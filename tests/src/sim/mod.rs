@@ -2,8 +2,8 @@
 //!
 //! The production cores run here: Raft groups, workers and snapshot transfer from `consensus`; the
 //! region directory, applier and read path from `store`; the state machine, leader and timestamp
-//! oracle from `placement`. An event queue replaces threads and sockets, [`MemoryEngine`]s that lose
-//! unsynced writes replace disks, and links delay, drop, duplicate and reorder packets. All
+//! oracle from `placement`. An event queue replaces threads and sockets, [`MemoryEngine`]s that
+//! lose unsynced writes replace disks, and links delay, drop, duplicate and reorder packets. All
 //! randomness derives from the seed, so a seed replays exactly; [`SeedOutcome::hash`] covers every
 //! event.
 //!

@@ -143,8 +143,8 @@ mutants! {
     RollbackTakenForCommit,
     /// A read at the maximum timestamp ignores async commit locks (tikv #8589, #14715).
     NewestPassesLocks,
-    /// Keys that were never locked are not checked for conflicts (tikv #11187, #11264): as if writes were
-    /// repeated blindly at a later timestamp (Jepsen on TiDB 2.1.7).
+    /// Keys that were never locked are not checked for conflicts (tikv #11187, #11264): as if
+    /// writes were repeated blindly at a later timestamp (Jepsen on TiDB 2.1.7).
     ConflictUnchecked,
     /// A batch get omits locked keys (tikv #9069).
     LockedRowsDropped,

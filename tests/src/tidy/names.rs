@@ -184,7 +184,8 @@ fn spans(text: &str) -> impl Iterator<Item = &str> {
     text.split('`').skip(1).step_by(2).filter(|span| !span.contains('\n'))
 }
 
-/// Returns the human-readable text: a whole page, or a source file's non-test literals and comments.
+/// Returns the human-readable text: a whole page, or a source file's non-test literals and
+/// comments.
 fn said(path: &str, text: &str) -> Vec<String> {
     if !path.ends_with(".rs") {
         return vec![joined(path, text)];

@@ -39,7 +39,8 @@ pub fn row<'a>(cells: impl IntoIterator<Item = &'a str>) -> String {
 /// Checks that the named tables of a page match their generated content.
 ///
 /// # Errors
-/// If a table differs. The message shows the first differing line and the `command` to regenerate it.
+/// If a table differs. The message shows the first differing line and the `command` to regenerate
+/// it.
 pub fn hold(
     workspace: &Workspace,
     path: &str,

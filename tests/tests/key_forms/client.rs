@@ -209,7 +209,8 @@ impl ModelClient {
         panic!("the operation makes no progress at {at:x?}")
     }
 
-    /// Sends a request to the region of `key`, or of the keys just below it, and retries region errors.
+    /// Sends a request to the region of `key`, or of the keys just below it, and retries region
+    /// errors.
     fn send(
         &mut self,
         cluster: &mut ModelCluster,

@@ -1,7 +1,7 @@
 //! A simulated store: the production region directory, applier and read path.
 //!
-//! This file holds its state and applies its logs. [`serving`] handles requests, and [`upkeep`] runs
-//! background work.
+//! This file holds its state and applies its logs. [`serving`] handles requests, and [`upkeep`]
+//! runs background work.
 
 mod barriers;
 mod careless;

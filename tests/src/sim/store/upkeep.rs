@@ -1,4 +1,5 @@
-//! A store's background work: runs its [`Agent`](quorate_store::core::agent::Agent) in virtual time.
+//! A store's background work: runs its [`Agent`](quorate_store::core::agent::Agent) in virtual
+//! time.
 //!
 //! An RPC to placement is one message each way and times out after a second. The heartbeat stream
 //! is modelled as one RPC per report, one at a time.
@@ -288,7 +289,8 @@ impl StoreRole {
     fn ordered(&mut self, mut orders: StoreOrders, host: &mut Host<'_>) -> AgentEvent {
         crate::sim::careless::orders(&mut orders, host.cx);
         if !host.cx.settings.planned {
-            // Placement runs an old cluster version only to disable scheduling. Stores use the newest.
+            // Placement runs an old cluster version only to disable scheduling. Stores use the
+            // newest.
             orders.cluster_version = Some(KNOWN_VERSION);
         }
         let answers_report = orders.sequence > 0;

@@ -84,7 +84,8 @@ impl TransactorClient {
         }
     }
 
-    /// Commits one key. `Err(true)` means that the commit timestamp expired; retry with a newer one.
+    /// Commits one key. `Err(true)` means that the commit timestamp expired; retry with a newer
+    /// one.
     async fn commit_key(
         &self,
         work: &Work,

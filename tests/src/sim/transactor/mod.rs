@@ -1,5 +1,5 @@
-//! Simulated transactional clients that speak TiKV's protocol. They run a bank workload, whose total
-//! must stay constant, and a list workload ([`lists`]).
+//! Simulated transactional clients that speak TiKV's protocol. They run a bank workload, whose
+//! total must stay constant, and a list workload ([`lists`]).
 //!
 //! A transaction has many fallible steps, so each client is a future ([`client`], [`lock`],
 //! [`commit`], [`resolve`]). The simulator polls it when a request completes, and supplies its time

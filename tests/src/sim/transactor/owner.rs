@@ -31,9 +31,9 @@ pub(super) struct Owner {
     /// For each key, the written values that the watch has yet to deliver.
     untold: RefCell<BTreeMap<Bytes, VecDeque<Option<Bytes>>>>,
     is_done: Cell<bool>,
-    /// The last known placement time. It jumps by up to 17 minutes here, enough for operation ids to
-    /// be rejected but not for their records to expire. This client can therefore refresh an id's
-    /// timestamp, where the SDK would have to give up.
+    /// The last known placement time. It jumps by up to 17 minutes here, enough for operation ids
+    /// to be rejected but not for their records to expire. This client can therefore refresh an
+    /// id's timestamp, where the SDK would have to give up.
     time_ms: Cell<u64>,
 }
 

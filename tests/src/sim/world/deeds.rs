@@ -39,8 +39,8 @@ pub(crate) enum Deed {
     Strike(Box<Strike>),
     /// A replacement for a lost store joins.
     JoinStore,
-    /// Waits until `until` for a partly staged snapshot, then kills its receiver or sender or breaks
-    /// their connection.
+    /// Waits until `until` for a partly staged snapshot, then kills its receiver or sender or
+    /// breaks their connection.
     Ambush { until: u64 },
     /// A process asks to become a member of placement.
     JoinMember { data_id: u64 },

@@ -119,7 +119,8 @@ impl World {
         }
     }
 
-    /// Bumps the target's epoch while the source freezes, then sends late orders to commit the merge.
+    /// Bumps the target's epoch while the source freezes, then sends late orders to commit the
+    /// merge.
     fn outdate(&mut self, source: RegionId, target: RegionId) {
         let Some((store, local)) = self.local_at_leader(target) else { return };
         let Some(region) = local.region() else { return };
