@@ -1,16 +1,16 @@
-//! Old versions of transactional keys go, as placement's safe points say.
+//! Schedules MVCC garbage collection according to placement's safe points.
 //!
-//! Of each region that this store leads, and a few at a time:
+//! Each region that this store leads goes through these steps, a few regions at a time:
 //!
-//! 1. It is *settled* up to the transaction safe point: it refuses what is older, whoever leads it, and what
-//!    older transactions have locked is brought to its end, until nothing of that is left. Locks are resolved
-//!    in batches; a full batch is followed by the next as soon as it has finished.
-//! 2. Placement hears of it with the next report. Once all regions are so far, it raises the safe point of
-//!    collection.
-//! 3. Up to that the region is *collected*.
+//! 1. The region is *settled* up to the transaction safe point: it rejects older requests under any
+//!    leader, and the locks of older transactions are resolved until none remain. Locks are
+//!    resolved in batches; a full batch is followed immediately by the next.
+//! 2. The next report informs placement, which raises the GC safe point once all regions are
+//!    settled.
+//! 3. The region's old versions are collected up to the GC safe point.
 //!
-//! What fails is done again after a while. Nothing is remembered beyond leadership: a new leader does all of it
-//! once more, and finds little to do.
+//! Failed steps are retried after a delay. Progress is kept only while this store leads: a new
+//! leader repeats all steps and finds little to do.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -24,32 +24,33 @@ use super::{Agent, AgentEffect};
 use crate::core::serving::RequestResult;
 use crate::core::transacting::{Chore, LOCK_BATCH, TxnTask, found};
 
-/// Regions that are looked after at once.
+/// Maximum number of regions processed concurrently.
 const AT_ONCE: usize = 4;
-/// Until a region is looked at again that was not finished.
+/// Delay before an unfinished region is retried.
 const PAUSE: Duration = Duration::from_millis(500);
 /// Longest wait for a full batch of locks to be resolved before the region is scanned again.
 const BATCH_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What is known, and under way.
+/// Safe points, per-region progress and running tasks.
 #[derive(Debug, Default)]
 pub(super) struct Collecting {
     txn: Tso,
     gc: Tso,
     led: BTreeMap<RegionId, CollectedRegion>,
-    /// Regions that the present round has yet to look at.
+    /// Regions still to be checked in the current round.
     round: VecDeque<RegionId>,
-    /// By their calls. With the version of the region.
+    /// Running tasks by call id, each with its region and the region's version.
     under_way: BTreeMap<u64, (RegionId, u64, Chore)>,
     paused: BTreeMap<RegionId, Instant>,
     look: Instant,
 }
 
-/// What this leader knows of the old versions of a region.
+/// GC progress of a region that this store leads.
 #[derive(Debug, Default)]
 struct CollectedRegion {
     up_to: Tso,
-    /// Its version, term and written bytes as last seen, and since when they are so, by placement's clock.
+    /// Last observed version, term and written bytes. `seen_ms` is when they last changed, by
+    /// placement's clock.
     seen: (u64, Term, u64),
     seen_ms: u64,
     /// The last key of the latest batch of locks, if that batch was full.
@@ -59,7 +60,7 @@ struct CollectedRegion {
 }
 
 impl CollectedRegion {
-    /// Once it is collected beyond its last write nothing more can go: data at rest is not read again.
+    /// Returns false once GC has passed the region's last write, so idle data is not rescanned.
     fn may_have_garbage(&self, gc: Tso) -> bool {
         self.up_to < gc && self.up_to.physical_ms() <= self.seen_ms
     }
@@ -72,14 +73,14 @@ impl Collecting {
 }
 
 impl Agent {
-    /// Placement's safe points. They may fall for a moment where it has a new leader.
+    /// Records placement's safe points. Ignores decreases, which follow a placement failover.
     pub(super) fn hear_safe_points(&mut self, points: SafePoints) {
         let all = &mut self.collecting;
         all.txn = all.txn.max(Tso(points.txn));
         all.gc = all.gc.max(Tso(points.gc).min(all.txn));
     }
 
-    /// Looks after the regions whose turn it is.
+    /// Starts the tasks of the regions that are due.
     pub(super) fn collect(&mut self, now: Instant) {
         let all = &mut self.collecting;
         if now >= all.due() {
@@ -111,7 +112,7 @@ impl Agent {
             let chore = if local.resolved(version) < all.txn {
                 Chore::Settle(all.txn)
             } else if led.may_have_garbage(all.gc) {
-                assert!(all.gc <= all.txn, "{id} is collected further than it is settled");
+                assert!(all.gc <= all.txn, "{id} has a GC safe point above its transaction safe point");
                 local.set_collected(led.up_to);
                 Chore::Collect(all.gc)
             } else {
@@ -125,7 +126,7 @@ impl Agent {
         }
     }
 
-    /// What became of one.
+    /// Handles the result of a lock scan or GC task.
     pub(super) fn collected(&mut self, call: u64, answer: RequestResult, now: Instant) {
         let all = &mut self.collecting;
         let Some((id, version, chore)) = all.under_way.remove(&call) else { return };
@@ -139,7 +140,7 @@ impl Agent {
                 if let Some(local) = self.directory.get(id) {
                     local.resolve(version, up_to);
                 }
-                // It may be collected as well.
+                // The region may be ready for GC now.
                 all.round.push_back(id);
             }
             Chore::Settle(_) => {

@@ -1,8 +1,8 @@
-//! What only the passing of time makes due in the regions that this store leads: expired keys are removed,
-//! journals are trimmed, and feeds that are read go on being recorded.
+//! Periodic upkeep of the regions that this store leads: removes expired keys, trims journals and
+//! renews change feeds that still have watchers.
 //!
-//! All of it happens through commands, so that replicas stay equal. Expired keys are found by a sweep over
-//! their region, which begins when the earliest expiry has come.
+//! All changes go through Raft commands, so that replicas stay identical. Expired keys are found by
+//! a sweep of the region, which starts once its earliest expiry time has passed.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::ControlFlow;
@@ -19,40 +19,40 @@ use super::{Agent, AgentEffect, Measurement};
 use crate::core::directory::Admitted;
 use crate::core::{command, value};
 
-/// Regions that are looked after at once.
+/// Maximum number of regions processed concurrently.
 const AT_ONCE: usize = 4;
-/// A step of a sweep ends at so many expired keys: others wait while a command is applied.
+/// Maximum number of keys per command, because applying it delays other commands.
 const STEP_KEYS: usize = 512;
-/// After a sweep a region rests so long for each key that stays: a hundred times what it took to pass it.
+/// Delay after a sweep, per live key: about 100 times the cost of scanning the key.
 const REST: Duration = Duration::from_micros(50);
-/// Fewer deletions than so many are not worth a compaction.
+/// Minimum number of deletions that justifies a compaction.
 const MANY: u32 = 4_096;
 
-/// What is under way.
+/// Pending and running upkeep.
 #[derive(Debug, Default)]
 pub(super) struct Expiring {
     look: Instant,
-    /// Regions that the present round has yet to look at.
+    /// Regions still to be checked in the current round.
     round: VecDeque<RegionId>,
     busy: BTreeSet<RegionId>,
-    /// Those that wait for their command.
+    /// Sweeps that wait for their command to be applied.
     sweeps: BTreeMap<RegionId, Box<ExpirySweep>>,
     resting: BTreeMap<RegionId, Instant>,
 }
 
-/// One pass over a region's raw keys.
+/// A scan of a region's raw keys for expired ones.
 #[derive(Debug)]
 pub struct ExpirySweep {
     admitted: Admitted,
     time_ms: u64,
-    /// Where it goes on; `None` at the end.
+    /// The key to resume from, or `None` if the sweep is complete.
     from: Option<Bytes>,
     stayed: u32,
     expired: u32,
 }
 
 impl ExpirySweep {
-    /// The next keys that have expired.
+    /// Returns the next batch of expired keys.
     pub(super) fn step(&mut self, reader: &dyn Reader) -> Result<Vec<Bytes>, EngineError> {
         let (mut keys, mut earliest, mut bad) = (Vec::new(), value::NEVER, None);
         let Some(from) = self.from.take() else { return Ok(keys) };
@@ -79,7 +79,7 @@ impl ExpirySweep {
 }
 
 impl Agent {
-    /// Looks after the regions whose turn it is. Nothing here is urgent: it goes with other steps.
+    /// Starts upkeep of the regions that are due. It is not urgent and sets no timer of its own.
     pub(super) fn pass_time(&mut self, now: Instant) {
         let (all, time_ms) = (&mut self.expiring, self.time.at(now));
         if now >= all.look && all.round.is_empty() && time_ms != 0 {
@@ -132,7 +132,7 @@ impl Agent {
         self.effects.push(AgentEffect::Propose { call, region, command, suspends_lease: false });
     }
 
-    /// A sweep has taken a step.
+    /// Proposes the removal of the keys found by a sweep step, or ends the sweep.
     pub(super) fn swept(
         &mut self,
         sweep: Box<ExpirySweep>,
@@ -153,7 +153,7 @@ impl Agent {
                 assert!(other.is_none(), "{region} is swept twice at once");
             }
             Err(error) => {
-                tracing::warn!(%region, %error, "could not look for expired keys");
+                tracing::warn!(%region, %error, "failed to scan for expired keys");
                 self.end_sweep(&sweep, false, now);
             }
         }

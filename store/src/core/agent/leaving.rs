@@ -1,4 +1,4 @@
-//! A store that stops hands its leaders over first, so that nobody has to wait for an election.
+//! Transfers leadership away before a graceful shutdown, so that clients wait for no election.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,21 +10,21 @@ use super::{Agent, AgentEffect};
 use crate::core::directory::RegionDirectory;
 use crate::core::peers;
 
-/// How long transfers may take before other peers are asked.
+/// Time allowed for a transfer before another peer is tried.
 const TRANSFER: Duration = Duration::from_secs(1);
-/// How many peers are asked. Where all stores stop at once, nobody can take over: they would pass
-/// leaders around.
+/// Maximum number of transfer rounds. If all stores stop at once, they would otherwise pass
+/// leadership around until the deadline.
 const ROUNDS: usize = 3;
-/// How often progress is looked at.
+/// Interval between progress checks.
 const LOOK: Duration = Duration::from_millis(20);
 
-/// Leaders on their way elsewhere.
+/// State of a leader drain.
 #[derive(Debug)]
 pub(super) struct LeaderDrain {
     deadline: Instant,
-    /// Rounds begun.
+    /// Number of rounds started.
     round: usize,
-    /// When the next one begins.
+    /// Start time of the next round.
     next: Instant,
     look: Instant,
 }
@@ -41,7 +41,7 @@ impl Agent {
         self.leaving = Some(LeaderDrain { deadline, round: 0, next: now, look: now });
     }
 
-    /// Goes on handing over. Regions whose only voter is here are left from the beginning.
+    /// Advances the drain. Regions whose only voter is on this store are skipped.
     pub(super) fn hand_over(&mut self, now: Instant) {
         let Some(leaving) = self.leaving.as_mut().filter(|leaving| now >= leaving.look) else {
             return;
@@ -63,8 +63,8 @@ impl Agent {
     }
 }
 
-/// Who should lead each region that is led from here: the voter elsewhere with the least to take
-/// over; another one in each round, in case that one is away.
+/// Picks a new leader for each locally led region: the remote voter with the fewest transfers so
+/// far. Ties rotate with `round`, in case a voter is down.
 fn targets(directory: &RegionDirectory, round: usize) -> Vec<(RegionId, NodeId)> {
     let here = directory.store();
     let mut load: BTreeMap<StoreId, usize> = BTreeMap::new();

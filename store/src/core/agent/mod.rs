@@ -1,14 +1,13 @@
-//! What a store does beside serving: it tells placement what it has and carries out its orders,
-//! splits what has grown, looks after replicas that are missing here or left over, lets old versions and
-//! expired keys go, and hands its leaders over when it stops.
+//! The store's background state machine. It reports to placement and executes its orders, splits
+//! oversized regions, creates missing replicas and removes stale ones, schedules MVCC GC and TTL
+//! expiry, and drains leaders at shutdown.
 //!
-//! [`Agent::step`] takes what happens and returns what is to be done, as data. It waits for nothing:
-//! an effect that asks something is answered by an event, at any time and in any order. Whoever runs
-//! it lets time pass with [`AgentEvent::Tick`] at [`Agent::due`].
+//! [`Agent::step`] takes an event and returns effects as data. It never blocks: the result of an
+//! effect arrives as a later event, in any order. The caller sends [`AgentEvent::Tick`] at the time
+//! given by [`Agent::due`].
 //!
-//! Nothing is remembered beyond the process: what comes to nothing is seen again, in what the store
-//! has or because placement orders it again. Everything that waits is bounded; what does not fit is
-//! left out and found again in the same way.
+//! The agent persists nothing. Lost work is rediscovered from the store's state or ordered again by
+//! placement. All queues are bounded; work that does not fit is dropped and rediscovered likewise.
 
 mod collecting;
 mod expiring;
@@ -47,118 +46,118 @@ use super::serving::RequestResult;
 use super::split::SplitOptions;
 use super::transacting::TxnTask;
 
-/// What is said of a proposal whose outcome nobody knows.
-pub const UNKNOWN: &str = "nobody can say whether it was applied: see what is reported";
+/// Error message for a proposal whose outcome is unknown.
+pub const UNKNOWN: &str = "outcome unknown: the proposal may have been applied; check the region";
 
-/// What happens to a store.
+/// An input to the [`Agent`].
 #[derive(Debug)]
 pub enum AgentEvent {
     /// Time has passed.
     Tick,
-    /// Placement takes reports from this process now.
+    /// The report stream to placement is open.
     Connected,
-    /// Placement cannot be reached, leads elsewhere, or has ended the stream: why.
+    /// Placement is unreachable, changed its leader or closed the stream. Carries the reason.
     Disconnected(String),
-    /// Placement answers a report, or sends orders of its own accord.
+    /// Placement responded to a report or pushed orders.
     Orders(StoreOrders),
-    /// Placement answers [`AgentEffect::AskRegion`]: nothing where it does not know the region.
+    /// The result of [`AgentEffect::AskRegion`]; `None` if placement does not know the region.
     Region(RegionId, Result<Option<Region>, String>),
-    /// Placement answers [`AgentEffect::AskSplit`].
+    /// The result of [`AgentEffect::AskSplit`].
     SplitIds(RegionId, Result<Vec<SplitIds>, String>),
-    /// Regions were measured that may have grown: those to split.
+    /// The result of a size check: the regions to split, with their split keys.
     Measured(Result<Vec<(RegionId, SplitKeys)>, EngineError>),
-    /// A region was measured that is to be halved.
+    /// The split key of a region that is to be halved.
     Halved(RegionId, Result<SplitKeys, EngineError>),
-    /// These keys were found to have expired.
+    /// A sweep step found these expired keys.
     Swept(Box<ExpirySweep>, Result<Vec<Bytes>, EngineError>),
-    /// What became of a proposal of that number; otherwise why it was not applied.
+    /// The proposal with this call id was applied, or failed for the given reason.
     Ended(u64, Result<(), String>),
-    /// What came of [`AgentEffect::Chore`] of that number.
+    /// The result of the [`AgentEffect::Chore`] with this call id.
     Chore(u64, RequestResult),
     /// An [`AgentEffect::EndTransactions`] of that region has finished, successfully or not.
     TransactionsEnded(RegionId),
-    /// A region was split, changed its replicas, or is led from here now.
+    /// A region split, changed its membership or elected the local peer as leader.
     Changed(RegionId),
-    /// Somebody speaks to a replica that is not here.
+    /// A Raft message arrived for a peer that this store does not host.
     Stranger(Stranger),
-    /// The store stops: its leaders should be elsewhere by then.
+    /// The store is shutting down and should drain its leaders by this deadline.
     Stop(Instant),
 }
 
-/// What is to be done.
+/// An action that the [`Agent`] asks its caller to perform.
 #[derive(Debug)]
 pub enum AgentEffect {
     /// Join placement and open a stream to it: [`AgentEvent::Connected`] or
     /// [`AgentEvent::Disconnected`].
     Connect,
-    /// The stream is over, whatever is left of it.
+    /// Close the stream to placement.
     Disconnect,
-    /// Goes up the stream, in order. What only the process knows is to be filled in.
+    /// Send a report on the stream, in order. The caller fills in the process-level fields.
     Report(Box<StoreReport>),
     /// Ask placement for a region.
     AskRegion(RegionId),
-    /// Ask placement for the ids of so many new regions that split off from this one.
+    /// Ask placement for the ids of this many new regions to split off the region.
     AskSplit(Arc<Region>, usize),
-    /// Read regions, which takes time: see [`Measurement::run`].
+    /// Scan regions in the background with [`Measurement::run`].
     Measure(Measurement),
-    /// Replicate a command: [`AgentEvent::Ended`].
+    /// Propose a command. The result arrives as [`AgentEvent::Ended`].
     Propose {
-        /// Names the proposal.
+        /// The call id that identifies the result.
         call: u64,
-        /// In the log of this region.
+        /// The region to propose to.
         region: RegionId,
-        /// What to apply.
+        /// The encoded command.
         command: Bytes,
-        /// No lease until it is applied.
+        /// Whether to suspend the leader lease until the command is applied.
         suspends_lease: bool,
     },
-    /// Change who replicates a region: [`AgentEvent::Ended`].
+    /// Propose a membership change. The result arrives as [`AgentEvent::Ended`].
     ChangeMembers {
-        /// Names the proposal.
+        /// The call id that identifies the result.
         call: u64,
-        /// This region.
+        /// The region to propose to.
         region: RegionId,
-        /// All members afterwards.
+        /// All members after the change.
         members: Vec<GroupMember>,
-        /// What to apply.
+        /// The encoded command.
         command: Bytes,
     },
-    /// Take a request of the store itself through its steps: [`AgentEvent::Chore`].
+    /// Run an internal transactional task. The result arrives as [`AgentEvent::Chore`].
     Chore(u64, Box<TxnTask>),
-    /// Find out what became of the transactions that have these locks, whose time is over, and release them.
-    /// [`AgentEvent::TransactionsEnded`] starts the region's next batch; what is left is found again.
+    /// Check the status of the transactions that hold these expired locks, and resolve the locks.
+    /// [`AgentEvent::TransactionsEnded`] starts the next batch, which finds any leftovers again.
     EndTransactions(RegionId, Vec<LockInfo>),
-    /// Hand leadership of a region over.
+    /// Transfer the region's leadership to this node.
     TransferLeader(RegionId, NodeId),
-    /// Host a group from now on.
+    /// Start hosting a Raft group.
     Create(Box<NewGroup>),
-    /// Remove a replica that is here, for good.
+    /// Permanently remove a local replica.
     Destroy(RegionId, PeerId),
-    /// Leaders were handed over as far as possible; so many are left.
+    /// The leader drain has ended, with this many leaders remaining.
     HandedOver(usize),
 }
 
-/// How often things are looked at, and how long is waited.
+/// Intervals, timeouts and limits of the [`Agent`].
 #[derive(Debug, Clone)]
 pub struct AgentOptions {
-    /// Between two reports.
+    /// Interval between reports to placement.
     pub report_interval: Duration,
-    /// How long placement may say nothing on the stream; five reports have to go unanswered as well.
+    /// Idle timeout of the stream from placement. At least five report intervals are allowed.
     pub stream_silence: Duration,
-    /// Shortest and longest pause between attempts to reach placement.
+    /// Minimum and maximum backoff between attempts to connect to placement.
     pub reconnect_pauses: (Duration, Duration),
-    /// When regions are split.
+    /// Split thresholds.
     pub split: SplitOptions,
-    /// Between two looks at which regions have grown.
+    /// Interval between region size checks.
     pub split_interval: Duration,
-    /// Splits at once.
+    /// Maximum number of concurrent splits.
     pub concurrent_splits: usize,
-    /// How long a region is left alone after a split of it failed.
+    /// Delay before a failed split is retried.
     pub split_pause: Duration,
-    /// Between two looks at which regions have old versions that can go.
+    /// Interval between checks for regions that need MVCC GC.
     pub collect_interval: Duration,
-    /// How long a leader is silent until placement is asked whether the replica here still is one;
-    /// and the time until it is asked again.
+    /// Time without contact from a leader after which the store asks placement whether its replica
+    /// is still a member. Also the interval between such queries.
     pub leader_silence: Duration,
 }
 
@@ -178,7 +177,7 @@ impl Default for AgentOptions {
     }
 }
 
-/// See the module.
+/// The state machine that drives a store's background work.
 #[derive(Debug)]
 pub struct Agent {
     directory: Arc<RegionDirectory>,
@@ -186,7 +185,7 @@ pub struct Agent {
     options: AgentOptions,
     reports: Reports,
     proposals: BTreeMap<u64, AgentProposal>,
-    /// The number of the last proposal.
+    /// The most recently assigned call id.
     call: u64,
     splits: Splits,
     replicas: Replicas,
@@ -197,7 +196,7 @@ pub struct Agent {
 }
 
 impl Agent {
-    /// Of a store that has these regions. `time` learns what placement says.
+    /// Creates the agent for the regions in `directory`. It updates `time` from placement's clock.
     pub fn new(
         directory: Arc<RegionDirectory>,
         time: Arc<PlacementTime>,
@@ -219,7 +218,7 @@ impl Agent {
         }
     }
 
-    /// Something happens at `now`. Returns what is to be done, in order.
+    /// Handles an event at `now` and returns the effects to perform, in order.
     pub fn step(&mut self, event: AgentEvent, now: Instant) -> Vec<AgentEffect> {
         match event {
             AgentEvent::Tick => {}
@@ -244,19 +243,19 @@ impl Agent {
         self.ask_about_replicas(now);
         self.collect(now);
         self.pass_time(now);
-        // Last: what came of the others goes along.
+        // Report last, to include the changes made above.
         self.tell(now);
         std::mem::take(&mut self.effects)
     }
 
-    /// When time has to pass next: always later than the last step.
+    /// Returns when the next tick is due, which is always after the last step.
     pub fn due(&self) -> Instant {
         let leaving = self.leaving.as_ref().map(LeaderDrain::due);
         let looks = [self.splits.due(), self.replicas.due(), self.reports.due(&self.options)];
         looks.into_iter().chain([self.collecting.due()]).chain(leaving).min().unwrap_or_default()
     }
 
-    /// What became of splits since the start.
+    /// Returns the split counters since process start.
     pub fn split_counts(&self) -> SplitCounts {
         self.splits.counts
     }

@@ -1,8 +1,8 @@
-//! Orders of placement, checked against what this store has, and carried out.
+//! Validates placement's orders (operator steps) against local state and executes them.
 //!
-//! An order names the epoch that placement saw. One for another epoch, or for a region that is led
-//! elsewhere, is overtaken: placement learns of that with the next report and thinks again. One
-//! that a rule stands in the way of is refused, and placement is told the rule.
+//! An order carries the epoch that placement saw. If the epoch differs or this store is not the
+//! leader, the order is stale and dropped: placement replans after the next report. An order that
+//! violates a rule is refused, and the reason is reported to placement.
 
 use std::fmt::Display;
 use std::time::Duration;
@@ -20,10 +20,10 @@ use crate::core::directory::Admitted;
 use crate::core::merge::{self, MergeError};
 use crate::core::peers::{self, PeersPlan};
 
-/// How long a proposal may take until its outcome is not waited for any more.
+/// Time after which a proposal's outcome counts as unknown.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// Something that was proposed and may still be applied.
+/// A proposal in flight.
 #[derive(Debug)]
 pub(super) struct AgentProposal {
     region: RegionId,
@@ -31,23 +31,23 @@ pub(super) struct AgentProposal {
     until: Instant,
 }
 
-/// What a proposal is for.
+/// The reason for a proposal.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum ProposalPurpose {
-    /// The operator that ordered it.
+    /// An order from the operator with this id.
     Order(u64),
-    /// A split into so many parts.
+    /// A split into this many parts.
     Split(usize),
-    /// What time has made due.
+    /// Key expiry, journal trimming or feed renewal.
     Upkeep,
 }
 
-/// Why an order is not carried out.
+/// The reason why an order is not executed.
 #[derive(Debug)]
 enum Dropped {
-    /// Placement knows already, or will with the next report.
+    /// The order is stale. Placement learns the current state with the next report at the latest.
     Overtaken(String),
-    /// A rule stands in the way.
+    /// The order violates a rule.
     Refused(String),
 }
 
@@ -55,7 +55,7 @@ fn refused(why: impl Display) -> Dropped {
     Dropped::Refused(why.to_string())
 }
 
-/// Which region a step is for, and the epoch that it is meant for.
+/// Returns the region that a step targets and the epoch that it expects.
 fn aim(step: &Step) -> (RegionId, Option<RegionEpoch>) {
     let (region, epoch) = match step {
         Step::TransferLeader(step) => (step.region_id, step.epoch),
@@ -76,18 +76,18 @@ impl Agent {
         let (region, done) = match step {
             Some(step) => (aim(&step).0, self.carry_out(operator, step, now)),
             None => {
-                let unknown = "an order of a kind that this version does not know";
+                let unknown = "order type is not supported by this store's version";
                 (RegionId(0), Err(refused(unknown)))
             }
         };
         match done {
             Ok(what) => tracing::info!(operator, %region, reason, "{what}"),
-            Err(Dropped::Overtaken(why)) => tracing::debug!(operator, why, "dropped an order"),
+            Err(Dropped::Overtaken(why)) => tracing::debug!(operator, why, "dropped stale order"),
             Err(Dropped::Refused(why)) => self.reports.refuse(operator, region, why),
         }
     }
 
-    /// Begins what is ordered, and says so in words.
+    /// Starts executing a step and returns a description for the log.
     fn carry_out(
         &mut self,
         operator: u64,
@@ -104,7 +104,7 @@ impl Agent {
         let local = self.directory.get(id).ok_or_else(|| overtaken("is not on this store"))?;
         let region = local.replicated().ok_or_else(|| overtaken("has no data here yet"))?;
         if epoch != region.epoch {
-            return Err(overtaken("has another epoch by now"));
+            return Err(overtaken("has a different epoch"));
         }
         if !local.view().is_leader() {
             return Err(overtaken("is led by another store"));
@@ -117,7 +117,7 @@ impl Agent {
                 let peer = peer.ok_or_else(|| refused(format!("{id} has no replica on {to}")))?;
                 peers::check_successor(&region, local.view(), peer).map_err(refused)?;
                 self.effects.push(AgentEffect::TransferLeader(id, to.into()));
-                return Ok("handing leadership over");
+                return Ok("transferring leadership");
             }
             Step::Split(step) => {
                 if local.merging().is_some() {
@@ -125,10 +125,10 @@ impl Agent {
                 }
                 self.split_on_order(operator, Admitted { local, region }, step.keys)
                     .map_err(refused)?;
-                return Ok("asked to split");
+                return Ok("split requested");
             }
             Step::ChangePeers(step) => {
-                let unknown = "a change of a kind that this version does not know";
+                let unknown = "membership change type is not supported by this store's version";
                 let change = step.change.ok_or_else(|| refused(unknown))?;
                 let admitted = Admitted { local, region };
                 match peers::plan(&admitted, &change, time_ms).map_err(refused)? {
@@ -157,23 +157,23 @@ impl Agent {
         let command = checked(command)?;
         let call = self.propose(id, ProposalPurpose::Order(operator), now);
         self.effects.push(AgentEffect::Propose { call, region: id, command, suspends_lease });
-        Ok("taking a step of a merge")
+        Ok("proposing merge step")
     }
 
-    /// Removes a replica that its region is without.
+    /// Destroys a replica that was removed from its region's configuration.
     fn destroy(&mut self, step: &DestroyPeerStep, epoch: Epoch) -> Result<&'static str, Dropped> {
         let (id, peer) = (RegionId(step.region_id), PeerId(step.peer_id));
         let gone = || Dropped::Overtaken(format!("{peer} of {id} is not on this store"));
         let local = self.directory.get(id).filter(|local| local.peer() == peer).ok_or_else(gone)?;
         if !peers::was_removed(&local, epoch) {
-            let newer = "is in a configuration that is as new, or newer";
+            let newer = "has a configuration at least as new as the order's";
             return Err(refused(format!("{peer} of {id} {newer}")));
         }
         self.effects.push(AgentEffect::Destroy(id, peer));
         Ok("removing a replica")
     }
 
-    /// Numbers what is about to be proposed.
+    /// Registers a proposal and returns its call id.
     pub(super) fn propose(
         &mut self,
         region: RegionId,
@@ -185,9 +185,9 @@ impl Agent {
         self.call
     }
 
-    /// What became of a proposal: placement hears of it.
+    /// Handles a proposal's result and queues any report to placement.
     pub(super) fn ended(&mut self, call: u64, result: Result<(), String>, now: Instant) {
-        // One that was waited for in vain may still come.
+        // The result may arrive after the proposal has timed out.
         let Some(AgentProposal { region, purpose, .. }) = self.proposals.remove(&call) else {
             return;
         };
@@ -204,7 +204,7 @@ impl Agent {
         }
     }
 
-    /// Waits no longer for what was proposed long ago.
+    /// Fails timed-out proposals with an unknown outcome.
     pub(super) fn expire(&mut self, now: Instant) {
         while let Some(first) = self.proposals.first_entry().filter(|it| it.get().until <= now) {
             let call = *first.key();
@@ -215,7 +215,7 @@ impl Agent {
 
 fn checked(command: Result<Bytes, MergeError>) -> Result<Bytes, Dropped> {
     command.map_err(|error| match error {
-        // Where this store only lags, placement asks again.
+        // This store merely lags; placement will repeat the order.
         MergeError::NotYet { .. } => Dropped::Overtaken(error.to_string()),
         MergeError::Rule { .. } | MergeError::Region(_) | MergeError::Command(_) => refused(error),
     })

@@ -1,17 +1,17 @@
-//! Replicas that belong here and are missing, and those that are here and belong nowhere.
+//! Creates missing replicas and removes stale ones.
 //!
-//! **Strangers.** A replica was added to its region, or its region split while this store was away
-//! and the log that says so is gone. The others keep writing to it. Placement knows the region; if
-//! this store is a member and no local region covers the range any more, an empty replica is hosted,
-//! which then gets a snapshot.
+//! **Missing replicas.** Raft messages arrive for an unknown peer if it was just added, or if its
+//! region split while this store was down and the split entry has been truncated. The store looks
+//! the region up in placement. If the store is a member and no local region overlaps the range, it
+//! creates an uninitialized replica, which then receives a snapshot.
 //!
-//! **Lost replicas.** A replica that was away while its region went on without it never hears of its
-//! removal from the others: they have forgotten it. After a long silence of its leader placement is
-//! asked; where the region has a newer configuration without it, it is removed. Peer ids are never
-//! used again, so what was removed once never comes back. If placement does not know the region,
-//! the store reports it, because its leader may have been lost before its first report
-//! (docs/adr/0041-follower-reports.md). A quiescent replica has no election timeout, so the store
-//! reports it to placement in rotation ([`Reporter`](crate::core::Reporter)).
+//! **Stale replicas.** A replica that was removed while it was down is never contacted by the other
+//! members again. After a long time without a leader, the store queries placement and destroys the
+//! replica if a newer configuration excludes it. Peer ids are never reused, so removal is final.
+//! If placement does not know the region, the store reports it, because its leader may have been
+//! lost before its first report (docs/adr/0041-follower-reports.md). A quiescent replica has no
+//! election timeout, so the store reports it to placement in rotation
+//! ([`Reporter`](crate::core::Reporter)).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,21 +26,21 @@ use crate::core::directory::{LocalRegion, PeerAdmission, RegionDirectory};
 use crate::core::peers;
 use crate::core::snapshot::parse_state;
 
-/// Looks at all replicas within the silence after which one counts as lost.
+/// Number of scans over all replicas per leader-silence timeout.
 const LOOKS: u32 = 5;
-/// Regions that wait to be asked for. Strangers beyond are forgotten until they are written to again.
+/// Maximum number of queued lookups. Further unknown peers are ignored until their next message.
 const WAITING: usize = 1_024;
-/// Lost replicas in one look.
+/// Maximum number of leaderless replicas queued per scan.
 const LOST: usize = 64;
-/// Questions at once.
+/// Maximum number of lookups in flight.
 const QUESTIONS: usize = 4;
 
-/// Regions to ask placement for, each with the peer that is spoken to where that is not here.
+/// Region lookups in placement, each with the unknown peer that triggered it, if any.
 #[derive(Debug, Default)]
 pub(super) struct Replicas {
     waiting: BTreeMap<RegionId, Option<PeerId>>,
     asked: BTreeMap<RegionId, Option<PeerId>>,
-    /// Replicas without leader that were asked for lately.
+    /// Leaderless replicas that were looked up recently.
     lost: BTreeMap<RegionId, Instant>,
     look: Instant,
 }
@@ -52,7 +52,7 @@ impl Replicas {
 }
 
 impl Agent {
-    /// Somebody speaks to a replica that is not here, and will again where it is waited for.
+    /// Queues a lookup for an unknown peer. Dropping one is safe because the sender retries.
     pub(super) fn meet(&mut self, stranger: &Stranger) {
         let (region, peer) = (stranger.group, stranger.peer);
         let Replicas { waiting, asked, .. } = &mut self.replicas;
@@ -88,35 +88,35 @@ impl Agent {
         }
     }
 
-    /// Placement has told of a region, or cannot.
+    /// Handles the result of a region lookup.
     pub(super) fn found(&mut self, id: RegionId, answer: Result<Option<Region>, String>) {
         let stranger = self.replicas.asked.remove(&id).flatten();
         let region = match answer {
             Ok(Some(region)) => region,
             Ok(None) => {
-                tracing::debug!(region = %id, "placement does not know a region that is spoken of");
+                tracing::debug!(region = %id, "region not found in placement");
                 return self.reports.nudge(id);
             }
             Err(why) => {
-                tracing::debug!(region = %id, why, "cannot look up a region");
-                // Neither can the others; all of them come again.
+                tracing::debug!(region = %id, why, "region lookup failed");
+                // The queued lookups would fail too. They will all be triggered again.
                 return self.replicas.waiting.clear();
             }
         };
         let local = self.directory.get(id);
         if let Some(local) = local.filter(|local| peers::is_removed(local, &region)) {
             let (peer, epoch) = (local.peer(), region.epoch);
-            tracing::info!(region = %id, %peer, ?epoch, "the region goes on without us");
-            // Whoever is spoken to in its place finds that free with the next word.
+            tracing::info!(region = %id, %peer, ?epoch, "local replica is no longer in the region's configuration");
+            // A replacement peer can be created when the next message for it arrives.
             self.effects.push(AgentEffect::Destroy(id, peer));
         } else if let Some(peer) = stranger {
             match self.directory.admit_peer(&region, peer) {
                 PeerAdmission::Create(group) => {
-                    tracing::info!(region = %id, %peer, "a replica is missing here; it waits for a snapshot");
+                    tracing::info!(region = %id, %peer, "creating missing replica; waiting for a snapshot");
                     self.effects.push(AgentEffect::Create(group));
                 }
                 PeerAdmission::Refuse(conflict) => {
-                    tracing::debug!(region = %id, %peer, %conflict, "a stranger does not belong here");
+                    tracing::debug!(region = %id, %peer, %conflict, "not creating replica for unknown peer");
                 }
                 PeerAdmission::Exists | PeerAdmission::Hold => {}
             }
@@ -124,19 +124,19 @@ impl Agent {
     }
 }
 
-/// The answer to whoever speaks to a replica of a region that was merged. Any thread may ask. Where
-/// there is none, the agent finds out why the replica is not here
-/// ([`super::AgentEvent::Stranger`]).
+/// Returns the response to a Raft message for a region that was merged away. Callable from any
+/// thread. If it returns `None`, pass the message to the agent as
+/// [`super::AgentEvent::Stranger`].
 pub fn answer_merged(directory: &RegionDirectory, stranger: &Stranger) -> Option<OutgoingMessage> {
     let gone = directory.merged_into(stranger.group)?;
     Some(stranger.answer_merged(gone.into, gone.region.as_ref().into()))
 }
 
-/// Whether a snapshot may come in: its region must fit between those that are here. Any thread may
-/// ask.
+/// Checks that an incoming snapshot's region does not conflict with local regions. Callable from
+/// any thread.
 ///
 /// # Errors
-/// Why not, for the sender, who tries again.
+/// Returns the reason for the rejection. The sender retries.
 pub fn admit_snapshot(directory: &RegionDirectory, message: &Envelope) -> Result<(), String> {
     let state = message.snapshot.as_ref().map(|meta| meta.state.clone()).unwrap_or_default();
     let described = parse_state(state).map_err(|error| error.to_string())?;

@@ -1,9 +1,9 @@
-//! The stream to placement, as the store sees it: reports up, orders down, for as long as it lives.
+//! The store's side of the heartbeat stream to placement: it sends reports and receives orders.
 //!
-//! A report goes out at a steady pace with what changed ([`Reporter`]), and at once for a region that
-//! was split, changed its replicas or is led from here now, for one that placement does not know, and
-//! for an order that was refused. When the stream breaks, because placement has another leader or
-//! cannot be reached, a new one begins with everything. Serving goes on meanwhile.
+//! Periodic reports carry what has changed ([`Reporter`]). A report is sent immediately if a region
+//! splits, changes membership, elects the local peer or is unknown to placement, or if an order is
+//! refused. If the stream breaks because placement changed its leader or is unreachable, a new
+//! stream starts with a full report. The store keeps serving meanwhile.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -20,22 +20,22 @@ use crate::core::directory::LocalRegion;
 use crate::core::hosted::{unheard, unled};
 use crate::core::report::{Regions, Reporter};
 
-/// Most regions in one message, and most bytes of them: keys may be long, and placement takes no
-/// message beyond [`MAX_FRAME_BYTES`], which leaves room for all else.
+/// Maximum regions and bytes per message. Keys can be long and placement rejects messages above
+/// [`MAX_FRAME_BYTES`], half of which is left for the other fields.
 const REGIONS_A_MESSAGE: usize = 4_096;
 const BYTES_A_MESSAGE: usize = MAX_FRAME_BYTES / 2;
-/// Shortest time between two reports of nudged regions: many leaders may come at once, and one that
-/// is stopped is looked at until all its replicas have its log.
+/// Minimum interval between immediate reports. Many elections can finish at once, and a merge
+/// source is polled until all its replicas have its log.
 const GATHERING: Duration = Duration::from_millis(20);
 /// Longest time without any report, whatever the report interval: placement detects a paused store
 /// by missing reports.
 const KEEPALIVE: Duration = Duration::from_secs(1);
-/// Refusals kept for the next report; beyond, placement finds out by its deadlines.
+/// Maximum refusals kept for the next report. Placement detects the rest by operator timeouts.
 const REFUSALS: usize = 1_024;
 
 #[derive(Debug, Clone, Copy)]
 enum ReportStream {
-    /// Opened anew at that time.
+    /// Disconnected; reconnects at this time.
     Broken(Instant),
     Opening,
     Open {
@@ -43,7 +43,7 @@ enum ReportStream {
         heard: Instant,
         /// When the next regular report is due.
         next: Instant,
-        /// When nudged regions may be reported.
+        /// The earliest time for the next immediate report.
         soonest: Instant,
     },
 }
@@ -54,34 +54,34 @@ impl Default for ReportStream {
     }
 }
 
-/// What placement was told, and what it should hear.
+/// State of the report stream and of the reports still to be sent.
 #[derive(Debug, Default)]
 pub(super) struct Reports {
     reporter: Reporter,
     stream: ReportStream,
     patience: Patience,
-    /// Of the last report. Counted on from one stream to the next, so that no late answer is taken for
-    /// another.
+    /// Sequence number of the last report. It continues across streams, so that a late response is
+    /// never matched to the wrong report.
     sequence: u64,
     /// When the last report was sent.
     sent: Instant,
-    /// Of the last report that was answered.
+    /// Sequence number of the last report that placement responded to.
     answered: u64,
     nudged: BTreeSet<RegionId>,
     refusals: Vec<OrderRefusal>,
-    /// No leader should be moved here.
+    /// The store is shutting down and should receive no leaders.
     stopping: bool,
-    /// Placement does not know that yet.
+    /// `stopping` has not been reported yet.
     urgent: bool,
 }
 
 impl Reports {
-    /// Placement should hear of this region at once.
+    /// Schedules an immediate report of the region.
     pub(super) fn nudge(&mut self, region: RegionId) {
         self.nudged.insert(region);
     }
 
-    /// An order is not carried out, or failed.
+    /// Queues a report that an order was refused or failed.
     pub(super) fn refuse(&mut self, operator_id: u64, region: RegionId, reason: String) {
         tracing::info!(operator = operator_id, %region, reason, "refused an order");
         if self.refusals.len() < REFUSALS {
@@ -109,13 +109,13 @@ impl Reports {
     }
 }
 
-/// How long placement may say nothing.
+/// Returns the idle timeout of the stream.
 fn silence(options: &AgentOptions) -> Duration {
     options.stream_silence.max(options.report_interval * 5)
 }
 
 impl Agent {
-    /// A new stream begins with everything.
+    /// Starts a new stream with a full report.
     pub(super) fn connected(&mut self, now: Instant) {
         self.reports.stream =
             ReportStream::Open { since: now, heard: now, next: now, soonest: now };
@@ -134,7 +134,7 @@ impl Agent {
         reports.stream = ReportStream::Broken(now + pause);
     }
 
-    /// Takes over what placement says and carries out its orders.
+    /// Takes the time and safe points from placement's message and executes its orders.
     pub(super) fn hear(&mut self, orders: StoreOrders, now: Instant) {
         if let ReportStream::Open { heard, .. } = &mut self.reports.stream {
             *heard = now;
@@ -151,7 +151,7 @@ impl Agent {
         }
     }
 
-    /// Tells placement what is due.
+    /// Sends the reports that are due, and reconnects or times out the stream if necessary.
     pub(super) fn tell(&mut self, now: Instant) {
         let has_news = self.reports.has_news();
         let (silent, regular, nudged) = match &mut self.reports.stream {
@@ -172,7 +172,7 @@ impl Agent {
             }
         };
         if silent >= silence(&self.options) {
-            let why = format!("the stream to placement ended: nothing heard for {silent:?}");
+            let why = format!("the stream to placement ended: no response for {silent:?}");
             return self.disconnected(&why, now);
         }
         if regular {
@@ -187,16 +187,16 @@ impl Agent {
         }
     }
 
-    /// The regions that were nudged.
+    /// Sends the immediate report of regions, refusals and shutdown.
     fn tell_news(&mut self, now: Instant) {
         let reports = &mut self.reports;
         let mut regions = Regions::default();
-        // A new region never goes ahead of the one it was split from, whose range it has.
+        // Never report a split child before its parent, whose old range overlaps it.
         reports.nudged.extend(self.splits.changed());
         for id in std::mem::take(&mut reports.nudged) {
             let Some(local) = self.directory.get(id) else { continue };
             if waits_for_everybody(&local) {
-                // Placement should hear at once when the last replica is there.
+                // Keep polling, so that placement learns promptly when the last replica catches up.
                 reports.nudged.insert(id);
                 if reports.reporter.has_sent(&local) {
                     continue;
@@ -211,7 +211,7 @@ impl Agent {
         }
     }
 
-    /// In as many messages as it takes; at least one.
+    /// Sends a report in as many messages as needed, and at least one.
     fn send(&mut self, mut regions: Regions, now: Instant) {
         loop {
             let more = cut(&mut regions);
@@ -248,26 +248,26 @@ impl Agent {
     }
 }
 
-/// The region is stopped for a merge, is led from here, and not all of its replicas are known to have
-/// its log.
+/// Returns whether this store leads a merge source whose `PrepareMerge` entry is not yet known to
+/// be on all replicas.
 fn waits_for_everybody(local: &LocalRegion) -> bool {
     let view = local.view();
     let waits = |frozen| view.is_leader() && view.lowest_match() < frozen;
     local.merging().is_some_and(|(_, merging)| waits(merging.frozen))
 }
 
-/// Leaves what fits into one message; returns the rest. Regions without leader go last.
+/// Keeps what fits into one message and returns the rest. Leaderless regions go last.
 fn cut(regions: &mut Regions) -> Regions {
     let reports = regions.reports.split_off(fitting(&regions.reports));
     let fits = if regions.reports.is_empty() { fitting(&regions.unled) } else { 0 };
     Regions { reports, unled: regions.unled.split_off(fits), ..Regions::default() }
 }
 
-/// How many of the reports fit into one message; at least one, where there is one.
+/// Returns how many reports fit into one message: at least one, unless `reports` is empty.
 fn fitting(reports: &[RegionReport]) -> usize {
     let mut bytes = 0;
     let fits = reports.iter().take(REGIONS_A_MESSAGE).take_while(|report| {
-        // With its tag and its length.
+        // Allow for the protobuf tag and length.
         bytes += report.encoded_len() + 8;
         bytes <= BYTES_A_MESSAGE
     });

@@ -1,7 +1,7 @@
-//! Splitting regions: those that have grown over a bound, and those that placement asks for.
+//! Splits regions that exceed a size threshold or that placement orders to be split.
 //!
-//! One split of a region at a time, few at once over all: measured, given ids by placement, proposed.
-//! What comes out of a measurement is never remembered: a split that fails is planned anew later.
+//! A split finds its keys, gets ids from placement and is proposed. Each region runs one split at a
+//! time, and the store only a few. Split keys are not cached: a failed split is planned again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,41 +19,41 @@ use crate::core::command;
 use crate::core::directory::{Admitted, LocalRegion};
 use crate::core::split::{self, SplitOptions};
 
-/// Splits that placement may have asked for and that wait for their turn.
+/// Maximum number of queued split orders.
 const ORDERED: usize = 256;
 
-/// Where to cut a region, ascending.
+/// Split keys in ascending order.
 pub type SplitKeys = Vec<Bytes>;
 
-/// Splits since the start.
+/// Split counters since process start.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct SplitCounts {
-    /// Handed to raft.
+    /// Splits proposed to Raft.
     pub proposed: u64,
-    /// Not come about, proposed or not.
+    /// Splits that failed, before or after being proposed.
     pub failed: u64,
 }
 
-/// Regions to read.
+/// A background scan of region data.
 #[derive(Debug)]
 pub enum Measurement {
-    /// These may have grown.
+    /// A size check of regions that may have grown.
     Grown {
         /// The regions.
         regions: Vec<Arc<LocalRegion>>,
-        /// Their bounds.
+        /// The split thresholds.
         options: SplitOptions,
-        /// Enough once so many are found that must be split.
+        /// Stop after finding this many regions to split.
         most: usize,
     },
-    /// This one is to be halved by size.
+    /// A search for the key that halves this region by size.
     Half(Arc<Region>),
-    /// This one may have expired keys.
+    /// One step of a sweep for expired keys.
     Expired(Box<ExpirySweep>),
 }
 
 impl Measurement {
-    /// Reads; returns what to tell the agent.
+    /// Runs the scan and returns its result as an event for the agent.
     pub fn run(self, engine: &dyn Engine) -> AgentEvent {
         match self {
             Measurement::Grown { regions, options, most } => {
@@ -75,18 +75,18 @@ impl Measurement {
     }
 }
 
-/// A split on its way.
+/// A queued or running split.
 #[derive(Debug)]
 struct PendingSplit {
-    /// The region as it is to be split.
+    /// The region at the epoch for which the split was planned.
     admitted: Admitted,
-    /// Where, once that is known.
+    /// The split keys, once known.
     keys: SplitKeys,
     /// The operator that ordered it.
     operator: Option<u64>,
 }
 
-/// What is under way, and what has to wait.
+/// Queued, running and recently failed splits.
 #[derive(Debug, Default)]
 pub(super) struct Splits {
     pub(super) counts: SplitCounts,
@@ -102,7 +102,7 @@ impl Splits {
         self.look
     }
 
-    /// Regions that were split by now, or changed otherwise, and whose end is still to be heard of.
+    /// Returns the regions whose split is still pending although their epoch has already changed.
     pub(super) fn changed(&self) -> impl Iterator<Item = RegionId> {
         let changed = self.busy.iter().filter(|(_, split)| !split.admitted.unchanged());
         changed.map(|(id, _)| *id)
@@ -110,18 +110,18 @@ impl Splits {
 }
 
 impl Agent {
-    /// Splits by these settings from the next step on.
+    /// Changes the split settings, effective from the next step.
     pub fn set_splitting(&mut self, bounds: SplitOptions, interval: Duration, concurrent: usize) {
         let before = std::mem::replace(&mut self.options.split, bounds);
         if bounds.max_bytes < before.max_bytes || bounds.max_keys < before.max_keys {
-            // A region that nobody writes to may be too large now.
+            // An idle region may exceed the new thresholds.
             self.directory.all().iter().for_each(|local| local.stats().forget_measurement());
         }
         (self.options.split_interval, self.options.concurrent_splits) = (interval, concurrent);
         self.splits.look = Instant::default();
     }
 
-    /// Placement wants a region split; without keys, in half.
+    /// Queues a split ordered by placement. Without keys, the region is split in half.
     pub(super) fn split_on_order(
         &mut self,
         operator: u64,
@@ -133,18 +133,18 @@ impl Agent {
         }
         let (id, ordered) = (admitted.region.id, &mut self.splits.ordered);
         if ordered.len() >= ORDERED && !ordered.contains_key(&id) {
-            return Err("too many splits wait for their turn on this store".to_owned());
+            return Err("too many splits are queued on this store; retry later".to_owned());
         }
         ordered.insert(id, PendingSplit { admitted, keys, operator: Some(operator) });
         Ok(())
     }
 
-    /// Begins what there is room for.
+    /// Starts queued splits and size checks, up to the concurrency limit.
     pub(super) fn split_what_is_due(&mut self, now: Instant) {
         while self.splits.busy.len() < self.options.concurrent_splits
             && let Some((id, split)) = self.splits.ordered.pop_first()
         {
-            // While another split of it runs, or after one, the order is for a region of the past.
+            // A running or completed split of the region makes the order stale.
             if self.splits.busy.contains_key(&id) || !split.admitted.unchanged() {
                 continue;
             }
@@ -175,7 +175,7 @@ impl Agent {
         }
     }
 
-    /// Regions that may have grown were measured: these are to be split.
+    /// Starts the splits that a size check found necessary.
     pub(super) fn split_grown(
         &mut self,
         plans: Result<Vec<(RegionId, SplitKeys)>, EngineError>,
@@ -183,7 +183,7 @@ impl Agent {
     ) {
         self.splits.measuring = false;
         let plans = plans.unwrap_or_else(|error| {
-            tracing::warn!(%error, "regions cannot be measured");
+            tracing::warn!(%error, "region size check failed");
             Vec::new()
         });
         for (id, keys) in plans {
@@ -200,7 +200,7 @@ impl Agent {
         }
     }
 
-    /// Where to cut a region is known: asks for the ids of its new parts.
+    /// Validates the split keys and asks placement for the new regions' ids.
     pub(super) fn cut(&mut self, id: RegionId, keys: Result<SplitKeys, EngineError>, now: Instant) {
         let Some(split) = self.splits.busy.get_mut(&id) else { return };
         let region = &split.admitted.region;
@@ -211,7 +211,7 @@ impl Agent {
                 split.keys = keys;
             }
             Err(why) => {
-                // To ask again would lead nowhere.
+                // Repeating the order would not help.
                 if let Some(operator) = split.operator {
                     self.reports.refuse(operator, id, why.clone());
                 }
@@ -220,7 +220,7 @@ impl Agent {
         }
     }
 
-    /// Placement has given ids, or has not.
+    /// Proposes the split with the ids from placement, or fails it.
     pub(super) fn split_with(
         &mut self,
         id: RegionId,
@@ -253,7 +253,7 @@ impl Agent {
         }
     }
 
-    /// What became of a split that was proposed.
+    /// Handles the result of a proposed split.
     pub(super) fn split_ended(
         &mut self,
         region: RegionId,
@@ -265,7 +265,7 @@ impl Agent {
             Ok(()) => {
                 tracing::info!(%region, parts, "split");
                 self.splits.busy.remove(&region);
-                // A region that was far too large has more to split: look again soon.
+                // A very large region may need more splits, so check again soon.
                 self.splits.look = now + self.options.split_interval / 10;
             }
             Err(why) => self.not_split(region, &why, now),
@@ -273,7 +273,7 @@ impl Agent {
     }
 
     fn not_split(&mut self, region: RegionId, reason: &str, now: Instant) {
-        tracing::info!(%region, reason, "the split did not come about");
+        tracing::info!(%region, reason, "split failed");
         self.splits.counts.failed += 1;
         self.splits.busy.remove(&region);
         self.splits.paused.insert(region, now + self.options.split_pause);

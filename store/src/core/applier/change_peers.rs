@@ -1,12 +1,12 @@
-//! A change of who replicates a region: one step, in the batch that says it is applied.
+//! Applies one membership change, atomically with the applied index.
 //!
-//! A replica that applies its own removal stops there. Its stored state still says `Serving`, but
-//! of a region that it is no peer of: from then on it serves nobody, and a store that finds such a
-//! state at its start goes on with the removal ([`Applier::destroy`]). Its range stays taken until
-//! its data is gone, so that nothing that comes in meanwhile is removed with it.
+//! A replica that applies its own removal applies nothing further and serves no requests. Its
+//! stored state remains `Serving`, with a region that no longer lists it; a store that finds this
+//! state at startup resumes the removal ([`Applier::destroy`]). The range stays reserved until its
+//! data is deleted, so that the deletion cannot affect a new replica's data.
 //!
-//! The end of a joint configuration is synced. The log has the entry, but not that it is committed: a
-//! replica that forgot it would wait for the outgoing voters, and the only one of them may be gone.
+//! Leaving a joint configuration is fsynced. The log holds the entry but not its commit status: a
+//! replica that lost that would wait for the outgoing voters, and a sole one may already be gone.
 //!
 //! [`Applier::destroy`]: super::Applier::destroy
 
@@ -32,14 +32,14 @@ impl<T> ApplyBatch<T> {
             return Err(RegionError::EpochNotMatch { current: vec![Arc::clone(&slot.region)] });
         }
         let after = Arc::new(region_after(&slot.region, change)?);
-        // Their quorums have to meet: otherwise each configuration could elect a leader.
+        // The quorums must intersect; otherwise each configuration could elect a leader.
         let votes_on = |old: &Peer| {
             old.role != Role::Learner
                 && after.peer(old.id).is_some_and(|it| it.role != Role::Learner)
         };
         assert!(slot.region.peers.iter().any(votes_on), "{} changes all its voters", after.id);
         self.must_sync |= is_joint(&members(&slot.region));
-        // Also where this replica is not among them: see the module.
+        // Store the new peers even if they exclude this replica: that marks it as removed.
         slot.become_region(Arc::clone(&after));
         keys::put_region_state(&mut self.batch, after.id, &slot.state());
         self.changes.push(RegionChange::Peers(after));
@@ -47,7 +47,7 @@ impl<T> ApplyBatch<T> {
     }
 }
 
-/// The region with other peers, one configuration later.
+/// Returns the region with the new peers and an incremented `conf_ver`.
 fn region_after(region: &Region, change: ChangePeers) -> Result<Region, RegionError> {
     let peers: Result<Vec<Peer>, _> = change.peers.into_iter().map(Peer::try_from).collect();
     let peers = peers
@@ -59,7 +59,7 @@ fn region_after(region: &Region, change: ChangePeers) -> Result<Region, RegionEr
     Ok(after)
 }
 
-/// The batch is written: everybody may know. False where the local replica was removed.
+/// Publishes the change after its batch is written. Returns false if the local replica was removed.
 pub(super) fn publish(
     slot: &AppliedRegion,
     directory: &RegionDirectory,

@@ -1,4 +1,4 @@
-//! One entry: its commands, in order, into the batch.
+//! Applies the commands of one log entry, in order, to the write batch.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use crate::core::keys::corrupt;
 use crate::core::txn::key_of;
 
 impl<T> ApplyBatch<T> {
-    /// Adds what an entry does to the batch, its answers to those that wait for the write.
+    /// Adds an entry's writes to the batch and queues its responses until the batch is written.
     pub(super) fn entry(
         &mut self,
         slot: &mut AppliedRegion,
@@ -28,7 +28,7 @@ impl<T> ApplyBatch<T> {
         outcome: &mut ApplyOutcome,
     ) -> Result<(), EngineError> {
         let (region, applied) = (slot.region.id, slot.index);
-        // An entry that is left out, or of a past term, makes replicas differ for good.
+        // A skipped entry or a decreasing term would make replicas diverge permanently.
         assert!(entry.index == applied.next(), "{region}: {} comes after {applied}", entry.index);
         assert!(entry.term >= slot.term, "{region}: {} comes after {}", entry.term, slot.term);
         slot.index = entry.index;
@@ -39,8 +39,8 @@ impl<T> ApplyBatch<T> {
                 corrupt(&format!("entry {} of {}", entry.index, slot.region.id), &error)
             })?;
             if slot.merging.is_none() {
-                // A region that is stopped has no time: the target of its merge need not have applied
-                // all that was refused since.
+                // A merge source's clock is frozen: when the merge commits, a store need not have
+                // applied the rejected commands that follow `PrepareMerge`.
                 slot.time_ms = slot.time_ms.max(command.time_ms);
             }
             let answer = match check_kind(&slot.region, &command, entry.changes_members) {
@@ -82,7 +82,7 @@ impl<T> ApplyBatch<T> {
         } else if command.refuse_merge.is_some() {
             self.raise_version(slot, conf_ver)
         } else if let Some(files) = command.ingest {
-            // Where that has failed for another region, its mark must stay for the next start.
+            // If another region's ingestion failed, its marker must survive until the next start.
             ingest::complete(applier.engine.as_ref())?;
             if slot.local.view().is_quarantined() {
                 let raised = self.raise_version(slot, conf_ver);
@@ -111,12 +111,12 @@ impl<T> ApplyBatch<T> {
         files: &IngestFiles,
         written: &mut RegionWrites,
     ) -> Result<(), RegionError> {
-        // Also where the files are refused: they are swept then.
+        // Raise the version even if the files are rejected, so that they are cleaned up.
         self.raise_version(slot, conf_ver)?;
         if slot.journal.feed.goes_on(slot.time_ms, &mut self.batch) {
             return Err(RegionError::Busy(ingest::WATCHED));
         }
-        assert!(!self.has_files, "nobody stages at an epoch that is not applied");
+        assert!(!self.has_files, "files were staged at an unapplied epoch");
         self.has_files = true;
         ingest::mark(&mut self.batch, files);
         slot.journal.note_expiry(files.expires_ms);
@@ -126,8 +126,8 @@ impl<T> ApplyBatch<T> {
     }
 }
 
-/// All keys inside, or none is written. The version says so already; a command that lies about it
-/// must not reach another region's data.
+/// Checks that all of a command's keys are in the region; otherwise none is written. The version
+/// check implies this, but a malformed command must not reach another region's data.
 fn check_keys(region: &Arc<Region>, command: &Command) -> Result<(), RegionError> {
     if let Some(range) = &command.delete_range {
         let end = if range.end.is_empty() { &region.range.end } else { &range.end };
@@ -152,8 +152,8 @@ fn check_keys(region: &Arc<Region>, command: &Command) -> Result<(), RegionError
     }
 }
 
-/// Raft and the state machine change members together or not at all: a change comes in an entry of
-/// its own kind, and nothing else does.
+/// Checks that membership changes, and only those, arrive in configuration change entries. This
+/// keeps Raft's configuration and the state machine's in step.
 fn check_kind(
     region: &Region,
     command: &Command,
@@ -161,8 +161,8 @@ fn check_kind(
 ) -> Result<(), RegionError> {
     let reason = match (command.change_peers.is_some(), changes_members) {
         (true, true) | (false, false) => return Ok(()),
-        (true, false) => "it came in an entry that raft takes for a write",
-        (false, true) => "raft takes its entry for a change of members, and it is none",
+        (true, false) => "the change arrived in a normal Raft entry",
+        (false, true) => "the configuration change entry contains no membership change",
     };
     Err(RegionError::BadPeers { region: region.id, reason: reason.to_owned() })
 }

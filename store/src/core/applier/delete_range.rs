@@ -1,8 +1,8 @@
-//! Deleting a range of keys: one by one where they are few, else with a range tombstone, which
-//! every later read of the range has to pass. Either raw data goes, or what transactions stored.
+//! Applies a range deletion to either raw or transactional data. A few keys are deleted one by one.
+//! Otherwise it writes a range tombstone, which slows later reads of the range.
 //!
-//! Which of the two is chosen depends on what the engine holds at the moment, and may differ
-//! between replicas: what remains is the same.
+//! The choice depends on the engine's current contents and may differ between replicas. The
+//! remaining data is the same either way.
 
 use std::ops::ControlFlow;
 
@@ -16,8 +16,8 @@ use crate::core::keys;
 
 /// Up to this many keys are deleted one by one.
 const POINT_DELETES: usize = 1024;
-/// Changes in a batch beyond which no more keys are deleted one by one: each further range would be
-/// looked for among all of them.
+/// Batch size above which range tombstones are always used, because finding the keys of a range
+/// scans the whole batch.
 const CROWDED: usize = 16 * POINT_DELETES;
 
 impl<T> ApplyBatch<T> {
@@ -59,7 +59,7 @@ impl<T> ApplyBatch<T> {
         Ok(())
     }
 
-    /// The keys of a range, in the engine or on their way into it, where they are few.
+    /// Returns the range's keys from the engine and the pending batch, or `None` if too many.
     fn few_keys(
         &self,
         engine: &dyn Engine,

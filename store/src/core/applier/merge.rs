@@ -1,15 +1,15 @@
-//! Two neighbours become one: four commands, of which `CommitMerge` does the work.
+//! Applies the four merge commands, of which `CommitMerge` joins the two adjacent regions.
 //!
-//! The log of the target is the judge: whatever changes its epoch first counts. By the
-//! time `CommitMerge` may be in that log, every replica of the source has its own log up to the
-//! entry that stopped it, durably. So each store applies what it still lacks of the source from
-//! there, whatever the source's group knows to be committed, and then one batch makes the source a
-//! part of the target. A store where that is not so has lost something: it must not go on.
+//! The target's log decides the outcome: the first command to change its epoch wins. Before
+//! `CommitMerge` is proposed, every source replica has durably stored its log up to `PrepareMerge`.
+//! Each store therefore catches the source up from its local log, regardless of the source's commit
+//! index, and then merges it into the target in one batch. A store that cannot do this has lost
+//! data and must stop.
 //!
-//! A region that stops is lifted to a version far above the target's: one that it was merged into is
-//! above that version for good, and one that has not is below. That is the proof by which the source
-//! may go on, or its replica may go (see [`crate::core::merge`] and
-//! [`crate::core::directory`]).
+//! `PrepareMerge` freezes the source and raises its version far above the target's. A target that
+//! has absorbed the source stays above that version; one that has not is below it. The target's
+//! version thus proves whether the source may resume or its replica may be removed (see
+//! [`crate::core::merge`] and [`crate::core::directory`]).
 
 use std::sync::Arc;
 
@@ -28,8 +28,7 @@ use crate::core::keys::{self, corrupt};
 use crate::core::merge::{MERGE_LEAP, check_proof, is_fixed, union};
 use crate::core::snapshot::tombstone;
 
-/// A region remembers so many regions that were merged into it, for stores that were away
-/// meanwhile.
+/// Maximum number of merged regions that a target remembers, for stores that missed the merges.
 const REMEMBERED: usize = 32;
 
 /// A merge whose batch is being written.
@@ -39,7 +38,7 @@ pub(super) struct Union {
 }
 
 impl Union {
-    /// The batch is written: everybody may know.
+    /// Publishes the merge after its batch is written.
     pub(super) fn publish(
         self,
         slot: &AppliedRegion,
@@ -65,17 +64,17 @@ impl<T> ApplyBatch<T> {
         let target = RegionId(prepare.target_id);
         let target_epoch = match prepare.target_epoch.map(Epoch::from) {
             Some(epoch) if target.0 != 0 && target != slot.region.id => epoch,
-            Some(_) | None => return Err(bad("it names no other region, or no epoch of it")),
+            Some(_) | None => return Err(bad("the target region or its epoch is missing or invalid")),
         };
         if is_fixed(&slot.region) {
-            return Err(bad("it begins where the first last region did, and is never merged"));
+            return Err(bad("it starts at the initial sentinel boundary and is never merged"));
         }
         if is_joint(&members(&slot.region)) {
-            return Err(bad("its replicas are changing"));
+            return Err(bad("a membership change is in progress"));
         }
         let before = slot.region.epoch;
         let above = before.version.max(target_epoch.version).checked_add(MERGE_LEAP);
-        let version = above.ok_or_else(|| bad("the target's version cannot be"))?;
+        let version = above.ok_or_else(|| bad("the target's version is too large"))?;
         let epoch = Epoch { version, conf_ver: before.conf_ver + 1 };
         let merging = PendingMerge { target, target_epoch, frozen: slot.index };
         self.set_epoch(slot, epoch, Some(merging));
@@ -90,8 +89,8 @@ impl<T> ApplyBatch<T> {
         let frozen = LogIndex(rollback.frozen_index);
         let bad = |reason| RegionError::BadMerge { region: slot.region.id, reason };
         let merging = slot.merging.filter(|merging| merging.frozen == frozen);
-        let merging = merging.ok_or_else(|| bad("it is not stopped by that entry"))?;
-        let seen = rollback.target_epoch.ok_or_else(|| bad("it comes without a proof"))?;
+        let merging = merging.ok_or_else(|| bad("it is not frozen at the given log index"))?;
+        let seen = rollback.target_epoch.ok_or_else(|| bad("the rollback lacks the target's epoch"))?;
         check_proof(&slot.region, &merging, seen.into()).map_err(bad)?;
         self.set_epoch(slot, next_version(&slot.region), None);
         Ok(())
@@ -128,7 +127,7 @@ impl<T> ApplyBatch<T> {
         }
         let source = commit.source.unwrap_or_default();
         let parts = Region::try_from(source)
-            .map_err(|_| "it does not describe the source")
+            .map_err(|_| "the source region's metadata is invalid")
             .and_then(|source| Ok((union(&slot.region, &source)?, source)));
         let (after, source) = match parts {
             Ok(parts) => parts,
@@ -138,9 +137,9 @@ impl<T> ApplyBatch<T> {
         };
         let (target, frozen) = (&slot.region, LogIndex(commit.frozen_index));
         let merging = PendingMerge { target: target.id, target_epoch: target.epoch, frozen };
-        // What was gathered before may be the source's own, from an earlier task of the same call:
-        // it stays ahead of what the source has yet to write. What the target has done since its index
-        // was saved waits: written without that index, it would be applied twice after a crash.
+        // Earlier writes in the batch may be the source's own, from a previous task of this call,
+        // so they must precede its catch-up writes. The target's writes since its applied index was
+        // saved are held back: written without that index, they would be reapplied after a crash.
         let saved = self.saved;
         let (mut ops, mut gathered) = (self.take().into_ops().into_iter(), WriteBatch::new());
         gathered.extend(ops.by_ref().take(saved));
@@ -154,9 +153,9 @@ impl<T> ApplyBatch<T> {
         keys::put_region_state(&mut self.batch, source.id, &state);
         keys::delete_apply_state(&mut self.batch, source.id);
         let after = Arc::new(after);
-        // By its version everybody tells that the source is gone.
+        // The higher version is the proof that the source was merged.
         let (above, below) = (after.epoch.version, source.epoch.version);
-        assert!(above > below, "{} takes {} in and stays below it", after.id, source.id);
+        assert!(above > below, "{} absorbs {} without a higher version", after.id, source.id);
         slot.time_ms = slot.time_ms.max(taken.time_ms);
         slot.raise_safe_point(taken.safe_point);
         if taken.local.view().is_quarantined() {
@@ -180,9 +179,8 @@ impl<T> ApplyBatch<T> {
 }
 
 impl Applier {
-    /// Takes the local replica of a region out of its slot and applies, from its own log, what it
-    /// lacks up to the entry that stopped it, behind what was gathered before. What is not written
-    /// yet comes back as a batch.
+    /// Removes the source replica from its slot and applies its local log up to `PrepareMerge`,
+    /// after the writes in `gathered`. Returns the replica and the batch that is not yet written.
     fn catch_up<T>(
         &mut self,
         source: &Region,
@@ -195,14 +193,14 @@ impl Applier {
             .slots
             .remove(&id)
             .filter(|slot| source.peer_on(store).is_some_and(|peer| peer.id == slot.local.peer()))
-            .ok_or_else(|| lost(id, store, "no replica of it with data is here"))?;
+            .ok_or_else(|| lost(id, store, "this store has no initialized replica of it"))?;
         let mut work: ApplyBatch<T> = ApplyBatch::new(0, gathered);
         let mut answers = Vec::new();
         while slot.index < merging.frozen {
             let (engine, from) = (Arc::clone(&self.engine), slot.index);
             let entries = durable_entries(engine.as_ref(), id, from, merging.frozen, BATCH_BYTES)?;
             if !self.run(&mut slot, entries, &mut work, &mut answers, outcome)? {
-                return Err(lost(id, store, "the replica here was removed from it"));
+                return Err(lost(id, store, "the local replica was removed from it"));
             }
         }
         if slot.merging != Some(merging) || slot.region.as_ref() != source {
@@ -213,7 +211,7 @@ impl Applier {
     }
 }
 
-/// A promise that others rely on is broken here.
+/// Returns the fatal error for a merge source that cannot be caught up from local data.
 fn lost(source: RegionId, store: StoreId, what: &str) -> EngineError {
     corrupt(
         &format!("the state of {source}"),
