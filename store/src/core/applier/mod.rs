@@ -1,25 +1,25 @@
-//! The state machine of all regions of a store.
+//! The replicated state machine of all regions of a store.
 //!
-//! Committed entries come in, writes to [`Cf::Data`] go out, and with them, in the same batch, how
-//! far each region has applied: after a crash the log is applied again from exactly there. The
-//! batches are not synced, since the log is (but see [`change_peers`]). What many regions have to write
-//! in one call becomes one batch, cut between entries at [`BATCH_BYTES`]; what one entry does is never
-//! cut. Requests are answered after the batch that holds their effect is written.
+//! It turns committed entries into engine writes. Each region's applied index goes into the same
+//! batch, so after a crash the log is replayed from exactly that point. Batches are not fsynced,
+//! because the log is (but see [`change_peers`]). The writes of all regions in one call share a
+//! batch, which is flushed between entries at [`BATCH_BYTES`]; an entry is always atomic. A request
+//! gets its response after the batch with its effects is written.
 //!
-//! Every command is checked against the region as it is when its turn comes: between proposal and
-//! turn a split may have moved its keys elsewhere.
+//! Every command is checked against the region again at apply time, because a split may have moved
+//! its keys since it was proposed.
 //!
-//! **Splits.** The region keeps its right end under its id, and the parts to the left become new
-//! regions. Keys that only ever ascend (an import, a log) then stay with the group whose leader and
-//! lease are in place, and it is the part that has gone quiet which elects a leader.
+//! **Splits.** The rightmost part keeps the region's id, and the parts to its left become new
+//! regions. Ascending writes (an import, a log) thus stay with the group that has a leader and a
+//! lease, and only the idle part needs an election.
 //!
-//! **Merges.** See [`merge`]. A region is brought up to the entry that stopped it by the one it is
-//! merged into, through the same code as always; that may split it, or merge yet another one into it.
+//! **Merges.** See [`merge`]. The target catches the source up to its `PrepareMerge` entry through
+//! the normal apply path, which may split the source or merge another region into it.
 //!
-//! A region without a slot here (removed, or waiting for its first snapshot) has its entries
-//! dropped; whoever proposed them is told that nobody can say.
+//! Entries of a region without apply state (removed, or waiting for its first snapshot) are
+//! dropped, and their proposers get an undetermined outcome.
 //!
-//! Absent on purpose: any answer of its own to time or leadership. All replicas do the same.
+//! Applying never depends on local time or leadership, so all replicas reach the same state.
 
 mod change_peers;
 mod commands;
@@ -50,33 +50,34 @@ use super::directory::{Gone, LocalRegion, PendingMerge, RegionDirectory, RegionW
 use super::error::RegionError;
 use super::keys;
 
-/// A batch of this many bytes is written before the next entry is looked at. A batch ends up
-/// larger by at most one entry.
+/// Batch size at which the batch is written before the next entry is applied. A batch exceeds it
+/// by at most one entry.
 pub const BATCH_BYTES: usize = 1024 * 1024;
 
-/// How a request ended.
+/// The result of applying a command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ApplyAnswer {
-    /// It is applied.
+    /// The command was applied.
     Done,
-    /// It is applied, and has more to say.
+    /// The command was applied and produced output.
     Output(Box<WriteOutput>),
-    /// It certainly is not.
+    /// The command was rejected and had no effect.
     Refused(RegionError),
-    /// Nobody can say whether it will be.
+    /// The outcome is unknown: the command may have been applied, or may be applied later.
     Undetermined,
 }
 
-/// A request and how it ended.
+/// A request's token and its result.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AppliedRequest<T> {
-    /// The request.
+    /// Identifies the request.
     pub token: T,
-    /// How it ended.
+    /// The result of the request.
     pub answer: ApplyAnswer,
 }
 
-/// The state machine of all regions of a store. Owned by one thread.
+/// The state machine of all regions of a store. The Raft workers and unsafe recovery share it
+/// under a mutex.
 pub struct Applier {
     pub(super) engine: Arc<dyn Engine>,
     pub(super) directory: Arc<RegionDirectory>,
@@ -87,21 +88,21 @@ pub struct Applier {
     pub(super) findings: Vec<super::quarantine::DamageFinding>,
 }
 
-/// What one call of [`Applier::apply`] has gathered and not written yet.
+/// Writes and responses that one call of [`Applier::apply`] has accumulated but not yet written.
 struct ApplyBatch<T> {
     batch: WriteBatch,
-    /// So many changes at its beginning come with the applied indexes that they belong to.
+    /// Number of leading operations whose applied indexes are already in the batch.
     saved: usize,
     overlay: Overlay,
-    /// Most keys of a region have expired with it.
+    /// Most of a region's keys expired in this batch, so compact after writing it.
     compacts: bool,
-    /// It marks files, which are added once it is written.
+    /// The batch marks files to ingest once it is written.
     has_files: bool,
-    /// It leaves a joint configuration: see [`change_peers`].
+    /// The batch leaves a joint configuration: see [`change_peers`].
     must_sync: bool,
-    /// What the batch stands for.
+    /// Responses to release once the batch is written.
     answers: Vec<AppliedRequest<T>>,
-    /// What the others are to know once the batch is written, in order.
+    /// Region changes to publish, in order, once the batch is written.
     changes: Vec<RegionChange>,
 }
 
@@ -129,13 +130,13 @@ impl<T> ApplyBatch<T> {
 
 /// A change of a region whose batch is being written.
 enum RegionChange {
-    /// It was split.
+    /// The region split.
     Split(Division),
-    /// It has other peers.
+    /// The region's membership changed.
     Peers(Arc<Region>),
-    /// It stops for a merge, or goes on, or has another version.
+    /// The region froze for a merge, resumed, or raised its version.
     Epoch(Arc<Region>, Option<PendingMerge>),
-    /// Its neighbour was merged into it.
+    /// The region absorbed its neighbour.
     Union(Union),
 }
 
@@ -152,17 +153,17 @@ impl Applier {
         }
     }
 
-    /// What this applier keeps up to date.
+    /// Returns the region directory that this applier maintains.
     pub fn directory(&self) -> &Arc<RegionDirectory> {
         &self.directory
     }
 
-    /// Applies committed entries. Adds an answer for each token to `answers`, once what it stands
-    /// for is written.
+    /// Applies committed entries. Appends a response for each token to `answers` once the
+    /// request's effects are written.
     ///
     /// # Errors
-    /// An error of the engine, or an entry that cannot be read ([`EngineError::Corrupt`]): stop the
-    /// process. Nothing that was not written has been answered.
+    /// Returns an engine error, or [`EngineError::Corrupt`] for an undecodable entry. The caller
+    /// must stop the process. No response has been released for unwritten data.
     pub fn apply<T>(
         &mut self,
         tasks: Vec<ApplyTask<T>>,
@@ -201,8 +202,8 @@ impl Applier {
         Ok(outcome)
     }
 
-    /// Takes a region out of its slot. One that is known to be merged elsewhere does not move any
-    /// more by itself, so that what is decided about its range holds.
+    /// Takes a region's apply state out of `slots`. Returns `None` for a region that is known to be
+    /// merged: it must apply nothing more, so that decisions about its range remain valid.
     fn take_slot(&mut self, region: RegionId) -> Option<AppliedRegion> {
         let slot = self.slots.remove(&region)?;
         if slot.local.known_gone().is_none() {
@@ -212,8 +213,8 @@ impl Applier {
         None
     }
 
-    /// Applies entries of one region, which is out of its slot meanwhile. False where the local
-    /// replica was removed by one of them.
+    /// Applies entries of one region, which the caller has taken out of `slots`. Returns false if
+    /// an entry removed the local replica.
     fn run<T>(
         &mut self,
         slot: &mut AppliedRegion,
@@ -227,7 +228,7 @@ impl Applier {
         let mut entries = entries.into_iter();
         while stays && let Some(entry) = entries.next() {
             if entry.index <= slot.index {
-                // Applied before the log was read again.
+                // Already applied before the log was replayed.
                 work.answers.extend(entry.tokens.into_iter().map(undetermined));
                 continue;
             }
@@ -255,7 +256,7 @@ impl Applier {
         Ok(stays)
     }
 
-    /// The batch is written: everybody may know. False where the local replica was removed.
+    /// Publishes a change after its batch is written. Returns false if it removed the replica.
     fn publish(
         &mut self,
         slot: &AppliedRegion,
@@ -281,15 +282,14 @@ impl Applier {
         true
     }
 
-    /// Takes a region off this store for good: its data and the records of its group go, its id
-    /// stays known. Durable when it returns; the group must be gone from its worker. A region that
-    /// is not here is fine.
+    /// Durably deletes a region's data and Raft state from this store, leaving a tombstone. The
+    /// group must already be removed from its worker. Does nothing if the region is not here.
     ///
     /// # Errors
-    /// An error of the engine stops the process.
+    /// Returns an engine error, which is fatal.
     pub fn destroy(&mut self, region: RegionId) -> Result<(), EngineError> {
         let Some(local) = self.directory.get(region) else { return Ok(()) };
-        // Nobody reads it any more before its data goes, and nothing takes its place.
+        // Stop reads before deleting the data, and keep the range reserved.
         self.directory.retire(&local);
         self.slots.remove(&region);
         let (state, gone) = (local.state(), local.known_gone());
@@ -298,40 +298,40 @@ impl Applier {
         Ok(())
     }
 
-    /// The group of `peer` is gone from its worker: [`Applier::destroy`] where that is the replica
-    /// here, and returns true; [`Applier::forget_merged`] otherwise.
+    /// Cleans up after the group of `peer` was removed from its worker. If `peer` is the local
+    /// replica, calls [`Applier::destroy`] and returns true; otherwise [`Applier::forget_merged`].
     ///
     /// # Errors
-    /// An error of the engine stops the process.
+    /// Returns an engine error, which is fatal.
     pub fn remove_replica(&mut self, region: RegionId, peer: PeerId) -> Result<bool, EngineError> {
-        // Another replica of the region may have been let in since.
+        // A newer replica of the region may have been created since.
         if self.directory.get(region).is_some_and(|here| here.peer() == peer) {
             return self.destroy(region).map(|()| true);
         }
         self.forget_merged(region).map(|()| false)
     }
 
-    /// Takes note of a region that others know to be merged. Returns its replica here, if there
-    /// is one and nobody needs it any more: stop hosting it, then [`Applier::destroy`] it.
+    /// Records another store's notification that a region was merged. Returns the local replica if
+    /// it is no longer needed; the caller must stop its group and then [`Applier::destroy`] it.
     pub fn merged(&mut self, told: Merged) -> Option<(RegionId, PeerId)> {
         let Merged { group, into, region } = told;
         let region = match Region::try_from(region) {
             Ok(region) if region.id == group && into.0 != 0 => Arc::new(region),
             Ok(_) | Err(_) => {
-                tracing::warn!(region = %group, %into, "dropped word of a merge that says too little");
+                tracing::warn!(region = %group, %into, "ignoring malformed merge notification");
                 return None;
             }
         };
         let local = self.directory.note_merged(into, region)?;
-        tracing::info!(region = %group, peer = %local.peer(), %into, "the region was merged without us");
+        tracing::info!(region = %group, peer = %local.peer(), %into, "removing replica of a merged region");
         Some((group, local.peer()))
     }
 
-    /// Removes what raft has stored of a region that was merged, or retired by a recovery. Its group
-    /// must be gone from its worker. Others stay as they are.
+    /// Deletes the Raft state of a region that was merged or retired by unsafe recovery. Its group
+    /// must already be removed from its worker. Does nothing for other regions.
     ///
     /// # Errors
-    /// An error of the engine stops the process.
+    /// Returns an engine error, which is fatal.
     pub fn forget_merged(&mut self, region: RegionId) -> Result<(), EngineError> {
         let is_gone = self.directory.merged_into(region).is_some()
             || (self.directory.get(region).is_none()
@@ -346,7 +346,7 @@ impl Applier {
         self.engine.write(batch)
     }
 
-    /// One synced batch: a tombstone instead of everything that is stored of a replica.
+    /// Replaces everything stored for a replica with a tombstone, in one fsynced batch.
     pub(super) fn erase(
         &self,
         id: RegionId,
@@ -364,7 +364,7 @@ impl Applier {
         self.engine.write_synced(batch)
     }
 
-    /// Gives a region with data its slot, and describes its group.
+    /// Registers an initialized region's apply state and returns its Raft group to host.
     pub(super) fn host(
         &mut self,
         local: Arc<LocalRegion>,

@@ -1,24 +1,24 @@
-//! Raw keys as they will be once the batch at hand is written.
+//! Reads raw keys through the pending write batch (read-your-writes during apply).
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use quorate_consensus::engine::{Cf, EngineError, Op, Reader, WriteBatch};
 
-/// An index over a batch that only grows. It is brought up to date by whoever reads: plain writes pay nothing.
+/// An index over an append-only batch. Reads update it lazily, so plain writes pay nothing.
 #[derive(Default)]
 pub(super) struct Overlay {
     indexed: usize,
-    /// Where in the batch each key is changed last.
+    /// Position of each key's last change in the batch.
     keys: BTreeMap<Bytes, usize>,
-    /// Where in the batch ranges are deleted.
+    /// Positions of the range deletions in the batch.
     ranges: Vec<usize>,
-    /// What the engine said last: the answers to all who contend for one key share its value.
+    /// The last engine read, so that responses for a contended key share one copy of its value.
     read: Option<(Bytes, Option<Bytes>)>,
 }
 
 impl Overlay {
-    /// The stored value of a raw key.
+    /// Returns the stored value of a raw key as it will be once the batch is written.
     pub(super) fn get(
         &mut self,
         batch: &WriteBatch,

@@ -1,5 +1,5 @@
-//! Commands that change data. Those that depend on what a key holds are decided here, in the order of the
-//! log and by the region's time; those with an operation id are applied to each key once.
+//! Applies commands that change data. Conditional writes are evaluated here, in log order and by
+//! the region's clock. Writes with an operation id are deduplicated per key.
 
 use std::sync::atomic::Ordering;
 
@@ -17,24 +17,24 @@ use crate::core::journal::operations::covered;
 use crate::core::keys::corrupt;
 use crate::core::value::{self, NEVER};
 
-/// What a compare-and-swap has found instead is remembered up to this length.
+/// Maximum length of the mismatching value that is recorded for a failed compare-and-swap.
 const FOUND_BYTES: usize = 4096;
 
-/// What a write says beyond that it is applied.
+/// The output of an applied write.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WriteOutput {
-    /// Of a compare-and-swap.
+    /// The result of a compare-and-swap.
     Compared {
-        /// It found what it expected.
+        /// Whether the value matched and was replaced.
         swapped: bool,
-        /// What it found.
+        /// The previous value.
         found: Option<Bytes>,
     },
     /// The value after an increment.
     Sum(i64),
-    /// Where changes are recorded from now on.
+    /// The cursors from which changes are now recorded.
     Subscribed(Vec<Cursor>),
-    /// Why it has changed nothing, for the user.
+    /// The write changed nothing. Carries the message for the user.
     Failed(&'static str),
 }
 
@@ -64,21 +64,21 @@ impl<T> DataWriter<'_, T> {
         if let Some(id) = &operation {
             (record.key, record.end) = span(&writes, ranges.first(), raw.as_ref());
             let mut known = self.slot.journal.operations.find(id, engine)?;
-            // Clients make the fingerprint. An answer may hold a value, so it goes only to who names
-            // its key: that is the one for which the caller's role was checked.
+            // The client supplies the fingerprint. A recorded response may contain a value, so the
+            // retry must name the same key: that is the key for which its role was checked.
             let is_copy = |before: &OperationRecord| {
                 let has_answer = raw.is_some() || before.outcome() != Outcome::Done;
                 before.id.as_ref().is_none_or(|it| it.fingerprint == id.fingerprint)
                     && (!has_answer || before.key == record.key)
             };
-            // A merge may bring writes together that had one name in two regions.
+            // A merge can bring together writes that used the same id in two regions.
             if !known.is_empty() && !known.iter().any(is_copy) {
-                let words = "this operation id was used for another write: give each its own";
+                let words = "this operation id was used for another write: use a unique id";
                 return Ok(WriteOutput::Failed(words).into());
             }
             known.retain(is_copy);
             for before in known {
-                // A split or a merge may have cut this copy otherwise than that one.
+                // After a split or merge, a retry may cover different keys than the original.
                 let done = covered(&before);
                 writes.retain(|write| !done.contains(&write.key));
                 ranges = ranges.iter().flat_map(|range| without(range, &done)).collect();
@@ -94,7 +94,7 @@ impl<T> DataWriter<'_, T> {
             None => {}
             Some(Raw::Expected(expected)) => {
                 let [write] = &writes[..] else {
-                    return Err(corrupt("a compare-and-swap", &"it has not one key"));
+                    return Err(corrupt("a compare-and-swap", &"it does not have exactly one key"));
                 };
                 let found = self.get(&write.key)?.map(|(found, _)| found);
                 if found != expected.value {
@@ -110,7 +110,7 @@ impl<T> DataWriter<'_, T> {
             Some(Raw::Expire(expire)) => self.expire(expire)?,
             Some(Raw::RenewFeed(_)) => self.slot.journal.feed.renew(time_ms),
             Some(Raw::Subscribe(cursor)) => {
-                // Copies, or the whole entry would stay in memory with them.
+                // Copy the keys, or they would keep the whole entry in memory.
                 let keys = KeyRange::new(cursor.start.to_vec(), cursor.end.to_vec());
                 let feed = &mut self.slot.journal.feed;
                 let next = feed.subscribe(&keys, keeps_holes, time_ms, &mut self.work.batch);
@@ -136,7 +136,7 @@ impl<T> DataWriter<'_, T> {
         Ok(answer)
     }
 
-    /// The same for the first copy of an operation and for all others.
+    /// Builds the response from an operation's record, for the first attempt and retries alike.
     fn answer(
         &mut self,
         raw: Option<Raw>,
@@ -157,21 +157,21 @@ impl<T> DataWriter<'_, T> {
                         WriteOutput::Compared { swapped: false, found }
                     }
                     _ => WriteOutput::Failed(
-                        "the key had another value when this was first tried: try anew",
+                        "the value did not match on the first attempt: retry as a new operation",
                     ),
                 }
             }
             (Outcome::NotANumber, _) => WriteOutput::Failed(
-                "the value is no decimal integer of 64 bits: put one, or delete the key",
+                "the value is not a 64-bit decimal integer: put one, or delete the key",
             ),
             (Outcome::Overflow, _) => {
-                WriteOutput::Failed("the sum does not fit into an integer of 64 bits")
+                WriteOutput::Failed("the sum overflows a 64-bit integer")
             }
         };
         Ok(output.into())
     }
 
-    /// A key's value and when it expires, even if it has.
+    /// Returns a key's value and expiry time, even if it has expired.
     fn stored(&mut self, key: &Bytes) -> Result<Option<(Bytes, u64)>, EngineError> {
         let stored = self.work.overlay.get(&self.work.batch, self.applier.engine.as_ref(), key)?;
         let Some(mut stored) = stored else { return Ok(None) };
@@ -184,7 +184,7 @@ impl<T> DataWriter<'_, T> {
         Ok(self.stored(key)?.filter(|(_, expires_ms)| *expires_ms > self.slot.time_ms))
     }
 
-    /// An absent key counts as 0. A time to live runs on.
+    /// Increments a key, keeping its TTL. An absent key counts as 0.
     fn increment(
         &mut self,
         Increment { key, by }: &Increment,
@@ -201,7 +201,7 @@ impl<T> DataWriter<'_, T> {
     fn expire(&mut self, expire: &Expire) -> Result<(), EngineError> {
         self.work.compacts |= expire.compact;
         for key in &expire.keys {
-            // It may have been written since the leader looked.
+            // The key may have been rewritten since the leader's sweep.
             if self.stored(key)?.is_some_and(|(_, expires_ms)| expires_ms <= self.slot.time_ms) {
                 self.written.deletes += 1;
                 self.applier.directory.expired_keys.fetch_add(1, Ordering::Relaxed);
@@ -215,7 +215,7 @@ impl<T> DataWriter<'_, T> {
     fn write(&mut self, Write { key, value, delete, family }: Write) -> Result<(), EngineError> {
         let cf = Cf::of_number(family).filter(|cf| *cf != Cf::Journal);
         let cf =
-            cf.ok_or_else(|| corrupt("a write of the log", &"its column family is not known"))?;
+            cf.ok_or_else(|| corrupt("a write in the log", &"its column family is not known"))?;
         if delete {
             if cf == Cf::Data {
                 self.tell(|| (Kind::Delete, key.clone(), Bytes::new()));
@@ -235,7 +235,7 @@ impl<T> DataWriter<'_, T> {
         Ok(())
     }
 
-    /// Tells watchers, if there are any.
+    /// Records a change in the feed if the region has watchers.
     fn tell(&mut self, change: impl FnOnce() -> (Kind, Bytes, Bytes)) {
         if self.slot.journal.feed.is_watched() {
             self.slot.journal.feed.record(change(), self.slot.time_ms, &mut self.work.batch);
@@ -243,8 +243,8 @@ impl<T> DataWriter<'_, T> {
     }
 }
 
-/// A command's only key, or the range around all. Clients cut an operation by key: whatever it has in that
-/// range is in this command.
+/// Returns a command's only key, or the range that spans its keys. Clients partition an operation
+/// by key, so all of its keys in that range are in this command.
 fn span(writes: &[Write], range: Option<&KeyRange>, raw: Option<&Raw>) -> (Bytes, Option<Bytes>) {
     let keys = writes.iter().map(|write| &write.key);
     match (keys.clone().min().zip(keys.max()), range, raw) {
@@ -256,7 +256,7 @@ fn span(writes: &[Write], range: Option<&KeyRange>, raw: Option<&Raw>) -> (Bytes
     }
 }
 
-/// What `range` has below and above `hole`.
+/// Returns the parts of `range` below and above `hole`.
 fn without(range: &KeyRange, hole: &KeyRange) -> impl Iterator<Item = KeyRange> {
     let below = (!hole.start.is_empty()).then(|| KeyRange::new("", hole.start.clone()));
     let above = (!hole.end.is_empty()).then(|| KeyRange::new(hole.end.clone(), ""));

@@ -1,4 +1,4 @@
-//! A region as the applier has it: ahead of what others know, until its batch is written.
+//! A region's apply state, which is ahead of the directory until its batch is written.
 
 use std::sync::Arc;
 
@@ -12,24 +12,23 @@ use crate::core::journal::RegionJournal;
 use crate::core::keys;
 use crate::core::snapshot::replicated;
 
-/// A region with data, as the applier has it.
+/// The apply state of an initialized region.
 pub(in crate::core) struct AppliedRegion {
     pub(in crate::core) local: Arc<LocalRegion>,
-    /// Ahead of the directory's until the batch that changes it is written.
+    /// The region's metadata. Ahead of the directory's until the batch that changes it is written.
     pub(in crate::core) region: Arc<Region>,
-    /// Where it is stopped; ahead in the same way.
+    /// The merge that the region is frozen for, if any. Also ahead of the directory.
     pub(in crate::core) merging: Option<PendingMerge>,
-    /// Regions that were merged into it, and those that had been merged into these, the latest
-    /// last.
+    /// Regions merged into this one, directly or transitively, oldest first.
     pub(in crate::core) merged_regions: Vec<RegionId>,
     pub(in crate::core) index: LogIndex,
     pub(in crate::core) term: Term,
-    /// Time of the last command: never goes back.
+    /// The region's clock: the greatest time of any applied command.
     pub(in crate::core) time_ms: u64,
-    /// Up to here, old versions of transactional keys may be gone.
+    /// The safe point: older MVCC versions may have been collected.
     pub(in crate::core) safe_point: u64,
     pub(in crate::core) journal: RegionJournal,
-    /// Where its [`ApplyState`] lies.
+    /// The engine key of its [`ApplyState`].
     key: Bytes,
 }
 
@@ -63,18 +62,18 @@ impl AppliedRegion {
         let &Self { index, term, time_ms, safe_point, .. } = self;
         ApplyState { index: index.0, term: term.0, time_ms, safe_point, raw: self.journal.state() }
     }
-    /// Older versions may go from now on. Readers hear of it before any does.
+    /// Raises the safe point. Readers see the new value before any version is deleted.
     pub(in crate::core) fn raise_safe_point(&mut self, to: u64) {
         if to > self.safe_point {
             self.safe_point = to;
             self.local.raise_safe_point(to);
         }
     }
-    /// The region's state as it is stored.
+    /// Returns the region's state in its stored form.
     pub(in crate::core) fn state(&self) -> RegionState {
         replicated(&self.region, self.local.peer(), self.merging, &self.merged_regions)
     }
-    /// The region is another one from now on; what it was before never comes back.
+    /// Replaces the region's metadata. The epoch must increase.
     pub(super) fn become_region(&mut self, after: Arc<Region>) {
         let (before, peer) = (&self.region, self.local.peer());
         assert!(before.id == after.id, "{peer} of {} becomes one of {}", before.id, after.id);
@@ -82,7 +81,7 @@ impl AppliedRegion {
         assert!(!falls, "{} goes from {:?} to {:?}", after.id, before.epoch, after.epoch);
         self.region = after;
     }
-    /// All that it has applied is in the engine.
+    /// Publishes the clock and journal once everything applied is in the engine.
     pub(super) fn written(&mut self) {
         self.local.raw().publish(self.time_ms, &mut self.journal);
     }

@@ -1,4 +1,4 @@
-//! A split: one region becomes several, in one batch.
+//! Applies a split atomically, in one batch.
 
 use std::sync::Arc;
 
@@ -18,11 +18,11 @@ use crate::core::{keys, quarantine};
 
 /// A split whose batch is being written.
 pub(super) struct Division {
-    /// What the region is afterwards.
+    /// The parent after the split.
     rest: Arc<Region>,
     /// The new regions that have a replica here, ascending.
     children: Vec<(Arc<Region>, PeerId)>,
-    /// That of each at its start.
+    /// The initial apply state of each child.
     applied: Vec<ApplyState>,
 }
 
@@ -46,12 +46,12 @@ impl<T> ApplyBatch<T> {
         let (directory, engine) = (&applier.directory, applier.engine.as_ref());
         let ranges: Vec<_> =
             children.iter().chain([&rest]).map(|part| part.range.clone()).collect();
-        // A gap would lose keys, an overlap give them two leaders.
+        // A gap would lose keys; an overlap would give them two leaders.
         let (whole, id) = (&slot.region.range, slot.region.id);
         let touch = |pair: &[KeyRange]| !pair[0].end.is_empty() && pair[0].end == pair[1].start;
-        assert!(ranges.windows(2).all(touch), "the parts of {id} do not touch");
+        assert!(ranges.windows(2).all(touch), "the parts of {id} are not contiguous");
         let spans = ranges[0].start == whole.start && rest.range.end == whole.end;
-        assert!(spans, "the parts of {id} are not all of it");
+        assert!(spans, "the parts of {id} do not cover its range");
         let journals = applier.if_intact(slot, self, |slot, work| {
             let old = &mut [&mut slot.journal];
             RegionJournal::regroup(old, &ranges, slot.time_ms, engine, &mut work.batch)
@@ -73,7 +73,7 @@ impl<T> ApplyBatch<T> {
                     applied.push(state);
                     hosted.push((Arc::new(child), peer));
                 }
-                // Its replica here is gone already: no data without a region.
+                // The child has no replica here any more, so delete its orphaned data.
                 None => keys::delete_data(&mut self.batch, &child.range),
             }
         }
@@ -86,7 +86,7 @@ impl<T> ApplyBatch<T> {
 }
 
 impl Division {
-    /// The batch is written: everybody may know.
+    /// Publishes the split after its batch is written, and returns the new groups to host.
     pub(super) fn publish(
         self,
         slot: &AppliedRegion,
@@ -107,8 +107,8 @@ impl Division {
     }
 }
 
-/// Both parts of a split: what remains of the region, and the new ones, ascending. The version
-/// grows by one for each new region, and all of them share it.
+/// Returns the shrunken parent and its children in key order. All get the same version: the
+/// parent's plus the number of children.
 fn divide(region: &Region, split: Split) -> Result<(Region, Vec<Region>), &'static str> {
     if split.children.is_empty() {
         return Err("it names no new region");
@@ -123,7 +123,7 @@ fn divide(region: &Region, split: Split) -> Result<(Region, Vec<Region>), &'stat
             return Err("an id of a new region is zero or used twice");
         }
         if child.key <= start || !region.range.contains(&child.key) {
-            return Err("a key is not inside the region, or not above the one before");
+            return Err("a split key is outside the region or out of order");
         }
         if child.peer_ids.len() != region.peers.len() || child.peer_ids.contains(&0) {
             return Err("a new region needs one peer id for each replica");
@@ -139,8 +139,8 @@ fn divide(region: &Region, split: Split) -> Result<(Region, Vec<Region>), &'stat
     Ok((rest, children))
 }
 
-/// The local replica of a new region, unless it was removed (or replaced by a later one) before
-/// this replica of the parent got to apply the split.
+/// Returns the local peer of a child, unless it was removed or replaced by a newer peer before the
+/// local parent applied the split.
 fn place(
     directory: &RegionDirectory,
     child: RegionId,
@@ -158,7 +158,7 @@ fn place(
         | ReplicaState::Merging(other, _)
         | ReplicaState::Installing(other)
         | ReplicaState::Removing(other) => Err(keys::corrupt(
-            "the cluster's map of regions",
+            "the cluster's region map",
             &format!("{child} is to be split off but holds {} here", other.range),
         )),
     }

@@ -1,12 +1,12 @@
-//! What is in a region's log: requests become commands, commands become writes.
+//! Encodes and decodes the commands in a region's Raft log.
 //!
-//! A command is a protobuf message (`quorate.command.Command`) with its length in front, so that
-//! several stand in one log entry, one behind another. [`put_all`] and [`delete_all`] encode it by
-//! hand: a value is copied once, from the request into the entry, its byte of flags added on the
-//! way. [`Commands`] parses without copying: keys and values share the memory of the entry.
+//! A command is a length-prefixed protobuf message (`quorate.command.Command`), so that one log
+//! entry can hold several. [`put_all`] and [`delete_all`] encode it by hand: a value is copied once,
+//! from the request into the entry, with its flags byte appended. [`Commands`] decodes without
+//! copying: keys and values share the entry's memory.
 //!
-//! Every bound of `limits` is checked here, so what is in a log is known to be within them. Where
-//! older stores may be about, [`check_bounds`] keeps commands within theirs.
+//! All size limits are checked here, so log entries are known to respect them. If the cluster may
+//! contain older stores, [`check_bounds`] enforces their lower limits.
 
 mod writes;
 
@@ -25,26 +25,26 @@ use thiserror::Error;
 
 pub(super) use self::writes::encode_writes;
 
-/// What a proposer puts on a command: which region it checked against, and when.
+/// The epoch that a command was validated against, and its proposal time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Stamp {
     /// Version of the region epoch.
     pub version: u64,
-    /// Configuration version of the epoch; matters to splits and changes of peers only.
+    /// Configuration version of the epoch. Data writes ignore it.
     pub conf_ver: u64,
     /// Placement time, milliseconds since the Unix epoch.
     pub time_ms: u64,
 }
 
 impl Stamp {
-    /// Of a region as somebody saw it then.
+    /// Returns the stamp for the epoch of `region` at `time_ms`.
     pub fn of(region: &Region, time_ms: u64) -> Self {
         let Epoch { version, conf_ver } = region.epoch;
         Self { version, conf_ver, time_ms }
     }
 }
 
-/// Why a request cannot become a command. The words go to the user.
+/// The reason why a request cannot be encoded as a command. The message is shown to the user.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum CommandError {
     /// A key or a value cannot be stored.
@@ -53,20 +53,20 @@ pub enum CommandError {
     /// Too many pairs or keys at once.
     #[error("{0} items in one batch are over the limit of {MAX_BATCH_ITEMS}: send fewer at once")]
     TooManyItems(usize),
-    /// All of it together is too large.
+    /// The encoded command is too large.
     #[error("a batch of {0} bytes is over the limit of {MAX_ENTRY_BYTES}: send less at once")]
     TooLarge(usize),
-    /// Within the bounds, but not within those of an older program.
+    /// Within this version's limits, but over those of the current cluster version.
     #[error(
         "a {what} of {bytes} bytes is over the limit of {limit} that holds until the whole cluster \
          runs this version: then `quorate settings set cluster_version={LARGE_SINCE}`"
     )]
     TooEarly {
-        /// A key, a value or a batch.
+        /// The item that is too large: "key", "value" or "batch".
         what: &'static str,
-        /// Its size.
+        /// Its size in bytes.
         bytes: usize,
-        /// The older bound.
+        /// The limit of the current cluster version, in bytes.
         limit: usize,
     },
     /// The range to delete ends before it starts.
@@ -77,10 +77,10 @@ pub enum CommandError {
     BadSplitKeys,
 }
 
-/// Whether a command made here keeps within `bounds`, those of the oldest program in the cluster.
+/// Checks an encoded command against `bounds`, the limits of the cluster's oldest version.
 ///
 /// # Errors
-/// [`CommandError::TooEarly`].
+/// Returns [`CommandError::TooEarly`] if it exceeds them.
 pub fn check_bounds(command: &Bytes, bounds: SizeLimits) -> Result<(), CommandError> {
     if bounds == SizeLimits::PRESENT || command.len() <= bounds.key {
         return Ok(());
@@ -90,10 +90,10 @@ pub fn check_bounds(command: &Bytes, bounds: SizeLimits) -> Result<(), CommandEr
         false => Ok(()),
     };
     for command in Commands::new(command.clone()) {
-        let command = command.expect("what was encoded just now can be read");
+        let command = command.expect("a freshly encoded command decodes");
         for write in &command.writes {
             check("key", write.key.len(), bounds.key)?;
-            // Without its byte of flags.
+            // Exclude the flags byte.
             check("value", write.value.len().saturating_sub(1), bounds.value)?;
         }
         for child in command.split.iter().flat_map(|split| &split.children) {
@@ -103,7 +103,7 @@ pub fn check_bounds(command: &Bytes, bounds: SizeLimits) -> Result<(), CommandEr
     check("batch", command.len(), bounds.entry)
 }
 
-/// The command that stores one pair.
+/// Encodes a put of one pair.
 ///
 /// # Errors
 /// Key or value is out of bounds.
@@ -111,7 +111,7 @@ pub fn put(stamp: Stamp, key: &[u8], value: &[u8]) -> Result<Bytes, CommandError
     put_all(stamp, &[(key, value)])
 }
 
-/// The command that stores pairs, all of them or none. A key that comes twice gets the later value.
+/// Encodes an atomic put of several pairs. If a key occurs twice, the later value wins.
 ///
 /// # Errors
 /// A key or value is out of bounds, or they are too many or too large together.
@@ -123,7 +123,7 @@ where
     encode_writes(stamp, None, pairs, |(key, value)| (key.as_ref(), Some(value.as_ref())))
 }
 
-/// The command that removes one key.
+/// Encodes a delete of one key.
 ///
 /// # Errors
 /// The key is out of bounds.
@@ -131,7 +131,7 @@ pub fn delete(stamp: Stamp, key: &[u8]) -> Result<Bytes, CommandError> {
     delete_all(stamp, &[key])
 }
 
-/// The command that removes keys, all of them or none. Keys that are not there are fine.
+/// Encodes an atomic delete of several keys. Missing keys are ignored.
 ///
 /// # Errors
 /// A key is out of bounds, or they are too many or too large together.
@@ -139,10 +139,10 @@ pub fn delete_all<K: AsRef<[u8]>>(stamp: Stamp, keys: &[K]) -> Result<Bytes, Com
     encode_writes(stamp, None, keys, |key| (key.as_ref(), None))
 }
 
-/// The command that removes all keys of `[start, end)`; an empty `end` means the region's end.
+/// Encodes a delete of all keys in `[start, end)`; an empty `end` means the region's end.
 ///
 /// # Errors
-/// A bound is too long, or nothing lies between them.
+/// A bound is too long, or the range is empty.
 pub fn delete_range(stamp: Stamp, start: &[u8], end: &[u8]) -> Result<Bytes, CommandError> {
     let delete_range = Some(raw_range(start, end)?);
     encode(Command { delete_range, ..stamped(stamp) })
@@ -158,15 +158,16 @@ pub(super) fn raw_range(start: &[u8], end: &[u8]) -> Result<DeleteRange, Command
     Ok(DeleteRange { start, end, transactional: false })
 }
 
-/// The command that does what a transactional request came to. It was evaluated by the leader of `term`,
-/// and counts in no other one (zero: in any): who leads later may have decided otherwise. A collection of old versions brings its
-/// safe point along, others none. From `TRANSACTIONS_SINCE` on.
+/// Encodes the MVCC writes of a transactional request that the leader of `term` evaluated.
+///
+/// The command applies only in that term (in any if zero), because a later leader may have decided
+/// differently. `safe_point` is zero except for GC. Requires `TRANSACTIONS_SINCE`.
 ///
 /// # Errors
-/// It is too large.
+/// The command is too large.
 ///
 /// # Panics
-/// It changes something else than the families of transactions, or a range.
+/// Panics if `writes` deletes a range or touches a column family other than the MVCC ones.
 pub fn transact(
     stamp: Stamp,
     term: Term,
@@ -180,7 +181,7 @@ pub fn transact(
             Op::DeleteRange { .. } => panic!("transactions delete key by key"),
         };
         let family = cf.number().filter(|_| *cf != Cf::Data);
-        let family = u32::from(family.expect("transactions write to their own families"));
+        let family = u32::from(family.expect("transactions write to MVCC column families"));
         let (value, delete) = (value.cloned().unwrap_or_default(), value.is_none());
         Write { key: key.clone(), value, delete, family }
     };
@@ -189,11 +190,11 @@ pub fn transact(
     encode(Command { writes, safe_point, term, ..stamped(stamp) })
 }
 
-/// The command that removes everything that transactions stored in a memcomparable range, locks
-/// included; an empty end means the region's end. From `TRANSACTIONS_SINCE` on.
+/// Encodes a delete of all MVCC data in a memcomparable range, including locks; an empty end means
+/// the region's end. Requires `TRANSACTIONS_SINCE`.
 ///
 /// # Errors
-/// Nothing lies in the range.
+/// The range is empty.
 pub fn delete_versions(stamp: Stamp, term: Term, range: KeyRange) -> Result<Bytes, CommandError> {
     let KeyRange { start, end } = range;
     if !end.is_empty() && start >= end {
@@ -203,7 +204,7 @@ pub fn delete_versions(stamp: Stamp, term: Term, range: KeyRange) -> Result<Byte
     encode(Command { delete_range: Some(range), term: term.0, ..stamped(stamp) })
 }
 
-/// The command that splits the region. Propose it with `suspends_lease`.
+/// Encodes a split. Propose it with `suspends_lease`.
 ///
 /// # Errors
 /// No children, keys out of bounds or order, or too many of them.
@@ -215,21 +216,21 @@ pub fn split(stamp: Stamp, children: Vec<SplitTo>) -> Result<Bytes, CommandError
     encode(Command { split: Some(Split { children }), ..stamped(stamp) })
 }
 
-/// The command that makes `peers` those of the region. It goes with a change of the group's
-/// members, never as a proposal of its own.
+/// Encodes a command that sets the region's peers. Propose it only as part of a Raft configuration
+/// change.
 ///
 /// # Errors
-/// There are too many of them.
+/// There are too many peers.
 pub fn change_peers(stamp: Stamp, peers: &[Peer]) -> Result<Bytes, CommandError> {
     let peers = peers.iter().map(|peer| (*peer).into()).collect();
     encode(Command { change_peers: Some(ChangePeers { peers }), ..stamped(stamp) })
 }
 
-/// The command that stops the region, to be merged into `target` at that epoch. Propose it with
-/// `suspends_lease`.
+/// Encodes `PrepareMerge`, which freezes the region for a merge into `target` at `target_epoch`.
+/// Propose it with `suspends_lease`.
 ///
 /// # Errors
-/// None so far: it is small.
+/// Never fails in practice, because the command is small.
 pub fn prepare_merge(
     stamp: Stamp,
     target: RegionId,
@@ -239,11 +240,11 @@ pub fn prepare_merge(
     encode(Command { prepare_merge: Some(prepare), ..stamped(stamp) })
 }
 
-/// The command by which the region merges `source`, which was stopped by its entry `frozen`.
+/// Encodes `CommitMerge`, which absorbs `source`. `frozen` is the index of its `PrepareMerge`.
 /// Propose it with `suspends_lease`.
 ///
 /// # Errors
-/// The description is too large.
+/// The source's metadata is too large.
 pub fn commit_merge(
     stamp: Stamp,
     source: &Region,
@@ -253,11 +254,11 @@ pub fn commit_merge(
     encode(Command { commit_merge: Some(commit), ..stamped(stamp) })
 }
 
-/// The command that lets the region go on, which was stopped by its entry `frozen`: the target, as
-/// it was seen at `target_epoch`, will never commit the merge.
+/// Encodes `RollbackMerge`, which resumes a region that was frozen at index `frozen`.
+/// `target_epoch` is the observed epoch that proves that the target will never commit the merge.
 ///
 /// # Errors
-/// None so far: it is small.
+/// Never fails in practice, because the command is small.
 pub fn rollback_merge(
     stamp: Stamp,
     frozen: LogIndex,
@@ -268,16 +269,16 @@ pub fn rollback_merge(
     encode(Command { rollback_merge: Some(rollback), ..stamped(stamp) })
 }
 
-/// The command that raises the version of the region, so that it merges nobody that is stopped
-/// for it now.
+/// Encodes `RefuseMerge`, which raises the region's version so that no source that is currently
+/// frozen for it can be merged.
 ///
 /// # Errors
-/// None so far: it is small.
+/// Never fails in practice, because the command is small.
 pub fn refuse_merge(stamp: Stamp) -> Result<Bytes, CommandError> {
     encode(Command { refuse_merge: Some(RefuseMerge {}), ..stamped(stamp) })
 }
 
-/// The command that only moves the region's time on.
+/// Encodes a no-op that only advances the region's clock.
 pub fn tick(stamp: Stamp) -> Bytes {
     stamped(stamp).encode_length_delimited_to_vec().into()
 }
@@ -298,9 +299,9 @@ pub struct Commands {
     rest: Bytes,
 }
 
-/// An entry that no version of ours wrote.
+/// A log entry that cannot be decoded as commands.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("a log entry holds no command: {0}")]
+#[error("invalid command in log entry: {0}")]
 pub struct InvalidCommand(String);
 
 impl Commands {
@@ -313,7 +314,7 @@ impl Commands {
 impl Iterator for Commands {
     type Item = Result<Command, InvalidCommand>;
 
-    /// After an error there is nothing more.
+    /// Returns the next command. Iteration ends after an error.
     fn next(&mut self) -> Option<Self::Item> {
         if self.rest.is_empty() {
             return None;

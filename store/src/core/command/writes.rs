@@ -8,7 +8,7 @@ use quorate_wire::raw::OperationId;
 use super::{CommandError, Stamp};
 use crate::core::keys::PLAIN;
 
-/// The number of `Command.operation`.
+/// The field number of `Command.operation`.
 const OPERATION: u32 = 14;
 
 /// Tags of the fields that are encoded by hand: number shifted by three, plus the wire type.
@@ -79,7 +79,7 @@ pub(in crate::core) fn encode_writes<I>(
     Ok(Bytes::from(out))
 }
 
-/// Length of a field of that many bytes, with tag and length in front.
+/// Returns the encoded length of a field of `bytes` bytes, including its tag and length prefix.
 fn field_len(bytes: usize) -> usize {
     1 + encoded_len_varint(bytes as u64) + bytes
 }

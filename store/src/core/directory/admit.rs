@@ -13,40 +13,39 @@ use super::{Conflict, LocalRegion, RegionDirectory, ReplicaState};
 use crate::core::command::Stamp;
 use crate::core::error::RegionError;
 
-/// Most neighbours that a refused client is told of.
+/// Maximum number of sibling regions returned with `EpochNotMatch`.
 const MAX_SIBLINGS: u64 = 32;
 
-/// A request that named the right store, replica and version of its region.
+/// A local replica and the region metadata that a request was validated against.
 #[derive(Debug, Clone)]
 pub struct Admitted {
     /// The local replica.
     pub local: Arc<LocalRegion>,
-    /// The region as it was then.
+    /// The region's metadata at the time of admission.
     pub region: Arc<Region>,
 }
 
-/// What to do about a message to a replica that may not exist yet.
+/// How to handle a Raft message for a replica that may not exist yet.
 #[derive(Debug)]
 pub enum PeerAdmission {
-    /// It is here: hand the message on.
+    /// The replica exists: deliver the message.
     Exists,
-    /// Host this group, then hand the message on. It has no members and has applied nothing; a
-    /// snapshot will bring both.
+    /// Host this group, then deliver the message. The group has no members and no data until it
+    /// receives a snapshot.
     Create(Box<NewGroup>),
-    /// A local region still covers its range and will split: keep the message for a while (or
-    /// drop it; it is sent again).
+    /// A local region still covers the range and has yet to split. Buffer the message briefly or
+    /// drop it; the sender retries.
     Hold,
     /// Drop the message.
     Refuse(Conflict),
 }
 
 impl RegionDirectory {
-    /// Checks what every request says about store, region, replica, epoch and term. Only the
-    /// version of the epoch counts, as in TiKV: who the members are does not change what a key
-    /// range holds.
+    /// Validates the store, region, peer, epoch and term in a request's context. As in TiKV, only
+    /// the epoch's `version` is compared, because membership does not affect a range's contents.
     ///
     /// # Errors
-    /// What the client must look up again, as a region error.
+    /// Returns a region error that tells the client which routing information to refresh.
     pub fn admit(&self, context: &Context) -> Result<Admitted, RegionError> {
         let (peer, store) = context.peer.map_or((0, 0), |peer| (peer.id, peer.store_id));
         if StoreId(store) != self.store {
@@ -72,10 +71,9 @@ impl RegionDirectory {
         Ok(Admitted { local, region })
     }
 
-    /// The refusal for a request that saw `version` of the region: the region as it is, then the
-    /// neighbours it has lost since, nearest first, as far as they are here. A split keeps the
-    /// right end under the old id and raises the version by one for each region split off, so
-    /// these are the ones before it.
+    /// Builds `EpochNotMatch` for a request at `version`: the current region, then the local
+    /// regions split off since, nearest first. A split keeps the right end under the old id and
+    /// raises the version by one per child, so these are the regions directly to its left.
     pub fn epoch_not_match(&self, region: &Arc<Region>, version: u64) -> RegionError {
         let mut current = vec![Arc::clone(region)];
         let lost = region.epoch.version.saturating_sub(version).min(MAX_SIBLINGS);
@@ -93,8 +91,8 @@ impl RegionDirectory {
         RegionError::EpochNotMatch { current }
     }
 
-    /// What to do about a message to replica `to` of `region` (as its sender knows it): hand it
-    /// on, create the replica without data, wait, or drop it. Any thread may ask.
+    /// Decides how to handle a message for peer `to` of `region`: deliver it, create an
+    /// uninitialized replica, buffer it or drop it. Callable from any thread.
     pub fn admit_peer(&self, region: &Region, to: PeerId) -> PeerAdmission {
         let mut order = self.order.write();
         if let Some(peer) = order.removed(region.id).filter(|peer| to <= *peer) {
@@ -129,13 +127,12 @@ impl RegionDirectory {
         }))
     }
 
-    /// Whether a snapshot of `region` for replica `to` may be received. Where the replica has no
-    /// data yet, its range is kept free for it from now on, until another snapshot of the same
-    /// region is announced. `merged_regions` are regions that were merged into it: their replicas
-    /// here are not in its way.
+    /// Checks whether peer `to` may receive a snapshot of `region`. For an uninitialized replica,
+    /// this reserves the range until another snapshot of the region is announced. Local replicas of
+    /// `merged_regions`, which were merged into `region`, do not count as conflicts.
     ///
     /// # Errors
-    /// Why not: tell the sender, who will try again.
+    /// Returns the conflict, to be passed to the sender, which retries.
     pub fn admit_snapshot(
         &self,
         region: Arc<Region>,
@@ -153,7 +150,7 @@ impl RegionDirectory {
             let (region, actual) = (region.id, local.peer());
             return Err(Conflict::OtherPeer { region, actual, asked: to });
         }
-        // They apply nothing by themselves from now on, so that their places stay as they are.
+        // Stop the merged replicas from applying entries, so that their ranges stay fixed.
         for other in order.check_snapshot(&local, &region, merged_regions)? {
             if let Some(old) = other.state().region() {
                 other.know_gone(named_gone(&region, old));
@@ -174,7 +171,8 @@ impl RegionDirectory {
     }
 }
 
-/// A replica without data sends writers to the leader and readers of replicas elsewhere.
+/// Returns the error for a replica that cannot serve: it redirects leader requests to the leader
+/// and replica reads to another replica.
 fn without_data(local: &LocalRegion, any_replica: bool) -> RegionError {
     let region = local.id();
     match &*local.state() {
@@ -196,11 +194,11 @@ fn without_data(local: &LocalRegion, any_replica: bool) -> RegionError {
 }
 
 impl Admitted {
-    /// Whether the local replica leads.
+    /// Checks that the local replica is the leader.
     ///
     /// # Errors
-    /// [`RegionError::NotLeader`] with the leader, where known; [`RegionError::NoQuorum`] where there
-    /// can be none.
+    /// Returns [`RegionError::NotLeader`], with the leader if known, or [`RegionError::NoQuorum`]
+    /// if the region has lost its quorum.
     pub fn check_leader(&self) -> Result<(), RegionError> {
         let view = self.local.view();
         if view.is_leader() {
@@ -211,43 +209,43 @@ impl Admitted {
             None => self.not_leader(self.leader()),
         })
     }
-    /// Who leads the region, where known.
+    /// Returns the region's leader, if known.
     pub fn leader(&self) -> Option<Peer> {
         self.region.peer(self.local.view().leader()?).copied()
     }
-    /// The refusal that sends the client to `leader`.
+    /// Returns the error that redirects the client to `leader`.
     pub fn not_leader(&self, leader: Option<Peer>) -> RegionError {
         RegionError::NotLeader { region: self.region.id, leader }
     }
-    /// Whether the region has a key.
+    /// Checks that the region contains `key`.
     ///
     /// # Errors
     /// [`RegionError::KeyNotInRegion`].
     pub fn check_key(&self, key: &[u8]) -> Result<(), RegionError> {
         if self.region.range.contains(key) { Ok(()) } else { Err(self.outside(key)) }
     }
-    /// Whether the region has all of these keys.
+    /// Checks that the region contains all of `keys`.
     ///
     /// # Errors
-    /// [`RegionError::KeyNotInRegion`] for the first that it has not.
+    /// [`RegionError::KeyNotInRegion`] for the first key outside the region.
     pub fn check_keys<'a>(
         &self,
         keys: impl IntoIterator<Item = &'a [u8]>,
     ) -> Result<(), RegionError> {
         keys.into_iter().try_for_each(|key| self.check_key(key))
     }
-    /// Whether `[start, end)` lies in the region; an empty `end` means no bound.
+    /// Checks that the region contains `[start, end)`; an empty `end` is unbounded.
     ///
     /// # Errors
-    /// [`RegionError::KeyNotInRegion`] for the bound that does not.
+    /// [`RegionError::KeyNotInRegion`] for the bound outside the region.
     pub fn check_range(&self, start: &[u8], end: &[u8]) -> Result<(), RegionError> {
         check_range(&self.region, start, end)
     }
-    /// What goes on a command that was checked against this region.
+    /// Returns the stamp for a command that was validated against this region.
     pub fn stamp(&self, time_ms: u64) -> Stamp {
         Stamp::of(&self.region, time_ms)
     }
-    /// True where the region is still the same: not split, replaced or removed since.
+    /// Returns true if the region has not been split, replaced or removed since admission.
     pub fn unchanged(&self) -> bool {
         self.local.serves(&self.region)
     }

@@ -1,4 +1,4 @@
-//! The regions of a store in the order of their keys, and what may be listed beside what.
+//! An index of a store's regions by key range, and the checks that keep their ranges disjoint.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -9,32 +9,32 @@ use quorate_proto::{KeyRange, Region, RegionId};
 
 use super::{Conflict, LocalRegion, ReplicaState, Tombstone};
 
-/// What must change together. Locked before a map of [`RegionDirectory::by_id`], never after.
+/// State that must change atomically. Lock it before any map of [`RegionDirectory::by_id`].
 #[derive(Debug, Default)]
 pub(super) struct RegionIndex {
     /// Regions with data, by start key.
     pub(super) ranges: BTreeMap<Bytes, Arc<LocalRegion>>,
     /// Replicas without data.
     pub(super) waiting: BTreeMap<RegionId, Arc<LocalRegion>>,
-    /// Removed replicas: the last one of each region.
+    /// The most recently removed replica of each region.
     pub(super) tombstones: BTreeMap<RegionId, Tombstone>,
 }
 
 impl RegionIndex {
-    /// Lists a region with data. Two with one key would both serve it.
+    /// Inserts an initialized region. Panics on an overlap, as two regions would serve one key.
     pub(super) fn place(&mut self, local: &Arc<LocalRegion>, region: &Region) {
         let other = self.overlapping(&region.range, region.id);
-        assert!(other.is_none(), "{} {} has keys of {other:?}", region.id, region.range);
+        assert!(other.is_none(), "{} {} overlaps {other:?}", region.id, region.range);
         self.ranges.insert(region.range.start.clone(), Arc::clone(local));
     }
-    /// A region with data that shares a key with `range`, other than `except`.
+    /// Returns an initialized region other than `except` that overlaps `range`, if any.
     fn overlapping(&self, range: &KeyRange, except: RegionId) -> Option<RegionId> {
         let below = self.ranges.range::<[u8], _>(up_to(&range.start)).next_back();
         let above = self.ranges.range::<Bytes, _>(&range.start..).map(|(_, local)| local);
         below
             .into_iter()
             .map(|(_, local)| local)
-            // Those that begin inside; with `except` among them, one more decides.
+            // Regions that start in the range. Two suffice, because only one can be `except`.
             .chain(above.take(2))
             .filter(|local| local.id() != except)
             .find(|local| local.state().region().is_some_and(|other| other.range.overlaps(range)))
@@ -48,8 +48,8 @@ impl RegionIndex {
         }
     }
 
-    /// Whether a snapshot of `region` may replace what is here; returns the replicas beside its own
-    /// whose place it takes.
+    /// Checks whether a snapshot of `region` may be installed, and returns the other replicas that
+    /// it replaces.
     pub(super) fn check_snapshot(
         &self,
         local: &LocalRegion,
@@ -89,7 +89,7 @@ impl RegionIndex {
     }
 }
 
-/// Everything up to a key, itself included.
+/// Returns the bounds of all keys up to and including `key`.
 pub(super) fn up_to(key: &[u8]) -> (Bound<&[u8]>, Bound<&[u8]>) {
     (Bound::Unbounded, Bound::Included(key))
 }

@@ -1,4 +1,4 @@
-//! One region of this store, as all threads see it.
+//! The state of a local replica that is shared between threads.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -11,30 +11,30 @@ use quorate_proto::{Epoch, Peer, PeerId, Region, RegionId, Tso};
 use super::merging::{Gone, PendingMerge};
 use crate::core::journal::RawSignals;
 
-/// What this store's replica of a region is at. Replaced as a whole, by the applier only.
+/// The lifecycle state of a local replica. Only the applier replaces it, and always as a whole.
 #[derive(Debug, Clone)]
 pub enum ReplicaState {
-    /// It takes part in elections but waits for its first snapshot.
+    /// The replica takes part in elections but waits for its first snapshot.
     Uninitialized {
-        /// Of the configuration that it was let in for: it is a member at that epoch.
+        /// The epoch for which the replica was created; it is a member at that epoch.
         since: Epoch,
-        /// The region that a snapshot under way will bring; no other snapshot may touch its range.
+        /// The region of an incoming snapshot. No other snapshot may overlap its range.
         expected: Option<Arc<Region>>,
     },
-    /// It has data and applies its log.
+    /// The replica has data and applies its log.
     Serving(Arc<Region>),
-    /// It is stopped: it is about to be merged into its neighbour, or it goes on one day.
+    /// The replica is frozen as a merge source until the merge commits or is rolled back.
     Merging(Arc<Region>, PendingMerge),
-    /// Its data is being replaced by a snapshot of this region.
+    /// The replica's data is being replaced by a snapshot of this region.
     Installing(Arc<Region>),
-    /// It was removed; its data is about to go, and until then its range is taken.
+    /// The replica was removed. Its range stays reserved until its data is deleted.
     Removing(Arc<Region>),
-    /// It was removed. The id stays known for good.
+    /// The replica was removed and its data deleted. Its id is remembered permanently.
     Tombstone,
 }
 
 impl ReplicaState {
-    /// The region, where there is data of it or soon will be; its range is taken.
+    /// Returns the region if the replica occupies a key range on this store.
     pub fn region(&self) -> Option<&Arc<Region>> {
         match self {
             ReplicaState::Serving(region)
@@ -46,7 +46,8 @@ impl ReplicaState {
     }
 }
 
-/// A region of this store. Shared; reads take no lock.
+/// A local replica, shared between threads. Its state is read without a lock; only `resolved` is
+/// behind a mutex.
 #[derive(Debug)]
 pub struct LocalRegion {
     id: RegionId,
@@ -57,7 +58,7 @@ pub struct LocalRegion {
     raw: RawSignals,
     safe_point: AtomicU64,
     collected: AtomicU64,
-    /// The version of the region, and up to when it was resolved at that.
+    /// The region version and the timestamp up to which locks were resolved at that version.
     resolved: Mutex<(u64, Tso)>,
     pub(super) merged_into: OnceLock<Gone>,
 }
@@ -83,23 +84,23 @@ impl LocalRegion {
             merged_into: OnceLock::new(),
         })
     }
-    /// Its id.
+    /// Returns the region id.
     pub fn id(&self) -> RegionId {
         self.id
     }
-    /// The local replica.
+    /// Returns the id of the local peer.
     pub fn peer(&self) -> PeerId {
         self.peer
     }
-    /// Leadership, lease and progress of the local replica.
+    /// Returns the leadership, lease and progress of the local replica.
     pub fn view(&self) -> &Arc<GroupView> {
         &self.view
     }
-    /// What the local replica is at.
+    /// Returns the replica's lifecycle state.
     pub fn state(&self) -> Arc<ReplicaState> {
         self.state.load_full()
     }
-    /// The region, where the local replica has its data and serves it.
+    /// Returns the region if the replica is `Serving`.
     pub fn region(&self) -> Option<Arc<Region>> {
         match &**self.state.load() {
             ReplicaState::Serving(region) => Some(Arc::clone(region)),
@@ -110,7 +111,7 @@ impl LocalRegion {
             | ReplicaState::Tombstone => None,
         }
     }
-    /// The region, where the local replica applies its log: one that is stopped for a merge, too.
+    /// Returns the region if the replica applies its log, that is, is `Serving` or `Merging`.
     pub fn replicated(&self) -> Option<Arc<Region>> {
         match &**self.state.load() {
             ReplicaState::Serving(region) | ReplicaState::Merging(region, _) => {
@@ -122,7 +123,7 @@ impl LocalRegion {
             | ReplicaState::Tombstone => None,
         }
     }
-    /// The region and what it waits for, where it is stopped for a merge.
+    /// Returns the region and its pending merge if the replica is frozen as a merge source.
     pub fn merging(&self) -> Option<(Arc<Region>, PendingMerge)> {
         match &**self.state.load() {
             ReplicaState::Merging(region, merging) => Some((Arc::clone(region), *merging)),
@@ -133,20 +134,22 @@ impl LocalRegion {
             | ReplicaState::Tombstone => None,
         }
     }
-    /// Who leads it, where known.
+    /// Returns the leader, if known.
     pub fn leader(&self) -> Option<Peer> {
         let leader = self.view.leader()?;
         self.state.load().region()?.peer(leader).copied()
     }
-    /// Reads below it are refused, and so are transactions that began at it or before: what they would have
-    /// to see may be gone. To be looked at behind a read: it rises before anything goes.
+    /// Returns the safe point. Reads below it and transactions that started at or below it are
+    /// rejected, because their versions may have been collected. Check it after reading: it is
+    /// raised before any version is deleted.
     pub fn safe_point(&self) -> Tso {
         Tso(self.safe_point.load(Ordering::Acquire))
     }
     pub(in crate::core) fn raise_safe_point(&self, to: u64) {
         self.safe_point.fetch_max(to, Ordering::AcqRel);
     }
-    /// No transaction that began at it or before has a lock in the region of that version, or ever will.
+    /// Returns the resolved timestamp of the region at `version`: no transaction that started at or
+    /// before it holds a lock in the region, or ever will.
     pub fn resolved(&self, version: u64) -> Tso {
         let (known, resolved) = *self.resolved.lock();
         if known == version { resolved } else { Tso::ZERO }
@@ -157,22 +160,22 @@ impl LocalRegion {
             *resolved = (version, up_to);
         }
     }
-    /// Up to where this store has had its old versions removed.
+    /// Returns the safe point up to which this store has run GC on the region.
     pub fn collected(&self) -> Tso {
         Tso(self.collected.load(Ordering::Relaxed))
     }
     pub(in crate::core) fn set_collected(&self, up_to: Tso) {
         self.collected.store(up_to.0, Ordering::Relaxed);
     }
-    /// Its time, and how far its journal is.
+    /// Returns the region's clock and journal progress.
     pub fn raw(&self) -> &RawSignals {
         &self.raw
     }
-    /// Sizes and counters.
+    /// Returns the region's size estimates and counters.
     pub fn stats(&self) -> &LocalRegionStats {
         &self.stats
     }
-    /// True where `region` is still what the local replica serves: the very same description.
+    /// Returns true if the replica still serves this exact `region` (compared by pointer).
     pub(in crate::core) fn serves(&self, region: &Arc<Region>) -> bool {
         match &**self.state.load() {
             ReplicaState::Serving(now) => Arc::ptr_eq(now, region) && !self.view.is_quarantined(),
@@ -183,7 +186,7 @@ impl LocalRegion {
             | ReplicaState::Tombstone => false,
         }
     }
-    /// To be called with the directory's order locked for writing.
+    /// Replaces the state. The caller must hold the write lock on the directory's index.
     pub(super) fn set(&self, state: ReplicaState) {
         let goes = match &**self.state.load() {
             ReplicaState::Tombstone => matches!(state, ReplicaState::Tombstone),
@@ -195,13 +198,13 @@ impl LocalRegion {
             | ReplicaState::Merging(..)
             | ReplicaState::Installing(_) => true,
         };
-        assert!(goes, "{} of {} was removed, and is to be {state:?}", self.peer, self.id);
+        assert!(goes, "{} of {} was removed and cannot become {state:?}", self.peer, self.id);
         self.state.store(Arc::new(state));
     }
 }
 
-/// Sizes and counters of a region on this store. Counters only grow and start with the process;
-/// sizes are estimates. Everything is relaxed: nobody concludes order from them.
+/// Size estimates and counters of a local region. Counters are monotonic from process start. All
+/// accesses are relaxed, because nothing relies on their order.
 #[derive(Debug, Default)]
 pub struct LocalRegionStats {
     bytes: AtomicU64,
@@ -216,11 +219,11 @@ pub struct LocalRegionStats {
 }
 
 impl LocalRegionStats {
-    /// Estimate of the bytes of its keys and values.
+    /// Returns the estimated size of the keys and values, in bytes.
     pub fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
     }
-    /// Estimate of how many keys it has.
+    /// Returns the estimated number of keys.
     pub fn keys(&self) -> u64 {
         self.keys.load(Ordering::Relaxed)
     }
@@ -248,12 +251,12 @@ impl LocalRegionStats {
     pub fn unchecked_keys(&self) -> u64 {
         self.written_keys().saturating_sub(self.checked_keys.load(Ordering::Relaxed))
     }
-    /// Keys removed since the sizes were last measured, whether they were there or not. A removed
-    /// range counts as everything.
+    /// Returns the number of deletes since the last measurement, including those of missing keys. A
+    /// range deletion counts as all keys.
     pub fn removed_keys(&self) -> u64 {
         self.removed.load(Ordering::Relaxed)
     }
-    /// Replaces the estimates by what was measured just now.
+    /// Replaces the estimates with a fresh measurement.
     pub fn measure(&self, bytes: u64, keys: u64) {
         self.checked_bytes.store(self.written_bytes(), Ordering::Relaxed);
         self.checked_keys.store(self.written_keys(), Ordering::Relaxed);
@@ -262,7 +265,7 @@ impl LocalRegionStats {
         self.removed.store(0, Ordering::Relaxed);
         self.measured.store(1, Ordering::Relaxed);
     }
-    /// The sizes count as mere estimates again.
+    /// Marks the sizes as unmeasured.
     pub(in crate::core) fn forget_measurement(&self) {
         self.measured.store(0, Ordering::Relaxed);
     }
@@ -270,8 +273,7 @@ impl LocalRegionStats {
     pub fn record_read(&self, keys: u64) {
         self.read_keys.fetch_add(keys, Ordering::Relaxed);
     }
-    /// Counts what an applied entry wrote: the estimates take every put for a new key, until they
-    /// are measured again.
+    /// Records applied writes. Until the next measurement, every put counts as a new key.
     pub(in crate::core) fn record_write(&self, written: RegionWrites) {
         self.bytes.fetch_add(written.bytes, Ordering::Relaxed);
         self.keys.fetch_add(written.puts, Ordering::Relaxed);
@@ -283,7 +285,7 @@ impl LocalRegionStats {
             self.removed.fetch_add(written.deletes, Ordering::Relaxed);
         }
     }
-    /// The estimates after a split into `parts`: equal shares, not counted as measured.
+    /// Returns the estimated bytes and keys of each part after a split into `parts` equal parts.
     pub(super) fn share(&self, parts: u64) -> (u64, u64) {
         (self.bytes() / parts, self.keys() / parts)
     }
@@ -293,12 +295,12 @@ impl LocalRegionStats {
     }
 }
 
-/// What applied entries of a region wrote.
+/// Totals of the writes that a region's entries applied.
 #[derive(Debug, Clone, Copy, Default)]
 pub(in crate::core) struct RegionWrites {
     pub(in crate::core) bytes: u64,
     pub(in crate::core) puts: u64,
     pub(in crate::core) deletes: u64,
-    /// A range was removed, of nobody knows how many keys.
+    /// A range tombstone deleted an unknown number of keys.
     pub(in crate::core) swept: bool,
 }

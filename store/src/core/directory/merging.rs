@@ -1,10 +1,9 @@
-//! What a merge means to the directory: a region that is stopped, one that has gone, and what
-//! others say about one that has not gone here yet.
+//! Merge state in the directory: frozen sources, tombstones of merged regions, and local replicas
+//! that other stores report as merged.
 //!
-//! The target of a merge is at a greater version from then on than its source ever was, while
-//! before that it was at a smaller one (a region that stops is lifted above the one that it is to
-//! be merged into). So a glance at a version tells whether a replica of the target, or a snapshot
-//! of it, is from before the merge or from after it.
+//! Freezing raises a source's version above its target's, and committing the merge raises the
+//! target's above the source's. Comparing the versions therefore shows whether a replica or a
+//! snapshot of the target is from before or after the merge.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,14 +13,14 @@ use quorate_wire::command as wire;
 
 use super::{Conflict, LocalRegion, RegionDirectory, RegionIndex, ReplicaState, Tombstone};
 
-/// A region waits to be merged into its neighbour.
+/// The merge that a frozen source region is waiting for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PendingMerge {
-    /// The neighbour.
+    /// The adjacent region to merge into.
     pub target: RegionId,
-    /// The region is merged into it at exactly this epoch, or not at all.
+    /// The merge commits only if the target is at exactly this epoch.
     pub target_epoch: Epoch,
-    /// The entry that stopped the region.
+    /// The log index of the source's `PrepareMerge` entry.
     pub frozen: LogIndex,
 }
 
@@ -39,31 +38,31 @@ impl TryFrom<wire::Merging> for PendingMerge {
     type Error = &'static str;
 
     fn try_from(merging: wire::Merging) -> Result<Self, &'static str> {
-        let target_epoch = merging.target_epoch.ok_or("its merge names no epoch of the target")?;
+        let target_epoch = merging.target_epoch.ok_or("its merge state lacks the target's epoch")?;
         if merging.target_id == 0 || merging.frozen_index == 0 {
-            return Err("its merge names no target, or no entry");
+            return Err("its merge state lacks the target or the log index");
         }
         let (target, frozen) = (RegionId(merging.target_id), LogIndex(merging.frozen_index));
         Ok(Self { target, target_epoch: target_epoch.into(), frozen })
     }
 }
 
-/// A region that was merged: as its tombstone says, or as others say where it is here still.
+/// A region that was merged away, according to its tombstone or to another store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Gone {
     /// The region that it was merged into.
     pub into: RegionId,
-    /// Its description when it ended.
+    /// The region's final metadata.
     pub region: Arc<Region>,
 }
 
 impl RegionDirectory {
-    /// The region that this one was merged into, where that has happened on this store.
+    /// Returns the merge that absorbed `region`, if this store has a tombstone for it.
     pub fn merged_into(&self, region: RegionId) -> Option<Gone> {
         self.order.read().tombstones.get(&region)?.gone.clone()
     }
 
-    /// Puts a stop into effect whose state is written, or the end of one.
+    /// Publishes that a region is frozen or has resumed, after that state is written.
     pub(in crate::core) fn set_merging(
         &self,
         local: &LocalRegion,
@@ -75,12 +74,11 @@ impl RegionDirectory {
             Some(merging) => ReplicaState::Merging(region, merging),
             None => ReplicaState::Serving(region),
         });
-        // Whoever waits has something to hear, even after the others have gone.
+        // A frozen group must not quiesce: it has to learn the outcome even after its peers are gone.
         local.view().keep_awake(merging.is_some());
     }
 
-    /// Puts a merge into effect whose state is written: `target` is `after` from now on, and
-    /// `source` is gone.
+    /// Publishes a merge after it is written: `target` becomes `after`, and `source` a tombstone.
     pub(in crate::core) fn merge(
         &self,
         target: &Arc<LocalRegion>,
@@ -93,7 +91,7 @@ impl RegionDirectory {
                 order.ranges.remove(&old.range.start);
             }
         }
-        // The source goes first: a lookup by id never finds two regions with one key.
+        // Remove the source first, so that lookups by id never find two overlapping regions.
         let region = source.state().region().cloned();
         let gone = region.map(|region| Gone { into: after.id, region });
         self.bury(&mut order, source, gone);
@@ -103,8 +101,8 @@ impl RegionDirectory {
         order.place(target, &after);
     }
 
-    /// Takes note that the local replica of a region has no future: it was merged into `into`,
-    /// and `region` is what it was at last. Returns the replica where nobody here needs it any more.
+    /// Records that a region was merged into `into`; `region` is its final metadata. Returns the
+    /// local replica if this store no longer needs it.
     pub(in crate::core) fn note_merged(
         &self,
         into: RegionId,
@@ -123,44 +121,44 @@ impl RegionDirectory {
             let state = target.state();
             state.region().is_some_and(|target| target.epoch.version <= version)
         });
-        // Whoever it is stopped for may have committed the merge, and have yet to apply that here.
+        // The target may have committed the merge without this store having applied it yet.
         let needed = local.merging().is_some_and(|(stopped, merging)| {
             let target = self.get(merging.target);
             target
                 .and_then(|target| target.state().region().cloned())
                 .is_some_and(|target| target.epoch.version <= stopped.epoch.version)
         });
-        // The target's log, or a snapshot of it, will end the replica.
+        // Otherwise the target's log or a snapshot of the target will remove the replica.
         (!waits && !needed).then_some(local)
     }
 
-    /// Nothing but a tombstone is left of a replica, whose range is not listed any more.
+    /// Replaces a replica with a tombstone. Its range must already be removed from the index.
     pub(super) fn bury(&self, order: &mut RegionIndex, local: &LocalRegion, gone: Option<Gone>) {
         let (id, peer) = (local.id(), local.peer());
         order.waiting.remove(&id);
         let older = order.tombstones.insert(id, Tombstone { peer, gone });
-        // A late message could bring back what was removed before.
+        // If the tombstone's peer id decreased, a late message could recreate a removed peer.
         let is_newer = older.as_ref().is_none_or(|older| older.peer <= peer);
-        assert!(is_newer, "{id}: {peer} is removed after {older:?}, which came later");
+        assert!(is_newer, "{id}: {peer} is removed after {older:?}, which is newer");
         local.set(ReplicaState::Tombstone);
         self.map(local.id()).write().remove(&local.id());
     }
 }
 
 impl LocalRegion {
-    /// What others say of it: it was merged. Here it still is.
+    /// Returns the merge that other stores reported for this region, if any.
     pub(in crate::core) fn known_gone(&self) -> Option<Gone> {
         self.merged_into.get().cloned()
     }
 
     pub(super) fn know_gone(&self, gone: Gone) {
-        // What was said first stays.
+        // Keep the first report.
         let _ = self.merged_into.set(gone);
     }
 }
 
-/// What is remembered of a region that a snapshot of `by` names as merged, and `old` is what the
-/// replica here knew of it. It ended below that version.
+/// Builds the merge record of a region that a snapshot of `by` lists as merged. `old` is the local
+/// replica's metadata. The region's final version is below that of `by`.
 pub(super) fn named_gone(by: &Region, old: &Region) -> Gone {
     let version = old.epoch.version.max(by.epoch.version.saturating_sub(1));
     let epoch = Epoch { version, ..old.epoch };
@@ -168,9 +166,8 @@ pub(super) fn named_gone(by: &Region, old: &Region) -> Gone {
 }
 
 impl RegionIndex {
-    /// Replicas that nobody here needs any more once a snapshot of `region` is installed: those
-    /// that were merged into it before it was at that version, as the snapshot says (`named`) or
-    /// others do, and those that had been merged into these.
+    /// Returns the replicas that a snapshot of `region` makes obsolete: those merged into it before
+    /// its version, directly or transitively, according to the snapshot (`named`) or other stores.
     fn needless(&self, region: &Region, named: &[RegionId]) -> Vec<Arc<LocalRegion>> {
         let mut known: Vec<(&Arc<LocalRegion>, &Gone)> = Vec::new();
         let mut found = Vec::new();
@@ -201,8 +198,8 @@ impl RegionIndex {
         }
     }
 
-    /// Whether a snapshot of `region` finds its range free; returns the replicas whose place it
-    /// takes.
+    /// Checks that only obsolete replicas overlap a snapshot of `region`, and returns the replicas
+    /// that it replaces.
     pub(super) fn room_for(
         &self,
         region: &Region,
@@ -225,7 +222,7 @@ impl RegionIndex {
         }
     }
 
-    /// Which removed replica of a region this store remembers.
+    /// Returns the peer id in the region's tombstone, if there is one.
     pub(super) fn removed(&self, region: RegionId) -> Option<PeerId> {
         self.tombstones.get(&region).map(|tombstone| tombstone.peer)
     }
