@@ -1,4 +1,4 @@
-//! Why a region refuses a request, in our words and in those of TiKV's clients.
+//! Region errors, and their conversion to TiKV's `errorpb::Error`.
 
 use std::sync::Arc;
 
@@ -9,13 +9,13 @@ use quorate_proto::{Peer, PeerId, Region, RegionId, StoreId, key};
 use quorate_wire::errorpb;
 use thiserror::Error;
 
-/// A refusal that means: certainly not done. Travels as `region_error` of an answer.
+/// A rejection that guarantees that the request had no effect. Sent as a response's `region_error`.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum RegionError {
     /// The request names another store.
     #[error("this is {actual}, not {asked}: look the region up again")]
     StoreNotMatch {
-        /// The store asked for.
+        /// The requested store.
         asked: StoreId,
         /// This store.
         actual: StoreId,
@@ -23,24 +23,24 @@ pub enum RegionError {
     /// This store has no replica of the region.
     #[error("{0} is not on this store: look it up again")]
     RegionNotFound(RegionId),
-    /// This store's replica is another one than asked for.
+    /// The local peer is not the requested one.
     #[error("{asked} is not on this store, {actual} is: look the region up again")]
     MismatchPeer {
-        /// The replica asked for.
+        /// The requested peer.
         asked: PeerId,
-        /// The one here.
+        /// The local peer.
         actual: PeerId,
     },
-    /// The replica here has no data yet.
-    #[error("{0} has no data on this store yet: ask another replica")]
+    /// The local replica has no data yet.
+    #[error("{0} has no data on this store yet: try another replica")]
     NotInitialized(RegionId),
     /// The region was split or merged since the client looked it up.
     #[error("{} is at version {} now: look it up again", current[0].id, current[0].epoch.version)]
     EpochNotMatch {
-        /// The region as it is, then its neighbours that were split off since. Never empty.
+        /// The current region, then the regions split off since. Never empty.
         current: Vec<Arc<Region>>,
     },
-    /// The key lies outside.
+    /// The key is outside the region.
     #[error("{} is not in {} {}: look the key up again", key::display(key), region.id, region.range)]
     KeyNotInRegion {
         /// The key.
@@ -53,59 +53,59 @@ pub enum RegionError {
     NotLeader {
         /// The region.
         region: RegionId,
-        /// Who leads it, where known.
+        /// The leader, if known.
         leader: Option<Peer>,
     },
-    /// No majority of the voters can be heard: nothing is written until one more is back.
+    /// A majority of voters is unreachable. Writes fail until the quorum is restored.
     #[error(
-        "{region} has lost its quorum: {} of its {voters} voters are silent ({}); start those \
-         stores again, or wait until one is back; stale reads go on. If they are lost for good, \
+        "{region} has lost its quorum: {} of its {voters} voters are unreachable ({}); start those \
+         stores again, or wait until one is back; stale reads still work. If they are permanently lost, \
          see `quorate recover plan`",
         silent.len(), stores(silent)
     )]
     NoQuorum {
         /// The region.
         region: RegionId,
-        /// How many voters there are.
+        /// The number of voters.
         voters: usize,
-        /// The stores of those that are silent.
+        /// The stores of the unreachable voters.
         silent: Vec<StoreId>,
     },
-    /// A replica has no room for more data.
-    #[error("no room on {} for writes to {region} (reads and deletes go on)", stores(full))]
+    /// A replica's disk is full.
+    #[error("disk full on {}: {region} accepts only reads and deletes", stores(full))]
     DiskFull {
         /// The region.
         region: RegionId,
         /// The stores whose disks are full.
         full: Vec<StoreId>,
     },
-    /// The client saw a term that is long past.
-    #[error("the term of the request is long past: send it again")]
+    /// The term of the request is outdated.
+    #[error("stale command: the request's term is outdated; retry")]
     StaleCommand,
-    /// This copy of an operation is not taken: the region could not tell whether it has applied another.
+    /// The operation id is outside the deduplication window, so a retry could be applied twice.
     #[error("the operation id is too old, or its client's clock is wrong")]
     OperationOutOfTime {
-        /// The region's time.
+        /// The region's clock.
         time_ms: u64,
     },
-    /// Older stores may be about, or this one does not know the time.
-    #[error("operation ids cannot be taken yet: send the write without one")]
+    /// The cluster may contain older stores, or this store does not know placement's time yet.
+    #[error("operation ids are not supported yet: send the write without one")]
     NoOperationIds,
-    /// A bound was reached.
+    /// A resource limit was reached (backpressure).
     #[error("{0}; try again later")]
     Busy(&'static str),
-    /// A stale read of a replica that is older than the read allows, or does not know its age.
-    #[error("{peer} of {region} is older than asked for: ask the leader")]
+    /// The replica is staler than a stale read allows, or its staleness is unknown.
+    #[error("{peer} of {region} is staler than the read allows: read from the leader")]
     DataIsNotReady {
         /// The region.
         region: RegionId,
         /// The replica.
         peer: PeerId,
-        /// Up to when it has everything, milliseconds by placement's clock; 0: it cannot tell.
+        /// The replica's closed timestamp in milliseconds by placement's clock, or 0 if unknown.
         fresh_ms: u64,
     },
-    /// A read that cannot be confirmed now.
-    #[error("the leader of {0} could not confirm the read in time: send it again")]
+    /// The leader could not confirm its leadership for the read (ReadIndex).
+    #[error("the leader of {0} could not confirm the read in time: retry")]
     ReadNotReady(RegionId),
     /// The command does not fit into a log entry.
     #[error("a command of {bytes} bytes does not fit into a log entry: send less at once")]
@@ -115,51 +115,51 @@ pub enum RegionError {
         /// Its size in bytes.
         bytes: usize,
     },
-    /// The answer does not fit into a message.
+    /// The response does not fit into a message.
     #[error(
-        "the answer is over the limit of {limit} bytes: ask for fewer keys at once, or for keys only"
+        "the response is over the limit of {limit} bytes: request fewer keys, or keys only"
     )]
     AnswerTooLarge {
         /// The region.
         region: RegionId,
-        /// The bound, in bytes.
+        /// The limit in bytes.
         limit: usize,
     },
     /// A scan or batch asks for more items than allowed.
-    #[error("{items} items in one request are more than {limit}: ask for fewer")]
+    #[error("{items} items in one request exceed the limit of {limit}: request fewer")]
     TooManyItems {
         /// The region.
         region: RegionId,
-        /// Asked for.
+        /// The number of requested items.
         items: usize,
-        /// The bound.
+        /// The limit.
         limit: usize,
     },
-    /// The region is stopped: it is about to be merged into its neighbour.
+    /// The region is frozen as the source of a merge.
     #[error("{0} is being merged with its neighbour: wait a moment, then look it up again")]
     Merging(RegionId),
-    /// A step of a merge that does not fit the region.
-    #[error("{region} cannot be merged like that: {reason}")]
+    /// A merge command is invalid for the region's state.
+    #[error("{region} cannot be merged as requested: {reason}")]
     BadMerge {
         /// The region.
         region: RegionId,
-        /// What is wrong.
+        /// The violated rule.
         reason: &'static str,
     },
-    /// A change of peers that does not fit the region.
-    #[error("the replicas of {region} cannot change like that: {reason}")]
+    /// A membership change is invalid for the region's state.
+    #[error("the replicas of {region} cannot change as requested: {reason}")]
     BadPeers {
         /// The region.
         region: RegionId,
-        /// Which rule stands in the way.
+        /// The violated rule.
         reason: String,
     },
-    /// A split that does not fit the region.
-    #[error("{region} cannot be split like that: {reason}")]
+    /// A split is invalid for the region's state.
+    #[error("{region} cannot be split as requested: {reason}")]
     BadSplit {
         /// The region.
         region: RegionId,
-        /// What is wrong.
+        /// The violated rule.
         reason: &'static str,
     },
 }
@@ -167,7 +167,7 @@ pub enum RegionError {
 fn hint(leader: &Option<Peer>) -> String {
     match leader {
         Some(peer) => format!("try {}", peer.store),
-        None => "which has none at the moment: try again".to_owned(),
+        None => "and no leader is known: try again".to_owned(),
     }
 }
 
@@ -175,18 +175,18 @@ fn stores(stores: &[StoreId]) -> String {
     stores.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
-/// How long another client than ours waits before it asks a region without a quorum again.
+/// Backoff that TiKV's clients are told to use before retrying a region without a quorum.
 const NO_QUORUM_BACKOFF_MS: u64 = 1_000;
 
 impl RegionError {
-    /// The refusal of a region that has lost its quorum.
+    /// Returns the error for a region that has lost its quorum.
     pub fn no_quorum(region: RegionId, lost: &LostQuorum) -> Self {
         let silent = lost.silent.iter().copied().map(StoreId::from).collect();
         Self::NoQuorum { region, voters: lost.voters, silent }
     }
 
-    /// As TiKV's clients read it. What they show to their user without a retry goes as
-    /// `raft_entry_too_large`, since nothing else is both shown and not retried by all of them.
+    /// Converts the error to TiKV's wire form. Errors that must reach the user without a retry are
+    /// sent as `raft_entry_too_large`, the only error that all of TiKV's clients treat that way.
     pub fn to_wire(&self) -> errorpb::Error {
         let mut error = errorpb::Error { message: self.to_string(), ..Default::default() };
         match self {
@@ -258,7 +258,7 @@ impl RegionError {
                 error.data_is_not_ready = Some(errorpb::DataIsNotReady {
                     region_id: region.0,
                     peer_id: peer.0,
-                    // As a timestamp of TiKV's: the low bits count within a millisecond.
+                    // Convert to a TiKV timestamp, whose low 18 bits are the logical counter.
                     safe_ts: *fresh_ms << 18,
                 });
             }

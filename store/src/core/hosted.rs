@@ -1,13 +1,14 @@
-//! What placement is told about replicas that this store does not lead.
+//! Reports to placement about replicas that this store does not lead.
 //!
-//! A replica that sleeps is vouched for by the beats of its leader's process. If it missed its
-//! removal, and the order to go as well, those beats go on for as long as both processes share any
-//! other group: it would stay for good. So all replicas are told, a few with each report, and
-//! placement orders away those that a newer configuration is without.
+//! A quiescent replica relies on liveness heartbeats from its leader's process. If it misses both
+//! its removal and the order to destroy it, those heartbeats continue as long as the two processes
+//! share any other group, and the replica would never be removed. So the store reports all its
+//! replicas, a few per report, and placement orders the removal of those that a newer configuration
+//! excludes.
 //!
-//! Where placement says that it knows nothing of a region, its replicas tell what they know. It may
-//! have been split off and have lost its leader at once: then placement takes that in. Or it is gone, and
-//! the replica missed its removal before: then placement remembers the last configuration.
+//! If placement does not know a region, its replicas report what they know. Either the region lost
+//! its leader right after a split, and placement adds it; or the region no longer exists and the
+//! replica missed its removal, which placement sees from the last configuration that it recorded.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,23 +20,23 @@ use quorate_proto::wire::placement::{HostedReplica, RegionReport};
 use super::directory::LocalRegion;
 use super::peers::known_conf_ver;
 
-/// How long it takes to tell all replicas; on a new stream the first time as fast as reports go.
+/// Time to cycle through all replicas. The first cycle on a new stream runs at full speed.
 const ROUND: Duration = Duration::from_secs(45 * 60);
-/// Most replicas told with one report.
+/// Maximum number of replicas per report.
 const MOST: usize = 256;
 
-/// The replicas in turn, in the order of their keys.
+/// A cursor that cycles through the replicas in key order.
 #[derive(Debug, Default)]
 pub(super) struct ReplicaCycle {
-    /// Where the one ends that was told last; at the beginning of a round nowhere.
+    /// Start key of the last reported replica, or `None` at the start of a cycle.
     after: Option<Bytes>,
-    /// All were told once.
+    /// Whether the first cycle is complete.
     told_all: bool,
     last: Option<Instant>,
 }
 
 impl ReplicaCycle {
-    /// Those whose turn it is. `all` are the regions with data, in the order of their keys.
+    /// Returns the replicas to report next. `all` holds the initialized regions in key order.
     pub(super) fn next(&mut self, all: &[Arc<LocalRegion>], now: Instant) -> Vec<HostedReplica> {
         let since = self.last.replace(now).map_or(Duration::ZERO, |last| now.since(last));
         let share = (all.len() as u128 * since.as_millis()).div_ceil(ROUND.as_millis());
@@ -66,14 +67,14 @@ fn hosted(local: &LocalRegion) -> Option<HostedReplica> {
     Some(HostedReplica { region_id: local.id().0, peer_id: local.peer().0, conf_ver })
 }
 
-/// A replica of a region that placement does not know. Nothing where its leader is heard or is here.
+/// Returns the report of a replica that has lost contact with its leader, or `None` otherwise.
 pub fn unheard(local: &LocalRegion) -> Option<HostedReplica> {
     local.view().silent_since()?;
     hosted(local)
 }
 
-/// What to tell of a region that placement does not know. Nothing where its leader is heard or is
-/// here, or where the replica has no data.
+/// Returns the report of a region that placement may not know. Returns `None` if the replica
+/// leads, is in contact with its leader, or has no data.
 pub fn unled(local: &LocalRegion) -> Option<RegionReport> {
     local.view().silent_since()?;
     let region = local.region()?;

@@ -1,11 +1,11 @@
-//! Where things lie in the engine.
+//! The store's key layout in the engine.
 //!
-//! [`Cf::Meta`] holds, each under one letter, the identity of the store (`i`), and for each region
-//! its state (`r`, then the region id), what it has applied (`a`) and a quarantine marker (`q`). Ids are
-//! eight bytes, big-endian, so that one scan finds them in order.
+//! [`Cf::Meta`] holds, under one-letter prefixes, the store's identity (`i`) and each region's state
+//! (`r`, then the region id), apply state (`a`) and quarantine marker (`q`). Ids are eight bytes,
+//! big-endian, so a scan returns them in order.
 //!
-//! [`Cf::Data`] holds users' keys as they are. For its values see [`super::value`], for the other
-//! families [`super::txn`] and [`super::journal`].
+//! [`Cf::Data`] holds raw user keys unchanged. See [`super::value`] for its values, and
+//! [`super::txn`] and [`super::journal`] for the other column families.
 
 use std::ops::ControlFlow;
 
@@ -17,9 +17,9 @@ use quorate_proto::memcomparable::encoded_len;
 use quorate_proto::{KeyRange, RegionId};
 use quorate_wire::command::{ApplyState, RegionState, StoreIdent};
 
-/// Format of a data folder until [`require_version`] raises it.
+/// Format version of a data directory until [`require_version`] raises it.
 pub const FORMAT: u32 = 1;
-/// The flags of a stored value that is nothing but a value.
+/// The flags byte of a stored value without metadata.
 pub const PLAIN: u8 = 0;
 
 const IDENT: &[u8] = b"i";
@@ -36,12 +36,12 @@ fn region_key(letter: u8, region: RegionId) -> Bytes {
     Bytes::copy_from_slice(&key)
 }
 
-/// Where a region's [`RegionState`] lies in [`Cf::Meta`].
+/// Returns the key of a region's [`RegionState`] in [`Cf::Meta`].
 pub fn region_state(region: RegionId) -> Bytes {
     region_key(REGION, region)
 }
 
-/// Where a region's [`ApplyState`] lies in [`Cf::Meta`].
+/// Returns the key of a region's [`ApplyState`] in [`Cf::Meta`].
 pub fn apply_state(region: RegionId) -> Bytes {
     region_key(APPLY, region)
 }
@@ -57,7 +57,7 @@ pub(super) fn delete_apply_state(batch: &mut WriteBatch, region: RegionId) {
     batch.delete(Cf::Meta, quarantine(region));
 }
 
-/// The identity of the store, if its folder has one.
+/// Reads the store's identity, if the data directory has one.
 ///
 /// # Errors
 /// The stored bytes cannot be read or parsed, or a later version wrote them.
@@ -66,7 +66,7 @@ pub fn read_ident(reader: &dyn Reader) -> Result<Option<StoreIdent>, EngineError
     let ident =
         StoreIdent::decode(bytes).map_err(|error| corrupt("the store's identity", &error))?;
     if ident.format > KNOWN_VERSION {
-        let path = "this store's folder".to_owned();
+        let path = "this store's data directory".to_owned();
         return Err(EngineError::Newer { path, found: ident.format, supported: KNOWN_VERSION });
     }
     Ok(Some(ident))
@@ -77,8 +77,8 @@ pub fn put_ident(batch: &mut WriteBatch, ident: &StoreIdent) {
     batch.put(Cf::Meta, IDENT, ident.encode_to_vec());
 }
 
-/// From [`OPERATIONS_SINCE`] on, a folder's format is its cluster's version. A store starts without
-/// placement, so it is the folder that has to keep an older program from commands that it would misread.
+/// Raises the data directory's format to the cluster version, from [`OPERATIONS_SINCE`] on. A store
+/// starts without placement, so the format must stop an older binary from misreading newer commands.
 ///
 /// # Errors
 /// As [`read_ident`].
@@ -100,12 +100,12 @@ pub fn put_region_state(batch: &mut WriteBatch, region: RegionId, state: &Region
     batch.put(Cf::Meta, region_state(region), state.encode_to_vec());
 }
 
-/// Adds what a region has applied to a batch.
+/// Adds a region's apply state to a batch.
 pub fn put_apply_state(batch: &mut WriteBatch, region: RegionId, state: &ApplyState) {
     batch.put(Cf::Meta, apply_state(region), state.encode_to_vec());
 }
 
-/// All stored region states, by ascending id.
+/// Reads all region states, ordered by id.
 ///
 /// # Errors
 /// The stored bytes cannot be read or parsed.
@@ -113,7 +113,7 @@ pub fn region_states(reader: &dyn Reader) -> Result<Vec<(RegionId, RegionState)>
     scan(reader, REGION, "a region's state")
 }
 
-/// All stored applied indexes, by ascending id.
+/// Reads all apply states, ordered by id.
 ///
 /// # Errors
 /// The stored bytes cannot be read or parsed.
@@ -121,7 +121,7 @@ pub fn apply_states(reader: &dyn Reader) -> Result<Vec<(RegionId, ApplyState)>, 
     scan(reader, APPLY, "a region's applied index")
 }
 
-/// The stored state of one region.
+/// Reads one region's state.
 pub(super) fn read_region_state(
     reader: &dyn Reader,
     region: RegionId,
@@ -130,7 +130,7 @@ pub(super) fn read_region_state(
     state.transpose().map_err(|error| corrupt("a region's state", &error))
 }
 
-/// What one region has applied.
+/// Reads one region's apply state.
 pub(super) fn read_apply_state(
     reader: &dyn Reader,
     region: RegionId,
@@ -162,27 +162,27 @@ fn scan<M: Message + Default>(
     bad.map_or(Ok(found), Err)
 }
 
-/// Adds the removal of all that a region of that range holds to a batch.
+/// Adds the deletion of all of a region's data in `range` to a batch.
 pub fn delete_data(batch: &mut WriteBatch, range: &KeyRange) {
     for (cf, range) in Cf::region(&range.start, &range.end) {
         delete_range(batch, cf, range);
     }
 }
 
-/// Adds the removal of a range of one family to a batch.
+/// Adds the deletion of a range of one column family to a batch.
 pub(super) fn delete_range(batch: &mut WriteBatch, cf: Cf, range: KeyRange) {
     let end = if range.end.is_empty() { ceiling() } else { range.end };
     batch.delete_range(cf, range.start, end);
 }
 
-/// Above every key that can be stored, also above the memcomparable ones with their versions.
+/// Returns a key above every storable key, including memcomparable keys with a version suffix.
 fn ceiling() -> Bytes {
     const LENGTH: usize = encoded_len(MAX_KEY_BYTES) + 9;
     static CEILING: [u8; LENGTH] = [0xff; LENGTH];
     Bytes::from_static(&CEILING)
 }
 
-/// The user's part of a stored value; shares its memory.
+/// Returns the user's part of a stored value, without copying.
 ///
 /// # Errors
 /// [`EngineError::Corrupt`] for an empty stored value or flags this version does not know.
@@ -191,7 +191,7 @@ pub fn user_value(stored: Bytes) -> Result<Bytes, EngineError> {
     Ok(stored.slice(..length))
 }
 
-/// How long the user's part of a stored value is.
+/// Returns the length of the user's part of a stored value.
 ///
 /// # Errors
 /// As [`user_value`].
@@ -199,7 +199,7 @@ pub fn user_len(stored: &[u8]) -> Result<usize, EngineError> {
     Ok(super::value::parse(stored)?.0.len())
 }
 
-/// An error for stored bytes that cannot be parsed.
+/// Returns the error for stored bytes that cannot be parsed.
 pub(crate) fn corrupt(what: &str, reason: &dyn std::fmt::Display) -> EngineError {
     EngineError::Corrupt { what: what.to_owned(), reason: reason.to_string() }
 }

@@ -1,7 +1,6 @@
-//! What placement tells every store, kept in the engine: where the other stores and the members of
-//! placement are, and which `cluster_version` holds. So a store that starts while placement is away
-//! finds the others, one that starts after all members it was told of have been replaced finds
-//! placement, and neither forgets which forms everybody knows.
+//! A persistent cache of cluster metadata from placement: the addresses of stores and placement
+//! members, and the `cluster_version`. With it, a store can reach other stores while placement is
+//! down, find placement after all its configured members were replaced, and use the right formats.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,21 +17,21 @@ use quorate_wire::pdpb;
 
 use super::{RegionDirectory, keys};
 
-/// Where the list lies in [`Cf::Meta`]: a letter of its own beside those of [`keys`].
+/// Key of the store list in [`Cf::Meta`]. It must not collide with the prefixes in [`keys`].
 const STORES: &[u8] = b"s";
-/// Where the members of placement lie.
+/// Key of the placement member list.
 const PLACEMENT: &[u8] = b"p";
-/// Where the cluster's version lies: four bytes, big-endian.
+/// Key of the cluster version: four bytes, big-endian.
 const VERSION: &[u8] = b"v";
-/// Where the first id of a rebuilt placement lies, and a time that placement's clock has not reached:
-/// eight bytes each, big-endian.
+/// Keys of a rebuilt placement's first id and of an upper bound of placement's clock: eight bytes
+/// each, big-endian.
 const ID_FLOOR: &[u8] = b"floor";
 const TIME_CEILING: &[u8] = b"time";
-/// Placement's clock is written down only where it is further ahead of this machine's, and then as
-/// seldom. A rebuilt placement skips more than that.
+/// Placement's clock is persisted only if it is more than this far ahead of the local clock, and
+/// then at most once per this interval. A rebuilt placement skips ahead by more than this.
 const AHEAD_MS: u64 = 10_000;
 
-/// See the module.
+/// The store's persistent cache of cluster metadata.
 pub struct KnownCluster {
     engine: Arc<dyn Engine>,
     stores: RwLock<BTreeMap<NodeId, metapb::Store>>,
@@ -40,30 +39,29 @@ pub struct KnownCluster {
     version: AtomicU32,
     id_floor: AtomicU64,
     time_ceiling_ms: AtomicU64,
-    /// Held while the list of stores changes, so that no older one is written over a fence.
+    /// Serializes changes of the store list, so that a stale list cannot overwrite a fence.
     changing: Mutex<()>,
 }
 
-/// What placement has said that is not kept yet.
+/// Metadata from placement that has not been persisted yet.
 #[derive(Debug)]
 pub struct ClusterNews {
     stores: Vec<metapb::Store>,
     members: Vec<String>,
     version: u32,
-    /// Placement's time, where a restart would forget that its clock has come so far.
+    /// Placement's time, if it is so far ahead that it must be persisted.
     ahead_ms: Option<u64>,
 }
 
 impl KnownCluster {
-    /// As it was last written. A list that cannot be parsed counts as empty: placement
-    /// sends it again.
+    /// Loads the cache. A list that cannot be parsed counts as empty, because placement resends it.
     ///
     /// # Errors
     /// The engine cannot be read.
     pub fn open(engine: Arc<dyn Engine>) -> Result<Self, EngineError> {
         let stored = match engine.get(Cf::Meta, STORES)? {
             Some(bytes) => pdpb::GetAllStoresResponse::decode(bytes).unwrap_or_else(|error| {
-                tracing::warn!(%error, "the list of stores cannot be read; waiting for placement's");
+                tracing::warn!(%error, "cached store list is unreadable; waiting for placement");
                 pdpb::GetAllStoresResponse::default()
             }),
             None => pdpb::GetAllStoresResponse::default(),
@@ -93,21 +91,22 @@ impl KnownCluster {
         })
     }
 
-    /// Takes over placement's answer to a join. The inner error: why that placement is not listened to.
+    /// Processes placement's response to a join. The inner error means that the response came from a
+    /// placement group that has since been rebuilt.
     ///
     /// # Errors
     /// The engine cannot be written: the process must stop.
     pub fn joined(&self, answer: &JoinResponse) -> Result<Result<(), String>, EngineError> {
         if answer.last_id < self.id_floor.load(Ordering::Relaxed) {
-            let why = "placement was rebuilt, and its former group answers: stop that";
+            let why = "placement was rebuilt, but its former group responded: stop the old members";
             return Ok(Err(why.to_owned()));
         }
         self.learn_stores(answer.stores.clone()).map(Ok)
     }
 
-    /// Takes out of `orders` what has to be [kept](Self::keep) before the agent hears them: an order may
-    /// lead to a store that is new. Mostly there is nothing. `members`: those of placement, where they are
-    /// known; `wall_ms`: this machine's clock.
+    /// Takes from `orders` the metadata to [persist](Self::keep) before the agent sees them, because
+    /// an order may name a new store. Usually returns `None`. `members` are placement's members, if
+    /// known, and `wall_ms` is the local wall clock.
     pub fn news(
         &self,
         orders: &mut StoreOrders,
@@ -128,7 +127,7 @@ impl KnownCluster {
         is_new.then_some(news)
     }
 
-    /// Makes the news durable, which blocks on the engine. Only then do requests get a new version's forms.
+    /// Persists an update, blocking on the engine. Only then may requests use a new version's formats.
     ///
     /// # Errors
     /// The engine cannot be written: the process must stop.
@@ -143,7 +142,7 @@ impl KnownCluster {
         Ok(())
     }
 
-    /// The cluster's version as it was last told; 0: never.
+    /// Returns the last received cluster version, or 0 if there is none.
     pub fn version(&self) -> u32 {
         self.version.load(Ordering::Relaxed)
     }
@@ -155,11 +154,11 @@ impl KnownCluster {
         let mut batch = WriteBatch::default();
         batch.put(Cf::Meta, VERSION, version.to_be_bytes().to_vec());
         keys::require_version(self.engine.as_ref(), &mut batch, version)?;
-        // Synced: a placement that is rebuilt from the stores has nobody else to ask.
+        // Fsync, because the stores are the only source when placement is rebuilt.
         self.engine.write_synced(batch)
     }
 
-    /// The members of placement as they were last named: `HOST:PORT` each.
+    /// Returns the last known members of placement, each as `HOST:PORT`.
     pub fn placement(&self) -> Vec<String> {
         self.placement.read().clone()
     }
@@ -180,14 +179,14 @@ impl KnownCluster {
             members: members.iter().map(member).collect(),
             ..pdpb::GetMembersResponse::default()
         };
-        tracing::info!(members = members.join(","), "keeps the placement members");
+        tracing::info!(members = members.join(","), "saving placement member list");
         *self.placement.write() = members;
         let mut batch = WriteBatch::default();
         batch.put(Cf::Meta, PLACEMENT, list.encode_to_vec());
         self.engine.write_synced(batch)
     }
 
-    /// Who was out stays out.
+    /// Saves the store list. Tombstoned stores stay tombstoned.
     fn learn_stores(&self, stores: Vec<metapb::Store>) -> Result<(), EngineError> {
         if stores.is_empty() {
             return Ok(());
@@ -199,7 +198,7 @@ impl KnownCluster {
         self.write_stores(stores)
     }
 
-    /// Listens to these stores no more, nor to a placement whose ids are below the floor. Durable.
+    /// Durably fences off the `lost` stores and any placement whose ids are below `id_floor`.
     ///
     /// # Errors
     /// The engine cannot be written: the process must stop.
@@ -215,12 +214,12 @@ impl KnownCluster {
         self.raise(ID_FLOOR, &self.id_floor, id_floor)
     }
 
-    /// True for a store that is out for good: nothing that it says is taken.
+    /// Returns true if the store is permanently removed, so that its messages must be ignored.
     pub fn is_fenced(&self, node: NodeId) -> bool {
         self.stores.read().get(&node).is_some_and(is_out)
     }
 
-    /// Where other stores reach that one.
+    /// Returns a store's address for traffic between stores.
     pub fn address(&self, node: NodeId) -> Option<String> {
         let stores = self.stores.read();
         let store = stores.get(&node).filter(|store| !is_out(store))?;
@@ -228,7 +227,7 @@ impl KnownCluster {
         (!own.is_empty()).then(|| own.clone())
     }
 
-    /// Where that store serves requests of clients.
+    /// Returns a store's address for client requests.
     pub fn client_address(&self, node: NodeId) -> Option<String> {
         let stores = self.stores.read();
         stores.get(&node).filter(|store| !is_out(store)).map(|store| store.address.clone())
@@ -240,7 +239,7 @@ impl KnownCluster {
         stores.iter().find(|(_, it)| it.address == address && !is_out(it)).map(|(node, _)| *node)
     }
 
-    /// Adds what is kept here to a survey.
+    /// Adds the cached metadata to a recovery survey.
     pub fn complete(&self, survey: &mut StoreSurvey) {
         survey.stores = self.stores.read().values().cloned().collect();
         (survey.placement, survey.cluster_version) = (self.placement(), self.version());
@@ -267,7 +266,7 @@ impl KnownCluster {
         *self.stores.write() = stores;
         let mut batch = WriteBatch::default();
         batch.put(Cf::Meta, STORES, list.encode_to_vec());
-        // Synced: a placement that is rebuilt from the stores has nobody else to ask.
+        // Fsync, because the stores are the only source when placement is rebuilt.
         self.engine.write_synced(batch)
     }
 }

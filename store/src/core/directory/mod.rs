@@ -1,12 +1,12 @@
-//! Which regions this store has, by id and by key.
+//! The regions on this store, indexed by id and by key.
 //!
-//! Network threads look a region up by id on every request: one short read lock of one of
-//! sixty-four maps, then no lock at all. The order by key changes only where regions are created,
-//! split, installed or removed. Only the applier does that, on one thread, except that any thread
-//! may [`RegionDirectory::admit_peer`] a replica that has no data yet.
+//! Network threads look up a region by id for every request, which takes one short read lock on one
+//! of 64 shards. The key index changes only when regions are created, split, merged, installed or
+//! removed. Only the applier does that, under its mutex, except that any thread may add an
+//! uninitialized replica with [`RegionDirectory::admit_peer`].
 //!
-//! Invariants: regions with data are disjoint; a region's epoch only grows; the id of a removed
-//! replica is remembered for good, so that a late message cannot create it again.
+//! Invariants: initialized regions are disjoint; a region's epoch only increases; the id of a
+//! removed replica is remembered permanently, so that a late message cannot recreate it.
 
 mod admit;
 mod index;
@@ -33,7 +33,7 @@ pub use self::local::{LocalRegion, LocalRegionStats, ReplicaState};
 use self::merging::named_gone;
 pub use self::merging::{Gone, PendingMerge};
 
-/// Maps by id: enough that network threads rarely meet.
+/// Number of shards of the id map, enough to make contention between network threads rare.
 const MAPS: usize = 64;
 
 /// All regions of a store.
@@ -44,34 +44,34 @@ pub struct RegionDirectory {
     order: RwLock<RegionIndex>,
     version: AtomicU32,
     cluster_id: AtomicU64,
-    /// Keys that were removed here since the start because their time was over.
+    /// Number of expired keys removed since process start.
     pub(crate) expired_keys: AtomicU64,
 }
 
-/// What is remembered of a removed replica.
+/// The record of a removed replica.
 #[derive(Debug)]
 pub(super) struct Tombstone {
     pub(super) peer: PeerId,
-    /// Where the whole region is gone.
+    /// Set if the region itself was merged away.
     pub(super) gone: Option<Gone>,
 }
 
-/// A replica whose place a snapshot takes, what it was, and what is remembered of it.
+/// A replica that a snapshot replaces, with its old metadata and its merge record.
 pub(super) type Replaced = (Arc<LocalRegion>, Arc<Region>, Gone);
 
-/// Why a region cannot be merged.
+/// The reason why a replica or snapshot cannot be accepted on this store.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum Conflict {
-    /// Another region has a part of its range.
+    /// Another local region overlaps the range.
     #[error("{region} overlaps {other} on this store: wait until {other} has split")]
     Overlap {
-        /// The refused one.
+        /// The rejected region.
         region: RegionId,
-        /// The one in its way.
+        /// The local region that it overlaps.
         other: RegionId,
     },
     /// The replica was removed from this store.
-    #[error("{peer} of {region} was removed from this store for good")]
+    #[error("{peer} of {region} was permanently removed from this store")]
     Removed {
         /// The region.
         region: RegionId,
@@ -83,12 +83,12 @@ pub enum Conflict {
     OtherPeer {
         /// The region.
         region: RegionId,
-        /// The replica here.
+        /// The local peer.
         actual: PeerId,
-        /// The refused one.
+        /// The rejected peer.
         asked: PeerId,
     },
-    /// The description does not name this store, or another replica on it.
+    /// The region's metadata has no peer on this store, or a different one.
     #[error("{peer} is not in the peer list of {region} for this store")]
     NotMember {
         /// The region.
@@ -96,13 +96,13 @@ pub enum Conflict {
         /// The replica.
         peer: PeerId,
     },
-    /// The description is older than what is here.
-    #[error("{region} is newer on this store than the description received")]
+    /// The received metadata is older than the local one.
+    #[error("{region} is newer on this store than the metadata received")]
     Stale {
         /// The region.
         region: RegionId,
     },
-    /// The region is here already, as something else.
+    /// The region already exists with different metadata.
     #[error("{region} is on this store already, with another range, epoch or peer list")]
     Exists {
         /// The region.
@@ -111,7 +111,7 @@ pub enum Conflict {
 }
 
 impl RegionDirectory {
-    /// The empty directory of a store.
+    /// Creates an empty directory for `store`.
     pub fn new(store: StoreId) -> Self {
         let by_id = (0..MAPS).map(|_| RwLock::default()).collect();
         Self {
@@ -123,11 +123,11 @@ impl RegionDirectory {
             expired_keys: 0.into(),
         }
     }
-    /// Placement says which `cluster_version` holds.
+    /// Sets the `cluster_version` received from placement.
     pub fn learn_version(&self, version: u32) {
         self.version.store(version, Ordering::Relaxed);
     }
-    /// Which one holds; 0: placement has not said yet.
+    /// Returns the cluster version, or 0 if it has not been received from placement yet.
     pub fn version(&self) -> u32 {
         self.version.load(Ordering::Relaxed)
     }
@@ -135,7 +135,7 @@ impl RegionDirectory {
     pub fn learn_cluster_id(&self, id: u64) {
         self.cluster_id.store(id, Ordering::Relaxed);
     }
-    /// The id of the store's cluster; 0 if it is not known.
+    /// Returns the id of the store's cluster, or 0 if it is not known.
     pub fn cluster_id(&self) -> u64 {
         self.cluster_id.load(Ordering::Relaxed)
     }
@@ -150,39 +150,39 @@ impl RegionDirectory {
         }
         Err(format!("the request is for cluster {asked}, but this store is in cluster {own}"))
     }
-    /// How large what is written may be: what every store takes, as far as is known here.
+    /// Returns the size limits for writes that every store of this cluster version accepts.
     pub fn bounds(&self) -> SizeLimits {
         SizeLimits::of(self.version())
     }
-    /// The store.
+    /// Returns the id of this store.
     pub fn store(&self) -> StoreId {
         self.store
     }
-    /// The region with that id, with or without data.
+    /// Returns the replica of `region`, initialized or not.
     pub fn get(&self, region: RegionId) -> Option<Arc<LocalRegion>> {
         self.map(region).read().get(&region).cloned()
     }
-    /// The region with data whose range has the key.
+    /// Returns the initialized region that contains `key`.
     pub fn find(&self, key: &[u8]) -> Option<Arc<LocalRegion>> {
         let order = self.order.read();
         let (_, local) = order.ranges.range::<[u8], _>(up_to(key)).next_back()?;
         let inside = local.state().region().is_some_and(|region| region.range.contains(key));
         inside.then(|| Arc::clone(local))
     }
-    /// All regions with data, by start key.
+    /// Returns all initialized regions, ordered by start key.
     pub fn all(&self) -> Vec<Arc<LocalRegion>> {
         self.order.read().ranges.values().cloned().collect()
     }
-    /// All replicas that are here, with or without data.
+    /// Returns all local replicas, initialized or not.
     pub fn hosted(&self) -> Vec<Arc<LocalRegion>> {
         let order = self.order.read();
         order.ranges.values().chain(order.waiting.values()).cloned().collect()
     }
-    /// How many regions have data.
+    /// Returns the number of initialized regions.
     pub fn len(&self) -> usize {
         self.order.read().ranges.len()
     }
-    /// True without regions.
+    /// Returns true if there are no initialized regions.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -191,18 +191,18 @@ impl RegionDirectory {
         &self.by_id[region.0 as usize % MAPS]
     }
 
-    /// Whether no region with data is in the way of this one.
+    /// Checks that no other initialized region overlaps `region`.
     pub(super) fn check_free(&self, region: &Region) -> Result<(), Conflict> {
         self.order.read().check_free(region)
     }
 
-    /// Takes in a region with data: found at start, or one of the first.
+    /// Inserts an initialized region at startup or bootstrap.
     pub(super) fn insert(
         &self,
         peer: PeerId,
         state: ReplicaState,
     ) -> Result<Arc<LocalRegion>, Conflict> {
-        let region = state.region().cloned().expect("what is inserted has a region");
+        let region = state.region().cloned().expect("only initialized replicas are inserted");
         let mut order = self.order.write();
         order.check_free(&region)?;
         if self.get(region.id).is_some() {
@@ -214,18 +214,18 @@ impl RegionDirectory {
         Ok(local)
     }
 
-    /// Remembers a removed replica found at start.
+    /// Inserts a tombstone loaded at startup.
     pub(super) fn insert_tombstone(&self, region: RegionId, peer: PeerId, gone: Option<Gone>) {
         self.order.write().tombstones.insert(region, Tombstone { peer, gone });
     }
 
-    /// The last removed replica of a region.
+    /// Returns the most recently removed peer of `region`.
     pub(super) fn tombstone(&self, region: RegionId) -> Option<PeerId> {
         self.order.read().removed(region)
     }
 
-    /// Puts a split into effect whose state is written. `children` are ascending; those that
-    /// waited for a snapshot keep their view. Returns them.
+    /// Publishes a split after it is written, and returns the new replicas. `children` are in key
+    /// order; those that already exist uninitialized keep their view.
     pub(super) fn split(
         &self,
         parent: &Arc<LocalRegion>,
@@ -236,7 +236,7 @@ impl RegionDirectory {
         let old = parent.region().expect("a region that splits has data");
         let share = parent.stats().share(children.len() as u64 + 1);
         order.ranges.remove(&old.range.start);
-        // Narrow the parent first: a lookup by id never finds two regions with one key.
+        // Shrink the parent first, so that lookups by id never find two overlapping regions.
         parent.set(ReplicaState::Serving(Arc::clone(&rest)));
         parent.stats().estimate(share);
         order.place(parent, &rest);
@@ -265,8 +265,8 @@ impl RegionDirectory {
         created
     }
 
-    /// Marks a region as being replaced by a snapshot of `region`. Returns the replicas whose place
-    /// it takes, with what they were; they are gone.
+    /// Marks a replica as installing a snapshot of `region`. Replaces the replicas that the
+    /// snapshot makes obsolete with tombstones, and returns them.
     pub(super) fn begin_install(
         &self,
         local: &Arc<LocalRegion>,
@@ -292,8 +292,7 @@ impl RegionDirectory {
         Ok(replaced)
     }
 
-    /// Puts a change of peers into effect whose state is written. Where the local replica is not
-    /// among them, it serves no more.
+    /// Publishes a membership change after it is written. A removed local replica stops serving.
     pub(super) fn change_peers(&self, local: &LocalRegion, region: Arc<Region>) {
         let _order = self.order.write();
         local.set(match region.peer(local.peer()) {
@@ -302,8 +301,8 @@ impl RegionDirectory {
         });
     }
 
-    /// Ends the service of a region whose data is about to go. Until [`RegionDirectory::remove`],
-    /// its id and its range stay taken.
+    /// Stops serving a region whose data is about to be deleted. Its id and range stay reserved
+    /// until [`RegionDirectory::remove`].
     pub(super) fn retire(&self, local: &LocalRegion) {
         let _order = self.order.write();
         let state = local.state();
@@ -313,7 +312,7 @@ impl RegionDirectory {
         });
     }
 
-    /// Forgets a region but for its id.
+    /// Removes a region, leaving only its tombstone.
     pub(super) fn remove(&self, local: &Arc<LocalRegion>) {
         let mut order = self.order.write();
         if let Some(old) = local.state().region() {
@@ -323,7 +322,7 @@ impl RegionDirectory {
     }
 }
 
-/// The members of a region's group.
+/// Returns the members of a region's Raft group.
 pub(crate) fn members(region: &Region) -> Vec<GroupMember> {
     let member = |peer: &quorate_proto::Peer| GroupMember {
         peer: peer.id,
@@ -333,7 +332,7 @@ pub(crate) fn members(region: &Region) -> Vec<GroupMember> {
     region.peers.iter().map(member).collect()
 }
 
-/// The group of a local region.
+/// Describes the Raft group of a local region.
 pub(super) fn new_group(
     local: &LocalRegion,
     region: &Region,

@@ -1,13 +1,13 @@
-//! Sorted records that go into a region as files, so that each replica writes them once
+//! Ingests sorted records into a region as SST files, so that each replica writes them only once
 //! (`docs/adr/0053-restore-by-ingestion.md`).
 //!
 //! 1. **Every** replica stages the records at one epoch of the region: [`IngestWriter`].
-//! 2. The leader proposes a command that names the files. It counts at that epoch only, and raises the
-//!    version: so it is applied at most once, and only by those who have the files.
-//! 3. Applying it leaves a mark with the applied index; then the files are added, and the mark goes. A store
-//!    that finds the mark at its start goes on from there.
+//! 2. The leader proposes a command that names the files. It is valid only at that epoch and raises
+//!    the version, so it is applied at most once, and only by replicas that have the files.
+//! 3. Applying it writes a marker with the applied index. The files are then ingested and the marker
+//!    is deleted. A store that finds the marker at startup resumes the ingestion.
 //!
-//! Files of an epoch that has passed are of no use to anybody: [`sweep`].
+//! [`sweep`] removes files that were staged for an earlier epoch.
 
 mod writer;
 
@@ -24,31 +24,31 @@ use super::RegionDirectory;
 use super::command::{self, Stamp};
 use super::keys::{self, corrupt};
 
-/// In [`Cf::Meta`]: the files that are being added.
+/// Key in [`Cf::Meta`] of the marker that lists the files being ingested.
 const MARK: &[u8] = b"files";
 
-/// What is said of a region whose changes are recorded.
-pub(super) const WATCHED: &str = "the region is watched, and its watchers would not hear of files";
+/// Error message for ingestion into a watched region.
+pub(super) const WATCHED: &str = "the region is watched, and its watchers would not see ingested files";
 
 fn file_name(region: &Region, id: u64, cf: Cf) -> String {
     let Epoch { version, conf_ver } = region.epoch;
     format!("ingest-{}-{version}-{conf_ver}-{id}-{}", region.id.0, cf.name())
 }
 
-/// What a file was staged for; `None` for a snapshot.
+/// Returns the region and epoch that a file was staged for, or `None` for a snapshot file.
 pub(super) fn staged_for(name: &str) -> Option<(RegionId, Epoch)> {
     let mut numbers = name.strip_prefix("ingest-")?.split('-').map_while(|it| it.parse().ok());
     let region = RegionId(numbers.next()?);
     Some((region, Epoch { version: numbers.next()?, conf_ver: numbers.next()? }))
 }
 
-/// Once the batch is written, [`complete`] comes before anything else is applied.
+/// Adds the marker. Once the batch is written, call [`complete`] before applying anything else.
 pub(super) fn mark(batch: &mut WriteBatch, files: &IngestFiles) {
     batch.put(Cf::Meta, MARK, files.encode_to_vec());
 }
 
-/// Adds the files that are marked, if any. Can be repeated after a crash. Returns true if damaged data was
-/// in their way; their replica then has a quarantine marker.
+/// Ingests the marked files, if any. Idempotent. Returns true if they overlapped corrupt data, in
+/// which case their replica is marked as quarantined.
 pub(super) fn complete(engine: &dyn Engine) -> Result<bool, EngineError> {
     let what = "the files of a restore";
     let Some(mark) = engine.get(Cf::Meta, MARK)? else { return Ok(false) };
@@ -61,7 +61,7 @@ pub(super) fn complete(engine: &dyn Engine) -> Result<bool, EngineError> {
                 met_damage = true;
             }
             (Err(EngineError::NotStaged { .. } | EngineError::BadStaged { .. }), _) => {
-                return Err(corrupt(what, &format!("{name} is gone or damaged")));
+                return Err(corrupt(what, &format!("{name} is missing or damaged")));
             }
             (result, _) => result?,
         }
@@ -72,11 +72,11 @@ pub(super) fn complete(engine: &dyn Engine) -> Result<bool, EngineError> {
     Ok(met_damage)
 }
 
-/// Removes the files that no command can ask for any more, and returns the regions for which others wait.
-/// May run beside the applier.
+/// Removes staged files that no command can refer to any more, and returns the regions that still
+/// have usable ones. May run concurrently with the applier.
 ///
 /// # Errors
-/// The engine.
+/// Returns an engine error.
 pub fn sweep(engine: &dyn Engine) -> Result<BTreeSet<RegionId>, EngineError> {
     let mut waiting = BTreeSet::new();
     for name in engine.staged()? {
@@ -86,7 +86,7 @@ pub fn sweep(engine: &dyn Engine) -> Result<BTreeSet<RegionId>, EngineError> {
         if state.and_then(|state| state.region?.region_epoch) == Some(epoch.into()) {
             waiting.insert(region);
         } else if engine.get(Cf::Meta, MARK)?.is_none() {
-            // Or a crash could bring that epoch back.
+            // Sync first, or a crash could bring back the epoch that needs the file.
             engine.sync()?;
             engine.discard_staged(&name)?;
         }
@@ -94,8 +94,8 @@ pub fn sweep(engine: &dyn Engine) -> Result<BTreeSet<RegionId>, EngineError> {
     Ok(waiting)
 }
 
-/// The command that gives up whatever is staged for a region, on all of its replicas: it raises the version.
-/// `None` unless the region is led here.
+/// Returns a command that invalidates the files staged on all replicas of `region`, by raising its
+/// version. Returns `None` unless this store leads the region.
 pub fn abort(directory: &RegionDirectory, region: RegionId, time_ms: u64) -> Option<Bytes> {
     let region = directory.get(region).filter(|local| local.view().is_leader())?.region()?;
     command::refuse_merge(Stamp::of(&region, time_ms)).ok()

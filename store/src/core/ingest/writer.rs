@@ -1,4 +1,4 @@
-//! From records to staged files, the same on every replica.
+//! Writes records to staged files, identically on every replica.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -19,16 +19,16 @@ use crate::core::txn::{Key, LockKind, commit_at_once};
 use crate::core::value::{self, NEVER};
 use crate::core::{Admitted, RegionDirectory, RegionError, command};
 
-/// Why records are not taken. None of them is applied.
+/// The reason why an ingestion fails. None of its records is applied.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum IngestError {
-    /// Not here, or not now.
+    /// The region rejected the request.
     #[error(transparent)]
     Region(#[from] RegionError),
     /// A key or a value cannot be stored.
     #[error(transparent)]
     OutOfBounds(#[from] OutOfBounds),
-    /// They cannot be read.
+    /// The records cannot be decoded.
     #[error(transparent)]
     Malformed(#[from] prost::DecodeError),
     /// The keys do not ascend, or a file cannot be written.
@@ -36,7 +36,7 @@ pub enum IngestError {
     Engine(#[from] EngineError),
 }
 
-/// The leader's part: who stages what, and the command afterwards.
+/// The leader's plan: the header for each replica, and the command to propose afterwards.
 pub struct IngestPlan {
     admitted: Admitted,
     term: Term,
@@ -44,13 +44,13 @@ pub struct IngestPlan {
 }
 
 impl IngestPlan {
-    /// Takes a client's header, whose timestamps are fresh ones of placement's by now.
+    /// Creates the plan from a client's header, filled in with fresh timestamps from placement.
     ///
     /// # Errors
-    /// The region is not led here as the client thinks, or cannot take files.
+    /// The client's route is stale, or the region cannot ingest files now.
     pub fn new(directory: &RegionDirectory, header: IngestHeader) -> Result<Self, RegionError> {
         if directory.version() < OPERATIONS_SINCE {
-            return Err(RegionError::Busy("`cluster_version` is too low for files"));
+            return Err(RegionError::Busy("`cluster_version` is too low for file ingestion"));
         }
         let admitted = directory.admit(&header.context.unwrap_or_default())?;
         admitted.check_leader()?;
@@ -60,7 +60,7 @@ impl IngestPlan {
         Ok(Self { term: admitted.local.view().term(), admitted, header })
     }
 
-    /// What each replica begins with, learners and the leader's own included.
+    /// Returns the header for each replica, including learners and the leader.
     pub fn headers(&self) -> Vec<(StoreId, IngestHeader)> {
         let region = &self.admitted.region;
         let header = |peer: &Peer| {
@@ -75,15 +75,16 @@ impl IngestPlan {
         region.peers.iter().map(header).collect()
     }
 
-    /// To be proposed once **all** of them have finished their files: one that lacks them cannot go on.
+    /// Returns the ingest command. Propose it only after **all** replicas have finished their files:
+    /// a replica without them cannot apply it.
     pub fn command(&self, files: IngestFiles, time_ms: u64) -> Bytes {
         let stamped = command::stamped(self.admitted.stamp(time_ms));
         let command = Command { ingest: Some(Box::new(files)), term: self.term.0, ..stamped };
-        command::encode(command).expect("a few names are small")
+        command::encode(command).expect("a few file names fit into a command")
     }
 }
 
-/// One replica's files, one for each column family. Dropped unfinished, it leaves none.
+/// Stages one replica's files, one per column family. Dropping it unfinished deletes them.
 pub struct IngestWriter {
     engine: Arc<dyn Engine>,
     admitted: Admitted,
@@ -93,10 +94,10 @@ pub struct IngestWriter {
 }
 
 impl IngestWriter {
-    /// Takes one of [`IngestPlan::headers`]. Does not touch the disk yet.
+    /// Creates a writer for one of [`IngestPlan::headers`]. Does not touch the disk yet.
     ///
     /// # Errors
-    /// The replica is not here at exactly that epoch; perhaps not yet.
+    /// The local replica is missing or not at exactly that epoch, possibly because it lags.
     pub fn new(
         engine: Arc<dyn Engine>,
         directory: &RegionDirectory,
@@ -114,7 +115,7 @@ impl IngestWriter {
     /// Adds encoded [`IngestRecords`].
     ///
     /// # Errors
-    /// Any [`IngestError`]: drop the writer then.
+    /// Any [`IngestError`], after which the writer must be dropped.
     pub fn add(&mut self, records: Bytes) -> Result<(), IngestError> {
         if !self.admitted.unchanged() {
             let current = Vec::from_iter(self.admitted.local.region());
@@ -151,7 +152,7 @@ impl IngestWriter {
             Entry::Vacant(place) => {
                 let name = file_name(&self.admitted.region, self.header.start_ts, cf);
                 let stage = place.insert(self.engine.stage(&name)?);
-                // Readers never meet a commit whose value has yet to come.
+                // Ingest values first, so that readers never see a commit record without its value.
                 self.files
                     .names
                     .insert(if cf == Cf::Value { 0 } else { self.files.names.len() }, name);
@@ -161,12 +162,12 @@ impl IngestWriter {
         stage.add(cf, key, value)
     }
 
-    /// Makes the files durable. They stay for as long as the region has this epoch.
+    /// Makes the files durable. They are kept as long as the region has this epoch.
     ///
     /// # Errors
-    /// They cannot be written.
+    /// The files cannot be written.
     pub fn finish(mut self) -> Result<IngestFiles, IngestError> {
-        // The epoch first: after a crash they would be swept otherwise.
+        // Make the epoch durable first, or the files would be removed as stale after a crash.
         self.engine.sync()?;
         while let Some((_, stage)) = self.stages.pop_first() {
             let file = stage.finish()?;
@@ -183,7 +184,7 @@ impl Drop for IngestWriter {
         self.stages.clear();
         for name in &self.files.names {
             if let Err(error) = self.engine.discard_staged(name) {
-                tracing::warn!(%error, name, "an unfinished file stays until the next start");
+                tracing::warn!(%error, name, "failed to remove unfinished file; it stays until restart");
             }
         }
     }

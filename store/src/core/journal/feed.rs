@@ -1,8 +1,8 @@
-//! The changes of a region's raw keys, recorded for as long as somebody watches them.
+//! The change feed of a region's raw keys, recorded while they are watched.
 //!
-//! Each change has a revision, one more than the last. A split or a merge ends a feed with a record that
-//! names its successors, which count on from there; what was recorded stays where it is. So the revisions of
-//! a key only rise, and a revision without a record means that something was missed.
+//! Each change gets the next revision. A split or merge ends a feed with a record that names its
+//! successor feeds, which continue from that revision; existing records stay in place. A key's
+//! revisions therefore only increase, and a revision without a record means that changes were missed.
 
 use std::ops::ControlFlow;
 
@@ -17,25 +17,25 @@ use super::watched::WatchedKeys;
 use crate::core::keys::corrupt;
 use crate::core::value::NEVER;
 
-/// How long changes are kept, and for how long after the last watcher they are recorded.
+/// Retention of changes, and how long recording continues after the last watcher leaves.
 pub const KEPT_MS: u64 = 3_600_000;
-/// Bytes of changes that a region keeps at most.
+/// Maximum bytes of changes retained per region.
 pub const KEPT_BYTES: u64 = 64 << 20;
-/// Records go in segments of such a share of that time, or of those bytes.
+/// Records are trimmed in segments of one part in this many of the retention time or size.
 const SHARE: u64 = 12;
-/// For how long a subscription or its renewal holds.
+/// Lifetime of a subscription or a renewal.
 const WATCHED_MS: u64 = KEPT_MS + KEPT_MS / SHARE;
-/// Merges bring segments together; beyond so many the oldest go.
+/// Maximum number of segments, which merges accumulate. The oldest are dropped first.
 const SEGMENTS: usize = 128;
 const RECORD: u8 = b'f';
 
-/// See the module.
+/// A region's change feed.
 pub(in crate::core) struct Feed {
     region: KeyRange,
     revision: u64,
     watched: Option<WatchedKeys>,
     segments: Vec<Segment>,
-    /// Of the entry at hand.
+    /// Changes made by the entry being applied.
     changes: Vec<Change>,
 }
 
@@ -69,12 +69,13 @@ impl Feed {
         self.revision
     }
 
-    /// Comes before [`Self::subscribe`] and [`Self::record`].
+    /// Loads the watched ranges. Call it before [`Self::subscribe`] and [`Self::record`].
     pub(super) fn load(&mut self, reader: &dyn Reader) -> Result<(), EngineError> {
         self.watched.as_mut().map_or(Ok(()), |watched| watched.load(reader))
     }
 
-    /// Records the changes of `keys` from now on. Returns where they will be, and the keys behind this region.
+    /// Starts recording changes to `keys`. Returns a cursor for the part in this region, and an
+    /// unsubscribed cursor for any part beyond it.
     pub(in crate::core) fn subscribe(
         &mut self,
         keys: &KeyRange,
@@ -113,7 +114,7 @@ impl Feed {
         Cursor { start, end, feed_start, feed_end, revision: self.revision + 1 }
     }
 
-    /// True where [`Self::record`] may do something.
+    /// Returns true if [`Self::record`] may record anything.
     pub(in crate::core) fn is_watched(&self) -> bool {
         self.watched.is_some()
     }
@@ -134,18 +135,18 @@ impl Feed {
         }
     }
 
-    /// Ends the recording where nobody has renewed it in time. True where there is one still.
+    /// Stops recording if the subscription has expired. Returns true if it is still active.
     pub(in crate::core) fn goes_on(&mut self, time_ms: u64, batch: &mut WriteBatch) -> bool {
         if let Some(ended) = self.watched.take_if(|watched| time_ms > watched.until_ms) {
             ended.erase(batch);
             self.flush(time_ms, batch);
-            // Whoever comes back finds no record of this revision.
+            // Skip a revision, so that a returning watcher detects the gap.
             self.revision += 1;
         }
         self.is_watched()
     }
 
-    /// Writes the changes of the entry at hand.
+    /// Writes the changes of the entry being applied.
     pub(in crate::core) fn flush(&mut self, time_ms: u64, batch: &mut WriteBatch) {
         if !self.changes.is_empty() {
             let changes = std::mem::take(&mut self.changes);
@@ -153,7 +154,7 @@ impl Feed {
         }
     }
 
-    /// A record lies under its last revision: a seek for any of them finds it.
+    /// Stores a record under its last revision, so that a seek to any of its revisions finds it.
     fn write(&mut self, record: &FeedRecord, time_ms: u64, batch: &mut WriteBatch) {
         let (feed_start, last_revision) = (self.region.start.clone(), self.revision);
         let (key, record) =
@@ -173,7 +174,8 @@ impl Feed {
     }
 
     pub(super) fn trim(&mut self, time_ms: u64, batch: &mut WriteBatch) {
-        // Or the next watcher would revive the keys of all before. Older stores wait for a write to them.
+        // End an expired subscription now, or the next watcher would revive all its ranges. Older
+        // versions, which have no range log, end it only at the next write to a watched key.
         if self.watched.as_ref().is_some_and(|watched| watched.logged > 0) {
             self.goes_on(time_ms, batch);
         }
@@ -194,9 +196,9 @@ impl Feed {
         reader: &dyn Reader,
         batch: &mut WriteBatch,
     ) -> Result<Vec<Self>, EngineError> {
-        // A log shows that all stores know holes.
+        // A range log proves that all stores support holes in the watched set.
         let mut keeps_holes = false;
-        // First, since a part may begin where one of these did.
+        // Erase first, because a new region may have the same start key as an old one.
         for watched in before.iter_mut().filter_map(|old| old.watched.as_mut()) {
             watched.load(reader)?;
             watched.erase(batch);
@@ -231,12 +233,12 @@ impl Feed {
     }
 }
 
-/// The cursor of keys whose changes have yet to be asked for.
+/// Returns the cursor of a range that has no subscription yet.
 pub(in crate::core) fn unsubscribed(start: Bytes, end: Bytes) -> Cursor {
     Cursor { feed_start: start.clone(), start, end, ..Cursor::default() }
 }
 
-/// A change as far as it concerns those keys.
+/// Returns the part of `change` that affects `keys`, if any.
 pub(in crate::core) fn within(change: &Change, keys: &KeyRange) -> Option<Change> {
     if change.kind() != Kind::DeleteRange {
         return keys.contains(&change.key).then(|| change.clone());
@@ -245,7 +247,8 @@ pub(in crate::core) fn within(change: &Change, keys: &KeyRange) -> Option<Change
     Some(Change { key: both.start, value: both.end, ..*change })
 }
 
-/// What follows a cursor without a gap, as one record of about `bytes`. Empty where its revision has none.
+/// Reads about `bytes` of consecutive changes from a cursor, as one record. The record is empty if
+/// the cursor's revision was not recorded.
 pub(in crate::core) fn read(
     reader: &dyn Reader,
     from: &Cursor,
@@ -274,7 +277,7 @@ pub(in crate::core) fn read(
                 }
                 Ok(record) if at == key(next) => all.successors = record.successors,
                 Ok(_) => {}
-                Err(error) => bad = Some(corrupt("a record of changes", &error)),
+                Err(error) => bad = Some(corrupt("a change feed record", &error)),
             }
             ControlFlow::Break(())
         },

@@ -1,9 +1,9 @@
-//! What a region remembers for a while about its raw writes: which [`operations`] it has applied, and the
-//! [`feed`] of changes for watchers (`docs/adr/0046`).
+//! A region's recent history of raw writes: applied [`operations`], for deduplication, and the change
+//! [`feed`], for watchers (`docs/adr/0046`).
 //!
-//! Both are part of the replicated state, equal on all replicas at every index. A small part is written with
-//! the applied index. The rest lies in [`Cf::Journal`] under the region's first key, so that it goes wherever
-//! that key goes: into snapshots, and through splits and merges.
+//! Both are replicated state, identical on all replicas at each index. A small part is stored with
+//! the applied index. The rest is stored in [`Cf::Journal`] under the region's start key, so that it
+//! follows that key through snapshots, splits and merges.
 //!
 //! [`Cf::Journal`]: quorate_consensus::engine::Cf::Journal
 
@@ -21,7 +21,7 @@ use self::operations::Operations;
 pub use self::signals::RawSignals;
 use super::value::NEVER;
 
-/// Where record `number` of that kind lies, of a region that began at `start`.
+/// Returns the engine key of record `number` of type `kind` for a region starting at `start`.
 fn key(start: &[u8], kind: u8, number: u64) -> Vec<u8> {
     let mut key = memcomparable::encode(start);
     key.push(kind);
@@ -29,12 +29,12 @@ fn key(start: &[u8], kind: u8, number: u64) -> Vec<u8> {
     key
 }
 
-/// The journal of one region, as the applier has it.
+/// The applier's state of one region's journal.
 pub(super) struct RegionJournal {
     pub(super) operations: Operations,
     pub(super) feed: Feed,
     has_ttl: bool,
-    /// The earliest expiry that was written and is not published yet.
+    /// The earliest expiry time written since the last publication.
     expires_ms: u64,
 }
 
@@ -45,12 +45,12 @@ impl RegionJournal {
             operations: Operations::new(range.start.clone(), operations),
             feed: Feed::new(range.clone(), feed),
             has_ttl,
-            // Nobody here knows when: it takes a look.
+            // The earliest expiry is unknown, so force a sweep.
             expires_ms: if has_ttl { 0 } else { NEVER },
         }
     }
 
-    /// What is written with the applied index.
+    /// Returns the part that is stored with the applied index.
     pub(super) fn state(&self) -> Option<RawState> {
         let (operations, feed, has_ttl) =
             (self.operations.state(), self.feed.state(), self.has_ttl);
@@ -61,13 +61,13 @@ impl RegionJournal {
         })
     }
 
-    /// A value is written that expires then.
+    /// Records that a value with this expiry time was written.
     pub(super) fn note_expiry(&mut self, expires_ms: u64) {
         self.has_ttl |= expires_ms != NEVER;
         self.expires_ms = self.expires_ms.min(expires_ms);
     }
 
-    /// Before each write: reads what is watched, and drops what has been kept long enough.
+    /// Loads the watched ranges and drops records past their retention. Runs before each write.
     pub(super) fn trim(
         &mut self,
         time_ms: u64,
@@ -79,9 +79,10 @@ impl RegionJournal {
         self.operations.trim(time_ms, reader, batch)
     }
 
-    /// The journal of a region that is recovered at `time_ms` from these, whose records are removed earlier in
-    /// the batch. It remembers their operations. Its revisions leap to the time in microseconds, beyond any that
-    /// lost replicas gave, so that every watcher is told that it has missed something.
+    /// Builds the journal of a region created by unsafe recovery at `time_ms` from the journals
+    /// `before`, whose records the batch has already deleted. It keeps their operations. Its revision
+    /// jumps to the time in microseconds, beyond any that lost replicas issued, so that every watcher
+    /// detects a gap.
     pub(super) fn recovered(
         before: &[&Self],
         range: &KeyRange,
@@ -99,7 +100,7 @@ impl RegionJournal {
         Ok(new)
     }
 
-    /// The journals of the regions that these become: of one that splits, or of two that are merged.
+    /// Redistributes the journals `before` over the ranges `after`, for a split or a merge.
     pub(super) fn regroup(
         before: &mut [&mut Self],
         after: &[KeyRange],

@@ -1,11 +1,11 @@
-//! Which operations a region has applied, to which keys, and with what outcome: client sessions, as in
-//! section 6.3 of Ongaro's thesis on Raft.
+//! The deduplication table: which operations a region has applied, to which keys and with what
+//! outcome. These are the client sessions of section 6.3 of Ongaro's Raft thesis.
 //!
-//! The table is in memory, and stored as a log of its records that is rewritten when half of it is obsolete.
-//! The tail of that log goes with the applied index, so most operations cost the engine no write of their own.
+//! The table is held in memory and stored as a log of records, which is rewritten when half of it is
+//! obsolete. The log's tail is stored with the applied index, so most operations need no extra write.
 //!
-//! A record goes when its client says that it has the answer, or after [`KEPT_MS`]. In both cases no copy of
-//! the operation is taken any more.
+//! A record is dropped when its client acknowledges the response, or after [`KEPT_MS`]. In both cases
+//! later retries of the operation are rejected.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -21,31 +21,32 @@ use crate::core::keys::corrupt;
 use crate::core::value::NEVER;
 
 const MINUTE_MS: u64 = 60_000;
-/// An operation is taken up to so long after it was issued…
+/// Maximum age at which an operation is accepted.
 pub const LATE_MS: u64 = 10 * MINUTE_MS;
-/// …and so long before, since clients' clocks are off.
+/// How far in the future an operation's issue time may be, to allow for client clock skew.
 pub const EARLY_MS: u64 = 5 * MINUTE_MS;
-/// How long a record is kept at least.
+/// Minimum retention of an unacknowledged record.
 pub const KEPT_MS: u64 = 20 * MINUTE_MS;
 const _: () =
-    assert!(EARLY_MS + LATE_MS < KEPT_MS, "a record outlives the copies of its operation");
-/// Old records wait so long for others to go with.
+    assert!(EARLY_MS + LATE_MS < KEPT_MS, "a record outlives all retries of its operation");
+/// Extra retention, so that old records are trimmed in batches.
 const TRIM_EVERY_MS: u64 = 5 * MINUTE_MS;
-/// Bytes of records at which a region refuses named operations; at twice as many, all that make no room.
+/// Table size at which user-named operations are rejected. At twice this size, so are session
+/// operations that free no space.
 const TABLE_BYTES: usize = 32 << 20;
-/// A tail of so many bytes becomes a chunk.
+/// Size at which the tail is written out as a chunk.
 const TAIL_BYTES: usize = 768;
-/// Bytes of a chunk, where the log is rewritten.
+/// Chunk size when the log is rewritten.
 const CHUNK_BYTES: usize = 64 << 10;
 const CHUNK: u8 = b'o';
 
-/// See the module.
+/// A region's deduplication table.
 pub(in crate::core) struct Operations {
     start: Bytes,
     chunks: u64,
     tail: Vec<u8>,
     oldest_ms: u64,
-    /// All below is read from the log when it is first needed.
+    /// Whether the fields below have been loaded from the log, which happens on first use.
     is_loaded: bool,
     sessions: BTreeMap<Box<[u8]>, ClientSession>,
     live_bytes: usize,
@@ -54,11 +55,11 @@ pub(in crate::core) struct Operations {
 
 struct ClientSession {
     acked_below: u64,
-    /// By sequence. An operation that was applied in parts has several.
+    /// Ordered by sequence. An operation that was applied in parts has several records.
     records: VecDeque<KeptRecord>,
 }
 
-/// Encoded, since it is hardly ever read.
+/// A record, kept encoded because it is rarely read.
 #[derive(PartialEq, Eq)]
 struct KeptRecord {
     sequence: u64,
@@ -72,7 +73,7 @@ impl KeptRecord {
     }
 }
 
-/// The keys that a record speaks for.
+/// Returns the key range that a record covers.
 pub(in crate::core) fn covered(record: &OperationRecord) -> KeyRange {
     match &record.end {
         Some(end) => KeyRange::new(record.key.clone(), end.clone()),
@@ -80,14 +81,14 @@ pub(in crate::core) fn covered(record: &OperationRecord) -> KeyRange {
     }
 }
 
-/// Visits the stored records of the region that begins at `start`, obsolete ones too.
+/// Visits the stored records of the region starting at `start`, including obsolete ones.
 pub(in crate::core) fn replay(
     reader: &dyn Reader,
     start: &[u8],
     log: &OperationLog,
     mut visit: impl FnMut(OperationRecord),
 ) -> Result<(), EngineError> {
-    let what = "a region's log of operations";
+    let what = "a region's operation log";
     let chunks =
         (0..log.chunks).map(|chunk| reader.get(Cf::Journal, &super::key(start, CHUNK, chunk)));
     for chunk in chunks.chain([Ok(Some(log.tail.clone()))]) {
@@ -127,7 +128,7 @@ impl Operations {
         Ok(())
     }
 
-    /// What of an operation has been applied.
+    /// Returns the records of the parts of an operation that have been applied.
     pub(in crate::core) fn find(
         &mut self,
         id: &OperationId,
@@ -141,7 +142,7 @@ impl Operations {
         Ok(from.take_while(|kept| kept.sequence == id.sequence).map(KeptRecord::decode).collect())
     }
 
-    /// Whether what [`Self::find`] knows nothing of has certainly not been applied, and may be now.
+    /// Checks that an operation not found by [`Self::find`] was never applied and may be now.
     pub(in crate::core) fn admit(&self, id: &OperationId, time_ms: u64) -> Result<(), RegionError> {
         let session = self.sessions.get(&*id.client);
         let in_time = time_ms.saturating_sub(LATE_MS)..=time_ms.saturating_add(EARLY_MS);
@@ -155,15 +156,15 @@ impl Operations {
             .is_some_and(|it| id.acked_below > it.acked_below || id.sequence == it.acked_below);
         if !makes_room && self.live_bytes >= room {
             return Err(RegionError::Busy(
-                "the region remembers as many operations of the last 20 minutes as it can: split it",
+                "the region's table of operation ids (last 20 minutes) is full: split the region",
             ));
         }
         Ok(())
     }
 
-    /// Remembers what was admitted.
+    /// Records an admitted operation.
     pub(in crate::core) fn record(&mut self, record: &OperationRecord, batch: &mut WriteBatch) {
-        assert!(self.is_loaded, "an operation is looked for before it is applied");
+        assert!(self.is_loaded, "an operation is looked up before it is applied");
         let encoded = record.encode_length_delimited_to_vec();
         self.tail.extend_from_slice(&encoded);
         self.oldest_ms = self.oldest_ms.min(record.time_ms);
@@ -184,7 +185,7 @@ impl Operations {
         let Some(id) = &record.id else { return };
         let session = match self.sessions.get_mut(&*id.client) {
             Some(session) => session,
-            // A name has one record, and there may be very many names.
+            // A user-named operation has one record, and there may be very many of them.
             None => self.sessions.entry(id.client[..].into()).or_insert_with(|| ClientSession {
                 acked_below: 0,
                 records: VecDeque::with_capacity(1),
@@ -196,7 +197,7 @@ impl Operations {
         let records = &mut session.records;
         let at = records.partition_point(|kept| kept.sequence <= id.sequence);
         let mut same = records.range(..at).rev().take_while(|kept| kept.sequence == id.sequence);
-        // Both halves of a split bring it back to their merge.
+        // If the halves of a split are merged again, both bring the same record.
         if !same.any(|kept| *kept == new) {
             self.live_bytes += new.encoded.len();
             records.insert(at, new);
@@ -213,7 +214,7 @@ impl Operations {
         }
     }
 
-    /// Removes the log, and takes the table out.
+    /// Deletes the log and returns the table, leaving it empty.
     fn clear(&mut self, batch: &mut WriteBatch) -> BTreeMap<Box<[u8]>, ClientSession> {
         for chunk in 0..self.chunks {
             batch.delete(Cf::Journal, super::key(&self.start, CHUNK, chunk));
@@ -223,7 +224,7 @@ impl Operations {
         std::mem::take(&mut self.sessions)
     }
 
-    /// Replaces the log by what the table has.
+    /// Rewrites the log from the table.
     fn rewrite(&mut self, batch: &mut WriteBatch) {
         let sessions = self.clear(batch);
         for kept in sessions.values().flat_map(|session| &session.records) {
@@ -248,7 +249,7 @@ impl Operations {
     ) -> Result<(), EngineError> {
         if time_ms >= self.trim_ms() {
             self.load(reader)?;
-            // Built anew, or it would know more than the table of a replica that has read the log.
+            // Rebuild the table, so that it equals that of a replica that loads the log.
             let all = self.clear(batch).into_values().flat_map(|session| session.records);
             for kept in all.filter(|kept| time_ms - kept.time_ms < KEPT_MS) {
                 self.insert(&kept.decode());
@@ -258,7 +259,7 @@ impl Operations {
         Ok(())
     }
 
-    /// Takes over what these have stored for `range`, as [`Self::regroup`] does, and leaves them as they are.
+    /// Copies the records of `before` for `range`, like [`Self::regroup`] but without clearing them.
     pub(super) fn inherit<'a>(
         &mut self,
         before: impl Iterator<Item = &'a Self>,
@@ -278,8 +279,8 @@ impl Operations {
         Ok(())
     }
 
-    /// A named operation goes with its keys. Every region gets those of clients' sessions, which also say
-    /// what is acknowledged.
+    /// Redistributes records for a split or merge. A user-named operation follows its keys. Session
+    /// records go to every region, because they also carry the acknowledged sequence.
     pub(super) fn regroup(
         before: &mut [&mut Self],
         after: &[KeyRange],

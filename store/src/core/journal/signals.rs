@@ -1,5 +1,5 @@
-//! What other threads know of a region's time and journal. The applier publishes it once the engine has what
-//! it stands for, and before any request is answered.
+//! Shares a region's clock and journal progress with other threads. The applier publishes them after
+//! the corresponding writes are in the engine and before it sends any response.
 
 use std::sync::atomic::{
     AtomicBool, AtomicU64,
@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use super::RegionJournal;
 use crate::core::value::NEVER;
 
-/// See the module. Times are placement's milliseconds.
+/// A region's published clock and journal state. Times are milliseconds by placement's clock.
 #[derive(Debug)]
 pub struct RawSignals {
     time_ms: AtomicU64,
@@ -50,17 +50,17 @@ impl RawSignals {
         }
     }
 
-    /// The time of the last command that was applied.
+    /// Returns the time of the last applied command.
     pub fn time_ms(&self) -> u64 {
         self.time_ms.load(Acquire)
     }
 
-    /// The last revision of the feed.
+    /// Returns the feed's last revision.
     pub fn revision(&self) -> u64 {
         self.revision.load(Acquire)
     }
 
-    /// Wakes it, instead of whoever asked before, when [`Self::revision`] changes next.
+    /// Registers `waker` for the next change of [`Self::revision`], replacing any earlier waker.
     pub fn wake_on_change(&self, waker: &Waker) {
         *self.watchers.lock() = Some(waker.clone());
     }
@@ -73,24 +73,25 @@ impl RawSignals {
         self.is_polled.store(true, Relaxed);
     }
 
-    /// True where the feed should be renewed by then, and was read since this was last asked.
+    /// Returns true if the feed is due for renewal at `time_ms` and was polled since the last call.
     pub(in crate::core) fn take_renewal(&self, time_ms: u64) -> bool {
         self.is_polled.swap(false, Relaxed) && self.renew_ms.load(Relaxed) <= time_ms
     }
 
-    /// True where any command of that time would drop something from the journal.
+    /// Returns true if a command at `time_ms` would trim the journal.
     pub(in crate::core) fn can_trim(&self, time_ms: u64) -> bool {
         self.trim_ms.load(Relaxed) <= time_ms
     }
 
-    /// Some key may have expired by then.
+    /// Records that a key may expire at `expires_ms`.
     pub(in crate::core) fn note_expiry(&self, expires_ms: u64) {
         if expires_ms != NEVER {
             self.expires_ms.fetch_min(expires_ms, AcqRel);
         }
     }
 
-    /// True where a key may have expired by then. The caller looks at all keys, and notes those that stay.
+    /// Returns true if a key may have expired by `time_ms`, and resets the earliest expiry. The
+    /// caller must then scan all keys and record the expiry times of the remaining ones.
     pub(in crate::core) fn take_expiry(&self, time_ms: u64) -> bool {
         self.expires_ms.fetch_update(AcqRel, Acquire, |at| (at <= time_ms).then_some(NEVER)).is_ok()
     }

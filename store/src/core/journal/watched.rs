@@ -1,7 +1,7 @@
-//! Which keys of a region are watched, and until when. The set only grows, and ends as a whole.
+//! The set of watched keys in a region. The set only grows, and expires as a whole.
 //!
-//! Its hull goes with the applied index. From cluster version 10 on it may have holes, and is also stored as a
-//! log of the ranges that were added, which is read when it is first needed.
+//! Its hull (the smallest enclosing range) is stored with the applied index. From cluster version 10
+//! the set may have holes, and is also stored as a log of added ranges that is loaded on first use.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -14,27 +14,27 @@ use quorate_wire::kvrpcpb;
 
 use crate::core::keys::corrupt;
 
-/// With more ranges in the log, or more bytes of their bounds, the holes are filled.
+/// Maximum ranges and key bytes in the log. Beyond either, the whole hull is watched.
 pub const MOST: (u64, usize) = (4_096, 1 << 20);
 const RANGE: u8 = b'w';
 
-/// See the module.
+/// The watched ranges of a region and their expiry time.
 pub(super) struct WatchedKeys {
     /// The first key of the region.
     start: Bytes,
     pub(super) hull: KeyRange,
     pub(super) until_ms: u64,
-    /// Ranges in the log; 0 where all of the hull is watched.
+    /// Number of ranges in the log, or 0 if the whole hull is watched.
     pub(super) logged: u64,
     logged_bytes: usize,
-    /// By their first keys, and apart. Empty until it is loaded.
+    /// Disjoint ranges by start key. Empty until loaded.
     ranges: BTreeMap<Bytes, KeyRange>,
-    /// Those of them that are one key. Every write asks, and the tree misses the cache at each step.
-    /// Keys chosen to collide cost no more than a search through [`MOST`] of them.
+    /// The single-key ranges, hashed because every write checks them and a tree lookup misses the
+    /// CPU cache at each level. Deliberate collisions cost at most a scan of [`MOST`] keys.
     single: HashSet<Bytes, FixedState>,
 }
 
-/// The least range around both.
+/// Returns the smallest range that contains both.
 fn around(one: &KeyRange, other: &KeyRange) -> KeyRange {
     let is_open = one.end.is_empty() || other.end.is_empty();
     let end = if is_open { Bytes::new() } else { (&one.end).max(&other.end).clone() };
@@ -42,7 +42,7 @@ fn around(one: &KeyRange, other: &KeyRange) -> KeyRange {
 }
 
 impl WatchedKeys {
-    /// As they are stored for the region that begins at `start`.
+    /// Restores the set from the stored state of the region that starts at `start`.
     pub(super) fn new(start: Bytes, hull: KeyRange, until_ms: u64, logged: u64) -> Self {
         let (ranges, single) = Default::default();
         let mut watched = Self { start, hull, until_ms, logged, logged_bytes: 0, ranges, single };
@@ -52,7 +52,7 @@ impl WatchedKeys {
         watched
     }
 
-    /// The first that are watched; see [`Self::add`].
+    /// Creates a set with its first range; see [`Self::add`].
     pub(super) fn first(
         start: Bytes,
         keys: KeyRange,
@@ -92,7 +92,7 @@ impl WatchedKeys {
         }
     }
 
-    /// Unless it `keeps_holes`, all of the hull is watched from now on, as in programs before version 10.
+    /// Adds `keys`. Unless `keeps_holes` is set, the whole hull is watched, as before version 10.
     pub(super) fn add(&mut self, keys: KeyRange, keeps_holes: bool, batch: &mut WriteBatch) {
         if self.last_from(&keys.start).is_some_and(|range| range.covers(&keys)) {
             return;
@@ -123,13 +123,13 @@ impl WatchedKeys {
         &self.ranges
     }
 
-    /// The last range that begins at this key or below.
+    /// Returns the last range that starts at or below `key`.
     fn last_from(&self, key: &[u8]) -> Option<&KeyRange> {
         let below = (std::ops::Bound::Unbounded, std::ops::Bound::Included(key));
         self.loaded().range::<[u8], _>(below).next_back().map(|(_, range)| range)
     }
 
-    /// Ranges that touch become one.
+    /// Inserts a range, coalescing it with those that it overlaps or touches.
     fn insert(&mut self, mut keys: KeyRange) {
         loop {
             let last = match keys.end.is_empty() {
