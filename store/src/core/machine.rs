@@ -1,4 +1,4 @@
-//! The applier as the production shell's state machine.
+//! Adapts the applier to the `Machine` trait of the production Raft workers.
 
 use std::sync::Arc;
 
@@ -10,14 +10,14 @@ use quorate_proto::{PeerId, RegionId};
 
 use super::applier::{AppliedRequest, Applier};
 
-/// Who hears how requests ended.
+/// Receives the results of applied requests.
 pub trait ApplyListener<T>: Send + 'static {
-    /// Takes all answers out of the vector, which keeps its memory. Called on the apply thread,
-    /// once for each call of [`Machine::apply`] that has any: must not block.
+    /// Drains the responses from the vector, keeping its capacity. Runs on a Raft worker thread
+    /// after each [`Machine::apply`] that produces responses, so it must not block.
     fn answer(&mut self, answers: &mut Vec<AppliedRequest<T>>);
 }
 
-/// An [`Applier`] and who hears its answers.
+/// An [`Applier`] and the listener for its responses.
 pub struct StoreMachine<T, A> {
     applier: Arc<Mutex<Applier>>,
     answers: A,
@@ -26,12 +26,12 @@ pub struct StoreMachine<T, A> {
 }
 
 impl<T, A: ApplyListener<T>> StoreMachine<T, A> {
-    /// Fits the two together.
+    /// Creates the state machine.
     pub fn new(applier: Applier, answers: A) -> Self {
         Self { applier: Arc::new(Mutex::new(applier)), answers, buffer: Vec::new() }
     }
 
-    /// For a recovery, which does not come through a log. Nothing is applied while it is locked.
+    /// Returns the applier for unsafe recovery, which bypasses the log. Locking it pauses apply.
     pub fn applier(&self) -> Arc<Mutex<Applier>> {
         Arc::clone(&self.applier)
     }
@@ -42,7 +42,7 @@ impl<T: Send + 'static, A: ApplyListener<T>> Machine for StoreMachine<T, A> {
 
     fn apply(&mut self, tasks: Vec<ApplyTask<T>>) -> Result<ApplyOutcome, EngineError> {
         let outcome = self.applier.lock().apply(tasks, &mut self.buffer);
-        // Also after an error: what is in there is written.
+        // Deliver even after an error: the writes behind these responses have succeeded.
         if !self.buffer.is_empty() {
             self.answers.answer(&mut self.buffer);
             self.buffer.clear();

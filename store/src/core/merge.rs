@@ -1,17 +1,18 @@
-//! Placement's four steps of a merge, made into commands for the logs of source and target.
+//! Validates placement's four merge steps and turns them into commands for the source and target.
 //!
-//! Each is checked here against what this store has, before it is proposed; the state machine
-//! checks again what all replicas see alike. What only the leader can see is checked here alone:
-//! that every replica of the source is in step before it stops, that every replica of the target
-//! has data before the merge is committed (one that came empty could get a snapshot of before the
-//! merge, on a store that has no source any more), and that the target is past the merge before the
-//! source goes on.
+//! Each step is checked against local state before it is proposed, and the state machine repeats the
+//! checks that are deterministic. Three are made only here, because only the leader can make them:
 //!
-//! **The proof.** A region that stops is lifted to a version [`MERGE_LEAP`] above its own and the
-//! target's. The merged target goes one higher, and no version ever falls: so a target that is
-//! newer than it was to be, and not above the stopped source, has not merged it and never will. A
-//! glance at its range would not do: it may have committed the merge and split off its keys since.
-//! What may lift a target by itself so far is another merge; none is begun with it meanwhile.
+//! - every source replica is caught up before the source is frozen;
+//! - every target replica has data before the merge commits (otherwise it could receive a pre-merge
+//!   snapshot on a store that no longer has the source);
+//! - the target can no longer commit the merge before the source resumes.
+//!
+//! **The rollback proof.** Freezing sets the source's version [`MERGE_LEAP`] above its own and the
+//! target's. Committing puts the target one higher, and versions never decrease. So a target that is
+//! past the expected epoch but below the frozen source has not merged it and never will. Its range
+//! would prove nothing: it may have committed the merge and then split those keys off. Only another
+//! merge could raise the target that far, and none is started with it meanwhile.
 
 use std::sync::Arc;
 
@@ -29,30 +30,30 @@ use super::command::{self, CommandError, Stamp};
 use super::directory::{LocalRegion, PendingMerge, RegionDirectory, members};
 use super::error::RegionError;
 
-/// How far a region that stops is lifted above the target: more than the target can move by splits
-/// and changes while the source waits.
+/// How far freezing raises a source's version above the target's. It exceeds what splits and other
+/// changes can add to the target's version while the source waits.
 pub const MERGE_LEAP: u64 = 1 << 16;
 
-/// Why a step is not taken.
+/// The reason why a merge step is not proposed.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum MergeError {
-    /// A rule stands in the way.
-    #[error("{region} cannot be merged like that: {reason}")]
+    /// The step violates a rule.
+    #[error("{region} cannot be merged as requested: {reason}")]
     Rule {
         /// The region whose log the step is for.
         region: RegionId,
-        /// Which.
+        /// The violated rule.
         reason: String,
     },
-    /// Soon, perhaps: this store lags.
+    /// This store lags; the step may succeed later.
     #[error("{region} cannot be merged yet: {reason}")]
     NotYet {
         /// The region whose log the step is for.
         region: RegionId,
-        /// What is missing.
+        /// The unmet precondition.
         reason: &'static str,
     },
-    /// The region changed meanwhile, or is led elsewhere.
+    /// The region has changed, or this store is not its leader.
     #[error(transparent)]
     Region(#[from] RegionError),
     /// The command is out of bounds.
@@ -60,22 +61,22 @@ pub enum MergeError {
     Command(#[from] CommandError),
 }
 
-/// What two regions are together: the target, one version above both.
+/// Returns the result of the merge: the target with both ranges and a version above both.
 ///
 /// # Errors
-/// The source is no neighbour that can be merged.
+/// The two regions cannot be merged.
 pub(super) fn union(target: &Region, source: &Region) -> Result<Region, &'static str> {
     check_pair(target, source)?;
     let (left, right) = ordered(target, source);
     let range = KeyRange::new(left.range.start.clone(), right.range.end.clone());
     let version = target.epoch.version.max(source.epoch.version).checked_add(1);
-    let version = version.ok_or("its version cannot be")?;
+    let version = version.ok_or("its version is too large")?;
     let epoch = Epoch { version, ..target.epoch };
     Ok(Region { id: target.id, range, epoch, peers: target.peers.clone() })
 }
 
-/// True for the region that begins where the first sentinel did. The first versions let no replica merge
-/// it, and all replicas have to do the same: so that border stays.
+/// Returns true for the region that starts at the initial sentinel boundary. Early versions refuse
+/// to merge it, and all replicas must decide alike, so that boundary is permanent.
 pub(super) fn is_fixed(region: &Region) -> bool {
     region.range.start == SENTINEL_START
 }
@@ -84,20 +85,20 @@ fn ordered<'a>(one: &'a Region, other: &'a Region) -> (&'a Region, &'a Region) {
     if one.range.start < other.range.start { (one, other) } else { (other, one) }
 }
 
-/// Whether two regions may become one.
+/// Checks that two regions can be merged.
 fn check_pair(target: &Region, source: &Region) -> Result<(), &'static str> {
     let (left, right) = ordered(target, source);
     if source.id == target.id {
-        return Err("a region cannot take itself in");
+        return Err("a region cannot merge with itself");
     }
     if left.range.end.is_empty() || left.range.end != right.range.start {
-        return Err("source and target are no neighbours");
+        return Err("source and target are not adjacent");
     }
     if is_fixed(target) || is_fixed(source) {
-        return Err("one begins where the first last region did, and is never merged");
+        return Err("one of them starts at the initial sentinel boundary and is never merged");
     }
     if is_joint(&members(target)) || is_joint(&members(source)) {
-        return Err("the replicas of source or target are changing");
+        return Err("source or target has a membership change in progress");
     }
     let together = source.peers.iter().all(|peer| target.peer_on(peer.store).is_some());
     if !together || source.peers.len() != target.peers.len() {
@@ -106,10 +107,10 @@ fn check_pair(target: &Region, source: &Region) -> Result<(), &'static str> {
     Ok(())
 }
 
-/// The command that stops the source. Propose it with `suspends_lease`.
+/// Returns the `PrepareMerge` command, which freezes the source. Propose it with `suspends_lease`.
 ///
 /// # Errors
-/// Which rule stands in the way; nothing is to be proposed.
+/// Returns the failed precondition; nothing must be proposed.
 pub fn prepare(
     directory: &RegionDirectory,
     source: &LocalRegion,
@@ -122,11 +123,11 @@ pub fn prepare(
     check_leader(source)?;
     check_epoch(&region, step.epoch)?;
     let target = RegionId(step.target_id);
-    let target_epoch = Epoch::from(step.target_epoch.ok_or_else(|| rule("it names no epoch"))?);
+    let target_epoch = Epoch::from(step.target_epoch.ok_or_else(|| rule("no target epoch"))?);
     let here = directory.get(target).and_then(|target| target.region());
-    let here = here.ok_or_else(|| rule("the target is not here, or does not serve"))?;
+    let here = here.ok_or_else(|| rule("the target is not serving on this store"))?;
     if here.epoch != target_epoch {
-        let reason = "the target is at another epoch here";
+        let reason = "the target has a different epoch on this store";
         return Err(MergeError::NotYet { region: id, reason });
     }
     check_pair(&here, &region).map_err(rule)?;
@@ -143,21 +144,21 @@ pub fn prepare(
     Ok(command::prepare_merge(Stamp::of(&region, time_ms), target, target_epoch)?)
 }
 
-/// Every replica has answered the leader in its term, none is silent, and none lags by far.
+/// Checks that every replica has responded in this term, is reachable and does not lag far behind.
 fn check_in_step(local: &LocalRegion) -> Result<(), &'static str> {
     let view = local.view();
     let (lowest_match, committed) = (view.lowest_match().0, view.committed().0);
     if lowest_match == 0 || lowest_match + MAX_BEHIND < committed {
-        return Err("a replica of it lags behind, or its leader does not know");
+        return Err("a replica lags behind, or its progress is unknown");
     }
     let peers = view.replication().map(|replication| replication.peers).unwrap_or_default();
     match peers.iter().any(|peer| peer.snapshot || peer.silent_since.is_some()) {
-        true => Err("a replica of it is silent, or gets a snapshot"),
+        true => Err("a replica is unreachable or is receiving a snapshot"),
         false => Ok(()),
     }
 }
 
-/// A region on this store that waits to be merged into this one, as it is now.
+/// Returns a local region that is frozen for a merge into `target` at its current epoch, if any.
 fn waiting_for(directory: &RegionDirectory, target: RegionId) -> Option<RegionId> {
     let at = directory.get(target)?.replicated()?.epoch;
     let all = directory.all();
@@ -167,11 +168,11 @@ fn waiting_for(directory: &RegionDirectory, target: RegionId) -> Option<RegionId
     all.iter().find(|local| waits(local)).map(|local| local.id())
 }
 
-/// The command that merges the source into the target. Propose it with `suspends_lease`, so that
-/// all replicas hear of it at once.
+/// Returns the `CommitMerge` command for the target. Propose it with `suspends_lease`, so that all
+/// replicas learn of it immediately.
 ///
 /// # Errors
-/// Which rule stands in the way; nothing is to be proposed.
+/// Returns the failed precondition; nothing must be proposed.
 pub fn commit(
     directory: &RegionDirectory,
     target: &LocalRegion,
@@ -189,24 +190,24 @@ pub fn commit(
     let expected = PendingMerge { target: id, target_epoch: region.epoch, frozen };
     let here = directory.get(asked.id).and_then(|source| source.merging());
     let Some((source, merging)) = here else {
-        let reason = "the source is not stopped on this store";
+        let reason = "the source is not frozen on this store";
         return Err(MergeError::NotYet { region: id, reason });
     };
     if merging != expected || *source != asked {
-        return Err(rule("the source is stopped for another target, or by another entry"));
+        return Err(rule("the source is frozen for another target or at another log index"));
     }
     union(&region, &source).map_err(rule)?;
     if target.view().lowest_match().0 < INITIAL_INDEX {
-        let reason = "a replica of the target has no data yet, or its leader does not know";
+        let reason = "a replica of the target has no data yet, or its progress is unknown";
         return Err(MergeError::NotYet { region: id, reason });
     }
     Ok(command::commit_merge(Stamp::of(&region, time_ms), &source, frozen)?)
 }
 
-/// The command that lets a stopped source go on.
+/// Returns the `RollbackMerge` command, which resumes a frozen source.
 ///
 /// # Errors
-/// Which rule stands in the way; nothing is to be proposed.
+/// Returns the failed precondition; nothing must be proposed.
 pub fn rollback(
     source: &LocalRegion,
     step: &RollbackMergeStep,
@@ -214,11 +215,11 @@ pub fn rollback(
 ) -> Result<Bytes, MergeError> {
     let id = source.id();
     let rule = |reason: &str| MergeError::Rule { region: id, reason: reason.to_owned() };
-    let (region, merging) = source.merging().ok_or_else(|| rule("it is not stopped"))?;
+    let (region, merging) = source.merging().ok_or_else(|| rule("it is not frozen"))?;
     check_leader(source)?;
     check_epoch(&region, step.epoch)?;
     if merging.frozen.0 != step.frozen_index {
-        return Err(rule("it is stopped by another entry"));
+        return Err(rule("it is frozen at another log index"));
     }
     let target = Region::try_from(step.target.clone().unwrap_or_default());
     let target = target.map_err(|error| rule(&error.to_string()))?;
@@ -231,11 +232,10 @@ pub fn rollback(
     Ok(command::rollback_merge(Stamp::of(&region, time_ms), merging.frozen, target.epoch)?)
 }
 
-/// Whether the target's epoch, as it was seen, proves that it has not committed the merge and never
-/// will.
+/// Checks that the target's observed epoch proves that it has not committed the merge and never will.
 ///
 /// # Errors
-/// Why it does not.
+/// Returns the reason why it is no proof.
 pub(super) fn check_proof(
     source: &Region,
     merging: &PendingMerge,
@@ -245,16 +245,16 @@ pub(super) fn check_proof(
         return Err("the target may still commit the merge: refuse it there first");
     }
     if seen.version >= source.epoch.version {
-        return Err("the target may have committed the merge: its version is not below");
+        return Err("the target may have committed the merge: its version is not below the source's");
     }
     Ok(())
 }
 
-/// The command by which a region moves on, so that nothing planned before can apply: a source is
-/// merged into it, or it is stopped.
+/// Returns the `RefuseMerge` command. It raises the region's version, which invalidates any merge
+/// step planned earlier, whether the region is its source or its target.
 ///
 /// # Errors
-/// The region changed meanwhile, or is led elsewhere.
+/// The region has changed, or this store is not its leader.
 pub fn refuse(
     target: &LocalRegion,
     step: &RefuseMergeStep,

@@ -1,36 +1,36 @@
-//! What a store decides, as plain values: no threads, sockets, clocks or randomness.
+//! The store's deterministic logic: no threads, sockets, clocks or randomness.
 //!
-//! The production shell and the simulator run the same code. The parts, and how they meet:
+//! The production shell and the simulator run the same code.
 //!
-//! * [`keys`]: where things lie in the engine. [`value`]: what a stored value looks like.
-//! * [`command`]: what is in a region's log. Requests become commands here, with every limit
-//!   checked; the applier parses them back without copying.
-//! * [`directory`]: which regions this store has. Network threads look them up and check requests
-//!   against them; only the applier changes them.
-//! * [`applier`]: the state machine of all regions. [`machine`] fits it into the production shell.
-//! * [`journal`]: what regions remember of raw writes, to apply each once and to tell watchers.
-//! * [`snapshot`]: what leaves as a snapshot and what a received one does, crash by crash.
+//! * [`keys`] and [`value`]: the key layout in the engine and the encoding of raw values.
+//! * [`command`]: the commands in a region's Raft log. Requests are encoded and checked against size
+//!   limits here; the applier decodes them without copying.
+//! * [`directory`]: the regions on this store. Network threads validate requests against it; only
+//!   the applier changes initialized regions.
+//! * [`applier`]: the state machine of all regions. [`machine`] adapts it to the Raft workers.
+//! * [`journal`]: the deduplication table and the change feed of raw writes.
+//! * [`snapshot`]: creating Raft snapshots and installing them crash-safely.
 //! * [`quarantine`]: replicas with damaged data, until a snapshot rebuilds them.
-//! * [`ingest`]: records that come as files, beside the log.
-//! * [`recover`]: what a store finds at its start, and its first regions.
-//! * [`recovery`]: new regions on the data of those that have lost their majority.
-//! * [`read`]: reads without the log, under a lease or at a read index.
-//! * [`serving`]: the steps of a client's request through the store.
-//! * [`txn`]: transactions, evaluated from what the engine has; [`transacting`]: the steps of a
-//!   transactional request, and whose turn it is.
-//! * [`peers`]: placement's steps about replicas, made into changes of the group's members.
-//! * [`merge`]: placement's steps of a merge, made into commands.
-//! * [`split`]: when and where a region is split, and the command for it.
-//! * [`report`]: what placement is told, changed regions only. [`hosted`]: and of replicas that
-//!   others lead, in turn.
-//! * [`known`]: what is kept of what placement says: the other stores, the version, its time.
-//! * [`agent`]: when it is told, and whatever else a store does beside serving: orders, splits,
-//!   replicas that are missing or left over, leaders that go elsewhere at the end.
+//! * [`ingest`]: bulk loading of SST files, bypassing the log.
+//! * [`recover`]: loading regions at startup, and bootstrapping the first ones.
+//! * [`recovery`]: unsafe recovery of regions that have lost their quorum.
+//! * [`read`]: lease, ReadIndex and stale reads.
+//! * [`serving`]: the state machine of a client request.
+//! * [`txn`]: MVCC and the Percolator operations. [`transacting`]: the scheduler that runs
+//!   transactional requests under latches.
+//! * [`peers`]: turns placement's membership steps into Raft configuration changes.
+//! * [`merge`]: turns placement's merge steps into commands.
+//! * [`split`]: decides when and where to split a region, and builds the command.
+//! * [`report`]: reports to placement about changed regions. [`hosted`]: rotating reports about
+//!   replicas that this store does not lead.
+//! * [`known`]: the persistent cache of store addresses, the cluster version and placement's time.
+//! * [`agent`]: background work: reports, orders, splits, GC, missing and stale replicas, and the
+//!   leader drain at shutdown.
 //!
-//! A write: [`serving::WriteRequest::propose`] checks it and makes it a command → proposed →
-//! [`Applier::apply`] checks the epoch again, writes, answers.
+//! A write: [`serving::WriteRequest::propose`] validates and encodes it → Raft replicates it →
+//! [`Applier::apply`] checks the epoch again, writes and responds.
 //!
-//! A read: [`ReadPath::admit`] → [`ReadPath::get`] → [`ReadPath::confirm`], as [`serving`] says.
+//! A read: [`ReadPath::admit`] → [`ReadPath::get`] → [`ReadPath::confirm`], driven by [`serving`].
 
 pub mod agent;
 pub mod applier;

@@ -1,13 +1,13 @@
-//! Trying again: pauses that grow, and a line in the log now and then.
+//! Exponential backoff with rate-limited logging.
 
 use std::time::Duration;
 
 use quorate_consensus::time::Instant;
 
-/// How often somebody is told of trouble that lasts.
+/// Minimum interval between warnings about a persistent failure.
 const COMPLAINT: Duration = Duration::from_secs(5);
 
-/// What was tried in vain so far.
+/// Backoff state of a retried operation.
 #[derive(Debug, Default)]
 pub struct Patience {
     pause: Duration,
@@ -15,11 +15,11 @@ pub struct Patience {
 }
 
 impl Patience {
-    /// How long to wait after that trouble: between the shortest and the longest of `pauses`, twice as
-    /// long as before.
+    /// Logs the failure, subject to the rate limit, and returns the delay before the next attempt:
+    /// twice the previous delay, clamped to the minimum and maximum in `pauses`.
     pub fn after(&mut self, trouble: &str, pauses: (Duration, Duration), now: Instant) -> Duration {
         if self.complained.is_none_or(|at| now.since(at) >= COMPLAINT) {
-            tracing::warn!("{trouble}; trying again");
+            tracing::warn!("{trouble}; retrying");
             self.complained = Some(now);
         }
         self.pause = (self.pause * 2).clamp(pauses.0, pauses.1);

@@ -1,8 +1,8 @@
-//! Placement's steps about who replicates a region, made into changes of its peers.
+//! Turns placement's membership steps into Raft configuration changes.
 //!
-//! A step names what is to change; a change names all peers afterwards, to Raft (as members of the
-//! group) and to the state machine (in the command that goes with it). Both refuse what is no legal
-//! step; here it is refused first, with the same words.
+//! A step describes a difference. The resulting change lists all peers, both for Raft (as group
+//! members) and for the state machine (in the accompanying command). Both reject illegal changes;
+//! this module rejects them before they are proposed, with the same errors.
 
 use bytes::Bytes;
 use quorate_consensus::multi_raft::{
@@ -17,36 +17,36 @@ use super::command::{self, CommandError};
 use super::directory::{Admitted, LocalRegion, ReplicaState, members};
 use super::error::RegionError;
 
-/// What the leader does about a step.
+/// The leader's action for a membership step.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PeersPlan {
     /// Propose a change of the group's members: see `Event::ChangeMembers`.
     Change {
-        /// Everybody afterwards.
+        /// All members after the change.
         members: Vec<GroupMember>,
-        /// What the state machine applies.
+        /// The command for the state machine.
         command: Bytes,
     },
-    /// The leader is about to lose its vote: hand leadership to this store first, which will get
-    /// the step again.
+    /// The leader would lose its vote, so first transfer leadership to this store. Placement then
+    /// repeats the step there.
     HandOver(StoreId),
 }
 
-/// Why a step is not taken.
+/// The reason why a membership step is not proposed.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum PeersError {
-    /// An id of nothing.
+    /// The store id or the peer id is zero.
     #[error("the step names no store or no replica")]
     NoId,
-    /// The replica is none.
-    #[error("{peer} is no replica of {region}")]
+    /// The peer is not a member of the region.
+    #[error("{peer} is not a replica of {region}")]
     NoPeer {
         /// The region.
         region: RegionId,
         /// The replica.
         peer: PeerId,
     },
-    /// Only learners are promoted, only voters demoted, only learners removed.
+    /// The peer has the wrong role: only learners can be promoted or removed, only voters demoted.
     #[error("{peer} of {region} is {} at the moment", role(*.is))]
     Role {
         /// The region.
@@ -56,26 +56,26 @@ pub enum PeersError {
         /// Its role.
         is: Role,
     },
-    /// Nothing to leave.
-    #[error("{0} is in no joint configuration")]
+    /// There is no joint configuration to leave.
+    #[error("{0} is not in a joint configuration")]
     NotJoint(RegionId),
     /// No store could lead the region afterwards.
     #[error("{0} has no other voter that could take leadership over now")]
     NoSuccessor(RegionId),
-    /// The voter lacks too much, or is silent.
+    /// The voter lags too far behind or is unreachable.
     #[error("{peer} of {region} cannot take leadership over: {reason}")]
     NotReady {
         /// The region.
         region: RegionId,
         /// The replica.
         peer: PeerId,
-        /// Why not.
+        /// The reason.
         reason: String,
     },
-    /// A rule stands in the way.
+    /// The change violates a membership rule.
     #[error(transparent)]
     Members(#[from] MembersRefusal),
-    /// The region changed meanwhile, or is led elsewhere.
+    /// The region has changed, or this store is not its leader.
     #[error(transparent)]
     Region(#[from] RegionError),
     /// The command is out of bounds.
@@ -87,15 +87,15 @@ fn role(role: Role) -> &'static str {
     match role {
         Role::Voter => "a voter",
         Role::Learner => "a learner",
-        Role::IncomingVoter => "on its way in",
-        Role::DemotingVoter => "on its way out",
+        Role::IncomingVoter => "an incoming voter",
+        Role::DemotingVoter => "an outgoing voter",
     }
 }
 
-/// What the leader of `admitted` does about a step.
+/// Returns the action that the leader of `admitted` takes for a membership step.
 ///
 /// # Errors
-/// Which rule stands in the way; nothing is to be proposed.
+/// Returns the failed precondition; nothing must be proposed.
 pub fn plan(admitted: &Admitted, step: &ConfChange, time_ms: u64) -> Result<PeersPlan, PeersError> {
     admitted.check_leader()?;
     let region = &admitted.region;
@@ -111,7 +111,7 @@ pub fn plan(admitted: &Admitted, step: &ConfChange, time_ms: u64) -> Result<Peer
     let wanted = members(&after);
     check_members(&members(region), &wanted)?;
     let stays = after.peer(admitted.local.peer()).is_some_and(keeps_its_vote);
-    // The only voter has nobody to hand over to before it is in a joint configuration with another.
+    // A sole voter can transfer leadership only once it is in a joint configuration.
     if !stays && !replaces_only_voter(&members(region), &wanted) {
         let next = successor(region, &after, admitted.local.view());
         return next.map(PeersPlan::HandOver).ok_or(PeersError::NoSuccessor(region.id));
@@ -127,10 +127,10 @@ fn keeps_its_vote(peer: &Peer) -> bool {
     }
 }
 
-/// Whether the voter `peer` can take leadership over now, as far as the leader knows.
+/// Checks that the voter `peer` can take over leadership now, based on its replication progress.
 ///
 /// # Errors
-/// Why not.
+/// The peer is not a voter, is unreachable or lags behind.
 pub fn check_successor(region: &Region, view: &GroupView, peer: &Peer) -> Result<(), PeersError> {
     match peer.role {
         Role::Voter | Role::IncomingVoter => {}
@@ -145,7 +145,7 @@ pub fn check_successor(region: &Region, view: &GroupView, peer: &Peer) -> Result
     let behind = replication.last.0.saturating_sub(known.matched.0);
     let unapplied = replication.unapplied(known);
     let reason = if known.silent_since.is_some() {
-        "it is silent".to_owned()
+        "it is unreachable".to_owned()
     } else if known.snapshot || behind > MAX_BEHIND {
         format!("it is {behind} entries behind")
     } else if unapplied > MAX_BEHIND {
@@ -156,8 +156,7 @@ pub fn check_successor(region: &Region, view: &GroupView, peer: &Peer) -> Result
     Err(PeersError::NotReady { region: region.id, peer: peer.id, reason })
 }
 
-/// The store that should lead the region next: of those that vote now and `after` the step, the one
-/// that has most of the log.
+/// Picks the next leader: the most up-to-date peer that votes both now and `after` the step.
 fn successor(region: &Region, after: &Region, view: &GroupView) -> Option<StoreId> {
     let replication = view.replication();
     let matched = |peer: &Peer| {
@@ -229,8 +228,8 @@ fn turn(
     Ok(())
 }
 
-/// Of the configuration that the local replica knows: one without data knows that by which it was let
-/// in. `None` where it is gone.
+/// Returns the `conf_ver` known to the local replica, or `None` for a tombstone. An uninitialized
+/// replica knows the one for which it was created.
 pub fn known_conf_ver(local: &LocalRegion) -> Option<u64> {
     match &*local.state() {
         ReplicaState::Uninitialized { since, .. } => Some(since.conf_ver),
@@ -242,15 +241,14 @@ pub fn known_conf_ver(local: &LocalRegion) -> Option<u64> {
     }
 }
 
-/// Whether the local replica was removed by the configuration that a region without it has at
-/// `epoch`: it knows an older one. One that knows the same or a newer configuration with itself in
-/// it stays, also where whoever speaks of it speaks of a time before it was added.
+/// Given a configuration at `epoch` that excludes the local replica, returns true if the replica was
+/// removed, that is, knows only an older one. Otherwise `epoch` may predate the replica's addition.
 pub fn was_removed(local: &LocalRegion, epoch: Epoch) -> bool {
-    // A region that is stopped changes no peers: who is without it has seen it go on.
+    // A frozen region changes no peers, so a newer configuration implies that it has resumed.
     known_conf_ver(local).is_none_or(|known| known < epoch.conf_ver)
 }
 
-/// Whether `region`, as placement knows it, is a later configuration without the local replica.
+/// Returns true if placement's `region` has a newer configuration that excludes the local replica.
 pub fn is_removed(local: &LocalRegion, region: &Region) -> bool {
     region.peer(local.peer()).is_none() && was_removed(local, region.epoch)
 }

@@ -19,13 +19,13 @@ use super::applier::{AppliedRegion, Applier};
 use super::directory::{LocalRegion, RegionDirectory};
 use super::keys;
 
-/// The first directory format whose programs know the marker. Older ones would serve the replica.
+/// The first data directory format that knows the marker. Older binaries would serve the replica.
 const MARKER_SINCE: u32 = 11;
 
-/// Findings that wait to be reported. Further ones are only logged.
+/// Maximum number of findings queued for reporting. Further ones are only logged.
 const MAX_FINDINGS: usize = 64;
 
-/// What was done about a damaged range, and what has to happen next.
+/// The result of containing a damaged range, and the remaining work.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Containment {
     /// The replicas that are quarantined. Their groups must be woken.
@@ -36,10 +36,10 @@ pub struct Containment {
     pub only_replica: Option<RegionId>,
 }
 
-/// Damage that was contained, for an event.
+/// Contained damage, to be reported as an event.
 #[derive(Debug, PartialEq, Eq)]
 pub struct DamageFinding {
-    /// What is wrong, with the name of the file.
+    /// A description of the damage, including the file name.
     pub reason: String,
     /// The replicas that were quarantined.
     pub regions: Vec<RegionId>,
@@ -167,7 +167,7 @@ impl Applier {
         put_first_marker(self.engine.as_ref(), batch, local.id())
     }
 
-    /// Ingests a snapshot's file. An installation cannot be taken back, so damage in its way is excised
+    /// Ingests a snapshot's file. An installation cannot be undone, so overlapping damage is excised
     /// at once.
     pub(super) fn ingest_despite_damage(
         &mut self,

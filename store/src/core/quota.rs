@@ -1,44 +1,44 @@
-//! How long a background client, such as a backup, pauses so that others hardly notice it.
+//! Throttles a background client, such as a backup, to protect foreground latency.
 //!
-//! While anybody else uses the store, the time that such a client is served is a share of that of all cores.
-//! It is counted from a request to its answer, so a store that waits for its disk or for a core gives less.
-//! Nothing is saved up: a burst is what others would feel.
+//! While there is foreground load, the client's service time is limited to a share of all cores'
+//! time. Service time runs from request to response, so a store that is short of disk or CPU
+//! throttles harder. Unused quota does not accumulate, because bursts would hurt foreground requests.
 
 use std::time::Duration;
 
 use quorate_consensus::time::Instant;
 
-/// For how long after somebody else's work the store counts as in use.
+/// How long after foreground work the store still counts as busy.
 const IN_USE: Duration = Duration::from_secs(1);
-/// Well below the time after which clients send a request again.
+/// Maximum pause, well below the timeout after which clients retry.
 const LONGEST_PAUSE: Duration = Duration::from_millis(500);
 
-/// Of one stream of requests.
+/// The quota of one request stream.
 #[derive(Debug)]
 pub(crate) struct BackgroundQuota {
-    /// Hundredths of one core.
+    /// The share in percent of one core.
     share: u32,
-    /// What others had done when it looked last.
+    /// The foreground work counter at the last check.
     others: u64,
     in_use_until: Instant,
-    /// Since when it is served.
+    /// Start of the current service period, if requests are in progress.
     since: Option<Instant>,
     paused_until: Instant,
 }
 
 impl BackgroundQuota {
-    /// For `percent` of so many cores. `others` is any count that grows with the work of others.
+    /// Creates a quota of `percent` of `cores`. `others` is a counter of foreground work.
     pub(crate) fn new(percent: u8, cores: u32, others: u64) -> Self {
         let share = u32::from(percent).saturating_mul(cores).clamp(1, 100);
         Self { share, others, in_use_until: Instant(0), since: None, paused_until: Instant(0) }
     }
 
-    /// Requests are taken.
+    /// Records that the store has started to serve requests.
     pub(crate) fn began(&mut self, now: Instant) {
         self.since.get_or_insert(now);
     }
 
-    /// Answers leave; with `more`, others are yet to come.
+    /// Records that responses were sent; `more` means that requests are still in progress.
     pub(crate) fn answered(&mut self, now: Instant, others: u64, more: bool) {
         if std::mem::replace(&mut self.others, others) < others {
             self.in_use_until = now + IN_USE;
@@ -50,7 +50,7 @@ impl BackgroundQuota {
         }
     }
 
-    /// How long it is until further requests are taken.
+    /// Returns how long to wait before accepting more requests.
     pub(crate) fn pause(&self, now: Instant) -> Duration {
         self.paused_until.since(now)
     }
@@ -60,7 +60,7 @@ impl BackgroundQuota {
 mod tests {
     use super::*;
 
-    /// The pause in milliseconds after a request that is served from one moment to another.
+    /// Serves a request from `from` to `to` and returns the resulting pause, all in milliseconds.
     fn serve(quota: &mut BackgroundQuota, (from, to): (u64, u64), others: u64) -> u128 {
         quota.began(Instant::from_millis(from));
         quota.answered(Instant::from_millis(to), others, false);
@@ -70,11 +70,11 @@ mod tests {
     #[test]
     fn it_keeps_to_its_share_while_others_are_there_and_no_longer() {
         let quota = &mut BackgroundQuota::new(5, 2, 70);
-        assert_eq!(serve(quota, (10, 12), 70), 0, "nobody else");
+        assert_eq!(serve(quota, (10, 12), 70), 0, "no foreground load");
         assert_eq!(serve(quota, (12, 14), 71), 18);
         assert_eq!(serve(quota, (900, 901), 71), 9, "idle time is not saved up");
-        assert_eq!(serve(quota, (1_020, 1_022), 71), 0, "they have gone");
-        assert_eq!(serve(quota, (2_000, 60_000), 72), 500, "a standstill is not paid for in full");
+        assert_eq!(serve(quota, (1_020, 1_022), 71), 0, "the foreground load has ended");
+        assert_eq!(serve(quota, (2_000, 60_000), 72), 500, "the pause after a stall is capped");
     }
 
     #[test]
@@ -89,6 +89,6 @@ mod tests {
         let quota = &mut BackgroundQuota::new(10, 1, 0);
         quota.began(Instant::from_millis(10));
         quota.answered(Instant::from_millis(11), 1, true);
-        assert_eq!(serve(quota, (12, 13), 1), 25, "3 ms of 30, from 10 on, of which 2 are waited");
+        assert_eq!(serve(quota, (12, 13), 1), 25, "3 ms cost a 27 ms pause, 2 already past");
     }
 }

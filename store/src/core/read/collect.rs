@@ -1,4 +1,4 @@
-//! The rows of an answer, gathered in one piece of memory and bounded.
+//! Collects the rows of a response in one buffer, up to a size limit.
 
 use bytes::Bytes;
 use quorate_proto::RegionId;
@@ -21,7 +21,7 @@ impl PairSink for Collector {
     }
 }
 
-/// How large an answer has become.
+/// Tracks the size of a response against its limit.
 pub(super) struct AnswerSize {
     region: RegionId,
     bytes: usize,
@@ -48,7 +48,7 @@ pub(super) struct Collector {
     bytes: Vec<u8>,
     /// Where in `bytes` each key and each value ends.
     ends: Vec<(usize, usize)>,
-    /// Each value is followed by its expiry.
+    /// Whether each value is followed by its expiry time.
     pub(super) with_expiry: bool,
 }
 
@@ -69,7 +69,7 @@ impl Collector {
         self.ends.push((key_end, self.bytes.len()));
         Ok(())
     }
-    /// Of the last pair, where that is wanted.
+    /// Appends the expiry time to the last pair, if requested.
     pub(super) fn add_expiry(&mut self, expires_ms: u64) -> Result<(), RegionError> {
         if self.with_expiry
             && let Some(last) = self.ends.last_mut()
@@ -84,7 +84,7 @@ impl Collector {
     pub(super) fn extent(&self) -> (usize, usize) {
         (self.ends.len(), self.size.bytes)
     }
-    /// The pairs; all share one allocation.
+    /// Returns the pairs, which share one allocation.
     pub(super) fn finish(self) -> Vec<KvPair> {
         let bytes = Bytes::from(self.bytes);
         let mut start = 0;

@@ -1,9 +1,10 @@
-//! What reads make of times to live.
+//! TTL handling for reads.
 //!
-//! No read shows a key whose time is over by placement's clock. But stores know that clock only roughly, so
-//! none calls a key absent before the region's *log* has reached that time: otherwise the next leader, or a
-//! compare-and-swap that is on its way, could still find it. A leader that meets a key in between moves the
-//! log's time on first; other replicas send the reader there. Stale reads promise no order, and just hide it.
+//! No read returns a key that has expired by placement's clock. But stores know that clock only
+//! approximately, so a key is not reported absent until the region's *log* time has reached its
+//! expiry. Otherwise the next leader, or a compare-and-swap in flight, could still see the key.
+//! A leader that finds a key between the two times first advances the log time; other replicas
+//! redirect the reader to the leader. Stale reads guarantee no order and simply hide the key.
 
 use bytes::Bytes;
 use quorate_wire::kvrpcpb::RawGetKeyTtlResponse;
@@ -18,13 +19,13 @@ impl AdmittedRead {
         Self { time_ms, ..self }
     }
 
-    /// The user's value and when it expires, unless it has.
+    /// Returns the user's value and its expiry time, or `None` if it has expired.
     pub(super) fn live<'a>(&self, stored: &'a [u8]) -> Result<Option<(&'a [u8], u64)>, ReadError> {
         let (value, expires_ms) = value::parse(stored)?;
         if expires_ms <= self.applied_ms {
             Ok(None)
         } else if expires_ms != NEVER && self.time_ms == 0 {
-            Err(RegionError::Busy("placement has yet to tell this store the time").into())
+            Err(RegionError::Busy("this store has not received the time from placement yet").into())
         } else if expires_ms > self.time_ms {
             Ok(Some((value, expires_ms)))
         } else if let Grant::Fresh(_) = self.grant {
@@ -34,7 +35,7 @@ impl AdmittedRead {
         }
     }
 
-    /// The command after which this read meets nothing that is [`ReadError::Expiring`].
+    /// Returns the command that advances the log time and so resolves [`ReadError::Expiring`].
     pub(in crate::core) fn tick(&self) -> Result<Bytes, RegionError> {
         match self.admitted.local.view().is_leader() {
             true => Ok(command::tick(self.admitted.stamp(self.time_ms))),
@@ -44,7 +45,7 @@ impl AdmittedRead {
 }
 
 impl ReadPath {
-    /// How long a key has to live.
+    /// Returns the response with a key's remaining TTL, in seconds.
     pub(in crate::core) fn ttl(
         &self,
         pass: &AdmittedRead,

@@ -1,11 +1,11 @@
-//! Watchers that wait for changes of one region.
+//! Serves the long polls of watchers on one region's change feed.
 //!
-//! They are served together, in rounds: what was recorded is read once for all who have come equally far, and
-//! each finds its keys by a binary search. Nothing is queued for anybody. A slow watcher costs one request at
-//! most, and reads from the journal when it comes back.
+//! Polls are served together in rounds: the feed is read once for all watchers at a similar position,
+//! and each finds its keys by binary search. There are no per-watcher queues. A slow watcher costs at
+//! most one pending request, and catches up from the journal when it returns.
 //!
-//! What is recorded is committed, so it takes no lease. Only leaders serve it all the same: a replica that is
-//! cut off would keep its watchers waiting.
+//! The feed contains only committed changes, so no lease is needed. Still, only leaders serve it,
+//! because a partitioned replica would keep its watchers waiting.
 
 use std::time::Duration;
 
@@ -24,10 +24,10 @@ use crate::core::serving::RequestResult;
 
 /// How long a poll waits for changes.
 const HOLD: Duration = Duration::from_secs(1);
-/// About how many bytes of records are read at once.
+/// Approximate size of one read from the feed.
 const PAGE_BYTES: usize = 2 << 20;
-/// The pause after a round: at least, more for each poll that waits, and for each that was answered. Many times
-/// what those cost, so that many watchers get their changes later and in bulk, and writers keep the processor.
+/// The pause after a round: a base, plus an amount per waiting poll and per completed poll. These
+/// far exceed the actual cost, so that many watchers get later, larger batches and writers keep the CPU.
 const PAUSES_US: (u64, u64, u64) = (2_000, 50, 200);
 
 /// One request for changes.
@@ -38,28 +38,28 @@ pub struct FeedPoll {
     limit_bytes: usize,
 }
 
-/// The polls of one region that wait, with whoever is to be answered, and by when.
+/// The waiting polls of one region, each with its response token and deadline.
 #[derive(Debug)]
 pub struct FeedPolls<T>(Vec<(Box<FeedPoll>, T, Instant)>);
 
-/// When the next round is due.
+/// The schedule of the next round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FeedRound {
-    /// Not before so long.
+    /// Minimum delay before the next round.
     pub pause: Duration,
-    /// Once the feed has this revision, or another poll comes…
+    /// Run it once the feed reaches this revision or a new poll arrives.
     pub revision: u64,
-    /// …or by then. `None`: nobody waits.
+    /// Run it by this time at the latest. `None` if no poll is waiting.
     pub latest: Option<Instant>,
 }
 
-/// Changes from some cursor on.
+/// A page of changes starting at a cursor.
 struct FeedPage {
     from: Cursor,
     record: FeedRecord,
-    /// Where the changes of single keys are, by key.
+    /// Indexes of the single-key changes, sorted by key.
     by_key: Vec<usize>,
-    /// Where those of ranges are.
+    /// Indexes of the range deletions.
     ranges: Vec<usize>,
 }
 
@@ -70,12 +70,12 @@ impl<T> Default for FeedPolls<T> {
 }
 
 impl<T> FeedPolls<T> {
-    /// A poll arrives.
+    /// Adds a poll.
     pub fn push(&mut self, poll: Box<FeedPoll>, token: T, now: Instant) {
         self.0.push((poll, token, now + HOLD));
     }
 
-    /// Answers those that have news, or have waited long enough. May wait for the disk.
+    /// Responds to the polls that have changes or have timed out. May block on the disk.
     pub fn round(
         &mut self,
         reads: &ReadPath,
@@ -103,7 +103,7 @@ impl<T> FeedPolls<T> {
                 response.map(|it| Response::Watch(Box::new(it)).into()).map_err(Into::into),
             );
         }
-        // Whoever is a whole page behind must not fall back further.
+        // Keep the pause short if a watcher is a full page behind, so that it can catch up.
         let is_behind =
             page.is_some_and(|page| prost::Message::encoded_len(&page.record) >= PAGE_BYTES);
         FeedRound {
@@ -125,7 +125,7 @@ impl FeedPoll {
         Self { context, cursor, limit_bytes: limit_bytes.min(2 * PAGE_BYTES as u64) as usize }
     }
 
-    /// The region that is asked.
+    /// Returns the polled region.
     pub fn region(&self) -> RegionId {
         RegionId(self.context.region_id)
     }
@@ -134,7 +134,7 @@ impl FeedPoll {
         (&self.cursor.feed_start, self.cursor.revision)
     }
 
-    /// Moves on, over `last` if that has its revision. Returns its answer, if there is news.
+    /// Advances the cursor, reusing the page `last` if possible. Returns a response if one is ready.
     fn look(
         &mut self,
         reads: &ReadPath,
@@ -154,7 +154,7 @@ impl FeedPoll {
                 FeedPage::new(self.cursor.clone(), record)
             }
         };
-        // Records that have left with their region are not missed.
+        // If the region has changed, missing records may have moved and are not a gap.
         if !admitted.unchanged() {
             return Err(reads.changed(&admitted).into());
         }
@@ -206,7 +206,7 @@ impl FeedPage {
         Self { from, record, by_key, ranges }
     }
 
-    /// The revision behind its changes.
+    /// Returns the revision after the page's last change.
     fn end(&self) -> u64 {
         self.from.revision + self.record.changes.len() as u64
     }
@@ -217,7 +217,7 @@ impl FeedPage {
         cursor.feed_start == self.from.feed_start && revisions.contains(&cursor.revision)
     }
 
-    /// Those of `keys` from a revision on, in the order of the log.
+    /// Returns the changes to `keys` from `revision` on, in log order.
     fn changes(&self, keys: &KeyRange, revision: u64) -> impl Iterator<Item = Change> {
         let changes = &self.record.changes;
         let first = self.by_key.partition_point(|at| changes[*at].key < keys.start);

@@ -1,4 +1,4 @@
-//! Reads that pass over much and say little: checksums, and how far an operation has come.
+//! Reads that scan much data for a small result: checksums and the status of an operation.
 
 use std::ops::ControlFlow;
 
@@ -20,7 +20,8 @@ use crate::core::journal::operations;
 use crate::core::keys;
 
 impl ReadPath {
-    /// Of what the region has of these ranges, all of one moment. In API V2, of keys as clients have them.
+    /// Computes the checksum of the region's part of `ranges` from one snapshot. With API V2, keys
+    /// are hashed in the client's form.
     pub(in crate::core) fn checksum(
         &self,
         pass: &AdmittedRead,
@@ -54,7 +55,7 @@ impl ReadPath {
         }))
     }
 
-    /// What this replica knows of an operation.
+    /// Returns the status of an operation on this replica.
     pub(in crate::core) fn operation(
         &self,
         pass: &AdmittedRead,
@@ -63,7 +64,7 @@ impl ReadPath {
         let view = pass.admitted.local.view();
         let (committed, term) = (view.committed(), view.term());
         let snapshot = self.engine.snapshot();
-        // An entry of an earlier term may be one that is about to be overwritten here.
+        // An entry from an earlier term may be about to be overwritten on this replica.
         let status = status(snapshot.as_ref(), pass, id, |at| at.0 <= committed && at.1 == term)?;
         Ok(Response::Operation(OperationResponse { status: status.into(), ..Default::default() }))
     }
@@ -81,7 +82,7 @@ fn status(
             .is_some_and(|other| other.client == id.client && other.sequence == id.sequence)
     };
     let (region, what) = (pass.region(), "a region's applied index");
-    // The engine is ahead of the directory while a split, a merge or a snapshot is put into effect.
+    // The engine is ahead of the directory while a split, merge or snapshot is being applied.
     let stored = reader.get(Cf::Meta, &keys::region_state(region))?.unwrap_or_default();
     let stored =
         RegionState::decode(stored).map_err(|error| keys::corrupt("a region's state", &error))?;
@@ -102,7 +103,7 @@ fn status(
 
     let (mut at, last) = (LogIndex(applied.index), last_entry(reader, region)?.unwrap_or_default());
     while at < last {
-        // The log may go on behind a snapshot that has yet to be installed.
+        // The log may start after a snapshot that has not been installed yet.
         let entries = durable_entries::<()>(reader, region, at, last, BATCH_BYTES);
         for entry in entries.map_err(|_| RegionError::ReadNotReady(region))? {
             at = entry.index;

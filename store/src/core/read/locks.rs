@@ -8,7 +8,7 @@ use crate::core::error::RegionError;
 use crate::core::txn::wire::{scanned_locks, within};
 use crate::core::txn::{self, View};
 
-/// Which locks to list.
+/// The parameters of a lock scan.
 #[derive(Debug, Clone)]
 pub struct LockScan {
     /// Only locks of transactions that started at or before this timestamp.

@@ -1,24 +1,24 @@
-//! Reads that do not go through the log.
+//! Reads that bypass the Raft log: lease reads, ReadIndex reads and stale reads.
 //!
-//! A read is admitted, looks into the engine, and is confirmed; only then may its answer leave.
-//! One code for network threads and the simulator:
+//! A read is admitted, executed and confirmed; only then may its response be sent. Network threads
+//! and the simulator share this code:
 //!
-//! 1. [`ReadPath::admit`] checks the request against the directory and takes the leader's lease
-//!    ([`ReadAdmission::Lease`]). Without a valid lease, or for a read from any replica, the log
-//!    must say up to where to read ([`ReadAdmission::NeedsIndex`]): send `Event::Read`, wait for
-//!    `Reply::ReadAt`, go on with [`ReadPath::admit_at_index`].
-//! 2. [`ReadPath::get`] and the others read. What they return is not an answer yet.
-//! 3. [`ReadPath::confirm`], with a fresh clock: the lease still holds, and the region is still the
-//!    same. Between 1 and 3 the process may have been paused, leadership lost, the region split,
-//!    replaced by a snapshot or removed; then what was read is worth nothing.
+//! 1. [`ReadPath::admit`] validates the request against the directory and checks the leader lease
+//!    ([`ReadAdmission::Lease`]). Without a valid lease, as on a follower, the read needs a
+//!    ReadIndex ([`ReadAdmission::NeedsIndex`]): send `Event::Read`, wait for `Reply::ReadAt` and
+//!    continue with [`ReadPath::admit_at_index`].
+//! 2. [`ReadPath::get`] and its siblings read the engine. Their results are provisional.
+//! 3. [`ReadPath::confirm`] checks, with a fresh clock reading, that the lease still holds and the
+//!    region is unchanged. Since step 1 the process may have been paused or lost leadership, or the
+//!    region may have been split, replaced by a snapshot or removed. The result is then discarded.
 //!
-//! A stale read ([`ReadPath::admit_stale`]) asks nobody: the replica knows up to when it has
-//! everything, and how old that is by now.
+//! A stale read ([`ReadPath::admit_stale`]) needs no round trip: the replica knows its closed
+//! timestamp and how old that is.
 //!
-//! A scan must begin inside the region and ends with it; the client goes on in the next one. Fewer
-//! rows than asked for mean to clients that the region has no more, so an answer that would be too
-//! large is refused ([`RegionError::AnswerTooLarge`]), never cut. It can then be read page by page from
-//! a [`snapshot`].
+//! A scan must start inside the region and stops at its end; the client continues in the next region.
+//! Clients take fewer rows than requested to mean that the region has no more, so an oversized
+//! response is rejected ([`RegionError::AnswerTooLarge`]), never truncated. It can then be read page
+//! by page from a [`snapshot`].
 
 mod collect;
 mod expiry;
@@ -52,11 +52,10 @@ use super::directory::{Admitted, RegionDirectory};
 use super::error::RegionError;
 use super::transacting::Published;
 
-/// Keys that are read together: an answer that becomes too large is noticed before much more of it is
-/// in memory.
+/// Maximum keys per multi-get, so that an oversized response is detected before it uses much memory.
 const GET_AT_ONCE: usize = 16;
 
-/// What reads need of a store. Cheap to clone.
+/// The store's entry point for reads. Cheap to clone.
 #[derive(Clone)]
 pub struct ReadPath {
     directory: Arc<RegionDirectory>,
@@ -64,73 +63,72 @@ pub struct ReadPath {
     published: Arc<Published>,
 }
 
-/// How much a read may take upon itself.
+/// Whether a read may block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Effort {
-    /// In a thread that others wait for: `EngineError::Incomplete` rather than a wait for the disk or
-    /// a long pass over what is deleted, `EngineError::TooMuch` rather than much to copy.
+    /// For network threads. Fails with `EngineError::Incomplete` instead of waiting for the disk or
+    /// skipping many tombstones, and with `EngineError::TooMuch` instead of copying much data.
     Brief,
-    /// As long as it takes.
+    /// The read may take as long as it needs.
     Whole,
 }
 
-/// How a read may go on.
+/// The result of admitting a read.
 #[derive(Debug)]
 pub enum ReadAdmission {
-    /// Read now.
+    /// The leader lease is valid: read now.
     Lease(AdmittedRead),
-    /// Ask the group first.
+    /// Get a ReadIndex from the region's Raft group first.
     NeedsIndex(RegionId),
 }
 
-/// A read that may look into the engine.
+/// A permit to read a region from the engine.
 #[derive(Debug, Clone)]
 pub struct AdmittedRead {
     admitted: Admitted,
     grant: Grant,
-    /// The region's time before anything was read.
+    /// The region's log time before the read.
     applied_ms: u64,
-    /// Placement's time when the read arrived; 0: not known.
+    /// Placement's time when the read arrived, or 0 if unknown.
     time_ms: u64,
-    /// A larger response is refused.
+    /// Maximum response size.
     max_bytes: usize,
 }
 
-/// What makes the engine current enough.
+/// The reason why the local data is current enough for a read.
 #[derive(Debug, Clone, Copy)]
 enum Grant {
-    /// The leader's lease, if it holds afterwards.
+    /// The leader lease, which must still hold after the read.
     Lease(Lease),
-    /// An index that was applied before.
+    /// The replica has applied the read index.
     Index,
-    /// The replica is fresh enough until then, by the local clock.
+    /// The replica is within the staleness bound until this local time.
     Fresh(Instant),
 }
 
-/// Why a read failed.
+/// The reason why a read failed.
 #[derive(Debug, Error)]
 pub enum ReadError {
-    /// The region refuses it: an answer for the client.
+    /// A region error to return to the client.
     #[error(transparent)]
     Region(#[from] RegionError),
-    /// Something is about to be committed that it may have to see: it waits for a change in the region,
-    /// and reads again.
+    /// A commit that the read may need to see is in flight. Wait for the region to change and retry.
     #[error("a commit is being applied")]
     Unsettled,
-    /// A key has expired, but not yet by the time in the region's log.
+    /// A key has expired by placement's clock, but not yet by the region's log time.
     #[error("a key is expiring")]
     Expiring,
-    /// The engine. Where it is fatal, stop the process.
+    /// An engine error. If it is fatal, stop the process.
     #[error(transparent)]
     Engine(#[from] EngineError),
 }
 
-/// Why what was read must not be answered.
+/// The reason why a read's result must be discarded.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Unconfirmed {
-    /// The lease is gone: ask the group, then read again.
+    /// The lease has expired: get a ReadIndex, then read again.
     NeedsIndex(RegionId),
-    /// The region is another one: an answer for the client.
+    /// The region has changed or become too stale: return this error to the client.
     Region(RegionError),
 }
 
@@ -145,16 +143,16 @@ impl AdmittedRead {
         Self { max_bytes, ..self }
     }
 
-    /// The keys of its region.
+    /// Returns the region's key range.
     pub(super) fn range(&self) -> &quorate_proto::KeyRange {
         &self.admitted.region.range
     }
 
-    /// The region that is read.
+    /// Returns the region's id.
     pub fn region(&self) -> RegionId {
         self.admitted.region.id
     }
-    /// True where the lease lapses soon: send `Event::RenewLease`. One reader is told.
+    /// Returns true, for one reader only, if the lease expires soon: send `Event::RenewLease`.
     pub fn renew(&self) -> bool {
         match self.grant {
             Grant::Lease(lease) => lease.renew,
@@ -164,12 +162,12 @@ impl AdmittedRead {
 }
 
 impl ReadPath {
-    /// The reads of a store.
+    /// Creates the read path of a store.
     pub fn new(directory: Arc<RegionDirectory>, engine: Arc<dyn Engine>) -> Self {
         Self { directory, engine, published: Arc::default() }
     }
 
-    /// What transactions are about to do, which reads at a timestamp must not miss.
+    /// Returns the in-flight transactional state that timestamped reads must check.
     pub fn published(&self) -> &Arc<Published> {
         &self.published
     }
@@ -178,11 +176,11 @@ impl ReadPath {
         self.directory.cluster_id()
     }
 
-    /// Admits a read at `now`. Where a `stale_read` finds no lease here, which would be fresher
-    /// than asked for, go on with [`ReadPath::admit_stale`].
+    /// Admits a read at `now`. A stale read also uses the lease if there is one; otherwise continue
+    /// with [`ReadPath::admit_stale`].
     ///
     /// # Errors
-    /// What the client must look up again.
+    /// Returns a region error if the client's route is stale.
     pub fn admit(&self, context: &Context, now: Instant) -> Result<ReadAdmission, RegionError> {
         let admitted = self.directory.admit(context)?;
         if let Some(lease) = admitted.local.view().lease(now) {
@@ -194,19 +192,19 @@ impl ReadPath {
         Ok(ReadAdmission::NeedsIndex(admitted.region.id))
     }
 
-    /// Admits a read whose group has said that this replica has applied enough. It counts from
-    /// then on, whoever leads now.
+    /// Admits a read after the replica has applied its read index. The read stays valid even if
+    /// leadership changes.
     ///
     /// # Errors
-    /// What the client must look up again.
+    /// Returns a region error if the client's route is stale.
     pub fn admit_at_index(&self, context: &Context) -> Result<AdmittedRead, RegionError> {
         Ok(AdmittedRead::new(self.directory.admit(context)?, Grant::Index))
     }
 
-    /// Whether what was read under `pass` may be answered at `now`, a clock read since.
+    /// Checks that a result read under `pass` may be returned. `now` must be taken after the read.
     ///
     /// # Errors
-    /// What to do instead.
+    /// The result must be discarded; the error says what to do instead.
     pub fn confirm(&self, pass: &AdmittedRead, now: Instant) -> Result<(), Unconfirmed> {
         let holds = match pass.grant {
             Grant::Lease(lease) => pass.admitted.local.view().still_holds(lease, now),
@@ -232,10 +230,10 @@ impl ReadPath {
         }
     }
 
-    /// The value of a key.
+    /// Returns the value of a key.
     ///
     /// # Errors
-    /// The key lies outside of the region, or the engine.
+    /// The key is outside the region, or the engine failed.
     pub fn get(
         &self,
         pass: &AdmittedRead,
@@ -261,10 +259,10 @@ impl ReadPath {
         Ok(pass.live(&stored)?.map(|(value, expires_ms)| (stored.slice(..value.len()), expires_ms)))
     }
 
-    /// The pairs of those keys that have a value, in the order asked for, all of one moment.
+    /// Returns the pairs of the keys that exist, in request order, from one consistent view.
     ///
     /// # Errors
-    /// A key lies outside of the region, too many keys or too large an answer, or the engine.
+    /// A key is outside the region, a size limit is exceeded, or the engine failed.
     pub fn batch_get(
         &self,
         pass: &AdmittedRead,
@@ -280,7 +278,7 @@ impl ReadPath {
         let snapshot = (effort == Effort::Whole && keys.len() > 2).then(|| self.engine.snapshot());
         let mut size = collect::AnswerSize::new(pass);
         let mut pairs = Vec::with_capacity(keys.len());
-        // The first value tells how many more can be fetched at once.
+        // Fetch one key first; value sizes then determine how many to fetch at once.
         let mut at_once = if snapshot.is_some() { 1 } else { keys.len() };
         let (mut rest, mut largest) = (keys, 1);
         while !rest.is_empty() {
@@ -306,10 +304,10 @@ impl ReadPath {
         Ok(pairs)
     }
 
-    /// The pairs of a range, up to its limit, in its direction, all of one moment.
+    /// Returns the pairs of a range in scan order, up to the limit, from one consistent view.
     ///
     /// # Errors
-    /// The scan does not begin inside the region, too large an answer, or the engine.
+    /// The scan starts outside the region, the response is too large, or the engine failed.
     pub fn scan(
         &self,
         pass: &AdmittedRead,
@@ -321,7 +319,7 @@ impl ReadPath {
         self.collected(pass, collector)
     }
 
-    /// As [`ReadPath::scan`], each value followed by its expiry.
+    /// Scans like [`ReadPath::scan`], and appends its expiry time to each value.
     pub(in crate::core) fn scan_with_expiry(
         &self,
         pass: &AdmittedRead,
@@ -334,7 +332,7 @@ impl ReadPath {
         self.collected(pass, collector)
     }
 
-    /// The pairs of several ranges, one behind the other, each up to its limit, all of one moment.
+    /// Returns the concatenated results of several scans, from one snapshot.
     ///
     /// # Errors
     /// As [`ReadPath::scan`], or too many ranges.

@@ -11,18 +11,18 @@ use super::collect::PairSink;
 use super::{Admitted, AdmittedRead, Effort, ReadError};
 use crate::core::error::RegionError;
 
-/// What to scan, as TiKV's clients say it.
+/// The parameters of a raw scan, with TiKV's conventions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RawScan {
-    /// Forward: the first key. Reverse: the first key beyond, empty for no bound.
+    /// Forward: the inclusive lower bound. Reverse: the exclusive upper bound, empty if unbounded.
     pub start: Bytes,
-    /// Forward: the first key beyond, empty for no bound. Reverse: the last key.
+    /// Forward: the exclusive upper bound, empty if unbounded. Reverse: the inclusive lower bound.
     pub end: Bytes,
-    /// Most pairs.
+    /// Maximum number of pairs.
     pub limit: u32,
-    /// Leave the values out.
+    /// Whether to omit the values.
     pub key_only: bool,
-    /// From high keys to low ones.
+    /// Whether to scan in descending key order.
     pub reverse: bool,
 }
 
@@ -39,14 +39,13 @@ impl From<&RawScanRequest> for RawScan {
 }
 
 impl RawScan {
-    /// The scans of a batch. A range without an end goes up to where the next one starts, as in
-    /// TiKV.
+    /// Returns the scans of a batch. As in TiKV, a range without an end stops at the next one's start.
     pub fn batch(request: &RawBatchScanRequest) -> Vec<Self> {
         let ranges = &request.ranges;
         let scan = |(at, range): (usize, &KeyRange)| {
             let (start, mut end) = (&range.start_key, range.end_key.clone());
             if let Some(next) = ranges.get(at + 1).filter(|_| end.is_empty()) {
-                // One that starts the other way is no end: rather too many rows than too few.
+                // Ignore a next range that starts behind this one: too many rows are safer than too few.
                 let ahead = match request.reverse {
                     true => start.is_empty() || next.start_key < *start,
                     false => next.start_key > *start,
@@ -66,7 +65,7 @@ impl RawScan {
         ranges.iter().enumerate().map(scan).collect()
     }
 
-    /// Reads the part of the range that the region has.
+    /// Scans the part of the range that is in the region.
     pub(super) fn run(
         &self,
         reader: &dyn Reader,
@@ -97,7 +96,7 @@ impl RawScan {
         failed.map_or(Ok(()), Err)
     }
 
-    /// False where it has expired.
+    /// Collects one row. Returns false if it has expired.
     fn row(
         &self,
         pass: &AdmittedRead,
@@ -110,8 +109,8 @@ impl RawScan {
         Ok(true)
     }
 
-    /// Lower bound, upper bound and direction inside the region. The end where the scan begins
-    /// must be in the region, or rows would be left out without anybody noticing.
+    /// Clips the scan to the region. The scan must start inside the region, or rows would be
+    /// skipped silently.
     fn clip<'a>(&'a self, admitted: &'a Admitted) -> Result<Clipped<'a>, RegionError> {
         let range = &admitted.region.range;
         let (start, end): (&[u8], &[u8]) = (&self.start, &self.end);
@@ -119,7 +118,7 @@ impl RawScan {
             admitted.check_key(start)?;
             return Ok((start, lower_end(end, &range.end), Direction::Forward));
         }
-        // The bound itself is not read, so it may be the region's end.
+        // The bound is exclusive, so it may equal the region's end.
         let inside = match start.is_empty() {
             true => range.end.is_empty(),
             false => start > range.start.as_ref() && lower_end(start, &range.end) == start,

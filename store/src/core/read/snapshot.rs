@@ -1,5 +1,5 @@
-//! Reads from an engine snapshot that pass their rows on in pages, in memory that does not grow with
-//! the result.
+//! Reads from an engine snapshot that emit their rows in pages, so that memory use does not grow
+//! with the result.
 //!
 //! Everything that decides what a read returns is fixed with the snapshot: the region, its time and
 //! its safe point. So repeating a read yields the same pages.
@@ -24,7 +24,7 @@ const PAGE_ROWS: usize = 1_024;
 /// Receives the pages of a read. An error ends the read.
 pub(in crate::core) type PageSink<'a> = &'a mut dyn FnMut(RequestOutput) -> Result<(), RegionError>;
 
-/// A region at one moment.
+/// A point-in-time view of a region.
 pub(in crate::core) struct RegionSnapshot {
     reader: Box<dyn Reader + Send>,
     pass: AdmittedRead,
@@ -32,10 +32,10 @@ pub(in crate::core) struct RegionSnapshot {
 }
 
 impl ReadPath {
-    /// Takes a snapshot. Like any look into the engine, it counts only once `pass` is confirmed.
+    /// Takes a snapshot. Like any engine read, it is valid only once `pass` is confirmed.
     pub(in crate::core) fn snapshot(&self, pass: &AdmittedRead) -> RegionSnapshot {
         let reader = self.engine.snapshot();
-        // Read afterwards, it covers every version that garbage collection has removed before.
+        // Load the safe point after the snapshot, so that it covers every version already collected.
         let safe_point = pass.admitted.local.safe_point();
         RegionSnapshot { reader, pass: pass.clone().limited_to(usize::MAX), safe_point }
     }
@@ -58,7 +58,7 @@ impl RegionSnapshot {
         self.pass.tick()
     }
 
-    /// Counts a read of so many rows in the region's statistics.
+    /// Counts a read of `rows` rows in the region's statistics.
     pub(in crate::core) fn record_read(&self, rows: u64) {
         self.pass.admitted.local.stats().record_read(rows);
     }

@@ -1,11 +1,10 @@
-//! Reads from any replica that is fresh enough, without asking anybody.
+//! Stale reads: any sufficiently fresh replica serves them without contacting another process.
 //!
-//! A replica is as fresh as the newest claim of its leader that it has caught up with
-//! ([`GroupView::closed_timestamp`]); where its group slept, as fresh as the beats then said
-//! ([`StoreLiveness`]). How old that is, two clocks tell, and the greater age counts: placement's,
-//! which may be ahead of what this store believes by as much as an answer takes, so its latest
-//! possible reading is taken; and the local one, since it was heard. So a clock that jumps at
-//! placement hides no more than the time for which the claim was on its way.
+//! A replica is as fresh as the latest closed timestamp from its leader that it has caught up with
+//! ([`GroupView::closed_timestamp`]). For a quiescent group, liveness heartbeats advance that
+//! timestamp ([`StoreLiveness`]). Its age is the greater of two measurements: by the upper bound of
+//! placement's clock, which allows for response delay, and by the local time since it was received.
+//! A jump of placement's clock can thus hide at most the time that the timestamp spent in transit.
 //!
 //! [`GroupView::closed_timestamp`]: quorate_consensus::view::GroupView::closed_timestamp
 //! [`StoreLiveness`]: quorate_consensus::liveness::StoreLiveness
@@ -20,22 +19,22 @@ use quorate_wire::kvrpcpb::Context;
 
 use super::{Admitted, AdmittedRead, Grant, ReadPath, RegionError};
 
-/// What the age of a replica is told by.
+/// The inputs for computing a replica's staleness.
 pub struct StaleClock<'a> {
     /// The local clock.
     pub now: Instant,
-    /// Placement's clock (ms), never behind it; 0 where it is not known.
+    /// An upper bound of placement's clock in milliseconds, or 0 if unknown.
     pub latest_ms: u64,
-    /// What beats say of a group that slept here then.
+    /// Returns the times that liveness heartbeats have confirmed for a quiescent group.
     pub vouched: &'a dyn Fn(Quiesced) -> Option<Vouched>,
 }
 
 impl ReadPath {
-    /// Admits a read from this replica if it is not older than `bound`.
+    /// Admits a read from this replica if its staleness is at most `bound`.
     ///
     /// # Errors
-    /// [`RegionError::DataIsNotReady`] where it is, or cannot tell; otherwise what the client must
-    /// look up again.
+    /// Returns [`RegionError::DataIsNotReady`] if the staleness is greater or unknown, or another
+    /// region error if the client's route is stale.
     pub fn admit_stale(
         &self,
         context: &Context,
