@@ -1,4 +1,4 @@
-//! What a store finds at its start, and its first regions.
+//! Loads a store's regions at startup, and bootstraps the first regions of a cluster.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,27 +16,27 @@ use super::keys::{self, corrupt};
 use super::snapshot::serving;
 use super::{ingest, quarantine};
 
-/// Why a store could not create its first regions.
+/// The reason why a store could not create its first regions.
 #[derive(Debug, Error)]
 pub enum BootstrapError {
-    /// They do not fit together, or not to what is here.
+    /// The regions overlap each other or a local region.
     #[error("placement's first regions do not fit this store: {0}")]
     Conflict(#[from] Conflict),
-    /// The store is no member.
+    /// This store is not a member of a region.
     #[error("placement's first region {0} has no replica on this store, {1}")]
     NotMember(RegionId, StoreId),
-    /// The engine.
+    /// The engine failed.
     #[error(transparent)]
     Engine(#[from] EngineError),
 }
 
 impl Applier {
-    /// Finds all regions of a store at its start, finishes an installation that a crash broke off,
-    /// and discards staged files that nothing refers to. Returns the groups to host, by region id.
+    /// Loads all regions at startup, finishes snapshot installations that a crash interrupted, and
+    /// discards unreferenced staged files. Returns the groups to host, ordered by region id.
     ///
     /// # Errors
-    /// The engine, or state that cannot be read, contradicts itself, or refers to a staged file
-    /// that is gone: do not start from it.
+    /// The engine failed, or the stored state is unreadable, inconsistent or refers to a missing
+    /// staged file. The store must not start.
     pub fn recover(
         engine: Arc<dyn Engine>,
         store: StoreId,
@@ -45,7 +45,7 @@ impl Applier {
         super::recovery::resume(&engine, store)?;
         let mut applier = Self::empty(engine, store);
         let mut states = keys::region_states(applier.engine.as_ref())?;
-        // Installations come last: one that meets damage must find every replica to quarantine.
+        // Installations come last: one that finds corruption must be able to quarantine any replica.
         states.sort_by_key(|(_, state)| state.state() == PeerState::Installing);
         let applied: BTreeMap<_, _> =
             keys::apply_states(applier.engine.as_ref())?.into_iter().collect();
@@ -55,7 +55,7 @@ impl Applier {
         }
         groups.sort_by_key(|new| new.group);
         let mut staged = applier.engine.staged()?;
-        // The log may yet ask for those.
+        // Keep files staged for ingestion, because a log entry may still refer to them.
         staged.retain(|name| ingest::staged_for(name).is_none());
         staged.iter().try_for_each(|name| applier.engine.discard_staged(name))?;
         Ok((applier, groups))
@@ -83,7 +83,7 @@ impl Applier {
                 PendingMerge::try_from(merging).map(Some).map_err(|error| corrupt(&what, &error))
             }
             (None, true) => {
-                Err(corrupt(&what, &"it is stopped for a merge and does not say which"))
+                Err(corrupt(&what, &"it is frozen for a merge but has no merge state"))
             }
             (_, false) => Ok(None),
         };
@@ -95,7 +95,7 @@ impl Applier {
                         Some(Gone { into: RegionId(into), region: description(stored.region)? })
                     }
                 };
-                // A crash may have come between a merge and the end of the source's group.
+                // A crash may have occurred after the merge but before the source's Raft state was deleted.
                 let is_gone = gone.is_some() || stored.retired;
                 self.directory.insert_tombstone(id, peer, gone);
                 if is_gone && has_records(self.engine.as_ref(), id)? {
@@ -144,7 +144,7 @@ impl Applier {
                     safe_point: snapshot.safe_point,
                     raw: snapshot.raw,
                 };
-                tracing::info!(region = %id, snapshot = %snapshot.id, "finishing an installation");
+                tracing::info!(region = %id, snapshot = %snapshot.id, "resuming snapshot installation");
                 let installed =
                     self.finish_install(&local, &region, history.clone(), &snapshot.id, &applied);
                 installed.map_err(|error| match error {
@@ -152,7 +152,7 @@ impl Applier {
                         corrupt(
                             &what,
                             &format!(
-                                "its snapshot {name} was being installed and is gone or damaged"
+                                "its snapshot {name} was being installed and is missing or damaged"
                             ),
                         )
                     }
@@ -171,17 +171,17 @@ impl Applier {
                 })?;
                 Ok(Some(self.host(local, region, history, &applied)))
             }
-            // No version of ours writes it: such a replica is created by the first message to it.
-            PeerState::Uninitialized => Err(corrupt(&what, &"it is of no known kind")),
+            // Never stored: an uninitialized replica is recreated by the first message to it.
+            PeerState::Uninitialized => Err(corrupt(&what, &"it has an invalid peer state")),
         }
     }
 
-    /// Creates the first regions of a cluster, durably. A region whose id this store has, or had,
-    /// is left alone, so asking twice is fine. Returns the groups to host.
+    /// Durably creates the first regions of a cluster and returns the groups to host. Idempotent:
+    /// skips regions that this store has or had.
     ///
     /// # Errors
-    /// The regions overlap or do not name this store; nothing was created. Otherwise the engine:
-    /// stop the process.
+    /// The regions overlap or have no peer on this store, in which case nothing was created. An
+    /// engine error is fatal.
     pub fn bootstrap(&mut self, regions: Vec<Region>) -> Result<Vec<NewGroup>, BootstrapError> {
         let store = self.directory.store();
         let (index, term) = (INITIAL_INDEX, INITIAL_INDEX);

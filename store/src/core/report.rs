@@ -1,16 +1,20 @@
-//! What placement is told about the regions this store leads: only what changed.
+//! Builds incremental reports (region heartbeats) to placement about the regions this store leads.
 //!
-//! The first report on a stream has everything. After that, a region is reported when its
-//! description or term changed, when its size did by an eighth, or when enough was written or read
-//! to matter for the balance of load; and whenever its replicas get on that are not settled: one
-//! is a learner, comes in or goes out, lags, or is silent. Silence grows and snapshots get on, so
-//! these are told every time, and so is a region that is stopped for a merge. What is reported
-//! counts as known; a broken stream starts anew with [`Reporter::restart`]. Of the replicas that
-//! others lead, a few are named each time.
+//! The first report on a stream is full. Afterwards a region is reported if:
+//!
+//! - its metadata, term or GC progress has changed;
+//! - its size has changed by an eighth;
+//! - it has served enough writes or reads to matter for load balancing;
+//! - a replica that is not in a steady state (a learner, an incoming or outgoing voter, a lagging or
+//!   unreachable peer) has made progress.
+//!
+//! Regions with an unreachable peer, a snapshot in progress or a pending merge are in every report.
+//! Reports count as delivered; after a broken stream, [`Reporter::restart`] starts over. Each report
+//! also lists a few replicas that this store does not lead.
 //!
 //! A quarantined replica serves nothing, so it is not reported as a leader.
 //!
-//! How far snapshots are only the sending side of the process knows: [`add_snapshots`].
+//! Only the snapshot sender knows a transfer's progress, which [`add_snapshots`] fills in.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,20 +31,20 @@ use super::directory::{LocalRegion, RegionDirectory};
 use super::hosted::ReplicaCycle;
 use super::traffic::TrafficMeter;
 
-/// Sizes that differ by less are the same.
+/// Minimum size change that triggers a report.
 const SIZE_STEP: u64 = 64 * 1024;
-/// Bytes written that make a region worth reporting.
+/// Bytes written that trigger a report.
 const WRITTEN_BYTES: u64 = 1024 * 1024;
-/// Keys written that make a region worth reporting.
+/// Keys written that trigger a report.
 const WRITTEN_KEYS: u64 = 4096;
-/// Keys read that make a region worth reporting.
+/// Keys read that trigger a report.
 const READ_KEYS: u64 = 65_536;
-/// A replica that lacks more entries than this, or has not applied so many, is called pending.
+/// A replica that lags by more entries than this, in its log or in applying, is reported as pending.
 const PENDING: u64 = MAX_BEHIND;
-/// A replica that was silent for so long is called down; a restart takes less.
+/// A replica that is unreachable for this long is reported as down. A restart takes less.
 const DOWN: Duration = Duration::from_secs(10);
 
-/// What was last sent on the present stream.
+/// Tracks what was reported on the current stream, in order to send only changes.
 #[derive(Debug, Default)]
 pub struct Reporter {
     sent: BTreeMap<RegionId, ReportedRegion>,
@@ -55,11 +59,11 @@ struct ReportedRegion {
     term: Term,
     bytes: u64,
     counters: RegionCounters,
-    /// How far its replicas were, where they were not settled.
+    /// The replicas' progress, if the group was not in a steady state.
     replication: Option<Replication>,
-    /// It was stopped for a merge.
+    /// Whether the region was frozen for a merge.
     stopped: bool,
-    /// Up to when no older transaction has a lock.
+    /// The timestamp up to which locks were resolved.
     resolved: Tso,
     collected: Tso,
 }
@@ -71,34 +75,34 @@ struct RegionCounters {
     read_keys: u64,
 }
 
-/// One report's part about regions.
+/// The region-level part of a store report.
 #[derive(Debug, Default, PartialEq)]
 pub struct Regions {
-    /// By region id. `written_*` and `read_keys` count since the region was last reported.
+    /// Ordered by region id. `written_*` and `read_keys` count since the region was last reported.
     pub reports: Vec<RegionReport>,
-    /// True where `reports` is everything this store leads.
+    /// True if `reports` covers all regions that this store leads.
     pub full: bool,
     /// Regions that placement does not know: see [`unled`](super::unled).
     pub unled: Vec<RegionReport>,
-    /// Replicas that others lead, those whose turn it is.
+    /// The next replicas in the rotation of those that this store does not lead.
     pub hosted: Vec<HostedReplica>,
-    /// What replicas have served since the last report.
+    /// The traffic that replicas have served since the last report.
     pub traffic: Vec<wire::RegionTraffic>,
 }
 
 impl Reporter {
-    /// Nothing sent yet.
+    /// Creates a reporter whose first report is full.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// A new stream: the next report has everything. Counters go on.
+    /// Starts a new stream, so that the next report is full. Traffic counters are not reset.
     pub fn restart(&mut self) {
         self.started = false;
         self.round = ReplicaCycle::default();
     }
 
-    /// True where the region was reported on this stream as it is now, by this leader.
+    /// Returns true if the region's current metadata and term were reported on this stream.
     pub fn has_sent(&self, local: &LocalRegion) -> bool {
         let sent = self.sent.get(&local.id()).filter(|_| self.started);
         let same = |sent: &ReportedRegion, region: &Arc<Region>| {
@@ -107,10 +111,10 @@ impl Reporter {
         sent.is_some_and(|sent| local.replicated().is_some_and(|region| same(sent, &region)))
     }
 
-    /// What to send now. Costs a look at every region: call it on a timer.
+    /// Builds the next report. It visits every region, so call it on a timer.
     pub fn report(&mut self, directory: &RegionDirectory, now: Instant) -> Regions {
         let all = directory.all();
-        // Only a full report withdraws a claim to lead, and no intact replica may be left to make a new one.
+        // Only a full report withdraws a leadership claim, and no intact replica may remain to replace it.
         let withdraws =
             all.iter().any(|it| it.view().is_quarantined() && self.sent.contains_key(&it.id()));
         let full = !std::mem::replace(&mut self.started, true) || withdraws;
@@ -132,14 +136,14 @@ impl Reporter {
         let hosted = self.round.next(&all, now);
         let mut traffic = self.meter.take(&all);
         if full {
-            // It has piled up since the last stream broke, and would look like a burst.
+            // Traffic accumulated while the stream was down would look like a burst.
             traffic.clear();
         }
         Regions { reports, full, unled: Vec::new(), hosted, traffic }
     }
 
-    /// What to send at once about one region: it was split, or its leader or its replicas changed. Nothing before
-    /// the first full report, which will have it.
+    /// Builds an immediate report of one region after a split, election or membership change.
+    /// Returns `None` before the first full report, which will include the region.
     pub fn report_one(&mut self, local: &LocalRegion, now: Instant) -> Option<RegionReport> {
         if !self.started || local.view().is_quarantined() {
             return None;
@@ -151,8 +155,8 @@ impl Reporter {
     }
 }
 
-/// What is known to placement afterwards, and the report where one is due; `None` for a region
-/// that this store does not lead.
+/// Returns the state that placement will know, and a report if one is due. Returns `None` if this
+/// store does not lead the region.
 fn look(
     local: &LocalRegion,
     before: Option<ReportedRegion>,
@@ -160,12 +164,12 @@ fn look(
     at: Instant,
 ) -> Option<(ReportedRegion, Option<RegionReport>)> {
     let view = local.view();
-    // Term first: a leader change in between is told with too old a term, and again next time.
+    // Read the term first: a concurrent election is then reported with an old term, and again later.
     let term = view.term();
     if !view.is_leader() {
         return None;
     }
-    // Before what is everywhere: see `GroupView::lowest_match`.
+    // Read the merge state before the match index: see `GroupView::lowest_match`.
     let merging = local.merging();
     let region =
         merging.as_ref().map(|(region, _)| Arc::clone(region)).or_else(|| local.region())?;
@@ -195,10 +199,10 @@ fn look(
         resolved,
         collected: local.collected(),
     };
-    // What was counted before this store led the region is not its leader's load.
+    // Traffic from before this store led the region is not leader load.
     let last = before.as_ref().map_or(counters, |before| before.counters);
     let since = RegionCounters {
-        // Another replica of the region, let in since, counts from zero.
+        // Saturate, because a recreated replica of the region counts from zero.
         written_bytes: counters.written_bytes.saturating_sub(last.written_bytes),
         written_keys: counters.written_keys.saturating_sub(last.written_keys),
         read_keys: counters.read_keys.saturating_sub(last.read_keys),
@@ -235,7 +239,7 @@ fn add_replication(report: &mut RegionReport, replication: &Replication, now: In
         |peer: &PeerProgress| peer.silent_since.map_or(Duration::ZERO, |at| now.since(at));
     let last = replication.last.0;
     report.last_index = last;
-    // Of the same moment as what is applied, which is compared with it.
+    // Use the commit index sampled with the applied indexes, which are compared with it.
     report.commit_index = replication.committed.0;
     for peer in &replication.peers {
         if peer.snapshot || peer.matched.0 + PENDING < last || replication.unapplied(peer) > PENDING
@@ -268,14 +272,14 @@ fn differs(before: &ReportedRegion, now: &ReportedRegion, since: RegionCounters)
         || since.read_keys >= READ_KEYS
 }
 
-/// True where the replicas that are not settled are elsewhere than they were, or are settled since.
+/// Returns true if replication progress has changed, or a peer is unreachable or gets a snapshot.
 fn gets_on(before: Option<&Replication>, now: Option<&Replication>) -> bool {
     let moves = |peer: &PeerProgress| peer.snapshot || peer.silent_since.is_some();
     before != now || now.is_some_and(|now| now.peers.iter().any(moves))
 }
 
-/// Fills in which snapshots are on their way, and how far those are that leave from here. One that
-/// waits for its turn has sent nothing, of about as much as its region has.
+/// Adds the number of snapshot transfers and the progress of outgoing ones. A queued snapshot is
+/// reported with zero bytes sent and the region's approximate size.
 pub fn add_snapshots(report: &mut StoreReport, snapshots: &[SnapshotProgress]) {
     let running = |sending| {
         snapshots.iter().filter(|one| one.running && one.sending == sending).count() as u32
@@ -293,7 +297,7 @@ pub fn add_snapshots(report: &mut StoreReport, snapshots: &[SnapshotProgress]) {
                 known => known,
             };
             progress.snapshot_sent_bytes = one.bytes;
-            // Without any it would stand for no snapshot at all.
+            // Report at least 1, because 0 means that there is no snapshot.
             progress.snapshot_total_bytes = roughly.max(one.bytes).max(1);
             progress.snapshot_queue = one.queue;
         }

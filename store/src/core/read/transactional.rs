@@ -1,4 +1,4 @@
-//! Reads at a timestamp.
+//! MVCC reads at a timestamp.
 
 use bytes::Bytes;
 use quorate_consensus::engine::{Brief, EngineError, Reader};
@@ -18,7 +18,7 @@ use crate::core::txn::{self, Key, MvccError, ReadAt, TxnFailure, View};
 /// Maximum encoded size of `KvPair.commit_ts`.
 const COMMIT_TS_BYTES: usize = 11;
 
-/// What a transaction reads.
+/// A transactional read.
 #[derive(Debug, Clone)]
 pub enum TxnRead {
     /// A key.
@@ -41,7 +41,7 @@ impl TxnRead {
         }
     }
 
-    /// When it reads.
+    /// Returns the read timestamp.
     pub(in crate::core) fn at(&self) -> Tso {
         match self {
             TxnRead::Get(at, _) | TxnRead::BatchGet(at, _) | TxnRead::Scan(at, _) => at.ts,
@@ -65,11 +65,11 @@ impl TxnRead {
 }
 
 impl ReadPath {
-    /// What a transaction reads, as an answer for its client: keys that are locked are told, not waited
-    /// for.
+    /// Executes a transactional read and returns its response. Locked keys are reported to the
+    /// client, not waited for.
     ///
     /// # Errors
-    /// [`ReadError::Unsettled`]; the read is not for this region or too large; the engine.
+    /// [`ReadError::Unsettled`], a key outside the region, an oversized response or an engine error.
     pub fn transactional(
         &self,
         pass: &AdmittedRead,
@@ -83,10 +83,10 @@ impl ReadPath {
                 let key = Key::new(plain);
                 admitted.check_key(key.encoded())?;
 
-                // A commit that is applied between two looks comes after this read.
+                // No snapshot needed: a commit applied between two engine reads is ordered after this read.
                 let get = |view: &View<'_>| txn::get(view, at, plain);
                 let found = match self.view(admitted, at, &*self.engine, effort, get) {
-                    // A range may have been deleted between the record and its value.
+                    // A range deletion may have come between reading the commit record and its value.
                     Err(ReadError::Engine(EngineError::Corrupt { .. })) => {
                         self.view(admitted, at, &*self.engine.snapshot(), effort, get)?
                     }
@@ -101,7 +101,7 @@ impl ReadPath {
                 let snapshot = self.engine.snapshot();
                 let found = self.view(admitted, at, &*snapshot, effort, |view| {
                     let (mut rows, mut bytes) = (Vec::new(), 0);
-                    // Key by key: what is too large is noticed before all of it is in memory.
+                    // Read key by key, to detect an oversized response before all of it is in memory.
                     for key in plain.chunks(1) {
                         for row in txn::batch_get(view, at, key)? {
                             bytes += txn::row_bytes(&row)
@@ -132,7 +132,7 @@ impl ReadPath {
         Ok(response)
     }
 
-    /// Records the read's timestamp and checks for memory locks. Must precede any look into the engine.
+    /// Records the read's timestamp and checks for memory locks. Must precede any engine read.
     pub(in crate::core) fn announce(
         &self,
         pass: &AdmittedRead,
@@ -145,19 +145,19 @@ impl ReadPath {
             TxnRead::BatchGet(at, keys) => keys.iter().for_each(|key| reads.note_key(key, at.ts)),
             TxnRead::Scan(at, _) => reads.note_region(region, at.ts),
         }
-        // Memory locks before the engine: the other order would miss a commit that is applied in between.
+        // Check memory locks first: the opposite order would miss a commit applied in between.
         if self.is_unsettled(pass, read) {
             return Err(ReadError::Unsettled);
         }
         Ok(())
     }
 
-    /// The term of a region, as its replica here knows it.
+    /// Returns the term of the region's local replica.
     pub(in crate::core) fn term(&self, region: RegionId) -> Term {
         self.directory.get(region).map(|local| local.view().term()).unwrap_or_default()
     }
 
-    /// Whether the read meets a memory lock.
+    /// Returns true if a memory lock blocks the read.
     pub(in crate::core) fn is_unsettled(&self, pass: &AdmittedRead, read: &TxnRead) -> bool {
         let Admitted { local, region, .. } = &pass.admitted;
         let leadership = Leadership { term: local.view().term(), version: region.epoch.version };
@@ -182,7 +182,7 @@ impl ReadPath {
             Effort::Whole => reader,
         };
         let found = read(&View { reader, safe_point: admitted.local.safe_point() });
-        // What it needed may have gone meanwhile.
+        // Check again: GC may have removed versions during the read.
         let (ts, safe_point) = (at.ts, admitted.local.safe_point());
         if ts < safe_point {
             return Ok(Err(MvccError::TooOld { ts, safe_point }));

@@ -1,14 +1,14 @@
-//! A store's part in the recovery after a lost majority (`docs/adr/0050`).
+//! The store's side of unsafe recovery after the loss of a quorum (`docs/adr/0050`).
 //!
-//! [`survey`] says what is here. An order then ends replicas of groups that cannot go on, and begins
-//! new regions on their data:
+//! [`survey`] reports the local replicas. A recovery order then retires the replicas of groups that
+//! have no quorum and creates new regions from their data:
 //!
-//! 1. The order is compared with what is here, and written down, synced.
-//! 2. The logs of the replicas are applied to their ends ([`replay`]).
-//! 3. One synced batch: tombstones, the new regions, and the removal of the order.
+//! 1. The order is checked against local state, persisted and fsynced.
+//! 2. The retired replicas' logs are applied to their ends ([`replay`]).
+//! 3. One fsynced batch writes the tombstones and new regions and deletes the order.
 //!
-//! A store that finds an order at its start goes on from step 2 before it hosts anything. The old groups
-//! run until their workers hear of it; as after a merge, nothing of them is applied any more.
+//! A store that finds an order at startup resumes at step 2 before it hosts any group. The old groups
+//! keep running until their workers are notified, but as after a merge their entries are not applied.
 
 mod replay;
 mod survey;
@@ -27,36 +27,36 @@ pub use self::survey::survey;
 use super::applier::Applier;
 use super::keys::{self, corrupt};
 
-/// Where the order under way lies in [`Cf::Meta`].
+/// Key in [`Cf::Meta`] of the order being executed.
 const ORDER: &[u8] = b"order";
 
-/// What the raft workers have to do once an order is carried out.
+/// The groups that the Raft workers must stop and start after a recovery order.
 #[derive(Debug, Default)]
 pub struct RecoveredGroups {
-    /// To be destroyed.
+    /// The groups to destroy.
     pub retired: Vec<(RegionId, PeerId)>,
-    /// To be hosted.
+    /// The groups to host.
     pub created: Vec<NewGroup>,
 }
 
-/// Why an order was not carried out.
+/// The reason why a recovery order was not executed.
 #[derive(Debug, Error)]
 pub enum RecoveryOrderError {
-    /// Nothing was changed.
-    #[error("{0} is not as it was when the plan was made")]
+    /// A region has changed since the survey. The order had no effect.
+    #[error("{0} has changed since the plan was made")]
     Changed(RegionId),
-    /// Nothing was changed.
-    #[error("the order makes no sense: {0}")]
+    /// The order is malformed and had no effect.
+    #[error("invalid recovery order: {0}")]
     Invalid(String),
-    /// Stop the process.
+    /// The engine failed: stop the process.
     #[error(transparent)]
     Engine(#[from] EngineError),
 }
 
-/// An order, parsed.
+/// A parsed recovery order.
 struct Succession {
     retire: Vec<(RegionId, PeerId)>,
-    /// The regions of those, ascending.
+    /// The regions of the retired replicas, in key order.
     ends: Vec<Region>,
     create: Vec<Region>,
     bar: Vec<(RegionId, PeerId)>,
@@ -86,7 +86,7 @@ impl Succession {
             !left.range.end.is_empty() && left.range.end <= right.range.start
         };
         if !create.iter().all(is_alone) || !create.is_sorted_by(follows) {
-            return Err("new regions ascend, and have one voter, which is here".to_owned());
+            return Err("new regions must be in key order, with one voter, on this store".to_owned());
         }
         let mut seen = BTreeSet::new();
         let mut ids = retire.iter().chain(&bar).map(|it| it.0).chain(create.iter().map(|it| it.id));
@@ -98,7 +98,7 @@ impl Succession {
 }
 
 impl Applier {
-    /// Carries out an order, durably. One that was carried out before changes nothing.
+    /// Durably executes a recovery order. Idempotent.
     ///
     /// # Errors
     /// See [`RecoveryOrderError`].
@@ -112,7 +112,7 @@ impl Applier {
             return Ok(RecoveredGroups::default());
         }
         if order.create.is_empty() {
-            // Nothing is built on them, so they may be gone already.
+            // No new region uses their data, so the replicas may already be removed.
             order.retire.retain(|replica| directory.get(replica.region_id()).is_some());
         }
         let parsed = Succession::parse(&order, directory.store());
@@ -131,7 +131,7 @@ impl Applier {
         replay::finish(&self.engine, directory.store(), &parsed)?;
 
         let mut groups = RecoveredGroups::default();
-        // Before their ranges are free: from then on a message could create them.
+        // Insert the tombstones before freeing the ranges, or a message could create barred peers.
         for (id, peer) in &parsed.bar {
             if directory.get(*id).is_none() && directory.tombstone(*id) < Some(*peer) {
                 directory.insert_tombstone(*id, *peer, None);
@@ -143,13 +143,13 @@ impl Applier {
         }
         for region in &parsed.create {
             let group = self.load_region(region.id)?;
-            assert!(group.is_some(), "{} was written down and is not there", region.id);
+            assert!(group.is_some(), "{} was persisted but cannot be loaded", region.id);
             groups.created.extend(group);
         }
         Ok(groups)
     }
 
-    /// Whether the store is as the order expects it.
+    /// Checks that the local state matches what the order expects.
     fn compare(
         &self,
         order: &RecoveryOrder,
@@ -174,7 +174,7 @@ impl Applier {
         Ok(())
     }
 
-    /// Takes in a region as the engine has it.
+    /// Loads a region from the engine.
     fn load_region(&mut self, id: RegionId) -> Result<Option<NewGroup>, EngineError> {
         let Some(state) = keys::read_region_state(self.engine.as_ref(), id)? else {
             return Ok(None);
@@ -184,11 +184,11 @@ impl Applier {
     }
 }
 
-/// Finishes an order that a crash broke off.
+/// Finishes an order that a crash interrupted.
 pub(super) fn resume(engine: &Arc<dyn Engine>, store: StoreId) -> Result<(), EngineError> {
     let Some(bytes) = engine.get(Cf::Meta, ORDER)? else { return Ok(()) };
     let order = RecoveryOrder::decode(bytes).map_err(|error| error.to_string());
     let parsed = order.and_then(|order| Succession::parse(&order, store));
-    tracing::info!("finishing a recovery");
-    replay::finish(engine, store, &parsed.map_err(|why| corrupt("the order of a recovery", &why))?)
+    tracing::info!("resuming unsafe recovery");
+    replay::finish(engine, store, &parsed.map_err(|why| corrupt("the recovery order", &why))?)
 }

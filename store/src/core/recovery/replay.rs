@@ -1,8 +1,8 @@
-//! From retired replicas to new regions, in the engine alone.
+//! Builds new regions from retired replicas, working only on the engine.
 //!
-//! A follower hears late that an entry is committed, so acknowledged writes may lie in the part of its log
-//! that it has not applied. All of it is applied, by an applier of its own that knows the retired replicas
-//! only: what they split off or merge exists for nobody else, and ends with them.
+//! A follower learns late that an entry is committed, so the unapplied part of its log may contain
+//! acknowledged writes. The whole log is therefore applied, by a separate applier that knows only the
+//! retired replicas. Regions that they split off or merge are visible only to it and are retired too.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -23,14 +23,14 @@ use crate::core::journal::RegionJournal;
 use crate::core::keys;
 use crate::core::snapshot::{serving, tombstone};
 
-/// Steps 2 and 3 of an order that is written down.
+/// Runs steps 2 and 3 of a persisted order.
 pub(super) fn finish(
     engine: &Arc<dyn Engine>,
     store: StoreId,
     order: &Succession,
 ) -> Result<(), EngineError> {
     let mut old = Applier::empty(Arc::clone(engine), store);
-    // By range: an attempt before a crash may have split them.
+    // Select by range, because an attempt before a crash may have split the regions.
     for (id, state) in keys::region_states(engine.as_ref())? {
         let has_data = state.state() != PeerState::Tombstone;
         let range = state.region.map(|region| KeyRange::new(region.start_key, region.end_key));
@@ -93,7 +93,7 @@ pub(super) fn finish(
     engine.write_synced(batch)
 }
 
-/// Removes a region's records, its journal, and what no new region keeps of its data.
+/// Deletes a region's metadata, its journal and the data that no new region covers.
 fn erase(old: &Region, create: &[Region], batch: &mut WriteBatch) {
     batch.delete(Cf::Meta, keys::region_state(old.id));
     keys::delete_apply_state(batch, old.id);
@@ -115,7 +115,7 @@ fn erase(old: &Region, create: &[Region], batch: &mut WriteBatch) {
     keys::delete_data(batch, &rest);
 }
 
-/// Which of these regions, which ascend and are disjoint, have keys of the range.
+/// Returns the indexes of the `regions`, which are sorted and disjoint, that overlap `range`.
 pub(super) fn overlapping(regions: &[Region], range: &KeyRange) -> Range<usize> {
     let from =
         regions.partition_point(|it| !it.range.end.is_empty() && it.range.end <= range.start);
@@ -123,7 +123,7 @@ pub(super) fn overlapping(regions: &[Region], range: &KeyRange) -> Range<usize> 
 }
 
 impl Applier {
-    /// Applies the next entries of a replica's log, committed or not. False where it cannot.
+    /// Applies the next entries of a replica's log, committed or not. Returns false if none can be.
     fn replay_some(&mut self, group: RegionId) -> Result<bool, EngineError> {
         let Some(slot) = self.slots.get(&group) else { return Ok(false) };
         let log = self.engine.snapshot();
@@ -143,12 +143,12 @@ impl Applier {
         Ok(true)
     }
 
-    /// False for an entry that would remove the replica, or touch one that is not retired or not ready.
+    /// Returns false if the entry removes the replica or involves one that is not retired or ready.
     fn can_apply(&self, slot: &AppliedRegion, entry: &Committed<()>) -> Result<bool, EngineError> {
         let (target, epoch) = (slot.region.id, slot.region.epoch);
         for command in Commands::new(entry.data.clone()).flatten() {
             if command.version < epoch.version || command.conf_ver < epoch.conf_ver {
-                // It is refused, as on any replica.
+                // The command is rejected, as on every replica.
                 continue;
             }
             let me = slot.local.peer().0;

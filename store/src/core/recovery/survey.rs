@@ -1,4 +1,4 @@
-//! What a store has, for whoever plans a recovery.
+//! Describes a store's replicas for the planner of an unsafe recovery.
 
 use quorate_consensus::engine::{EngineError, Reader};
 use quorate_consensus::multi_raft::{durable_entries, last_entry};
@@ -11,7 +11,7 @@ use crate::core::command::Commands;
 use crate::core::directory::RegionDirectory;
 use crate::core::{keys, quarantine};
 
-/// The replicas of a store, from a snapshot of its engine. What only the process knows is left out.
+/// Surveys the store's replicas from an engine snapshot. The caller adds process-level fields.
 ///
 /// # Errors
 /// The engine cannot be read.
@@ -42,7 +42,7 @@ pub fn survey(
     Ok(all)
 }
 
-/// One replica as it is stored; `None` where it was removed.
+/// Surveys one stored replica. Returns `None` if it was removed.
 pub(super) fn replica(
     reader: &dyn Reader,
     id: RegionId,

@@ -1,8 +1,8 @@
-//! Which role a request needs on which keys: all that it touches, as the client names them.
+//! Authorization: the role that a request needs on every key it touches, in the client's key form.
 //!
-//! Resolving others' locks is part of reading, and their transactions may reach beyond the reader's keys.
-//! So a reader may ask about any transaction, in ways that end it whole or not at all, and releases locks
-//! on its own keys alone.
+//! Resolving other transactions' locks is part of reading, and those transactions may extend beyond
+//! the reader's keys. A reader may therefore check the status of any transaction, in ways that keep
+//! it atomic, but can release locks only on keys that it may read.
 
 #[cfg(test)]
 #[path = "access_tests.rs"]
@@ -22,7 +22,7 @@ use crate::core::RegionError;
 type AccessVerdict = Result<(), AccessDenial>;
 
 impl ClientRequest {
-    /// [`Self::parse`] for somebody who `may` do so much; `denied` hears of a refusal.
+    /// Authorizes a request against `may` and parses it like [`Self::parse`]. Calls `denied` on a denial.
     pub fn parse_for(
         mut asked: Asked,
         may: &Permissions,
@@ -40,9 +40,9 @@ impl ClientRequest {
             (Ok(()), _) => {}
             (Err(AccessDenial::Pending), _) => {
                 request =
-                    Err(RegionError::Busy("it has not learnt the roles from placement yet").into());
+                    Err(RegionError::Busy("this store has not received the roles from placement yet").into());
             }
-            // In the answer, not as a status: that would end a whole stream, and TiKV's clients retry it.
+            // Deny in the response: a gRPC status would end the stream, and TiKV's clients retry it.
             (Err(denial), _) => {
                 request = match request {
                     // Region errors are only for callers with some role.
@@ -72,7 +72,7 @@ pub(crate) fn after_revocation(kind: RequestKind, result: RequestResult) -> Requ
     }
 }
 
-/// Whether a request is allowed; it may be narrowed to that end.
+/// Checks that a request is allowed. May modify the request to restrict it.
 pub(crate) fn authorize(asked: &mut Asked, may: &Permissions) -> AccessVerdict {
     let [read, write] = [Read, Write].map(|role| NeededRole { may, role, is_encoded: false });
     match asked {
@@ -115,10 +115,10 @@ pub(crate) fn authorize(asked: &mut Asked, may: &Permissions) -> AccessVerdict {
         Asked::TxnHeartBeat(ask) => write.key(&ask.primary_lock),
         Asked::DeleteRange(ask) => write.range(&ask.start_key, &ask.end_key),
         Asked::Cleanup(ask) => read.key(&ask.key),
-        // It could undo a transaction that is committed by its locks.
+        // A forced synchronous check could roll back a committed async-commit transaction.
         Asked::CheckTxnStatus(ask) if ask.force_sync_commit => read.key(&ask.primary_key),
         Asked::CheckTxnStatus(ask) => {
-            // A secondary that is passed off as the primary would be rolled back alone.
+            // A secondary presented as the primary would be rolled back on its own.
             ask.verify_is_primary |= read.key(&ask.primary_key).is_err();
             may.check(Requirement::Reader)
         }
@@ -134,7 +134,7 @@ pub(crate) fn authorize(asked: &mut Asked, may: &Permissions) -> AccessVerdict {
 struct NeededRole<'a> {
     may: &'a Permissions,
     role: AccessRole,
-    /// The keys are stored in another form than they are named in.
+    /// Whether keys are stored in memcomparable form, as in API V2.
     is_encoded: bool,
 }
 
@@ -150,7 +150,7 @@ impl NeededRole<'_> {
 
     fn keys<'k>(self, keys: impl IntoIterator<Item = &'k Bytes>) -> AccessVerdict {
         keys.into_iter().try_for_each(|key| self.key(key))?;
-        // Also where it names none: an answer may tell of regions.
+        // Require a role even without keys, because a response can reveal region metadata.
         self.may.check(Requirement::Reader)
     }
 
@@ -159,7 +159,7 @@ impl NeededRole<'_> {
         self.in_keyspace(start).and(self.in_keyspace(end))
     }
 
-    /// One in reverse starts at its upper bound.
+    /// Checks the range of a scan. A reverse scan starts at its upper bound.
     fn scan(self, start: &[u8], end: &[u8], reverse: bool) -> AccessVerdict {
         if reverse { self.range(end, start) } else { self.range(start, end) }
     }
@@ -169,7 +169,8 @@ impl NeededRole<'_> {
         self.may.check(Requirement::Reader)
     }
 
-    /// Outside of the raw keyspaces, the stored form of a key of API V2 may be somebody else's key of V1.
+    /// Requires the role on all keys for an API V2 key outside the raw keyspaces, because its stored
+    /// form may equal another user's V1 key.
     fn in_keyspace(self, key: &[u8]) -> AccessVerdict {
         match self.is_encoded && !key.starts_with(b"r\0") {
             true => self.may.check_range(self.role, b"", b""),

@@ -1,4 +1,4 @@
-//! Every place of a request that holds a key is looked at.
+//! Tests that authorization covers every key field of every request.
 
 #![allow(clippy::unwrap_used, clippy::useless_conversion)]
 
@@ -89,7 +89,7 @@ fn nothing_reaches_over_a_border() {
     let v2 = Context { api_version: API_V2, ..Context::default() };
     let scan = |start, end| ask!(RawScan RawScanRequest context: v2, start_key: Bytes::from(start), end_key: Bytes::from(end));
     assert!(is_allowed(scan("r\0\0\0", "r\0\0\x01")));
-    assert!(!is_allowed(scan("w", "x")), "the stored form of its end lies behind the key x");
+    assert!(!is_allowed(scan("w", "x")), "the stored form of its end sorts after the key x");
 }
 
 #[test]

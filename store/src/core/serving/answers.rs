@@ -1,4 +1,4 @@
-//! Answers as they go on the wire.
+//! Converts request results to wire responses.
 
 use bytes::Bytes;
 use quorate_proto::RegionId;
@@ -21,10 +21,10 @@ impl From<Response> for RequestOutput {
 }
 
 impl WriteOutput {
-    /// How its request ends.
+    /// Converts the output to the request's result.
     ///
     /// # Errors
-    /// It has failed.
+    /// The output is [`WriteOutput::Failed`].
     pub fn result(self) -> RequestResult {
         let response = match self {
             Self::Compared { swapped, found } => Response::RawCas(Box::new(RawCasResponse {
@@ -126,11 +126,11 @@ pub(super) fn final_error(message: String) -> Box<errorpb::Error> {
     Box::new(errorpb::Error { message, raft_entry_too_large, ..Default::default() })
 }
 
-/// The region error that leaves open whether a write will be applied. Clients that predate
+/// Returns the region error for a write whose outcome is unknown. Clients that predate
 /// `undetermined_result` see `stale_command`.
 fn undetermined(region: RegionId) -> errorpb::Error {
     let message = format!(
-        "nobody can say whether this write to {region} will be applied: read the key before you \
+        "outcome unknown: this write to {region} may still be applied; read the key before you \
          write it again"
     );
     errorpb::Error {

@@ -2,10 +2,10 @@
 //!
 //! A read index is not enough for them. A one-phase or async commit may have a timestamp below the read's
 //! and not be in the log yet, and a later one may choose such a timestamp unless it knows of the read.
-//! Only the leader knows the former and can prevent the latter. So the replica goes in three steps:
+//! Only the leader knows the former and can prevent the latter. So the replica takes three steps:
 //!
 //! 1. It sends the leader a *read barrier*: a scan of the same keys at the same timestamp, for no rows. Like
-//!    any read, that records the timestamp and waits for memory locks. Once it is answered, every commit
+//!    any read, that records the timestamp and waits for memory locks. Once it returns, every commit
 //!    at or below the timestamp is in the committed log, as a version or as a lock.
 //! 2. It asks for a read index, which therefore covers those entries.
 //! 3. It reads its own engine.
@@ -23,14 +23,14 @@ use super::{ReadRequest, ReadStep, RequestFailure};
 use crate::core::RegionError;
 use crate::core::read::{ReadPath, TxnRead};
 
-/// Whether a transactional read may be served by a replica that does not lead.
+/// Whether a follower or learner may serve a transactional read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FollowerRead {
-    /// The client did not ask for that.
+    /// The client did not request a replica read.
     Forbidden,
-    /// After a read barrier.
+    /// It may, after a read barrier.
     Allowed,
-    /// The leader has answered the barrier.
+    /// The leader has responded to the barrier.
     Cleared,
 }
 
@@ -43,7 +43,7 @@ impl ReadRequest {
             FollowerRead::Forbidden => None,
             FollowerRead::Cleared => Some(ReadStep::AskIndex(self.region())),
             FollowerRead::Allowed => {
-                // A replica without data names the leader too.
+                // Skip uninitialized replicas, which also return `NotLeader` with a leader.
                 reads.admit_at_index(&self.context).ok()?;
                 let Err(RegionError::NotLeader { leader: Some(leader), .. }) =
                     reads.admit(&self.context, now)
@@ -56,7 +56,7 @@ impl ReadRequest {
         }
     }
 
-    /// Takes the response to the barrier of [`ReadStep::AskLeader`]; `None` if there was none.
+    /// Handles the response to the barrier of [`ReadStep::AskLeader`]; `None` if none arrived.
     ///
     /// # Errors
     /// The read ends with this failure.

@@ -1,7 +1,7 @@
 //! TiKV's API V2, in which a key begins with its mode (`r` or `x`) and its keyspace.
 //!
-//! To a store those bytes are part of the key. The one difference: clients look up raw keys by their
-//! memcomparable form, too, so that is the form in which they are stored.
+//! A store treats those bytes as part of the key. The only difference from V1 is that clients route
+//! raw keys by their memcomparable form, so raw keys are stored in that form.
 
 use bytes::Bytes;
 use quorate_proto::{KeyRange, memcomparable};
@@ -11,20 +11,20 @@ use super::write::{RawPair, RawWrite};
 use super::{RequestFailure, RequestOutput};
 use crate::core::read::{AdmittedRead, Effort, RawScan, ReadError, ReadPath};
 
-/// Its number in a request's context.
+/// The value of `api_version` for V2 in a request's context.
 pub(super) const API_V2: u32 = 2;
 
-/// Refuses what is neither V1 nor V2.
+/// Rejects API versions other than V1 and V2.
 pub(super) fn check_version(api_version: u32) -> Result<(), RequestFailure> {
     match api_version {
         0 | API_V2 => Ok(()),
         other => Err(RequestFailure::Invalid(format!(
-            "api_version {other} is not served: use API V1 (0) or V2 (2)"
+            "api_version {other} is not supported: use API V1 (0) or V2 (2)"
         ))),
     }
 }
 
-/// A write as it is stored in a region of that range.
+/// Returns the write with its keys in their stored form, for a region with the given range.
 pub(super) fn stored(write: &RawWrite, region: &KeyRange) -> RawWrite {
     let pair =
         |pair: &RawPair| RawPair { key: form(&pair.key), value: pair.value.clone(), ttl: pair.ttl };
@@ -45,7 +45,7 @@ pub(super) fn stored(write: &RawWrite, region: &KeyRange) -> RawWrite {
     }
 }
 
-/// [`What::look`], with keys as the client has them.
+/// Runs [`What::look`], converting keys between the client's form and the stored form.
 pub(super) fn look(
     what: &What,
     reads: &ReadPath,
@@ -87,7 +87,7 @@ pub(super) fn stored_read(what: &What, region: &KeyRange) -> Option<What> {
 pub(super) fn decode_keys(found: &mut RequestOutput) {
     if let RequestOutput::Pairs(pairs) = found {
         for pair in pairs {
-            // What a client of V1 has put among them stays as it is.
+            // A key that a V1 client wrote into this range is returned unchanged.
             if let Ok(plain) = memcomparable::decode(&pair.key) {
                 pair.key = plain.into();
             }
@@ -95,12 +95,13 @@ pub(super) fn decode_keys(found: &mut RequestOutput) {
     }
 }
 
-/// An empty key stays empty: it is refused, or stands for no bound.
+/// Encodes a key. The empty key stays empty: it is either rejected or means no bound.
 fn form(key: &Bytes) -> Bytes {
     if key.is_empty() { Bytes::new() } else { memcomparable::encode(key).into() }
 }
 
-/// Clients know the end of a region rounded up, which lies outside of it.
+/// Encodes a range bound. Clients see the region's end rounded up, outside the region, so that
+/// value is mapped back to the real end.
 fn bound(key: &Bytes, region: &KeyRange) -> Bytes {
     let form = form(key);
     if form == memcomparable::up(&region.end) { region.end.clone() } else { form }

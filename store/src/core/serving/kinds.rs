@@ -1,7 +1,7 @@
-//! The kinds of requests: what each is called, and what it asks for.
+//! The request kinds, and the parsing of wire requests.
 //!
-//! A new one begins with a line in [`RequestKind`] and one in `store/src/serve/service.rs`, its
-//! gRPC method. The compiler asks for the rest.
+//! To add a request, add a line to [`RequestKind`] and its gRPC method to
+//! `store/src/serve/service.rs`. Compile errors then point to the remaining places.
 
 use bytes::Bytes;
 use quorate_proto::KeyRange;
@@ -24,22 +24,22 @@ use crate::core::read::{
 
 macro_rules! kinds {
     ($($kind:ident $name:literal $is_read:literal,)*) => {
-        /// What a request asks for, as it is counted and answered.
+        /// The type of a request, which selects its metric label and its response type.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub enum RequestKind {
             $(#[doc = $name] $kind,)*
         }
 
         impl RequestKind {
-            /// All of them, each at the place of its number.
+            /// All kinds, indexed by discriminant.
             pub const ALL: [RequestKind; [$($name),*].len()] = [$(RequestKind::$kind),*];
 
-            /// Its name in metrics.
+            /// Returns the kind's label in metrics.
             pub const fn name(self) -> &'static str {
                 match self { $(RequestKind::$kind => $name,)* }
             }
 
-            /// True for what changes nothing.
+            /// Returns true if the request is read-only.
             pub const fn is_read(self) -> bool {
                 match self { $(RequestKind::$kind => $is_read,)* }
             }
@@ -81,7 +81,7 @@ kinds! {
 }
 
 impl ClientRequest {
-    /// Takes apart what a client has sent. `None`: it is a keepalive or an unsupported command.
+    /// Parses a wire request. Returns `None` for a keepalive or an unsupported command.
     pub fn parse(asked: Asked) -> Option<(RequestKind, Result<Self, RequestFailure>)> {
         Some(match asked {
             Asked::RawGet(ask) if ask.key.is_empty() => {
@@ -193,7 +193,7 @@ fn batch_put(ask: RawBatchPutRequest) -> Result<ClientRequest, RequestFailure> {
     if ask.ttls.len() > 1 && ask.ttls.len() != ask.pairs.len() {
         return invalid("send one time to live for all pairs, or one for each");
     }
-    // Older clients have `ttl` alone.
+    // Older clients set only `ttl`.
     let ttls = ask.ttls.iter().copied().cycle().chain(std::iter::repeat(ask.ttl));
     let pairs = ask.pairs.into_iter().zip(ttls);
     let pairs = pairs.map(|(KvPair { key, value, .. }, ttl)| RawPair { key, value, ttl });
@@ -202,7 +202,7 @@ fn batch_put(ask: RawBatchPutRequest) -> Result<ClientRequest, RequestFailure> {
 
 fn checksum(ask: RawChecksumRequest) -> Result<ClientRequest, RequestFailure> {
     if ask.algorithm != 0 {
-        return invalid("the only algorithm for checksums is Crc64_Xor (0)");
+        return invalid("the only supported checksum algorithm is Crc64_Xor (0)");
     }
     let ranges = ask.ranges.into_iter().map(|range| KeyRange::new(range.start_key, range.end_key));
     let is_v2 = ask.context.is_some_and(|context| context.api_version == keyspace::API_V2);
@@ -215,7 +215,7 @@ fn watch(ask: WatchRequest) -> Result<ClientRequest, RequestFailure> {
         limits::check_bound(bound).map_err(CommandError::from)?;
     }
     if context.api_version != 0 {
-        invalid("watches are served in API V1 alone")
+        invalid("watches are supported only in API V1")
     } else if !cursor.end.is_empty() && cursor.start >= cursor.end {
         invalid("the end of the range is not above its start: nothing to watch")
     } else if cursor.revision == 0 {
@@ -229,28 +229,28 @@ fn once(id: OperationId, mut request: ClientRequest) -> Result<ClientRequest, Re
     let ClientRequest::Write(write) = &mut request else {
         return invalid("only raw writes take an operation id");
     };
-    // A byte more tells names from what clients draw.
+    // One extra byte distinguishes user-chosen names from generated client ids.
     if !(1..=MAX_OPERATION_NAME_BYTES + 1).contains(&id.client.len()) {
-        return invalid("an operation id names its client with 1 to 256 bytes");
+        return invalid("the client part of an operation id must have 1 to 256 bytes");
     }
     write.operation = Some(id);
     Ok(request)
 }
 
-/// The context, if the column family is one that we serve. `for_cas` needs nothing from us: every write
-/// goes through the log, where a compare-and-swap is in order with it.
+/// Returns the context if its API version and column family are supported. `for_cas` is ignored,
+/// because the log already orders every write with compare-and-swaps.
 fn admissible(context: Option<Context>, cf: &str) -> Result<Context, RequestFailure> {
     let context = context.unwrap_or_default();
     keyspace::check_version(context.api_version)?;
     match cf {
         "" | "default" => Ok(route::resolve(context, context.api_version == keyspace::API_V2)),
         _ => Err(RequestFailure::Invalid(format!(
-            "column family {cf:?} is not served: use \"default\", or leave it empty"
+            "column family {cf:?} is not supported: use \"default\", or leave it empty"
         ))),
     }
 }
 
-/// What to read.
+/// A read operation and its arguments.
 #[derive(Debug, Clone)]
 pub(super) enum What {
     Get(Bytes),
@@ -266,7 +266,7 @@ pub(super) enum What {
 }
 
 impl What {
-    /// Whether it can be read at all.
+    /// Checks the keys and bounds against the size limits.
     pub(super) fn check(&self) -> Result<(), OutOfBounds> {
         let check_scan = |scan: &RawScan| {
             limits::check_bound(&scan.start)?;
