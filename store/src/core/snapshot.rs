@@ -1,23 +1,20 @@
-//! What leaves as a snapshot, and what a received one does.
+//! Creates and installs Raft snapshots.
 //!
-//! Installing goes through these steps, each durable before the next:
+//! Installation has these steps, each durable before the next:
 //!
-//! 1. One synced batch: the log and hard state that go with the snapshot, the region's state as
-//!    `Installing` with its new description, and the removal of data that only the old range had.
-//!    Replicas of regions that were merged into it leave their tombstones, and what they have
-//!    beyond.
+//! 1. One fsynced batch writes the snapshot's log start and hard state, sets the region's state to
+//!    `Installing` with its new metadata, and deletes data outside the new range. Replicas of regions
+//!    that were merged into it become tombstones, and their data outside the range is deleted too.
 //! 2. The staged file is ingested over the new range.
-//! 3. One synced batch: the region's state as `Serving` (or stopped), and what it has applied.
+//! 3. One fsynced batch sets the state to `Serving` (or `Merging`) and writes the apply state.
 //! 4. The staged file is discarded.
 //!
-//! A crash before step 1 is durable leaves everything as it was: the leader sends again. After it,
-//! [`Applier::recover`] repeats from step 2; after step 3, it only discards the file. In between,
-//! the directory says `Installing`, and a read that began before notices that the region's
-//! description is another one.
+//! A crash before step 1 is durable changes nothing, and the leader resends. After step 1,
+//! [`Applier::recover`] resumes at step 2; after step 3, it only discards the file. Meanwhile the
+//! directory shows `Installing`, and a read that started earlier detects the changed metadata.
 //!
-//! Whether a snapshot may come in at all is decided before its first chunk is taken
-//! ([`RegionDirectory::admit_snapshot`]), since a group that has accepted one cannot go back. Here
-//! the same check is a promise of our own.
+//! A snapshot is admitted before its first chunk is accepted ([`RegionDirectory::admit_snapshot`]),
+//! because a group cannot undo accepting one. Installation repeats that check as an invariant.
 //!
 //! [`RegionDirectory::admit_snapshot`]: super::directory::RegionDirectory::admit_snapshot
 
@@ -35,7 +32,7 @@ use super::applier::{AppliedRegion, Applier};
 use super::directory::{Gone, LocalRegion, PendingMerge, ReplicaState, members};
 use super::keys::{self, corrupt};
 
-/// The stored state of a region that serves.
+/// Returns the stored state of a serving region.
 pub(super) fn serving(region: &Region, peer: PeerId) -> RegionState {
     RegionState {
         state: PeerState::Serving.into(),
@@ -45,7 +42,7 @@ pub(super) fn serving(region: &Region, peer: PeerId) -> RegionState {
     }
 }
 
-/// The stored state of a region that is stopped for a merge, or of one that serves.
+/// Returns the stored state of a region that is serving or frozen for a merge.
 pub(super) fn replicated(
     region: &Region,
     peer: PeerId,
@@ -61,8 +58,8 @@ pub(super) fn replicated(
     }
 }
 
-/// The stored state of a removed replica: of one whose region goes on, as it knew it, or of one
-/// whose region was merged, as that was at last.
+/// Returns the stored state of a removed replica, with the region's final metadata if it was merged
+/// and otherwise the last metadata that the replica knew.
 pub(super) fn tombstone(region: Option<&Region>, peer: PeerId, gone: Option<&Gone>) -> RegionState {
     let region = gone.map(|gone| gone.region.as_ref()).or(region);
     RegionState {
@@ -74,25 +71,25 @@ pub(super) fn tombstone(region: Option<&Region>, peer: PeerId, gone: Option<&Gon
     }
 }
 
-/// What a snapshot says about its region.
+/// The region state that a snapshot carries besides its data.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Described {
-    /// Its description.
+    /// The region's metadata.
     pub region: Region,
-    /// Its time, in milliseconds since the Unix epoch.
+    /// The region's clock, in milliseconds since the Unix epoch.
     pub time_ms: u64,
-    /// Up to here, old versions may be gone.
+    /// The safe point: older MVCC versions may have been collected.
     pub safe_point: u64,
-    /// What it waits for, where it is stopped for a merge.
+    /// The merge that the region is frozen for, if any.
     pub merging: Option<PendingMerge>,
-    /// Regions that were merged into it: nowhere any more.
+    /// Regions that were merged into this one and no longer exist.
     pub merged_regions: Vec<RegionId>,
 }
 
-/// Reads what a snapshot says about its region.
+/// Parses the region state of a snapshot.
 ///
 /// # Errors
-/// It cannot be parsed: refuse the snapshot.
+/// The state is malformed, so the snapshot must be rejected.
 pub fn parse_state(state: Bytes) -> Result<Described, EngineError> {
     let (what, state) = (DESCRIPTION, decode_state(state)?);
     let region = state.region.unwrap_or_default();
@@ -104,17 +101,17 @@ pub fn parse_state(state: Bytes) -> Result<Described, EngineError> {
     Ok(Described { region, time_ms, safe_point, merging, merged_regions })
 }
 
-const DESCRIPTION: &str = "the description of a snapshot";
+const DESCRIPTION: &str = "the metadata of a snapshot";
 
 fn decode_state(state: Bytes) -> Result<SnapshotState, EngineError> {
     SnapshotState::decode(state).map_err(|error| corrupt(DESCRIPTION, &error))
 }
 
 impl Applier {
-    /// A snapshot of a region as applied now; `None` if it has no intact data here.
+    /// Takes a snapshot of a region at its applied index. Returns `None` without intact local data.
     ///
     /// # Errors
-    /// None so far; an engine may have some.
+    /// Currently never fails.
     pub fn snapshot(&self, group: RegionId) -> Result<Option<SnapshotSource>, EngineError> {
         let Some(slot) = self.slots.get(&group) else { return Ok(None) };
         if slot.local.view().is_quarantined() {
@@ -139,13 +136,13 @@ impl Applier {
         }))
     }
 
-    /// Replaces a region's data by a received snapshot, and with it replicas of regions that this
-    /// one has merged meanwhile. Durable when it returns. Returns the members it names (none, with
-    /// nothing done, where the region is not here any more), and the replicas that are gone.
+    /// Durably replaces a region's data with a received snapshot, and removes the replicas of regions
+    /// that it has absorbed. Returns the snapshot's members and the removed replicas. If the region is
+    /// no longer on this store, does nothing and returns no members.
     ///
     /// # Errors
-    /// An error of the engine, or a snapshot that was never admitted: stop the process. It starts
-    /// again from the state before or finishes the installation, whichever the disk says.
+    /// The engine failed, or the snapshot was never admitted. Stop the process; at restart it
+    /// either keeps the old state or finishes the installation, depending on what reached the disk.
     pub fn install(&mut self, install: Install) -> Result<Installed, EngineError> {
         let Install { group, id, index, term, state, mut batch } = install;
         let here = |local: &Arc<LocalRegion>| match &*local.state() {
@@ -168,7 +165,7 @@ impl Applier {
             reason: reason.to_string(),
         };
         if region.id != group {
-            return Err(refused(&format!("it is one of {}", region.id)));
+            return Err(refused(&format!("it belongs to {}", region.id)));
         }
         let old = local.state().region().cloned();
         let begun = self.directory.begin_install(&local, &region, &merged_regions);
@@ -203,7 +200,7 @@ impl Applier {
         Ok(Installed { members: members(&region), merged })
     }
 
-    /// Steps 2 and 3; the directory says `Installing`.
+    /// Runs steps 2 and 3 for a replica in the state `Installing`.
     pub(super) fn finish_install(
         &mut self,
         local: &Arc<LocalRegion>,
@@ -233,13 +230,13 @@ impl Applier {
             applied,
         );
         self.slots.insert(region.id, slot);
-        // The description is a new one, so that whoever read before and in between notices.
+        // Publish a new `Arc`, so that reads that started earlier fail their confirmation.
         self.directory.set_merging(local, Arc::clone(region), merging);
         Ok(())
     }
 }
 
-/// Adds the removal of what `old` has and `new` has not.
+/// Adds the deletion of the parts of `old` outside `new` to a batch.
 fn delete_outside(batch: &mut WriteBatch, old: &KeyRange, new: &KeyRange) {
     if !old.overlaps(new) {
         keys::delete_data(batch, old);

@@ -1,7 +1,7 @@
-//! What each region has served since the last report, for the console's heat map.
+//! Per-region traffic since the last report, for the console's heat map.
 //!
-//! A region's own report waits until its load matters for balance, which under a light load is never.
-//! These few bytes go with every regular report, for the regions that served anything.
+//! A region's own report is sent only if its load matters for balancing, which a light load never
+//! does. These small counters go with every periodic report, for each region that had traffic.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ pub(super) struct TrafficMeter {
 }
 
 impl TrafficMeter {
-    /// What was counted since the last call.
+    /// Returns the traffic since the last call.
     pub(super) fn take(&mut self, replicas: &[Arc<LocalRegion>]) -> Vec<RegionTraffic> {
         let last = std::mem::take(&mut self.last);
         let mut traffic = Vec::new();
@@ -33,7 +33,7 @@ impl TrafficMeter {
             let before = last.get(&local.id()).copied().unwrap_or_default();
             let read_keys = now.read_keys.saturating_sub(before.read_keys);
             let mut counts = TrafficCounts { read_keys, ..TrafficCounts::default() };
-            // Every replica applies a write, and it counts once.
+            // Every replica applies a write, so count it only on the leader.
             if local.view().is_leader() {
                 counts.written_keys = now.written_keys.saturating_sub(before.written_keys);
                 counts.written_bytes = now.written_bytes.saturating_sub(before.written_bytes);

@@ -1,22 +1,21 @@
-//! How a client's request goes through a store, step by step.
+//! The state machines of client requests.
 //!
-//! A request is a value: what happened comes in, what is to be done next comes out as data. Between
-//! any two steps anything may happen: a pause, a split, a snapshot, another leader. A network thread
-//! takes most steps at once, the simulator one at a time.
+//! A request is a plain value that takes events and returns its next step as data. Between any two
+//! steps the process may pause, the region may split or install a snapshot, or the leader may change.
+//! A network thread runs most steps back to back; the simulator runs them one at a time.
 //!
 //! ```text
-//! Write ── propose ──► into the log of its region ──────────────────────► applied there, or not
+//! Write: validate and encode ──► propose ──► apply ──► respond
 //!
-//! Read ─── next ─┬──► Look, under a lease ───────────────┬──► looked ──► Answer
-//!            ▲   ├──► Stale ── stale ──► Look, if fresh ─┘       └─────► no lease any more: as before
-//!            │   ├──► AskLeader ── leader_answered ──► next (a transactional read on a follower)
-//!            │   └──► AskIndex ──► the group's word
-//!            └──────── indexed ◄──────┘
+//! Read:  next step ─┬─► valid lease ─────────────────┬─► execute ──► confirm ──► respond
+//!           ▲       ├─► stale read, fresh enough ────┤                  └──► lease lost: as if
+//!           │       ├─► ReadIndex, wait for apply ───┘                       there had been none
+//!           └───────┴── read barrier to the leader (transactional read on a follower)
 //! ```
 //!
-//! Whoever waits for raft may be [`refused`], or never hear of it again ([`unanswered`]).
+//! A request that waits for Raft may be [`refused`] or get no result at all ([`unanswered`]).
 //!
-//! [`kinds`], [`write`](mod@write) and [`answers`] have all that differs from one kind of request to another.
+//! Everything specific to a request kind is in [`kinds`], [`write`](mod@write) and [`answers`].
 
 pub(crate) mod access;
 mod answers;
@@ -60,85 +59,86 @@ use super::read::{
 use super::transacting::TxnTask;
 use super::{RegionDirectory, RegionError};
 
-/// What a client asks for, at its beginning.
+/// A parsed client request that has not started yet.
 #[derive(Debug)]
 pub enum ClientRequest {
-    /// Something that changes nothing.
+    /// A read.
     Read(ReadRequest),
-    /// Something for the log.
+    /// A raw write.
     Write(WriteRequest),
-    /// Something of a transaction that may end in the log.
+    /// A transactional command, which may write.
     Transaction(Box<TxnTask>),
-    /// Changes, once there are any.
+    /// A long poll for changes.
     Watch(Box<FeedPoll>),
 }
 
-/// A read on its way.
+/// A read in progress.
 #[derive(Debug, Clone)]
 pub struct ReadRequest {
     context: Context,
     what: What,
-    /// Its group has said that this replica has applied enough.
+    /// Whether this replica has applied the read index.
     indexed: bool,
-    /// Of a read at a timestamp: the term in which it was admitted, or asked for its index.
+    /// For a transactional read, the term in which it was admitted or requested its read index.
     term: Cell<Term>,
-    /// Placement's time at its arrival; 0: not known.
+    /// Placement's time when the read arrived, or 0 if unknown.
     time_ms: u64,
     follower: FollowerRead,
     /// If not empty, a scan returns only keys in these ranges: see [`open_scans`].
     readable: Box<[KeyRange]>,
-    /// The error that it ends with, once it is known to have reached the leader.
+    /// An error to return once the region and leadership checks have passed.
     refusal: Option<Box<str>>,
-    /// [`ReadRequest::look`] refuses a larger response.
+    /// Maximum response size for [`ReadRequest::look`].
     max_bytes: usize,
 }
 
-/// What is to be done next about a read.
+/// The next step of a read.
 #[derive(Debug)]
 pub enum ReadStep {
-    /// Renew the lease where the pass says so; [`ReadRequest::look`], then [`ReadRequest::looked`].
+    /// Renew the lease if [`AdmittedRead::renew`] says so. Call [`ReadRequest::look`], then
+    /// [`ReadRequest::looked`].
     Look(AdmittedRead),
-    /// Ask the group up to where to read. Once this replica has applied that:
+    /// Request a ReadIndex from the region's group. Once this replica has applied it, call
     /// [`ReadRequest::indexed`], then [`ReadRequest::next`].
     AskIndex(RegionId),
     /// Send this read barrier to the leader's store. Then [`ReadRequest::leader_answered`] and
     /// [`ReadRequest::next`].
     AskLeader(StoreId, Box<ScanRequest>),
-    /// It has met a key that has expired, but not yet by the time in the region's log. Propose this command,
-    /// which moves that on. Once it is applied: [`ReadRequest::next`].
+    /// The read found a key that has expired, but not yet by the region's log time. Propose this
+    /// command to advance that time, and call [`ReadRequest::next`] once it is applied.
     Tick(RegionId, Bytes),
-    /// Look at the clocks: [`ReadRequest::stale`].
+    /// Read the clocks and call [`ReadRequest::stale`].
     Stale,
-    /// Tell the client.
+    /// Send this result to the client.
     Answer(RequestResult),
 }
 
-/// How a request ends.
+/// The result of a request.
 pub type RequestResult = Result<RequestOutput, RequestFailure>;
 
-/// What a request returns.
+/// The output of a successful request.
 #[derive(Debug, Clone, PartialEq)]
 pub enum RequestOutput {
     /// The write is applied.
     Done,
-    /// The value of one key, if it has one.
+    /// The value of a key, if it exists.
     Value(Option<Bytes>),
     /// Pairs that were found.
     Pairs(Vec<KvPair>),
-    /// What other requests return, as clients read it.
+    /// Any other output, already in wire form.
     Wire(Box<Response>),
 }
 
-/// Why there is nothing to return.
+/// The reason why a request failed.
 #[derive(Debug)]
 pub enum RequestFailure {
-    /// Certainly not done; the client may try again, here or elsewhere.
+    /// The request had no effect. The client may retry, here or elsewhere.
     Region(RegionError),
-    /// Not a request that we take: sending it again does not help.
+    /// The request is invalid, so retrying does not help.
     Invalid(String),
-    /// Nobody can say whether this write to the region will be applied.
+    /// The outcome of a write to this region is unknown: it may have been applied, or may be later.
     Undetermined(RegionId),
-    /// The storage failed. Where that is fatal, stop the process.
+    /// The engine failed. If the error is fatal, stop the process.
     Engine(EngineError),
 }
 
@@ -167,41 +167,41 @@ impl ReadRequest {
         }
     }
 
-    /// It arrives at that time of placement's: what has expired by then is not shown.
+    /// Sets placement's time at arrival. Keys that have expired by then are hidden.
     #[must_use]
     pub fn at(self, time_ms: u64) -> Self {
         Self { time_ms, ..self }
     }
 
-    /// The present term of its region, for a read that depends on it.
+    /// Returns the region's current term if the read depends on it.
     fn present_term(&self, reads: &ReadPath) -> Option<Term> {
-        // After a read barrier, no memory lock matters any more.
+        // After a read barrier, memory locks no longer matter.
         (matches!(self.what, What::Transactional(_)) && self.follower != FollowerRead::Cleared)
             .then(|| reads.term(self.region()))
     }
 
-    /// True while it would meet a commit that is being applied.
+    /// Returns true while a memory lock of an in-flight commit blocks the read.
     pub fn is_unsettled(&self, reads: &ReadPath) -> bool {
         let What::Transactional(read) = &self.what else { return false };
         reads.admit_at_index(&self.context).is_ok_and(|pass| reads.is_unsettled(&pass, read))
     }
 
-    /// The region that is asked.
+    /// Returns the requested region.
     pub fn region(&self) -> RegionId {
         RegionId(self.context.region_id)
     }
 
-    /// True for a read at a timestamp beyond `latest_ms`, up to which placement's clock may be as far as
-    /// is known here. Ask placement for a timestamp then: [`Self::check_time`].
+    /// Returns true if the read timestamp is above `latest_ms`, the local upper bound of placement's
+    /// clock. The caller must then get a fresh timestamp and call [`Self::check_time`].
     pub fn is_ahead(&self, latest_ms: impl FnOnce() -> u64) -> bool {
         self.timestamp().is_some_and(|at| at.physical_ms() > latest_ms())
     }
 
-    /// Refuses a read beyond a `fresh` timestamp: what is committed later could get a lower one, and
-    /// change what was read.
+    /// Rejects a read above a `fresh` timestamp. A later commit could get a lower timestamp and
+    /// make the read unrepeatable.
     ///
     /// # Errors
-    /// It is beyond, or placement gave none.
+    /// The read timestamp is in the future, or placement returned no timestamp.
     pub fn check_time(&self, fresh: Option<Tso>) -> Result<(), RequestFailure> {
         let fresh = fresh.ok_or(RegionError::ReadNotReady(self.region()))?;
         match self.timestamp().filter(|at| *at > fresh) {
@@ -217,7 +217,7 @@ impl ReadRequest {
         Some(read.at()).filter(|at| !at.is_max())
     }
 
-    /// It arrives, or goes on after it had to wait: for its index, or for a thread to read in.
+    /// Returns the next step, on arrival or after a wait for the read index or a blocking thread.
     pub fn next(&self, reads: &ReadPath, now: Instant) -> ReadStep {
         if let Some(reason) = &self.refusal {
             let invalid = || RequestFailure::Invalid(reason.to_string());
@@ -232,7 +232,7 @@ impl ReadRequest {
         {
             self.term.set(term);
         }
-        // Without a quorum it is still worth knowing that an operation is pending.
+        // Even without a quorum, it is useful to know that an operation is pending.
         let as_it_is = self.context.stale_read && matches!(self.what, What::Operation(_));
         let admitted = match self.indexed || as_it_is {
             true => reads.admit_at_index(&self.context).map(|pass| self.with(pass)),
@@ -248,12 +248,12 @@ impl ReadRequest {
         ReadStep::Look(pass.at(self.time_ms).limited_to(self.max_bytes))
     }
 
-    /// A `stale_read` is served by what this replica has, rather than by asking somebody.
+    /// Returns the step without a lease: a stale read uses local data, others need a ReadIndex.
     fn without_lease(&self, region: RegionId) -> ReadStep {
         if self.context.stale_read { ReadStep::Stale } else { ReadStep::AskIndex(region) }
     }
 
-    /// The clocks say how old this replica is. It may be `oldest_ms` where the client does not say.
+    /// Admits a stale read. `oldest_ms` is the staleness bound if the client gave none.
     pub fn stale(&self, reads: &ReadPath, oldest_ms: u64, clock: &StaleClock<'_>) -> ReadStep {
         let asked = self.context.stale_ms;
         let bound = Duration::from_millis(if asked == 0 { oldest_ms } else { asked });
@@ -262,15 +262,15 @@ impl ReadRequest {
             .map_or_else(ReadStep::refuse, |pass| self.with(pass))
     }
 
-    /// This replica has applied what its group named: whoever leads now, that is enough.
+    /// Records that the read index is applied, which suffices even if leadership has changed.
     pub fn indexed(&mut self) {
         self.indexed = true;
     }
 
-    /// Looks into the engine. What is found is no answer yet.
+    /// Reads the engine. The result is provisional until [`Self::looked`] confirms it.
     ///
     /// # Errors
-    /// As of [`ReadPath::get`] and the others.
+    /// The errors of [`ReadPath::get`] and its siblings.
     pub fn look(
         &self,
         reads: &ReadPath,
@@ -284,7 +284,7 @@ impl ReadRequest {
         if self.readable.is_empty() { look(&self.what) } else { self.scan_readable(pass, look) }
     }
 
-    /// That was found under the pass; `now` was read since.
+    /// Confirms the result `found` and returns the next step. `now` must be taken after the read.
     pub fn looked(
         &self,
         reads: &ReadPath,
@@ -292,8 +292,8 @@ impl ReadRequest {
         found: Result<RequestOutput, ReadError>,
         now: Instant,
     ) -> ReadStep {
-        // An index covers what was acknowledged. What had its timestamp and was still on its way, only
-        // the memory locks of that term know.
+        // A read index covers acknowledged writes. Commits that have a timestamp but are still in
+        // flight are known only to the memory locks of that term.
         if self.indexed && self.present_term(reads).is_some_and(|term| term != self.term.get()) {
             return ReadStep::refuse(RegionError::StaleCommand);
         }
@@ -308,12 +308,12 @@ impl ReadRequest {
         }
     }
 
-    /// Keys or pairs that it may have to touch.
+    /// Returns the maximum number of keys that the read may touch.
     pub fn items(&self) -> u64 {
         self.what.items()
     }
 
-    /// True where it may pass over much that it does not return, wherever that is.
+    /// Returns true if the read may skip over much data that it does not return.
     pub fn scans(&self) -> bool {
         self.what.scans()
     }
@@ -325,7 +325,7 @@ impl ReadStep {
     }
 }
 
-/// What a refusal of raft means for the client.
+/// Converts a Raft refusal to the failure that the client sees.
 pub fn refused(
     directory: &RegionDirectory,
     kind: RequestKind,
@@ -342,17 +342,17 @@ pub fn refused(
         RaftRefusal::NoQuorum(lost) => RegionError::no_quorum(region, &lost),
         RaftRefusal::Busy { reason } => RegionError::Busy(reason),
         RaftRefusal::TooLarge { bytes } => RegionError::EntryTooLarge { region, bytes },
-        // No client asks for it.
+        // Unreachable in practice: clients do not propose membership changes.
         RaftRefusal::Members(_) => RegionError::Busy("the replicas of the region are changing"),
         RaftRefusal::ReadTimedOut => RegionError::ReadNotReady(region),
         RaftRefusal::Undetermined => return unanswered(kind, region),
     })
 }
 
-/// What it means for the client that nobody says what became of its request.
+/// Returns the failure for a request whose result never arrived from Raft.
 pub fn unanswered(kind: RequestKind, region: RegionId) -> RequestFailure {
     match kind.is_read() {
-        // It changes nothing: giving up on it is safe.
+        // A read has no effects, so it is safe to retry.
         true => RequestFailure::Region(RegionError::ReadNotReady(region)),
         false => RequestFailure::Undetermined(region),
     }
@@ -369,7 +369,7 @@ impl From<ReadError> for RequestFailure {
         match error {
             ReadError::Region(error) => RequestFailure::Region(error),
             ReadError::Engine(error) => RequestFailure::Engine(error),
-            // Whoever carries out the steps waits instead.
+            // Callers normally wait and retry instead of returning these two.
             ReadError::Expiring => RequestFailure::Region(RegionError::Busy("a key is expiring")),
             ReadError::Unsettled => {
                 RequestFailure::Region(RegionError::Busy("a commit is being applied"))

@@ -1,9 +1,9 @@
 //! Forward scans without an end, by callers who may read only some prefixes.
 //!
-//! The Java client never sends the end of a scan: it drops the surplus itself. Such a scan must start at
+//! The Java client never sends the end of a scan: it drops the extra rows itself. Such a scan must start at
 //! a readable key, and returns the readable keys of the region from there on. It skips the gaps between
 //! the caller's prefixes instead of ending at the first one, because clients take a short response to
-//! mean that the region has no more. A scan that names an end outside the prefix is refused as a whole.
+//! mean that the region has no more. A scan with an explicit end outside the prefix is denied.
 
 use bytes::Bytes;
 use quorate_proto::access::Permissions;
@@ -22,8 +22,8 @@ use crate::core::read::{AdmittedRead, ReadError, TxnRead};
 /// Bytes of mode and keyspace id at the start of a key of API V2.
 const KEYSPACE_BYTES: usize = 4;
 
-/// Ends an open scan with the readable range that it starts in. Returns all readable ranges of the
-/// original scan, for [`ReadRequest::extend_to`]; nothing for any other request.
+/// Limits an open scan to the readable range that it starts in. Returns all readable ranges of the
+/// original scan, for [`ReadRequest::extend_to`], or an empty vector for any other request.
 pub(super) fn confine(asked: &mut Asked, may: &Permissions) -> Vec<KeyRange> {
     let (api_version, start, end) = match asked {
         Asked::RawScan(ask) if !ask.reverse => {
@@ -56,14 +56,14 @@ impl ReadRequest {
     /// Lets a scan that [`confine`] has cut continue in the other ranges that it returned.
     pub(super) fn extend_to(&mut self, ranges: Vec<KeyRange>) {
         let [_, .., last] = &ranges[..] else { return };
-        // Memory locks and read barriers go by these bounds, so they span all ranges.
+        // Memory locks and read barriers use these bounds, so they must span all ranges.
         if let Some((_, end, _)) = scan_fields(&mut self.what) {
             *end = last.end.clone();
             self.readable = ranges.into();
         }
     }
 
-    /// Scans one readable range after the other with `look`, up to the limit or the end of the region.
+    /// Scans the readable ranges in order with `look`, up to the limit or the end of the region.
     pub(super) fn scan_readable(
         &self,
         pass: &AdmittedRead,

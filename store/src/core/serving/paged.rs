@@ -3,7 +3,7 @@
 //! A gRPC message starts with its length, and concatenated protobuf messages decode as one message with
 //! the rows of all. So such a read takes a snapshot and passes over it twice, page by page: once to
 //! [measure](PagedRead::measure) the response, and once to [encode](PagedRead::encode) it as fast as the
-//! client receives it. Every error that a client can be told about is found in the first pass.
+//! client receives it. The first pass finds every error that can be reported to the client.
 
 use bytes::Bytes;
 use prost::Message;
@@ -25,7 +25,7 @@ pub const MAX_STREAMED_BYTES: usize = (2 << 30) - (64 << 10);
 /// A read with the snapshot that it is served from.
 pub struct PagedRead {
     snapshot: RegionSnapshot,
-    /// With keys in their stored form.
+    /// The read, with keys in their stored form.
     what: What,
     /// The client expects the keys of API V2.
     decodes_keys: bool,
@@ -42,7 +42,7 @@ pub enum Measurement {
     Tick(RegionId, Bytes),
 }
 
-/// What must be known before a response is sent.
+/// The sizes that must be known before a response is sent.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ResponseSize {
     /// Bytes of the encoded response.
@@ -85,7 +85,7 @@ impl ReadRequest {
         true
     }
 
-    /// Takes the place of [`Self::look`], and only takes a snapshot. So [`Self::looked`] follows at once,
+    /// Replaces [`Self::look`] and only takes a snapshot. So [`Self::looked`] follows at once,
     /// and the lease need not last for the whole read.
     ///
     /// # Errors
@@ -150,7 +150,7 @@ impl PagedRead {
     /// the measured size unless the storage fails, which the caller must check.
     ///
     /// # Errors
-    /// The engine, or `send` has returned false.
+    /// The engine failed, or `send` returned false.
     pub fn encode(&self, send: &mut dyn FnMut(Bytes) -> bool) -> Result<(), ReadError> {
         let stopped = || RegionError::Busy("the response is no longer needed");
         self.pages(&mut |page| send(page.encode()).then_some(()).ok_or_else(stopped)).map(drop)
@@ -182,7 +182,7 @@ impl PagedRead {
         Ok(None)
     }
 
-    /// Returns the kind of response that carries raw pairs. Other pages are responses already.
+    /// Returns the kind of response that carries raw pairs. Other pages are already responses.
     fn raw_kind(&self) -> RequestKind {
         if let What::BatchGet(_) = self.what {
             RequestKind::BatchGet

@@ -1,8 +1,8 @@
-//! Checks that a client's route fits its request, and shows region borders in the client's form.
+//! Checks that a client's route fits its request, and shows region boundaries in the client's form.
 //!
-//! Transactional and API V2 clients decode borders and need them rounded. Raw API V1 clients need them
+//! Transactional and API V2 clients decode boundaries and need them rounded. Raw API V1 clients need them
 //! exact. Placement sometimes has to guess which kind it serves, but a store always knows from the
-//! request. A route with the wrong [`RouteTag`] gets `epoch_not_match` with the right borders, before
+//! request. A route with the wrong [`RouteTag`] gets `epoch_not_match` with the right boundaries, before
 //! anything is read or written (ADR 0058).
 
 use quorate_proto::wire::metapb;
@@ -30,7 +30,7 @@ pub(in crate::core) fn resolve(context: Context, decodes: bool) -> Context {
     Context { region_id: region.0, region_epoch: context.region_epoch.filter(|_| fits), ..context }
 }
 
-/// Returns the number of the placement connection that was given rounded borders although `asked` is a
+/// Returns the number of the placement connection that was given rounded boundaries although `asked` is a
 /// raw API V1 request. Placement must be told, because some clients take routes only from there.
 pub fn misjudged_connection(asked: &Asked) -> Option<u32> {
     let context = raw_context(asked).filter(|context| context.api_version != API_V2)?;
@@ -84,7 +84,7 @@ pub fn round_raw_error(response: &mut Response) {
     *error = error.take().map(rounded);
 }
 
-/// Rounds the borders in a region error for a client that decodes them.
+/// Rounds the boundaries in a region error for a client that decodes them.
 pub(super) fn rounded(mut error: Box<errorpb::Error>) -> Box<errorpb::Error> {
     if let Some(changed) = &mut error.epoch_not_match {
         round_regions(&mut changed.current_regions);
@@ -96,7 +96,7 @@ pub(super) fn rounded(mut error: Box<errorpb::Error>) -> Box<errorpb::Error> {
     error
 }
 
-/// Rounds the borders of regions, and removes regions that can hold no memcomparable key.
+/// Rounds the boundaries of regions, and removes regions that can hold no memcomparable key.
 pub(super) fn round_regions(regions: &mut Vec<metapb::Region>) {
     regions.retain_mut(|region| {
         let range = KeyRange::new(region.start_key.clone(), region.end_key.clone());

@@ -1,5 +1,5 @@
-//! What a full disk refuses: whatever stores a value. Deletes, locks, and all that ends a transaction go
-//! on, out of the reserve.
+//! Rejects writes that store values while a disk is full. Deletes, locks, commits and rollbacks are
+//! still allowed and use the reserved space.
 
 use quorate_proto::{NodeId, RegionId, StoreId};
 
@@ -8,7 +8,7 @@ use super::{ClientRequest, RequestFailure};
 use crate::core::{RegionDirectory, RegionError};
 
 impl ClientRequest {
-    /// Lets it pass, unless it would add data on one of the stores whose disks are `full`.
+    /// Checks that the request would add no data to a store in `full`.
     ///
     /// # Errors
     /// [`RegionError::DiskFull`].
@@ -20,7 +20,7 @@ impl ClientRequest {
         if full.is_empty() {
             return Ok(());
         }
-        // Any other replica may be out of date, and sends the client on.
+        // Only the leader checks: other replicas may be stale, and redirect the client anyway.
         let local = self.adds_to().and_then(|region| directory.get(region));
         let led = local.filter(|local| local.view().is_leader()).and_then(|local| local.region());
         let Some(region) = led else { return Ok(()) };

@@ -1,7 +1,7 @@
 //! TiKV's `SplitRegion`: validates the request and builds the response.
 //!
 //! The store asks placement for the split, as `quorate region split` does. So one code path splits on
-//! request, the merge checker leaves the new borders alone, and placement knows the new regions by the
+//! request, the merge checker leaves the new boundaries alone, and placement knows the new regions by the
 //! time the client asks it to scatter them.
 
 use bytes::Bytes;
@@ -22,9 +22,9 @@ pub const MAX_SPLIT_KEYS: usize = 2_048;
 pub struct RequestedSplit {
     /// The region before the split.
     pub region: Region,
-    /// The new borders, ascending. Empty if the region already starts at the only key.
+    /// The new boundaries, ascending. Empty if the region already starts at the only key.
     pub borders: Vec<Bytes>,
-    /// True if the client decodes borders.
+    /// True if the client decodes boundaries.
     decodes: bool,
 }
 
@@ -68,7 +68,7 @@ impl RequestedSplit {
             let limit = directory.bounds().key;
             if length > limit {
                 return Err(invalid(format!(
-                    "a split key takes {length} bytes as a border; the limit is {limit}"
+                    "a split key takes {length} bytes as a region boundary; the limit is {limit}"
                 )));
             }
         }
@@ -95,7 +95,7 @@ impl RequestedSplit {
     pub fn response(&self, result: Result<Vec<Region>, String>) -> SplitRegionResponse {
         let mut regions: Vec<metapb::Region> = match result {
             Ok(regions) => regions.iter().map(Into::into).collect(),
-            // Some borders may exist by now. The retry skips them.
+            // Some boundaries may exist by now. The retry skips them.
             Err(reason) => return refusal(busy(&format!("the split is incomplete: {reason}"))),
         };
         if self.decodes {

@@ -1,5 +1,5 @@
-//! Requests of transactional clients, and how they are refused. What is done about them is in
-//! [`transacting`](crate::core::transacting) and in [`read`](crate::core::read).
+//! Parses transactional requests and builds their error responses. They are executed in
+//! [`transacting`](crate::core::transacting) and [`read`](crate::core::read).
 
 use std::time::Duration;
 
@@ -24,13 +24,13 @@ use crate::core::txn::wire::{
 };
 use crate::core::txn::{Key, MvccError, encoded_range};
 
-/// Longest wait for somebody else's lock.
+/// Maximum time to wait for another transaction's lock.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// Takes apart what a transactional client has sent.
+/// Parses a transactional wire request.
 ///
 /// # Panics
-/// It is not transactional.
+/// Panics if the request is not transactional.
 pub(super) fn parse(asked: Asked) -> (RequestKind, Result<ClientRequest, RequestFailure>) {
     match asked {
         Asked::Get(ask) => {
@@ -49,7 +49,7 @@ pub(super) fn parse(asked: Asked) -> (RequestKind, Result<ClientRequest, Request
             (RequestKind::TxnScan, read(&context, TxnRead::Scan(at, ask)))
         }
         Asked::Prewrite(ask) => {
-            // Whether it is a repetition is said there.
+            // Clone the context, because `prewrite_of` reads its retry flag.
             let context = ask.context.clone();
 
             (RequestKind::Prewrite, write(context, prewrite_of(*ask).map(TxnCommand::Prewrite)))
@@ -135,7 +135,7 @@ pub(super) fn parse(asked: Asked) -> (RequestKind, Result<ClientRequest, Request
         }
         Asked::DeleteRange(ask) => {
             let range = match ask.notify_only {
-                true => Err(MvccError::Invalid("a range is deleted, not only told: notify_only")),
+                true => Err(MvccError::Invalid("DeleteRange with notify_only is not supported")),
                 false => range_of(&ask.start_key, &ask.end_key),
             };
             (RequestKind::KvDeleteRange, write(ask.context, range.map(TxnCommand::DeleteRange)))
@@ -182,7 +182,7 @@ fn read(context: &TxnContext, read: TxnRead) -> Result<ClientRequest, RequestFai
     what.check().map_err(CommandError::from)?;
     let mut context = region_context(context);
     // The timestamp decides what is read, so a stale read is a replica read. Neither is admitted like a
-    // raw one: only the leader knows what is about to be committed.
+    // raw one, because only the leader knows about commits in flight.
     let follower = match context.replica_read || context.stale_read {
         true => FollowerRead::Allowed,
         false => FollowerRead::Forbidden,
@@ -211,7 +211,7 @@ fn patient(
     Ok(ClientRequest::Transaction(Box::new(transaction)))
 }
 
-/// The answer to a request that was refused: by its region, or else for good, in words.
+/// Returns the response to a failed request, with a region error or a non-retryable message.
 ///
 /// # Panics
 /// The request is not transactional.
@@ -223,7 +223,7 @@ pub(super) fn refusal(
     let region_error = region_error.map(route::rounded);
     let abort = || KeyError { abort: words.clone(), ..KeyError::default() };
     let error = (!words.is_empty()).then(abort);
-    // The Rust client looks at pairs alone.
+    // The Rust client checks only the errors in pairs.
     let pairs = error.iter().map(|error| {
         let error = Some(Box::new(error.clone()));
         KvPair { error, ..KvPair::default() }

@@ -1,4 +1,4 @@
-//! Responses to the commands of a `BatchCommands` stream that are not served.
+//! Responses to the unsupported commands of a `BatchCommands` stream.
 //!
 //! The Go client takes an empty response for a broken connection and retries until its deadline. So each
 //! command that it can send on behalf of a caller gets an error in a response of its own kind.
@@ -9,7 +9,7 @@ use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
 
 use super::answers::final_error;
 
-/// A pattern that matches those commands.
+/// A pattern that matches the unsupported commands.
 macro_rules! unsupported_command {
     () => {
         Asked::Gc(_)
@@ -23,7 +23,7 @@ macro_rules! unsupported_command {
 }
 pub(super) use unsupported_command;
 
-/// Returns the error response for a command that is not served, and `None` for any other.
+/// Returns the error response for an unsupported command, and `None` for any other.
 pub fn refuse_unsupported(asked: &Asked) -> Option<Response> {
     let error = |what: &str| Some(final_error(format!("Quorate does not support {what}")));
     let refusal = |what| UnsupportedResponse { region_error: error(what) };

@@ -1,4 +1,4 @@
-//! What a request waits for before it gets to its region, and a read before it may look.
+//! Dispatches a parsed request to its first step, and handles reads that wait for memory locks.
 
 use bytes::Bytes;
 use quorate_consensus::time::Instant;
@@ -11,36 +11,36 @@ use crate::core::read::{FeedPoll, ReadPath};
 use crate::core::transacting::{Chore, Transactions, TxnTask};
 use crate::core::{RegionDirectory, RegionError};
 
-/// What is done first about a request.
+/// The first step of a request.
 #[derive(Debug)]
 pub enum FirstStep {
-    /// [`ReadRequest::next`].
+    /// Call [`ReadRequest::next`].
     Read(ReadRequest),
     /// Ask placement for a timestamp: [`ReadRequest::check_time`], then [`ReadRequest::next`].
     AskTime(ReadRequest),
-    /// Replicate this command.
+    /// Propose this command to the region.
     Propose(RegionId, Bytes),
-    /// Take it through its steps.
+    /// Run this task in the transaction scheduler.
     Transaction(Box<TxnTask>),
-    /// Wait for changes.
+    /// Wait for changes in the region's feed.
     Watch(Box<FeedPoll>),
 }
 
-/// Whether a request that has just come may wait for its region. While the disk here is stalled it would
-/// wait in vain, and the others have elected a leader that this store cannot learn of.
+/// Checks that a new request may wait for its region. If the local disk is stalled, it would wait in
+/// vain: the other replicas have elected a leader that this store cannot learn of.
 ///
 /// # Errors
-/// The client is sent elsewhere.
+/// Returns `NotLeader`, so that the client tries another replica.
 #[inline]
 pub fn may_wait(region: RegionId, is_stalled: bool) -> Result<(), RequestFailure> {
     if is_stalled { Err(RegionError::NotLeader { region, leader: None }.into()) } else { Ok(()) }
 }
 
 impl ClientRequest {
-    /// It arrives at `now`. `full`: the processes whose disks are full.
+    /// Starts a request that arrived at `now`. `full` lists the stores whose disks are full.
     ///
     /// # Errors
-    /// It ends at once.
+    /// The request is rejected immediately.
     #[inline]
     pub fn begin(
         self,
@@ -76,20 +76,21 @@ impl ClientRequest {
     }
 }
 
-/// What is done about a read that has met a commit which is about to be applied.
+/// The next step of a read that a memory lock has blocked.
 #[derive(Debug)]
 pub enum SettleStep {
-    /// That is over: [`ReadRequest::next`].
+    /// The lock is gone: call [`ReadRequest::next`].
     Ready,
-    /// Wait to be called, then [`ReadRequest::settle`].
+    /// Wait to be woken, then call [`ReadRequest::settle`].
     Wait,
-    /// Nobody knows what became of that commit. This chore finds out; then [`ReadRequest::settle`].
+    /// The commit's outcome is unknown. Run this task to determine it, then call
+    /// [`ReadRequest::settle`].
     Open(Box<TxnTask>),
 }
 
 impl ReadRequest {
-    /// It has met [`ReadError::Unsettled`](crate::core::ReadError::Unsettled), or has waited since.
-    /// `called` hears of the next change in its region.
+    /// Returns the next step after [`ReadError::Unsettled`](crate::core::ReadError::Unsettled) or a
+    /// wake-up. Registers `called` to be woken by the next change in the region.
     pub fn settle<W: Clone>(
         &self,
         directory: &RegionDirectory,
@@ -101,7 +102,7 @@ impl ReadRequest {
             return SettleStep::Ready;
         }
         let is_at_work = transactions.watch(self.region(), called);
-        // It may have gone before anybody knew whom to call.
+        // Check again: the lock may have been released before the waker was registered.
         if !self.is_unsettled(reads) {
             return SettleStep::Ready;
         }

@@ -1,4 +1,4 @@
-//! Raw writes become commands.
+//! Validates raw writes and encodes them as commands.
 
 use bytes::Bytes;
 use quorate_proto::RegionId;
@@ -15,7 +15,7 @@ use crate::core::journal::operations::EARLY_MS;
 use crate::core::value::{self, NEVER};
 use crate::core::{Admitted, RegionDirectory, RegionError};
 
-/// A write on its way.
+/// A raw write request.
 #[derive(Debug)]
 pub struct WriteRequest {
     pub(super) context: Context,
@@ -23,7 +23,7 @@ pub struct WriteRequest {
     pub(super) operation: Option<OperationId>,
 }
 
-/// What to write.
+/// A raw write operation and its arguments.
 #[derive(Debug)]
 pub(super) enum RawWrite {
     Put(RawPair),
@@ -31,9 +31,9 @@ pub(super) enum RawWrite {
     Delete(Bytes),
     BatchDelete(Vec<Bytes>),
     DeleteRange(Bytes, Bytes),
-    /// With the value that is expected.
+    /// The new pair and the expected value.
     CompareAndSwap(RawPair, Option<Bytes>),
-    /// With the value that is expected.
+    /// The key and the expected value.
     CompareAndDelete(Bytes, Option<Bytes>),
     Increment(Bytes, i64),
     Subscribe(Box<Cursor>),
@@ -43,15 +43,15 @@ pub(super) enum RawWrite {
 pub(super) struct RawPair {
     pub(super) key: Bytes,
     pub(super) value: Bytes,
-    /// Seconds; 0: for ever.
+    /// TTL in seconds, or 0 for none.
     pub(super) ttl: u64,
 }
 
 impl WriteRequest {
-    /// Checks it and makes it a command for the log of its region.
+    /// Validates the write and encodes it as a command, which the caller proposes to the region.
     ///
     /// # Errors
-    /// What the client is told: nothing was done.
+    /// Returns the failure for the client. The write had no effect.
     pub fn propose(
         &self,
         directory: &RegionDirectory,
@@ -63,21 +63,21 @@ impl WriteRequest {
         let is_v2 = self.context.api_version == keyspace::API_V2;
         let stored = is_v2.then(|| keyspace::stored(&self.change, &region.region.range));
         let change = stored.as_ref().unwrap_or(&self.change);
-        // An earlier leader's clock may have been further: that must not shorten a time to live.
+        // A previous leader's clock may have been ahead, which must not shorten a TTL.
         let stamp = region.stamp(time_ms.max(region.local.raw().time_ms()));
         let command = change.encode(stamp, self.operation.as_ref(), directory.version())?;
         change.check_inside(&region)?;
         let within = command::check_bounds(&command, directory.bounds());
         within.map_err(|error| match directory.version() {
             0 => {
-                RegionError::Busy("placement has yet to say how much may be written at once").into()
+                RegionError::Busy("size limits unknown: waiting for the cluster version").into()
             }
             _ => RequestFailure::from(error),
         })?;
         Ok((region.region.id, command))
     }
 
-    /// Anything but a plain write needs stores that all know it, and placement's time.
+    /// Checks the cluster version and placement's time, which all but plain writes depend on.
     fn check_served(
         &self,
         version: u32,
@@ -90,20 +90,20 @@ impl WriteRequest {
             RawWrite::CompareAndDelete(..) => COMPARE_AND_DELETE_SINCE,
             _ => WHOLE_RAW_SINCE,
         };
-        // Without placement, writes go on; but the time of an idle region says nothing about an id.
+        // Writes continue without placement, but an idle region's clock cannot validate an id's age.
         let is_timeless = |id: &OperationId| time_ms == 0 && id.issued_ms > region_ms + EARLY_MS;
         let refuses_id = self.operation.as_ref().is_some_and(|id| is_early || is_timeless(id));
         match self.change.feature().or(is_named.then_some("a named operation")) {
             Some(_) if time_ms == 0 => {
-                Err(RegionError::Busy("placement has yet to tell this store the time").into())
+                Err(RegionError::Busy("this store has not received the time from placement yet").into())
             }
             Some(_) if version == 0 => {
-                Err(RegionError::Busy("placement has yet to tell this store the version").into())
+                Err(RegionError::Busy("this store has not received the cluster version yet").into())
             }
-            // No final word: another store may have applied a copy.
+            // Return a retryable error: another store may have applied an earlier attempt.
             _ if refuses_id => Err(RegionError::NoOperationIds.into()),
             Some(feature) if version < since => Err(RequestFailure::Invalid(format!(
-                "{feature} is served once the whole cluster runs this version: then `quorate settings set \
+                "{feature} is available once the whole cluster runs this version: then `quorate settings set \
                  cluster_version={since}`"
             ))),
             Some(_) | None => Ok(()),
@@ -112,7 +112,7 @@ impl WriteRequest {
 }
 
 impl RawWrite {
-    /// What makes it more than a plain write.
+    /// Returns the feature that this write needs beyond plain puts and deletes, if any.
     fn feature(&self) -> Option<&'static str> {
         match self {
             Self::Put(pair) => (pair.ttl != 0).then_some("a time to live"),

@@ -1,12 +1,12 @@
-//! The last region of a cluster, the sentinel, which is kept empty.
+//! Keeps the cluster's last region, the sentinel, empty.
 //!
-//! TiKV's Rust client takes the end of the key space for its beginning: a bounded scan that reaches the
-//! last region there and finds too little begins anew. So nobody's keys stay in it: as soon as there are
-//! any, it is split behind them, and what they are in is a region like any other.
+//! TiKV's Rust client confuses the end of the key space with its start: a bounded scan that reaches
+//! the last region with too few rows wraps around. So as soon as the sentinel has any keys, it is split
+//! after them, which leaves them in an ordinary region.
 //!
-//! The new border is far behind them, so that this happens a few times at most, whatever is written: the
-//! first sentinel begins at `ff`, the next ones at `ff ff`, `ff ff ff` and so on, each in the form that
-//! transactional clients can decode.
+//! The new boundary is far beyond those keys, so this happens only a few times for any workload. The
+//! first sentinel starts at `ff`, the next ones at `ff ff`, `ff ff ff` and so on, each in the
+//! memcomparable form that transactional clients can decode.
 
 use std::ops::ControlFlow;
 
@@ -15,8 +15,8 @@ use quorate_consensus::engine::{Cf, Direction, EngineError, Reader};
 use quorate_proto::KeyRange;
 use quorate_proto::limits::MAX_KEY_BYTES;
 
-/// Where the next sentinel begins, if the present one has any keys; `None` too where the last key leaves no
-/// room for a border behind it.
+/// Returns the start of the next sentinel. Returns `None` if the current one is empty, or if a
+/// boundary after its last key would exceed the key size limit.
 pub(super) fn border_behind(
     reader: &dyn Reader,
     range: &KeyRange,
@@ -32,8 +32,8 @@ pub(super) fn border_behind(
     Ok(border.filter(|border| border.len() <= MAX_KEY_BYTES))
 }
 
-/// The memcomparable form of so many bytes `ff`: groups of eight, the last one filled up with zeros, each
-/// with a marker that says with how many.
+/// Returns the memcomparable form of `length` bytes `ff`: groups of eight, the last one padded with
+/// zeros, each followed by a marker that encodes the padding.
 fn border(length: usize) -> Bytes {
     const GROUP: usize = 8;
     let mut border = Vec::new();
@@ -64,7 +64,7 @@ mod tests {
             let (below, above) = (vec![0xff; length], border(length + 1));
             let highest = [&below[..], &[0xfe], &[0xff; 99]].concat();
             assert!(above > below && above > highest, "{length}");
-            // What lies behind it begins with more of them, so that the next border is further.
+            // Keys after the boundary start with more `ff` bytes, so the next boundary is higher.
             assert!(above.iter().take_while(|byte| **byte == 0xff).count() > length);
         }
     }

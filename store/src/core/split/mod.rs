@@ -1,9 +1,9 @@
-//! When a region is split, where, and the command that does it.
+//! Decides when and where to split a region, and builds the split command.
 //!
-//! The leader's store looks at its regions now and then: [`due`] says, from counters alone, which
-//! of them may have grown over a bound; [`check`] measures such a region by reading it and plans
-//! where to cut. Ids for the new regions come from placement ([`ask`]), then [`command`] makes the
-//! proposal. Nothing here is remembered: a plan that comes to nothing is made again.
+//! The leader's store checks its regions periodically. [`due`] uses only counters to find regions
+//! that may exceed a threshold; [`check`] scans such a region and picks split keys. Placement
+//! allocates the new ids ([`ask`]), and [`command`] builds the proposal. Nothing is cached: a failed
+//! split is planned again.
 //!
 //! The last region is split as soon as it has any keys: see [`last`].
 
@@ -22,7 +22,7 @@ use super::command::{CommandError, split as split_command};
 use super::directory::{Admitted, LocalRegion};
 use super::error::RegionError;
 
-/// When regions are split. The defaults are TiKV's.
+/// Split thresholds. The defaults are TiKV's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SplitOptions {
     /// A region with more bytes of keys and values is split.
@@ -37,10 +37,10 @@ impl Default for SplitOptions {
     }
 }
 
-/// Why a split is not proposed.
+/// The reason why a split is not proposed.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum SplitError {
-    /// A key that does not cut.
+    /// The split key is not strictly inside the region.
     #[error("{} cannot split {region}: it must lie inside, above the first key", key::display(key))]
     BadKey {
         /// The region.
@@ -48,18 +48,18 @@ pub enum SplitError {
         /// The key.
         key: Bytes,
     },
-    /// Nothing to cut.
+    /// The region has too few keys.
     #[error("{0} has too few keys to be split: at least two are needed")]
     TooSmall(RegionId),
-    /// The region changed meanwhile, or is led elsewhere.
+    /// The region has changed, or this store is not its leader.
     #[error(transparent)]
     Region(#[from] RegionError),
-    /// Placement's answer does not fit the question.
-    #[error("placement sent {got} sets of ids for {wanted} new regions: ask again")]
+    /// Placement's response does not match the request.
+    #[error("placement sent {got} sets of ids for {wanted} new regions: retry")]
     Ids {
-        /// Asked for.
+        /// The number of new regions.
         wanted: usize,
-        /// Received.
+        /// The number of valid id sets received.
         got: usize,
     },
     /// The command is out of bounds.
@@ -67,13 +67,15 @@ pub enum SplitError {
     Command(#[from] CommandError),
 }
 
-/// Removed keys below which a region that is far below its bound is not measured again for them.
+/// Minimum number of deletes that triggers a new measurement of a small region.
 const REMOVED: u64 = 1_024;
 
-/// True where [`check`] is worth its cost: the region was never measured by this process; its
-/// estimate is over a bound and an eighth of that bound was written since the last time; or a
-/// quarter of its keys may have been removed since, of which the estimate knows nothing. Of the last
-/// region: anything was written.
+/// Returns true if this store leads the region and [`check`] is worth its cost, because:
+///
+/// - this process has never measured the region;
+/// - its estimate exceeds a threshold, and an eighth of one was written since the last check;
+/// - a quarter of its keys may have been deleted, which the estimate does not reflect; or
+/// - it is the sentinel and was written to.
 pub fn due(local: &LocalRegion, options: &SplitOptions) -> bool {
     let stats = local.stats();
     let over = stats.bytes() > options.max_bytes || stats.keys() > options.max_keys;
@@ -86,15 +88,15 @@ pub fn due(local: &LocalRegion, options: &SplitOptions) -> bool {
     !stats.is_measured() || (over && grown) || shrunk || used
 }
 
-/// Bytes that a key and its value take at least, to guess from a size how many there can be.
+/// Assumed minimum size of a pair, for estimating a key count from a size.
 const LEAST_PAIR_BYTES: u64 = 16;
 
-/// Measures a region and plans where to cut; `None` where it is within its bounds, or cannot be
-/// split. A region that this process has not measured yet is read only where the engine says that
-/// it may be large. A plan leaves the region due, until it was split.
+/// Measures a region and plans its split. Returns `None` if it is within the thresholds or cannot be
+/// split. An unmeasured region is scanned only if the engine's estimate suggests that it is large.
+/// If a plan is returned, the region stays [`due`] until it has split.
 ///
 /// # Errors
-/// The engine.
+/// The engine failed.
 pub fn check(
     engine: &dyn Engine,
     local: &LocalRegion,
@@ -106,7 +108,7 @@ pub fn check(
     if !stats.is_measured() && !is_last {
         let range = &region.range;
         let bytes = engine.approximate_region_size(&range.start, &range.end)?;
-        // The engine may compress to a quarter.
+        // Allow for a compression ratio of up to 4.
         let (bytes, small) = (bytes.max(stats.bytes()), options.max_bytes / 4);
         if bytes < small && bytes / LEAST_PAIR_BYTES < options.max_keys {
             stats.measure(bytes, stats.keys());
@@ -125,10 +127,10 @@ pub fn check(
     Ok(Some(plan))
 }
 
-/// The keys of a request to split, ready for a command: ascending, each once.
+/// Sorts, deduplicates and validates split keys.
 ///
 /// # Errors
-/// A key does not cut the region.
+/// There is no key, or a key is not strictly inside the region.
 pub fn requested(region: &Region, keys: Vec<Bytes>) -> Result<Vec<Bytes>, SplitError> {
     let mut keys = keys;
     keys.sort();
@@ -140,17 +142,17 @@ pub fn requested(region: &Region, keys: Vec<Bytes>) -> Result<Vec<Bytes>, SplitE
     }
 }
 
-/// The question to placement for the ids of `count` new regions.
+/// Builds the request to placement for the ids of `count` new regions.
 pub fn ask(cluster_id: u64, region: &Region, count: usize) -> AskSplitRequest {
     let count = u32::try_from(count).unwrap_or(u32::MAX);
     AskSplitRequest { cluster_id, region: Some(region.into()), count }
 }
 
-/// The command that splits `admitted` at `keys`, with the ids that placement gave for it. Propose
-/// it with `suspends_lease`. Whatever changes the region before its turn makes it a refusal.
+/// Returns the command that splits `admitted` at `keys`, with the ids from placement. Propose it with
+/// `suspends_lease`. It is rejected at apply time if the region has changed by then.
 ///
 /// # Errors
-/// The region has changed since, is led elsewhere, or keys and ids do not fit it.
+/// The region has changed, this store is not its leader, or the keys or ids are invalid.
 pub fn command(
     admitted: &Admitted,
     keys: Vec<Bytes>,

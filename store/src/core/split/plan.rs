@@ -1,7 +1,7 @@
-//! Where to cut a region: read it once, remember some of its keys, cut into equal parts.
+//! Picks split keys: scans a region once, samples its keys and divides it into equal parts.
 //!
-//! All column families count. Where transactions have stored something, a region is cut at memcomparable
-//! keys only, so that clients of both kinds know the same border.
+//! All column families count. A region with transactional data is split only at memcomparable keys,
+//! so that raw and transactional clients see the same boundary.
 
 use std::ops::ControlFlow;
 
@@ -12,29 +12,29 @@ use quorate_proto::{KeyRange, Region, memcomparable};
 use super::SplitOptions;
 use crate::core::txn::key_of;
 
-/// Most parts that one split makes.
+/// Maximum number of parts of one split.
 pub const MAX_PARTS: u64 = 64;
-/// Most of a region that is read for one plan, as a multiple of the bound. What lies beyond stays
-/// in the last part and has its turn later.
+/// Maximum amount scanned for one plan, as a multiple of the threshold. The remainder stays in the
+/// last part and is split later.
 const READ_BOUND: u64 = 16;
-/// Keys remembered while reading. More of them, and every second is forgotten: with at least half
-/// as many over the whole region, parts are equal to within half a percent.
+/// Maximum number of sampled keys. When it is reached, every second sample is dropped. At least half
+/// remain, so parts are equal to within half a percent.
 const MARKS: usize = 1024;
 
-/// What a region holds and where to cut it.
+/// A region's measured size and its split keys.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct SplitPlan {
     /// Bytes of keys and stored values that were read.
     pub bytes: u64,
     /// Keys that were read.
     pub keys: u64,
-    /// Where to cut, ascending, each strictly inside the region; empty: nowhere.
+    /// Split keys in ascending order, each strictly inside the region. Empty if there is no split.
     pub split_keys: Vec<Bytes>,
-    /// False where the region has more than was read.
+    /// False if the scan stopped before the end of the region.
     pub complete: bool,
 }
 
-/// A key, and what lies before it.
+/// A sampled key, with the bytes and keys that precede it.
 #[derive(Clone)]
 struct SizeMark {
     key: Bytes,
@@ -42,11 +42,11 @@ struct SizeMark {
     keys: u64,
 }
 
-/// Measures a region; where it is over a bound of `options`, cuts it into equal parts of at most
-/// two thirds of that bound, so that none of them has to be split again soon.
+/// Measures a region. If it exceeds a threshold of `options`, plans equal parts of at most two thirds
+/// of that threshold, so that none needs another split soon.
 ///
 /// # Errors
-/// The engine.
+/// The engine failed.
 pub fn plan_split(
     reader: &dyn Reader,
     region: &Region,
@@ -68,22 +68,22 @@ pub fn plan_split(
     Ok(plan)
 }
 
-/// Cuts a region in two halves by size; no key where it has fewer than two.
+/// Plans a split into two halves by size. The plan has no key if the region has fewer than two.
 ///
 /// # Errors
-/// The engine.
+/// The engine failed.
 pub fn plan_half(reader: &dyn Reader, region: &Region) -> Result<SplitPlan, EngineError> {
     let (mut plan, marks) = read(reader, region, u64::MAX, u64::MAX)?;
     plan.split_keys = cut(region, &marks, 2, plan.bytes, |mark| mark.bytes);
     if plan.split_keys.is_empty() {
-        // All weight is in the last key: cut in front of it.
+        // The last key holds most of the data, so split just before it.
         let last = marks.into_iter().rev().map(|mark| mark.key);
         plan.split_keys = last.filter(|key| region.range.can_split_at(key)).take(1).collect();
     }
     Ok(plan)
 }
 
-/// Reads a region up to the bounds.
+/// Scans a region up to the limits and returns its size and samples.
 fn read(
     reader: &dyn Reader,
     region: &Region,
@@ -106,14 +106,14 @@ fn read(
     Ok((plan, merge(all)))
 }
 
-/// Puts the marks of several families into one order: before a key lies what lies before it in each.
+/// Merges the samples of several column families, summing what precedes each key in all of them.
 fn merge(mut all: Vec<(SizeMark, Cf)>) -> Vec<SizeMark> {
     for (mark, cf) in &mut all {
         mark.key = match cf {
             Cf::Data => Bytes::from(memcomparable::up(&mark.key)),
             cf => mark.key.slice(..key_of(*cf, &mark.key).len()),
         };
-        // The form of the longest keys is too long for a border; any beginning of it is one.
+        // An encoded key can be too long for a boundary, but any prefix of it is a valid one.
         mark.key.truncate(quorate_proto::limits::MAX_KEY_BYTES);
     }
     all.sort_by(|(left, _), (right, _)| left.key.cmp(&right.key));
@@ -136,7 +136,7 @@ fn read_part(
 ) -> Result<(SplitPlan, Vec<SizeMark>), EngineError> {
     let mut plan = SplitPlan { complete: true, ..SplitPlan::default() };
     let mut marks: Vec<SizeMark> = Vec::with_capacity(MARKS);
-    // Remember a key once this many bytes lie behind the last remembered one.
+    // Sample a key once this many bytes have been scanned since the last sample.
     let mut step = 0;
     reader.scan(cf, &range.start, &range.end, Direction::Forward, &mut |key, value| {
         if plan.bytes >= max_bytes || plan.keys >= max_keys {
@@ -162,7 +162,7 @@ fn read_part(
     Ok((plan, marks))
 }
 
-/// Keys that cut `total` into equal parts.
+/// Returns the keys that divide `total` into `parts` equal parts.
 fn cut(
     region: &Region,
     marks: &[SizeMark],
