@@ -1,9 +1,9 @@
-//! Transactions whose client may be gone, for clients that do not finish them by themselves.
+//! Resolves abandoned transactions on behalf of clients that cannot.
 //!
-//! Only all locks of an async commit together tell what became of it, so a store never rolls one back by itself.
-//! TiKV's clients for Rust do not ask for the other locks: to them such a transaction is alive for ever, and
-//! so nobody could read its keys again. Therefore the store that has the lock of the primary sees to it that
-//! the transaction ends, before it answers.
+//! The outcome of an async commit depends on all its locks, so a store never rolls one back alone.
+//! TiKV's Rust clients do not check the secondary locks: they consider such a transaction alive
+//! forever, which would make its keys unreadable. The store that holds the primary lock therefore
+//! resolves the transaction before it responds.
 
 use quorate_proto::Tso;
 use quorate_wire::kvrpcpb::{KeyError, LockInfo};
@@ -14,12 +14,12 @@ use crate::core::txn::{
     self, CheckTxnStatus, Lock, LockKind, MvccError, TxnEffect, TxnFailure, TxnStatus, View,
 };
 
-/// The shortest life that clients give their locks, in milliseconds.
+/// The shortest lock TTL that clients use, in milliseconds.
 const LIFE_MS: u64 = 3_000;
 
-/// [`txn::check_txn_status`], which never says that nothing is known: reads of the Rust clients fail at
-/// that. A young transaction is alive. The prewrite of an older one is waited for (`None`), and then it
-/// is rolled back.
+/// Runs [`txn::check_txn_status`] but never returns `TxnNotFound`, which fails reads in the Rust
+/// clients. A recent unknown transaction is reported as alive. For an older one, returns `None` to wait
+/// for its prewrite if `may_wait` is set, and otherwise rolls it back.
 pub(super) fn check_status(
     view: &View<'_>,
     ask: &CheckTxnStatus,
@@ -49,15 +49,15 @@ pub(super) fn check_status(
     Some(Ok(TxnEffect::none(TxnStatus::Alive { lock, min_commit_ts_pushed: false })))
 }
 
-/// The lock of the primary, if that is what the answer shows and its client has been silent for too long.
+/// Returns the lock in the response if it is the expired primary lock of an async commit.
 pub(super) fn abandoned<'a>(
     ask: &TxnCommand,
     answer: &'a Response,
     mut now_ms: u64,
 ) -> Option<&'a LockInfo> {
     if let TxnCommand::CheckStatus(ask) = ask {
-        // The Rust client's `gc` asks as of the end of time, and would commit at what the secondaries
-        // alone say: earlier than the primary allows, or though one is missing.
+        // The Rust client's `gc` uses the maximum timestamp and would decide from the secondaries
+        // alone: it could commit earlier than the primary allows, or despite a missing lock.
         now_ms = now_ms.max(ask.current_ts.physical_ms());
     }
     let lock = match answer {
@@ -66,7 +66,7 @@ pub(super) fn abandoned<'a>(
             Some(KeyError { locked: Some(lock), .. }) => lock,
             Some(_) | None => return None,
         },
-        // Others do not tell of a transaction as a whole.
+        // Other responses carry no transaction status.
         _ => return None,
     };
     let end_ms = Tso(lock.lock_version).physical_ms().saturating_add(lock.lock_ttl);

@@ -1,4 +1,4 @@
-//! What clients ask of transactions, each with its part of [`core::txn`](crate::core::txn) and its answer.
+//! Transactional commands: each calls its [MVCC](crate::core::txn) operation and builds its response.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -25,7 +25,7 @@ use crate::core::txn::{
     PrewriteStep, ReadTimestamps, TxnEffect, TxnFailure, Undated, View, Wait,
 };
 
-/// See the module.
+/// A transactional command and its arguments.
 #[derive(Clone, Debug)]
 pub(in crate::core) enum TxnCommand {
     Prewrite(Prewrite),
@@ -57,7 +57,7 @@ pub(in crate::core) enum TxnCommand {
         max_ts: Tso,
         range: KeyRange,
         limit: usize,
-        /// A larger response is refused.
+        /// Maximum response size.
         max_bytes: usize,
     },
     Resolve(BTreeMap<Tso, Option<Tso>>, Locked),
@@ -68,30 +68,30 @@ pub(in crate::core) enum TxnCommand {
         locked: Locked,
     },
     DeleteRange(KeyRange),
-    /// Of the store itself.
+    /// An internal task of the store.
     Chore(RunningChore),
 }
 
-/// Which locks are to be released.
+/// The locks that a command releases.
 #[derive(Clone, Debug)]
 pub(in crate::core) enum Locked {
     Keys(Vec<Key>),
-    /// All in a range, page by page.
+    /// All locks in a range, page by page.
     Range {
         rest: Option<KeyRange>,
         page: Vec<Key>,
-        /// Locks outside of these ranges of plain keys stay.
+        /// If set, only locks in these ranges of user keys are released.
         only: Option<Vec<KeyRange>>,
     },
 }
 
 impl Locked {
-    /// All that the region has.
+    /// Selects all locks in the region.
     pub(in crate::core) fn all() -> Self {
         Locked::Range { rest: Some(KeyRange::default()), page: Vec::new(), only: None }
     }
 
-    /// Locks outside of those ranges of plain keys stay.
+    /// Restricts the selection to the ranges of user keys in `to`.
     pub(super) fn confine(&mut self, to: &[KeyRange]) {
         match self {
             Locked::Keys(keys) => keys.retain(|key| is_within(key, to)),
@@ -116,32 +116,32 @@ fn is_within(key: &Key, ranges: &[KeyRange]) -> bool {
     ranges.iter().any(|range| range.contains(&plain))
 }
 
-/// What an evaluated request comes to.
+/// The result of evaluating a command.
 #[derive(Debug)]
 pub(super) enum Evaluated {
-    /// To be replicated, unless it is empty; then the answer.
+    /// Replicate the batch, unless it is empty, then respond.
     Done(WriteBatch, Response),
-    /// This range is to be removed; then the answer.
+    /// Delete this range, then respond.
     Delete(KeyRange, Response),
-    /// The region is to refuse what is older; then the answer.
+    /// Raise the region's safe point, then respond.
     Raise(Tso, Response),
-    /// A timestamp is missing.
+    /// A 1PC or async-commit prewrite needs a timestamp.
     Undated(Undated),
-    /// Somebody else has a key that it wants to lock.
+    /// Another transaction holds a lock that the command needs.
     Locked(Wait),
-    /// This plain key may be about to be locked.
+    /// Wait for a possible prewrite of this user key.
     Awaits(Bytes),
     /// The response would exceed this many bytes.
     TooLarge(usize),
 }
 
 impl TxnCommand {
-    /// True where it may pass over a whole region: too long for a thread that others wait for.
+    /// Returns true if the command may scan a whole region, which is too slow for a network thread.
     pub(super) fn is_long(&self) -> bool {
         matches!(self, TxnCommand::Chore(_) | TxnCommand::ScanLocks { .. })
     }
 
-    /// About how much memory it takes.
+    /// Returns the approximate memory use in bytes.
     pub(super) fn bytes(&self) -> usize {
         let of_mutation = |one: &txn::Mutation| match &one.kind {
             MutationKind::Put(value) | MutationKind::Insert(value) => one.key.len() + value.len(),
@@ -155,7 +155,7 @@ impl TxnCommand {
         self.keys().iter().map(|key| key.encoded().len()).sum()
     }
 
-    /// The keys that it is about, for a region to have.
+    /// Returns the keys that the command names, which must all be in the region.
     pub(super) fn keys(&self) -> Vec<Key> {
         let all = |keys: &[Bytes]| keys.iter().map(|key| Key::new(key)).collect();
         match self {
@@ -177,7 +177,8 @@ impl TxnCommand {
         }
     }
 
-    /// Some tell their client what a key holds, or whether it exists, and may leave nothing there.
+    /// Records read timestamps for commands that reveal a key's value or existence but may leave no
+    /// record on it.
     pub(super) fn note_reads(&self, reads: &ReadTimestamps) {
         if let TxnCommand::Prewrite(ask) = self {
             let at = ask.for_update_ts.unwrap_or_default().max(ask.start_ts);
@@ -187,8 +188,8 @@ impl TxnCommand {
         }
     }
 
-    /// What nobody else may change meanwhile; `region` are the memcomparable keys that it has. `None`:
-    /// nothing is left to be done.
+    /// Returns the keys or range to latch, or `None` if nothing is left to do. `region` is the
+    /// region's memcomparable range.
     pub(super) fn scope(
         &mut self,
         reader: &dyn Reader,
@@ -222,12 +223,12 @@ impl TxnCommand {
             | TxnCommand::Lock(_)
             | TxnCommand::Unlock { .. } => {}
         }
-        // Those of a page are found just now.
+        // A paged command has only just found its keys.
         let keys = if named.is_empty() { self.keys() } else { named };
         Ok((!keys.is_empty()).then_some(LatchScope::Keys(keys)))
     }
 
-    /// That is the answer for the present page. True where it went well and there may be another one.
+    /// Takes the response for the current page. Returns true if it succeeded and more pages may follow.
     pub(super) fn turn_over(&mut self, answer: &Response) -> bool {
         let (locked, is_done) = match (self, answer) {
             (TxnCommand::Chore(doing), _) => return doing.turn_over(),
@@ -248,7 +249,7 @@ impl TxnCommand {
         }
     }
 
-    /// Decides, with the latches of all of its keys.
+    /// Evaluates the command. The caller must hold the latches of all its keys.
     pub(super) fn evaluate(
         &mut self,
         view: &View<'_>,
@@ -334,15 +335,15 @@ impl TxnCommand {
         }
     }
 
-    /// The answer to a request for locks that would wait for somebody who waits for it; `way` is how he does.
+    /// Returns the deadlock response to a pessimistic lock request; `way` is the rest of the cycle.
     pub(super) fn deadlock(&self, wait: Wait, way: Vec<Wait>) -> Response {
-        let TxnCommand::Lock(ask) = self else { panic!("nobody waits for {self:?}") };
+        let TxnCommand::Lock(ask) = self else { panic!("{self:?} does not wait for locks") };
         let Wait { waiter, holder, key } = wait;
         let error = MvccError::Deadlock { start_ts: waiter, lock_ts: holder, key, way };
         Response::PessimisticLock(Box::new(pessimistic_locked(ask, Err(error))))
     }
 
-    /// The answer where there is nothing (left) to do.
+    /// Returns the success response for a command with nothing left to do.
     pub(super) fn nothing(&self) -> Response {
         match self {
             TxnCommand::Prewrite(_) => Response::Prewrite(Box::default()),
@@ -364,7 +365,7 @@ impl TxnCommand {
     }
 }
 
-/// What a prewrite with all that it needs comes to.
+/// Returns the writes and the response of a completed prewrite.
 pub(super) fn dated(effect: TxnEffect<txn::Prewritten>) -> (WriteBatch, Response) {
     let TxnEffect { writes, answer } = effect;
     (writes, Response::Prewrite(Box::new(prewritten(Ok(answer)))))

@@ -1,11 +1,11 @@
-//! What a store wants of the regions that it leads, for itself: that old versions can go, and that nothing
-//! stays in doubt.
+//! Internal tasks that a leader runs through the transaction scheduler: MVCC garbage collection, and
+//! resolving proposals whose outcome is unknown.
 //!
-//! Old versions go in two steps, since what became of a transaction is written in one region and its locks
-//! are in others. First **every** region refuses what is older than the safe point, and its older locks are
-//! brought to their end ([`Chore::Settle`]). That is replicated, so it holds for each later leader. Then
-//! versions are removed that nobody can ask for any more ([`Chore::Collect`]): by commands that the leader
-//! plans, or replicas would differ.
+//! GC has two phases, because a transaction's outcome is recorded in one region while its locks are in
+//! others. First **every** region raises its safe point, so that it rejects older requests, and its
+//! older locks are resolved ([`Chore::Settle`]). The safe point is replicated and binds later leaders.
+//! Then versions that no read can need are deleted ([`Chore::Collect`]). The leader plans these
+//! deletions as commands, so that replicas stay identical.
 
 use quorate_consensus::engine::{EngineError, WriteBatch};
 use quorate_proto::{KeyRange, Tso};
@@ -21,28 +21,28 @@ use crate::core::txn::{self, CollectLimits, Collected, View};
 
 /// Maximum number of locks that one [`Chore::Settle`] returns.
 pub const LOCK_BATCH: usize = 2_048;
-/// One command deletes few records: their keys may be long.
+/// Limits of one GC command. It deletes few records, because their keys may be long.
 const LIMITS: CollectLimits = CollectLimits { records: 16_384, deletions: 128 };
 
-/// See the module.
+/// An internal task of the store on a region that it leads.
 #[derive(Clone, Debug)]
 pub enum Chore {
-    /// Nothing more than that all which was decided before is applied, or never will be.
+    /// Waits until every earlier proposal is either applied or can never be.
     Open,
-    /// From now on the region refuses reads below that, and transactions that began at it or before. The
-    /// answer has locks that such transactions still hold: without any, there never will be one again.
+    /// Raises the safe point: the region then rejects reads below it and transactions that started at
+    /// or below it. The response lists such transactions' locks; if it is empty, none can appear later.
     Settle(Tso),
-    /// Removes versions that no read at that or later needs. The region was settled up to it before, as all
-    /// others were.
+    /// Deletes versions that no read at or above this timestamp needs. All regions must have completed
+    /// [`Chore::Settle`] up to it.
     Collect(Tso),
 }
 
-/// A chore on its way.
+/// An internal task in progress.
 #[derive(Clone, Debug)]
 pub(in crate::core) struct RunningChore {
     chore: Chore,
     range: KeyRange,
-    /// Where the collection stands, and will stand once its command is applied.
+    /// The current GC position. `next` is the position once the pending command is applied.
     at: Collected,
     next: Option<Collected>,
 }
@@ -52,13 +52,13 @@ impl RunningChore {
         Self { chore, range: KeyRange::default(), at: Collected::default(), next: None }
     }
 
-    /// `region` are the memcomparable keys that the region has.
+    /// Returns the latches that the task needs. `region` is the region's memcomparable range.
     pub(super) fn scope(&mut self, region: &KeyRange) -> LatchScope {
         self.range = region.clone();
         match self.chore {
-            // Whoever is under way has begun before the region refuses him.
+            // Wait for commands in flight, which started under the old safe point.
             Chore::Settle(_) => LatchScope::Range(region.clone()),
-            // What is collected, nobody changes.
+            // GC needs no latches, because no command changes obsolete versions.
             Chore::Open | Chore::Collect(_) => LatchScope::Keys(Vec::new()),
         }
     }
@@ -79,7 +79,7 @@ impl RunningChore {
     }
 
     fn collect(&mut self, view: &View<'_>, up_to: Tso) -> Result<Evaluated, EngineError> {
-        assert!(up_to <= view.safe_point, "versions are removed that the region still serves");
+        assert!(up_to <= view.safe_point, "GC would remove versions above the safe point");
         loop {
             let at = self.at.clone();
             let (writes, next) = txn::collect(view, &self.range, up_to, at, LIMITS)?;
@@ -94,7 +94,7 @@ impl RunningChore {
         }
     }
 
-    /// True where there is more to be done.
+    /// Advances to the next page. Returns true if there is one.
     pub(super) fn turn_over(&mut self) -> bool {
         let next = self.next.take();
         let goes_on = next.is_some();
@@ -107,16 +107,16 @@ pub(super) fn nothing() -> Response {
     Response::ScanLock(Box::default())
 }
 
-/// The locks that a chore has found; `None` where it came to nothing.
+/// Returns the locks that an internal task found, or `None` if it failed.
 pub(in crate::core) fn found(answer: RequestResult) -> Option<Vec<LockInfo>> {
     match answer {
         Ok(RequestOutput::Wire(response)) => match *response {
             Response::ScanLock(found) => Some(found.locks),
-            other => panic!("a chore ends with {other:?}"),
+            other => panic!("unexpected maintenance result {other:?}"),
         },
-        Ok(other) => panic!("a chore ends with {other:?}"),
+        Ok(other) => panic!("unexpected maintenance result {other:?}"),
         Err(failure) => {
-            tracing::debug!(?failure, "a region is looked after later");
+            tracing::debug!(?failure, "GC step failed; will retry");
             None
         }
     }

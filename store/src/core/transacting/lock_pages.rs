@@ -1,14 +1,14 @@
-//! The locks of a whole region, page by page.
+//! Scans the locks of a region page by page.
 
 use quorate_consensus::engine::EngineError;
 use quorate_proto::{KeyRange, Tso};
 
 use crate::core::txn::{self, Key, LockInfo, View};
 
-/// Locks that are released in one go.
+/// Maximum number of locks released by one command.
 const PAGE: usize = 256;
 
-/// Locks of transactions that began at `max_ts` or before, `limit` of them at most.
+/// Returns up to `limit` locks of transactions that started at or before `max_ts`.
 pub(super) fn scan_locks(
     view: &View<'_>,
     max_ts: Tso,
@@ -18,7 +18,7 @@ pub(super) fn scan_locks(
     Ok(txn::collect_locks(view, max_ts, range, limit, usize::MAX)?.unwrap_or_default())
 }
 
-/// Looks for the next locks that are wanted.
+/// Fills an empty `page` with the next locked keys whose start timestamp is `wanted`.
 pub(super) fn turn_page(
     view: &View<'_>,
     region: &KeyRange,

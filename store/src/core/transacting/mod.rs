@@ -1,23 +1,23 @@
-//! How a transactional request that may change something goes through a store, step by step.
+//! The transaction scheduler: runs transactional commands under latches, step by step.
 //!
-//! As in [`serving`](super::serving), a request is a value: what happened comes in, what is to be done
-//! next comes out. Any time may pass between two steps, and anything may happen.
+//! As in [`serving`](super::serving), a request is a plain value that takes events and returns its next
+//! step. Arbitrary time may pass, and the region may change, between any two steps.
 //!
 //! ```text
-//! advance ─┬─► Wait (somebody else has its keys) ── advance
-//!          ├─► Stamp ── dated ─┐
-//!          ├─► Propose ◄───────┘ ── ended ─┬─► Answer
-//!          ├─► Confirm ── confirmed ───────┴─► Again (the next page, or a closed table) ── advance
-//!          └─► End (somebody whose client is gone) ── advance
+//! advance ─┬─► wait for latches or a lock ──► advance
+//!          ├─► fetch a timestamp ─┐
+//!          ├─► propose ◄──────────┘ ─┬─► respond
+//!          ├─► confirm the lease ────┴─► advance (next page, or the latch table was reopened)
+//!          └─► resolve an abandoned transaction ──► advance
 //! ```
 //!
-//! What it decides is replicated as a command that counts only in the term and at the version of the
-//! region under which it had the latches of all its keys ([`scheduler`]). So nobody has to be asked whether
-//! this store still leads before something is proposed; a leader of before proposes in vain.
+//! A command's writes are valid only in the term and region version in which it held its latches
+//! ([`scheduler`]). So leadership need not be confirmed before proposing: a deposed leader's proposal
+//! is rejected at apply time.
 //!
-//! Whoever waits for a lock is called when that key changes, those who came first ahead of the others, and waits
-//! for a second at most. Where somebody has held it for a moment, placement's leader is asked whether the two wait
-//! for each other: it hears of such waits from all stores.
+//! Requests that wait for a lock are woken in FIFO order when its key changes, and wait at most one
+//! second. If a wait lasts more than a moment, it is reported to placement's leader, which collects
+//! such waits from all stores and detects deadlocks.
 
 mod abandoned;
 mod ask;
@@ -47,7 +47,7 @@ use super::directory::RegionDirectory;
 use super::serving::RequestResult;
 use super::txn::Wait;
 
-/// What transactional requests share. `W` is how a request that waits is called: see [`TxnStep::Wait`].
+/// State shared by all transactional requests. `W` wakes a waiting request: see [`TxnStep::Wait`].
 pub struct Transactions<W> {
     directory: Arc<RegionDirectory>,
     engine: Arc<dyn Engine>,
@@ -55,33 +55,33 @@ pub struct Transactions<W> {
     scheduler: Mutex<TxnScheduler<W>>,
 }
 
-/// What is to be done next about a request.
+/// The next step of a transactional request.
 #[derive(Debug)]
 pub enum TxnStep {
-    /// [`TxnTask::advance`] once more.
+    /// Call [`TxnTask::advance`] again.
     Again,
-    /// The same, in a thread that may wait for the disk.
+    /// Call [`TxnTask::advance`] on a thread that may block on the disk.
     Elsewhere,
-    /// The same, once its `W` is called. It may be called in vain.
+    /// Call [`TxnTask::advance`] once the request is woken. Wake-ups may be spurious.
     Wait,
-    /// The same, and at that moment in any case. Meanwhile placement is to be asked whether the wait is part of a
-    /// circle, if one is named: [`TxnTask::deadlocked`].
+    /// Wait likewise, but at most until this time. If a wait is given, meanwhile ask placement whether
+    /// it is part of a wait-for cycle, and if so call [`TxnTask::deadlocked`].
     WaitUntil(Instant, Option<Wait>),
-    /// Ask placement for a timestamp, and for none that was asked for before: [`TxnTask::dated`].
+    /// Get a timestamp from placement, with a request sent after now, and call [`TxnTask::dated`].
     Stamp,
-    /// Renew the lease of the region, if one is named, and read the clock: [`TxnTask::confirmed`].
+    /// Renew the lease of the given region, if any, read the clock and call [`TxnTask::confirmed`].
     Confirm(Option<RegionId>),
-    /// Into the log of the region. What becomes of it: [`TxnTask::ended`].
+    /// Propose this command to the region, and pass the result to [`TxnTask::ended`].
     Propose(RegionId, Bytes),
-    /// Find out what became of the transaction with this lock of its primary, and release all of its locks.
-    /// Then [`TxnTask::advance`], whether that worked or not.
+    /// Determine the outcome of the transaction with this primary lock and resolve all its locks.
+    /// Then call [`TxnTask::advance`], even if that failed.
     End(Box<LockInfo>),
-    /// Tell the client.
+    /// Send this result to the client.
     Answer(RequestResult),
 }
 
 impl<W: Clone> Transactions<W> {
-    /// Of a store. `published` is what its reads look at.
+    /// Creates a store's shared state. `published` is shared with its read path.
     pub fn new(
         directory: Arc<RegionDirectory>,
         engine: Arc<dyn Engine>,
@@ -91,9 +91,9 @@ impl<W: Clone> Transactions<W> {
         Self { directory, engine, published, scheduler }
     }
 
-    /// `called` hears of the next change in the region. A read that has met something waits so; it looks
-    /// once more after this. False where nobody is at work there: what it has met is left of a command of
-    /// which nobody knows what became. [`Chore::Open`] finds that out.
+    /// Registers `called` to be woken by the next change in the region. A read that a memory lock blocks
+    /// calls this and then checks again. Returns false if the region has no latch table: the lock is then
+    /// left from a proposal with an unknown outcome, which [`Chore::Open`] resolves.
     pub fn watch(&self, region: RegionId, called: W) -> bool {
         self.scheduler.lock().watch(region, called)
     }

@@ -1,4 +1,4 @@
-//! Memory locks of all regions, as readers see them.
+//! The memory locks and read timestamps of all regions, like TiKV's concurrency manager.
 
 use std::collections::BTreeMap;
 
@@ -8,18 +8,18 @@ use quorate_proto::{RegionId, Tso};
 use super::scheduler::Leadership;
 use crate::core::txn::{MemoryLocks, Publication, ReadTimestamps, Undated};
 
-/// See [`MemoryLocks`]. Those of another leadership than the reader's are no obstacle: what they stood
-/// for was applied before he was admitted, or never will be.
+/// The [`MemoryLocks`] of each region. A reader ignores those of another term or version: their
+/// commits were applied before the read was admitted, or never will be.
 #[derive(Debug, Default)]
 pub struct Published {
     regions: RwLock<BTreeMap<RegionId, (Leadership, MemoryLocks)>>,
-    /// A read is noted before it looks at the locks, and a commit asks once its locks are there: one of the two
-    /// meets the other.
+    /// A read records its timestamp before checking the locks, and a commit checks these timestamps
+    /// after publishing its locks, so at least one of them sees the other.
     pub(in crate::core) reads: ReadTimestamps,
 }
 
 impl Published {
-    /// Whether a read meets what is about to be applied.
+    /// Returns true if a memory lock of this leadership blocks a read, according to `look`.
     pub(in crate::core) fn is_in_the_way(
         &self,
         region: RegionId,
@@ -32,7 +32,7 @@ impl Published {
         }
     }
 
-    /// Before it looks at the locks.
+    /// Records a read at the maximum timestamp. Call it before checking the locks.
     pub(in crate::core) fn note_newest_read(&self, region: RegionId) {
         if let Some((_, locks)) = self.regions.read().get(&region) {
             locks.note_newest_read();
@@ -47,7 +47,8 @@ impl Published {
         self.regions.write().remove(&region);
     }
 
-    /// Also returns the timestamp that its client has offered, if no read that has missed it was that late.
+    /// Publishes a prewrite's memory locks. Also returns the timestamp that its client offered, if
+    /// that is above every read that may have missed them.
     pub(super) fn publish(
         &self,
         region: RegionId,

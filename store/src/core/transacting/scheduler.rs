@@ -1,13 +1,13 @@
-//! Whose turn it is, region by region.
+//! Per-region latch tables.
 //!
-//! Each region that is led here has a table for the present term and version: the latches of its keys,
-//! and who waits for them. A table opens with an empty command. Once that is applied, so is everything
-//! that anybody decided before, and nothing of it can come later: commands count only in the term and
-//! version that they name. With another term or version the table is closed, and whoever waits begins
-//! anew.
+//! Each locally led region has a table for its current term and version, with the latches of its keys
+//! and their waiters. A table is opened by proposing an empty command as a barrier. Once that is
+//! applied, every earlier proposal has been applied or never will be, because commands are valid only
+//! in the term and version that they carry. If either changes, the table is closed and its waiters
+//! start over.
 //!
-//! Where nobody can say what became of a command, no further turn is given. Once the last one is over the
-//! table is closed, too, and the next one opens behind whatever may still be in the log.
+//! After a proposal with an unknown outcome, the table grants no more latches. It is closed once the
+//! last holder releases, and the next table's barrier follows whatever may still be in the log.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,10 +17,10 @@ use quorate_proto::{KeyRange, RegionId, Term, Tso};
 use super::published::Published;
 use crate::core::txn::{Key, Latches, Publication, Ticket, Undated};
 
-/// Tables beyond which those that nobody uses are closed.
+/// Number of tables at which idle ones are closed.
 const TABLES: usize = 1_024;
 
-/// Under which leader and borders something was decided.
+/// The term and region version under which a command is evaluated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Leadership {
     /// The leader's term.
@@ -29,14 +29,14 @@ pub struct Leadership {
     pub version: u64,
 }
 
-/// What a request keeps others from changing.
+/// The keys or range that a request latches.
 #[derive(Clone, Debug)]
 pub(super) enum LatchScope {
     Keys(Vec<Key>),
     Range(KeyRange),
 }
 
-/// A place at a table.
+/// Identifies a request's entry in a latch table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct LatchPlace {
     region: RegionId,
@@ -44,31 +44,31 @@ pub(super) struct LatchPlace {
     ticket: Ticket,
 }
 
-/// How somebody was received.
+/// The result of requesting latches.
 #[derive(Debug)]
 pub(super) enum Entered {
-    /// It is its turn.
+    /// The request holds its latches.
     Turn(LatchPlace),
-    /// It is called when it is.
+    /// The request is queued, and is woken when it holds them.
     Waits(LatchPlace),
-    /// It opens the table: it proposes an empty command, then [`TxnScheduler::opened`], and enters again.
+    /// The request must open the table: propose an empty command, call [`TxnScheduler::opened`], retry.
     Opens(LatchPlace),
-    /// It is called when it may enter again.
+    /// The table is closing. The request is woken when it may retry.
     Closed,
-    /// What it knows of the region is old.
+    /// The request's term or region version is stale.
     Outdated,
 }
 
-/// Whether a place has its turn.
+/// Whether a queued request holds its latches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LatchTurn {
     Now,
     Later,
-    /// Its table takes nobody any more.
+    /// The table is closed or closing, so the request must start over.
     Never,
 }
 
-/// All tables of a store. `W` is how somebody who waits is called.
+/// The latch tables of a store. `W` wakes a waiting request.
 #[derive(Debug)]
 pub(super) struct TxnScheduler<W> {
     next: u64,
@@ -82,17 +82,17 @@ struct LatchTable<W> {
     leadership: Leadership,
     latches: Latches,
     waiting: BTreeMap<Ticket, W>,
-    /// Those whose turn it is.
+    /// The requests that hold their latches.
     turns: BTreeSet<Ticket>,
-    /// Nobody can say what became of a command.
+    /// A proposal's outcome is unknown, so no more latches are granted.
     lost: bool,
-    /// They wait for anything to change.
+    /// Requests that wait for any change in the region.
     watchers: Vec<W>,
-    /// They wait for a key to change, in the order in which they came.
+    /// Requests that wait for a key to change, in FIFO order per key.
     waiters: BTreeMap<(Key, u64), W>,
 }
 
-/// Somebody who waits for a key to change.
+/// A request's entry in the wait queue of a locked key.
 #[derive(Clone, Debug)]
 pub(super) struct LockWaiter {
     place: LatchPlace,
@@ -101,7 +101,7 @@ pub(super) struct LockWaiter {
 }
 
 impl<W> LatchTable<W> {
-    /// Calls those who wait for what has just been changed.
+    /// Wakes the lock waiters on the keys that `by` has just changed.
     fn wake(&mut self, by: Ticket, woken: &mut Vec<W>) {
         if self.waiters.is_empty() {
             return;
@@ -126,8 +126,8 @@ impl<W: Clone> TxnScheduler<W> {
         Self { next: 0, tables: BTreeMap::new(), published }
     }
 
-    /// Somebody wants to change something. `called` is kept where he has to wait. Whoever is in `woken`
-    /// afterwards is to be called.
+    /// Requests the latches of `scope`. Keeps `called` if the request must wait. The caller must wake
+    /// everything that is appended to `woken`.
     pub(super) fn enter(
         &mut self,
         region: RegionId,
@@ -176,7 +176,7 @@ impl<W: Clone> TxnScheduler<W> {
         self.next += 1;
         let number = self.next;
         let mut latches = Latches::default();
-        // Nobody else has a turn before it is open.
+        // Latch the whole range until the table is open.
         let (ticket, _) = latches.enter_range(KeyRange::default());
         let table = LatchTable {
             number,
@@ -204,20 +204,20 @@ impl<W: Clone> TxnScheduler<W> {
         self.tables.get_mut(&place.region).filter(|table| table.number == place.table)
     }
 
-    /// The table of somebody who has his turn, unless it is closed.
+    /// Returns the table in which `place` holds its latches, unless it is closed.
     fn held(&mut self, place: LatchPlace) -> Option<&mut LatchTable<W>> {
         let table = self.table(place)?;
         assert!(table.turns.contains(&place.ticket), "{place:?} acts without its latches");
         Some(table)
     }
 
-    /// The empty command is applied: what was published before is settled.
+    /// Opens the table once its empty command is applied, and clears the earlier memory locks.
     pub(super) fn opened(&mut self, place: LatchPlace, woken: &mut Vec<W>) {
         if let Some(table) = self.held(place) {
-            // Chores that latch nothing do not wait for this.
+            // Internal tasks without latches do not wait for the table to open.
             let mut others = table.turns.iter().filter(|ticket| **ticket != place.ticket);
             let are_keyless = others.all(|it| matches!(table.latches.scope(*it), ([], None)));
-            assert!(are_keyless, "somebody decides about keys before their table is open");
+            assert!(are_keyless, "keys are latched before their table is open");
             let leadership = table.leadership;
             self.published.open(place.region, leadership);
             self.leave(place, true, woken);
@@ -232,7 +232,7 @@ impl<W: Clone> TxnScheduler<W> {
         }
     }
 
-    /// His turn is over. Says whether he has `changed` anything.
+    /// Releases the latches. If `changed` is set, also wakes the requests that wait for a change.
     pub(super) fn leave(&mut self, place: LatchPlace, changed: bool, woken: &mut Vec<W>) {
         let Some(table) = self.held(place) else { return };
         table.turns.remove(&place.ticket);
@@ -249,11 +249,11 @@ impl<W: Clone> TxnScheduler<W> {
         for ticket in table.latches.leave(place.ticket) {
             let called = table.waiting.remove(&ticket);
             table.turns.insert(ticket);
-            woken.push(called.expect("who stands in line waits to be called"));
+            woken.push(called.expect("a queued request has a waker"));
         }
     }
 
-    /// His turn is over, and nobody can say what became of his command.
+    /// Releases the latches after a proposal whose outcome is unknown, and starts closing the table.
     pub(super) fn lose(&mut self, place: LatchPlace, woken: &mut Vec<W>) {
         let Some(table) = self.table(place) else { return };
         table.lost = true;
@@ -261,15 +261,15 @@ impl<W: Clone> TxnScheduler<W> {
         self.leave(place, true, woken);
     }
 
-    /// `called` hears of the next change in the region, unless there is no table: then nobody changes
-    /// anything.
+    /// Registers `called` to be woken by the next change in the region. Returns false if there is no
+    /// table, in which case no change is coming.
     pub(super) fn watch(&mut self, region: RegionId, called: W) -> bool {
         let table = self.tables.get_mut(&region);
         table.map(|table| table.watchers.push(called)).is_some()
     }
 
-    /// `called` hears of the next change of a key, from somebody who has his turn: nothing of it can change
-    /// meanwhile. `before`: he has waited for it already, and keeps his place.
+    /// Registers `called` to be woken when `key` changes. The caller holds the key's latch, so no
+    /// change is missed. `before` is its earlier wait, whose queue position it keeps for the same key.
     pub(super) fn wait(
         &mut self,
         place: LatchPlace,
@@ -284,15 +284,15 @@ impl<W: Clone> TxnScheduler<W> {
         Some(LockWaiter { place, key, number })
     }
 
-    /// He waits no longer.
+    /// Removes a request from a key's wait queue.
     pub(super) fn stop_waiting(&mut self, waiter: &LockWaiter) {
         if let Some(table) = self.table(waiter.place) {
             table.waiters.remove(&(waiter.key.clone(), waiter.number));
         }
     }
 
-    /// Shows readers the keys of a transaction that lacks its timestamp, and returns that if it need not
-    /// ask. `None` where its table is closed.
+    /// Publishes memory locks for a prewrite that has no timestamp yet, and returns the client's
+    /// offered timestamp if it is usable. Returns `None` if the table is closed.
     pub(super) fn publish(
         &mut self,
         place: LatchPlace,
@@ -308,8 +308,7 @@ impl<W: Clone> TxnScheduler<W> {
         }
     }
 
-    /// Its keys are in nobody's way any more: readers that have met them are called, whether or not anything
-    /// was written.
+    /// Removes a prewrite's memory locks and wakes blocked readers, whether or not it wrote anything.
     pub(super) fn withdraw(
         &mut self,
         place: LatchPlace,

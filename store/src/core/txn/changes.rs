@@ -1,4 +1,4 @@
-//! What a request does to locks and records, written down once for all requests.
+//! The writes to locks and commit records that all transactional operations are built from.
 
 use bytes::Bytes;
 use quorate_consensus::engine::{Cf, WriteBatch};
@@ -7,13 +7,13 @@ use quorate_proto::Tso;
 use super::key::Key;
 use super::record::{Lock, LockKind, SHORT_VALUE_BYTES, WriteKind, WriteRecord};
 
-/// What is to be replicated, and the answer that leaves once it is applied. Without changes it is a
-/// read: whoever answers must still lead.
+/// The writes to replicate, and the output to return once they are applied. Without writes the
+/// operation is a read, so leadership must be confirmed before responding.
 #[derive(Clone, Debug, PartialEq)]
 pub struct TxnEffect<A> {
-    /// Changes of the families of transactions, all of them or none.
+    /// Writes to the MVCC column families, to be applied atomically.
     pub writes: WriteBatch,
-    /// The answer.
+    /// The operation's output.
     pub answer: A,
 }
 
@@ -23,14 +23,14 @@ impl<A> TxnEffect<A> {
     }
 }
 
-/// Sets the lock of a key; `value` is what a `Put` will put.
+/// Writes a key's lock; `value` is the value of a `Put`.
 pub(super) fn put_lock(batch: &mut WriteBatch, key: &Key, mut lock: Lock, value: Option<Bytes>) {
     assert_eq!(lock.kind == LockKind::Put, value.is_some(), "a put has a value, and only a put");
     lock.value = put_value(batch, key, lock.start_ts, value);
     batch.put(Cf::Lock, key.encoded().clone(), lock.encode());
 }
 
-/// Stores a value that is long, and returns one that is short.
+/// Writes a long value to the value column family, or returns a short one to be inlined.
 fn put_value(
     batch: &mut WriteBatch,
     key: &Key,
@@ -45,7 +45,7 @@ fn put_value(
     None
 }
 
-/// Changes nothing of a lock but its promises.
+/// Rewrites a lock with updated metadata, such as its TTL or `min_commit_ts`.
 pub(super) fn replace_lock(batch: &mut WriteBatch, key: &Key, lock: &Lock) {
     batch.put(Cf::Lock, key.encoded().clone(), lock.encode());
 }
@@ -54,7 +54,7 @@ pub(super) fn remove_lock(batch: &mut WriteBatch, key: &Key) {
     batch.delete(Cf::Lock, key.encoded().clone());
 }
 
-/// Commits what a lock holds. A pessimistic one holds nothing: it only goes.
+/// Commits a lock's mutation. A pessimistic lock has none and is just removed.
 pub(super) fn commit_lock(batch: &mut WriteBatch, key: &Key, lock: &Lock, commit_ts: Tso) {
     let kind = match lock.kind {
         LockKind::Put => WriteKind::Put(lock.value.as_deref()),
@@ -62,14 +62,14 @@ pub(super) fn commit_lock(batch: &mut WriteBatch, key: &Key, lock: &Lock, commit
         LockKind::Lock => WriteKind::Lock,
         LockKind::Pessimistic => return remove_lock(batch, key),
     };
-    assert!(commit_ts > lock.start_ts, "a transaction commits after it began");
-    assert!(commit_ts >= lock.min_commit_ts, "readers were promised a later commit");
+    assert!(commit_ts > lock.start_ts, "commit_ts must be above start_ts");
+    assert!(commit_ts >= lock.min_commit_ts, "commit_ts must be at least min_commit_ts");
     let record = WriteRecord { start_ts: lock.start_ts, kind };
     batch.put(Cf::Write, key.committed(commit_ts), record.encode());
     remove_lock(batch, key);
 }
 
-/// Commits without a lock before it, in one phase.
+/// Commits a mutation without a prior lock (1PC).
 pub(in crate::core) fn commit_at_once(
     batch: &mut WriteBatch,
     key: &Key,
@@ -87,8 +87,8 @@ pub(in crate::core) fn commit_at_once(
     batch.put(Cf::Write, key.committed(commit_ts), WriteRecord { start_ts, kind }.encode());
 }
 
-/// Makes sure that the transaction never commits on a key, whatever comes late. `lock` is the one it
-/// holds there.
+/// Writes a rollback record, so that late requests can never commit the transaction on this key.
+/// `lock` is the transaction's lock on it, if any.
 pub(super) fn roll_back(batch: &mut WriteBatch, key: &Key, start_ts: Tso, lock: Option<&Lock>) {
     batch.put(Cf::Rollback, key.started(start_ts), Bytes::new());
     let Some(lock) = lock else { return };

@@ -1,8 +1,8 @@
-//! Whether a transaction may take a key at its prewrite.
+//! Checks whether a prewrite may lock a key: lock conflicts, write conflicts and constraints.
 //!
-//! Late and repeated requests are told apart from new ones by what the key remembers: a lock of the
-//! same transaction, its commit, its rollback. A commit of its own is looked for before any refusal,
-//! since the client of a committed transaction must never hear that it failed.
+//! Late and duplicate requests are recognized by the transaction's own lock, commit record or rollback
+//! record on the key. Its commit record is looked up before any error is returned, because the client
+//! of a committed transaction must never be told that it failed.
 
 use bytes::Bytes;
 use quorate_proto::Tso;
@@ -15,7 +15,7 @@ use super::prewrite::{
 use super::record::{Lock, LockKind};
 use super::view::{Since, View};
 
-/// A key that the transaction gets.
+/// A key that passed the checks, with the contents of its new lock.
 #[derive(Clone, Debug)]
 pub(super) struct KeyClaim {
     pub(super) key: Key,
@@ -25,21 +25,21 @@ pub(super) struct KeyClaim {
     pub(super) ttl_ms: u64,
     pub(super) for_update_ts: Tso,
     pub(super) min_commit_ts: Tso,
-    /// It has a pessimistic lock of the transaction already.
+    /// Whether the transaction already holds a pessimistic lock on the key.
     pub(super) is_held: bool,
 }
 
-/// What one key says.
+/// The result of checking one key.
 pub(super) enum Checked {
     Free(KeyClaim),
-    /// It was only looked at.
+    /// The key was only checked and needs no lock.
     Nothing,
-    /// An earlier attempt has locked it.
+    /// An earlier attempt of this prewrite has locked the key.
     Repeated(Lock),
     /// The transaction is committed.
     Committed(Tso),
     Locked(LockInfo),
-    /// What the client claims is not so.
+    /// The client's assertion about the key is false.
     Wrong(MvccError),
 }
 
@@ -69,12 +69,12 @@ struct KeyCheck<'a> {
 }
 
 impl KeyCheck<'_> {
-    /// `own` is the pessimistic lock of the transaction.
+    /// Checks a key that is not prewritten yet. `own` is the transaction's pessimistic lock on it.
     fn take(self, own: Option<Lock>, other: Option<Lock>) -> Result<Checked, TxnFailure> {
         let is_locked = self.mutation.pessimistic == PessimisticAction::Locked;
         if let Some(lock) = &own {
             self.check_held(lock)?;
-            // Nobody has committed since it was taken.
+            // No other transaction can have committed since the lock was taken.
             if is_locked {
                 let strict = self.request.assertion_level == AssertionLevel::Strict;
                 return self.claim(own, strict);
@@ -104,7 +104,7 @@ impl KeyCheck<'_> {
         self.claim(own, looks)
     }
 
-    /// The lock that a pessimistic transaction holds must be the one it thinks it holds.
+    /// Checks that the pessimistic lock is the one that the client expects.
     fn check_held(&self, lock: &Lock) -> Result<(), TxnFailure> {
         if self.request.for_update_ts.is_none() {
             let reason = "an optimistic transaction has a pessimistic lock: use one kind only";
@@ -116,7 +116,7 @@ impl KeyCheck<'_> {
         }
     }
 
-    /// Whether rollbacks and commits of the key leave room for the transaction.
+    /// Checks the key's rollback and commit records for conflicts with the transaction.
     fn check_history(&self, since: Since) -> Result<(), TxnFailure> {
         let Prewrite { start_ts, for_update_ts, is_retry, .. } = *self.request;
         let action = self.mutation.pessimistic;
@@ -131,7 +131,7 @@ impl KeyCheck<'_> {
         let conflict = |reason| Err(self.conflict((by, commit_ts), reason));
         match (for_update_ts, action) {
             (None, _) if commit_ts > start_ts => conflict(ConflictReason::Optimistic),
-            // The lock is lost. That does no harm where nothing has happened since.
+            // The pessimistic lock is lost, which is harmless only if nothing has committed since.
             (Some(_), PessimisticAction::Locked) if commit_ts >= start_ts => Err(self.lost()),
             (Some(_), PessimisticAction::CheckConstraints) if commit_ts > start_ts => {
                 conflict(ConflictReason::LazyUniquenessCheck)
@@ -143,7 +143,7 @@ impl KeyCheck<'_> {
         }
     }
 
-    /// A first attempt of a pessimistic transaction relies on the locks that it has.
+    /// Returns whether to check constraints. A first pessimistic attempt relies on its locks instead.
     fn checks_constraints(&self) -> bool {
         match (self.request.for_update_ts, self.mutation.pessimistic) {
             (None, _) | (Some(_), PessimisticAction::CheckConstraints) => true,
@@ -159,8 +159,9 @@ impl KeyCheck<'_> {
         }
     }
 
-    /// Whether a key that is only checked decides about the commit all the same. The Rust client makes it
-    /// the primary, or lists it among the secondaries; Go's, which alone bounds its commit, does neither.
+    /// Returns true if a check-only key needs a lock because it decides the commit. The Rust client
+    /// makes such a key the primary or a secondary. The Go client, the only one that sets
+    /// `max_commit_ts`, does neither.
     fn needs_lock(&self) -> bool {
         self.mutation.key == self.request.primary
             || matches!(self.request.mode, CommitMode::Async { max_commit_ts: Tso::ZERO, .. })
@@ -193,7 +194,7 @@ impl KeyCheck<'_> {
         if let Some(lock) = held {
             let is_own = lock.start_ts == request.start_ts && lock.is_pessimistic();
             assert!(is_own, "a prewrite replaces no lock but its own pessimistic one");
-            // Heartbeats and readers may have moved them.
+            // Heartbeats and readers may have raised the lock's values.
             claim.ttl_ms = claim.ttl_ms.max(lock.ttl_ms);
             claim.for_update_ts = claim.for_update_ts.max(lock.for_update_ts);
             claim.min_commit_ts = claim.min_commit_ts.max(lock.min_commit_ts);

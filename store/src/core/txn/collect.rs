@@ -1,12 +1,12 @@
-//! Which old versions may go.
+//! MVCC garbage collection: finds the obsolete versions in a region.
 //!
-//! Nobody reads below the safe point any more. So of what was committed to a key up to it, only the
-//! newest value counts, and nothing at all where that is a deletion; neither do rollbacks of
-//! transactions that began up to it, since such a transaction is refused whatever it wants
-//! ([`MvccError::TooOld`]). All locks up to the safe point must have been resolved before.
+//! Reads below the safe point are rejected. So of a key's versions up to the safe point only the newest
+//! is needed, and not even that if it is a deletion. Rollback records up to it are obsolete too, because
+//! every request of such a transaction is rejected ([`MvccError::TooOld`]). All locks up to the safe
+//! point must have been resolved first.
 //!
-//! The leader plans, page by page, and every replica deletes the same. With the first page goes the
-//! safe point itself: from then on the region refuses what is below it, whoever leads.
+//! The leader plans the deletions page by page, and every replica applies the same ones. The safe point
+//! is replicated before the first page, so the region rejects older requests under any leader.
 //!
 //! [`MvccError::TooOld`]: super::MvccError::TooOld
 
@@ -20,12 +20,12 @@ use super::key::{Key, key_of, start_ts_of};
 use super::record::{WriteKind, WriteRecord};
 use super::view::{View, parse_write};
 
-/// How much is looked at, and deleted, in one go.
+/// Limits of one GC page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CollectLimits {
-    /// Records that are read.
+    /// Maximum number of records read.
     pub records: usize,
-    /// Records that are deleted.
+    /// Maximum number of records deleted.
     pub deletions: usize,
 }
 
@@ -35,32 +35,32 @@ impl Default for CollectLimits {
     }
 }
 
-/// Where a collection stands in the region. The default is its beginning.
+/// The position of a GC pass in a region. The default is the region's start.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Collected {
-    /// Write records have been looked at; it goes on with rollbacks.
+    /// The write records are done, and the pass is in the rollback records.
     in_rollbacks: bool,
-    /// First key of that family that was not; empty: none was.
+    /// The next key to visit in that column family; empty for its start.
     from: Bytes,
-    /// It stands among the records of a key.
+    /// Set if the pass stopped within the records of one key.
     key: Option<Unfinished>,
 }
 
-/// A key whose write records are being looked at, the newest first.
+/// A key whose write records are being visited, newest first.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Unfinished {
     key: Key,
-    /// What counts of the key was found: all behind it may go.
+    /// The newest version up to the safe point was found, so all older ones are obsolete.
     kept: bool,
-    /// What counts is this deletion. It goes with the last one behind it, or the value behind it would
-    /// be back.
+    /// Set if that version is a deletion. It is deleted last, or an older value would reappear.
     deleted: Option<Bytes>,
 }
 
-/// The next deletions in a region of that memcomparable range, and where to go on; `None` at its end.
+/// Returns the next page of deletions in the memcomparable `range`, and the position to resume from,
+/// or `None` at the end.
 ///
 /// # Errors
-/// The engine.
+/// The engine failed.
 pub fn collect(
     view: &View<'_>,
     range: &KeyRange,
@@ -150,7 +150,7 @@ impl CollectPass {
     }
 }
 
-/// Deletes rollbacks.
+/// Deletes obsolete rollback records.
 fn rollbacks(
     view: &View<'_>,
     rest: &KeyRange,

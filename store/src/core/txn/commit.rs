@@ -1,4 +1,4 @@
-//! The second phase: commits and rollbacks of keys by their transaction, or for it.
+//! The second phase of 2PC: commit, rollback and lock resolution.
 
 use std::collections::BTreeMap;
 
@@ -12,8 +12,8 @@ use super::key::Key;
 use super::record::Lock;
 use super::view::View;
 
-/// Commits plain keys of a transaction, all of them or none. Returns when it committed: earlier than
-/// asked for where somebody has finished it already.
+/// Atomically commits a transaction on the user keys `keys`. Returns its commit timestamp, which is
+/// the existing one if the transaction was already committed.
 ///
 /// # Errors
 /// [`MvccError::CommitTsExpired`], [`MvccError::TxnLockNotFound`], [`MvccError::TooOld`].
@@ -48,12 +48,12 @@ fn check_order(start_ts: Tso, commit_ts: Tso) -> Result<(), MvccError> {
     match commit_ts > start_ts {
         true => Ok(()),
         false => {
-            Err(MvccError::Invalid("a transaction commits after it began: ask for a timestamp"))
+            Err(MvccError::Invalid("commit_ts must be above start_ts: get a new timestamp"))
         }
     }
 }
 
-/// Whether the lock may commit at that timestamp. It may go at any, where it holds nothing.
+/// Checks `commit_ts` against the lock's `min_commit_ts`. A pessimistic lock is exempt.
 fn check_promise(plain: &Bytes, lock: &Lock, commit_ts: Tso) -> Result<(), MvccError> {
     let &Lock { start_ts, min_commit_ts, .. } = lock;
     match commit_ts >= min_commit_ts || lock.is_pessimistic() {
@@ -65,8 +65,8 @@ fn check_promise(plain: &Bytes, lock: &Lock, commit_ts: Tso) -> Result<(), MvccE
     }
 }
 
-/// Rolls back plain keys of a transaction, all of them or none, for good: also those that it has not
-/// come to yet.
+/// Atomically and permanently rolls back a transaction on the user keys `keys`, including those that
+/// it has not prewritten yet.
 ///
 /// # Errors
 /// [`MvccError::Committed`], [`MvccError::TooOld`].
@@ -89,8 +89,8 @@ pub fn batch_rollback(
     Ok(TxnEffect { writes, answer: () })
 }
 
-/// Adds the rollback of a key, where it is not known already; returns the commit that forbids it.
-/// `lock` is that of the transaction.
+/// Adds a key's rollback unless it is already recorded. Returns the commit timestamp instead if the
+/// transaction has committed. `lock` is the transaction's lock on the key, if any.
 pub(super) fn roll_back_key(
     view: &View<'_>,
     writes: &mut WriteBatch,
@@ -108,21 +108,21 @@ pub(super) fn roll_back_key(
     Ok(None)
 }
 
-/// What became of a transaction that was to be cleaned up.
+/// The outcome of a [`cleanup`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Cleaned {
-    /// It is rolled back.
+    /// The transaction is rolled back.
     RolledBack,
-    /// It had committed.
+    /// The transaction had committed at this timestamp.
     Committed(Tso),
-    /// It may be committed, which depends on its other locks: ask those, then again.
+    /// The outcome of this async commit depends on its secondary locks: check them, then retry.
     Unknown(LockInfo),
 }
 
-/// Rolls a transaction back on its primary; with a `current_ts` only if its lock has expired by then.
+/// Rolls back a transaction on its primary. If `current_ts` is set, the lock must have expired by then.
 ///
 /// # Errors
-/// [`MvccError::Locked`] where it has not.
+/// [`MvccError::Locked`] if the lock has not expired.
 pub fn cleanup(
     view: &View<'_>,
     start_ts: Tso,
@@ -146,11 +146,11 @@ pub fn cleanup(
     Ok(TxnEffect { writes, answer })
 }
 
-/// Releases locks of transactions whose outcome is known: committed then, or rolled back (`None`).
-/// Keys that are not locked by them (any more) are left alone, and so are all others.
+/// Resolves locks by `outcomes`, which maps start timestamps to a commit timestamp, or to `None` for a
+/// rollback. Keys that those transactions have not locked are skipped.
 ///
 /// # Errors
-/// [`MvccError::CommitTsExpired`]: the outcome cannot be right.
+/// [`MvccError::CommitTsExpired`] if a commit timestamp is below a lock's `min_commit_ts`.
 pub fn resolve_locks(
     view: &View<'_>,
     outcomes: &BTreeMap<Tso, Option<Tso>>,
@@ -166,7 +166,7 @@ pub fn resolve_locks(
                 check_order(lock.start_ts, *commit_ts)?;
                 let plain = key.plain();
                 // A client can commit its primary below the `min_commit_ts` of a secondary. The
-                // primary decides, so behind the safe point that lock must not block collection.
+                // primary decides, so below the safe point that lock must not block GC.
                 let is_secondary = lock.async_commit.is_none() && lock.primary != plain;
                 if is_secondary && *commit_ts <= view.safe_point {
                     lock.min_commit_ts = Tso::ZERO;
@@ -179,11 +179,11 @@ pub fn resolve_locks(
     Ok(TxnEffect { writes, answer: () })
 }
 
-/// Removes pessimistic locks of a transaction that it took up to `for_update_ts`. Nothing is
-/// remembered of them: it may lock the keys again.
+/// Removes the pessimistic locks that a transaction took up to `for_update_ts`. No rollback record is
+/// written, so it may lock the keys again.
 ///
 /// # Errors
-/// The engine.
+/// The engine failed.
 pub fn pessimistic_rollback(
     view: &View<'_>,
     start_ts: Tso,

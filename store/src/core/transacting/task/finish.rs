@@ -1,4 +1,4 @@
-//! From what a request has decided to its answer: a timestamp, the log, or the lease.
+//! The steps after evaluation: fetching a timestamp, then replicating or confirming the lease.
 
 use quorate_consensus::view::Lease;
 use quorate_proto::Tso;
@@ -13,7 +13,7 @@ use crate::core::transacting::{Transactions, TxnStep};
 use crate::core::txn::Prewritten;
 
 impl TxnTask {
-    /// Certainly nothing was done.
+    /// Releases the latches and fails a request that had no effect.
     pub(super) fn give_up<W: Clone>(
         &mut self,
         all: &Transactions<W>,
@@ -26,8 +26,8 @@ impl TxnTask {
         TxnStep::Answer(Err(failure))
     }
 
-    /// Nothing changes: the answer holds if this store has led all the time. An empty command finds that
-    /// out where there is no lease.
+    /// Finishes a request without writes. Its response is valid if this store was the leader throughout,
+    /// which the lease confirms, or else an empty command.
     pub(super) fn confirm(
         &mut self,
         admission: TxnAdmission,
@@ -45,10 +45,10 @@ impl TxnTask {
         TxnStep::Propose(self.region(), admission.empty_command(time_ms))
     }
 
-    /// The clock was read since.
+    /// Checks the lease against a clock reading taken after the evaluation.
     ///
     /// # Panics
-    /// It waits for something else.
+    /// Panics unless the last step was [`TxnStep::Confirm`].
     pub fn confirmed<W: Clone>(
         &mut self,
         all: &Transactions<W>,
@@ -64,14 +64,14 @@ impl TxnTask {
                 all.scheduler.lock().leave(place, false, woken);
                 self.answer(response)
             }
-            phase => panic!("a request is confirmed while it is {phase:?}"),
+            phase => panic!("unexpected lease check in phase {phase:?}"),
         }
     }
 
-    /// Placement gave a timestamp that was asked for since, or none.
+    /// Continues with a fresh timestamp from placement, or `None` if that failed.
     ///
     /// # Panics
-    /// It waits for something else.
+    /// Panics unless the last step was [`TxnStep::Stamp`].
     pub fn dated<W: Clone>(
         &mut self,
         all: &Transactions<W>,
@@ -84,16 +84,16 @@ impl TxnTask {
             return self.compare_with_fresh(timestamp);
         }
         let TxnPhase::Stamping(admission, place, publication, undated) = phase else {
-            panic!("a request gets a timestamp while it is {phase:?}");
+            panic!("unexpected timestamp in phase {phase:?}");
         };
         let Some(timestamp) = timestamp else {
             all.scheduler.lock().withdraw(place, publication, woken);
-            let words = "placement gives no timestamps at the moment";
+            let words = "could not get a timestamp from placement";
             return self.give_up(all, place, RegionError::Busy(words).into(), woken);
         };
         let effect = undated.at(timestamp);
         if let Prewritten::Async(commit_ts) | Prewritten::Committed(commit_ts) = effect.answer {
-            assert!(commit_ts >= timestamp, "a commit lies below reads that have missed it");
+            assert!(commit_ts >= timestamp, "commit_ts is below reads that missed the commit");
             all.scheduler.lock().date(place, publication, commit_ts);
         }
         let (writes, response) = dated(effect);
@@ -109,10 +109,10 @@ impl TxnTask {
         }
     }
 
-    /// What became of the command: it is applied, or it failed.
+    /// Continues with the result of the proposed command.
     ///
     /// # Panics
-    /// It has proposed nothing.
+    /// Panics unless the last step was [`TxnStep::Propose`].
     pub fn ended<W: Clone>(
         &mut self,
         all: &Transactions<W>,
@@ -125,7 +125,7 @@ impl TxnTask {
                 TxnPhase::Proposed(place, publication, response) => {
                     (place, publication, Some(response))
                 }
-                phase => panic!("a command ends while its request is {phase:?}"),
+                phase => panic!("unexpected proposal result in phase {phase:?}"),
             };
         let mut scheduler = all.scheduler.lock();
         match (result, response) {
@@ -141,7 +141,7 @@ impl TxnTask {
                 self.answer(response)
             }
             (Err(failure), None) => {
-                // Nobody takes a turn before the table is open, and an empty command changes nothing.
+                // The empty command changes nothing and no latches were granted, so a retry is safe.
                 scheduler.lose(place, woken);
                 TxnStep::Answer(Err(match failure {
                     RequestFailure::Undetermined(_) => RegionError::StaleCommand.into(),
@@ -149,7 +149,7 @@ impl TxnTask {
                 }))
             }
             (Err(RequestFailure::Undetermined(region)), Some(_)) => {
-                // Its keys stay published: readers must not miss what may still come.
+                // Keep the memory locks: readers must not miss a commit that may still be applied.
                 scheduler.lose(place, woken);
                 TxnStep::Answer(Err(RequestFailure::Undetermined(region)))
             }

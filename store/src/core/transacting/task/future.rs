@@ -2,7 +2,7 @@
 //!
 //! A version committed in the future is invisible to readers and conflicts with every writer until
 //! then, and garbage collection never reaches a lock that starts there. The store's reading of
-//! placement's clock settles nearly all requests. That clock can jump, so a request is refused only
+//! placement's clock decides nearly all requests. That clock can jump, so a request is refused only
 //! after a comparison with a fresh timestamp.
 //!
 //! Rollbacks are not checked: they remove such locks, which earlier releases accepted.
@@ -21,8 +21,8 @@ const TOLERANCE_MS: u64 = 5_000;
 impl TxnTask {
     /// Records the newest timestamp that the request would store.
     ///
-    /// `committed` lists transactions whose commit the client has read from their primary. Their other
-    /// locks must follow it, even if an earlier release accepted that commit in the future.
+    /// `committed` lists transactions whose commit the client has read from their primary. Their
+    /// secondaries must commit too, even if an earlier release accepted a future commit timestamp.
     pub(in crate::core) fn note_timestamps(&mut self, committed: &[u64]) {
         self.newest = match &self.ask {
             TxnCommand::Prewrite(ask) => {
@@ -37,7 +37,7 @@ impl TxnTask {
                 }
                 unverified.into_values().flatten().max().unwrap_or_default()
             }
-            // It raises the lock's `min_commit_ts`.
+            // The check raises the lock's `min_commit_ts`.
             TxnCommand::CheckStatus(ask) if !ask.caller_start_ts.is_max() => ask.caller_start_ts,
             TxnCommand::CheckStatus(_)
             | TxnCommand::BatchRollback { .. }
@@ -62,7 +62,7 @@ impl TxnTask {
     /// Continues or refuses the request, given a `fresh` timestamp from placement.
     pub(super) fn compare_with_fresh(&mut self, fresh: Option<Tso>) -> TxnStep {
         let failure = match fresh {
-            None => RegionError::Busy("placement gives no timestamps at the moment").into(),
+            None => RegionError::Busy("could not get a timestamp from placement").into(),
             Some(fresh) if self.is_ahead_of(fresh.physical_ms()) => RequestFailure::Invalid(
                 format!("timestamp {} lies in the future: ask placement for one", self.newest),
             ),

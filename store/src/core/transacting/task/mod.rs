@@ -1,4 +1,4 @@
-//! One request, from its arrival until it is evaluated. [`finish`] has the rest.
+//! A transactional request from arrival to evaluation. The later steps are in [`finish`].
 
 mod finish;
 mod future;
@@ -26,24 +26,24 @@ use crate::core::read::{Effort, LockScan};
 use crate::core::serving::{ReadRequest, RequestFailure, RequestOutput};
 use crate::core::txn::{Key, MutationKind, Publication, Undated, View, Wait};
 
-/// How long a lock of somebody else is waited for before placement hears of it.
+/// How long a request waits for a lock before the wait is reported for deadlock detection.
 const MOMENT: Duration = Duration::from_millis(50);
-/// Until it hears of it again.
+/// Interval between further reports of the same wait.
 const TOLD_AGAIN: Duration = Duration::from_millis(250);
 
-/// A transactional request on its way: see the [module](super).
+/// A transactional request in progress: see the [scheduler](super) for its steps.
 #[derive(Debug)]
 pub struct TxnTask {
     pub(in crate::core) context: Context,
     ask: TxnCommand,
     phase: TxnPhase,
-    /// How long it waits for the locks of others, and until when that is.
+    /// Maximum time to wait for other transactions' locks; `until` is the resulting deadline.
     patience: Duration,
     until: Option<Instant>,
-    /// For whose lock it waits, since when, and where it stands in line.
+    /// The lock holder's start timestamp and the start of the wait; `waiter` is the queue entry.
     blocked: Option<(Tso, Instant)>,
     waiter: Option<LockWaiter>,
-    /// It has asked for the end of another one, once.
+    /// Whether the request has already tried to resolve an abandoned transaction, which it does once.
     has_ended_other: bool,
     /// The newest timestamp that the request would store: see [`future`].
     newest: Tso,
@@ -53,23 +53,23 @@ pub struct TxnTask {
 enum TxnPhase {
     /// One of its timestamps may be in the future; a fresh one from placement decides.
     Ahead,
-    /// Nothing is decided.
+    /// The request holds no latches yet.
     Arriving,
-    /// It waits for its turn, or has it.
+    /// The request waits for its latches or holds them.
     Entered(TxnAdmission, LatchPlace),
-    /// It opens the table of its region.
+    /// The request is opening its region's latch table.
     Opening(LatchPlace),
-    /// It waits for a timestamp.
+    /// The request waits for a timestamp.
     Stamping(TxnAdmission, LatchPlace, Publication, Undated),
-    /// It has an answer, if this store has led all the time.
+    /// The response is ready, provided that the lease still holds.
     Confirming(TxnAdmission, LatchPlace, Lease, Response),
-    /// It has an answer, once its command is applied.
+    /// The response is ready, provided that the command is applied.
     Proposed(LatchPlace, Option<Publication>, Response),
-    /// It is answered, or between two phases.
+    /// The request is finished, or between two phases.
     Over,
 }
 
-/// Under what it was admitted.
+/// The region and term under which a request was admitted.
 #[derive(Debug, Clone)]
 struct TxnAdmission {
     admitted: Admitted,
@@ -81,12 +81,12 @@ impl TxnAdmission {
         self.admitted.unchanged() && self.admitted.local.view().term() == self.term
     }
 
-    /// A command that counts only under it.
+    /// Encodes a command that is valid only in this term and region version.
     fn command(&self, time_ms: u64, writes: &WriteBatch) -> Result<Bytes, CommandError> {
         self.raising(time_ms, writes, Tso::ZERO)
     }
 
-    /// The same, and the region refuses what is older than `safe_point` from then on.
+    /// Encodes such a command that also raises the region's safe point.
     fn raising(
         &self,
         time_ms: u64,
@@ -101,11 +101,11 @@ impl TxnAdmission {
     }
 }
 
-/// Now, by the local clock and by placement's.
+/// The current time by the local clock and by placement's.
 type TxnClock = (Instant, u64);
 
 impl TxnTask {
-    /// As it arrives. `patience` is for locks that it wants to take.
+    /// Creates a task. `patience` is the maximum time to wait for other transactions' locks.
     pub(in crate::core) fn new(context: Context, ask: TxnCommand, patience: Duration) -> Self {
         Self {
             context,
@@ -120,7 +120,7 @@ impl TxnTask {
         }
     }
 
-    /// Where it releases locks, it leaves those outside of these ranges of plain keys.
+    /// Restricts any lock release to these ranges of user keys.
     pub(in crate::core) fn release_only(&mut self, within: &[KeyRange]) {
         if let TxnCommand::Resolve(_, locked) | TxnCommand::Unlock { locked, .. } = &mut self.ask {
             locked.confine(within);
@@ -139,7 +139,7 @@ impl TxnTask {
         Some(ReadRequest::of_locks(self.context, scan))
     }
 
-    /// What the store itself wants of a region that it leads.
+    /// Creates an internal task for a region that this store leads.
     pub fn chore(region: &Region, store: StoreId, chore: Chore) -> Self {
         let context = Context {
             region_id: region.id.0,
@@ -150,12 +150,12 @@ impl TxnTask {
         Self::new(context, TxnCommand::Chore(RunningChore::new(chore)), Duration::ZERO)
     }
 
-    /// Bytes of keys and values that wait with it.
+    /// Returns the bytes of keys and values that the task holds.
     pub fn bytes(&self) -> usize {
         self.ask.bytes()
     }
 
-    /// True for a prewrite that brings a value.
+    /// Returns true for a prewrite that stores a value.
     pub fn stores_values(&self) -> bool {
         let TxnCommand::Prewrite(prewrite) = &self.ask else { return false };
         prewrite.mutations.iter().any(|mutation| match mutation.kind {
@@ -164,16 +164,16 @@ impl TxnTask {
         })
     }
 
-    /// The region that is asked.
+    /// Returns the requested region.
     pub fn region(&self) -> RegionId {
         RegionId(self.context.region_id)
     }
 
-    /// Goes on as far as it can. Where it has to wait, `called` is kept. Whoever is in `woken` afterwards,
-    /// here and below, is to be called.
+    /// Advances the task as far as possible, keeping `called` if it must wait. After this and every
+    /// other step, the caller must wake everything in `woken`.
     ///
     /// # Panics
-    /// It waits for something else.
+    /// Panics if the task expects a timestamp, a lease check or a proposal's result.
     pub fn advance<W: Clone>(
         &mut self,
         all: &Transactions<W>,
@@ -209,7 +209,7 @@ impl TxnTask {
                     LatchTurn::Never => self.enter(all, reader, clock.1, called, woken),
                 }
             }
-            phase => panic!("a request goes on while it is {phase:?}"),
+            phase => panic!("cannot advance a request in phase {phase:?}"),
         };
         match entered {
             Ok((admission, place)) => {
@@ -219,7 +219,7 @@ impl TxnTask {
         }
     }
 
-    /// Takes a place for all of its keys. `Err`: it has no turn yet.
+    /// Admits the request and acquires its latches. Returns the next step as `Err` if it holds none.
     fn enter<W: Clone>(
         &mut self,
         all: &Transactions<W>,
@@ -231,17 +231,17 @@ impl TxnTask {
         let refused = |error: RegionError| TxnStep::Answer(Err(error.into()));
         match all.directory.version() {
             0 => return Err(refused(RegionError::Busy("this store is waiting for placement"))),
-            // Stores of before would take what transactions write for raw data.
+            // Older stores would treat MVCC writes as raw data.
             version if version < TRANSACTIONS_SINCE => {
                 return Err(TxnStep::Answer(Err(RequestFailure::Invalid(format!(
-                    "transactions are served once the whole cluster runs this version: then \
+                    "transactions are available once the whole cluster runs this version: then \
                      `quorate settings set cluster_version={TRANSACTIONS_SINCE}`"
                 )))));
             }
             _ => {}
         }
         let region = self.region();
-        // The term first: where it changes behind this, the command is refused.
+        // Read the term first: if it changes afterwards, the command is rejected at apply time.
         let term = all.directory.get(region).map(|local| local.view().term()).unwrap_or_default();
         let admitted = all.directory.admit(&self.context).map_err(refused)?;
         admitted.check_leader().map_err(refused)?;
@@ -301,14 +301,14 @@ impl TxnTask {
                 self.phase = TxnPhase::Entered(admission, place);
                 return TxnStep::Elsewhere;
             }
-            // Latches keep neither a snapshot nor a later leader from changing what is being read.
+            // Latches do not stop a snapshot or a later leader from changing the data being read.
             Err(_) if !admission.holds() => {
                 return self.give_up(all, place, RegionError::StaleCommand.into(), woken);
             }
             Err(error) => return self.give_up(all, place, RequestFailure::Engine(error), woken),
             Ok(Evaluated::Undated(undated)) => {
                 let published = all.scheduler.lock().publish(place, &undated);
-                // Where its table was closed just now, it begins anew.
+                // Start over if the latch table has just been closed.
                 let Some((publication, offered)) = published else {
                     all.scheduler.lock().leave(place, false, woken);
                     return TxnStep::Again;
@@ -348,12 +348,12 @@ impl TxnTask {
                 (admission.command(time_ms, &writes), response)
             }
             Ok(Evaluated::Delete(mut range, response)) => {
-                // The end of the region, rounded up, lies outside of it.
+                // The region's end was rounded up and may lie outside the region.
                 let own = &admission.admitted.region.range;
                 if !own.contains(&range.end) {
                     range.end = own.end.clone();
                 }
-                assert!(own.covers(&range), "versions of another region are deleted");
+                assert!(own.covers(&range), "the deleted range extends beyond the region");
                 let stamp = admission.admitted.stamp(time_ms);
                 (command::delete_versions(stamp, admission.term, range), response)
             }
@@ -367,7 +367,7 @@ impl TxnTask {
         }
     }
 
-    /// Waits for somebody's lock. Most are gone within a moment; of others placement's leader is told.
+    /// Waits for a lock. Most are released quickly; longer waits are reported for deadlock detection.
     fn wait_for(&mut self, wait: Wait, until: Instant, now: Instant) -> TxnStep {
         let same = self.blocked.filter(|(holder, _)| *holder == wait.holder);
         let (_, since) = *self.blocked.insert(same.unwrap_or((wait.holder, now)));
@@ -377,7 +377,7 @@ impl TxnTask {
         }
     }
 
-    /// Whoever has the lock that it waits for waits in turn, in that way: it gives up.
+    /// Fails the request with a deadlock error. `way` is the chain of waits that closes the cycle.
     pub fn deadlocked<W: Clone>(
         &mut self,
         all: &Transactions<W>,
