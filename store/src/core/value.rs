@@ -1,8 +1,8 @@
-//! What a stored raw value looks like.
+//! The encoding of raw values in the engine.
 //!
-//! The user's value is followed by one byte of flags: 0 for a plain one; 1 for one that expires, with that
-//! time in the eight bytes before (placement's milliseconds, big-endian). Other flags are those of later
-//! versions, so an unknown one is an error, never ignored.
+//! The user's value is followed by a flags byte: 0 for a plain value, or 1 for a value with a TTL, whose
+//! expiry time is in the preceding eight bytes (milliseconds by placement's clock, big-endian). Other
+//! flags come from later versions, so an unknown one is an error and is never ignored.
 
 use bytes::Bytes;
 use quorate_consensus::engine::EngineError;
@@ -11,10 +11,10 @@ use super::keys::{PLAIN, corrupt};
 
 const EXPIRES: u8 = 1;
 
-/// When a value without a time to live expires.
+/// The expiry time of a value without a TTL.
 pub const NEVER: u64 = u64::MAX;
 
-/// The stored form of a value that is gone from `expires_ms` on.
+/// Encodes a value that expires at `expires_ms`.
 pub fn encode(value: &[u8], expires_ms: u64) -> Bytes {
     match expires_ms {
         NEVER => [value, &[PLAIN]].concat().into(),
@@ -22,19 +22,19 @@ pub fn encode(value: &[u8], expires_ms: u64) -> Bytes {
     }
 }
 
-/// The user's value, and when it expires.
+/// Decodes a stored value into the user's value and its expiry time.
 ///
 /// # Errors
-/// [`EngineError::Corrupt`] for what this version has not written.
+/// [`EngineError::Corrupt`] if the value is truncated or has unknown flags.
 pub fn parse(stored: &[u8]) -> Result<(&[u8], u64), EngineError> {
     let reason = match stored.split_last() {
         Some((&PLAIN, value)) => return Ok((value, NEVER)),
         Some((&EXPIRES, rest)) => match rest.split_last_chunk() {
             Some((value, time)) => return Ok((value, u64::from_be_bytes(*time))),
-            None => "it lacks the time of its expiry".to_owned(),
+            None => "it lacks its expiry time".to_owned(),
         },
         Some((flags, _)) => format!("unknown flags {flags:#04x}: a later version wrote it"),
-        None => "it lacks its byte of flags".to_owned(),
+        None => "it lacks its flags byte".to_owned(),
     };
     Err(corrupt("a stored value", &reason))
 }

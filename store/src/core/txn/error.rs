@@ -1,4 +1,4 @@
-//! Why a key refuses a transaction.
+//! Errors of MVCC operations.
 
 use bytes::Bytes;
 use quorate_consensus::engine::EngineError;
@@ -9,7 +9,7 @@ use thiserror::Error;
 
 use super::record::Lock;
 
-/// A lock, and the plain key that it holds.
+/// A lock and its user key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LockInfo {
     /// The key.
@@ -29,14 +29,14 @@ impl LockInfo {
     }
 }
 
-/// One transaction waits for another.
+/// An edge of the wait-for graph.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Wait {
-    /// Who waits.
+    /// The start timestamp of the waiting transaction.
     pub waiter: Tso,
-    /// For whom.
+    /// The start timestamp of the transaction that holds the lock.
     pub holder: Tso,
-    /// The plain key that he holds.
+    /// The locked user key.
     pub key: Bytes,
 }
 
@@ -52,148 +52,148 @@ impl From<LockWait> for Wait {
     }
 }
 
-/// In which way a commit is in the way of a transaction.
+/// The reason for a write conflict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConflictReason {
-    /// An optimistic transaction read before it.
+    /// Another transaction committed after an optimistic transaction started.
     Optimistic,
-    /// A pessimistic one has to read again, at a later `for_update_ts`.
+    /// A pessimistic transaction must read again, at a later `for_update_ts`.
     PessimisticRetry,
     /// The transaction itself was rolled back on this key.
     SelfRolledBack,
-    /// A pessimistic one did not lock the key, and wanted it checked now.
+    /// A pessimistic transaction deferred the constraint check of an unlocked key to its prewrite.
     LazyUniquenessCheck,
-    /// A read at the isolation level `RCCheckTS` met a newer version or a lock.
+    /// A read at the isolation level `RCCheckTS` found a newer version or a lock.
     RcCheckTs,
 }
 
-/// What a client claims of a key.
+/// A client's assertion about a key's existence.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Assertion {
-    /// Nothing.
+    /// No assertion.
     #[default]
     None,
-    /// It has a value.
+    /// The key has a value.
     Exist,
-    /// It has none.
+    /// The key has no value.
     NotExist,
 }
 
-/// A transaction cannot do what it wants, or nobody can do it for it. The words go to the user.
+/// A transactional error for the client. The message is shown to the user.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum MvccError {
-    /// Somebody else holds the key: wait, or find out what became of that transaction.
+    /// Another transaction holds a lock on the key: wait, or resolve that lock.
     #[error("{} is locked by transaction {}", key::display(&.0.key), .0.lock.start_ts)]
     Locked(LockInfo),
-    /// Somebody has committed: run the transaction again.
+    /// Another transaction has committed a conflicting write: retry the transaction.
     #[error(
-        "write conflict on {}: transaction {start_ts} met what {conflict_start_ts} committed at \
+        "write conflict on {}: transaction {start_ts} conflicts with {conflict_start_ts}, committed at \
          {conflict_commit_ts} ({reason:?}); run it again",
         key::display(key)
     )]
     WriteConflict {
-        /// The transaction.
+        /// The transaction's start timestamp.
         start_ts: Tso,
-        /// The other one.
+        /// The start timestamp of the conflicting transaction.
         conflict_start_ts: Tso,
-        /// When that committed.
+        /// The commit timestamp of the conflicting transaction.
         conflict_commit_ts: Tso,
         /// The key.
         key: Bytes,
         /// The primary of the transaction that failed.
         primary: Bytes,
-        /// In which way.
+        /// The kind of conflict.
         reason: ConflictReason,
     },
-    /// The key was to be new.
+    /// A key that must not exist has a value.
     #[error("{} exists already", key::display(key))]
     AlreadyExists {
         /// The key.
         key: Bytes,
     },
-    /// A reader was promised that the transaction commits later: ask for a new commit timestamp.
+    /// The commit timestamp is below the lock's `min_commit_ts`: retry with a new one.
     #[error(
-        "transaction {start_ts} cannot commit at {commit_ts}: readers were told that it is not \
-         before {min_commit_ts}"
+        "transaction {start_ts} cannot commit at {commit_ts}: its min_commit_ts was pushed \
+         to {min_commit_ts}"
     )]
     CommitTsExpired {
-        /// The transaction.
+        /// The transaction's start timestamp.
         start_ts: Tso,
-        /// What it asked for.
+        /// The requested commit timestamp.
         commit_ts: Tso,
         /// The key.
         key: Bytes,
-        /// The earliest.
+        /// The lowest allowed commit timestamp.
         min_commit_ts: Tso,
     },
-    /// There is neither a lock nor an outcome of the transaction at its primary.
-    #[error("nothing is known of transaction {start_ts} at its primary {}", key::display(primary))]
+    /// The primary key has no lock, commit record or rollback record of the transaction.
+    #[error("transaction {start_ts} was not found at its primary {}", key::display(primary))]
     TxnNotFound {
-        /// The transaction.
+        /// The transaction's start timestamp.
         start_ts: Tso,
         /// Its primary.
         primary: Bytes,
     },
-    /// The lock to be committed is gone, and it was not committed.
-    // Clients look for the name in the text.
+    /// The lock to commit is missing, and the transaction has not committed on the key.
+    // Clients match the prefix `TxnLockNotFound` in the message.
     #[error(
         "TxnLockNotFound: {} is not locked by transaction {start_ts} any more, which was rolled \
-         back or never came this far",
+         back or never prewrote it",
         key::display(key)
     )]
     TxnLockNotFound {
-        /// The transaction.
+        /// The transaction's start timestamp.
         start_ts: Tso,
         /// The key.
         key: Bytes,
     },
-    /// What the client claimed of a key is wrong.
+    /// The client's assertion about a key is false.
     #[error(
-        "transaction {start_ts} claimed {assertion:?} of {}, which is wrong",
+        "assertion {assertion:?} of transaction {start_ts} failed on {}",
         key::display(key)
     )]
     AssertionFailed {
-        /// The transaction.
+        /// The transaction's start timestamp.
         start_ts: Tso,
         /// The key.
         key: Bytes,
-        /// The claim.
+        /// The assertion.
         assertion: Assertion,
-        /// Who wrote what is there; zero: nothing is.
+        /// The start timestamp of the existing value's writer, or zero if there is no value.
         existing_start_ts: Tso,
-        /// And when.
+        /// The commit timestamp of the existing value, or zero.
         existing_commit_ts: Tso,
     },
-    /// The key asked for is no primary of the transaction: the lock names it.
+    /// The requested key is not the transaction's primary. The lock names the real one.
     #[error("{} is not the primary of transaction {}", key::display(&.0.key), .0.lock.start_ts)]
     PrimaryMismatch(LockInfo),
-    /// The transaction waits for somebody who waits for it.
+    /// Waiting for the lock would close a wait-for cycle.
     #[error("deadlock: transaction {start_ts} waits for {lock_ts}, which waits for it")]
     Deadlock {
-        /// The transaction.
+        /// The transaction's start timestamp.
         start_ts: Tso,
-        /// Whom it waits for.
+        /// The start timestamp of the lock's holder.
         lock_ts: Tso,
         /// The key whose lock it waits for.
         key: Bytes,
-        /// How the other one waits for it, perhaps through more of them.
+        /// The chain of waits that leads from the holder back to this transaction.
         way: Vec<Wait>,
     },
     /// A pessimistic transaction relied on a lock that it does not have any more.
     #[error(
-        "pessimistic lock not found: transaction {start_ts} lost that of {}; run it again",
+        "pessimistic lock not found: transaction {start_ts} lost its lock on {}; run it again",
         key::display(key)
     )]
     PessimisticLockNotFound {
-        /// The transaction.
+        /// The transaction's start timestamp.
         start_ts: Tso,
         /// The key.
         key: Bytes,
     },
-    /// The transaction was rolled back, by its client or by somebody it was in the way of.
+    /// The transaction was rolled back, by its client or by another that it blocked.
     #[error("transaction {start_ts} was rolled back on {}", key::display(key))]
     RolledBack {
-        /// The transaction.
+        /// The transaction's start timestamp.
         start_ts: Tso,
         /// The key.
         key: Bytes,
@@ -201,20 +201,20 @@ pub enum MvccError {
     /// The transaction is committed, and cannot be rolled back.
     #[error("transaction {start_ts} is committed already, at {commit_ts}")]
     Committed {
-        /// The transaction.
+        /// The transaction's start timestamp.
         start_ts: Tso,
         /// When it committed.
         commit_ts: Tso,
     },
-    /// What it would have to look at may have been collected.
+    /// The timestamp is behind the safe point, so the versions it needs may have been collected.
     #[error(
         "timestamp {ts} is too old: versions up to {safe_point} are collected; begin a new \
          transaction, or keep versions for longer"
     )]
     TooOld {
-        /// Of the read, or the transaction's start.
+        /// The read timestamp, or the transaction's start timestamp.
         ts: Tso,
-        /// Versions up to here may be gone.
+        /// The region's safe point.
         safe_point: Tso,
     },
     /// A key or value is out of bounds.
@@ -228,18 +228,18 @@ pub enum MvccError {
         /// Its value.
         value: i32,
     },
-    /// No client that follows the protocol asks for it.
+    /// The request violates the protocol or a limit.
     #[error("{0}")]
     Invalid(&'static str),
 }
 
-/// Why nothing came of a request.
+/// The reason why an MVCC operation failed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum TxnFailure {
-    /// The answer for the client.
+    /// An error to return to the client.
     #[error(transparent)]
     Txn(#[from] MvccError),
-    /// The engine. Where that is fatal, stop the process.
+    /// An engine error. If it is fatal, stop the process.
     #[error(transparent)]
     Engine(#[from] EngineError),
 }

@@ -1,4 +1,4 @@
-//! Transactional keys, and where their records lie.
+//! Transactional keys, and the engine keys of their MVCC records.
 
 use std::fmt;
 
@@ -8,26 +8,26 @@ use quorate_proto::{KeyRange, Tso, key, memcomparable};
 
 use crate::core::keys::corrupt;
 
-/// Bytes of a timestamp behind a key.
+/// Length of the timestamp suffix.
 const VERSION: usize = 8;
 
-/// A key in its memcomparable form, as the engine has it. Sorts as the plain key does.
+/// A key in memcomparable form, as stored in the engine. It sorts like the user key.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Key(Bytes);
 
 impl Key {
-    /// The form of a plain key, as clients send it.
+    /// Encodes a user key.
     pub fn new(plain: &[u8]) -> Self {
         Self(Bytes::from(memcomparable::encode(plain)))
     }
 
-    /// The plain key.
+    /// Returns the user key.
     pub fn plain(&self) -> Bytes {
         let plain = memcomparable::decode(&self.0);
-        Bytes::from(plain.expect("a key is made of a plain one, or checked when it is read"))
+        Bytes::from(plain.expect("keys are validated when they are created"))
     }
 
-    /// The key whose form that is.
+    /// Validates an encoded key read from the engine.
     pub(super) fn parse(form: &[u8]) -> Result<Self, EngineError> {
         match memcomparable::decode(form) {
             Ok(_) => Ok(Self(Bytes::copy_from_slice(form))),
@@ -35,27 +35,27 @@ impl Key {
         }
     }
 
-    /// True where the stored record is one of this key.
+    /// Returns true if the engine key `stored` belongs to this key.
     pub(super) fn is_of(&self, cf: Cf, stored: &[u8]) -> bool {
         key_of(cf, stored) == self.0
     }
 
-    /// The form itself, under which its lock lies.
+    /// Returns the encoded key, which is also the engine key of its lock.
     pub fn encoded(&self) -> &Bytes {
         &self.0
     }
 
-    /// Where what was committed then lies. The newest comes first.
+    /// Returns the engine key of the write record at `commit_ts`. Newer records sort first.
     pub(super) fn committed(&self, commit_ts: Tso) -> Bytes {
         self.with(!commit_ts.0)
     }
 
-    /// Behind all that was committed, and still among the records of this key.
+    /// Returns a bound that sorts after all records of this key and before the next key.
     pub(super) fn oldest(&self) -> Bytes {
         self.with(u64::MAX)
     }
 
-    /// Where the long value, or the rollback, of the transaction that started then lies.
+    /// Returns the engine key of a transaction's long value or rollback record.
     pub(super) fn started(&self, start_ts: Tso) -> Bytes {
         self.with(start_ts.0)
     }
@@ -74,7 +74,7 @@ impl fmt::Debug for Key {
     }
 }
 
-/// The part of a stored key that says which key it belongs to, and so which region.
+/// Strips any timestamp suffix from an engine key. The rest determines the region.
 pub fn key_of(cf: Cf, stored: &[u8]) -> &[u8] {
     match cf {
         Cf::Write | Cf::Value | Cf::Rollback => &stored[..stored.len().saturating_sub(VERSION)],
@@ -82,12 +82,12 @@ pub fn key_of(cf: Cf, stored: &[u8]) -> &[u8] {
     }
 }
 
-/// The timestamp of a stored key of [`Cf::Write`].
+/// Returns the commit timestamp in a key of [`Cf::Write`].
 pub(super) fn commit_ts_of(stored: &[u8]) -> Option<Tso> {
     version_of(stored).map(|version| Tso(!version))
 }
 
-/// The timestamp of a stored key of [`Cf::Rollback`].
+/// Returns the start timestamp in a key of [`Cf::Rollback`].
 pub(super) fn start_ts_of(stored: &[u8]) -> Option<Tso> {
     version_of(stored).map(Tso)
 }
@@ -96,7 +96,7 @@ fn version_of(stored: &[u8]) -> Option<u64> {
     stored.last_chunk::<VERSION>().map(|version| u64::from_be_bytes(*version))
 }
 
-/// The memcomparable range of plain keys `[start, end)`; an empty end means none.
+/// Encodes the range of user keys `[start, end)`; an empty `end` is unbounded.
 pub fn encoded_range(start: &[u8], end: &[u8]) -> KeyRange {
     let end = if end.is_empty() { Vec::new() } else { memcomparable::encode(end) };
     KeyRange::new(memcomparable::encode(start), end)

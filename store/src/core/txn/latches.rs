@@ -1,12 +1,11 @@
-//! Whose turn it is to change a key.
+//! Latches: short in-memory locks that serialize commands on the same keys.
 //!
-//! A request looks at its keys, and what it decides is applied some time later. Until then nobody else
-//! may decide about them. So requests stand in line for keys, in the order of their arrival: each has
-//! its turn once all who came before it for one of its keys, or for a range around one, are done.
-//! Nobody is overtaken, and nobody waits for somebody who waits for him.
+//! A command's writes are applied some time after it has read its keys, and until then no other command
+//! may evaluate those keys. So commands queue in arrival order: each gets its latches once all earlier
+//! commands on any of its keys, or on an overlapping range, are done. Latches are FIFO and deadlock-free.
 //!
-//! One value for each region and term of leadership. Whoever loses leadership, or whose region is
-//! split, merged or replaced, drops it with everybody in it.
+//! There is one instance per region and term. It is dropped with all its entries if leadership is lost
+//! or the region is split, merged or replaced.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,18 +13,18 @@ use quorate_proto::KeyRange;
 
 use super::key::Key;
 
-/// A place in the line.
+/// Identifies a request in the latch queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(u64);
 
-/// See the module. As large as there are requests in it, which its owner bounds.
+/// The latch queue of a region. It grows with the number of requests, which the owner must bound.
 #[derive(Debug, Default)]
 pub struct Latches {
     next: u64,
     requests: BTreeMap<Ticket, LatchRequest>,
-    /// Per key, the last one who stands there for it alone.
+    /// For each key, the last request that queued for it individually.
     last: BTreeMap<Key, Ticket>,
-    /// Those who stand there for a range: few, and asked about for each key.
+    /// The requests that queued for a range. There are few, and each key is checked against all.
     ranged: BTreeSet<Ticket>,
 }
 
@@ -33,14 +32,14 @@ pub struct Latches {
 struct LatchRequest {
     keys: Vec<Key>,
     range: Option<KeyRange>,
-    /// How many others it waits for.
+    /// The number of earlier requests that it waits for.
     waits_for: usize,
-    /// Who waits for it.
+    /// The later requests that wait for it.
     behind: Vec<Ticket>,
 }
 
 impl Latches {
-    /// Takes a place for some keys. Says whether it is the request's turn at once.
+    /// Queues a request for `keys`. Returns its ticket and whether it holds the latches already.
     pub fn enter(&mut self, keys: Vec<Key>) -> (Ticket, bool) {
         let mut before = BTreeSet::new();
         for key in &keys {
@@ -54,7 +53,7 @@ impl Latches {
         ticket
     }
 
-    /// Takes a place for all keys of a memcomparable range.
+    /// Queues a request for a memcomparable range, like [`Self::enter`].
     pub fn enter_range(&mut self, range: KeyRange) -> (Ticket, bool) {
         let inside = self.last.iter().filter(|(key, _)| range.contains(key.encoded()));
         let mut before: BTreeSet<Ticket> = inside.map(|(_, ticket)| *ticket).collect();
@@ -62,14 +61,14 @@ impl Latches {
         self.queue(before, Vec::new(), Some(range))
     }
 
-    /// The request is done: what it decided is applied, or never will be. Returns those whose turn it
-    /// is now, the oldest first.
+    /// Releases a request's latches once its writes are applied or never will be. Returns the requests
+    /// that now hold theirs, oldest first.
     ///
     /// # Panics
-    /// It was not its turn yet. Who gives up waiting stays in line until then.
+    /// Panics if the request does not hold its latches. A cancelled one must stay queued until it does.
     pub fn leave(&mut self, ticket: Ticket) -> Vec<Ticket> {
         let request = self.requests.remove(&ticket).expect("a ticket is used once");
-        assert!(request.waits_for == 0, "a request leaves the line when it has had its turn");
+        assert!(request.waits_for == 0, "only a holder may release latches");
         self.ranged.remove(&ticket);
         for key in &request.keys {
             if self.last.get(key) == Some(&ticket) {
@@ -78,7 +77,7 @@ impl Latches {
         }
         let mut ready = Vec::new();
         for next in request.behind {
-            let request = self.requests.get_mut(&next).expect("nobody leaves ahead of his turn");
+            let request = self.requests.get_mut(&next).expect("a waiting request stays queued");
             request.waits_for -= 1;
             if request.waits_for == 0 {
                 ready.push(next);
@@ -88,18 +87,18 @@ impl Latches {
         ready
     }
 
-    /// What a request has its place for: keys, and perhaps a range.
+    /// Returns the keys and the range, if any, that a request has queued for.
     pub fn scope(&self, ticket: Ticket) -> (&[Key], Option<&KeyRange>) {
         let request = self.requests.get(&ticket);
         request.map_or((&[], None), |request| (&request.keys, request.range.as_ref()))
     }
 
-    /// Requests that have a place.
+    /// Returns the number of requests that hold or wait for latches.
     pub fn len(&self) -> usize {
         self.requests.len()
     }
 
-    /// True without any.
+    /// Returns true if no request holds or waits for latches.
     pub fn is_empty(&self) -> bool {
         self.requests.is_empty()
     }
@@ -119,7 +118,7 @@ impl Latches {
         let ticket = Ticket(self.next);
         self.next += 1;
         for other in &before {
-            let request = self.requests.get_mut(other).expect("who is waited for stands in line");
+            let request = self.requests.get_mut(other).expect("a predecessor is still queued");
             request.behind.push(ticket);
         }
         self.ranged.extend(range.is_some().then_some(ticket));

@@ -1,4 +1,4 @@
-//! Finding the locks of a range.
+//! Scans the locks of a range.
 
 use std::ops::ControlFlow;
 
@@ -10,20 +10,20 @@ use super::key::Key;
 use super::record::Lock;
 use super::view::View;
 
-/// Locks that are looked at in one go, whether they are wanted or not.
+/// Maximum number of locks scanned per page, whether or not they match.
 const LOOKED_AT: usize = 4_096;
-/// Stored bytes of wanted locks after which a page ends. A primary may list megabytes of secondaries.
+/// Stored bytes of matching locks after which a page ends. A primary may list megabytes of secondaries.
 const PAGE_BYTES: usize = 256 << 10;
 
 /// Locks of a range.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Locks {
     pub(super) locks: Vec<(Key, Lock)>,
-    /// The last key that was looked at, where there may be more behind it.
+    /// The last key scanned, if more may follow.
     pub(super) last: Option<Key>,
 }
 
-/// The first locks of a memcomparable range that are wanted.
+/// Returns the first page of locks in a memcomparable range that match `wanted`.
 pub(super) fn find_locks(
     view: &View<'_>,
     range: &KeyRange,
@@ -59,28 +59,28 @@ pub(super) fn find_locks(
     failed.map_or(Ok(found), Err)
 }
 
-/// Some of the locks of a range, and where to go on.
+/// A page of locks, and the range that remains to be scanned.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LockPage {
-    /// Their keys and what they say, in order.
+    /// The keys and their locks, in key order.
     pub locks: Vec<(Key, Lock)>,
-    /// What was not looked at yet.
+    /// The range not scanned yet, or `None` at the end.
     pub rest: Option<KeyRange>,
 }
 
 impl LockPage {
-    /// As clients know locks.
+    /// Returns the locks with their user keys.
     pub fn infos(self) -> impl Iterator<Item = LockInfo> {
         let info = |(key, lock): (Key, Lock)| LockInfo { key: key.plain(), lock: Box::new(lock) };
         self.locks.into_iter().map(info)
     }
 }
 
-/// The locks in a memcomparable range of transactions that are wanted, at most `limit` of them and
-/// not all in one go. Who is to change them has to look at each once more.
+/// Returns one page of at most `limit` locks in a memcomparable range whose start timestamp is
+/// `wanted`. A caller that changes them must read each again under its latch.
 ///
 /// # Errors
-/// The engine.
+/// The engine failed.
 pub fn scan_locks(
     view: &View<'_>,
     range: &KeyRange,
@@ -96,7 +96,7 @@ pub fn scan_locks(
 /// `max_ts` to `visit`. Returns false if `visit` has ended the scan by returning false.
 ///
 /// # Errors
-/// The engine.
+/// The engine failed.
 pub fn visit_locks(
     view: &View<'_>,
     max_ts: Tso,
@@ -121,7 +121,7 @@ pub fn visit_locks(
 /// Returns the locks that [`visit_locks`] finds, or `None` if they exceed `max_bytes` on the wire.
 ///
 /// # Errors
-/// The engine.
+/// The engine failed.
 pub fn collect_locks(
     view: &View<'_>,
     max_ts: Tso,

@@ -1,31 +1,30 @@
-//! Transactions: snapshot isolation over any keys of any regions, by TiKV's protocol.
+//! MVCC and Percolator transactions: snapshot isolation across regions, with TiKV's protocol.
 //!
-//! A client reads at the timestamp of its start, keeps its writes to itself, locks all their keys
-//! (prewrite) and commits them at a later timestamp. What becomes of it is decided at one key, its
-//! primary; whoever meets its locks can look there and finish it. This module has the part of a store:
-//! plain functions that take what is known of some keys ([`View`]) and a request, and return what is to
-//! be replicated with the answer that goes with it ([`TxnEffect`]). They know no region, log, clock or
-//! wire.
+//! A client reads at its start timestamp and buffers its writes. It then runs two-phase commit: it locks
+//! all written keys (prewrite) and commits them at a later timestamp. One key, the primary, decides the
+//! outcome, so any client that finds a lock can check the primary and resolve it. This module is the
+//! store's side: pure functions from a [`View`] of the engine and a request to the writes to replicate
+//! and an output ([`TxnEffect`]). They know nothing of regions, Raft, clocks or the network.
 //!
 //! * [`get`], [`batch_get`], [`scan`]: reads at a timestamp ([`ReadAt`]).
-//! * [`prewrite`], [`commit`], [`batch_rollback`]: by a transaction's own client.
-//! * [`pessimistic_lock`], [`pessimistic_rollback`], [`heart_beat`]: while it makes up its mind.
+//! * [`prewrite`], [`commit`], [`batch_rollback`]: two-phase commit, by the transaction's client.
+//! * [`pessimistic_lock`], [`pessimistic_rollback`], [`heart_beat`]: locks of a running transaction.
 //! * [`check_txn_status`], [`check_secondary_locks`], [`cleanup`], [`scan_locks`],
-//!   [`resolve_locks`]: by others.
-//! * [`collect`]: old versions.
-//! * [`Latches`], [`MemoryLocks`]: what is under way.
-//! * [`wire`]: from and to the messages of clients.
+//!   [`resolve_locks`]: lock resolution by other clients.
+//! * [`collect`]: garbage collection.
+//! * [`Latches`], [`MemoryLocks`]: concurrency control for commands in flight.
+//! * [`wire`]: conversion from and to client messages.
 //!
-//! `docs/adr/0045-transactions.md` says how a store runs them, and why
-//! it is like this. What is stored where, the module `record` has.
+//! `docs/adr/0045-transactions.md` explains how a store runs these functions, and why. The module
+//! `record` describes the storage layout.
 //!
 //! Invariants:
-//! * Whoever evaluates a change holds the latches of its keys until it is applied or given up.
-//! * Nothing is written unless all keys of a request allow it.
-//! * A rollback is remembered until its transaction is too old to do anything.
+//! * A command holds the latches of its keys from evaluation until it is applied or abandoned.
+//! * A request writes nothing unless the checks of all its keys pass.
+//! * A rollback record is kept until its transaction is behind the safe point.
 //!
-//! Absent on purpose: a record of reads that outlives a leader (a fresh timestamp is above all of them),
-//! rollbacks among the commits (nothing can hide or overwrite them), and waiting.
+//! Deliberately absent: read timestamps that outlive a leader (a fresh timestamp is above all of them),
+//! rollback records in the write column family (so commits cannot hide or overwrite them), and waiting.
 
 mod changes;
 mod check;

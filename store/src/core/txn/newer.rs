@@ -1,8 +1,8 @@
 //! The isolation level `RCCheckTS`: a read fails if its result may already be outdated.
 //!
 //! A client at READ COMMITTED reuses an old timestamp to save a round trip, and takes a fresh one after
-//! a write conflict. Any newer put or delete is a conflict. So is a lock for one, whatever its timestamps:
-//! its transaction may have been reported as committed.
+//! a write conflict. Any newer put or delete is a conflict. So is a lock for one, whatever its
+//! timestamps, because its transaction may already have been reported as committed.
 
 use std::ops::ControlFlow;
 
@@ -22,7 +22,7 @@ pub(super) fn check_key(view: &View<'_>, at: &ReadAt, key: &Key) -> Result<(), T
     if !at.rejects_newer {
         return Ok(());
     }
-    // The lock first: a commit that is applied in between is then seen as a version.
+    // Read the lock first: a commit that is applied in between is then seen as a version.
     if let Some(lock) = view.lock(key)?.filter(|lock| is_change(at, lock)) {
         return Err(conflict(at, key, lock.start_ts, Tso::ZERO, lock.primary));
     }
@@ -32,7 +32,7 @@ pub(super) fn check_key(view: &View<'_>, at: &ReadAt, key: &Key) -> Result<(), T
     }
 }
 
-/// The same for all keys of a memcomparable range, including those that did not exist at the timestamp.
+/// Runs [`check_key`] on a memcomparable range, including keys that did not exist at the timestamp.
 pub(super) fn check_range(
     view: &View<'_>,
     at: &ReadAt,

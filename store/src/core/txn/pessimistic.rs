@@ -1,4 +1,4 @@
-//! Locks that a transaction takes before it knows what to write.
+//! Pessimistic locks, which a transaction acquires before its prewrite.
 
 use bytes::Bytes;
 use quorate_consensus::engine::WriteBatch;
@@ -11,66 +11,66 @@ use super::key::Key;
 use super::record::{Lock, LockKind};
 use super::view::{Version, View};
 
-/// A request for locks.
+/// A request for pessimistic locks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PessimisticLock {
-    /// Names the transaction.
+    /// The transaction's start timestamp.
     pub start_ts: Tso,
-    /// The plain key that decides.
+    /// The transaction's primary key.
     pub primary: Bytes,
-    /// The plain keys, and whether each must have no value.
+    /// The user keys, each with a flag that requires it not to exist.
     pub keys: Vec<(Bytes, bool)>,
     /// See [`Lock::ttl_ms`].
     pub ttl_ms: u64,
-    /// The transaction has seen what was committed up to then.
+    /// The timestamp up to which the transaction has seen commits.
     pub for_update_ts: Tso,
     /// See [`Lock::min_commit_ts`].
     pub min_commit_ts: Tso,
-    /// The values are wanted, or only whether there are any.
+    /// What to return about each key.
     pub wants: Wants,
-    /// Keys without a value are not locked.
+    /// Whether to skip locking keys that have no value.
     pub only_if_exists: bool,
-    /// Lock (one key) also where somebody has committed later, and say so.
+    /// Whether to lock a single key despite a later commit, and report the conflict.
     pub force: bool,
 }
 
-/// What a client wants to know of the keys that it locks.
+/// The information that a client requests about the keys that it locks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Wants {
     /// Nothing.
     #[default]
     Nothing,
-    /// Whether they have a value.
+    /// Whether each key exists.
     Existence,
-    /// Their values.
+    /// Each key's value.
     Values,
 }
 
-/// A key that was locked, or need not be.
+/// The result for one key of a pessimistic lock request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LockedKey {
-    /// It has a value. Only where that was asked for, or `conflict_ts` is set.
+    /// Whether the key exists. Valid only if requested or if `conflict_ts` is set.
     pub exists: bool,
-    /// The newest value, where wanted.
+    /// The newest value, if requested.
     pub value: Option<Bytes>,
-    /// Somebody had committed then, after `for_update_ts`; the lock is as of then.
+    /// The timestamp of a commit after `for_update_ts`. The lock was taken at that timestamp.
     pub conflict_ts: Option<Tso>,
 }
 
-/// Locks all keys or none. Who meets [`MvccError::Locked`] may wait for that lock to go and ask again.
+/// Locks all keys or none. After [`MvccError::Locked`], the caller may wait for that lock and retry.
 ///
 /// # Errors
-/// The first key that refuses.
+/// The error of the first key that cannot be locked.
 pub fn pessimistic_lock(
     view: &View<'_>,
     request: &PessimisticLock,
 ) -> Result<TxnEffect<Vec<LockedKey>>, TxnFailure> {
     view.check_start(request.start_ts)?;
     if request.force && request.keys.len() != 1 {
-        return Err(MvccError::Invalid("a lock is forced for one key at a time").into());
+        return Err(MvccError::Invalid("ForceLock mode supports exactly one key").into());
     }
     if request.only_if_exists && request.wants != Wants::Values {
-        let reason = "who locks only keys that exist must ask for their values";
+        let reason = "lock_only_if_exists requires return_values";
         return Err(MvccError::Invalid(reason).into());
     }
     let (mut writes, mut answer) = (WriteBatch::with_capacity(request.keys.len()), Vec::new());
@@ -81,7 +81,7 @@ pub fn pessimistic_lock(
         bytes += PAIR_OVERHEAD + locked.value.as_ref().map_or(0, Bytes::len);
         if bytes > MAX_READ_BYTES {
             return Err(MvccError::Invalid(
-                "the values are too large for one answer: lock fewer keys at once",
+                "the values are too large for one response: lock fewer keys at once",
             )
             .into());
         }
@@ -102,7 +102,7 @@ struct KeyLocker<'a> {
 }
 
 impl KeyLocker<'_> {
-    /// The answer, and the lock to be written.
+    /// Returns the key's result and the lock to write, if any.
     fn take(&self, must_be_new: bool) -> Result<(LockedKey, Option<Lock>), TxnFailure> {
         let PessimisticLock { start_ts, for_update_ts, .. } = *self.request;
         let held = match self.view.lock(&self.key)? {
@@ -111,20 +111,20 @@ impl KeyLocker<'_> {
                 return Err(MvccError::Locked(LockInfo { key, lock }).into());
             }
             Some(lock) if !lock.is_pessimistic() => {
-                let reason = "the key is prewritten already: lock keys before";
+                let reason = "the key is already prewritten: lock keys before the prewrite";
                 return Err(MvccError::Invalid(reason).into());
             }
             held => held,
         };
         let conflict = match &held {
-            // Taken by force, the lock may be of a later moment than the request.
+            // A forced lock may have a later `for_update_ts` than the request.
             Some(lock) => (lock.for_update_ts > for_update_ts && self.request.force)
                 .then_some((lock.start_ts, lock.for_update_ts)),
             None => self.check_history()?,
         };
         let newest = self.view.version(&self.key, Tso::MAX)?;
         if must_be_new && newest.is_some() {
-            // It may be new again by the time the client has read anew.
+            // Prefer the conflict: the key may no longer exist when the client reads again.
             return Err(match conflict {
                 Some(with) => self.conflict(with),
                 None => MvccError::AlreadyExists { key: self.plain.clone() }.into(),
@@ -142,12 +142,13 @@ impl KeyLocker<'_> {
         Ok((locked, self.lock(held, conflict_ts)))
     }
 
-    /// Refuses what is over or comes too late; returns whose later commit is ignored by force.
+    /// Rejects a finished transaction or a write conflict. In force mode, returns the conflicting
+    /// transaction's start and commit timestamps instead.
     fn check_history(&self) -> Result<Option<(Tso, Tso)>, TxnFailure> {
         let PessimisticLock { start_ts, for_update_ts, force, .. } = *self.request;
         let since = self.view.since(&self.key, start_ts)?;
         if let Some(commit_ts) = since.own {
-            // A late repeat: its lock would belong to nobody.
+            // A late duplicate request would leave an orphaned lock.
             return Err(MvccError::Committed { start_ts, commit_ts }.into());
         }
         if self.view.is_rolled_back(&self.key, start_ts)? {
@@ -166,7 +167,7 @@ impl KeyLocker<'_> {
         newest: Option<Version>,
         conflict_ts: Option<Tso>,
     ) -> Result<LockedKey, TxnFailure> {
-        // Whoever was surprised has to read again: here it is.
+        // After a conflict the client must read again, so return the value.
         let wants = if conflict_ts.is_some() { Wants::Values } else { self.request.wants };
         let exists = wants != Wants::Nothing && newest.is_some();
         let value = match (wants, newest) {
@@ -176,11 +177,11 @@ impl KeyLocker<'_> {
         Ok(LockedKey { exists, value, conflict_ts })
     }
 
-    /// `None` where the lock is there as it should be.
+    /// Returns the lock to write, or `None` if the held lock is up to date.
     fn lock(&self, held: Option<Lock>, conflict_ts: Option<Tso>) -> Option<Lock> {
         let request = self.request;
         let is_own = |lock: &Lock| lock.start_ts == request.start_ts && lock.is_pessimistic();
-        assert!(held.as_ref().is_none_or(is_own), "a pessimistic lock replaces only its like");
+        assert!(held.as_ref().is_none_or(is_own), "a pessimistic lock may replace only its own");
         let for_update_ts = conflict_ts.unwrap_or_default().max(request.for_update_ts);
         if held.as_ref().is_some_and(|lock| lock.for_update_ts >= for_update_ts) {
             return None;

@@ -1,14 +1,14 @@
-//! The first phase of a commit, or all of it.
+//! Prewrite: the first phase of 2PC, or the whole commit for 1PC and async commit.
 //!
-//! A transaction of two phases gets its locks at once. One that commits in one phase, or as soon as
-//! its locks exist (async commit), needs a timestamp that is above every one at which anybody may have
-//! read its keys. That is a fresh one of placement, asked for **after** the keys were published as
-//! locked ([`MemoryLocks`]): whoever reads at a later one meets those, and whoever had an earlier one
-//! reads what was there before. So a new leader has nothing to catch up with. A client may save the store that
-//! question by a timestamp of its own ([`Undated::offered`]), which does where nobody has read beyond it.
+//! A 2PC prewrite writes its locks immediately. 1PC and async commit (which commits as soon as all locks
+//! exist) need a timestamp above every timestamp at which their keys may have been read. They fetch a
+//! fresh one from placement **after** publishing the keys as [`MemoryLocks`]: a later read finds those
+//! locks, and an earlier one correctly reads the old value. A new leader therefore needs no read history.
+//! A client can save that round trip by offering its own timestamp ([`Undated::offered`]), which is used
+//! if it is above all reads of the keys.
 //!
-//! All keys are checked before anything is decided: the transaction as a whole takes the way that each
-//! of its keys can take.
+//! All keys are checked before anything is decided, so that the whole request uses a commit mode that
+//! is possible for each of its keys.
 //!
 //! [`MemoryLocks`]: super::MemoryLocks
 
@@ -27,75 +27,75 @@ use super::view::View;
 /// retries, and then learns of the others.
 const REPORTED_LOCK_BYTES: usize = 1 << 20;
 
-/// What a transaction wants to do to a key.
+/// The operation of a mutation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MutationKind {
     /// Set its value.
     Put(Bytes),
-    /// Set its value; it must have none.
+    /// Set its value; the key must not exist.
     Insert(Bytes),
     /// Delete it.
     Delete,
-    /// Hold it against others, and change nothing.
+    /// Lock the key without changing it.
     Lock,
-    /// Only make sure that it has no value.
+    /// Only check that the key does not exist.
     CheckNotExists,
 }
 
-/// What a pessimistic transaction did about a key before.
+/// How a pessimistic transaction treated a key before its prewrite.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum PessimisticAction {
-    /// It did not lock it, and relies on another key's lock.
+    /// The key was not locked, and is protected by another key's lock.
     #[default]
     Skip,
-    /// It locked it.
+    /// The key has a pessimistic lock.
     Locked,
-    /// It did not lock it, and wants to hear of conflicts now.
+    /// The key was not locked, so check for conflicts now.
     CheckConstraints,
 }
 
 /// One key of a prewrite.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mutation {
-    /// The plain key.
+    /// The user key.
     pub key: Bytes,
-    /// What to do.
+    /// The operation.
     pub kind: MutationKind,
-    /// What the client claims.
+    /// The client's assertion about the key.
     pub assertion: Assertion,
-    /// Of pessimistic transactions.
+    /// How a pessimistic transaction treated the key before.
     pub pessimistic: PessimisticAction,
-    /// The `for_update_ts` that its pessimistic lock must have, or the lock is not the one it was.
+    /// The `for_update_ts` that the key's pessimistic lock must have; otherwise it counts as lost.
     pub expected_for_update_ts: Option<Tso>,
 }
 
-/// How far claims are checked.
+/// How strictly assertions are checked.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum AssertionLevel {
-    /// Not at all.
+    /// Never.
     #[default]
     Off,
-    /// Where the records of the key are looked at anyway.
+    /// Only if the key's write records are read anyway.
     Fast,
     /// Always.
     Strict,
 }
 
-/// How a transaction wants to commit.
+/// The commit protocol that a transaction requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CommitMode {
-    /// By a commit of its primary, later.
+    /// 2PC: the transaction commits when its primary is committed.
     TwoPhase,
-    /// As soon as all of its locks exist.
+    /// Async commit: the transaction commits as soon as all its locks exist.
     Async {
-        /// The plain keys of all locks but the primary's.
+        /// The user keys of all secondary locks.
         secondaries: Vec<Bytes>,
-        /// Rather two phases than a later commit; zero: no bound.
+        /// Fall back to 2PC if the commit timestamp would be higher. Zero means no bound.
         max_commit_ts: Tso,
     },
-    /// At once: the request has all of its keys.
+    /// 1PC: this request has all the transaction's keys and commits them directly.
     OnePhase {
-        /// As above.
+        /// Fall back to 2PC if the commit timestamp would be higher. Zero means no bound.
         max_commit_ts: Tso,
     },
 }
@@ -103,9 +103,9 @@ pub enum CommitMode {
 /// A request to prewrite.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Prewrite {
-    /// Names the transaction.
+    /// The transaction's start timestamp.
     pub start_ts: Tso,
-    /// The plain key that decides.
+    /// The transaction's primary key.
     pub primary: Bytes,
     /// See [`Lock::ttl_ms`].
     pub ttl_ms: u64,
@@ -113,64 +113,64 @@ pub struct Prewrite {
     pub txn_size: u64,
     /// See [`Lock::min_commit_ts`].
     pub min_commit_ts: Tso,
-    /// Of a pessimistic transaction.
+    /// Set if the transaction is pessimistic.
     pub for_update_ts: Option<Tso>,
-    /// The keys.
+    /// The mutations.
     pub mutations: Vec<Mutation>,
-    /// How it wants to commit.
+    /// The requested commit protocol.
     pub mode: CommitMode,
-    /// How far claims are checked.
+    /// How strictly assertions are checked.
     pub assertion_level: AssertionLevel,
-    /// The client has sent it before.
+    /// Whether the client has sent this request before.
     pub is_retry: bool,
 }
 
-/// The answer to a prewrite.
+/// The outcome of a prewrite.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Prewritten {
-    /// Others hold some of the keys; nothing was done.
+    /// Other transactions hold locks on some keys. Nothing was written.
     Locked(Vec<LockInfo>),
-    /// All keys are locked, for a commit in two phases.
+    /// All keys are locked for 2PC.
     TwoPhase,
-    /// All keys are locked, and the transaction commits at this timestamp or later, with its others.
+    /// All keys are locked for async commit, with this `min_commit_ts`.
     Async(Tso),
-    /// It is committed at this timestamp.
+    /// The transaction is committed at this timestamp.
     Committed(Tso),
 }
 
-/// What an evaluated prewrite waits for.
+/// The next step of an evaluated prewrite.
 #[derive(Clone, Debug)]
 pub enum PrewriteStep {
-    /// Nothing: replicate it.
+    /// Replicate the writes.
     Ready(TxnEffect<Prewritten>),
-    /// A timestamp: publish its keys, ask for a fresh one, go on with [`Undated::at`].
+    /// Publish the keys as memory locks, fetch a fresh timestamp and call [`Undated::at`].
     NeedsTimestamp(Undated),
 }
 
-/// A prewrite that lacks nothing but its timestamp.
+/// A 1PC or async-commit prewrite that has passed its checks and needs a timestamp.
 #[derive(Clone, Debug)]
 pub struct Undated {
     request: Prewrite,
     claims: Vec<KeyClaim>,
-    /// The highest that earlier locks of the same request were given.
+    /// The highest `min_commit_ts` of the locks from earlier attempts of this request.
     floor: Tso,
 }
 
-/// Checks all keys of a prewrite and says what becomes of it. Nobody else may change them until the
-/// result is applied, or given up.
+/// Checks all keys of a prewrite and returns its next step. The caller must hold their latches until
+/// the result is applied or abandoned.
 ///
 /// # Errors
-/// The first key that refuses the transaction for good. Then nothing is done.
+/// The first error that fails the transaction permanently. Nothing is written.
 pub fn prewrite(view: &View<'_>, request: Prewrite) -> Result<PrewriteStep, TxnFailure> {
     let too_old = view.check_start(request.start_ts);
     let (mut claims, mut locked, mut assertion) = (Vec::new(), Vec::new(), None);
     let mut locked_bytes = 0;
-    // Of locks that an earlier attempt has left: the highest promise, and whether all have one.
+    // Track the locks of earlier attempts: their highest `min_commit_ts`, and whether all are async.
     let (mut floor, mut repeated, mut all_async) = (Tso::ZERO, false, true);
     for mutation in &request.mutations {
         let checked = check(view, &request, mutation);
-        // A repeat is answered as the first time, however old: its client would roll back locks that
-        // others are committing. Anything else may rest on a record that was collected.
+        // A retry gets the original response however old it is, or its client would roll back locks
+        // that others are committing. Any other result may depend on a record that GC removed.
         if !matches!(
             checked,
             Ok(Checked::Repeated(_) | Checked::Committed(_)) | Err(TxnFailure::Engine(_))
@@ -204,10 +204,10 @@ pub fn prewrite(view: &View<'_>, request: Prewrite) -> Result<PrewriteStep, TxnF
     }
     let two_phases = match request.mode {
         CommitMode::TwoPhase => true,
-        // It fell back before: its primary will be asked.
+        // An earlier attempt fell back to 2PC, so the primary decides the outcome.
         CommitMode::Async { .. } => repeated && !all_async,
         CommitMode::OnePhase { .. } if repeated && all_async => {
-            let reason = "the transaction was prewritten to commit with its locks: it cannot commit \
+            let reason = "the transaction was prewritten for async commit: it cannot commit \
                           in one phase any more";
             return Err(MvccError::Invalid(reason).into());
         }
@@ -220,13 +220,13 @@ pub fn prewrite(view: &View<'_>, request: Prewrite) -> Result<PrewriteStep, TxnF
     if !undated.claims.is_empty() {
         return Ok(PrewriteStep::NeedsTimestamp(undated));
     }
-    // Nothing changes now. The answer is what the locks say, to the letter: whoever finishes the
-    // transaction for its client must come to the same commit timestamp.
+    // Nothing is written. The response must match the existing locks exactly, so that a client that
+    // resolves the transaction computes the same commit timestamp.
     let at = if repeated { floor } else { undated.least() };
     Ok(PrewriteStep::Ready(TxnEffect::none(already(&undated.request.mode, at))))
 }
 
-/// The answer where nothing is left to be done.
+/// Returns the outcome of a prewrite that has nothing left to write.
 fn already(mode: &CommitMode, commit_ts: Tso) -> Prewritten {
     match mode {
         CommitMode::TwoPhase => Prewritten::TwoPhase,
@@ -236,24 +236,24 @@ fn already(mode: &CommitMode, commit_ts: Tso) -> Prewritten {
 }
 
 impl Undated {
-    /// Names the transaction.
+    /// Returns the transaction's start timestamp.
     pub fn start_ts(&self) -> Tso {
         self.request.start_ts
     }
 
-    /// The keys that readers must find locked before the timestamp is asked for.
+    /// Returns the keys to publish as memory locks before the timestamp is fetched.
     pub fn keys(&self) -> impl Iterator<Item = &Key> {
         self.claims.iter().filter(|claim| claim.kind != LockKind::Lock).map(|claim| &claim.key)
     }
 
-    /// The plain keys of the request.
+    /// Returns the user keys of the request.
     pub(in crate::core) fn plain_keys(&self) -> impl Iterator<Item = &[u8]> {
         self.request.mutations.iter().map(|mutation| &mutation.key[..])
     }
 
-    /// The timestamp that its client has taken for the commit, as the SDK does. Only where it is optimistic:
-    /// then all commits of its keys are known to lie before. Go's client, which alone bounds its commit, names
-    /// one that placement may yet give to somebody else.
+    /// Returns the commit timestamp that the client offers, as the SDK does. Only an optimistic
+    /// transaction can offer one, because all commits of its keys are then known to be earlier. The Go
+    /// client, recognized by its `max_commit_ts`, sends one that placement may still allocate.
     pub(in crate::core) fn offered(&self) -> Option<Tso> {
         let Prewrite { start_ts, min_commit_ts, for_update_ts, mode, .. } = &self.request;
         let is_plain = *mode == CommitMode::OnePhase { max_commit_ts: Tso::ZERO };
@@ -261,7 +261,7 @@ impl Undated {
             .then_some(*min_commit_ts)
     }
 
-    /// The lowest timestamp that the transaction may commit at by what it knows itself.
+    /// Returns the lowest commit timestamp that the request and its locks allow.
     fn least(&self) -> Tso {
         let request = &self.request;
         let after = request.start_ts.max(request.for_update_ts.unwrap_or_default()).next();
@@ -269,8 +269,8 @@ impl Undated {
         after.max(request.min_commit_ts).max(self.floor).max(claimed.unwrap_or_default())
     }
 
-    /// Goes on with a timestamp that placement gave after the keys were published, or another one that is
-    /// above all reads that have missed them.
+    /// Completes the prewrite with a timestamp above all reads that missed its memory locks, such as
+    /// one fetched from placement after they were published.
     pub fn at(self, fresh: Tso) -> TxnEffect<Prewritten> {
         let commit_ts = self.least().max(fresh);
         let in_time = |max: Tso| max.is_zero() || commit_ts <= max;
@@ -287,13 +287,13 @@ impl Undated {
         }
     }
 
-    /// Locks all keys; with a timestamp, the transaction commits as soon as its others are locked.
+    /// Locks all keys: for async commit if `async_ts` is set, and otherwise for 2PC.
     fn lock(self, async_ts: Option<Tso>) -> TxnEffect<Prewritten> {
         let request = self.request;
         let mut writes = WriteBatch::with_capacity(self.claims.len());
         for claim in self.claims {
             let promised = claim.min_commit_ts.max(self.floor);
-            assert!(async_ts.is_none_or(|at| at >= promised), "a lock takes a promise back");
+            assert!(async_ts.is_none_or(|at| at >= promised), "min_commit_ts must not decrease");
             let async_commit = async_ts.map(|_| match &request.mode {
                 CommitMode::Async { secondaries, .. } if claim.is_primary => secondaries.clone(),
                 CommitMode::Async { .. } | CommitMode::TwoPhase | CommitMode::OnePhase { .. } => {
@@ -318,12 +318,12 @@ impl Undated {
     }
 
     fn commit(self, commit_ts: Tso) -> TxnEffect<Prewritten> {
-        assert!(commit_ts > self.request.start_ts, "a transaction commits after it began");
-        assert!(self.floor.is_zero(), "one phase leaves locks of an earlier attempt behind");
+        assert!(commit_ts > self.request.start_ts, "commit_ts must be above start_ts");
+        assert!(self.floor.is_zero(), "1PC would leave an earlier attempt's locks behind");
         let at = (self.request.start_ts, commit_ts);
         let mut writes = WriteBatch::with_capacity(self.claims.len());
         for claim in self.claims {
-            assert!(commit_ts >= claim.min_commit_ts, "readers were promised a later commit");
+            assert!(commit_ts >= claim.min_commit_ts, "commit_ts must be at least min_commit_ts");
             commit_at_once(&mut writes, &claim.key, at, claim.kind, claim.value);
             if claim.is_held {
                 remove_lock(&mut writes, &claim.key);

@@ -13,51 +13,51 @@ use super::newer;
 use super::record::{Lock, LockKind};
 use super::view::{Stored, View};
 
-/// When to read, and which locks are no obstacle.
+/// The timestamp, isolation level and known lock outcomes of a read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReadAt {
-    /// What was committed up to then is seen; [`Tso::MAX`] for the newest.
+    /// The read sees commits up to this timestamp; [`Tso::MAX`] reads the newest.
     pub ts: Tso,
-    /// The newest of what is committed, whoever is about to change it (isolation level RC).
+    /// Whether to read committed data regardless of locks (isolation level RC).
     pub ignores_locks: bool,
     /// A newer version or a lock is a write conflict (isolation level `RCCheckTS`).
     pub rejects_newer: bool,
-    /// The client wants to know when each value was committed.
+    /// Whether to return each value's commit timestamp.
     pub needs_commit_ts: bool,
-    /// Transactions that the client knows to be rolled back, or to commit later than it reads.
+    /// Transactions that the client knows to be rolled back or to commit after the read timestamp.
     pub resolved_locks: Vec<Tso>,
-    /// Transactions that the client knows to have committed before it reads.
+    /// Transactions that the client knows to have committed before the read timestamp.
     pub committed_locks: Vec<Tso>,
-    /// The first memory lock that came after it had met one. It waits for none from there on, or a read of
-    /// the newest would wait for as long as its key is written.
+    /// Set when the read is first blocked by a memory lock. It ignores locks from this id on;
+    /// otherwise a read at [`Tso::MAX`] could starve while its key is being written.
     pub came_before: OnceCell<Publication>,
 }
 
 /// A value that was read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Found {
-    /// The value; empty where only keys are wanted.
+    /// The value; empty for a key-only read.
     pub value: Bytes,
-    /// When it was committed; zero where only its lock is there yet.
+    /// The commit timestamp, or zero if the value was read from a committed transaction's lock.
     pub commit_ts: Tso,
 }
 
-/// A key of several: its value, or the lock that is in the way.
+/// A user key with its value, or with the lock that blocks reading it.
 pub type Row = (Bytes, Result<Found, LockInfo>);
 
-/// What a lock means to a read.
+/// The effect of a lock on a read.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Obstacle {
-    /// Nothing.
+    /// The read ignores the lock.
     None,
-    /// What it holds is committed.
+    /// The lock's transaction is committed, so read the lock's value.
     Committed,
-    /// The outcome has to be known first.
+    /// The lock must be resolved first.
     Blocks,
 }
 
 impl ReadAt {
-    /// A read of a moment, with nothing known of any lock.
+    /// Creates a snapshot read at `ts` that knows no lock outcomes.
     pub fn new(ts: Tso) -> Self {
         Self { ts, ..Self::default() }
     }
@@ -90,7 +90,7 @@ impl ReadAt {
             // A lock does not know its commit timestamp.
             return if self.needs_commit_ts { Obstacle::Blocks } else { Obstacle::Committed };
         }
-        // The newest that is committed: this transaction is not, unless its locks commit it.
+        // A read of the newest value can skip a primary lock: it is uncommitted, unless async.
         if self.ts.is_max() && lock.primary == plain && lock.async_commit.is_none() {
             return Obstacle::None;
         }
@@ -98,7 +98,7 @@ impl ReadAt {
     }
 }
 
-/// The value of a plain key.
+/// Returns the value of a user key.
 ///
 /// # Errors
 /// [`MvccError::Locked`], [`MvccError::TooOld`], [`MvccError::WriteConflict`].
@@ -106,7 +106,7 @@ pub fn get(view: &View<'_>, at: &ReadAt, plain: &Bytes) -> Result<Option<Found>,
     at.check(view)?;
     let key = Key::new(plain);
     newer::check_key(view, at, &key)?;
-    // The lock first: a commit that is applied in between is then seen as one.
+    // Read the lock first: a commit that is applied in between is then seen as a version.
     if !at.ignores_locks
         && let Some(lock) = view.lock(&key)?
     {
@@ -124,7 +124,7 @@ pub fn get(view: &View<'_>, at: &ReadAt, plain: &Bytes) -> Result<Option<Found>,
     Ok(Some(Found { value: view.value(&key, version)?, commit_ts }))
 }
 
-/// What a lock holds, for whoever knows that it is committed.
+/// Returns the value in a lock whose transaction is known to be committed.
 pub(super) fn held(view: &View<'_>, key: &Key, lock: Lock) -> Result<Option<Found>, TxnFailure> {
     let value = match (lock.kind, lock.value) {
         (LockKind::Put, Some(value)) => value,
@@ -134,7 +134,7 @@ pub(super) fn held(view: &View<'_>, key: &Key, lock: Lock) -> Result<Option<Foun
     Ok(Some(Found { value, commit_ts: Tso::ZERO }))
 }
 
-/// The values of plain keys, in the order asked for; those without a value are left out.
+/// Returns the rows of user keys in request order, omitting keys without a value.
 ///
 /// # Errors
 /// [`MvccError::TooOld`].
@@ -154,19 +154,18 @@ pub fn batch_get(view: &View<'_>, at: &ReadAt, keys: &[Bytes]) -> Result<Vec<Row
 /// One version of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VersionOf {
-    /// When it was committed.
+    /// The commit timestamp.
     pub commit_ts: Tso,
-    /// By which transaction.
+    /// The start timestamp of the transaction that wrote it.
     pub start_ts: Tso,
-    /// What it put; `None` for a deletion.
+    /// The value, or `None` for a deletion.
     pub value: Option<Bytes>,
 }
 
-/// All versions of a plain key that are not collected yet, the newest first. For people who look for a
-/// fault, and for checks.
+/// Returns all remaining versions of a user key, newest first, for debugging and tests.
 ///
 /// # Errors
-/// The engine.
+/// The engine failed.
 pub fn versions_of(view: &View<'_>, plain: &[u8]) -> Result<Vec<VersionOf>, EngineError> {
     let key = Key::new(plain);
     let mut found = Vec::new();

@@ -1,7 +1,7 @@
-//! Up to when keys may have been read on this store: CockroachDB's timestamp cache, in a fixed size.
+//! The latest read timestamps of keys on this store: a fixed-size form of CockroachDB's timestamp cache.
 //!
-//! Keys share slots, and a scan counts for its whole region. So an answer may be too high, which costs a
-//! commit one question to placement, and is never too low.
+//! Keys share slots, and a scan counts for its whole region. So a result may be too high, which costs a
+//! commit one timestamp request to placement, but is never too low.
 
 use std::hash::{BuildHasher, Hash};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,10 +9,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use quorate_consensus::hash::FixedState;
 use quorate_proto::{RegionId, Tso};
 
-/// Many more than there are reads while one commit is on its way here.
+/// Number of slots, far more than the reads that arrive while one commit is in transit.
 const SLOTS: usize = 4_096;
 
-/// See the module. Whoever uses it orders notes and questions by a lock.
+/// The timestamp cache. Accesses are relaxed, so callers must order updates and lookups with a lock.
 #[derive(Debug)]
 pub(in crate::core) struct ReadTimestamps {
     slots: Box<[AtomicU64]>,
@@ -25,17 +25,17 @@ impl Default for ReadTimestamps {
 }
 
 impl ReadTimestamps {
-    /// That plain key is read.
+    /// Records a read of a user key.
     pub(in crate::core) fn note_key(&self, key: &[u8], at: Tso) {
         self.note(key, at);
     }
 
-    /// Any key of the region may be read.
+    /// Records a read of any key in the region.
     pub(in crate::core) fn note_region(&self, region: RegionId, at: Tso) {
         self.note(region, at);
     }
 
-    /// No read of these plain keys of the region was at a later timestamp.
+    /// Returns an upper bound of the timestamps at which these user keys of the region were read.
     pub(in crate::core) fn latest<'a>(
         &self,
         region: RegionId,

@@ -1,13 +1,13 @@
-//! What is stored of transactions: locks, and what was committed.
+//! The stored MVCC records, by column family. `M(key)` is the memcomparable key.
 //!
 //! ```text
 //! lock       M(key)               → StoredLock (protobuf)
-//! write      M(key) !commit_ts    → kind (1 byte), start_ts (8), the value where it is short
+//! write      M(key) !commit_ts    → kind (1 byte), start_ts (8), the value if it is short
 //! value      M(key) start_ts      → a value that is longer than 1 KiB
-//! rollback   M(key) start_ts      → nothing: that transaction never commits here
+//! rollback   M(key) start_ts      → empty: the transaction is rolled back on this key
 //! ```
 //!
-//! Kinds of later versions are an error here, never ignored.
+//! Unknown record kinds from later versions are errors and are never ignored.
 
 use bytes::{BufMut, Bytes};
 use prost::Message;
@@ -21,61 +21,61 @@ use crate::core::keys::corrupt;
 /// which may run for as long as the longest `gc.retention_ms`, a year.
 pub const MAX_LOCK_TTL_MS: u64 = 400 * 86_400_000;
 
-/// Longest value that lies in the records themselves, in bytes. Four times what TiKV has: a second
-/// lookup costs a read more than copying as much does.
+/// Maximum length in bytes of a value inlined in lock and write records. It is four times TiKV's,
+/// because a second lookup costs a read more than copying that much.
 pub const SHORT_VALUE_BYTES: usize = 1_024;
 
-/// What a lock is for.
+/// The mutation that a lock stands for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LockKind {
-    /// A value will be there.
+    /// A put.
     Put,
-    /// Nothing will be there.
+    /// A delete.
     Delete,
-    /// Nothing changes; it only conflicts with others.
+    /// No change; the lock only conflicts with other transactions.
     Lock,
-    /// Taken ahead by a pessimistic transaction that has not said yet what it wants.
+    /// A pessimistic lock on a key that is not prewritten yet.
     Pessimistic,
 }
 
-/// Who holds a key.
+/// A transaction's lock on a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Lock {
-    /// What for.
+    /// The mutation that the lock stands for.
     pub kind: LockKind,
-    /// The plain key whose records decide what becomes of the transaction.
+    /// The user key of the primary, whose records decide the transaction's outcome.
     pub primary: Bytes,
-    /// Names the transaction.
+    /// The transaction's start timestamp.
     pub start_ts: Tso,
     /// Milliseconds since the start after which others may roll the transaction back.
     pub ttl_ms: u64,
-    /// Of a pessimistic transaction: nobody else had committed here up to then. Otherwise zero.
+    /// The timestamp up to which a pessimistic transaction checked for conflicts; otherwise zero.
     pub for_update_ts: Tso,
-    /// It will not commit before; zero: nothing was promised.
+    /// The lowest allowed commit timestamp, or zero if there is no bound.
     pub min_commit_ts: Tso,
-    /// How many keys the client says the transaction has.
+    /// The number of keys in the transaction, according to the client.
     pub txn_size: u64,
-    /// Of a `Put` whose value is short.
+    /// The value of a `Put`, if it is short.
     pub value: Option<Bytes>,
-    /// Set for a transaction that is committed as soon as all of its locks exist: on its primary the
-    /// plain keys of the others, elsewhere nothing.
+    /// Set for async commit: the user keys of the secondaries on the primary lock, and empty on the
+    /// others.
     pub async_commit: Option<Vec<Bytes>>,
 }
 
 impl Lock {
-    /// True where the transaction has not prewritten this key.
+    /// Returns true if the transaction has not prewritten this key.
     pub fn is_pessimistic(&self) -> bool {
         self.kind == LockKind::Pessimistic
     }
 
-    /// True once others may roll the transaction back.
+    /// Returns true if the TTL has passed, so that others may roll the transaction back.
     pub fn is_expired(&self, current_ts: Tso) -> bool {
-        // Garbage collection asks at `Tso::MAX`, which no start and no TTL may outlast.
+        // GC checks at `Tso::MAX`, which must expire every lock, whatever its start and TTL.
         current_ts.is_max()
             || self.start_ts.physical_ms().saturating_add(self.ttl_ms) < current_ts.physical_ms()
     }
 
-    /// True where the value lies in a record of its own.
+    /// Returns true if the value is stored in the value column family.
     pub(super) fn has_long_value(&self) -> bool {
         self.kind == LockKind::Put && self.value.is_none()
     }
@@ -129,23 +129,23 @@ impl Lock {
     }
 }
 
-/// What a transaction did to a key.
+/// The mutation that a write record commits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WriteKind<'a> {
-    /// It put a value: this one, or a longer one that has a record of its own.
+    /// A put, with its inlined value, or `None` if that is in the value column family.
     Put(Option<&'a [u8]>),
-    /// It deleted the key.
+    /// A delete.
     Delete,
-    /// It only held the key.
+    /// A lock without a change.
     Lock,
 }
 
-/// What was committed to a key at one timestamp.
+/// The commit record of a key at one timestamp.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WriteRecord<'a> {
-    /// Names the transaction.
+    /// The transaction's start timestamp.
     pub start_ts: Tso,
-    /// What it did.
+    /// The committed mutation.
     pub kind: WriteKind<'a>,
 }
 
@@ -175,7 +175,7 @@ impl<'a> WriteRecord<'a> {
     pub(super) fn decode(stored: &'a [u8]) -> Result<Self, EngineError> {
         let bad = |reason: &str| corrupt("a write record", &reason);
         let (tag, rest) = stored.split_first().ok_or_else(|| bad("it is empty"))?;
-        let (start_ts, value) = rest.split_first_chunk().ok_or_else(|| bad("it is cut off"))?;
+        let (start_ts, value) = rest.split_first_chunk().ok_or_else(|| bad("it is truncated"))?;
         let kind = match *tag {
             tag::PUT_SHORT => WriteKind::Put(Some(value)),
             tag::PUT_LONG => WriteKind::Put(None),

@@ -1,8 +1,7 @@
 //! Reads of a range at a timestamp.
 //!
-//! To clients, fewer rows than asked for mean that the region has no more. So a scan goes on until it
-//! has them all, a locked key is a row like any other, and what would be too large is refused as a
-//! whole.
+//! Clients take fewer rows than requested to mean that the region has no more. So a scan continues until
+//! it reaches its limit, a locked key counts as a row, and an oversized result is rejected as a whole.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -20,34 +19,34 @@ use super::read::{Found, Obstacle, ReadAt, Row, held};
 use super::record::{Lock, WriteKind, WriteRecord};
 use super::view::{Stored, Version, View, parse_write};
 
-/// Records of one key that a scan passes before it asks for the key alone and goes on behind it.
+/// Number of versions of one key after which a scan uses a point lookup and seeks past the key.
 const CROWD: usize = 16;
-/// Rows that are looked for at a time: clients name limits of billions, and a row may take 10 KiB here.
+/// Rows fetched per page. Clients send limits of billions, and a row can take 10 KiB of memory.
 const PAGE: usize = 256;
 
-/// What to scan.
+/// The parameters of a transactional scan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TxnScan {
     /// The memcomparable range, within the region: see [`encoded_range`].
     ///
     /// [`encoded_range`]: super::encoded_range
     pub range: KeyRange,
-    /// From high keys to low ones.
+    /// Whether to scan in descending key order.
     pub reverse: bool,
-    /// Most rows.
+    /// Maximum number of rows.
     pub limit: usize,
-    /// Most bytes of the rows on the wire.
+    /// Maximum encoded size of the rows, in bytes.
     pub max_bytes: usize,
-    /// Leave the values out.
+    /// Whether to omit the values.
     pub key_only: bool,
     /// Returns only rows 1, 1 + step, 1 + 2 × step and so on, and all locked keys; 0 is like 1.
     pub sample_step: usize,
 }
 
-/// The first rows of a range; `None` where they are too large together.
+/// Returns the first rows of a range, or `None` if they exceed `max_bytes`.
 ///
 /// # Errors
-/// As [`get`], but for locks, which are rows.
+/// As [`get`], except that locks are returned as rows.
 ///
 /// [`get`]: super::get
 pub fn scan(view: &View<'_>, at: &ReadAt, scan: &TxnScan) -> Result<Option<Vec<Row>>, TxnFailure> {
@@ -115,12 +114,12 @@ pub fn visit_rows(
 /// A row before its value is read.
 enum UnreadRow {
     Version(Version),
-    /// Its lock is known to be committed.
+    /// A lock whose transaction is known to be committed.
     Held(Lock),
     Blocked(Lock),
 }
 
-/// Keys in the order of the scan, and the last one that the page covers unless that is the range.
+/// Rows in scan order, and the last key covered if the page ends before the range does.
 type ScanPage = (Vec<(Key, UnreadRow)>, Option<Key>);
 
 fn page(
@@ -144,7 +143,7 @@ fn page(
         return Ok((page, last));
     }
     let last = match found.last {
-        // There are so many that they cover less.
+        // The lock scan ended early, so shrink the page to the part that it covered.
         Some(key) => {
             let covered = up_to(range, &key, scan.reverse);
             page.retain(|(key, _)| covered.contains(key.encoded()));
@@ -168,7 +167,7 @@ fn page(
     Ok((page, last))
 }
 
-/// The part of a range up to a key, and with it.
+/// Returns the part of a range up to and including `key`, in scan order.
 fn up_to(range: &KeyRange, key: &Key, reverse: bool) -> KeyRange {
     match reverse {
         false => KeyRange::new(range.start.clone(), key.oldest()),
@@ -176,7 +175,7 @@ fn up_to(range: &KeyRange, key: &Key, reverse: bool) -> KeyRange {
     }
 }
 
-/// The part of a range behind a key.
+/// Returns the part of a range after `key`, in scan order.
 fn beyond(range: &KeyRange, key: &Key, reverse: bool) -> KeyRange {
     match reverse {
         false => KeyRange::new(key.oldest(), range.end.clone()),
@@ -209,7 +208,7 @@ fn read(
     }))
 }
 
-/// The first keys of a range that had a value at a timestamp.
+/// Returns the first keys of a range that have a value at `at`, with their versions.
 fn versions(
     view: &View<'_>,
     at: Tso,
@@ -250,13 +249,13 @@ fn versions(
     }
 }
 
-/// One pass over write records, which come key by key: the newest first, or last in reverse.
+/// One pass over write records, grouped by key: newest first, or oldest first in reverse.
 struct VersionRun<'a> {
     at: Tso,
     reverse: bool,
     limit: usize,
     found: &'a mut Vec<(Key, Version)>,
-    /// The key that is being read, how many of its records were, and what they say so far.
+    /// The current key; `seen` counts its records, and `value` is its visible version so far.
     key: Option<Key>,
     seen: usize,
     value: Option<Option<Version>>,
@@ -265,7 +264,7 @@ struct VersionRun<'a> {
 enum ScanNext {
     More,
     Enough,
-    /// The key has too many records to pass them all.
+    /// The key has too many versions to iterate over.
     Crowd,
 }
 

@@ -1,4 +1,4 @@
-//! What others ask about a transaction that is in their way, and its client to keep it alive.
+//! Transaction status checks, which resolve locks, and the heartbeats that keep locks alive.
 
 use bytes::Bytes;
 use quorate_consensus::engine::WriteBatch;
@@ -12,7 +12,7 @@ use super::key::Key;
 use super::record::Lock;
 use super::view::View;
 
-/// Lets the lock of a transaction live for at least so long after its start. Returns how long it does.
+/// Extends the TTL of a transaction's primary lock to at least `ttl_ms`, and returns the new TTL.
 ///
 /// # Errors
 /// [`MvccError::TxnNotFound`].
@@ -36,53 +36,53 @@ pub fn heart_beat(
     Ok(TxnEffect { writes, answer: ttl_ms })
 }
 
-/// A question about a transaction, for its primary.
+/// A request for a transaction's status, sent to its primary.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CheckTxnStatus {
-    /// The plain key that its lock names.
+    /// The primary key named by the transaction's lock.
     pub primary: Bytes,
-    /// Names the transaction.
+    /// The transaction's start timestamp.
     pub start_ts: Tso,
-    /// Who asks; [`Tso::MAX`] for a read of the newest, zero where nobody reads.
+    /// The caller's read timestamp: [`Tso::MAX`] for a read of the newest, zero if it is no reader.
     pub caller_start_ts: Tso,
-    /// Now, by placement's clock.
+    /// The current time by placement's clock.
     pub current_ts: Tso,
-    /// Where nothing is known of the transaction, it shall not begin any more.
+    /// Whether to write a rollback record if the transaction is not found.
     pub rollback_if_not_exist: bool,
-    /// It is known that it does not commit with its locks, whatever its primary's says.
+    /// The transaction is known to have fallen back to 2PC, even if its primary lock is async.
     pub force_sync_commit: bool,
-    /// The lock in the way is pessimistic, so the transaction may still choose another primary.
+    /// The lock being resolved is pessimistic, so the transaction may still change its primary.
     pub resolving_pessimistic_lock: bool,
-    /// The primary's lock must name itself.
+    /// Whether to verify that the key's lock names that key as the primary.
     pub verify_is_primary: bool,
 }
 
-/// What is known of a transaction.
+/// The status of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TxnStatus {
-    /// It committed.
+    /// The transaction committed at this timestamp.
     Committed(Tso),
-    /// It had been rolled back.
+    /// The transaction was already rolled back.
     RolledBack,
-    /// Its lock had expired: it is rolled back now.
+    /// The lock had expired, so this check rolled the transaction back.
     TtlExpired,
-    /// Nothing was known of it: it is rolled back now.
+    /// The transaction was not found, so this check rolled it back.
     LockNotExistRolledBack,
-    /// It is under way.
+    /// The transaction is still running.
     Alive {
-        /// Its primary's lock.
+        /// The primary lock.
         lock: LockInfo,
-        /// The caller may pass its locks: it commits later than the caller reads.
+        /// The transaction will commit after the caller's read, so the caller may ignore its locks.
         min_commit_ts_pushed: bool,
     },
 }
 
-/// Finds out what became of a transaction, and ends it where its client seems to be gone. One that
-/// commits with its locks is never touched: [`check_secondary_locks`] says what became of it.
+/// Returns a transaction's status, and rolls it back if its lock has expired. An async commit is left
+/// unchanged, because [`check_secondary_locks`] determines its outcome.
 ///
-/// The end is for good, also where all that it had were pessimistic locks, which TiKV would let it take
-/// anew. For there are clients that release every lock in a region then, and would tear apart what had been
-/// prewritten meanwhile.
+/// The rollback is permanent even if the transaction had only pessimistic locks, which TiKV would let
+/// it acquire again. Some clients then release all its locks in a region, which would break the
+/// atomicity of anything prewritten in the meantime.
 ///
 /// # Errors
 /// [`MvccError::TxnNotFound`], [`MvccError::PrimaryMismatch`].
@@ -99,8 +99,8 @@ pub fn check_txn_status(
             let info = LockInfo { key: ask.primary.clone(), lock: Box::new(lock) };
             return Err(MvccError::PrimaryMismatch(info).into());
         }
-        // Whoever asks has met a prewritten key, which names the primary for good. So this lock is a
-        // leftover of before that was chosen.
+        // The caller found a prewritten key, which fixes the primary. So this pessimistic lock is
+        // left over from before the primary was chosen.
         let mut writes = WriteBatch::new();
         remove_lock(&mut writes, &key);
         return without_lock(view, ask, &key, writes);
@@ -126,7 +126,7 @@ fn with_lock(
         return Ok(TxnEffect { writes, answer: TxnStatus::TtlExpired });
     }
     let caller = ask.caller_start_ts;
-    // Zero: its client would not notice that the commit has to come later.
+    // A zero `min_commit_ts` means that the client would not notice a push.
     if !lock.min_commit_ts.is_zero() && !caller.is_max() && lock.min_commit_ts <= caller {
         lock.min_commit_ts = caller.next();
         replace_lock(&mut writes, key, &lock);
@@ -135,7 +135,7 @@ fn with_lock(
     Ok(TxnEffect { writes, answer: alive(lock, pushed) })
 }
 
-/// `writes` has what is to be done in any case.
+/// Returns the status if the primary has no lock. `writes` are to be applied with any result.
 fn without_lock(
     view: &View<'_>,
     ask: &CheckTxnStatus,
@@ -156,22 +156,22 @@ fn without_lock(
     Ok(TxnEffect { writes, answer })
 }
 
-/// What the secondaries of a transaction say that commits with its locks.
+/// The state of an async commit's secondary locks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SecondaryLocks {
-    /// All of them are locked.
+    /// All keys are locked.
     Locked(Vec<LockInfo>),
-    /// It is committed.
+    /// The transaction is committed at this timestamp.
     Committed(Tso),
-    /// One of them was not locked, and never will be.
+    /// A key was not locked and now has a rollback record.
     RolledBack,
 }
 
-/// Looks whether a transaction has locked all of these plain keys. The first one that it has not
-/// decides: it is rolled back there unless it had committed.
+/// Checks whether a transaction has prewritten all these user keys. The first key without its lock
+/// decides: the transaction is rolled back there unless it has committed.
 ///
 /// # Errors
-/// The engine.
+/// The engine failed.
 pub fn check_secondary_locks(
     view: &View<'_>,
     start_ts: Tso,

@@ -1,4 +1,4 @@
-//! What is known of a key: its lock, its versions, its rollbacks.
+//! Reads a key's MVCC records: its lock, versions and rollbacks.
 
 use std::ops::ControlFlow;
 
@@ -11,13 +11,13 @@ use super::key::{Key, commit_ts_of};
 use super::record::{Lock, WriteKind, WriteRecord};
 use crate::core::keys::corrupt;
 
-/// What requests are evaluated against: the engine at one moment, or the engine itself where nothing
-/// of the keys can change meanwhile.
+/// The data that requests are evaluated against: an engine snapshot, or the engine itself if the keys
+/// cannot change meanwhile.
 #[derive(Clone, Copy)]
 pub struct View<'a> {
     /// The engine.
     pub reader: &'a dyn Reader,
-    /// Versions up to here may have been collected in this region, and rollbacks with them.
+    /// The region's safe point. Versions and rollback records up to it may have been collected.
     pub safe_point: Tso,
 }
 
@@ -29,23 +29,23 @@ pub(super) struct Version {
     pub(super) value: Stored,
 }
 
-/// Where a value is.
+/// The location of a committed value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Stored {
     Here(Bytes),
-    /// In a record of its own.
+    /// In the value column family.
     Apart,
 }
 
-/// A commit that changed the value: when, by whom, and where the value is; `None` for a deletion.
+/// A put or delete: commit timestamp, start timestamp and value (`None` for a delete).
 pub(super) type StoredChange = (Tso, Tso, Option<Stored>);
 
-/// What others, and perhaps the transaction itself, have committed since it began.
+/// The commits on a key that matter to a transaction's conflict check.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Since {
-    /// The newest commit of the key, from whenever: when, and by whom.
+    /// The commit and start timestamps of the key's newest commit, however old.
     pub(super) newest: Option<(Tso, Tso)>,
-    /// When the transaction itself committed.
+    /// The commit timestamp of the transaction itself, if it has committed.
     pub(super) own: Option<Tso>,
 }
 
@@ -54,12 +54,12 @@ impl View<'_> {
         self.reader.get(Cf::Lock, key.encoded())?.map(Lock::decode).transpose()
     }
 
-    /// True where the transaction can never commit on this key.
+    /// Returns true if the transaction has a rollback record on this key.
     pub(super) fn is_rolled_back(&self, key: &Key, start_ts: Tso) -> Result<bool, EngineError> {
         Ok(self.reader.get(Cf::Rollback, &key.started(start_ts))?.is_some())
     }
 
-    /// Refuses a transaction that is so old that nobody remembers whether it was rolled back.
+    /// Rejects a transaction at or below the safe point, whose rollback record may have been collected.
     pub(super) fn check_start(&self, start_ts: Tso) -> Result<(), MvccError> {
         let safe_point = self.safe_point;
         match start_ts > safe_point {
@@ -68,8 +68,8 @@ impl View<'_> {
         }
     }
 
-    /// Of a transaction that has neither a lock nor a commit on the key: refuses to say that it
-    /// failed where its commit may have been collected.
+    /// For a transaction with no lock or commit record on the key, returns `TooOld` if its commit record
+    /// may have been collected, so that it is not wrongly reported as failed.
     pub(super) fn check_remembered(&self, key: &Key, start_ts: Tso) -> Result<(), TxnFailure> {
         match self.check_start(start_ts) {
             Err(too_old) if !self.is_rolled_back(key, start_ts)? => Err(too_old.into()),
@@ -77,7 +77,7 @@ impl View<'_> {
         }
     }
 
-    /// Visits what was committed to a key up to a timestamp, the newest first.
+    /// Visits a key's write records up to a timestamp, newest first.
     fn committed(
         &self,
         key: &Key,
@@ -98,7 +98,7 @@ impl View<'_> {
         failed.map_or(Ok(()), Err)
     }
 
-    /// The value that was there at a timestamp.
+    /// Returns the version visible at `at`, or `None` if the key had no value.
     pub(super) fn version(&self, key: &Key, at: Tso) -> Result<Option<Version>, EngineError> {
         let mut found = None;
         self.committed(key, at, &mut |commit_ts, WriteRecord { start_ts, kind }| {
@@ -114,7 +114,7 @@ impl View<'_> {
         Ok(found)
     }
 
-    /// All changes of a key, the newest first.
+    /// Returns all puts and deletes of a key, newest first.
     pub(super) fn versions(&self, key: &Key) -> Result<Vec<StoredChange>, EngineError> {
         let mut found = Vec::new();
         self.committed(key, Tso::MAX, &mut |commit_ts, WriteRecord { start_ts, kind }| {
@@ -137,7 +137,7 @@ impl View<'_> {
             if commit_ts > start_ts && record.start_ts == start_ts {
                 since.own = Some(commit_ts);
             }
-            // A transaction commits after it began.
+            // The transaction's own commit can only be above its start timestamp.
             match commit_ts > start_ts && since.own.is_none() {
                 true => ControlFlow::Continue(()),
                 false => ControlFlow::Break(()),
@@ -162,10 +162,10 @@ impl View<'_> {
     }
 }
 
-/// True where transactions have left nothing in a memcomparable range.
+/// Returns true if a memcomparable range has no MVCC records.
 ///
 /// # Errors
-/// The engine.
+/// The engine failed.
 pub fn is_empty(reader: &dyn Reader, range: &KeyRange) -> Result<bool, EngineError> {
     let mut is_empty = true;
     for cf in [Cf::Lock, Cf::Write, Cf::Value, Cf::Rollback] {
@@ -177,7 +177,7 @@ pub fn is_empty(reader: &dyn Reader, range: &KeyRange) -> Result<bool, EngineErr
     Ok(is_empty)
 }
 
-/// A record of [`Cf::Write`] and its timestamp.
+/// Parses a record of [`Cf::Write`] and its commit timestamp.
 pub(super) fn parse_write<'a>(
     stored: &[u8],
     value: &'a [u8],

@@ -1,4 +1,4 @@
-//! Answers to clients. The comments say which of them crash, or lose data, where a rule is broken.
+//! Builds wire responses. Comments note which clients crash or lose data if a convention is broken.
 
 use bytes::Bytes;
 use quorate_proto::Tso;
@@ -14,7 +14,7 @@ use crate::core::txn::{
     PessimisticLock, Prewritten, Row, SecondaryLocks, TxnStatus, Wait, Wants,
 };
 
-/// What a client is told of a lock.
+/// Converts a lock to its wire form.
 fn lock_info(info: LockInfo) -> kvrpcpb::LockInfo {
     let LockInfo { key, lock } = info;
     let kind = match lock.kind {
@@ -37,18 +37,18 @@ fn lock_info(info: LockInfo) -> kvrpcpb::LockInfo {
     }
 }
 
-/// To the Go client, a lock that lives for 0 ms is one to be rolled back whoever holds it; in the
-/// status of a transaction, 0 means that it is over.
+/// Never returns 0: the Go client rolls back any lock with a TTL of 0, and in a transaction's status 0
+/// means that it has finished.
 fn ttl(ttl_ms: u64) -> u64 {
     ttl_ms.max(1)
 }
 
-/// The hash by which the Go client recognizes its own key in a deadlock, and so a retryable one.
+/// Returns the hash by which the Go client recognizes its own key, and so a retryable deadlock.
 fn key_hash(key: &[u8]) -> u64 {
     farmhash2::fingerprint64(key)
 }
 
-/// An error in the form that clients act on.
+/// Converts an error to the wire form that clients act on.
 pub fn key_error(error: MvccError) -> KeyError {
     let words = error.to_string();
     match error {
@@ -96,7 +96,7 @@ pub fn key_error(error: MvccError) -> KeyError {
             let not_found = kvrpcpb::TxnNotFound { start_ts: start_ts.0, primary_key: primary };
             KeyError { txn_not_found: Some(not_found), ..KeyError::default() }
         }
-        // JuiceFS tries again where it finds the name in the words.
+        // JuiceFS retries if the message contains `TxnLockNotFound`.
         MvccError::TxnLockNotFound { key, .. } => KeyError {
             txn_lock_not_found: Some(kvrpcpb::TxnLockNotFound { key }),
             retryable: words,
@@ -128,7 +128,7 @@ pub fn key_error(error: MvccError) -> KeyError {
             KeyError { primary_mismatch: Some(mismatch), ..KeyError::default() }
         }
         MvccError::Deadlock { start_ts, lock_ts, key, way } => {
-            // The key of the client's own that closes the circle is the last one on the way back to it.
+            // The client's own key, which closes the cycle, is the last one in the chain.
             let deadlock_key = way.last().map_or(key.clone(), |wait| wait.key.clone());
             let own = Wait { waiter: start_ts, holder: lock_ts, key: key.clone() };
             let entry = |wait: Wait| kvrpcpb::WaitForEntry {
@@ -156,7 +156,7 @@ pub fn key_error(error: MvccError) -> KeyError {
     }
 }
 
-/// The answer to a read of one key.
+/// Builds the response to `Get`.
 pub fn got(found: Result<Option<Found>, MvccError>) -> GetResponse {
     match found {
         Ok(Some(Found { value, commit_ts })) => {
@@ -169,13 +169,13 @@ pub fn got(found: Result<Option<Found>, MvccError>) -> GetResponse {
     }
 }
 
-/// The answer to a read of several keys.
+/// Builds the response to `BatchGet`.
 pub fn batch_got(rows: Result<Vec<Row>, MvccError>, with_commit_ts: bool) -> BatchGetResponse {
     let (pairs, error) = pairs(rows, with_commit_ts);
     BatchGetResponse { pairs, error, ..BatchGetResponse::default() }
 }
 
-/// The answer to a scan.
+/// Builds the response to `Scan`.
 pub fn scanned(rows: Result<Vec<Row>, MvccError>) -> ScanResponse {
     let (pairs, error) = pairs(rows, false);
     ScanResponse { pairs, error, ..ScanResponse::default() }
@@ -198,8 +198,7 @@ fn pairs(
     match rows {
         Ok(rows) => (rows.into_iter().map(pair).collect(), None),
         Err(error) => {
-            // The Rust client does not look at the error of the whole, and would take the answer for an
-            // empty range.
+            // The Rust client ignores the response-level error and would see an empty range.
             let error = key_error(error);
             (
                 vec![KvPair { error: Some(Box::new(error.clone())), ..KvPair::default() }],
@@ -209,15 +208,15 @@ fn pairs(
     }
 }
 
-/// The answer to a prewrite. A commit timestamp of one phase is there only where that was asked for: a
-/// client that did not ask ends its process.
+/// Builds the response to `Prewrite`. `one_pc_commit_ts` may be set only if 1PC was requested, or the
+/// client aborts its process.
 pub fn prewritten(answer: Result<Prewritten, MvccError>) -> PrewriteResponse {
     let (mut errors, mut min_commit_ts, mut one_pc_commit_ts) = (Vec::new(), 0, 0);
     match answer {
         Ok(Prewritten::Locked(locks)) => {
             errors = locks.into_iter().map(|lock| key_error(MvccError::Locked(lock))).collect();
         }
-        // Both are 0: the client goes on in two phases.
+        // With both timestamps 0, the client continues with 2PC.
         Ok(Prewritten::TwoPhase) => {}
         Ok(Prewritten::Async(commit_ts)) => min_commit_ts = commit_ts.0,
         Ok(Prewritten::Committed(commit_ts)) => one_pc_commit_ts = commit_ts.0,
@@ -226,7 +225,7 @@ pub fn prewritten(answer: Result<Prewritten, MvccError>) -> PrewriteResponse {
     PrewriteResponse { errors, min_commit_ts, one_pc_commit_ts, ..PrewriteResponse::default() }
 }
 
-/// The answer to a commit.
+/// Builds the response to `Commit`.
 pub fn committed(answer: Result<Tso, MvccError>) -> CommitResponse {
     match answer {
         Ok(commit_ts) => {
@@ -236,7 +235,7 @@ pub fn committed(answer: Result<Tso, MvccError>) -> CommitResponse {
     }
 }
 
-/// The answer to a clean-up whose outcome is known.
+/// Builds the response to `Cleanup`.
 pub fn cleaned(answer: Result<Cleaned, MvccError>) -> CleanupResponse {
     let (mut error, mut commit_version) = (None, 0);
     match answer {
@@ -248,8 +247,8 @@ pub fn cleaned(answer: Result<Cleaned, MvccError>) -> CleanupResponse {
     CleanupResponse { error, commit_version, ..CleanupResponse::default() }
 }
 
-/// The answer to a request for locks. How many values and flags there are depends on what was asked
-/// for, not on what was found.
+/// Builds the response to `PessimisticLock`. The number of values and flags depends on what was
+/// requested, not on what was found.
 pub fn pessimistic_locked(
     request: &PessimisticLock,
     answer: Result<Vec<LockedKey>, MvccError>,
@@ -291,7 +290,7 @@ fn forced(key: LockedKey) -> PessimisticLockKeyResult {
     }
 }
 
-/// The answer to a heartbeat.
+/// Builds the response to `TxnHeartBeat`.
 pub fn heart_beaten(answer: Result<u64, MvccError>) -> TxnHeartBeatResponse {
     match answer {
         Ok(ttl_ms) => {
@@ -304,8 +303,8 @@ pub fn heart_beaten(answer: Result<u64, MvccError>) -> TxnHeartBeatResponse {
     }
 }
 
-/// The answer to a question about a transaction. The Rust client ends with a panic unless there is a
-/// lock exactly where `lock_ttl` is not 0.
+/// Builds the response to `CheckTxnStatus`. The Rust client panics unless a lock is present exactly if
+/// `lock_ttl` is not 0.
 pub fn checked_txn_status(answer: Result<TxnStatus, MvccError>) -> CheckTxnStatusResponse {
     let mut response = CheckTxnStatusResponse::default();
     let action = match answer {
@@ -330,7 +329,7 @@ pub fn checked_txn_status(answer: Result<TxnStatus, MvccError>) -> CheckTxnStatu
     response
 }
 
-/// The answer to a look at secondary locks.
+/// Builds the response to `CheckSecondaryLocks`.
 pub fn checked_secondary_locks(
     answer: Result<SecondaryLocks, MvccError>,
 ) -> CheckSecondaryLocksResponse {
@@ -346,7 +345,7 @@ pub fn checked_secondary_locks(
     response
 }
 
-/// The answer to a search for locks.
+/// Builds the response to `ScanLock`.
 pub fn scanned_locks(locks: impl IntoIterator<Item = LockInfo>) -> ScanLockResponse {
     let locks = locks.into_iter().map(lock_info).collect();
     ScanLockResponse { locks, ..ScanLockResponse::default() }

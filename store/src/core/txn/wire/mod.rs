@@ -1,8 +1,7 @@
-//! From the messages of TiKV's clients to requests, and back to their answers.
+//! Converts the messages of TiKV's clients to MVCC requests, and results to their responses.
 //!
-//! What these clients rely on, beyond the numbers of fields, is kept here: some crash, or take a range
-//! for empty, where it is not so. An error of the engine is no answer: it becomes a region error
-//! before it comes here.
+//! This module upholds the conventions that those clients rely on beyond the protobuf schema; otherwise
+//! some crash or see an empty range. Engine errors never get here: they become region errors earlier.
 
 mod answers;
 mod requests;

@@ -1,4 +1,4 @@
-//! Requests of clients, with every limit checked.
+//! Parses transactional requests and checks their limits.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ use crate::core::txn::{
     MvccError, PessimisticAction, PessimisticLock, Prewrite, ReadAt, TxnScan, Wants, encoded_range,
 };
 
-/// What names the region, as of any request.
+/// Extracts the routing context that all requests share.
 pub fn region_context(context: &TxnContext) -> Context {
     let &TxnContext { region_id, region_epoch, peer, term, .. } = context;
     let &TxnContext { replica_read, stale_read, api_version, cluster_id, .. } = context;
@@ -47,7 +47,7 @@ fn op_of(mutation: &kvrpcpb::Mutation) -> Result<Op, MvccError> {
     known("op", mutation.op)
 }
 
-/// When a request reads, and what it knows of locks.
+/// Returns a read's timestamp, isolation level and known lock outcomes.
 pub fn read_at(context: &TxnContext, version: u64) -> ReadAt {
     let timestamps = |numbers: &[u64]| numbers.iter().copied().map(Tso).collect();
     ReadAt {
@@ -60,7 +60,7 @@ pub fn read_at(context: &TxnContext, version: u64) -> ReadAt {
     }
 }
 
-/// A scan of what the region has of the range asked for.
+/// Parses a scan and clips it to the region.
 pub fn scan_of(request: &ScanRequest, region: &KeyRange, max_bytes: usize) -> TxnScan {
     let (start, end) = match request.reverse {
         false => (&request.start_key, &request.end_key),
@@ -76,17 +76,17 @@ pub fn scan_of(request: &ScanRequest, region: &KeyRange, max_bytes: usize) -> Tx
     }
 }
 
-/// The part of a memcomparable range that lies in a region. Empty (start and end are equal, and not
-/// empty) where there is none.
+/// Returns the part of a memcomparable range that is in a region. If there is none, returns an empty
+/// range with equal, non-empty bounds.
 pub fn within(range: KeyRange, region: &KeyRange) -> KeyRange {
     let part = memcomparable::round(region).and_then(|region| range.intersection(&region));
     part.unwrap_or_else(|| KeyRange::new(memcomparable::encode(&[]), memcomparable::encode(&[])))
 }
 
-/// A prewrite.
+/// Parses a prewrite.
 ///
 /// # Errors
-/// It is out of bounds, or nothing that a client of the protocol sends.
+/// The request exceeds a limit or violates the protocol.
 pub fn prewrite_of(request: PrewriteRequest) -> Result<Prewrite, MvccError> {
     check_locks(request.mutations.len(), &request.primary_lock)?;
     if !request.txn_file_chunks.is_empty() {
@@ -119,7 +119,7 @@ pub fn prewrite_of(request: PrewriteRequest) -> Result<Prewrite, MvccError> {
     }
     for constraint in request.for_update_ts_constraints {
         let mutation = mutations.get_mut(constraint.index as usize);
-        let reason = "a constraint of a for_update_ts names no mutation";
+        let reason = "a for_update_ts constraint has an invalid mutation index";
         let mutation = mutation.ok_or(MvccError::Invalid(reason))?;
         mutation.expected_for_update_ts = Some(Tso(constraint.expected_for_update_ts));
     }
@@ -159,7 +159,7 @@ fn mutation_of(mutation: kvrpcpb::Mutation) -> Result<Mutation, MvccError> {
         Op::Lock => MutationKind::Lock,
         Op::CheckNotExists => MutationKind::CheckNotExists,
         Op::Rollback | Op::PessimisticLock => {
-            return Err(MvccError::Invalid("a mutation is of a kind that is not prewritten"));
+            return Err(MvccError::Invalid("a mutation's op is not valid in a prewrite"));
         }
     };
     Ok(Mutation {
@@ -171,7 +171,7 @@ fn mutation_of(mutation: kvrpcpb::Mutation) -> Result<Mutation, MvccError> {
     })
 }
 
-/// Each lock has a copy of the primary: what no log entry holds is refused before it is made.
+/// Rejects a request whose locks, each with a copy of the primary, would not fit into a log entry.
 fn check_locks(locks: usize, primary: &[u8]) -> Result<(), MvccError> {
     check_stored(primary)?;
     match locks * memcomparable::encoded_len(primary.len()) > MAX_ENTRY_BYTES {
@@ -182,7 +182,7 @@ fn check_locks(locks: usize, primary: &[u8]) -> Result<(), MvccError> {
     }
 }
 
-/// Unlike a raw key, a transactional one may be empty, as in TiKV.
+/// Checks a key's length. Unlike a raw key, a transactional one may be empty, as in TiKV.
 fn check_stored(key: &[u8]) -> Result<(), OutOfBounds> {
     if key.len() > MAX_KEY_BYTES { Err(OutOfBounds::LongKey(key.len())) } else { Ok(()) }
 }
@@ -190,7 +190,7 @@ fn check_stored(key: &[u8]) -> Result<(), OutOfBounds> {
 fn start(version: u64) -> Result<Tso, MvccError> {
     match Tso(version) {
         Tso::ZERO | Tso::MAX => {
-            Err(MvccError::Invalid("a transaction begins at a timestamp of placement"))
+            Err(MvccError::Invalid("invalid start_ts: use a timestamp from placement"))
         }
         start_ts => Ok(start_ts),
     }
@@ -209,10 +209,10 @@ pub fn lock_ttl_of(ttl_ms: u64) -> Result<u64, MvccError> {
     Ok(ttl_ms)
 }
 
-/// A request for pessimistic locks.
+/// Parses a request for pessimistic locks.
 ///
 /// # Errors
-/// It is out of bounds, or nothing that a client of the protocol sends.
+/// The request exceeds a limit or violates the protocol.
 pub fn pessimistic_lock_of(request: PessimisticLockRequest) -> Result<PessimisticLock, MvccError> {
     check_locks(request.mutations.len(), &request.primary_lock)?;
     let mode: pessimistic_lock_request::WakeUpMode = known("wake_up_mode", request.wake_up_mode)?;
@@ -244,10 +244,10 @@ pub fn pessimistic_lock_of(request: PessimisticLockRequest) -> Result<Pessimisti
     })
 }
 
-/// A question about a transaction.
+/// Parses a transaction status check.
 ///
 /// # Errors
-/// It names no transaction, or a key that is out of bounds.
+/// The start timestamp is invalid, or a key is too long.
 pub fn status_of(request: CheckTxnStatusRequest) -> Result<CheckTxnStatus, MvccError> {
     check_bound(&request.primary_key)?;
     Ok(CheckTxnStatus {
@@ -262,7 +262,7 @@ pub fn status_of(request: CheckTxnStatusRequest) -> Result<CheckTxnStatus, MvccE
     })
 }
 
-/// The keys of a request that names a transaction by its start.
+/// Validates a request's keys and start timestamp, and returns the timestamp.
 ///
 /// # Errors
 /// As [`status_of`].
@@ -271,10 +271,10 @@ pub fn keys_of(start_version: u64, keys: &[Bytes]) -> Result<Tso, MvccError> {
     start(start_version)
 }
 
-/// What became of the transactions whose locks are to be released: committed then, or rolled back.
+/// Returns the outcomes to resolve: each start timestamp's commit timestamp, or `None` to roll back.
 ///
 /// # Errors
-/// A transaction is none.
+/// A start timestamp is invalid.
 pub fn outcomes_of(request: &ResolveLockRequest) -> Result<BTreeMap<Tso, Option<Tso>>, MvccError> {
     let committed = |version: u64| Some(Tso(version)).filter(|ts| !ts.is_zero());
     if request.txn_infos.is_empty() {
