@@ -73,7 +73,7 @@ async fn one_placement_member_becomes_three_and_the_first_may_die() {
     eventually("the store keeps the members", RECOVERY, || async {
         let log = cluster.stores[0].log_text();
         let kept = log.lines().any(|line| {
-            line.contains("keeps the placement members") && all.iter().all(|a| line.contains(a))
+            line.contains("saving placement member list") && all.iter().all(|a| line.contains(a))
         });
         kept.then_some(()).ok_or_else(|| "not yet".to_owned())
     })

@@ -51,7 +51,7 @@ impl Clients {
         for store in &cluster.stores {
             until(&format!("{} keeps {address}", store.name), RECOVERY, || {
                 let log = store.log_text();
-                let kept = log.lines().rfind(|line| line.contains("keeps the placement members"));
+                let kept = log.lines().rfind(|line| line.contains("saving placement member list"));
                 let kept = kept.unwrap_or_default();
                 if kept.contains(address) { Ok(()) } else { Err(kept.to_owned()) }
             });

@@ -33,7 +33,7 @@ async fn without_a_quorum_writes_fail_fast_and_stale_reads_go_on() {
     .await;
     let mut names: Vec<StoreId> = gone.iter().map(|place| ids[*place]).collect();
     names.sort_unstable();
-    let silent = format!("2 of its 3 voters are silent ({}, {})", names[0], names[1]);
+    let silent = format!("2 of its 3 voters are unreachable ({}, {})", names[0], names[1]);
     assert!(refused.to_string().contains(&silent), "{refused}");
     cluster.quorate(&["kv", "put", "k", "2"]).refused(3, &[&silent, "start those stores again"]);
     cluster.quorate(&["kv", "get", "k"]).refused(3, &[&silent]);

@@ -249,7 +249,7 @@ async fn placement_is_rebuilt_from_a_folder_and_then_from_one_store() {
     former[0].start();
     until("the store refuses the former group", PATIENCE, || {
         let log = cluster.stores[0].log_text();
-        log.contains("its former group answers").then_some(()).ok_or(log)
+        log.contains("its former group responded").then_some(()).ok_or(log)
     });
     former[0].kill();
     cluster.placements[0].start();

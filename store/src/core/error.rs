@@ -59,8 +59,8 @@ pub enum RegionError {
     /// A majority of voters is unreachable. Writes fail until the quorum is restored.
     #[error(
         "{region} has lost its quorum: {} of its {voters} voters are unreachable ({}); start those \
-         stores again, or wait until one is back; stale reads still work. If they are permanently lost, \
-         see `quorate recover plan`",
+         stores again, or wait until one is back; stale reads still work. If they are lost \
+         permanently, see `quorate recover plan`",
         silent.len(), stores(silent)
     )]
     NoQuorum {
@@ -116,9 +116,7 @@ pub enum RegionError {
         bytes: usize,
     },
     /// The response does not fit into a message.
-    #[error(
-        "the response is over the limit of {limit} bytes: request fewer keys, or keys only"
-    )]
+    #[error("the response is over the limit of {limit} bytes: request fewer keys, or keys only")]
     AnswerTooLarge {
         /// The region.
         region: RegionId,

@@ -1,8 +1,8 @@
 //! The store's key layout in the engine.
 //!
-//! [`Cf::Meta`] holds, under one-letter prefixes, the store's identity (`i`) and each region's state
-//! (`r`, then the region id), apply state (`a`) and quarantine marker (`q`). Ids are eight bytes,
-//! big-endian, so a scan returns them in order.
+//! [`Cf::Meta`] holds, under one-letter prefixes, the store's identity (`i`) and each region's
+//! state (`r`, then the region id), apply state (`a`) and quarantine marker (`q`). Ids are eight
+//! bytes, big-endian, so a scan returns them in order.
 //!
 //! [`Cf::Data`] holds raw user keys unchanged. See [`super::value`] for its values, and
 //! [`super::txn`] and [`super::journal`] for the other column families.
@@ -78,7 +78,8 @@ pub fn put_ident(batch: &mut WriteBatch, ident: &StoreIdent) {
 }
 
 /// Raises the data directory's format to the cluster version, from [`OPERATIONS_SINCE`] on. A store
-/// starts without placement, so the format must stop an older binary from misreading newer commands.
+/// starts without placement, so the format must stop an older binary from misreading newer
+/// commands.
 ///
 /// # Errors
 /// As [`read_ident`].

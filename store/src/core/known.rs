@@ -91,8 +91,8 @@ impl KnownCluster {
         })
     }
 
-    /// Processes placement's response to a join. The inner error means that the response came from a
-    /// placement group that has since been rebuilt.
+    /// Processes placement's response to a join. The inner error means that the response came from
+    /// a placement group that has since been rebuilt.
     ///
     /// # Errors
     /// The engine cannot be written: the process must stop.
@@ -104,9 +104,9 @@ impl KnownCluster {
         self.learn_stores(answer.stores.clone()).map(Ok)
     }
 
-    /// Takes from `orders` the metadata to [persist](Self::keep) before the agent sees them, because
-    /// an order may name a new store. Usually returns `None`. `members` are placement's members, if
-    /// known, and `wall_ms` is the local wall clock.
+    /// Takes from `orders` the metadata to [persist](Self::keep) before the agent sees them,
+    /// because an order may name a new store. Usually returns `None`. `members` are placement's
+    /// members, if known, and `wall_ms` is the local wall clock.
     pub fn news(
         &self,
         orders: &mut StoreOrders,
@@ -127,7 +127,8 @@ impl KnownCluster {
         is_new.then_some(news)
     }
 
-    /// Persists an update, blocking on the engine. Only then may requests use a new version's formats.
+    /// Persists an update, blocking on the engine. Only then may requests use a new version's
+    /// formats.
     ///
     /// # Errors
     /// The engine cannot be written: the process must stop.

@@ -1,7 +1,8 @@
 //! Validates placement's four merge steps and turns them into commands for the source and target.
 //!
-//! Each step is checked against local state before it is proposed, and the state machine repeats the
-//! checks that are deterministic. Three are made only here, because only the leader can make them:
+//! Each step is checked against local state before it is proposed, and the state machine repeats
+//! the checks that are deterministic. Three are made only here, because only the leader can make
+//! them:
 //!
 //! - every source replica is caught up before the source is frozen;
 //! - every target replica has data before the merge commits (otherwise it could receive a pre-merge
@@ -9,10 +10,10 @@
 //! - the target can no longer commit the merge before the source resumes.
 //!
 //! **The rollback proof.** Freezing sets the source's version [`MERGE_LEAP`] above its own and the
-//! target's. Committing puts the target one higher, and versions never decrease. So a target that is
-//! past the expected epoch but below the frozen source has not merged it and never will. Its range
-//! would prove nothing: it may have committed the merge and then split those keys off. Only another
-//! merge could raise the target that far, and none is started with it meanwhile.
+//! target's. Committing puts the target one higher, and versions never decrease. So a target that
+//! is past the expected epoch but below the frozen source has not merged it and never will. Its
+//! range would prove nothing: it may have committed the merge and then split those keys off. Only
+//! another merge could raise the target that far, and none is started with it meanwhile.
 
 use std::sync::Arc;
 
@@ -232,7 +233,8 @@ pub fn rollback(
     Ok(command::rollback_merge(Stamp::of(&region, time_ms), merging.frozen, target.epoch)?)
 }
 
-/// Checks that the target's observed epoch proves that it has not committed the merge and never will.
+/// Checks that the target's observed epoch proves that it has not committed the merge and never
+/// will.
 ///
 /// # Errors
 /// Returns the reason why it is no proof.
@@ -245,7 +247,7 @@ pub(super) fn check_proof(
         return Err("the target may still commit the merge: refuse it there first");
     }
     if seen.version >= source.epoch.version {
-        return Err("the target may have committed the merge: its version is not below the source's");
+        return Err("the target may have committed the merge: its version is too high");
     }
     Ok(())
 }

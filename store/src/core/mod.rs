@@ -3,8 +3,8 @@
 //! The production shell and the simulator run the same code.
 //!
 //! * [`keys`] and [`value`]: the key layout in the engine and the encoding of raw values.
-//! * [`command`]: the commands in a region's Raft log. Requests are encoded and checked against size
-//!   limits here; the applier decodes them without copying.
+//! * [`command`]: the commands in a region's Raft log. Requests are encoded and checked against
+//!   size limits here; the applier decodes them without copying.
 //! * [`directory`]: the regions on this store. Network threads validate requests against it; only
 //!   the applier changes initialized regions.
 //! * [`applier`]: the state machine of all regions. [`machine`] adapts it to the Raft workers.

@@ -241,8 +241,9 @@ pub fn known_conf_ver(local: &LocalRegion) -> Option<u64> {
     }
 }
 
-/// Given a configuration at `epoch` that excludes the local replica, returns true if the replica was
-/// removed, that is, knows only an older one. Otherwise `epoch` may predate the replica's addition.
+/// Given a configuration at `epoch` that excludes the local replica, returns true if the replica
+/// was removed, that is, knows only an older one. Otherwise `epoch` may predate the replica's
+/// addition.
 pub fn was_removed(local: &LocalRegion, epoch: Epoch) -> bool {
     // A frozen region changes no peers, so a newer configuration implies that it has resumed.
     known_conf_ver(local).is_none_or(|known| known < epoch.conf_ver)

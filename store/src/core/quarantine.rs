@@ -1,12 +1,12 @@
 //! Replicas whose data is damaged or differs from that of the other replicas.
 //!
-//! A quarantined replica serves no request and sends no snapshot. It stays in its Raft group and applies
-//! splits, merges and membership changes, but no data. Regions that split off it or absorb it are
-//! quarantined too. Installing a snapshot ends the quarantine; the group asks for one by itself
-//! (`docs/adr/0055-damaged-replicas-are-rebuilt-in-place.md`).
+//! A quarantined replica serves no request and sends no snapshot. It stays in its Raft group and
+//! applies splits, merges and membership changes, but no data. Regions that split off it or absorb
+//! it are quarantined too. Installing a snapshot ends the quarantine; the group asks for one by
+//! itself (`docs/adr/0055-damaged-replicas-are-rebuilt-in-place.md`).
 //!
-//! Invariant: a marker in [`Cf::Meta`] is written before, or together with, the first change that makes
-//! the replica's data readable but wrong.
+//! Invariant: a marker in [`Cf::Meta`] is written before, or together with, the first change that
+//! makes the replica's data readable but wrong.
 
 use std::borrow::BorrowMut;
 
@@ -32,7 +32,8 @@ pub struct Containment {
     pub quarantined: Vec<RegionId>,
     /// The ranges to excise. Call [`Applier::excised`] after each.
     pub excise: Vec<Damage>,
-    /// An affected region that has no other voter. It keeps its data, so that its intact keys stay readable.
+    /// An affected region that has no other voter. It keeps its data, so that its intact keys stay
+    /// readable.
     pub only_replica: Option<RegionId>,
 }
 
@@ -54,8 +55,9 @@ pub struct RepairOutcome {
     pub unrepairable: Option<(RegionId, String)>,
 }
 
-/// Contains and excises all damage that the engine lists. The applier is not locked during an excision,
-/// which may block; `on_quarantine` is called before it. See [`Applier::contain`] for `installing`.
+/// Contains and excises all damage that the engine lists. The applier is not locked during an
+/// excision, which may block; `on_quarantine` is called before it. See [`Applier::contain`] for
+/// `installing`.
 ///
 /// # Errors
 /// An engine error: stop the process.
@@ -87,8 +89,8 @@ pub fn repair<A: BorrowMut<Applier>>(
 }
 
 impl Applier {
-    /// Durably quarantines a replica. Returns false, and changes nothing, if the replica has no data
-    /// here or is the only voter of its region.
+    /// Durably quarantines a replica. Returns false, and changes nothing, if the replica has no
+    /// data here or is the only voter of its region.
     ///
     /// # Errors
     /// An engine error: stop the process.
@@ -102,8 +104,9 @@ impl Applier {
         Ok(true)
     }
 
-    /// Durably quarantines every replica that has keys in a damaged range and can be rebuilt. `installing` is
-    /// a region whose data is being replaced, so that its part of the range can be excised too.
+    /// Durably quarantines every replica that has keys in a damaged range and can be rebuilt.
+    /// `installing` is a region whose data is being replaced, so that its part of the range can be
+    /// excised too.
     ///
     /// # Errors
     /// An engine error: stop the process.
@@ -167,8 +170,8 @@ impl Applier {
         put_first_marker(self.engine.as_ref(), batch, local.id())
     }
 
-    /// Ingests a snapshot's file. An installation cannot be undone, so overlapping damage is excised
-    /// at once.
+    /// Ingests a snapshot's file. An installation cannot be undone, so overlapping damage is
+    /// excised at once.
     pub(super) fn ingest_despite_damage(
         &mut self,
         name: &str,

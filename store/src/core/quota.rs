@@ -2,7 +2,8 @@
 //!
 //! While there is foreground load, the client's service time is limited to a share of all cores'
 //! time. Service time runs from request to response, so a store that is short of disk or CPU
-//! throttles harder. Unused quota does not accumulate, because bursts would hurt foreground requests.
+//! throttles harder. Unused quota does not accumulate, because bursts would hurt foreground
+//! requests.
 
 use std::time::Duration;
 

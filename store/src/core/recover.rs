@@ -45,7 +45,8 @@ impl Applier {
         super::recovery::resume(&engine, store)?;
         let mut applier = Self::empty(engine, store);
         let mut states = keys::region_states(applier.engine.as_ref())?;
-        // Installations come last: one that finds corruption must be able to quarantine any replica.
+        // Installations come last: one that finds corruption must be able to quarantine any
+        // replica.
         states.sort_by_key(|(_, state)| state.state() == PeerState::Installing);
         let applied: BTreeMap<_, _> =
             keys::apply_states(applier.engine.as_ref())?.into_iter().collect();
@@ -75,16 +76,14 @@ impl Applier {
                 .map_err(|error| corrupt(&what, &error))?;
             match region.id == id && peer.0 != 0 {
                 true => Ok(Arc::new(region)),
-                false => Err(corrupt(&what, &"it names another region, or no replica")),
+                false => Err(corrupt(&what, &"its region id or peer id is invalid")),
             }
         };
         let merging = |is_stopped: bool| match (stored.merging, is_stopped) {
             (Some(merging), true) => {
                 PendingMerge::try_from(merging).map(Some).map_err(|error| corrupt(&what, &error))
             }
-            (None, true) => {
-                Err(corrupt(&what, &"it is frozen for a merge but has no merge state"))
-            }
+            (None, true) => Err(corrupt(&what, &"it is frozen for a merge but has no merge state")),
             (_, false) => Ok(None),
         };
         match state {
@@ -95,7 +94,8 @@ impl Applier {
                         Some(Gone { into: RegionId(into), region: description(stored.region)? })
                     }
                 };
-                // A crash may have occurred after the merge but before the source's Raft state was deleted.
+                // A crash may have occurred after the merge but before the source's Raft state was
+                // deleted.
                 let is_gone = gone.is_some() || stored.retired;
                 self.directory.insert_tombstone(id, peer, gone);
                 if is_gone && has_records(self.engine.as_ref(), id)? {
@@ -144,7 +144,7 @@ impl Applier {
                     safe_point: snapshot.safe_point,
                     raw: snapshot.raw,
                 };
-                tracing::info!(region = %id, snapshot = %snapshot.id, "resuming snapshot installation");
+                tracing::info!(region = %id, snapshot = %snapshot.id, "resuming installation");
                 let installed =
                     self.finish_install(&local, &region, history.clone(), &snapshot.id, &applied);
                 installed.map_err(|error| match error {

@@ -5,12 +5,12 @@
 //! - its metadata, term or GC progress has changed;
 //! - its size has changed by an eighth;
 //! - it has served enough writes or reads to matter for load balancing;
-//! - a replica that is not in a steady state (a learner, an incoming or outgoing voter, a lagging or
-//!   unreachable peer) has made progress.
+//! - a replica that is not in a steady state (a learner, an incoming or outgoing voter, a lagging
+//!   or unreachable peer) has made progress.
 //!
 //! Regions with an unreachable peer, a snapshot in progress or a pending merge are in every report.
-//! Reports count as delivered; after a broken stream, [`Reporter::restart`] starts over. Each report
-//! also lists a few replicas that this store does not lead.
+//! Reports count as delivered; after a broken stream, [`Reporter::restart`] starts over. Each
+//! report also lists a few replicas that this store does not lead.
 //!
 //! A quarantined replica serves nothing, so it is not reported as a leader.
 //!
@@ -39,7 +39,8 @@ const WRITTEN_BYTES: u64 = 1024 * 1024;
 const WRITTEN_KEYS: u64 = 4096;
 /// Keys read that trigger a report.
 const READ_KEYS: u64 = 65_536;
-/// A replica that lags by more entries than this, in its log or in applying, is reported as pending.
+/// A replica that lags by more entries than this, in its log or in applying, is reported as
+/// pending.
 const PENDING: u64 = MAX_BEHIND;
 /// A replica that is unreachable for this long is reported as down. A restart takes less.
 const DOWN: Duration = Duration::from_secs(10);
@@ -114,7 +115,8 @@ impl Reporter {
     /// Builds the next report. It visits every region, so call it on a timer.
     pub fn report(&mut self, directory: &RegionDirectory, now: Instant) -> Regions {
         let all = directory.all();
-        // Only a full report withdraws a leadership claim, and no intact replica may remain to replace it.
+        // Only a full report withdraws a leadership claim, and no intact replica may remain to
+        // replace it.
         let withdraws =
             all.iter().any(|it| it.view().is_quarantined() && self.sent.contains_key(&it.id()));
         let full = !std::mem::replace(&mut self.started, true) || withdraws;
@@ -164,7 +166,8 @@ fn look(
     at: Instant,
 ) -> Option<(ReportedRegion, Option<RegionReport>)> {
     let view = local.view();
-    // Read the term first: a concurrent election is then reported with an old term, and again later.
+    // Read the term first: a concurrent election is then reported with an old term, and again
+    // later.
     let term = view.term();
     if !view.is_leader() {
         return None;

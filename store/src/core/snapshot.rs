@@ -3,8 +3,9 @@
 //! Installation has these steps, each durable before the next:
 //!
 //! 1. One fsynced batch writes the snapshot's log start and hard state, sets the region's state to
-//!    `Installing` with its new metadata, and deletes data outside the new range. Replicas of regions
-//!    that were merged into it become tombstones, and their data outside the range is deleted too.
+//!    `Installing` with its new metadata, and deletes data outside the new range. Replicas of
+//!    regions that were merged into it become tombstones, and their data outside the range is
+//!    deleted too.
 //! 2. The staged file is ingested over the new range.
 //! 3. One fsynced batch sets the state to `Serving` (or `Merging`) and writes the apply state.
 //! 4. The staged file is discarded.
@@ -136,9 +137,9 @@ impl Applier {
         }))
     }
 
-    /// Durably replaces a region's data with a received snapshot, and removes the replicas of regions
-    /// that it has absorbed. Returns the snapshot's members and the removed replicas. If the region is
-    /// no longer on this store, does nothing and returns no members.
+    /// Durably replaces a region's data with a received snapshot, and removes the replicas of
+    /// regions that it has absorbed. Returns the snapshot's members and the removed replicas. If
+    /// the region is no longer on this store, does nothing and returns no members.
     ///
     /// # Errors
     /// The engine failed, or the snapshot was never admitted. Stop the process; at restart it

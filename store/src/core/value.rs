@@ -1,8 +1,9 @@
 //! The encoding of raw values in the engine.
 //!
-//! The user's value is followed by a flags byte: 0 for a plain value, or 1 for a value with a TTL, whose
-//! expiry time is in the preceding eight bytes (milliseconds by placement's clock, big-endian). Other
-//! flags come from later versions, so an unknown one is an error and is never ignored.
+//! The user's value is followed by a flags byte: 0 for a plain value, or 1 for a value with a TTL,
+//! whose expiry time is in the preceding eight bytes (milliseconds by placement's clock,
+//! big-endian). Other flags come from later versions, so an unknown one is an error and is never
+//! ignored.
 
 use bytes::Bytes;
 use quorate_consensus::engine::EngineError;

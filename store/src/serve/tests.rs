@@ -136,7 +136,7 @@ async fn every_refusal_says_what_to_do() {
             RaftRefusal::NoGroup => assert_eq!(put.region_not_found.unwrap().region_id, 1),
             RaftRefusal::NoQuorum(_) => {
                 let (busy, lost) = (put.server_is_busy.unwrap(), put.no_quorum.unwrap());
-                assert!(busy.reason.contains("2 of its 3 voters are silent (s2, s3)"), "{busy:?}");
+                assert!(busy.reason.contains("2 of its 3 voters are unreachable (s2, s3)"), "{busy:?}");
                 assert_eq!((lost.region_id, lost.silent_store_ids), (1, vec![2, 3]));
                 assert!(busy.backoff_ms >= 500 && get.no_quorum.is_some());
             }
@@ -147,7 +147,7 @@ async fn every_refusal_says_what_to_do() {
             }
             RaftRefusal::ReadTimedOut => assert!(get.read_index_not_ready.is_some()),
             RaftRefusal::Undetermined => {
-                assert!(put.stale_command.is_some() && put.message.contains("nobody can say"));
+                assert!(put.stale_command.is_some() && put.message.contains("outcome unknown"));
                 assert!(put.undetermined_result.is_some() && get.undetermined_result.is_none());
                 assert!(get.stale_command.is_none(), "a read changes nothing");
             }

@@ -77,7 +77,7 @@ fn an_order_is_checked_against_what_is_here() {
     for overtaken in [transfer(1, 2, 3), transfer(2, 1, 3), transfer(7, 1, 3)] {
         assert_eq!(script.answer(overtaken), "");
     }
-    assert!(script.answer(None).contains("does not know"));
+    assert!(script.answer(None).contains("not supported"));
 
     assert_eq!(script.answer(split(1, &["c", "b"])), "ask to split r1 2");
     assert_eq!(script.answer(split(1, &["b"])), "", "one at a time");
@@ -148,7 +148,7 @@ fn leadership_goes_to_voters_that_have_the_log() {
     let silent = PeerProgress { silent_since: Some(script.now), ..matched(13, 10_000) };
     for (peers, why) in [
         ([matched(12, 8_976), matched(13, 8_975)], "it is 1025 entries behind"),
-        ([matched(12, 10_000), silent], "it is silent"),
+        ([matched(12, 10_000), silent], "it is unreachable"),
         (
             [applied(12, 8_975), applied(13, 8_974)],
             "it has the log but is 1025 entries behind in applying",
@@ -188,9 +188,9 @@ fn rules_about_replicas_are_told_to_placement() {
     for (step, rule) in [
         (add(3, 14), "each store has one replica"),
         (add(0, 14), "names no store"),
-        (joint(&[14], &[13]), "p14 is no replica of r1"),
+        (joint(&[14], &[13]), "p14 is not a replica of r1"),
         (Change::RemoveLearner(RemoveLearner { peer_id: 13 }), "p13 of r1 is a voter"),
-        (Change::LeaveJoint(LeaveJoint {}), "no joint"),
+        (Change::LeaveJoint(LeaveJoint {}), "not in a joint"),
     ] {
         let answer = script.answer(change(1, step));
         assert!(answer.starts_with("refused: ") && answer.contains(rule), "{answer}");
@@ -206,14 +206,14 @@ fn rules_about_replicas_are_told_to_placement() {
     script.order(change(1, add(4, 14)));
     let unknown = script.answered(11);
     let unknown = reports(&unknown).into_iter().flat_map(|report| &report.refusals);
-    assert!(unknown.map(|it| &it.reason).any(|reason| reason.contains("nobody can say")));
+    assert!(unknown.map(|it| &it.reason).any(|reason| reason.contains("outcome unknown")));
 }
 
 #[test]
 fn a_replica_is_removed_only_if_its_region_went_on_without_it() {
     let mut script = Script::connected();
     assert_eq!(script.answer(destroy(1, 11, 2)), "destroy p11 of r1");
-    assert!(script.answer(destroy(1, 11, 1)).contains("that is as new, or newer"));
+    assert!(script.answer(destroy(1, 11, 1)).contains("at least as new"));
     assert_eq!(script.answer(destroy(1, 12, 2)), "", "it is not on this store");
     assert_eq!(script.answer(destroy(9, 91, 2)), "");
 }

@@ -141,7 +141,7 @@ fn a_change_comes_in_an_entry_of_its_own_kind_and_nothing_else_does() {
             ApplyAnswer::Refused(refused @ RegionError::BadPeers { .. }) => refused.to_string(),
             other => panic!("{other:?}"),
         };
-        assert!(refused.contains("raft takes"), "{refused}");
+        assert!(refused.contains("Raft"), "{refused}");
     }
     assert_eq!(world.region(1).epoch.conf_ver, 1);
     assert_eq!(world.get("a"), None);

@@ -246,7 +246,7 @@ fn an_answer_that_is_too_large_is_refused_and_never_cut() {
     assert!(matches!(refused, RegionError::AnswerTooLarge { .. }));
     let wire = refused.to_wire();
     assert!(wire.raft_entry_too_large.is_some(), "shown to users, not retried");
-    assert!(wire.message.contains("ask for fewer keys"), "{}", wire.message);
+    assert!(wire.message.contains("request fewer keys"), "{}", wire.message);
     assert_eq!(scan(&world, 1, &forward("", "", 7)).unwrap().len(), 7);
     let bare = RawScan { key_only: true, ..forward("", "", 100) };
     assert_eq!(scan(&world, 1, &bare).unwrap().len(), 8);

@@ -47,7 +47,7 @@ fn a_range_waits_for_its_keys_and_they_for_it() {
 }
 
 #[test]
-#[should_panic(expected = "has had its turn")]
+#[should_panic(expected = "only a holder")]
 fn nobody_leaves_before_his_turn() {
     let mut latches = Latches::default();
     latches.enter(keys("a"));

@@ -148,10 +148,8 @@ fn what_no_client_sends_is_refused_in_words() {
         change(&mut request);
         prewrite_of(request).unwrap_err().to_string()
     };
-    assert!(changed(&|request| request.start_version = 0).contains("timestamp of placement"));
-    assert!(
-        changed(&|request| request.mutations[0].op = 99).contains("kind that is not prewritten")
-    );
+    assert!(changed(&|request| request.start_version = 0).contains("invalid start_ts"));
+    assert!(changed(&|request| request.mutations[0].op = 99).contains("op 99 is not supported"));
     assert!(
         changed(&|request| request.mutations[0].key = vec![0; 99_999].into())
             .contains("over the limit")
@@ -164,7 +162,7 @@ fn what_no_client_sends_is_refused_in_words() {
         kvrpcpb::prewrite_request::ForUpdateTsConstraint { index: 9, expected_for_update_ts: 1 };
     assert!(
         changed(&|request| request.for_update_ts_constraints.push(constraint))
-            .contains("names no mutation")
+            .contains("invalid mutation index")
     );
 }
 

@@ -56,7 +56,7 @@ async fn everybody_may_do_what_is_granted_and_no_more() {
     member.kill();
     store.start();
     let address = store.address.clone();
-    answers(&as_shop, &address, "has not learnt the roles").await;
+    answers(&as_shop, &address, "the roles from placement").await;
     start(&mut member);
     answers(&as_shop, &address, "permission denied").await;
     // The store has now persisted the roles, and enforces them even if started without TLS.

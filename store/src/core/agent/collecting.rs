@@ -112,7 +112,7 @@ impl Agent {
             let chore = if local.resolved(version) < all.txn {
                 Chore::Settle(all.txn)
             } else if led.may_have_garbage(all.gc) {
-                assert!(all.gc <= all.txn, "{id} has a GC safe point above its transaction safe point");
+                assert!(all.gc <= all.txn, "{id}: GC safe point exceeds the txn safe point");
                 local.set_collected(led.up_to);
                 Chore::Collect(all.gc)
             } else {

@@ -90,7 +90,7 @@ mod tests {
         time.learn(1, 1_000_000, Instant::from_millis(100));
         assert_eq!(time.at(Instant::from_millis(350)), 1_000_250);
         time.learn(2, 1_000_100, Instant::from_millis(400));
-        assert_eq!(time.at(Instant::from_millis(400)), 1_000_300, "a slow response changes nothing");
+        assert_eq!(time.at(Instant::from_millis(400)), 1_000_300, "a slow response is ignored");
         time.learn(3, 2_000_000, Instant::from_millis(500));
         assert_eq!(time.at(Instant::from_millis(500)), 2_000_000);
     }

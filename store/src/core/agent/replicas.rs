@@ -106,17 +106,17 @@ impl Agent {
         let local = self.directory.get(id);
         if let Some(local) = local.filter(|local| peers::is_removed(local, &region)) {
             let (peer, epoch) = (local.peer(), region.epoch);
-            tracing::info!(region = %id, %peer, ?epoch, "local replica is no longer in the region's configuration");
+            tracing::info!(region = %id, %peer, ?epoch, "destroying removed replica");
             // A replacement peer can be created when the next message for it arrives.
             self.effects.push(AgentEffect::Destroy(id, peer));
         } else if let Some(peer) = stranger {
             match self.directory.admit_peer(&region, peer) {
                 PeerAdmission::Create(group) => {
-                    tracing::info!(region = %id, %peer, "creating missing replica; waiting for a snapshot");
+                    tracing::info!(region = %id, %peer, "creating missing replica");
                     self.effects.push(AgentEffect::Create(group));
                 }
                 PeerAdmission::Refuse(conflict) => {
-                    tracing::debug!(region = %id, %peer, %conflict, "not creating replica for unknown peer");
+                    tracing::debug!(region = %id, %peer, %conflict, "ignoring unknown peer");
                 }
                 PeerAdmission::Exists | PeerAdmission::Hold => {}
             }

@@ -162,7 +162,7 @@ fn check_kind(
     let reason = match (command.change_peers.is_some(), changes_members) {
         (true, true) | (false, false) => return Ok(()),
         (true, false) => "the change arrived in a normal Raft entry",
-        (false, true) => "the configuration change entry contains no membership change",
+        (false, true) => "the Raft configuration entry contains no membership change",
     };
     Err(RegionError::BadPeers { region: region.id, reason: reason.to_owned() })
 }

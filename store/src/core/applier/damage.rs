@@ -7,9 +7,10 @@ use super::{AppliedRegion, Applier, ApplyBatch};
 use crate::core::journal::RegionJournal;
 
 impl Applier {
-    /// Runs a step that reads the region's data. Returns `None` if the replica is quarantined, or if the
-    /// step finds corruption, which quarantines it in the same batch as whatever the step has written. That
-    /// includes a sole replica: stopping instead would fail again on the same entry at every start.
+    /// Runs a step that reads the region's data. Returns `None` if the replica is quarantined, or
+    /// if the step finds corruption, which quarantines it in the same batch as whatever the step
+    /// has written. That includes a sole replica: stopping instead would fail again on the same
+    /// entry at every start.
     pub(super) fn if_intact<T, R>(
         &self,
         slot: &mut AppliedRegion,

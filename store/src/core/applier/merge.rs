@@ -64,7 +64,7 @@ impl<T> ApplyBatch<T> {
         let target = RegionId(prepare.target_id);
         let target_epoch = match prepare.target_epoch.map(Epoch::from) {
             Some(epoch) if target.0 != 0 && target != slot.region.id => epoch,
-            Some(_) | None => return Err(bad("the target region or its epoch is missing or invalid")),
+            Some(_) | None => return Err(bad("the target or its epoch is missing or invalid")),
         };
         if is_fixed(&slot.region) {
             return Err(bad("it starts at the initial sentinel boundary and is never merged"));
@@ -90,7 +90,7 @@ impl<T> ApplyBatch<T> {
         let bad = |reason| RegionError::BadMerge { region: slot.region.id, reason };
         let merging = slot.merging.filter(|merging| merging.frozen == frozen);
         let merging = merging.ok_or_else(|| bad("it is not frozen at the given log index"))?;
-        let seen = rollback.target_epoch.ok_or_else(|| bad("the rollback lacks the target's epoch"))?;
+        let seen = rollback.target_epoch.ok_or_else(|| bad("the target's epoch is missing"))?;
         check_proof(&slot.region, &merging, seen.into()).map_err(bad)?;
         self.set_epoch(slot, next_version(&slot.region), None);
         Ok(())

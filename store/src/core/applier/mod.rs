@@ -323,7 +323,7 @@ impl Applier {
             }
         };
         let local = self.directory.note_merged(into, region)?;
-        tracing::info!(region = %group, peer = %local.peer(), %into, "removing replica of a merged region");
+        tracing::info!(region = %group, peer = %local.peer(), %into, "removing merged replica");
         Some((group, local.peer()))
     }
 

@@ -164,9 +164,7 @@ impl<T> DataWriter<'_, T> {
             (Outcome::NotANumber, _) => WriteOutput::Failed(
                 "the value is not a 64-bit decimal integer: put one, or delete the key",
             ),
-            (Outcome::Overflow, _) => {
-                WriteOutput::Failed("the sum overflows a 64-bit integer")
-            }
+            (Outcome::Overflow, _) => WriteOutput::Failed("the sum overflows a 64-bit integer"),
         };
         Ok(output.into())
     }

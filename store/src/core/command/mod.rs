@@ -1,9 +1,9 @@
 //! Encodes and decodes the commands in a region's Raft log.
 //!
 //! A command is a length-prefixed protobuf message (`quorate.command.Command`), so that one log
-//! entry can hold several. [`put_all`] and [`delete_all`] encode it by hand: a value is copied once,
-//! from the request into the entry, with its flags byte appended. [`Commands`] decodes without
-//! copying: keys and values share the entry's memory.
+//! entry can hold several. [`put_all`] and [`delete_all`] encode it by hand: a value is copied
+//! once, from the request into the entry, with its flags byte appended. [`Commands`] decodes
+//! without copying: keys and values share the entry's memory.
 //!
 //! All size limits are checked here, so log entries are known to respect them. If the cluster may
 //! contain older stores, [`check_bounds`] enforces their lower limits.

@@ -38,7 +38,8 @@ impl TryFrom<wire::Merging> for PendingMerge {
     type Error = &'static str;
 
     fn try_from(merging: wire::Merging) -> Result<Self, &'static str> {
-        let target_epoch = merging.target_epoch.ok_or("its merge state lacks the target's epoch")?;
+        let target_epoch =
+            merging.target_epoch.ok_or("its merge state lacks the target's epoch")?;
         if merging.target_id == 0 || merging.frozen_index == 0 {
             return Err("its merge state lacks the target or the log index");
         }
@@ -74,7 +75,8 @@ impl RegionDirectory {
             Some(merging) => ReplicaState::Merging(region, merging),
             None => ReplicaState::Serving(region),
         });
-        // A frozen group must not quiesce: it has to learn the outcome even after its peers are gone.
+        // A frozen group must not quiesce: it has to learn the outcome even after its peers are
+        // gone.
         local.view().keep_awake(merging.is_some());
     }
 

@@ -4,8 +4,8 @@
 //! 1. **Every** replica stages the records at one epoch of the region: [`IngestWriter`].
 //! 2. The leader proposes a command that names the files. It is valid only at that epoch and raises
 //!    the version, so it is applied at most once, and only by replicas that have the files.
-//! 3. Applying it writes a marker with the applied index. The files are then ingested and the marker
-//!    is deleted. A store that finds the marker at startup resumes the ingestion.
+//! 3. Applying it writes a marker with the applied index. The files are then ingested and the
+//!    marker is deleted. A store that finds the marker at startup resumes the ingestion.
 //!
 //! [`sweep`] removes files that were staged for an earlier epoch.
 
@@ -28,7 +28,7 @@ use super::keys::{self, corrupt};
 const MARK: &[u8] = b"files";
 
 /// Error message for ingestion into a watched region.
-pub(super) const WATCHED: &str = "the region is watched, and its watchers would not see ingested files";
+pub(super) const WATCHED: &str = "the region is watched, and watchers would miss ingested files";
 
 fn file_name(region: &Region, id: u64, cf: Cf) -> String {
     let Epoch { version, conf_ver } = region.epoch;

@@ -75,8 +75,8 @@ impl IngestPlan {
         region.peers.iter().map(header).collect()
     }
 
-    /// Returns the ingest command. Propose it only after **all** replicas have finished their files:
-    /// a replica without them cannot apply it.
+    /// Returns the ingest command. Propose it only after **all** replicas have finished their
+    /// files: a replica without them cannot apply it.
     pub fn command(&self, files: IngestFiles, time_ms: u64) -> Bytes {
         let stamped = command::stamped(self.admitted.stamp(time_ms));
         let command = Command { ingest: Some(Box::new(files)), term: self.term.0, ..stamped };
@@ -184,7 +184,7 @@ impl Drop for IngestWriter {
         self.stages.clear();
         for name in &self.files.names {
             if let Err(error) = self.engine.discard_staged(name) {
-                tracing::warn!(%error, name, "failed to remove unfinished file; it stays until restart");
+                tracing::warn!(%error, name, "unfinished file remains until restart");
             }
         }
     }

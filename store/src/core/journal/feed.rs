@@ -2,7 +2,8 @@
 //!
 //! Each change gets the next revision. A split or merge ends a feed with a record that names its
 //! successor feeds, which continue from that revision; existing records stay in place. A key's
-//! revisions therefore only increase, and a revision without a record means that changes were missed.
+//! revisions therefore only increase, and a revision without a record means that changes were
+//! missed.
 
 use std::ops::ControlFlow;
 

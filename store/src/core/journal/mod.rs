@@ -1,9 +1,9 @@
-//! A region's recent history of raw writes: applied [`operations`], for deduplication, and the change
-//! [`feed`], for watchers (`docs/adr/0046`).
+//! A region's recent history of raw writes: applied [`operations`], for deduplication, and the
+//! change [`feed`], for watchers (`docs/adr/0046`).
 //!
 //! Both are replicated state, identical on all replicas at each index. A small part is stored with
-//! the applied index. The rest is stored in [`Cf::Journal`] under the region's start key, so that it
-//! follows that key through snapshots, splits and merges.
+//! the applied index. The rest is stored in [`Cf::Journal`] under the region's start key, so that
+//! it follows that key through snapshots, splits and merges.
 //!
 //! [`Cf::Journal`]: quorate_consensus::engine::Cf::Journal
 
@@ -80,9 +80,9 @@ impl RegionJournal {
     }
 
     /// Builds the journal of a region created by unsafe recovery at `time_ms` from the journals
-    /// `before`, whose records the batch has already deleted. It keeps their operations. Its revision
-    /// jumps to the time in microseconds, beyond any that lost replicas issued, so that every watcher
-    /// detects a gap.
+    /// `before`, whose records the batch has already deleted. It keeps their operations. Its
+    /// revision jumps to the time in microseconds, beyond any that lost replicas issued, so that
+    /// every watcher detects a gap.
     pub(super) fn recovered(
         before: &[&Self],
         range: &KeyRange,

@@ -1,11 +1,12 @@
 //! The deduplication table: which operations a region has applied, to which keys and with what
 //! outcome. These are the client sessions of section 6.3 of Ongaro's Raft thesis.
 //!
-//! The table is held in memory and stored as a log of records, which is rewritten when half of it is
-//! obsolete. The log's tail is stored with the applied index, so most operations need no extra write.
+//! The table is held in memory and stored as a log of records, which is rewritten when half of it
+//! is obsolete. The log's tail is stored with the applied index, so most operations need no extra
+//! write.
 //!
-//! A record is dropped when its client acknowledges the response, or after [`KEPT_MS`]. In both cases
-//! later retries of the operation are rejected.
+//! A record is dropped when its client acknowledges the response, or after [`KEPT_MS`]. In both
+//! cases later retries of the operation are rejected.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -259,7 +260,8 @@ impl Operations {
         Ok(())
     }
 
-    /// Copies the records of `before` for `range`, like [`Self::regroup`] but without clearing them.
+    /// Copies the records of `before` for `range`, like [`Self::regroup`] but without clearing
+    /// them.
     pub(super) fn inherit<'a>(
         &mut self,
         before: impl Iterator<Item = &'a Self>,

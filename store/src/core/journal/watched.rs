@@ -1,7 +1,8 @@
 //! The set of watched keys in a region. The set only grows, and expires as a whole.
 //!
-//! Its hull (the smallest enclosing range) is stored with the applied index. From cluster version 10
-//! the set may have holes, and is also stored as a log of added ranges that is loaded on first use.
+//! Its hull (the smallest enclosing range) is stored with the applied index. From cluster version
+//! 10 the set may have holes, and is also stored as a log of added ranges that is loaded on first
+//! use.
 
 use std::collections::{BTreeMap, HashSet};
 

@@ -46,7 +46,7 @@ impl AnswerSize {
 pub(super) struct Collector {
     size: AnswerSize,
     bytes: Vec<u8>,
-    /// Where in `bytes` each key and each value ends.
+    /// The end offsets in `bytes` of each key and its value.
     ends: Vec<(usize, usize)>,
     /// Whether each value is followed by its expiry time.
     pub(super) with_expiry: bool,

@@ -25,7 +25,7 @@ impl AdmittedRead {
         if expires_ms <= self.applied_ms {
             Ok(None)
         } else if expires_ms != NEVER && self.time_ms == 0 {
-            Err(RegionError::Busy("this store has not received the time from placement yet").into())
+            Err(RegionError::Busy("this store is waiting for placement's time").into())
         } else if expires_ms > self.time_ms {
             Ok(Some((value, expires_ms)))
         } else if let Grant::Fresh(_) = self.grant {

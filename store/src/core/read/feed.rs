@@ -1,8 +1,8 @@
 //! Serves the long polls of watchers on one region's change feed.
 //!
-//! Polls are served together in rounds: the feed is read once for all watchers at a similar position,
-//! and each finds its keys by binary search. There are no per-watcher queues. A slow watcher costs at
-//! most one pending request, and catches up from the journal when it returns.
+//! Polls are served together in rounds: the feed is read once for all watchers at a similar
+//! position, and each finds its keys by binary search. There are no per-watcher queues. A slow
+//! watcher costs at most one pending request, and catches up from the journal when it returns.
 //!
 //! The feed contains only committed changes, so no lease is needed. Still, only leaders serve it,
 //! because a partitioned replica would keep its watchers waiting.
@@ -27,7 +27,8 @@ const HOLD: Duration = Duration::from_secs(1);
 /// Approximate size of one read from the feed.
 const PAGE_BYTES: usize = 2 << 20;
 /// The pause after a round: a base, plus an amount per waiting poll and per completed poll. These
-/// far exceed the actual cost, so that many watchers get later, larger batches and writers keep the CPU.
+/// far exceed the actual cost, so that many watchers get later, larger batches and writers keep the
+/// CPU.
 const PAUSES_US: (u64, u64, u64) = (2_000, 50, 200);
 
 /// One request for changes.
@@ -134,7 +135,8 @@ impl FeedPoll {
         (&self.cursor.feed_start, self.cursor.revision)
     }
 
-    /// Advances the cursor, reusing the page `last` if possible. Returns a response if one is ready.
+    /// Advances the cursor, reusing the page `last` if possible. Returns a response if one is
+    /// ready.
     fn look(
         &mut self,
         reads: &ReadPath,

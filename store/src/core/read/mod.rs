@@ -15,10 +15,10 @@
 //! A stale read ([`ReadPath::admit_stale`]) needs no round trip: the replica knows its closed
 //! timestamp and how old that is.
 //!
-//! A scan must start inside the region and stops at its end; the client continues in the next region.
-//! Clients take fewer rows than requested to mean that the region has no more, so an oversized
-//! response is rejected ([`RegionError::AnswerTooLarge`]), never truncated. It can then be read page
-//! by page from a [`snapshot`].
+//! A scan must start inside the region and stops at its end; the client continues in the next
+//! region. Clients take fewer rows than requested to mean that the region has no more, so an
+//! oversized response is rejected ([`RegionError::AnswerTooLarge`]), never truncated. It can then
+//! be read page by page from a [`snapshot`].
 
 mod collect;
 mod expiry;
@@ -52,7 +52,8 @@ use super::directory::{Admitted, RegionDirectory};
 use super::error::RegionError;
 use super::transacting::Published;
 
-/// Maximum keys per multi-get, so that an oversized response is detected before it uses much memory.
+/// Maximum keys per multi-get, so that an oversized response is detected before it uses much
+/// memory.
 const GET_AT_ONCE: usize = 16;
 
 /// The store's entry point for reads. Cheap to clone.
@@ -112,7 +113,8 @@ pub enum ReadError {
     /// A region error to return to the client.
     #[error(transparent)]
     Region(#[from] RegionError),
-    /// A commit that the read may need to see is in flight. Wait for the region to change and retry.
+    /// A commit that the read may need to see is in flight. Wait for the region to change and
+    /// retry.
     #[error("a commit is being applied")]
     Unsettled,
     /// A key has expired by placement's clock, but not yet by the region's log time.

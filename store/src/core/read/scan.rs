@@ -39,13 +39,15 @@ impl From<&RawScanRequest> for RawScan {
 }
 
 impl RawScan {
-    /// Returns the scans of a batch. As in TiKV, a range without an end stops at the next one's start.
+    /// Returns the scans of a batch. As in TiKV, a range without an end stops at the next one's
+    /// start.
     pub fn batch(request: &RawBatchScanRequest) -> Vec<Self> {
         let ranges = &request.ranges;
         let scan = |(at, range): (usize, &KeyRange)| {
             let (start, mut end) = (&range.start_key, range.end_key.clone());
             if let Some(next) = ranges.get(at + 1).filter(|_| end.is_empty()) {
-                // Ignore a next range that starts behind this one: too many rows are safer than too few.
+                // Ignore a next range that starts behind this one: too many rows are safer than too
+                // few.
                 let ahead = match request.reverse {
                     true => start.is_empty() || next.start_key < *start,
                     false => next.start_key > *start,

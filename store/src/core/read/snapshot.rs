@@ -35,13 +35,14 @@ impl ReadPath {
     /// Takes a snapshot. Like any engine read, it is valid only once `pass` is confirmed.
     pub(in crate::core) fn snapshot(&self, pass: &AdmittedRead) -> RegionSnapshot {
         let reader = self.engine.snapshot();
-        // Load the safe point after the snapshot, so that it covers every version already collected.
+        // Load the safe point after the snapshot, so that it covers every version already
+        // collected.
         let safe_point = pass.admitted.local.safe_point();
         RegionSnapshot { reader, pass: pass.clone().limited_to(usize::MAX), safe_point }
     }
 
-    /// Fails if the replica has changed since the snapshot was taken. The repair of a damaged replica
-    /// removes files from under snapshots.
+    /// Fails if the replica has changed since the snapshot was taken. The repair of a damaged
+    /// replica removes files from under snapshots.
     pub(in crate::core) fn check_snapshot(&self, of: &RegionSnapshot) -> Result<(), RegionError> {
         if of.pass.admitted.unchanged() { Ok(()) } else { Err(self.changed(&of.pass.admitted)) }
     }
@@ -94,8 +95,8 @@ impl RegionSnapshot {
         Ok(pages.flush()?)
     }
 
-    /// Reads like [`ReadPath::transactional`]. If the transaction's read fails as a whole, returns the
-    /// response that replaces all pages.
+    /// Reads like [`ReadPath::transactional`]. If the transaction's read fails as a whole, returns
+    /// the response that replaces all pages.
     ///
     /// # Panics
     /// The read is of a single key.

@@ -69,7 +69,8 @@ impl ReadPath {
     /// client, not waited for.
     ///
     /// # Errors
-    /// [`ReadError::Unsettled`], a key outside the region, an oversized response or an engine error.
+    /// [`ReadError::Unsettled`], a key outside the region, an oversized response or an engine
+    /// error.
     pub fn transactional(
         &self,
         pass: &AdmittedRead,
@@ -83,10 +84,12 @@ impl ReadPath {
                 let key = Key::new(plain);
                 admitted.check_key(key.encoded())?;
 
-                // No snapshot needed: a commit applied between two engine reads is ordered after this read.
+                // No snapshot needed: a commit applied between two engine reads is ordered after
+                // this read.
                 let get = |view: &View<'_>| txn::get(view, at, plain);
                 let found = match self.view(admitted, at, &*self.engine, effort, get) {
-                    // A range deletion may have come between reading the commit record and its value.
+                    // A range deletion may have come between reading the commit record and its
+                    // value.
                     Err(ReadError::Engine(EngineError::Corrupt { .. })) => {
                         self.view(admitted, at, &*self.engine.snapshot(), effort, get)?
                     }
@@ -101,7 +104,8 @@ impl ReadPath {
                 let snapshot = self.engine.snapshot();
                 let found = self.view(admitted, at, &*snapshot, effort, |view| {
                     let (mut rows, mut bytes) = (Vec::new(), 0);
-                    // Read key by key, to detect an oversized response before all of it is in memory.
+                    // Read key by key, to detect an oversized response before all of it is in
+                    // memory.
                     for key in plain.chunks(1) {
                         for row in txn::batch_get(view, at, key)? {
                             bytes += txn::row_bytes(&row)

@@ -7,8 +7,9 @@
 //! 2. The retired replicas' logs are applied to their ends ([`replay`]).
 //! 3. One fsynced batch writes the tombstones and new regions and deletes the order.
 //!
-//! A store that finds an order at startup resumes at step 2 before it hosts any group. The old groups
-//! keep running until their workers are notified, but as after a merge their entries are not applied.
+//! A store that finds an order at startup resumes at step 2 before it hosts any group. The old
+//! groups keep running until their workers are notified, but as after a merge their entries are not
+//! applied.
 
 mod replay;
 mod survey;
@@ -86,7 +87,7 @@ impl Succession {
             !left.range.end.is_empty() && left.range.end <= right.range.start
         };
         if !create.iter().all(is_alone) || !create.is_sorted_by(follows) {
-            return Err("new regions must be in key order, with one voter, on this store".to_owned());
+            return Err("new regions must be sorted and have one voter, on this store".to_owned());
         }
         let mut seen = BTreeSet::new();
         let mut ids = retire.iter().chain(&bar).map(|it| it.0).chain(create.iter().map(|it| it.id));

@@ -1,8 +1,9 @@
 //! Builds new regions from retired replicas, working only on the engine.
 //!
 //! A follower learns late that an entry is committed, so the unapplied part of its log may contain
-//! acknowledged writes. The whole log is therefore applied, by a separate applier that knows only the
-//! retired replicas. Regions that they split off or merge are visible only to it and are retired too.
+//! acknowledged writes. The whole log is therefore applied, by a separate applier that knows only
+//! the retired replicas. Regions that they split off or merge are visible only to it and are
+//! retired too.
 
 use std::collections::BTreeSet;
 use std::ops::Range;

@@ -22,7 +22,8 @@ use crate::core::RegionError;
 type AccessVerdict = Result<(), AccessDenial>;
 
 impl ClientRequest {
-    /// Authorizes a request against `may` and parses it like [`Self::parse`]. Calls `denied` on a denial.
+    /// Authorizes a request against `may` and parses it like [`Self::parse`]. Calls `denied` on a
+    /// denial.
     pub fn parse_for(
         mut asked: Asked,
         may: &Permissions,
@@ -39,10 +40,10 @@ impl ClientRequest {
             (Ok(()), Ok(Self::Read(read))) => read.extend_to(readable),
             (Ok(()), _) => {}
             (Err(AccessDenial::Pending), _) => {
-                request =
-                    Err(RegionError::Busy("this store has not received the roles from placement yet").into());
+                request = Err(RegionError::Busy("waiting for the roles from placement").into());
             }
-            // Deny in the response: a gRPC status would end the stream, and TiKV's clients retry it.
+            // Deny in the response: a gRPC status would end the stream, and TiKV's clients retry
+            // it.
             (Err(denial), _) => {
                 request = match request {
                     // Region errors are only for callers with some role.
@@ -60,12 +61,15 @@ impl ClientRequest {
     }
 }
 
-/// Returns the response for a request whose caller lost read access to some keys while it was running.
+/// Returns the response for a request whose caller lost read access to some keys while it was
+/// running.
 ///
-/// The result may contain data that was written after the revocation, so it is replaced by an error that
-/// clients retry. The retry is authorized again. A write keeps its result, which tells its outcome.
+/// The result may contain data that was written after the revocation, so it is replaced by an error
+/// that clients retry. The retry is authorized again. A write keeps its result, which tells its
+/// outcome.
 pub(crate) fn after_revocation(kind: RequestKind, result: RequestResult) -> RequestResult {
-    // A pessimistic lock waits for other transactions and returns their values. Repeating it is safe.
+    // A pessimistic lock waits for other transactions and returns their values. Repeating it is
+    // safe.
     match result.is_ok() && (kind.is_read() || kind == RequestKind::PessimisticLock) {
         true => Err(RegionError::Busy("the caller's roles have changed").into()),
         false => result,
@@ -169,8 +173,8 @@ impl NeededRole<'_> {
         self.may.check(Requirement::Reader)
     }
 
-    /// Requires the role on all keys for an API V2 key outside the raw keyspaces, because its stored
-    /// form may equal another user's V1 key.
+    /// Requires the role on all keys for an API V2 key outside the raw keyspaces, because its
+    /// stored form may equal another user's V1 key.
     fn in_keyspace(self, key: &[u8]) -> AccessVerdict {
         match self.is_encoded && !key.starts_with(b"r\0") {
             true => self.may.check_range(self.role, b"", b""),

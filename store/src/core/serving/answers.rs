@@ -45,9 +45,9 @@ impl WriteOutput {
     }
 }
 
-/// Converts a result to its response. A retryable failure travels as `region_error`, an invalid request as
-/// the response's own error, or in its first pair if it has none. If a client ignores that field, the
-/// response also has a [`final_error`].
+/// Converts a result to its response. A retryable failure travels as `region_error`, an invalid
+/// request as the response's own error, or in its first pair if it has none. If a client ignores
+/// that field, the response also has a [`final_error`].
 pub fn to_wire(kind: RequestKind, answer: RequestResult) -> Response {
     let (mut value, mut not_found, mut pairs) = (Bytes::new(), false, Vec::new());
     let (mut region_error, mut error) = (None, String::new());
@@ -105,10 +105,12 @@ pub fn to_wire(kind: RequestKind, answer: RequestResult) -> Response {
     }
 }
 
-/// Returns true if a TiKV client takes a response of this kind for a success despite its own error field.
+/// Returns true if a TiKV client takes a response of this kind for a success despite its own error
+/// field.
 ///
-/// Go and Java never read `KvPair.error` of a raw read. Go ignores the error of a checksum, and takes a
-/// `CheckSecondaryLocks` response without locks for proof that the transaction was rolled back.
+/// Go and Java never read `KvPair.error` of a raw read. Go ignores the error of a checksum, and
+/// takes a `CheckSecondaryLocks` response without locks for proof that the transaction was rolled
+/// back.
 fn is_error_ignored(kind: RequestKind) -> bool {
     matches!(
         kind,
@@ -120,7 +122,8 @@ fn is_error_ignored(kind: RequestKind) -> bool {
     )
 }
 
-/// Returns the only region error that every client reports to its caller without a retry (ADR 0060).
+/// Returns the only region error that every client reports to its caller without a retry (ADR
+/// 0060).
 pub(super) fn final_error(message: String) -> Box<errorpb::Error> {
     let raft_entry_too_large = Some(errorpb::RaftEntryTooLarge::default());
     Box::new(errorpb::Error { message, raft_entry_too_large, ..Default::default() })

@@ -1,12 +1,13 @@
 //! Transactional reads on followers and learners.
 //!
-//! A read index is not enough for them. A one-phase or async commit may have a timestamp below the read's
-//! and not be in the log yet, and a later one may choose such a timestamp unless it knows of the read.
-//! Only the leader knows the former and can prevent the latter. So the replica takes three steps:
+//! A read index is not enough for them. A one-phase or async commit may have a timestamp below the
+//! read's and not be in the log yet, and a later one may choose such a timestamp unless it knows of
+//! the read. Only the leader knows the former and can prevent the latter. So the replica takes
+//! three steps:
 //!
-//! 1. It sends the leader a *read barrier*: a scan of the same keys at the same timestamp, for no rows. Like
-//!    any read, that records the timestamp and waits for memory locks. Once it returns, every commit
-//!    at or below the timestamp is in the committed log, as a version or as a lock.
+//! 1. It sends the leader a *read barrier*: a scan of the same keys at the same timestamp, for no
+//!    rows. Like any read, that records the timestamp and waits for memory locks. Once it returns,
+//!    every commit at or below the timestamp is in the committed log, as a version or as a lock.
 //! 2. It asks for a read index, which therefore covers those entries.
 //! 3. It reads its own engine.
 //!

@@ -1,8 +1,8 @@
 //! The state machines of client requests.
 //!
 //! A request is a plain value that takes events and returns its next step as data. Between any two
-//! steps the process may pause, the region may split or install a snapshot, or the leader may change.
-//! A network thread runs most steps back to back; the simulator runs them one at a time.
+//! steps the process may pause, the region may split or install a snapshot, or the leader may
+//! change. A network thread runs most steps back to back; the simulator runs them one at a time.
 //!
 //! ```text
 //! Write: validate and encode ──► propose ──► apply ──► respond
@@ -157,9 +157,9 @@ impl ReadRequest {
         }
     }
 
-    /// Refuses a `RawGet`, but checks region and leadership first. The Java client looks for a leader by
-    /// reading the region's start key from each replica, and takes any response without a region error
-    /// for the leader's.
+    /// Refuses a `RawGet`, but checks region and leadership first. The Java client looks for a
+    /// leader by reading the region's start key from each replica, and takes any response without a
+    /// region error for the leader's.
     fn refused_by_leader(self, reason: String) -> Result<ClientRequest, RequestFailure> {
         match self.context.region_id {
             0 => Err(RequestFailure::Invalid(reason)),
@@ -191,8 +191,8 @@ impl ReadRequest {
         RegionId(self.context.region_id)
     }
 
-    /// Returns true if the read timestamp is above `latest_ms`, the local upper bound of placement's
-    /// clock. The caller must then get a fresh timestamp and call [`Self::check_time`].
+    /// Returns true if the read timestamp is above `latest_ms`, the local upper bound of
+    /// placement's clock. The caller must then get a fresh timestamp and call [`Self::check_time`].
     pub fn is_ahead(&self, latest_ms: impl FnOnce() -> u64) -> bool {
         self.timestamp().is_some_and(|at| at.physical_ms() > latest_ms())
     }

@@ -1,9 +1,10 @@
 //! Forward scans without an end, by callers who may read only some prefixes.
 //!
-//! The Java client never sends the end of a scan: it drops the extra rows itself. Such a scan must start at
-//! a readable key, and returns the readable keys of the region from there on. It skips the gaps between
-//! the caller's prefixes instead of ending at the first one, because clients take a short response to
-//! mean that the region has no more. A scan with an explicit end outside the prefix is denied.
+//! The Java client never sends the end of a scan: it drops the extra rows itself. Such a scan must
+//! start at a readable key, and returns the readable keys of the region from there on. It skips the
+//! gaps between the caller's prefixes instead of ending at the first one, because clients take a
+//! short response to mean that the region has no more. A scan with an explicit end outside the
+//! prefix is denied.
 
 use bytes::Bytes;
 use quorate_proto::access::Permissions;

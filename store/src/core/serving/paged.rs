@@ -1,9 +1,10 @@
 //! Responses that are too large to be built in memory (ADR 0061).
 //!
-//! A gRPC message starts with its length, and concatenated protobuf messages decode as one message with
-//! the rows of all. So such a read takes a snapshot and passes over it twice, page by page: once to
-//! [measure](PagedRead::measure) the response, and once to [encode](PagedRead::encode) it as fast as the
-//! client receives it. The first pass finds every error that can be reported to the client.
+//! A gRPC message starts with its length, and concatenated protobuf messages decode as one message
+//! with the rows of all. So such a read takes a snapshot and passes over it twice, page by page:
+//! once to [measure](PagedRead::measure) the response, and once to [encode](PagedRead::encode) it
+//! as fast as the client receives it. The first pass finds every error that can be reported to the
+//! client.
 
 use bytes::Bytes;
 use prost::Message;
@@ -60,7 +61,8 @@ impl ReadRequest {
     }
 
     /// Prepares the read for a client that accepts responses of any size. If this returns true,
-    /// [`Self::look`] gives up early with [`RegionError::AnswerTooLarge`], and [`Self::paged`] takes over.
+    /// [`Self::look`] gives up early with [`RegionError::AnswerTooLarge`], and [`Self::paged`]
+    /// takes over.
     pub fn allow_paging(&mut self) -> bool {
         // A scan over several readable ranges is assembled in memory.
         if !self.readable.is_empty() {
@@ -146,8 +148,8 @@ impl PagedRead {
         }
     }
 
-    /// Makes the second pass: passes the encoded pages to `send` until it returns false. They add up to
-    /// the measured size unless the storage fails, which the caller must check.
+    /// Makes the second pass: passes the encoded pages to `send` until it returns false. They add
+    /// up to the measured size unless the storage fails, which the caller must check.
     ///
     /// # Errors
     /// The engine failed, or `send` returned false.

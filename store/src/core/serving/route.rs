@@ -1,9 +1,9 @@
 //! Checks that a client's route fits its request, and shows region boundaries in the client's form.
 //!
-//! Transactional and API V2 clients decode boundaries and need them rounded. Raw API V1 clients need them
-//! exact. Placement sometimes has to guess which kind it serves, but a store always knows from the
-//! request. A route with the wrong [`RouteTag`] gets `epoch_not_match` with the right boundaries, before
-//! anything is read or written (ADR 0058).
+//! Transactional and API V2 clients decode boundaries and need them rounded. Raw API V1 clients
+//! need them exact. Placement sometimes has to guess which kind it serves, but a store always knows
+//! from the request. A route with the wrong [`RouteTag`] gets `epoch_not_match` with the right
+//! boundaries, before anything is read or written (ADR 0058).
 
 use quorate_proto::wire::metapb;
 use quorate_proto::{KeyRange, memcomparable};
@@ -18,8 +18,8 @@ use super::keyspace::API_V2;
 /// Removes the tag from the region id. `decodes` is true if the request's keys are stored in their
 /// memcomparable form.
 ///
-/// If the tag does not fit, the epoch is removed too. No region has version 0, so admission then fails
-/// with `epoch_not_match`.
+/// If the tag does not fit, the epoch is removed too. No region has version 0, so admission then
+/// fails with `epoch_not_match`.
 pub(in crate::core) fn resolve(context: Context, decodes: bool) -> Context {
     let (region, tag) = RouteTag::detach(context.region_id);
     let fits = match tag {
@@ -30,8 +30,9 @@ pub(in crate::core) fn resolve(context: Context, decodes: bool) -> Context {
     Context { region_id: region.0, region_epoch: context.region_epoch.filter(|_| fits), ..context }
 }
 
-/// Returns the number of the placement connection that was given rounded boundaries although `asked` is a
-/// raw API V1 request. Placement must be told, because some clients take routes only from there.
+/// Returns the number of the placement connection that was given rounded boundaries although
+/// `asked` is a raw API V1 request. Placement must be told, because some clients take routes only
+/// from there.
 pub fn misjudged_connection(asked: &Asked) -> Option<u32> {
     let context = raw_context(asked).filter(|context| context.api_version != API_V2)?;
     match RouteTag::detach(context.region_id).1? {

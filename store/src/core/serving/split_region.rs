@@ -1,8 +1,8 @@
 //! TiKV's `SplitRegion`: validates the request and builds the response.
 //!
-//! The store asks placement for the split, as `quorate region split` does. So one code path splits on
-//! request, the merge checker leaves the new boundaries alone, and placement knows the new regions by the
-//! time the client asks it to scatter them.
+//! The store asks placement for the split, as `quorate region split` does. So one code path splits
+//! on request, the merge checker leaves the new boundaries alone, and placement knows the new
+//! regions by the time the client asks it to scatter them.
 
 use bytes::Bytes;
 use quorate_proto::access::{AccessDenial, Permissions, Requirement};
@@ -29,7 +29,8 @@ pub struct RequestedSplit {
 }
 
 impl RequestedSplit {
-    /// Validates a request from a caller with the permissions `may`. Calls `denied` if a role is missing.
+    /// Validates a request from a caller with the permissions `may`. Calls `denied` if a role is
+    /// missing.
     ///
     /// # Errors
     /// The region error for the response. Clients retry all of them but `raft_entry_too_large`.
@@ -91,7 +92,8 @@ impl RequestedSplit {
         Ok(Self { region: Region::clone(&admitted.region), borders: keys, decodes })
     }
 
-    /// Builds the response from the resulting regions in key order, or from the reason for a failure.
+    /// Builds the response from the resulting regions in key order, or from the reason for a
+    /// failure.
     pub fn response(&self, result: Result<Vec<Region>, String>) -> SplitRegionResponse {
         let mut regions: Vec<metapb::Region> = match result {
             Ok(regions) => regions.iter().map(Into::into).collect(),

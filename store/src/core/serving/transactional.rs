@@ -181,8 +181,8 @@ fn read(context: &TxnContext, read: TxnRead) -> Result<ClientRequest, RequestFai
     let what = What::Transactional(read);
     what.check().map_err(CommandError::from)?;
     let mut context = region_context(context);
-    // The timestamp decides what is read, so a stale read is a replica read. Neither is admitted like a
-    // raw one, because only the leader knows about commits in flight.
+    // The timestamp decides what is read, so a stale read is a replica read. Neither is admitted
+    // like a raw one, because only the leader knows about commits in flight.
     let follower = match context.replica_read || context.stale_read {
         true => FollowerRead::Allowed,
         false => FollowerRead::Forbidden,

@@ -69,9 +69,7 @@ impl WriteRequest {
         change.check_inside(&region)?;
         let within = command::check_bounds(&command, directory.bounds());
         within.map_err(|error| match directory.version() {
-            0 => {
-                RegionError::Busy("size limits unknown: waiting for the cluster version").into()
-            }
+            0 => RegionError::Busy("size limits unknown: waiting for the cluster version").into(),
             _ => RequestFailure::from(error),
         })?;
         Ok((region.region.id, command))
@@ -90,12 +88,13 @@ impl WriteRequest {
             RawWrite::CompareAndDelete(..) => COMPARE_AND_DELETE_SINCE,
             _ => WHOLE_RAW_SINCE,
         };
-        // Writes continue without placement, but an idle region's clock cannot validate an id's age.
+        // Writes continue without placement, but an idle region's clock cannot validate an id's
+        // age.
         let is_timeless = |id: &OperationId| time_ms == 0 && id.issued_ms > region_ms + EARLY_MS;
         let refuses_id = self.operation.as_ref().is_some_and(|id| is_early || is_timeless(id));
         match self.change.feature().or(is_named.then_some("a named operation")) {
             Some(_) if time_ms == 0 => {
-                Err(RegionError::Busy("this store has not received the time from placement yet").into())
+                Err(RegionError::Busy("this store is waiting for placement's time").into())
             }
             Some(_) if version == 0 => {
                 Err(RegionError::Busy("this store has not received the cluster version yet").into())
@@ -103,8 +102,8 @@ impl WriteRequest {
             // Return a retryable error: another store may have applied an earlier attempt.
             _ if refuses_id => Err(RegionError::NoOperationIds.into()),
             Some(feature) if version < since => Err(RequestFailure::Invalid(format!(
-                "{feature} is available once the whole cluster runs this version: then `quorate settings set \
-                 cluster_version={since}`"
+                "{feature} is available once the whole cluster runs this version: then \
+                 `quorate settings set cluster_version={since}`"
             ))),
             Some(_) | None => Ok(()),
         }

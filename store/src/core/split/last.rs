@@ -1,11 +1,11 @@
 //! Keeps the cluster's last region, the sentinel, empty.
 //!
 //! TiKV's Rust client confuses the end of the key space with its start: a bounded scan that reaches
-//! the last region with too few rows wraps around. So as soon as the sentinel has any keys, it is split
-//! after them, which leaves them in an ordinary region.
+//! the last region with too few rows wraps around. So as soon as the sentinel has any keys, it is
+//! split after them, which leaves them in an ordinary region.
 //!
-//! The new boundary is far beyond those keys, so this happens only a few times for any workload. The
-//! first sentinel starts at `ff`, the next ones at `ff ff`, `ff ff ff` and so on, each in the
+//! The new boundary is far beyond those keys, so this happens only a few times for any workload.
+//! The first sentinel starts at `ff`, the next ones at `ff ff`, `ff ff ff` and so on, each in the
 //! memcomparable form that transactional clients can decode.
 
 use std::ops::ControlFlow;

@@ -2,8 +2,8 @@
 //!
 //! The leader's store checks its regions periodically. [`due`] uses only counters to find regions
 //! that may exceed a threshold; [`check`] scans such a region and picks split keys. Placement
-//! allocates the new ids ([`ask`]), and [`command`] builds the proposal. Nothing is cached: a failed
-//! split is planned again.
+//! allocates the new ids ([`ask`]), and [`command`] builds the proposal. Nothing is cached: a
+//! failed split is planned again.
 //!
 //! The last region is split as soon as it has any keys: see [`last`].
 
@@ -91,9 +91,9 @@ pub fn due(local: &LocalRegion, options: &SplitOptions) -> bool {
 /// Assumed minimum size of a pair, for estimating a key count from a size.
 const LEAST_PAIR_BYTES: u64 = 16;
 
-/// Measures a region and plans its split. Returns `None` if it is within the thresholds or cannot be
-/// split. An unmeasured region is scanned only if the engine's estimate suggests that it is large.
-/// If a plan is returned, the region stays [`due`] until it has split.
+/// Measures a region and plans its split. Returns `None` if it is within the thresholds or cannot
+/// be split. An unmeasured region is scanned only if the engine's estimate suggests that it is
+/// large. If a plan is returned, the region stays [`due`] until it has split.
 ///
 /// # Errors
 /// The engine failed.
@@ -148,8 +148,8 @@ pub fn ask(cluster_id: u64, region: &Region, count: usize) -> AskSplitRequest {
     AskSplitRequest { cluster_id, region: Some(region.into()), count }
 }
 
-/// Returns the command that splits `admitted` at `keys`, with the ids from placement. Propose it with
-/// `suspends_lease`. It is rejected at apply time if the region has changed by then.
+/// Returns the command that splits `admitted` at `keys`, with the ids from placement. Propose it
+/// with `suspends_lease`. It is rejected at apply time if the region has changed by then.
 ///
 /// # Errors
 /// The region has changed, this store is not its leader, or the keys or ids are invalid.

@@ -17,8 +17,8 @@ pub const MAX_PARTS: u64 = 64;
 /// Maximum amount scanned for one plan, as a multiple of the threshold. The remainder stays in the
 /// last part and is split later.
 const READ_BOUND: u64 = 16;
-/// Maximum number of sampled keys. When it is reached, every second sample is dropped. At least half
-/// remain, so parts are equal to within half a percent.
+/// Maximum number of sampled keys. When it is reached, every second sample is dropped. At least
+/// half remain, so parts are equal to within half a percent.
 const MARKS: usize = 1024;
 
 /// A region's measured size and its split keys.
@@ -42,8 +42,8 @@ struct SizeMark {
     keys: u64,
 }
 
-/// Measures a region. If it exceeds a threshold of `options`, plans equal parts of at most two thirds
-/// of that threshold, so that none needs another split soon.
+/// Measures a region. If it exceeds a threshold of `options`, plans equal parts of at most two
+/// thirds of that threshold, so that none needs another split soon.
 ///
 /// # Errors
 /// The engine failed.

@@ -18,8 +18,8 @@ use crate::core::txn::{
 const LIFE_MS: u64 = 3_000;
 
 /// Runs [`txn::check_txn_status`] but never returns `TxnNotFound`, which fails reads in the Rust
-/// clients. A recent unknown transaction is reported as alive. For an older one, returns `None` to wait
-/// for its prewrite if `may_wait` is set, and otherwise rolls it back.
+/// clients. A recent unknown transaction is reported as alive. For an older one, returns `None` to
+/// wait for its prewrite if `may_wait` is set, and otherwise rolls it back.
 pub(super) fn check_status(
     view: &View<'_>,
     ask: &CheckTxnStatus,

@@ -1,4 +1,5 @@
-//! Transactional commands: each calls its [MVCC](crate::core::txn) operation and builds its response.
+//! Transactional commands: each calls its [MVCC](crate::core::txn) operation and builds its
+//! response.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -228,7 +229,8 @@ impl TxnCommand {
         Ok((!keys.is_empty()).then_some(LatchScope::Keys(keys)))
     }
 
-    /// Takes the response for the current page. Returns true if it succeeded and more pages may follow.
+    /// Takes the response for the current page. Returns true if it succeeded and more pages may
+    /// follow.
     pub(super) fn turn_over(&mut self, answer: &Response) -> bool {
         let (locked, is_done) = match (self, answer) {
             (TxnCommand::Chore(doing), _) => return doing.turn_over(),

@@ -1,11 +1,11 @@
-//! Internal tasks that a leader runs through the transaction scheduler: MVCC garbage collection, and
-//! resolving proposals whose outcome is unknown.
+//! Internal tasks that a leader runs through the transaction scheduler: MVCC garbage collection,
+//! and resolving proposals whose outcome is unknown.
 //!
-//! GC has two phases, because a transaction's outcome is recorded in one region while its locks are in
-//! others. First **every** region raises its safe point, so that it rejects older requests, and its
-//! older locks are resolved ([`Chore::Settle`]). The safe point is replicated and binds later leaders.
-//! Then versions that no read can need are deleted ([`Chore::Collect`]). The leader plans these
-//! deletions as commands, so that replicas stay identical.
+//! GC has two phases, because a transaction's outcome is recorded in one region while its locks are
+//! in others. First **every** region raises its safe point, so that it rejects older requests, and
+//! its older locks are resolved ([`Chore::Settle`]). The safe point is replicated and binds later
+//! leaders. Then versions that no read can need are deleted ([`Chore::Collect`]). The leader plans
+//! these deletions as commands, so that replicas stay identical.
 
 use quorate_consensus::engine::{EngineError, WriteBatch};
 use quorate_proto::{KeyRange, Tso};
@@ -29,11 +29,12 @@ const LIMITS: CollectLimits = CollectLimits { records: 16_384, deletions: 128 };
 pub enum Chore {
     /// Waits until every earlier proposal is either applied or can never be.
     Open,
-    /// Raises the safe point: the region then rejects reads below it and transactions that started at
-    /// or below it. The response lists such transactions' locks; if it is empty, none can appear later.
+    /// Raises the safe point: the region then rejects reads below it and transactions that started
+    /// at or below it. The response lists such transactions' locks; if it is empty, none can appear
+    /// later.
     Settle(Tso),
-    /// Deletes versions that no read at or above this timestamp needs. All regions must have completed
-    /// [`Chore::Settle`] up to it.
+    /// Deletes versions that no read at or above this timestamp needs. All regions must have
+    /// completed [`Chore::Settle`] up to it.
     Collect(Tso),
 }
 

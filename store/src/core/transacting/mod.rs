@@ -1,7 +1,7 @@
 //! The transaction scheduler: runs transactional commands under latches, step by step.
 //!
-//! As in [`serving`](super::serving), a request is a plain value that takes events and returns its next
-//! step. Arbitrary time may pass, and the region may change, between any two steps.
+//! As in [`serving`](super::serving), a request is a plain value that takes events and returns its
+//! next step. Arbitrary time may pass, and the region may change, between any two steps.
 //!
 //! ```text
 //! advance ─┬─► wait for latches or a lock ──► advance
@@ -12,8 +12,8 @@
 //! ```
 //!
 //! A command's writes are valid only in the term and region version in which it held its latches
-//! ([`scheduler`]). So leadership need not be confirmed before proposing: a deposed leader's proposal
-//! is rejected at apply time.
+//! ([`scheduler`]). So leadership need not be confirmed before proposing: a deposed leader's
+//! proposal is rejected at apply time.
 //!
 //! Requests that wait for a lock are woken in FIFO order when its key changes, and wait at most one
 //! second. If a wait lasts more than a moment, it is reported to placement's leader, which collects
@@ -64,8 +64,8 @@ pub enum TxnStep {
     Elsewhere,
     /// Call [`TxnTask::advance`] once the request is woken. Wake-ups may be spurious.
     Wait,
-    /// Wait likewise, but at most until this time. If a wait is given, meanwhile ask placement whether
-    /// it is part of a wait-for cycle, and if so call [`TxnTask::deadlocked`].
+    /// Wait likewise, but at most until this time. If a wait is given, meanwhile ask placement
+    /// whether it is part of a wait-for cycle, and if so call [`TxnTask::deadlocked`].
     WaitUntil(Instant, Option<Wait>),
     /// Get a timestamp from placement, with a request sent after now, and call [`TxnTask::dated`].
     Stamp,
@@ -91,9 +91,9 @@ impl<W: Clone> Transactions<W> {
         Self { directory, engine, published, scheduler }
     }
 
-    /// Registers `called` to be woken by the next change in the region. A read that a memory lock blocks
-    /// calls this and then checks again. Returns false if the region has no latch table: the lock is then
-    /// left from a proposal with an unknown outcome, which [`Chore::Open`] resolves.
+    /// Registers `called` to be woken by the next change in the region. A read that a memory lock
+    /// blocks calls this and then checks again. Returns false if the region has no latch table: the
+    /// lock is then left from a proposal with an unknown outcome, which [`Chore::Open`] resolves.
     pub fn watch(&self, region: RegionId, called: W) -> bool {
         self.scheduler.lock().watch(region, called)
     }

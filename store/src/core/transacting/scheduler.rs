@@ -1,13 +1,13 @@
 //! Per-region latch tables.
 //!
-//! Each locally led region has a table for its current term and version, with the latches of its keys
-//! and their waiters. A table is opened by proposing an empty command as a barrier. Once that is
-//! applied, every earlier proposal has been applied or never will be, because commands are valid only
-//! in the term and version that they carry. If either changes, the table is closed and its waiters
-//! start over.
+//! Each locally led region has a table for its current term and version, with the latches of its
+//! keys and their waiters. A table is opened by proposing an empty command as a barrier. Once that
+//! is applied, every earlier proposal has been applied or never will be, because commands are valid
+//! only in the term and version that they carry. If either changes, the table is closed and its
+//! waiters start over.
 //!
-//! After a proposal with an unknown outcome, the table grants no more latches. It is closed once the
-//! last holder releases, and the next table's barrier follows whatever may still be in the log.
+//! After a proposal with an unknown outcome, the table grants no more latches. It is closed once
+//! the last holder releases, and the next table's barrier follows whatever may still be in the log.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -51,7 +51,8 @@ pub(super) enum Entered {
     Turn(LatchPlace),
     /// The request is queued, and is woken when it holds them.
     Waits(LatchPlace),
-    /// The request must open the table: propose an empty command, call [`TxnScheduler::opened`], retry.
+    /// The request must open the table: propose an empty command, call [`TxnScheduler::opened`],
+    /// retry.
     Opens(LatchPlace),
     /// The table is closing. The request is woken when it may retry.
     Closed,
@@ -126,8 +127,8 @@ impl<W: Clone> TxnScheduler<W> {
         Self { next: 0, tables: BTreeMap::new(), published }
     }
 
-    /// Requests the latches of `scope`. Keeps `called` if the request must wait. The caller must wake
-    /// everything that is appended to `woken`.
+    /// Requests the latches of `scope`. Keeps `called` if the request must wait. The caller must
+    /// wake everything that is appended to `woken`.
     pub(super) fn enter(
         &mut self,
         region: RegionId,
@@ -253,7 +254,8 @@ impl<W: Clone> TxnScheduler<W> {
         }
     }
 
-    /// Releases the latches after a proposal whose outcome is unknown, and starts closing the table.
+    /// Releases the latches after a proposal whose outcome is unknown, and starts closing the
+    /// table.
     pub(super) fn lose(&mut self, place: LatchPlace, woken: &mut Vec<W>) {
         let Some(table) = self.table(place) else { return };
         table.lost = true;
@@ -261,15 +263,16 @@ impl<W: Clone> TxnScheduler<W> {
         self.leave(place, true, woken);
     }
 
-    /// Registers `called` to be woken by the next change in the region. Returns false if there is no
-    /// table, in which case no change is coming.
+    /// Registers `called` to be woken by the next change in the region. Returns false if there is
+    /// no table, in which case no change is coming.
     pub(super) fn watch(&mut self, region: RegionId, called: W) -> bool {
         let table = self.tables.get_mut(&region);
         table.map(|table| table.watchers.push(called)).is_some()
     }
 
     /// Registers `called` to be woken when `key` changes. The caller holds the key's latch, so no
-    /// change is missed. `before` is its earlier wait, whose queue position it keeps for the same key.
+    /// change is missed. `before` is its earlier wait, whose queue position it keeps for the same
+    /// key.
     pub(super) fn wait(
         &mut self,
         place: LatchPlace,
@@ -308,7 +311,8 @@ impl<W: Clone> TxnScheduler<W> {
         }
     }
 
-    /// Removes a prewrite's memory locks and wakes blocked readers, whether or not it wrote anything.
+    /// Removes a prewrite's memory locks and wakes blocked readers, whether or not it wrote
+    /// anything.
     pub(super) fn withdraw(
         &mut self,
         place: LatchPlace,

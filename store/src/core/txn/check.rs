@@ -1,8 +1,8 @@
 //! Checks whether a prewrite may lock a key: lock conflicts, write conflicts and constraints.
 //!
-//! Late and duplicate requests are recognized by the transaction's own lock, commit record or rollback
-//! record on the key. Its commit record is looked up before any error is returned, because the client
-//! of a committed transaction must never be told that it failed.
+//! Late and duplicate requests are recognized by the transaction's own lock, commit record or
+//! rollback record on the key. Its commit record is looked up before any error is returned, because
+//! the client of a committed transaction must never be told that it failed.
 
 use bytes::Bytes;
 use quorate_proto::Tso;
@@ -143,7 +143,8 @@ impl KeyCheck<'_> {
         }
     }
 
-    /// Returns whether to check constraints. A first pessimistic attempt relies on its locks instead.
+    /// Returns whether to check constraints. A first pessimistic attempt relies on its locks
+    /// instead.
     fn checks_constraints(&self) -> bool {
         match (self.request.for_update_ts, self.mutation.pessimistic) {
             (None, _) | (Some(_), PessimisticAction::CheckConstraints) => true,

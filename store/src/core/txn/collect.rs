@@ -1,12 +1,13 @@
 //! MVCC garbage collection: finds the obsolete versions in a region.
 //!
-//! Reads below the safe point are rejected. So of a key's versions up to the safe point only the newest
-//! is needed, and not even that if it is a deletion. Rollback records up to it are obsolete too, because
-//! every request of such a transaction is rejected ([`MvccError::TooOld`]). All locks up to the safe
-//! point must have been resolved first.
+//! Reads below the safe point are rejected. So of a key's versions up to the safe point only the
+//! newest is needed, and not even that if it is a deletion. Rollback records up to it are obsolete
+//! too, because every request of such a transaction is rejected ([`MvccError::TooOld`]). All locks
+//! up to the safe point must have been resolved first.
 //!
-//! The leader plans the deletions page by page, and every replica applies the same ones. The safe point
-//! is replicated before the first page, so the region rejects older requests under any leader.
+//! The leader plans the deletions page by page, and every replica applies the same ones. The safe
+//! point is replicated before the first page, so the region rejects older requests under any
+//! leader.
 //!
 //! [`MvccError::TooOld`]: super::MvccError::TooOld
 
@@ -56,8 +57,8 @@ struct Unfinished {
     deleted: Option<Bytes>,
 }
 
-/// Returns the next page of deletions in the memcomparable `range`, and the position to resume from,
-/// or `None` at the end.
+/// Returns the next page of deletions in the memcomparable `range`, and the position to resume
+/// from, or `None` at the end.
 ///
 /// # Errors
 /// The engine failed.

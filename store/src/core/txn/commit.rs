@@ -47,9 +47,7 @@ pub fn commit(
 fn check_order(start_ts: Tso, commit_ts: Tso) -> Result<(), MvccError> {
     match commit_ts > start_ts {
         true => Ok(()),
-        false => {
-            Err(MvccError::Invalid("commit_ts must be above start_ts: get a new timestamp"))
-        }
+        false => Err(MvccError::Invalid("commit_ts must be above start_ts: get a new timestamp")),
     }
 }
 
@@ -65,8 +63,8 @@ fn check_promise(plain: &Bytes, lock: &Lock, commit_ts: Tso) -> Result<(), MvccE
     }
 }
 
-/// Atomically and permanently rolls back a transaction on the user keys `keys`, including those that
-/// it has not prewritten yet.
+/// Atomically and permanently rolls back a transaction on the user keys `keys`, including those
+/// that it has not prewritten yet.
 ///
 /// # Errors
 /// [`MvccError::Committed`], [`MvccError::TooOld`].
@@ -119,7 +117,8 @@ pub enum Cleaned {
     Unknown(LockInfo),
 }
 
-/// Rolls back a transaction on its primary. If `current_ts` is set, the lock must have expired by then.
+/// Rolls back a transaction on its primary. If `current_ts` is set, the lock must have expired by
+/// then.
 ///
 /// # Errors
 /// [`MvccError::Locked`] if the lock has not expired.
@@ -146,8 +145,8 @@ pub fn cleanup(
     Ok(TxnEffect { writes, answer })
 }
 
-/// Resolves locks by `outcomes`, which maps start timestamps to a commit timestamp, or to `None` for a
-/// rollback. Keys that those transactions have not locked are skipped.
+/// Resolves locks by `outcomes`, which maps start timestamps to a commit timestamp, or to `None`
+/// for a rollback. Keys that those transactions have not locked are skipped.
 ///
 /// # Errors
 /// [`MvccError::CommitTsExpired`] if a commit timestamp is below a lock's `min_commit_ts`.
@@ -179,8 +178,8 @@ pub fn resolve_locks(
     Ok(TxnEffect { writes, answer: () })
 }
 
-/// Removes the pessimistic locks that a transaction took up to `for_update_ts`. No rollback record is
-/// written, so it may lock the keys again.
+/// Removes the pessimistic locks that a transaction took up to `for_update_ts`. No rollback record
+/// is written, so it may lock the keys again.
 ///
 /// # Errors
 /// The engine failed.

@@ -87,8 +87,8 @@ pub enum MvccError {
     Locked(LockInfo),
     /// Another transaction has committed a conflicting write: retry the transaction.
     #[error(
-        "write conflict on {}: transaction {start_ts} conflicts with {conflict_start_ts}, committed at \
-         {conflict_commit_ts} ({reason:?}); run it again",
+        "write conflict on {}: transaction {start_ts} conflicts with {conflict_start_ts}, \
+         committed at {conflict_commit_ts} ({reason:?}); run it again",
         key::display(key)
     )]
     WriteConflict {
@@ -148,10 +148,7 @@ pub enum MvccError {
         key: Bytes,
     },
     /// The client's assertion about a key is false.
-    #[error(
-        "assertion {assertion:?} of transaction {start_ts} failed on {}",
-        key::display(key)
-    )]
+    #[error("assertion {assertion:?} of transaction {start_ts} failed on {}", key::display(key))]
     AssertionFailed {
         /// The transaction's start timestamp.
         start_ts: Tso,

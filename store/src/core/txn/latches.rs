@@ -1,11 +1,12 @@
 //! Latches: short in-memory locks that serialize commands on the same keys.
 //!
-//! A command's writes are applied some time after it has read its keys, and until then no other command
-//! may evaluate those keys. So commands queue in arrival order: each gets its latches once all earlier
-//! commands on any of its keys, or on an overlapping range, are done. Latches are FIFO and deadlock-free.
+//! A command's writes are applied some time after it has read its keys, and until then no other
+//! command may evaluate those keys. So commands queue in arrival order: each gets its latches once
+//! all earlier commands on any of its keys, or on an overlapping range, are done. Latches are FIFO
+//! and deadlock-free.
 //!
-//! There is one instance per region and term. It is dropped with all its entries if leadership is lost
-//! or the region is split, merged or replaced.
+//! There is one instance per region and term. It is dropped with all its entries if leadership is
+//! lost or the region is split, merged or replaced.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -61,11 +62,12 @@ impl Latches {
         self.queue(before, Vec::new(), Some(range))
     }
 
-    /// Releases a request's latches once its writes are applied or never will be. Returns the requests
-    /// that now hold theirs, oldest first.
+    /// Releases a request's latches once its writes are applied or never will be. Returns the
+    /// requests that now hold theirs, oldest first.
     ///
     /// # Panics
-    /// Panics if the request does not hold its latches. A cancelled one must stay queued until it does.
+    /// Panics if the request does not hold its latches. A cancelled one must stay queued until it
+    /// does.
     pub fn leave(&mut self, ticket: Ticket) -> Vec<Ticket> {
         let request = self.requests.remove(&ticket).expect("a ticket is used once");
         assert!(request.waits_for == 0, "only a holder may release latches");

@@ -12,7 +12,8 @@ use super::view::View;
 
 /// Maximum number of locks scanned per page, whether or not they match.
 const LOOKED_AT: usize = 4_096;
-/// Stored bytes of matching locks after which a page ends. A primary may list megabytes of secondaries.
+/// Stored bytes of matching locks after which a page ends. A primary may list megabytes of
+/// secondaries.
 const PAGE_BYTES: usize = 256 << 10;
 
 /// Locks of a range.

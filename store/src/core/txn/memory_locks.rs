@@ -1,8 +1,9 @@
 //! Memory locks: the keys of 1PC and async-commit prewrites that are not applied yet.
 //!
-//! Such a prewrite publishes its keys here before it fetches its timestamp, and a reader checks here
-//! before it reads the engine. So a reader with a later timestamp finds either the memory lock or the
-//! prewrite's result in the engine. If it finds the memory lock, it waits until the write is applied.
+//! Such a prewrite publishes its keys here before it fetches its timestamp, and a reader checks
+//! here before it reads the engine. So a reader with a later timestamp finds either the memory lock
+//! or the prewrite's result in the engine. If it finds the memory lock, it waits until the write is
+//! applied.
 //!
 //! There is one instance per region and term, shared with readers.
 
@@ -23,7 +24,8 @@ pub struct Publication(u64);
 #[derive(Debug, Default)]
 pub struct MemoryLocks {
     next: u64,
-    /// A timestamp fetched after the given publication, and so above all reads under earlier leaders.
+    /// A timestamp fetched after the given publication, and so above all reads under earlier
+    /// leaders.
     floor: Option<(Publication, Tso)>,
     /// The next publication id at the time of the last read at [`Tso::MAX`].
     newest_read: AtomicU64,
@@ -71,8 +73,8 @@ impl MemoryLocks {
         self.newest_read.store(self.next, Ordering::Relaxed);
     }
 
-    /// Returns a timestamp above all reads whose timestamps are not recorded, if one is known: reads
-    /// under earlier leaders and reads at [`Tso::MAX`].
+    /// Returns a timestamp above all reads whose timestamps are not recorded, if one is known:
+    /// reads under earlier leaders and reads at [`Tso::MAX`].
     pub(in crate::core) fn floor(&self) -> Option<Tso> {
         let newest_read = Publication(self.newest_read.load(Ordering::Relaxed));
         self.floor.filter(|(publication, _)| *publication >= newest_read).map(|(_, at)| at)

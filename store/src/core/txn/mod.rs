@@ -1,14 +1,16 @@
 //! MVCC and Percolator transactions: snapshot isolation across regions, with TiKV's protocol.
 //!
-//! A client reads at its start timestamp and buffers its writes. It then runs two-phase commit: it locks
-//! all written keys (prewrite) and commits them at a later timestamp. One key, the primary, decides the
-//! outcome, so any client that finds a lock can check the primary and resolve it. This module is the
-//! store's side: pure functions from a [`View`] of the engine and a request to the writes to replicate
-//! and an output ([`TxnEffect`]). They know nothing of regions, Raft, clocks or the network.
+//! A client reads at its start timestamp and buffers its writes. It then runs two-phase commit: it
+//! locks all written keys (prewrite) and commits them at a later timestamp. One key, the primary,
+//! decides the outcome, so any client that finds a lock can check the primary and resolve it. This
+//! module is the store's side: pure functions from a [`View`] of the engine and a request to the
+//! writes to replicate and an output ([`TxnEffect`]). They know nothing of regions, Raft, clocks or
+//! the network.
 //!
 //! * [`get`], [`batch_get`], [`scan`]: reads at a timestamp ([`ReadAt`]).
 //! * [`prewrite`], [`commit`], [`batch_rollback`]: two-phase commit, by the transaction's client.
-//! * [`pessimistic_lock`], [`pessimistic_rollback`], [`heart_beat`]: locks of a running transaction.
+//! * [`pessimistic_lock`], [`pessimistic_rollback`], [`heart_beat`]: locks of a running
+//!   transaction.
 //! * [`check_txn_status`], [`check_secondary_locks`], [`cleanup`], [`scan_locks`],
 //!   [`resolve_locks`]: lock resolution by other clients.
 //! * [`collect`]: garbage collection.
@@ -23,8 +25,9 @@
 //! * A request writes nothing unless the checks of all its keys pass.
 //! * A rollback record is kept until its transaction is behind the safe point.
 //!
-//! Deliberately absent: read timestamps that outlive a leader (a fresh timestamp is above all of them),
-//! rollback records in the write column family (so commits cannot hide or overwrite them), and waiting.
+//! Deliberately absent: read timestamps that outlive a leader (a fresh timestamp is above all of
+//! them), rollback records in the write column family (so commits cannot hide or overwrite them),
+//! and waiting.
 
 mod changes;
 mod check;

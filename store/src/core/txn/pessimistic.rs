@@ -26,7 +26,7 @@ pub struct PessimisticLock {
     pub for_update_ts: Tso,
     /// See [`Lock::min_commit_ts`].
     pub min_commit_ts: Tso,
-    /// What to return about each key.
+    /// The information to return about each key.
     pub wants: Wants,
     /// Whether to skip locking keys that have no value.
     pub only_if_exists: bool,
@@ -57,7 +57,8 @@ pub struct LockedKey {
     pub conflict_ts: Option<Tso>,
 }
 
-/// Locks all keys or none. After [`MvccError::Locked`], the caller may wait for that lock and retry.
+/// Locks all keys or none. After [`MvccError::Locked`], the caller may wait for that lock and
+/// retry.
 ///
 /// # Errors
 /// The error of the first key that cannot be locked.

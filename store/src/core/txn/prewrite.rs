@@ -1,14 +1,14 @@
 //! Prewrite: the first phase of 2PC, or the whole commit for 1PC and async commit.
 //!
-//! A 2PC prewrite writes its locks immediately. 1PC and async commit (which commits as soon as all locks
-//! exist) need a timestamp above every timestamp at which their keys may have been read. They fetch a
-//! fresh one from placement **after** publishing the keys as [`MemoryLocks`]: a later read finds those
-//! locks, and an earlier one correctly reads the old value. A new leader therefore needs no read history.
-//! A client can save that round trip by offering its own timestamp ([`Undated::offered`]), which is used
-//! if it is above all reads of the keys.
+//! A 2PC prewrite writes its locks immediately. 1PC and async commit (which commits as soon as all
+//! locks exist) need a timestamp above every timestamp at which their keys may have been read. They
+//! fetch a fresh one from placement **after** publishing the keys as [`MemoryLocks`]: a later read
+//! finds those locks, and an earlier one correctly reads the old value. A new leader therefore
+//! needs no read history. A client can save that round trip by offering its own timestamp
+//! ([`Undated::offered`]), which is used if it is above all reads of the keys.
 //!
-//! All keys are checked before anything is decided, so that the whole request uses a commit mode that
-//! is possible for each of its keys.
+//! All keys are checked before anything is decided, so that the whole request uses a commit mode
+//! that is possible for each of its keys.
 //!
 //! [`MemoryLocks`]: super::MemoryLocks
 
@@ -156,8 +156,8 @@ pub struct Undated {
     floor: Tso,
 }
 
-/// Checks all keys of a prewrite and returns its next step. The caller must hold their latches until
-/// the result is applied or abandoned.
+/// Checks all keys of a prewrite and returns its next step. The caller must hold their latches
+/// until the result is applied or abandoned.
 ///
 /// # Errors
 /// The first error that fails the transaction permanently. Nothing is written.
@@ -165,7 +165,8 @@ pub fn prewrite(view: &View<'_>, request: Prewrite) -> Result<PrewriteStep, TxnF
     let too_old = view.check_start(request.start_ts);
     let (mut claims, mut locked, mut assertion) = (Vec::new(), Vec::new(), None);
     let mut locked_bytes = 0;
-    // Track the locks of earlier attempts: their highest `min_commit_ts`, and whether all are async.
+    // Track the locks of earlier attempts: their highest `min_commit_ts`, and whether all are
+    // async.
     let (mut floor, mut repeated, mut all_async) = (Tso::ZERO, false, true);
     for mutation in &request.mutations {
         let checked = check(view, &request, mutation);
@@ -252,8 +253,8 @@ impl Undated {
     }
 
     /// Returns the commit timestamp that the client offers, as the SDK does. Only an optimistic
-    /// transaction can offer one, because all commits of its keys are then known to be earlier. The Go
-    /// client, recognized by its `max_commit_ts`, sends one that placement may still allocate.
+    /// transaction can offer one, because all commits of its keys are then known to be earlier. The
+    /// Go client, recognized by its `max_commit_ts`, sends one that placement may still allocate.
     pub(in crate::core) fn offered(&self) -> Option<Tso> {
         let Prewrite { start_ts, min_commit_ts, for_update_ts, mode, .. } = &self.request;
         let is_plain = *mode == CommitMode::OnePhase { max_commit_ts: Tso::ZERO };
@@ -269,8 +270,8 @@ impl Undated {
         after.max(request.min_commit_ts).max(self.floor).max(claimed.unwrap_or_default())
     }
 
-    /// Completes the prewrite with a timestamp above all reads that missed its memory locks, such as
-    /// one fetched from placement after they were published.
+    /// Completes the prewrite with a timestamp above all reads that missed its memory locks, such
+    /// as one fetched from placement after they were published.
     pub fn at(self, fresh: Tso) -> TxnEffect<Prewritten> {
         let commit_ts = self.least().max(fresh);
         let in_time = |max: Tso| max.is_zero() || commit_ts <= max;

@@ -1,7 +1,8 @@
-//! The latest read timestamps of keys on this store: a fixed-size form of CockroachDB's timestamp cache.
+//! The latest read timestamps of keys on this store: a fixed-size form of CockroachDB's timestamp
+//! cache.
 //!
-//! Keys share slots, and a scan counts for its whole region. So a result may be too high, which costs a
-//! commit one timestamp request to placement, but is never too low.
+//! Keys share slots, and a scan counts for its whole region. So a result may be too high, which
+//! costs a commit one timestamp request to placement, but is never too low.
 
 use std::hash::{BuildHasher, Hash};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,7 +13,8 @@ use quorate_proto::{RegionId, Tso};
 /// Number of slots, far more than the reads that arrive while one commit is in transit.
 const SLOTS: usize = 4_096;
 
-/// The timestamp cache. Accesses are relaxed, so callers must order updates and lookups with a lock.
+/// The timestamp cache. Accesses are relaxed, so callers must order updates and lookups with a
+/// lock.
 #[derive(Debug)]
 pub(in crate::core) struct ReadTimestamps {
     slots: Box<[AtomicU64]>,

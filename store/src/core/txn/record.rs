@@ -17,8 +17,8 @@ use quorate_wire::command::{StoredLock, stored_lock};
 
 use crate::core::keys::corrupt;
 
-/// Longest TTL of a lock, in milliseconds: 400 days. A TTL counts from the start of the transaction,
-/// which may run for as long as the longest `gc.retention_ms`, a year.
+/// Longest TTL of a lock, in milliseconds: 400 days. A TTL counts from the start of the
+/// transaction, which may run for as long as the longest `gc.retention_ms`, a year.
 pub const MAX_LOCK_TTL_MS: u64 = 400 * 86_400_000;
 
 /// Maximum length in bytes of a value inlined in lock and write records. It is four times TiKV's,

@@ -1,7 +1,8 @@
 //! Reads of a range at a timestamp.
 //!
-//! Clients take fewer rows than requested to mean that the region has no more. So a scan continues until
-//! it reaches its limit, a locked key counts as a row, and an oversized result is rejected as a whole.
+//! Clients take fewer rows than requested to mean that the region has no more. So a scan continues
+//! until it reaches its limit, a locked key counts as a row, and an oversized result is rejected as
+//! a whole.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -65,8 +66,8 @@ pub fn row_bytes((key, row): &Row) -> usize {
     PAIR_OVERHEAD + key.len() + content
 }
 
-/// Passes the rows of [`scan()`] to `visit`, whatever their total size. Returns false if `visit` has
-/// ended the scan by returning false.
+/// Passes the rows of [`scan()`] to `visit`, whatever their total size. Returns false if `visit`
+/// has ended the scan by returning false.
 ///
 /// # Errors
 /// As [`scan()`].

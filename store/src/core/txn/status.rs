@@ -77,11 +77,11 @@ pub enum TxnStatus {
     },
 }
 
-/// Returns a transaction's status, and rolls it back if its lock has expired. An async commit is left
-/// unchanged, because [`check_secondary_locks`] determines its outcome.
+/// Returns a transaction's status, and rolls it back if its lock has expired. An async commit is
+/// left unchanged, because [`check_secondary_locks`] determines its outcome.
 ///
-/// The rollback is permanent even if the transaction had only pessimistic locks, which TiKV would let
-/// it acquire again. Some clients then release all its locks in a region, which would break the
+/// The rollback is permanent even if the transaction had only pessimistic locks, which TiKV would
+/// let it acquire again. Some clients then release all its locks in a region, which would break the
 /// atomicity of anything prewritten in the meantime.
 ///
 /// # Errors

@@ -11,8 +11,8 @@ use super::key::{Key, commit_ts_of};
 use super::record::{Lock, WriteKind, WriteRecord};
 use crate::core::keys::corrupt;
 
-/// The data that requests are evaluated against: an engine snapshot, or the engine itself if the keys
-/// cannot change meanwhile.
+/// The data that requests are evaluated against: an engine snapshot, or the engine itself if the
+/// keys cannot change meanwhile.
 #[derive(Clone, Copy)]
 pub struct View<'a> {
     /// The engine.
@@ -59,7 +59,8 @@ impl View<'_> {
         Ok(self.reader.get(Cf::Rollback, &key.started(start_ts))?.is_some())
     }
 
-    /// Rejects a transaction at or below the safe point, whose rollback record may have been collected.
+    /// Rejects a transaction at or below the safe point, whose rollback record may have been
+    /// collected.
     pub(super) fn check_start(&self, start_ts: Tso) -> Result<(), MvccError> {
         let safe_point = self.safe_point;
         match start_ts > safe_point {
@@ -68,8 +69,8 @@ impl View<'_> {
         }
     }
 
-    /// For a transaction with no lock or commit record on the key, returns `TooOld` if its commit record
-    /// may have been collected, so that it is not wrongly reported as failed.
+    /// For a transaction with no lock or commit record on the key, returns `TooOld` if its commit
+    /// record may have been collected, so that it is not wrongly reported as failed.
     pub(super) fn check_remembered(&self, key: &Key, start_ts: Tso) -> Result<(), TxnFailure> {
         match self.check_start(start_ts) {
             Err(too_old) if !self.is_rolled_back(key, start_ts)? => Err(too_old.into()),

@@ -26,8 +26,8 @@ impl TxnTask {
         TxnStep::Answer(Err(failure))
     }
 
-    /// Finishes a request without writes. Its response is valid if this store was the leader throughout,
-    /// which the lease confirms, or else an empty command.
+    /// Finishes a request without writes. Its response is valid if this store was the leader
+    /// throughout, which the lease confirms, or else an empty command.
     pub(super) fn confirm(
         &mut self,
         admission: TxnAdmission,
@@ -141,7 +141,8 @@ impl TxnTask {
                 self.answer(response)
             }
             (Err(failure), None) => {
-                // The empty command changes nothing and no latches were granted, so a retry is safe.
+                // The empty command changes nothing and no latches were granted, so a retry is
+                // safe.
                 scheduler.lose(place, woken);
                 TxnStep::Answer(Err(match failure {
                     RequestFailure::Undetermined(_) => RegionError::StaleCommand.into(),

@@ -14,8 +14,8 @@ use crate::core::error::RegionError;
 use crate::core::serving::RequestFailure;
 use crate::core::transacting::{TxnCommand, TxnStep};
 
-/// How far a timestamp may be ahead of placement's clock, in milliseconds. It exceeds the 3 s by which
-/// that clock jumps in a failover, so a failover costs commits no extra round trip.
+/// How far a timestamp may be ahead of placement's clock, in milliseconds. It exceeds the 3 s by
+/// which that clock jumps in a failover, so a failover costs commits no extra round trip.
 const TOLERANCE_MS: u64 = 5_000;
 
 impl TxnTask {
@@ -51,8 +51,8 @@ impl TxnTask {
         };
     }
 
-    /// Makes the request fetch a timestamp first if it is ahead of `latest_ms`, the store's reading of
-    /// placement's clock.
+    /// Makes the request fetch a timestamp first if it is ahead of `latest_ms`, the store's reading
+    /// of placement's clock.
     pub(in crate::core) fn compare_with_clock(&mut self, latest_ms: u64) {
         if self.is_ahead_of(latest_ms) {
             self.phase = TxnPhase::Ahead;

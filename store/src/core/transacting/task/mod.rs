@@ -43,7 +43,8 @@ pub struct TxnTask {
     /// The lock holder's start timestamp and the start of the wait; `waiter` is the queue entry.
     blocked: Option<(Tso, Instant)>,
     waiter: Option<LockWaiter>,
-    /// Whether the request has already tried to resolve an abandoned transaction, which it does once.
+    /// Whether the request has already tried to resolve an abandoned transaction, which it does
+    /// once.
     has_ended_other: bool,
     /// The newest timestamp that the request would store: see [`future`].
     newest: Tso,
@@ -127,9 +128,9 @@ impl TxnTask {
         }
     }
 
-    /// If this is a `ScanLock`, lowers the limit on its response to `bytes` and returns a read of the
-    /// same locks. Once the task has failed with [`RegionError::AnswerTooLarge`], it has waited for
-    /// all earlier commands in its range, and that read can take its place without latches.
+    /// If this is a `ScanLock`, lowers the limit on its response to `bytes` and returns a read of
+    /// the same locks. Once the task has failed with [`RegionError::AnswerTooLarge`], it has waited
+    /// for all earlier commands in its range, and that read can take its place without latches.
     pub(crate) fn limit_lock_scan(&mut self, bytes: usize) -> Option<ReadRequest> {
         let TxnCommand::ScanLocks { max_ts, range, limit, max_bytes } = &mut self.ask else {
             return None;
@@ -219,7 +220,8 @@ impl TxnTask {
         }
     }
 
-    /// Admits the request and acquires its latches. Returns the next step as `Err` if it holds none.
+    /// Admits the request and acquires its latches. Returns the next step as `Err` if it holds
+    /// none.
     fn enter<W: Clone>(
         &mut self,
         all: &Transactions<W>,
@@ -367,7 +369,8 @@ impl TxnTask {
         }
     }
 
-    /// Waits for a lock. Most are released quickly; longer waits are reported for deadlock detection.
+    /// Waits for a lock. Most are released quickly; longer waits are reported for deadlock
+    /// detection.
     fn wait_for(&mut self, wait: Wait, until: Instant, now: Instant) -> TxnStep {
         let same = self.blocked.filter(|(holder, _)| *holder == wait.holder);
         let (_, since) = *self.blocked.insert(same.unwrap_or((wait.holder, now)));

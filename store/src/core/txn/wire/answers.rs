@@ -37,8 +37,8 @@ fn lock_info(info: LockInfo) -> kvrpcpb::LockInfo {
     }
 }
 
-/// Never returns 0: the Go client rolls back any lock with a TTL of 0, and in a transaction's status 0
-/// means that it has finished.
+/// Never returns 0: the Go client rolls back any lock with a TTL of 0, and in a transaction's
+/// status 0 means that it has finished.
 fn ttl(ttl_ms: u64) -> u64 {
     ttl_ms.max(1)
 }
@@ -208,8 +208,8 @@ fn pairs(
     }
 }
 
-/// Builds the response to `Prewrite`. `one_pc_commit_ts` may be set only if 1PC was requested, or the
-/// client aborts its process.
+/// Builds the response to `Prewrite`. `one_pc_commit_ts` may be set only if 1PC was requested, or
+/// the client aborts its process.
 pub fn prewritten(answer: Result<Prewritten, MvccError>) -> PrewriteResponse {
     let (mut errors, mut min_commit_ts, mut one_pc_commit_ts) = (Vec::new(), 0, 0);
     match answer {
@@ -303,8 +303,8 @@ pub fn heart_beaten(answer: Result<u64, MvccError>) -> TxnHeartBeatResponse {
     }
 }
 
-/// Builds the response to `CheckTxnStatus`. The Rust client panics unless a lock is present exactly if
-/// `lock_ttl` is not 0.
+/// Builds the response to `CheckTxnStatus`. The Rust client panics unless a lock is present exactly
+/// if `lock_ttl` is not 0.
 pub fn checked_txn_status(answer: Result<TxnStatus, MvccError>) -> CheckTxnStatusResponse {
     let mut response = CheckTxnStatusResponse::default();
     let action = match answer {

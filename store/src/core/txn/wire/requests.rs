@@ -76,8 +76,8 @@ pub fn scan_of(request: &ScanRequest, region: &KeyRange, max_bytes: usize) -> Tx
     }
 }
 
-/// Returns the part of a memcomparable range that is in a region. If there is none, returns an empty
-/// range with equal, non-empty bounds.
+/// Returns the part of a memcomparable range that is in a region. If there is none, returns an
+/// empty range with equal, non-empty bounds.
 pub fn within(range: KeyRange, region: &KeyRange) -> KeyRange {
     let part = memcomparable::round(region).and_then(|region| range.intersection(&region));
     part.unwrap_or_else(|| KeyRange::new(memcomparable::encode(&[]), memcomparable::encode(&[])))
@@ -271,7 +271,8 @@ pub fn keys_of(start_version: u64, keys: &[Bytes]) -> Result<Tso, MvccError> {
     start(start_version)
 }
 
-/// Returns the outcomes to resolve: each start timestamp's commit timestamp, or `None` to roll back.
+/// Returns the outcomes to resolve: each start timestamp's commit timestamp, or `None` to roll
+/// back.
 ///
 /// # Errors
 /// A start timestamp is invalid.
