@@ -1,8 +1,8 @@
-//! What is wrong with the machine under a process: samples in, conditions and incidents out.
+//! Detects host faults: turns periodic samples into conditions and incidents.
 //!
-//! A *condition* lasts, and ends well away from where it begins, so that it does not flap. An *incident*
-//! is told once. A process that gets no processor time has no condition: time in which no sample was
-//! taken is not held against its disk.
+//! A *condition* is a lasting state, with hysteresis so that it does not flap. An *incident* is
+//! reported once. A paused process raises no condition: time without samples does not count as a
+//! disk stall.
 
 #[cfg(test)]
 #[path = "conditions_tests.rs"]
@@ -18,67 +18,67 @@ use quorate_proto::wire::placement::{Condition, Incident};
 use crate::engine::Space;
 use crate::time::Instant;
 
-/// Between two samples.
+/// Interval between samples.
 pub const SAMPLE_EVERY: Duration = Duration::from_millis(250);
-/// Incidents that wait for placement; beyond, the oldest are only in the log.
+/// Maximum number of incidents queued for placement. Older ones remain only in the log.
 pub const MAX_INCIDENTS: usize = 64;
-/// Samples in a row without a step of some raft worker that make a stall: five seconds or more.
+/// Consecutive samples without progress of some Raft worker that count as a stall (5 s or more).
 const STALLED_SAMPLES: u32 = 20;
-/// Samples that find all workers further, and end it.
+/// Samples with progress of all workers that end a stall.
 const MOVING_SAMPLES: u32 = 4;
-/// So long between two samples is a pause.
+/// Minimum gap between samples that counts as a process pause.
 pub const PAUSE: Duration = Duration::from_secs(10);
-/// A step of the wall clock that is told, in milliseconds: a leap second is one.
+/// Minimum wall clock jump that is reported, in milliseconds. A leap second exceeds it.
 const JUMP_MS: u64 = 500;
-/// With fewer free descriptors they are low, until twice as many are free.
+/// Descriptors are low below this many free ones, until twice as many are free.
 const FEW_DESCRIPTORS: u64 = 128;
-/// A process whose disk was full and that is silent for so long is sent nothing any more: it does not
-/// stand in the way of writes.
+/// A node with a full disk stops blocking writes after this long without a heartbeat, because
+/// nothing is sent to it any more.
 const FORGOTTEN: Duration = Duration::from_secs(5);
 
-/// One look at the machine. What the system does not say is `None`, and changes nothing.
+/// One sample of the host. Values that the OS does not report are `None` and change nothing.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct MachineSample {
-    /// By the clock that goes on while the machine is suspended.
+    /// Sample time, by a monotonic clock that keeps running during suspend.
     pub now: Instant,
-    /// Milliseconds by which the wall clock is ahead of that one.
+    /// Offset of the wall clock from that monotonic clock, in milliseconds.
     pub wall_offset_ms: Option<i64>,
-    /// Of the data folder's disk.
+    /// Space on the data directory's disk.
     pub space: Option<Space>,
-    /// Of the process.
+    /// File descriptor usage of the process.
     pub descriptors: Option<Descriptors>,
-    /// The last step of the raft worker that has been still for longest.
+    /// Time of the last progress of the Raft worker that has been stalled longest.
     pub moved: Option<Instant>,
 }
 
 /// File descriptors of a process.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Descriptors {
-    /// In use.
+    /// Number of open descriptors.
     pub open: u64,
-    /// Allowed.
+    /// Limit on open descriptors.
     pub limit: u64,
 }
 
-/// What can last.
+/// The kinds of lasting fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ConditionKind {
-    /// No more than the reserve is free.
+    /// Free space is below the reserve.
     DiskFull,
-    /// A raft worker does not come back from the engine.
+    /// A Raft worker is blocked in the engine.
     DiskStalled,
-    /// Few more files can be opened.
+    /// The process is close to its limit on open files.
     DescriptorsLow,
     /// Stored data is damaged and not repaired yet.
     DataDamaged,
 }
 
 impl ConditionKind {
-    /// All of them.
+    /// All kinds.
     pub const ALL: [Self; 4] =
         [Self::DiskFull, Self::DiskStalled, Self::DescriptorsLow, Self::DataDamaged];
 
-    /// In events and metrics.
+    /// Returns the name used in events and metrics.
     pub const fn name(self) -> &'static str {
         match self {
             Self::DiskFull => "disk-full",
@@ -89,11 +89,11 @@ impl ConditionKind {
     }
 }
 
-/// See the module.
+/// Derives conditions and incidents from samples of the host.
 #[derive(Debug, Default)]
 pub struct FaultDetector {
     wanted_reserve: u64,
-    /// The newest of everything that is known.
+    /// The latest known value of each field.
     last: MachineSample,
     holds: [bool; ConditionKind::ALL.len()],
     /// Descriptions of unrepaired damage, by the component that found it.
@@ -102,19 +102,19 @@ pub struct FaultDetector {
     moving: u32,
     incidents: VecDeque<Incident>,
     number: u64,
-    /// Steps of the wall clock so far.
+    /// Number of wall clock jumps detected.
     pub clock_jumps: u64,
-    /// Pauses of the process so far.
+    /// Number of process pauses detected.
     pub pauses: u64,
 }
 
 impl FaultDetector {
-    /// For a process that wants so many bytes of its disk to stay free.
+    /// Creates a detector that keeps `reserve` bytes of the disk free.
     pub fn new(reserve: u64) -> Self {
         Self { wanted_reserve: reserve, ..Self::default() }
     }
 
-    /// Takes a sample in.
+    /// Processes a sample.
     pub fn observe(&mut self, sample: MachineSample) {
         let before = self.last;
         self.last = MachineSample {
@@ -151,22 +151,22 @@ impl FaultDetector {
         }
     }
 
-    /// The storage has failed, and the process ends.
+    /// Records a storage failure that stops the process.
     pub fn failed(&mut self, reason: &str) {
         self.tell(Level::Critical, "disk-failed", format!("stopped: {reason}"));
     }
 
-    /// The same happened to the process before this one, which could not tell anybody.
+    /// Records a storage failure that stopped the previous run before it could be reported.
     pub fn had_failed(&mut self, reason: &str) {
-        self.tell(Level::Critical, "disk-failed", format!("is back; it had stopped: {reason}"));
+        self.tell(Level::Critical, "disk-failed", format!("restarted after a storage failure: {reason}"));
     }
 
-    /// True while that condition holds.
+    /// Returns true if the condition is active.
     pub fn holds(&self, kind: ConditionKind) -> bool {
         self.holds[kind as usize]
     }
 
-    /// Those that hold, in words.
+    /// Returns the active conditions with their descriptions.
     pub fn conditions(&self) -> Vec<Condition> {
         let holding = ConditionKind::ALL.into_iter().filter(|kind| self.holds(*kind));
         let condition = |kind: ConditionKind| Condition {
@@ -177,40 +177,40 @@ impl FaultDetector {
         holding.map(condition).collect()
     }
 
-    /// What placement has not confirmed, oldest first.
+    /// Returns the incidents that placement has not acknowledged, oldest first.
     pub fn incidents(&self) -> Vec<Incident> {
         self.incidents.iter().cloned().collect()
     }
 
-    /// Placement has all incidents up to that one.
+    /// Drops the incidents up to `number`, which placement has acknowledged.
     pub fn confirmed(&mut self, number: u64) {
         self.incidents.retain(|incident| incident.number > number);
     }
 
-    /// The newest of everything that is known.
+    /// Returns the latest known value of each sampled field.
     pub fn last(&self) -> &MachineSample {
         &self.last
     }
 
-    /// Bytes that stay free. What flushes and compactions need does not grow with the disk; a small
-    /// one gives a quarter.
+    /// Returns the bytes to keep free for flushes and compactions. The reserve does not grow with
+    /// the disk, and is at most a quarter of its capacity.
     pub fn reserve(&self) -> u64 {
         self.last.space.map_or(0, |space| self.wanted_reserve.min(space.capacity / 4))
     }
 
-    /// True where so many bytes more leave the reserve alone.
+    /// Returns true if `bytes` more can be written without using the reserve.
     pub fn has_room_for(&self, bytes: u64) -> bool {
         let fits = |space: Space| space.available >= self.reserve().saturating_add(bytes);
         !self.holds(ConditionKind::DiskFull) && self.last.space.is_none_or(fits)
     }
 
-    /// True where what was deleted should give its space back now. That takes some space first.
+    /// Returns true if the disk is full but has enough space left to compact deleted data away.
     pub fn should_reclaim(&self) -> bool {
         let can_work = |space: Space| space.available >= self.reserve() / 4;
         self.holds(ConditionKind::DiskFull) && self.last.space.is_some_and(can_work)
     }
 
-    /// Free bytes with which a disk is not full any more.
+    /// Returns the free bytes at which the disk-full condition ends.
     fn enough(&self) -> u64 {
         self.reserve() + self.reserve() / 4
     }
@@ -240,9 +240,9 @@ impl FaultDetector {
                 let needed = self.enough().div_ceil(1 << 20);
                 format!("has a full disk ({free} MiB free, needs {needed})")
             }
-            (ConditionKind::DiskFull, false) => format!("has room again ({free} MiB free)"),
-            (ConditionKind::DiskStalled, true) => "has a disk that does not answer".to_owned(),
-            (ConditionKind::DiskStalled, false) => "has a disk that answers again".to_owned(),
+            (ConditionKind::DiskFull, false) => format!("has free disk space again ({free} MiB free)"),
+            (ConditionKind::DiskStalled, true) => "has a stalled disk".to_owned(),
+            (ConditionKind::DiskStalled, false) => "has recovered from a disk stall".to_owned(),
             (ConditionKind::DataDamaged, true) => {
                 Vec::from_iter(self.damage.values().map(String::as_str)).join("; ")
             }
@@ -304,23 +304,23 @@ impl FaultDetector {
     }
 }
 
-/// Processes whose disks are full, this one included, and when they said so last.
+/// Nodes with a full disk, including this one, and when each last reported it.
 #[derive(Debug, Default)]
 pub struct FullDisks(BTreeMap<NodeId, Instant>);
 
 impl FullDisks {
-    /// A process says whether its disk is full.
+    /// Records whether a node reports its disk as full.
     pub fn heard(&mut self, node: NodeId, is_full: bool, now: Instant) {
         self.0.retain(|other, at| *other != node && now.since(*at) < FORGOTTEN);
         self.0.extend(is_full.then_some((node, now)));
     }
 
-    /// Who they are.
+    /// Returns the nodes with a full disk.
     pub fn nodes(&self) -> Vec<NodeId> {
         self.0.keys().copied().collect()
     }
 
-    /// True without any.
+    /// Returns true if no node has a full disk.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

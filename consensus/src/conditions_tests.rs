@@ -1,11 +1,11 @@
-//! Where conditions begin and end, and what is none.
+//! Tests the thresholds at which conditions start and end.
 
 use super::*;
 
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
 
-/// Takes the next sample; returns the kinds of what it led to.
+/// Feeds the next sample and returns the kinds of the resulting incidents.
 fn after(detector: &mut FaultDetector, gap: Duration, sample: MachineSample) -> String {
     detector.observe(MachineSample { now: detector.last().now + gap, ..sample });
     let kinds: Vec<String> = detector.incidents().into_iter().map(|it| it.kind).collect();

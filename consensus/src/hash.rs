@@ -1,8 +1,9 @@
-//! A fixed, fast hash for ids: the same order of a map in every run, which the simulator needs.
+//! A fast, unseeded hash for ids. Maps iterate in the same order in every run, as the simulator
+//! requires.
 
 use std::hash::{BuildHasher, Hasher};
 
-/// Builds [`FixedHasher`]s. Not for keys that a stranger chooses.
+/// Builds [`FixedHasher`]s. Not collision-resistant, so do not use it for untrusted keys.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct FixedState;
 

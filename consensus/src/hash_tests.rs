@@ -1,4 +1,4 @@
-//! The same in every run, and spread well enough for ids that come in a row.
+//! Tests that the hash is deterministic and spreads sequential ids well.
 
 use std::collections::BTreeSet;
 

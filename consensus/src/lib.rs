@@ -1,9 +1,9 @@
-//! Raft machinery that placement and store share.
+//! The Raft machinery shared by placement and store.
 //!
-//! A *group* is one Raft group; a *raft worker* is a thread that steps many of
-//! them ([`multi_raft`]); a *node* is a process that hosts peers of groups. Everything
-//! that decides is a plain value without IO (see `docs/ARCHITECTURE.md`); only
-//! [`node`], the production shell, knows threads, sockets and clocks.
+//! A *group* is one Raft group. A *Raft worker* is a thread that drives many groups
+//! ([`multi_raft`]). A *node* is a process that hosts peers of groups. All decision logic is
+//! deterministic and free of IO (see `docs/ARCHITECTURE.md`). Only [`node`], the production shell,
+//! uses threads, sockets and clocks.
 
 pub mod build_info;
 pub mod conditions;

@@ -1,25 +1,26 @@
-//! Store liveness: what beats say about quiescent groups, and so how fresh these are.
+//! Store liveness: node-level heartbeats that advance the closed timestamps of quiescent groups.
 //!
-//! A group that sleeps sends nothing, so its leader's process vouches for it with every beat. Being
-//! silent is no proof that nobody else leads, so a beat counts only once a majority has confirmed
-//! it:
+//! A quiescent group sends no messages, so its leader's node covers it with every liveness
+//! heartbeat. The absence of messages does not prove that there is no other leader, so a heartbeat
+//! counts only once a quorum has confirmed it:
 //!
-//! 1. The leader's process reads placement's clock, then the number that stands for the groups
-//!    which it leads and which sleep (see [`QuiescentGroups`]), and sends both with a beat.
-//! 2. A receiver whose own number is equal had all these groups asleep under that leader, in the
-//!    same terms, after the beat was sent. It says so with its next beat.
-//! 3. When the processes of a majority of a group's voters have confirmed beats that were sent at
-//!    time `t` or later, no other leader had been elected by `t`: one of them would have had to
-//!    vote, in a later term. So nothing was written by `t` that the quiescent replicas do not have.
-//! 4. The leader's process tells, with its beats, when each other process last confirmed one. Any
-//!    replica whose number was equal to that of such a beat computes `t` from its group's voters.
+//! 1. The leader's node reads placement's clock, then the digest of the quiescent groups that it
+//!    leads (see [`QuiescentGroups`]). It remembers the time and sends the digest with a heartbeat.
+//! 2. If the receiver's own digest is equal, all these groups were quiescent there, under that
+//!    leader and in the same terms, after the heartbeat was sent. It confirms this in its next one.
+//! 3. Once the nodes of a quorum of a group's voters have confirmed heartbeats sent at time `t` or
+//!    later, no other leader was elected by `t`: one of them would have voted in a later term. So
+//!    the quiescent replicas have every write up to `t`.
+//! 4. The leader's node includes each node's latest confirmed time in its heartbeats. A replica
+//!    whose digest matches such a heartbeat computes `t` over its group's voters.
 //!
-//! What was known of a group when it woke up stays true, as long as no newer beat takes its place.
+//! After a group wakes up, its last result stays valid until a newer heartbeat replaces it.
 //!
-//! No clock but placement's is compared, and nobody's promise to keep still is relied upon.
+//! The protocol compares only placement's clock, and does not rely on the vote promise.
 //!
-//! Beats go to processes that share a group with this one, and to those whose beats say so: one that was
-//! away when its first replica was made has none, and the others sleep without it until they hear it.
+//! Heartbeats go to nodes that share a group with this one, and to nodes whose own heartbeats claim
+//! so. A node that was down when its first replica was added has no groups, and the other members
+//! stay quiescent until they receive its heartbeat.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -31,46 +32,47 @@ use crate::quiescence::QuiescentGroups;
 use crate::time::Instant;
 use crate::view::Quiesced;
 
-/// Between two beats.
+/// Interval between liveness heartbeats.
 pub const BEAT: Duration = Duration::from_millis(100);
-/// Beats stop when a worker has not moved for this long: it waits for the disk, or hangs, and must not
-/// vouch for the groups it leads.
+/// Heartbeats stop if a worker makes no progress for this long. It is blocked on the disk or hung,
+/// so the groups that it leads must not appear alive.
 pub const STALL: Duration = Duration::from_millis(300);
-/// How long a process is answered that tells of quiescent groups with a member here.
+/// How long heartbeats are sent to a node after it announced quiescent groups with a member here.
 const ANSWERED: Duration = Duration::from_secs(2);
-/// Beats whose confirmation may still come.
+/// Number of sent heartbeats for which a confirmation is still accepted.
 const KEPT: usize = 128;
 
-/// What is known of a leader's process and those who follow it.
+/// The confirmed quiescence times for the groups that one node leads.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Vouched {
-    /// Processes, and the time by placement's clock (ms) up to which each is known to have had the
-    /// leader's quiescent groups asleep.
+    /// For each node, the time by placement's clock (ms) up to which the leader's quiescent groups
+    /// are known to have been quiescent there.
     pub times: Vec<(NodeId, u64)>,
-    /// When this was heard, by the local clock.
+    /// When this was received, by the local clock.
     pub heard: Instant,
 }
 
-/// See the module.
+/// Builds liveness heartbeats and tracks their confirmations.
 #[derive(Debug)]
 pub struct StoreLiveness {
     me: NodeId,
     incarnation: u64,
     sequence: u64,
-    /// Beats sent: sequence, placement's time read before, comparison.
+    /// Sent heartbeats: sequence, placement's time just before, comparison round.
     sent: VecDeque<(u64, u64, u64)>,
-    /// The newest of our beats that each process has confirmed: placement's time, comparison.
+    /// Our latest heartbeat that each node has confirmed: placement's time, comparison round, and
+    /// when the confirmation arrived.
     confirmed: BTreeMap<NodeId, (u64, u64, Instant)>,
-    /// The newest beat of each process that we confirm: incarnation, sequence.
+    /// Each node's latest heartbeat that we confirm: incarnation, sequence.
     confirms: BTreeMap<NodeId, (u64, u64)>,
-    /// The newest beat of each process with an equal number: comparison, what it said.
+    /// Each node's latest heartbeat with a matching digest: comparison round, contents.
     heard: BTreeMap<NodeId, (u64, Vouched)>,
-    /// When each process last told of quiescent groups with a member here.
+    /// When each node last announced quiescent groups with a member here.
     told: BTreeMap<NodeId, Instant>,
 }
 
 impl StoreLiveness {
-    /// `incarnation` as in the beats.
+    /// Creates the state of node `me`. `incarnation` is sent in its heartbeats.
     pub fn new(me: NodeId, incarnation: u64) -> Self {
         Self {
             me,
@@ -84,9 +86,8 @@ impl StoreLiveness {
         }
     }
 
-    /// The beats of a round, one for each process in `to`, and for each that waits to hear this one.
-    /// `time_ms`: placement's clock, never ahead of it and read before this call; 0 where it is not
-    /// known.
+    /// Returns one heartbeat for each node in `to`, and for each node that expects one from here.
+    /// `time_ms` is a lower bound on placement's clock, read before this call, or 0 if unknown.
     pub fn beats(
         &mut self,
         to: &[NodeId],
@@ -99,7 +100,7 @@ impl StoreLiveness {
         let to: BTreeSet<NodeId> = to.iter().chain(self.told.keys()).copied().collect();
         let round = quiescent.round();
         let led: Vec<u64> = to.iter().map(|node| quiescent.led(*node)).collect();
-        // One that woke up in between may not have been counted: nothing is claimed this time.
+        // A group that woke up meanwhile may be missing from the digests, so claim no time.
         let time_ms = if quiescent.is_undisturbed(round) { time_ms } else { 0 };
         if self.sent.len() == KEPT {
             self.sent.pop_front();
@@ -130,7 +131,7 @@ impl StoreLiveness {
         to.into_iter().zip(led).map(beat).collect()
     }
 
-    /// A beat came.
+    /// Handles a heartbeat from another node.
     pub fn heard(&mut self, from: NodeId, beat: &Beat, now: Instant, quiescent: &QuiescentGroups) {
         if beat.echo_incarnation == self.incarnation
             && let Some((_, time_ms, round)) =
@@ -146,7 +147,7 @@ impl StoreLiveness {
         let round = quiescent.round();
         let is_equal = quiescent.followed(from) == beat.sleepers;
         quiescent.compared(from, is_equal, now);
-        // One that woke up in between may not have been counted: the next beat will tell.
+        // A group that woke up meanwhile may be missing from the digest; await the next heartbeat.
         if !is_equal || !quiescent.is_undisturbed(round) {
             return;
         }
@@ -155,7 +156,7 @@ impl StoreLiveness {
         self.heard.insert(from, (round, Vouched { times: times.collect(), heard: now }));
     }
 
-    /// What is known of the groups that a process leads, for one that slept here then.
+    /// Returns the confirmed times that apply to a local group with this period of quiescence.
     pub fn vouched(&self, quiesced: Quiesced) -> Option<Vouched> {
         if quiesced.leader != self.me {
             let (round, vouched) = self.heard.get(&quiesced.leader)?;
@@ -168,7 +169,7 @@ impl StoreLiveness {
     }
 }
 
-/// The time up to which a majority of `voters` is known to have slept; 0 where none is.
+/// Returns the time up to which a quorum of `voters` is known to have been quiescent, or 0.
 pub fn agreed(times: &[(NodeId, u64)], voters: &[NodeId]) -> u64 {
     let of = |voter: &NodeId| times.iter().find(|(node, _)| node == voter).map_or(0, |(_, t)| *t);
     let mut known: Vec<u64> = voters.iter().map(of).collect();

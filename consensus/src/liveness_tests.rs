@@ -1,4 +1,4 @@
-//! Beats of three processes, and what a majority of them vouches for.
+//! Tests liveness heartbeats between three nodes, and the times that a quorum confirms.
 
 use quorate_proto::{NodeId, RegionId};
 
@@ -12,7 +12,7 @@ struct World {
     liveness: Vec<StoreLiveness>,
     quiescent: Vec<QuiescentGroups>,
     marks: Vec<QuiescentMark>,
-    /// What each process's view says.
+    /// The quiescence period in each node's view of the group.
     quiesced: Vec<Quiesced>,
 }
 
@@ -42,7 +42,7 @@ impl World {
         self.quiesced[on].until = self.quiescent[on].leave(&self.marks[on]);
     }
 
-    /// Every process sends its beats at `time_ms`; those between the pairs in `cut` are lost.
+    /// Sends all nodes' heartbeats at `time_ms`. Those between the pairs in `cut` are lost.
     fn round(&mut self, time_ms: u64, cut: &[(usize, usize)]) {
         for (from, me) in NODES.into_iter().enumerate() {
             let to: Vec<NodeId> = NODES.into_iter().filter(|node| *node != me).collect();
@@ -57,7 +57,7 @@ impl World {
         }
     }
 
-    /// How fresh the group is on that process.
+    /// Returns the group's closed timestamp on that node.
     fn fresh(&self, on: usize) -> u64 {
         let vouched = self.liveness[on].vouched(self.quiesced[on]);
         vouched.map_or(0, |vouched| agreed(&vouched.times, &NODES))
@@ -71,7 +71,7 @@ fn all_three_keep_it_fresh() {
     for time in [1_000, 1_100, 1_200] {
         world.round(time, &[]);
     }
-    // The followers confirm a beat with their next one, and learn of each other's with the next.
+    // Followers confirm a heartbeat in their next one, and learn each other's one round later.
     assert_eq!([world.fresh(0), world.fresh(1), world.fresh(2)], [1_200, 1_100, 1_100]);
     world.round(1_300, &[]);
     assert_eq!([world.fresh(0), world.fresh(1), world.fresh(2)], [1_300, 1_200, 1_200]);
@@ -95,7 +95,7 @@ fn a_leader_alone_vouches_for_nothing() {
     for time in [1_000, 1_100, 1_200] {
         world.round(time, &[]);
     }
-    // Its beats still reach process 3, but nobody's reach it: the majority may have elected.
+    // The leader still reaches node 3 but receives nothing, so the others may have a new leader.
     for time in [2_000, 2_100] {
         let beats = {
             let now = Instant::from_millis(time);
@@ -113,16 +113,16 @@ fn who_voted_for_another_leader_confirms_nothing() {
     world.sleep(&[0, 1, 2]);
     world.round(1_000, &[]);
     world.round(1_100, &[]);
-    // Process 1 was cut off; 2 has woken up and taken part in an election. Then the cut heals, and
-    // only the old leader and process 3 still believe that the group sleeps.
+    // Node 1 was partitioned, and node 2 woke up and took part in an election. After the
+    // partition heals, only the old leader and node 3 still consider the group quiescent.
     world.wake(1);
     for time in [2_000, 2_100, 2_200] {
         world.round(time, &[(1, 2)]);
     }
     // Process 3 still confirms: with the leader that is a majority as well.
     assert_eq!(world.fresh(2), 2_100);
-    // It was in that election too, as a majority needs: now nobody confirms. What it knew when
-    // it woke up stays.
+    // Node 3 also voted, as a quorum requires, so no node confirms any more. Its closed
+    // timestamp stays as it was when it woke up.
     world.wake(2);
     for time in [3_000, 3_100, 3_200] {
         world.round(time, &[]);
@@ -137,11 +137,11 @@ fn what_woke_up_at_its_leader_is_not_vouched_for() {
     world.round(1_000, &[]);
     world.round(1_100, &[]);
     world.round(1_200, &[]);
-    // Something is written: the leader wakes up before anything of it leaves.
+    // A write wakes the leader before any message is sent.
     world.wake(0);
     world.round(1_300, &[]);
     world.round(1_400, &[]);
-    // The replicas have not heard of it, and stay as fresh as they were.
+    // The followers have not seen the write, so their closed timestamps stop advancing.
     assert_eq!([world.fresh(1), world.fresh(2)], [1_100, 1_100]);
 }
 
@@ -154,7 +154,7 @@ fn what_was_said_before_it_slept_does_not_count() {
     world.sleep(&[0, 1, 2]);
     assert_eq!([world.fresh(0), world.fresh(1), world.fresh(2)], [0, 0, 0]);
     world.round(1_300, &[]);
-    assert_eq!(world.fresh(0), 1_300, "the followers' beats of that round answer its own");
+    assert_eq!(world.fresh(0), 1_300, "the followers confirm within the same round");
     world.round(1_400, &[]);
     assert_eq!(world.fresh(1), 1_300);
 }
@@ -167,7 +167,7 @@ fn an_echo_of_an_earlier_life_is_no_confirmation() {
     world.round(1_100, &[]);
     let old = world.fresh(0);
     assert_eq!(old, 1_100);
-    // The leader's process is started again; its group sleeps there no more.
+    // The leader's node restarts, and the group is no longer quiescent there.
     world.liveness[0] = StoreLiveness::new(NODES[0], 999);
     world.quiescent[0] = QuiescentGroups::default();
     world.quiesced[0] = Quiesced::default();
@@ -197,9 +197,9 @@ fn whoever_tells_of_quiescent_groups_is_answered_by_one_that_has_none() {
     world.liveness[1].heard(NODES[0], &told[0].1, at(1), &world.quiescent[1]);
     let mut answered = |now| -> Vec<NodeId> {
         let beats = world.liveness[1].beats(&[], 0, at(now), &world.quiescent[1]);
-        assert!(beats.iter().all(|(_, beat)| beat.sleepers == 0), "it asks for no answer");
+        assert!(beats.iter().all(|(_, beat)| beat.sleepers == 0), "no response is requested");
         beats.into_iter().map(|(node, _)| node).collect()
     };
     assert_eq!(answered(1_000), [NODES[0]]);
-    assert_eq!(answered(3_000), [], "it has fallen silent, or they are awake");
+    assert_eq!(answered(3_000), [], "the announcement has expired");
 }

@@ -1,4 +1,4 @@
-//! What a process remembers of past checks, in memory only.
+//! In-memory history of consistency checks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,7 +37,7 @@ impl CheckHistory {
             ConsistencyVerdict::Consistent | ConsistencyVerdict::Divergent { .. } => {
                 self.unresolved.remove(&group)
             }
-            // The replica that differed may be the one that did not answer.
+            // The replica that differed may be the one that did not respond.
             ConsistencyVerdict::Incomplete => false,
         }
     }

@@ -1,4 +1,4 @@
-//! What follows from the checksums of one check.
+//! Derives the result of a check from the replicas' checksums.
 
 use quorate_proto::PeerId;
 use quorate_proto::wire::consistency::{CheckReport, CheckedReplica, StateChecksum};

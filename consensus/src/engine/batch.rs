@@ -1,6 +1,6 @@
-//! A write batch as plain data: what cores return and engines write.
+//! A write batch as plain data, returned by cores and written by engines.
 //!
-//! Keys and values are [`Bytes`], so building one copies nothing that is shared already.
+//! Keys and values are [`Bytes`], so building a batch does not copy shared buffers.
 
 use bytes::Bytes;
 
@@ -11,33 +11,33 @@ use super::Cf;
 pub enum Op {
     /// Sets a key.
     Put {
-        /// Where.
+        /// The column family.
         cf: Cf,
         /// The key.
         key: Bytes,
         /// Its new value.
         value: Bytes,
     },
-    /// Removes a key; nothing happens where there is none.
+    /// Removes a key, if it exists.
     Delete {
-        /// Where.
+        /// The column family.
         cf: Cf,
         /// The key.
         key: Bytes,
     },
     /// Removes all keys of `[start, end)`.
     DeleteRange {
-        /// Where.
+        /// The column family.
         cf: Cf,
-        /// First key.
+        /// Inclusive start.
         start: Bytes,
-        /// First key beyond. Never empty: a batch has no unbounded ranges.
+        /// Exclusive end. Never empty: a batch has no unbounded ranges.
         end: Bytes,
     },
 }
 
 impl Op {
-    /// Bytes of keys and values.
+    /// Returns the size of its keys and value in bytes.
     fn bytes(&self) -> usize {
         match self {
             Op::Put { key, value, .. } => key.len() + value.len(),
@@ -47,7 +47,7 @@ impl Op {
     }
 }
 
-/// Changes that become visible and durable together, applied in the order they were added.
+/// Operations that are applied atomically, in the order in which they were added.
 #[derive(Default, Clone, Debug, PartialEq)]
 pub struct WriteBatch {
     ops: Vec<Op>,
@@ -55,12 +55,12 @@ pub struct WriteBatch {
 }
 
 impl WriteBatch {
-    /// An empty batch. Does not allocate.
+    /// Creates an empty batch without allocating.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// An empty batch with room for `ops` changes.
+    /// Creates an empty batch with capacity for `ops` operations.
     pub fn with_capacity(ops: usize) -> Self {
         Self { ops: Vec::with_capacity(ops), bytes: 0 }
     }
@@ -78,10 +78,10 @@ impl WriteBatch {
     /// Removes all keys of `[start, end)`; an `end` at or below `start` removes nothing.
     ///
     /// # Panics
-    /// `end` is empty.
+    /// If `end` is empty.
     pub fn delete_range(&mut self, cf: Cf, start: impl Into<Bytes>, end: impl Into<Bytes>) {
         let (start, end) = (start.into(), end.into());
-        assert!(!end.is_empty(), "a range of a batch has an end");
+        assert!(!end.is_empty(), "a range deletion must have an end key");
         if start < end {
             self.push(Op::DeleteRange { cf, start, end });
         }
@@ -97,27 +97,27 @@ impl WriteBatch {
         self.ops.append(&mut other.ops);
     }
 
-    /// How many changes it has.
+    /// Returns the number of operations.
     pub fn len(&self) -> usize {
         self.ops.len()
     }
 
-    /// True without changes.
+    /// Returns true if the batch has no operations.
     pub fn is_empty(&self) -> bool {
         self.ops.is_empty()
     }
 
-    /// Bytes of all keys and values.
+    /// Returns the total size of all keys and values in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// The changes, in order.
+    /// Returns the operations in order.
     pub fn ops(&self) -> &[Op] {
         &self.ops
     }
 
-    /// The changes, in order, taken out of the batch.
+    /// Consumes the batch and returns its operations in order.
     pub fn into_ops(self) -> Vec<Op> {
         self.ops
     }
@@ -130,7 +130,7 @@ impl WriteBatch {
 
 impl Extend<Op> for WriteBatch {
     /// # Panics
-    /// A range without an end.
+    /// If a range deletion has no end key.
     fn extend<I: IntoIterator<Item = Op>>(&mut self, ops: I) {
         for op in ops {
             match op {

@@ -1,12 +1,12 @@
-//! A reader that gives up rather than wait.
+//! A reader that fails instead of blocking.
 
 use bytes::Bytes;
 
 use super::{Cf, Direction, EngineError, Reader, Visit};
 
-/// Reads briefly whatever is asked for, so that code that takes a [`Reader`] can run in a thread that
-/// others wait for. It then fails with [`EngineError::Incomplete`] where the disk would have to be
-/// asked, or where much that is deleted is in the way.
+/// Makes every read non-blocking, so that code that takes a [`Reader`] can run on a
+/// latency-sensitive thread. A read fails with [`EngineError::Incomplete`] if it needs disk IO or
+/// would skip too many tombstones.
 #[derive(Clone, Copy)]
 pub struct Brief<'a>(pub &'a dyn Reader);
 

@@ -1,34 +1,34 @@
-//! What can go wrong in an engine, in words that say what to do.
+//! Storage engine errors. Each message includes the remedy.
 
 use thiserror::Error;
 
 use super::Cf;
 
-/// Why an engine could not do what it was asked for.
+/// An error of the storage engine.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum EngineError {
-    /// A write, sync or file operation failed. What was not durable yet may be lost, so it is
-    /// never tried again.
+    /// A write, fsync or file operation failed. Unsynced data may be lost, so the operation is
+    /// never retried.
     #[error(
         "storage failed while {during}: {reason}; stop this process, check the disk, then start \
-         it again: what was acknowledged is on disk"
+         it again: all acknowledged writes are on disk"
     )]
     Fatal {
-        /// What the engine was doing.
+        /// The operation that failed.
         during: String,
-        /// What the layer below said.
+        /// The underlying error.
         reason: String,
     },
-    /// Bytes on disk are not those that were written.
+    /// Stored data is corrupt.
     #[error(
-        "stored bytes are damaged ({what}): {reason}; stop this process, put its folder aside and \
-         replace it (`quorate store replace`, or for a member of placement `quorate member \
-         replace`): the others have the data"
+        "stored bytes are damaged ({what}): {reason}; stop this process, move its data directory \
+         aside and replace the node (`quorate store replace`, or for a placement member `quorate \
+         member replace`): the other replicas have the data"
     )]
     Corrupt {
-        /// Which file or part.
+        /// The affected file or component.
         what: String,
-        /// What the check said.
+        /// The failed check.
         reason: String,
     },
     /// A read met a damaged SST block of a column family of [`Cf::REGIONAL`]. The engine stays
@@ -46,40 +46,40 @@ pub enum EngineError {
     },
     /// The disk, or a quota on it, is full.
     #[error(
-        "no space left on the disk while {during}; free some or grow the disk, then start this \
-         process again: nothing acknowledged is lost"
+        "no space left on the disk while {during}; free some space or grow the disk, then restart \
+         this process: no acknowledged write is lost"
     )]
     Full {
-        /// What the engine was doing.
+        /// The operation that failed.
         during: String,
     },
-    /// Another process has the folder open.
+    /// Another process has the data directory open.
     #[error(
-        "{path} is in use by another process; stop that one first, or give this one a folder of \
-         its own"
+        "{path} is in use by another process; stop that process first, or use another data \
+         directory"
     )]
     Locked {
-        /// The folder.
+        /// The data directory.
         path: String,
     },
-    /// The system does not let this process write there.
+    /// The data directory is not writable.
     #[error(
-        "{path} cannot be used as a data folder: {reason}; name another folder, or let the user that \
-         runs this write there"
+        "{path} cannot be used as a data directory: {reason}; choose another directory, or give \
+         this user write permission"
     )]
     Unusable {
-        /// The folder.
+        /// The data directory.
         path: String,
-        /// What the system said.
+        /// The OS error.
         reason: String,
     },
-    /// A later version of this program wrote the folder.
+    /// A newer version of this program wrote the data directory.
     #[error(
         "{path} has format {found}, this program reads up to {supported}; start the newer version \
          of quorate that wrote it"
     )]
     Newer {
-        /// The folder.
+        /// The data directory.
         path: String,
         /// Its format.
         found: u32,
@@ -90,11 +90,12 @@ pub enum EngineError {
     /// the write-ahead log.
     #[error(
         "{path} lost synced entries: recovery ended at sync {recovered}, but sync {synced} had \
-         been acknowledged; do not start from it: replace it (`quorate store replace`, or for a \
-         member of placement `quorate member replace`), the others have the data"
+         been acknowledged; do not start from this directory: replace the node (`quorate store \
+         replace`, or for a placement member `quorate member replace`); the other replicas have \
+         the data"
     )]
     LostWrites {
-        /// The folder.
+        /// The data directory.
         path: String,
         /// Number of the last sync that is known to have succeeded.
         synced: u64,
@@ -104,19 +105,19 @@ pub enum EngineError {
     /// The engine was shut down, or crashed in a simulation.
     #[error("the engine is closed; open it again")]
     Closed,
-    /// A brief look met too much that is deleted, or what only the disk has.
+    /// A non-blocking read needed disk IO or met too many tombstones.
     #[error(
-        "there is too much between the entries for a brief look, or it is not in memory; read it \
-         without haste"
+        "non-blocking read needs disk IO or would skip too many tombstones; retry as a blocking \
+         read"
     )]
     Incomplete,
-    /// A brief look found it, and more than such a look copies.
-    #[error("there is too much to copy for a brief look; read it without haste")]
+    /// The result exceeds the size limit of a non-blocking read.
+    #[error("result is too large for a non-blocking read; retry as a blocking read")]
     TooMuch,
     /// There is no finished staged file of that name.
     #[error("no staged file {name}; receive the snapshot again")]
     NotStaged {
-        /// The name asked for.
+        /// The requested name.
         name: String,
     },
     /// A staged file cannot be ingested.
@@ -124,10 +125,10 @@ pub enum EngineError {
     BadStaged {
         /// The file.
         name: String,
-        /// What the layer below said.
+        /// The underlying error.
         reason: String,
     },
-    /// The entries of a staged file did not come in ascending order, or leave the range.
+    /// The entries of a staged file are not in ascending order, or are outside the range.
     #[error("the entries of staged file {name} are out of order; discard it and receive it again")]
     Unordered {
         /// The file.
@@ -136,8 +137,8 @@ pub enum EngineError {
 }
 
 impl EngineError {
-    /// True where the engine (or its folder) is of no further use to this process, so that it
-    /// must stop. False where only the one call failed.
+    /// Returns true if the engine or its directory is unusable, so that the process must stop.
+    /// Returns false if only this call failed.
     pub fn is_fatal(&self) -> bool {
         match self {
             EngineError::Fatal { .. }
@@ -165,7 +166,7 @@ impl EngineError {
         }
     }
 
-    /// An input or output error of our own files, met `during` something.
+    /// Converts an IO error on one of our own files. `during` names the operation.
     pub(super) fn from_io(during: &str, error: &std::io::Error) -> Self {
         use std::io::ErrorKind;
         match error.kind() {
@@ -176,7 +177,7 @@ impl EngineError {
         }
     }
 
-    /// An error of RocksDB, met `during` something. RocksDB reports by text alone.
+    /// Converts a RocksDB error. A full disk can be recognized only by the error text.
     pub(super) fn from_rocks(during: &str, error: &rocksdb::Error) -> Self {
         let reason = error.to_string();
         if reason.contains("No space left") || reason.contains("Disk quota exceeded") {

@@ -1,43 +1,42 @@
-//! Column families: which there are, and what of them makes up a region.
+//! Column families, and the key ranges that a region occupies in each.
 
 use quorate_proto::{KeyRange, memcomparable};
 
-/// Column family: a key space of its own under the common write-ahead log.
+/// A column family: a separate key space that shares the write-ahead log.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Cf {
     /// Log entries and hard states: written once, read rarely, soon deleted by range.
     Raft,
     /// Region states, applied indexes, the identity of the store. Small.
     Meta,
-    /// What users wrote without transactions, under their own keys.
+    /// Raw (non-transactional) data, under the user's keys.
     Data,
-    /// Of transactions: who holds a key now. Small, under memcomparable keys.
+    /// Percolator locks, under memcomparable keys. Small.
     Lock,
-    /// Of transactions: what was committed, under a memcomparable key and eight bytes more that sort
-    /// the newest first. Read from some version on.
+    /// MVCC commit records, under a memcomparable key plus an 8-byte timestamp that sorts newest
+    /// first. Read by seeking to a version.
     Write,
-    /// Of transactions: values that are too long for the records above, under a memcomparable key and
-    /// eight bytes more. Read where they are known to be.
+    /// MVCC values too long to be inlined in a lock or commit record, under a memcomparable key
+    /// plus an 8-byte timestamp. Lookups are expected to hit.
     Value,
-    /// Of transactions: what was rolled back, under keys like those of values. Hardly ever there when
-    /// it is looked for.
+    /// Rollback records, keyed like values. Lookups almost always miss.
     Rollback,
-    /// What a region remembers for a while about raw writes, under the memcomparable form of one of its
-    /// raw keys and some bytes more. No part of its size.
+    /// A region's short-lived record of raw writes, under the memcomparable form of a raw key plus
+    /// a suffix. Does not count toward the region's size.
     Journal,
 }
 
 impl Cf {
-    /// All of them, in the order of [`Cf::index`].
+    /// All column families, in the order of [`Cf::index`].
     pub const ALL: [Cf; 8] =
         [Cf::Raft, Cf::Meta, Cf::Data, Cf::Lock, Cf::Write, Cf::Value, Cf::Rollback, Cf::Journal];
 
-    /// What regions hold: it moves with them and goes with them. The order
-    /// is that of snapshots; places in it are in logs and files for good.
+    /// The families that hold region data, which is moved and deleted with the region. Snapshots
+    /// use this order. The positions are persisted in logs and files and must never change.
     pub const REGIONAL: [Cf; 6] =
         [Cf::Data, Cf::Lock, Cf::Write, Cf::Value, Cf::Rollback, Cf::Journal];
 
-    /// Its name on disk and in metrics.
+    /// Returns the family's name on disk.
     pub const fn name(self) -> &'static str {
         match self {
             Cf::Raft => "raft",
@@ -51,24 +50,24 @@ impl Cf {
         }
     }
 
-    /// Its place in [`Cf::ALL`].
+    /// Returns the position in [`Cf::ALL`].
     pub const fn index(self) -> usize {
         self as usize
     }
 
-    /// Its place in [`Cf::REGIONAL`], by which logs and files name it; `None` for what is no part of
-    /// a region.
+    /// Returns the position in [`Cf::REGIONAL`], which identifies the family in logs and files, or
+    /// `None` if the family holds no region data.
     pub fn number(self) -> Option<u8> {
         Cf::REGIONAL.iter().position(|cf| *cf == self).map(|place| place as u8)
     }
 
-    /// The family of a [`Cf::number`]; `None` for one that this version does not know.
+    /// Returns the family with this [`Cf::number`], or `None` if this version does not know it.
     pub fn of_number(number: u32) -> Option<Self> {
         Cf::REGIONAL.get(number as usize).copied()
     }
 
-    /// All that a region of `[start, end)` holds: the ranges of its families, in the order of
-    /// [`Cf::REGIONAL`]. Those of transactions are missing where the region can have no such keys.
+    /// Returns the key ranges of the region `[start, end)` in each family, in the order of
+    /// [`Cf::REGIONAL`]. Omits the MVCC families if the region cannot contain any MVCC key.
     pub fn region(start: &[u8], end: &[u8]) -> Vec<(Self, KeyRange)> {
         let form =
             |key: &[u8]| if key.is_empty() { Vec::new() } else { memcomparable::encode(key) };
@@ -77,7 +76,7 @@ impl Cf {
         parts
     }
 
-    /// [`Cf::region`] without the journal: what users have stored.
+    /// Returns [`Cf::region`] without the journal, that is, only the ranges of user data.
     pub fn contents(start: &[u8], end: &[u8]) -> Vec<(Self, KeyRange)> {
         let range = KeyRange::new(start.to_vec(), end.to_vec());
         let rounded = memcomparable::round(&range);

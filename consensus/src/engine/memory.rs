@@ -1,13 +1,13 @@
-//! The engine of the simulator: everything in memory, and it can crash.
+//! The simulator's in-memory engine, which can simulate crashes.
 //!
-//! What is written and what is synced are kept apart. The write-ahead log is one order of batches
-//! over all column families; each unsynced batch remembers what it replaced, so that
-//! [`MemoryEngine::crash`] can undo all but a prefix of them. A sync forgets these memories.
+//! Written and synced data are tracked separately. The write-ahead log is one sequence of batches
+//! across all column families. Each unsynced batch keeps an undo record, so that
+//! [`MemoryEngine::crash`] can roll back all but a prefix of them. A sync drops the undo records.
 //!
-//! Staged files are durable once finished and lie outside of that order. An ingest syncs what was
-//! written before it and is durable itself, as [`RocksEngine`] does it.
+//! Staged files are durable once finished and are not part of that sequence. As in
+//! [`RocksEngine`], an ingest syncs all earlier writes and is itself durable.
 //!
-//! Deterministic: no clock, no randomness, no order of hashes.
+//! The engine is deterministic: it uses no clock, randomness or hash order.
 //!
 //! [`RocksEngine`]: super::RocksEngine
 
@@ -36,35 +36,35 @@ pub(super) struct MemoryState {
     pub(super) families: [Versions; Cf::ALL.len()],
     /// Number of the last batch.
     pub(super) number: u64,
-    /// Open snapshots: number → how many.
+    /// Number of open snapshots at each batch number.
     pub(super) snapshots: BTreeMap<u64, usize>,
-    /// Per unsynced batch, oldest first: what each change replaced.
+    /// Undo records of the unsynced batches, oldest first.
     unsynced: Vec<Vec<(Cf, Entry)>>,
     pub(super) staged: BTreeMap<String, Arc<Vec<StagedRecord>>>,
-    /// As of their last checkpoint, with its note.
+    /// Unfinished staged files as of their last checkpoint, with the checkpoint's note.
     pub(super) unfinished: BTreeMap<String, (Vec<StagedRecord>, Bytes)>,
     /// Ranges that cannot be read; see [`MemoryEngine::corrupt`].
     pub(super) damage: Vec<Damage>,
-    /// Set by a crash or a failure: what every later write returns.
+    /// The error that every write returns after a crash or a failure.
     dead: Option<EngineError>,
     /// Set by a crash: reads fail as well.
     crashed: bool,
-    /// Changes that the disk still takes, where that has an end.
+    /// Number of changes left before an injected failure, if one is armed.
     changes_left: Option<usize>,
     sync_fault: bool,
     stats: EngineStats,
 }
 
 impl MemoryEngine {
-    /// An empty engine.
+    /// Creates an empty engine.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Ends this engine as a power failure would and returns what a restarted process finds: all
-    /// that was synced, and the first `keep(n)` of the `n` unsynced batches (all, where it says
-    /// more). Every handle and snapshot of this engine fails with [`EngineError::Closed`] from
-    /// now on; fault switches and a poisoned state do not survive.
+    /// Simulates a power failure and returns the engine that a restarted process finds: all synced
+    /// data, and the first `keep(n)` of the `n` unsynced batches (capped at `n`). All handles and
+    /// snapshots of this engine then fail with [`EngineError::Closed`]. Injected faults and the
+    /// poisoned state are not carried over.
     pub fn crash(&self, keep: impl FnOnce(usize) -> usize) -> MemoryEngine {
         let mut state = std::mem::take(&mut *self.state.lock());
         {
@@ -82,7 +82,7 @@ impl MemoryEngine {
                 state.families[cf.index()].set(&key, value, number, false);
             }
         }
-        // What recovery replayed is on disk.
+        // Batches replayed by recovery are durable.
         let restarted = MemoryState {
             families: state.families,
             number,
@@ -94,18 +94,18 @@ impl MemoryEngine {
         MemoryEngine { state: Arc::new(Mutex::new(restarted)) }
     }
 
-    /// Batches written since the last sync.
+    /// Returns the number of batches written since the last sync.
     pub fn unsynced(&self) -> usize {
         self.state.lock().unsynced.len()
     }
 
-    /// Lets the next sync fail and poison the engine.
+    /// Makes the next sync fail and poison the engine.
     pub fn fail_next_sync(&self) {
         self.state.lock().sync_fault = true;
     }
 
-    /// Takes so many more changes (writes, syncs, ingested and discarded files); the one after them
-    /// fails with nothing done, and poisons the engine.
+    /// Allows `changes` more changes (writes, syncs, ingested and discarded files). The next one
+    /// fails without effect and poisons the engine.
     pub fn fail_after(&self, changes: usize) {
         self.state.lock().changes_left = Some(changes);
     }
@@ -125,7 +125,7 @@ impl MemoryState {
         error
     }
 
-    /// The disk is about to change.
+    /// Counts one change to the disk, and fails if an injected fault is due.
     fn change(&mut self) -> Result<(), EngineError> {
         self.writable()?;
         match &mut self.changes_left {

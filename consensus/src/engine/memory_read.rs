@@ -10,8 +10,8 @@ use super::memory::{MemoryState, bounds};
 use super::versions::Versions;
 use super::{Cf, Direction, EngineError, MemoryEngine, Reader, Visit};
 
-/// Entries that a scan copies out under the lock before it calls the visitor: few at first, since
-/// most visitors stop early.
+/// Initial and maximum number of entries that a scan copies under the lock before it calls the
+/// visitor. The first page is small because most visitors stop early.
 const PAGES: (usize, usize) = (16, 1024);
 
 impl MemoryEngine {
@@ -50,7 +50,7 @@ impl Reader for MemoryEngine {
     }
 }
 
-/// The engine as of one batch.
+/// A snapshot of the engine as of one batch.
 pub(super) struct MemoryView {
     state: Arc<Mutex<MemoryState>>,
     number: u64,
@@ -59,7 +59,7 @@ pub(super) struct MemoryView {
 impl Drop for MemoryView {
     fn drop(&mut self) {
         let mut state = self.state.lock();
-        // After a crash the count went with the state.
+        // A crash discards the counts.
         let Some(count) = state.snapshots.get_mut(&self.number) else { return };
         *count -= 1;
         if *count == 0 {

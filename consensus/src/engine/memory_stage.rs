@@ -1,4 +1,4 @@
-//! Staged files of the engine in memory.
+//! Staged files of the in-memory engine.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use quorate_proto::KeyRange;
 use super::memory::MemoryState;
 use super::{Cf, EngineError, Stage, StagedFile};
 
-/// A key with its value, and where it belongs.
+/// Column family, key and value.
 pub(super) type StagedRecord = (Cf, Bytes, Bytes);
 
 /// A staged file being written.
@@ -33,7 +33,7 @@ impl MemoryStage {
 
 impl Stage for MemoryStage {
     fn add(&mut self, cf: Cf, key: &[u8], value: &[u8]) -> Result<(), EngineError> {
-        assert!(cf.number().is_some(), "{cf:?} is no part of a region");
+        assert!(cf.number().is_some(), "{cf:?} holds no region data");
         if self.entries.last().is_some_and(|(of, last, _)| (*of, last.as_ref()) >= (cf, key)) {
             return Err(EngineError::Unordered { name: self.name.clone() });
         }

@@ -1,21 +1,21 @@
-//! The storage engine: reads, and batches that leave as data.
+//! The storage engine interface: reads and atomic write batches.
 //!
-//! One engine serves all regions of a store (or one placement member). It has a few column
-//! families ([`Cf`]) under **one write-ahead log**, so that a batch is atomic over all of them and
-//! one [`Engine::sync`] makes everything written before it durable.
+//! One engine serves all regions of a store (or one placement member). Its column families
+//! ([`Cf`]) share **one write-ahead log**, so a batch is atomic across them and one
+//! [`Engine::sync`] makes all earlier writes durable.
 //!
-//! Two implementations, held together by the same golden scripts (`tests/engine/`):
-//! [`RocksEngine`] for processes, [`MemoryEngine`] for the simulator, which can crash.
+//! There are two implementations, tested by the same golden scripts (`tests/engine/`):
+//! [`RocksEngine`] for production, and [`MemoryEngine`] for the simulator.
 //!
 //! Invariants:
 //! * After a crash the engine holds all synced batches and a prefix of the unsynced ones, in the
 //!   order in which they were written, never a part of a batch.
-//! * A failed write or sync poisons the engine: pages that could not be written are clean
-//!   afterwards and lost, so nothing is retried and every later write returns the first error.
+//! * A failed write or sync poisons the engine. After a failed fsync the kernel marks the unwritten
+//!   pages clean, so nothing is retried and every later write returns the first error.
 //! * An ingested file is durable, and so is everything written before it.
 //!
-//! Absent on purpose: compaction filters (replicas would differ), RocksDB's transactions, merge
-//! operators, time to live, and writes without a write-ahead log.
+//! Deliberately not used: compaction filters (replicas would diverge), RocksDB transactions, merge
+//! operators, RocksDB's TTL, and writes that bypass the write-ahead log.
 
 mod batch;
 mod brief;
@@ -74,56 +74,56 @@ pub use self::space::{Space, space};
 pub use self::stats::{EngineStats, SyncNumbers};
 pub use rocks_open::write_durably;
 
-/// Which way a scan goes.
+/// The direction of a scan.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Direction {
-    /// From the start of the range up.
+    /// Ascending, from the start of the range.
     Forward,
-    /// From the greatest key below the end of the range down.
+    /// Descending, from the greatest key below the end of the range.
     Reverse,
 }
 
-/// Bytes that a brief read copies at most: a tenth of a millisecond or so.
+/// Maximum number of bytes that a non-blocking read copies (about 0.1 ms of work).
 pub const BRIEF_BYTES: usize = 1 << 20;
 
-/// What a scan calls for each entry with key and value; `Break` ends the scan.
+/// A scan's callback, called with each key and value. `Break` ends the scan.
 pub type Visit<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>;
 
 /// Reads from an engine or from a snapshot of it.
 ///
 /// A range has an inclusive start and an exclusive end; an empty end means no bound.
 pub trait Reader {
-    /// The value of one key.
+    /// Returns the value of a key.
     ///
     /// # Errors
     /// The stored bytes cannot be read or are damaged.
     fn get(&self, cf: Cf, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
 
-    /// [`Reader::get`] for a thread that others wait for: it gives up where the disk would have to
-    /// be asked, and where there is much to copy.
+    /// Like [`Reader::get`], but for latency-sensitive threads: fails instead of doing disk IO or
+    /// copying a large value.
     ///
     /// # Errors
-    /// [`EngineError::Incomplete`] and [`EngineError::TooMuch`] then; otherwise as [`Reader::get`].
+    /// [`EngineError::Incomplete`] or [`EngineError::TooMuch`], or as [`Reader::get`].
     fn get_briefly(&self, cf: Cf, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         self.get(cf, key)
     }
 
-    /// The values of several keys, in the order asked for, all of the same moment.
+    /// Returns the values of several keys from one consistent view, in the order of `keys`.
     ///
     /// # Errors
     /// As [`Reader::get`]; one bad key fails the call.
     fn multi_get(&self, cf: Cf, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, EngineError>;
 
-    /// [`Reader::multi_get`] for a thread that others wait for.
+    /// The non-blocking form of [`Reader::multi_get`].
     ///
     /// # Errors
-    /// As [`Reader::get_briefly`], for all of them together.
+    /// As [`Reader::get_briefly`]; the size limit applies to the total.
     fn multi_get_briefly(&self, cf: Cf, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, EngineError> {
         self.multi_get(cf, keys)
     }
 
-    /// Visits the entries of `[start, end)` as of the moment of the call, in key order or against
-    /// it, until `visit` returns `Break`. `visit` may use the engine, even write to it.
+    /// Visits the entries of `[start, end)` as of the time of the call, in the given direction,
+    /// until `visit` returns `Break`. `visit` may use the engine, even write to it.
     ///
     /// # Errors
     /// As [`Reader::get`]; entries before the bad one have been visited.
@@ -136,12 +136,11 @@ pub trait Reader {
         visit: Visit<'_>,
     ) -> Result<(), EngineError>;
 
-    /// [`Reader::scan`] for a thread that others wait for: it gives up where many deleted or
-    /// overwritten entries lie between those that are there, and where the disk would have to be
-    /// asked, or there is much to copy.
+    /// Like [`Reader::scan`], but for latency-sensitive threads: fails instead of skipping many
+    /// tombstones or overwritten entries, doing disk IO, or copying a large amount of data.
     ///
     /// # Errors
-    /// [`EngineError::Incomplete`] and [`EngineError::TooMuch`] then; otherwise as [`Reader::scan`].
+    /// [`EngineError::Incomplete`] or [`EngineError::TooMuch`], or as [`Reader::scan`].
     fn scan_briefly(
         &self,
         cf: Cf,
@@ -153,8 +152,7 @@ pub trait Reader {
         self.scan(cf, start, end, direction, visit)
     }
 
-    /// [`Reader::scan`] forward, for a long pass over what nobody else asks for at the moment:
-    /// the cache keeps what it has.
+    /// Scans forward without filling the block cache. Use it for long passes over cold data.
     ///
     /// # Errors
     /// As [`Reader::scan`].
@@ -163,31 +161,30 @@ pub trait Reader {
     }
 }
 
-/// A staged file that is gone on with, and the note of its last checkpoint.
+/// A resumed staged file, and the note of its last checkpoint.
 pub type Resumed = (Box<dyn Stage>, Bytes);
 
-/// A store of sorted bytes. Shared as `Arc<dyn Engine>`.
+/// An ordered key-value store. Shared as `Arc<dyn Engine>`.
 pub trait Engine: Reader + Send + Sync + 'static {
-    /// A consistent view of all column families. It keeps what it needs of the engine alive and
-    /// holds back the reclaiming of overwritten data, so do not keep it for long.
+    /// Returns a consistent view of all column families. It keeps the engine alive and prevents
+    /// overwritten data from being reclaimed, so do not hold it for long.
     fn snapshot(&self) -> Box<dyn Reader + Send>;
 
-    /// Writes a batch into the write-ahead log and makes it visible, atomically over the column
-    /// families, **without** making it durable: until the next sync, the end of the process in any
-    /// way may take it.
+    /// Appends a batch to the write-ahead log and makes it visible, atomically across column
+    /// families, **without** making it durable. Any process exit before the next sync may lose it.
     ///
     /// # Errors
     /// [`EngineError::Fatal`], [`EngineError::Full`]: the engine is poisoned, stop the process.
     fn write(&self, batch: WriteBatch) -> Result<(), EngineError>;
 
-    /// Makes every write that returned before this call durable. Does not hold up writers while
-    /// it waits for the disk.
+    /// Makes every write that returned before this call durable. Does not block writers during the
+    /// fsync.
     ///
     /// # Errors
-    /// As [`Engine::write`]. Never try again: what was lost stays lost.
+    /// As [`Engine::write`]. Never retry: a later success does not restore the lost writes.
     fn sync(&self) -> Result<(), EngineError>;
 
-    /// [`Engine::write`], then [`Engine::sync`], in fewer steps. The way to write a log.
+    /// Combines [`Engine::write`] and [`Engine::sync`] more cheaply. Used for the Raft log.
     ///
     /// # Errors
     /// As [`Engine::write`].
@@ -196,9 +193,9 @@ pub trait Engine: Reader + Send + Sync + 'static {
         self.sync()
     }
 
-    /// Begins a staged file: sorted entries of [`Cf::REGIONAL`] outside of the column families, to
-    /// be ingested later. A finished file of the same name stays until this one is finished; an
-    /// unfinished one is removed. One [`Stage`] of a name at a time.
+    /// Creates a staged file: sorted entries of [`Cf::REGIONAL`], kept outside the database until
+    /// they are ingested. A finished file of the same name stays until this one is finished; an
+    /// unfinished one is removed. Only one [`Stage`] per name may exist at a time.
     ///
     /// # Errors
     /// The file cannot be created.
@@ -207,9 +204,9 @@ pub trait Engine: Reader + Send + Sync + 'static {
     /// `name` is not 1 to 100 bytes of ASCII letters, digits, `-` and `_`.
     fn stage(&self, name: &str) -> Result<Box<dyn Stage>, EngineError>;
 
-    /// Goes on with an unfinished staged file behind its last checkpoint, with the note given
-    /// there; perhaps of an earlier process. What it has is checked: `None` where it is damaged
-    /// (it is removed then) or not there.
+    /// Resumes an unfinished staged file, possibly of an earlier process, after its last
+    /// checkpoint, and returns that checkpoint's note. Verifies the contents, and returns `None` if
+    /// the file is missing or damaged. A damaged file is removed.
     ///
     /// # Errors
     /// The file cannot be read.
@@ -218,29 +215,29 @@ pub trait Engine: Reader + Send + Sync + 'static {
     /// As [`Engine::stage`].
     fn resume_stage(&self, name: &str) -> Result<Option<Resumed>, EngineError>;
 
-    /// Names and notes of the unfinished staged files that have a checkpoint, sorted.
+    /// Returns the names and notes of unfinished staged files that have a checkpoint, sorted.
     ///
     /// # Errors
-    /// The folder cannot be read.
+    /// The directory cannot be read.
     fn unfinished(&self) -> Result<Vec<(String, Bytes)>, EngineError>;
 
-    /// Names of the finished staged files, sorted.
+    /// Returns the names of the finished staged files, sorted.
     ///
     /// # Errors
-    /// The folder cannot be read.
+    /// The directory cannot be read.
     fn staged(&self) -> Result<Vec<String>, EngineError>;
 
-    /// Removes a staged file, finished or not; nothing happens where there is none.
+    /// Removes a staged file, finished or not, if it exists.
     ///
     /// # Errors
     /// The file cannot be removed.
     fn discard_staged(&self, name: &str) -> Result<(), EngineError>;
 
-    /// Replaces what a region of `[start, end)` holds ([`Cf::region`]) by the named staged file,
-    /// whose keys must lie inside. Durable when it returns, together with every earlier write. May
-    /// be done again, also after a crash in the middle, which can leave each family in its old state,
-    /// empty, or done. The staged file stays until [`Engine::discard_staged`]. Nobody else may write
-    /// to the range meanwhile.
+    /// Replaces the data of the region `[start, end)` ([`Cf::region`]) with the named staged file,
+    /// whose keys must lie inside it. On return, this and all earlier writes are durable. The call
+    /// is idempotent and can be repeated after a crash, which may leave each family unchanged,
+    /// empty or complete. The staged file stays until [`Engine::discard_staged`]. There must be no
+    /// concurrent writes to the range.
     ///
     /// # Errors
     /// [`EngineError::NotStaged`], [`EngineError::BadStaged`]; otherwise as
@@ -252,26 +249,26 @@ pub trait Engine: Reader + Send + Sync + 'static {
     /// # Errors
     /// As [`Engine::ingest`].
     fn ingest_over(&self, name: &str) -> Result<(), EngineError> {
-        let reason = "this engine takes files only for whole regions".to_owned();
+        let reason = "this engine can only ingest whole regions".to_owned();
         Err(EngineError::BadStaged { name: name.to_owned(), reason })
     }
 
-    /// Does ahead what [`Engine::ingest`] of that file would have to do while writers wait. For a
-    /// background thread, shortly before; never needed.
+    /// Does in advance the work for which [`Engine::ingest`] of this file would stall writers.
+    /// Optional; call it from a background thread shortly before the ingest.
     ///
     /// # Errors
     /// As [`Engine::ingest`].
     fn prepare_ingest(&self, name: &str) -> Result<(), EngineError>;
 
-    /// Roughly how many bytes a range takes: exact for a few hundred entries; beyond that,
-    /// RocksDB counts sorted files as compressed and misses what is still in memtables. Costs
-    /// about a hundred reads: for each region now and then, not for each write.
+    /// Estimates the size of a range in bytes. Exact up to a few hundred entries; beyond that,
+    /// RocksDB counts the compressed size of SST files and ignores memtables. Costs about a hundred
+    /// reads, so call it periodically per region, not per write.
     ///
     /// # Errors
     /// As [`Reader::get`].
     fn approximate_size(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<u64, EngineError>;
 
-    /// [`Engine::approximate_size`] of what users have stored in a region of that range.
+    /// Returns the [`Engine::approximate_size`] of the user data of the region `[start, end)`.
     ///
     /// # Errors
     /// As [`Reader::get`].
@@ -280,12 +277,12 @@ pub trait Engine: Reader + Send + Sync + 'static {
         parts.map(|(cf, range)| self.approximate_size(cf, &range.start, &range.end)).sum()
     }
 
-    /// Most keys of some range of that family were deleted: begins to get rid of the deletions, which
-    /// every scan has to pass. Returns at once; never needed.
+    /// Hints that most keys of some range of the family were deleted, and starts compacting away
+    /// the tombstones, which slow down scans. Optional; returns immediately.
     fn purge_deletions(&self, _cf: Cf) {}
 
-    /// Gives the disk back what deleted keys take, a range at a time as far as `room` (free bytes; 0: stop)
-    /// allows. Blocks for as long as compactions take.
+    /// Compacts deleted data away one range at a time, as far as `room` (free bytes; 0 to stop)
+    /// allows. Blocks until the compactions finish.
     fn reclaim_space(&self, _room: &dyn Fn() -> u64) {}
 
     /// Does the periodic work. Call it every few seconds from a background thread. Once writes have nearly
@@ -298,15 +295,15 @@ pub trait Engine: Reader + Send + Sync + 'static {
         Ok(())
     }
 
-    /// Writers wait, and something that the engine does by itself (it flushes and compacts) has
-    /// failed. Where that lasts they wait in vain, and the process must stop. To be asked about once
-    /// a second, from a thread that does not write.
+    /// Returns an error if writes are stalled and a background flush or compaction has failed. If
+    /// this persists, the stall will not end and the process must stop. Poll it about once a second
+    /// from a thread that does not write.
     fn stuck(&self) -> Option<EngineError> {
         None
     }
 
-    /// Returns how far the syncs of the data directory have come. Does not block. All zero for an engine
-    /// that cannot be copied.
+    /// Returns the sync sequence numbers of the data directory, without blocking. All zero for an
+    /// engine that cannot be copied.
     fn sync_numbers(&self) -> SyncNumbers {
         SyncNumbers::default()
     }
@@ -335,21 +332,21 @@ pub trait Engine: Reader + Send + Sync + 'static {
     /// [`EngineError::Corrupt`] if another column family has lost data.
     fn scrub(&self, budget_bytes: u64) -> Result<ScrubStep, EngineError>;
 
-    /// Counters and gauges. Cheap enough for a scrape, not for the hot path.
+    /// Returns counters and gauges. Cheap enough for a scrape, not for the hot path.
     fn stats(&self) -> EngineStats;
 }
 
-/// A staged file being written. Dropped before it is finished, it leaves what its last checkpoint
-/// has, or nothing.
+/// A staged file being written. If it is dropped unfinished, only the data up to its last
+/// checkpoint remains.
 pub trait Stage: Send {
-    /// Adds an entry of a family of [`Cf::REGIONAL`]. The families come in that order.
+    /// Adds an entry to a family of [`Cf::REGIONAL`]. Families must be added in that order.
     ///
     /// # Errors
-    /// [`EngineError::Unordered`] for a key that is not above the one before, or another family;
-    /// [`EngineError::Full`] or [`EngineError::Fatal`] where the file cannot be written.
+    /// [`EngineError::Unordered`] if the family or key is out of order;
+    /// [`EngineError::Full`] or [`EngineError::Fatal`] if the file cannot be written.
     fn add(&mut self, cf: Cf, key: &[u8], value: &[u8]) -> Result<(), EngineError>;
 
-    /// [`Stage::add`] to [`Cf::Data`].
+    /// Adds an entry to [`Cf::Data`].
     ///
     /// # Errors
     /// As [`Stage::add`].
@@ -357,14 +354,14 @@ pub trait Stage: Send {
         self.add(Cf::Data, key, value)
     }
 
-    /// Makes everything put so far durable, with a note for [`Engine::resume_stage`]. Each one
-    /// ends a file on disk: every few MiB, not for every entry.
+    /// Makes all entries so far durable, with a note for [`Engine::resume_stage`]. Each checkpoint
+    /// closes a file on disk, so take one every few MiB, not for every entry.
     ///
     /// # Errors
     /// The file cannot be written.
     fn checkpoint(&mut self, note: &[u8]) -> Result<(), EngineError>;
 
-    /// Ends the file. It is durable, and listed by [`Engine::staged`], once this returns.
+    /// Finishes the file. On return it is durable and listed by [`Engine::staged`].
     ///
     /// # Errors
     /// The file cannot be written.
@@ -376,9 +373,9 @@ pub trait Stage: Send {
 pub struct StagedFile {
     /// The name it was staged under.
     pub name: String,
-    /// How many entries it has.
+    /// Number of entries.
     pub entries: u64,
-    /// Bytes of its keys and values.
+    /// Total size of its keys and values in bytes.
     pub bytes: u64,
 }
 
@@ -387,6 +384,6 @@ fn check_staged_name(name: &str) {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
     assert!(
         (1..=100).contains(&name.len()) && name.bytes().all(plain),
-        "a staged file's name is 1 to 100 letters, digits, '-' and '_', unlike {name:?}"
+        "a staged file's name is 1 to 100 letters, digits, '-' and '_', got {name:?}"
     );
 }

@@ -1,26 +1,26 @@
-//! How RocksDB is set up, and why.
+//! RocksDB options, and the measurements behind them.
 //!
-//! Measured with `examples/engine_bench.rs` on two cores, as ratios between runs that alternated
-//! (medians; time on a quiet machine, CPU also on a busy one):
-//! * Reusing log files: 0.75 of the time and 0.72 of the CPU of a synced batch of 1, 0.68 of the
-//!   time of one of 16.
-//! * Insert hints for the log, entries of 100 regions: 0.83 of the time of a synced batch of 16,
-//!   0.74 of one of 128, and 0.8 of the CPU.
-//! * Flushing all memtables together: 0.2 writes of an inode for each sync instead of 0.7 (one client)
-//!   and 0.34 (64 clients), counted in the block layer; see `docs/adr/0031`.
-//! * Pipelined writes: no difference alone; beside a thread that applies 0.9 of the time when
-//!   quiet, 1.3 when busy. Undecided, so off.
-//! * Memtables of 64 MiB instead of 32: 0.8 of the CPU of synced batches of 128, on the busy
+//! Measured with `examples/engine_bench.rs` on two cores, as ratios of medians between alternating
+//! runs (time on an idle machine, CPU also on a busy one):
+//! * WAL recycling: 0.75 of the time and 0.72 of the CPU for a synced batch of 1, and 0.68 of the
+//!   time for a batch of 16.
+//! * Memtable insert hints for the Raft log, with 100 regions: 0.83 of the time for a synced batch
+//!   of 16, 0.74 for a batch of 128, and 0.8 of the CPU.
+//! * Atomic flush: 0.2 inode writes per fsync instead of 0.7 (one client) and 0.34 (64 clients),
+//!   counted in the block layer; see `docs/adr/0031`.
+//! * Pipelined writes: no difference with one writer. With a concurrent applying thread, 0.9 of the
+//!   time on an idle machine and 1.3 on a busy one. Inconclusive, so disabled.
+//! * Memtables of 64 MiB instead of 32: 0.8 of the CPU for synced batches of 128, on the busy
 //!   machine only; no difference otherwise.
-//! * The hyper clock cache instead of LRU: 0.9 of the CPU of a read from files (busy).
-//! * Files of 8 MiB instead of 32: while the kernel removes a file, syncs of the log wait, 8 ms for
-//!   32 MiB and 2 ms for 8 (`scripts/snapshot-impact.sh`, and counted with strace).
-//! * A limit on what flushes and compactions write (RocksDB's rate limiter, tuned by itself): flushes
-//!   came too late, and writers stood still for seconds. Left out.
-//! * No difference beyond noise: hash indexes in data blocks. Left out.
+//! * The hyper clock cache instead of LRU: 0.9 of the CPU for a read from SST files (busy).
+//! * SST files of 8 MiB instead of 32: deleting a file delays WAL fsyncs, by 8 ms for 32 MiB and
+//!   2 ms for 8 MiB (`scripts/snapshot-impact.sh`, and counted with strace).
+//! * RocksDB's auto-tuned rate limiter: flushes fell behind and writes stalled for seconds. Not
+//!   used.
+//! * Hash indexes in data blocks: no difference beyond noise. Not used.
 //!
-//! Of what a writing thread burns, the skip list takes a third, checksums a fifth as long as
-//! RocksDB is compiled without SSE 4.2, and making RocksDB's batch out of ours less than 4 %.
+//! A writing thread spends a third of its CPU in the skip list, a fifth on checksums (if RocksDB is
+//! compiled without SSE 4.2), and less than 4% converting our batch to RocksDB's.
 
 use std::sync::Arc;
 
@@ -32,48 +32,47 @@ use rocksdb::{
 use super::rocks_suspects::SuspectQueue;
 use super::{Cf, RocksEngine, rocks_ffi};
 
-/// Bytes of a sorted file, before compression.
+/// Target size of an SST file, before compression.
 const FILE_BYTES: u64 = 8 << 20;
-/// Of so many entries in a row so many are deletions: the file is compacted soon, though nothing else asks for
-/// it. Old versions and expired keys go in such runs, and every scan would pass what is left of them.
+/// Window size and number of tombstones in it that mark an SST file for compaction. MVCC garbage
+/// collection and expiry delete keys in such runs, and every scan would have to skip them.
 const DELETED: (usize, usize) = (4_096, 2_048);
-/// Files of the first level at which a family that mostly grows at its ends is compacted: twice RocksDB's
-/// default, since each such compaction rewrites all of the next level.
+/// Number of level-0 files that triggers compaction of an append-mostly family. Twice RocksDB's
+/// default, because each such compaction rewrites the whole next level.
 const APPENDED_FILES: i32 = 8;
-/// The column family that RocksDB insists on. It holds the sync chain and the MANIFEST's checksum.
+/// RocksDB's mandatory column family. It holds the sync chain and the MANIFEST's checksum.
 pub(super) const DEFAULT_FAMILY: &str = "default";
 
-/// What can be tuned. The defaults suit a small machine that also runs other things.
+/// Tunable RocksDB options. The defaults suit a small, shared machine.
 #[derive(Clone)]
 pub struct RocksOptions {
-    /// Bytes of uncompressed blocks, indexes and filters to keep in memory. Default 64 MiB. Half as much
-    /// again is for the newest versions of transactional keys, once there are any.
+    /// Block cache size in bytes, for uncompressed blocks, indexes and filters. Default 64 MiB. The
+    /// row cache for the latest MVCC versions uses up to half as much in addition.
     pub block_cache_bytes: usize,
-    /// Bytes of memtables, all column families together; half of it for any one of them.
-    /// Default 48 MiB.
+    /// Total memtable size in bytes. One column family may use half of it. Default 48 MiB.
     pub memtable_bytes: usize,
-    /// Bytes of write-ahead log at which the column families that hold back the oldest file are
-    /// flushed. Bounds the time that recovery takes. Default 64 MiB.
+    /// WAL size in bytes at which the column families that pin the oldest WAL file are flushed.
+    /// Bounds recovery time. Default 64 MiB.
     pub wal_bytes: u64,
     /// Threads that flush and compact. Default 2.
     pub background_jobs: i32,
-    /// Sorted files kept open. Default 2,048: about 16 GiB of data.
+    /// Maximum number of open SST files. Default 2,048, about 16 GiB of data.
     pub open_files: i32,
-    /// Bytes of a flush or compaction after which the kernel is asked to begin writing, so that
-    /// a sync of the log never waits for a mountain of other pages. Default 1 MiB.
+    /// Bytes written by a flush or compaction after which writeback is started, so that a WAL fsync
+    /// never waits for a large backlog of dirty pages. Default 1 MiB.
     pub bytes_per_sync: u64,
-    /// Write-ahead log files kept for reuse. A sync of a file that does not grow needs no journal
-    /// commit of the file system. 0: none. Default 4.
+    /// Number of WAL files kept for recycling; 0 disables it. An fsync of a file that does not grow
+    /// needs no file system journal commit. Default 4.
     pub recycled_logs: usize,
-    /// How long the common start of the keys of one region's log is, in bytes. The next entry or applied
-    /// index of a region then finds its place in the memtable without a search. Only a hint: right for any
-    /// keys, fast for keys that ascend behind that start. 0: none. Default 9, a byte that tells
-    /// the kind and a region's number.
+    /// Length in bytes of the key prefix shared by one region's Raft log, used for memtable insert
+    /// hints: the region's next entry or applied index is inserted without a search. Correct for
+    /// any keys, and fast if they ascend within a prefix. 0 disables it. Default 9: a tag byte and
+    /// the region id.
     pub log_prefix_bytes: usize,
     /// Lets a group of writers fill memtables while the next group writes the log. Default false.
     pub pipelined_write: bool,
-    /// The file system to use instead of the real one, for tests that inject faults. Files beside
-    /// the database (staged files excepted) are not covered.
+    /// A replacement file system, for tests that inject faults. It covers the database and staged
+    /// files, but no other files in the data directory.
     pub env: Option<Env>,
 }
 
@@ -95,18 +94,18 @@ impl Default for RocksOptions {
 }
 
 impl RocksEngine {
-    /// How many times its size at the opening the block cache can take. RocksDB reserves its table then,
-    /// for entries of 450 bytes; our blocks have 4 KiB.
+    /// Maximum factor by which the block cache can grow after opening. RocksDB sizes its hash table
+    /// at that time for 450-byte entries, and our blocks have 4 KiB.
     pub const CACHE_GROWTH: u64 = 6;
 
-    /// Changes [`RocksOptions::block_cache_bytes`]. Blocks beyond that go as others come in.
+    /// Changes [`RocksOptions::block_cache_bytes`]. Excess blocks are evicted as new ones arrive.
     pub fn resize_cache(&self, bytes: usize) {
         self.shared.cache.clone().set_capacity(bytes);
         self.shared.rows.resize(bytes / 2);
     }
 }
 
-/// What an open database shares with the engine around it.
+/// The RocksDB options and shared objects needed to open a database.
 pub(super) struct Prepared {
     pub(super) database: Options,
     pub(super) families: Vec<ColumnFamilyDescriptor>,
@@ -120,7 +119,7 @@ pub(super) struct Prepared {
 pub(super) struct StagedOptions {
     pub(super) cf: Cf,
     pub(super) usual: Options,
-    /// For what would not shrink.
+    /// For incompressible data.
     pub(super) uncompressed: Options,
 }
 
@@ -155,7 +154,7 @@ impl RocksOptions {
         let mut options = match cf {
             Cf::Raft => self.raft(cache),
             Cf::Meta => self.hinted(self.small(cache)),
-            // Their readers know, or may expect, that the key is there.
+            // Lookups in these families usually hit.
             Cf::Data | Cf::Value | Cf::Journal => self.data(cache),
             Cf::Lock | Cf::Rollback => self.absent(cache),
             Cf::Write => self.versions(cache),
@@ -167,7 +166,7 @@ impl RocksOptions {
         if matches!(cf, Cf::Raft | Cf::Journal) {
             never_compress(&mut options);
         }
-        // Most keys that are read were not written lately, and a skip list misses the cache at every step.
+        // Most reads miss the memtable, and each skip list step is a CPU cache miss.
         if cf == Cf::Data {
             options.set_memtable_prefix_bloom_ratio(0.01);
             options.set_memtable_whole_key_filtering(true);
@@ -187,17 +186,17 @@ impl RocksOptions {
             options.set_env(env);
         }
         // Recycling needs point-in-time recovery: a recycled file ends in old records, which look
-        // like a torn tail. The file `SYNCED` tells such a tail from synced entries that vanished.
+        // like a torn tail. The file `SYNCED` separates that from synced entries that vanished.
         options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
         options.set_recycle_log_file_num(self.recycled_logs);
         // Otherwise recovery skips a closed WAL file that is missing or ends early.
         options.set_track_and_verify_wals_in_manifest(true);
-        // Records wait in memory until the next sync writes them out, with one system call for all.
-        // What is applied needs no more: the log, which is synced, brings it back.
+        // WAL records are buffered until the next sync writes them with one system call. That is
+        // enough for applied data, which can be replayed from the synced Raft log.
         options.set_manual_wal_flush(true);
         options.set_max_total_wal_size(self.wal_bytes);
-        // All memtables are flushed together, so that log files are of one size, and a file that
-        // is used again hardly ever grows: a sync that makes its file larger writes the inode, too.
+        // Flushing all memtables together keeps WAL files the same size, so a recycled file rarely
+        // grows. An fsync that extends a file must also write its inode.
         options.set_atomic_flush(true);
         options.set_db_write_buffer_size(self.memtable_bytes);
         options.set_bytes_per_sync(self.bytes_per_sync);
@@ -216,8 +215,8 @@ impl RocksOptions {
         options
     }
 
-    /// Written once, deleted soon and by range, read when a follower lags: large memtables, so
-    /// that much of it never reaches a file; no filters.
+    /// Options for the Raft log, which is written once, soon deleted by range, and read only for a
+    /// lagging follower. Large memtables keep much of it out of SST files. No Bloom filters.
     fn raft(&self, cache: &Cache) -> Options {
         let mut options = self.hinted(family());
         options.set_write_buffer_size(self.memtable_bytes / 2);
@@ -226,7 +225,7 @@ impl RocksOptions {
         options
     }
 
-    /// RocksDB offers insert hints in options of text alone.
+    /// Adds memtable insert hints, which RocksDB exposes only through option strings.
     fn hinted(&self, mut options: Options) -> Options {
         if self.log_prefix_bytes == 0 {
             return options;
@@ -235,12 +234,12 @@ impl RocksOptions {
             "memtable_insert_with_hint_prefix_extractor=rocksdb.FixedPrefix.{}",
             self.log_prefix_bytes
         );
-        // Without it, everything works as well, a little slower.
+        // The hint is only an optimization.
         options.get_options_from_string(hint).unwrap_or(options)
     }
 
-    /// A few hundred bytes a region, overwritten all the time: compaction keeps it tiny. Its memtable may
-    /// grow as large as any: when it is full all are flushed, and each write adds an applied index.
+    /// Options for metadata: a few hundred bytes per region, constantly overwritten. The memtable
+    /// is as large as any, because each write adds an applied index and a full one flushes all.
     fn small(&self, cache: &Cache) -> Options {
         let mut options = family();
         options.set_write_buffer_size((self.memtable_bytes / 2).max(1 << 20));
@@ -249,8 +248,8 @@ impl RocksOptions {
         options
     }
 
-    /// What users wrote: filters over whole keys, except in the last level, where most reads hit
-    /// and most filter memory would go.
+    /// Options for user data: whole-key Bloom filters, except in the last level, where most reads
+    /// hit and filters would take the most memory.
     fn data(&self, cache: &Cache) -> Options {
         let mut options = family();
         options.set_write_buffer_size(self.memtable_bytes / 2);
@@ -260,7 +259,7 @@ impl RocksOptions {
         options
     }
 
-    /// Asked again and again for keys that are not there: filters in every level.
+    /// Options for families whose lookups mostly miss: Bloom filters in every level.
     fn absent(&self, cache: &Cache) -> Options {
         let mut options = family();
         options.set_write_buffer_size((self.memtable_bytes / 4).max(1 << 20));
@@ -269,7 +268,7 @@ impl RocksOptions {
         options
     }
 
-    /// Looked through from some version of a key on: filters over keys without their version.
+    /// Options for MVCC commit records: prefix Bloom filters over the key without its version.
     fn versions(&self, cache: &Cache) -> Options {
         let mut options = family();
         options.set_write_buffer_size(self.memtable_bytes / 2);
@@ -286,7 +285,7 @@ impl RocksOptions {
     }
 }
 
-/// A key of [`Cf::Write`] without the eight bytes that tell its version.
+/// Strips the 8-byte version from a key of [`Cf::Write`].
 pub(super) fn without_version(key: &[u8]) -> Option<&[u8]> {
     key.split_last_chunk::<8>().map(|(key, _)| key)
 }
@@ -295,8 +294,8 @@ fn family() -> Options {
     let mut options = Options::default();
     options.set_level_compaction_dynamic_level_bytes(true);
     options.set_target_file_size_base(FILE_BYTES);
-    // Files of the first level live for minutes: not worth the CPU. All others are compressed, or a
-    // compaction could need many times the room of the files that it reads.
+    // Level-0 files live for minutes and are not worth compressing. All other levels are
+    // compressed, or a compaction's output could be many times larger than its input.
     let (none, lz4) = (DBCompressionType::None, DBCompressionType::Lz4);
     options.set_compression_per_level(&[none, lz4, lz4, lz4, lz4, lz4, lz4]);
     options.set_compression_type(lz4);
@@ -321,7 +320,7 @@ fn table(cache: &Cache, block_bytes: usize) -> BlockBasedOptions {
     table
 }
 
-/// With a filter over whole keys.
+/// Returns table options with a whole-key Bloom filter.
 fn filtered(cache: &Cache) -> BlockBasedOptions {
     let mut table = table(cache, 4 << 10);
     table.set_bloom_filter(10.0, false);

@@ -1,8 +1,8 @@
-//! The engine of processes, on RocksDB.
+//! The production engine, on RocksDB.
 //!
-//! Writers do not wait for a sync that is under way; callers of [`Engine::sync`] wait for each
-//! other and share one where they can. Which options are set, and why, stands in
-//! [`RocksOptions`]; what lies in the folder, in the module `rocks_open`.
+//! Writers do not wait for an fsync in flight. Concurrent callers of [`Engine::sync`] share one
+//! fsync if possible (group commit). [`RocksOptions`] explains the options, and the module
+//! `rocks_open` the directory layout.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -31,19 +31,19 @@ use super::{
     rocks_ingest, rocks_list, rocks_reclaim, rocks_scrub, rocks_size,
 };
 
-/// Bytes that RocksDB adds to a change of a batch, at most: tag, family and two lengths.
+/// Maximum bytes that RocksDB adds to an operation in a batch: tag, family and two lengths.
 const OP_OVERHEAD: usize = 12;
 
-/// A sorted store on disk. Clones are handles of the same engine; the folder is released with the
-/// last of them and of their snapshots.
+/// The RocksDB engine. Clones are handles of the same engine. The directory is unlocked when the
+/// last handle and the last snapshot are dropped.
 #[derive(Clone)]
 pub struct RocksEngine {
     pub(super) shared: Arc<RocksShared>,
 }
 
-/// What handles, snapshots and stages share.
+/// State shared by handles, snapshots and stages.
 pub(super) struct RocksShared {
-    /// Point into `database`; by [`Cf::index`].
+    /// Handles that point into `database`, indexed by [`Cf::index`].
     families: [&'static ColumnFamily; Cf::ALL.len()],
     pub(super) default: &'static ColumnFamily,
     database: Box<DB>,
@@ -52,13 +52,13 @@ pub(super) struct RocksShared {
     pub(super) manifest: Mutex<ManifestPrefix>,
     pub(super) idle: IdleReclaimer,
     pub(super) reads: ReadOptions,
-    /// For reads of keys that must not wait for the disk.
+    /// Options for point reads that must not do disk IO.
     pub(super) brief_reads: ReadOptions,
     writes: WriteOptions,
     pub(super) cache: Cache,
     pub(super) rows: RowCache,
     pub(super) damage: DamageTracker,
-    /// Of files to be ingested, for each family of [`Cf::REGIONAL`].
+    /// Options for staged files, for each family of [`Cf::REGIONAL`].
     staged_options: Vec<StagedOptions>,
     staged_folder: PathBuf,
     can_link: bool,
@@ -66,9 +66,9 @@ pub(super) struct RocksShared {
     segments: AtomicU64,
     /// Finished staged files whose segments this process wrote or has checked.
     verified: Mutex<BTreeSet<String>>,
-    /// Flushes and compactions that had failed when there was nothing left to be done.
+    /// Count of background errors when no flush or compaction was last pending.
     pub(super) made_good: AtomicU64,
-    /// The first failure; what every later write returns.
+    /// The first failure, which every later write returns.
     poison: OnceLock<EngineError>,
     /// Calls of `sync` so far.
     sync_calls: AtomicU64,
@@ -78,7 +78,7 @@ pub(super) struct RocksShared {
     durable_sync: AtomicU64,
     batches: AtomicU64,
     pub(super) written_bytes: AtomicU64,
-    /// What the log has grown by.
+    /// Bytes appended to the WAL since the engine was opened.
     logged_bytes: AtomicU64,
     syncs: AtomicU64,
 }
@@ -87,18 +87,17 @@ pub(super) struct RocksShared {
 struct Syncing {
     file: SyncedFile,
     chain: SyncChain,
-    /// Calls of `sync` that the last one served.
+    /// Number of calls of `sync` covered by the last fsync.
     served: u64,
     readahead: LogReadahead,
 }
 
 impl RocksEngine {
-    /// Opens the engine in a folder, which is created where it does not exist. Recovers from a
-    /// crash.
+    /// Opens the engine in a directory, creating it if necessary, and runs crash recovery.
     ///
     /// # Errors
     /// [`EngineError::Locked`], [`EngineError::Newer`], [`EngineError::LostWrites`],
-    /// [`EngineError::Corrupt`]; otherwise the folder cannot be used.
+    /// [`EngineError::Corrupt`]; otherwise the directory cannot be used.
     pub fn open(path: impl AsRef<Path>, options: &RocksOptions) -> Result<Self, EngineError> {
         let opened = rocks_open::open(path.as_ref(), options)?;
         let database = Box::new(opened.database);
@@ -165,7 +164,7 @@ impl RocksShared {
 
     pub(super) fn staged_options(&self, cf: Cf) -> &StagedOptions {
         let found = self.staged_options.iter().find(|options| options.cf == cf);
-        found.expect("files are staged for what regions hold")
+        found.expect("only region column families can be staged")
     }
 
     pub(super) fn staged_folder(&self) -> &Path {
@@ -184,7 +183,7 @@ impl RocksShared {
         &self.verified
     }
 
-    /// Refuses all writes from now on. Returns the first failure, which may be an earlier one.
+    /// Fails all further writes. Returns the first failure, which may be an earlier one.
     pub(super) fn poison(&self, error: EngineError) -> EngineError {
         self.poison.get_or_init(|| error).clone()
     }
@@ -232,7 +231,7 @@ impl RocksShared {
 
     /// Writes the batch, then makes it and everything before it durable.
     fn write_synced(&self, batch: &WriteBatch, syncing: &mut Syncing) -> Result<(), EngineError> {
-        // Who has called `sync` by now has had its writes returned, so they precede this one.
+        // All callers of `sync` so far have completed their writes, so this fsync covers them.
         let served = self.sync_calls.load(Ordering::Acquire);
         self.write(batch, Some(&syncing.chain))?;
         self.database
@@ -277,7 +276,7 @@ impl Engine for RocksEngine {
         if let Some(mut syncing) = self.shared.syncing.try_lock() {
             return self.shared.write_synced(&batch, &mut syncing);
         }
-        // Another sync is under way: write meanwhile, and share the next one with whoever waits.
+        // Another fsync is in flight. Write now, and share the next fsync with other waiters.
         self.write(batch)?;
         self.sync()
     }
@@ -382,7 +381,7 @@ impl Engine for RocksEngine {
             let pending = shared.gauge(properties::MEM_TABLE_FLUSH_PENDING)
                 + shared.gauge(properties::COMPACTION_PENDING);
             if pending == 0 {
-                // What failed once was made good: nothing is left to be done.
+                // No work is pending, so RocksDB has recovered from all earlier errors.
                 shared.made_good.store(failures, Ordering::Relaxed);
             }
             return None;

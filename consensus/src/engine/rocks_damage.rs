@@ -25,21 +25,21 @@ use super::{Cf, Damage, EngineError, LogDamageHandler, RocksEngine};
 /// Examinations that may find nothing in a file on which RocksDB keeps failing, before the engine
 /// gives up. Only a restart makes RocksDB open a file anew.
 const MAX_UNEXPLAINED: u32 = 5;
-/// The limits that stall writers if compactions fall behind: name, RocksDB's default, lifted value.
+/// RocksDB's write stall limits: name, default, lifted value.
 const STALL_LIMITS: [(&str, &str, &str); 4] = [
     ("level0_slowdown_writes_trigger", "20", "1000000"),
     ("level0_stop_writes_trigger", "36", "1000000"),
     ("soft_pending_compaction_bytes_limit", "68719476736", "0"),
     ("hard_pending_compaction_bytes_limit", "274877906944", "0"),
 ];
-/// Below so many files in level 0, the default limits do not slow writers down.
+/// Below this many files in level 0, the default limits do not slow writers down.
 const UNSTALLED_FILES: u64 = 20;
 
-/// How often, and how far apart, the owner of the Raft log is asked to replace a damaged block's keys.
+/// Attempts, and the delay between them, to have the Raft log's owner replace a damaged block.
 const LOG_ATTEMPTS: u32 = 50;
 const LOG_PAUSE: Duration = Duration::from_millis(100);
 
-/// What an engine knows about damage. Lock order: `scrub`, `findings`, `write_gate`.
+/// The engine's damage tracking state. Lock order: `scrub`, `findings`, `write_gate`.
 #[derive(Default)]
 pub(super) struct DamageTracker {
     pub(super) suspects: Arc<SuspectQueue>,
@@ -83,7 +83,7 @@ pub(super) struct DamagedFile {
 }
 
 pub(super) enum DamagedPart {
-    /// The metadata, for this reason: nothing of the file can be trusted.
+    /// The metadata is damaged, with the reason. No part of the file can be trusted.
     Whole(String),
     /// These data blocks, in key order, with bounds inside those of the file.
     Blocks(Vec<DataBlock>),

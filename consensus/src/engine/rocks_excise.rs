@@ -18,7 +18,7 @@ use super::{
 };
 
 const DURING: &str = "excising a damaged SST file";
-/// How often, and how far apart, a rewrite is tried while another compaction holds the file.
+/// Attempts, and the delay between them, to rewrite a file that another compaction holds.
 const REWRITE_ATTEMPTS: u32 = 100;
 const REWRITE_PAUSE: Duration = Duration::from_millis(50);
 

@@ -26,7 +26,7 @@ const MAX_COST_RATIO: u64 = 8;
 /// After this many further bytes of writes, RocksDB has probably compacted a deleted key by itself.
 const STALE_BYTES: u64 = 1 << 30;
 
-/// What an engine keeps between calls of [`maintain`].
+/// State kept between calls of [`maintain`].
 #[derive(Debug, Default)]
 pub(super) struct IdleReclaimer {
     deletions: Mutex<Deletions>,

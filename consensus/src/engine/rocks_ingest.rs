@@ -1,4 +1,4 @@
-//! Staged files on their way into the database.
+//! Ingests staged files into RocksDB.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
@@ -23,12 +23,12 @@ pub(super) fn ingest(
     let shared = &*engine.shared;
     shared.writable()?;
     let list = finished(shared, name)?;
-    // What an ingest adds is durable at once; so is what was written before it.
+    // Ingested data is durable immediately, so earlier writes must be durable first.
     engine.sync()?;
     shared.rows.clear(|| {
         for (cf, KeyRange { start, end }) in replaced {
-            // Up to what is there instead of up to the end, which may be unbounded; and nothing where
-            // nothing is, the usual case: then the file goes to the last level.
+            // Delete only up to the last existing key, because `end` may be unbounded. If the range
+            // is empty (the usual case), delete nothing, so that the file goes to the last level.
             if let Some(mut last) = rocks_read::last_key(shared, *cf, start, end, ReadTier::All)? {
                 last.push(0);
                 clear(shared, name, *cf, (start, &last))?;
@@ -43,9 +43,9 @@ pub(super) fn ingest(
 
 /// Removes the keys from `start` up to `end` from a family.
 ///
-/// It is a file with nothing but that removal, and not a write: a write of it, in the memtable,
-/// would have to be flushed before the ingest, and the flushed file, which holds what was written
-/// to all other regions as well, would be merged with all of the next level.
+/// Ingests an SST file with only a range tombstone instead of writing one. A tombstone in the
+/// memtable would force a flush before the ingest, and the flushed file, which also holds writes to
+/// all other regions, would be compacted with the whole next level.
 fn clear(
     shared: &RocksShared,
     name: &str,
@@ -60,18 +60,18 @@ fn clear(
         .and_then(|()| writer.delete_range(start, end).map_err(failed))
         .and_then(|()| writer.finish().map_err(failed))
         .and_then(|()| add(shared, name, cf, std::slice::from_ref(&path), shared.can_link()));
-    // It is still there where that failed, or where the file system has no second names.
+    // The file remains if the ingest failed or the file system has no hard links.
     remove(&path).map_err(|error| EngineError::from_io(WRITING, &error))?;
     added
 }
 
-/// Adds a part of the file to its family, above everything written before, and keeps it.
+/// Ingests one family of a staged file on top of all earlier writes. The staged file is kept.
 fn add_part(shared: &RocksShared, name: &str, part: &StagedFamily) -> Result<(), EngineError> {
     let folder = shared.staged_folder();
     let segment = |segment: &StagedSegment| segment_path(folder, name, segment.number);
     let paths: Vec<_> = part.segments.iter().map(segment).collect();
     let links: Vec<_> = paths.iter().map(|path| path.with_extension("link")).collect();
-    // RocksDB takes over second names instead of copies, where the file system can.
+    // Give RocksDB hard links instead of copies if the file system supports them.
     let linked = || paths.iter().zip(&links).all(|(path, link)| link_anew(path, link).is_ok());
     if shared.can_link() && linked() {
         add(shared, name, part.cf, &links, true)
@@ -80,10 +80,10 @@ fn add_part(shared: &RocksShared, name: &str, part: &StagedFamily) -> Result<(),
     }
 }
 
-/// Adds sorted files to the database; `moved`: their names go.
+/// Ingests SST files. If `moved`, RocksDB unlinks the given paths.
 ///
-/// Where a memtable holds keys of the files' range, RocksDB flushes it and stops all writers
-/// meanwhile. So the flush is done ahead, while they go on.
+/// If a memtable overlaps the files, RocksDB would stall all writers to flush it. This function
+/// flushes it beforehand instead, without a write stall.
 fn add(
     shared: &RocksShared,
     name: &str,

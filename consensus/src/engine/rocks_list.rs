@@ -1,7 +1,7 @@
-//! Which segments a staged file is made of: the lists beside them.
+//! The segment list of a staged file.
 //!
-//! A list carries a checksum of its own and one for each segment, so that a process that is
-//! started again can tell what it may go on with.
+//! A list has its own checksum and one for each segment, so that a restarted process can verify a
+//! staged file before resuming it.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -12,26 +12,26 @@ use bytes::{Buf, BufMut, Bytes};
 use super::Cf;
 use super::rocks_open::write_durably;
 
-/// Tells a list from other files, with the version of its layout.
+/// Identifies a segment list and its format version.
 const MAGIC: &[u8] = b"quorate staged 2\n";
-/// Of a list that knows no families: all of it belongs to [`Cf::Data`].
+/// Magic of format 1, which has no families: all data belongs to [`Cf::Data`].
 const MAGIC_OF_ONE: &[u8] = b"quorate staged 1\n";
 const READ_BYTES: usize = 1 << 20;
 
-/// What a list says.
+/// The contents of a segment list.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct List {
     /// Entries of all segments.
     pub(super) entries: u64,
     /// Bytes of their keys and values.
     pub(super) bytes: u64,
-    /// What the user wanted to remember with the last checkpoint.
+    /// The caller's note from the last checkpoint.
     pub(super) note: Bytes,
     /// In the order of [`Cf::REGIONAL`]; none is empty.
     pub(super) parts: Vec<StagedFamily>,
 }
 
-/// What goes to one column family.
+/// The segments of one column family.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct StagedFamily {
     pub(super) cf: Cf,
@@ -41,10 +41,10 @@ pub(super) struct StagedFamily {
     pub(super) segments: Vec<StagedSegment>,
 }
 
-/// One sorted file.
+/// One SST file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct StagedSegment {
-    /// Unique in the folder.
+    /// Unique in the directory.
     pub(super) number: u64,
     /// Its length in bytes.
     pub(super) length: u64,
@@ -53,7 +53,7 @@ pub(super) struct StagedSegment {
 }
 
 impl List {
-    /// All files, in order.
+    /// Returns all segments in order.
     pub(super) fn segments(&self) -> impl Iterator<Item = &StagedSegment> {
         self.parts.iter().flat_map(|part| &part.segments)
     }
@@ -101,7 +101,7 @@ impl List {
         Some(Self { entries, bytes, note, parts })
     }
 
-    /// The layout without families.
+    /// Decodes format 1, which has no families.
     fn decode_one(mut body: Bytes) -> Option<Self> {
         let entries = body.try_get_u64_le().ok()?;
         let bytes = body.try_get_u64_le().ok()?;
@@ -113,24 +113,24 @@ impl List {
         Some(Self { entries, bytes, note, parts })
     }
 
-    /// Reads a list; `None` where there is none, `InvalidData` where it is damaged.
+    /// Reads a list. Returns `None` if it is missing, and `InvalidData` if it is damaged.
     pub(super) fn read(path: &Path) -> io::Result<Option<Self>> {
         match fs::read(path) {
             Ok(text) => match Self::decode(&text) {
                 Some(list) => Ok(Some(list)),
-                None => Err(io::Error::new(io::ErrorKind::InvalidData, "the list is damaged")),
+                None => Err(io::Error::new(io::ErrorKind::InvalidData, "segment list is damaged")),
             },
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
         }
     }
 
-    /// Writes a list, durably and whole or not at all.
+    /// Writes a list durably and atomically.
     pub(super) fn write(&self, path: &Path) -> io::Result<()> {
         write_durably(path, &self.encode())
     }
 
-    /// True where all segments are there and as they were written.
+    /// Returns true if all segments exist and match their checksums.
     pub(super) fn is_intact(&self, folder: &Path, name: &str) -> io::Result<bool> {
         for segment in self.segments() {
             match StagedSegment::of(&segment_path(folder, name, segment.number), segment.number) {
@@ -145,7 +145,7 @@ impl List {
 }
 
 impl StagedSegment {
-    /// Reads the file and describes it.
+    /// Reads the file to compute its length and checksum.
     pub(super) fn of(path: &Path, number: u64) -> io::Result<Self> {
         let mut file = File::open(path)?;
         let mut hasher = crc32fast::Hasher::new();
@@ -184,12 +184,12 @@ fn take_segments(body: &mut Bytes) -> Option<Vec<StagedSegment>> {
     Some(segments)
 }
 
-/// The list of an unfinished staged file.
+/// Returns the path of an unfinished staged file's list.
 pub(super) fn open_path(folder: &Path, name: &str) -> PathBuf {
     folder.join(format!("{name}.open"))
 }
 
-/// The list of a finished one.
+/// Returns the path of a finished staged file's list.
 pub(super) fn done_path(folder: &Path, name: &str) -> PathBuf {
     folder.join(format!("{name}.done"))
 }
@@ -198,13 +198,13 @@ pub(super) fn segment_path(folder: &Path, name: &str, number: u64) -> PathBuf {
     folder.join(format!("{name}.{number}.seg"))
 }
 
-/// The staged file and the number that a segment's file name has.
+/// Parses a segment's file name into the staged file's name and the segment number.
 fn parse_segment(file: &str) -> Option<(&str, u64)> {
     let (name, number) = file.strip_suffix(".seg")?.split_once('.')?;
     Some((name, number.parse().ok()?))
 }
 
-/// Names that have a list with this ending (`open`, `done`), sorted.
+/// Returns the sorted names that have a list with this extension (`open` or `done`).
 pub(super) fn names(folder: &Path, ending: &str) -> io::Result<Vec<String>> {
     let mut names = Vec::new();
     for entry in fs::read_dir(folder)? {
@@ -216,11 +216,11 @@ pub(super) fn names(folder: &Path, ending: &str) -> io::Result<Vec<String>> {
     Ok(names)
 }
 
-/// Removes the segments of `name` that neither of its lists has.
+/// Removes the segments of `name` that are in neither of its lists.
 pub(super) fn sweep(folder: &Path, name: &str) -> io::Result<()> {
     let mut listed = Vec::new();
     for path in [open_path(folder, name), done_path(folder, name)] {
-        // A damaged list keeps nothing: its segments are of no use to anybody.
+        // The segments of a damaged list are unusable, so they are removed.
         if let Ok(Some(list)) = List::read(&path) {
             listed.extend(list.segments().map(|segment| segment.number));
         }
@@ -232,15 +232,14 @@ pub(super) fn sweep(folder: &Path, name: &str) -> io::Result<()> {
             && owner == name
             && !listed.contains(&number)
         {
-            // Two may discard the same file.
+            // Another thread may be discarding the same file.
             super::rocks_stage::remove(&entry.path())?;
         }
     }
     Ok(())
 }
 
-/// At the start of a process: removes what no list has. Returns a number that is above those of
-/// all segments.
+/// Removes all unlisted files at startup. Returns the next unused segment number.
 pub(super) fn tidy_up(folder: &Path) -> io::Result<u64> {
     let mut next = 0;
     let mut owners = Vec::new();

@@ -49,7 +49,7 @@ impl LostRanges {
     }
 }
 
-/// Reads the ranges at a start.
+/// Loads the ranges at startup.
 pub(super) fn load(shared: &RocksShared) -> Result<(), EngineError> {
     let what = "the list of lost key ranges";
     let stored = shared.database().get(KEY);

@@ -1,14 +1,14 @@
-//! The folder of an engine: what is in it and how it is opened.
+//! The layout of the data directory, and how it is opened.
 //!
 //! ```text
 //! FORMAT    version of this layout, written before anything else
 //! SYNCED    number of the last sync (see the module `synced`)
-//! FAILURE   why the last process ended, until the next one has read it
+//! FAILURE   why the previous process stopped; kept until the next one has read it
 //! db/       RocksDB, with its lock file
 //! staged/   files to be ingested (see the module `rocks_stage`)
 //! ```
 //!
-//! The module `rocks_verify` refuses a folder that has lost durable writes.
+//! The module `rocks_verify` rejects a directory that has lost durable writes.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -24,21 +24,22 @@ use super::space::space;
 use super::synced::SyncedFile;
 use super::{EngineError, RocksOptions, rocks_list, rocks_verify};
 
-/// Version of the layout and of the meaning of what RocksDB holds. 2: the families of transactions,
-/// 3: the journal. An older folder gets them when it is opened; an older program could not open it any more.
+/// Version of the directory layout and data format. 2 added the MVCC families, 3 the journal.
+/// Opening an older directory upgrades it, after which older programs cannot open it.
 pub(super) const FORMAT: u32 = 3;
 
-/// With less on the disk, that is why a flush or a compaction failed: more than any of their files.
+/// A failed flush or compaction is attributed to a full disk below this much free space, which
+/// exceeds the size of any output file.
 const SCARCE_BYTES: u64 = 64 << 20;
 
-/// An open folder.
+/// An opened data directory.
 pub(super) struct OpenedDatabase {
     pub(super) database: DB,
     pub(super) cache: Cache,
     pub(super) suspects: std::sync::Arc<super::rocks_suspects::SuspectQueue>,
     pub(super) staged_options: Vec<StagedOptions>,
     pub(super) staged_folder: PathBuf,
-    /// Above the numbers of all segments of staged files.
+    /// The next unused segment number for staged files.
     pub(super) next_segment: u64,
     pub(super) synced: SyncedFile,
     pub(super) chain: SyncChain,
@@ -46,7 +47,7 @@ pub(super) struct OpenedDatabase {
 }
 
 pub(super) fn open(path: &Path, options: &RocksOptions) -> Result<OpenedDatabase, EngineError> {
-    let io = |error: io::Error| refused(path, "opening the data folder", &error);
+    let io = |error: io::Error| refused(path, "opening the data directory", &error);
     create_folder(path).map_err(io)?;
     let lock = DirectoryLock::acquire(path).map_err(io)?;
     let lock = lock.ok_or_else(|| EngineError::Locked { path: path.display().to_string() })?;
@@ -84,12 +85,12 @@ pub(super) fn open(path: &Path, options: &RocksOptions) -> Result<OpenedDatabase
     })
 }
 
-/// Makes the names in a folder durable.
+/// Fsyncs a directory, which makes its entries durable.
 pub(super) fn sync_folder(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 
-/// Creates a folder and its parents where they are missing, durably.
+/// Durably creates a directory and any missing parents.
 fn create_folder(path: &Path) -> io::Result<()> {
     if path.is_dir() {
         return Ok(());
@@ -109,7 +110,7 @@ fn create_folder(path: &Path) -> io::Result<()> {
     sync_folder(parent.unwrap_or(Path::new(".")))
 }
 
-/// The format of the folder, which is the latest where it is new.
+/// Returns the directory's format version. A new directory gets the latest one.
 fn check_format(path: &Path, database_folder: &Path) -> Result<u32, EngineError> {
     let file = path.join("FORMAT");
     let corrupt = |reason: &str| EngineError::Corrupt {
@@ -128,7 +129,7 @@ fn check_format(path: &Path, database_folder: &Path) -> Result<u32, EngineError>
         Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(corrupt("not a number")),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             if database_folder.join("CURRENT").exists() {
-                return Err(corrupt("missing beside a database"));
+                return Err(corrupt("missing although a database exists"));
             }
             write_format(path).map(|()| FORMAT)
         }
@@ -141,10 +142,10 @@ fn write_format(path: &Path) -> Result<(), EngineError> {
         .map_err(|error| refused(path, "writing the file FORMAT", &error))
 }
 
-/// Writes a whole file so that a crash leaves either all of it or nothing under its name.
+/// Writes a file durably and atomically: a crash never leaves a partial file under its name.
 ///
 /// # Errors
-/// The system's.
+/// Any IO error.
 pub fn write_durably(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let unfinished = path.with_extension("part");
     let mut file = File::create(&unfinished)?;
@@ -154,7 +155,7 @@ pub fn write_durably(path: &Path, bytes: &[u8]) -> io::Result<()> {
     sync_folder(path.parent().unwrap_or(Path::new(".")))
 }
 
-/// What the system says of the folder `path`, met `during` something.
+/// Converts an OS error on the directory `path`. `during` names the operation.
 pub(super) fn refused(path: &Path, during: &str, error: &io::Error) -> EngineError {
     match error.kind() {
         io::ErrorKind::PermissionDenied
@@ -170,7 +171,7 @@ fn unusable(path: &Path, reason: &str) -> EngineError {
 
 pub(super) fn open_failed(path: &Path, error: &rocksdb::Error) -> EngineError {
     let text = error.to_string();
-    // RocksDB has no code of its own for these.
+    // RocksDB has no error code for these.
     if text.contains("While lock file") || text.contains("lock hold by current process") {
         return EngineError::Locked { path: path.display().to_string() };
     }
@@ -188,19 +189,19 @@ pub(super) fn open_failed(path: &Path, error: &rocksdb::Error) -> EngineError {
     EngineError::from_rocks("opening the database", error)
 }
 
-/// The files of the write-ahead log; none where the folder cannot be read.
+/// Returns the WAL files, or none if the directory cannot be read.
 pub(super) fn log_files(database_folder: &Path) -> impl Iterator<Item = fs::DirEntry> {
     let entries = fs::read_dir(database_folder).into_iter().flatten().flatten();
     entries.filter(|entry| entry.file_name().as_encoded_bytes().ends_with(b".log"))
 }
 
-/// Their bytes.
+/// Returns the total size of the WAL files in bytes.
 pub(super) fn wal_bytes(database_folder: &Path) -> u64 {
     log_files(database_folder).filter_map(|entry| entry.metadata().ok()).map(|it| it.len()).sum()
 }
 
-/// Why flushes and compactions fail. RocksDB tells only its own log; and while the disk is full it
-/// tries again by itself, with writers that wait.
+/// Infers why flushes and compactions fail. RocksDB reports the cause only in its own log. On a
+/// full disk it keeps retrying while writes are stalled.
 pub(super) fn background_failure(path: &Path) -> EngineError {
     let during = "flushing or compacting".to_owned();
     if space(path).is_some_and(|space| space.available < SCARCE_BYTES) {

@@ -1,4 +1,4 @@
-//! Reads from RocksDB, of the engine and of its snapshots.
+//! Reads from a [`RocksEngine`] and from its snapshots.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -11,11 +11,11 @@ use super::rocks::{RocksEngine, RocksShared};
 use super::rocks_view::ReadView;
 use super::{BRIEF_BYTES, Cf, Damage, Direction, EngineError, Reader, Visit, row_cache};
 
-/// Bytes that a long pass reads ahead.
+/// Readahead of [`Reader::sweep`] in bytes.
 const SWEEP_READAHEAD: usize = 1 << 20;
 
-/// Deleted or overwritten entries that a brief scan passes over on its way to the next one; some
-/// tenths of a microsecond each.
+/// Maximum number of tombstones or overwritten entries that a non-blocking scan skips to reach the
+/// next live one. Each costs a fraction of a microsecond.
 const BRIEF_SKIPS: u64 = 256;
 /// A consistent view that keeps the database open.
 pub(super) struct RocksSnapshot {
@@ -109,7 +109,7 @@ impl RocksEngine {
         ReadView::now(&self.shared)
     }
 
-    /// `scan_from` the start; but among the versions of one key, the newest comes from the row cache.
+    /// Calls `scan_from`, but serves the newest version from the row cache if one key is scanned.
     fn scan_cached(
         &self,
         cf: Cf,
@@ -165,7 +165,7 @@ impl Reader for RocksEngine {
     }
 
     fn multi_get_briefly(&self, cf: Cf, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, EngineError> {
-        // One by one: RocksDB's own call for several keys asks the disk all the same.
+        // Read keys one by one: RocksDB's MultiGet does disk IO even for cache-only reads.
         let view = self.view();
         let snapshot = self.shared.database().snapshot();
         let mut options = from_memory();
@@ -201,17 +201,16 @@ impl Reader for RocksEngine {
     }
 }
 
-/// For a read that must not wait for the disk: memtables and the block cache alone, where the indexes
-/// and filters of open files are pinned. (The last level has no filters: keys that do not exist need
-/// the disk as often as others.) A block that is not there ends the read as incomplete and is not
-/// brought in.
+/// Returns options that read only from memtables and the block cache, where the indexes and filters
+/// of open files are pinned. A cache miss fails the read as incomplete and does not load the block.
+/// The last level has no filters, so absent keys miss as often as present ones.
 pub(super) fn from_memory() -> ReadOptions {
     let mut options = ReadOptions::default();
     options.set_read_tier(ReadTier::BlockCache);
     options
 }
 
-/// For a scan that must not take long.
+/// Returns the options for a non-blocking scan.
 fn brief() -> ReadOptions {
     let mut options = from_memory();
     options.set_max_skippable_internal_keys(BRIEF_SKIPS);
@@ -228,7 +227,7 @@ fn get(
     Ok(found.map(|value| Bytes::copy_from_slice(&value)))
 }
 
-/// [`get`], unless that makes it more than [`BRIEF_BYTES`] in all.
+/// Like [`get`], but fails if the running total `bytes` exceeds [`BRIEF_BYTES`].
 fn get_brief(
     view: ReadView<'_>,
     cf: Cf,
@@ -260,7 +259,7 @@ fn multi_get(
     found.into_iter().map(|value| value.map(copied).map_err(failed)).collect()
 }
 
-/// [`scan`], which gives up where there is more than [`BRIEF_BYTES`].
+/// Like [`scan`], but fails after more than [`BRIEF_BYTES`].
 fn scan_brief(
     view: ReadView<'_>,
     cf: Cf,
@@ -320,21 +319,20 @@ fn scan(
             Direction::Reverse => cursor.prev(),
         }
     }
-    // The cursor also ends at what it cannot read.
+    // The cursor also stops on a read error.
     cursor.status().map_err(|error| view.failed(cf, &error))?;
     view.check_passed(cf, is_inside)?;
     view.check_range(cf, start, end)
 }
 
-/// True for the versions of one key, up to the last possible one: then the filters, which know whole
-/// keys without their versions, may leave files out. Two keys that differ only in their last bytes
-/// have an equal beginning as well, and no filter knows that; but no key ends like a last version.
+/// Returns true if the range covers the versions of one key up to the last possible version, so
+/// that prefix Bloom filters may skip files. Two different keys can also share all but their last
+/// eight bytes, but no key ends in the bytes of the last version.
 fn is_one_key(start: &[u8], end: &[u8]) -> bool {
     end.ends_with(&[0xff; 8]) && without_version(start) == without_version(end)
 }
 
-/// The greatest key of a family below `end`, where there is one at or above `start`, as far as `tier`
-/// looks.
+/// Returns the greatest key of a family in `[start, end)` that is visible in `tier`, if any.
 pub(super) fn last_key(
     shared: &RocksShared,
     cf: Cf,

@@ -1,12 +1,13 @@
-//! Has the kernel read a recycled log file ahead of where it is written.
+//! Prefetches a recycled WAL file ahead of the write position.
 //!
-//! A write to a part of a page that is not in memory reads that page first, and the sync waits for it. A
-//! file that is recycled was last touched a whole log ago: where memory is scarce, its pages are gone.
-//! With one client, a sync in five waited for such a read without this, and one in fifty does with it
-//! (counted in the block layer, the files dropped from the page cache).
+//! A partial write to an uncached page must read the page first, which delays the fsync. Under
+//! memory pressure, the pages of a recycled file have been evicted since its last use. With one
+//! client, readahead reduces such delays from one fsync in five to one in fifty (counted in the
+//! block layer, with the files dropped from the page cache).
 //!
-//! RocksDB says neither which file it writes nor where. That is the one with the highest number, and as
-//! far in as was written since the one before stood still. All of this is a hint: an error costs only time.
+//! RocksDB exposes neither the current WAL file nor the write position. This module takes the file
+//! with the highest number, and the bytes logged since the previous file stopped changing. It only
+//! issues hints, so a wrong guess costs only time.
 
 use std::fs::File;
 use std::ops::Range;
@@ -15,38 +16,40 @@ use std::time::SystemTime;
 
 use super::rocks_open::log_files;
 
-/// What RocksDB writes ahead of each batch in a file that can be recycled.
+/// Size of the header that RocksDB writes before each batch in a recyclable WAL file.
 pub(super) const RECORD_HEADER: u64 = 11;
-/// Written between two looks; also what the kernel reads at most for one hint, by default.
+/// Bytes written between checks. Also the kernel's default maximum readahead per hint.
 const STEP: u64 = 128 << 10;
-/// While batches are small, a file is at most a step further than it seems; the next look is a step later.
+/// Readahead distance. With small batches the estimated position lags by at most one step, and the
+/// next check is one step later.
 const AHEAD: u64 = 4 * STEP;
-/// With fewer syncs in a step most pages are written whole, and need not be read.
+/// With fewer fsyncs per step, most pages are overwritten completely and need not be read.
 const SMALL_SYNCS: u64 = 16;
-/// Written between two listings of the folder. A file's time moves in ticks: it may only seem to stand still.
+/// Bytes written between directory listings. Modification times are coarse, so a file that is being
+/// written may appear unchanged.
 const LISTINGS_APART: u64 = 32 * STEP;
 
-/// See the module.
+/// Tracks the estimated WAL write position and the range already prefetched.
 #[derive(Debug, Default)]
 pub(super) struct LogReadahead {
     file: PathBuf,
-    /// Of that file, at the last look.
+    /// The file's modification time at the last check.
     modified: Option<SystemTime>,
-    /// Bytes of log since the engine was opened: when that file began, when it was last seen to be
-    /// written, and at the last look.
+    /// Bytes logged since the engine was opened, at three times: when the file was started, when it
+    /// was last seen to change, and at the last check.
     began: u64,
     written: u64,
     looked: u64,
-    /// The folder is not listed before so many.
+    /// The directory is not listed until this many bytes are logged.
     list_from: u64,
-    /// Since the last look.
+    /// Number of fsyncs since the last check.
     syncs: u64,
-    /// Up to where in the file the kernel was asked.
+    /// File offset up to which readahead was requested.
     asked: u64,
 }
 
 impl LogReadahead {
-    /// After each sync. So many bytes were `logged` in that folder since the engine was opened.
+    /// Prefetches if needed; call it after each fsync. `logged` is the total of bytes logged.
     pub(super) fn synced(&mut self, folder: &Path, logged: u64) {
         let range = self.wanted(folder, logged);
         if !range.is_empty()
@@ -56,7 +59,7 @@ impl LogReadahead {
         }
     }
 
-    /// What of the file is written soon and was not asked for.
+    /// Returns the file range that will be written soon and has not been prefetched.
     fn wanted(&mut self, folder: &Path, logged: u64) -> Range<u64> {
         self.syncs += 1;
         if logged < self.looked + STEP {
@@ -71,7 +74,8 @@ impl LogReadahead {
         std::mem::replace(&mut self.asked, at + AHEAD).max(at)..at + AHEAD
     }
 
-    /// The folder may have very many files: it is listed only where the known one seems to stand still.
+    /// Finds the current WAL file. Lists the directory, which may be large, only if the known file
+    /// seems to have stopped changing.
     fn find_file(&mut self, folder: &Path) {
         let modified = |file: &Path| file.metadata().and_then(|it| it.modified()).ok();
         let before = std::mem::replace(&mut self.modified, modified(&self.file));
@@ -94,11 +98,11 @@ fn number(log: &Path) -> Option<u64> {
     log.file_stem()?.to_str()?.parse().ok()
 }
 
-/// Does not wait for the disk.
+/// Starts readahead without blocking.
 #[cfg(target_os = "linux")]
 fn will_need(file: &File, offset: u64) {
     let (descriptor, advice) = (std::os::fd::AsRawFd::as_raw_fd(file), libc::POSIX_FADV_WILLNEED);
-    // SAFETY: the descriptor is open, and no memory is named.
+    // SAFETY: the descriptor is open, and the call accesses no memory.
     unsafe { libc::posix_fadvise(descriptor, offset as libc::off_t, STEP as libc::off_t, advice) };
 }
 
@@ -117,7 +121,7 @@ mod tests {
     fn each_part_of_the_newest_file_is_asked_for_once_while_syncs_are_small() {
         let folder = tempfile::tempdir().unwrap();
         let (mut ahead, mut logged) = (LogReadahead::default(), 0);
-        // A step is written to a file, with so many syncs. Returns the steps that are asked for.
+        // Writes one step to a file with `syncs` fsyncs. Returns the prefetched steps.
         let mut write = |name: &str, syncs: u64| {
             let file = File::create(folder.path().join(name)).unwrap();
             file.set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(logged)).unwrap();
@@ -132,7 +136,7 @@ mod tests {
         (0..10).for_each(|_| assert_eq!(write("999999.log", 8), [0; 0]));
         assert_eq!(write("999999.log", 16), [13, 14, 15, 16]);
         (0..19).for_each(|_| assert_eq!(write("1000000.log", 8), [0; 0]));
-        assert_eq!(write("1000000.log", 64), [20, 21, 22, 23], "found late, and in its place");
+        assert_eq!(write("1000000.log", 64), [20, 21, 22, 23], "found late, at the right offset");
         assert_eq!(ahead.file, folder.path().join("1000000.log"));
     }
 }

@@ -1,4 +1,4 @@
-//! Getting rid of what was deleted sooner than RocksDB would.
+//! Compacts deleted data sooner than RocksDB would.
 
 use std::collections::BTreeSet;
 
@@ -7,11 +7,12 @@ use rocksdb::{FlushOptions, LiveFile};
 use super::rocks::RocksShared;
 use super::{Cf, EngineError, RocksEngine};
 
-/// RocksDB compacts a range in steps, and removes what each has read: 25 files, or the first two levels.
+/// Maximum input of one step of a range compaction: 25 files, or the first two levels. RocksDB
+/// deletes the input files after each step.
 pub(super) const STEP_BYTES: u64 = 512 << 20;
 
 impl RocksEngine {
-    /// Flushes all memtables atomically. For tests and for a backup; the engine does so by itself.
+    /// Flushes all memtables atomically. Only for tests and benchmarks; RocksDB flushes on its own.
     ///
     /// # Errors
     /// As [`Engine::write`](super::Engine::write).
@@ -31,7 +32,7 @@ fn flush_all(shared: &RocksShared) -> Result<(), rocksdb::Error> {
 
 /// See [`Engine::purge_deletions`](super::Engine::purge_deletions).
 pub(super) fn purge_deletions(shared: &RocksShared, cf: Cf) {
-    // A file of mostly deletions is compacted by itself. A failure shows with the next write.
+    // A file of mostly tombstones is compacted automatically. A failure surfaces on the next write.
     let mut options = FlushOptions::default();
     options.set_wait(false);
     let _ = shared.database().flush_cf_opt(shared.family(cf), &options);
@@ -40,7 +41,7 @@ pub(super) fn purge_deletions(shared: &RocksShared, cf: Cf) {
 /// See [`Engine::reclaim_space`](super::Engine::reclaim_space).
 pub(super) fn reclaim_space(shared: &RocksShared, room: &dyn Fn() -> u64) {
     let database = shared.database();
-    // A failure shows with the next write.
+    // A failure surfaces on the next write.
     if flush_all(shared).is_err() {
         return;
     }
@@ -48,13 +49,13 @@ pub(super) fn reclaim_space(shared: &RocksShared, room: &dyn Fn() -> u64) {
         let files = database.live_files().unwrap_or_default();
         files.into_iter().filter(|file| file.num_deletions > 0)
     };
-    // One compaction takes other files along, and makes new ones: those wait for the next call.
+    // A compaction consumes other files and creates new ones, which are left for the next call.
     let mut due: BTreeSet<String> = with_deletions().map(|file| file.name).collect();
     while room() > 0
         && let Some(file) = with_deletions().find(|file| due.remove(&file.name))
     {
         let needed = room_needed(&file, &database.live_files().unwrap_or_default());
-        // The rest is for the log.
+        // A quarter of the free space is left for the WAL.
         if needed <= room() / 4 * 3
             && let Some(family) = database.cf_handle(&file.column_family_name)
         {
@@ -63,7 +64,7 @@ pub(super) fn reclaim_space(shared: &RocksShared, room: &dyn Fn() -> u64) {
     }
 }
 
-/// Bytes that compacting the range of a file may take for a while, should nothing go.
+/// Returns the worst-case temporary space in bytes for compacting a file's key range.
 fn room_needed(file: &LiveFile, all: &[LiveFile]) -> u64 {
     let family = all.iter().filter(|it| it.column_family_name == file.column_family_name);
     let read = family.filter(|it| {

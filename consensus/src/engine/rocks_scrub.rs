@@ -25,7 +25,7 @@ pub(super) fn scrub(engine: &RocksEngine, budget_bytes: u64) -> Result<ScrubStep
     let shared = &*engine.shared;
     shared.writable()?;
     let ScrubCursor { files, open } = &mut *shared.damage.scrub.lock();
-    // With another file system than the real one, the files cannot be read from here.
+    // With an injected file system, the files cannot be read directly.
     if files.is_empty() && shared.can_link() {
         files.extend(rocks_damage::live_files(shared)?.into_values().rev());
     }

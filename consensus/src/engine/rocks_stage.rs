@@ -1,14 +1,15 @@
-//! Staged files: sorted files outside of the database, ingested later.
+//! Staged files: SST files written outside the database and ingested later.
 //!
 //! ```text
-//! NAME.7.seg   a segment; its number is unique in the folder
+//! NAME.7.seg   a segment; its number is unique in the directory
 //! NAME.open    the list of an unfinished staged file as of its last checkpoint
 //! NAME.done    the list of a finished one
 //! ```
 //!
-//! RocksDB cannot go on with a sorted file that another process began. So a staged file is a row
-//! of segments, each complete and durable and of one column family; every checkpoint ends one, and the
-//! list names them. A segment whose beginning does not shrink is not compressed: RocksDB would try every block.
+//! RocksDB cannot append to an SST file that another process started. So a staged file is a
+//! sequence of segments, each a complete, durable SST file of one column family. Every checkpoint
+//! closes a segment and records it in the list. If a segment's first entries are incompressible,
+//! compression is disabled for it, because RocksDB would try every block.
 
 use std::fs::{self, File};
 use std::io;
@@ -31,7 +32,7 @@ pub(super) struct RocksStage {
     // Destroyed before the options and the database: fields drop in this order.
     /// The segment being written.
     current: Option<OpenSegment>,
-    /// The first entries of the next one.
+    /// The first entries of the next segment.
     sample: SegmentSample,
     shared: Arc<RocksShared>,
     name: String,
@@ -44,22 +45,22 @@ struct OpenSegment {
     writer: SstFileWriter<'static>,
     number: u64,
     file: File,
-    /// Bytes put since the kernel was last asked to write.
+    /// Bytes added since writeback was last started.
     unwritten: u64,
     /// Bytes of the staged file before this segment.
     offset: u64,
 }
 
-/// Entries that wait until there are enough to tell whether their segment is worth compressing.
+/// Entries buffered until there are enough to decide whether to compress their segment.
 #[derive(Default)]
 struct SegmentSample {
     bytes: Vec<u8>,
-    /// Of each key and its value.
+    /// The lengths of each key and value.
     lengths: Vec<(usize, usize)>,
 }
 
 impl SegmentSample {
-    /// By an eighth, below which RocksDB keeps a block as it is.
+    /// Returns true if compression saves at least an eighth, RocksDB's threshold for a block.
     fn shrinks(&self) -> bool {
         let first = &self.bytes[..self.bytes.len().min(SAMPLE_BYTES)];
         lz4_flex::compress(first).len() <= first.len() / 8 * 7
@@ -79,7 +80,7 @@ impl OpenSegment {
 }
 
 impl RocksStage {
-    /// Begins anew.
+    /// Starts a new staged file, and removes any unfinished one of this name.
     pub(super) fn new(shared: Arc<RocksShared>, name: &str) -> Result<Self, EngineError> {
         let folder = shared.staged_folder();
         remove(&open_path(folder, name))
@@ -88,8 +89,7 @@ impl RocksStage {
         Ok(Self::with(shared, name, List::default()))
     }
 
-    /// Goes on behind the last checkpoint; `None` where there is none, or its segments are
-    /// damaged.
+    /// Resumes after the last checkpoint. Returns `None` if there is none or a segment is damaged.
     pub(super) fn resume(
         shared: Arc<RocksShared>,
         name: &str,
@@ -104,7 +104,7 @@ impl RocksStage {
             }
             Err(error) => return Err(reading(error)),
         };
-        // What was written behind the checkpoint is received again.
+        // Data written after the checkpoint is received again.
         rocks_list::sweep(folder, name).map_err(reading)?;
         Ok(Some(Self::with(shared, name, list)))
     }
@@ -140,7 +140,7 @@ impl RocksStage {
         Ok(())
     }
 
-    /// With the entries of the sample. After a failure they are in it still.
+    /// Starts a segment with the sampled entries. On failure they remain in the sample.
     fn begin_segment(&mut self) -> Result<(), EngineError> {
         let cf = self.list.parts.last().expect("a sample has entries").cf;
         let options = self.shared.staged_options(cf);
@@ -173,7 +173,7 @@ pub(super) fn open<'a>(writer: &'a SstFileWriter<'a>, path: &Path) -> Result<(),
 
 impl Stage for RocksStage {
     fn add(&mut self, cf: Cf, key: &[u8], value: &[u8]) -> Result<(), EngineError> {
-        assert!(cf.number().is_some(), "{cf:?} is no part of a region");
+        assert!(cf.number().is_some(), "{cf:?} holds no region data");
         let last = self.list.parts.last().map(|part| (part.cf, part.last.as_slice()));
         if last.is_some_and(|last| last >= (cf, key)) {
             return Err(EngineError::Unordered { name: self.name.clone() });
@@ -241,10 +241,10 @@ impl Drop for RocksStage {
     }
 }
 
-/// Bytes by which a segment is judged.
+/// Bytes sampled to decide whether to compress a segment.
 const SAMPLE_BYTES: usize = 64 << 10;
-/// Bytes after which the kernel is asked to begin writing them. (RocksDB does so for its own files, but
-/// offers it for staged ones only in C++.)
+/// Bytes after which writeback is started. RocksDB does this for its own files, but exposes it for
+/// external SST files only in C++.
 const WRITE_BEHIND: u64 = 1 << 20;
 /// Bytes after which a segment ends without a checkpoint: compactions rewrite whole files.
 const SEGMENT_BYTES: u64 = 32 << 20;
@@ -265,7 +265,7 @@ pub(super) fn remove(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Names and notes of unfinished files that can be gone on with, sorted.
+/// Returns the names and notes of the unfinished files that can be resumed.
 pub(super) fn unfinished(folder: &Path) -> io::Result<Vec<(String, Bytes)>> {
     let mut found = Vec::new();
     for name in rocks_list::names(folder, "open")? {
@@ -283,7 +283,7 @@ pub(super) fn unfinished(folder: &Path) -> io::Result<Vec<(String, Bytes)>> {
 }
 
 fn discard_open(shared: &RocksShared, name: &str) -> Result<(), EngineError> {
-    tracing::warn!(name, "a staged file was damaged; it is received again");
+    tracing::warn!(name, "discarding a damaged staged file; the snapshot will be received again");
     let folder = shared.staged_folder();
     remove(&open_path(folder, name)).and_then(|()| rocks_list::sweep(folder, name)).map_err(reading)
 }
@@ -297,7 +297,7 @@ pub(super) fn discard(shared: &RocksShared, name: &str) -> io::Result<()> {
     rocks_list::sweep(folder, name)
 }
 
-/// The list of a finished file. Where an earlier process finished it, its segments are checked.
+/// Returns the list of a finished file. Verifies the segments if an earlier process wrote them.
 pub(super) fn finished(shared: &RocksShared, name: &str) -> Result<List, EngineError> {
     let folder = shared.staged_folder();
     let bad = |reason: &str| {

@@ -1,5 +1,5 @@
-//! What every read from RocksDB does about damage: it reports the files that it fails on, and it
-//! fails if its keys are lost, or were excised after it, or its snapshot, began.
+//! Damage checks for every RocksDB read. A read reports the files that it fails on. It also fails
+//! if its keys are lost, or were excised after the read or its snapshot began.
 
 use rocksdb::{DBPinnableSlice, ReadOptions};
 

@@ -1,12 +1,12 @@
 //! A write-through cache of the first record of a transactional key: its lock, and its newest commit.
 //!
-//! Nearly every transactional request asks for just these two. RocksDB needs an iterator over all of
-//! its levels for the latter, which costs as much as the rest of a read, and its own row cache serves
-//! neither iterators nor absent keys. A general cache will not do either: what is read has to be
-//! ordered with what is written.
+//! Nearly every transactional request reads just these two. For the commit record RocksDB needs an
+//! iterator over all levels, which costs as much as the rest of the read, and its own row cache
+//! serves neither iterators nor absent keys. A general-purpose cache does not fit either, because
+//! cache fills must be ordered with writes.
 //!
-//! So a shard answers nobody while a write to it is under way, and takes nothing that was read before
-//! the end of its last write. Snapshots do not use it.
+//! A shard therefore serves no hits while a write to it is in flight, and rejects values that were
+//! read before its last write finished. Snapshots bypass the cache.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -19,13 +19,13 @@ use super::options::without_version;
 use super::{Cf, EngineError, Op};
 
 const SHARDS: usize = 256;
-/// Bytes that a row takes beside its key and value.
+/// Memory overhead of a row in bytes, in addition to its key and value.
 const ROW_OVERHEAD: usize = 128;
 
 /// The first record of a key in [`Cf::Write`]: the eight bytes of its version, then its value.
 pub(super) type NewestRecord = Option<Bytes>;
 
-/// What is known of a key.
+/// The cached state of one key.
 #[derive(Default)]
 struct CachedRow {
     is_unlocked: bool,
@@ -34,28 +34,29 @@ struct CachedRow {
 
 #[derive(Default)]
 struct CacheShard {
-    /// Changes under way, and how many have ended.
+    /// Numbers of writes in flight and of finished writes.
     writing: usize,
     written: u64,
-    /// Once the young rows have half of the room they are the old ones; an old one that is used is young.
+    /// Two generations. The young one replaces the old one when it reaches half of the shard's
+    /// capacity. Accessing an old row moves it to the young generation.
     young: HashMap<Box<[u8]>, CachedRow>,
     old: HashMap<Box<[u8]>, CachedRow>,
     young_bytes: usize,
 }
 
-/// See the module.
+/// A sharded cache of each key's lock state and newest commit record.
 pub(super) struct RowCache {
     shards: Vec<Mutex<CacheShard>>,
     hasher: RandomState,
     bytes: AtomicUsize,
 }
 
-/// A [`NewestRecord`] of a stored key and its value.
+/// Builds a [`NewestRecord`] from a stored key and its value.
 pub(super) fn record(stored: &[u8], value: &[u8]) -> Bytes {
     [version(stored), value].concat().into()
 }
 
-/// The last eight bytes, of which the lowest are the newest.
+/// Returns the last eight bytes of a stored key. Newer versions sort lower.
 fn version(stored: &[u8]) -> &[u8] {
     &stored[stored.len().saturating_sub(8)..]
 }
@@ -66,19 +67,19 @@ impl RowCache {
         Self { shards, hasher: RandomState::new(), bytes: bytes.into() }
     }
 
-    /// Has that much room from now on. With less than before it begins empty.
+    /// Sets the capacity in bytes. Shrinking clears the cache.
     pub(super) fn resize(&self, bytes: usize) {
         if self.bytes.swap(bytes, Ordering::Relaxed) > bytes {
             self.clear(|| ());
         }
     }
 
-    /// Room for the young rows of a shard.
+    /// Returns the capacity in bytes of one shard's young generation.
     fn room(&self) -> usize {
         self.bytes.load(Ordering::Relaxed) / SHARDS / 2
     }
 
-    /// The lock of a key, by `read` unless it is known to have none.
+    /// Returns the lock of a key. Calls `read` unless the key is cached as unlocked.
     pub(super) fn lock(
         &self,
         key: &[u8],
@@ -92,7 +93,7 @@ impl RowCache {
         )
     }
 
-    /// The newest record of a key, by `read` unless it is known.
+    /// Returns the newest commit record of a key. Calls `read` on a cache miss.
     pub(super) fn newest(
         &self,
         key: &[u8],
@@ -134,7 +135,7 @@ impl RowCache {
         Ok(found)
     }
 
-    /// Lets `write` make these changes.
+    /// Runs `write`, which must apply `ops`, and updates or invalidates the affected rows.
     pub(super) fn write<E>(
         &self,
         ops: &[Op],
@@ -153,7 +154,7 @@ impl RowCache {
             };
             changes.extend(row.map(|key| (self.shard_of(key), key, record)));
         }
-        // Those of one shard are one write, and keep their order.
+        // The changes to one shard count as one write and keep their order.
         changes.sort_by_key(|(shard, ..)| *shard);
         let by_shard = changes.chunk_by(|one, next| one.0 == next.0);
         let by_shard = by_shard.map(|changes| (&self.shards[changes[0].0], changes));
@@ -166,7 +167,7 @@ impl RowCache {
         let result = write();
         for ((shard, changes), written) in by_shard.zip(before) {
             let mut shard = shard.lock();
-            // Of writes at the same time nobody knows the order.
+            // The order of concurrent writes is unknown, so they invalidate the row.
             let is_alone = result.is_ok() && shard.writing == 1 && shard.written == written;
             for &(_, key, put) in changes {
                 shard.with(key, self.room(), |row| match (put, &mut row.newest) {
@@ -183,7 +184,7 @@ impl RowCache {
         result
     }
 
-    /// Lets `write` change anything.
+    /// Clears the cache and runs `write`, which may change any key.
     pub(super) fn clear<T>(&self, write: impl FnOnce() -> T) -> T {
         for shard in &self.shards {
             let mut shard = shard.lock();
@@ -210,7 +211,7 @@ impl CachedRow {
 }
 
 impl CacheShard {
-    /// Uses the row of a key, if there is one. The young ones may have `room` bytes.
+    /// Calls `act` on the row of a key, if cached. `room` is the young generation's capacity.
     fn with<T>(
         &mut self,
         key: &[u8],

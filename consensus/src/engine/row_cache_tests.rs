@@ -1,4 +1,4 @@
-//! The cache never shows anything else than the engine has.
+//! Tests that the cache always agrees with the engine.
 #![allow(clippy::unwrap_used)]
 
 use std::ops::ControlFlow;
@@ -18,7 +18,7 @@ fn what_is_read_around_a_write_is_not_kept() {
         (Some(record(&stored(b"k", 9), b"old")), Some(record(&stored(b"k", 8), b"new")));
     let put = [Op::Put { cf: Cf::Write, key: stored(b"k", 8).into(), value: "new".into() }];
     cache.newest(b"k", || cache.write(&put, || Ok(())).map(|()| old.clone())).unwrap();
-    assert_eq!(cache.newest(b"k", || Ok(None)).unwrap(), None, "the engine is asked");
+    assert_eq!(cache.newest(b"k", || Ok(None)).unwrap(), None, "expected a cache miss");
     cache
         .write(&put, || cache.newest(b"k", || Ok(old.clone())).map(|found| assert_eq!(found, old)))
         .unwrap();

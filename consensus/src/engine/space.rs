@@ -1,19 +1,19 @@
-//! Room on a disk.
+//! Disk capacity and free space.
 
 use std::ffi::CString;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-/// Room on the disk of a folder, in bytes.
+/// The space on a directory's file system, in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Space {
-    /// All of it.
+    /// Total size.
     pub capacity: u64,
-    /// What is free for us.
+    /// Free space available to this process.
     pub available: u64,
 }
 
-/// Asks the file system of a folder; `None` where it does not answer.
+/// Returns the space on the file system of a directory, or `None` if the query fails.
 pub fn space(folder: &Path) -> Option<Space> {
     let path = CString::new(folder.as_os_str().as_bytes()).ok()?;
     // SAFETY: statvfs is a plain structure of integers, valid when zeroed.

@@ -180,7 +180,7 @@ pub(super) fn with_trailer(mut block: Vec<u8>, salt: u32, offset: u64) -> Vec<u8
 
 /// Builds the footer that is stored at `offset`.
 pub(super) fn footer(salt: u32, metaindex_size: u32, offset: u64) -> Vec<u8> {
-    // Checksum type XXH3, extended magic number, room for the checksum.
+    // Checksum type XXH3, extended magic number, space for the checksum.
     let mut footer = vec![4, 0x3e, 0, 0x7a, 0, 0, 0, 0, 0];
     footer.put_u32_le(salt);
     footer.put_u32_le(metaindex_size);

@@ -1,18 +1,17 @@
 //! The number of the last sync, kept beside the database in the file `SYNCED`.
 //!
-//! RocksDB takes a damaged record in the live write-ahead log for the torn tail of a crash and
-//! silently recovers what lies before it. To tell the two apart each sync has a number. It goes
-//! into the log ahead of the sync and, once the sync succeeded, into this file. A recovery that
-//! ends below the number in the file has lost entries that were acknowledged.
+//! RocksDB treats a damaged record in the live WAL as the torn tail of a crash, and silently
+//! recovers only what precedes it. To distinguish the two, each sync has a number, which is written
+//! to the WAL before the fsync and to this file after it. A recovery that ends below the number in
+//! the file has lost acknowledged writes.
 //!
-//! RocksDB's own sequence numbers do not serve: flushes and ingests record them elsewhere too, so
-//! that a recovery without the end of the log may still report them.
+//! RocksDB's own sequence numbers cannot be used: flushes and ingests also record them, so a
+//! recovery that lost the end of the WAL may still report them.
 //!
-//! The file is mapped into memory, so that noting a sync costs no system call; what was noted
-//! survives the end of the process in any way. It takes its room on the disk before it is mapped: a
-//! full disk would otherwise end the process by a signal, without a word, at the first number noted.
-//! The file itself is never synced. A power failure can leave an older number, which weakens the
-//! check and never raises a false alarm.
+//! The file is memory-mapped, so an update costs no system call and survives any process exit. Its
+//! blocks are allocated before it is mapped, or a full disk would kill the process with SIGBUS at
+//! the first update. The file itself is never fsynced. A power failure can leave an older number,
+//! which weakens the check but never causes a false alarm.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -26,25 +25,25 @@ use tracing::warn;
 const BYTES: usize = 16;
 const MAGIC: &[u8; 4] = b"QSYN";
 
-/// The open side file.
+/// The memory-mapped `SYNCED` file.
 #[derive(Debug)]
 pub(super) struct SyncedFile {
     bytes: MmapMut,
 }
 
 impl SyncedFile {
-    /// Opens or creates the file and returns the number in it: 0 without one, and where the file
-    /// is damaged, since it holds no data and a replica is worth more than the check.
+    /// Opens or creates the file and returns the number in it. Returns 0 if the file is new or
+    /// damaged: it holds no data, and losing the check is better than losing the replica.
     ///
     /// # Errors
-    /// The file cannot be used, or there is no room for it.
+    /// The file cannot be opened or allocated.
     pub(super) fn open(path: &Path) -> io::Result<(Self, u64)> {
         let file =
             OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
         let is_new = file.metadata()?.len() == 0;
         take_room(&file)?;
-        // SAFETY: the folder is locked by this process, which maps the file once; nobody else
-        // writes to it or cuts it short.
+        // SAFETY: this process holds the directory lock and maps the file once, so no other
+        // writer modifies or truncates it.
         let bytes = unsafe { MmapMut::map_mut(&file)? };
         let number = decode(&bytes);
         if number.is_none() && !is_new {
@@ -59,7 +58,7 @@ impl SyncedFile {
     }
 }
 
-/// Gives the file its length, and real room on the disk for all of it: a length alone is a hole.
+/// Sets the file's length and allocates its blocks. Setting the length alone would leave a hole.
 fn take_room(file: &File) -> io::Result<()> {
     let mut bytes = [0; BYTES];
     let mut read = 0;
@@ -69,7 +68,7 @@ fn take_room(file: &File) -> io::Result<()> {
             more => read += more,
         }
     }
-    // What is there already is written over by itself, which room is taken for, too.
+    // Rewriting the existing contents forces allocation.
     file.write_all_at(&bytes, 0)?;
     file.set_len(BYTES as u64)
 }
@@ -101,12 +100,12 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let (new, hole) = (folder.path().join("new"), folder.path().join("hole"));
         File::create(&hole).unwrap().set_len(BYTES as u64).unwrap();
-        assert_eq!(std::fs::metadata(&hole).unwrap().blocks(), 0, "a length takes no room");
+        assert_eq!(std::fs::metadata(&hole).unwrap().blocks(), 0, "expected a sparse file");
         for path in [&new, &hole] {
             let (_file, number) = SyncedFile::open(path).unwrap();
             let data = std::fs::metadata(path).unwrap();
             assert_eq!((number, data.len()), (0, BYTES as u64));
-            assert!(data.blocks() > 0, "{} has no room yet", path.display());
+            assert!(data.blocks() > 0, "{} is not allocated", path.display());
         }
     }
 
@@ -129,9 +128,9 @@ mod tests {
 
     #[test]
     fn no_room_is_an_error_in_words_and_no_signal() {
-        // Nothing can be written to this one.
+        // Every write to `/dev/full` fails with ENOSPC.
         let error = SyncedFile::open(Path::new("/dev/full")).unwrap_err();
-        let error = crate::engine::EngineError::from_io("opening the data folder", &error);
+        let error = crate::engine::EngineError::from_io("opening the data directory", &error);
         assert!(
             error.to_string().starts_with("no space left on the disk while opening"),
             "{error}"

@@ -1,5 +1,4 @@
-//! Sorted keys with the versions that open snapshots still see: what [`MemoryEngine`] keeps for
-//! one column family.
+//! A multi-version sorted map: one column family of a [`MemoryEngine`].
 //!
 //! A write adds a version under the number of its batch; a reader at number `n` sees the last
 //! version at or below `n`. Without open snapshots a key has one version and a removed key none,
@@ -14,10 +13,10 @@ use bytes::Bytes;
 
 use super::Direction;
 
-/// A value from the batch of that number on; `None`: removed.
+/// A batch number and the value that it wrote; `None` is a deletion.
 type ValueVersion = (u64, Option<Bytes>);
 
-/// A key and its value, where it has one.
+/// A key and its value, if any.
 pub(super) type Entry = (Bytes, Option<Bytes>);
 
 /// One column family in memory.
@@ -25,18 +24,18 @@ pub(super) type Entry = (Bytes, Option<Bytes>);
 pub(super) struct Versions {
     /// Per key, versions by ascending number; never empty.
     keys: BTreeMap<Bytes, Vec<ValueVersion>>,
-    /// Keys that may hold versions that nobody sees once no snapshot is open.
+    /// Keys that may have old versions to drop once no snapshot is open.
     stale: Vec<Bytes>,
 }
 
 impl Versions {
-    /// The value of `key` at `number`.
+    /// Returns the value of `key` as of batch `number`.
     pub(super) fn get(&self, key: &[u8], number: u64) -> Option<&Bytes> {
         visible(self.keys.get(key)?, number)
     }
 
-    /// Sets or removes `key` from `number` on and returns what the newest value was. `keep`: an
-    /// open snapshot may need the older versions.
+    /// Sets or removes `key` as of batch `number`, and returns the previous value. If `keep`, older
+    /// versions are retained for open snapshots.
     pub(super) fn set(
         &mut self,
         key: &Bytes,
@@ -52,7 +51,7 @@ impl Versions {
         };
         let last = versions.last_mut().expect("a key has at least one version");
         if last.0 == number {
-            // The same batch again: nobody can have seen the version in between.
+            // Overwritten within one batch, so no reader can have seen the previous version.
             return std::mem::replace(&mut last.1, value);
         }
         let before = last.1.clone();
@@ -68,7 +67,7 @@ impl Versions {
         before
     }
 
-    /// Drops what only snapshots saw. Called once the last of them is gone.
+    /// Drops old versions. Called when the last snapshot is closed.
     pub(super) fn forget_stale(&mut self) {
         for key in std::mem::take(&mut self.stale) {
             let Some(versions) = self.keys.get_mut(&key) else { continue };
@@ -79,7 +78,7 @@ impl Versions {
         }
     }
 
-    /// Up to `limit` entries of `[start, end)` that are visible at `number`.
+    /// Returns up to `limit` entries of `[start, end)` that are visible at `number`.
     pub(super) fn page(
         &self,
         start: Bound<&[u8]>,
@@ -101,7 +100,7 @@ impl Versions {
         }
     }
 
-    /// Bytes of the newest keys and values of `[start, end)`.
+    /// Returns the size in bytes of the latest keys and values in `[start, end)`.
     pub(super) fn bytes(&self, start: Bound<&[u8]>, end: Bound<&[u8]>) -> u64 {
         if is_empty(start, end) {
             return 0;
@@ -119,7 +118,7 @@ fn visible(versions: &[ValueVersion], number: u64) -> Option<&Bytes> {
     versions.iter().rev().find(|version| version.0 <= number)?.1.as_ref()
 }
 
-/// `BTreeMap::range` panics for such bounds.
+/// Returns true if the range is empty. `BTreeMap::range` panics on such bounds.
 fn is_empty(start: Bound<&[u8]>, end: Bound<&[u8]>) -> bool {
     match (start, end) {
         (Bound::Included(start), Bound::Excluded(end))

@@ -1,15 +1,15 @@
-//! Large files reach the disk piece by piece. Left alone, the kernel writes a mountain of pages at once, and a
-//! sync of the log waits behind it.
+//! Incremental writeback of large files. Without it the kernel writes many dirty pages at once,
+//! which delays WAL fsyncs.
 //!
-//! Only Linux offers this. It makes nothing durable: that takes a sync.
+//! Only Linux supports this. Writeback does not make data durable; that still takes an fsync.
 
 use std::fs::File;
 use std::io::{self, Write as _};
 
-/// What a disk writes in about the time of a sync.
+/// Roughly what a disk writes in the time of one fsync.
 const PIECE_BYTES: usize = 128 << 10;
 
-/// Appends `bytes` with no more than one piece on its way to the disk, and syncs the file.
+/// Appends `bytes` with at most one piece in flight to the disk, then fsyncs the file.
 ///
 /// # Errors
 /// The file cannot be written.
@@ -21,12 +21,12 @@ pub fn write_in_pieces(mut file: &File, bytes: &[u8]) -> io::Result<()> {
     file.sync_all()
 }
 
-/// Asks the kernel to begin writing what the file has. What fails then, the next sync finds.
+/// Starts writeback of the file's dirty pages. The next fsync reports any failure.
 pub(super) fn begin(file: &File) {
     let _ = write_back(file, false);
 }
 
-/// Whoever waits is told of a failure, and the sync afterwards is not told again.
+/// Starts writeback. With `wait`, an IO error is reported here and not again by the next fsync.
 #[cfg(target_os = "linux")]
 fn write_back(file: &File, wait: bool) -> io::Result<()> {
     let flags =

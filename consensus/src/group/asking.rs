@@ -1,15 +1,16 @@
-//! A replica without a vote that hears no leader asks whether its group is still there.
+//! Probes by which a learner that has lost contact with its leader finds out why.
 //!
-//! It cannot campaign, so nobody else would ever notice it. Its leader may sleep without it, or may
-//! have removed it and forgotten it; or the group is gone, merged into another one. A sleeping
-//! leader that is asked by a member wakes up, and all go back to sleep together; a process whose
-//! group is gone says so (see [`Stranger`](crate::multi_raft::Stranger)); one whose group goes on
-//! without the asker is silent: there placement removes the replica.
+//! A learner cannot campaign, so no other peer would notice it. Its leader may have become
+//! quiescent without it, or removed it, or the group may have been merged into another. A quiescent
+//! leader that is probed by a member wakes up, and the whole group later becomes quiescent again. A
+//! node whose group was merged reports that (see [`Stranger`](crate::multi_raft::Stranger)). A
+//! group that has removed the learner does not respond; placement then removes the replica.
 //!
-//! One that sleeps asks nobody, since the beats of its leader's process vouch for it. Where they tell of
-//! other groups than sleep here (see [`QuiescentGroups`](crate::quiescence::QuiescentGroups)), it
-//! says once more that it sleeps. A leader that knows of it is silent; from everybody else it hears
-//! that it sleeps under nobody, wakes up, and finds out as above.
+//! A quiescent follower sends no probes, because its leader's liveness heartbeats cover it. If
+//! those disagree with the local set of quiescent groups (see
+//! [`QuiescentGroups`](crate::quiescence::QuiescentGroups)), it repeats its quiescence
+//! acknowledgement. A leader that still counts it as a member does not respond. Any other receiver
+//! responds with a wake-up, after which the follower probes as above.
 
 use std::hash::BuildHasher as _;
 use std::time::Duration;
@@ -22,15 +23,15 @@ use super::{GroupContext, RaftGroup, message};
 use crate::hash::FixedState;
 use crate::multi_raft::Effects;
 
-/// Silence of the leader before the others are asked. They are asked again whenever it has lasted
-/// twice as long, and at least once a minute.
+/// Time without leader contact before the first probe. Probes repeat each time that this duration
+/// has doubled, and at least once a minute.
 const ASK_AFTER: Duration = Duration::from_secs(5);
 const ASK_AGAIN: Duration = Duration::from_secs(60);
-/// Groups that lost one leader together do not ask together: each waits up to as much longer.
+/// Maximum extra delay per group, so that groups that lost the same leader do not probe at once.
 const SPREAD: Duration = Duration::from_secs(5);
 
 impl<T> RaftGroup<T> {
-    /// To be called once a tick.
+    /// Probes the other members if this is a learner and a probe is due. Called once per tick.
     pub(super) fn ask_around(&mut self, context: &GroupContext<'_>, effects: &mut Effects<T>) {
         if self.votes() || self.is_leader() {
             return;
@@ -43,7 +44,8 @@ impl<T> RaftGroup<T> {
             return;
         }
         self.asked = context.now;
-        // Those that are silent as well: a process that shares no group with this one sends no beats.
+        // Include nodes that seem down: a node that shares no group with this one sends no
+        // liveness heartbeats.
         let raft = &self.node.raft;
         let (term, last) = (raft.term, raft.raft_log.last_index());
         for to in self.others() {
@@ -51,12 +53,12 @@ impl<T> RaftGroup<T> {
         }
     }
 
-    /// The process of the leader that it sleeps under.
+    /// Returns the leader's node if this peer is a quiescent follower.
     pub(crate) fn is_quiescent_under(&self) -> Option<NodeId> {
         self.leader_node().filter(|_| self.quiescence.is_quiescent() && !self.is_leader())
     }
 
-    /// Says once more that it sleeps, where it does so under another process.
+    /// Repeats the quiescence acknowledgement if this peer is a quiescent follower.
     pub(crate) fn announce_quiescence(&self, effects: &mut Effects<T>) {
         if self.is_quiescent_under().is_some() {
             let (term, last) = (self.node.raft.term, self.node.raft.raft_log.last_index());
@@ -65,8 +67,8 @@ impl<T> RaftGroup<T> {
         }
     }
 
-    /// Whoever takes this peer for its leader, and is no member or of another term, hears that it sleeps
-    /// under nobody.
+    /// Responds to a quiescence acknowledgement with a wake-up, unless this peer leads the sender
+    /// in the sender's term.
     pub(super) fn disown(&self, envelope: &Envelope, effects: &mut Effects<T>) {
         let is_member = self.members.iter().any(|member| member.peer.0 == envelope.from_peer);
         let leads_it = self.is_leader() && is_member && self.node.raft.term == envelope.term;
@@ -74,11 +76,11 @@ impl<T> RaftGroup<T> {
             self.send(answer, effects);
         }
     }
-    /// A peer asks its leader, or a leader says that it is none of this peer's.
+    /// Handles a probe from a member, or a wake-up from a peer that is no longer this one's leader.
     ///
-    /// Whoever is no member asks in vain; so does one whose process is silent here: the group slept
-    /// without it, and wakes when it is back. Followers sleep on: awake without their leader, they would
-    /// soon elect another one.
+    /// Probes from non-members are ignored. So are probes from nodes that are considered down: the
+    /// group wakes when such a node is back. Followers stay quiescent, because without an awake
+    /// leader they would soon start an election.
     pub(crate) fn is_asked(&mut self, from: PeerId, context: &GroupContext<'_>) {
         if !self.is_leader() && self.quiescence.is_quiescent() && from.0 == self.last_leader {
             self.count_beats(context);
@@ -92,14 +94,14 @@ impl<T> RaftGroup<T> {
         }
     }
 
-    /// True where it counts for a majority.
+    /// Returns true if the local peer counts toward a quorum.
     pub(super) fn votes(&self) -> bool {
         let me = self.members.iter().find(|member| member.peer == self.peer);
         me.is_some_and(|me| me.role != Role::Learner)
     }
 }
 
-/// The answer to a peer that sleeps under one which is not here: nobody knows of it.
+/// Returns the wake-up for a quiescence acknowledgement whose addressee does not lead the sender.
 pub(crate) fn disowned(envelope: &Envelope) -> Option<Envelope> {
     let (from, to) = (PeerId(envelope.to_peer), PeerId(envelope.from_peer));
     let group = RegionId(envelope.group);

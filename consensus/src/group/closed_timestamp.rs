@@ -1,9 +1,9 @@
-//! The closed timestamp of a replica: up to which moment it has all that was acknowledged.
+//! The closed timestamp of a replica: the time up to which it has every acknowledged write.
 //!
-//! A leader that holds its lease claims, on appends and heartbeats: "whoever has applied index `c`
-//! has everything that was acknowledged at time `t`", `t` being placement's clock and `c` what is
-//! committed. Under the lease nobody else can have acknowledged anything, so the claim is true
-//! whatever becomes of the leader later. It counts here once `c` is applied.
+//! A leader with a valid lease attaches a claim to appends and heartbeats: "a replica that has
+//! applied index `c` has every write acknowledged by time `t`", with `t` from placement's clock and
+//! `c` the commit index. During the lease no other peer can acknowledge writes, so the claim stays
+//! true even if the leader is later deposed. It takes effect on a replica once `c` is applied.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -11,38 +11,38 @@ use std::time::Duration;
 use super::{GroupContext, RaftGroup};
 use crate::time::Instant;
 
-/// Claims that wait for their index. A replica that lags keeps the oldest ones.
+/// Maximum number of claims waiting for their index. A lagging replica keeps the oldest ones.
 const KEPT: usize = 16;
-/// A leader that is awake renews its lease, and its claim, that often though nobody needs it.
+/// An awake leader renews its lease and its claim at least this often, even without reads.
 const AT_LEAST: Duration = Duration::from_secs(1);
-/// Claims closer than this are one.
+/// Claims closer together than this are coalesced.
 const APART_MS: u64 = 50;
 
-/// What a leader has said.
+/// A leader's claim: a replica that has applied `commit` is up to date as of `time_ms`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct ClosedTimestampClaim {
     /// Placement's clock, in milliseconds since the Unix epoch; 0: nothing is claimed.
     pub(crate) time_ms: u64,
-    /// What must be applied.
+    /// The index that must be applied.
     pub(crate) commit: u64,
 }
 
-/// See the module.
+/// Holds claims until their index is applied.
 #[derive(Debug, Default)]
 pub(super) struct ClosedTimestampTracker {
-    /// What this peer claims as the leader.
+    /// This peer's current claim, if it is the leader.
     claim: ClosedTimestampClaim,
     waiting: VecDeque<(ClosedTimestampClaim, Instant)>,
 }
 
 impl ClosedTimestampTracker {
-    /// A claim was heard.
+    /// Records a received claim.
     pub(super) fn heard(&mut self, claim: ClosedTimestampClaim, now: Instant) {
         if claim.time_ms == 0 {
             return;
         }
         match self.waiting.back_mut() {
-            // Old news, by another way.
+            // An outdated claim that was reordered in transit.
             Some((last, _)) if claim.time_ms <= last.time_ms => {}
             Some((last, heard)) if claim.commit <= last.commit => {
                 last.time_ms = claim.time_ms;
@@ -57,7 +57,7 @@ impl ClosedTimestampTracker {
         }
     }
 
-    /// So much is applied: the newest claim that counts now, and when it was heard.
+    /// Removes the claims up to `index`. Returns the newest one's time, and when it was received.
     pub(super) fn applied(&mut self, index: u64) -> Option<(u64, Instant)> {
         let mut newest = None;
         while let Some((claim, heard)) = self.waiting.front()
@@ -71,7 +71,7 @@ impl ClosedTimestampTracker {
 }
 
 impl<T> RaftGroup<T> {
-    /// What may be claimed now, as the leader: to be called before anything leaves.
+    /// Updates the leader's claim. Must be called before messages are sent.
     pub(super) fn make_claim(&mut self, context: &GroupContext<'_>) {
         let holds = self.lease_until(context.now).is_some();
         self.closed_timestamp.claim = ClosedTimestampClaim::default();
@@ -83,7 +83,7 @@ impl<T> RaftGroup<T> {
         }
     }
 
-    /// What goes out with appends and heartbeats.
+    /// Returns the claim to attach to appends and heartbeats.
     pub(super) fn claim(&self) -> ClosedTimestampClaim {
         self.closed_timestamp.claim
     }
@@ -93,7 +93,7 @@ impl<T> RaftGroup<T> {
         self.publish_closed_timestamp();
     }
 
-    /// Something was heard or applied.
+    /// Publishes the newest claim whose index is applied.
     pub(super) fn publish_closed_timestamp(&mut self) {
         let applied = self.node.store().applied_index();
         if let Some((time_ms, heard)) = self.closed_timestamp.applied(applied) {
@@ -101,7 +101,7 @@ impl<T> RaftGroup<T> {
         }
     }
 
-    /// Once a tick: a leader that is awake and has not shown for a while that it leads does so.
+    /// Renews the lease of an awake leader whose closed timestamp is old. Called once per tick.
     pub(super) fn renew_closed_timestamp(&mut self, context: &GroupContext<'_>) {
         let stale = context.now.since(self.view.closed_timestamp().heard) >= AT_LEAST;
         if stale && context.time_ms > 0 && self.is_leader() && !self.quiescence.is_quiescent() {
@@ -132,7 +132,7 @@ mod tests {
         assert_eq!(tracker.applied(9), Some((1_100, at(2))));
         assert_eq!(tracker.applied(11), None);
         assert_eq!(tracker.applied(12), Some((1_200, at(3))));
-        assert_eq!(tracker.applied(20), None, "each is told once");
+        assert_eq!(tracker.applied(20), None, "each claim is returned once");
     }
 
     #[test]

@@ -1,10 +1,11 @@
-//! Elections of one group: who campaigns when, and who may vote.
+//! Elections and leadership transfer.
 //!
-//! Two rules on top of raft-rs's. Campaigns are staggered by the rank of the voter instead of
-//! being left to chance, so that voters do not split the vote. And a peer that heard from its
-//! leader less than [`RaftOptions::vote_promise`](crate::multi_raft::RaftOptions) ago neither votes
-//! nor campaigns, leadership transfers excepted: the lease rests on that promise. It holds across
-//! restarts, because a process that has just started votes for nobody either.
+//! Two rules are added to raft-rs. Election timeouts are staggered by voter rank instead of being
+//! random, which avoids split votes. And for
+//! [`RaftOptions::vote_promise`](crate::multi_raft::RaftOptions) after its last contact with the
+//! leader, a peer neither votes nor campaigns, except in a leadership transfer. The leader lease
+//! depends on this vote promise. It survives restarts, because a process also grants no votes for
+//! that long after it starts.
 
 use raft::{CAMPAIGN_TRANSFER, StateRole};
 
@@ -25,10 +26,10 @@ impl<T> RaftGroup<T> {
         voters.next().is_some_and(|m| m.peer == self.peer) && voters.next().is_none()
     }
 
-    /// Finds the election timeout of this peer by its rank among the voters that could follow the
-    /// leader last known: rank k campaigns k staggers after rank 0. The order starts at another
-    /// voter for each group, so that a fresh cluster's leaders do not all land on one process. To
-    /// be called whenever the members or the leader last known have changed.
+    /// Sets the election timeout from this peer's rank among the voters other than the last known
+    /// leader: rank k campaigns k stagger intervals after rank 0. The ranking starts at a different
+    /// voter for each group, so that a new cluster's leaders are spread over the nodes. Call it
+    /// whenever the members or the last known leader change.
     pub(super) fn set_timeout(&mut self) {
         let leader = self.last_leader;
         let mut voters: Vec<u64> = self
@@ -47,7 +48,7 @@ impl<T> RaftGroup<T> {
         self.stagger();
     }
 
-    /// raft-rs draws an election timeout of its own at every reset; puts ours in its place.
+    /// Overrides the random election timeout that raft-rs draws at every reset.
     pub(super) fn stagger(&mut self) {
         let timeout = self.timeout + self.apart();
         if self.node.raft.randomized_election_timeout() != timeout {
@@ -55,9 +56,9 @@ impl<T> RaftGroup<T> {
         }
     }
 
-    /// Two that know of different leaders, or members, may have the same rank and split every
-    /// vote. Where an election was lost, a voter waits for up to as many ticks more as there are
-    /// others: not as many as the other, and in the next term not as many as in this one.
+    /// Returns extra timeout ticks after a lost election. Two voters that disagree about the leader
+    /// or the members may have the same rank and would split every vote. The delay is below the
+    /// number of voters, and differs between voters and between consecutive terms.
     fn apart(&self) -> usize {
         if !self.has_campaigned_in_vain() {
             return 0;
@@ -67,7 +68,7 @@ impl<T> RaftGroup<T> {
         (before + self.node.raft.term as usize) % voters.count().max(1)
     }
 
-    /// It has voted for itself, and nobody was elected.
+    /// Returns true if this peer voted for itself and no leader was elected.
     fn has_campaigned_in_vain(&self) -> bool {
         self.node.raft.vote == self.peer.0 && self.node.raft.leader_id == 0
     }
@@ -79,7 +80,7 @@ impl<T> RaftGroup<T> {
             && self.contact.is_none_or(|contact| context.now.since(contact) >= promise)
     }
 
-    /// Campaigns if no promise forbids it.
+    /// Campaigns unless the vote promise forbids it.
     pub(super) fn campaign(&mut self, context: &GroupContext<'_>) {
         if self.is_only_voter() || self.may_vote(context) {
             let _ = self.node.campaign();
@@ -88,7 +89,7 @@ impl<T> RaftGroup<T> {
         self.wake();
     }
 
-    /// One tick. Returns true where there may be something to collect.
+    /// Advances the group by one tick. Returns true if there may be effects to collect.
     pub(crate) fn tick(&mut self, context: &GroupContext<'_>, effects: &mut Effects<T>) -> bool {
         if self.quiescence.is_quiescent() || self.is_installing() {
             return false;
@@ -101,7 +102,7 @@ impl<T> RaftGroup<T> {
         }
         let waits = !self.is_leader() && !self.is_only_voter() && !self.may_vote(context);
         if waits && self.node.raft.election_elapsed + 1 >= self.timeout {
-            // The tick would campaign, which the promise forbids: hold it back.
+            // This tick would start an election, which the vote promise forbids, so skip it.
             return !self.reads.is_idle();
         }
         self.node.tick();
@@ -113,9 +114,9 @@ impl<T> RaftGroup<T> {
         true
     }
 
-    /// False for a request for a vote that a promise forbids to give. Otherwise the promise is
-    /// the only word: raft-rs would refuse on its own until it has counted as many ticks, which
-    /// may be fewer than the time that has passed (a quiescent group does not count at all).
+    /// Returns false for a vote request that the vote promise forbids granting. Otherwise expires
+    /// raft-rs's own check, which counts ticks and can lag behind real time (a quiescent group does
+    /// not tick at all).
     pub(super) fn may_answer(&mut self, envelope: &Envelope, context: &GroupContext<'_>) -> bool {
         let asks = message::asks_for_vote(envelope.kind);
         if asks && self.has_lost_entries() {
@@ -127,7 +128,7 @@ impl<T> RaftGroup<T> {
         if !self.may_vote(context) {
             return false;
         }
-        // Those that split a vote keep their clocks: set alike, they would split the next one too.
+        // Peers that split a vote keep their timers. Aligning them would split the next vote too.
         if self.node.raft.state == StateRole::Follower && !self.has_campaigned_in_vain() {
             let raft = &mut self.node.raft;
             raft.election_elapsed = raft.election_elapsed.max(self.election_ticks.0);
@@ -135,8 +136,8 @@ impl<T> RaftGroup<T> {
         true
     }
 
-    /// The beats of the leader's process vouched for the group until `contact`; now they do not
-    /// any more, so the election clock starts as if it had run since then.
+    /// Wakes a quiescent follower whose leader's liveness heartbeats stopped at `contact`. The
+    /// election timer is set as if it had been running since then.
     pub(crate) fn wake_orphaned(&mut self, contact: Instant, context: &GroupContext<'_>) {
         if !self.quiescence.is_quiescent() || self.is_leader() {
             return;
@@ -159,13 +160,13 @@ impl<T> RaftGroup<T> {
         if (term, leader) == self.known {
             return;
         }
-        // (That a term has one leader cannot be asserted here: votes come from the network.)
+        // One leader per term cannot be asserted here, because votes are network input.
         let before = self.known.0;
-        assert!(term >= before, "{}: term {before} was known, and now {term} is", self.id);
+        assert!(term >= before, "{}: term regressed from {before} to {term}", self.id);
         if term != self.known.0 || !self.is_leader() {
             self.lease.reset();
             self.view.revoke();
-            // What the members of another term had says nothing about the log of this one.
+            // Match indexes from another term do not apply to this term's log.
             self.view.set_lowest_match(LogIndex(0));
             self.node.skip_bcast_commit(true);
         }
@@ -201,10 +202,10 @@ impl<T> RaftGroup<T> {
         }
     }
 
-    /// Offers leadership to the member on `node`, if it votes and will go on to do so, can be heard
-    /// and is not far behind, in its log or in applying: commands wait until it has taken over, or an
-    /// election timeout. One that may not have heard yet of the last change of members is told, and
-    /// gets the offer a tick later: before, it would not campaign, and commands would wait for nothing.
+    /// Transfers leadership to the member on `node`, if it is an incoming voter, is alive, and does
+    /// not lag in replication or apply. Proposals wait until the transfer ends, at most an election
+    /// timeout. If the target may not know that the last membership change is committed, it would
+    /// not campaign, so it is sent a heartbeat first and the transfer starts one tick later.
     pub(crate) fn transfer(&mut self, node: NodeId, context: &GroupContext<'_>) {
         let to = self.members.iter().find(|m| m.node == node && m.is_incoming()).copied();
         if let Some(to) = to
@@ -221,9 +222,9 @@ impl<T> RaftGroup<T> {
         }
     }
 
-    /// A leader without a vote hands over: it was elected while it was being demoted, and its
-    /// predecessor had proposed to complete that. raft-rs would let it lead on, though nobody else
-    /// could reach it with a request for a vote. A quarantined leader hands over too.
+    /// Transfers leadership away if this leader is quarantined or no longer a voter. The latter
+    /// happens if it was elected while being demoted, after its predecessor proposed to complete
+    /// the demotion. raft-rs would let it keep leading, although vote requests no longer reach it.
     fn abdicate(&mut self, context: &GroupContext<'_>) {
         let may_lead = self.votes() && !self.view.is_quarantined();
         if !self.is_leader() || may_lead || self.node.raft.lead_transferee.is_some() {
@@ -238,15 +239,15 @@ impl<T> RaftGroup<T> {
         }
     }
 
-    /// True for one that can be heard and is not far behind, in its log or in applying.
+    /// Returns true if the member is alive and does not lag in replication or apply.
     fn may_take_over(&self, member: &GroupMember, context: &GroupContext<'_>) -> bool {
         !context.nodes.is_silent(member.node)
             && self.behind(member.peer).is_some_and(|behind| behind <= MAX_BEHIND)
             && self.unapplied(member.peer) <= MAX_BEHIND
     }
 
-    /// True for one that has the commit index of the last change of members, as far as its leader
-    /// knows: what a peer knows to be committed it applies before it takes in more.
+    /// Returns true if the peer is known to have the commit index of the last membership change. A
+    /// peer applies its committed entries before it processes further messages.
     fn knows_members(&self, peer: PeerId) -> bool {
         let raft = &self.node.raft;
         raft.prs().get(peer.0).is_some_and(|it| it.committed_index >= raft.pending_conf_index)

@@ -1,9 +1,8 @@
-//! What raft-rs must not be shown: messages on which it would panic or lose its way, given the
-//! state that the peer is in. What is wrong in every state is refused by [`message::unpack`].
+//! Filters messages that would make raft-rs panic or misbehave in the peer's current state.
+//! Messages that are invalid in any state are rejected by [`message::unpack`].
 //!
-//! raft-rs trusts its peers. A message that contradicts what this peer knows comes from a peer
-//! whose disk lost entries, or from a bug; it is dropped with a word about it, and the process
-//! goes on.
+//! raft-rs trusts its peers. A message that contradicts this peer's state comes from a peer whose
+//! disk lost entries, or from a bug. It is logged and dropped, and the process continues.
 //!
 //! [`message::unpack`]: super::message::unpack
 
@@ -28,7 +27,7 @@ pub(super) fn check(message: &Message, raft: &Raft<GroupLog>) -> Result<(), BadE
         MessageType::MsgAppendResponse if message.index > last && message.term >= raft.term => {
             Err(BadEnvelope::BeyondOurLog { last, claimed: message.index })
         }
-        // Nobody can answer a request for a vote that has not left: it leaves after the write.
+        // A vote request is sent only after the log is persisted, so this response is unsolicited.
         MessageType::MsgRequestVoteResponse | MessageType::MsgRequestPreVoteResponse
             if log.persisted != last =>
         {
@@ -38,7 +37,7 @@ pub(super) fn check(message: &Message, raft: &Raft<GroupLog>) -> Result<(), BadE
     }
 }
 
-/// True for what only a leader says.
+/// Returns true for message types that only a leader sends.
 pub(super) fn is_from_leader(kind: MessageType) -> bool {
     matches!(kind, MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot)
 }

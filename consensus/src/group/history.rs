@@ -1,9 +1,9 @@
-//! What the engine has of a group's log, for whoever applies it beside the group itself.
+//! Reads a group's persisted log directly from the engine, bypassing the group.
 //!
-//! A region that is merged into its neighbour is brought up to its last entry by the neighbour's
-//! state machine, whatever its own group knows to be committed by then. That is sound only up to an
-//! entry that is known to be committed and to be durable in this engine: up to there a log never
-//! changes again. Entries that are not applied are never truncated.
+//! In a merge, the target's state machine applies the source's remaining entries, regardless of the
+//! source group's own commit index. This is safe only up to an entry that is known to be committed
+//! and durable in this engine, because that prefix of the log never changes. Unapplied entries are
+//! never truncated.
 
 use std::ops::ControlFlow;
 
@@ -15,11 +15,11 @@ use super::records::{self, BadRecord};
 use crate::engine::{Cf, Direction, EngineError, Reader};
 use crate::multi_raft::Committed;
 
-/// The entries of a group behind `after`, up to and including `to`, without tokens: as many as fit
-/// into `bytes`, at least one. Never empty where `after` is below `to`.
+/// Returns a group's entries in `(after, to]`, without tokens: as many as fit into `bytes`, but at
+/// least one if `after` is below `to`.
 ///
 /// # Errors
-/// The engine, an entry that cannot be read, or one that is missing ([`EngineError::Corrupt`]).
+/// The engine fails, or an entry is unreadable or missing ([`EngineError::Corrupt`]).
 pub fn durable_entries<T>(
     reader: &dyn Reader,
     group: RegionId,
@@ -64,10 +64,10 @@ pub fn durable_entries<T>(
     }
 }
 
-/// The last entry that the engine has of a group, committed or not.
+/// Returns the index of a group's last persisted entry, committed or not.
 ///
 /// # Errors
-/// The engine.
+/// The engine fails.
 pub fn last_entry(reader: &dyn Reader, group: RegionId) -> Result<Option<LogIndex>, EngineError> {
     let (low, high) = (records::entry_key(group, 0), records::entry_key(group, u64::MAX));
     let mut last = None;
@@ -88,10 +88,10 @@ fn parse<T>(group: RegionId, index: u64, value: &[u8]) -> Result<Committed<T>, B
     Ok(Committed { index, term, data, tokens: Vec::new(), changes_members })
 }
 
-/// True where the engine has any record of a group: log, hard state or truncated state.
+/// Returns true if the engine has any record of a group: log, hard state or truncated state.
 ///
 /// # Errors
-/// The engine.
+/// The engine fails.
 pub fn has_records(reader: &dyn Reader, group: RegionId) -> Result<bool, EngineError> {
     let (start, end) = records::group_bounds(group);
     let mut found = false;

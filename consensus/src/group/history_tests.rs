@@ -1,4 +1,4 @@
-//! Entries as the engine has them, for whoever applies them beside their group.
+//! Tests reading a group's persisted log directly from the engine.
 
 use quorate_proto::LogIndex;
 use raft::eraftpb::{Entry, EntryType};
@@ -9,7 +9,7 @@ use crate::group::forget_group;
 
 const GROUP: RegionId = RegionId(7);
 
-/// Entries 6 to 10 of two groups, of which one changes members.
+/// Returns an engine with entries 6 to 10 of two groups. Entry 9 is a membership change.
 fn written() -> MemoryEngine {
     let engine = MemoryEngine::new();
     let mut batch = WriteBatch::new();
@@ -42,7 +42,7 @@ fn entries_come_in_order_as_the_state_machine_gets_them() {
     assert_eq!(read(&engine, 9, 9, usize::MAX).unwrap(), [0; 0]);
     let entries = durable_entries::<()>(&engine, GROUP, LogIndex(7), LogIndex(9), 1_000).unwrap();
     assert_eq!((entries[0].term, &entries[0].data[..]), (Term(6), &b"r7 8"[..]));
-    assert_eq!(&entries[1].data[..], b"context", "of a change of members, what came with it");
+    assert_eq!(&entries[1].data[..], b"context", "a membership change yields its context");
 }
 
 #[test]

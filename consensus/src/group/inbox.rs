@@ -1,4 +1,4 @@
-//! Messages from other peers: checked, taken note of, and handed to raft-rs.
+//! Validates incoming messages and steps them into raft-rs.
 
 use quorate_proto::PeerId;
 use quorate_proto::wire::peer::Envelope;
@@ -11,7 +11,7 @@ use super::{GroupContext, RaftGroup, guard, message};
 use crate::multi_raft::Effects;
 
 impl<T> RaftGroup<T> {
-    /// A message from a peer of the group.
+    /// Handles a message from another peer of the group.
     pub(crate) fn step(
         &mut self,
         envelope: Envelope,
@@ -53,7 +53,7 @@ impl<T> RaftGroup<T> {
             && message::asks_for_vote(envelope.kind)
             && envelope.term > self.node.raft.term
         {
-            // It would not ask if it still led.
+            // A leader that requests votes has stepped down.
             self.wake();
         }
         if !self.may_answer(&envelope, context) {
@@ -67,7 +67,7 @@ impl<T> RaftGroup<T> {
             .and_then(|message| guard::check(&message, &self.node.raft).map(|()| message));
         let mut message = match checked {
             Ok(message) => message,
-            // Late answers, of which a restart with many groups makes many.
+            // Late vote responses are common after a restart with many groups.
             Err(error @ BadEnvelope::Unasked) => {
                 tracing::debug!(group = %self.id, %error, "dropped a message");
                 return;
@@ -102,18 +102,18 @@ impl<T> RaftGroup<T> {
         let is_answer = kind == MessageType::MsgHeartbeatResponse;
         let quiet = kind == MessageType::MsgHeartbeat || is_answer;
         if is_answer && self.quiescence.is_quiescent() && message.term <= self.node.raft.term {
-            // Answered before its sender agreed to sleep: no reason to wake up again. Or a late
-            // heartbeat woke its sender: a learner would not find back to sleep by itself.
+            // Either the response predates its sender's quiescence, which is no reason to wake up,
+            // or a late heartbeat woke the sender. A learner would not quiesce again on its own.
             self.propose_quiescence_again(PeerId(message.from), effects);
             return;
         }
-        // What an earlier leader or candidate said wakes nobody.
+        // Messages from an earlier term do not wake the group.
         let is_over = message.term != 0 && message.term < self.node.raft.term;
         if !is_over && (self.quiescence.is_quiescent() || !quiet) {
             self.wake();
         }
         if let Err(error) = self.step_raft(message) {
-            tracing::debug!(group = %self.id, %error, "raft refused a message");
+            tracing::debug!(group = %self.id, %error, "raft rejected a message");
         }
         self.stagger();
     }

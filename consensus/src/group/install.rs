@@ -1,9 +1,9 @@
-//! Snapshots of one group: asking for one to be sent, and installing one that came.
+//! Requests snapshots for lagging members, and installs received ones.
 //!
-//! The data travels apart from Raft: it lies in a staged file once the message arrives here.
-//! raft-rs sees only index, term and configuration. From the moment it accepts a snapshot until
-//! the state machine has installed it, the group takes no messages and does not tick; what it
-//! would miss is sent again.
+//! Snapshot data is transferred outside Raft and is already in a staged file when the message
+//! arrives here. raft-rs sees only the index, term and configuration. From the time raft-rs accepts
+//! a snapshot until the state machine has installed it, the group drops messages and does not tick.
+//! The leader resends what was dropped.
 
 use bytes::Bytes;
 use quorate_proto::wire::peer::Envelope;
@@ -23,7 +23,7 @@ pub(crate) struct Staged {
     pub(crate) state: Bytes,
 }
 
-/// A snapshot that is being installed, and what waits for it.
+/// A snapshot being installed, and the messages held until it is done.
 pub(crate) struct Installing {
     id: String,
     index: u64,
@@ -33,13 +33,13 @@ pub(crate) struct Installing {
 }
 
 impl<T> RaftGroup<T> {
-    /// True from the acceptance of a snapshot until it is installed.
+    /// Returns true from the acceptance of a snapshot until it is installed.
     pub(super) fn is_installing(&self) -> bool {
         self.installing.is_some() || self.node.raft.raft_log.unstable_snapshot().is_some()
     }
 
-    /// A message that came with a staged file has been stepped: keeps the file if raft-rs took
-    /// the snapshot, otherwise asks for its removal.
+    /// Keeps the staged file of a snapshot message if raft-rs accepted the snapshot, and otherwise
+    /// requests its removal. Call it after stepping the message.
     pub(super) fn keep_or_discard(&mut self, staged: Staged, effects: &mut Effects<T>) {
         let accepted = self.node.raft.raft_log.unstable_snapshot().is_some();
         if accepted && self.incoming.is_none() {
@@ -68,8 +68,8 @@ impl<T> RaftGroup<T> {
         });
         let mut batch = WriteBatch::new();
         self.node.mut_store().restore(index, term, conf, hard, &mut batch);
-        // No messages are taken once a snapshot is accepted, so there is nothing behind it; if
-        // there were, it would have to be in the log before raft-rs believes that it is.
+        // No entries should follow the snapshot, because messages are dropped once it is accepted.
+        // Any that do must be in the log before raft-rs considers them persisted.
         self.node.mut_store().append(ready.take_entries(), &mut batch);
         let number = ready.number();
         self.node.advance_append_async(ready);
@@ -92,7 +92,7 @@ impl<T> RaftGroup<T> {
         });
     }
 
-    /// The snapshot under way is installed.
+    /// Completes the installation of the snapshot at `index`.
     pub(crate) fn installed(
         &mut self,
         index: u64,
@@ -122,7 +122,7 @@ impl<T> RaftGroup<T> {
         self.wake();
     }
 
-    /// raft-rs wants a snapshot sent.
+    /// Turns a snapshot message of raft-rs into a request to build and send a snapshot.
     pub(super) fn ask_for_snapshot(&self, message: &Message, effects: &mut Effects<T>) {
         if let Some(node) = self.node_of(message.to) {
             effects.snapshots.push(MakeSnapshot {
@@ -136,7 +136,7 @@ impl<T> RaftGroup<T> {
         }
     }
 
-    /// True while raft-rs waits for the outcome of that snapshot.
+    /// Returns true if raft-rs is still waiting for the outcome of this snapshot.
     pub(crate) fn wants_snapshot(&self, make: &MakeSnapshot) -> bool {
         let progress = self.node.raft.prs().get(make.to.0);
         self.is_leader()
@@ -144,12 +144,12 @@ impl<T> RaftGroup<T> {
             && progress.is_some_and(|progress| progress.state == ProgressState::Snapshot)
     }
 
-    /// The data of a snapshot for `to` was read.
+    /// Records the index at which the snapshot for `to` was taken.
     pub(crate) fn snapshot_taken(&mut self, to: PeerId, index: LogIndex) {
         self.transfers.insert(to.0, index.0);
     }
 
-    /// A snapshot for `to` was delivered, or lost.
+    /// Reports to raft-rs whether the snapshot for `to` was delivered.
     pub(crate) fn snapshot_sent(&mut self, to: PeerId, delivered: bool) {
         if !delivered {
             self.transfers.remove(&to.0);

@@ -1,23 +1,21 @@
-//! The leader's lease: until when this peer may answer reads on its own.
+//! The leader lease, during which the leader serves reads without a quorum round trip.
 //!
-//! The lease is counted from the *sending* of something a majority then answered: a read-index
-//! round, or entries of this term that have committed. Every follower that answered refuses votes
-//! for [`RaftOptions::vote_promise`](crate::multi_raft::RaftOptions) after it heard from the
-//! leader, which is longer than the lease by half, so that a clock that runs up to a third too slow
-//! breaks nothing. A pause of the process is no danger either: readers look at the clock after
-//! reading.
+//! The lease runs from the time the leader *sent* something that a quorum then acknowledged: a
+//! ReadIndex round, or entries of this term that have committed. Each acknowledging follower grants
+//! no votes for [`RaftOptions::vote_promise`](crate::multi_raft::RaftOptions) after that contact.
+//! The promise is 1.5 times the lease, which tolerates a clock that runs up to a third too slow.
+//! Process pauses are safe too, because readers check the lease again after reading.
 //!
-//! A change of members does not touch it. Configurations that follow each other share a voter in
-//! any two of their majorities, so whoever is elected by the next one needs the vote of somebody
-//! who has promised. And by the time the one after that is in force, the entry that entered it was
-//! answered by a majority of its voters, after the lease was asked for or together with it: they
-//! have promised as well. A leader never proposes its own demotion, but it can commit one that its
-//! predecessor proposed. It then holds no lease and confirms no read, because a single remaining voter
-//! elects itself without regard to its promise.
+//! Membership changes do not affect the lease. Any quorums of two consecutive configurations
+//! intersect, so a leader elected under the next one needs the vote of a peer that has promised.
+//! Before the configuration after that takes effect, a quorum of its voters has acknowledged its
+//! entry, no earlier than the lease was requested, so they have promised too. A leader never
+//! proposes its own demotion, but it can commit one that its predecessor proposed. It then holds no
+//! lease and confirms no read, because a sole remaining voter elects itself despite its promise.
 //!
-//! It is void while a command that changes the region is under way (a new leader elsewhere may
-//! know of the change first), and for the rest of the term once leadership was offered to another
-//! peer, who then does not wait for the promise.
+//! The lease is suspended while a command that changes the region is in flight, because a new
+//! leader elsewhere may apply the change first. It is forfeited for the rest of the term once a
+//! leadership transfer starts, because the target does not wait for the promise.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -44,19 +42,19 @@ impl LeaseClock {
         }
     }
 
-    /// How long a lease lasts.
+    /// Returns the lease duration.
     pub(crate) fn length(&self) -> Duration {
         self.length
     }
 
-    /// A term begins or ends: nothing of before counts.
+    /// Clears all state when a term begins or ends.
     pub(crate) fn reset(&mut self) {
         *self = Self::new(self.length);
     }
 
-    /// Entries up to `index` are about to be sent.
+    /// Records that entries up to `index` are about to be sent.
     pub(crate) fn proposed(&mut self, index: u64, now: Instant) {
-        // Out of order, an entry would extend the lease from a moment that nobody has confirmed.
+        // An out-of-order entry would extend the lease from a time that no quorum confirmed.
         assert!(
             self.proposed.back().is_none_or(|(last, _)| *last <= index),
             "the log of a leader only grows"
@@ -64,7 +62,7 @@ impl LeaseClock {
         self.proposed.push_back((index, now));
     }
 
-    /// Entries up to `index` are committed.
+    /// Extends the lease from the send time of the entries committed up to `index`.
     pub(crate) fn committed(&mut self, index: u64) {
         while let Some(&(proposed, sent)) = self.proposed.front() {
             if proposed > index {
@@ -75,7 +73,7 @@ impl LeaseClock {
         }
     }
 
-    /// A majority answered a round that was sent then.
+    /// Extends the lease from the send time of a ReadIndex round that a quorum confirmed.
     pub(crate) fn confirmed(&mut self, sent: Instant) {
         self.extend(sent);
     }
@@ -84,22 +82,22 @@ impl LeaseClock {
         self.until = self.until.max(sent + self.length);
     }
 
-    /// A command that changes the region was proposed at `index`.
+    /// Suspends the lease until the region-changing command at `index` is applied.
     pub(crate) fn suspend(&mut self, index: u64) {
         self.suspended_until_applied = self.suspended_until_applied.max(index);
     }
 
-    /// True while such a command is not applied.
+    /// Returns true if a region-changing command is not applied yet.
     pub(crate) fn is_suspended(&self, applied: u64) -> bool {
         applied < self.suspended_until_applied
     }
 
-    /// Leadership was offered to another peer.
+    /// Forfeits the lease for the rest of the term, because of a leadership transfer.
     pub(crate) fn give_up(&mut self) {
         self.given_up = true;
     }
 
-    /// Until when reads may be served, the log being applied up to `applied`.
+    /// Returns the lease's expiry, given the applied index, or `None` if there is no usable lease.
     pub(crate) fn valid_until(&self, applied: u64) -> Option<Instant> {
         let valid =
             !self.given_up && !self.is_suspended(applied) && self.until != Instant::default();

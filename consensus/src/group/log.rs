@@ -1,9 +1,9 @@
-//! A group's log as raft-rs sees it: a tail of entries in memory over the records of the engine.
+//! raft-rs's `Storage` for one group: an in-memory tail of entries on top of the engine.
 //!
-//! Entries stay in memory from the moment raft-rs hands them out for writing until they are
-//! applied here and known to the members that can be reached; older ones are read from the
-//! engine inside `step` (a follower that lags by more than the tail is rare, the read is bounded
-//! by raft-rs's message size, and the `raft` column family is small enough to stay in memory).
+//! Entries stay in memory from the time raft-rs hands them out for writing until they are applied
+//! locally and replicated to all reachable members. Older ones are read from the engine inside
+//! `step`. That is acceptable because followers rarely lag beyond the tail, raft-rs's message size
+//! bounds the read, and the `raft` column family is small enough to stay cached.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -30,8 +30,8 @@ pub(crate) struct GroupLog {
     tail_bytes: usize,
     /// Bytes of all entries after the truncated one, as far as known.
     bytes: u64,
-    /// An engine error met inside raft-rs, which only knows "storage error": the caller of `step`
-    /// takes it from here.
+    /// An engine error that occurred inside raft-rs, which reports only a generic storage error.
+    /// The caller of `step` takes it from here.
     failed: RefCell<Option<EngineError>>,
 }
 
@@ -44,7 +44,7 @@ fn size_of(entry: &Entry) -> usize {
 }
 
 impl GroupLog {
-    /// Loads what the engine has of a group; a group without records starts empty at `applied`.
+    /// Loads a group's log state from the engine. A group without records starts with an empty log.
     pub(crate) fn load(
         engine: Arc<dyn Engine>,
         group: RegionId,
@@ -54,7 +54,7 @@ impl GroupLog {
         let bad = |error: records::BadRecord| corrupt(group, error);
         let mut hard = match engine.get(Cf::Raft, &records::hard_state_key(group))? {
             Some(value) => records::parse_hard_state(group, &value).map_err(bad)?,
-            // raft-rs cannot speak in term 0.
+            // raft-rs treats messages of term 0 as local.
             None => HardState { term: applied.1.max(1), ..HardState::default() },
         };
         let truncated = match engine.get(Cf::Raft, &records::truncated_key(group))? {
@@ -81,7 +81,7 @@ impl GroupLog {
         }
         hard.commit = hard.commit.max(applied.0);
         if last.0 < hard.commit {
-            let reason = format!("it ends at {} but {} is committed", last.0, hard.commit);
+            let reason = format!("last index {} is below commit index {}", last.0, hard.commit);
             return Err(corrupt(group, reason));
         }
         Ok(Self {
@@ -125,10 +125,10 @@ impl GroupLog {
         let Some(first) = entries.first().map(|entry| entry.index) else { return };
         let old_last = self.last.0;
         let (group, commit) = (self.group, self.hard.commit);
-        assert!(first > commit, "{group}: entry {first} is replaced, and {commit} is committed");
+        assert!(first > commit, "{group}: append at {first} would overwrite committed index {commit}");
         assert!(
             first <= old_last + 1,
-            "{group}: its log ends at {old_last}, and goes on at {first}"
+            "{group}: gap in the log: last index {old_last}, append at {first}"
         );
         while self.tail.back().is_some_and(|entry| entry.index >= first) {
             if let Some(entry) = self.tail.pop_back() {
@@ -154,29 +154,29 @@ impl GroupLog {
 
     pub(crate) fn set_hard_state(&mut self, hard: HardState, batch: &mut WriteBatch) {
         let (old, group) = (&self.hard, self.group);
-        assert!(hard.term >= old.term, "{group}: term {} falls to {}", old.term, hard.term);
+        assert!(hard.term >= old.term, "{group}: term regressed from {} to {}", old.term, hard.term);
         // Two votes in one term elect two leaders.
         let is_free = hard.term > old.term || old.vote == 0;
         assert!(is_free || hard.vote == old.vote, "{group}: a second vote in term {}", old.term);
-        assert!(hard.commit >= old.commit, "{group}: what is committed falls to {}", hard.commit);
+        assert!(hard.commit >= old.commit, "{group}: commit index regressed to {}", hard.commit);
         records::put_hard_state(self.group, &hard, batch);
         self.hard = hard;
     }
 
     pub(crate) fn note_commit(&mut self, commit: u64) {
         let (group, known) = (self.group, self.hard.commit);
-        assert!(commit >= known, "{group}: {known} was committed, and now {commit} is");
+        assert!(commit >= known, "{group}: commit index regressed from {known} to {commit}");
         self.hard.commit = commit;
     }
 
     pub(crate) fn set_applied(&mut self, index: u64, term: u64) {
         let (group, known) = (self.group, self.applied);
-        assert!((index, term) >= known, "{group}: {known:?} was applied, and now {index} is");
-        assert!(index <= self.last.0, "{group}: entry {index} is applied, and not in its log");
+        assert!((index, term) >= known, "{group}: applied regressed from {known:?} to {index}");
+        assert!(index <= self.last.0, "{group}: applied index {index} is beyond the log");
         self.applied = (index, term);
     }
 
-    /// Forgets entries of the tail up to `index`; they can be read from the engine.
+    /// Evicts applied entries up to `index` from the tail. They can still be read from the engine.
     pub(crate) fn shrink_tail(&mut self, index: u64) {
         let index = index.min(self.applied.0);
         while self.tail.front().is_some_and(|entry| entry.index <= index) {
@@ -229,7 +229,7 @@ impl GroupLog {
         records::put_hard_state(group, &self.hard, batch);
     }
 
-    /// Replaces the whole log by "everything up to the snapshot".
+    /// Discards the whole log and restarts it at a snapshot's index.
     pub(crate) fn restore(
         &mut self,
         index: u64,
@@ -241,7 +241,7 @@ impl GroupLog {
         let (group, commit) = (self.group, self.hard.commit);
         assert!(
             index >= commit,
-            "{group}: a snapshot at {index} takes {commit} back, which is committed"
+            "{group}: snapshot index {index} is below commit index {commit}"
         );
         let (start, end) = records::entry_bounds(self.group);
         batch.delete_range(Cf::Raft, start, end);
@@ -332,7 +332,7 @@ impl Storage for GroupLog {
         // Without a limit raft-rs needs the whole range: it reads once to find membership changes.
         let mut entries = match low < tail_first {
             true => self.read(low, high.min(tail_first), limit)?,
-            // Mostly it is one, for which a vector that grows would take room for four.
+            // Usually there is one entry, and a growing vector would allocate four.
             false => Vec::with_capacity(1),
         };
         let next = low + entries.len() as u64;
@@ -383,8 +383,8 @@ impl Storage for GroupLog {
         Ok(self.last.0)
     }
 
-    /// Only what raft-rs needs to know: the data is produced when the message leaves, and may
-    /// then end at a later index.
+    /// Returns only the metadata. The data is read when the snapshot is sent, possibly at a later
+    /// index.
     fn snapshot(&self, request_index: u64, _to: u64) -> raft::Result<Snapshot> {
         if self.applied.0 < request_index || self.applied.0 == 0 {
             return Err(raft::Error::Store(StorageError::SnapshotTemporarilyUnavailable));

@@ -1,15 +1,15 @@
-//! Changes of a group's members: the leader's checks, what raft-rs is told, and what follows here.
+//! Membership changes: the leader's checks, the proposal to raft-rs, and applying the result.
 //!
-//! raft-rs makes an empty entry of a change that it does not like and says nothing. So everything
-//! it would object to is checked before, and more; and only what the state machine has applied
-//! counts. The change that raft-rs is given then is derived again from the members before and
-//! after: what travels in the entry's data is for the leader's raft-rs only, and is never parsed
-//! from the network.
+//! raft-rs silently turns a change that it rejects into an empty entry. So all its conditions, and
+//! some more, are checked beforehand, and only changes that the state machine has applied take
+//! effect. The `ConfChangeV2` applied to raft-rs is derived again from the old and new member
+//! lists. The copy in the entry's data serves only the leader's raft-rs and is never parsed from
+//! the network.
 //!
-//! A configuration is in force from its application on, not from its place in the log. That is
-//! safe because nobody proposes the next one before it has applied this one, and nobody campaigns
-//! while it knows of a committed one that it has not applied. It must not forget that by a restart:
-//! the commit index is persisted with every entry that changes members (see [`super::ready`]).
+//! A configuration takes effect when it is applied, not when it is appended. This is safe because a
+//! leader proposes the next change only after applying this one, and a peer does not campaign while
+//! it knows of a committed but unapplied change. To keep that knowledge across restarts, the commit
+//! index is persisted with every membership change entry (see [`super::ready`]).
 
 use bytes::Bytes;
 use quorate_proto::{NodeId, PeerId};
@@ -22,22 +22,22 @@ pub(super) use crate::multi_raft::MAX_BEHIND;
 use crate::multi_raft::members::{ConfigurationStep, replaces_only_voter, step_between};
 use crate::multi_raft::{Effects, GroupMember, MembersRefusal, RaftRefusal, Reply, Side, conf_of};
 
-/// Peers outside of the members that one remembers.
+/// Maximum number of non-member senders whose nodes are remembered.
 const MAX_CALLERS: usize = 32;
 
-/// What the leader knows of its members.
+/// The leader's view of its members' liveness and progress.
 pub(super) trait MemberKnowledge {
-    /// Whether the member's process can be heard.
+    /// Returns true if the member's node is alive.
     fn is_live(&self, member: &GroupMember) -> bool;
-    /// Entries that a peer lacks; `None` where only a snapshot helps.
+    /// Returns the number of entries that a peer lacks, or `None` if it needs a snapshot.
     fn behind(&self, peer: PeerId) -> Option<u64>;
-    /// Committed entries that a peer has not applied yet; 0 where it does not say.
+    /// Returns the number of committed entries that a peer has not applied; 0 if it is not known.
     fn unapplied(&self, peer: PeerId) -> u64;
 }
 
-/// Whether the step may be proposed by `leader`: it keeps its vote, or gives it to the one that comes
-/// in its place as the only voter; both configurations have a majority that can be heard, and whoever
-/// is promoted is close enough, in its log and in applying.
+/// Checks that `leader` may propose the step. The leader must stay a voter, unless it is the only
+/// voter and is being replaced. Both configurations must have a live quorum. Promoted learners must
+/// be caught up in replication and apply.
 pub(super) fn check_step(
     step: &ConfigurationStep,
     (present, wanted): (&[GroupMember], &[GroupMember]),
@@ -75,7 +75,7 @@ pub(super) fn check_step(
     Ok(())
 }
 
-/// Majorities are counted by what the members are, on each side of the configuration.
+/// Checks that both the incoming and the outgoing voters have a live quorum.
 fn check_quorum(
     side: Side,
     members: &[GroupMember],
@@ -94,7 +94,7 @@ fn check_quorum(
     }
 }
 
-/// The step in the words of raft-rs; joint configurations are always explicit.
+/// Converts a step to a raft-rs change. Joint configurations are always left explicitly.
 pub(super) fn conf_change(step: &ConfigurationStep) -> ConfChangeV2 {
     let single = |kind: ConfChangeType, peer: &PeerId| {
         let mut single = ConfChangeSingle { node_id: peer.0, ..ConfChangeSingle::default() };
@@ -115,13 +115,13 @@ pub(super) fn conf_change(step: &ConfigurationStep) -> ConfChangeV2 {
             change.changes = promoted.chain(demoted).collect::<Vec<_>>().into();
             change.set_transition(ConfChangeTransition::Explicit);
         }
-        // raft-rs takes the empty change for leaving.
+        // An empty change leaves the joint configuration.
         ConfigurationStep::LeaveJoint => {}
     }
     change
 }
 
-/// The leader's knowledge, taken from a group.
+/// Implements [`MemberKnowledge`] from a group's state.
 struct GroupKnowledge<'a, T> {
     group: &'a RaftGroup<T>,
     context: &'a GroupContext<'a>,
@@ -140,7 +140,7 @@ impl<T> MemberKnowledge for GroupKnowledge<'_, T> {
 }
 
 impl<T> RaftGroup<T> {
-    /// Proposes a change of members; answers at once where a rule stands in the way.
+    /// Proposes a membership change, or rejects it immediately if it violates a rule.
     pub(crate) fn change_members(
         &mut self,
         members: &[GroupMember],
@@ -191,26 +191,26 @@ impl<T> RaftGroup<T> {
         let log = &self.node.raft.raft_log;
         match log.unstable_entries().last() {
             Some(entry) if entry.entry_type == EntryType::EntryConfChangeV2 => Ok(entry.index),
-            // It became an empty entry, which says nothing to anybody.
+            // raft-rs turned it into an empty entry, which has no effect.
             Some(_) | None => Err(MembersRefusal::Dropped.into()),
         }
     }
 
-    /// The state machine has applied a change of members. Returns false where the local peer is
-    /// none of them any more.
+    /// Applies to raft-rs a membership change that the state machine has applied. Returns false if
+    /// the local peer was removed.
     pub(crate) fn reconfigured(&mut self, members: Vec<GroupMember>) -> bool {
         if !members.iter().any(|member| member.peer == self.peer) {
             return false;
         }
         if self.is_installing() {
-            // Raft has taken a snapshot since the entry was handed out: its configuration is a
-            // later one already, and what the members are then comes with the installation.
+            // raft-rs has accepted a snapshot since the entry was handed out, so it already has a
+            // later configuration. The installation sets the members.
             return true;
         }
         let step = match step_between(&self.members, &members) {
             Ok(step) => step,
             Err(error) => panic!(
-                "the state machine of {} agreed to members that are no step: {error}; {:?} to \
+                "the state machine of {} applied an invalid membership change: {error}; {:?} to \
                  {members:?}",
                 self.id, self.members
             ),
@@ -222,7 +222,7 @@ impl<T> RaftGroup<T> {
                 "raft's configuration of {} is {conf:?} instead of {wanted:?}",
                 self.id
             ),
-            Err(error) => panic!("raft refuses {step:?} of {}: {error}", self.id),
+            Err(error) => panic!("raft rejected {step:?} of {}: {error}", self.id),
         }
         self.node.mut_store().conf = wanted;
         self.members = members;
@@ -235,9 +235,9 @@ impl<T> RaftGroup<T> {
         true
     }
 
-    /// A peer learns where to answer one that is not among the members it knows of: it has none
-    /// yet, or it has not applied the change that brought the other one in. Without an answer a
-    /// new voter could not win the votes of those that lag.
+    /// Records the node of a sender that is not a known member, so that responses can reach it.
+    /// This peer may be uninitialized, or may not have applied the change that added the sender.
+    /// Without this, a new voter could not win the votes of lagging peers.
     pub(crate) fn meet(&mut self, peer: u64, node: NodeId) {
         let is_member = self.members.iter().any(|member| member.peer.0 == peer);
         if !is_member && (self.callers.len() < MAX_CALLERS || self.callers.contains_key(&peer)) {

@@ -1,4 +1,4 @@
-//! The leader's rules beyond the shape of a step, and what raft-rs makes of each step.
+//! Tests the leader's checks of membership changes, and their effect on raft-rs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,7 @@ use raft::{Config, RawNode};
 
 use super::*;
 
-/// Only a snapshot helps.
+/// Marks a peer that needs a snapshot.
 const NO_DATA: u64 = u64::MAX;
 
 struct Known {
@@ -31,7 +31,7 @@ impl MemberKnowledge for Known {
     }
 }
 
-/// `1 2l 3i 4d`: peer k on process k.
+/// Parses a member list such as `1 2l 3i 4d`. Peer k is on node k.
 fn members(list: &str) -> Vec<GroupMember> {
     let member = |word: &str| {
         let digits = word.trim_end_matches(['l', 'i', 'd']);
@@ -51,7 +51,7 @@ fn members(list: &str) -> Vec<GroupMember> {
 fn a_step_needs_live_majorities_a_leader_that_stays_and_learners_that_are_close() {
     use MembersRefusal as R;
     let behind = |peer, behind| Err(R::Behind { peer: PeerId(peer), behind });
-    // Present, wanted, silent processes, (peer, entries behind), what the leader p1 says.
+    // Current members, new members, dead nodes, (peer, entries behind), result on leader p1.
     type Row = (&'static str, &'static str, &'static [u64], Option<(u64, u64)>, Result<(), R>);
     let table: [Row; 24] = [
         ("1 2 3", "1 2 3 4l", &[], None, Ok(())),
@@ -61,7 +61,7 @@ fn a_step_needs_live_majorities_a_leader_that_stays_and_learners_that_are_close(
         ("1 2 3", "1 2 3 4l", &[4], None, Ok(())),
         ("1 2 3 4l 5l", "1 2 3 4l", &[2, 3], None, Err(R::NoQuorum(Side::Present))),
         ("1 2 3 4l", "1 2 3", &[4], None, Ok(())),
-        // A swap of a dead voter; one that would lean on a dead newcomer.
+        // Replacing a dead voter; a change whose quorum would depend on a dead new voter.
         ("1 2 3 4l", "1 2 3d 4i", &[3], None, Ok(())),
         ("1 2 3 4l", "1 2d 3 4i", &[3, 4], None, Err(R::NoQuorum(Side::Next))),
         ("1 2 3 4l 5l", "1 2d 3d 4i 5i", &[4, 5], None, Err(R::NoQuorum(Side::Next))),
@@ -69,7 +69,7 @@ fn a_step_needs_live_majorities_a_leader_that_stays_and_learners_that_are_close(
         ("1 2 3 4 5 6l", "1 2d 3 4 5 6i", &[6], None, Err(R::Silent(PeerId(6)))),
         ("1 2 3 4l", "1 2 3d 4i", &[], Some((4, NO_DATA)), Err(R::NoData(PeerId(4)))),
         ("1 2l 3l", "1 2i 3i", &[2, 3], None, Err(R::NoQuorum(Side::Next))),
-        // The leader goes.
+        // The leader would be demoted.
         ("1 2 3 4l", "1d 2 3 4i", &[], None, Err(R::LeaderDemoted)),
         ("1d 2 3 4i", "1l 2 3 4", &[], None, Err(R::LeaderDemoted)),
         // The only voter enters a joint configuration in which it still votes, and cannot leave it.
@@ -112,10 +112,10 @@ fn a_learner_that_has_the_log_must_have_applied_it_too() {
     assert_eq!(answer(4, MAX_BEHIND), Ok(()));
     let behind = MAX_BEHIND + 1;
     assert_eq!(answer(4, behind), Err(MembersRefusal::Applying { peer: PeerId(4), behind }));
-    assert_eq!(answer(2, behind), Ok(()), "who votes already is not asked");
+    assert_eq!(answer(2, behind), Ok(()), "existing voters are not checked");
 }
 
-/// raft-rs in the configuration of these members, as after a restart.
+/// Creates a raft-rs node with these members, as after a restart.
 fn raft_of(members: &[GroupMember]) -> RawNode<MemStorage> {
     let store = MemStorage::new();
     store.wl().set_conf_state(message::unpack_conf(conf_of(members)));
@@ -123,7 +123,7 @@ fn raft_of(members: &[GroupMember]) -> RawNode<MemStorage> {
     RawNode::new(&config, store, &slog::Logger::root(slog::Discard, slog::o!())).unwrap()
 }
 
-/// A member list that `present` may become: by adding, removing, or turning some of them.
+/// Derives a candidate member list by adding, removing, or changing the roles of members.
 fn next(present: &[GroupMember], turns: &[bool], what: u8) -> Vec<GroupMember> {
     let mut wanted = present.to_vec();
     match what {
@@ -163,8 +163,8 @@ fn next(present: &[GroupMember], turns: &[bool], what: u8) -> Vec<GroupMember> {
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Whatever is asked for, what is agreed to keeps both voter sets odd, and raft-rs, before and
-    /// after a restart, ends up where `conf_of` says.
+    /// Every accepted change keeps both voter sets odd, and leaves raft-rs in the configuration of
+    /// `conf_of`, also after a restart.
     #[test]
     fn raft_follows_the_members_through_any_steps(
         asked in proptest::collection::vec((0..4u8, proptest::collection::vec(any::<bool>(), 12)), 1..60),

@@ -1,5 +1,5 @@
-//! Raft messages between raft-rs's protobuf 2 structs and our own envelope, field by field:
-//! protobuf 2 is never parsed from the network (RUSTSEC-2024-0437).
+//! Converts between raft-rs's messages and our envelopes, field by field. The `protobuf` 2 crate
+//! never parses network input (RUSTSEC-2024-0437).
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use super::install::Staged;
 use super::records::entry_kind;
 use crate::multi_raft::Plane;
 
-/// Kinds of envelopes beyond raft-rs's own.
+/// Envelope kinds in addition to those of raft-rs.
 pub(crate) const HIBERNATE: u32 = 100;
 pub(crate) const HIBERNATE_ACK: u32 = 101;
 pub(crate) const WAKE: u32 = 102;
@@ -21,27 +21,27 @@ pub(crate) const REBUILD: u32 = 104;
 /// Why an envelope from the network was dropped.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub(crate) enum BadEnvelope {
-    #[error("kind {0} is unknown or never travels")]
+    #[error("message kind {0} is unknown or local only")]
     Kind(u32),
-    #[error("an entry of unknown kind {0}")]
+    #[error("unknown entry kind {0}")]
     EntryKind(u32),
     #[error("a snapshot message without a snapshot")]
     NoSnapshot,
-    #[error("its entries are not what such a message carries, or do not follow each other")]
+    #[error("entries are not contiguous or are invalid for this message type")]
     Entries,
     #[error("sender or receiver is missing")]
     NoPeer,
-    #[error("a term or an index that cannot be")]
+    #[error("invalid term or index")]
     Numbers,
-    #[error("a snapshot of an impossible configuration")]
+    #[error("snapshot has an invalid configuration")]
     Configuration,
     #[error(
-        "it speaks of index {claimed} but our log ends at {last}; if this repeats, the log has lost entries: replace this store"
+        "response acknowledges index {claimed}, but the local log ends at {last}; if this repeats, the log has lost entries: replace this store"
     )]
     BeyondOurLog { last: u64, claimed: u64 },
-    #[error("p{claims} speaks as the leader of term {term}, which p{leader} leads")]
+    #[error("p{claims} claims to lead term {term}, but its leader is p{leader}")]
     SecondLeader { term: u64, leader: u64, claims: u64 },
-    #[error("a vote that was not asked for")]
+    #[error("unsolicited vote response")]
     Unasked,
 }
 
@@ -50,7 +50,8 @@ const MAX_NUMBER: u64 = 1 << 62;
 /// Longest name of a staged file.
 const MAX_STAGED_NAME: usize = 100;
 
-/// The kind of a message that travels. Proposals and transfers are never forwarded.
+/// Decodes a message type that is valid on the network. Proposals and leadership transfers are
+/// never forwarded.
 pub(crate) fn kind_of(number: u32) -> Option<MessageType> {
     use MessageType as M;
     Some(match number {
@@ -70,7 +71,7 @@ pub(crate) fn kind_of(number: u32) -> Option<MessageType> {
     })
 }
 
-/// Which connection a message takes.
+/// Returns the connection on which a message type is sent.
 pub(crate) fn plane_of(kind: MessageType) -> Plane {
     match kind {
         MessageType::MsgAppend | MessageType::MsgAppendResponse => Plane::Data,
@@ -132,13 +133,13 @@ pub(crate) fn pack(group: RegionId, message: Message) -> Envelope {
     }
 }
 
-/// True for an answer of a follower, on which it says how far it has applied.
+/// Returns true for a follower's append or heartbeat response, which carries its applied index.
 pub(super) fn is_answer(kind: u32) -> bool {
     kind == MessageType::MsgAppendResponse as u32
         || kind == MessageType::MsgHeartbeatResponse as u32
 }
 
-/// True for a request for a vote, or for the promise of one.
+/// Returns true for a vote or pre-vote request.
 pub(super) fn asks_for_vote(kind: u32) -> bool {
     kind == MessageType::MsgRequestVote as u32 || kind == MessageType::MsgRequestPreVote as u32
 }
@@ -146,7 +147,7 @@ pub(super) fn asks_for_vote(kind: u32) -> bool {
 /// Unpacks an envelope for raft-rs.
 ///
 /// # Errors
-/// Anything that raft-rs must not see.
+/// The envelope is malformed and must not reach raft-rs.
 pub(crate) fn unpack(envelope: Envelope) -> Result<Message, BadEnvelope> {
     let kind = kind_of(envelope.kind).ok_or(BadEnvelope::Kind(envelope.kind))?;
     if envelope.from_peer == 0 || envelope.to_peer == 0 {
@@ -161,12 +162,12 @@ pub(crate) fn unpack(envelope: Envelope) -> Result<Message, BadEnvelope> {
         envelope.reject_hint,
         envelope.applied,
     ];
-    // Only a question to the leader carries no term; raft-rs takes the rest for its own voice.
+    // Only ReadIndex requests have no term. raft-rs treats other messages of term 0 as local.
     let asks = kind == MessageType::MsgReadIndex;
     if numbers.iter().any(|number| *number > MAX_NUMBER) || (envelope.term == 0) != asks {
         return Err(BadEnvelope::Numbers);
     }
-    // Nobody here asks for snapshots; raft-rs would go on sending them.
+    // No peer sets `request_snapshot`, and raft-rs would keep sending snapshots in response.
     if envelope.request_snapshot != 0 {
         return Err(BadEnvelope::Numbers);
     }
@@ -216,8 +217,8 @@ pub(crate) fn unpack(envelope: Envelope) -> Result<Message, BadEnvelope> {
     Ok(message)
 }
 
-/// Entries follow the one that the message names, in order of index and term, and are not of a
-/// later term than their sender.
+/// Checks that the entries are contiguous after the message's index, with terms that do not
+/// decrease and do not exceed the sender's.
 fn check_entries(message: &Message, entries: &[Entry]) -> Result<(), BadEnvelope> {
     let fits = match message.msg_type {
         MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => entries.len() == 1,
@@ -240,14 +241,14 @@ fn is_staged_name(name: &str) -> bool {
     (1..=MAX_STAGED_NAME).contains(&name.len()) && name.bytes().all(plain)
 }
 
-/// The staged file that came with a message, where it has a proper name.
+/// Returns the staged file of a snapshot message, if its name is valid.
 pub(crate) fn staged(envelope: &Envelope) -> Option<Staged> {
     let meta = envelope.snapshot.as_ref()?;
     let state = meta.state.clone();
     is_staged_name(&meta.id).then(|| Staged { id: meta.id.clone(), state })
 }
 
-/// True for a configuration that raft-rs can restore: it panics on the others.
+/// Returns true if raft-rs can restore the configuration. It panics on any other.
 fn is_possible(conf: &peer::ConfState) -> bool {
     let set = |list: &[u64]| -> Option<BTreeSet<u64>> {
         let set: BTreeSet<u64> = list.iter().copied().collect();
@@ -280,7 +281,7 @@ pub(crate) fn unpack_conf(conf: peer::ConfState) -> ConfState {
     }
 }
 
-/// True where both describe the same configuration; raft-rs lists members in any order.
+/// Returns true if both are the same configuration, ignoring the order of members.
 pub(crate) fn same_conf(one: &ConfState, other: &ConfState) -> bool {
     let same = |one: &[u64], other: &[u64]| {
         one.len() == other.len() && one.iter().all(|peer| other.contains(peer))
@@ -292,7 +293,7 @@ pub(crate) fn same_conf(one: &ConfState, other: &ConfState) -> bool {
         && one.auto_leave == other.auto_leave
 }
 
-/// A message of ours between two peers of a group.
+/// Builds a message of one of the kinds that raft-rs does not know.
 pub(crate) fn own(
     group: RegionId,
     kind: u32,

@@ -1,4 +1,4 @@
-//! What is packed is unpacked; what raft-rs must not see is refused with a reason.
+//! Tests that messages round-trip and that malformed envelopes are rejected.
 
 use bytes::Bytes;
 use proptest::collection::vec;
@@ -19,7 +19,7 @@ fn travelling() -> impl Strategy<Value = Message> {
         message.set_msg_type(kind);
         (message.from, message.to) = (3, 4);
         message.term = if kind == MessageType::MsgReadIndex { 0 } else { term };
-        // An entry is not of a later term than its message, nor of an earlier one than the last.
+        // An entry's term lies between `log_term` and the message's term.
         message.log_term = log_term.min(term);
         message.index = index;
         message.commit = commit;
@@ -73,7 +73,7 @@ fn snapshot() -> Envelope {
     Envelope { kind: 7, snapshot: Some(meta), ..vote() }
 }
 
-/// Why the envelope is refused after a change.
+/// Returns the error with which a valid envelope is rejected after `change`.
 fn refusal(mut envelope: Envelope, change: impl FnOnce(&mut Envelope)) -> BadEnvelope {
     assert!(unpack(envelope.clone()).is_ok(), "good before the change");
     change(&mut envelope);

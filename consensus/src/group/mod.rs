@@ -1,8 +1,8 @@
-//! One Raft group's local peer: raft-rs's state machine with what it leaves to its user.
+//! The local peer of one Raft group: raft-rs's `RawNode`, plus what raft-rs leaves to its user.
 //!
-//! [`RaftGroup`] owns the lease, the read queue, hibernation, staggered elections, the vote promise
-//! and truncation. It never sends, writes or applies: [`RaftGroup::collect`] hands out what is to
-//! be done, and one write at most is under way between two calls of it.
+//! [`RaftGroup`] owns the leader lease, the ReadIndex queue, quiescence, staggered elections, the
+//! vote promise and log truncation. It never sends, writes or applies: [`RaftGroup::collect`]
+//! returns these as effects. At most one write is in flight between two calls of it.
 //!
 //! Deliberately absent: automatic leaving of joint configurations, raft-rs's own lease reads, and
 //! any clock (see `docs/ARCHITECTURE.md`).
@@ -58,12 +58,12 @@ pub(crate) use ready::RENEW_SHARE;
 use rebuild::Rebuilds;
 pub use records::forget_group;
 
-/// The staged file that came with a message from another process.
+/// Returns the name of the staged file that belongs to a received snapshot message.
 pub(crate) fn staged_file(envelope: &Envelope) -> Option<String> {
     message::staged(envelope).map(|staged| staged.id)
 }
 
-/// What a message says where it tells that its group is gone.
+/// Decodes a notification that the envelope's group was merged into another.
 pub(crate) fn merged(envelope: &Envelope) -> Option<Merged> {
     (envelope.kind == message::MERGED).then(|| Merged {
         group: RegionId(envelope.group),
@@ -72,28 +72,28 @@ pub(crate) fn merged(envelope: &Envelope) -> Option<Merged> {
     })
 }
 
-/// What a group needs to know of the worker around it.
+/// The state of the worker that a group needs.
 pub(crate) struct GroupContext<'a> {
     pub(crate) options: &'a RaftOptions,
     pub(crate) now: Instant,
-    /// Which processes are alive.
+    /// Liveness of the other nodes.
     pub(crate) nodes: &'a Nodes,
-    /// No votes and no campaigns before then: the process has just started and may have promised.
+    /// No votes or campaigns before this time, because the previous run may have made a promise.
     pub(crate) votes_from: Instant,
-    /// Placement's clock (ms), never ahead of it; 0 where it is not known.
+    /// A lower bound on placement's clock in milliseconds, or 0 if unknown.
     pub(crate) time_ms: u64,
-    /// Which groups of the process sleep.
+    /// The quiescent groups of this process.
     pub(crate) quiescent: &'a Arc<QuiescentGroups>,
 }
 
 const UNCOMMITTED: RaftRefusal =
-    RaftRefusal::Busy { reason: "too much of this region is not committed yet" };
+    RaftRefusal::Busy { reason: "too many uncommitted bytes in this region" };
 
 pub(crate) struct RaftGroup<T> {
     id: RegionId,
     peer: PeerId,
     members: Vec<GroupMember>,
-    /// Who has spoken to this peer without being among its members as it knows them, and from where.
+    /// The nodes of peers that have sent messages but are not known members.
     callers: BTreeMap<u64, NodeId>,
     node: RawNode<GroupLog>,
     view: Arc<GroupView>,
@@ -103,44 +103,42 @@ pub(crate) struct RaftGroup<T> {
     quiescence: Quiescence,
     quiescent: Arc<QuiescentGroups>,
     closed_timestamp: ClosedTimestampTracker,
-    /// The leader last heard of (kept while there is none), and when.
+    /// The last known leader (kept while there is none), and the time of the last contact with it.
     last_leader: u64,
     contact: Option<Instant>,
-    /// Ticks before the first voter campaigns, and between one voter and the next; and what
-    /// follows for this peer.
+    /// The base election timeout and the stagger between ranks, then this peer's timeout, in ticks.
     election_ticks: (usize, usize),
     timeout: usize,
-    /// Leadership goes to this process once its voter knows who the members are.
+    /// The target of a leadership transfer that waits for the target to learn the membership.
     offered: Option<NodeId>,
-    /// Members whose process was silent when the group fell asleep.
+    /// Whether some member's node was down when the group became quiescent.
     missed: bool,
     installing: Option<Box<Installing>>,
     incoming: Option<Staged>,
     rebuilds: Rebuilds,
-    /// Snapshots on their way: up to where each receiver will have the log.
+    /// The index of each snapshot in flight, by receiver.
     transfers: BTreeMap<u64, u64>,
-    /// Messages that must wait for the write under way, and the number of its `Ready`.
+    /// Messages held until the write in flight is durable, and the number of its `Ready`.
     held: Vec<Envelope>,
     writing: Option<u64>,
-    /// The highest read index that it has given to others. The answer may overtake the entries, and then
-    /// their readers wait for the next append.
+    /// The highest read index returned to a follower. The response may overtake the entries, in
+    /// which case the follower's reads wait for the next append.
     awaited: u64,
     /// From the leader: every member has the log up to here.
     safe_truncate: u64,
     is_log_damaged: bool,
-    /// Members that have been quiet, and since when; of a leader only.
+    /// Leader only: inactive members, and since when.
     quiet: BTreeMap<u64, Instant>,
-    /// What members have applied, as each of them said last; of a leader only. Who is missing has
-    /// not said so since the group woke up, or is of an older version.
+    /// Leader only: the applied index that each member last reported. A member is absent if it has
+    /// not reported since the group woke up, or runs an older version.
     applied_there: BTreeMap<u64, u64>,
-    /// When it was opened; whether the silence of its leader, and how far its members are, are
-    /// published.
+    /// When the group was opened, and whether the leader is published as unresponsive.
     opened: Instant,
     is_silent: bool,
-    /// Ticks in a row at which the quorum was found lost.
+    /// Consecutive ticks without a quorum, and whether replication progress is published.
     lost_ticks: u32,
     is_published: bool,
-    /// When a replica without a vote asked the others last.
+    /// When this peer, as a learner, last probed the other members.
     asked: Instant,
     /// Term and leader as published.
     known: (u64, u64),
@@ -251,12 +249,12 @@ impl<T> RaftGroup<T> {
         self.quiescence.is_quiescent()
     }
 
-    /// The processes of the other members, and of those that speak to it.
+    /// Returns the nodes of the other members and of unknown senders.
     pub(crate) fn nodes(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.others().map(|member| member.node).chain(self.callers.values().copied())
     }
 
-    /// All members but this one.
+    /// Returns all members except the local peer.
     pub(crate) fn others(&self) -> impl Iterator<Item = &GroupMember> {
         self.members.iter().filter(|member| member.peer != self.peer)
     }
@@ -266,17 +264,17 @@ impl<T> RaftGroup<T> {
         member.map(|member| member.node).or_else(|| self.callers.get(&peer).copied())
     }
 
-    /// Last entry that is known to be on the disk here.
+    /// Returns the last index that is known to be persisted locally.
     pub(crate) fn durable_index(&self) -> u64 {
         self.node.raft.raft_log.persisted
     }
 
-    /// False while it waits for its first snapshot.
+    /// Returns false while the peer waits for its first snapshot.
     pub(crate) fn is_initialised(&self) -> bool {
         !self.members.is_empty()
     }
 
-    /// The process that led this group when it was last heard of.
+    /// Returns the node of the last known leader.
     pub(crate) fn leader_node(&self) -> Option<NodeId> {
         self.node_of(self.last_leader)
     }
@@ -301,7 +299,7 @@ impl<T> RaftGroup<T> {
         } else if command.len() > quorate_proto::limits::MAX_ENTRY_BYTES {
             RaftRefusal::TooLarge { bytes: command.len() }
         } else if self.proposals.len() >= context.options.max_pending {
-            RaftRefusal::Busy { reason: "too many writes of this region are waiting" }
+            RaftRefusal::Busy { reason: "too many pending writes in this region" }
         } else if uncommitted > 0 && (uncommitted + command.len()) as u64 > bound {
             UNCOMMITTED
         } else {
@@ -315,7 +313,7 @@ impl<T> RaftGroup<T> {
     /// Queues a linearizable read.
     pub(crate) fn read(&mut self, token: T, context: &GroupContext<'_>, effects: &mut Effects<T>) {
         if self.reads.len() >= context.options.max_pending {
-            let refusal = RaftRefusal::Busy { reason: "too many reads of this region are waiting" };
+            let refusal = RaftRefusal::Busy { reason: "too many pending reads in this region" };
             effects.replies.push((token, Reply::Refused(refusal)));
             return;
         }
@@ -328,7 +326,7 @@ impl<T> RaftGroup<T> {
         self.reads.push(token, context.now);
     }
 
-    /// The lease is used and about to lapse.
+    /// Renews a lease that is in use and about to expire.
     pub(crate) fn renew_lease(&mut self) {
         if self.is_leader() {
             self.wake();
@@ -336,10 +334,10 @@ impl<T> RaftGroup<T> {
         }
     }
 
-    /// The state machine has applied up to `index`.
+    /// Records that the state machine has applied up to `index`.
     pub(crate) fn applied(&mut self, index: u64, term: u64) {
         let before = self.node.store().applied_index();
-        assert!(index >= before, "{} was applied up to {before}, and now up to {index}", self.id);
+        assert!(index >= before, "{}: applied index regressed from {before} to {index}", self.id);
         if index == before {
             return;
         }
@@ -353,7 +351,7 @@ impl<T> RaftGroup<T> {
         }
     }
 
-    /// Messages to `node` were lost.
+    /// Reports to raft-rs that messages to `node` were lost.
     pub(crate) fn unreachable(&mut self, node: NodeId) {
         if self.is_leader() {
             for member in self.members.iter().filter(|member| member.node == node) {
@@ -362,7 +360,7 @@ impl<T> RaftGroup<T> {
         }
     }
 
-    /// The group goes away: whoever waits is told.
+    /// Shuts the group down and fails all pending requests.
     pub(crate) fn close(&mut self, effects: &mut Effects<T>) {
         self.leave_quiescence();
         self.view.revoke();
@@ -374,7 +372,7 @@ impl<T> RaftGroup<T> {
         effects.discards.extend(self.incoming.take().map(|staged| staged.id));
     }
 
-    /// An engine error that raft-rs met.
+    /// Takes the engine error that occurred inside raft-rs, if any.
     pub(crate) fn take_failure(&self) -> Option<EngineError> {
         self.node.store().take_failure()
     }

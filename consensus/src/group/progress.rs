@@ -1,8 +1,8 @@
-//! What a peer publishes where not all is settled: a leader, how far the others are; the others,
-//! since when their leader is silent.
+//! Publishes the state of a group that is not fully healthy. A leader publishes its members'
+//! replication progress, and a follower the time since which its leader is unresponsive.
 //!
-//! It is looked at once a tick, which quiescent groups do not have; what was published when they
-//! fell asleep stays true. Where nothing is behind, nothing is published.
+//! The state is updated once per tick. Quiescent groups do not tick, but their last published state
+//! stays valid. Nothing is published if no member lags.
 
 use std::time::Duration;
 
@@ -15,14 +15,14 @@ use crate::multi_raft::GroupMember;
 use crate::time::Instant;
 use crate::view::{PeerProgress, Replication};
 
-/// A leader is called silent after this long. Longer than any election takes.
+/// A leader counts as unresponsive after this long, which is longer than any election.
 pub(super) const LEADER_SILENCE: Duration = Duration::from_secs(2);
-/// A member whose process is alive is called silent after this long. raft-rs looks only once in an
-/// election timeout.
+/// A member on a live node counts as unresponsive after this long. raft-rs updates its activity
+/// flag only once per election timeout.
 const MEMBER_SILENCE: Duration = Duration::from_secs(1);
 
 impl<T> RaftGroup<T> {
-    /// To be called once a tick, and after a change of members.
+    /// Updates the published state. Called once per tick and after a membership change.
     pub(crate) fn publish_progress(&mut self, context: &GroupContext<'_>) {
         if self.is_leader() {
             if self.node.raft.apply_to_current_term() {
@@ -46,7 +46,7 @@ impl<T> RaftGroup<T> {
         self.publish_quorum(context);
     }
 
-    /// The leader was heard, or is here.
+    /// Clears the unresponsive-leader state, after leader contact or on becoming the leader.
     pub(super) fn end_silence(&mut self) {
         if std::mem::take(&mut self.is_silent) {
             self.view.set_silent_since(None);
@@ -71,7 +71,7 @@ impl<T> RaftGroup<T> {
         }
     }
 
-    /// Up to where every member durably has the log; zero where one has not answered in this term.
+    /// Returns the minimum match index of all members; 0 if one has not responded in this term.
     fn matched_by_all(&self) -> u64 {
         let progress = self.node.raft.prs();
         let matched = |member: &GroupMember| progress.get(member.peer.0).map_or(0, |p| p.matched);
@@ -110,7 +110,7 @@ impl<T> RaftGroup<T> {
         progress.state == ProgressState::Snapshot || self.rebuilds.is_needed_by(peer)
     }
 
-    /// A member has answered in this term: it has applied up to there, or (0) does not say.
+    /// Records the applied index in a member's response of this term. 0 means not reported.
     pub(super) fn note_applied(&mut self, peer: u64, applied: u64) {
         if !self.is_leader() || self.node.raft.prs().get(peer).is_none() {
             return;
@@ -118,13 +118,13 @@ impl<T> RaftGroup<T> {
         if applied == 0 {
             self.applied_there.remove(&peer);
         } else {
-            // What it said last, not the most: a process that crashed may have to apply again.
+            // Keep the latest value, not the maximum: a crash can lower a member's applied index.
             self.applied_there.insert(peer, applied);
         }
     }
 
-    /// Committed entries that a member has not applied yet, as it said last. 0 where it did not
-    /// say: one of an older version never does, and is only asked for its log.
+    /// Returns the number of committed entries that a member has not applied, by its last report.
+    /// Returns 0 without a report. Older versions never report, so only their log is checked.
     pub(super) fn unapplied(&self, peer: PeerId) -> u64 {
         let applied = self.applied_there.get(&peer.0);
         applied.map_or(0, |applied| self.node.raft.raft_log.committed.saturating_sub(*applied))
@@ -138,8 +138,8 @@ impl<T> RaftGroup<T> {
         since.filter(|since| context.now.since(*since) >= MEMBER_SILENCE)
     }
 
-    /// Entries that a member lacks, as the leader knows; `None` where nothing is known of it yet,
-    /// or only a snapshot helps.
+    /// Returns the number of entries that a member lacks, or `None` if its progress is unknown or
+    /// it needs a snapshot.
     pub(super) fn behind(&self, peer: PeerId) -> Option<u64> {
         let raft = &self.node.raft;
         let progress = raft.prs().get(peer.0)?;

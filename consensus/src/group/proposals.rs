@@ -1,10 +1,10 @@
-//! Commands on their way into the log, and whom to tell what became of them.
+//! Batches proposed commands into log entries and tracks their outcomes.
 //!
-//! Commands wait in a queue until the worker collects; small ones then share an entry. From there
-//! on the tokens of an entry wait for its index to be applied. If the entry there is of another
-//! term, somebody else's took its place and the command is certainly not done. If nothing is
-//! applied there for too long and this peer does not lead any more, nobody can say. Where it leads
-//! again, its log says which of its old entries can still be committed.
+//! Commands are queued until the worker collects, and small ones then share an entry. The tokens of
+//! an entry wait for its index to be applied. If the entry at that index has another term, another
+//! leader overwrote it and the commands definitely failed. If the index is not applied in time and
+//! this peer is no longer the leader, the outcome is unknown. If this peer is elected again, its
+//! log determines which of its old entries can still commit.
 
 use std::collections::VecDeque;
 
@@ -35,7 +35,7 @@ pub(crate) struct Proposals<T> {
     waiting: usize,
 }
 
-/// What is to be proposed at once: entries, and the tokens of each.
+/// Entries to propose together, and the tokens of each.
 pub(crate) struct ProposalBatch<T> {
     pub(crate) entries: Vec<Entry>,
     pub(crate) tokens: Vec<Vec<T>>,
@@ -47,7 +47,7 @@ impl<T> Proposals<T> {
         Self { queue: Vec::new(), queued_bytes: 0, proposed: VecDeque::new(), waiting: 0 }
     }
 
-    /// Commands without an outcome.
+    /// Returns the number of commands without an outcome.
     pub(crate) fn len(&self) -> usize {
         self.queue.len() + self.waiting
     }
@@ -60,7 +60,7 @@ impl<T> Proposals<T> {
         !self.queue.is_empty()
     }
 
-    /// Bytes of the commands that are not proposed yet.
+    /// Returns the size in bytes of the commands that are not proposed yet.
     pub(crate) fn queued_bytes(&self) -> usize {
         self.queued_bytes
     }
@@ -70,7 +70,7 @@ impl<T> Proposals<T> {
         self.queue.push(Queued { command, token, suspends_lease });
     }
 
-    /// Takes all that is queued. Commands share an entry while it stays below `entry_bytes`.
+    /// Drains the queue into entries. Commands share an entry up to a size of `entry_bytes`.
     pub(crate) fn take_batch(&mut self, entry_bytes: usize) -> ProposalBatch<T> {
         let mut batch =
             ProposalBatch { entries: Vec::new(), tokens: Vec::new(), suspends_lease: false };
@@ -94,7 +94,7 @@ impl<T> Proposals<T> {
         batch
     }
 
-    /// The entries of a batch stand in the log from `first` on.
+    /// Records that a batch was appended to the log, starting at index `first`.
     pub(crate) fn proposed(&mut self, first: u64, term: u64, since: Instant, tokens: Vec<Vec<T>>) {
         for (index, tokens) in (first..).zip(tokens) {
             self.waiting += tokens.len();
@@ -102,8 +102,8 @@ impl<T> Proposals<T> {
         }
     }
 
-    /// The entry at `index` is committed: returns its tokens where it is ours. `refuse` gets
-    /// those of entries whose place it took.
+    /// Returns the tokens of the entry committed at `index`, if this peer proposed it. Passes the
+    /// tokens of overwritten entries to `refuse`.
     pub(crate) fn committed(&mut self, index: u64, term: u64, mut refuse: impl FnMut(T)) -> Vec<T> {
         while self.proposed.front().is_some_and(|proposed| proposed.index <= index)
             && let Some(proposed) = self.proposed.pop_front()
@@ -117,8 +117,8 @@ impl<T> Proposals<T> {
         Vec::new()
     }
 
-    /// This peer leads again: what it proposed in an earlier term and its log has lost since can
-    /// never be committed. It must not stay before what is proposed now, at lower indexes perhaps.
+    /// Fails the proposals of earlier terms that are no longer in the log; call it on re-election.
+    /// They can never commit, and must not precede new proposals, which may have lower indexes.
     pub(crate) fn keep_logged(
         &mut self,
         is_logged: impl Fn(u64, u64) -> bool,
@@ -133,12 +133,12 @@ impl<T> Proposals<T> {
             }
             keeps
         });
-        // Or a write would be answered with what became of another one.
+        // Otherwise a write would get the outcome of another one.
         let in_order = self.proposed.iter().is_sorted_by(|one, next| one.index < next.index);
-        assert!(in_order, "those who wait for entries are not in the order of the log");
+        assert!(in_order, "pending proposals are not in log order");
     }
 
-    /// Takes out entries proposed before `oldest`.
+    /// Fails the entries proposed before `oldest`.
     pub(crate) fn expire(&mut self, oldest: Instant, mut refuse: impl FnMut(T)) {
         while self.proposed.front().is_some_and(|proposed| proposed.since < oldest)
             && let Some(proposed) = self.proposed.pop_front()
@@ -148,19 +148,19 @@ impl<T> Proposals<T> {
         }
     }
 
-    /// Takes out what is not proposed yet.
+    /// Fails the commands that are not proposed yet.
     pub(crate) fn drain_queued(&mut self, refuse: impl FnMut(T)) {
         self.queued_bytes = 0;
         self.queue.drain(..).map(|queued| queued.token).for_each(refuse);
     }
 
-    /// Takes out what is proposed.
+    /// Fails the commands that are proposed.
     pub(crate) fn drain_proposed(&mut self, refuse: impl FnMut(T)) {
         self.waiting = 0;
         self.proposed.drain(..).flat_map(|proposed| proposed.tokens).for_each(refuse);
     }
 
-    /// Gives memory back.
+    /// Releases unused memory.
     pub(crate) fn shrink(&mut self) {
         self.queue.shrink_to_fit();
         self.proposed.shrink_to_fit();

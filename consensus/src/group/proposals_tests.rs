@@ -34,7 +34,7 @@ fn each_outcome_is_told_once() {
     proposals.proposed(10, 6, Instant(1), batch.tokens);
     assert_eq!((proposals.len(), proposals.is_idle()), (3, false));
     let mut refused = Vec::new();
-    // An entry of before, ours, then somebody else's in the place of ours.
+    // An earlier entry, then ours, then another leader's entry that overwrote ours.
     assert!(proposals.committed(9, 6, |token| refused.push(token)).is_empty());
     assert_eq!(proposals.committed(10, 6, |token| refused.push(token)), [0]);
     assert!(refused.is_empty());

@@ -1,11 +1,11 @@
-//! Quiescence of one group.
+//! Quiescence (hibernation) of an idle group.
 //!
-//! A leader that has been idle for a while, whose members on live processes all hold the same
-//! log, asks them to sleep. Each agrees only if its own term, last, committed and applied index
-//! are what the leader said. Once all have agreed the leader sleeps too: no ticks, no heartbeats.
-//! From then on the beats of the leader's process vouch for it. Whatever message or request
-//! arrives wakes a peer; a follower that slept while its leader was awake is woken by the next
-//! heartbeat. A group that its state machine wants kept awake does not sleep, and does not agree to.
+//! A leader that has been idle for a while, and whose members on live nodes all have its whole log,
+//! asks them to become quiescent. A member agrees only if its term and its last, commit and applied
+//! indexes match the request. Once all have agreed, the leader also stops ticking and sending
+//! heartbeats, and its node's liveness heartbeats stand in for them. Any message or request wakes a
+//! peer. A follower that became quiescent while its leader did not is woken by the next heartbeat.
+//! A peer that the state machine keeps awake neither requests quiescence nor agrees to it.
 
 use std::collections::BTreeSet;
 
@@ -19,16 +19,16 @@ use crate::quiescence::QuiescentMark;
 use crate::time::Instant;
 use crate::view::Quiesced;
 
-/// Ticks a leader waits for its members to agree to sleep; it sends no heartbeats meanwhile.
+/// Ticks that a leader waits for its members' acknowledgements. It sends no heartbeats meanwhile.
 const ASK_TICKS: u32 = 3;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Quiescence {
     /// Ticking. Counts the ticks without work.
     Awake { idle_ticks: u32 },
-    /// A leader waits for these to agree to sleep at (term, last).
+    /// The leader waits for the `missing` members to acknowledge quiescence at (`term`, `last`).
     Asking { term: u64, last: u64, missing: BTreeSet<PeerId>, ticks: u32, since: Instant },
-    /// Costs nothing. Counted among the quiescent groups of the process, where its leader's is known.
+    /// Not ticking. Has a mark in the process's set of quiescent groups if the leader's node is known.
     Quiescent(Option<QuiescentMark>),
 }
 
@@ -37,7 +37,7 @@ impl Quiescence {
         matches!(self, Quiescence::Quiescent(_))
     }
 
-    /// An acknowledgement arrived; true where it was the last one missing.
+    /// Records an acknowledgement. Returns true if it was the last one missing.
     pub(crate) fn acknowledged(&mut self, peer: PeerId, at: (u64, u64)) -> bool {
         match self {
             Quiescence::Asking { term, last, missing, .. } if (*term, *last) == at => {
@@ -52,8 +52,8 @@ impl Quiescence {
 }
 
 impl<T> RaftGroup<T> {
-    /// Counts idle ticks of a leader and asks the members to sleep. Returns true where the tick
-    /// must not reach raft-rs, because the members have been asked.
+    /// Counts a leader's idle ticks and requests quiescence when due. Returns true if a request is
+    /// outstanding, in which case raft-rs must not be ticked.
     pub(super) fn propose_quiescence(
         &mut self,
         context: &GroupContext<'_>,
@@ -119,7 +119,7 @@ impl<T> RaftGroup<T> {
         true
     }
 
-    /// All members on live processes have the whole log.
+    /// Returns true if all members on live nodes have the whole log.
     fn is_level(&self, context: &GroupContext<'_>) -> bool {
         let raft = &self.node.raft;
         let last = raft.raft_log.last_index();
@@ -128,14 +128,14 @@ impl<T> RaftGroup<T> {
     }
 
     fn quiesce(&mut self) {
-        // Asked again by a leader that has woken up unnoticed.
+        // This peer may already be quiescent, if its leader woke up unnoticed and asks again.
         self.leave_quiescence();
         let (term, last) = (self.node.raft.term, self.node.raft.raft_log.last_index());
-        // Beats vouch for all that sleep: they have everything.
+        // Liveness heartbeats imply that quiescent replicas have applied everything.
         let applied = self.node.store().applied_index();
-        assert!(applied == last, "{}: it sleeps with {applied} of {last} entries applied", self.id);
+        assert!(applied == last, "{}: quiescent at applied index {applied} of {last}", self.id);
         let mark = if self.is_leader() {
-            // Not of those that are no members and speak to it all the same: they are awake.
+            // Only members count. Unknown senders are awake.
             let others = self.others().map(|member| member.node).collect();
             Some(QuiescentMark::led(self.id, term, last, others))
         } else {
@@ -149,7 +149,7 @@ impl<T> RaftGroup<T> {
         self.node.raft.maybe_free_inflight_buffers();
         self.proposals.shrink();
         self.held = Vec::new();
-        // Everybody who agreed has applied everything.
+        // Every member that agreed has applied the whole log.
         self.applied_there.clear();
     }
 
@@ -184,7 +184,7 @@ impl<T> RaftGroup<T> {
         self.send(answer, effects);
     }
 
-    /// The group is awake, or goes: it is not counted any more.
+    /// Removes the group from the set of quiescent groups, when it wakes or is closed.
     pub(super) fn leave_quiescence(&mut self) {
         if let Quiescence::Quiescent(mark) = &mut self.quiescence {
             let until = mark.take().map_or(0, |mark| self.quiescent.leave(&mark));
@@ -193,8 +193,8 @@ impl<T> RaftGroup<T> {
         }
     }
 
-    /// Those who agree keep their vote for a while. Only within that time their word proves that
-    /// nobody else leads, which those who sleep are vouched for (see [`StoreLiveness`]).
+    /// Handles a member's acknowledgement. It proves that there is no other leader only during the
+    /// member's vote promise, so a late one is ignored. [`StoreLiveness`] relies on that proof.
     ///
     /// [`StoreLiveness`]: crate::liveness::StoreLiveness
     pub(super) fn quiescence_acknowledged(
@@ -213,8 +213,8 @@ impl<T> RaftGroup<T> {
             && self.node.raft.raft_log.last_index() == envelope.index
             && self.quiescence.acknowledged(PeerId(envelope.from_peer), at)
         {
-            // A process that was silent when the members were asked may be back: nobody would say
-            // so again, and its replica would be left behind.
+            // A node that was down at the time of the request may be back. Its return is not
+            // reported twice, so its replica would be left behind.
             if self.is_level(context) {
                 self.quiesce();
             } else {
@@ -223,7 +223,7 @@ impl<T> RaftGroup<T> {
         }
     }
 
-    /// The leader sleeps, and hears of a member that may not.
+    /// Repeats the quiescence request to a member that may be awake.
     pub(super) fn propose_quiescence_again(&self, to: PeerId, effects: &mut Effects<T>) {
         let raft = &self.node.raft;
         let (term, last) = (raft.term, raft.raft_log.last_index());
@@ -233,7 +233,7 @@ impl<T> RaftGroup<T> {
         }
     }
 
-    /// While asleep, the beats of the leader's process are as good as word from the leader.
+    /// Counts the leader's last liveness heartbeat as leader contact, if the group is quiescent.
     pub(crate) fn count_beats(&mut self, context: &GroupContext<'_>) {
         if self.quiescence.is_quiescent()
             && let Some(beat) = self.leader_node().and_then(|node| context.nodes.last_beat(node))
@@ -242,7 +242,7 @@ impl<T> RaftGroup<T> {
         }
     }
 
-    /// Work has come: ticks go on.
+    /// Resumes ticking and resets the idle count.
     pub(crate) fn wake(&mut self) {
         if self.quiescence.is_quiescent() {
             self.leave_quiescence();
@@ -254,7 +254,7 @@ impl<T> RaftGroup<T> {
         self.quiescence = Quiescence::Awake { idle_ticks: 0 };
     }
 
-    /// Wakes a leader whose quiescent group has a member on a process that is back.
+    /// Wakes a quiescent leader because a member's node is back.
     pub(crate) fn wake_for_return(&mut self) {
         if self.quiescence.is_quiescent() && self.is_leader() {
             self.missed = false;
@@ -263,7 +263,7 @@ impl<T> RaftGroup<T> {
         }
     }
 
-    /// True where it fell asleep without a member whose process was silent.
+    /// Returns true if the group became quiescent while a member's node was down.
     pub(crate) fn missed_someone(&self) -> bool {
         self.missed
     }

@@ -1,12 +1,11 @@
-//! Whether a group has lost its quorum, which is more than an election under way.
+//! Detects the loss of a group's quorum, as opposed to an ordinary election.
 //!
-//! Raft itself cannot tell the two apart: in both there is no leader. So the beats of the voters'
-//! processes are asked as well, and only silence that outlasts any election counts. Requests are
-//! then refused at once and in words, instead of waiting for what cannot come.
+//! Raft cannot distinguish the two, because neither has a leader. So this module also checks the
+//! liveness heartbeats of the voters' nodes, and counts only outages that outlast any election.
+//! Requests then fail immediately with an explanation instead of timing out.
 //!
-//! What is said here is a refusal at most and nothing is decided by it: where it is wrong for a
-//! moment, because this process was paused and has yet to read the beats that came meanwhile, the
-//! client looks again.
+//! Safety does not depend on the result. It can be wrong briefly, if this process was paused and
+//! has not yet read the heartbeats that arrived meanwhile. The client then retries.
 
 use quorate_proto::NodeId;
 
@@ -15,11 +14,11 @@ use super::{GroupContext, RaftGroup};
 use crate::multi_raft::GroupMember;
 use crate::view::LostQuorum;
 
-/// Ticks in a row before it is published: a process that was paused has read its mail by then.
+/// Consecutive ticks before a loss is published. By then a paused process has drained its mailbox.
 const CONFIRM_TICKS: u32 = 3;
 
 impl<T> RaftGroup<T> {
-    /// To be called once a tick.
+    /// Publishes whether the quorum is lost. Called once per tick.
     pub(super) fn publish_quorum(&mut self, context: &GroupContext<'_>) {
         let lost = self.without_quorum(context);
         if lost.is_none() {
@@ -34,8 +33,8 @@ impl<T> RaftGroup<T> {
         }
     }
 
-    /// Why nothing can be committed, where that is so: no word of a leader and of a majority for
-    /// longer than any election takes.
+    /// Returns the details if the quorum is lost: there was no contact with a leader or with a
+    /// majority for longer than any election takes.
     pub(super) fn without_quorum(&self, context: &GroupContext<'_>) -> Option<LostQuorum> {
         if context.nodes.are_all_heard() {
             return None;

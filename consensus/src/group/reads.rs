@@ -1,21 +1,22 @@
-//! Linearizable reads that need the leader's word: batched read-index rounds.
+//! Linearizable reads by batched ReadIndex rounds.
 //!
-//! Every attempt has a context of its own, (term, incarnation, sequence): raft-rs ignores equal
-//! contexts, and reusing one after a retry gave stale reads (etcd #20418). raft-rs drops a round
-//! silently where there is no leader or nothing is committed in its term, so a round that is not
-//! answered in time is followed by another one. Its own answer still counts when it comes: where
-//! the network takes longer than the timeout, waiting for the latest alone would never end.
+//! Every round has a unique context (term, incarnation, sequence): raft-rs ignores duplicate
+//! contexts, and reusing one in a retry caused stale reads in etcd (#20418). raft-rs silently drops
+//! a round if there is no leader or the leader has not committed an entry in its term, so a round
+//! that times out is followed by another. A late response still counts. Otherwise reads would never
+//! finish on a network whose round trip exceeds the timeout.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use crate::time::Instant;
 
-/// A round that is not answered sooner than this is followed by another one, under a new context.
+/// Time after which an unconfirmed round is followed by another one with a new context.
 const ROUND_TIMEOUT: Duration = Duration::from_millis(200);
-/// Rounds under way at once; readers that come later wait for the next.
+/// Maximum number of rounds in flight. Later reads wait for the next round.
 const MAX_ROUNDS: usize = 2;
-/// Rounds whose answers still count. The readers of an older one wait for that after it.
+/// Maximum number of rounds whose responses are accepted. The reads of an evicted round join the
+/// round after it.
 const KEEP_ROUNDS: usize = 16;
 
 #[derive(Debug)]
@@ -55,7 +56,7 @@ impl<T> ReadQueue<T> {
         }
     }
 
-    /// Readers that have no answer yet.
+    /// Returns the number of pending reads.
     pub(crate) fn len(&self) -> usize {
         self.pending
     }
@@ -69,12 +70,12 @@ impl<T> ReadQueue<T> {
         self.waiting.push(WaitingRead { token, since: now });
     }
 
-    /// A round is wanted even if nobody reads: the lease is about to lapse.
+    /// Requests a round even without reads, to renew the lease.
     pub(crate) fn renew(&mut self) {
         self.renew = true;
     }
 
-    /// The context of a round to send now, if one is due.
+    /// Starts a round if one is due, and returns its context.
     pub(crate) fn begin(&mut self, term: u64, now: Instant) -> Option<Vec<u8>> {
         let is_late = |round: &ReadIndexRound<T>| now.since(round.sent) >= ROUND_TIMEOUT;
         if self.rounds.iter().all(|round| round.readers.is_empty() && is_late(round)) {
@@ -103,16 +104,16 @@ impl<T> ReadQueue<T> {
         Some(context)
     }
 
-    /// Under a valid lease nobody needs to be asked: those who wait may read once `index`, the
-    /// commit index, is applied.
+    /// Confirms the waiting reads without a round, under a valid lease. They are served once the
+    /// commit index `index` is applied.
     pub(crate) fn confirm_waiting(&mut self, index: u64) {
         if !self.waiting.is_empty() {
             self.confirmed.push_back((index, std::mem::take(&mut self.waiting)));
         }
     }
 
-    /// raft-rs confirmed a round: its readers may read once `index` is applied. Returns when the
-    /// round was sent, where it was ours and is still remembered.
+    /// Records that raft-rs confirmed a round, whose reads are served once `index` is applied.
+    /// Returns the round's send time, or `None` if the round is unknown.
     pub(crate) fn confirm(&mut self, context: &[u8], index: u64) -> Option<Instant> {
         let incarnation = context.get(8..16)?.try_into().map(u64::from_be_bytes).ok()?;
         let sequence = context.get(16..24)?.try_into().map(u64::from_be_bytes).ok()?;
@@ -131,7 +132,7 @@ impl<T> ReadQueue<T> {
         sent
     }
 
-    /// Readers that may read now that `applied` is applied.
+    /// Passes to `serve` the confirmed reads whose index is at most `applied`.
     pub(crate) fn ready(&mut self, applied: u64, mut serve: impl FnMut(T)) {
         while self.confirmed.front().is_some_and(|(index, _)| *index <= applied)
             && let Some((_, readers)) = self.confirmed.pop_front()
@@ -143,7 +144,7 @@ impl<T> ReadQueue<T> {
         }
     }
 
-    /// Takes out readers that have waited since before `oldest`.
+    /// Fails the reads that were queued before `oldest`.
     pub(crate) fn expire(&mut self, oldest: Instant, mut refuse: impl FnMut(T)) {
         if self.pending == 0 {
             return;
@@ -160,7 +161,7 @@ impl<T> ReadQueue<T> {
         self.confirmed.retain(|(_, readers)| !readers.is_empty());
     }
 
-    /// Takes out everybody.
+    /// Fails all reads.
     pub(crate) fn drain(&mut self, mut refuse: impl FnMut(T)) {
         let rounds = self.rounds.drain(..).flat_map(|round| round.readers);
         let confirmed = self.confirmed.drain(..).flat_map(|(_, readers)| readers);

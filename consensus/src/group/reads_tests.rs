@@ -1,4 +1,4 @@
-//! Rounds of read index: a context of their own, in order, none lost.
+//! Tests ReadIndex rounds: unique contexts, ordering, and that no read is lost.
 
 use super::*;
 
@@ -18,7 +18,7 @@ fn readers_of_a_round_wait_for_its_index() {
     queue.push(1, at(1_000));
     queue.push(2, at(1_000));
     let context = queue.begin(6, at(1_000)).unwrap();
-    assert!(queue.begin(6, at(1_000)).is_none(), "nobody waits any more");
+    assert!(queue.begin(6, at(1_000)).is_none(), "no read is waiting");
     assert_eq!(queue.confirm(&context, 9), Some(at(1_000)));
     assert!(served(&mut queue, 8).is_empty());
     assert_eq!(served(&mut queue, 9), [1, 2]);
@@ -49,7 +49,7 @@ fn two_rounds_at_once_and_the_rest_waits() {
         })
         .collect();
     assert!(contexts[0].is_some() && contexts[1].is_some() && contexts[2].is_none());
-    // The later answer also confirms the earlier round.
+    // The later response also confirms the earlier round.
     queue.confirm(contexts[1].as_ref().unwrap(), 9);
     assert_eq!(served(&mut queue, 9), [0, 1]);
     assert_eq!(queue.len(), 1);
@@ -63,7 +63,7 @@ fn a_lost_round_is_followed_by_another_and_both_count() {
     assert!(queue.begin(6, at(1_199)).is_none());
     let second = queue.begin(6, at(1_200)).unwrap();
     assert_ne!(first, second);
-    assert_eq!(queue.confirm(&first, 9), Some(at(1_000)), "late, but true");
+    assert_eq!(queue.confirm(&first, 9), Some(at(1_000)), "a late response is valid");
     assert_eq!(served(&mut queue, 9), [1]);
 }
 

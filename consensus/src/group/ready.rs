@@ -1,4 +1,4 @@
-//! What a group wants done: proposals and reads go into raft-rs, its `Ready` comes out.
+//! Steps queued proposals and reads into raft-rs, and turns its `Ready` into effects.
 
 use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{LogIndex, Term};
@@ -13,15 +13,15 @@ use crate::multi_raft::{
 };
 use crate::time::Instant;
 
-/// A renewal of the lease is asked for when this share of it is left.
+/// The lease is renewed when `1 / RENEW_SHARE` of it is left.
 pub(crate) const RENEW_SHARE: u32 = 2;
-/// Between heartbeats, followers hear of commits in steps of so many entries: applied together, they cost
-/// less each (`docs/adr/0004`).
+/// Between heartbeats, the commit index sent to followers advances in steps of this many entries,
+/// because applying in batches is cheaper (`docs/adr/0004`).
 const COMMIT_STEP: u64 = 16;
 
 impl<T> RaftGroup<T> {
-    /// Collects what is to be done. To be called only while no write of the group is under way.
-    /// Returns true where the write must be synced.
+    /// Collects the group's effects. Must not be called while a write of the group is in flight.
+    /// Returns true if the write must be synced.
     pub(crate) fn collect(
         &mut self,
         context: &GroupContext<'_>,
@@ -30,18 +30,18 @@ impl<T> RaftGroup<T> {
     ) -> bool {
         assert!(
             self.writing.is_none(),
-            "{}: one write at a time, or they become durable in any order",
+            "{}: only one write may be in flight, or writes could become durable out of order",
             self.id
         );
         if self.installing.is_some() {
             return false;
         }
         self.propose_queued(context, effects);
-        // First what has been confirmed: a late answer must not be given up for lost.
+        // Process confirmations first, so that a late response is not treated as lost.
         self.confirm_reads();
         self.make_claim(context);
         self.begin_reads(context);
-        // A group of one has its answer at once.
+        // A single-voter group confirms a round immediately.
         self.confirm_reads();
         let mut sync = false;
         if self.node.has_ready() {
@@ -57,17 +57,17 @@ impl<T> RaftGroup<T> {
         self.rebuilds.save(self.id, batch) || sync
     }
 
-    /// True where [`RaftGroup::collect`] has more to hand out.
+    /// Returns true if [`RaftGroup::collect`] has more effects to return.
     pub(crate) fn has_more(&self) -> bool {
         self.writing.is_none() && self.installing.is_none() && self.node.has_ready()
     }
 
-    /// True where it waits for [`RaftGroup::persisted`].
+    /// Returns true if the group is waiting for [`RaftGroup::persisted`].
     pub(crate) fn is_writing(&self) -> bool {
         self.writing.is_some()
     }
 
-    /// The write under way is durable.
+    /// Marks the write in flight as durable, and sends the messages held for it.
     pub(crate) fn persisted(&mut self, effects: &mut Effects<T>) {
         for envelope in std::mem::take(&mut self.held) {
             self.send(envelope, effects);
@@ -89,8 +89,8 @@ impl<T> RaftGroup<T> {
             return;
         }
         if self.node.raft.lead_transferee.is_some() {
-            // Leadership is being handed over: either it goes, or proposing goes on. Waiting is
-            // better than refusing.
+            // Keep the commands queued during a leadership transfer instead of rejecting them.
+            // It either completes, or is aborted and proposing resumes.
             return;
         }
         let batch = self.proposals.take_batch(context.options.entry_bytes);
@@ -193,9 +193,9 @@ impl<T> RaftGroup<T> {
             }
         }
         if reconfigures {
-            // Whoever has a change of members in its log knows, even after a restart, that the
-            // change before it is committed, and does not campaign before it has applied that.
-            // Otherwise it could win by majorities of a configuration long past.
+            // Persist the commit index. A peer with a membership change in its log then knows, even
+            // after a restart, that the previous change is committed, and applies it before it
+            // campaigns. Otherwise it could be elected by a quorum of an obsolete configuration.
             let hard = self.node.store().hard_state().clone();
             self.node.mut_store().set_hard_state(hard, batch);
         }
@@ -223,7 +223,7 @@ impl<T> RaftGroup<T> {
         let mut entries = Vec::with_capacity(committed.len());
         for entry in committed {
             let tokens = self.proposals.committed(entry.index, entry.term, |token| {
-                // Another leader's entry took its place: it can never be committed.
+                // Another leader's entry overwrote this one, so it can never commit.
                 effects.replies.push((token, Reply::Refused(not_leader.clone())));
             });
             let (data, changes_members) = match entry.entry_type {
@@ -245,7 +245,7 @@ impl<T> RaftGroup<T> {
         if message.msg_type == MessageType::MsgSnapshot {
             return self.ask_for_snapshot(&message, effects);
         }
-        // A change of members must come with the true index (`docs/adr/0021`).
+        // A membership change must carry the exact commit index (`docs/adr/0021`).
         if message.msg_type == MessageType::MsgAppend
             && !message.entries.is_empty()
             && message.entries.iter().all(|entry| entry.entry_type == EntryType::EntryNormal)
@@ -267,7 +267,7 @@ impl<T> RaftGroup<T> {
 
     pub(super) fn send(&self, mut envelope: Envelope, effects: &mut Effects<T>) {
         if message::is_answer(envelope.kind) {
-            // As of now: it may have waited for a write.
+            // Set at send time, because the message may have been held for a write.
             envelope.applied = self.node.store().applied_index();
         }
         let plane = message::kind_of(envelope.kind).map_or(Plane::Control, message::plane_of);
@@ -291,7 +291,7 @@ impl<T> RaftGroup<T> {
         }
     }
 
-    /// Gives up on what has waited too long. Once a tick is enough.
+    /// Fails the requests that have timed out. Called once per tick.
     pub(crate) fn expire(&mut self, context: &GroupContext<'_>, effects: &mut Effects<T>) {
         let timeout = context.options.request_timeout().as_nanos() as u64;
         let Some(oldest) = context.now.0.checked_sub(timeout).map(Instant) else {

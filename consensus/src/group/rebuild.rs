@@ -8,7 +8,7 @@
 //! * A heartbeat proves that its log has lost entries that it had acknowledged, for example because its
 //!   disk ignored a sync. It neither votes nor campaigns until it has them, also after a restart.
 //!
-//! Either way it tells all other members periodically. The leader pauses replication to it and sends a
+//! Either way it notifies all other members periodically. The leader pauses replication to it and sends a
 //! snapshot that covers every entry sent so far, so replacing the log drops no acknowledged entry.
 //!
 //! raft-rs's `request_snapshot` is not used on the follower: from that call on it rejects all appends,
@@ -33,10 +33,10 @@ const REQUEST_INTERVAL: Duration = Duration::from_millis(500);
 /// A member counts as intact again if it has not repeated its request for this long.
 const REQUEST_EXPIRY: Duration = Duration::from_millis(1_500);
 
-/// What a peer knows about rebuilds in its group.
+/// The state of rebuilds in a group, as seen by one peer.
 #[derive(Debug, Default)]
 pub(super) struct Rebuilds {
-    /// Other members that need a rebuild, and when each last said so.
+    /// Other members that need a rebuild, and when each last requested it.
     requests: BTreeMap<PeerId, Instant>,
     /// When this peer last asked for its own rebuild.
     requested: Option<Instant>,

@@ -1,7 +1,7 @@
-//! How a group's log and hard state lie in the `raft` column family.
+//! The encoding of a group's log and hard state in the `raft` column family.
 //!
-//! Keys are the group id (big-endian) and a tag, so that everything of a group is together and
-//! entries are in order of their index. Every record starts with a byte that names its version.
+//! Keys are the group id (big-endian) and a tag, so that a group's records are adjacent and its
+//! entries are sorted by index. Every record starts with a version byte.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_proto::RegionId;
@@ -49,19 +49,19 @@ pub(crate) fn entry_key(group: RegionId, index: u64) -> Bytes {
     Bytes::copy_from_slice(&key)
 }
 
-/// First and one-past-last key of all entries of a group.
+/// Returns the key range of a group's entries.
 pub(crate) fn entry_bounds(group: RegionId) -> (Bytes, Bytes) {
     (tagged(group, ENTRY), tagged(group, END))
 }
 
-/// Adds the removal of all records of a group to a batch: log, hard state, truncated state. Only
-/// once the group is gone from its worker, or its next write would bring some of it back.
+/// Adds the deletion of all of a group's records (log, hard state, truncated state) to a batch.
+/// The group must already be removed from its worker, or its next write would recreate records.
 pub fn forget_group(group: RegionId, batch: &mut WriteBatch) {
     let (start, end) = group_bounds(group);
     batch.delete_range(Cf::Raft, start, end);
 }
 
-/// First and one-past-last key of everything of a group.
+/// Returns the key range of all of a group's records.
 pub(crate) fn group_bounds(group: RegionId) -> (Bytes, Bytes) {
     (tagged(group, 0), tagged(group, u8::MAX))
 }
@@ -165,7 +165,7 @@ fn parse_entry_inner(index: u64, value: Bytes) -> Option<Entry> {
     Some(entry)
 }
 
-/// The kind of a log entry from its number.
+/// Decodes the type of a log entry.
 pub(crate) fn entry_kind(number: u32) -> Option<EntryType> {
     match number {
         0 => Some(EntryType::EntryNormal),
@@ -175,7 +175,7 @@ pub(crate) fn entry_kind(number: u32) -> Option<EntryType> {
     }
 }
 
-/// The term of a stored entry, without its data.
+/// Returns the term of a stored entry without decoding its data.
 pub(crate) fn entry_term(group: RegionId, value: &[u8]) -> Result<u64, BadRecord> {
     value
         .get(2..10)
@@ -190,7 +190,7 @@ pub(crate) fn group_of(key: &[u8]) -> Option<RegionId> {
     key.first_chunk().map(|id| RegionId(u64::from_be_bytes(*id)))
 }
 
-/// The index in an entry's key.
+/// Returns the index in an entry's key.
 pub(crate) fn entry_index(key: &[u8]) -> Option<u64> {
     Some(u64::from_be_bytes(key.get(9..17)?.try_into().ok()?))
 }

@@ -1,4 +1,4 @@
-//! What is written is read back; what is damaged is an error, never a panic.
+//! Tests that records round-trip, and that damaged ones cause errors instead of panics.
 
 use bytes::Bytes;
 use proptest::collection::vec;

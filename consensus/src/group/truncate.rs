@@ -1,14 +1,14 @@
-//! Truncation: which part of the log nobody needs any more.
+//! Raft log truncation.
 //!
-//! The leader tells, on its appends and heartbeats, up to where every member has the log; each
-//! peer truncates up to there on its own, in steps. A member that lags or is down is spared: the
-//! log it will need is kept, up to a bound of entries and bytes. Beyond that bound it gets a
-//! snapshot. A group that becomes quiescent does not wait for a full step: its log would keep a copy of
-//! data that may have been deleted.
+//! The leader sends the minimum match index of all members with its appends and heartbeats, and
+//! each peer truncates up to it independently, in steps. The log that a lagging or unavailable
+//! member needs is retained up to a limit of entries and bytes; beyond that the member gets a
+//! snapshot. A group that becomes quiescent does not wait for a full step, because its log would
+//! keep a copy of data that may have been deleted.
 //!
-//! From the moment a snapshot's data was read until its receiver has caught up with it, the log
-//! behind it is kept; the bound then counts from there. Otherwise the receiver would find, once
-//! the snapshot is installed, that it needs another one, for ever.
+//! From the time a snapshot is taken until its receiver has caught up, the log after it is
+//! retained, and the limit counts from the snapshot's index. Otherwise the receiver could need
+//! another snapshot after every installation.
 
 use raft::{Progress, ProgressState};
 
@@ -25,13 +25,12 @@ impl<T> RaftGroup<T> {
         if self.node.store().bytes() > QUIESCENT_BYTES { self.lowest_match() } else { 0 }
     }
 
-    /// Has the next write truncate all applied entries. A member that still needs them gets a snapshot.
+    /// Makes the next write truncate all applied entries. A member that needs them gets a snapshot.
     pub(crate) fn log_damaged(&mut self) {
         self.is_log_damaged = true;
     }
 
-    /// The smallest index up to which every member has the log, or will once a snapshot that is
-    /// under way is there.
+    /// Returns the minimum match index of all members, counting snapshots in flight as delivered.
     fn lowest_match(&self) -> u64 {
         let truncated = self.node.store().truncated_index();
         let progress = self.node.raft.prs();
@@ -41,21 +40,21 @@ impl<T> RaftGroup<T> {
                 ProgressState::Snapshot => progress.pending_snapshot,
                 ProgressState::Probe | ProgressState::Replicate => 0,
             };
-            // Its data was read later than it was asked for.
+            // The snapshot may have been taken at a later index than raft-rs requested.
             let taken = self.transfers.get(&peer).copied();
             Some(taken.unwrap_or(asked).max(progress.matched))
         };
         self.members
             .iter()
             .filter_map(|member| known(member.peer.0))
-            // Zero is a member that has not answered in this term. One that is known to end
-            // before our log begins gets a snapshot in any case: no need to spare it.
+            // Zero means that the member has not responded in this term. A member whose log ends
+            // before ours begins needs a snapshot anyway, so nothing is retained for it.
             .filter(|matched| *matched == 0 || *matched >= truncated)
             .min()
             .unwrap_or(0)
     }
 
-    /// Forgets the transfers whose receivers have caught up, or are members no more.
+    /// Forgets the snapshot transfers whose receivers have caught up or were removed.
     fn forget_transfers(&mut self) {
         if self.transfers.is_empty() {
             return;
@@ -100,7 +99,7 @@ impl<T> RaftGroup<T> {
         }
         if span > options.max_log_entries || bytes > options.max_log_bytes {
             let half = first + span.div_ceil(2);
-            // Where the bound of one counts from here already, that of the next does not yet.
+            // A snapshot at the log's start has used up its limit, but later snapshots have not.
             let spared = self.transfers.values().copied().filter(|index| *index > first).min();
             to = to.max(spared.map_or(half, |index| half.min(index)));
         }

@@ -1,4 +1,4 @@
-//! What goes into a worker's groups and what comes out of them.
+//! The events that a worker's groups consume, and the effects that they produce.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use super::members::{GroupMember, MembersRefusal, Reconfigured};
 use crate::engine::WriteBatch;
 use crate::view::{GroupView, LostQuorum};
 
-/// A group to host: found at start, bootstrapped, or split off.
+/// A group to host: loaded at startup, bootstrapped, or created by a split.
 #[derive(Clone, Debug)]
 pub struct NewGroup {
     /// Its id.
@@ -21,70 +21,70 @@ pub struct NewGroup {
     pub peer: PeerId,
     /// All members, the local one included.
     pub members: Vec<GroupMember>,
-    /// What the state machine has applied (index 5, term 5 for a fresh group).
+    /// The state machine's applied index and term (5 and 5 for a new group).
     pub applied: (LogIndex, Term),
-    /// Where the local peer's state is published.
+    /// The view through which the local peer's state is published.
     pub view: Arc<GroupView>,
-    /// Campaign at once instead of waiting for an election timeout: set where the parent's leader
-    /// lives when a region is split off.
+    /// Whether to campaign immediately instead of after an election timeout. Set after a split on
+    /// the node of the parent's leader.
     pub campaign: bool,
 }
 
-/// What a worker's groups react to. `T` names a request; it comes back once, in a [`Reply`] or with
-/// the committed entry.
+/// An input to a worker's groups. `T` is a token that identifies a request. It is returned exactly
+/// once, with a [`Reply`] or with the committed entry.
 #[derive(Debug)]
 pub enum RaftEvent<T> {
     /// One tick of the clock has passed (100 ms by default). Missed ticks are never made up for.
     Tick,
     /// A message from a peer.
     Message {
-        /// The process it came from.
+        /// The sender's node.
         from: NodeId,
         /// The message.
         envelope: Box<Envelope>,
     },
-    /// A process vouches for itself and for the quiescent groups it leads.
+    /// A liveness heartbeat, which also covers the quiescent groups that the sender leads.
     Beat {
-        /// Which.
+        /// The sender's node.
         from: NodeId,
-        /// Drawn anew at each of its starts.
+        /// Identifies the sender's run. Changes at every restart.
         incarnation: u64,
     },
     /// Replicate a command.
     Propose {
-        /// In which group.
+        /// The group.
         group: RegionId,
-        /// The encoded command with its length in front (prost's `encode_length_delimited`).
+        /// The length-prefixed command (prost's `encode_length_delimited`).
         command: Bytes,
-        /// Whom to answer.
+        /// Identifies the request.
         token: T,
-        /// True for commands that change the region (a split): no lease read is served from now
+        /// True for a command that changes the region, such as a split. No lease read is served
         /// until it is applied.
         suspends_lease: bool,
     },
-    /// Change who replicates the group, by one step (see [`crate::multi_raft::check_members`]).
-    /// Answered like a proposal; every rule that stands in the way is [`RaftRefusal::Members`].
+    /// Change the membership by one step (see [`crate::multi_raft::check_members`]). Completes like
+    /// a proposal. A violated rule yields [`RaftRefusal::Members`].
     ChangeMembers {
-        /// Of which group.
+        /// The group.
         group: RegionId,
         /// All members afterwards, with their roles.
         members: Vec<GroupMember>,
-        /// One command with its length in front, by which the state machine changes its own
-        /// description of the group, or refuses to.
+        /// One length-prefixed command with which the state machine updates its own description of
+        /// the group. The state machine may reject it.
         command: Bytes,
-        /// Whom to answer.
+        /// Identifies the request.
         token: T,
     },
-    /// A linearizable read wants to know up to where it must see the log applied.
+    /// Obtain a read index for a linearizable read.
     Read {
-        /// Of which group. Followers ask their leader.
+        /// The group. A follower forwards the ReadIndex request to its leader.
         group: RegionId,
-        /// Whom to answer, with [`Reply::ReadAt`] once that index is applied here.
+        /// Identifies the request. Returned with [`Reply::ReadAt`] once the index is applied here.
         token: T,
     },
-    /// The lease is used and about to lapse: renew it without anybody waiting.
+    /// Renew a lease that is in use and about to expire. There is no reply.
     RenewLease {
-        /// Of which group.
+        /// The group.
         group: RegionId,
     },
     /// End a group's quiescence, because its local replica was quarantined.
@@ -98,67 +98,66 @@ pub enum RaftEvent<T> {
         /// The group.
         group: RegionId,
     },
-    /// Hand leadership over.
+    /// Transfer leadership.
     TransferLeader {
-        /// Of which group.
+        /// The group.
         group: RegionId,
-        /// To this process.
+        /// The node of the new leader.
         to: NodeId,
     },
     /// Host a group.
     Create(Box<NewGroup>),
-    /// Stop hosting a peer. Ends with it in [`Effects::destroyed`]. Where another peer of the group
-    /// has taken its place meanwhile, that one stays.
+    /// Stop hosting a peer, which is then listed in [`Effects::destroyed`]. A newer peer of the
+    /// group that has replaced it is not affected.
     Destroy {
-        /// Of which group.
+        /// The group.
         group: RegionId,
-        /// The peer that is to go.
+        /// The peer to remove.
         peer: PeerId,
     },
-    /// The state machine has applied a change of members. Comes before the [`RaftEvent::Applied`]
-    /// that covers its entry, in the order of the entries; there is none for a change that it
-    /// refused.
+    /// The state machine has applied a membership change. Sent in log order, before the
+    /// [`RaftEvent::Applied`] that covers the entry. Not sent for a rejected change.
     Reconfigured(Reconfigured),
     /// The state machine has applied up to here (data and applied index are written).
     Applied {
-        /// In which group.
+        /// The group.
         group: RegionId,
         /// Last applied entry.
         index: LogIndex,
         /// Its term.
         term: Term,
     },
-    /// The data of a snapshot asked for by [`MakeSnapshot`] was read as of this index: the log is
-    /// kept from there on until the receiver has caught up, within its bounds.
+    /// The snapshot requested by [`MakeSnapshot`] was taken at this index. The log after it is
+    /// retained, within its limits, until the receiver has caught up.
     SnapshotTaken {
-        /// Of which group.
+        /// The group.
         group: RegionId,
-        /// For whom.
+        /// The receiver.
         to: PeerId,
         /// Last applied entry in it.
         index: LogIndex,
     },
-    /// A snapshot asked for by [`MakeSnapshot`] was delivered to its receiver, or not.
+    /// The transfer of a snapshot requested by [`MakeSnapshot`] has ended.
     SnapshotSent {
-        /// Of which group.
+        /// The group.
         group: RegionId,
-        /// To whom.
+        /// The receiver.
         to: PeerId,
-        /// False: try again later.
+        /// False if the transfer failed and should be retried later.
         delivered: bool,
     },
     /// An [`Install`] is done: data and applied state are durable.
     Installed {
-        /// In which group.
+        /// The group.
         group: RegionId,
-        /// Where the snapshot ends.
+        /// The snapshot's last index.
         index: LogIndex,
-        /// The members it names.
+        /// The members recorded in the snapshot.
         members: Vec<GroupMember>,
     },
     /// Messages to that process were lost: an outbox was full or a connection broke.
     Unreachable {
-        /// Which process.
+        /// The destination node.
         node: NodeId,
     },
 }
@@ -168,7 +167,7 @@ pub enum RaftEvent<T> {
 pub struct OutgoingMessage {
     /// The process.
     pub to: NodeId,
-    /// Which connection it takes.
+    /// The connection to send it on.
     pub plane: Plane,
     /// The message.
     pub envelope: Envelope,
@@ -177,7 +176,7 @@ pub struct OutgoingMessage {
 /// The separate connections between two processes; a snapshot must never delay a heartbeat.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Plane {
-    /// Heartbeats, votes, read index, liveness.
+    /// Heartbeats, votes, ReadIndex and liveness.
     Control,
     /// Log entries and their acknowledgements.
     Data,
@@ -188,57 +187,57 @@ pub enum Plane {
 /// Committed entries for the state machine, in order.
 #[derive(Debug)]
 pub struct ApplyTask<T> {
-    /// Of which group.
+    /// The group.
     pub group: RegionId,
-    /// Never empty; indexes without a gap, following those of the last task.
+    /// The entries. Never empty, and contiguous with those of the previous task.
     pub entries: Vec<Committed<T>>,
 }
 
 /// One committed entry.
 #[derive(Debug)]
 pub struct Committed<T> {
-    /// Its place in the log.
+    /// Its log index.
     pub index: LogIndex,
     /// The term it was proposed in.
     pub term: Term,
-    /// Commands, each with its length in front; empty for the entry a new leader starts with. For a
-    /// change of members the one command that came with it.
+    /// Length-prefixed commands. Empty for a new leader's no-op entry. For a membership change, the
+    /// one command that was proposed with it.
     pub data: Bytes,
-    /// True for an entry of raft's own kind for a change of members: only such a one may change them.
+    /// True for a Raft configuration change entry. Only these may change the membership.
     pub changes_members: bool,
-    /// Where this replica proposed it: one token for each command, in order. Otherwise empty.
+    /// One token per command, in order, if this replica proposed the entry. Otherwise empty.
     pub tokens: Vec<T>,
 }
 
-/// The answer to a request that did not end in an applied entry.
+/// The response to a request that does not complete with an applied entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reply {
-    /// A read may be served from the state machine as it is now: it has applied up to here.
+    /// The read may be served from the state machine, which has applied up to this index.
     ReadAt(LogIndex),
-    /// It was not done, or nobody can say.
+    /// The request failed, or its outcome is unknown.
     Refused(RaftRefusal),
 }
 
-/// Why a request was not done. All but [`RaftRefusal::Undetermined`] mean: certainly not done.
+/// Why a request failed. Except for [`RaftRefusal::Undetermined`], it definitely had no effect.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum RaftRefusal {
     /// This peer does not lead the group.
     #[error("not the leader")]
     NotLeader {
-        /// Who does, where known.
+        /// The leader, if known.
         leader: Option<PeerId>,
     },
     /// The group is not hosted here.
     #[error("the group is not hosted here")]
     NoGroup,
-    /// A bound was reached; try again later.
+    /// A limit was reached; retry later.
     #[error("{reason}")]
     Busy {
-        /// Which bound.
+        /// Describes the limit.
         reason: &'static str,
     },
-    /// No majority of the voters' processes can be heard: nothing is committed until one is back.
-    #[error("{} of {} voters are silent: the quorum is lost", .0.silent.len(), .0.voters)]
+    /// A majority of the voters is unreachable, so nothing can be committed.
+    #[error("{} of {} voters are unreachable: the quorum is lost", .0.silent.len(), .0.voters)]
     NoQuorum(LostQuorum),
     /// The command is larger than a log entry may be.
     #[error("a command of {bytes} bytes does not fit into a log entry")]
@@ -249,18 +248,18 @@ pub enum RaftRefusal {
     /// The read could not be confirmed in time; nothing was changed.
     #[error("the leader could not confirm the read in time")]
     ReadTimedOut,
-    /// A rule stands in the way of a change of members.
+    /// A membership change violates a rule.
     #[error(transparent)]
     Members(#[from] MembersRefusal),
     /// The command may be applied later, or never.
-    #[error("nobody can say whether the command will be applied")]
+    #[error("outcome unknown: the command may still be applied")]
     Undetermined,
 }
 
 /// A snapshot to produce and send. It must be taken at or after `at_least`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MakeSnapshot {
-    /// Of which group.
+    /// The group.
     pub group: RegionId,
     /// Sender.
     pub from: PeerId,
@@ -270,20 +269,20 @@ pub struct MakeSnapshot {
     pub node: NodeId,
     /// The sender's term, for the message that carries the snapshot.
     pub term: Term,
-    /// Smallest index it may end at.
+    /// Minimum index of the snapshot.
     pub at_least: LogIndex,
 }
 
-/// A received snapshot to install. The log and hard state that go with it are in `batch`; the
-/// state machine adds its own `Installing` mark, writes both synced, ingests, then answers
-/// [`RaftEvent::Installed`]. Until then the group does nothing.
+/// A received snapshot to install. `batch` holds the matching log and hard state. The state machine
+/// adds its `Installing` mark, writes the batch synced, ingests the file, and then sends
+/// [`RaftEvent::Installed`]. The group is paused until then.
 #[derive(Debug)]
 pub struct Install {
-    /// In which group.
+    /// The group.
     pub group: RegionId,
     /// Name of the staged file.
     pub id: String,
-    /// Where the snapshot ends.
+    /// The snapshot's last index.
     pub index: LogIndex,
     /// The term of that entry.
     pub term: Term,
@@ -296,23 +295,23 @@ pub struct Install {
 /// Leadership or term of a group changed, seen from the local peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LeaderChange {
-    /// Of which group.
+    /// The group.
     pub group: RegionId,
     /// The term.
     pub term: Term,
-    /// Who leads it now.
+    /// The current leader, if known.
     pub leader: Option<PeerId>,
-    /// True where that is the local peer.
+    /// True if the local peer is the leader.
     pub is_local: bool,
 }
 
-/// What a worker wants done, in the order of [`TurnStep`](crate::worker::TurnStep)s. One write at
-/// most is under way.
+/// The effects of a worker's groups, to be executed in the order of
+/// [`TurnStep`](crate::worker::TurnStep). At most one write is in flight.
 #[derive(Debug)]
 pub struct Effects<T> {
-    /// May leave at once, in parallel with the write.
+    /// Messages that may be sent immediately, in parallel with the write.
     pub send: Vec<OutgoingMessage>,
-    /// Requests that end here.
+    /// Completed requests.
     pub replies: Vec<(T, Reply)>,
     /// Committed entries: already durable on a majority and in the local log.
     pub apply: Vec<ApplyTask<T>>,
@@ -320,22 +319,21 @@ pub struct Effects<T> {
     pub snapshots: Vec<MakeSnapshot>,
     /// Snapshots to install.
     pub installs: Vec<Install>,
-    /// Groups that are gone from here, by [`RaftEvent::Destroy`] or because the local peer was
-    /// removed: nothing of them is written any more. The state machine removes their data, with
-    /// [`crate::multi_raft::forget_group`] in the same batch, unless it has another peer of the
-    /// group by now.
+    /// Peers removed by [`RaftEvent::Destroy`] or by a membership change. Nothing more is written
+    /// for them. The state machine deletes their data, with [`crate::multi_raft::forget_group`] in
+    /// the same batch, unless it now has another peer of the group.
     pub destroyed: Vec<(RegionId, PeerId)>,
-    /// Staged files of snapshots that are not wanted: to remove.
+    /// Staged files of unwanted snapshots, to be removed.
     pub discards: Vec<String>,
     /// Changes of leadership to report.
     pub leaders: Vec<LeaderChange>,
-    /// Peers spoken to that are not hosted here.
+    /// Peers that received messages but are not hosted here.
     pub strangers: Vec<Stranger>,
-    /// Groups that are gone, as others say.
+    /// Groups that other nodes report as merged.
     pub merged: Vec<Merged>,
-    /// Of each log that was truncated, how many entries went.
+    /// The number of entries removed by each log truncation.
     pub truncated: Vec<u64>,
-    /// To write, synced where `sync` is set; then [`crate::multi_raft::MultiRaft::persisted`].
+    /// The batch to write. Call [`crate::multi_raft::MultiRaft::persisted`] afterwards.
     pub persist: Option<Persist>,
 }
 
@@ -359,7 +357,7 @@ impl<T> Default for Effects<T> {
 }
 
 impl<T> Effects<T> {
-    /// True where there is nothing to do.
+    /// Returns true if there are no effects.
     pub fn is_idle(&self) -> bool {
         self.send.is_empty()
             && self.replies.is_empty()
@@ -376,13 +374,13 @@ impl<T> Effects<T> {
     }
 }
 
-/// What all touched groups of a worker want written, merged.
+/// The combined writes of all touched groups of a worker.
 #[derive(Debug)]
 pub struct Persist {
-    /// Hand this back once it is done.
+    /// Identifies the write when its completion is reported.
     pub number: u64,
-    /// To write.
+    /// The batch to write.
     pub batch: WriteBatch,
-    /// False where losing it would break no promise.
+    /// Whether the write must be fsynced. False if Raft can safely lose it.
     pub sync: bool,
 }

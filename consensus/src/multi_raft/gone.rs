@@ -1,4 +1,4 @@
-//! Peers that are spoken to and are not here, and groups that are gone.
+//! Messages for peers that are not hosted here, and notices about merged groups.
 
 use quorate_proto::wire::metapb;
 use quorate_proto::wire::peer::Envelope;
@@ -6,28 +6,30 @@ use quorate_proto::{NodeId, PeerId, RegionId};
 
 use super::{OutgoingMessage, Plane};
 
-/// Somebody speaks to a peer that this process does not host (it may host an older one of the same
-/// group, which is to be destroyed then). The region may be about to split off here; or the peer was
-/// added and is to be created; or this process missed the split, was given the rest of the parent by
-/// a snapshot, and has to create the peer without data ([`Event::Create`] with nothing applied and no members), which
-/// its leader then sends a snapshot. The caller finds out which (it knows who has which range).
-/// Said again, at growing intervals up to half a second, for as long as messages come.
+/// A message arrived for a peer that this node does not host.
+///
+/// The caller, which knows the key ranges, determines the cause. A split may be about to create the
+/// region here. The peer may be newly added. Or this node missed the split and received the rest of
+/// the parent as a snapshot, so it must create an empty peer
+/// ([`RaftEvent::Create`](super::RaftEvent::Create) with nothing applied and no members), to which
+/// the leader then sends a snapshot. An older local peer of the same group must be destroyed.
+/// Reported again while messages arrive, with a backoff of up to half a second.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Stranger {
     /// The group.
     pub group: RegionId,
-    /// The peer that is spoken to.
+    /// The addressed peer.
     pub peer: PeerId,
-    /// The process that speaks.
+    /// The sender's node.
     pub from: NodeId,
-    /// The peer that speaks.
+    /// The sending peer.
     pub from_peer: PeerId,
-    /// It only asks whether the group is still there: nobody waits for the peer.
+    /// True if the message only probes whether the group exists, so the peer is not needed.
     pub asks: bool,
 }
 
 impl Stranger {
-    /// The answer where the group is gone: `region`, as it was at last, was merged into `into`.
+    /// Builds the response that `region`, in its final state, was merged into `into`.
     pub fn answer_merged(&self, into: RegionId, region: metapb::Region) -> OutgoingMessage {
         let Stranger { group, peer, from, from_peer, asks: _ } = *self;
         let envelope = Envelope {
@@ -43,14 +45,14 @@ impl Stranger {
     }
 }
 
-/// Another process says that a group is gone for good: it was merged into the state machine of
-/// another. The group may be here all the same, far behind. The caller decides what becomes of it.
+/// Another node's notice that a group was merged into another and no longer exists. A lagging
+/// replica of it may still be hosted here; the caller decides what to do with it.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Merged {
-    /// The group that is gone.
+    /// The source of the merge.
     pub group: RegionId,
-    /// The one that it was merged into.
+    /// The target of the merge.
     pub into: RegionId,
-    /// Its description when it ended, as it came from the network.
+    /// The source's final descriptor, as received from the network.
     pub region: metapb::Region,
 }

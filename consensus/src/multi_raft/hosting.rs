@@ -1,4 +1,4 @@
-//! Which groups are hosted: they come, get their messages, change their members, and go.
+//! Creates and destroys groups, routes their messages, and applies membership changes.
 
 use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{NodeId, PeerId, RegionId};
@@ -11,7 +11,7 @@ use crate::group::RaftGroup;
 use crate::time::Instant;
 
 impl<T> MultiRaft<T> {
-    /// [`RaftEvent::Message`](super::RaftEvent::Message), without its box.
+    /// Handles a [`RaftEvent::Message`](super::RaftEvent::Message) without boxing it.
     pub(crate) fn message(&mut self, from: NodeId, envelope: Envelope, now: Instant) {
         let id = RegionId(envelope.group);
         let peer = PeerId(envelope.to_peer);
@@ -21,10 +21,10 @@ impl<T> MultiRaft<T> {
         }
         let from_peer = PeerId(envelope.from_peer);
         let asks = envelope.kind == crate::group::WAKE;
-        // Ids of peers only grow: one that is older than the peer spoken to was replaced.
+        // Peer ids only increase, so a local peer with a lower id than the addressee was replaced.
         if self.groups.get(&id).is_none_or(|group| group.peer() < peer) {
             if let Some(envelope) = crate::group::disowned(&envelope) {
-                // It sleeps under nobody: it wakes up and finds out why.
+                // The sender is quiescent under a leader that no longer exists, so wake it.
                 let plane = Plane::Control;
                 return self.pending.send.push(OutgoingMessage { to: from, plane, envelope });
             }
@@ -32,10 +32,10 @@ impl<T> MultiRaft<T> {
             if asks {
                 return self.pending.strangers.push(stranger);
             }
-            // The group may be about to split off here, or to go and come again.
+            // A split may be about to create the group here, or the peer may be about to be replaced.
             let parking = self.parked.park(id, from, envelope, now);
-            // While it is found out what the peer is, the sender must hear that this process is
-            // alive: a group may sleep without a peer that is taken for silent.
+            // Send liveness heartbeats to the sender while the peer is being resolved. Otherwise
+            // the group may consider this node down and become quiescent without it.
             self.nodes.meet(from, now);
             self.pending.discards.extend(parking.discard);
             if parking.ask {
@@ -44,11 +44,11 @@ impl<T> MultiRaft<T> {
             return;
         }
         if asks {
-            // It may be no member any more, so it is not met.
+            // The sender may no longer be a member, so its node is not tracked.
             return self.with(id, now, |group, context, _| group.is_asked(from_peer, context));
         }
         if self.groups.get(&id).is_some_and(|group| !group.is_initialised()) {
-            // Its leader must hear that this process is alive, or the group may sleep without it.
+            // The leader must get our liveness heartbeats, or the group may quiesce without us.
             self.nodes.meet(from, now);
         }
         self.with(id, now, |group, context, effects| {
@@ -63,8 +63,8 @@ impl<T> MultiRaft<T> {
             if known.is_initialised() || new.members.is_empty() {
                 return;
             }
-            // It waited for a snapshot and was split off here after all. Its term and vote are in
-            // the engine: what was not handed out for writing was not promised to anybody.
+            // A split created the group while its empty peer waited for a snapshot. Term and vote
+            // are in the engine, and unpersisted state was never sent to another peer.
             self.close(id);
         }
         let context = context(&self.options, &self.nodes, &self.around, now);
@@ -86,7 +86,7 @@ impl<T> MultiRaft<T> {
         }
     }
 
-    /// Stops hosting a peer for good.
+    /// Stops hosting a peer permanently.
     pub(super) fn destroy(&mut self, id: RegionId, peer: PeerId) {
         if self.groups.get(&id).is_none_or(|group| group.peer() == peer) {
             self.close(id);
@@ -101,7 +101,7 @@ impl<T> MultiRaft<T> {
         }
     }
 
-    /// The state machine has changed a group's members.
+    /// Handles a membership change that the state machine has applied.
     pub(super) fn reconfigured(&mut self, change: Reconfigured, now: Instant) {
         let Reconfigured { group: id, members } = change;
         let Ok((group, _, _)) = self.find(id, now) else { return };
@@ -116,13 +116,13 @@ impl<T> MultiRaft<T> {
         }
     }
 
-    /// Processes that share no group with this worker any more get no beats, and are not missed.
+    /// Stops tracking, and sending liveness heartbeats to, nodes that share no group with this worker.
     pub(super) fn part(&mut self) {
         let shared = self.groups.values().flat_map(RaftGroup::nodes).collect();
         self.nodes.retain(&shared);
     }
 
-    /// The other processes with members of a group get beats from now on.
+    /// Starts sending liveness heartbeats to the nodes of a group's other members.
     pub(super) fn meet(&mut self, group: RegionId, members: &[GroupMember], now: Instant) {
         let Some(group) = self.groups.get(&group) else { return };
         for member in members.iter().filter(|member| member.peer != group.peer()) {

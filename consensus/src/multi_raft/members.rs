@@ -1,9 +1,8 @@
-//! Who the members of a group are, and how they may change.
+//! Group membership and its legal changes.
 //!
-//! A group changes its members in four primitive steps, each an entry of its log: a learner is
-//! added, a joint configuration is entered, it is left, a learner is removed. A voter is never
-//! added or removed directly. Between any two configurations that follow each other, every
-//! majority of the one meets every majority of the other, and both voter sets are odd.
+//! Membership changes in four primitive steps, each a log entry: add a learner, enter a joint
+//! configuration, leave it, and remove a learner. A voter is never added or removed directly. Any
+//! quorums of two consecutive configurations intersect, and both voter sets have an odd size.
 
 use std::collections::BTreeSet;
 
@@ -11,15 +10,14 @@ use quorate_proto::wire::peer::ConfState;
 use quorate_proto::{NodeId, PeerId, RegionId, Role};
 use thiserror::Error;
 
-/// Most voters of a group.
+/// Maximum number of voters in a group.
 pub const MAX_VOTERS: usize = 7;
-/// A member that lacks more entries than this, or that has them and has not applied more of the
-/// committed ones than this, is not promoted, does not take leadership over, and does not count as
-/// in step. What it lacks must not take longer than an election timeout; followers apply some ten
-/// thousand small entries in that time.
+/// Maximum lag in entries, in replication or in apply, of a member that counts as caught up. Only
+/// such a member is promoted or given leadership. Catching up must take less than an election
+/// timeout, in which a follower applies about ten thousand small entries.
 pub const MAX_BEHIND: u64 = 1_024;
 
-/// One member of a group: who votes, and which process hosts it.
+/// One member of a group: its peer id, node and role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GroupMember {
     /// The peer.
@@ -31,23 +29,23 @@ pub struct GroupMember {
 }
 
 impl GroupMember {
-    /// Votes in the configuration that is being entered, or in the only one.
+    /// Returns true if it votes in the incoming configuration, or in the only one.
     pub fn is_incoming(&self) -> bool {
         matches!(self.role, Role::Voter | Role::IncomingVoter)
     }
-    /// Votes in the configuration that is being left, or in the only one.
+    /// Returns true if it votes in the outgoing configuration, or in the only one.
     pub fn is_outgoing(&self) -> bool {
         matches!(self.role, Role::Voter | Role::DemotingVoter)
     }
 }
 
-/// True while any member is on its way in or out.
+/// Returns true if the members form a joint configuration.
 pub fn is_joint(members: &[GroupMember]) -> bool {
     members.iter().any(|m| matches!(m.role, Role::IncomingVoter | Role::DemotingVoter))
 }
 
-/// The configuration that members form, as raft-rs describes it: while any member is on its way in
-/// or out it is joint, and plain voters count on both sides.
+/// Converts members to a raft-rs configuration. In a joint configuration, plain voters count on
+/// both sides.
 pub fn conf_of(members: &[GroupMember]) -> ConfState {
     let joint = is_joint(members);
     let mut conf = ConfState::default();
@@ -76,16 +74,16 @@ pub fn conf_of(members: &[GroupMember]) -> ConfState {
 pub struct Reconfigured {
     /// The group.
     pub group: RegionId,
-    /// All members from now on; the local peer is missing where it was removed.
+    /// The new members. The local peer is absent if it was removed.
     pub members: Vec<GroupMember>,
 }
 
-/// Which of two configurations.
+/// One side of a membership change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Side {
-    /// The one in force, or being left.
+    /// The current, or outgoing, configuration.
     Present,
-    /// The one that would follow, or is being entered.
+    /// The proposed, or incoming, configuration.
     Next,
 }
 
@@ -98,74 +96,74 @@ impl std::fmt::Display for Side {
     }
 }
 
-/// Which rule stands in the way of a change of members. Nothing was changed.
+/// Why a membership change was rejected. Nothing was changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum MembersRefusal {
     /// Not a primitive step.
     #[error(
-        "this is no single step: add a learner, enter a joint configuration, leave it, or remove a \
-         learner"
+        "the change must be a single step: add a learner, enter a joint configuration, leave it, or \
+         remove a learner"
     )]
     NoStep,
-    /// A peer or a process comes twice.
-    #[error("a peer or a store comes twice: each store has one replica at the most")]
+    /// A peer or a node is listed twice.
+    #[error("duplicate peer or store: each store can have at most one replica")]
     Twice,
-    /// A peer that would vote from the start.
+    /// A new peer is not a learner.
     #[error("{0} must join as a learner before it can vote")]
     NotLearner(PeerId),
-    /// A voter that would just go.
-    #[error("{0} votes: demote it before it is removed")]
+    /// A voter would be removed without being demoted first.
+    #[error("{0} is a voter: demote it before it is removed")]
     VoterRemoved(PeerId),
-    /// Only leaving is possible.
+    /// The group is in a joint configuration, and the change does not leave it.
     #[error("a joint configuration is in force: leave it first")]
     Joint,
     /// An even number of voters, or too many.
     #[error("the {side} configuration would have {voters} voters: 1, 3, 5 or 7 are allowed")]
     Voters {
-        /// Of which configuration.
+        /// The offending configuration.
         side: Side,
-        /// How many there would be.
+        /// Its number of voters.
         voters: usize,
     },
     /// The leader would lose its vote.
-    #[error("the leader would lose its vote: hand leadership over first")]
+    #[error("the leader would lose its vote: transfer leadership first")]
     LeaderDemoted,
-    /// Another change comes first.
-    #[error("another change of members is not applied yet: wait for it")]
+    /// An earlier change is not applied yet.
+    #[error("another membership change is not applied yet: wait for it")]
     Pending,
-    /// Raft asks for it (Ongaro 2015: single-server changes in a new term).
+    /// The leader must first apply an entry of its own term (Ongaro 2015, on single-server changes).
     #[error("the leader has not applied an entry of its term yet: try again")]
     FreshLeader,
-    /// Leadership goes elsewhere.
-    #[error("leadership is being handed over: ask the next leader")]
+    /// A leadership transfer is in progress, or the leader is quarantined.
+    #[error("leadership is being transferred: retry on the new leader")]
     HandingOver,
-    /// The change could not be committed, or nothing after it.
-    #[error("the {0} configuration has no majority on stores that can be heard")]
+    /// Either the change or the entries after it could not be committed.
+    #[error("the {0} configuration has no majority on reachable stores")]
     NoQuorum(Side),
-    /// The learner would hold up every commit.
-    #[error("{0} cannot be heard, and could not vote")]
+    /// The learner's node is unreachable, so it would delay commits.
+    #[error("{0} is unreachable and cannot be promoted")]
     Silent(PeerId),
-    /// The learner would hold up every commit.
-    #[error("{0} has not got its first snapshot yet, and could not vote")]
+    /// The learner needs a snapshot, so it would delay commits.
+    #[error("{0} has not received its first snapshot and cannot be promoted")]
     NoData(PeerId),
-    /// The learner would hold up every commit.
-    #[error("{peer} is {behind} entries behind, too far to vote")]
+    /// The learner's log lags, so it would delay commits.
+    #[error("{peer} is {behind} entries behind, too far to be promoted")]
     Behind {
         /// The learner.
         peer: PeerId,
         /// Entries it lacks.
         behind: u64,
     },
-    /// The learner could not lead for a while, and would read old data.
-    #[error("{peer} has the log but is {behind} entries behind in applying, too far to vote")]
+    /// The learner lags in apply, so it could not lead for a while and would serve old data.
+    #[error("{peer} has the log but is {behind} entries behind in applying, too far to be promoted")]
     Applying {
         /// The learner.
         peer: PeerId,
         /// Committed entries that it has not applied.
         behind: u64,
     },
-    /// raft-rs made an empty entry of it.
-    #[error("raft did not take the change: try again")]
+    /// raft-rs turned the change into an empty entry.
+    #[error("Raft dropped the change: try again")]
     Dropped,
 }
 
@@ -178,11 +176,11 @@ pub(crate) enum ConfigurationStep {
     LeaveJoint,
 }
 
-/// Whether `wanted` follows `present` by one legal step. State machines ask it again when a change
-/// is applied: what they agree to, raft-rs must be able to do.
+/// Checks that one legal step leads from `present` to `wanted`. State machines check this again
+/// when they apply a change, because raft-rs must be able to follow every change that they accept.
 ///
 /// # Errors
-/// The rule that stands in the way.
+/// The violated rule.
 pub fn check_members(
     present: &[GroupMember],
     wanted: &[GroupMember],
@@ -190,9 +188,9 @@ pub fn check_members(
     step_between(present, wanted).map(|_| ())
 }
 
-/// True for the step that puts another voter in the place of a group's only one. That one leads, and
-/// nobody could take leadership over from it before: it does so in the joint configuration, in which
-/// both vote, and which a leader that is on its way out cannot leave.
+/// Returns true if the step replaces a group's only voter. That voter is the leader and has no
+/// transfer target beforehand. It transfers leadership in the joint configuration, in which both
+/// vote and which a leader that is being demoted cannot leave.
 pub fn replaces_only_voter(present: &[GroupMember], wanted: &[GroupMember]) -> bool {
     let voters = present.iter().filter(|member| member.is_incoming()).count();
     match step_between(present, wanted) {
@@ -208,7 +206,7 @@ pub fn replaces_only_voter(present: &[GroupMember], wanted: &[GroupMember]) -> b
     }
 }
 
-/// The step that leads from `present` to `wanted`, in whatever order they are listed.
+/// Returns the step that leads from `present` to `wanted`, ignoring the order of members.
 pub(crate) fn step_between(
     present: &[GroupMember],
     wanted: &[GroupMember],

@@ -1,10 +1,10 @@
-//! Which changes of members are single legal steps, as a table.
+//! Table tests of which membership changes are single legal steps.
 
 use quorate_proto::{NodeId, PeerId, Role};
 
 use super::*;
 
-/// `1 2l 3i 4d@9`: peer 1 votes, 2 learns, 3 comes in, 4 goes out and is on process 9.
+/// Parses `1 2l 3i 4d@9`: voter 1, learner 2, incoming voter 3, and demoting voter 4 on node 9.
 pub(crate) fn members(list: &str) -> Vec<GroupMember> {
     let member = |word: &str| {
         let (word, node) = word.split_once('@').map_or((word, None), |(w, n)| (w, Some(n)));
@@ -68,7 +68,7 @@ fn anything_else_is_refused_by_its_rule() {
         ("1", "1d", R::Voters { side: Side::Next, voters: 0 }),
         ("1 2 3l", "1 2 3i", R::Voters { side: Side::Present, voters: 2 }),
         ("1 2 3 4 5 6 7 8l 9l", "1 2 3 4 5 6 7 8i 9i", R::Voters { side: Side::Next, voters: 9 }),
-        // Joint: nothing but leaving, and all of it.
+        // A joint configuration can only be left, and only completely.
         ("1d 2 3 4i", "1d 2 3 4i 5l", R::Joint),
         ("1d 2 3 4i 5l", "1d 2 3 4i", R::Joint),
         ("1d 2 3 4i 5l", "1d 2 3 4i 5i", R::Joint),
@@ -76,7 +76,7 @@ fn anything_else_is_refused_by_its_rule() {
         ("1d 2 3 4i", "2 3 4", R::Joint),
         ("1d 2 3 4i", "1l 2 3 4i", R::NoStep),
         ("1d 2 3 4i", "1d 2 3 4", R::NoStep),
-        // No way back but through the next joint configuration.
+        // A joint configuration cannot be rolled back, only reversed by the next one.
         ("1d 2 3 4i", "1 2 3 4l", R::NoStep),
     ];
     for (present, wanted, rule) in table {
