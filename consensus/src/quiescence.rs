@@ -1,19 +1,18 @@
-//! Which groups sleep between two processes, told by one number for each direction.
+//! Digests of the quiescent groups that two nodes share, one for each direction.
 //!
-//! The groups that sleep, are led here and have a member on another process are the same as those
-//! that sleep there and follow this process, each in the same term and with the same end of its
-//! log, exactly if two numbers are equal: each side combines (xor) a hash of every such group.
-//! A beat carries the leader's number; the receiver compares. So one small message says of any
-//! number of groups that nothing has happened in them (see
-//! [`StoreLiveness`](crate::liveness::StoreLiveness)).
+//! Each side XORs a hash of (group, term, last index) over its quiescent groups. The leader's node
+//! covers those that it leads and that have a member on the other node. The follower's node covers
+//! those led by the first. Equal digests mean equal sets. A liveness heartbeat carries the leader's
+//! digest and the receiver compares it, so one small message shows that any number of groups are
+//! unchanged (see [`StoreLiveness`](crate::liveness::StoreLiveness)).
 //!
-//! Where the two stay unequal, something sleeps here that the other process does not lead: a replica
-//! that missed its removal, for the most part. Then nothing between the two processes can be vouched
-//! for, and the replica itself would sleep on. So those that sleep under that process say once more
-//! that they do, and whoever is told that this is not so wakes up (see `group/asking.rs`).
+//! A lasting mismatch means that a local replica is quiescent under a node that does not lead it,
+//! usually because it missed its own removal. No group between the two nodes can then advance its
+//! closed timestamp, and the replica would stay quiescent forever. So the followers of that node
+//! repeat their quiescence acknowledgements, and those that are rejected wake up.
 //!
-//! Written by the raft workers inside a step, before anything that the step causes leaves the
-//! process; read by network threads.
+//! Raft workers update the digests within a step, before any message of that step is sent. Network
+//! threads read them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,13 +24,13 @@ use quorate_proto::{NodeId, RegionId};
 
 use crate::time::Instant;
 
-/// Groups that fall asleep or wake up make two numbers unequal for a moment; not for so long.
+/// A mismatch that lasts this long is not caused by groups that are just quiescing or waking.
 const AT_ODDS_AFTER: Duration = Duration::from_secs(5);
 
-/// See the module. One for each process, shared by its workers.
+/// The digests of a process's quiescent groups, for each other node. Shared by all its workers.
 #[derive(Debug, Default)]
 pub struct QuiescentGroups {
-    /// Counts the comparisons, so that a group can tell those that saw it asleep.
+    /// Numbers the comparison rounds, so that a group can tell which rounds included it.
     rounds: AtomicU64,
     nodes: RwLock<BTreeMap<NodeId, Arc<QuiescentSums>>>,
 }
@@ -40,38 +39,38 @@ pub struct QuiescentGroups {
 struct QuiescentSums {
     led: AtomicU64,
     followed: AtomicU64,
-    /// Since when its beats have told of other groups than those that follow it here; 0: they do not.
+    /// Since when the node's heartbeats have differed from the local digest; 0 if they match.
     unequal_since: AtomicU64,
 }
 
-/// A group that sleeps, as it was counted.
+/// A quiescent group's contribution to the digests.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct QuiescentMark {
     hash: u64,
-    /// The process of its leader; `None`: it is led here, and these have members.
+    /// `Ok` with the leader's node, or `Err` with the other members' nodes if the leader is local.
     leader: Result<NodeId, Vec<NodeId>>,
 }
 
 impl QuiescentMark {
-    /// A group that is led here.
+    /// Creates the mark of a group that is led locally.
     pub(crate) fn led(group: RegionId, term: u64, last: u64, others: Vec<NodeId>) -> Self {
         Self { hash: hash(group, term, last), leader: Err(others) }
     }
 
-    /// A group that is led by another process.
+    /// Creates the mark of a group that another node leads.
     pub(crate) fn followed(group: RegionId, term: u64, last: u64, leader: NodeId) -> Self {
         Self { hash: hash(group, term, last), leader: Ok(leader) }
     }
 }
 
 impl QuiescentGroups {
-    /// The group falls asleep. Returns the first comparison that will have seen it.
+    /// Adds a group that became quiescent. Returns the first round that includes it.
     pub(crate) fn enter(&self, mark: &QuiescentMark) -> u64 {
         self.toggle(mark);
         self.rounds.load(Ordering::SeqCst) + 1
     }
 
-    /// The group wakes up. Returns the first comparison that may not have seen it any more.
+    /// Removes a group that woke up. Returns the first round that may not include it.
     pub(crate) fn leave(&self, mark: &QuiescentMark) -> u64 {
         let first = self.round();
         self.toggle(mark);
@@ -91,17 +90,17 @@ impl QuiescentGroups {
         }
     }
 
-    /// Begins a comparison: what is read afterwards counts for groups that fell asleep before.
+    /// Begins a comparison round. Digests read afterwards include all groups that entered before.
     pub fn round(&self) -> u64 {
         self.rounds.fetch_add(1, Ordering::SeqCst) + 1
     }
 
-    /// True where no group has woken up since that comparison began.
+    /// Returns true if no group has woken up, and no other round has begun, since `round` began.
     pub fn is_undisturbed(&self, round: u64) -> bool {
         self.rounds.load(Ordering::SeqCst) == round
     }
 
-    /// A beat of that process was compared with what sleeps here.
+    /// Records whether a node's heartbeat matched the local digest.
     pub(crate) fn compared(&self, node: NodeId, equal: bool, now: Instant) {
         let since = &self.of(node).unequal_since;
         if equal {
@@ -111,7 +110,7 @@ impl QuiescentGroups {
         }
     }
 
-    /// Processes whose beats have told of other groups for long.
+    /// Returns the nodes whose heartbeats have mismatched for too long.
     pub(crate) fn at_odds(&self, now: Instant) -> Vec<NodeId> {
         let is_at_odds = |sums: &QuiescentSums| {
             let since = sums.unequal_since.load(Ordering::Relaxed);
@@ -121,12 +120,12 @@ impl QuiescentGroups {
         nodes.iter().filter(|(_, sums)| is_at_odds(sums)).map(|(node, _)| *node).collect()
     }
 
-    /// Of the groups that sleep, are led here and have a member on `node`.
+    /// Returns the digest of the quiescent groups that are led here and have a member on `node`.
     pub fn led(&self, node: NodeId) -> u64 {
         self.read(node, |sums| &sums.led)
     }
 
-    /// Of the groups that sleep here and are led by `node`.
+    /// Returns the digest of the local quiescent groups that `node` leads.
     pub fn followed(&self, node: NodeId) -> u64 {
         self.read(node, |sums| &sums.followed)
     }
@@ -144,8 +143,8 @@ impl QuiescentGroups {
     }
 }
 
-/// Mixes three numbers into one (the finaliser of SplitMix64 after each), so that the combination
-/// of many is equal by chance once in 2^64.
+/// Hashes three numbers, applying the SplitMix64 finalizer after each, so that two different sets
+/// have equal digests with a probability of 2^-64.
 fn hash(group: RegionId, term: u64, last: u64) -> u64 {
     [group.0, term, last].iter().fold(0x9e37_79b9_7f4a_7c15, |hash: u64, word| {
         let mut mixed = hash.wrapping_add(*word).wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -166,7 +165,7 @@ mod tests {
         let led = |group, last| QuiescentMark::led(RegionId(group), 6, last, vec![there, third]);
         let followed = |group, last| QuiescentMark::followed(RegionId(group), 6, last, here);
         let equal = || leader.led(there) == follower.followed(here);
-        assert!(equal(), "none sleeps");
+        assert!(equal(), "no group is quiescent");
         let marks = [led(1, 10), led(2, 20), led(3, 30)];
         for mark in &marks {
             leader.enter(mark);
@@ -179,7 +178,7 @@ mod tests {
         assert_eq!(leader.led(there), leader.led(third));
         leader.leave(&marks[1]);
         assert!(!equal(), "one has woken up");
-        // With another end of the log it is another one.
+        // A different last index gives a different hash.
         leader.enter(&led(2, 21));
         assert!(!equal());
         follower.leave(&followed(2, 20));

@@ -18,7 +18,7 @@ const POINT_BYTES: usize = 24;
 pub(crate) struct RunPoint {
     /// Counts the runs of the directory.
     pub(crate) generation: u64,
-    /// Random. Tells apart two runs of one generation, of which one began on a copy.
+    /// Random. Distinguishes two runs of one generation, of which one began on a copy.
     pub(crate) incarnation: u64,
     /// The engine's sync number.
     pub(crate) synced: u64,

@@ -10,11 +10,11 @@ use std::time::Duration;
 pub struct Instant(pub u64);
 
 impl Instant {
-    /// A time that many milliseconds after the origin.
+    /// Returns the instant `millis` milliseconds after the origin.
     pub const fn from_millis(millis: u64) -> Self {
         Self(millis * 1_000_000)
     }
-    /// How long ago `earlier` was; zero where it lies ahead.
+    /// Returns the time elapsed since `earlier`, or zero if `earlier` is later.
     pub const fn since(self, earlier: Instant) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }

@@ -1,4 +1,4 @@
-//! What a group's worker publishes for other threads: leadership, lease, progress.
+//! The state of a group that its worker publishes to other threads: leader, lease and progress.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -8,11 +8,11 @@ use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Term};
 
 use crate::time::Instant;
 
-/// Atomic state of one local peer: written by the worker that owns the group, read by anybody.
+/// The shared state of one local peer. The worker that owns the group writes it; any thread reads.
 ///
-/// A lease read takes a [`Lease`] first, reads the engine, and asks [`GroupView::still_holds`]
-/// with a fresh clock afterwards: between the two, leadership may have gone, the process may
-/// have been paused, or the region may have been split.
+/// A lease read first takes a [`Lease`], then reads the engine, and then calls
+/// [`GroupView::still_holds`] with the current time. In between, the peer may have lost leadership,
+/// the process may have been paused, or the region may have been split.
 #[derive(Debug)]
 pub struct GroupView {
     group: RegionId,
@@ -29,88 +29,88 @@ pub struct GroupView {
     kept_awake: AtomicBool,
     quarantined: AtomicBool,
     lost_entries: AtomicBool,
-    /// Locked for a claim that counts, about ten times a second, and for a stale read.
+    /// Locked when the closed timestamp advances (about ten times a second) and for stale reads.
     age: Mutex<(ClosedTimestamp, Quiesced)>,
-    /// Since when its leader is silent; 0: it is not.
+    /// Since when the leader has been unresponsive; 0 if it is responsive.
     silent_since: AtomicU64,
-    /// Looked at only where a request is refused anyway.
+    /// Read only when a request is being rejected anyway.
     lost_quorum: Mutex<Option<Arc<LostQuorum>>>,
-    /// Taken about once a tick, by the worker; readers look at it now and then.
+    /// Locked about once per tick by the worker, and occasionally by readers.
     replication: Mutex<Option<Box<Replication>>>,
 }
 
-/// How far the other members of a group are, as its leader knows.
+/// The replication progress of a group's other members, as known to its leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Replication {
-    /// Where the leader's log ends.
+    /// The leader's last log index.
     pub last: LogIndex,
-    /// Up to where it is committed.
+    /// The leader's commit index.
     pub committed: LogIndex,
     /// All members but the leader.
     pub peers: Vec<PeerProgress>,
 }
 
-/// How far one member is.
+/// The replication progress of one member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerProgress {
     /// The member.
     pub peer: PeerId,
-    /// Last entry known to be durable there.
+    /// The member's match index: the last entry known to be durable there.
     pub matched: LogIndex,
-    /// Last entry applied there, as it said last. `None` where it has not said so since the leader
-    /// leads or the group woke up: one of an older version never does.
+    /// The applied index that the member last reported. `None` if it has not reported since the
+    /// election or since the group woke up. Older versions never report it.
     pub applied: Option<LogIndex>,
-    /// True while a snapshot is on its way there.
+    /// True while the member is being sent a snapshot, or needs a rebuild.
     pub snapshot: bool,
-    /// Since when nothing was heard of it, or of its process; within about a second.
+    /// Since when the member or its node has been unresponsive, to within about a second.
     pub silent_since: Option<Instant>,
 }
 
-/// Committed entries that a member has not applied yet; 0 where it does not say.
+/// Returns the number of committed entries that a member has not applied; 0 if it is not known.
 pub fn unapplied(committed: LogIndex, applied: Option<LogIndex>) -> u64 {
     applied.map_or(0, |applied| committed.0.saturating_sub(applied.0))
 }
 
 impl Replication {
-    /// Committed entries that the member has not applied yet; 0 where it does not say.
+    /// Returns the number of committed entries that `peer` has not applied; 0 if it is not known.
     pub fn unapplied(&self, peer: &PeerProgress) -> u64 {
         unapplied(self.committed, peer.applied)
     }
 }
 
-/// Why nothing can be committed in a group: too many of its voters' processes are silent, and have
-/// been for longer than any election takes.
+/// Describes a lost quorum: too many voters' nodes have been unreachable for longer than any
+/// election takes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LostQuorum {
-    /// Voters on the side of the configuration that lacks a majority.
+    /// Number of voters on the side of the configuration that lacks a majority.
     pub voters: usize,
-    /// The processes of those that are silent.
+    /// The nodes of the unreachable voters.
     pub silent: Vec<NodeId>,
 }
 
-/// Up to which moment a replica has everything.
+/// The time up to which a replica has applied every acknowledged write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ClosedTimestamp {
-    /// By placement's clock, milliseconds since the Unix epoch; 0: nothing is known.
+    /// The time by placement's clock, in milliseconds since the Unix epoch; 0 if unknown.
     pub time_ms: u64,
-    /// When that was heard, by the local clock: it is at least as old.
+    /// When it was received, by the local clock. The timestamp is at least that old.
     pub heard: Instant,
 }
 
-/// When a peer slept last, counted in comparisons of the process's
+/// A peer's latest period of quiescence, in comparison rounds of the process's
 /// [`QuiescentGroups`](crate::quiescence::QuiescentGroups).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Quiesced {
-    /// The process of its leader then.
+    /// The leader's node during the period.
     pub leader: NodeId,
-    /// The first comparison that has seen it asleep.
+    /// The first round that included the peer.
     pub since: u64,
-    /// The first one that may not have any more; `u64::MAX` while it sleeps, 0 where it never did.
+    /// The first round that may not include it. `u64::MAX` while it is quiescent, 0 if it never was.
     pub until: u64,
 }
 
 impl Quiesced {
-    /// True where that comparison has seen it asleep.
+    /// Returns true if the peer was quiescent in that comparison round.
     pub fn was_seen_by(&self, round: u64) -> bool {
         (self.since..self.until).contains(&round)
     }
@@ -120,13 +120,13 @@ impl Quiesced {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Lease {
     generation: u64,
-    /// True where it lapses soon: send [`crate::multi_raft::RaftEvent::RenewLease`]. Set for one
-    /// caller per lapse only.
+    /// True if the lease expires soon, so the caller should send
+    /// [`crate::multi_raft::RaftEvent::RenewLease`]. Only one caller per expiry gets true.
     pub renew: bool,
 }
 
 impl GroupView {
-    /// A view of a peer that knows nothing yet.
+    /// Creates the view of a peer without a term, leader or lease.
     pub fn new(group: RegionId, peer: PeerId) -> Arc<Self> {
         Arc::new(Self {
             group,
@@ -149,49 +149,49 @@ impl GroupView {
             replication: Mutex::new(None),
         })
     }
-    /// The group.
+    /// Returns the group.
     pub fn group(&self) -> RegionId {
         self.group
     }
-    /// The local peer.
+    /// Returns the local peer.
     pub fn peer(&self) -> PeerId {
         self.peer
     }
-    /// The peer's term.
+    /// Returns the peer's term.
     pub fn term(&self) -> Term {
         Term(self.term.load(Ordering::Acquire))
     }
-    /// Who leads the group, where known.
+    /// Returns the group's leader, if known.
     pub fn leader(&self) -> Option<PeerId> {
         match self.leader.load(Ordering::Acquire) {
             0 => None,
             leader => Some(PeerId(leader)),
         }
     }
-    /// True where the local peer leads.
+    /// Returns true if the local peer is the leader.
     pub fn is_leader(&self) -> bool {
         self.leader() == Some(self.peer)
     }
-    /// Last index known to be committed.
+    /// Returns the commit index.
     pub fn committed(&self) -> LogIndex {
         LogIndex(self.committed.load(Ordering::Acquire))
     }
-    /// Last index applied.
+    /// Returns the applied index.
     pub fn applied(&self) -> LogIndex {
         LogIndex(self.applied.load(Ordering::Acquire))
     }
-    /// True where the group sleeps (no ticks, no heartbeats of its own).
+    /// Returns true if the group is quiescent: it neither ticks nor sends Raft heartbeats.
     pub fn is_quiescent(&self) -> bool {
         self.quiescent.load(Ordering::Relaxed) != 0
     }
-    /// Up to where every member, learners included, durably has the log, as of the last tick; only
-    /// of a leader that has applied an entry of its own term, otherwise 0. To compare it with an
-    /// entry, find out first that the entry is applied here: what was published before may count
-    /// entries that others have replaced.
+    /// Returns the minimum match index of all members, including learners, as of the last tick. It
+    /// is 0 unless this peer is a leader that has applied an entry of its own term. Before
+    /// comparing it with an entry, check that the entry is applied here: an earlier value may count
+    /// entries that were since overwritten.
     pub fn lowest_match(&self) -> LogIndex {
         LogIndex(self.lowest_match.load(Ordering::Acquire))
     }
-    /// True where the group must not fall asleep.
+    /// Returns true if the group must not become quiescent.
     pub fn is_kept_awake(&self) -> bool {
         self.kept_awake.load(Ordering::Acquire) || self.is_quarantined()
     }
@@ -207,45 +207,45 @@ impl GroupView {
     pub fn needs_rebuild(&self) -> bool {
         self.is_quarantined() || self.lost_entries.load(Ordering::Relaxed)
     }
-    /// Owner only: whether the log has lost acknowledged entries.
+    /// Owner only: sets whether the log has lost acknowledged entries.
     pub fn set_lost_entries(&self, lost: bool) {
         self.lost_entries.store(lost, Ordering::Relaxed);
     }
-    /// The state machine wants the group kept awake from now on, or does not any more: it has
-    /// something to hear of the others, or to say to them. One that sleeps is not woken.
+    /// Prevents or allows quiescence. The state machine prevents it while it needs to exchange
+    /// messages with the other replicas. Does not wake a group that is already quiescent.
     pub fn keep_awake(&self, awake: bool) {
         self.kept_awake.store(awake, Ordering::Release);
     }
-    /// Up to which moment the local peer has all that was acknowledged, as far as its leader told.
+    /// Returns the closed timestamp derived from the leader's appends and heartbeats.
     pub fn closed_timestamp(&self) -> ClosedTimestamp {
         self.age.lock().0
     }
-    /// The same, and when it slept last.
+    /// Returns the closed timestamp and the latest period of quiescence.
     pub fn age(&self) -> (ClosedTimestamp, Quiesced) {
         *self.age.lock()
     }
-    /// Since when the leader is silent, for a peer that is awake and does not lead. `None` also
-    /// where that is not long yet (some two seconds).
+    /// Returns since when the leader has been unresponsive, on an awake follower. Returns `None`
+    /// for the first two seconds.
     pub fn silent_since(&self) -> Option<Instant> {
         match self.silent_since.load(Ordering::Relaxed) {
             0 => None,
             since => Some(Instant(since)),
         }
     }
-    /// Why nothing can be committed, where that is known: the local peer has heard of no leader for
-    /// some two seconds, and the processes that it can hear are no majority. `None` while an election
-    /// is merely under way.
+    /// Returns the details if the quorum is lost: the local peer has had no leader contact for
+    /// about two seconds, and the reachable nodes are not a majority. Returns `None` during an
+    /// ordinary election.
     pub fn lost_quorum(&self) -> Option<Arc<LostQuorum>> {
         self.lost_quorum.lock().clone()
     }
-    /// How far the other members are, as of the last tick. Only where the local peer leads, and
-    /// not all of them are settled: there is a learner, a joint configuration is in force, or some
-    /// member lags or is silent.
+    /// Returns the other members' progress as of the last tick. Returns `None` unless this peer is
+    /// the leader and the group has a learner, a joint configuration, or a lagging or unresponsive
+    /// member.
     pub fn replication(&self) -> Option<Replication> {
         self.replication.lock().as_deref().cloned()
     }
-    /// The lease, if it is valid at `now` and all that is known to be committed is applied here:
-    /// a follower may have applied it already and shown it to somebody.
+    /// Returns the lease if it is valid at `now` and all known committed entries are applied here.
+    /// A follower may already have applied such an entry and served it to a client.
     pub fn lease(&self, now: Instant) -> Option<Lease> {
         let generation = self.generation.load(Ordering::Acquire);
         let until = self.lease_until.load(Ordering::Acquire);
@@ -260,65 +260,65 @@ impl GroupView {
                 .is_ok();
         Some(Lease { generation, renew })
     }
-    /// True where [`GroupView::lease`] would return one. Nobody is asked to renew it.
+    /// Returns true if [`GroupView::lease`] would return a lease. Does not request a renewal.
     pub fn holds_lease(&self, now: Instant) -> bool {
         let until = self.lease_until.load(Ordering::Acquire);
         now.0 < until && self.applied() >= self.committed()
     }
 
-    /// True where `lease` still holds at `now`, read after the data was read.
+    /// Returns true if `lease` is still valid at `now`, which must be read after the data.
     pub fn still_holds(&self, lease: Lease, now: Instant) -> bool {
         std::sync::atomic::fence(Ordering::SeqCst);
         now.0 < self.lease_until.load(Ordering::Acquire)
             && self.generation.load(Ordering::Acquire) == lease.generation
     }
 
-    /// Owner only: a lease that lasts until `until`; `renew_at` is when a reader should ask for more.
+    /// Owner only: grants a lease until `until`. Readers request a renewal from `renew_at` on.
     pub fn grant(&self, until: Instant, renew_at: Instant) {
         self.renew_at.store(renew_at.0, Ordering::Relaxed);
         self.lease_until.store(until.0, Ordering::Release);
     }
-    /// Owner only: no lease from now on, and those handed out are void.
+    /// Owner only: revokes the lease and invalidates every [`Lease`] already handed out.
     pub fn revoke(&self) {
         self.lease_until.store(0, Ordering::Release);
         self.generation.fetch_add(1, Ordering::AcqRel);
         std::sync::atomic::fence(Ordering::SeqCst);
     }
-    /// Owner only: term and leader.
+    /// Owner only: sets the term and the leader.
     pub fn set_leader(&self, term: Term, leader: Option<PeerId>) {
         self.term.store(term.0, Ordering::Release);
         self.leader.store(leader.map_or(0, PeerId::get), Ordering::Release);
     }
-    /// Owner only: commit index.
+    /// Owner only: sets the commit index.
     pub fn set_committed(&self, index: LogIndex) {
         self.committed.store(index.0, Ordering::Release);
     }
-    /// Owner only: applied index.
+    /// Owner only: sets the applied index.
     pub fn set_applied(&self, index: LogIndex) {
         self.applied.store(index.0, Ordering::Release);
     }
-    /// Owner only: up to where every member has the log.
+    /// Owner only: sets the minimum match index of all members.
     pub fn set_lowest_match(&self, index: LogIndex) {
         self.lowest_match.store(index.0, Ordering::Release);
     }
-    /// Owner only: since when the leader is silent.
+    /// Owner only: sets since when the leader has been unresponsive.
     pub fn set_silent_since(&self, since: Option<Instant>) {
         self.silent_since.store(since.map_or(0, |since| since.0.max(1)), Ordering::Relaxed);
     }
-    /// Owner only: whether the quorum is lost.
+    /// Owner only: sets whether the quorum is lost.
     pub fn set_lost_quorum(&self, lost: Option<LostQuorum>) {
         *self.lost_quorum.lock() = lost.map(Arc::new);
     }
-    /// Owner only: how far the others are.
+    /// Owner only: sets the other members' progress.
     pub fn set_replication(&self, replication: Option<Replication>) {
         *self.replication.lock() = replication.map(Box::new);
     }
-    /// Owner only: it falls asleep, or wakes up.
+    /// Owner only: records that the peer became quiescent or woke up.
     pub fn set_quiesced(&self, quiesced: Quiesced) {
         self.quiescent.store(u64::from(quiesced.until == u64::MAX), Ordering::Relaxed);
         self.age.lock().1 = quiesced;
     }
-    /// Owner only: all that was acknowledged at `time_ms` is applied here, as was heard then.
+    /// Owner only: advances the closed timestamp to `time_ms`, which was received at `heard`.
     pub fn set_closed_timestamp(&self, time_ms: u64, heard: Instant) {
         let mut age = self.age.lock();
         if time_ms > age.0.time_ms {

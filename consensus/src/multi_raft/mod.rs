@@ -1,13 +1,13 @@
-//! The multi-group loop as a plain value: events and the time go in, effects come out.
+//! The multi-Raft state machine: events and time go in, effects come out.
 //!
-//! A [`MultiRaft`] owns the groups of one raft worker. [`MultiRaft::step`] takes one event;
-//! [`MultiRaft::collect`] asks every touched group what it wants done and merges all writes into
-//! one batch; [`MultiRaft::persisted`] says that the batch is durable. One write at most is under
-//! way: until it is durable, events may be stepped but nothing is collected. In which order all of
-//! that is carried out is said in [`crate::worker`].
+//! A [`MultiRaft`] owns the groups of one Raft worker. [`MultiRaft::step`] handles one event.
+//! [`MultiRaft::collect`] gathers the effects of all touched groups and merges their writes into
+//! one batch. [`MultiRaft::persisted`] reports that batch as durable. At most one write is in
+//! flight; until it is durable, events may be stepped but no group is collected. [`crate::worker`]
+//! defines the order in which the effects are executed.
 //!
-//! Idle groups cost nothing: a tick visits only groups that are awake, and one beat for each pair
-//! of processes vouches for all sleeping ones.
+//! Idle groups cost nothing: a tick visits only groups that are awake, and one liveness heartbeat
+//! per pair of nodes covers all quiescent ones.
 
 mod api;
 mod gone;
@@ -45,7 +45,7 @@ pub(crate) use nodes::Nodes;
 use parked::Parked;
 use waking::{Doubted, WakeReason};
 
-/// Ticks between two looks at which processes still share a group with this worker.
+/// Ticks between checks of which nodes still share a group with this worker.
 const PART_TICKS: u64 = 100;
 
 /// The groups of one raft worker.
@@ -62,7 +62,7 @@ pub struct MultiRaft<T> {
     to_wake: BTreeMap<RegionId, WakeReason>,
     doubted: Doubted,
     parked: Parked,
-    /// Groups that are gone; told once the write under way, which may hold some of them, is done.
+    /// Destroyed peers, reported after the write in flight, which may include their records.
     destroyed: Vec<(RegionId, PeerId)>,
     /// Effects made by `step`, handed out by the next `collect`.
     pending: Effects<T>,
@@ -72,20 +72,20 @@ pub struct MultiRaft<T> {
     failed: Option<EngineError>,
 }
 
-/// What is the same for all groups.
+/// State that is common to all groups.
 struct Around {
     votes_from: Instant,
     time_ms: u64,
     quiescent: Arc<QuiescentGroups>,
 }
 
-/// A hosted group, and what it works with.
+/// A hosted group, with its context and the effects to add to.
 type HostedGroup<'a, T> = (&'a mut RaftGroup<T>, GroupContext<'a>, &'a mut Effects<T>);
 
 impl<T> MultiRaft<T> {
-    /// A worker without groups. `incarnation` must differ from that of every earlier start of the
-    /// process; `now` is the time of its start: no vote is given for a while, because the process
-    /// may have promised before it went down.
+    /// Creates a worker without groups. `incarnation` must differ from that of every earlier run.
+    /// `now` is the start time. No vote is granted for one vote promise after it, because the
+    /// previous run may have made such a promise.
     pub fn new(
         options: RaftOptions,
         engine: Arc<dyn Engine>,
@@ -116,19 +116,19 @@ impl<T> MultiRaft<T> {
         }
     }
 
-    /// Counts the quiescent groups together with those of the process's other workers. Before any
+    /// Shares the set of quiescent groups with the process's other workers. Call it before any
     /// group is created.
     pub fn share_quiescent_groups(&mut self, quiescent: Arc<QuiescentGroups>) {
         self.around.quiescent = quiescent;
     }
 
-    /// Placement's clock at the time of the next calls, in milliseconds since the Unix epoch and
-    /// never ahead of it. Without it no replica can tell how fresh it is.
+    /// Sets a lower bound on placement's clock for the following calls, in milliseconds since the
+    /// Unix epoch. Closed timestamps do not advance without it.
     pub fn tell_time(&mut self, time_ms: u64) {
         self.around.time_ms = time_ms;
     }
 
-    /// Takes one event.
+    /// Handles one event.
     pub fn step(&mut self, event: RaftEvent<T>, now: Instant) {
         match event {
             RaftEvent::Tick => self.tick(now),
@@ -196,7 +196,7 @@ impl<T> MultiRaft<T> {
         }
     }
 
-    /// What is to be done now. Nothing while a write is under way.
+    /// Returns the pending effects. Groups are not collected while a write is in flight.
     pub fn collect(&mut self, now: Instant) -> Effects<T> {
         let mut effects = std::mem::take(&mut self.pending);
         if self.writing.is_some() {
@@ -207,7 +207,7 @@ impl<T> MultiRaft<T> {
         let mut batch = WriteBatch::new();
         let mut sync = false;
         let mut writing = Vec::with_capacity(self.touched.len());
-        // Messages are large; growing step by step would copy them again and again.
+        // Messages are large, so avoid repeated reallocation.
         effects.send.reserve(self.touched.len() * 2);
         for id in std::mem::take(&mut self.touched) {
             let Some(group) = self.groups.get_mut(&id) else { continue };
@@ -218,7 +218,7 @@ impl<T> MultiRaft<T> {
                 let durable = group.durable_index();
                 assert!(
                     !effects.send[before..].iter().any(|message| vouches(message, durable)),
-                    "{id} vouches for what is not durable yet"
+                    "{id} sent a vote or acknowledgement before it was durable"
                 );
                 writing.push(id);
             } else if group.has_more() {
@@ -237,11 +237,11 @@ impl<T> MultiRaft<T> {
         effects
     }
 
-    /// The write of that number, the one under way, is durable.
+    /// Reports that the write in flight, which must have this number, is durable.
     pub fn persisted(&mut self, number: u64) {
         let writing = self.writing.take();
         let Some((_, groups)) = writing.filter(|(writing, _)| *writing == number) else {
-            panic!("write {number} is said to be durable, and is not under way");
+            panic!("write {number} was reported durable but is not in flight");
         };
         self.pending.send.reserve(groups.len());
         self.touched.reserve(groups.len());
@@ -253,33 +253,33 @@ impl<T> MultiRaft<T> {
         }
     }
 
-    /// True where [`MultiRaft::collect`] would hand something out.
+    /// Returns true if [`MultiRaft::collect`] may return effects.
     pub fn has_work(&self) -> bool {
         let idle = self.touched.is_empty() && self.pending.is_idle() && self.destroyed.is_empty();
         self.writing.is_none() && !idle
     }
 
-    /// True while the group still waits for that snapshot to be sent.
+    /// Returns true if the group still needs this snapshot to be sent.
     pub fn wants_snapshot(&self, make: &MakeSnapshot) -> bool {
         self.groups.get(&make.group).is_some_and(|group| group.wants_snapshot(make))
     }
 
-    /// An engine error met while reading the log: the process must stop.
+    /// Takes the engine error that occurred while reading a log, if any. The process must stop.
     pub fn take_failure(&mut self) -> Option<EngineError> {
         self.failed.take()
     }
 
-    /// Processes that share a group with this worker: those to send beats to.
+    /// Returns the nodes that share a group with this worker and so get liveness heartbeats.
     pub fn neighbours(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.nodes.neighbours()
     }
 
-    /// Those of them that are not heard.
+    /// Returns the neighbours whose liveness heartbeats have timed out.
     pub fn silent(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.nodes.neighbours().filter(|node| self.nodes.is_silent(*node))
     }
 
-    /// Groups hosted, and how many of them are awake.
+    /// Returns the number of hosted groups, and how many of them are awake.
     pub fn counts(&self) -> (usize, usize) {
         (self.groups.len(), self.awake.len())
     }
@@ -354,8 +354,8 @@ impl<T> MultiRaft<T> {
     }
 }
 
-/// A vote, or the word that entries behind `durable` are in the log. One who has just been elected may
-/// still answer for those that it had before.
+/// Returns true for a granted vote, or an acknowledgement of entries after `durable`. A newly
+/// elected leader may still acknowledge entries that it had already persisted.
 fn vouches(message: &OutgoingMessage, durable: u64) -> bool {
     let Envelope { kind, index, reject, .. } = message.envelope;
     let votes = kind == MessageType::MsgRequestVoteResponse as u32;

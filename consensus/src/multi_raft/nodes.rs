@@ -1,7 +1,7 @@
-//! Who of the other processes is alive, by their beats.
+//! Tracks which other nodes are alive, from their liveness heartbeats.
 //!
-//! A beat says "the process behind this incarnation is alive and its raft workers move". It
-//! vouches for the quiescent groups which that process leads.
+//! A heartbeat means that this incarnation of the node is running and that its Raft workers are
+//! making progress. It covers the quiescent groups that the node leads.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,18 +14,18 @@ use crate::time::Instant;
 struct NodeLiveness {
     incarnation: u64,
     last: Instant,
-    /// A group here has a member there, as far as this worker knows: it gets beats.
+    /// Whether the node hosts a member of a local group, and so is sent heartbeats.
     met: bool,
 }
 
-/// What a beat, or its absence, tells.
+/// A change in a node's liveness.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum LivenessChange {
-    /// No beat for too long; the last one came then.
+    /// Heartbeats timed out. The last one arrived at `last`.
     Silent { node: NodeId, last: Instant },
-    /// It was silent and is back, the same process.
+    /// Heartbeats resumed, from the same incarnation.
     Returned { node: NodeId },
-    /// Another process answers under its name: what the old one vouched for is void.
+    /// The node has a new incarnation, so its earlier heartbeats cover no group any more.
     Restarted { node: NodeId, last: Instant },
 }
 
@@ -45,23 +45,23 @@ impl Nodes {
         self.nodes.iter().filter(|(_, node)| node.met).map(|(id, _)| *id)
     }
 
-    /// True where it has not been heard of for a while.
+    /// Returns true if the node's heartbeats have timed out.
     pub(crate) fn is_silent(&self, node: NodeId) -> bool {
         self.silent.contains(&node)
     }
 
-    /// True where each process can be heard.
+    /// Returns true if no node has timed out.
     pub(crate) fn are_all_heard(&self) -> bool {
         self.silent.is_empty()
     }
 
-    /// When its last beat came.
+    /// Returns the time of the node's last heartbeat.
     pub(crate) fn last_beat(&self, node: NodeId) -> Option<Instant> {
         self.nodes.get(&node).map(|known| known.last)
     }
 
-    /// A group with a member on that process is hosted here. It counts as alive until it has had
-    /// the time to send a beat.
+    /// Starts tracking a node that hosts a member of a local group. A new node counts as alive for
+    /// one timeout.
     pub(super) fn meet(&mut self, node: NodeId, now: Instant) {
         let fresh = NodeLiveness { incarnation: 0, last: now, met: true };
         self.nodes.entry(node).or_insert(fresh).met = true;
@@ -92,7 +92,7 @@ impl Nodes {
         self.silent.retain(|node| shared.contains(node));
     }
 
-    /// Processes that have become silent by `now`.
+    /// Marks and returns the nodes that have newly timed out by `now`.
     pub(super) fn silent_since(&mut self, now: Instant) -> Vec<LivenessChange> {
         let mut changes = Vec::new();
         for (node, known) in &self.nodes {

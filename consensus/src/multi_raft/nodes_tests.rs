@@ -1,4 +1,4 @@
-//! Silence, returns and restarts, each told once.
+//! Tests that timeouts, returns and restarts are each reported once.
 
 use super::*;
 
@@ -23,8 +23,8 @@ fn a_process_has_time_to_speak_first() {
         [LivenessChange::Silent { node: NODE, last: at(1_000) }]
     );
     assert!(nodes.is_silent(NODE));
-    assert!(nodes.silent_since(at(9_000)).is_empty(), "told once");
-    // It turns out to live.
+    assert!(nodes.silent_since(at(9_000)).is_empty(), "reported once");
+    // The node is alive after all.
     assert_eq!(nodes.beat(NODE, 7, at(9_100)), Some(LivenessChange::Returned { node: NODE }));
     assert!(!nodes.is_silent(NODE));
 }
@@ -50,7 +50,7 @@ fn a_restart_voids_what_was_vouched_for_even_without_silence() {
     assert_eq!(
         nodes.beat(NODE, 9, at(2_200)),
         Some(LivenessChange::Restarted { node: NODE, last: at(1_500) }),
-        "a restart after a silence is a restart"
+        "a restart after a timeout is a restart"
     );
 }
 
@@ -59,7 +59,7 @@ fn who_shares_a_group_is_a_neighbour_and_who_does_not_is_forgotten() {
     let mut nodes = nodes();
     let (other, third) = (NodeId(3), NodeId(4));
     nodes.beat(other, 1, at(1_000));
-    assert_eq!(nodes.neighbours().collect::<Vec<_>>(), [NODE], "it spoke, but shares nothing");
+    assert_eq!(nodes.neighbours().collect::<Vec<_>>(), [NODE], "no shared group");
     assert_eq!(nodes.last_beat(other), Some(at(1_000)));
     nodes.meet(other, at(1_100));
     nodes.meet(third, at(1_100));
@@ -69,5 +69,5 @@ fn who_shares_a_group_is_a_neighbour_and_who_does_not_is_forgotten() {
     assert_eq!(nodes.neighbours().collect::<Vec<_>>(), [other]);
     assert!(nodes.is_silent(other) && !nodes.is_silent(NODE));
     nodes.beat(third, 1, at(1_800));
-    assert_eq!(nodes.neighbours().collect::<Vec<_>>(), [other], "it does not know yet");
+    assert_eq!(nodes.neighbours().collect::<Vec<_>>(), [other], "a heartbeat adds no neighbour");
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate_proto::limits::MAX_FRAME_BYTES;
 use serde::{Deserialize, Serialize};
 
-/// How groups behave. Equal on all processes of a cluster.
+/// Raft settings. They should be the same on all nodes of a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct RaftOptions {
@@ -17,27 +17,26 @@ pub struct RaftOptions {
     pub election_ticks: usize,
     /// Ticks between the campaigns of one voter and the next, so that they do not split the vote.
     pub election_stagger_ticks: usize,
-    /// How long a leader may serve reads after the sending of what a majority answered.
+    /// Leader lease duration, counted from the sending of a message that a quorum acknowledged.
     pub lease_ms: u64,
-    /// How long a peer refuses votes after it heard from its leader, and after its start.
-    /// Half as long again as the lease, so that clocks may differ in rate.
+    /// How long a peer grants no votes after contact with its leader, and after a restart. At least
+    /// 1.5 times the lease, to tolerate clock drift.
     pub vote_promise_ms: u64,
-    /// Ticks without work after which a group falls asleep; 0: never.
+    /// Idle ticks after which a group becomes quiescent; 0 disables quiescence.
     pub sleep_after_ticks: u32,
-    /// How long a process may be silent before the groups it led wake up and elect.
+    /// Liveness heartbeat timeout. After it, the quiescent groups that the node led elect leaders.
     pub node_silence_ms: u64,
-    /// Quiescent groups woken in one tick at the most.
+    /// Maximum number of quiescent groups woken in one tick.
     pub wakes_per_tick: usize,
-    /// Largest append message, in bytes. More than 8 MiB counts as 8 MiB.
+    /// Maximum size of an append message, in bytes. Capped at 8 MiB.
     pub max_append_bytes: u64,
-    /// Append messages in flight to one follower.
+    /// Maximum number of append messages in flight to one follower.
     pub max_inflight: usize,
-    /// Proposed and not yet committed, per group, in bytes.
+    /// Maximum bytes of uncommitted entries per group.
     pub max_uncommitted_bytes: u64,
-    /// Requests of one group that wait for an answer (writes, and reads that wait for the leader).
+    /// Maximum number of pending writes per group, and likewise of pending ReadIndex reads.
     pub max_pending: usize,
-    /// Small commands of one group are put into one log entry up to this many bytes. More than 8 MiB
-    /// counts as 8 MiB.
+    /// Maximum bytes of small commands that are batched into one log entry. Capped at 8 MiB.
     pub entry_bytes: usize,
     /// Truncate the log once this many entries are applied and known to all members.
     pub truncate_entries: u64,
@@ -47,7 +46,7 @@ pub struct RaftOptions {
     pub max_log_entries: u64,
     /// For a member that lags, keep up to this many bytes of log.
     pub max_log_bytes: u64,
-    /// Give up on a request that has no outcome after this long.
+    /// Time after which a request without an outcome fails.
     pub request_timeout_ms: u64,
 }
 
@@ -68,7 +67,7 @@ impl Default for RaftOptions {
             max_uncommitted_bytes: 64 * 1024 * 1024,
             max_pending: 16_384,
             entry_bytes: 256 * 1024,
-            // What is truncated before its memtable is flushed never reaches a file.
+            // Entries that are truncated before their memtable is flushed never reach an SST file.
             truncate_entries: 64,
             truncate_bytes: 4 * 1024 * 1024,
             max_log_entries: 16_384,
@@ -78,11 +77,11 @@ impl Default for RaftOptions {
     }
 }
 
-/// Milliseconds, or ticks, beyond which no setting of time makes sense.
+/// Upper limit of every time setting, in milliseconds or ticks.
 const LONGEST: u64 = 3_600_000;
 
-/// What makes reads under a lease safe: while a leader may read without asking, nobody whose answer
-/// it counted votes for another one. It holds between any two processes, or not at all.
+/// The two durations that make lease reads safe: during a leader's lease, no peer whose
+/// acknowledgement it counted votes for another candidate. This must hold between any two nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LeaseTiming {
     /// See [`RaftOptions::lease_ms`].
@@ -92,17 +91,16 @@ pub struct LeaseTiming {
 }
 
 impl LeaseTiming {
-    /// Whether the promise outlasts the lease, with half of it to spare for clocks that differ in
-    /// rate.
+    /// Returns true if the promise is at least 1.5 times the lease, which tolerates clock drift.
     fn is_safe(self) -> bool {
         self.vote_promise_ms.saturating_mul(2) >= self.lease_ms.saturating_mul(3)
     }
 
-    /// Whether leaders on one process may count on peers on the other, both ways. `theirs` has
-    /// zeros where an older version does not say: that had the defaults, or nobody can know.
+    /// Checks that each node's lease is safe with the other node's vote promise. Zeros in `theirs`
+    /// come from older versions and are taken to mean the defaults.
     ///
     /// # Errors
-    /// What to change.
+    /// A message that says which settings to change.
     pub fn agree(self, theirs: LeaseTiming) -> Result<(), String> {
         let default = RaftOptions::default().lease_timing();
         let or = |said: u64, default: u64| if said == 0 { default } else { said };
@@ -117,7 +115,7 @@ impl LeaseTiming {
         }
         Err(format!(
             "raft.lease_ms and raft.vote_promise_ms are {} and {} here, {} and {} at the caller: \
-             reads could be stale; set them alike on all processes, and to raise them, raise \
+             reads could be stale; use equal values on all processes, and to raise them, raise \
              vote_promise_ms everywhere first",
             self.lease_ms, self.vote_promise_ms, theirs.lease_ms, theirs.vote_promise_ms
         ))
@@ -125,7 +123,7 @@ impl LeaseTiming {
 }
 
 impl RaftOptions {
-    /// What other processes must know of these options.
+    /// Returns the options that are compared when two nodes connect.
     pub fn lease_timing(&self) -> LeaseTiming {
         LeaseTiming { lease_ms: self.lease_ms, vote_promise_ms: self.vote_promise_ms }
     }
@@ -142,7 +140,7 @@ impl RaftOptions {
         Duration::from_millis(self.request_timeout_ms)
     }
 
-    /// With messages that every other process accepts.
+    /// Caps the message sizes at what every other node accepts.
     pub(crate) fn bounded(mut self) -> Self {
         const MOST: usize = MAX_FRAME_BYTES / 2;
         self.max_append_bytes = self.max_append_bytes.min(MOST as u64);
@@ -150,7 +148,7 @@ impl RaftOptions {
         self
     }
 
-    /// Checks what must hold between the settings.
+    /// Checks the settings and the constraints between them.
     ///
     /// # Errors
     /// One sentence that says which setting to change.
@@ -183,7 +181,7 @@ impl RaftOptions {
         }
         if !self.lease_timing().is_safe() {
             return Err(format!(
-                "vote_promise_ms ({}) must be at least half as long again as lease_ms ({})",
+                "vote_promise_ms ({}) must be at least 1.5 times lease_ms ({})",
                 self.vote_promise_ms, self.lease_ms
             ));
         }

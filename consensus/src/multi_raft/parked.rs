@@ -1,8 +1,8 @@
-//! Messages for groups that are not hosted yet, kept for a moment.
+//! A short-lived buffer of messages for groups that are not hosted yet.
 //!
-//! A region splits on all replicas, but not at the same time: its new leader's first messages may
-//! arrive before the local replica has applied the split. Dropping them would cost an election
-//! timeout. The staged file of a snapshot nobody waited for is handed back, to be removed.
+//! Replicas apply a split at different times, so the new region's first messages may arrive before
+//! the local replica exists. Dropping them would cost an election timeout. The staged file of a
+//! dropped snapshot message is returned for removal.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,17 +13,17 @@ use quorate_proto::{NodeId, RegionId};
 use crate::group::staged_file;
 use crate::time::Instant;
 
-/// Longest stay.
+/// Maximum time for which a group's messages are kept.
 const KEEP: Duration = Duration::from_secs(3);
-/// The caller is told again of a group that is still not here after this long; at first sooner, since
-/// whoever knows about a new replica may hear of it a little later than its messages arrive.
+/// Maximum interval between reports that a group is missing. The first intervals are shorter,
+/// because placement may learn of a new replica slightly after its messages arrive.
 const ASK_AGAIN: Duration = Duration::from_millis(500);
 const ASK_SOON: Duration = Duration::from_millis(100);
-/// Messages kept for one group; the newest beyond are dropped (Raft sends again).
+/// Maximum number of messages per group. Further ones are dropped, and Raft resends them.
 const PER_GROUP: usize = 16;
-/// Groups with kept messages.
+/// Maximum number of groups with parked messages.
 const GROUPS: usize = 4_096;
-/// Bytes of entries kept for all groups together.
+/// Maximum total bytes of parked entries.
 const BYTES: usize = 16 * 1024 * 1024;
 
 #[derive(Debug, Default)]
@@ -35,17 +35,17 @@ pub(super) struct Parked {
 #[derive(Debug)]
 struct ParkedMessages {
     since: Instant,
-    /// When the caller was told last, and how often.
+    /// When the group was last reported missing, and the number of reports.
     asked: Option<(Instant, u32)>,
     kept: Vec<(NodeId, Envelope)>,
 }
 
-/// What became of a message that was to be kept.
+/// The result of parking a message.
 #[derive(Debug, Default)]
 pub(super) struct Parking {
-    /// The staged file that came with it, where it was not kept.
+    /// The message's staged file, if the message was dropped.
     pub(super) discard: Option<String>,
-    /// Somebody should find out why the group is not here.
+    /// Whether to report the group as missing.
     pub(super) ask: bool,
 }
 
@@ -54,7 +54,7 @@ fn size_of(envelope: &Envelope) -> usize {
 }
 
 impl Parked {
-    /// Keeps a message for a while.
+    /// Parks a message, or drops it if a limit is reached.
     pub(super) fn park(
         &mut self,
         group: RegionId,
@@ -83,14 +83,14 @@ impl Parked {
         Parking { discard: None, ask }
     }
 
-    /// Hands out what was kept for a group, in order.
+    /// Removes and returns a group's parked messages, in order.
     pub(super) fn take(&mut self, group: RegionId) -> Vec<(NodeId, Envelope)> {
         let kept = self.groups.remove(&group).map(|place| place.kept).unwrap_or_default();
         self.bytes -= kept.iter().map(|(_, envelope)| size_of(envelope)).sum::<usize>();
         kept
     }
 
-    /// Drops what was kept for too long; returns the staged files that came with it.
+    /// Drops expired messages and returns their staged files.
     pub(super) fn expire(&mut self, now: Instant) -> Vec<String> {
         let mut files = Vec::new();
         self.groups.retain(|_, place| {

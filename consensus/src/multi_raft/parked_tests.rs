@@ -1,4 +1,4 @@
-//! What waits for a group that is not here.
+//! Tests the buffer of messages for groups that are not hosted.
 
 use quorate_proto::wire::peer::{Entry, SnapshotMeta};
 
@@ -59,7 +59,7 @@ fn bytes_and_groups_are_bounded_and_given_back() {
     parked.park(GROUP, NodeId(1), with_bytes(BYTES), at(0));
     let other = RegionId(5);
     parked.park(other, NodeId(1), with_bytes(1), at(0));
-    assert!(parked.take(other).is_empty(), "no room");
+    assert!(parked.take(other).is_empty(), "the buffer is full");
     parked.take(GROUP);
     parked.park(other, NodeId(1), with_bytes(BYTES), at(0));
     parked.expire(at(9_000));

@@ -1,5 +1,4 @@
-//! Quiescent groups wake when the process that led them falls silent, or one they slept without
-//! comes back.
+//! Wakes quiescent groups when their leader's node goes down, or when a member's node comes back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,31 +10,30 @@ use super::{MultiRaft, context, touch};
 use crate::group::RaftGroup;
 use crate::time::Instant;
 
-/// Quiescent groups that say so in one tick at the most.
+/// Maximum number of groups that repeat their quiescence acknowledgement in one tick.
 const SAY_PER_TICK: usize = 64;
-/// They say it again where that has not helped.
+/// Interval between such repetitions while a digest mismatch persists.
 const SAY_AGAIN: Duration = Duration::from_secs(60);
 
 /// Why a quiescent group is to be woken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum WakeReason {
-    /// The process that led it has fallen silent, last heard of then.
+    /// The leader's node is down or has restarted. Holds the time of its last heartbeat.
     Orphaned(Instant),
-    /// A process it slept without is back.
+    /// A member's node is back.
     Returned,
 }
 
-/// Quiescent groups that are to say once more that they sleep.
+/// Quiescent groups that must repeat their acknowledgement to their leader.
 #[derive(Debug, Default)]
 pub(super) struct Doubted {
-    /// When those under a process were looked for last: all groups are passed over for that.
+    /// When the groups led by each node were last queued. Finding them scans all groups.
     looked: BTreeMap<NodeId, Instant>,
     groups: BTreeSet<RegionId>,
 }
 
 impl Doubted {
-    /// Of the processes that tell of other groups than sleep here, those whose groups are to be looked
-    /// for now.
+    /// Returns the nodes with a mismatched digest whose groups should be queued now.
     fn due(&mut self, at_odds: &[NodeId], now: Instant) -> Vec<NodeId> {
         self.looked.retain(|node, at| at_odds.contains(node) && now.since(*at) < SAY_AGAIN);
         let due = at_odds.iter().filter(|node| !self.looked.contains_key(node));
@@ -53,7 +51,7 @@ impl<T> MultiRaft<T> {
         }
     }
 
-    /// A process fell silent, came back, or was restarted: find the sleeping groups it concerns.
+    /// Queues for waking the quiescent groups that a node's timeout, return or restart affects.
     pub(super) fn node_changed(&mut self, change: LivenessChange) {
         let (node, orphaned, returned, restarted) = match change {
             LivenessChange::Silent { node, last } => (node, Some(last), false, false),
@@ -66,18 +64,18 @@ impl<T> MultiRaft<T> {
             {
                 self.to_wake.insert(group.id(), WakeReason::Orphaned(last));
             } else if returned
-                // A restarted process has forgotten that its peers slept: they would campaign.
+                // A restarted node has forgotten that its peers were quiescent, so they would campaign.
                 && (restarted || group.missed_someone())
                 && group.nodes().any(|member| member == node)
             {
-                // It may still wait to be woken as an orphan, which says more.
+                // A pending `Orphaned` reason takes precedence.
                 self.to_wake.entry(group.id()).or_insert(WakeReason::Returned);
             }
         }
     }
 
-    /// Where the beats of a process tell of other groups than sleep here, those that sleep under it say
-    /// once more that they do.
+    /// Makes the quiescent followers of a node repeat their acknowledgements if the digest in its
+    /// heartbeats differs from the local one.
     pub(super) fn compare_quiescent_groups(&mut self, now: Instant) {
         let mut at_odds = self.around.quiescent.at_odds(now);
         at_odds
@@ -126,7 +124,7 @@ mod tests {
         assert_eq!(doubted.due(&[one], at(1)), [one]);
         assert!((1..61).all(|second| doubted.due(&[one], at(second)).is_empty()));
         assert_eq!(doubted.due(&[one, other], at(60)), [other]);
-        assert_eq!(doubted.due(&[one, other], at(61)), [one], "it has not helped");
+        assert_eq!(doubted.due(&[one, other], at(61)), [one], "the mismatch persists");
         assert!(doubted.due(&[other], at(62)).is_empty());
         assert_eq!(doubted.due(&[one, other], at(63)), [one], "once more");
     }

@@ -1,4 +1,4 @@
-//! What a process plugs into the production shell beside its state machine: answers, and addresses.
+//! The callbacks and the address resolver that a process provides to its [`Node`](super::Node).
 
 use quorate_proto::tls::Dialer;
 use quorate_proto::wire::peer::{Envelope, Whereabouts};
@@ -7,52 +7,51 @@ use quorate_proto::{NodeId, RegionId};
 use crate::multi_raft::{LeaderChange, OutgoingMessage, Reply, Stranger};
 use crate::time::Instant;
 
-/// Who hears of requests that end without an applied entry. Called on worker threads: must not block.
+/// Callbacks for Raft events other than applied entries. They run on worker threads and must not
+/// block.
 pub trait Replies<T>: Send + Sync + 'static {
-    /// The answer to the request that `token` names.
+    /// Completes the request identified by `token`.
     fn reply(&self, token: T, reply: Reply);
-    /// Leadership of a group changed.
+    /// Reports a change of a group's leader or term.
     fn leader_changed(&self, change: LeaderChange);
-    /// The members of a group changed, as applied here, or it changed in another way that the
-    /// state machine tells.
+    /// Reports an applied membership change, or another change that the state machine flagged.
     fn changed(&self, _group: RegionId) {}
-    /// Somebody speaks to a peer that is not hosted here. Find out whether it should be, and give
-    /// it to [`Node::create`](super::Node::create); otherwise do nothing. Where the group is known
-    /// to be gone, the answer goes back at once.
+    /// Reports a message for a peer that is not hosted here. If the peer should exist, pass it to
+    /// [`Node::create`](super::Node::create). Returns a response if the group is known to be gone.
     fn stranger(&self, _stranger: Stranger) -> Option<OutgoingMessage> {
         None
     }
-    /// Placement's clock at `now`, in milliseconds since the Unix epoch and never ahead of it; 0
-    /// where it is not known. Without it stale reads are not served.
+    /// Returns a lower bound on placement's clock at `now`, in milliseconds since the Unix epoch,
+    /// or 0 if unknown. Stale reads depend on it.
     fn placement_ms(&self, _now: Instant) -> u64 {
         0
     }
-    /// Whether a snapshot may come in; asked before its first chunk is taken, on a network thread.
+    /// Decides whether to accept a snapshot. Called on a network thread before the first chunk.
     ///
     /// # Errors
-    /// Why not, for the sender's log.
+    /// The reason for the rejection, which the sender logs.
     fn admit_snapshot(&self, _message: &Envelope) -> Result<(), String> {
         Ok(())
     }
 }
 
-/// Where processes are found.
+/// Resolves node ids to addresses.
 pub trait Addresses: Send + Sync + 'static {
-    /// `HOST:PORT` of a process, where known.
+    /// Returns the `HOST:PORT` of a node, if known.
     fn address(&self, node: NodeId) -> Option<String>;
-    /// How they are dialled.
+    /// Returns the dialer for connections to other nodes.
     fn dialer(&self) -> Dialer {
         Dialer::default()
     }
-    /// True for a process that is out for good: nothing that it says is taken.
+    /// Returns true if the node was permanently removed. Its messages are rejected.
     fn is_fenced(&self, _node: NodeId) -> bool {
         false
     }
 
-    /// What others are told of this process's own address when it connects to them.
+    /// Returns the address that this node announces when it connects to another.
     fn own(&self) -> Option<Whereabouts> {
         None
     }
-    /// Another process has said where it is.
+    /// Records the address that another node has announced.
     fn learn(&self, _node: NodeId, _at: Whereabouts) {}
 }

@@ -1,4 +1,4 @@
-//! One attempt to deliver a snapshot: a call that goes on where the receiver says.
+//! One attempt to send a snapshot: a streaming RPC that resumes at the chunk the receiver requests.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,12 +17,12 @@ use crate::snapshot::{DeliveryOutcome, OutgoingSnapshot, SendTicket};
 
 /// Bytes of records in one chunk.
 const CHUNK_BYTES: usize = 256 * 1024;
-/// Chunks between the disk and the network.
+/// Number of chunks buffered between the disk reader and the network.
 const QUEUE: usize = 4;
-/// A receiver that has not said where to go on for so long hangs.
+/// Time limit for the receiver's first response, which gives the resume position.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Runs to its end. The snapshot comes back unless the thread that reads it has gone.
+/// Runs the attempt. Returns the snapshot for a retry, unless its reader thread failed.
 pub(super) async fn run(
     transmitter: &Arc<Transmitter>,
     ticket: SendTicket,
@@ -40,7 +40,7 @@ pub(super) async fn run(
         snapshot
     });
     let Ok(mut snapshot) = sized.await else {
-        return (None, DeliveryOutcome::Broken("no thread to read it".to_owned()));
+        return (None, DeliveryOutcome::Broken("cannot start a reader thread".to_owned()));
     };
     let header = snapshot.header(Some(transmitter.identity.hello(make.node, Plane::Bulk)));
     let (chunks, mut answers) = match open(transmitter, make, header).await {
@@ -51,7 +51,7 @@ pub(super) async fn run(
         Ok(Ok(Some(answer))) => snapshot.goes_on_at(answer),
         Ok(answer) => Err(outcome_of(answer)),
         Err(_) => {
-            Err(DeliveryOutcome::Broken("the receiver does not say where to go on".to_owned()))
+            Err(DeliveryOutcome::Broken("timed out waiting for the resume position".to_owned()))
         }
     };
     let (from, sent) = match from {
@@ -74,10 +74,10 @@ pub(super) async fn run(
         (snapshot, read)
     });
     let outcome = outcome_of(answers.message().await);
-    // Ends the call, and with it the reading.
+    // Ends the RPC, which also stops the reader.
     drop(answers);
     match reading.await {
-        // What cannot be read here matters more than that the receiver saw the end of it.
+        // A local read error is the cause of the broken stream, so report that.
         Ok((snapshot, Err(error))) if outcome != DeliveryOutcome::Delivered => {
             (Some(snapshot), DeliveryOutcome::Refused(error.to_string()))
         }
@@ -98,7 +98,7 @@ async fn open(
     let channel = connect(&dialer, &address).await.map_err(DeliveryOutcome::Broken)?;
     let (chunks, receiver) = mpsc::channel(QUEUE);
     let first = SnapshotChunk { header: Some(header), ..SnapshotChunk::default() };
-    // There is room: it is the first.
+    // The channel is empty, so this cannot fail.
     let _ = chunks.try_send(first);
     let call = PeerClient::new(channel).snapshot(ReceiverStream::new(receiver)).await;
     match call {
@@ -112,7 +112,7 @@ fn outcome_of(answer: Result<Option<SnapshotAnswer>, Status>) -> DeliveryOutcome
         Ok(Some(answer)) => DeliveryOutcome::of(answer),
         Ok(None) => DeliveryOutcome::Broken("the receiver ended the call".to_owned()),
         Err(status) => match status.code() {
-            // Who we are, or how we speak: no later attempt will be better.
+            // Identity or protocol mismatch: a retry cannot succeed.
             Code::FailedPrecondition | Code::InvalidArgument | Code::Unimplemented => {
                 DeliveryOutcome::Refused(status.message().to_owned())
             }
@@ -121,7 +121,7 @@ fn outcome_of(answer: Result<Option<SnapshotAnswer>, Status>) -> DeliveryOutcome
     }
 }
 
-/// Sends one chunk when its bytes may leave. False where nobody takes it any more.
+/// Sends one chunk once the rate limit allows it. Returns false if the RPC has ended.
 fn send(
     transmitter: &Transmitter,
     chunk: SnapshotChunk,

@@ -1,20 +1,20 @@
-//! Threads for what can wait: reading and writing snapshots, backups and restores.
+//! Low-priority threads for snapshot IO, backups and restores.
 //!
-//! Such work is done on a thread of its own, below the priority of those that serve. On a machine
-//! whose cores are all busy it gets what is left over.
+//! Each such task runs on its own thread, at a lower priority than the threads that serve requests.
+//! If all cores are busy, it gets only the remaining CPU time.
 
 use tokio::sync::oneshot;
 
-/// How much a background thread yields to others (`nice`): about a tenth of an equal share.
+/// The `nice` value of a background thread: about a tenth of a normal thread's CPU share.
 #[cfg(target_os = "linux")]
 const NICENESS: libc::c_int = 10;
-/// However nice, a thread may finish its time slice, unless the one that wakes has a shorter one. So it asks
-/// for a long one, which kernels before 6.12 ignore.
+/// Time slice of a background thread. A waking thread preempts a running one, however nice, only if
+/// its own slice is shorter, so this one is long. Kernels before 6.12 ignore it.
 #[cfg(target_os = "linux")]
 const SLICE_NS: u64 = 10_000_000;
 
-/// Runs `work` on a thread of its own; its result comes through the channel, which is closed where
-/// the thread cannot be started or panics.
+/// Runs `work` on a new background thread and returns a channel for its result. The channel is
+/// closed if the thread cannot be started or panics.
 pub fn spawn<R: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> R + Send + 'static,
@@ -22,7 +22,7 @@ pub fn spawn<R: Send + 'static>(
     let (done, result) = oneshot::channel();
     let thread = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
         yield_to_others();
-        // Nobody listens any more where the node is going down.
+        // The receiver is gone if the node is shutting down.
         let _ = done.send(work());
     });
     if let Err(error) = thread {
@@ -31,8 +31,8 @@ pub fn spawn<R: Send + 'static>(
     result
 }
 
-/// Makes the calling thread a background thread, and those that it starts from now on. Only on Linux, where a
-/// priority belongs to a thread.
+/// Lowers the priority of the calling thread and of threads that it starts later. Has an effect
+/// only on Linux, where priorities are per thread.
 pub fn yield_to_others() {
     #[cfg(target_os = "linux")]
     // SAFETY: 0 means the calling thread; the attributes are plain numbers, and outlive the call.

@@ -1,4 +1,4 @@
-//! Beats: "this process is alive, its raft workers move, and this is what sleeps".
+//! Sends and receives liveness heartbeats (see [`crate::liveness`]).
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use crate::liveness::{BEAT, STALL, StoreLiveness, Vouched};
 use crate::quiescence::QuiescentGroups;
 use crate::view::Quiesced;
 
-/// What beats say, and what was heard in them.
+/// The liveness state shared by the heartbeat task and the peer service.
 pub(super) struct Beats {
     liveness: Mutex<StoreLiveness>,
     quiescent: Arc<QuiescentGroups>,
@@ -33,7 +33,7 @@ impl Beats {
         Self { liveness, quiescent, monitor }
     }
 
-    /// A beat came.
+    /// Handles a heartbeat from another node.
     pub(super) fn heard(&self, from: NodeId, beat: &Beat) {
         self.monitor.heard(from, beat.disk_full, clock::now());
         self.liveness.lock().heard(from, beat, clock::now(), &self.quiescent);
@@ -49,7 +49,7 @@ impl Beats {
     }
 }
 
-/// Sends beats for as long as all workers move. `placement_ms`: placement's clock.
+/// Sends heartbeats while all workers make progress. `placement_ms` reads placement's clock.
 pub(super) async fn send_beats(
     beats: Arc<Beats>,
     links: Arc<Links>,
@@ -70,7 +70,8 @@ pub(super) async fn send_beats(
         for pulse in &pulses {
             to.extend(pulse.neighbours.lock().iter());
         }
-        // The clock first: what sleeps afterwards slept then, or nothing had happened since.
+        // Read the clock before the digests, so that a group counted as quiescent has had no write
+        // since that time.
         let time_ms = placement_ms(now);
         let disk_full = beats.monitor.is_full();
         for (node, mut beat) in beats.make(&to, time_ms) {

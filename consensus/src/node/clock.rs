@@ -4,8 +4,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use crate::time::Instant;
 
-/// Now, on the clock that also runs while the machine sleeps: a lease must not outlive a
-/// suspended virtual machine.
+/// Returns the monotonic time, including time spent suspended: a lease must expire while a virtual
+/// machine is suspended.
 pub fn now() -> Instant {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: the pointer is to a valid timespec that outlives the call.
@@ -14,12 +14,12 @@ pub fn now() -> Instant {
     Instant((time.tv_sec as u64) * 1_000_000_000 + time.tv_nsec as u64 + 1)
 }
 
-/// The wall clock, since the Unix epoch. It may jump either way.
+/// Returns the wall clock time since the Unix epoch. It may jump in either direction.
 pub fn wall_clock() -> Duration {
     UNIX_EPOCH.elapsed().unwrap_or_default()
 }
 
-/// [`wall_clock`] in milliseconds.
+/// Returns [`wall_clock`] in milliseconds.
 pub fn wall_ms() -> u64 {
     u64::try_from(wall_clock().as_millis()).unwrap_or(u64::MAX)
 }

@@ -1,7 +1,7 @@
-//! The service by which settings of a running process are read and changed.
+//! The gRPC service that reads and changes the settings of a running process.
 //!
-//! Where values come from and how they are kept is the program's matter ([`ConfigSource`]), what they
-//! do is that of the store or the member ([`ConfigTarget`]).
+//! The binary loads and persists the values ([`ConfigSource`]). The store or placement member puts
+//! them into effect ([`ConfigTarget`]).
 
 use std::sync::Arc;
 
@@ -15,22 +15,22 @@ use tonic::{Request, Response, Status};
 use super::listen::Caller;
 use super::{Monitor, Node, SnapshotOptions};
 
-/// Largest request, in bytes.
+/// Maximum request size, in bytes.
 const REQUEST_BYTES: usize = 16 << 10;
 
-/// Knows the settings of a process whose configuration is a `C`. Calls may block.
+/// Loads and persists a configuration of type `C`. Calls may block.
 pub trait ConfigSource<C>: Send + Sync {
-    /// These settings as they stand; all, where none is named.
+    /// Returns the current values of `keys`, or of all settings if `keys` is empty.
     ///
     /// # Errors
-    /// An unknown key, in words.
+    /// A message that names an unknown key.
     fn get(&self, keys: &[String]) -> Result<Vec<ConfigEntry>, String>;
 
-    /// Checks the changes, keeps them, and calls `apply` with the new configuration and with what
-    /// differs, in words. One change ends before the next begins.
+    /// Validates and persists the changes, then calls `apply` with the new configuration and a
+    /// description of the differences. Changes are serialized.
     ///
     /// # Errors
-    /// Why nothing was changed.
+    /// The reason for the rejection. Nothing was changed.
     fn change(
         &self,
         request: &ChangeConfigRequest,
@@ -40,22 +40,22 @@ pub trait ConfigSource<C>: Send + Sync {
 
 /// The running parts of a process.
 pub trait ConfigTarget<C>: Send + Sync {
-    /// Who it is.
+    /// Returns the id of the process.
     fn id(&self) -> ProcessId;
     /// Puts the dynamic settings of a valid configuration into effect.
     fn apply(&self, config: &C);
-    /// Makes events of changes.
+    /// Returns the monitor that records configuration changes as events.
     fn monitor(&self) -> &Monitor;
 }
 
-/// See the module.
+/// The gRPC service for dynamic configuration.
 pub struct ConfigService<C> {
     source: Option<Arc<dyn ConfigSource<C>>>,
     target: Arc<dyn ConfigTarget<C>>,
 }
 
 impl<C: 'static> ConfigService<C> {
-    /// To be added to the process's server. Without a source it refuses all calls.
+    /// Creates the service. Without a `source` it rejects all calls.
     pub fn server(
         source: Option<Arc<dyn ConfigSource<C>>>,
         target: Arc<dyn ConfigTarget<C>>,
@@ -69,9 +69,9 @@ impl<C: 'static> ConfigService<C> {
         ask: impl FnOnce(&dyn ConfigSource<C>) -> Result<Vec<ConfigEntry>, String> + Send + 'static,
     ) -> Result<Response<ConfigResponse>, Status> {
         if meant != Some(self.target.id()) {
-            return Err(Status::unavailable("another process has its address"));
+            return Err(Status::unavailable("another process is listening at its address"));
         }
-        let fixed = || Status::failed_precondition("the program that embeds it fixes its settings");
+        let fixed = || Status::failed_precondition("its settings are fixed by the embedding program");
         let source = self.source.clone().ok_or_else(fixed)?;
         match tokio::task::spawn_blocking(move || ask(source.as_ref())).await {
             Ok(Ok(entries)) => Ok(Response::new(ConfigResponse { entries })),
@@ -107,7 +107,7 @@ impl<C: 'static> Config for ConfigService<C> {
 }
 
 impl<T> Node<T> {
-    /// Takes over how many snapshots travel at once, and how fast. Those under way go on at the new rate.
+    /// Updates the concurrency and rate limits of snapshot transfers, including running ones.
     pub fn limit_snapshots(&self, options: &SnapshotOptions) {
         self.transmitter.set_limits(options);
         self.receiver.set_limits(options);

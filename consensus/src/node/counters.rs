@@ -1,4 +1,4 @@
-//! Counters of a node, for metrics. All only grow.
+//! A node's monotonic counters, exported as metrics.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -7,27 +7,27 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub struct Counter(AtomicU64);
 
 impl Counter {
-    /// Adds.
+    /// Adds `amount` to the counter.
     pub fn add(&self, amount: u64) {
         self.0.fetch_add(amount, Ordering::Relaxed);
     }
-    /// Reads.
+    /// Returns the current value.
     pub fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 }
 
-/// Each counter once: its name, and its meaning for people.
+/// Declares each counter with its name and help text.
 macro_rules! counters {
     ($($name:ident: $help:literal,)+) => {
-        /// What a node has done since its start.
+        /// A node's counters since its start.
         #[derive(Debug, Default)]
         pub struct NodeCounters {
             $(#[doc = $help] pub $name: Counter,)+
         }
 
         impl NodeCounters {
-            /// All of them: name, meaning, count.
+            /// Returns the name, help text and value of every counter.
             pub fn all(&self) -> impl Iterator<Item = (&'static str, &'static str, u64)> {
                 [$((stringify!($name), $help, self.$name.get())),+].into_iter()
             }
@@ -36,31 +36,31 @@ macro_rules! counters {
 }
 
 counters! {
-    proposals: "Commands handed to raft.",
-    read_indexes: "Reads that needed the leader's word.",
-    log_writes: "Write batches of the log.",
-    log_syncs: "Write batches of the log that were synced.",
-    log_nanoseconds: "Nanoseconds spent in writing the log.",
+    proposals: "Commands proposed to Raft.",
+    read_indexes: "ReadIndex requests.",
+    log_writes: "Raft log write batches.",
+    log_syncs: "Raft log write batches that were fsynced.",
+    log_nanoseconds: "Nanoseconds spent writing the Raft log.",
     applied_entries: "Entries applied.",
-    messages_sent: "Messages sent to other processes.",
-    frames_sent: "Frames that messages travelled in.",
-    messages_received: "Messages received.",
-    messages_dropped: "Messages that a link could not take.",
-    mailbox_dropped: "Messages that a worker could not take.",
-    mailbox_refused: "Requests that a worker could not take.",
+    messages_sent: "Raft messages sent to other processes.",
+    frames_sent: "Frames (batches of Raft messages) sent.",
+    messages_received: "Raft messages received.",
+    messages_dropped: "Outgoing Raft messages dropped because a link was full or down.",
+    mailbox_dropped: "Incoming Raft messages dropped because a worker queue was full.",
+    mailbox_refused: "Requests rejected because a Raft worker queue was full.",
     snapshots_sent: "Snapshots delivered.",
-    snapshots_postponed: "Snapshots whose receiver had no place yet.",
-    snapshots_broken: "Transfers that broke off and were gone on with.",
-    snapshots_resumed: "Transfers that went on behind what was there.",
+    snapshots_postponed: "Snapshot transfers postponed because the receiver was busy.",
+    snapshots_broken: "Snapshot transfers interrupted and retried.",
+    snapshots_resumed: "Snapshot transfers resumed from partially received data.",
     snapshots_failed: "Snapshots that were not delivered.",
     snapshot_chunks_sent: "Chunks of snapshots sent.",
     snapshot_bytes_sent: "Bytes of snapshots sent.",
-    snapshots_abandoned: "Unfinished snapshots that nobody went on with.",
+    snapshots_abandoned: "Partially received snapshots removed because they were not resumed.",
     snapshot_chunks_received: "Chunks of snapshots received.",
     snapshot_bytes_received: "Bytes of snapshots received.",
-    snapshots_received: "Snapshots received whole.",
+    snapshots_received: "Snapshots received completely.",
     snapshots_installed: "Snapshots installed.",
-    log_truncations: "Times that a log was truncated.",
-    log_truncated_entries: "Entries that were truncated away.",
-    leader_changes: "Changes of leadership seen.",
+    log_truncations: "Raft log truncations.",
+    log_truncated_entries: "Raft log entries removed by truncation.",
+    leader_changes: "Leader changes observed.",
 }

@@ -1,6 +1,6 @@
-//! Looks after an engine whose writers may wait in vain.
+//! A watchdog for write stalls that will never end.
 //!
-//! A raft worker that is inside such a write cannot tell anybody. So somebody else looks.
+//! A Raft worker that is blocked in such a write cannot report it, so a separate task polls.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -9,13 +9,13 @@ use tokio::sync::watch;
 
 use crate::engine::{Engine, EngineError};
 
-/// Between two looks.
+/// Interval between checks.
 const LOOK: Duration = Duration::from_secs(1);
-/// Looks in a row after which nobody waits any longer: a failure may still be made good, and writers
-/// wait for a moment for other reasons, too.
+/// Consecutive failed checks before the engine is reported as failed. RocksDB may recover from a
+/// background error, and short write stalls have other causes.
 const PATIENCE: u32 = 5;
 
-/// Reports an engine that is stuck, until the engine or everybody who reports is gone.
+/// Reports a stuck engine. Runs until the engine or the report channel is dropped.
 pub(super) async fn watch_engine(
     engine: Weak<dyn Engine>,
     report: Weak<watch::Sender<Option<Arc<EngineError>>>>,
@@ -24,7 +24,7 @@ pub(super) async fn watch_engine(
     loop {
         tokio::time::sleep(LOOK).await;
         let (Some(engine), Some(report)) = (engine.upgrade(), report.upgrade()) else { return };
-        // It may wait for a lock of the engine.
+        // The call may block on an engine lock.
         let seen = tokio::task::spawn_blocking(move || engine.stuck()).await;
         if let Some(error) = looks.saw(seen.ok().flatten()) {
             report.send_replace(Some(Arc::new(error)));
@@ -33,14 +33,14 @@ pub(super) async fn watch_engine(
     }
 }
 
-/// How often in a row the engine was stuck.
+/// Counts consecutive checks that found the engine stuck.
 #[derive(Default)]
 struct Looks {
     stuck: u32,
 }
 
 impl Looks {
-    /// What one look has seen; returns what to report.
+    /// Records the result of one check. Returns the error to report, if any.
     fn saw(&mut self, stuck: Option<EngineError>) -> Option<EngineError> {
         self.stuck = if stuck.is_some() { self.stuck + 1 } else { 0 };
         stuck.filter(|_| self.stuck >= PATIENCE)

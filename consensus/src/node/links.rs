@@ -23,14 +23,14 @@ pub(super) const PROTOCOL: u32 = 1;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const FIRST_RETRY: Duration = Duration::from_millis(20);
 const LAST_RETRY: Duration = Duration::from_millis(500);
-/// A link that stood for so long was accepted: its end is news, and worth another quick attempt.
+/// A link that lasted this long was accepted. Its failure is logged again and resets the backoff.
 const LASTING: Duration = Duration::from_secs(1);
-/// Most messages for which room is made in advance, for each process and plane.
+/// Maximum number of messages preallocated for each node and plane.
 const ROOM: usize = 32;
-/// Silence after which the peer is pinged.
+/// Idle time after which the peer is pinged.
 const KEEPALIVE: Duration = Duration::from_secs(2);
 
-/// Who this process is to the others.
+/// The identity that this node presents to others.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct NodeIdentity {
     pub(super) node: NodeId,
@@ -59,7 +59,7 @@ impl NodeIdentity {
     }
 }
 
-/// See the module.
+/// The outgoing connections, with one outbox for each node and plane.
 pub(super) struct Links {
     identity: NodeIdentity,
     runtime: Handle,
@@ -109,7 +109,7 @@ impl Links {
     /// Sends messages, in order for each process and plane.
     pub(super) fn send(&self, messages: Vec<OutgoingMessage>) {
         let mut groups: Vec<((NodeId, Plane), Vec<peer::Envelope>)> = Vec::new();
-        // Envelopes are large, and a vector that grows copies them. Most turns speak to two processes.
+        // Preallocate, because envelopes are large. Most batches go to two nodes.
         let room = messages.len().div_ceil(2).min(ROOM);
         for message in messages {
             let key = (message.to, message.plane);
@@ -131,7 +131,7 @@ impl Links {
         }
     }
 
-    /// Sends a beat.
+    /// Sends a liveness heartbeat.
     pub(super) fn beat(&self, to: NodeId, beat: Beat) {
         self.outbox(to, Plane::Control).beat(beat);
     }
@@ -187,7 +187,7 @@ async fn keep_link(
                         known.clear();
                     }
                     match ended {
-                        // The server only ends the stream when it goes down; so do we when closed.
+                        // The server ends the stream only when it shuts down, and this side when closed.
                         Ok(_) => "the other side closed the stream".to_owned(),
                         Err(status) => {
                             witness.refused(to, &status).await;
@@ -204,7 +204,7 @@ async fn keep_link(
             return;
         }
         if error != known {
-            // Once for each new reason; it is tried again several times a second.
+            // Log each distinct error once, because retries happen several times a second.
             tracing::warn!(node = %to, ?plane, %error, "link is down");
             known = error;
         }

@@ -27,7 +27,7 @@ impl Drain for ToTracing {
     }
 }
 
-/// A logger for raft-rs.
+/// Returns a logger for raft-rs.
 pub fn raft_logger() -> Logger {
     Logger::root(ToTracing, o!())
 }

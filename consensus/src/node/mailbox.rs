@@ -1,20 +1,20 @@
-//! The bounded queues into the raft workers.
+//! The bounded input queues (mailboxes) of the Raft workers.
 //!
-//! A mailbox is emptied in one go, under one lock, and its worker is woken only when it sleeps:
-//! what counts on a small machine is wake-ups and cache lines per operation. (A general channel
-//! takes its lock or its atomics once per item, and spins before it sleeps.)
+//! A worker drains its whole mailbox under one lock, and is woken only if it is asleep. This keeps
+//! wake-ups and cache line transfers per operation low. A general-purpose channel would take a lock
+//! or an atomic per item, and spin before sleeping.
 //!
-//! It is bounded by its number of mails and by their bytes. Commands of clients and messages of other
-//! processes are counted apart, so that neither crowds the other out. When it is full:
+//! A mailbox is bounded by item count and by bytes. Client commands and peer messages have separate
+//! byte budgets, so that neither starves the other. When it is full:
 //!
-//! * A command is refused as busy, which means: certainly not done. Reads have no bytes to speak of
-//!   and are refused by the number of mails only.
-//! * A message with log entries is dropped. Its leader finds out with the next heartbeat and sends
-//!   the entries again.
-//! * A message without entries (heartbeats, votes, answers, what leaderships and quorums live on) has
-//!   as much room again to itself, and is dropped beyond that or by the number of mails.
-//! * What must not be lost is always taken; there is little of it.
+//! * A command is rejected as busy and definitely has no effect. Reads are limited only by count.
+//! * A message with log entries is dropped. The leader detects the gap at the next heartbeat and
+//!   resends the entries.
+//! * Messages without entries (heartbeats, votes, responses) keep leaders and quorums alive, so
+//!   they get twice the byte budget. They are dropped beyond that or beyond the count.
+//! * The few events that must not be lost are always accepted.
 //!
+//! Senders never block. An item larger than its whole budget is accepted if that budget is unused.
 //! Nobody is made to wait, and whatever is larger than all room is taken where nothing else waits.
 
 use std::sync::Arc;
@@ -32,12 +32,12 @@ use crate::multi_raft::{MakeSnapshot, RaftEvent, RaftOptions, RaftRefusal, Reply
 use crate::snapshot::SendTicket;
 use crate::worker::{Mail, spread};
 
-/// Mails one worker's mailbox holds. See the module for what happens beyond.
+/// Maximum number of items in one worker's mailbox.
 const CAPACITY: usize = 65_536;
 
 struct MailQueue<T> {
     mails: Vec<Mail<T>>,
-    /// Bytes of the commands among them, and of the messages.
+    /// Bytes of the queued commands, and of the queued peer messages.
     commands: usize,
     messages: usize,
     sleeping: bool,
@@ -51,7 +51,7 @@ pub(super) struct Mailbox<T> {
     most_bytes: usize,
 }
 
-/// Bytes of a client's command.
+/// Returns the size of a client command in bytes, or 0 for any other item.
 fn command_bytes<T>(mail: &Mail<T>) -> usize {
     match mail {
         Mail::Event(
@@ -61,13 +61,13 @@ fn command_bytes<T>(mail: &Mail<T>) -> usize {
     }
 }
 
-/// True where `more` bytes fit beside those that are there.
+/// Returns true if `more` bytes fit into the budget, or if nothing is queued.
 fn fits(there: usize, more: usize, most: usize) -> bool {
     there == 0 || there.saturating_add(more) <= most
 }
 
 impl<T> Mailbox<T> {
-    /// An empty one, for so many bytes of commands and as many of messages with entries.
+    /// Creates a mailbox with this byte budget for commands, and the same for messages.
     pub(super) fn new(most_bytes: usize) -> Self {
         let queue = MailQueue {
             mails: Vec::new(),
@@ -79,8 +79,7 @@ impl<T> Mailbox<T> {
         Self { queue: Mutex::new(queue), arrived: Condvar::new(), most_bytes }
     }
 
-    /// Adds a mail, or gives it back where the mailbox is full (unless it `must` be taken) or its
-    /// worker has gone.
+    /// Adds an item. Returns it if the mailbox is closed, or is full and `must` is false.
     fn push(&self, mail: Mail<T>, must: bool) -> Result<(), Mail<T>> {
         let bytes = command_bytes(&mail);
         let mut queue = self.queue.lock();
@@ -94,7 +93,7 @@ impl<T> Mailbox<T> {
         Ok(())
     }
 
-    /// Adds a hint for which the worker is not woken: it finds that with its next mail or tick.
+    /// Adds a hint without waking the worker, which finds it at its next item or tick.
     fn push_quietly(&self, mail: Mail<T>) {
         let mut queue = self.queue.lock();
         if !queue.closed && queue.mails.len() < CAPACITY {
@@ -141,8 +140,7 @@ impl<T> Mailbox<T> {
         }
     }
 
-    /// Exchanges everything that is here for `empty`. Where there is nothing, waits for something
-    /// for at most `wait`.
+    /// Swaps all queued items into `empty`. If there are none, waits for up to `wait`.
     pub(super) fn take(&self, empty: &mut Vec<Mail<T>>, wait: Option<Duration>) {
         let mut queue = self.queue.lock();
         if let Some(wait) = wait.filter(|_| queue.mails.is_empty()) {
@@ -154,26 +152,26 @@ impl<T> Mailbox<T> {
         std::mem::swap(&mut queue.mails, empty);
     }
 
-    /// The worker goes: nothing is taken any more. Returns what nobody will look at.
+    /// Closes the mailbox when its worker stops, and returns the unprocessed items.
     pub(super) fn close(&self) -> Vec<Mail<T>> {
         let mut queue = self.queue.lock();
         queue.closed = true;
         std::mem::take(&mut queue.mails)
     }
 
-    /// Bytes of the commands and messages that wait.
+    /// Returns the bytes of the queued commands and messages.
     fn bytes(&self) -> usize {
         let queue = self.queue.lock();
         queue.commands + queue.messages
     }
 
-    /// True where nothing waits.
+    /// Returns true if nothing is queued.
     pub(super) fn is_empty(&self) -> bool {
         self.queue.lock().mails.is_empty()
     }
 }
 
-/// True where what is left of a lease when a reader asks for more outlasts two ticks.
+/// Returns true if at least two ticks of the lease remain when a renewal is requested.
 pub(super) fn renewals_can_wait(options: &RaftOptions) -> bool {
     options.tick_ms <= options.lease_ms / u64::from(RENEW_SHARE) / 2
 }
@@ -192,7 +190,7 @@ impl<T: 'static> Mailboxes<T> {
         spread(group, self.workers.len())
     }
 
-    /// Bytes of all commands and messages that wait for a worker.
+    /// Returns the bytes of the commands and messages queued for all workers.
     pub(super) fn bytes(&self) -> usize {
         self.workers.iter().map(|worker| worker.bytes()).sum()
     }
@@ -201,11 +199,11 @@ impl<T: 'static> Mailboxes<T> {
         &self.workers[self.worker_of(group)]
     }
 
-    /// A request: refused when the mailbox is full.
+    /// Queues a request, or rejects it if the mailbox is full.
     pub(super) fn request(&self, group: RegionId, event: RaftEvent<T>) {
         if let Err(mail) = self.of(group).push(Mail::Event(event), false) {
             self.counters.mailbox_refused.add(1);
-            self.refuse(mail, RaftRefusal::Busy { reason: "the store has too much to do" });
+            self.refuse(mail, RaftRefusal::Busy { reason: "Raft worker queue is full" });
         }
     }
 
@@ -220,24 +218,25 @@ impl<T: 'static> Mailboxes<T> {
         }
     }
 
-    /// Closes the mailbox of a worker that has ended; who still waits is refused.
+    /// Closes the mailbox of a stopped worker and rejects its queued requests.
     pub(super) fn close(&self, worker: usize) {
         for mail in self.workers[worker].close() {
             self.refuse(mail, RaftRefusal::NoGroup);
         }
     }
 
-    /// An event that must not be lost. The number of such events is bounded by those who send them.
+    /// Queues an event that must not be lost. The senders bound the number of such events.
     pub(super) fn tell(&self, group: RegionId, event: RaftEvent<T>) {
         let _ = self.of(group).push(Mail::Event(event), true);
     }
 
-    /// A hint that may be lost.
+    /// Queues an event that is dropped if the mailbox is full.
     pub(super) fn hint(&self, group: RegionId, event: RaftEvent<T>) {
         let _ = self.of(group).push(Mail::Event(event), false);
     }
 
-    /// Renewals that wait for the worker's next turn share their frames, and the wake-ups of three processes.
+    /// Queues a lease renewal. If possible it is deferred to the worker's next turn, so that
+    /// renewals share network frames and wake-ups on all replicas.
     pub(super) fn renew_lease(&self, group: RegionId) {
         let event = RaftEvent::RenewLease { group };
         match self.renewals_can_wait {
@@ -275,19 +274,19 @@ impl<T: 'static> Mailboxes<T> {
         }
     }
 
-    /// A single message; false where the mailbox is full.
+    /// Queues one peer message. Returns false if the mailbox is full.
     pub(super) fn message(&self, from: NodeId, envelope: Envelope) -> bool {
         let worker = self.of(RegionId(envelope.group));
         self.counters.messages_received.add(1);
         self.deliver(worker, from, vec![envelope])
     }
 
-    /// It is a snapshot's turn to be sent. There are as many as there are places for them.
+    /// Asks the worker to take a snapshot for sending. The send slots bound these requests.
     pub(super) fn snapshot(&self, ticket: SendTicket, make: MakeSnapshot) {
         let _ = self.of(make.group).push(Mail::Snapshot(ticket, make), true);
     }
 
-    /// False where some had to be dropped.
+    /// Queues peer messages. Returns false if any were dropped.
     fn deliver(&self, worker: &Mailbox<T>, from: NodeId, envelopes: Vec<Envelope>) -> bool {
         let dropped = worker.push_messages(from, envelopes);
         self.counters.mailbox_dropped.add(dropped as u64);

@@ -1,4 +1,4 @@
-//! Which worker a group belongs to, and what a full mailbox takes.
+//! Tests the assignment of groups to workers, and the limits of a mailbox.
 
 use bytes::Bytes;
 use quorate_proto::wire::peer::Entry;
@@ -36,7 +36,7 @@ fn message(entry_bytes: &[usize]) -> Envelope {
     Envelope { entries: entry_bytes.iter().map(entry).collect(), ..Envelope::default() }
 }
 
-/// Numbers of the entries of all messages that were taken, in order.
+/// Drains the mailbox and returns the entry count of each message, in order.
 fn taken(mailbox: &Mailbox<u64>) -> Vec<usize> {
     let mut mails = Vec::new();
     mailbox.take(&mut mails, None);
@@ -56,13 +56,13 @@ fn commands_are_refused_beyond_their_bytes_and_nothing_else_is() {
     assert_eq!(mailbox.bytes(), MOST);
     assert!(mailbox.push(read(), false).is_ok());
     assert!(mailbox.push(Mail::Stop, true).is_ok());
-    assert_eq!(mailbox.push_messages(NodeId(2), vec![message(&[MOST / 2])]), 0, "counted apart");
+    assert_eq!(mailbox.push_messages(NodeId(2), vec![message(&[MOST / 2])]), 0, "own budget");
     assert_eq!(taken(&mailbox), [1]);
     assert_eq!(mailbox.bytes(), 0);
-    assert!(mailbox.push(command(3 * MOST), false).is_ok(), "where nothing else waits");
+    assert!(mailbox.push(command(3 * MOST), false).is_ok(), "accepted if the queue is empty");
     assert!(mailbox.push(command(1), false).is_err());
     mailbox.take(&mut Vec::new(), None);
-    assert!(mailbox.push(command(1), false).is_ok(), "there is room again");
+    assert!(mailbox.push(command(1), false).is_ok(), "accepted after draining");
 }
 
 #[test]
@@ -73,11 +73,11 @@ fn of_messages_those_with_entries_are_dropped_first() {
     assert_eq!(mailbox.push_messages(from, mixed()), 0);
     assert_eq!(mailbox.push_messages(from, mixed()), 0);
     assert_eq!(mailbox.push_messages(from, mixed()), 1, "the third one with entries");
-    assert!(mailbox.push(command(MOST), false).is_ok(), "counted apart");
+    assert!(mailbox.push(command(MOST), false).is_ok(), "own budget");
     assert_eq!(taken(&mailbox), [0, 2, 0, 0, 2, 0, 0, 0]);
 
-    // However long it lasts, those without entries keep to their bound, too.
-    assert_eq!(mailbox.push_messages(from, vec![message(&[3 * MOST])]), 0, "nothing else waits");
+    // Messages without entries are bounded too.
+    assert_eq!(mailbox.push_messages(from, vec![message(&[3 * MOST])]), 0, "the queue is empty");
     assert_eq!(mailbox.push_messages(from, mixed()), 3);
     assert_eq!(taken(&mailbox), [1]);
     let small = size_of(&message(&[]));

@@ -1,7 +1,7 @@
 //! The production shell: worker threads, streams between processes, snapshots.
 //!
-//! A [`Node`] runs [workers](crate::worker), each on a thread of its own, against the real engine,
-//! network and clock. It decides nothing.
+//! A [`Node`] runs each [worker](crate::worker) on its own thread, with the real engine, network
+//! and clock. It contains no protocol logic.
 
 mod api;
 mod attempt;
@@ -67,33 +67,32 @@ use transmit::Transmitter;
 use witness::Witness;
 use worker::{Pulse, WorkerContext};
 
-/// How a node runs.
+/// The options of a [`Node`].
 #[derive(Debug, Clone)]
 pub struct NodeOptions {
-    /// This process.
+    /// The id of this node.
     pub node: NodeId,
-    /// The cluster it belongs to; others are refused.
+    /// The cluster id. Nodes of other clusters are rejected.
     pub cluster_id: u64,
-    /// Drawn anew at every start.
+    /// Identifies this run. Must differ at every start.
     pub incarnation: u64,
-    /// Raft workers (threads). One for up to four cores is right.
+    /// Number of Raft worker threads. One is enough for up to four cores.
     pub workers: usize,
-    /// Bytes of commands, and as many of messages with entries, that may wait for one worker; beyond,
-    /// commands are refused as busy and such messages dropped (they are sent again). Messages without
-    /// entries have as much room again, and what the worker has just taken is beside all of that: in
-    /// the worst case six times as much.
+    /// Maximum bytes of commands queued for one worker, and likewise of messages with entries.
+    /// Beyond it, commands are rejected as busy and such messages are dropped (Raft resends them).
+    /// Messages without entries get the same amount again, and the batch being processed is extra,
+    /// so the worst case is six times this value.
     pub mailbox_bytes: usize,
-    /// How the groups behave.
+    /// Raft settings.
     pub raft: RaftOptions,
-    /// How snapshots are sent and received.
+    /// Snapshot transfer settings.
     pub snapshots: SnapshotOptions,
 }
 
-/// What [`NodeOptions::mailbox_bytes`] is where nobody says otherwise: a second of a disk or
-/// so.
+/// The default of [`NodeOptions::mailbox_bytes`]: about one second of disk writes.
 pub const MAILBOX_BYTES: usize = 64 << 20;
 
-/// The groups of one process, running.
+/// The running Raft groups of one process.
 pub struct Node<T> {
     mailboxes: Arc<Mailboxes<T>>,
     links: Arc<Links>,
@@ -216,7 +215,7 @@ impl<T: Send + 'static> Node<T> {
             let (report, mailboxes) = (report.clone(), mailboxes.clone());
             threads.push(std::thread::Builder::new().name(format!("raft-{number}")).spawn(
                 move || {
-                    // A panic leaves groups in an unknown state: as bad as an engine that fails.
+                    // A panic leaves groups in an unknown state, so it is as fatal as an engine failure.
                     let run = std::panic::AssertUnwindSafe(|| {
                         for group in groups {
                             multi_raft.step(RaftEvent::Create(Box::new(group)), clock::now());
@@ -260,14 +259,14 @@ impl<T: Send + 'static> Node<T> {
         }))
     }
 
-    /// Replicates a command (with its length in front). The token comes back with the applied
-    /// entry, or in a refusal.
+    /// Proposes a length-prefixed command. The token is returned with the applied entry, or with an
+    /// error.
     pub fn propose(&self, group: RegionId, command: Bytes, token: T, suspends_lease: bool) {
         self.mailboxes.request(group, RaftEvent::Propose { group, command, token, suspends_lease });
     }
 
-    /// Changes who replicates a group, by one step: `members` are all of them afterwards. The token
-    /// comes back as that of a proposal does, or with
+    /// Proposes one step of a membership change; `members` is the full new list. The token is
+    /// returned as for a proposal, or with
     /// [`RaftRefusal::Members`](crate::multi_raft::RaftRefusal).
     pub fn change_members(
         &self,
@@ -279,18 +278,18 @@ impl<T: Send + 'static> Node<T> {
         self.mailboxes.request(group, RaftEvent::ChangeMembers { group, members, command, token });
     }
 
-    /// Asks up to where a linearizable read must see the log applied; answered by
-    /// [`Reply::ReadAt`](crate::multi_raft::Reply) once it is.
+    /// Requests a read index for a linearizable read. Completes with
+    /// [`Reply::ReadAt`](crate::multi_raft::Reply) once that index is applied.
     pub fn read(&self, group: RegionId, token: T) {
         self.mailboxes.request(group, RaftEvent::Read { group, token });
     }
 
-    /// Renews a lease that is used and about to lapse.
+    /// Renews a lease that is in use and about to expire.
     pub fn renew_lease(&self, group: RegionId) {
         self.mailboxes.renew_lease(group);
     }
 
-    /// Offers leadership of a group to another process.
+    /// Requests a leadership transfer to another node, on a best-effort basis.
     pub fn transfer_leader(&self, group: RegionId, to: NodeId) {
         self.mailboxes.hint(group, RaftEvent::TransferLeader { group, to });
     }
@@ -300,17 +299,17 @@ impl<T: Send + 'static> Node<T> {
         self.mailboxes.tell(group, RaftEvent::Wake { group });
     }
 
-    /// Hosts a group from now on.
+    /// Starts hosting a group.
     pub fn create(&self, group: NewGroup) {
         self.mailboxes.tell(group.group, RaftEvent::Create(Box::new(group)));
     }
 
-    /// Stops hosting a peer and removes what is stored of it.
+    /// Stops hosting a peer and deletes its stored data.
     pub fn destroy(&self, group: RegionId, peer: PeerId) {
         self.mailboxes.tell(group, RaftEvent::Destroy { group, peer });
     }
 
-    /// The service that the other processes speak to; to be added to the process's server.
+    /// Returns the gRPC service for other nodes, to be added to the process's server.
     pub fn peer_service(&self) -> PeerServer<PeerService<T>> {
         let service = PeerService {
             identity: self.identity,
@@ -323,35 +322,34 @@ impl<T: Send + 'static> Node<T> {
         PeerServer::new(service).max_decoding_message_size(outbox::MOST_BYTES)
     }
 
-    /// What the node has done so far.
+    /// Returns the node's counters.
     pub fn counters(&self) -> &NodeCounters {
         &self.counters
     }
 
-    /// Bytes of commands and messages that wait for a worker.
+    /// Returns the bytes of the commands and messages queued for workers.
     pub fn mailbox_bytes(&self) -> usize {
         self.mailboxes.bytes()
     }
 
-    /// Processes that share a group with this one and that it does not hear.
+    /// Returns the nodes that share a group with this one and whose heartbeats have timed out.
     pub fn unheard(&self) -> BTreeSet<NodeId> {
         self.pulses.iter().flat_map(|pulse| pulse.silent.lock().clone()).collect()
     }
 
-    /// What is known of the groups that a process leads and that sleep, for one that slept here
-    /// then.
+    /// Returns the confirmed times that apply to a local group with this period of quiescence.
     pub fn vouched(&self, quiesced: Quiesced) -> Option<Vouched> {
         self.beats.vouched(quiesced)
     }
 
-    /// Snapshots on their way from here and to here, and those that wait: for reports and metrics.
+    /// Returns the running and queued snapshot transfers in both directions.
     pub fn snapshots(&self) -> Vec<SnapshotProgress> {
         let mut all = self.transmitter.list();
         all.extend(self.receiver.list());
         all
     }
 
-    /// Groups hosted, and how many of them are awake (as of the last tick).
+    /// Returns the number of hosted groups and how many are awake, as of the last tick.
     pub fn group_counts(&self) -> (u64, u64) {
         self.pulses.iter().fold((0, 0), |(groups, awake), pulse| {
             (
@@ -361,8 +359,8 @@ impl<T: Send + 'static> Node<T> {
         })
     }
 
-    /// Waits until the engine fails. The process must then stop: what was not durable is lost and
-    /// must not be acknowledged.
+    /// Waits until the engine fails. The process must then stop: unsynced writes are lost and must
+    /// not be acknowledged.
     pub async fn failed(&self) -> Arc<EngineError> {
         let mut failed = self.failed.clone();
         loop {
@@ -370,15 +368,14 @@ impl<T: Send + 'static> Node<T> {
                 return error;
             }
             if failed.changed().await.is_err() {
-                // All workers have stopped as they were told to.
+                // All workers have shut down normally.
                 std::future::pending::<()>().await;
             }
         }
     }
 
-    /// Stops the transfer of snapshots (what was received of them is kept), lets the workers finish
-    /// what is queued, stops them and closes the links. Blocks; not for a thread that the runtime
-    /// needs.
+    /// Stops snapshot transfers (keeping partially received data), lets the workers drain their
+    /// queues, stops them and closes the links. Blocks, so do not call it on a runtime thread.
     pub fn shutdown(&self) {
         self.transmitter.close();
         self.receiver.close();

@@ -1,7 +1,7 @@
-//! What waits to be sent to one process on one plane.
+//! The queue of outgoing messages for one node and plane.
 //!
-//! An outbox is bounded. When it is full, or its link is down, the newest messages are dropped
-//! and counted, and the groups are told that the process is unreachable: Raft sends again.
+//! An outbox is bounded. If it is full, the newest messages are dropped and counted, and the node
+//! is reported unreachable so that Raft resends them. A link failure drops all queued messages.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -13,16 +13,16 @@ use parking_lot::Mutex;
 use quorate_proto::limits::MAX_FRAME_BYTES;
 use quorate_proto::wire::peer::{Beat, Envelope, Frame};
 
-/// Messages kept while the link is up.
+/// Maximum number of queued messages while the link is up.
 const CAPACITY: usize = 16_384;
-/// Bytes kept while the link is up.
+/// Maximum queued bytes.
 const CAPACITY_BYTES: usize = 64 * 1024 * 1024;
-/// Messages kept while the link is down: enough for the votes of a start.
+/// Maximum number of queued messages while the link is down: enough for the elections at startup.
 const CAPACITY_DOWN: usize = 4_096;
-/// Bytes put into one frame.
+/// Target size of a frame in bytes.
 const FRAME_BYTES: usize = MAX_FRAME_BYTES / 4;
-/// Beyond, its receiver refuses it. Only its last message can make it larger than [`FRAME_BYTES`], and
-/// the groups keep each of them far smaller.
+/// Maximum frame size that a receiver accepts. Only a frame's last message can take it beyond
+/// [`FRAME_BYTES`], and the groups keep each message far smaller.
 pub(super) const MOST_BYTES: usize = MAX_FRAME_BYTES * 2;
 
 #[derive(Default)]
@@ -34,14 +34,14 @@ struct EnvelopeQueue {
     closed: bool,
 }
 
-/// See the module.
+/// A bounded queue of messages, drained in frames by one link.
 #[derive(Default)]
 pub(super) struct Outbox {
     queue: Mutex<EnvelopeQueue>,
     waker: AtomicWaker,
 }
 
-/// Roughly the bytes of a message on the wire.
+/// Estimates the encoded size of a message in bytes.
 pub(super) fn size_of(envelope: &Envelope) -> usize {
     64 + envelope.entries.iter().map(|entry| entry.data.len() + 24).sum::<usize>()
 }
@@ -69,13 +69,13 @@ impl Outbox {
         dropped
     }
 
-    /// Sets the beat to send next; an older one that has not left is replaced.
+    /// Sets the next heartbeat to send, replacing an unsent one.
     pub(super) fn beat(&self, beat: Beat) {
         self.queue.lock().beat = Some(beat);
         self.waker.wake();
     }
 
-    /// The link is up or down. Going down drops what is queued; returns how much that was.
+    /// Sets the link state. Going down drops the queued messages; returns their number.
     pub(super) fn set_up(&self, up: bool) -> usize {
         let mut queue = self.queue.lock();
         let was_up = std::mem::replace(&mut queue.up, up);
@@ -87,13 +87,13 @@ impl Outbox {
         0
     }
 
-    /// No more frames: streams of this outbox end.
+    /// Closes the outbox. Its stream ends once the queue is drained.
     pub(super) fn close(&self) {
         self.queue.lock().closed = true;
         self.waker.wake();
     }
 
-    /// True once [`Outbox::close`] was called.
+    /// Returns true once [`Outbox::close`] was called.
     pub(super) fn is_closed(&self) -> bool {
         self.queue.lock().closed
     }
@@ -117,8 +117,8 @@ impl Outbox {
                     break;
                 }
             }
-            // As they were counted when they came: that costs nothing here.
-            assert!(bytes <= MOST_BYTES, "a frame of {bytes} bytes is refused by its receiver");
+            // Uses the same estimate as `push`, so the check costs nothing extra.
+            assert!(bytes <= MOST_BYTES, "a frame of {bytes} bytes exceeds the receiver's limit");
             queue.bytes -= bytes;
             let rest = queue.envelopes.split_off(count);
             frame.envelopes = std::mem::replace(&mut queue.envelopes, rest);

@@ -1,4 +1,4 @@
-//! An outbox keeps order and bounds, and drops the newest.
+//! Tests that an outbox keeps order, enforces its limits, and drops the newest messages.
 
 use futures::{FutureExt, StreamExt};
 use prost::Message;
@@ -19,7 +19,7 @@ fn frames(outbox: &Arc<Outbox>) -> Frames {
     Frames { outbox: outbox.clone(), first: None, counters: Arc::default() }
 }
 
-/// The frames that can be had now, and whether the stream has ended.
+/// Returns the frames that are ready, and whether the stream has ended.
 fn drain(frames: &mut Frames) -> (Vec<Frame>, bool) {
     let mut all = Vec::new();
     loop {
@@ -50,7 +50,7 @@ fn the_handshake_comes_first_and_messages_stay_in_order() {
     assert_eq!(
         all[1].beat,
         Some(Beat { incarnation: 1, sequence: 2, ..Beat::default() }),
-        "only the latest beat"
+        "only the latest heartbeat"
     );
 }
 
@@ -63,7 +63,7 @@ fn the_newest_messages_are_dropped_and_counted() {
     let (all, _) = drain(&mut frames(&outbox));
     let last = all.last().unwrap().envelopes.last().unwrap().index;
     assert_eq!(last, CAPACITY as u64 - 1);
-    // There is room again.
+    // The queue has capacity again.
     assert_eq!(outbox.push([numbered(0)]), 0);
 }
 
@@ -87,7 +87,7 @@ fn a_link_that_is_down_keeps_little_and_its_end_drops_all() {
     let outbox = Arc::new(Outbox::default());
     let more = CAPACITY_DOWN as u64 + 1;
     assert_eq!(outbox.push((0..more).map(numbered)), 1);
-    // What waited for the link leaves once it is up.
+    // Messages queued while the link was down are kept when it comes up.
     assert_eq!(outbox.set_up(true), 0);
     assert_eq!(outbox.set_up(false), CAPACITY_DOWN);
     assert_eq!(outbox.set_up(false), 0);

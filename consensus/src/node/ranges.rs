@@ -1,7 +1,7 @@
-//! The ranges that the numeric settings of a process must lie in.
+//! The valid ranges of a process's numeric settings.
 //!
-//! A minimum excludes values at which the process makes no progress, such as a size or a time written in
-//! the wrong unit. A maximum keeps arithmetic and allocations from overflowing.
+//! A minimum excludes values at which the process makes no progress, such as a size or a time
+//! written in the wrong unit. A maximum keeps arithmetic and allocations from overflowing.
 
 /// The maximum of a setting that is only ever compared.
 pub const UNLIMITED: u64 = u64::MAX;
@@ -17,7 +17,7 @@ pub const DAY_MS: u64 = 24 * HOUR_MS;
 /// The range of one setting of the configuration `C`.
 #[derive(Debug)]
 pub struct SettingRange<C> {
-    /// Such as `raft.tick_ms`.
+    /// The setting's key, such as `raft.tick_ms`.
     pub key: &'static str,
     /// The smallest value.
     pub least: u64,

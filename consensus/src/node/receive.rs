@@ -1,7 +1,7 @@
-//! Receiving snapshots: chunks are checked and written to a staged file of the engine.
+//! Receives snapshots: verifies the chunks and writes them to a staged file of the engine.
 //!
-//! What a broken call has brought is made durable and gone on with by the next call of the same
-//! transfer, also after a restart of this process. What nobody goes on with is removed.
+//! If an RPC is interrupted, the received data is made durable and the next RPC of the same
+//! transfer resumes after it, even across a restart. Abandoned transfers are removed.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -20,25 +20,25 @@ use crate::snapshot::{
     Staging, TokenBucket, busy, go_on, result,
 };
 
-/// A sender that is silent for longer has gone. One chunk may contain the largest value.
+/// Time limit for one chunk, which may contain a value of the maximum size.
 const CHUNK_TIMEOUT: Duration = quorate_proto::limits::SLOWEST_TRANSFER;
-/// Chunks between the network and the disk.
+/// Number of chunks buffered between the network and the disk writer.
 const QUEUE: usize = 4;
-/// How long a call that was given up may take to notice.
+/// Time limit for a superseded RPC to stop.
 const TAKE_OVER: Duration = Duration::from_secs(5);
-/// Between two looks for what nobody goes on with.
+/// Interval between checks for abandoned transfers.
 const SWEEP: Duration = Duration::from_secs(1);
-/// How long going down waits for the calls to end.
+/// How long shutdown waits for running RPCs to end.
 const CLOSING: Duration = Duration::from_secs(10);
 
-/// Says whether a snapshot may come in.
+/// Decides whether to accept a snapshot.
 pub(super) type Admit = Box<dyn Fn(&Envelope) -> Result<(), String> + Send + Sync>;
-/// Hands the message of a snapshot that is here to its group; false where that cannot take it.
+/// Passes a complete snapshot's message to its group. Returns false if the mailbox is full.
 pub(super) type Deliver = Box<dyn Fn(NodeId, Envelope) -> bool + Send + Sync>;
-/// Where a call's answers go.
+/// The response stream of one RPC.
 pub(super) type AnswerSender = mpsc::Sender<Result<SnapshotAnswer, Status>>;
 
-/// See the module.
+/// The receiving side of all snapshot transfers of a process.
 pub(super) struct Receiver {
     engine: Arc<dyn Engine>,
     counters: Arc<NodeCounters>,
@@ -48,20 +48,20 @@ pub(super) struct Receiver {
     monitor: Arc<Monitor>,
     bucket: Mutex<TokenBucket>,
     state: Mutex<ReceiverState>,
-    /// A call ended.
+    /// Notified when an RPC ends.
     ended: Notify,
     closed: Condvar,
 }
 
 struct ReceiverState {
     desk: ReceiveDesk,
-    /// What stops the running calls.
+    /// Stop signals of the running RPCs, by transfer id.
     stops: HashMap<String, watch::Sender<bool>>,
     closed: bool,
 }
 
 impl Receiver {
-    /// Finds what earlier runs of the process have left.
+    /// Creates the receiver and restores the unfinished transfers of earlier runs.
     pub(super) fn new(
         options: &SnapshotOptions,
         engine: Arc<dyn Engine>,
@@ -75,7 +75,7 @@ impl Receiver {
             Ok(found) => {
                 desk.restore_all(found, clock::now()).iter().for_each(|id| remove(&*engine, id));
             }
-            Err(error) => tracing::warn!(%error, "cannot look for unfinished snapshots"),
+            Err(error) => tracing::warn!(%error, "cannot list partially received snapshots"),
         }
         Self {
             engine,
@@ -96,7 +96,7 @@ impl Receiver {
         self.state.lock().desk.set_places(options.receiving);
     }
 
-    /// Takes one call, to its end.
+    /// Handles one RPC until it ends.
     pub(super) async fn receive(
         self: Arc<Self>,
         from: NodeId,
@@ -108,11 +108,11 @@ impl Receiver {
             Ok(answer) => Ok(answer),
             Err(reason) => Err(Status::aborted(reason)),
         };
-        // Where the sender has gone, it asks again.
+        // If the sender has disconnected, it will retry.
         let _ = answers.send(answer).await;
     }
 
-    /// The last answer; `Err` where the sender may go on.
+    /// Returns the final response, or `Err` if the transfer was interrupted and can be resumed.
     async fn try_receive(
         self: &Arc<Self>,
         from: NodeId,
@@ -136,7 +136,7 @@ impl Receiver {
         self.conclude(&arrival, position, ended, message)
     }
 
-    /// Waits for an earlier call of the same transfer to notice that it is over.
+    /// Acquires a receive slot. First stops and awaits any earlier RPC of the same transfer.
     async fn arrive(
         &self,
         arrival: &Arrival,
@@ -157,7 +157,7 @@ impl Receiver {
                             state.stop(id);
                         }
                         drop(state);
-                        // Those that run are removed when they have stopped.
+                        // The files of running transfers are removed once they have stopped.
                         gone.iter().for_each(|id| remove(&*self.engine, id));
                         return Ok((from, stopped));
                     }
@@ -172,7 +172,7 @@ impl Receiver {
         }
     }
 
-    /// Takes chunks until the last one, or until the call breaks off.
+    /// Receives chunks until the last one, or until the RPC is interrupted.
     async fn take(
         self: &Arc<Self>,
         arrival: &Arrival,
@@ -201,19 +201,19 @@ impl Receiver {
                     }
                     Ok(ended) => ended,
                     Err(_) => {
-                        let reason = "no thread to write it".to_owned();
+                        let reason = "cannot start a writer thread".to_owned();
                         (Position::default(), ReceiveEnd::Failed(reason))
                     }
                 },
                 () = told_to_stop(&mut stopped), if sender.is_some() => {
-                    broken = Some("the call was given up".to_owned());
+                    broken = Some("the receiver cancelled the transfer".to_owned());
                     sender = None;
                 }
                 next = self.next(&mut chunks), if sender.is_some() => match next {
                     Ok(chunk) => {
                         let last = chunk.last;
                         if let Some(sender) = &sender {
-                            // Where it fails the writing has ended, and says why.
+                            // If this fails, the writer has stopped and will report why.
                             let _ = sender.send(chunk).await;
                         }
                         if last {
@@ -229,7 +229,7 @@ impl Receiver {
         }
     }
 
-    /// The next chunk, when its bytes may come in.
+    /// Returns the next chunk once the rate limit allows it.
     async fn next(&self, chunks: &mut Streaming<SnapshotChunk>) -> Result<SnapshotChunk, String> {
         match tokio::time::timeout(CHUNK_TIMEOUT, chunks.message()).await {
             Ok(Ok(Some(chunk))) => {
@@ -241,12 +241,12 @@ impl Receiver {
             }
             Ok(Ok(None)) => Err("the sender ended the call".to_owned()),
             Ok(Err(status)) => Err(status.message().to_owned()),
-            Err(_) => Err("the sender is silent".to_owned()),
+            Err(_) => Err("timed out waiting for a chunk".to_owned()),
         }
     }
 
-    /// Opens the file of a transfer and says through `opened` which chunk it lacks; then takes chunks
-    /// until the last one. Returns how far it is durable. Blocks.
+    /// Opens a transfer's staged file, sends the next needed chunk number to `opened`, and writes
+    /// chunks until the last one. Returns the durable position. Blocks.
     fn write(
         &self,
         arrival: Arrival,
@@ -261,11 +261,11 @@ impl Receiver {
         };
         let progressed = |at| self.state.lock().desk.progressed(&id, at, clock::now());
         progressed(staging.position());
-        // Nobody listens where the call was given up; then there are no chunks either.
+        // If the RPC was cancelled, the channel is closed and no chunks follow.
         let _ = opened.send(staging.position().next);
         let taken = loop {
             let Some(chunk) = chunks.blocking_recv() else {
-                break Err(ReceiveEnd::Broken("the transfer broke off".to_owned()));
+                break Err(ReceiveEnd::Broken("the transfer was interrupted".to_owned()));
             };
             let length = chunk.data.len() as u64;
             match staging.take(chunk) {
@@ -298,7 +298,7 @@ impl Receiver {
         let (id, mut state) = (&arrival.id, self.state.lock());
         let verdict = state.desk.ended(id, ended, position, clock::now(), deliver);
         if !verdict.keep {
-            // Before its sender can come again and begin anew under that name.
+            // Remove it under the lock, before the sender can restart under the same name.
             remove(&*self.engine, id);
         }
         state.stops.remove(id);
@@ -308,12 +308,12 @@ impl Receiver {
         verdict.answer
     }
 
-    /// Snapshots that come in, and unfinished ones, by turn.
+    /// Returns the running and the partially received transfers, in queue order.
     pub(super) fn list(&self) -> Vec<SnapshotProgress> {
         self.state.lock().desk.list()
     }
 
-    /// Ends all calls; what they brought is durable when this returns. Blocks.
+    /// Stops all RPCs and blocks until their received data is durable.
     pub(super) fn close(&self) {
         let mut state = self.state.lock();
         state.closed = true;
@@ -323,7 +323,7 @@ impl Receiver {
         let deadline = std::time::Instant::now() + CLOSING;
         while state.desk.running() > 0 {
             if self.closed.wait_until(&mut state, deadline).timed_out() {
-                tracing::warn!("stopping with snapshots that still come in");
+                tracing::warn!("shutting down while snapshots are still being received");
                 return;
             }
         }
@@ -338,7 +338,7 @@ impl ReceiverState {
     }
 }
 
-/// Removes what nobody goes on with, until the receiver is gone.
+/// Periodically removes abandoned transfers, until the receiver is dropped.
 pub(super) async fn sweep(receiver: Weak<Receiver>) {
     loop {
         tokio::time::sleep(SWEEP).await;
@@ -348,7 +348,7 @@ pub(super) async fn sweep(receiver: Weak<Receiver>) {
             continue;
         }
         receiver.counters.snapshots_abandoned.add(gone.len() as u64);
-        tracing::info!(count = gone.len(), "removing snapshots that nobody goes on with");
+        tracing::info!(count = gone.len(), "removing abandoned partial snapshots");
         let _ = background::spawn("snapshot-sweep", move || {
             gone.iter().for_each(|id| remove(&*receiver.engine, id));
         })
@@ -357,13 +357,13 @@ pub(super) async fn sweep(receiver: Weak<Receiver>) {
 }
 
 async fn told_to_stop(stopped: &mut watch::Receiver<bool>) {
-    // The other end goes only with the call's own end.
+    // The sender is dropped only when the RPC itself ends.
     let _ = stopped.wait_for(|stopped| *stopped).await;
 }
 
-/// Removes a staged file that nobody will install.
+/// Removes a staged file that will not be installed.
 pub(super) fn remove(engine: &dyn Engine, id: &str) {
     if let Err(error) = engine.discard_staged(id) {
-        tracing::warn!(id, %error, "could not remove a snapshot nobody wants");
+        tracing::warn!(id, %error, "cannot remove an unused snapshot");
     }
 }

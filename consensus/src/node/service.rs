@@ -1,4 +1,4 @@
-//! The receiving side: streams of messages, and snapshots.
+//! The gRPC service that receives Raft messages and snapshots from other nodes.
 
 use std::sync::Arc;
 
@@ -18,10 +18,10 @@ use super::receive::Receiver;
 use super::witness::Witness;
 use crate::multi_raft::LeaseTiming;
 
-/// Answers of one call: where to go on, and how it ended.
+/// Responses of one snapshot RPC: the resume position and the result.
 const ANSWERS: usize = 2;
 
-/// The service other processes of the cluster speak to.
+/// The gRPC service for the other nodes of the cluster.
 pub struct PeerService<T> {
     pub(super) identity: NodeIdentity,
     pub(super) addresses: Arc<dyn Addresses>,
@@ -31,9 +31,9 @@ pub struct PeerService<T> {
     pub(super) witness: Arc<Witness>,
 }
 
-/// Checks who is calling.
+/// Validates the handshake and returns the caller's node id.
 pub(super) fn check(identity: &NodeIdentity, hello: Option<Hello>) -> Result<NodeId, Status> {
-    let hello = hello.ok_or_else(|| Status::invalid_argument("the first frame must say hello"))?;
+    let hello = hello.ok_or_else(|| Status::invalid_argument("the first frame must contain a hello"))?;
     if hello.protocol > PROTOCOL {
         return Err(Status::failed_precondition(format!(
             "peer protocol {} is newer than ours, {PROTOCOL}; upgrade this process first",
@@ -42,7 +42,7 @@ pub(super) fn check(identity: &NodeIdentity, hello: Option<Hello>) -> Result<Nod
     }
     if hello.cluster_id != identity.cluster_id {
         return Err(Status::failed_precondition(format!(
-            "this process belongs to cluster {}, the caller to cluster {}; check its data folder and addresses",
+            "this process belongs to cluster {}, the caller to cluster {}; check its data directory and addresses",
             identity.cluster_id, hello.cluster_id
         )));
     }
@@ -54,7 +54,7 @@ pub(super) fn check(identity: &NodeIdentity, hello: Option<Hello>) -> Result<Nod
     }
     if hello.from_node == 0 || hello.from_node == identity.node.0 {
         return Err(Status::failed_precondition(format!(
-            "two processes use the id {}; stop one and give it a data folder of its own",
+            "two processes use the id {}; stop one and give it a data directory of its own",
             identity.node
         )));
     }
@@ -63,7 +63,7 @@ pub(super) fn check(identity: &NodeIdentity, hello: Option<Hello>) -> Result<Nod
     Ok(NodeId(hello.from_node))
 }
 
-/// The connection is a peer's: clients have no part in its place.
+/// Marks the connection as a peer's, so that it does not count against the client limit.
 fn welcome(caller: Option<Caller>) {
     if let Some(caller) = caller {
         caller.is_peer();
@@ -97,7 +97,7 @@ impl<T: Send + 'static> Peer for PeerService<T> {
         }
         while let Some(mut frame) = frames.message().await? {
             self.check_fence(from)?;
-            // Snapshots come by their own way, once their data is here.
+            // Snapshot messages are accepted only through the snapshot RPC, after their data.
             frame.envelopes.retain(|envelope| envelope.snapshot.is_none());
             if let Some(mut beat) = frame.beat {
                 if let Some(run) = run {
@@ -130,8 +130,8 @@ impl<T: Send + 'static> Peer for PeerService<T> {
         self.check_fence(from)?;
         welcome(caller);
         let (answers, stream) = mpsc::channel(ANSWERS);
-        // On a task of its own: this one is dropped when the connection breaks, and what came by
-        // then is kept.
+        // Use a separate task: this one is dropped when the connection breaks, but the received
+        // data must still be saved.
         tokio::spawn(Arc::clone(&self.receiver).receive(from, header, chunks, answers));
         Ok(Response::new(ReceiverStream::new(stream)))
     }

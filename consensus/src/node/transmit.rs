@@ -1,6 +1,6 @@
-//! Sending snapshots: carries out what the queue of those that Raft wants sent asks for.
+//! Sends snapshots by executing the tasks of a [`SendQueue`].
 //!
-//! Each attempt is a call of its own over a connection of its own.
+//! Each attempt is a separate RPC on its own connection.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -19,15 +19,15 @@ use crate::snapshot::{
     TokenBucket,
 };
 
-/// Where the transmitter turns to.
+/// The callbacks through which the sender reaches the Raft workers.
 pub(super) trait TransmitterHost: Send + Sync + 'static {
-    /// It is this snapshot's turn: hand its data to [`Transmitter::snapshot_taken`].
+    /// Requests a snapshot of the group, to be passed to [`Transmitter::snapshot_taken`].
     fn take_snapshot(&self, ticket: SendTicket, make: MakeSnapshot);
-    /// It was delivered, or not.
+    /// Reports whether the snapshot was delivered.
     fn sent(&self, make: &MakeSnapshot, delivered: bool);
 }
 
-/// See the module.
+/// The sending side of all snapshot transfers of a process.
 pub(super) struct Transmitter {
     pub(super) identity: NodeIdentity,
     pub(super) addresses: Arc<dyn Addresses>,
@@ -37,13 +37,13 @@ pub(super) struct Transmitter {
     runtime: Handle,
     client: Arc<dyn TransmitterHost>,
     state: Mutex<TransmitterState>,
-    /// There may be something to do.
+    /// Notified when the queue may have a task.
     changed: Arc<Notify>,
 }
 
 struct TransmitterState {
     queue: SendQueue,
-    /// The running calls. One ends when this end of it is dropped.
+    /// The running RPCs. Dropping a sender cancels its RPC.
     calls: HashMap<SendTicket, oneshot::Sender<()>>,
     closed: bool,
 }
@@ -80,38 +80,38 @@ impl Transmitter {
         self.changed.notify_one();
     }
 
-    /// Raft wants a snapshot sent; the client hears of the outcome.
+    /// Queues a snapshot request. The outcome is reported through [`TransmitterHost::sent`].
     pub(super) fn ask(&self, make: MakeSnapshot) {
         self.state.lock().queue.ask(make);
         self.changed.notify_one();
     }
 
-    /// The data of a snapshot whose turn it is; `None`: there is nothing to send.
+    /// Supplies the snapshot for a ticket. `None` means that there is nothing to send.
     pub(super) fn snapshot_taken(&self, ticket: SendTicket, source: Option<SnapshotSource>) {
         let mut state = self.state.lock();
-        // It would hold back an engine that is about to be closed.
+        // After shutdown, a snapshot would keep the engine from closing.
         let source = source.filter(|_| !state.closed);
         state.queue.snapshot_taken(ticket, source);
         self.changed.notify_one();
     }
 
-    /// A group's leader or term is another one: what is not wanted any more is stopped.
+    /// Cancels the transfers that a change of leader or term has made obsolete.
     pub(super) fn leader_changed(&self, change: &LeaderChange) {
         self.state.lock().queue.leader_changed(change);
         self.changed.notify_one();
     }
 
-    /// The receiver's connection took chunks: so many bytes of about so many.
+    /// Records a transfer's progress as (bytes sent, estimated total).
     pub(super) fn progressed(&self, ticket: SendTicket, bytes: (u64, u64)) {
         self.state.lock().queue.progressed(ticket, bytes, clock::now());
     }
 
-    /// Snapshots under way and waiting, by turn.
+    /// Returns the running and queued transfers, in queue order.
     pub(super) fn list(&self) -> Vec<SnapshotProgress> {
         self.state.lock().queue.list()
     }
 
-    /// Stops everything.
+    /// Cancels all transfers.
     pub(super) fn close(&self) {
         let mut state = self.state.lock();
         state.closed = true;
@@ -172,7 +172,7 @@ impl Transmitter {
             DeliveryOutcome::Busy(_) => self.counters.snapshots_postponed.add(1),
             DeliveryOutcome::Broken(reason) if goes_on => {
                 self.counters.snapshots_broken.add(1);
-                tracing::info!(%group, %to, %reason, "a snapshot broke off; going on soon");
+                tracing::info!(%group, %to, %reason, "snapshot transfer interrupted; will resume");
             }
             DeliveryOutcome::Broken(reason) | DeliveryOutcome::Refused(reason) => {
                 self.counters.snapshots_failed.add(1);
@@ -182,9 +182,9 @@ impl Transmitter {
     }
 }
 
-/// Does what is to be done, until the transmitter is gone.
+/// Executes the queue's tasks until the sender is closed or dropped.
 async fn carry_out(transmitter: Weak<Transmitter>) {
-    /// It also looks whether the transmitter is still there.
+    /// Bounds the time until this task notices that the sender was dropped.
     const LONGEST: Duration = Duration::from_secs(1);
     loop {
         let Some(this) = transmitter.upgrade() else { return };
@@ -202,7 +202,7 @@ async fn carry_out(transmitter: Weak<Transmitter>) {
                 Err(time) => break time.map_or(LONGEST, |time| time.since(now).min(LONGEST)),
             }
         };
-        // Not kept meanwhile: it holds the engine, which is to be closed with the node.
+        // Drop the reference while waiting: it holds the engine, which must close with the node.
         let changed = Arc::clone(&this.changed);
         drop(this);
         let _ = tokio::time::timeout(wait, changed.notified()).await;

@@ -1,8 +1,8 @@
-//! What the operating system says this process uses.
+//! The CPU and memory usage of this process, as reported by the OS.
 
 use std::time::Duration;
 
-/// Processor time since the start; zero where the system does not say.
+/// Returns the CPU time used since the start, or zero if the OS does not report it.
 pub fn processor_time() -> Duration {
     // SAFETY: rusage is a plain structure of integers, valid when zeroed.
     let mut usage: libc::rusage = unsafe { std::mem::zeroed() };
@@ -16,7 +16,7 @@ pub fn processor_time() -> Duration {
     time(usage.ru_utime) + time(usage.ru_stime)
 }
 
-/// Bytes of memory that are resident (Linux; elsewhere nothing).
+/// Returns the resident memory in bytes, or `None` on systems other than Linux.
 pub(super) fn resident_bytes() -> Option<u64> {
     let pages = std::fs::read_to_string("/proc/self/statm").ok()?;
     // SAFETY: sysconf has no memory effects.

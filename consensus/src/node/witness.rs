@@ -1,11 +1,12 @@
 //! Processes witness each other's progress, and refuse a peer whose data directory is an older copy. The
 //! comparison is in [`crate::run_history`].
 //!
-//! A process sends its history when it opens a stream, and its sync number with each beat. A witness takes
-//! no message from a stale peer. That peer durably marks its directory, stops, and refuses to start again.
+//! A process sends its run history when it opens a stream, and its sync number with each heartbeat.
+//! A witness accepts no messages from a stale peer. That peer durably marks its directory, stops,
+//! and refuses to start again.
 //!
-//! The released peer messages take no new fields (`docs/adr/0057`). The history travels as request
-//! metadata, and the sync number as a vouch for node 0, which older releases ignore.
+//! The released peer messages cannot gain fields (`docs/adr/0057`). So the history is sent as
+//! request metadata, and the sync number as a `Vouch` for node 0, which older releases ignore.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -36,8 +37,8 @@ const METADATA: &str = "quorate-runs-bin";
 /// No process has this id.
 const SYNC_NUMBER: u64 = 0;
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
-/// A run that sent a beat this recently may still be alive. A second process with its id is refused, but
-/// not called stale: if a copy is started by mistake, the original must not be stopped.
+/// A run that sent a heartbeat this recently may still be alive. A second process with its id is
+/// rejected, but not as stale: if a copy is started by mistake, the original must not be stopped.
 const ALIVE: Duration = Duration::from_secs(2);
 
 /// Refuses a data directory that a peer has found to be stale, unless the operator has accepted it.
@@ -48,7 +49,7 @@ pub fn refuse_stale(engine: &dyn Engine, directory: &Path) -> Result<(), EngineE
     let accept = directory.join(ACCEPT_FILE);
     if accept.exists() {
         let (mut history, mut batch) = (load_history(engine)?, WriteBatch::new());
-        // Runs are counted from the time, which is above any generation that a peer has seen.
+        // The current time in milliseconds is above any generation that a peer has seen.
         history.forget_before(clock::wall_ms());
         batch.put(Cf::Meta, HISTORY, history.encode());
         batch.delete(Cf::Meta, STALE);
@@ -112,7 +113,7 @@ impl Witness {
         request
     }
 
-    /// Returns the entry that carries the sync number in a beat.
+    /// Returns the entry that carries the sync number in a heartbeat.
     pub(super) fn progress(&self) -> Vouch {
         let synced = self.engine.upgrade().map_or(0, |engine| engine.sync_numbers().durable);
         Vouch { node: SYNC_NUMBER, time_ms: synced }
@@ -139,7 +140,7 @@ impl Witness {
         Err(Status::data_loss(format!("sync {synced} of run {generation}")))
     }
 
-    /// Takes the sync number out of a beat that an admitted `run` has sent.
+    /// Removes the sync number from a heartbeat of an admitted `run`, and records it.
     pub(super) fn observe(&self, from: NodeId, run: RunPoint, beat: &mut Beat) {
         let Some(vouch) = beat.vouches.pop_if(|vouch| vouch.node == SYNC_NUMBER) else { return };
         let seen = RunPoint { synced: vouch.time_ms, ..run };
@@ -165,7 +166,7 @@ impl Witness {
         self.fail(corrupt(&reason));
     }
 
-    /// Saves what was seen at an interval, until the engine is closed.
+    /// Periodically saves the peers' observed points, until the engine is closed.
     pub(super) async fn keep_saving(self: Arc<Self>) {
         while self.engine.strong_count() > 0 {
             tokio::time::sleep(SAVE_INTERVAL).await;

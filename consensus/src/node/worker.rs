@@ -1,9 +1,9 @@
-//! The thread of a raft worker: it drains its mailbox, and takes one step after the other.
+//! The thread of a Raft worker: drains the mailbox and executes the steps of each turn.
 //!
-//! It also writes and applies. On a small machine one thread that does all three wakes up less
-//! often than three that hand over to each other, and while it waits for a sync its mailbox fills:
-//! that is the group commit. It never waits while there is something to do. What it does, and in
-//! which order, is decided in [`crate::worker`].
+//! The same thread writes the log and applies entries. On a small machine this causes fewer
+//! wake-ups than a pipeline of three threads. While it waits for an fsync its mailbox fills, which
+//! yields group commit. It sleeps only when it has no work. [`crate::worker`] defines the steps and
+//! their order.
 
 use std::ops::DerefMut;
 use std::sync::Arc;
@@ -24,16 +24,16 @@ use crate::snapshot::{SendTicket, SnapshotSource};
 use crate::time::Instant;
 use crate::worker::{Environment, Mail, TurnStep, Worker};
 
-/// What a worker tells the rest of the node.
+/// The status that a worker publishes to the rest of the node.
 #[derive(Default)]
 pub(super) struct Pulse {
-    /// When it last went round its loop.
+    /// When the worker last made progress.
     pub(super) at: AtomicU64,
-    /// It has opened its groups, which may take long on a healthy disk.
+    /// Whether the worker has opened its groups, which can be slow even on a healthy disk.
     pub(super) has_started: AtomicBool,
-    /// Whom it shares groups with.
+    /// The nodes that share a group with the worker.
     pub(super) neighbours: Mutex<Vec<NodeId>>,
-    /// Those among them that are silent.
+    /// The neighbours whose heartbeats have timed out.
     pub(super) silent: Mutex<Vec<NodeId>>,
     /// Groups hosted.
     pub(super) groups: AtomicU64,
@@ -41,7 +41,7 @@ pub(super) struct Pulse {
     pub(super) awake: AtomicU64,
 }
 
-/// The node around one of its workers.
+/// The production [`Environment`] of a worker.
 pub(super) struct WorkerContext<M: Machine> {
     pub(super) number: usize,
     pub(super) mailboxes: Arc<Mailboxes<M::Token>>,
@@ -54,7 +54,7 @@ pub(super) struct WorkerContext<M: Machine> {
     pub(super) pulse: Arc<Pulse>,
 }
 
-/// Runs a worker until it is told to stop, or until the engine fails.
+/// Runs a worker until it is stopped or the engine fails.
 pub(super) fn run<M: Machine>(
     mut worker: Worker<M::Token>,
     mailbox: &Mailbox<M::Token>,
@@ -113,7 +113,7 @@ impl<M: Machine> Environment<M::Token> for WorkerContext<M> {
     fn admits(&mut self, message: &Envelope) -> bool {
         let admitted = self.replies.admit_snapshot(message);
         if let Err(reason) = &admitted {
-            tracing::info!(group = %RegionId(message.group), %reason, "a snapshot is not wanted");
+            tracing::info!(group = %RegionId(message.group), %reason, "rejected a received snapshot");
         }
         admitted.is_ok()
     }
@@ -210,7 +210,7 @@ impl Pulse {
         self.at.store(now.0, Ordering::Relaxed);
     }
 
-    /// True where the worker has moved lately.
+    /// Returns true if the worker has made progress within `limit`.
     pub(super) fn beats(&self, now: Instant, limit: Duration) -> bool {
         now.since(Instant(self.at.load(Ordering::Relaxed))) < limit
     }

@@ -1,22 +1,22 @@
-//! What a receiver answers: to be sent, and as the sender understands it.
+//! Builds the receiver's responses, and interprets them for the sender.
 
 use std::time::Duration;
 
 use quorate_proto::wire::peer::snapshot_answer::Answer;
 use quorate_proto::wire::peer::{SnapshotAnswer, SnapshotBusy, SnapshotGoOn, SnapshotResult};
 
-/// The first answer to a call that may bring chunks: the one to begin with.
+/// Builds the first response of an accepted RPC: the chunk at which to start or resume.
 pub fn go_on(next_sequence: u64) -> SnapshotAnswer {
     SnapshotAnswer { answer: Some(Answer::GoOn(SnapshotGoOn { next_sequence })) }
 }
 
-/// Come again after so long.
+/// Builds the response that tells the sender to retry after `wait`.
 pub fn busy(wait: Duration) -> SnapshotAnswer {
     let retry_after_ms = wait.as_millis() as u64;
     SnapshotAnswer { answer: Some(Answer::Busy(SnapshotBusy { retry_after_ms })) }
 }
 
-/// The snapshot was taken, or why no later attempt will be better.
+/// Builds the final response: success, or the reason for a permanent failure.
 pub fn result(outcome: Result<(), String>) -> SnapshotAnswer {
     let accepted = outcome.is_ok();
     let reason = outcome.err().unwrap_or_default();
@@ -26,18 +26,18 @@ pub fn result(outcome: Result<(), String>) -> SnapshotAnswer {
 /// How an attempt to deliver a snapshot ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DeliveryOutcome {
-    /// The receiver has everything and has handed it to its group.
+    /// The receiver has the whole snapshot and has passed it to its group.
     Delivered,
-    /// It has no place.
+    /// The receiver has no free slot. Retry after this delay.
     Busy(Duration),
-    /// It does not want it.
+    /// The transfer failed permanently, for this reason.
     Refused(String),
     /// The connection broke, or a chunk arrived damaged.
     Broken(String),
 }
 
 impl DeliveryOutcome {
-    /// What an answer says that ends a call; one that does not end it comes out of order.
+    /// Interprets the final response of an RPC. A non-final response counts as a protocol error.
     pub fn of(answer: SnapshotAnswer) -> Self {
         match answer.answer {
             Some(Answer::Result(SnapshotResult { accepted: true, .. })) => Self::Delivered,
@@ -45,7 +45,7 @@ impl DeliveryOutcome {
             Some(Answer::Busy(SnapshotBusy { retry_after_ms })) => {
                 Self::Busy(Duration::from_millis(retry_after_ms))
             }
-            Some(Answer::GoOn(_)) | None => Self::Broken("an answer out of order".to_owned()),
+            Some(Answer::GoOn(_)) | None => Self::Broken("unexpected response".to_owned()),
         }
     }
 }

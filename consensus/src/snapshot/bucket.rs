@@ -1,28 +1,28 @@
-//! A limit on bytes per second.
+//! A token bucket that limits bytes per second.
 
 use std::time::Duration;
 
 use crate::time::Instant;
 
-/// What was not used for so long may be made up for in one go.
+/// Unused budget accumulates for at most this long.
 const BURST: Duration = Duration::from_millis(100);
 
-/// See the module. One bucket is shared by all transfers of a process in one direction.
+/// A rate limiter. All transfers of a process in one direction share one.
 #[derive(Debug)]
 pub struct TokenBucket {
     /// Bytes per second; 0: no limit.
     rate: u64,
-    /// When everything taken so far will have been paid for.
+    /// The time by which the rate covers all bytes taken so far.
     paid: Instant,
 }
 
 impl TokenBucket {
-    /// Bytes per second; 0: no limit.
+    /// Creates a bucket for `rate` bytes per second; 0 means no limit.
     pub fn new(rate: u64) -> Self {
         Self { rate, paid: Instant::default() }
     }
 
-    /// Takes `bytes`; returns how long to wait before they may go. Who comes later waits longer.
+    /// Reserves `bytes` and returns how long to wait before using them. Callers are served in order.
     pub fn take(&mut self, bytes: u64, now: Instant) -> Duration {
         if self.rate == 0 {
             return Duration::ZERO;
@@ -41,7 +41,7 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    /// Takes `count` chunks one behind the other; returns when the last may go, in milliseconds.
+    /// Takes `count` chunks in sequence, and returns when the last may be sent, in milliseconds.
     fn run(bucket: &mut TokenBucket, from: u64, count: u64, bytes: u64) -> u64 {
         let mut now = Instant::from_millis(from);
         for _ in 0..count {
@@ -53,7 +53,7 @@ mod tests {
     #[test]
     fn the_rate_holds_over_time() {
         let mut bucket = TokenBucket::new(8 * MIB);
-        // A tenth of a second is there at the start; of the last chunk nobody waits for the end.
+        // The burst saves 100 ms at the start, and the last chunk's own duration is not awaited.
         let end = run(&mut bucket, 10_000, 64, MIB / 4);
         assert_eq!(end, 10_000 - 100 + 63 * 1000 / 32);
     }

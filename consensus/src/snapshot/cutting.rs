@@ -1,4 +1,4 @@
-//! The sender's chunks: the records of a snapshot, cut at the same places each time.
+//! Splits a snapshot's records into chunks, at the same boundaries in every attempt.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_proto::KeyRange;
@@ -7,18 +7,18 @@ use quorate_proto::wire::peer::SnapshotChunk;
 use super::fold;
 use crate::engine::Cf;
 
-/// A record that ends a chunk goes beyond its size; so much is set aside for it.
+/// Extra buffer capacity for the last record, which takes a chunk beyond its target size.
 const OVERHANG: usize = 4_096;
 
-/// Where, in the length of a record's key, the number of its family is: above what a length needs.
+/// Bit position of the family's number within a record's key length field.
 pub(super) const FAMILY_SHIFT: u32 = 24;
 
-/// Where a chunk begins, and what lies before it.
+/// The start of a chunk, and the totals of the chunks before it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ChunkMark {
-    /// The family where it begins.
+    /// The column family in which the chunk starts.
     pub(super) cf: Cf,
-    /// First key of that family it may have.
+    /// The lowest key of that family that the chunk may contain.
     pub(super) start: Bytes,
     /// Records before it.
     pub(super) records: u64,
@@ -28,33 +28,33 @@ pub(super) struct ChunkMark {
     pub(super) digest: u32,
 }
 
-/// Where every chunk of a transfer begins, as far as it was read: a receiver may ask for any of
-/// them again. A few dozen bytes for each chunk.
+/// The start of every chunk read so far, because the receiver may resume at any of them. Takes a
+/// few dozen bytes per chunk.
 #[derive(Debug)]
 pub(super) struct Marks(Vec<ChunkMark>);
 
 impl Marks {
-    /// Nothing was read yet; the data begins at `start`.
+    /// Creates the index of an unread snapshot whose data begins at `start`.
     pub(super) fn new(start: Bytes) -> Self {
         Self(vec![ChunkMark { cf: Cf::Data, start, records: 0, bytes: 0, digest: 0 }])
     }
 
-    /// Where chunk `sequence` begins; `None` where nobody has read so far.
+    /// Returns the start of chunk `sequence`, or `None` if reading has not reached it.
     pub(super) fn at(&self, sequence: u64) -> Option<&ChunkMark> {
         self.0.get(usize::try_from(sequence).ok()?)
     }
 
-    /// Chunk `sequence` was read; the next one begins at `next`.
+    /// Records that chunk `sequence` was read and that the next one starts at `next`.
     fn read(&mut self, sequence: u64, next: ChunkMark) {
         let at = sequence as usize + 1;
-        // Read again, it is the same: the snapshot does not change.
+        // A chunk that is read again is identical, because the snapshot is immutable.
         if at == self.0.len() {
             self.0.push(next);
         }
     }
 }
 
-/// Cuts records, in the order of their keys, into chunks. See the module.
+/// Groups records, in key order, into chunks.
 #[derive(Debug)]
 pub(super) struct Cutter<'a> {
     marks: &'a mut Marks,
@@ -66,8 +66,8 @@ pub(super) struct Cutter<'a> {
 }
 
 impl<'a> Cutter<'a> {
-    /// Goes on at chunk `sequence`; a chunk ends with the record that makes it `size` bytes or
-    /// more. `None` where nobody has read so far: the receiver wants what was never sent.
+    /// Resumes at chunk `sequence`. A chunk ends with the record that brings it to `size` bytes or
+    /// more. Returns `None` if reading never reached that chunk.
     pub(super) fn new(marks: &'a mut Marks, sequence: u64, size: usize) -> Option<Self> {
         let at = marks.at(sequence)?.clone();
         let data = BytesMut::with_capacity(size + OVERHANG);
@@ -75,7 +75,7 @@ impl<'a> Cutter<'a> {
         Some(Self { marks, size, sequence, at, data, records })
     }
 
-    /// What there is to read from here on, family by family, in a region that ends there.
+    /// Returns the unread key ranges of each family, for a region that ends at `end`.
     pub(super) fn rest(&self, end: &[u8]) -> Vec<(Cf, KeyRange)> {
         let mut rest = Cf::region(&self.marks.0[0].start, end);
         rest.retain(|(cf, _)| *cf >= self.at.cf);
@@ -87,17 +87,17 @@ impl<'a> Cutter<'a> {
         rest
     }
 
-    /// Bytes of all chunks cut so far, those of earlier attempts included.
+    /// Returns the bytes of all chunks so far, including those of earlier attempts.
     pub(super) fn bytes(&self) -> u64 {
         self.at.bytes
     }
 
-    /// The next record; returns the chunk that it ends.
+    /// Adds the next record. Returns the chunk that it completes, if any.
     ///
     /// # Panics
-    /// The family is no part of a region.
+    /// If the family holds no region data.
     pub(super) fn add(&mut self, cf: Cf, key: &[u8], value: &[u8]) -> Option<SnapshotChunk> {
-        let family = cf.number().expect("only what regions hold is sent");
+        let family = cf.number().expect("only region column families are sent");
         self.data.put_u32_le(key.len() as u32 | u32::from(family) << FAMILY_SHIFT);
         self.data.put_u32_le(value.len() as u32);
         self.data.put_slice(key);
@@ -119,7 +119,7 @@ impl<'a> Cutter<'a> {
         Some(SnapshotChunk { sequence, data, crc, ..SnapshotChunk::default() })
     }
 
-    /// There are no more records: the last chunk, which may be empty.
+    /// Returns the last chunk, which may be empty.
     pub(super) fn finish(self) -> SnapshotChunk {
         let (sequence, records) = (self.sequence, self.records);
         let data = self.data.freeze();

@@ -1,4 +1,4 @@
-//! Where chunks are cut, and where a sender goes on.
+//! Tests chunk boundaries and resuming.
 #![allow(clippy::unwrap_used)]
 
 use bytes::Bytes;
@@ -7,7 +7,7 @@ use quorate_proto::wire::peer::SnapshotChunk;
 use super::{ChunkMark, Cutter, Marks};
 use crate::engine::Cf;
 
-/// Bytes of one of the records below as they travel.
+/// Encoded size of one test record.
 const RECORD: u64 = 8 + 2 + 5;
 
 fn records() -> Vec<(String, String)> {
@@ -59,7 +59,7 @@ fn what_was_never_read_is_not_gone_on_with() {
     let mut cutter = Cutter::new(&mut marks, 0, 1).unwrap();
     assert!(cutter.add(Cf::Data, b"k0", b"value").is_some());
     assert_eq!(cutter.bytes(), RECORD);
-    // The connection breaks. The receiver may have the chunk, and nothing behind it.
+    // The connection breaks. The receiver may have this chunk, but no later one.
     let start = Bytes::from_static(b"k0\0");
     let mark = marks.at(1).unwrap();
     assert_eq!((&mark.start, mark.records, mark.bytes), (&start, 1, RECORD));

@@ -1,4 +1,4 @@
-//! One snapshot on its way here, and its turn.
+//! The state of one incoming snapshot transfer.
 
 use super::receiving::{Arrival, GONE, Position};
 use crate::time::Instant;
@@ -6,22 +6,22 @@ use crate::time::Instant;
 #[derive(Debug)]
 pub(super) struct IncomingTransfer {
     pub(super) arrival: Arrival,
-    /// Its turn: smaller ones go first.
+    /// Its position in the queue. Lower values go first.
     pub(super) turn: u64,
     pub(super) state: TransferState,
     pub(super) staged: Position,
-    /// When something last happened to it.
+    /// The time of its last activity.
     pub(super) touched: Instant,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum TransferState {
-    /// Refused for want of a place, or broken off.
+    /// Rejected for lack of a free slot at the time `asked`, or interrupted.
     Waiting {
         asked: Option<Instant>,
     },
     Running,
-    /// Another one has taken its place, and its call has not ended yet.
+    /// Replaced by another transfer, but its RPC has not ended yet.
     Overtaken,
     Finished,
 }
@@ -31,7 +31,7 @@ impl IncomingTransfer {
         self.state == TransferState::Running
     }
 
-    /// True where it stands in the line before `turn`.
+    /// Returns true if this transfer is actively waiting ahead of position `turn`.
     pub(super) fn is_before(&self, turn: u64, now: Instant) -> bool {
         match self.state {
             TransferState::Waiting { asked: Some(asked) } => {

@@ -1,19 +1,17 @@
-//! Snapshots on their way, as plain values: who may send and receive now, how fast, and where a
-//! broken transfer goes on.
+//! The IO-free logic of snapshot transfers: admission, rate limits, chunking and resuming.
 //!
-//! The sender keeps a [`SendQueue`]: one job for each snapshot that Raft wants sent, in the order
-//! in which they were asked for. A job whose receiver has no place, or whose connection broke,
-//! waits without losing its turn. An [`OutgoingSnapshot`] is what it reads, cut into chunks. The
-//! receiver keeps a [`ReceiveDesk`]: which transfers are under way, which have chunks staged, and
-//! who was refused first. A [`Staging`] checks the chunks of one transfer and puts them into its
-//! staged file. Both sides pace their bytes with a [`TokenBucket`].
+//! The sender's [`SendQueue`] has one job for each snapshot that Raft requests, in request order. A
+//! job whose receiver is busy, or whose connection broke, waits without losing its position. It
+//! reads chunks from an [`OutgoingSnapshot`]. The receiver's [`ReceiveDesk`] tracks which transfers
+//! are running, which have staged chunks, and which were rejected first. A [`Staging`] verifies the
+//! chunks of one transfer and writes them to its staged file. Both sides limit their rate with a
+//! [`TokenBucket`].
 //!
-//! A transfer is named by its id, which no other transfer ever has. All its attempts send the same
-//! chunks, read from the same snapshot of the engine; a sender that was started again, or a new
-//! leader, has another one and begins another transfer.
+//! Each transfer has a globally unique id. All its attempts send the same chunks, read from the
+//! same engine snapshot. A restarted sender or a new leader starts a new transfer.
 //!
-//! Absent on purpose: priorities (placement limits what it orders), and chunks from several
-//! senders in one transfer.
+//! Deliberately absent: priorities (placement limits the moves that it schedules), and transfers
+//! with several senders.
 
 mod answers;
 mod bucket;
@@ -35,25 +33,25 @@ pub use receiving::{Arrival, ArrivalAnswer, CallVerdict, Position, ReceiveDesk, 
 pub use sending::{SendQueue, SendTask, SendTicket};
 pub use staging::{ChunkTaken, Staging};
 
-/// A snapshot on its way, or waiting for its turn.
+/// The progress of a running or queued snapshot transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SnapshotProgress {
-    /// Of which group.
+    /// The group.
     pub group: RegionId,
-    /// The peer that gets it.
+    /// The receiving peer.
     pub peer: PeerId,
-    /// The other process: where it goes, or where it comes from.
+    /// The remote node: the receiver if `sending`, otherwise the sender.
     pub node: NodeId,
-    /// True where it leaves from here.
+    /// True if this node is the sender.
     pub sending: bool,
-    /// False while it waits for its turn, or to go on after a break.
+    /// False while the transfer is queued or waiting to resume.
     pub running: bool,
-    /// Bytes that have left, or are staged.
+    /// Bytes sent, or staged by the receiver.
     pub bytes: u64,
-    /// Roughly how many it will be; never less than `bytes`. 0 while that is not known.
+    /// Estimated total size, never less than `bytes`. 0 if not known yet.
     pub total_bytes: u64,
-    /// Changes whenever the queue moves in which it waits for its turn: those ahead of it get on,
-    /// or its receiver answers that it is busy with others.
+    /// A value that changes whenever the queue advances: a transfer ahead makes progress, or the
+    /// receiver responds that it is busy.
     pub queue: u64,
 }
 

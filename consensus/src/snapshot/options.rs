@@ -4,25 +4,24 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// How many snapshots a process sends and receives, and how fast. The defaults suit a small
-/// machine that serves while it does so: what costs most is the disk, which the log's syncs share
-/// with the staged files (`scripts/snapshot-impact.sh` measures it).
+/// Concurrency and rate limits of snapshot transfers. The defaults suit a small machine under load.
+/// The main cost is disk IO, for which staged files compete with Raft log fsyncs
+/// (`scripts/snapshot-impact.sh` measures it).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct SnapshotOptions {
-    /// Snapshots sent at once; others wait for their turn.
+    /// Maximum number of snapshots sent concurrently. Others are queued.
     pub sending: usize,
-    /// Snapshots received at once; other senders are told to come again.
+    /// Maximum number of snapshots received concurrently. Other senders must retry.
     pub receiving: usize,
-    /// MiB per second that all transfers from here may take together; 0: no limit.
+    /// Total rate limit of outgoing transfers in MiB per second; 0 means no limit.
     pub send_mib_per_sec: u64,
-    /// MiB per second that all transfers to here may take together; 0: no limit.
+    /// Total rate limit of incoming transfers in MiB per second; 0 means no limit.
     pub receive_mib_per_sec: u64,
-    /// A broken transfer that is not gone on with for so many seconds is given up, and what was
-    /// received of it is removed.
+    /// Seconds within which an interrupted transfer must resume before its data is removed.
     pub resume_secs: u64,
-    /// A receiver makes what it has durable after so many MiB: what a crash of it may cost, and the
-    /// size of a file of it, which should be small (see `engine/options.rs`).
+    /// MiB after which the receiver makes its data durable. This bounds the data resent after a
+    /// crash, and is the size of each SST file, which should be small (see `engine/options.rs`).
     pub checkpoint_mib: u64,
 }
 
@@ -48,10 +47,10 @@ impl SnapshotOptions {
         self.checkpoint_mib << 20
     }
 
-    /// The first bound that makes no sense, in words that say what to write instead.
+    /// Checks the settings.
     ///
     /// # Errors
-    /// A number that is zero where zero would mean "never".
+    /// A message that names a setting that must not be zero.
     pub fn validate(&self) -> Result<(), String> {
         let positive = [
             ("sending", self.sending as u64),

@@ -1,7 +1,7 @@
-//! A group's data at one moment, on its way to another process.
+//! A point-in-time snapshot of a group's data that is being sent to another node.
 //!
-//! It is taken when its turn has come, and kept while a broken transfer may still be gone on with, so
-//! that all attempts send the same chunks.
+//! It is taken when its transfer reaches the head of the queue, and kept for as long as the
+//! transfer can be resumed, so that all attempts send the same chunks.
 
 use std::ops::ControlFlow;
 
@@ -26,13 +26,13 @@ pub struct SnapshotSource {
     pub term: Term,
     /// The members at that entry.
     pub members: Vec<GroupMember>,
-    /// First key of its data.
+    /// Inclusive start of its key range.
     pub start: Bytes,
-    /// First key beyond; empty: no bound.
+    /// Exclusive end of its key range; empty if unbounded.
     pub end: Bytes,
-    /// What the receiving state machine needs beside the data.
+    /// The metadata that the receiving state machine needs in addition to the data.
     pub state: Bytes,
-    /// The engine as it was then.
+    /// The engine snapshot to read the data from.
     pub reader: Box<dyn Reader + Send>,
 }
 
@@ -42,21 +42,21 @@ impl std::fmt::Debug for SnapshotSource {
     }
 }
 
-/// A snapshot under a name that no other transfer ever has, and how far it was read.
+/// A snapshot with its unique transfer id and its chunk boundaries so far.
 #[derive(Debug)]
 pub struct OutgoingSnapshot {
-    /// Goes ahead of the chunks, and is handed to the receiver's group behind the last one.
+    /// The Raft message. Sent before the chunks, and passed to the group after the last one.
     pub message: Envelope,
     /// The data.
     pub source: SnapshotSource,
     marks: Marks,
-    /// Roughly the bytes of all chunks; 0 until it was looked up.
+    /// Estimated total size of all chunks; 0 until it is computed.
     pub total_bytes: u64,
 }
 
 impl OutgoingSnapshot {
-    /// The name is made of group, receiver, index, the incarnation of the process, and `number`, which
-    /// the process counts up.
+    /// Creates a transfer whose id consists of the group, the receiver, the index, the process's
+    /// incarnation and the sequence number `number`.
     pub(super) fn new(
         make: &MakeSnapshot,
         incarnation: u64,
@@ -84,21 +84,21 @@ impl OutgoingSnapshot {
         Self { message, source, marks, total_bytes: 0 }
     }
 
-    /// The name of its transfer.
+    /// Returns the transfer id.
     pub fn name(&self) -> String {
         self.message.snapshot.as_ref().map(|meta| meta.id.clone()).unwrap_or_default()
     }
 
-    /// What a call begins with.
+    /// Returns the header that starts an RPC.
     pub fn header(&self, hello: Option<Hello>) -> SnapshotHeader {
         let (message, total_bytes) = (Some(self.message.clone()), self.total_bytes);
         SnapshotHeader { hello, message, total_bytes }
     }
 
-    /// What the receiver's first answer means: the chunk to go on at, and the bytes of those before it.
+    /// Interprets the receiver's first response: the chunk to resume at, and the bytes before it.
     ///
     /// # Errors
-    /// How the call has ended.
+    /// The RPC's outcome, if the response ends it.
     pub fn goes_on_at(&self, answer: SnapshotAnswer) -> Result<(u64, u64), DeliveryOutcome> {
         let Some(Answer::GoOn(go_on)) = answer.answer else {
             return Err(DeliveryOutcome::of(answer));
@@ -107,14 +107,14 @@ impl OutgoingSnapshot {
         match self.marks.at(next) {
             Some(mark) => Ok((next, mark.bytes)),
             None => Err(DeliveryOutcome::Refused(format!(
-                "the receiver has more than was sent: chunk {next} is the next"
+                "the receiver asked to resume at chunk {next}, which was never reached"
             ))),
         }
     }
 
-    /// Reads chunk `from` and those behind it. A chunk ends with the record that makes it `size` bytes
-    /// or more. `take` gets each of them, with the bytes of all up to and with it, and says whether it
-    /// wants more.
+    /// Reads the chunks from `from` on. A chunk ends with the record that brings it to `size` bytes
+    /// or more. `take` receives each chunk with the cumulative byte count, and returns whether to
+    /// continue.
     ///
     /// # Errors
     /// The data cannot be read.
@@ -124,7 +124,7 @@ impl OutgoingSnapshot {
         size: usize,
         take: &mut dyn FnMut(SnapshotChunk, u64) -> bool,
     ) -> Result<(), EngineError> {
-        // It was seen that somebody has read so far.
+        // `goes_on_at` has already checked that this chunk is known.
         let Some(mut cutter) = Cutter::new(&mut self.marks, from, size) else { return Ok(()) };
         let mut more = true;
         for (cf, range) in cutter.rest(&self.source.end) {

@@ -1,4 +1,4 @@
-//! The receiver's side: who may come in, what is staged, and what nobody goes on with.
+//! The receiver's bookkeeping: admission, staged progress, and expiry of abandoned transfers.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,62 +13,62 @@ use super::{SnapshotProgress, result};
 use crate::group::staged_file;
 use crate::time::Instant;
 
-/// A sender that was refused comes again after this long.
+/// The delay after which a rejected sender should retry.
 const COME_AGAIN: Duration = Duration::from_millis(500);
-/// One that has not come again for so long has gone, and holds nobody up any more.
+/// A rejected sender that has not retried for this long no longer blocks the queue.
 pub(super) const GONE: Duration = Duration::from_millis(2_500);
-/// Senders whose turn is remembered; those beyond take their chance.
+/// Maximum number of tracked transfers. Further senders get no queue position.
 const CAPACITY: usize = 4_096;
 
-/// How far a transfer has come.
+/// The progress of a transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Position {
     /// The chunk to send next; all before it are staged.
     pub next: u64,
-    /// Records in them.
+    /// Number of records in the staged chunks.
     pub records: u64,
-    /// Bytes of them.
+    /// Size of the staged chunks in bytes.
     pub bytes: u64,
-    /// Their digest.
+    /// Digest of the staged chunks.
     pub digest: u32,
 }
 
-/// Somebody wants to send.
+/// A sender's request to start or resume a transfer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Arrival {
-    /// Names the transfer.
+    /// The transfer id.
     pub id: String,
-    /// Of which group.
+    /// The group.
     pub group: RegionId,
-    /// The peer here that gets it.
+    /// The local peer that receives the snapshot.
     pub to: PeerId,
-    /// Who sends it.
+    /// The sender's node.
     pub from: NodeId,
-    /// Roughly how many bytes will come.
+    /// Estimated size in bytes.
     pub total_bytes: u64,
 }
 
-/// What a sender is told, and what is to be done before.
+/// The admission decision for a transfer request.
 #[derive(Debug, PartialEq, Eq)]
 pub enum ArrivalAnswer {
-    /// Go on from there. The transfers in `gone`, of the same peer, are overtaken: remove what is
-    /// staged of them, and stop those that run.
+    /// Start or resume the transfer. It supersedes the transfers in `gone`, which are for the same
+    /// peer: stop them and remove their staged data.
     GoOn {
-        /// What is staged.
+        /// The position to resume at.
         from: Position,
-        /// Ids of transfers.
+        /// Ids of the superseded transfers.
         gone: Vec<String>,
     },
-    /// An earlier call of the same transfer is still open; its sender has given it up. Stop it,
-    /// then ask again.
+    /// An earlier RPC of the same transfer is still open, although its sender abandoned it. Stop
+    /// it, then request admission again.
     TakeOver,
-    /// Come again after so long.
+    /// No slot is free. The sender should retry after this delay.
     Busy(Duration),
-    /// Everything was here before; only the answer got lost.
+    /// The transfer is already complete, and only the response was lost.
     Finished,
 }
 
-/// See the module.
+/// Tracks the incoming transfers of a process and assigns receive slots in FIFO order.
 #[derive(Debug)]
 pub struct ReceiveDesk {
     places: usize,
@@ -77,28 +77,28 @@ pub struct ReceiveDesk {
     transfers: BTreeMap<String, IncomingTransfer>,
 }
 
-/// How the taking of a call's chunks ended.
+/// How the receiving of an RPC's chunks ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReceiveEnd {
     /// The staged file is complete and durable.
     Finished,
-    /// The call broke off, or a chunk was damaged; so far it is durable.
+    /// The RPC was interrupted or a chunk was damaged. The data so far is durable.
     Broken(String),
-    /// It cannot become a snapshot any more.
+    /// The transfer failed permanently.
     Failed(String),
 }
 
-/// What follows from how a call ended.
+/// The actions to take after an RPC has ended.
 #[derive(Debug, PartialEq)]
 pub struct CallVerdict {
-    /// The last answer. `Err`: the call ends without one, for that reason, and the sender may go on.
+    /// The final response, or the error with which to abort the RPC so that the sender can resume.
     pub answer: Result<SnapshotAnswer, String>,
-    /// Whether what is staged stays. Otherwise it is to be removed.
+    /// Whether to keep the staged data. If false, it must be removed.
     pub keep: bool,
 }
 
 impl Position {
-    /// Where a note says that the staged chunks end.
+    /// Returns the position recorded in a checkpoint note.
     pub fn of(staged: &StagedTransfer) -> Self {
         Self {
             next: staged.next_sequence,
@@ -110,14 +110,14 @@ impl Position {
 }
 
 impl Arrival {
-    /// What a call brings, and the message that is for its group.
+    /// Parses an RPC's header into the request and the Raft message for the group.
     ///
     /// # Errors
-    /// What the sender is told: it cannot be taken.
+    /// The reason, for the sender, why the header is invalid.
     pub fn of(from: NodeId, header: SnapshotHeader) -> Result<(Self, Envelope), String> {
         let message = header.message.ok_or("a snapshot without its message")?;
         let arrival = Self {
-            id: staged_file(&message).ok_or("the snapshot has no proper name")?,
+            id: staged_file(&message).ok_or("the snapshot has an invalid id")?,
             group: RegionId(message.group),
             to: PeerId(message.to_peer),
             from,
@@ -126,7 +126,7 @@ impl Arrival {
         Ok((arrival, message))
     }
 
-    /// What is kept beside the staged chunks, for a later run of the process.
+    /// Returns the checkpoint note from which a later run can resume at `position`.
     pub fn note(&self, position: Position) -> StagedTransfer {
         StagedTransfer {
             group: self.group.0,
@@ -142,18 +142,18 @@ impl Arrival {
 }
 
 impl ReceiveDesk {
-    /// `keep`: how long a broken transfer may be gone on with.
+    /// Allows `places` concurrent transfers. An interrupted one can be resumed for `keep`.
     pub fn new(places: usize, keep: Duration) -> Self {
         Self { places, keep, arrivals: 0, transfers: BTreeMap::new() }
     }
 
-    /// So many at once from now on; those under way go on.
+    /// Sets the maximum number of concurrent transfers. Running ones continue.
     pub fn set_places(&mut self, places: usize) {
         self.places = places;
     }
 
-    /// Takes over the unfinished files that earlier runs of the process have left, each with its
-    /// note. Returns those that cannot be gone on with: remove them.
+    /// Restores the unfinished staged files of earlier runs from their notes. Returns the ids of
+    /// those that cannot be resumed, which the caller must remove.
     pub fn restore_all(&mut self, found: Vec<(String, Bytes)>, now: Instant) -> Vec<String> {
         let mut unreadable = Vec::new();
         for (id, note) in found {
@@ -165,7 +165,7 @@ impl ReceiveDesk {
         unreadable
     }
 
-    /// Found at the start of the process: an unfinished transfer.
+    /// Restores an unfinished transfer that was found at startup.
     pub fn restore(&mut self, id: String, staged: &StagedTransfer, now: Instant) {
         self.arrivals += 1;
         let arrival = Arrival {
@@ -185,8 +185,8 @@ impl ReceiveDesk {
         self.transfers.insert(id, transfer);
     }
 
-    /// A sender has come. After [`ArrivalAnswer::GoOn`] the transfer holds a place until it breaks
-    /// off or ends.
+    /// Decides whether to admit a transfer. After [`ArrivalAnswer::GoOn`], it holds a slot until it
+    /// is interrupted or ends.
     pub fn arrive(&mut self, arrival: Arrival, now: Instant) -> ArrivalAnswer {
         let known = self.transfers.get(&arrival.id);
         match known.map(|transfer| transfer.state) {
@@ -202,8 +202,8 @@ impl ReceiveDesk {
                 && other.arrival.to == arrival.to
                 && !matches!(other.state, TransferState::Finished | TransferState::Overtaken)
         };
-        // What the same peer was being sent before is of no use any more: its place and its turn
-        // go over. (A sender that was refused comes again with a newer snapshot.)
+        // Earlier transfers to the same peer are obsolete, and this one inherits their slot and
+        // queue position. (A rejected sender retries with a newer snapshot.)
         let turn =
             self.transfers.values().filter(|other| same(other)).map(|other| other.turn).min();
         let turn = turn.unwrap_or(self.arrivals + 1);
@@ -243,7 +243,7 @@ impl ReceiveDesk {
 
     fn remember(&mut self, arrival: Arrival, turn: u64, now: Instant) {
         let state = TransferState::Waiting { asked: Some(now) };
-        // It stands in the line once; what is staged or running stays until it is overtaken.
+        // Queue each peer once. Staged or running transfers stay until they are superseded.
         self.transfers.retain(|id, other| {
             *id == arrival.id
                 || other.arrival.group != arrival.group
@@ -262,7 +262,7 @@ impl ReceiveDesk {
         }
     }
 
-    /// Chunks came.
+    /// Records that more chunks were staged.
     pub fn progressed(&mut self, id: &str, staged: Position, now: Instant) {
         if let Some(transfer) = self.transfers.get_mut(id) {
             transfer.staged = staged;
@@ -270,8 +270,8 @@ impl ReceiveDesk {
         }
     }
 
-    /// The taking of a call's chunks ended; so much is durable. Where all of it is here, `deliver` hands
-    /// its message to its group, and says whether that took it.
+    /// Handles the end of an RPC, with data up to `durable` on disk. If the snapshot is complete,
+    /// calls `deliver`, which passes its message to the group and returns whether that succeeded.
     pub fn ended(
         &mut self,
         id: &str,
@@ -285,10 +285,10 @@ impl ReceiveDesk {
                 return CallVerdict { answer: Err(reason), keep: self.broke(id, durable, now) };
             }
             ReceiveEnd::Finished if !self.runs(id) => {
-                Err("another transfer has taken its place".to_owned())
+                Err("superseded by another transfer".to_owned())
             }
             ReceiveEnd::Finished if deliver() => Ok(()),
-            ReceiveEnd::Finished => Err("the raft worker has too much to do".to_owned()),
+            ReceiveEnd::Finished => Err("Raft worker queue is full".to_owned()),
             ReceiveEnd::Failed(reason) => Err(reason),
         };
         let keep = outcome.is_ok();
@@ -300,7 +300,7 @@ impl ReceiveDesk {
         CallVerdict { answer: Ok(result(outcome)), keep }
     }
 
-    /// The call broke off; so much is durable. False where nobody wants that any more: remove it.
+    /// Records an interruption at `staged`. Returns false if the staged data should be removed.
     fn broke(&mut self, id: &str, staged: Position, now: Instant) -> bool {
         let Some(transfer) = self.transfers.get_mut(id) else { return false };
         if staged.next == 0 || transfer.state == TransferState::Overtaken {
@@ -313,8 +313,7 @@ impl ReceiveDesk {
         true
     }
 
-    /// Everything is here and was handed over; remembered for a while, in case the sender does
-    /// not hear of it.
+    /// Marks a transfer as delivered. It is remembered for a while, in case the response is lost.
     fn finished(&mut self, id: &str, now: Instant) {
         if let Some(transfer) = self.transfers.get_mut(id) {
             transfer.state = TransferState::Finished;
@@ -322,7 +321,7 @@ impl ReceiveDesk {
         }
     }
 
-    /// Forgets what nobody has gone on with for too long; returns the ids of what is staged.
+    /// Forgets transfers that were not resumed in time. Returns the ids of their staged files.
     pub fn expire(&mut self, now: Instant) -> Vec<String> {
         let keep = self.keep;
         let mut gone = Vec::new();
@@ -345,17 +344,17 @@ impl ReceiveDesk {
         gone
     }
 
-    /// True where the transfer still holds its place: it was not overtaken.
+    /// Returns true if the transfer still holds its slot and was not superseded.
     fn runs(&self, id: &str) -> bool {
         self.transfers.get(id).is_some_and(IncomingTransfer::is_running)
     }
 
-    /// Transfers that hold a place.
+    /// Returns the number of transfers that hold a slot.
     pub fn running(&self) -> usize {
         self.transfers.values().filter(|transfer| transfer.is_running()).count()
     }
 
-    /// Those that run or have chunks staged, by turn.
+    /// Returns the transfers that are running or have staged chunks, in queue order.
     pub fn list(&self) -> Vec<SnapshotProgress> {
         let is_shown = |transfer: &&IncomingTransfer| match transfer.state {
             TransferState::Running => true,
@@ -377,7 +376,7 @@ impl ReceiveDesk {
         all.into_iter().map(shown).collect()
     }
 
-    /// What the disk must have free for one of so many bytes: those that run have yet to take their room.
+    /// Returns the free space needed for `total_bytes` plus the remainder of all running transfers.
     pub fn room_for(&self, total_bytes: u64) -> u64 {
         let coming = self.list().into_iter().filter(|it| it.running);
         coming

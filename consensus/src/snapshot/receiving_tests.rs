@@ -1,4 +1,4 @@
-//! What a receiver of snapshots admits, keeps and refuses, step by step.
+//! Tests the receiver's admission, queueing and expiry of transfers.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ fn desk(places: usize) -> ReceiveDesk {
     ReceiveDesk::new(places, Duration::from_secs(60))
 }
 
-/// Transfer `id` brings a snapshot of that group.
+/// Returns the request of transfer `id` for a group.
 fn arrival(id: &str, group: u64) -> Arrival {
     Arrival {
         id: id.to_owned(),
@@ -50,7 +50,7 @@ fn who_was_refused_first_comes_in_first() {
     assert_eq!(desk.arrive(arrival("d", 4), at(100)), busy());
     assert_eq!(desk.running(), 2);
     desk.finished("a", at(200));
-    // The place is kept for c: d, which asks sooner, waits.
+    // The slot is reserved for c, so d waits although it retries first.
     assert_eq!(desk.arrive(arrival("d", 4), at(300)), busy());
     assert_eq!(desk.arrive(arrival("c", 3), at(500)), go_on(0));
     desk.finished("b", at(600));
@@ -91,7 +91,7 @@ fn a_broken_transfer_goes_on_and_keeps_its_turn() {
     assert_eq!(desk.arrive(arrival("a", 1), at(0)), go_on(0));
     assert_eq!(desk.arrive(arrival("b", 2), at(100)), busy());
     desk.progressed("a", position(7), at(200));
-    // It keeps what is durable: five of the seven.
+    // Only five of the seven chunks are durable.
     assert!(desk.broke("a", position(5), at(300)));
     assert_eq!(desk.arrive(arrival("b", 2), at(400)), go_on(0), "a is not here");
     assert_eq!(desk.arrive(arrival("a", 1), at(500)), busy());
@@ -129,13 +129,13 @@ fn a_new_leader_begins_anew_and_takes_the_place_of_the_old() {
         desk.arrive(arrival("new", 1), at(200)),
         ArrivalAnswer::GoOn { from: position(0), gone }
     );
-    // It is not let in again beside its own call, which still writes.
+    // The old transfer is not readmitted while its RPC is still writing.
     assert_eq!(desk.arrive(arrival("old", 1), at(250)), ArrivalAnswer::TakeOver);
-    assert_eq!((desk.running(), desk.list().len()), (1, 1), "and it holds no place");
-    // The old one's call ends; what it staged is not wanted.
+    assert_eq!((desk.running(), desk.list().len()), (1, 1), "it holds no slot");
+    // The old RPC ends, and its staged data is discarded.
     assert!(!desk.broke("old", position(3), at(300)));
     assert!(!desk.runs("old") && desk.runs("new"));
-    // The same where the old one had broken off before.
+    // A transfer that was already interrupted is superseded too.
     assert!(desk.broke("new", position(2), at(400)));
     let gone = vec!["new".to_owned()];
     assert_eq!(
@@ -146,7 +146,7 @@ fn a_new_leader_begins_anew_and_takes_the_place_of_the_old() {
 
 #[test]
 fn what_follows_from_how_a_call_ended() {
-    let never = || -> bool { panic!("nothing is here to be handed over") };
+    let never = || -> bool { panic!("unexpected delivery") };
     let broken = || ReceiveEnd::Broken("cut".to_owned());
     let abort = |keep| CallVerdict { answer: Err("cut".to_owned()), keep };
     let refused = |why: &str| CallVerdict { answer: Ok(result(Err(why.to_owned()))), keep: false };
@@ -163,21 +163,21 @@ fn what_follows_from_how_a_call_ended() {
     let full = ReceiveEnd::Failed("the disk is full".to_owned());
     assert_eq!(desk.ended("a", full, position(3), at(5), never), refused("the disk is full"));
     assert_eq!(desk.running(), 0);
-    // What is complete is handed over once, and only where the group takes it is that the end.
+    // A complete snapshot is delivered once, and is finished only if the group accepts it.
     assert_eq!(desk.arrive(arrival("a", 1), at(6)), go_on(0));
     let verdict = desk.ended("a", ReceiveEnd::Finished, position(9), at(7), || false);
-    assert_eq!(verdict, refused("the raft worker has too much to do"));
+    assert_eq!(verdict, refused("Raft worker queue is full"));
     assert_eq!(desk.arrive(arrival("a", 1), at(9)), go_on(0));
     let verdict = desk.ended("a", ReceiveEnd::Finished, position(9), at(10), || true);
     assert_eq!(verdict, CallVerdict { answer: Ok(result(Ok(()))), keep: true });
     assert_eq!(desk.arrive(arrival("a", 1), at(12)), ArrivalAnswer::Finished);
-    // One that was overtaken is not handed over any more.
+    // A superseded transfer is not delivered.
     assert_eq!(desk.arrive(arrival("old", 2), at(13)), go_on(0));
     let gone = vec!["old".to_owned()];
     let from = position(0);
     assert_eq!(desk.arrive(arrival("new", 2), at(14)), ArrivalAnswer::GoOn { from, gone });
     let verdict = desk.ended("old", ReceiveEnd::Finished, position(9), at(15), never);
-    assert_eq!(verdict, refused("another transfer has taken its place"));
+    assert_eq!(verdict, refused("superseded by another transfer"));
 }
 
 #[test]
@@ -189,7 +189,7 @@ fn a_lost_last_answer_is_given_again() {
     assert_eq!(desk.arrive(arrival("a", 1), at(300)), ArrivalAnswer::Finished);
     assert_eq!(desk.expire(at(60_199)), [""; 0]);
     assert_eq!(desk.arrive(arrival("a", 1), at(60_199)), ArrivalAnswer::Finished);
-    // The file is the group's business, not ours to remove.
+    // The group now owns the file, so it is not listed for removal.
     assert_eq!(desk.expire(at(60_200)), [""; 0]);
 }
 
@@ -216,7 +216,7 @@ fn what_nobody_goes_on_with_is_removed_in_time() {
     assert_eq!(desk.arrive(arrival("a", 1), at(30_000)), go_on(4));
     assert_eq!(desk.expire(at(59_999)), [""; 0]);
     assert_eq!(desk.expire(at(60_000)), ["b"]);
-    // One that runs stays, however slowly it comes.
+    // A running transfer never expires, however slow it is.
     assert_eq!(desk.expire(at(600_000)), [""; 0]);
     assert!(desk.broke("a", position(6), at(600_000)));
     assert_eq!(desk.expire(at(660_000)), ["a"]);

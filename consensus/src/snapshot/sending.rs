@@ -1,4 +1,4 @@
-//! The sender's side: whose turn it is, and what follows from how an attempt ended.
+//! The sender's queue: schedules transfers and decides on retries.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -9,18 +9,19 @@ use super::{DeliveryOutcome, OutgoingSnapshot, SnapshotProgress, SnapshotSource}
 use crate::multi_raft::{LeaderChange, MakeSnapshot};
 use crate::time::Instant;
 
-/// Jobs that may wait. Placement orders far fewer; beyond, Raft is told at once and asks again.
+/// Maximum number of jobs, far more than placement schedules. Further requests fail immediately,
+/// and Raft repeats them.
 const CAPACITY: usize = 4_096;
-/// Between two attempts of a broken transfer: the first, and the longest.
+/// Initial and maximum backoff between the attempts of an interrupted transfer.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
-/// Raft asks again at once for what was not delivered; this long it is not told.
+/// Delay before a failure is reported to Raft, which would otherwise retry in a tight loop.
 const COOLING: Duration = Duration::from_millis(500);
 
-/// A job's place in the line: smaller ones go first.
+/// Identifies a job and gives its queue position. Lower values go first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SendTicket(pub u64);
 
-/// See the module. What happens goes in; what is to be done comes out of [`SendQueue::next`].
+/// The queue of outgoing snapshots. Methods report events, and [`SendQueue::next`] returns tasks.
 #[derive(Debug)]
 pub struct SendQueue {
     places: usize,
@@ -29,9 +30,9 @@ pub struct SendQueue {
     tickets: u64,
     snapshots: u64,
     jobs: BTreeMap<SendTicket, SendJob>,
-    /// Receivers that had no place: not to be asked before then.
+    /// Busy receivers, and the earliest time to retry each.
     busy: BTreeMap<NodeId, Instant>,
-    /// What follows from what has happened.
+    /// Tasks that are ready to be returned.
     tasks: VecDeque<SendTask>,
 }
 
@@ -41,13 +42,13 @@ struct SendJob {
     state: SendState,
     /// Kept between two attempts.
     snapshot: Option<Box<OutgoingSnapshot>>,
-    /// Attempts since the receiver last took a chunk.
+    /// Failed attempts since the last progress.
     attempts: u32,
-    /// When it last took one; `None` where it never did.
+    /// The time of the last progress, if any.
     progress: Option<Instant>,
-    /// Bytes that have left, and roughly how many there are.
+    /// Bytes sent, and the estimated total.
     bytes: (u64, u64),
-    /// How often the receiver has answered that it is busy with others.
+    /// Number of busy responses from the receiver.
     answers: u64,
 }
 
@@ -57,22 +58,22 @@ enum SendState {
     Running,
 }
 
-/// What is to be done about a snapshot that is to be sent.
+/// An action for the caller of [`SendQueue::next`] to perform.
 #[derive(Debug)]
 pub enum SendTask {
-    /// Its turn has come: its data is to be read, for [`SendQueue::snapshot_taken`].
+    /// Take the snapshot and pass it to [`SendQueue::snapshot_taken`].
     TakeSnapshot(SendTicket, MakeSnapshot),
-    /// Call the receiver and send it this; [`SendQueue::ended`] hears how that ended.
+    /// Send the snapshot, and report the outcome to [`SendQueue::ended`].
     Call(SendTicket, MakeSnapshot, Box<OutgoingSnapshot>),
-    /// Nobody wants it sent any more: its call is to end, if there is one.
+    /// Cancel the job's RPC, if there is one.
     Stop(SendTicket),
-    /// Raft is to hear whether it was delivered, once so long has passed.
+    /// After the delay, report to Raft whether the snapshot was delivered.
     Tell(MakeSnapshot, bool, Duration),
 }
 
 impl SendQueue {
-    /// `patience`: how long a broken transfer may make no progress. `incarnation` differs from that
-    /// of every other start of any process.
+    /// Allows `places` concurrent transfers. An interrupted one fails after `patience` without
+    /// progress. `incarnation` must differ from that of every other run of any process.
     pub fn new(places: usize, patience: Duration, incarnation: u64) -> Self {
         Self {
             places,
@@ -86,12 +87,12 @@ impl SendQueue {
         }
     }
 
-    /// So many at once from now on; those under way go on.
+    /// Sets the maximum number of concurrent transfers. Running ones continue.
     pub fn set_places(&mut self, places: usize) {
         self.places = places;
     }
 
-    /// Raft wants a snapshot sent. It overtakes one for the same receiver.
+    /// Queues a request from Raft. It supersedes any earlier one for the same receiver.
     pub fn ask(&mut self, make: MakeSnapshot) {
         let before = self.jobs.len();
         self.stop(|job| job.make.group == make.group && job.make.to == make.to);
@@ -111,8 +112,8 @@ impl SendQueue {
         self.jobs.insert(SendTicket(self.tickets), job);
     }
 
-    /// Leadership of a group changed: what earlier terms wanted sent, or this one where its leader
-    /// has stepped down, is not wanted any more.
+    /// Cancels a group's jobs of earlier terms, and those of this term if the local leader has
+    /// stepped down.
     pub fn leader_changed(&mut self, change: &LeaderChange) {
         let LeaderChange { group, term, is_local, .. } = *change;
         self.stop(|job| {
@@ -132,21 +133,20 @@ impl SendQueue {
         });
     }
 
-    /// The data was read that [`SendTask::TakeSnapshot`] asked for; `None`: there is nothing to
-    /// send.
+    /// Supplies the snapshot for a [`SendTask::TakeSnapshot`]. `None` drops the job.
     pub fn snapshot_taken(&mut self, ticket: SendTicket, source: Option<SnapshotSource>) {
         let Some(source) = source else {
             self.jobs.remove(&ticket);
             return;
         };
-        // It may have been overtaken meanwhile.
+        // The job may have been superseded meanwhile.
         let Some(job) = self.jobs.get(&ticket) else { return };
         self.snapshots += 1;
         let snapshot = OutgoingSnapshot::new(&job.make, self.incarnation, self.snapshots, source);
         self.tasks.push_back(SendTask::Call(ticket, job.make.clone(), Box::new(snapshot)));
     }
 
-    /// The receiver has given it a place, or took a chunk: so many bytes have left, of about so many.
+    /// Records that the receiver admitted the job or accepted a chunk. `bytes` is (sent, total).
     pub fn progressed(&mut self, ticket: SendTicket, bytes: (u64, u64), now: Instant) {
         if let Some(job) = self.jobs.get_mut(&ticket) {
             job.attempts = 0;
@@ -155,8 +155,8 @@ impl SendQueue {
         }
     }
 
-    /// A call ended. `snapshot`: what it was to deliver, where that is still there. True where the
-    /// job keeps its turn and is gone on with.
+    /// Handles the end of an RPC. `snapshot` is the job's snapshot, if it is still available.
+    /// Returns true if the job keeps its queue position and will be retried.
     pub fn ended(
         &mut self,
         ticket: SendTicket,
@@ -164,7 +164,7 @@ impl SendQueue {
         snapshot: Option<Box<OutgoingSnapshot>>,
         now: Instant,
     ) -> bool {
-        // Nobody waits any more for one that was stopped.
+        // The job was cancelled.
         let Some(job) = self.jobs.get_mut(&ticket) else { return false };
         let is_patient = job.progress.map(|at| now.since(at) < self.patience);
         let wait = match outcome {
@@ -176,15 +176,15 @@ impl SendQueue {
             DeliveryOutcome::Broken(_) => {
                 let wait = BACKOFF.0 * 2_u32.saturating_pow(job.attempts.min(16));
                 job.attempts += 1;
-                // One that had not begun, or that cannot be gone on with, is Raft's to ask for again.
+                // If the transfer never started or cannot be resumed, Raft must request it again.
                 Some(wait.min(BACKOFF.1)).filter(|_| is_patient == Some(true) && snapshot.is_some())
             }
             DeliveryOutcome::Delivered | DeliveryOutcome::Refused(_) => None,
         };
         if let Some(wait) = wait {
             job.state = SendState::Waiting { until: now + wait };
-            // Where nothing was received yet a newer one is as good, and this one would hold back
-            // the engine meanwhile.
+            // If the receiver has nothing yet, drop the snapshot, which pins engine data. A newer
+            // one will do as well.
             job.snapshot = snapshot.filter(|_| job.progress.is_some());
             return true;
         }
@@ -196,8 +196,7 @@ impl SendQueue {
         false
     }
 
-    /// What is to be done now: what follows from what has happened, then the jobs for which there is
-    /// a place, by turn.
+    /// Returns the next task: pending ones first, then the first due job if a slot is free.
     pub fn next(&mut self, now: Instant) -> Option<SendTask> {
         if let Some(task) = self.tasks.pop_front() {
             return Some(task);
@@ -217,8 +216,8 @@ impl SendQueue {
         })
     }
 
-    /// When [`SendQueue::next`] may have something that it has not now; `None`: not before something
-    /// happens.
+    /// Returns when [`SendQueue::next`] may next have a task, or `None` if only an event can cause
+    /// one.
     pub fn next_time(&self) -> Option<Instant> {
         if self.running() >= self.places {
             return None;
@@ -237,7 +236,7 @@ impl SendQueue {
         self.jobs.values().filter(|job| job.state == SendState::Running).count()
     }
 
-    /// All jobs, by turn.
+    /// Returns all jobs in queue order.
     pub fn list(&self) -> Vec<SnapshotProgress> {
         let mut ahead = 0_u64;
         let shown = |job: &SendJob| {

@@ -1,4 +1,4 @@
-//! Which snapshots a sender sends, when, and what follows from how it went.
+//! Tests the sender's scheduling and retries.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
@@ -18,7 +18,7 @@ fn at(millis: u64) -> Instant {
     Instant::from_millis(millis)
 }
 
-/// A snapshot of that group for its peer on that node.
+/// Returns a request for a snapshot of `group` to its peer on `node`.
 fn make(group: u64, node: u64, term: u64) -> MakeSnapshot {
     MakeSnapshot {
         group: RegionId(group),
@@ -42,22 +42,22 @@ fn source() -> SnapshotSource {
     }
 }
 
-/// A process that sends snapshots, as far as its queue knows.
+/// A fake sender that drives a [`SendQueue`].
 struct Sender {
     queue: SendQueue,
     snapshots: BTreeMap<u64, Box<OutgoingSnapshot>>,
 }
 
 impl Sender {
-    /// Its groups want these sent: group and node.
+    /// Creates a sender with a request for each (group, node).
     fn new(places: usize, wanted: &[(u64, u64)]) -> Self {
         let mut queue = SendQueue::new(places, PATIENCE, 0x2a);
         wanted.iter().for_each(|(group, node)| queue.ask(make(*group, *node, 6)));
         Self { queue, snapshots: BTreeMap::new() }
     }
 
-    /// Does what is to be done by then; returns it in words. A snapshot's number tells whether it
-    /// is one that was sent before.
+    /// Executes the tasks due at `millis` and describes them. A snapshot's number shows whether it
+    /// was sent before.
     fn work(&mut self, millis: u64) -> String {
         let mut done = Vec::new();
         while let Some(task) = self.queue.next(at(millis)) {
@@ -81,7 +81,7 @@ impl Sender {
         done.join(", ")
     }
 
-    /// The call of that ticket ends. True where it is gone on with.
+    /// Ends the RPC of a ticket. Returns true if it will be retried.
     fn end(&mut self, ticket: u64, outcome: &DeliveryOutcome, millis: u64) -> bool {
         let snapshot = self.snapshots.remove(&ticket);
         self.queue.ended(SendTicket(ticket), outcome, snapshot, at(millis))
@@ -104,7 +104,7 @@ fn broken() -> DeliveryOutcome {
 fn two_at_once_and_the_others_in_turn() {
     let mut sender = Sender::new(2, &[(1, 4), (2, 5), (3, 4), (4, 5)]);
     assert_eq!(sender.work(0), "r1 #1, r2 #2");
-    assert_eq!(sender.queue.next_time(), None, "nothing before a place is free");
+    assert_eq!(sender.queue.next_time(), None, "no slot is free");
     sender.end(2, &DeliveryOutcome::Delivered, 0);
     assert_eq!(sender.work(0), "r2 delivered, r3 #3");
     sender.end(1, &DeliveryOutcome::Refused("no member".to_owned()), 0);
@@ -115,18 +115,18 @@ fn two_at_once_and_the_others_in_turn() {
 fn who_is_refused_keeps_its_turn() {
     let mut sender = Sender::new(2, &[(1, 4), (2, 4), (3, 5), (4, 5)]);
     assert_eq!(sender.work(1_000), "r1 #1, r2 #2");
-    // Node 4 has no place. Its snapshots wait, the others use the time.
+    // Node 4 is busy. Its snapshots wait while the others proceed.
     assert!(sender.end(1, &busy(), 1_000));
     assert_eq!(sender.work(1_000), "r3 #3");
     assert!(sender.end(2, &busy(), 1_100));
     let answers: Vec<u64> = sender.queue.list().iter().map(|shown| shown.queue).collect();
-    assert_eq!(answers, [1, 2, 2, 3], "it was answered, or those ahead of it were");
+    assert_eq!(answers, [1, 2, 2, 3], "busy responses count as progress");
     assert_eq!(sender.work(1_100), "r4 #4");
     sender.end(3, &DeliveryOutcome::Delivered, 1_200);
     assert_eq!(sender.work(1_500), "r3 delivered", "node 4 was asked again at 1100");
     assert_eq!(sender.queue.next_time(), Some(at(1_600)));
-    // Then the first is first again, although others came since. The receiver has nothing of the
-    // first snapshot, so it gets a newer one.
+    // The first job is still first, although others were queued since. The receiver has none of
+    // the first snapshot, so it gets a newer one.
     sender.queue.ask(make(5, 5, 6));
     sender.end(4, &DeliveryOutcome::Delivered, 1_600);
     assert_eq!(sender.work(1_600), "r4 delivered, r1 #5, r2 #6");
@@ -138,7 +138,7 @@ fn a_broken_transfer_is_tried_again_sooner_than_later_until_patience_ends() {
     assert_eq!(sender.work(0), "r1 #1");
     sender.progressed(1, 1_000);
     assert!(sender.end(1, &broken(), 2_000));
-    // Meanwhile another one has the place.
+    // Meanwhile another job uses the slot.
     assert_eq!(sender.work(2_000), "r2 #2");
     assert_eq!(sender.work(2_100), "");
     sender.end(2, &DeliveryOutcome::Delivered, 2_100);
@@ -167,10 +167,10 @@ fn progress_renews_patience() {
         assert_eq!(sender.work(now), "r1 #1");
         sender.progressed(1, now);
         assert!(sender.end(1, &broken(), now + 10));
-        assert_eq!(sender.queue.next_time(), Some(at(now + 110)), "and back-off begins anew");
+        assert_eq!(sender.queue.next_time(), Some(at(now + 110)), "the backoff is reset");
     }
     assert_eq!(sender.work(600_000), "r1 #1");
-    assert!(!sender.end(1, &busy(), 700_000), "a receiver without a place is no progress");
+    assert!(!sender.end(1, &busy(), 700_000), "a busy response is no progress");
 }
 
 #[test]
@@ -181,7 +181,7 @@ fn what_cannot_be_gone_on_with_is_raft_s_to_ask_for_again() {
     assert_eq!(sender.work(10), "r1 not delivered, in 500, r2 #2");
     sender.progressed(2, 20);
     sender.snapshots.clear();
-    assert!(!sender.end(2, &broken(), 30), "the thread that read it has gone");
+    assert!(!sender.end(2, &broken(), 30), "the reader thread failed");
     assert_eq!(sender.work(30), "r2 not delivered, in 500");
 }
 
@@ -190,9 +190,9 @@ fn a_newer_request_for_the_same_peer_overtakes() {
     let mut sender = Sender::new(1, &[(1, 4), (2, 5)]);
     assert_eq!(sender.work(0), "r1 #1");
     sender.queue.ask(make(1, 4, 7));
-    // It is another transfer and stands behind the others.
+    // It is a new transfer, at the end of the queue.
     assert_eq!(sender.work(0), "stop 1, r2 #2");
-    // What the old one still reports has no effect.
+    // The old transfer's outcome is ignored.
     assert!(!sender.end(1, &DeliveryOutcome::Delivered, 0));
     assert_eq!(sender.work(0), "");
     sender.end(2, &DeliveryOutcome::Delivered, 0);
@@ -208,7 +208,7 @@ fn a_leader_that_is_one_no_more_sends_no_snapshots() {
         sender.queue.leader_changed(&LeaderChange { group, term, leader: None, is_local });
         sender.work(0)
     };
-    assert_eq!(change(1, 6, true), "", "the news of its own election");
+    assert_eq!(change(1, 6, true), "", "its own election cancels nothing");
     assert_eq!(change(2, 8, false), "", "it had not begun");
     assert_eq!(change(1, 6, false), "stop 1, stop 2");
     assert!(sender.queue.list().is_empty());
@@ -230,7 +230,7 @@ fn too_many_requests_are_given_back() {
     sender.queue.ask(make(9_999, 4, 6));
     assert_eq!(sender.work(0), "r9999 not delivered, in 0");
     sender.queue.ask(make(5, 4, 6));
-    assert_eq!(sender.work(0), "", "one that waits may be renewed");
+    assert_eq!(sender.work(0), "", "a queued request may be replaced");
 }
 
 #[test]

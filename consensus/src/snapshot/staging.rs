@@ -1,7 +1,7 @@
-//! The receiver's chunks: checked one by one, and put into the staged file of their transfer.
+//! Verifies received chunks and writes them to the staged file of their transfer.
 //!
-//! What is durable, as of the last checkpoint, is what the next call goes on behind; a chunk is
-//! taken where it is the next one and as it was sent. A digest of all of them ends the transfer.
+//! A resumed RPC continues after the last durable checkpoint. A chunk is accepted only if it is the
+//! next in sequence and its checksum matches. The last chunk carries a digest of all chunks.
 
 use bytes::{Buf, Bytes};
 use prost::Message;
@@ -11,28 +11,28 @@ use super::cutting::FAMILY_SHIFT;
 use super::{Arrival, Position, ReceiveEnd, fold};
 use crate::engine::{Cf, Engine, EngineError, Stage};
 
-/// A staged file, and where it stands.
+/// Writes the chunks of one transfer to its staged file and tracks the position.
 pub struct Staging {
     arrival: Arrival,
     stage: Box<dyn Stage>,
     position: Position,
-    /// As of the last checkpoint.
+    /// The position at the last checkpoint.
     durable: Position,
     checkpoint_bytes: u64,
 }
 
-/// A chunk was taken.
+/// The result of accepting a chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChunkTaken {
-    /// Others follow.
+    /// More chunks follow.
     More,
-    /// It was the last one, and all that was sent is here.
+    /// It was the last chunk, and the whole snapshot is verified.
     Last,
 }
 
 impl Staging {
-    /// Opens the file of a transfer that is `expected` to stand there. What the disk has counts,
-    /// not what is remembered. A checkpoint is made after so many bytes.
+    /// Opens a transfer's staged file. If `expected` is past the start, resumes at the checkpoint
+    /// found on disk, which takes precedence. Takes a checkpoint every `checkpoint_bytes`.
     ///
     /// # Errors
     /// The file can be neither read nor created.
@@ -55,7 +55,7 @@ impl Staging {
         Ok(Self::new(arrival, stage, Position::default(), checkpoint_bytes))
     }
 
-    /// Of a file that is durable up to there.
+    /// Wraps a staged file that is durable up to `durable`.
     pub fn new(
         arrival: Arrival,
         stage: Box<dyn Stage>,
@@ -65,17 +65,17 @@ impl Staging {
         Self { arrival, stage, position: durable, durable, checkpoint_bytes }
     }
 
-    /// How far it has come. Not all of that is durable.
+    /// Returns the current position, which may be ahead of the durable one.
     pub fn position(&self) -> Position {
         self.position
     }
 
-    /// Takes the next chunk.
+    /// Verifies and writes the next chunk.
     ///
     /// # Errors
-    /// How the call ends, for [`Staging::end`]: [`ReceiveEnd::Broken`] where the chunk is not the
-    /// next one or was damaged on its way (it is sent again); [`ReceiveEnd::Failed`] where no later
-    /// chunk makes it good.
+    /// The outcome to pass to [`Staging::end`]: [`ReceiveEnd::Broken`] if the chunk is out of order
+    /// or was damaged in transit, so that it is resent; [`ReceiveEnd::Failed`] if the transfer
+    /// cannot succeed.
     pub fn take(&mut self, chunk: SnapshotChunk) -> Result<ChunkTaken, ReceiveEnd> {
         let failed = |error: EngineError| ReceiveEnd::Failed(error.to_string());
         let next = self.position.next;
@@ -87,7 +87,7 @@ impl Staging {
         while !data.is_empty() {
             let record = take_record(&mut data);
             let (cf, key, value) =
-                record.ok_or_else(|| ReceiveEnd::Failed("a record is cut off".to_owned()))?;
+                record.ok_or_else(|| ReceiveEnd::Failed("truncated record".to_owned()))?;
             self.stage.add(cf, &key, &value).map_err(failed)?;
             records += 1;
         }
@@ -102,7 +102,7 @@ impl Staging {
             if position.records != records || position.digest != chunk.digest {
                 let came = position.records;
                 return Err(ReceiveEnd::Failed(format!(
-                    "what came is not what was sent: {came} records of {records}"
+                    "snapshot digest or record count mismatch: {came} records of {records}"
                 )));
             }
             return Ok(ChunkTaken::Last);
@@ -120,8 +120,8 @@ impl Staging {
         Ok(())
     }
 
-    /// No more chunks come: ends the file where the last one was taken, and otherwise makes durable
-    /// what came, so that the next call goes on from there. Returns up to where it is durable.
+    /// Finishes the file if the last chunk was written. After an interruption, takes a checkpoint
+    /// for the next RPC to resume from. Returns the durable position.
     pub fn end(
         mut self,
         taken: Result<(), ReceiveEnd>,
@@ -147,8 +147,8 @@ impl Staging {
     }
 }
 
-/// Takes the next record off a chunk; `None` where it is cut off, or of a family that no older
-/// sender has.
+/// Removes the next record from a chunk. Returns `None` if it is truncated or its column family is
+/// unknown.
 fn take_record(data: &mut Bytes) -> Option<(Cf, Bytes, Bytes)> {
     if data.len() < 8 {
         return None;

@@ -1,4 +1,4 @@
-//! What becomes of the chunks of one transfer.
+//! Tests the verification and staging of one transfer's chunks.
 #![allow(clippy::unwrap_used)]
 
 use bytes::Bytes;
@@ -20,7 +20,7 @@ fn arrival() -> Arrival {
     }
 }
 
-/// Six records in chunks of one each; the last chunk is empty.
+/// Returns six chunks of one record each, and an empty last chunk.
 fn chunks() -> Vec<SnapshotChunk> {
     let mut marks = Marks::new(Bytes::new());
     let mut cutter = Cutter::new(&mut marks, 0, 1).unwrap();
@@ -32,7 +32,7 @@ fn chunks() -> Vec<SnapshotChunk> {
     chunks
 }
 
-/// A checkpoint after every second of those chunks.
+/// Opens a staged file that takes a checkpoint after every second chunk.
 fn open(engine: &MemoryEngine, expected: Position) -> Staging {
     Staging::open(engine, arrival(), expected, 30).unwrap()
 }
@@ -65,13 +65,13 @@ fn what_was_not_durable_is_asked_for_again() {
     let mut staging = open(&engine, Position::default());
     take(&mut staging, &chunks[..5]);
     assert_eq!(staging.position().next, 5);
-    // The process dies: one chunk came behind the last checkpoint.
+    // The process crashes one chunk after the last checkpoint.
     drop(staging);
     let engine = engine.crash(|unsynced| unsynced);
     let mut staging = open(&engine, next(5));
     assert_eq!(staging.position().next, 4);
     take(&mut staging, &chunks[4..6]);
-    // It breaks off: all that came is kept.
+    // After an interruption, all received chunks are kept.
     let (durable, ended) = staging.end(Err(ReceiveEnd::Broken("cut".to_owned())), &engine);
     assert_eq!((durable.next, ended), (6, ReceiveEnd::Broken("cut".to_owned())));
     let mut staging = open(&engine, durable);
@@ -114,7 +114,7 @@ fn what_is_not_what_was_sent_is_refused_as_a_whole() {
     let crc = crc32fast::hash(&other);
     take(&mut staging, &[SnapshotChunk { data: other, crc, ..chunks[0].clone() }]);
     take(&mut staging, &chunks[1..6]);
-    let words = "what came is not what was sent: 6 records of 6";
+    let words = "snapshot digest or record count mismatch: 6 records of 6";
     assert_eq!(staging.take(chunks[6].clone()), Err(ReceiveEnd::Failed(words.to_owned())));
     let cut_off = SnapshotChunk {
         data: Bytes::from_static(b"abc"),
@@ -122,10 +122,10 @@ fn what_is_not_what_was_sent_is_refused_as_a_whole() {
         ..SnapshotChunk::default()
     };
     let ended = open(&engine, Position::default()).take(cut_off);
-    assert_eq!(ended, Err(ReceiveEnd::Failed("a record is cut off".to_owned())));
+    assert_eq!(ended, Err(ReceiveEnd::Failed("truncated record".to_owned())));
 }
 
-/// All that a region holds travels, and is gone on with in the middle of any family.
+/// Every family of a region is transferred, and a transfer can resume inside any family.
 #[test]
 fn every_family_of_a_region_arrives() {
     let sender = MemoryEngine::new();
@@ -142,7 +142,7 @@ fn every_family_of_a_region_arrives() {
     let (mut marks, mut next) = (Marks::new(Bytes::from_static(b"b")), 0);
     let mut staging = open(&receiver, Position::default());
     loop {
-        // Each chunk by an attempt of its own.
+        // Each chunk is sent by a separate attempt.
         let mut cutter = Cutter::new(&mut marks, next, 1).unwrap();
         let mut chunk = None;
         for (cf, range) in cutter.rest(b"d") {

@@ -1,4 +1,4 @@
-//! What a worker works with: time, the other processes, the disk, and the replicated state machine.
+//! A worker's interfaces to the clock, the network, the disk and the replicated state machine.
 
 use std::ops::DerefMut;
 
@@ -13,75 +13,75 @@ use crate::multi_raft::{
 use crate::snapshot::{SendTicket, SnapshotSource};
 use crate::time::Instant;
 
-/// See the module. Nothing but the disk and the state machine may take long.
+/// All IO of a worker. Only disk writes and the state machine may block for long.
 pub trait Environment<T> {
     /// The state machine of all groups of the process.
     type Machine: Machine<Token = T>;
 
-    /// The time; it never goes back.
+    /// Returns the monotonic time.
     fn now(&self) -> Instant;
-    /// Placement's clock at `now`: see
+    /// Returns a lower bound on placement's clock at `now`; see
     /// [`MultiRaft::tell_time`](crate::multi_raft::MultiRaft::tell_time).
     fn placement_ms(&self, now: Instant) -> u64;
 
     /// Sends messages, in order for each process and plane. They may get lost.
     fn send(&mut self, messages: Vec<OutgoingMessage>);
-    /// The answer to the request that `token` names.
+    /// Completes the request identified by `token`.
     fn reply(&mut self, token: T, reply: Reply);
-    /// Leadership of a group changed.
+    /// Reports a change of a group's leader or term.
     fn leader_changed(&mut self, change: LeaderChange);
-    /// A group changed in a way that whoever looks after it should hear of.
+    /// Reports a change of a group's members or other metadata.
     fn changed(&mut self, group: RegionId);
-    /// Somebody speaks to a peer that is not hosted here; returns what is known at once.
+    /// Reports a message for a peer that is not hosted here. Returns an immediate response, if any.
     fn stranger(&mut self, stranger: Stranger) -> Option<OutgoingMessage>;
-    /// Whether the snapshot that is here with this message is wanted still.
+    /// Returns true if the fully received snapshot of this message is still acceptable.
     fn admits(&mut self, message: &Envelope) -> bool;
-    /// Hands an event to the worker that hosts the group; gives it back where that is this one.
+    /// Forwards an event to the worker that hosts the group. Returns it if that is this worker.
     fn pass_on(&mut self, group: RegionId, event: RaftEvent<T>) -> Option<RaftEvent<T>>;
-    /// Raft wants a snapshot sent: [`Mail::Snapshot`](super::Mail::Snapshot) comes when it is its
-    /// turn.
+    /// Queues a snapshot for sending. The worker receives [`Mail::Snapshot`](super::Mail::Snapshot)
+    /// when a send slot is free.
     fn ask_for_turn(&mut self, make: MakeSnapshot);
-    /// The data of a snapshot whose turn it is; `None` where there is nothing to send.
+    /// Supplies the snapshot for a ticket. `None` means that there is nothing to send.
     fn snapshot_taken(&mut self, ticket: SendTicket, source: Option<SnapshotSource>);
 
     /// Writes a batch of the log. With `sync` it is durable when this returns, and so is everything
     /// that was written before it.
     ///
     /// # Errors
-    /// Stop the process: what was not durable is lost and must not be acknowledged.
+    /// The process must stop: unsynced writes are lost and must not be acknowledged.
     fn write(&mut self, batch: WriteBatch, sync: bool) -> Result<(), EngineError>;
-    /// Removes the staged file of a snapshot that nobody wants.
+    /// Removes the staged file of an unwanted snapshot.
     fn discard(&mut self, id: &str);
-    /// The state machine, for one call of it: other workers wait for it meanwhile.
+    /// Locks the state machine for one call. Other workers block meanwhile.
     fn machine(&mut self) -> impl DerefMut<Target = Self::Machine>;
 }
 
 /// The replicated state machine of all groups of a process.
 pub trait Machine {
-    /// Names a request.
+    /// Identifies a request.
     type Token: Send + 'static;
 
-    /// Applies entries in order, writes data and applied index in one batch each (unsynced: the
-    /// log replays it), answers the tokens.
+    /// Applies entries in order and completes their tokens. Writes data and applied index
+    /// atomically, without a sync, because the log can replay them.
     ///
     /// # Errors
     /// An error of the engine stops the process.
     fn apply(&mut self, tasks: Vec<ApplyTask<Self::Token>>) -> Result<ApplyOutcome, EngineError>;
 
-    /// A snapshot of the group as applied now; `None` where it is not hosted any more.
+    /// Takes a snapshot of the group at its applied index. Returns `None` if it is not hosted.
     ///
     /// # Errors
     /// An error of the engine stops the process.
     fn snapshot(&mut self, group: RegionId) -> Result<Option<SnapshotSource>, EngineError>;
 
-    /// Replaces a group's data by a received snapshot, safe against a crash at any step:
-    /// `install.batch` together with an own `Installing` mark, synced; ingest; own state, synced.
+    /// Replaces a group's data with a received snapshot, crash-safely: writes `install.batch` and
+    /// an `Installing` mark synced, ingests the file, then writes the new state synced.
     ///
     /// # Errors
     /// An error of the engine stops the process.
     fn install(&mut self, install: Install) -> Result<Installed, EngineError>;
 
-    /// Another process says that a group is gone. Returns the peers here that are to go as well.
+    /// Handles another node's notice that a group was merged. Returns the local peers to remove.
     ///
     /// # Errors
     /// An error of the engine stops the process.
@@ -89,16 +89,16 @@ pub trait Machine {
         Ok(Vec::new())
     }
 
-    /// Removes a peer that is gone from here: its data, its own state and, with
-    /// [`forget_group`](crate::multi_raft::forget_group), what raft has stored of it, in one synced
-    /// batch. One that is not here is fine; another peer of the group stays.
+    /// Deletes a removed peer's data, its state and its Raft records
+    /// ([`forget_group`](crate::multi_raft::forget_group)) in one synced batch. Does nothing for an
+    /// unknown peer, and leaves any other peer of the group alone.
     ///
     /// # Errors
     /// An error of the engine stops the process.
     fn destroy(&mut self, group: RegionId, peer: PeerId) -> Result<(), EngineError>;
 }
 
-/// Where an applied batch left a group.
+/// A group's applied index and term after a batch.
 #[derive(Debug, Clone)]
 pub struct ApplyProgress {
     /// The group.
@@ -109,31 +109,31 @@ pub struct ApplyProgress {
     pub term: Term,
 }
 
-/// What applying led to.
+/// The results of applying entries.
 #[derive(Debug, Default)]
 pub struct ApplyOutcome {
     /// One for each group that advanced.
     pub progress: Vec<ApplyProgress>,
-    /// Groups to host from now on: split off.
+    /// New groups to host, created by splits.
     pub created: Vec<NewGroup>,
-    /// Changes of members that were applied, in order, once they are written. What comes with the
-    /// entry of a change is applied only where [`crate::multi_raft::check_members`] agrees; a
-    /// change that the state machine refuses is not listed, and nothing changes in raft.
+    /// The applied membership changes, in order, once they are written. The state machine applies
+    /// a change only if [`crate::multi_raft::check_members`] accepts it. A rejected change is not
+    /// listed and has no effect on Raft.
     pub reconfigured: Vec<Reconfigured>,
-    /// Groups of any worker that were merged into another one, and their local peers: they are
-    /// not hosted any more. What is stored of their data is the other's by now; with
-    /// [`Machine::destroy`] only raft's records of them go.
+    /// Groups of any worker that were merged into another, with their local peers, which are no
+    /// longer hosted. Their data now belongs to the target, so [`Machine::destroy`] deletes only
+    /// their Raft records.
     pub merged: Vec<(RegionId, PeerId)>,
-    /// Groups that changed in another way that whoever looks after them should hear of.
+    /// Groups with other metadata changes to report through [`Environment::changed`].
     pub changed: Vec<RegionId>,
 }
 
-/// What an installed snapshot led to.
+/// The results of installing a snapshot.
 #[derive(Debug, Default)]
 pub struct Installed {
-    /// The members it names.
+    /// The members recorded in the snapshot.
     pub members: Vec<GroupMember>,
-    /// Groups of any worker whose place it took, and their local peers: see
+    /// Groups of any worker that the snapshot replaced, with their local peers; see
     /// [`ApplyOutcome::merged`].
     pub merged: Vec<(RegionId, PeerId)>,
 }

@@ -1,14 +1,13 @@
-//! One raft worker as a plain value: mail goes in, and a turn is carried out step by step.
+//! One Raft worker as an IO-free state machine that processes its input in turns.
 //!
-//! A turn begins with the mail that has come ([`Worker::begin`]). Its groups then say what they want
-//! done, and [`order`] puts that into the one order in which it is done; crash safety rests on it.
-//! [`Worker::step`] takes the next step against an [`Environment`], and what comes back from it goes
-//! to the groups before anything else happens. Production takes the steps one after the other, on a
-//! thread that waits for the disk; the simulator lets time pass between them, in which the process
-//! may die, stand still, or serve requests.
+//! A turn starts with all queued input ([`Worker::begin`]). The groups then produce effects, which
+//! [`order`] sorts into the fixed order that crash safety depends on. [`Worker::step`] executes the
+//! next step against an [`Environment`] and feeds its result to the groups before any other step.
+//! Production executes the steps back to back on a thread that blocks on the disk. The simulator
+//! lets time pass between them, during which the process may crash, pause or serve requests.
 //!
-//! Absent on purpose: a second turn beside one that waits for its write. While it waits, mail
-//! gathers, and the next turn writes all of it at once: that is the group commit.
+//! Turns deliberately do not overlap. While one waits for its write, input accumulates, and the
+//! next turn writes it all in one batch: this is the group commit.
 
 mod environment;
 mod order;
@@ -30,66 +29,66 @@ use crate::multi_raft::{MakeSnapshot, MultiRaft, RaftEvent};
 use crate::snapshot::SendTicket;
 use crate::time::Instant;
 
-/// What a worker receives.
+/// An input to a worker.
 #[derive(Debug)]
 pub enum Mail<T> {
-    /// Something happened.
+    /// An event for the worker's groups.
     Event(RaftEvent<T>),
-    /// Messages of another process.
+    /// Raft messages from another node.
     Frame(NodeId, Vec<Envelope>),
-    /// It is this snapshot's turn to be sent: its data is to be read.
+    /// A send slot is free for this snapshot, so take it now.
     Snapshot(SendTicket, MakeSnapshot),
-    /// Finish what is queued, and end.
+    /// Finish the queued work and stop.
     Stop,
 }
 
-/// Which of `workers` a group belongs to. Region ids have regular gaps, since their peers take ids
-/// from the same source, so that a plain remainder would leave workers without groups.
+/// Returns the index of the worker that hosts a group. Region ids have regular gaps, because peer
+/// ids come from the same sequence, so a plain modulo could leave workers without groups.
 pub fn spread(group: RegionId, workers: usize) -> usize {
     (((FixedState.hash_one(group) >> 32) * workers as u64) >> 32) as usize
 }
 
-/// See the module.
+/// Drives a [`MultiRaft`] through turns of input, log write and apply.
 pub struct Worker<T> {
     multi_raft: MultiRaft<T>,
-    /// What is left of the turn.
+    /// The remaining steps of the current turn.
     steps: VecDeque<TurnStep<T>>,
     tick: Duration,
     next_tick: Instant,
-    /// The last write that the groups were told to be durable.
+    /// The number of the last write that was reported to the groups as durable.
     written: u64,
     stopping: bool,
 }
 
 impl<T> Worker<T> {
-    /// A worker for the groups of `multi_raft`, which ticks as often from `now` on.
+    /// Creates a worker for the groups of `multi_raft`, which ticks every `tick` from `now` on.
     pub fn new(multi_raft: MultiRaft<T>, tick: Duration, now: Instant) -> Self {
         let (steps, next_tick) = (VecDeque::new(), now + tick);
         Self { multi_raft, steps, tick, next_tick, written: 0, stopping: false }
     }
 
-    /// Its groups.
+    /// Returns the worker's groups.
     pub fn multi_raft(&self) -> &MultiRaft<T> {
         &self.multi_raft
     }
 
-    /// What the next call of [`Worker::step`] does; `None` where the turn is over.
+    /// Returns the step that [`Worker::step`] executes next, or `None` if the turn is over.
     pub fn next(&self) -> Option<&TurnStep<T>> {
         self.steps.front()
     }
 
-    /// Until when it may sleep where no mail comes; `None` where the next turn is to begin at once.
+    /// Returns until when the worker may sleep without input, or `None` if it has work.
     pub fn sleeps_until(&self) -> Option<Instant> {
         let idle = self.steps.is_empty() && !self.multi_raft.has_work() && !self.stopping;
         idle.then_some(self.next_tick)
     }
 
-    /// True where it was told to stop and nothing is left to do.
+    /// Returns true if the worker was stopped and has no work left.
     pub fn has_ended(&self) -> bool {
         self.stopping && self.steps.is_empty() && !self.multi_raft.has_work()
     }
 
-    /// Begins a turn with all mail that is here. True where a tick was due.
+    /// Begins a turn with all queued input. Returns true if a tick was due.
     ///
     /// # Errors
     /// As [`Worker::step`].
@@ -99,7 +98,7 @@ impl<T> Worker<T> {
         environment: &mut impl Environment<T>,
     ) -> Result<bool, EngineError> {
         assert!(self.steps.is_empty(), "one turn at a time");
-        // After the mail was taken: whoever waits for a read asked before this moment.
+        // Read the clock after taking the input, so that every queued read arrived before `now`.
         let now = environment.now();
         self.multi_raft.tell_time(environment.placement_ms(now));
         for mail in mails.drain(..) {
@@ -116,8 +115,8 @@ impl<T> Worker<T> {
         }
         let ticks = now >= self.next_tick;
         if ticks {
-            // Ticks that were missed stay missed: a paused process must not believe that its
-            // leader was silent all the time.
+            // Missed ticks are skipped. Otherwise a paused process would count its own pause as
+            // time without a leader.
             self.next_tick = now + self.tick;
             self.multi_raft.step(RaftEvent::Tick, now);
         }
@@ -125,8 +124,8 @@ impl<T> Worker<T> {
         Ok(ticks)
     }
 
-    /// A snapshot was admitted when its first chunk came; the regions around may have changed
-    /// since.
+    /// Handles a peer message. A snapshot's admission is checked again, because neighbouring
+    /// regions may have changed since its first chunk arrived.
     fn hear(
         &mut self,
         from: NodeId,
@@ -162,10 +161,10 @@ impl<T> Worker<T> {
         Ok(())
     }
 
-    /// Takes the next step of the turn.
+    /// Executes the next step of the turn.
     ///
     /// # Errors
-    /// An error of the engine: stop the process, and acknowledge nothing any more.
+    /// An engine error. The process must stop and acknowledge nothing more.
     pub fn step(&mut self, environment: &mut impl Environment<T>) -> Result<(), EngineError> {
         let Some(step) = self.steps.pop_front() else { return Ok(()) };
         match step {
@@ -198,7 +197,7 @@ impl<T> Worker<T> {
             }
             TurnStep::Applied(outcome) => self.applied(outcome, environment),
             TurnStep::Write(persist, _) => {
-                assert!(persist.number > self.written, "no write is told to be durable before it");
+                assert!(persist.number > self.written, "write was reported durable before it ran");
                 if !persist.batch.is_empty() {
                     environment.write(persist.batch, persist.sync)?;
                 }
@@ -251,7 +250,7 @@ impl<T> Worker<T> {
         }
     }
 
-    /// These groups were merged into another one. Each is told on its own worker.
+    /// Destroys the peers of merged groups, each on its own worker.
     fn stop_hosting(
         &mut self,
         merged: Vec<(RegionId, PeerId)>,
@@ -262,7 +261,7 @@ impl<T> Worker<T> {
         }
     }
 
-    /// Tells the worker that hosts a group, which may be this one.
+    /// Sends an event to the worker that hosts the group, which may be this one.
     fn tell(
         &mut self,
         group: RegionId,

@@ -1,4 +1,4 @@
-//! The order in which a turn is carried out.
+//! The order in which the effects of a turn are executed.
 
 use std::collections::VecDeque;
 
@@ -11,54 +11,54 @@ use crate::multi_raft::{
 };
 use crate::time::Instant;
 
-/// One step of a turn. What it is about may not be seen by anybody before it is taken.
+/// One step of a turn. Its effect must not be observable before the step is executed.
 #[derive(Debug)]
 pub enum TurnStep<T> {
-    /// The groups say what they want done, as of then.
+    /// Collect the groups' effects as of this time.
     Collect(Instant),
-    /// Messages leave.
+    /// Send messages.
     Send(Vec<OutgoingMessage>),
-    /// Requests end that no applied entry ends.
+    /// Complete the requests that do not end in an applied entry.
     Reply(Vec<(T, Reply)>),
-    /// Changes of leadership are told.
+    /// Report leader changes.
     Leaders(Vec<LeaderChange>),
-    /// It is found out who is spoken to that is not here.
+    /// Report messages for peers that are not hosted here.
     Strangers(Vec<Stranger>),
-    /// Committed entries are applied.
+    /// Apply committed entries.
     Apply(Vec<ApplyTask<T>>),
-    /// The groups hear what that led to.
+    /// Pass the results of applying to the groups.
     Applied(ApplyOutcome),
-    /// The log is written, and synced where that is needed; so many entries of logs go with it.
+    /// Write the log, with an fsync if needed. Also lists the entry counts of its truncations.
     Write(Persist, Vec<u64>),
-    /// The groups hear that the write of that number is durable.
+    /// Report to the groups that the write with this number is durable.
     Written(u64),
-    /// A snapshot is to be sent.
+    /// Queue a snapshot for sending.
     AskForTurn(MakeSnapshot),
-    /// A received snapshot takes the place of a group's data.
+    /// Replace a group's data with a received snapshot.
     Install(Install),
-    /// The group hears of it.
+    /// Report the installation to the group.
     Installed(RegionId, LogIndex, Installed),
-    /// The state machine hears that a group is gone.
+    /// Notify the state machine that a group was merged.
     Merged(Merged),
-    /// What is stored of a replica that is gone from here is removed.
+    /// Delete the stored data of a removed replica.
     Destroy(RegionId, PeerId),
-    /// A staged file that nobody wants is removed.
+    /// Remove an unwanted staged file.
     Discard(String),
 }
 
-/// Puts what a worker wants done into the order in which it is done. Every turn of every worker
-/// takes this one, in production and in the simulator:
+/// Appends the effects to `steps` in execution order. Every turn uses this order, in production and
+/// in the simulator:
 ///
-/// 1. Messages leave, in parallel with the write. None of them vouches for what is not durable: the
-///    worker holds those back until it is
-///    ([`MultiRaft::persisted`](crate::multi_raft::MultiRaft::persisted)).
-/// 2. What somebody waits for is applied before the write: it is committed, and in the local log.
-/// 3. The log is written. Nothing below can make the groups forget what they have told.
-/// 4. The rest is applied, snapshots are asked for and installed. What they build on is in the log.
-/// 5. Replicas are removed, after the write that may hold some of them; and their files last, which
-///    an installation may have needed.
+/// 1. Send messages, in parallel with the write. Messages that depend on the write are held until
+///    [`MultiRaft::persisted`](crate::multi_raft::MultiRaft::persisted).
+/// 2. Apply the entries that clients are waiting for. They are already committed and in the local
+///    log, so they need not wait for the write.
+/// 3. Write the log. No later step can make the groups forget what they have acknowledged.
+/// 4. Apply the remaining entries, then request and install snapshots. Their state is in the log.
+/// 5. Delete removed replicas, after the write that may include their records. Remove staged files
+///    last, because an installation may have needed them.
 pub(super) fn order<T>(effects: Effects<T>, steps: &mut VecDeque<TurnStep<T>>) {
-    // All of them by name: a new one needs its place.
+    // Destructure exhaustively, so that a new effect must be given a position.
     let Effects {
         send,
         replies,

@@ -1,4 +1,4 @@
-//! The checks that local replicas take part in, and the state machine's side of them.
+//! Tracks the checks that local replicas take part in, and takes snapshots at their markers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -37,7 +37,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(600);
 
 type ChecksumStream = BoxStream<'static, Result<StateChecksum, Status>>;
 
-/// What a check needs from a store or a placement member.
+/// The operations that a check needs from a store or a placement member.
 pub trait CheckHost: Send + Sync + 'static {
     /// Returns the id of this process.
     fn node(&self) -> NodeId;
@@ -89,7 +89,7 @@ impl ConsistencyService {
         Self { host, checks, addresses, monitor }
     }
 
-    /// Returns it in the form that a server takes.
+    /// Wraps the service for a tonic server.
     pub fn server(&self) -> ConsistencyServer<Self> {
         ConsistencyServer::new(self.clone())
     }

@@ -53,7 +53,7 @@ impl ConsistencyService {
                 _ = timeout(CHECK_TIMEOUT + MARKER_TIMEOUT, work) => {}
                 () = responses.closed() => {}
             }
-            // Before the stream ends, so that the leader's next check finds the place free.
+            // Close the check before the stream ends, so that the next check finds a free slot.
             drop(guard);
         });
         Ok(ReceiverStream::new(receiver).boxed())

@@ -1,4 +1,4 @@
-//! Addresses: where a process listens, and under what name the others find it.
+//! Parses, validates and binds listen and advertise addresses.
 
 #[cfg(test)]
 #[path = "address_tests.rs"]
@@ -12,17 +12,17 @@ use thiserror::Error;
 /// Why an address cannot be used.
 #[derive(Debug, Error)]
 pub enum ListenError {
-    /// It names no place, or not a single one.
+    /// The address is malformed, cannot be bound, or is a wildcard that others cannot dial.
     #[error("{what} {address:?} cannot be used: {reason}")]
     BadAddress {
         /// The setting.
         what: &'static str,
         /// Its value.
         address: String,
-        /// What is wrong with it, and what to write instead.
+        /// The problem and its remedy.
         reason: String,
     },
-    /// Somebody listens there already.
+    /// The port is already in use.
     #[error(
         "{what} {address} is taken by another process; stop that one, or set {what} to a free port"
     )]
@@ -34,10 +34,10 @@ pub enum ListenError {
     },
 }
 
-/// Binds an address named in the configuration as `what`; says where that is.
+/// Binds the address of the setting `what`. Returns the listener and the bound address.
 ///
 /// # Errors
-/// No such address, or it is taken; the words say what to change.
+/// The address is invalid or in use. The message says what to change.
 pub fn bind(what: &'static str, address: &str) -> Result<(TcpListener, SocketAddr), ListenError> {
     let bad = |reason: String| ListenError::BadAddress {
         what,
@@ -55,7 +55,7 @@ pub fn bind(what: &'static str, address: &str) -> Result<(TcpListener, SocketAdd
         io::ErrorKind::PermissionDenied => ListenError::BadAddress {
             what,
             address: address.to_owned(),
-            reason: "ports below 1024 are the administrator's; take a greater one".to_owned(),
+            reason: "ports below 1024 need root privileges; use a higher port".to_owned(),
         },
         _ => bad(error.to_string()),
     };
@@ -67,7 +67,7 @@ pub fn bind(what: &'static str, address: &str) -> Result<(TcpListener, SocketAdd
                 let bound = listener.local_addr().map_err(failed)?;
                 return Ok((listener, bound));
             }
-            // `localhost` is `::1` as well, also where this machine has no IPv6.
+            // `localhost` also resolves to `::1` on machines without IPv6.
             Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => last = failed(error),
             Err(error) => return Err(failed(error)),
         }
@@ -75,21 +75,21 @@ pub fn bind(what: &'static str, address: &str) -> Result<(TcpListener, SocketAdd
     Err(last)
 }
 
-/// All that an address stands for, IPv4 first: where a name has both, that is what is written out
-/// elsewhere.
+/// Resolves an address to all its socket addresses, IPv4 first: if a name has both kinds, other
+/// configurations usually give the IPv4 one.
 ///
 /// # Errors
-/// The name is not known.
+/// The name cannot be resolved.
 pub fn resolved(address: &str) -> io::Result<Vec<SocketAddr>> {
     let mut all: Vec<SocketAddr> = address.to_socket_addrs()?.collect();
     all.sort_by_key(SocketAddr::is_ipv6);
     Ok(all)
 }
 
-/// The address that others are told: `advertise` where it is set, else where we listen.
+/// Returns the address to advertise: `advertise` if it is set, otherwise the bound address.
 ///
 /// # Errors
-/// It is not `HOST:PORT`, or names no single place that others could connect to.
+/// The address is not `HOST:PORT`, or is a wildcard that others cannot connect to.
 pub fn advertised(advertise: &str, bound: SocketAddr) -> Result<String, ListenError> {
     let bad = |what: &'static str, address: &str, reason: &str| ListenError::BadAddress {
         what,
@@ -108,10 +108,10 @@ pub fn advertised(advertise: &str, bound: SocketAddr) -> Result<String, ListenEr
     Ok(bound.to_string())
 }
 
-/// Whether `address` is a `HOST:PORT` that names one place to connect to.
+/// Checks that `address` is a `HOST:PORT` that others can connect to.
 ///
 /// # Errors
-/// What is wrong with it, and what to write instead.
+/// The problem and its remedy.
 pub fn dialable(address: &str) -> Result<(), &'static str> {
     let (host, port) = host_and_port(address)?;
     if port == 0 {
@@ -123,10 +123,10 @@ pub fn dialable(address: &str) -> Result<(), &'static str> {
     Ok(())
 }
 
-/// Takes a `HOST:PORT` apart: the host without its brackets.
+/// Splits `HOST:PORT`, and strips the brackets of an IPv6 host.
 ///
 /// # Errors
-/// What is wrong with it, and what to write instead.
+/// The problem and its remedy.
 pub fn host_and_port(address: &str) -> Result<(&str, u16), &'static str> {
     if address.contains('/') {
         return Err("there is a scheme or a path in it; write HOST:PORT");
@@ -137,13 +137,13 @@ pub fn host_and_port(address: &str) -> Result<(&str, u16), &'static str> {
     let (host, port) = address.rsplit_once(':').ok_or("the port is missing; write HOST:PORT")?;
     let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
     if bare.is_none() && host.contains(':') {
-        return Err("an address of IPv6 stands in brackets; write [::1]:2379");
+        return Err("an IPv6 address needs brackets; write [::1]:2379");
     }
     if bare.is_some_and(|host| host.parse::<std::net::Ipv6Addr>().is_err()) {
-        return Err("only an address of IPv6 stands in brackets; write HOST:PORT");
+        return Err("only an IPv6 address may be in brackets; write HOST:PORT");
     }
     let port = port.parse::<u16>();
-    let port = port.map_err(|_| "the port is no number from 1 to 65535; write HOST:PORT")?;
+    let port = port.map_err(|_| "the port is not a number from 1 to 65535; write HOST:PORT")?;
     match bare.unwrap_or(host) {
         "" => Err("the host is missing; write HOST:PORT"),
         host => Ok((host, port)),

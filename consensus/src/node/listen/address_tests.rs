@@ -1,4 +1,4 @@
-//! Addresses: refused with a sentence that says what to write.
+//! Tests that invalid addresses are rejected with a remedy.
 
 #![allow(clippy::unwrap_used)]
 
@@ -20,7 +20,7 @@ fn an_advertised_address_names_one_place() {
         ("0.0.0.0:20160", "every address"),
         ("[::]:20160", "every address"),
         ("::1:20160", "write [::1]:2379"),
-        ("[store-1]:20160", "only an address of IPv6"),
+        ("[store-1]:20160", "only an IPv6 address"),
         ("store-1:20160/", "scheme or a path"),
         ("store 1:20160", "a space"),
     ] {
@@ -51,7 +51,7 @@ fn names_and_both_kinds_of_addresses_can_be_listened_on() {
     }
     for (bad, word) in [
         ("::1:0", "brackets"),
-        // No machine is called so, or has this address.
+        // No machine has this name or this address.
         (&format!("{}:1", "n".repeat(64)), "write HOST:PORT of this machine"),
         ("[::2]:1", "write HOST:PORT of this machine"),
         ("http://localhost:1", "scheme"),

@@ -1,4 +1,4 @@
-//! Who is at the other end of a connection, as far as that is known.
+//! The identity and per-connection state of an RPC's caller.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -14,15 +14,15 @@ use tonic::{Extensions, Status};
 
 use crate::node::security::Security;
 
-/// Who has connections open.
+/// Counts of open connections.
 #[derive(Debug, Default)]
 pub(super) struct ConnectionCounts {
     pub(super) open: Arc<AtomicUsize>,
-    /// Of those: proved to be other processes of the cluster.
+    /// How many of the open connections are known to come from other nodes of the cluster.
     pub(super) peers: AtomicUsize,
 }
 
-/// As what a connection is counted.
+/// The limit that a connection counts against.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ConnectionClass {
     Client,
@@ -30,11 +30,11 @@ enum ConnectionClass {
     Closed,
 }
 
-/// See the module; travels with each request.
+/// The remote end of a connection. Attached to each of its requests.
 #[derive(Debug, Clone)]
 pub struct Caller {
     shared: Arc<CallerState>,
-    /// What its services want to remember of it; 0 at first.
+    /// Per-connection state for use by the services. Initially 0.
     pub note: Arc<AtomicU32>,
     /// The client on whose behalf another node has forwarded the request.
     origin: Option<Arc<Principal>>,
@@ -76,22 +76,22 @@ impl Caller {
         Self { shared, note: Arc::default(), origin: None }
     }
 
-    /// That of a request.
+    /// Returns the caller of a request.
     ///
     /// # Errors
-    /// It has not come through a listener of ours, and must not be served.
+    /// The request did not arrive through an [`Incoming`](super::Incoming) and must not be served.
     pub fn of(extensions: &Extensions) -> Result<&Self, Status> {
         extensions.get().ok_or_else(|| Status::internal("a request has no caller; report this"))
     }
 
-    /// Who it has proved to be.
+    /// Returns the authenticated identity.
     pub fn principal(&self) -> &Principal {
         self.origin.as_deref().or(self.shared.principal.get()).unwrap_or(&Principal::LacksTls)
     }
 
-    /// Returns the caller of a request that this one says it forwards for `origin`, or `None` if it is
-    /// not trusted to say so. Only a node's certificate earns that trust. A connection without TLS stays
-    /// what it is, so that it loses its access once the cluster has roles.
+    /// Returns the caller of a request that this one forwards for `origin`, or `None` if it may not
+    /// forward. Only a node certificate grants that. A plaintext connection keeps its own identity,
+    /// so that it loses access once the cluster has roles.
     pub fn on_behalf_of(&self, origin: Principal) -> Option<Self> {
         match self.principal() {
             Principal::Node => {
@@ -123,18 +123,18 @@ impl Caller {
         self.shared.is_disconnected.load(Ordering::Acquire)
     }
 
-    /// What it may do now.
+    /// Returns the caller's current permissions.
     pub fn permissions(&self) -> Permissions {
         self.security().permissions(self.principal().clone())
     }
 
-    /// Of the process that it calls.
+    /// Returns the security state of the local process.
     pub fn security(&self) -> &Security {
         &self.shared.security
     }
 
-    /// Room for what waits to be read at the other end, shared by all requests of the connection: as
-    /// much as whoever asks first says.
+    /// Returns the quota for unread responses, shared by all requests of the connection. The first
+    /// call sets its size to `units`.
     pub fn room(&self, units: usize) -> Arc<Semaphore> {
         Arc::clone(self.shared.room.get_or_init(|| Arc::new(Semaphore::new(units))))
     }
@@ -143,7 +143,7 @@ impl Caller {
         self.shared.address
     }
 
-    /// It is another process of the cluster: it does not count as a client any more.
+    /// Marks the connection as another node's, so that it no longer counts as a client.
     pub(in crate::node) fn is_peer(&self) {
         let mut place = self.shared.place.lock();
         if *place == ConnectionClass::Client {
@@ -184,11 +184,11 @@ impl fmt::Display for Caller {
     }
 }
 
-/// A caller's permissions for a stream that outlasts changes of the rules. While those stay as they are,
-/// a look costs one atomic load.
+/// A caller's permissions for a long-lived stream, refreshed when the access rules change. While
+/// they are unchanged, a check costs one atomic load.
 #[derive(Debug)]
 pub struct LivePermissions {
-    /// Whose.
+    /// The caller.
     pub caller: Caller,
     generation: u64,
     permissions: Permissions,
@@ -196,7 +196,7 @@ pub struct LivePermissions {
 }
 
 impl LivePermissions {
-    /// Those of a caller.
+    /// Starts tracking a caller's permissions.
     pub fn new(caller: Caller) -> Self {
         Self {
             generation: caller.security().generation(),
@@ -206,7 +206,7 @@ impl LivePermissions {
         }
     }
 
-    /// As they are now.
+    /// Returns the current permissions.
     pub fn now(&mut self) -> &Permissions {
         if self.generation != self.caller.security().generation() {
             let current = Self::new(self.caller.clone());

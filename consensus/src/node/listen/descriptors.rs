@@ -1,7 +1,7 @@
-//! File descriptors: enough for every connection and file that the settings allow, or no start.
+//! Checks at startup that the file descriptor limit covers all configured connections and files.
 //!
-//! A process that runs out of them while it serves fails in the worst place: in the storage engine.
-//! Many systems give a process 1,024 unless it asks for more, so it asks.
+//! Running out while serving would fail the storage engine. Many systems default to a soft limit of
+//! 1,024, so the process raises it to the hard limit.
 
 #[cfg(test)]
 #[path = "descriptors_tests.rs"]
@@ -13,17 +13,17 @@ use std::{fs, io};
 use super::incoming::RESERVED_FOR_PEERS;
 use crate::conditions::Descriptors;
 
-/// Descriptors beside connections and sorted files: logs, staged snapshots, status pages, our own
-/// connections to others, the runtime's.
+/// Descriptors needed besides incoming connections and SST files: logs, staged snapshots, status
+/// pages, outgoing connections and the runtime.
 const OWN: u64 = 512;
-/// The last descriptors below the limit, which no client gets.
+/// Number of descriptors just below the limit that are never given to clients.
 const KEPT_FOR_FILES: u64 = 96;
 
-/// Raises the process's limit on descriptors as far as the system lets it, and checks that it is
-/// enough for `connections` and for `files` of the engine.
+/// Raises the descriptor limit as far as allowed, and checks that it covers `connections` and the
+/// engine's `files`.
 ///
 /// # Errors
-/// It is not; the words say what to change.
+/// The limit is too low. The message says what to change.
 pub fn reserve_descriptors(connections: usize, files: u32) -> Result<(), String> {
     let limit = raise().map_err(|error| format!("cannot read the limit on open files: {error}"))?;
     enough(limit, connections as u64, u64::from(files))
@@ -48,11 +48,11 @@ fn enough(limit: u64, connections: u64, files: u64) -> Result<(), String> {
     ))
 }
 
-/// How many descriptors this process has, where the system says (Linux).
+/// Returns the descriptor usage of this process, if the OS reports it (Linux).
 pub(in crate::node) fn count_descriptors() -> Option<Descriptors> {
     const FOLDER: &str = "/proc/self/fd";
     let limit = limits().ok()?.rlim_cur;
-    // Since Linux 6.2 its size is their number.
+    // Since Linux 6.2, the directory's size is the number of descriptors.
     let open = match fs::metadata(FOLDER).ok()?.len() {
         0 => match fs::read_dir(FOLDER) {
             Ok(all) => all.count() as u64,
@@ -64,8 +64,8 @@ pub(in crate::node) fn count_descriptors() -> Option<Descriptors> {
     Some(Descriptors { open, limit })
 }
 
-/// True where a new connection has taken a descriptor that the engine may need: the limit was lowered, or
-/// something leaks. The system gives out the lowest free number, so all below it are in use.
+/// Returns true if a new connection took a descriptor that the engine may need, because of a
+/// lowered limit or a leak. The OS allocates the lowest free number, so all lower ones are in use.
 pub(super) fn is_among_the_last(connection: &impl AsRawFd) -> bool {
     let number = u64::from(connection.as_raw_fd().unsigned_abs());
     limits().is_ok_and(|limit| number + KEPT_FOR_FILES >= limit.rlim_cur)
@@ -81,12 +81,12 @@ fn limits() -> io::Result<libc::rlimit> {
     Ok(limit)
 }
 
-/// Sets the soft limit to the hard one. Returns what is allowed from then on.
+/// Raises the soft limit to the hard limit, and returns the resulting limit.
 fn raise() -> io::Result<u64> {
     let limit = limits()?;
     let raised = libc::rlimit { rlim_cur: limit.rlim_max, ..limit };
     // SAFETY: the call only reads the structure that it is given.
     let set = unsafe { libc::setrlimit(libc::RLIMIT_NOFILE, &raised) };
-    // A system that does not let us have its own hard limit: then what there was must do.
+    // If the OS rejects its own hard limit, the previous soft limit remains.
     Ok(if set == 0 { raised.rlim_cur } else { limit.rlim_cur })
 }

@@ -1,11 +1,10 @@
-//! Connections as they come in: counted, bounded, and closed where nobody speaks.
+//! Accepts connections, limits their number, and closes idle ones.
 //!
-//! A connection beyond the bound of clients is given a moment to prove that it is another process
-//! of the cluster, by the first words of its peer stream: clients can never lock those out. Beyond
-//! that reserve too, a connection is closed at once; its client sees it break and tries again
-//! elsewhere or later. Keeping alive begins with HTTP/2's preface, so whoever does not send even
-//! that is closed after [`FIRST_BYTES`]. When nothing can be accepted, mostly for want of
-//! descriptors, accepting pauses for a moment instead of spinning.
+//! A connection beyond the client limit gets a few seconds to identify itself as another node with
+//! the handshake of a peer stream, so clients can never lock out peers. Beyond the reserve for
+//! peers, a connection is closed immediately, and its client retries later or elsewhere. Keepalives
+//! start only after the HTTP/2 preface, so a connection that does not send it is closed after
+//! [`FIRST_BYTES`]. If `accept` fails, usually for lack of descriptors, the listener backs off.
 
 #[cfg(test)]
 #[path = "incoming_tests.rs"]
@@ -30,18 +29,18 @@ use super::caller::{Caller, ConnectionCounts};
 use super::transport::{ByteStream, Transport};
 use crate::node::security::Security;
 
-/// Connections beyond the bound that only other processes of the cluster may use.
+/// Connections beyond the client limit that only other nodes of the cluster may use.
 pub(super) const RESERVED_FOR_PEERS: usize = 256;
-/// How long a connection may take to its first bytes, [`PREFACE`] of them.
+/// Time limit for receiving the first [`PREFACE`] bytes.
 const FIRST_BYTES: Duration = Duration::from_secs(10);
-/// What every HTTP/2 connection begins with, in bytes.
+/// Length of the HTTP/2 connection preface.
 const PREFACE: usize = 24;
-/// How long a connection beyond the bound may take to prove that it is a peer.
+/// Time limit for a connection beyond the client limit to identify itself as a peer.
 const PROOF: Duration = Duration::from_secs(3);
-/// Pause after an accept that failed.
+/// Delay after a failed accept.
 const AFTER_ERROR: Duration = Duration::from_millis(100);
 
-/// What a listener allows.
+/// The limits of a listener.
 #[derive(Debug, Clone, Copy)]
 pub struct ListenerLimits {
     connections: usize,
@@ -51,12 +50,12 @@ pub struct ListenerLimits {
 }
 
 impl ListenerLimits {
-    /// For the address of clients and peers: so many connections of clients.
+    /// Returns the limits of the gRPC listener, which allows `connections` client connections.
     pub fn serving(connections: usize) -> Self {
         Self { connections, reserved: RESERVED_FOR_PEERS, silence: None, is_grpc: true }
     }
 
-    /// For the status pages: few, and closed after half a minute without a word.
+    /// Returns the limits of the status listener: 64 connections, closed after 30 s of idleness.
     pub fn pages() -> Self {
         Self {
             connections: 64,
@@ -67,7 +66,7 @@ impl ListenerLimits {
     }
 }
 
-/// Connections as they come in. See the module.
+/// A stream of accepted connections that enforces [`ListenerLimits`].
 pub struct Incoming {
     listener: TcpListener,
     bounds: ListenerLimits,
@@ -78,10 +77,10 @@ pub struct Incoming {
 }
 
 impl Incoming {
-    /// Takes connections from `listener`. Needs a runtime.
+    /// Wraps `listener`. Must be called in a Tokio runtime.
     ///
     /// # Errors
-    /// The runtime cannot watch the socket.
+    /// The socket cannot be registered with the runtime.
     pub fn new(
         listener: std::net::TcpListener,
         bounds: ListenerLimits,
@@ -92,18 +91,18 @@ impl Incoming {
         Ok(Self { listener, bounds, counts, accepting, security: Arc::clone(security), refused: 0 })
     }
 
-    /// How many connections are open, kept up to date.
+    /// Returns the live count of open connections.
     pub fn open(&self) -> Arc<AtomicUsize> {
         Arc::clone(&self.counts.open)
     }
 
-    /// The next connection; `None` where it had to be refused.
+    /// Admits a connection, or closes it and returns `None` if a limit is reached.
     fn admit(&mut self, stream: TcpStream, from: SocketAddr) -> Option<Connection> {
         let open = self.counts.open.load(Ordering::Relaxed);
         let clients = open.saturating_sub(self.counts.peers.load(Ordering::Relaxed));
         let ListenerLimits { connections, reserved, silence, is_grpc } = self.bounds;
         let on_probation = clients >= connections;
-        // The status pages are few, and needed most then.
+        // Status connections are exempt: they are few, and most needed when descriptors run out.
         let lacks_descriptors = is_grpc && super::descriptors::is_among_the_last(&stream);
         if lacks_descriptors || open >= connections.saturating_add(reserved) {
             self.refused += 1;
@@ -113,7 +112,7 @@ impl Incoming {
                     connections,
                     refused,
                     lacks_descriptors,
-                    "closed a connection beyond the bound"
+                    "rejected a connection: limit reached"
                 );
             }
             return None;
@@ -144,7 +143,7 @@ impl Stream for Incoming {
 }
 
 impl Incoming {
-    /// The next connection, with where it comes from.
+    /// Returns the next connection and its remote address.
     pub async fn next(&mut self) -> (Connection, SocketAddr) {
         std::future::poll_fn(|cx| self.poll_connection(cx)).await
     }
@@ -159,16 +158,16 @@ impl Incoming {
         }
     }
 
-    /// Where it listens.
+    /// Returns the listening address.
     ///
     /// # Errors
-    /// The system does not say.
+    /// The OS cannot report it.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         self.listener.local_addr()
     }
 }
 
-/// Accepts, and pauses after what failed.
+/// Accepts connections, and backs off after an error.
 #[derive(Default)]
 struct Accepting {
     pause: Option<Pin<Box<Sleep>>>,
@@ -201,18 +200,18 @@ impl Accepting {
     }
 }
 
-/// What a connection owes before its deadline.
+/// The input that a connection must deliver before its deadline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Awaited {
-    /// So many more bytes.
+    /// This many more bytes of the preface.
     Bytes(usize),
-    /// That it is a peer.
+    /// The handshake that identifies it as a peer.
     Proof,
     /// Nothing.
     Nothing,
 }
 
-/// One connection; counted as long as it lives.
+/// An accepted connection. It counts against the limits until it is dropped.
 pub struct Connection {
     transport: Transport,
     caller: Caller,
@@ -222,10 +221,10 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Something was read.
+    /// Updates the deadline after `bytes` were read.
     fn heard(&mut self, bytes: usize) {
         match self.awaited {
-            // Whoever is only going to be refused keeps its first deadline.
+            // An unauthenticated caller will be rejected anyway, so it keeps its first deadline.
             Awaited::Bytes(_) if self.caller.is_stranger() => return,
             Awaited::Bytes(missing) if missing > bytes => {
                 self.awaited = Awaited::Bytes(missing - bytes);
@@ -242,7 +241,8 @@ impl Connection {
         }
     }
 
-    /// The stream, unless it is late: also for who stalls its handshake, or does not read.
+    /// Returns the stream, or a timeout error. This also covers a client that stalls the TLS
+    /// handshake or does not read.
     fn poll_stream(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Pin<&mut dyn ByteStream>>> {
         if self.is_late(cx) || self.caller.is_disconnected(cx.waker()) {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
@@ -250,7 +250,7 @@ impl Connection {
         self.transport.poll_open(cx)
     }
 
-    /// True once it owes what it has not given in time.
+    /// Returns true if the connection's deadline has passed.
     fn is_late(&mut self, cx: &mut Context<'_>) -> bool {
         if self.awaited == Awaited::Proof && self.caller.proved() {
             self.awaited = Awaited::Nothing;

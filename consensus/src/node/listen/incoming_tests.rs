@@ -1,4 +1,4 @@
-//! Connections: bounded, closed where nobody speaks, and never in the way of peers.
+//! Tests connection limits, timeouts, and the reserve for peers.
 
 #![allow(clippy::unwrap_used)]
 
@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use super::*;
 use crate::node::listen::bind;
 
-/// Nothing here takes this long.
+/// A timeout that no passing test reaches.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 fn listen(connections: usize, reserved: usize) -> (Incoming, SocketAddr) {
@@ -20,7 +20,7 @@ fn listen(connections: usize, reserved: usize) -> (Incoming, SocketAddr) {
     (Incoming::new(listener, bounds, &Arc::default()).unwrap(), address)
 }
 
-/// Both ends of a new connection.
+/// Returns both ends of a new connection.
 async fn pair(incoming: &mut Incoming, address: SocketAddr) -> (TcpStream, Connection) {
     let (client, (server, _)) = tokio::join!(TcpStream::connect(address), incoming.next());
     (client.unwrap(), server)
@@ -66,7 +66,7 @@ async fn clients_cannot_lock_peers_out() {
     let mut third = TcpStream::connect(address).await.unwrap();
     let closed = async {
         tokio::select! {
-            _ = incoming.next() => panic!("there is no place left"),
+            _ = incoming.next() => panic!("accepted a connection beyond the limit"),
             read = third.read_u8() => read,
         }
     };
@@ -77,7 +77,7 @@ async fn clients_cannot_lock_peers_out() {
     drop(peer);
     tokio::time::resume();
 
-    // One that does not prove it has to go.
+    // A connection that does not identify itself as a peer is closed.
     let (_other, mut other) = pair(&mut incoming, address).await;
     assert_eq!(open.load(Ordering::Relaxed), 2);
     tokio::time::pause();

@@ -1,8 +1,7 @@
-//! The listening sockets of a process: addresses checked before anything is opened, descriptors
-//! enough for all that is promised, connections bounded.
+//! Listening sockets: address validation, the file descriptor limit, and connection limits.
 //!
-//! Both roles listen the same way, on two sockets each: one for clients and for the other
-//! processes of the cluster, one for the status pages.
+//! Stores and placement members both listen on two sockets: one for gRPC from clients and other
+//! nodes, and one for the status pages.
 
 mod address;
 mod caller;

@@ -1,7 +1,7 @@
-//! The bytes of a connection, with TLS or without: its first byte tells which.
+//! A connection's byte stream. The first byte determines whether it is TLS or plaintext.
 //!
-//! The handshake is driven by the first read or write, so it runs in the connection's own task, under
-//! its deadline and within the listener's bound. Nobody who is slow holds up accepting.
+//! The first read or write drives the TLS handshake, so it runs in the connection's own task, under
+//! its deadline and within the listener's limit. A slow client cannot block the accept loop.
 
 use std::io;
 use std::pin::Pin;
@@ -18,14 +18,14 @@ use tokio_rustls::rustls::ServerConfig;
 
 use super::Caller;
 
-/// The type of TLS's first record. No request of HTTP begins so.
+/// The record type of a TLS handshake. No HTTP request starts with this byte.
 const HANDSHAKE: u8 = 0x16;
 
 pub(super) trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
 
-/// See the module.
+/// A connection before, after, or having failed its handshake.
 pub(super) enum Transport {
     Opening(BoxFuture<'static, io::Result<Box<dyn ByteStream>>>),
     Open(Box<dyn ByteStream>),
@@ -33,7 +33,7 @@ pub(super) enum Transport {
 }
 
 impl Transport {
-    /// The caller is identified before any byte comes out of it.
+    /// Wraps a socket. `caller` is identified before any application byte is read.
     pub(super) fn new(stream: TcpStream, tls: Option<Arc<ServerConfig>>, caller: &Caller) -> Self {
         match tls {
             Some(tls) => Self::Opening(Box::pin(open(stream, tls, caller.clone()))),
@@ -44,7 +44,7 @@ impl Transport {
         }
     }
 
-    /// The stream, once the handshake is over.
+    /// Drives the handshake, then returns the stream.
     pub(super) fn poll_open(
         &mut self,
         cx: &mut Context<'_>,
@@ -88,7 +88,7 @@ async fn open(
         }
         Err((error, mut stream)) => {
             security.handshake_failed(&caller, &error);
-            // Closing with bytes unread would reset the connection, and lose the alert that says why.
+            // Closing with unread bytes would reset the connection and lose the TLS alert.
             tokio::io::copy_buf(&mut stream, &mut tokio::io::sink()).await?;
             Err(error)
         }

@@ -1,4 +1,4 @@
-//! The machine in numbers, the same for both roles.
+//! Host metrics, common to stores and placement members.
 
 use std::sync::atomic::Ordering;
 
@@ -9,7 +9,7 @@ use crate::node::clock;
 use crate::node::status::Exposition;
 
 impl Monitor {
-    /// Writes its metrics.
+    /// Writes the host metrics to `page`.
     pub fn write(&self, page: &mut Exposition) {
         let name = "quorate_build_info";
         page.family(name, "gauge", "Always 1; the labels identify the program.");
@@ -22,7 +22,7 @@ impl Monitor {
         page.family(
             name,
             "gauge",
-            "1 while it holds: disk-full, disk-stalled, descriptors-low, data-damaged.",
+            "1 while the condition is active: disk-full, disk-stalled, descriptors-low, data-damaged.",
         );
         for kind in ConditionKind::ALL {
             page.sample(name, &[("kind", kind.name())], u8::from(detector.holds(kind)));
@@ -30,19 +30,19 @@ impl Monitor {
         let space = detector.last().space.unwrap_or_default();
         let descriptors = detector.last().descriptors.unwrap_or_default();
         for (name, help, value) in [
-            ("quorate_disk_capacity_bytes", "Size of the data folder's disk.", space.capacity),
-            ("quorate_disk_available_bytes", "What is free there.", space.available),
-            ("quorate_disk_reserve_bytes", "With less free the disk is full.", detector.reserve()),
+            ("quorate_disk_capacity_bytes", "Size of the data disk.", space.capacity),
+            ("quorate_disk_available_bytes", "Free space on the data disk.", space.available),
+            ("quorate_disk_reserve_bytes", "Free space below which the disk is full.", detector.reserve()),
             ("process_open_fds", "File descriptors in use.", descriptors.open),
-            ("process_max_fds", "File descriptors allowed.", descriptors.limit),
+            ("process_max_fds", "Limit on open file descriptors.", descriptors.limit),
         ] {
             page.single(name, "gauge", help, value);
         }
-        let help = "The wall clock, since the Unix epoch.";
+        let help = "Wall clock time in seconds since the Unix epoch.";
         page.single("quorate_clock_seconds", "gauge", help, clock::wall_clock().as_secs_f64());
-        let help = "Steps of the wall clock by half a second or more.";
+        let help = "Wall clock jumps of half a second or more.";
         page.single("quorate_clock_jumps_total", "counter", help, detector.clock_jumps);
-        let help = "Times that the process did not run for ten seconds or more.";
+        let help = "Process pauses of ten seconds or more.";
         page.single("quorate_pauses_total", "counter", help, detector.pauses);
         for (name, help, count) in [
             ("quorate_scrub_bytes_total", "Bytes of SST files verified.", &self.scrubbed_bytes),

@@ -1,7 +1,7 @@
-//! Watches the machine under a node, for all who act on its [conditions](crate::conditions).
+//! Monitors the host of a node and exposes its [conditions](crate::conditions).
 //!
-//! A full disk also travels in the beats: leaders hear of a full follower within a moment, with or without
-//! placement (`docs/adr/0052-full-disks.md`).
+//! Liveness heartbeats also carry the disk-full state, so leaders learn of a full follower quickly
+//! and without placement (`docs/adr/0052-full-disks.md`).
 
 mod metrics;
 mod report;
@@ -21,14 +21,15 @@ use super::links::NodeIdentity;
 use crate::conditions::{ConditionKind, FaultDetector, FullDisks, MachineSample};
 use crate::time::Instant;
 
-/// See the module. Finds nothing wrong here before [`Node::watch_machine`](super::Node::watch_machine).
+/// The health state of a node's host. Sampling starts with
+/// [`Node::watch_machine`](super::Node::watch_machine).
 pub struct Monitor {
     identity: NodeIdentity,
     folder: OnceLock<PathBuf>,
     checks: OnceLock<Arc<LocalChecks>>,
     detector: Mutex<FaultDetector>,
     full: Mutex<FullDisks>,
-    /// Copies for the path of requests, which takes no lock while all is well.
+    /// Cached flags, so that the request path takes no lock on a healthy node.
     any_full: AtomicBool,
     stalled: AtomicBool,
     scrubbed_bytes: AtomicU64,
@@ -50,17 +51,17 @@ impl Monitor {
         }
     }
 
-    /// True while the disk here does not answer.
+    /// Returns true while the local disk is stalled.
     pub fn is_stalled(&self) -> bool {
         self.stalled.load(Ordering::Relaxed)
     }
 
-    /// True while the disk here is full.
+    /// Returns true while the local disk is full.
     pub fn is_full(&self) -> bool {
         self.full_nodes().contains(&self.identity.node)
     }
 
-    /// Processes whose disks are full, among this one and those that share a group with it.
+    /// Returns the nodes with a full disk, among this one and those that share a group with it.
     pub fn full_nodes(&self) -> Vec<NodeId> {
         match self.any_full.load(Ordering::Relaxed) {
             true => self.full.lock().nodes(),
@@ -68,19 +69,19 @@ impl Monitor {
         }
     }
 
-    /// Whether a file of so many bytes may come in.
+    /// Checks that the disk has space to receive a file of `bytes`.
     ///
     /// # Errors
-    /// Why not, for the sender.
+    /// The reason, for the sender.
     pub fn admit(&self, bytes: u64) -> Result<(), String> {
         if self.detector.lock().has_room_for(bytes) {
             return Ok(());
         }
         let mib = bytes.div_ceil(1 << 20);
-        Err(format!("the receiver's disk has no room for {mib} MiB beside its reserve"))
+        Err(format!("the receiver's disk has no room for {mib} MiB above its reserve"))
     }
 
-    /// Logs something, and makes an event of it. The text follows this process's name.
+    /// Logs `text` and reports it as a cluster event, in which it follows this process's name.
     pub fn tell(&self, level: Level, kind: &str, text: String) {
         self.detector.lock().tell(level, kind, text);
     }
@@ -95,7 +96,7 @@ impl Monitor {
         assert!(self.checks.set(checks).is_ok(), "a node has one consistency service");
     }
 
-    /// A process says whether its disk is full.
+    /// Records whether a node reports its disk as full.
     pub(super) fn heard(&self, node: NodeId, is_full: bool, now: Instant) {
         let mut full = self.full.lock();
         full.heard(node, is_full, now);

@@ -1,5 +1,5 @@
-//! Tells placement. The way there is the role's: `send` fills in whose report it is, and says whether
-//! the leader took it.
+//! Reports conditions and incidents to placement. The caller supplies `send`, which fills in the
+//! reporter's role and returns whether placement's leader accepted the report.
 
 use std::fs;
 use std::io::Read as _;
@@ -12,19 +12,19 @@ use super::Monitor;
 use crate::engine::EngineError;
 use crate::node::background;
 
-/// Between two reports.
+/// Interval between reports.
 const EVERY: Duration = Duration::from_secs(1);
-/// How long a process that has to end tries to say why: enough for placement to elect another leader.
+/// How long a failing process tries to report the cause. Covers a placement leader election.
 const LAST_WORDS: Duration = Duration::from_secs(3);
-/// Between two of those attempts.
+/// Delay between those attempts.
 const AGAIN: Duration = Duration::from_millis(200);
-/// In the data folder: why the last process ended, where placement did not hear of it.
+/// The file in the data directory that keeps a failure that could not be reported to placement.
 const FAILURE_FILE: &str = "FAILURE";
-/// Bytes that are read of it.
+/// Maximum number of bytes read from that file.
 const FAILURE_BYTES: u64 = 1_024;
 
 impl Monitor {
-    /// Reports whenever there is something to tell. Never ends.
+    /// Reports periodically while there are conditions or incidents. Never returns.
     pub async fn keep_reporting<F: Future<Output = bool>>(
         &self,
         send: impl Fn(ConditionReport) -> F,
@@ -35,7 +35,8 @@ impl Monitor {
         }
     }
 
-    /// Tells why this process ends, or leaves that to the next one. Takes a few seconds at most.
+    /// Reports why this process is stopping, or saves that for the next run. Takes a few seconds at
+    /// most.
     pub async fn report_failure<F: Future<Output = bool>>(
         &self,
         error: &EngineError,
@@ -51,19 +52,19 @@ impl Monitor {
         if timeout(LAST_WORDS, telling).await.is_err()
             && let Some(file) = self.folder.get().map(|folder| folder.join(FAILURE_FILE))
         {
-            // This disk may well refuse it, or hang; the reason is in the log, too.
+            // The write may fail or hang on this disk. The reason is also in the log.
             let _ = timeout(EVERY, background::spawn("failure", || fs::write(file, reason))).await;
         }
     }
 
-    /// Takes over what the last process has left to be told.
+    /// Queues the failure that the previous run saved, if any.
     pub(super) fn recall_failure(&self) {
         let Some(path) = self.folder.get().map(|folder| folder.join(FAILURE_FILE)) else { return };
         let Ok(file) = fs::File::open(&path) else { return };
         let mut bytes = Vec::new();
         let reason = match file.take(FAILURE_BYTES).read_to_end(&mut bytes) {
-            // A full disk may have room for a name and none for the words.
-            Ok(0) | Err(_) => "its storage failed; its log says how".to_owned(),
+            // On a full disk the file may exist but be empty.
+            Ok(0) | Err(_) => "its storage failed; see its log for details".to_owned(),
             Ok(_) => String::from_utf8_lossy(&bytes).replace(char::is_control, " "),
         };
         self.detector.lock().had_failed(&reason);
@@ -72,7 +73,7 @@ impl Monitor {
         }
     }
 
-    /// True where placement knows all there is to tell.
+    /// Sends one report if needed. Returns true if nothing remains to be reported.
     async fn report<F: Future<Output = bool>>(&self, send: &impl Fn(ConditionReport) -> F) -> bool {
         let (mut conditions, incidents) = {
             let detector = self.detector.lock();

@@ -1,4 +1,4 @@
-//! Takes the samples. Whatever touches the disk has a thread of its own: it may never return.
+//! Samples the host. Calls that touch the disk run on their own threads, because they may hang.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,21 +14,21 @@ use crate::engine::{Engine, space};
 use crate::node::{Node, background, clock, listen};
 use crate::time::Instant;
 
-/// Two clocks that were read further apart than this are not compared.
+/// The two clocks are compared only if both were read within this time.
 const AT_ONCE: Duration = Duration::from_millis(50);
 /// Interval between calls of [`Engine::maintain`], and between rounds of compactions on a full disk.
 const MAINTAIN_EVERY: Duration = Duration::from_secs(3);
-/// Descriptors are counted with one sample in so many: older kernels have to list them.
+/// Descriptors are counted in one of this many samples, because older kernels must list them.
 const COUNT_EVERY: u64 = 4;
 
 impl<T> Node<T> {
-    /// What is known of the machine.
+    /// Returns the host monitor.
     pub fn monitor(&self) -> &Arc<Monitor> {
         &self.monitor
     }
 
-    /// Watches the machine for as long as the workers run. `reserve`: bytes that are to stay free on
-    /// the disk of the engine's `folder`. Called once, in a runtime.
+    /// Monitors the host for as long as the workers run. `reserve` is the number of bytes to keep
+    /// free on the disk of the engine's directory. Call it once, in a Tokio runtime.
     ///
     /// # Errors
     /// A thread cannot be started.
@@ -42,7 +42,7 @@ impl<T> Node<T> {
         *monitor.detector.lock() = FaultDetector::new(reserve);
         let folder = monitor.folder.get_or_init(|| folder.to_owned()).clone();
         monitor.recall_failure();
-        // Before anything is served.
+        // Take the first sample before any request is served.
         let first = probe(&folder, 0);
         monitor.observe(with_clocks(first));
         let (probes, probed) = watch::channel(first);

@@ -1,5 +1,5 @@
-//! What a process tells of those who call it. What repeats itself is told once a minute: a restore makes
-//! thousands of calls, and whoever is refused must not be able to fill a disk.
+//! The audit log. Identical records are logged once a minute: a restore makes thousands of calls,
+//! and a denied caller must not be able to fill the disk.
 
 use std::collections::BTreeSet;
 use std::sync::{OnceLock, Weak};
@@ -15,7 +15,7 @@ use crate::node::{Counter, Monitor, clock};
 use crate::time::Instant;
 
 const WINDOW: Duration = Duration::from_secs(60);
-/// Callers whose refusals are logged in one window; the others are only counted.
+/// Maximum number of callers whose denials are logged in one window. The rest are only counted.
 const MAX_REFUSED: usize = 100;
 
 #[derive(Debug, Default)]
@@ -43,7 +43,7 @@ impl RecentlyTold {
 }
 
 impl Security {
-    /// A request was refused.
+    /// Counts and logs a denied request.
     pub fn denied(&self, caller: &Caller, denial: &AccessDenial) {
         if *denial == AccessDenial::Pending {
             return;
@@ -62,14 +62,14 @@ impl Security {
         }
     }
 
-    /// An administrator's call was let in.
+    /// Records an authorized administrative call, at most once per window.
     pub(super) fn called(&self, caller: &Caller, call: &str) {
         if self.audit.calls.lock().is_new(format!("{call} {caller}"), usize::MAX) {
             self.record(caller, call);
         }
     }
 
-    /// An administrator has asked for something.
+    /// Records an administrative action.
     pub(in crate::node) fn record(&self, caller: &Caller, act: &str) {
         tracing::info!(target: "audit", %caller, act);
         if *caller.principal() != Principal::Plain {
@@ -77,7 +77,7 @@ impl Security {
         }
     }
 
-    /// Makes an event of the cluster; the text follows this process's name.
+    /// Reports `text` as a cluster event, in which it follows this process's name.
     pub(super) fn tell(&self, level: Level, kind: &str, text: String) {
         match self.audit.monitor.get().and_then(Weak::upgrade) {
             Some(monitor) => monitor.tell(level, kind, text),

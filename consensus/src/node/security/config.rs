@@ -1,25 +1,25 @@
-//! The section `tls` of a store's and of a member's settings.
+//! The `tls` settings of a store or a placement member.
 
 use quorate_proto::tls::{NODE_NAME, TlsFiles};
 use serde::{Deserialize, Serialize};
 
-/// What each key means.
+/// The description of each setting.
 pub const TLS_HELP: [(&str, &str); 6] = [
-    ("tls.ca", "PEM file of the authorities that are trusted (empty: no TLS)"),
-    ("tls.cert", "PEM file of this node's certificate; read again when it changes"),
-    ("tls.key", "PEM file of its private key"),
+    ("tls.ca", "PEM file of the trusted certificate authorities (empty: no TLS)"),
+    ("tls.cert", "PEM file of this node's certificate; reloaded when it changes"),
+    ("tls.key", "PEM file of this node's private key"),
     (
         "tls.mode",
-        "require; or, to serve plain connections too, prefer (dials with TLS) or allow (without)",
+        "require (TLS only), prefer (accept both, dial TLS) or allow (accept both, dial plaintext)",
     ),
-    ("tls.client_auth", "require, or optional: a client without a certificate is named anonymous"),
-    ("tls.node_names", "names in a certificate that make it a node's"),
+    ("tls.client_auth", "require, or optional: a client without a certificate counts as anonymous"),
+    ("tls.node_names", "certificate names that identify a cluster node"),
 ];
 
-/// See [`TLS_HELP`].
+/// The TLS settings. [`TLS_HELP`] describes each field.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-#[allow(missing_docs, reason = "the help says it")]
+#[allow(missing_docs, reason = "described in TLS_HELP")]
 pub struct TlsConfig {
     pub ca: String,
     pub cert: String,
@@ -29,15 +29,15 @@ pub struct TlsConfig {
     pub node_names: Vec<String>,
 }
 
-/// The steps by which TLS is switched on. Processes that are one step apart work together.
+/// The stages of a rolling switch to TLS. Processes in adjacent stages interoperate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum TlsMode {
-    /// Serves both, dials without TLS.
+    /// Accepts TLS and plaintext; dials in plaintext.
     Allow,
-    /// Serves both, dials with TLS.
+    /// Accepts TLS and plaintext; dials with TLS.
     Prefer,
-    /// TLS alone.
+    /// Accepts and dials only TLS.
     Require,
 }
 
@@ -51,13 +51,13 @@ impl TlsMode {
     }
 }
 
-/// Whether clients have to show a certificate. Nodes always do.
+/// Whether clients must present a certificate. Nodes always must.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ClientAuth {
     /// Mutual TLS.
     Require,
-    /// One that is shown is verified.
+    /// A certificate is optional, but is verified if presented.
     Optional,
 }
 
@@ -75,7 +75,7 @@ impl Default for TlsConfig {
 }
 
 impl TlsConfig {
-    /// `None` without TLS.
+    /// Returns the configured files, or `None` if TLS is off.
     pub(super) fn files(&self) -> Result<Option<TlsFiles>, String> {
         match [&self.ca, &self.cert, &self.key].map(String::is_empty) {
             [true, true, true] => Ok(None),

@@ -1,4 +1,4 @@
-//! The check in front of all services and pages: nothing of a request is decoded before it.
+//! The authorization layer for all gRPC services and pages. It runs before a request is decoded.
 
 use std::future::{Ready, ready};
 use std::task::{Context, Poll};
@@ -15,12 +15,12 @@ use tower::layer::{LayerFn, layer_fn};
 
 use crate::node::listen::Caller;
 
-/// Services of gRPC that only those reach who may.
+/// Wraps gRPC services so that only authorized calls reach them.
 #[derive(Clone, Debug)]
 pub struct Authorized<S>(pub S);
 
 impl<S> Authorized<S> {
-    /// For a server's builder.
+    /// Returns the layer for a server builder.
     pub fn layer() -> LayerFn<fn(S) -> Self> {
         layer_fn(Self)
     }
@@ -48,7 +48,7 @@ impl<S: Service<Request<Body>, Response = Response<Body>>> Service<Request<Body>
 fn authorize_call(request: &Request<Body>) -> Result<(), Status> {
     let (caller, path) = (Caller::of(request.extensions())?, request.uri().path());
     let Some(requirement) = rpc_requirement(path) else {
-        // TiKV's clients try newer calls first, and fall back on this code alone.
+        // TiKV's clients try newer RPCs first, and fall back only on `UNIMPLEMENTED`.
         return caller
             .permissions()
             .check(Requirement::Node)
@@ -67,10 +67,10 @@ fn authorize_call(request: &Request<Body>) -> Result<(), Status> {
     Ok(())
 }
 
-/// Whether the page at `path` may be shown.
+/// Checks that the caller may view the page at `path`.
 ///
 /// # Errors
-/// The answer to give instead.
+/// The HTTP status and body of the denial.
 pub fn authorize_page(caller: &Caller, path: &str) -> Result<(), (StatusCode, String)> {
     let Some(requirement) = page_requirement(path) else {
         return caller

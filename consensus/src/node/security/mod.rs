@@ -1,5 +1,5 @@
-//! A process's side of TLS and roles: its certificates, the rules as it knows them, and the check in
-//! front of every call and page. What is allowed is decided in [`quorate_proto::access`].
+//! TLS and role-based access control in a server process: its certificates, its copy of the access
+//! rules, and the authorization layer. The policy itself is in [`quorate_proto::access`].
 
 mod audit;
 mod config;
@@ -22,7 +22,7 @@ use super::Counter;
 use super::status::Exposition;
 use audit::AuditLog;
 
-/// See the module. By default that of a process without TLS.
+/// The TLS and authorization state of a process. The default has no TLS.
 #[derive(Debug, Default)]
 pub struct Security {
     config: TlsConfig,
@@ -37,10 +37,10 @@ pub struct Security {
 }
 
 impl Security {
-    /// Of a process that listens at those addresses.
+    /// Loads the certificates for a process that listens on these addresses.
     ///
     /// # Errors
-    /// A setting or a file that cannot be used.
+    /// A setting or a certificate file is invalid.
     pub fn open(
         config: &TlsConfig,
         listening: impl IntoIterator<Item = SocketAddr>,
@@ -51,7 +51,7 @@ impl Security {
         let mut security = Self { config: config.clone(), certificates, ..Self::default() };
         for address in listening {
             if !security.requires_tls() && !address.ip().to_canonical().is_loopback() {
-                tracing::warn!(%address, "listens beyond loopback without requiring TLS: it serves whoever reaches it; \
+                tracing::warn!(%address, "listens beyond loopback without requiring TLS: any host that can connect has access; \
                      see `quorate cert --help`");
                 security.exposed.push(address.to_string());
             }
@@ -59,32 +59,32 @@ impl Security {
         Ok(Arc::new(security))
     }
 
-    /// Others dial this process at `HOST:PORT`.
+    /// Registers the `HOST:PORT` at which others connect to this process.
     ///
     /// # Errors
-    /// Its certificate lacks the host.
+    /// The certificate does not cover the host.
     pub fn advertise(&self, address: &str) -> Result<(), String> {
         let checked = self.certificates().map_or(Ok(()), |own| own.advertise(address));
         checked.map_err(|error| error.to_string())
     }
 
-    /// How this process reaches the others.
+    /// Returns the dialer for connections to other nodes.
     pub fn dialer(&self) -> Dialer {
         let own = self.certificates.clone().filter(|_| self.config.mode != TlsMode::Allow);
         own.map(Dialer::from).unwrap_or_default()
     }
 
-    /// True where nothing is served without TLS.
+    /// Returns true if plaintext connections are rejected.
     pub fn requires_tls(&self) -> bool {
         self.certificates.is_some() && self.config.mode == TlsMode::Require
     }
 
-    /// The revision of the rules in force, once there are any or there are known to be none.
+    /// Returns the revision of the enforced rules, or `None` if the rules are not loaded yet.
     pub fn rules_revision(&self) -> Option<u64> {
         self.rules.read().as_ref().map(|rules| rules.revision())
     }
 
-    /// Enforces those rules from now on, unless newer ones are known.
+    /// Starts enforcing `rules`, unless a newer revision is already known.
     pub fn enforce(&self, rules: &Arc<AccessRules>) {
         let mut known = self.rules.write();
         if known.as_ref().is_none_or(|known| known.revision() < rules.revision()) {
@@ -93,7 +93,7 @@ impl Security {
         }
     }
 
-    /// For `quorate status`.
+    /// Returns the state that `quorate status` shows.
     pub fn status(&self) -> TransportStatus {
         TransportStatus {
             process: String::new(),
@@ -109,7 +109,7 @@ impl Security {
         self.certificates.as_deref()
     }
 
-    /// Changes whenever the rules do.
+    /// Returns a counter that changes whenever the rules do.
     pub(super) fn generation(&self) -> u64 {
         self.generation.load(Ordering::Acquire)
     }
@@ -118,7 +118,7 @@ impl Security {
         Permissions::new(who, self.rules.read().as_deref())
     }
 
-    /// Who has finished a handshake, in which that certificate was verified.
+    /// Derives the principal from the certificate that a TLS handshake has verified, if any.
     pub(super) fn identify(&self, certificate: Option<&[u8]>) -> Principal {
         match (certificate.and_then(CertificateInfo::parse), self.config.client_auth) {
             (Some(info), _) if info.is_named(&self.config.node_names) => Principal::Node,
@@ -145,19 +145,19 @@ impl Security {
         page.single(
             "quorate_tls_certificate_expiry_timestamp_seconds",
             "gauge",
-            "When the certificate in use, or its authority, expires; 0 without TLS.",
+            "Expiry time of the certificate in use or of its CA; 0 without TLS.",
             status.expires_ms / 1_000,
         );
         page.single(
             "quorate_tls_reload_failing",
             "gauge",
-            "1 while the certificate files do not load and the old ones stay in use.",
+            "1 while the certificate files fail to load and the old certificates stay in use.",
             u8::from(!status.reload_error.is_empty()),
         );
         page.single(
             "quorate_tls_handshake_failures_total",
             "counter",
-            "Handshakes of incoming connections that failed.",
+            "Failed TLS handshakes of incoming connections.",
             self.failed_handshakes.get(),
         );
         page.single(
@@ -169,7 +169,7 @@ impl Security {
         page.single(
             "quorate_access_denied_total",
             "counter",
-            "Requests refused for want of TLS, a certificate or a role.",
+            "Requests denied for lack of TLS, a certificate or a role.",
             self.audit.denied.get(),
         );
     }

@@ -1,4 +1,4 @@
-//! Keeps a node's certificates up to date, for all its ports and all that it dials.
+//! Reloads a node's certificates, for all its listeners and outgoing connections.
 
 use std::sync::Arc;
 
@@ -9,12 +9,12 @@ use super::Security;
 use crate::node::Monitor;
 
 impl Security {
-    /// From now on, what happens here becomes events of the cluster.
+    /// Starts reporting audit and certificate events through `monitor`.
     pub fn report_to(&self, monitor: &Arc<Monitor>) {
         self.audit.monitor.get_or_init(|| Arc::downgrade(monitor));
     }
 
-    /// Reads the files again and again, for as long as anybody has this. Needs a runtime.
+    /// Polls the certificate files until `self` is dropped. Must be called in a Tokio runtime.
     pub fn watch_files(self: &Arc<Self>) {
         let Some(certificates) = self.certificates.clone() else { return };
         let this = Arc::downgrade(self);
@@ -52,7 +52,7 @@ impl Security {
                     );
                 }
             }
-            // A certificate and its key are not replaced in one step.
+            // Ignore a first failure: a certificate and its key are not replaced atomically.
             (ReloadOutcome::Unchanged | ReloadOutcome::Reloaded, ReloadOutcome::Failed(_)) => {}
         }
     }

@@ -4,7 +4,7 @@ use std::fmt::{Display, Write as _};
 
 use crate::node::usage;
 
-/// The page, built line by line.
+/// Builds a metrics page line by line.
 #[derive(Debug, Default)]
 pub struct Exposition {
     text: String,
@@ -17,7 +17,7 @@ impl Exposition {
         let _ = writeln!(self.text, "# HELP {name} {help}\n# TYPE {name} {kind}");
     }
 
-    /// One value of a family.
+    /// Adds one sample to the current family.
     pub fn sample(&mut self, name: &str, labels: &[(&str, &str)], value: impl Display) {
         self.text.push_str(name);
         for (at, (label, text)) in labels.iter().enumerate() {
@@ -31,13 +31,13 @@ impl Exposition {
         let _ = writeln!(self.text, " {value}");
     }
 
-    /// A family of one value.
+    /// Adds a family with a single unlabelled sample.
     pub fn single(&mut self, name: &str, kind: &str, help: &str, value: impl Display) {
         self.family(name, kind, help);
         self.sample(name, &[], value);
     }
 
-    /// What the process uses, under Prometheus's usual names.
+    /// Adds the standard Prometheus metrics for the process's CPU and memory.
     pub(super) fn process(&mut self) {
         let cpu = usage::processor_time().as_secs_f64();
         self.single("process_cpu_seconds_total", "counter", "CPU time used.", cpu);
@@ -46,7 +46,7 @@ impl Exposition {
         }
     }
 
-    /// The page.
+    /// Returns the text of the page.
     pub fn finish(self) -> String {
         self.text
     }

@@ -1,4 +1,4 @@
-//! The standard health service of gRPC: `SERVING` until the process is told to end.
+//! The standard gRPC health service. It reports `SERVING` until shutdown begins.
 
 use std::pin::Pin;
 
@@ -9,7 +9,7 @@ use quorate_proto::wire::health::{HealthCheckRequest, HealthCheckResponse};
 use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
-/// Tells who asks whether this process serves.
+/// Reports whether this process is serving.
 #[derive(Clone, Debug)]
 pub struct HealthService {
     services: &'static [&'static str],
@@ -17,8 +17,8 @@ pub struct HealthService {
 }
 
 impl HealthService {
-    /// Follows a switch; once that is dropped, those who watch it are told no more. `services` can
-    /// be asked for beside the empty name, which means the whole process.
+    /// Creates a service that reports the value of `serving`. Watch streams end when its sender is
+    /// dropped. Clients may query `services`, or the empty name for the whole process.
     pub fn new(services: &'static [&'static str], serving: watch::Receiver<bool>) -> Self {
         Self { services, serving }
     }
@@ -56,7 +56,7 @@ impl Health for HealthService {
         let mut serving = self.serving.clone();
         serving.mark_changed();
         let stream = futures::stream::unfold(serving, move |mut serving| async move {
-            // The switch has gone: so does the stream.
+            // End the stream once the sender is dropped.
             serving.changed().await.ok()?;
             let status = if known {
                 answer(*serving.borrow_and_update())

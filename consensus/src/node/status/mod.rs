@@ -1,5 +1,5 @@
-//! What a process tells of itself: status pages over HTTP, with metrics, and the health service of
-//! gRPC. Both roles tell it the same way; what is particular to one comes through [`StatusPages`].
+//! Status reporting: HTTP status pages, metrics, the gRPC health service and systemd notifications.
+//! Stores and placement members share this code and supply their contents through [`StatusPages`].
 
 mod exposition;
 mod health;

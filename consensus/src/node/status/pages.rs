@@ -18,18 +18,18 @@ use super::Exposition;
 use crate::node::listen::{Caller, Connection, Incoming, ListenerLimits};
 use crate::node::security::{Security, authorize_page};
 
-/// What a process tells about itself. Called in the network thread: must be quick.
+/// The contents of the status pages. Called on a network thread, so methods must be fast.
 pub trait StatusPages: Send + Sync + 'static {
-    /// All there is to know; with `regions` also about each region that this process hosts.
+    /// Returns the `/health` report. If `regions`, it includes each hosted region.
     fn health(&self, regions: bool) -> serde_json::Value;
-    /// Whether requests are served.
+    /// Checks whether the process is ready to serve requests.
     ///
     /// # Errors
-    /// Why not, for a person.
+    /// A human-readable reason why it is not.
     fn ready(&self) -> Result<(), String>;
-    /// Writes the metrics, but for those of the process itself.
+    /// Writes all metrics except the generic process and TLS ones.
     fn metrics(&self, page: &mut Exposition);
-    /// Further pages at the same address. Asked for once, on the runtime that serves them.
+    /// Returns additional routes. Called once, on the runtime that serves them.
     fn routes(&self) -> Router {
         Router::new()
     }
@@ -46,7 +46,7 @@ type SharedPages = Arc<dyn StatusPages>;
 /// Serves the pages until `stop` resolves, or the future is dropped.
 ///
 /// # Errors
-/// The runtime cannot watch the socket.
+/// The socket cannot be registered with the runtime.
 pub async fn serve_pages(
     listener: std::net::TcpListener,
     pages: Arc<dyn StatusPages>,
@@ -79,7 +79,7 @@ impl Connected<IncomingStream<'_, StatusListener>> for Caller {
     }
 }
 
-/// Bounded, and closed where nobody speaks.
+/// Adapts [`Incoming`], with its connection limit and idle timeout, to axum.
 struct StatusListener(Incoming);
 
 impl axum::serve::Listener for StatusListener {

@@ -1,8 +1,8 @@
-//! What systemd is told (`Type=notify`); nothing happens without `NOTIFY_SOCKET`.
+//! systemd notifications (`Type=notify`). Does nothing without `NOTIFY_SOCKET`.
 //!
-//! A start is over when the process serves, or when it has its folder and its ports and has waited
-//! [`GRACE`] for other processes. If it lasted until they came, machines that are started one after the
-//! other would wait for each other for good. The status line says which of the two it is.
+//! The process reports `READY` when it is serving, or when it has opened its data directory and
+//! ports and has waited [`GRACE`] for other processes. Waiting for them indefinitely would deadlock
+//! machines that are started one after another. The status line distinguishes the two cases.
 
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,19 +13,19 @@ use tokio::time::{Instant, sleep};
 
 /// Long enough for an election, and for placement to refuse a process.
 pub const GRACE: Duration = Duration::from_secs(5);
-/// Between two looks during the start, and later.
+/// Polling intervals during startup and afterwards.
 const LOOKS: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 
-/// The supervisor is one for the whole process.
+/// Set when shutdown begins. Global, because a process has one supervisor.
 static STOPPING: AtomicBool = AtomicBool::new(false);
 
-/// Keeps the supervisor informed of whether requests are served, or why not.
+/// Keeps systemd informed of whether the process is serving, and if not, why.
 pub async fn report(ready: impl Fn() -> Result<(), String>) -> Infallible {
     let is_supervised = std::env::var_os("NOTIFY_SOCKET").is_some();
     let (began, mut started, mut told) = (Instant::now(), false, String::new());
     while is_supervised && !STOPPING.load(Ordering::Relaxed) {
         let state = ready();
-        // Each line of a message is a command.
+        // A newline would start another field of the notification.
         let status = state.as_ref().err().map_or("serving", String::as_str).replace('\n', " ");
         if !started && (state.is_ok() || began.elapsed() >= GRACE) {
             started = true;
@@ -39,7 +39,7 @@ pub async fn report(ready: impl Fn() -> Result<(), String>) -> Infallible {
     std::future::pending().await
 }
 
-/// The process has begun to end.
+/// Notifies systemd that shutdown has begun.
 pub fn stopping() {
     STOPPING.store(true, Ordering::Relaxed);
     notify(&[NotifyState::Stopping, NotifyState::Status("handing leadership over")]);
@@ -47,6 +47,6 @@ pub fn stopping() {
 
 fn notify(states: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(states) {
-        tracing::warn!(%error, "the supervisor cannot be told; check NOTIFY_SOCKET");
+        tracing::warn!(%error, "cannot notify systemd; check NOTIFY_SOCKET");
     }
 }
