@@ -1,10 +1,11 @@
-//! What the storage engine costs on this machine: microseconds and CPU-microseconds per operation.
+//! Benchmarks the storage engine, in microseconds of wall time and CPU time per operation.
 //!
 //! ```text
 //! cargo run --release -p quorate-consensus --example engine_bench [name=value ...]
 //! ```
-//! Names: `seconds` per line, `pipelined` (0, 1), `log_prefix` (bytes), `recycled` (log files), `memtable` (MiB),
-//! `sync_bytes` (KiB), `dir` (where to put the data), `reads` (0: only writes). CPU time includes RocksDB's own threads.
+//! Names: `seconds` per line, `pipelined` (0, 1), `log_prefix` (bytes), `recycled` (WAL files),
+//! `memtable` (MiB), `sync_bytes` (KiB), `dir` (data directory), `reads` (0: only writes). CPU time
+//! includes RocksDB's own threads.
 //! Compare only lines of one run, or of runs that alternate.
 
 use std::collections::BTreeMap;
@@ -83,7 +84,7 @@ fn main() -> Result<(), Failure> {
             Ok(())
         })?;
         let mut from_disk = 0;
-        report.line(&format!("brief get, {place}"), 1, || {
+        report.line(&format!("non-blocking get, {place}"), 1, || {
             let key = data_key(draw(&mut random) % KEYS);
             let found = match engine.get_briefly(Cf::Data, &key) {
                 Err(EngineError::Incomplete) => {
@@ -126,7 +127,7 @@ fn main() -> Result<(), Failure> {
     Ok(())
 }
 
-/// Synced log batches of 16 while another thread applies unsynced batches of 16, as a store does.
+/// Measures synced log batches of 16 while another thread applies unsynced batches of 16.
 fn beside_an_applier(
     report: &mut Report,
     engine: &Arc<RocksEngine>,
@@ -158,7 +159,7 @@ struct Report {
 }
 
 impl Report {
-    /// Repeats `work`, which does `operations`, and prints what one of them costs.
+    /// Repeats `work`, which performs `operations` operations, and prints the cost of one.
     fn line(
         &mut self,
         name: &str,
@@ -187,7 +188,7 @@ impl Report {
     }
 }
 
-/// CPU time of all threads that are alive.
+/// Returns the total CPU time of all live threads.
 fn cpu_nanoseconds() -> Result<u64, Failure> {
     let mut sum = 0;
     for task in fs::read_dir("/proc/self/task")? {
@@ -197,7 +198,7 @@ fn cpu_nanoseconds() -> Result<u64, Failure> {
     Ok(sum)
 }
 
-/// Entries of 100 regions, and now and then a truncation.
+/// Builds a batch of log entries for 100 regions, with an occasional truncation.
 fn log_batch(next: &mut u64, entries: u64, value: &Bytes) -> WriteBatch {
     let mut batch = WriteBatch::with_capacity(entries as usize + 1);
     for _ in 0..entries {

@@ -1,11 +1,11 @@
-//! What consensus itself costs: three workers in one thread, without network, closed loop.
+//! Benchmarks consensus alone: three workers in one thread, in a closed loop without a network.
 //!
 //! `cargo run --release -p quorate-consensus --example multi_raft_bench -- [--rocks] [--groups N] [--value BYTES]`
 //!
-//! The first process leads all groups. In each round, a number of commands is spread over the
-//! groups, and everybody works until all are applied. Printed is CPU time for each command, by who
-//! spent it: the leader's worker, one follower's, and the engines (all three). The state
-//! machine does nothing. With `--rocks`, writes are synced as in production.
+//! The first node leads all groups. Each round spreads a batch of commands over the groups and runs
+//! until all are applied. The output is the CPU time per command of the leader's worker, of one
+//! follower's, and of all three engines. The state machine does nothing. With `--rocks`, writes are
+//! synced as in production.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,13 +20,13 @@ use quorate_consensus::view::GroupView;
 use quorate_proto::wire::peer::Envelope;
 use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Role, Term};
 
-/// As in the real processes.
+/// The allocator used in production.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const SECONDS: f64 = 2.0;
 
-/// CPU time of this thread, in seconds.
+/// Returns the CPU time of this thread, in seconds.
 fn cpu() -> f64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: the pointer is to a valid timespec that outlives the call.
@@ -50,7 +50,7 @@ struct Bench {
 }
 
 impl Bench {
-    /// One turn of a process: messages in, effects out. False where it has nothing to do.
+    /// Runs one turn of a node. Returns false if it had no work.
     fn turn(&mut self, at: usize) -> Result<bool, EngineError> {
         let now = self.now;
         let process = &mut self.processes[at];
@@ -122,7 +122,7 @@ impl Bench {
             self.processes[0].raft_seconds += cpu() - start;
             self.settle()?;
             rounds += 1;
-            // A tick for each tenth of a second of rounds that take half a millisecond each.
+            // Tick every 200 rounds: 100 ms at half a millisecond per round.
             if rounds.is_multiple_of(200) {
                 self.tick()?;
             }

@@ -1,7 +1,7 @@
 //! The version of this program and the commit that it was built from.
 //!
-//! The binary sets the commit at startup. Compiling it into this crate would rebuild the whole workspace
-//! after every commit.
+//! The binary sets the commit at startup. Compiling it into this crate would rebuild the whole
+//! workspace after every commit.
 
 use std::sync::OnceLock;
 

@@ -135,7 +135,8 @@ impl FaultDetector {
         ConditionKind::ALL.into_iter().for_each(|kind| self.update(kind));
     }
 
-    /// Sets or clears the damage that one component knows of. The text follows the name of the process.
+    /// Sets or clears the damage that one component knows of. The text follows the name of the
+    /// process.
     pub fn set_damage(&mut self, source: &'static str, text: Option<String>) {
         match text {
             Some(text) => self.damage.insert(source, text),

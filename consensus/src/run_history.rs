@@ -1,11 +1,12 @@
 //! Detects a data directory that was restored from an older copy (`docs/adr/0055`).
 //!
-//! Such a directory is consistent in itself, so only other processes can tell. A *run* lasts from the start
-//! of a process to its end. Each directory lists its latest runs and the last sync of each. A peer remembers
-//! how far it has seen the directory get, and the list of an older copy does not include that point.
+//! Such a directory is consistent in itself, so only other processes can tell. A *run* lasts from
+//! the start of a process to its end. Each directory lists its latest runs and the last sync of
+//! each. A peer remembers how far it has seen the directory get, and the list of an older copy does
+//! not include that point.
 //!
-//! Invariant: a process announces a run, or a sync number, only after it is durable. A crash therefore never
-//! makes a directory look stale.
+//! Invariant: a process announces a run, or a sync number, only after it is durable. A crash
+//! therefore never makes a directory look stale.
 
 use bytes::{BufMut, Bytes};
 
@@ -45,13 +46,14 @@ impl RunPoint {
     }
 }
 
-/// The ends of a directory's latest runs, oldest first. The current run has not ended, so it includes every
-/// sync number.
+/// The ends of a directory's latest runs, oldest first. The current run has not ended, so it
+/// includes every sync number.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct RunHistory(Vec<RunPoint>);
 
 impl RunHistory {
-    /// Ends the previous run at the sync number that the engine has `recovered`, and begins a new one.
+    /// Ends the previous run at the sync number that the engine has `recovered`, and begins a new
+    /// one.
     pub(crate) fn begin(&mut self, incarnation: u64, recovered: u64) {
         if let Some(previous) = self.0.last_mut() {
             previous.synced = recovered;

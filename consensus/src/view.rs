@@ -105,7 +105,8 @@ pub struct Quiesced {
     pub leader: NodeId,
     /// The first round that included the peer.
     pub since: u64,
-    /// The first round that may not include it. `u64::MAX` while it is quiescent, 0 if it never was.
+    /// The first round that may not include it. `u64::MAX` while it is quiescent, 0 if it never
+    /// was.
     pub until: u64,
 }
 
@@ -199,7 +200,8 @@ impl GroupView {
     pub fn is_quarantined(&self) -> bool {
         self.quarantined.load(Ordering::Acquire)
     }
-    /// Starts or ends a quarantine. Only the state machine calls this. A quiescent group must be woken.
+    /// Starts or ends a quarantine. Only the state machine calls this. A quiescent group must be
+    /// woken.
     pub fn set_quarantined(&self, quarantined: bool) {
         self.quarantined.store(quarantined, Ordering::SeqCst);
     }

@@ -115,7 +115,7 @@ fn what_is_no_address_is_refused_with_the_right_form() {
                 let ran = run(home.path(), &arguments).with_code(1);
                 let said = ran.stderr.lines().last().unwrap_or_default();
                 assert!(said.contains(bad), "{role} {flag} {bad}: {}", ran.stderr);
-                let helps = ["write", "scheme or a path", "stands in brackets"];
+                let helps = ["write", "scheme or a path", "needs brackets"];
                 assert!(
                     helps.iter().any(|help| said.contains(help)),
                     "{role} {flag} {bad}: {said}"

@@ -153,7 +153,7 @@ fn a_folder_that_cannot_be_written_is_named() {
         let mut node = TestProcess::at(home.path(), role, "node", free_pair(), Vec::new());
         node.replace_flag(&format!("--data={}", data.display()));
         node.start();
-        node.refuses(SOON, &[&data.display().to_string(), "cannot be used", "name another folder"]);
+        node.refuses(SOON, &[&data.display().to_string(), "cannot be used", "another directory"]);
     }
     assert_eq!(std::fs::read(&file).unwrap(), b"a file");
 }

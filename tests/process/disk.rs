@@ -212,7 +212,7 @@ async fn a_full_disk_loses_nothing_that_was_acknowledged() {
     store.replace_flag("--engine-reserve-mib=0");
     store.start();
     cluster.healthy().await;
-    let words = ["no space left", "free some or grow the disk", "nothing acknowledged is lost"];
+    let words = ["no space left", "free some space", "no acknowledged write is lost"];
     eventually("the disk runs out", PATIENCE, || async {
         disk.leave(0);
         // The other replicas may commit this, or it may fail with its leader.

@@ -44,7 +44,7 @@ async fn processes_that_cannot_start_say_why() {
     let mut node = another_store(&cluster, "folder", &[]);
     node.replace_flag(&in_use);
     node.start();
-    node.refuses(SOON, &["in use by another process", "folder of its own"]);
+    node.refuses(SOON, &["in use by another process", "another data directory"]);
 
     // Invalid settings.
     let config = cluster.home().join("bad.toml");

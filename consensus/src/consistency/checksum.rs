@@ -13,11 +13,12 @@ const PACE_BYTES: u64 = 256 << 10;
 /// Bytes charged for each entry on top of its size, so that small entries are rate-limited too.
 const ENTRY_COST: u64 = 32;
 
-/// A callback that receives the number of bytes read. It may block to limit the rate, or cancel the computation.
+/// A callback that receives the number of bytes read. It may block to limit the rate, or cancel the
+/// computation.
 pub type Pace<'a> = &'a mut dyn FnMut(u64) -> ControlFlow<()>;
 
-/// Computes the checksum of a snapshot in constant memory, over the entries whose keys `includes` accepts.
-/// Returns `None` if `pace` cancels it.
+/// Computes the checksum of a snapshot in constant memory, over the entries whose keys `includes`
+/// accepts. Returns `None` if `pace` cancels it.
 ///
 /// # Errors
 /// If the engine cannot be read. That is no evidence of divergence: the replica has no checksum.

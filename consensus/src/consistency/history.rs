@@ -30,7 +30,8 @@ impl CheckHistory {
         self.verdicts.get(verdict).copied().unwrap_or(0)
     }
 
-    /// Records the verdict for a local replica. Returns true if the group became unresolved, or ceased to be.
+    /// Records the verdict for a local replica. Returns true if the group became unresolved, or
+    /// ceased to be.
     pub fn record(&mut self, group: RegionId, verdict: &ConsistencyVerdict) -> bool {
         match verdict {
             ConsistencyVerdict::Unresolved => self.unresolved.insert(group),

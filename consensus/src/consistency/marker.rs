@@ -36,8 +36,8 @@ pub fn mark(mut command: Bytes, id: CheckId) -> Bytes {
     marked.into()
 }
 
-/// Applies `tasks` with `apply`, and calls `reached` after each entry that holds the marker of a pending
-/// check, before any later entry is applied. Without pending checks no entry is inspected.
+/// Applies `tasks` with `apply`, and calls `reached` after each entry that holds the marker of a
+/// pending check, before any later entry is applied. Without pending checks no entry is inspected.
 ///
 /// # Errors
 /// The first error of `apply`.

@@ -16,7 +16,8 @@ use crate::multi_raft::{ApplyTask, Committed, GroupMember};
 use crate::snapshot::SnapshotSource;
 use crate::worker::{ApplyOutcome, ApplyProgress};
 
-/// Parses one word per replica: its role (Voter, Learner, Incoming, Demoting), then its checksum or `-`.
+/// Parses one word per replica: its role (Voter, Learner, Incoming, Demoting), then its checksum or
+/// `-`.
 fn report(replicas: &str) -> CheckReport {
     let replica = |(id, word): (u64, &str)| {
         let role = match &word[..1] {

@@ -55,9 +55,10 @@ pub fn checked_replica(
 
 /// Derives the verdict from a report.
 ///
-/// A checksum has the majority if a Raft quorum of all voters has it (of both configurations, if the
-/// group is in a joint one), and if more replicas have it than any other checksum put together. The second
-/// condition keeps a single voter from overruling its learners. A missing checksum supports nothing.
+/// A checksum has the majority if a Raft quorum of all voters has it (of both configurations, if
+/// the group is in a joint one), and if more replicas have it than any other checksum put together.
+/// The second condition keeps a single voter from overruling its learners. A missing checksum
+/// supports nothing.
 pub fn judge(report: &CheckReport) -> ConsistencyVerdict {
     let replicas = &report.replicas;
     let known = || replicas.iter().filter_map(|it| Some((PeerId(it.peer_id), it.checksum?)));

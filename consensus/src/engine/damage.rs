@@ -45,8 +45,9 @@ impl Damage {
     }
 }
 
-/// Called with the first key of a damaged block of [`Cf::Raft`]; must not block. If the keys of the block are
-/// deleted or rewritten within a few seconds, the engine drops the block instead of failing.
+/// Called with the first key of a damaged block of [`Cf::Raft`]; must not block. If the keys of the
+/// block are deleted or rewritten within a few seconds, the engine drops the block instead of
+/// failing.
 pub type LogDamageHandler = Box<dyn Fn(&[u8]) + Send + Sync>;
 
 /// The result of one call of [`Engine::scrub`](super::Engine::scrub).

@@ -1,8 +1,9 @@
-//! A bounded record of recent deletions, from which `rocks_idle` estimates the space that they hold.
+//! A bounded record of recent deletions, from which `rocks_idle` estimates the space that they
+//! hold.
 //!
-//! RocksDB's own statistics count tombstones, which says nothing about the bytes that a range deletion or
-//! the deletion of a large value hides. Ranges are recorded exactly. Keys are sampled by their hash, at
-//! a rate that halves whenever the sample is full.
+//! RocksDB's own statistics count tombstones, which says nothing about the bytes that a range
+//! deletion or the deletion of a large value hides. Ranges are recorded exactly. Keys are sampled
+//! by their hash, at a rate that halves whenever the sample is full.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -11,7 +12,8 @@ use super::{Cf, Op};
 
 /// Maximum number of sampled keys of a family.
 const MAX_KEYS: usize = 2_048;
-/// Maximum number of disjoint ranges of a family. Further ones are left to RocksDB's own compactions.
+/// Maximum number of disjoint ranges of a family. Further ones are left to RocksDB's own
+/// compactions.
 const MAX_RANGES: usize = 32_768;
 
 /// A deleted key in the sample.

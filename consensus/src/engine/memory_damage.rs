@@ -8,8 +8,8 @@ use super::{Cf, Damage, Direction, EngineError, MemoryEngine, ScrubStep};
 
 impl MemoryEngine {
     /// Damages `[start, end)` of a column family; an empty `end` is unbounded. Reads that touch the
-    /// range fail, across crashes and overwrites, until it is excised, which drops its keys. Outside
-    /// [`Cf::REGIONAL`], reads and the scrub return [`EngineError::Corrupt`].
+    /// range fail, across crashes and overwrites, until it is excised, which drops its keys.
+    /// Outside [`Cf::REGIONAL`], reads and the scrub return [`EngineError::Corrupt`].
     pub fn corrupt(&self, cf: Cf, start: &[u8], end: &[u8]) {
         let (start, end) = (Bytes::copy_from_slice(start), Bytes::copy_from_slice(end));
         let damage = Damage { cf, start, end, reason: "simulated damage".to_owned() };
@@ -28,7 +28,8 @@ impl MemoryState {
         self.damage.iter().find(covers).map_or(Ok(()), |damage| Err(read_error(damage)))
     }
 
-    /// Fails if damage covers the end of a range, where an ingestion into RocksDB looks for the last key.
+    /// Fails if damage covers the end of a range, where an ingestion into RocksDB looks for the
+    /// last key.
     pub(super) fn check_end(&self, cf: Cf, range: &KeyRange) -> Result<(), EngineError> {
         let mut inside = self.damage.iter().filter_map(|it| it.inside(cf, range));
         inside.find(|it| it.end == range.end).map_or(Ok(()), |damage| Err(read_error(&damage)))

@@ -285,12 +285,13 @@ pub trait Engine: Reader + Send + Sync + 'static {
     /// allows. Blocks until the compactions finish.
     fn reclaim_space(&self, _room: &dyn Fn() -> u64) {}
 
-    /// Does the periodic work. Call it every few seconds from a background thread. Once writes have nearly
-    /// stopped for four calls, it compacts deleted data as far as `room` (free bytes) allows, and blocks
-    /// meanwhile.
+    /// Does the periodic work. Call it every few seconds from a background thread. Once writes have
+    /// nearly stopped for four calls, it compacts deleted data as far as `room` (free bytes)
+    /// allows, and blocks meanwhile.
     ///
     /// # Errors
-    /// A file cannot be read or written. A failure that poisons the engine also fails the next write.
+    /// A file cannot be read or written. A failure that poisons the engine also fails the next
+    /// write.
     fn maintain(&self, _room: &dyn Fn() -> u64) -> Result<(), EngineError> {
         Ok(())
     }
@@ -308,15 +309,15 @@ pub trait Engine: Reader + Send + Sync + 'static {
         SyncNumbers::default()
     }
 
-    /// Lists the damaged ranges that reads, compactions and the scrub have found. Cheap if there are
-    /// none; otherwise it may block while it examines files. Poll it from a background thread.
+    /// Lists the damaged ranges that reads, compactions and the scrub have found. Cheap if there
+    /// are none; otherwise it may block while it examines files. Poll it from a background thread.
     fn damage(&self) -> Vec<Damage>;
 
     /// Makes a range listed by [`Engine::damage`] readable again, by deleting its keys, and leaves
     /// all other keys unchanged. First record durably that the range must not be served. May block.
     ///
-    /// Given a part of a listed range ([`Damage::inside`]), it deletes only that part. The rest stays listed,
-    /// and from then on every read of it fails.
+    /// Given a part of a listed range ([`Damage::inside`]), it deletes only that part. The rest
+    /// stays listed, and from then on every read of it fails.
     ///
     /// # Errors
     /// [`EngineError::Damaged`]: retry with the current list. Otherwise as [`Engine::write`].

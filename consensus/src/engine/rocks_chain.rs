@@ -1,13 +1,14 @@
 //! The sync chain, which reveals a gap in the middle of the recovered history.
 //!
-//! RocksDB replays whichever WAL files it finds on top of whichever flushes its MANIFEST lists. If a
-//! flush or a WAL file is lost and later writes survive, the last sync number is still correct. So each
-//! sync also puts a link key and deletes the link of the sync before it. A complete history leaves exactly
-//! one link. A gap leaves two, because the deletion of the link before the gap is lost with it. A gap
-//! at the very beginning loses the origin key, which is written with the first link.
+//! RocksDB replays whichever WAL files it finds on top of whichever flushes its MANIFEST lists. If
+//! a flush or a WAL file is lost and later writes survive, the last sync number is still correct.
+//! So each sync also puts a link key and deletes the link of the sync before it. A complete history
+//! leaves exactly one link. A gap leaves two, because the deletion of the link before the gap is
+//! lost with it. A gap at the very beginning loses the origin key, which is written with the first
+//! link.
 //!
-//! All keys are in the default column family. Earlier releases advance the sync number and leave the other
-//! keys alone, so a directory stays valid across a downgrade and an upgrade.
+//! All keys are in the default column family. Earlier releases advance the sync number and leave
+//! the other keys alone, so a directory stays valid across a downgrade and an upgrade.
 
 use rocksdb::{DB, WriteBatch};
 

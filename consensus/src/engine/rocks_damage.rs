@@ -309,7 +309,8 @@ fn record(
     Ok(())
 }
 
-/// Has the owner of the Raft log replace the keys of damaged blocks, then drops those. Returns whether it did.
+/// Has the owner of the Raft log replace the keys of damaged blocks, then drops those. Returns
+/// whether it did.
 fn drop_log_blocks(
     engine: &RocksEngine,
     file: &LiveSst,

@@ -1,7 +1,8 @@
 //! Removes damage from SST files while the database stays open. See `docs/adr/0054`.
 //!
-//! A range is always deleted, or recorded as lost, durably before its blocks are blanked. Otherwise the
-//! older versions that they shadowed would reappear, and at an unpredictable time if a block is still cached.
+//! A range is always deleted, or recorded as lost, durably before its blocks are blanked. Otherwise
+//! the older versions that they shadowed would reappear, and at an unpredictable time if a block is
+//! still cached.
 
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -59,7 +60,8 @@ impl ExcisedRanges {
     }
 }
 
-/// See [`Engine::excise`]. Changes only what is currently known to be damaged and lies in the range.
+/// See [`Engine::excise`]. Changes only what is currently known to be damaged and lies in the
+/// range.
 pub(super) fn excise(engine: &RocksEngine, damage: &Damage) -> Result<(), EngineError> {
     let shared = &*engine.shared;
     shared.writable()?;

@@ -1,8 +1,9 @@
 //! Returns the space of deleted data on an engine that has few writes or none.
 //!
-//! RocksDB compacts only as writes fill its memtables and levels. Once writes have nearly stopped, this
-//! module estimates the bytes that recent deletions hide, and compacts each key range in which they are a
-//! fair share of the files to be rewritten. Without new deletions it reads and writes nothing.
+//! RocksDB compacts only as writes fill its memtables and levels. Once writes have nearly stopped,
+//! this module estimates the bytes that recent deletions hide, and compacts each key range in which
+//! they are a fair share of the files to be rewritten. Without new deletions it reads and writes
+//! nothing.
 
 use std::mem;
 use std::ops::ControlFlow;
@@ -104,7 +105,8 @@ fn reclaim_family(
     let mut files = files.map_err(|error| EngineError::from_rocks("listing SST files", &error))?;
     files.retain(|file| file.column_family_name == cf.name());
     if probe {
-        // The record does not survive a restart. A file's first key that is gone marks a deleted span.
+        // The record does not survive a restart. A file's first key that is gone marks a deleted
+        // span.
         for key in files.iter().filter_map(|file| file.start_key.as_ref()) {
             deletions.add_key(key, SampledKey { level: 0, written: 0 });
         }

@@ -36,7 +36,8 @@ pub(super) fn ingest(
         }
         list.parts.iter().try_for_each(|part| add_part(shared, name, part))
     })?;
-    // Only the MANIFEST records an ingest. Without its checksum, losing that record would go unnoticed.
+    // Only the MANIFEST records an ingest. Without its checksum, losing that record would go
+    // unnoticed.
     rocks_manifest::record(shared)?;
     engine.sync()
 }

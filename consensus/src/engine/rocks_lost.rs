@@ -1,7 +1,8 @@
 //! Key ranges whose damaged blocks were blanked without deleting the keys. See `docs/adr/0054`.
 //!
-//! A block can hold keys of several regions, of which only some can be rebuilt. Blanking it uncovers the
-//! older versions that it shadowed, so its range is first recorded here, durably, and reads of it fail.
+//! A block can hold keys of several regions, of which only some can be rebuilt. Blanking it
+//! uncovers the older versions that it shadowed, so its range is first recorded here, durably, and
+//! reads of it fail.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -11,8 +12,8 @@ use parking_lot::RwLock;
 use super::rocks::RocksShared;
 use super::{Cf, Damage, Engine, EngineError, RocksEngine, WriteBatch};
 
-/// In the default column family. For each range: the family's number, then start, end and reason, each
-/// after its length.
+/// In the default column family. For each range: the family's number, then start, end and reason,
+/// each after its length.
 const KEY: &[u8] = b"lost";
 
 /// Changed only while the damage findings are locked.

@@ -1,12 +1,12 @@
 //! A checksum of the durable part of RocksDB's MANIFEST, stored through the WAL.
 //!
-//! RocksDB treats a MANIFEST record that extends past the end of the file as the torn tail of a crash,
-//! and drops it with everything after it. It cannot notice a truncated file at all. Ingested files bypass
-//! the WAL, so nothing else would reveal their loss.
+//! RocksDB treats a MANIFEST record that extends past the end of the file as the torn tail of a
+//! crash, and drops it with everything after it. It cannot notice a truncated file at all. Ingested
+//! files bypass the WAL, so nothing else would reveal their loss.
 //!
-//! The checksum is recorded at every start, after every ingest, and within seconds of any other change.
-//! It covers only bytes that were fsynced first, so a tail that a crash tore is never part of it. The sync
-//! chain (`rocks_chain`) covers flushes that are newer than the checksum.
+//! The checksum is recorded at every start, after every ingest, and within seconds of any other
+//! change. It covers only bytes that were fsynced first, so a tail that a crash tore is never part
+//! of it. The sync chain (`rocks_chain`) covers flushes that are newer than the checksum.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};

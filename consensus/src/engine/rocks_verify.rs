@@ -1,8 +1,8 @@
 //! Verifies, before anything is written, that a database has all that it had made durable.
 //!
-//! Opening RocksDB for writing makes a loss permanent: it writes a new MANIFEST and deletes the files that
-//! the recovered state does not use. So recovery first runs read-only. A refused directory keeps its
-//! contents, and every later start refuses it for the same reason.
+//! Opening RocksDB for writing makes a loss permanent: it writes a new MANIFEST and deletes the
+//! files that the recovered state does not use. So recovery first runs read-only. A refused
+//! directory keeps its contents, and every later start refuses it for the same reason.
 //!
 //! | Loss | Detected by |
 //! |---|---|
@@ -12,8 +12,8 @@
 //! | the end of the MANIFEST, with its ingests | the MANIFEST's checksum (`rocks_manifest`) |
 //! | an SST file of the Raft log or of metadata, or its end | its size in the MANIFEST |
 //!
-//! The contents of SST files are not read here. RocksDB checks a file's unique id when it first opens the
-//! file, and a block's checksum when it reads the block.
+//! The contents of SST files are not read here. RocksDB checks a file's unique id when it first
+//! opens the file, and a block's checksum when it reads the block.
 
 use std::path::Path;
 use std::{fs, io};
@@ -79,8 +79,8 @@ pub(super) fn recover_chain(
     Ok(chain)
 }
 
-/// Checks the files of the Raft log and of metadata. A lost file of region data costs only the replicas
-/// in its range (`rocks_damage`).
+/// Checks the files of the Raft log and of metadata. A lost file of region data costs only the
+/// replicas in its range (`rocks_damage`).
 fn verify_sst_sizes(path: &Path, database: &DB) -> Result<(), EngineError> {
     for live in database.live_files().map_err(|error| open_failed(path, &error))? {
         if Cf::REGIONAL.iter().any(|cf| cf.name() == live.column_family_name) {

@@ -38,8 +38,8 @@ impl<'a> ReadView<'a> {
         self.shared.damage.excised.check(self.excised, cf, overlaps)
     }
 
-    /// Call after each step of a scan, before [`Self::check_range`], with a test for the ranges that it has
-    /// reached. A scan that ends before a lost range succeeds.
+    /// Call after each step of a scan, before [`Self::check_range`], with a test for the ranges
+    /// that it has reached. A scan that ends before a lost range succeeds.
     pub(super) fn check_passed(
         self,
         cf: Cf,

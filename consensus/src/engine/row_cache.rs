@@ -1,4 +1,5 @@
-//! A write-through cache of the first record of a transactional key: its lock, and its newest commit.
+//! A write-through cache of the first record of a transactional key: its lock, and its newest
+//! commit.
 //!
 //! Nearly every transactional request reads just these two. For the commit record RocksDB needs an
 //! iterator over all levels, which costs as much as the rest of the read, and its own row cache

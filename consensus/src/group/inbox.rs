@@ -94,7 +94,8 @@ impl<T> RaftGroup<T> {
         if self.is_installing() {
             return;
         }
-        // With a single voter raft-rs confirms a read at once, even if the leader is not that voter.
+        // With a single voter raft-rs confirms a read at once, even if the leader is not that
+        // voter.
         if kind == MessageType::MsgReadIndex && self.is_leader() && !self.votes() {
             return;
         }

@@ -216,8 +216,8 @@ impl GroupLog {
         Ok(())
     }
 
-    /// Truncates all applied entries and writes the other records before them again, so that no stored key
-    /// below the first unapplied entry is needed any more. Reads nothing.
+    /// Truncates all applied entries and writes the other records before them again, so that no
+    /// stored key below the first unapplied entry is needed any more. Reads nothing.
     pub(crate) fn rewrite_applied(&mut self, batch: &mut WriteBatch) {
         if self.applied.0 == 0 || self.truncate(self.applied.0, batch).is_err() {
             return;

@@ -28,7 +28,8 @@ pub(crate) enum Quiescence {
     Awake { idle_ticks: u32 },
     /// The leader waits for the `missing` members to acknowledge quiescence at (`term`, `last`).
     Asking { term: u64, last: u64, missing: BTreeSet<PeerId>, ticks: u32, since: Instant },
-    /// Not ticking. Has a mark in the process's set of quiescent groups if the leader's node is known.
+    /// Not ticking. Has a mark in the process's set of quiescent groups if the leader's node is
+    /// known.
     Quiescent(Option<QuiescentMark>),
 }
 

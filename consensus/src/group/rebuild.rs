@@ -8,11 +8,13 @@
 //! * A heartbeat proves that its log has lost entries that it had acknowledged, for example because its
 //!   disk ignored a sync. It neither votes nor campaigns until it has them, also after a restart.
 //!
-//! Either way it notifies all other members periodically. The leader pauses replication to it and sends a
-//! snapshot that covers every entry sent so far, so replacing the log drops no acknowledged entry.
+//! Either way it notifies all other members periodically. The leader pauses replication to it and
+//! sends a snapshot that covers every entry sent so far, so replacing the log drops no acknowledged
+//! entry.
 //!
-//! raft-rs's `request_snapshot` is not used on the follower: from that call on it rejects all appends,
-//! and two such followers would keep the leader from committing the index that the snapshot needs.
+//! raft-rs's `request_snapshot` is not used on the follower: from that call on it rejects all
+//! appends, and two such followers would keep the leader from committing the index that the
+//! snapshot needs.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -57,7 +59,8 @@ impl Rebuilds {
         Ok(Self { acknowledged, saved: acknowledged, ..Self::default() })
     }
 
-    /// Adds a newly found loss of entries to a batch. Returns true if it did; the batch must be synced.
+    /// Adds a newly found loss of entries to a batch. Returns true if it did; the batch must be
+    /// synced.
     pub(super) fn save(&mut self, group: RegionId, batch: &mut WriteBatch) -> bool {
         let is_new = std::mem::replace(&mut self.saved, self.acknowledged) != self.acknowledged;
         if is_new {
@@ -131,8 +134,8 @@ impl<T> RaftGroup<T> {
         self.node.raft.send_append(from.0);
     }
 
-    /// A leader's heartbeat carries no commit index above what this peer has acknowledged. If the log
-    /// ends below it, records the loss and lowers the index, on which raft-rs would panic.
+    /// A leader's heartbeat carries no commit index above what this peer has acknowledged. If the
+    /// log ends below it, records the loss and lowers the index, on which raft-rs would panic.
     pub(super) fn check_for_lost_entries(&mut self, message: &mut Message) {
         let log = &self.node.raft.raft_log;
         let (last, committed) = (log.last_index(), log.committed);
@@ -150,8 +153,8 @@ impl<T> RaftGroup<T> {
         message.commit = committed;
     }
 
-    /// Hands a message to raft-rs, which ignores a snapshot whose last entry is in the log unless it has
-    /// asked for one. A quarantined replica accepts any snapshot that covers its whole log.
+    /// Hands a message to raft-rs, which ignores a snapshot whose last entry is in the log unless
+    /// it has asked for one. A quarantined replica accepts any snapshot that covers its whole log.
     pub(super) fn step_raft(&mut self, message: Message) -> raft::Result<()> {
         if message.msg_type != MessageType::MsgSnapshot || !self.view.is_quarantined() {
             return self.node.step(message);

@@ -92,8 +92,8 @@ pub enum RaftEvent<T> {
         /// The group.
         group: RegionId,
     },
-    /// A block of the group's log is damaged on disk: truncate all applied entries, and write the hard state
-    /// again from memory.
+    /// A block of the group's log is damaged on disk: truncate all applied entries, and write the
+    /// hard state again from memory.
     LogDamaged {
         /// The group.
         group: RegionId,

@@ -32,7 +32,8 @@ impl<T> MultiRaft<T> {
             if asks {
                 return self.pending.strangers.push(stranger);
             }
-            // A split may be about to create the group here, or the peer may be about to be replaced.
+            // A split may be about to create the group here, or the peer may be about to be
+            // replaced.
             let parking = self.parked.park(id, from, envelope, now);
             // Send liveness heartbeats to the sender while the peer is being resolved. Otherwise
             // the group may consider this node down and become quiescent without it.
@@ -116,7 +117,8 @@ impl<T> MultiRaft<T> {
         }
     }
 
-    /// Stops tracking, and sending liveness heartbeats to, nodes that share no group with this worker.
+    /// Stops tracking, and sending liveness heartbeats to, nodes that share no group with this
+    /// worker.
     pub(super) fn part(&mut self) {
         let shared = self.groups.values().flat_map(RaftGroup::nodes).collect();
         self.nodes.retain(&shared);

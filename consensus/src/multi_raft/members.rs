@@ -131,7 +131,8 @@ pub enum MembersRefusal {
     /// An earlier change is not applied yet.
     #[error("another membership change is not applied yet: wait for it")]
     Pending,
-    /// The leader must first apply an entry of its own term (Ongaro 2015, on single-server changes).
+    /// The leader must first apply an entry of its own term (Ongaro 2015, on single-server
+    /// changes).
     #[error("the leader has not applied an entry of its term yet: try again")]
     FreshLeader,
     /// A leadership transfer is in progress, or the leader is quarantined.

@@ -64,7 +64,8 @@ impl<T> MultiRaft<T> {
             {
                 self.to_wake.insert(group.id(), WakeReason::Orphaned(last));
             } else if returned
-                // A restarted node has forgotten that its peers were quiescent, so they would campaign.
+                // A restarted node has forgotten that its peers were quiescent, so they would
+                // campaign.
                 && (restarted || group.missed_someone())
                 && group.nodes().any(|member| member == node)
             {

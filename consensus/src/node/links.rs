@@ -187,7 +187,8 @@ async fn keep_link(
                         known.clear();
                     }
                     match ended {
-                        // The server ends the stream only when it shuts down, and this side when closed.
+                        // The server ends the stream only when it shuts down, and this side when
+                        // closed.
                         Ok(_) => "the other side closed the stream".to_owned(),
                         Err(status) => {
                             witness.refused(to, &status).await;

@@ -215,7 +215,8 @@ impl<T: Send + 'static> Node<T> {
             let (report, mailboxes) = (report.clone(), mailboxes.clone());
             threads.push(std::thread::Builder::new().name(format!("raft-{number}")).spawn(
                 move || {
-                    // A panic leaves groups in an unknown state, so it is as fatal as an engine failure.
+                    // A panic leaves groups in an unknown state, so it is as fatal as an engine
+                    // failure.
                     let run = std::panic::AssertUnwindSafe(|| {
                         for group in groups {
                             multi_raft.step(RaftEvent::Create(Box::new(group)), clock::now());

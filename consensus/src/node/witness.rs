@@ -1,5 +1,5 @@
-//! Processes witness each other's progress, and refuse a peer whose data directory is an older copy. The
-//! comparison is in [`crate::run_history`].
+//! Processes witness each other's progress, and refuse a peer whose data directory is an older
+//! copy. The comparison is in [`crate::run_history`].
 //!
 //! A process sends its run history when it opens a stream, and its sync number with each heartbeat.
 //! A witness accepts no messages from a stale peer. That peer durably marks its directory, stops,
@@ -27,7 +27,8 @@ use crate::engine::{Cf, Direction, Engine, EngineError, WriteBatch};
 use crate::run_history::{RunHistory, RunPoint};
 use crate::time::Instant;
 
-/// Keys in [`Cf::Meta`]: this directory's history, why it is stale, and the point seen of each peer.
+/// Keys in [`Cf::Meta`]: this directory's history, why it is stale, and the point seen of each
+/// peer.
 const HISTORY: &[u8] = b"history";
 const STALE: &[u8] = b"stale";
 const SEEN_PREFIX: &[u8] = b"witness/";
@@ -149,7 +150,8 @@ impl Witness {
         peers.insert(from, WitnessedPeer { seen, saved, last_beat: Some(clock::now()) });
     }
 
-    /// Marks the directory and stops the process if `status` is a witness's verdict that it is stale.
+    /// Marks the directory and stops the process if `status` is a witness's verdict that it is
+    /// stale.
     pub(super) async fn refused(&self, by: NodeId, status: &Status) {
         let Some(engine) = self.engine.upgrade().filter(|_| status.code() == Code::DataLoss) else {
             return;
@@ -175,8 +177,8 @@ impl Witness {
         }
     }
 
-    /// Writes the points that have changed. Only a new run is synced: each sync is progress that peers save
-    /// in turn, so an idle cluster would never stop syncing.
+    /// Writes the points that have changed. Only a new run is synced: each sync is progress that
+    /// peers save in turn, so an idle cluster would never stop syncing.
     pub(super) fn save(&self) {
         let (mut batch, mut has_new_run) = (WriteBatch::new(), false);
         for (node, peer) in self.peers.lock().iter_mut() {

@@ -22,7 +22,8 @@ impl TokenBucket {
         Self { rate, paid: Instant::default() }
     }
 
-    /// Reserves `bytes` and returns how long to wait before using them. Callers are served in order.
+    /// Reserves `bytes` and returns how long to wait before using them. Callers are served in
+    /// order.
     pub fn take(&mut self, bytes: u64, now: Instant) -> Duration {
         if self.rate == 0 {
             return Duration::ZERO;

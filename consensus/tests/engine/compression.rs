@@ -1,4 +1,4 @@
-//! Staged files are compressed where their beginning shrinks, and whole either way.
+//! A staged file is compressed if its first entries are compressible, and is complete either way.
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
@@ -17,7 +17,7 @@ fn noise(number: u32) -> Vec<u8> {
     (0..VALUE_BYTES / 8).flat_map(word).collect()
 }
 
-/// Stages and ingests so many values, the first `noisy` of them noise; the bytes of its files.
+/// Ingests `count` values, the first `noisy` of them incompressible. Returns the SST size in bytes.
 fn stored_bytes(count: u32, noisy: u32) -> u64 {
     let value = |number| if number < noisy { noise(number) } else { vec![7; VALUE_BYTES] };
     let folder = tempfile::tempdir().unwrap();
@@ -36,10 +36,10 @@ fn stored_bytes(count: u32, noisy: u32) -> u64 {
 
 #[test]
 fn a_segment_is_judged_by_its_beginning() {
-    // With less than a sample too.
+    // The smaller count is less than one sample.
     for count in [60, 1_000] {
         let plain = u64::from(count) * VALUE_BYTES as u64;
         assert!(stored_bytes(count, 0) < plain / 4, "{count} values are not compressed");
-        assert!(stored_bytes(count, count.min(100)) > plain, "noise and {count} values are");
+        assert!(stored_bytes(count, count.min(100)) > plain, "{count} noisy values are compressed");
     }
 }

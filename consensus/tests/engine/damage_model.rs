@@ -125,8 +125,8 @@ fn run(seed: u64) -> usize {
         let inode = || fs::metadata(damage.reason.split(':').next()?).ok().map(|file| file.ino());
         let before = inode();
         engine.excise(&damage).unwrap();
-        // RocksDB keeps reading a replaced file that it had open, if it could not be compacted away.
-        // That needs a restart (`docs/damage.md`).
+        // RocksDB keeps reading a replaced file that it had open, if it could not be compacted
+        // away. That needs a restart (`docs/damage.md`).
         let needs_restart = inode().is_some_and(|after| Some(after) != before);
         model.retain(|key, _| !covers(&damage, key));
         excised += 1;

@@ -1,4 +1,4 @@
-//! What only a disk can do: damage, other processes, other versions.
+//! Tests that need a real disk: crashes, damaged files, locking and non-blocking reads.
 
 use std::fs::{self, OpenOptions};
 use std::io::{Seek, SeekFrom, Write};
@@ -26,7 +26,7 @@ fn has(engine: &RocksEngine, number: u32) -> bool {
     engine.get(Cf::Raft, &number.to_be_bytes()).unwrap().is_some()
 }
 
-/// What the disk holds at this moment, as another folder.
+/// Copies the current contents of a data directory to a temporary one.
 pub(crate) fn copy(from: &Path) -> TempDir {
     let sizes = || -> Vec<_> {
         let files = fs::read_dir(from.join("db")).unwrap().flatten();
@@ -56,7 +56,7 @@ fn copy_into(from: &Path, to: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-/// The live write-ahead log.
+/// Returns the path of the live WAL file.
 fn log_file(path: &Path) -> PathBuf {
     let files = fs::read_dir(path.join("db")).unwrap().map(|item| item.unwrap().path());
     files.filter(|path| path.extension().is_some_and(|name| name == "log")).max().unwrap()
@@ -77,7 +77,7 @@ fn flip(path: &Path, at: u64) {
     file.write_all(&[byte ^ 0x10]).unwrap();
 }
 
-/// Unsynced writes wait in the process's memory (docs/adr/0007): the next sync takes them along.
+/// Unsynced writes are buffered in memory (docs/adr/0007) until the next sync.
 #[test]
 fn a_killed_process_loses_nothing_that_a_sync_came_after() {
     let folder = tempfile::tempdir().unwrap();
@@ -128,7 +128,7 @@ fn synced_entries_that_vanish_are_noticed() {
         let damaged = copy(folder.path());
         damage(&log_file(damaged.path()), synced);
         for _ in 0..2 {
-            // The refusal must not have repaired anything.
+            // A failed open must not repair anything, so the second fails too.
             let error = open(damaged.path()).err().expect("entries are gone");
             assert!(matches!(error, EngineError::LostWrites { synced: 4, .. }), "{error}");
             assert!(error.to_string().contains("quorate store replace"), "{error}");
@@ -136,7 +136,7 @@ fn synced_entries_that_vanish_are_noticed() {
     }
 }
 
-/// Sequence numbers alone would not tell: the flush and the ingest record later ones elsewhere.
+/// RocksDB's sequence numbers would miss this loss: the flush and the ingest record later ones.
 #[test]
 fn a_flush_and_an_ingest_do_not_hide_the_loss() {
     let folder = tempfile::tempdir().unwrap();
@@ -156,8 +156,8 @@ fn a_flush_and_an_ingest_do_not_hide_the_loss() {
     assert!(matches!(error, EngineError::LostWrites { .. }), "{error}");
 }
 
-/// A recycled log ends in records of its former life, which recovery must neither replay nor take
-/// for damage.
+/// A recycled WAL file ends in records from its previous use, which recovery must neither replay
+/// nor treat as damage.
 #[test]
 fn recycled_logs_recover_to_their_end() {
     let folder = tempfile::tempdir().unwrap();
@@ -204,7 +204,7 @@ fn a_damaged_or_missing_sync_number_is_no_alarm() {
     assert!(has(&open(damaged.path()).unwrap(), 1));
     fs::remove_file(damaged.path().join("SYNCED")).unwrap();
     assert!(has(&open(damaged.path()).unwrap(), 1));
-    // It is written again, and checked again.
+    // The file is recreated, and the check works again.
     let engine = open(damaged.path()).unwrap();
     engine.write_synced(entry(2)).unwrap();
     let again = copy(damaged.path());
@@ -250,7 +250,7 @@ fn a_damaged_staged_file_fails_alone() {
 fn one_process_at_a_time() {
     let folder = tempfile::tempdir().unwrap();
     let engine = open(folder.path()).unwrap();
-    let error = open(folder.path()).err().expect("the folder is in use");
+    let error = open(folder.path()).err().expect("the directory is in use");
     assert!(matches!(error, EngineError::Locked { .. }), "{error}");
     // A snapshot keeps the engine alive, and with it the lock.
     let snapshot = engine.snapshot();
@@ -323,7 +323,7 @@ fn a_damaged_staged_file_is_not_gone_on_with() {
         let engine = open(damaged.path()).unwrap();
         assert!(engine.resume_stage("one").unwrap().is_none(), "{ending}");
         assert!(engine.unfinished().unwrap().is_empty());
-        assert!(files(damaged.path(), "seg").is_empty(), "nothing is left of it");
+        assert!(files(damaged.path(), "seg").is_empty(), "segments remain");
     }
     // Finished by one process and damaged before another ingests it.
     let engine = open(folder.path()).unwrap();
@@ -352,7 +352,7 @@ fn a_brief_look_does_not_ask_the_disk() {
     assert_eq!(briefly("a"), Ok(Some(10_000)), "in a memtable");
     engine.flush().unwrap();
     assert_eq!(briefly("a"), Err(EngineError::Incomplete));
-    assert_eq!(briefly("a"), Err(EngineError::Incomplete), "it brings nothing in");
+    assert_eq!(briefly("a"), Err(EngineError::Incomplete), "a miss does not fill the cache");
     assert_eq!(briefly("bb"), Err(EngineError::Incomplete), "the last level has no filters");
     let both: [&[u8]; 2] = [b"a", b"b"];
     assert_eq!(engine.multi_get_briefly(Cf::Data, &both).err(), Some(EngineError::Incomplete));
@@ -363,7 +363,7 @@ fn a_brief_look_does_not_ask_the_disk() {
     };
     let scanned = engine.scan_briefly(Cf::Data, b"a", b"c", Direction::Forward, &mut visit);
     assert_eq!((scanned, seen), (Err(EngineError::Incomplete), 0));
-    // So it is with a snapshot, and for whoever takes any reader.
+    // The same holds for a snapshot, and for the non-blocking reader adapter.
     let snapshot = engine.snapshot();
     assert_eq!(snapshot.get_briefly(Cf::Data, b"a").err(), Some(EngineError::Incomplete));
     assert_eq!(snapshot.multi_get_briefly(Cf::Data, &both).err(), Some(EngineError::Incomplete));
@@ -376,7 +376,7 @@ fn a_brief_look_does_not_ask_the_disk() {
     engine.multi_get(Cf::Data, &both).unwrap();
     assert_eq!(engine.multi_get_briefly(Cf::Data, &both).unwrap().len(), 2);
 
-    // It would not take long to read, but to copy.
+    // These values are in memory, but too large to copy.
     let mut batch = WriteBatch::new();
     batch.put(Cf::Data, "d", vec![7; BRIEF_BYTES]);
     batch.put(Cf::Data, "e", vec![7; BRIEF_BYTES + 1]);

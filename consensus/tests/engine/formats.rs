@@ -1,4 +1,4 @@
-//! Folders of other versions.
+//! Tests opening data directories of other format versions.
 
 use std::fs;
 
@@ -23,7 +23,7 @@ fn other_formats_are_refused() {
     open(folder.path()).unwrap();
 }
 
-/// Format 1 had three families. Whoever has a folder of it keeps everything.
+/// Format 1 had three families. Upgrading it keeps all data.
 #[test]
 fn a_folder_without_transactions_gets_their_families() {
     let folder = tempfile::tempdir().unwrap();

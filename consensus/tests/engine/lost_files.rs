@@ -1,4 +1,5 @@
-//! A directory with a damaged, truncated or missing file is refused, reports the damage, or has everything.
+//! A directory with a damaged, truncated or missing file must fail to open, report the damage, or
+//! lose nothing.
 
 use std::fs;
 use std::path::Path;

@@ -1,5 +1,5 @@
-//! The storage engine: the same scripts and the same random steps on both implementations, then
-//! what only a disk, or only a simulated crash, can do.
+//! Storage engine tests: the same scripts and random steps on both implementations, plus tests that
+//! need a real disk or a simulated crash.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 

@@ -84,7 +84,7 @@ fn a_failed_sync_is_never_repeated() {
     assert_eq!(engine.sync(), Err(error.clone()));
     assert_eq!(engine.write(put("b", "1")), Err(error.clone()));
     assert_eq!(engine.ingest("file", b"", b""), Err(error));
-    assert_eq!(data(&engine), ["a=1"], "reads go on");
+    assert_eq!(data(&engine), ["a=1"], "reads still work");
     assert_eq!(data(&engine.crash(|_| 0)), Vec::<String>::new());
 }
 
@@ -120,7 +120,7 @@ fn a_visitor_may_write() {
             std::ops::ControlFlow::Continue(())
         })
         .unwrap();
-    assert_eq!(seen, 100, "a scan is of the moment it began");
+    assert_eq!(seen, 100, "a scan sees the state at its start");
     assert_eq!(engine.stats().snapshots, 0);
 }
 
@@ -148,7 +148,7 @@ proptest! {
                 snapshots.push(engine.snapshot());
             }
         }
-        // Batches without changes are no batches.
+        // The engine ignores empty batches.
         let written: Vec<_> = unsynced.iter().filter(|batch| !to_batch(batch).is_empty()).collect();
         let restarted = engine.crash(|_| kept);
         let replayed = MemoryEngine::new();

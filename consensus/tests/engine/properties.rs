@@ -1,4 +1,4 @@
-//! Random steps give equal answers on both engines.
+//! Random steps give equal results on both engines.
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -7,7 +7,7 @@ use quorate_proto::memcomparable::encode;
 
 use crate::subject::{Subject, collect};
 
-/// One change of a batch, with keys from a small space so that they meet.
+/// One operation of a batch. Keys come from a small space so that they collide.
 #[derive(Clone, Debug)]
 pub(crate) enum Change {
     Put(Cf, Vec<u8>, Vec<u8>),
@@ -40,7 +40,7 @@ fn letters(length: std::ops::Range<usize>) -> impl Strategy<Value = Vec<u8>> {
     prop::collection::vec(prop_oneof![Just(0), Just(b'a'), Just(b'b'), Just(0xff)], length)
 }
 
-/// A key of a transaction, with one of three versions.
+/// Generates an MVCC key with one of three versions.
 fn version() -> impl Strategy<Value = Vec<u8>> {
     let version = prop::sample::select(vec![0, 0x7f, 0xff]);
     (letters(0..2), version).prop_map(|(key, version)| [encode(&key), vec![version; 8]].concat())
@@ -72,7 +72,7 @@ fn step() -> impl Strategy<Value = Step> {
         4 => (family(), prop::collection::vec(key(), 0..5)).prop_map(|(cf, keys)| Step::Get(cf, keys)),
         6 => (family(), key(), key(), any::<bool>(), 1_usize..20)
             .prop_map(|(cf, start, end, reverse, limit)| Step::Scan(cf, start, end, reverse, limit)),
-        // What filters over keys without their version are for.
+        // Scans the versions of one key, which uses the prefix Bloom filters.
         3 => version().prop_map(|start| {
             let end = [&start[..start.len() - 8], &[0xff; 8]].concat();
             Step::Scan(Cf::Write, start, end, false, usize::MAX)
@@ -103,7 +103,7 @@ pub(crate) fn to_batch(changes: &[Change]) -> WriteBatch {
     batch
 }
 
-/// Runs the steps and returns what was answered.
+/// Runs the steps and returns their results.
 fn run(mut subject: Subject, steps: &[Step]) -> Vec<String> {
     let mut answers = Vec::new();
     let mut snapshots: Vec<Box<dyn Reader + Send>> = Vec::new();

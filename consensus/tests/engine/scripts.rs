@@ -1,7 +1,7 @@
 //! Golden scripts: the text files beside this one, run on both engines.
 //!
-//! A line is a command, a line that begins with `=` is what the command before it answers, `#`
-//! begins a comment. A byte that is not printable is written `\xNN`, an empty key `-`.
+//! Each line is a command. A line that begins with `=` is the previous command's expected output,
+//! and `#` begins a comment. An unprintable byte is written `\xNN`, an empty key `-`.
 //!
 //! ```text
 //! write put CF KEY VALUE; delete CF KEY; clear CF START END     one batch (write-synced: durable)
@@ -9,7 +9,7 @@
 //! scan CF START END [reverse] [LIMIT]
 //! snapshot NAME · release NAME · @NAME get … · @NAME multi-get … · @NAME scan …
 //! stage NAME [CF:]KEY=VALUE… · abandon NAME KEY=VALUE… · staged · discard NAME · ingest NAME START END
-//! begin NAME NOTE KEY=VALUE… · go-on NAME NOTE KEY=VALUE…       up to a checkpoint; what was noted
+//! begin NAME NOTE KEY=VALUE… · go-on NAME NOTE KEY=VALUE…       start or resume, then checkpoint
 //! complete NAME KEY=VALUE… · unfinished · prepare NAME
 //! ```
 
@@ -195,7 +195,7 @@ fn family(name: &str) -> Cf {
     Cf::ALL.into_iter().find(|cf| cf.name() == name).unwrap()
 }
 
-/// `-` is empty, `\xNN` a byte.
+/// Parses a key or value: `-` is empty, and `\xNN` is a byte.
 fn bytes(word: &str) -> Vec<u8> {
     if word == "-" {
         return Vec::new();

@@ -1,4 +1,4 @@
-//! An engine under test that can be restarted, whichever it is.
+//! A restartable engine under test, of either implementation.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use quorate_consensus::engine::{
 };
 use tempfile::TempDir;
 
-/// Options that make files and logs small, so that short tests meet flushes.
+/// Returns options with small memtables and WAL files, so that short tests cause flushes.
 pub(crate) fn small_options() -> RocksOptions {
     RocksOptions {
         block_cache_bytes: 1 << 20,
@@ -49,8 +49,8 @@ impl Subject {
         }
     }
 
-    /// Ends the process and starts it again; the machine stays up, so nothing is lost. Nobody
-    /// may hold a handle or a snapshot.
+    /// Simulates a process restart without a power failure, so nothing is lost. No handle or
+    /// snapshot may be held.
     pub(crate) fn restart(&mut self) {
         match self {
             Subject::Memory(engine) => *engine = engine.crash(|unsynced| unsynced),
@@ -62,7 +62,7 @@ impl Subject {
     }
 }
 
-/// All entries of `[start, end)`, at most `limit`.
+/// Returns up to `limit` entries of `[start, end)`.
 pub(crate) fn collect(
     reader: &dyn Reader,
     cf: Cf,

@@ -25,11 +25,11 @@ use crate::proxy::Proxy;
 
 pub(crate) const CLUSTER: u64 = 7;
 
-/// Waits until something is so; the test fails if it never is.
+/// Waits until the condition is true, and fails the test after 30 seconds.
 pub(crate) async fn eventually(what: &str, mut is_so: impl FnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(30);
     while !is_so() {
-        assert!(Instant::now() < deadline, "not in time: {what}");
+        assert!(Instant::now() < deadline, "timed out waiting until {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
@@ -46,7 +46,7 @@ impl Addresses for Book {
     }
 }
 
-/// What survives the end of a node. Node 1 is on RocksDB, the others in memory.
+/// The storage that survives a node's restart. Node 1 uses RocksDB, the others memory.
 enum Disk {
     Rocks(TempDir),
     Memory(MemoryEngine),
@@ -60,18 +60,18 @@ struct Running {
     runtime: Runtime,
 }
 
-/// How the nodes of a cluster run.
+/// The options of a test cluster.
 #[derive(Default)]
 pub(crate) struct Setup {
     pub(crate) raft: RaftOptions,
     pub(crate) snapshots: SnapshotOptions,
-    /// Bytes that each number takes beside itself.
+    /// Extra bytes stored with each number.
     pub(crate) padding: usize,
 }
 
 pub(crate) struct Cluster {
     setup: Setup,
-    /// Stands between a node and those who call it.
+    /// The proxies in front of nodes.
     proxies: BTreeMap<u64, Proxy>,
     groups: Vec<u64>,
     book: Arc<Book>,
@@ -93,7 +93,7 @@ impl Cluster {
         Self::set_up(Setup { raft, ..Setup::default() }, groups, 3).await
     }
 
-    /// The groups are on the first three nodes.
+    /// Starts `nodes` nodes, with the groups on the first three.
     pub(crate) async fn set_up(setup: Setup, groups: &[u64], nodes: u64) -> Self {
         let rocks = Disk::Rocks(tempfile::tempdir().unwrap());
         let memory = |node| (node, Disk::Memory(MemoryEngine::new()));
@@ -146,7 +146,7 @@ impl Cluster {
         let members = groups.iter().map(|group| (group.group, group.members.clone())).collect();
         let padding = self.setup.padding;
         let machine = Numbers { engine: engine.clone(), members, padding };
-        // A runtime of its own, so that all its connections end with it, as those of a process do.
+        // Each node has its own runtime, so that stopping it closes all its connections.
         let runtime = runtime();
         let (told, strangers) = mpsc::sync_channel(64);
         let running = Node::start(
@@ -181,11 +181,11 @@ impl Cluster {
             runtime.shutdown_timeout(Duration::from_secs(10));
         });
         stopping.await.unwrap();
-        // The folder can be opened again once the last handle of the engine is gone.
+        // The directory can be reopened once the last engine handle is dropped.
         eventually("the engine is free", || Arc::strong_count(&engine) == 1).await;
     }
 
-    /// Ends a node in memory as `kill -9` would: nothing it still wants to do is done.
+    /// Kills an in-memory node like `kill -9`, without a graceful shutdown.
     pub(crate) async fn kill_node(&mut self, node: u64) {
         match self.disks.get_mut(&node) {
             Some(Disk::Memory(engine)) => *engine = engine.crash(|unsynced| unsynced),
@@ -194,7 +194,7 @@ impl Cluster {
         self.stop_node(node).await;
     }
 
-    /// From now on, and over restarts, others reach that node through a proxy.
+    /// Routes all connections to a node through a proxy, also after restarts.
     pub(crate) async fn put_proxy_before(&mut self, node: u64) {
         let proxy = Proxy::start(self.address(node)).await;
         self.book.0.lock().insert(NodeId(node), proxy.address());
@@ -205,7 +205,7 @@ impl Cluster {
         &self.proxies[&node]
     }
 
-    /// All replicas of a group hold the same.
+    /// Waits until all replicas of a group hold the same data.
     pub(crate) async fn assert_level(&self, group: u64) {
         let level = || {
             let sums: Vec<u32> = self
@@ -251,7 +251,7 @@ impl Cluster {
         count(self.engine(node), RegionId(group))
     }
 
-    /// The node that leads in the highest term.
+    /// Waits for a leader in the highest term and returns its node.
     pub(crate) async fn leader(&self, group: u64) -> u64 {
         let find = || {
             let views =
@@ -260,18 +260,18 @@ impl Cluster {
             let mut leaders = views.filter(|(_, view)| view.is_leader() && view.term() == newest);
             leaders.next().map(|(node, _)| node)
         };
-        eventually("somebody leads", || find().is_some()).await;
+        eventually("there is a leader", || find().is_some()).await;
         find().unwrap()
     }
 
-    /// Hands leadership over. It is asked for again and again: a leader does not offer it to a
-    /// member that it has not heard of yet.
+    /// Transfers leadership, with retries: a leader ignores the request until the target has
+    /// responded to it.
     pub(crate) async fn hand_over(&self, group: u64, from: u64, to: u64) {
         let done = || {
             self.node(from).transfer_leader(RegionId(group), NodeId(to));
             self.leads(to, group)
         };
-        eventually("the other leads", done).await;
+        eventually("the target is the leader", done).await;
     }
 
     pub(crate) fn propose(
@@ -300,8 +300,8 @@ impl Cluster {
         answer.await.unwrap()
     }
 
-    /// Asks for these members until the group has them: a fresh leader refuses for a moment, a
-    /// learner has to catch up.
+    /// Proposes a membership change until it is applied. It is rejected while the leader is new or
+    /// a learner is catching up.
     pub(crate) async fn change(&self, node: u64, group: u64, members: &[GroupMember]) {
         let deadline = Instant::now() + Duration::from_secs(60);
         loop {
@@ -317,7 +317,7 @@ impl Cluster {
         }
     }
 
-    /// Hosts an empty peer as soon as somebody speaks to it.
+    /// Creates an empty peer once a message for it arrives.
     pub(crate) async fn host(&mut self, node: u64, group: u64, peer: u64) {
         let running = self.nodes.get_mut(&node).unwrap();
         let (group, peer) = (RegionId(group), PeerId(peer));
@@ -325,7 +325,7 @@ impl Cluster {
         let spoken_to = || {
             strangers.try_iter().any(|stranger| (stranger.group, stranger.peer) == (group, peer))
         };
-        eventually("somebody speaks to it", spoken_to).await;
+        eventually("a message for the peer arrives", spoken_to).await;
         let view = GroupView::new(group, peer);
         running.views.insert(group.0, view.clone());
         running.node.create(NewGroup {

@@ -28,14 +28,14 @@ pub(crate) type Token = oneshot::Sender<Answer>;
 pub(crate) struct Numbers {
     pub(crate) engine: Arc<dyn Engine>,
     pub(crate) members: HashMap<RegionId, Vec<GroupMember>>,
-    /// Bytes that each number takes beside itself.
+    /// Extra bytes stored with each number.
     pub(crate) padding: usize,
 }
 
-/// What no number begins with.
+/// The prefix of a membership change. No number starts with it.
 const MEMBERS: [u8; 8] = [0xff; 8];
 
-/// The command that changes the members.
+/// Encodes a membership change command.
 pub(crate) fn change_members(members: &[GroupMember]) -> Bytes {
     let mut command = MEMBERS.to_vec();
     for member in members {
@@ -64,7 +64,7 @@ fn members_in(command: &[u8]) -> Option<Vec<GroupMember>> {
     Some(rest.chunks_exact(24).map(member).collect())
 }
 
-/// What is applied of a group; 5 and 5 for a fresh one.
+/// Returns a group's applied index and term; 5 and 5 for a new group.
 pub(crate) fn applied(
     reader: &dyn Reader,
     group: RegionId,
@@ -94,7 +94,7 @@ pub(crate) fn count(reader: &dyn Reader, group: RegionId) -> usize {
     count
 }
 
-/// What a group holds, as one number.
+/// Returns a checksum of a group's data.
 pub(crate) fn checksum(reader: &dyn Reader, group: RegionId) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     let (start, end) = (group.0.to_be_bytes(), (group.0 + 1).to_be_bytes());
@@ -180,7 +180,7 @@ impl Machine for Numbers {
     }
 }
 
-/// Hears of peers that are missing.
+/// Completes tokens, and forwards reports of unknown peers to a channel.
 pub(crate) struct Answers(pub(crate) mpsc::SyncSender<Stranger>);
 
 impl Replies<Token> for Answers {

@@ -72,7 +72,7 @@ async fn a_node_that_missed_too_much_gets_a_snapshot() {
     cluster.propose_all(leader, 1, 0..10).await;
     let follower = 1 + leader % 3;
     cluster.stop_node(follower).await;
-    // In many messages: a few would wait in the outbox until the follower is back.
+    // Use many small batches: a few large ones would wait in the outbox for the follower.
     for tens in 1..100 {
         cluster.propose_all(leader, 1, tens * 10..(tens + 1) * 10).await;
     }
@@ -85,7 +85,7 @@ async fn a_node_that_missed_too_much_gets_a_snapshot() {
     cluster.stop_node(1 + follower % 3).await;
     let leader = cluster.leader(1).await;
     cluster.propose_all(leader, 1, 1_000..1_010).await;
-    eventually("the follower goes on", || cluster.count(follower, 1) == 1_010).await;
+    eventually("the follower keeps replicating", || cluster.count(follower, 1) == 1_010).await;
     let staged = cluster.engine(follower).staged().unwrap();
     assert!(staged.is_empty(), "left behind: {staged:?}");
     cluster.stop().await;
@@ -97,7 +97,7 @@ async fn leadership_is_handed_over_and_refusals_name_the_leader() {
     let leader = cluster.leader(1).await;
     let next = 1 + leader % 3;
     cluster.hand_over(1, leader, next).await;
-    eventually("the first knows", || cluster.view(leader, 1).leader() == Some(PeerId(next))).await;
+    eventually("the old leader knows", || cluster.view(leader, 1).leader() == Some(PeerId(next))).await;
     let refused = cluster.propose(leader, 1, 1).await.unwrap();
     let Answer::Reply(Reply::Refused(RaftRefusal::NotLeader { leader: Some(named) })) = refused
     else {
@@ -161,12 +161,12 @@ async fn a_failed_sync_stops_the_node() {
     let leader = cluster.leader(1).await;
     cluster.propose_all(leader, 1, 0..1).await;
     cluster.fail_next_sync(leader);
-    // Whatever becomes of the command, it is not acknowledged here.
+    // The command may still commit elsewhere, but this node must not acknowledge it.
     let answer = cluster.propose(leader, 1, 1);
     let failed = tokio::time::timeout(Duration::from_secs(20), cluster.node(leader).failed());
     assert!(failed.await.unwrap().is_fatal());
     assert!(!matches!(answer.await, Ok(Answer::Applied)));
-    // The others go on without it.
+    // The other nodes continue without it.
     cluster.stop_node(leader).await;
     let next = cluster.leader(1).await;
     cluster.propose_all(next, 1, 2..10).await;
@@ -202,7 +202,7 @@ async fn a_replica_moves_to_another_node_while_commands_come() {
     eventually("the data of the removed one is gone", || cluster.count(goes, 1) == 0).await;
     assert_eq!(cluster.view(goes, 1).leader(), None);
 
-    // The newcomer votes: with it, the group goes on without the old leader.
+    // The new replica is a voter, so the group survives the loss of the old leader.
     cluster.stop_node(leader).await;
     let leads = || [4, stays].into_iter().find(|node| cluster.leads(*node, 1));
     eventually("another leads", || leads().is_some()).await;

@@ -1,4 +1,4 @@
-//! A TCP proxy before a node: it cuts connections, flips bytes and limits the rate on demand.
+//! A TCP proxy for a node that can cut connections, flip bits and limit the rate.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,9 +10,9 @@ use tokio::net::{TcpListener, TcpStream};
 #[derive(Default)]
 struct Orders {
     target: String,
-    /// Cut the next connection that has carried so many bytes.
+    /// Cut the next connection that has carried this many bytes.
     cut_after: Option<u64>,
-    /// Flip a byte of the next connection that has carried so many bytes.
+    /// Corrupt the next connection that has carried this many bytes.
     flip_after: Option<u64>,
     /// Bytes per second that each connection carries to the node.
     rate: Option<u64>,
@@ -20,7 +20,7 @@ struct Orders {
     flips: usize,
 }
 
-/// See the module.
+/// A fault-injecting proxy on a loopback port.
 pub(crate) struct Proxy {
     address: String,
     orders: Arc<Mutex<Orders>>,
@@ -45,28 +45,27 @@ impl Proxy {
         self.address.clone()
     }
 
-    /// The node was started again, at another address.
+    /// Sets the node's new address after a restart.
     pub(crate) fn lead_to(&self, target: String) {
         self.orders.lock().target = target;
     }
 
-    /// Breaks the next connection that has carried `bytes` to the node. Once.
+    /// Cuts the next connection that has carried `bytes` to the node, once.
     pub(crate) fn cut_after(&self, bytes: u64) {
         self.orders.lock().cut_after = Some(bytes);
     }
 
-    /// Flips a bit in the middle of the next piece of the connection that has carried `bytes` to
-    /// the node. Once.
+    /// Flips one bit in the next connection that has carried `bytes` to the node, once.
     pub(crate) fn flip_after(&self, bytes: u64) {
         self.orders.lock().flip_after = Some(bytes);
     }
 
-    /// Limits each connection to so many bytes per second towards the node.
+    /// Limits each connection to `rate` bytes per second toward the node.
     pub(crate) fn limit_rate(&self, rate: u64) {
         self.orders.lock().rate = Some(rate);
     }
 
-    /// Connections cut, bytes flipped.
+    /// Returns the numbers of cut connections and flipped bits.
     pub(crate) fn done(&self) -> (usize, usize) {
         let orders = self.orders.lock();
         (orders.cuts, orders.flips)
@@ -112,6 +111,6 @@ async fn carry(caller: TcpStream, orders: Arc<Mutex<Orders>>) {
             tokio::time::sleep(Duration::from_secs_f64(read as f64 / rate as f64)).await;
         }
     }
-    // Both halves go, so both sides notice.
+    // Close both directions, so that both sides notice.
     back.abort();
 }

@@ -15,10 +15,10 @@ use tonic::{Status, Streaming};
 
 use crate::cluster::{CLUSTER, Cluster, Setup, eventually};
 
-/// Each number takes so much, so that a few hundred make many chunks.
+/// Extra bytes per number, so that a few hundred numbers fill many chunks.
 const PADDING: usize = 16 * 1024;
 const NUMBERS: u64 = 512;
-/// Bytes of all of them, roughly: 8 MiB, 32 chunks.
+/// Approximate size of the snapshot: 8 MiB, or 32 chunks.
 const BYTES: u64 = NUMBERS * (PADDING as u64 + 32);
 
 async fn start(snapshots: SnapshotOptions, groups: &[u64]) -> Cluster {
@@ -26,12 +26,12 @@ async fn start(snapshots: SnapshotOptions, groups: &[u64]) -> Cluster {
     Cluster::set_up(setup, groups, 3).await
 }
 
-/// A transfer takes some seconds: time to do something to it.
+/// Returns options under which a transfer takes seconds, long enough to inject a fault.
 fn slow() -> SnapshotOptions {
     SnapshotOptions { send_mib_per_sec: 2, checkpoint_mib: 1, ..SnapshotOptions::default() }
 }
 
-/// `away` is down while the others write, and their logs forget what it lacks.
+/// Stops `away` and writes until the other nodes have truncated the log that it needs.
 async fn leave_behind(cluster: &mut Cluster, away: u64, groups: &[u64]) {
     for group in groups {
         let leader = cluster.leader(*group).await;
@@ -51,7 +51,7 @@ async fn leave_behind(cluster: &mut Cluster, away: u64, groups: &[u64]) {
     }
 }
 
-/// One group, and `away` has just come back: it needs a snapshot.
+/// Returns a cluster with one group, in which `away` has just restarted and needs a snapshot.
 async fn catching_up(snapshots: SnapshotOptions, away: u64) -> Cluster {
     let mut cluster = start(snapshots, &[1]).await;
     leave_behind(&mut cluster, away, &[1]).await;
@@ -63,7 +63,7 @@ fn receiving(cluster: &Cluster, node: u64) -> Option<SnapshotProgress> {
     cluster.node(node).snapshots().into_iter().find(|snapshot| !snapshot.sending)
 }
 
-/// Waits until so many bytes are staged on `node`; returns the chunks it has by then.
+/// Waits until `bytes` are staged on `node`, and returns the number of chunks received.
 async fn staged(cluster: &Cluster, node: u64, bytes: u64) -> u64 {
     let so_far = || receiving(cluster, node).is_some_and(|snapshot| snapshot.bytes >= bytes);
     eventually("a part of the snapshot is there", so_far).await;
@@ -74,7 +74,7 @@ async fn has_everything(cluster: &Cluster, node: u64, group: u64) {
     let all = || cluster.count(node, group) as u64 == NUMBERS;
     eventually("the snapshot is installed", all).await;
     cluster.assert_level(group).await;
-    // Counted just after it can be seen.
+    // The counter is updated just after the data becomes visible.
     let counted = || cluster.node(node).counters().snapshots_installed.get() >= 1;
     eventually("it came by a snapshot, not by the log", counted).await;
     let clean = || {
@@ -98,7 +98,7 @@ async fn a_cut_connection_goes_on_where_it_was() {
         assert!(counters.snapshots_broken.get() >= 1);
         assert!(counters.snapshots_resumed.get() >= 1);
         assert_eq!(counters.snapshots_sent.get(), 1);
-        // Begun anew it would have been half as much again.
+        // A restart from the beginning would have sent 50% more.
         let (chunks, all) = (counters.snapshot_chunks_sent.get(), BYTES / (256 * 1024));
         assert!(chunks < all + all / 4, "{chunks} chunks were sent of {all}");
         let received = cluster.node(away).counters().snapshot_chunks_received.get();
@@ -125,8 +125,8 @@ async fn a_receiver_that_is_restarted_goes_on_where_it_was() {
         let counters = cluster.node(leader).counters();
         assert!(counters.snapshots_resumed.get() >= 1);
         let (chunks, all) = (counters.snapshot_chunks_sent.get(), BYTES / (256 * 1024));
-        // What came behind the last checkpoint is sent again where it was killed: a MiB and what
-        // was on its way.
+        // After a kill, the data since the last checkpoint is resent: up to 1 MiB, plus the chunks
+        // in flight.
         assert!(chunks < all + before, "{chunks} chunks were sent of {all}, {before} before");
         let after = cluster.node(away).counters().snapshot_chunks_received.get();
         assert!(after < all, "{after} chunks of {all} after the restart");
@@ -143,7 +143,7 @@ async fn a_sender_that_is_restarted_begins_anew() {
     cluster.stop_node(leader).await;
     cluster.start_node(leader).await;
     has_everything(&cluster, 3, 1).await;
-    // Another snapshot under another name; the old one is gone.
+    // The new transfer has another id, and the old one's file is removed.
     let after = cluster.node(3).counters().snapshot_chunks_received.get() - before;
     assert!(after >= BYTES / (256 * 1024), "{after} chunks after {before}");
     assert!(old.iter().all(|(name, _)| cluster.engine(3).resume_stage(name).unwrap().is_none()));
@@ -173,7 +173,7 @@ async fn limits_hold() {
     let groups = [1, 2, 3];
     let mut cluster = start(limits, &groups).await;
     leave_behind(&mut cluster, 3, &groups).await;
-    // One sender of all of them.
+    // Make one node the sender of all snapshots.
     for group in groups {
         if !cluster.leads(2, group) {
             cluster.node(1).transfer_leader(RegionId(group), NodeId(2));
@@ -196,10 +196,10 @@ async fn limits_hold() {
     let took = began.elapsed();
     assert!(most_sent <= 2 && most_received == 1, "{most_sent} sent, {most_received} received");
     let counters = cluster.node(2).counters();
-    // The sender hears of an installation after it is there.
+    // The sender counts a delivery slightly after the receiver has it.
     eventually("all are delivered", || counters.snapshots_sent.get() == 3).await;
-    assert!(counters.snapshots_postponed.get() >= 1, "the second sender was told to come again");
-    // A tenth of a second is given in advance, and of the last chunk nobody waits for the end.
+    assert!(counters.snapshots_postponed.get() >= 1, "the second transfer was postponed");
+    // Allow for the 100 ms burst, and for the last chunk, whose duration is not awaited.
     let bytes = counters.snapshot_bytes_sent.get();
     let least = Duration::from_secs_f64(bytes as f64 / f64::from(8 << 20));
     assert!(took + Duration::from_millis(250) >= least, "{bytes} bytes in {took:?}");
@@ -214,7 +214,7 @@ async fn what_nobody_goes_on_with_is_removed() {
     let options = SnapshotOptions { resume_secs: 1, ..slow() };
     let mut cluster = catching_up(options, 3).await;
     staged(&cluster, 3, BYTES / 3).await;
-    // Nobody is left to go on.
+    // Stop all possible senders.
     cluster.stop_node(1).await;
     cluster.stop_node(2).await;
     eventually("it is removed", || receiving(&cluster, 3).is_none()).await;
@@ -223,7 +223,7 @@ async fn what_nobody_goes_on_with_is_removed() {
     cluster.stop().await;
 }
 
-/// A sender made by hand.
+/// A sender that the test drives chunk by chunk.
 struct Sender {
     chunks: mpsc::Sender<SnapshotChunk>,
     answers: Streaming<quorate_proto::wire::peer::SnapshotAnswer>,
@@ -241,7 +241,7 @@ impl Sender {
             ..Hello::default()
         };
         let conf = ConfState { voters: vec![1, 2, 3], ..ConfState::default() };
-        // It ends before anything that is applied: received whole, then not wanted.
+        // The snapshot is older than the applied index, so it is received but then discarded.
         let meta = SnapshotMeta {
             id: "by-hand".to_owned(),
             index: 5,
@@ -275,7 +275,7 @@ impl Sender {
         self.answers.message().await.map(|answer| answer.unwrap().answer.unwrap())
     }
 
-    /// One that is told to go on with that chunk.
+    /// Starts an RPC and asserts that the receiver asks to resume at `sequence`.
     async fn going_on(cluster: &Cluster, to: u64, sequence: u64) -> Self {
         let mut sender = Self::call(cluster, to).await;
         let answer = sender.answer().await.unwrap();
@@ -285,7 +285,7 @@ impl Sender {
     }
 }
 
-/// A chunk with one record.
+/// Returns a chunk with one record.
 fn chunk(sequence: u64) -> SnapshotChunk {
     let mut data = [8, 0, 0, 0, 1, 0, 0, 0].to_vec();
     data.extend_from_slice(&(1_000 + sequence).to_be_bytes());
@@ -313,7 +313,7 @@ async fn a_damaged_chunk_is_refused_and_what_came_before_is_kept() {
     let status = sender.answer().await.unwrap_err();
     assert!(status.message().contains("chunk 3 is damaged"), "{}", status.message());
 
-    // A chunk that was left out, and one that comes twice, are no better.
+    // A skipped chunk and a repeated chunk are rejected too.
     for wrong in [4, 2] {
         let mut sender = Sender::going_on(&cluster, 1, 3).await;
         sender.chunks.send(chunk(wrong)).await.unwrap();
@@ -321,15 +321,15 @@ async fn a_damaged_chunk_is_refused_and_what_came_before_is_kept() {
         assert!(status.message().contains("out of order"), "{}", status.message());
     }
 
-    // The end must fit to all of it, however many calls it took.
+    // The final digest must cover the chunks of all RPCs.
     let mut sender = Sender::going_on(&cluster, 1, 3).await;
     sender.chunks.send(chunk(3)).await.unwrap();
     let end = SnapshotChunk { last: true, records: 5, digest: digest(5) ^ 1, ..chunk(4) };
     sender.chunks.send(end).await.unwrap();
     let Answer::Result(result) = sender.answer().await.unwrap() else { panic!("no result") };
-    assert!(!result.accepted && result.reason.contains("not what was sent"), "{result:?}");
+    assert!(!result.accepted && result.reason.contains("count mismatch"), "{result:?}");
 
-    // That was the end of it: a new call begins anew, and is taken when everything is right.
+    // That failure is final. A new RPC starts from the beginning, and succeeds.
     let mut sender = Sender::going_on(&cluster, 1, 0).await;
     for sequence in 0..4 {
         sender.chunks.send(chunk(sequence)).await.unwrap();
@@ -338,11 +338,11 @@ async fn a_damaged_chunk_is_refused_and_what_came_before_is_kept() {
     sender.chunks.send(end).await.unwrap();
     let Answer::Result(result) = sender.answer().await.unwrap() else { panic!("no result") };
     assert!(result.accepted, "{result:?}");
-    // The same call again, as if the answer had been lost.
+    // Repeat the RPC, as if the response had been lost.
     let mut sender = Sender::call(&cluster, 1).await;
     let Answer::Result(result) = sender.answer().await.unwrap() else { panic!("no result") };
     assert!(result.accepted, "{result:?}");
-    // The group has no use for it.
+    // The group discards the outdated snapshot.
     eventually("it is removed", || cluster.engine(1).staged().unwrap().is_empty()).await;
     cluster.stop().await;
 }

@@ -1,8 +1,8 @@
-//! Members change at random while processes die, links break and leaders move.
+//! Random membership changes under crashes, partitions and leadership transfers.
 //!
-//! At every applied configuration both voter sets are odd; replicas that have applied as much are
-//! equal; a term has one leader. Once everything works again, the group goes on, and all its
-//! members catch up.
+//! Checks that both voter sets are odd in every applied configuration, that replicas with the same
+//! applied index are equal, and that each term has one leader. After all faults are healed, the
+//! group must make progress and all members must catch up.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,16 +20,16 @@ const NODES: u64 = 6;
 
 #[derive(Debug, Clone)]
 enum Step {
-    /// Add a learner on that process, where there is none.
+    /// Add a learner on that node, if it has no replica.
     Add(u64),
-    /// Turn these, by their place among the members: learners come in, voters go out.
+    /// Enter a joint configuration: promote the flagged learners and demote the flagged voters.
     Turn(Vec<bool>),
     Leave,
     /// Remove the nth learner.
     Remove(usize),
     Transfer(u64),
     Propose,
-    /// Of its unsynced writes, so many survive.
+    /// Crash a node. The second field is the number of unsynced writes that survive.
     Stop(u64, usize),
     Restart(u64),
     Cut(u64, u64),
@@ -56,12 +56,12 @@ fn step() -> impl Strategy<Value = Step> {
 
 struct Chaos {
     cluster: Cluster,
-    /// What was applied at each index.
+    /// The applied state at each index.
     applied: BTreeMap<u64, String>,
-    /// Ids that were given out, so that none comes twice.
+    /// A counter that keeps peer ids unique.
     joined: u64,
     changes: usize,
-    /// Configurations in which one voter alone took the place of another.
+    /// Versions of the configurations that replaced a group's only voter.
     exchanges: BTreeSet<u64>,
 }
 
@@ -85,7 +85,7 @@ impl Chaos {
         Self { cluster, applied, joined: 1, changes: 0, exchanges }
     }
 
-    /// The process that leads in the highest term, and the members as it has applied them.
+    /// Returns the leader of the highest term and its applied members.
     fn leader(&self) -> Option<(u64, Vec<GroupMember>)> {
         let hosts = self.cluster.hosts.iter().filter(|(_, host)| host.runs);
         let led = hosts.filter_map(|(node, host)| {
@@ -170,8 +170,7 @@ impl Chaos {
         self.settle();
     }
 
-    /// Everything comes to rest; replicas that are missing somewhere are hosted, as placement
-    /// would have it.
+    /// Runs until the cluster is idle, and creates missing replicas as placement would.
     fn settle(&mut self) {
         self.cluster.settle();
         let newest = self.cluster.hosts.values().filter_map(|host| host.groups.get(&GROUP));
@@ -181,7 +180,7 @@ impl Chaos {
             let belongs = members.iter().any(|member| member.peer.0 == peer);
             let here = self.cluster.host(node).groups.get(&GROUP).map(|hosted| hosted.peer);
             if belongs && here.is_some_and(|here| here < peer) {
-                // Replaced while it was away.
+                // The peer was replaced while its node was down.
                 let old = PeerId(here.unwrap_or_default());
                 self.cluster.step(node, RaftEvent::Destroy { group: RegionId(GROUP), peer: old });
                 self.cluster.settle();
@@ -222,7 +221,7 @@ impl Chaos {
         }
     }
 
-    /// Everything works again: a command goes through, and all members have it.
+    /// Heals all faults, and checks that a command commits and reaches all members.
     fn heal(&mut self) {
         self.cluster.cuts.clear();
         for node in 1..=NODES {
@@ -235,7 +234,7 @@ impl Chaos {
             self.run(Step::Tick(30));
             self.cluster.said.drain(..before);
         }
-        let (leader, members) = self.leader().expect("somebody leads once everything works");
+        let (leader, members) = self.leader().expect("a healed group has a leader");
         let applied = self.cluster.hosts[&leader].groups[&GROUP].applied.clone();
         for member in members {
             let node = member.node.0;
@@ -247,7 +246,7 @@ impl Chaos {
     }
 }
 
-/// Changes, and exchanges of an only voter, in all runs together; and how many runs there were.
+/// Returns the total numbers of membership changes, of sole-voter replacements, and of runs.
 fn run(voters: u64) -> (usize, usize, usize) {
     let config = ProptestConfig { failure_persistence: None, ..Default::default() };
     let cases = config.cases as usize;
@@ -280,7 +279,7 @@ fn members_change_under_failures() {
 fn a_group_of_one_goes_from_process_to_process_under_failures() {
     let (changes, exchanges, cases) = run(1);
     assert!(changes > cases * 3, "only {changes} changes were applied");
-    assert!(exchanges > cases / 8, "only {exchanges} only voters were exchanged in {cases} runs");
+    assert!(exchanges > cases / 8, "only {exchanges} sole voters were replaced in {cases} runs");
 }
 
 #[test]

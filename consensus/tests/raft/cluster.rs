@@ -1,4 +1,4 @@
-//! Processes, the messages between them, and the clock.
+//! A deterministic test cluster: nodes, the messages between them, and the clock.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,20 +16,20 @@ use quorate_proto::{NodeId, RegionId};
 use crate::host::{Host, framed, members, parse_members};
 use crate::show::describe;
 
-/// On its way between two processes.
+/// A message in flight between two nodes.
 #[derive(Clone)]
 pub(crate) enum Wire {
     Message(Box<Envelope>),
     Beat(Box<Beat>),
 }
 
-/// One that raft wants sent.
+/// A snapshot that Raft has requested.
 pub(crate) struct Snapshot {
     from: u64,
     ticket: SendTicket,
     make: MakeSnapshot,
     has_turn: bool,
-    /// Once its data was read.
+    /// Set once the snapshot is taken.
     message: Option<Box<Envelope>>,
 }
 
@@ -37,22 +37,22 @@ pub(crate) struct Snapshot {
 pub(crate) struct Cluster {
     pub(crate) options: RaftOptions,
     pub(crate) now: Instant,
-    /// Placement's clock; 0: nobody knows it.
+    /// Placement's clock, or 0 if unknown.
     pub(crate) time_ms: u64,
     pub(crate) hosts: BTreeMap<u64, Host>,
     workers: BTreeMap<u64, Worker<u64>>,
     pub(crate) wires: Vec<(u64, u64, Wire)>,
     pub(crate) cuts: BTreeSet<(u64, u64)>,
-    /// Snapshots are not delivered on their own.
+    /// If true, snapshots are delivered only on command.
     pub(crate) holds_snapshots: bool,
     snapshots: Vec<Snapshot>,
     tickets: u64,
     pub(crate) traces: bool,
     tokens: u64,
-    /// Who led in which term, and which processes were asked for which peers.
+    /// The (term, node) of each elected leader, and the (node, peer) of each unknown peer report.
     pub(crate) leaders: Vec<(u64, u64)>,
     pub(crate) strangers: Vec<(u64, u64)>,
-    /// What happened since the last command.
+    /// The output since the last command.
     pub(crate) said: Vec<String>,
 }
 
@@ -72,7 +72,7 @@ impl Cluster {
         self.hosts.get_mut(&node).unwrap()
     }
 
-    /// For the next request.
+    /// Returns a new request token.
     pub(crate) fn token(&mut self) -> u64 {
         self.tokens += 1;
         self.tokens
@@ -101,7 +101,7 @@ impl Cluster {
         self.step(node, RaftEvent::Create(Box::new(new)));
     }
 
-    /// Asks for other members; `version` as the state machine is to find it, or as it is now.
+    /// Proposes a membership change that expects the configuration `version` (default: current).
     pub(crate) fn change(&mut self, node: u64, group: u64, wanted: &str, version: Option<u64>) {
         let token = self.token();
         let now = || self.hosts[&node].groups.get(&group).map_or(0, |h| h.applied.conf_ver);
@@ -125,12 +125,12 @@ impl Cluster {
         self.step(node, event);
     }
 
-    /// For the next turn of that process.
+    /// Queues an event for the node's next turn.
     pub(crate) fn step(&mut self, node: u64, event: RaftEvent<u64>) {
         self.host(node).mails.push(Mail::Event(event));
     }
 
-    /// Ends a process; of its unsynced writes the first `keep` survive.
+    /// Crashes a node. The first `keep` of its unsynced writes survive.
     pub(crate) fn stop(&mut self, node: u64, keep: usize) {
         let host = self.host(node);
         host.runs = false;
@@ -149,8 +149,8 @@ impl Cluster {
         }
     }
 
-    /// 100 ms pass; the processes of `nodes` tick and send their beats. Nothing
-    /// is delivered yet.
+    /// Advances time by one tick. `nodes` tick and send liveness heartbeats, which are not
+    /// delivered yet.
     pub(crate) fn tick(&mut self, nodes: &[u64]) {
         self.now = self.now + Duration::from_millis(self.options.tick_ms);
         if self.time_ms > 0 {
@@ -163,7 +163,7 @@ impl Cluster {
             for (to, beat) in beats {
                 self.post(*node, to.0, Wire::Beat(Box::new(beat)));
             }
-            // Ticks that a worker misses stay missed.
+            // A busy worker skips ticks.
             let is_tick = |mail: &Mail<u64>| matches!(mail, Mail::Event(RaftEvent::Tick));
             if !self.host(*node).mails.iter().any(is_tick) {
                 self.step(*node, RaftEvent::Tick);
@@ -177,7 +177,7 @@ impl Cluster {
         }
     }
 
-    /// Everybody works and all messages are delivered until nothing moves any more.
+    /// Runs all nodes and delivers all messages until the cluster is idle.
     pub(crate) fn settle(&mut self) {
         for _ in 0..1_000 {
             let mut moved = false;
@@ -190,7 +190,7 @@ impl Cluster {
                 return;
             }
         }
-        panic!("the processes do not come to rest");
+        panic!("the cluster does not become idle");
     }
 
     /// Delivers the first message on a link.
@@ -203,7 +203,7 @@ impl Cluster {
         self.wires.extend(later);
     }
 
-    /// Delivers messages on the links that `which` names, in order.
+    /// Delivers, in order, the messages on the links that `which` selects.
     pub(crate) fn deliver(&mut self, which: impl Fn(u64, u64) -> bool) -> bool {
         let wires = std::mem::take(&mut self.wires);
         let mut moved = false;
@@ -233,8 +233,7 @@ impl Cluster {
         moved
     }
 
-    /// One process takes a turn, or goes on with it. False where it has nothing to do, or waits for a
-    /// command.
+    /// Starts or continues a node's turn. Returns false if it is idle or waits for a command.
     pub(crate) fn work(&mut self, node: u64) -> bool {
         let Some(host) = self.hosts.get_mut(&node).filter(|host| host.runs) else { return false };
         let worker = self.workers.get_mut(&node).unwrap();
@@ -255,7 +254,7 @@ impl Cluster {
         moved
     }
 
-    /// That process takes the step that waits for a command, and finishes its turn.
+    /// Executes the node's paused step and finishes its turn.
     pub(crate) fn go_on(&mut self, node: u64) {
         let (host, worker) = (self.hosts.get_mut(&node).unwrap(), self.workers.get_mut(&node));
         let worker = worker.filter(|worker| host.runs && worker.next().is_some());
@@ -272,7 +271,7 @@ impl Cluster {
             if is_older {
                 envelope.applied = 0;
             }
-            assert_ne!(plane, Plane::Bulk, "snapshots go their own way");
+            assert_ne!(plane, Plane::Bulk, "snapshots are sent separately");
             self.post(node, to.0, Wire::Message(Box::new(envelope)));
         }
         self.said.extend(done.said);
@@ -292,7 +291,7 @@ impl Cluster {
         }
     }
 
-    /// It is the turn of those that are to be sent: their data is read.
+    /// Takes all requested snapshots.
     pub(crate) fn take_snapshots(&mut self) {
         let mut turns = Vec::new();
         for snapshot in self.snapshots.iter_mut().filter(|snapshot| !snapshot.has_turn) {
@@ -305,7 +304,7 @@ impl Cluster {
         }
     }
 
-    /// Its data was read; `None`: there is nothing to send.
+    /// Records a taken snapshot. `None` means that there is nothing to send.
     fn snapshot_taken(&mut self, ticket: SendTicket, source: Option<SnapshotSource>) {
         let Some(at) = self.snapshots.iter().position(|snapshot| snapshot.ticket == ticket) else {
             return;
@@ -336,7 +335,7 @@ impl Cluster {
     }
 }
 
-/// The message that carries a snapshot.
+/// Builds the Raft message for a snapshot.
 fn message(make: &MakeSnapshot, source: SnapshotSource) -> Box<Envelope> {
     let SnapshotSource { index, term, members, state, .. } = source;
     Box::new(Envelope {

@@ -1,4 +1,4 @@
-//! What a worker finds around it: its process, and the state machine there.
+//! The test implementations of a worker's environment and state machine.
 
 use std::ops::DerefMut;
 
@@ -80,7 +80,7 @@ impl Machine for Host {
         Ok(outcome)
     }
 
-    /// All that it says is in its description.
+    /// Returns a snapshot whose whole state is in its metadata.
     fn snapshot(&mut self, group: RegionId) -> Result<Option<SnapshotSource>, EngineError> {
         let intact = self.groups.get(&group.0).filter(|hosted| !hosted.view.is_quarantined());
         Ok(intact.map(|hosted| SnapshotSource {

@@ -1,7 +1,7 @@
-//! Whatever comes from the network, nothing panics.
+//! Tests that no network input causes a panic.
 //!
-//! One process of a group of three (a follower, a candidate, a leader, whatever it becomes) gets
-//! messages whose numbers are drawn from around its state and from the edges of what fits.
+//! One node of a three-voter group, in any role, receives messages whose numbers are close to its
+//! own state or at the limits of their range.
 
 use bytes::Bytes;
 use proptest::collection::vec;
@@ -19,7 +19,7 @@ enum Step {
     Message(Box<Envelope>),
     Tick,
     Work,
-    /// The write or installation under way is done.
+    /// Complete the write or installation in flight.
     GoOn,
     Propose,
     Change(bool),
@@ -68,7 +68,7 @@ fn configuration() -> impl Strategy<Value = ConfState> {
     prop_oneof![3 => loose, 1 => plain]
 }
 
-/// What the state machine is told of a snapshot.
+/// Returns the state machine's metadata for a snapshot.
 fn state(index: u64, term: u64) -> Bytes {
     format!("{index} {term} 1 1,2,3 ").into()
 }
@@ -112,7 +112,7 @@ prop_compose! {
     }
 }
 
-/// A snapshot that would be taken, were it not for its configuration.
+/// Generates a snapshot message that is valid except possibly for its configuration.
 fn likely_snapshot() -> impl Strategy<Value = Envelope> {
     (6..9u64, 6..16u64, configuration()).prop_map(|(term, index, conf)| Envelope {
         group: 1,
@@ -146,7 +146,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// The process under test; the others are not there.
+/// Returns a cluster that has only the node under test.
 fn subject() -> Cluster {
     let options =
         RaftOptions { sleep_after_ticks: 3, truncate_entries: 2, ..RaftOptions::default() };
@@ -169,7 +169,7 @@ fn run(cluster: &mut Cluster, step: Step) {
         Step::Work => _ = cluster.work(1),
         Step::GoOn => cluster.go_on(1),
         Step::Propose => cluster.propose(1, 1, "x", false),
-        // The state machine refuses it: the members are what the snapshots say.
+        // The state machine rejects the change, so only snapshots change the members.
         Step::Change(joint) => {
             let wanted = if joint { "1,2d,3d" } else { "1,2,3,4l" };
             cluster.change(1, 1, wanted, Some(99));

@@ -1,4 +1,4 @@
-//! One process: what its worker works with, its engine, and a state machine that remembers commands.
+//! One test node: its engine, and a state machine that records commands.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Role, Term};
 
 use crate::show::short;
 
-/// What the state machine holds of one group.
+/// The state machine's state for one group.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Applied {
     pub(crate) index: u64,
@@ -33,7 +33,7 @@ pub(crate) struct Applied {
     pub(crate) commands: Vec<String>,
 }
 
-/// One process, as its worker finds it.
+/// One node, which is also its worker's environment.
 pub(crate) struct Host {
     pub(crate) node: u64,
     pub(crate) now: Instant,
@@ -42,27 +42,27 @@ pub(crate) struct Host {
     pub(crate) liveness: StoreLiveness,
     pub(crate) engine: MemoryEngine,
     pub(crate) groups: BTreeMap<u64, Hosted>,
-    /// For its worker's next turn.
+    /// Input for the worker's next turn.
     pub(crate) mails: Vec<Mail<u64>>,
     pub(crate) done: Done,
-    /// Writes of the log do not finish on their own, nor do installations, nor is anything applied.
+    /// Whether log writes, installations and apply, respectively, wait for a script command.
     pub(crate) stalls: bool,
     pub(crate) installs_slowly: bool,
     pub(crate) applies_slowly: bool,
-    /// It does not say how far it has applied.
+    /// Simulates an older version, which does not report its applied index.
     pub(crate) is_older: bool,
     pub(crate) runs: bool,
     pub(crate) starts: u64,
 }
 
-/// What others are to see of a process's work.
+/// The observable output of a node.
 #[derive(Default)]
 pub(crate) struct Done {
     pub(crate) said: Vec<String>,
     pub(crate) sent: Vec<OutgoingMessage>,
     /// Terms in which it was elected.
     pub(crate) led: Vec<u64>,
-    /// Peers that it was asked for.
+    /// Unknown peers for which it received messages.
     pub(crate) strangers: Vec<u64>,
     pub(crate) snapshots: Vec<MakeSnapshot>,
     pub(crate) snapshot_sources: Vec<(SendTicket, Option<SnapshotSource>)>,
@@ -81,13 +81,13 @@ fn logger() -> slog::Logger {
     slog::Logger::root(slog::Discard, slog::o!())
 }
 
-/// Voters, one on each process.
+/// Returns one voter on each node.
 pub(crate) fn members(nodes: &BTreeSet<u64>) -> Vec<GroupMember> {
     let list: Vec<String> = nodes.iter().map(u64::to_string).collect();
     parse_members(&list.join(","))
 }
 
-/// `1,2l,3i,14d`: voter, learner, incoming, demoting. Peer k lives on the process of its last digit.
+/// Parses `1,2l,3i,14d`: voter, learner, incoming, demoting. A peer's last digit is its node.
 pub(crate) fn parse_members(list: &str) -> Vec<GroupMember> {
     let member = |word: &str| {
         let digits = word.trim_end_matches(['l', 'i', 'd']);
@@ -117,14 +117,14 @@ pub(crate) fn list(members: &[GroupMember]) -> String {
     members.iter().map(word).collect::<Vec<_>>().join(",")
 }
 
-/// A command as the log carries it: its length in front.
+/// Encodes a command with its length prefix.
 pub(crate) fn framed(text: &str) -> Bytes {
     let mut data = u32::try_from(text.len()).unwrap().to_be_bytes().to_vec();
     data.extend_from_slice(text.as_bytes());
     data.into()
 }
 
-/// The commands in an entry.
+/// Decodes the commands of an entry.
 pub(crate) fn commands(mut data: &[u8]) -> Vec<String> {
     let mut commands = Vec::new();
     while let Some((length, rest)) = data.split_first_chunk() {
@@ -136,7 +136,7 @@ pub(crate) fn commands(mut data: &[u8]) -> Vec<String> {
 }
 
 impl Host {
-    /// With the worker of its groups, which ticks when it is told to.
+    /// Starts a node and its worker, which ticks only on command.
     pub(crate) fn start(
         node: u64,
         options: &RaftOptions,
@@ -173,20 +173,20 @@ impl Host {
         self.done.said.push(format!("n{} {words}", self.node));
     }
 
-    /// True for a step that is only taken on command.
+    /// Returns true if the step must wait for a script command.
     pub(crate) fn waits_with(&self, step: &TurnStep<u64>) -> bool {
         (self.stalls && matches!(step, TurnStep::Write(..)))
             || (self.installs_slowly && matches!(step, TurnStep::Install(_)))
             || (self.applies_slowly && matches!(step, TurnStep::Apply(_)))
     }
 
-    /// A beat of another process: what its worker gets of it.
+    /// Handles a liveness heartbeat and returns the event for the worker.
     pub(crate) fn heard(&mut self, from: NodeId, beat: &Beat, now: Instant) -> RaftEvent<u64> {
         self.liveness.heard(from, beat, now, &self.quiescent);
         RaftEvent::Beat { from, incarnation: beat.incarnation }
     }
 
-    /// A group to host: as stored, or fresh. `None` where the local peer was removed.
+    /// Opens a stored group, or a new one. Returns `None` if the local peer was removed.
     pub(crate) fn open(
         &mut self,
         group: u64,
@@ -219,7 +219,7 @@ impl Host {
         Some(new)
     }
 
-    /// Removes what is stored of a group.
+    /// Deletes a group's stored state.
     pub(crate) fn remove(&mut self, group: u64) {
         self.groups.remove(&group);
         let mut batch = WriteBatch::new();
@@ -228,8 +228,8 @@ impl Host {
         self.engine.write_synced(batch).unwrap();
     }
 
-    /// Applies a task and stores the result, unsynced. `=V:LIST` changes the members if V of such
-    /// changes came before it. What follows the removal of the local peer is left out.
+    /// Applies a task and stores the result, unsynced. The command `=V:LIST` changes the members if
+    /// the configuration version is V. Entries after the local peer's removal are skipped.
     pub(crate) fn apply_task(&mut self, task: ApplyTask<u64>, outcome: &mut ApplyOutcome) {
         let (node, group) = (self.node, task.group);
         let hosted = self.groups.get_mut(&group.0).unwrap();
@@ -274,7 +274,7 @@ impl Host {
         outcome.progress.push(ApplyProgress { group, index, term });
     }
 
-    /// First and last index of the log in the engine, and how many entries it has.
+    /// Returns the first index, last index and entry count of the log in the engine.
     pub(crate) fn log(&self, group: u64) -> (u64, u64, usize) {
         let (mut first, mut last, mut count) = (0, 0, 0);
         let start = group.to_be_bytes();

@@ -1,7 +1,7 @@
-//! Workers against each other: golden scripts of three processes over memory engines.
+//! Golden scripts that run several workers against each other over in-memory engines.
 //!
 //! See [`script`] for the language. `QUORATE_REWRITE=1 cargo test -p quorate-consensus --test raft`
-//! writes what happens into the scripts; read the difference before you commit it.
+//! rewrites the expected output in the scripts; review the diff before you commit it.
 #![allow(clippy::unwrap_used)]
 
 mod chaos;

@@ -1,8 +1,7 @@
 //! The language of the scripts.
 //!
-//! A line is a command, a line that begins with `=` is what happened until everything came to
-//! rest, `#` begins a comment. Peer k of every group lives on the process of its last digit; tokens
-//! count up from #1.
+//! Each line is a command. A line that begins with `=` is the expected output until the cluster is
+//! idle, and `#` begins a comment. A peer's last digit is its node. Tokens count up from #1.
 //!
 //! ```text
 //! option NAME=VALUE          before the first create
@@ -10,31 +9,31 @@
 //! split rG 1,2,3 on N        the same on one process, which campaigns at once
 //! destroy N rG
 //! host N rG pK                        a peer that waits for its first snapshot
-//! change N rG LIST [at VERSION]       these members from now on: 1,2l,3i,4d (voter, learner,
-//!                                     incoming, demoting); VERSION as applied there by default
-//! members rG                          who they are, as each process has applied it
-//! progress N rG                       what a peer publishes of those that are not settled
-//! unapplied N rG                      how many entries they have and have not applied
-//! tick [COUNT] [on 1,2]      100 ms pass each time; these processes tick and send beats
-//! advance MS                 time passes and nobody notices
-//! clock MS · fresh rG        placement's clock, which ticks move on · how fresh the replicas are
+//! change N rG LIST [at VERSION]       the new members: 1,2l,3i,4d (voter, learner,
+//!                                     incoming, demoting); VERSION defaults to the applied one
+//! members rG                          the members that each node has applied
+//! progress N rG                       the replication progress that a peer publishes
+//! unapplied N rG                      each member's committed but unapplied entries
+//! tick [COUNT] [on 1,2]      100 ms pass each time; these nodes tick and send heartbeats
+//! advance MS                 time passes without ticks
+//! clock MS · fresh rG        set placement's clock · show the closed timestamps
 //! propose N rG TEXT…         each word is a command; `!word` suspends the lease,
 //!                            `@N` has N bytes
-//! fill N rG COUNT            so many commands, each in an entry of its own
+//! fill N rG COUNT            COUNT commands, each in its own entry
 //! read N rG · renew N rG · transfer N rG to M · unreachable N M
 //! cut 1->2 … · cut 1-2 … · heal
 //! stall N · persist N                 writes on N finish only at `persist`
 //! stop N [keep COUNT] · restart N     unsynced writes beyond COUNT are lost (default: none)
 //! hold snapshots · take snapshots · send snapshots · lose snapshots · slow installs N · install N
-//! slow applying N · apply N           entries are applied only at `apply`, and N waits for that
-//! flow N                              writes and entries wait no more
+//! slow applying N · apply N           entries are applied only at `apply`, and N blocks until then
+//! flow N                              ends `stall` and `slow applying`
 //! quarantine N rG                     the state machine has found its data damaged
 //! damage-log N rG                     the engine has found a damaged block in the log
 //! copy-disk N · restore-disk N        the disk goes back to a copy, while N is stopped
-//! older N                             it does not say how far it has applied
-//! manual · auto              nothing moves by itself · everything comes to rest after each command
+//! older N                             N stops reporting its applied index
+//! manual · auto              step by hand · run until idle after each command
 //! work N · deliver [1->2 …] · deliver-one 1->2 · drop 1->2 … · repeat 1->2
-//! vouched N rG                        up to when a sleeping replica has everything, by the beats
+//! vouched N rG                        the closed timestamp of a quiescent replica
 //! status rG · lease N rG · hold-lease N rG · holds N rG · log N rG · data N rG · trace on|off
 //! ```
 
@@ -77,7 +76,7 @@ pub(crate) fn run(name: &str) {
         return;
     }
     for (at, (is, should)) in written.lines().zip(script.lines()).enumerate() {
-        assert_eq!(is, should, "{name}.txt:{}: what happens, and what is written there", at + 1);
+        assert_eq!(is, should, "{name}.txt:{}: actual (left) and expected (right) differ", at + 1);
     }
     assert_eq!(written.lines().count(), script.lines().count(), "{name}.txt ends differently");
 }
@@ -113,7 +112,7 @@ fn nodes(list: &str) -> BTreeSet<u64> {
     list.split(',').map(number).collect()
 }
 
-/// `1->2` is one direction, `1-2` both.
+/// Parses links: `1->2` is one direction, `1-2` both.
 fn links(words: &[&str]) -> BTreeSet<(u64, u64)> {
     let mut links = BTreeSet::new();
     for word in words {
@@ -259,7 +258,7 @@ impl Runner {
         }
     }
 
-    /// What becomes of the commands is not said.
+    /// Proposes `count` commands and omits their results from the output.
     fn fill(&mut self, node: u64, group: u64, count: u64) {
         for number in 0..count {
             self.cluster.propose(node, group, &number.to_string(), false);

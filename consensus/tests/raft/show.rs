@@ -1,4 +1,4 @@
-//! What the scripts say about processes and messages.
+//! Formats the state of nodes and messages for the scripts' output.
 
 use quorate_consensus::liveness::agreed;
 use quorate_consensus::multi_raft::GroupMember;
@@ -10,7 +10,7 @@ use crate::cluster::Cluster;
 use crate::host::{Host, list};
 
 impl Cluster {
-    /// Who the members are, as each process has applied it.
+    /// Prints the members that each node has applied.
     pub(crate) fn members(&mut self, group: u64) {
         let hosts = self.hosts.iter().filter(|(_, host)| host.runs);
         let line = |(node, host): (&u64, &Host)| {
@@ -25,7 +25,7 @@ impl Cluster {
         self.said.extend(lines);
     }
 
-    /// How far the others are, and since when the leader is silent.
+    /// Prints the other members' progress, and since when the leader has been unresponsive.
     pub(crate) fn progress(&mut self, node: u64, group: u64) {
         let now = self.now;
         let ago = |since: Instant| format!("silent for {} ms", now.since(since).as_millis());
@@ -51,7 +51,7 @@ impl Cluster {
         self.said.extend(lines);
     }
 
-    /// How many committed entries the others have not applied, as a leader publishes it.
+    /// Prints each member's committed but unapplied entries, as the leader publishes them.
     pub(crate) fn unapplied(&mut self, node: u64, group: u64) {
         let Some(replication) = self.hosts[&node].groups[&group].view.replication() else {
             return self.say("settled".to_owned());
@@ -63,20 +63,20 @@ impl Cluster {
         self.said.extend(lines);
     }
 
-    /// Up to where all members have the log, as a peer knows.
+    /// Prints the minimum match index that a peer publishes.
     pub(crate) fn lowest_match(&mut self, node: u64, group: u64) {
         let index = self.hosts[&node].groups[&group].view.lowest_match();
         self.said.push(format!("all have {index}"));
     }
 
-    /// The state machines want the group kept awake, or do not any more.
+    /// Prevents or allows the group's quiescence on all nodes.
     pub(crate) fn keep_awake(&mut self, group: u64, awake: bool) {
         for host in self.hosts.values() {
             host.groups[&group].view.keep_awake(awake);
         }
     }
 
-    /// Up to when each replica has everything.
+    /// Prints each replica's closed timestamp.
     pub(crate) fn fresh(&mut self, group: u64) {
         let running = self.hosts.iter().filter(|(_, host)| host.runs);
         let hosted = running.filter_map(|(node, host)| Some((node, host.groups.get(&group)?)));
@@ -89,7 +89,7 @@ impl Cluster {
         self.said.extend(lines);
     }
 
-    /// Up to when a replica that sleeps, or slept, has everything, by what beats say.
+    /// Prints the closed timestamp that liveness heartbeats give a quiescent replica.
     pub(crate) fn vouched(&mut self, node: u64, group: u64) {
         let host = &self.hosts[&node];
         let hosted = &host.groups[&group];
@@ -129,7 +129,7 @@ pub(crate) fn short(command: &str) -> &str {
     if command.len() > 30 { "a long one" } else { command }
 }
 
-/// A message in one line.
+/// Formats a message on one line.
 pub(crate) fn describe(envelope: &Envelope) -> String {
     let kinds = [
         (3, "append"),

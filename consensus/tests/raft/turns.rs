@@ -1,4 +1,4 @@
-//! What a worker does first, and what the disk has by then.
+//! Tests the order of a worker's steps, and what is durable after each.
 
 use quorate_consensus::engine::MemoryEngine;
 use quorate_consensus::multi_raft::{RaftEvent, RaftOptions, durable_entries};
@@ -11,7 +11,7 @@ use crate::host::{Host, framed, members};
 
 const GROUP: RegionId = RegionId(1);
 
-/// Peer 1 of a group with so many voters.
+/// Starts peer 1 of a group with `voters` voters.
 fn start(voters: u64) -> (Host, Worker<u64>) {
     let now = Instant::from_millis(10_000);
     let (mut host, mut worker) =
@@ -24,8 +24,8 @@ fn start(voters: u64) -> (Host, Worker<u64>) {
     (host, worker)
 }
 
-/// Takes so many steps at the most, and begins turns for as long as there is something to do. Returns
-/// the steps that others may notice.
+/// Executes up to `most` steps, beginning new turns while there is work. Returns a description of
+/// each step, which is empty unless the step is externally visible.
 fn work((host, worker): &mut (Host, Worker<u64>), mail: Mail<u64>, most: usize) -> Vec<String> {
     let (mut mails, mut steps) = (vec![mail], Vec::new());
     for _ in 0..most {
@@ -85,7 +85,7 @@ fn who_waits_for_a_command_does_not_wait_for_the_next_write() {
         Mail::Event(RaftEvent::Propose { group: GROUP, command, token, suspends_lease: false })
     };
     work(&mut process, Mail::Event(RaftEvent::RenewLease { group: GROUP }), usize::MAX);
-    // One turn alone: the command is written, and applied by the next.
+    // Run a single turn: it writes the command, and the next turn applies it.
     let (host, worker) = &mut process;
     worker.begin(&mut vec![propose(1)], host).unwrap();
     while worker.next().is_some() {

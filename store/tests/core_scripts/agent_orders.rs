@@ -186,7 +186,7 @@ fn a_replica_is_moved_step_by_step() {
 fn rules_about_replicas_are_told_to_placement() {
     let mut script = Script::connected();
     for (step, rule) in [
-        (add(3, 14), "each store has one replica"),
+        (add(3, 14), "at most one replica"),
         (add(0, 14), "names no store"),
         (joint(&[14], &[13]), "p14 is not a replica of r1"),
         (Change::RemoveLearner(RemoveLearner { peer_id: 13 }), "p13 of r1 is a voter"),

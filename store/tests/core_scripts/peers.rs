@@ -112,7 +112,7 @@ fn a_change_for_another_epoch_or_that_is_no_step_changes_nothing() {
 
     for (list, rule) in [
         ("1 2 3 4i", "4 voters"),
-        ("1 2 3 4", "no single step"),
+        ("1 2 3 4", "must be a single step"),
         ("1 2 4l", "demote it before"),
         ("1 2 3 4l 5i", "must join as a learner"),
     ] {

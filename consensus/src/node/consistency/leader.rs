@@ -1,4 +1,5 @@
-//! The leader's part in a check: announce it, propose the marker, collect checksums, send the report.
+//! The leader's part in a check: announce it, propose the marker, collect checksums, send the
+//! report.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::num::NonZeroU64;
@@ -31,8 +32,8 @@ impl ConsistencyService {
     /// Checks a group that this process leads.
     ///
     /// # Errors
-    /// `FAILED_PRECONDITION` if the cluster version is too low. `UNAVAILABLE` if the group is not led
-    /// here, or changed before the marker was applied.
+    /// `FAILED_PRECONDITION` if the cluster version is too low. `UNAVAILABLE` if the group is not
+    /// led here, or changed before the marker was applied.
     pub async fn lead(&self, group: RegionId) -> Result<CheckReport, Status> {
         let name = CheckHistory::group_name(group);
         let Some(members) = self.host.led_members(group) else {
@@ -107,7 +108,8 @@ async fn receive(session: &mut Result<CheckSession, String>) -> Result<StateChec
     within(CHECK_TIMEOUT, async { checksums.next().await.unwrap_or_else(ended) }).await
 }
 
-/// Sends the report and waits until the replica has handled it. If it is lost, the next check finds the same.
+/// Sends the report and waits until the replica has handled it. If it is lost, the next check finds
+/// the same.
 async fn deliver(mut session: CheckSession, report: &CheckReport) {
     let step = CheckStep { step: Some(Step::Report(report.clone())) };
     if session.steps.try_send(step).is_ok() {

@@ -18,8 +18,8 @@ use crate::node::status::Exposition;
 use crate::node::{ApplyOutcome, Installed, Machine, SnapshotSource, clock};
 use crate::snapshot::TokenBucket;
 
-/// Maximum number of concurrent checks in a process. Each holds one engine snapshot and one thread; a
-/// further one gets no checksum from this process.
+/// Maximum number of concurrent checks in a process. Each holds one engine snapshot and one thread;
+/// a further one gets no checksum from this process.
 const MAX_CHECKS: usize = 8;
 /// Bytes per second that all checks of a process read together.
 const READ_RATE: u64 = 32 << 20;

@@ -1,8 +1,8 @@
 //! Runs [consistency checks](crate::consistency) for stores and placement members alike.
 //!
 //! [`CheckedMachine`] wraps the state machine and hands out snapshots at markers. [`ConsistencyService`]
-//! leads checks (`leader`) and takes part in them (`replica`). A replica's part lasts as long as one gRPC
-//! stream, so a leader that fails leaves no snapshot and no thread behind.
+//! leads checks (`leader`) and takes part in them (`replica`). A replica's part lasts as long as
+//! one gRPC stream, so a leader that fails leaves no snapshot and no thread behind.
 
 mod leader;
 mod machine;
@@ -51,7 +51,8 @@ pub trait CheckHost: Send + Sync + 'static {
     /// Returns the applied members of a group, if this process leads it.
     fn led_members(&self, group: RegionId) -> Option<Vec<GroupMember>>;
 
-    /// Replicates a command without effect that carries the marker, and waits until it is applied here.
+    /// Replicates a command without effect that carries the marker, and waits until it is applied
+    /// here.
     fn propose_marker(&self, group: RegionId, id: CheckId) -> BoxFuture<'_, Result<(), String>>;
 
     /// Computes the checksum of a snapshot, on a background thread.
@@ -64,7 +65,8 @@ pub trait CheckHost: Send + Sync + 'static {
         pace: Pace<'_>,
     ) -> Result<Option<StateChecksum>, EngineError>;
 
-    /// Takes the local replica out of service, because it differs from the majority. Must not block.
+    /// Takes the local replica out of service, because it differs from the majority. Must not
+    /// block.
     fn diverged(&self, group: RegionId, peer: PeerId, reason: String);
 }
 

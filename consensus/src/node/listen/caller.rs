@@ -103,14 +103,14 @@ impl Caller {
         }
     }
 
-    /// Returns the connection's value of type `T`, which is created on first use and dropped after the
-    /// connection and its last request.
+    /// Returns the connection's value of type `T`, which is created on first use and dropped after
+    /// the connection and its last request.
     pub fn attachment<T: Default + Send + Sync + 'static>(&self) -> Arc<T> {
         Arc::clone(self.shared.attachments.lock().get_or_insert_default::<Arc<T>>())
     }
 
-    /// Closes the connection, which frees everything that is buffered for it. Returns false if this was
-    /// requested before.
+    /// Closes the connection, which frees everything that is buffered for it. Returns false if this
+    /// was requested before.
     pub fn disconnect(&self) -> bool {
         let is_first = !self.shared.is_disconnected.swap(true, Ordering::AcqRel);
         self.shared.task.wake();
@@ -216,8 +216,8 @@ impl LivePermissions {
         &self.permissions
     }
 
-    /// Returns how often the caller has lost read access to some keys, up to now. A request that was
-    /// authorized at a lower count may no longer be allowed.
+    /// Returns how often the caller has lost read access to some keys, up to now. A request that
+    /// was authorized at a lower count may no longer be allowed.
     pub fn revocations(&mut self) -> u64 {
         self.now();
         self.revocations

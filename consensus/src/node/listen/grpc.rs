@@ -1,7 +1,8 @@
 //! HTTP/2 settings of the gRPC servers of stores and placement members.
 //!
-//! h2 reads everything that is in the socket before any of it is served. After a pause of the process,
-//! ordinary traffic therefore arrives as one burst, which h2's default limits treat as an attack.
+//! h2 reads everything that is in the socket before any of it is served. After a pause of the
+//! process, ordinary traffic therefore arrives as one burst, which h2's default limits treat as an
+//! attack.
 
 use std::time::Duration;
 
@@ -9,7 +10,8 @@ use quorate_proto::limits::{SLOWEST_TRANSFER, STREAM_WINDOW_BYTES};
 use tonic::transport::Server;
 
 /// Receive window of a connection. h2 also derives its limit on unread small DATA frames from it:
-/// one for every 512 bytes. That gives 65,536, as many `Tso` requests as TiKV's Rust client pipelines.
+/// one for every 512 bytes. That gives 65,536, as many `Tso` requests as TiKV's Rust client
+/// pipelines.
 const CONNECTION_WINDOW_BYTES: u32 = 32 << 20;
 /// Calls that a client may cancel before the server has seen them. One more closes the connection.
 const MAX_CANCELLED_CALLS: usize = 16_384;

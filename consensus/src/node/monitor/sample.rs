@@ -16,7 +16,8 @@ use crate::time::Instant;
 
 /// The two clocks are compared only if both were read within this time.
 const AT_ONCE: Duration = Duration::from_millis(50);
-/// Interval between calls of [`Engine::maintain`], and between rounds of compactions on a full disk.
+/// Interval between calls of [`Engine::maintain`], and between rounds of compactions on a full
+/// disk.
 const MAINTAIN_EVERY: Duration = Duration::from_secs(3);
 /// Descriptors are counted in one of this many samples, because older kernels must list them.
 const COUNT_EVERY: u64 = 4;
@@ -89,8 +90,8 @@ fn with_clocks(sample: MachineSample) -> MachineSample {
     MachineSample { now, wall_offset_ms, ..sample }
 }
 
-/// Runs the engine's periodic work until the engine is dropped. Deletions free nothing until they are
-/// compacted, and without writes RocksDB starts no compaction.
+/// Runs the engine's periodic work until the engine is dropped. Deletions free nothing until they
+/// are compacted, and without writes RocksDB starts no compaction.
 fn keep_maintaining(monitor: &Monitor, engine: &Weak<dyn Engine>) {
     background::yield_to_others();
     let room = || monitor.detector.lock().last().space.map_or(0, |space| space.available);

@@ -1,7 +1,8 @@
 //! The background scrub: reads every SST file at a limited rate and verifies its checksums.
 //!
-//! The engine lists damage to region data in [`Engine::damage`], where the store finds it. Damage to
-//! the Raft log or to metadata cannot be repaired in place and becomes a condition of the process.
+//! The engine lists damage to region data in [`Engine::damage`], where the store finds it. Damage
+//! to the Raft log or to metadata cannot be repaired in place and becomes a condition of the
+//! process.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};

@@ -128,7 +128,8 @@ impl Security {
         }
     }
 
-    /// Applies this process's TLS settings to a client that another node has accepted under its own.
+    /// Applies this process's TLS settings to a client that another node has accepted under its
+    /// own.
     pub(super) fn as_if_direct(&self, client: Principal) -> Principal {
         let requires_certificate = self.config.client_auth == ClientAuth::Require;
         match client {
