@@ -1,4 +1,5 @@
-//! Generates the types that differ from `quorate_proto::wire`, and refers to that crate for the rest.
+//! Generates the types that differ from `quorate_proto::wire`, and refers to that crate for the
+//! rest.
 
 #[path = "../proto/codegen.rs"]
 mod codegen;

@@ -1,4 +1,4 @@
-//! A copy of all keys under a prefix that follows their changes.
+//! Keeps a local copy of all keys under a prefix up to date with a watch.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +22,7 @@ async fn main() -> Result<()> {
     let mut config = load(&client).await?;
     println!("{config:?}");
 
-    // What an operator might do meanwhile.
+    // Simulate changes by an operator.
     client.put("config/level", "debug").await?;
     client.delete("config/level").await?;
 
@@ -34,7 +34,7 @@ async fn main() -> Result<()> {
             WatchEvent::Missed { .. } => config = load(&client).await?,
         }
         println!("{config:?}");
-        // A service would go on for ever.
+        // A real service would keep watching.
         if !config.contains_key("config/level".as_bytes()) {
             break;
         }

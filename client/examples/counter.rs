@@ -1,5 +1,4 @@
-//! Counters that many tasks raise at once, and an addition that counts once however often it is
-//! asked for.
+//! Concurrent atomic counters, and an increment that is applied once however often it is requested.
 
 use futures::future::try_join_all;
 use quorate_client::{Client, ClientOptions, Result};
@@ -13,8 +12,8 @@ async fn main() -> Result<()> {
     try_join_all((0..100).map(|_| client.increment("counter/visits", 1))).await?;
     println!("visits: {}", client.increment("counter/visits", 0).await?);
 
-    // A queue delivers a message twice. Its id names the operation, so the second time changes
-    // nothing, in whichever process it happens.
+    // A queue delivers a message twice. Its id is the idempotency key, so the second delivery
+    // changes nothing, even in another process.
     for (order, items) in [("order-17", 3), ("order-17", 3), ("order-18", 2)] {
         let sold = client.operation(order).increment("counter/sold", items).await?;
         println!("sold with {order}: {sold}");

@@ -1,7 +1,7 @@
-//! A lease: a lock that frees itself when its holder dies.
+//! A lease: a lock that expires if its holder dies.
 //!
-//! A holder that stalls can lose it without noticing. So it renews well before the time is up,
-//! and stops working when a renewal fails.
+//! A stalled holder can lose the lease without noticing. It must therefore renew well before the
+//! expiry, and stop working if a renewal fails.
 
 use std::time::Duration;
 
@@ -9,9 +9,9 @@ use bytes::Bytes;
 use futures::TryStreamExt;
 use quorate_client::{Client, ClientOptions, RawKv, Result, Swap, only};
 
-/// Short, to be seen running out. Choose several times your longest pause.
+/// Short, so that the example shows an expiry. Use several times your longest pause.
 const TTL: Duration = Duration::from_secs(2);
-/// What a holder leaves behind. A delete could remove the lease of its successor.
+/// The value of a released lease. Releasing with a delete could remove a successor's lease.
 const FREE: Bytes = Bytes::new();
 
 struct Lease<K> {
@@ -21,9 +21,9 @@ struct Lease<K> {
 }
 
 impl<K: RawKv> Lease<K> {
-    /// Waits until the lease is free, and takes it. No two holders may have the same name.
+    /// Waits until the lease is free, and acquires it. Holder names must be unique.
     async fn acquire(kv: K, key: &'static str, holder: Bytes) -> Result<Self> {
-        // Watched first, so that a release right after an attempt is not missed.
+        // Start the watch first, so that a release right after an attempt is not missed.
         let mut changes = kv.watch(only(key)).await?;
         let mut expected = None;
         loop {
@@ -35,12 +35,12 @@ impl<K: RawKv> Lease<K> {
         }
     }
 
-    /// False where the lease is lost.
+    /// Renews the lease. Returns false if it has been lost.
     async fn renew(&self) -> Result<bool> {
         self.replace(self.holder.clone()).await
     }
 
-    /// False where the lease was lost before.
+    /// Releases the lease. Returns false if it had already been lost.
     async fn release(self) -> Result<bool> {
         self.replace(FREE).await
     }

@@ -1,5 +1,5 @@
-//! How long a routing lookup takes, as the client does it: under the lock, with a counted handle
-//! to the region. Prints nanoseconds per lookup for several numbers of regions.
+//! Benchmarks a route lookup as the client performs it, including the lock and the `Arc` clone.
+//! Prints nanoseconds per lookup for several numbers of regions.
 //!
 //! `cargo run --release -p quorate-client --example router_bench`
 
@@ -19,7 +19,8 @@ fn main() {
     for regions in [1, 100, 10_000, 100_000] {
         let router = RwLock::new(filled(regions));
         let mut random = SmallRng::seed_from_u64(7);
-        // One after the other in memory: a caller has just made its key, so it is in the cache.
+        // Keep the keys contiguous: a real caller has just built its key, so it is in the CPU
+        // cache.
         let key = |number: u64| format!("user{number:012}").into_bytes();
         let keys: Vec<u8> =
             (0..KEYS).flat_map(|_| key(random.random_range(0..1_000_000_000_000))).collect();
@@ -33,7 +34,7 @@ fn main() {
     }
 }
 
-/// Regions of equal size over the keys `user000000000000` and up.
+/// Returns a router with equal-sized regions over the keys from `user000000000000` upwards.
 fn filled(regions: u64) -> Router {
     let mut router = Router::default();
     let bound = |at: u64| match at {

@@ -1,6 +1,6 @@
-//! What the client itself costs: gets and puts against a store that does nothing but answer,
-//! each side on a thread of its own. Prints operations a second, CPU-µs per operation of either
-//! side, and requests per message.
+//! Benchmarks the client's overhead with gets and puts against a stub store, each on its own
+//! thread. Prints operations per second, CPU µs per operation on each side, and requests per
+//! message.
 //!
 //! `cargo run --release -p quorate-client --example stream_bench [SECONDS [CLIENTS]]`
 
@@ -36,7 +36,7 @@ use tonic::{Request, Response, Status, Streaming, transport::Server};
 type Reply<T> = Result<Response<T>, Status>;
 type Replies<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// Both services: a cluster of one store and one region.
+/// A stub of both placement and a store, for a cluster with one store and one region.
 #[derive(Clone)]
 struct Echo {
     address: String,
@@ -85,7 +85,7 @@ fn main() {
     }
 }
 
-/// Closed-loop clients for a while; how many operations they did.
+/// Runs closed-loop clients for `time`, and returns the number of completed operations.
 async fn run(client: &Client, clients: usize, write: bool, time: Duration) -> u64 {
     let until = Instant::now() + time;
     let value = Bytes::from(vec![7; 256]);
@@ -113,7 +113,7 @@ async fn run(client: &Client, clients: usize, write: bool, time: Duration) -> u6
     futures::future::join_all(tasks).await.into_iter().map(|done| done.unwrap_or(0)).sum()
 }
 
-/// CPU seconds of a thread: `self`, or a thread id.
+/// Returns the CPU seconds of a thread, given as `self` or a thread id.
 fn cpu(thread: &str) -> f64 {
     let path = match thread {
         "self" => "/proc/thread-self/schedstat".to_owned(),
@@ -182,7 +182,7 @@ macro_rules! refuse {
             'life0: 'async_trait,
             Self: 'async_trait,
         {
-            Box::pin(async { Err(Status::unimplemented("only streams here")) })
+            Box::pin(async { Err(Status::unimplemented("not implemented by the stub")) })
         })*
     };
 }

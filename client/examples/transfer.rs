@@ -1,4 +1,4 @@
-//! A transaction: money moves between two accounts, all of it or none.
+//! Transfers money between two accounts atomically, in a transaction.
 
 use quorate_client::{Client, ClientOptions, Transaction, TxnError, TxnResult};
 
@@ -10,7 +10,7 @@ async fn balance(txn: &Transaction, account: &'static str) -> TxnResult<u64> {
     String::from_utf8_lossy(&value).parse().map_err(TxnError::stop)
 }
 
-/// False where there is too little. After a conflict the closure runs again.
+/// Returns false if the balance is insufficient. After a conflict, the closure runs again.
 async fn transfer(
     client: &Client,
     from: &'static str,
@@ -41,7 +41,7 @@ async fn main() -> TxnResult<()> {
         })
         .await?;
 
-    // Five at once, with money for three.
+    // Run five transfers concurrently. The balance covers only three.
     let transfers = (0..5).map(|_| transfer(&client, ADA, BOB, 30));
     let done = futures::future::try_join_all(transfers).await?;
     println!("{} of 5 transfers done", done.into_iter().filter(|done| *done).count());

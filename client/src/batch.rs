@@ -23,8 +23,8 @@ const READ_ITEMS: usize = 256;
 const MAX_ITEMS: usize = 10_000_000;
 
 impl Client {
-    /// Returns the values of `keys`, in the same order. Each read is linearizable, but together they
-    /// are not a snapshot.
+    /// Returns the values of `keys`, in the same order. Each read is linearizable, but together
+    /// they are not a snapshot.
     ///
     /// # Errors
     /// As for [`Client::get`]. There are no partial results.

@@ -113,8 +113,8 @@ impl BulkScan {
 }
 
 impl Client {
-    /// Writes raw keys with their remaining TTL, rounded up to whole seconds, and returns the number
-    /// of expired records that were skipped. Like [`Client::batch_put`], it is not atomic.
+    /// Writes raw keys with their remaining TTL, rounded up to whole seconds, and returns the
+    /// number of expired records that were skipped. Like [`Client::batch_put`], it is not atomic.
     ///
     /// # Errors
     /// As [`Client::batch_put`].

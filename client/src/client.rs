@@ -43,8 +43,9 @@ const POLLING: usize = 2_048;
 /// # Retries
 /// Calls are retried until their deadline. Each write carries an operation id, so it is applied
 /// **once** however often it is sent. If a write was sent and the deadline passes without a
-/// response, it fails with [`Error::Undetermined`]: it may have been applied, or may still be. Below
-/// `cluster_version` 8 there are no ids, and a write fails that way as soon as its response is lost.
+/// response, it fails with [`Error::Undetermined`]: it may have been applied, or may still be.
+/// Below `cluster_version` 8 there are no ids, and a write fails that way as soon as its response
+/// is lost.
 #[derive(Clone)]
 pub struct Client {
     pub(crate) inner: Arc<Inner>,
@@ -213,17 +214,17 @@ impl Client {
         self.with(|inner| inner.reads.from = from)
     }
 
-    /// Returns a clone that sends each write at most once, without an operation id. That is slightly
-    /// cheaper, but every lost response becomes [`Error::Undetermined`].
+    /// Returns a clone that sends each write at most once, without an operation id. That is
+    /// slightly cheaper, but every lost response becomes [`Error::Undetermined`].
     #[must_use]
     pub fn without_operation_ids(&self) -> Client {
         self.with(|inner| inner.has_operation_ids = false)
     }
 
-    /// Returns a clone for low-priority reads, such as long scans. While a store has foreground load,
-    /// it limits the clone's requests to `percent` (1 to 100) of its CPU time. The quota is per
-    /// connection; other connections and all writes count as foreground load. The clone has its own
-    /// connections and route cache, so create it once.
+    /// Returns a clone for low-priority reads, such as long scans. While a store has foreground
+    /// load, it limits the clone's requests to `percent` (1 to 100) of its CPU time. The quota is
+    /// per connection; other connections and all writes count as foreground load. The clone has its
+    /// own connections and route cache, so create it once.
     #[must_use]
     pub fn in_background(&self, percent: u8) -> Client {
         // A route cache marks stores as down, and only its own connections clear that mark.
@@ -298,7 +299,10 @@ fn invalid(key: &[u8], why: OutOfBounds) -> Error {
 /// Builds the error for a response of the wrong kind, which indicates a broken server.
 pub(crate) fn unexpected(attempt: &RetryState, answer: &StoreResponse) -> Error {
     let operation = attempt.operation;
-    let reason = format!("the store answered as if to a {}; is it a store?", answer.kind());
+    let reason = format!(
+        "unexpected response type ({}); check that the address belongs to a store",
+        answer.kind()
+    );
     match attempt.kind {
         OperationKind::Read(_) => Error::Refused { operation, reason },
         // The server may have applied the write.

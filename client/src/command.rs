@@ -114,7 +114,7 @@ impl StoreResponse {
             Self::Pairs(_) => "scan or batch get",
             Self::Transactional(_) => "transactional request",
             Self::Other(_) => "request of another kind",
-            Self::Nothing => "nothing",
+            Self::Nothing => "empty",
             Self::Refused(_) | Self::Failed(_) => "refusal",
         }
     }
@@ -137,7 +137,8 @@ impl From<Wire> for StoreResponse {
             answer: impl FnOnce() -> StoreResponse,
         ) -> StoreResponse {
             match region_error {
-                // A region error beside them only repeats them for TiKV's clients (ADR 0060).
+                // A region error that accompanies a message only repeats it for TiKV's clients (ADR
+                // 0060).
                 _ if !words.is_empty() => StoreResponse::Failed(words.into()),
                 Some(error) => StoreResponse::Refused(Box::new((*error).into())),
                 None => answer(),

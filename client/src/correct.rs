@@ -125,7 +125,7 @@ impl Inner {
             }
             RegionRefusal::NoOperationIds if attempt.name.is_some() => {
                 let reason = format!(
-                    "a named operation is served once the whole cluster runs this version: then \
+                    "named operations need a newer cluster version; upgrade all servers, then run \
                      `quorate settings set cluster_version={WHOLE_RAW_SINCE}`"
                 );
                 return Err(Error::Refused { operation: attempt.operation, reason });
@@ -183,8 +183,8 @@ impl Inner {
             let leader = router.by_id(route.region.id).and_then(|route| route.known_leader());
             let elsewhere = |leader: &Peer| leader.id != peer.id && !silent.contains(&leader.store);
             if !leader.is_some_and(|leader| elsewhere(&leader)) {
-                // Avoid stores that are known to be unreachable: a write sent there could end with an
-                // unknown outcome.
+                // Avoid stores that are known to be unreachable: a write sent there could end with
+                // an unknown outcome.
                 router.ask_first(route.region.id, peer.store);
             }
         }

@@ -8,8 +8,8 @@ use thiserror::Error as ThisError;
 /// [`Error::is_retryable`] to decide how to handle it.
 #[derive(Clone, Debug, ThisError, PartialEq, Eq)]
 pub enum Error {
-    /// A write was sent but got no response, so it may have been applied or may still be. The client
-    /// has retried it for as long as that was safe. A named write
+    /// A write was sent but got no response, so it may have been applied or may still be. The
+    /// client has retried it for as long as that was safe. A named write
     /// ([`Client::operation`](crate::Client::operation)) can be retried or queried.
     #[error(
         "{operation}: outcome unknown, the write may have been applied ({cause}); \

@@ -1,10 +1,10 @@
 //! The retry loop of one operation on one region: route, send, and handle the response.
 //!
 //! A request that was **definitely rejected** or never sent is retried on a corrected route until
-//! the deadline. A **read** is retried after any failure. So is a **write** that has an operation id
-//! ([`once`](crate::once)). A write that never gets a response fails with [`Error::Undetermined`],
-//! immediately if it has no id. A **transactional** request is retried like a read, because stores
-//! deduplicate it by its start timestamp.
+//! the deadline. A **read** is retried after any failure. So is a **write** that has an operation
+//! id ([`once`](crate::once)). A write that never gets a response fails with
+//! [`Error::Undetermined`], immediately if it has no id. A **transactional** request is retried
+//! like a read, because stores deduplicate it by its start timestamp.
 
 use std::{
     sync::Arc,
@@ -300,7 +300,7 @@ impl Inner {
                     let refusal = match (&attempt.ticket, &attempt.name) {
                         (Some(_), None) => RegionRefusal::NoOperationIds,
                         _ => RegionRefusal::Hopeless(format!(
-                            "{} does not know this request: upgrade the cluster",
+                            "{} does not support this request: upgrade the cluster",
                             peer.store
                         )),
                     };

@@ -10,6 +10,6 @@ fn a_right_that_is_missing_now_says_nothing_of_a_lost_attempt() {
     write.open = true;
     let error = write.failed(denied());
     assert!(error.is_undetermined() && error.to_string().contains("lacks the role"), "{error}");
-    let replayed = write.failed("the value is no decimal integer".to_owned());
+    let replayed = write.failed("the value is not a decimal integer".to_owned());
     assert!(matches!(replayed, Error::Refused { .. }), "{replayed}");
 }

@@ -1,4 +1,4 @@
-//! Sorted records into a cluster as files, region after region.
+//! Bulk ingestion: uploads sorted records one region at a time, to be ingested as files.
 
 use std::time::Duration;
 
@@ -17,42 +17,44 @@ use tonic::{Code, Status};
 use crate::{Client, Error, Result, bulk::BulkRecord};
 
 const OPERATION: &str = "ingest";
-/// About how many bytes a message has: it stays in the processor's cache from one copy to the next.
+/// Approximate message size. It is small enough to stay in the CPU cache between copies.
 const CHUNK_BYTES: usize = 128 * 1024;
-/// For each step; longer than a store waits for its own.
+/// Timeout of each step of an upload. It exceeds the store's own timeouts.
 const PATIENCE: Duration = Duration::from_secs(90);
 
-/// Sets many keys at a fraction of what writes cost. Worth it from some MiB for each region on.
+/// Loads many keys at a fraction of the cost of ordinary writes. It pays off from a few MiB per
+/// region.
 ///
-/// It takes the role `admin`, **all** replicas of each region, and regions that nobody watches. It is not
-/// isolated from transactions: keep them away from these keys meanwhile. After an error, the keys of some
-/// regions may be set: drop it, and begin anew or fall back on writes.
+/// It requires the `admin` role, **all** replicas of each region to be available, and no watch on
+/// those regions. It is not isolated from transactions, so do not run any on these keys meanwhile.
+/// After an error, the keys of some regions may have been written: drop the `Ingestion`, then start
+/// again or fall back to ordinary writes.
 pub struct Ingestion {
     client: Client,
     transactional: bool,
     upload: Option<RegionUpload>,
 }
 
-/// The stream to one region's leader.
+/// The upload stream to one region's leader.
 struct RegionUpload {
-    /// Of the region.
+    /// The region's end key.
     end: Bytes,
     parts: mpsc::Sender<Part>,
     call: BoxFuture<'static, Result<()>>,
 }
 
 impl Ingestion {
-    /// Of raw keys, with their expiry.
+    /// Creates an ingestion of raw keys with their expiry.
     pub fn raw(client: &Client) -> Self {
         Self { client: client.clone(), transactional: false, upload: None }
     }
 
-    /// Of transactional keys.
+    /// Creates an ingestion of transactional keys.
     pub fn transactional(client: &Client) -> Self {
         Self { transactional: true, ..Self::raw(client) }
     }
 
-    /// Sends records whose keys ascend, and lie above all that were added before.
+    /// Sends records. Their keys must be ascending and greater than all keys added before.
     ///
     /// # Errors
     /// [`Error::Refused`] with a store's reason; [`Error::Unavailable`]; [`Error::Undetermined`].
@@ -84,7 +86,7 @@ impl Ingestion {
         Ok(())
     }
 
-    /// Returns once all that was added is applied.
+    /// Waits until all added records are applied.
     ///
     /// # Errors
     /// As [`Self::add`].
@@ -95,7 +97,7 @@ impl Ingestion {
         }
     }
 
-    /// The key as regions know it.
+    /// Returns the key in the encoding of region boundaries.
     fn stored(&self, record: &BulkRecord) -> Bytes {
         match self.transactional {
             true => memcomparable::encode(&record.key).into(),
@@ -104,7 +106,7 @@ impl Ingestion {
     }
 
     async fn open(&mut self, key: Bytes) -> Result<RegionUpload> {
-        // Not from the cache: each upload changes the epoch.
+        // Bypass the route cache, because each upload changes the region's epoch.
         let found = self.client.placement().get_region(key).await?;
         let (leader, region) = (found.leader()?, found.region);
         let channel = self.client.inner.stores.directory().dial(leader.store).await;
@@ -147,7 +149,7 @@ impl RegionUpload {
 }
 
 fn unanswered() -> Error {
-    failed(Status::unknown("the store does not answer"))
+    failed(Status::unknown("no response from the store"))
 }
 
 fn failed(status: Status) -> Error {

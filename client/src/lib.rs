@@ -1,4 +1,4 @@
-//! The SDK of Quorate: routing, batching, retries.
+//! The Rust client SDK for Quorate, with routing, batching and retries.
 //!
 //! ```no_run
 //! # async fn example() -> quorate_client::Result<()> {
@@ -12,7 +12,7 @@
 //! # }
 //! ```
 //!
-//! Several keys at once, read at one moment and written at another, are a transaction:
+//! Use a transaction to read several keys from one snapshot and write them atomically:
 //!
 //! ```no_run
 //! # async fn example(client: quorate_client::Client) -> quorate_client::TxnResult<()> {
@@ -27,21 +27,21 @@
 //! # }
 //! ```
 //!
-//! From the outside in:
-//! - [`Client`]: the operations on one key (`single`), on many (`batch`), on ranges (`scan`);
-//! - [`RawKv`]: those as a trait, which [`Fake`] has too, for the tests of applications;
-//! - [`Transaction`]: any keys, read at one moment and written at one (`txn`);
-//! - [`Operation`]: a write under a name; [`Watcher`]: changes as they come ([`feed`]);
-//! - [`bulk`]: all that is stored, out of a cluster and into one, for backups;
-//! - [`once`]: the ids by which a write that is sent again is applied once;
-//! - `execute`, `correct`: one operation on one region until it is answered; what may be tried
-//!   again;
-//! - `router`: which region holds a key, and whom to ask; a plain value;
-//! - `stores`, `lane`: the connections, one batched stream each; `lane::core` is a plain value;
-//!   `standstill`: stores that stand still behind an open connection;
-//! - [`placement`]: the client of the placement service, which finds its leader by itself.
+//! From the public API down to the transport:
+//! - [`Client`]: raw operations on one key (`single`), many keys (`batch`) and ranges (`scan`);
+//! - [`RawKv`]: the same operations as a trait, which [`Fake`] implements for application tests;
+//! - [`Transaction`]: Percolator transactions with snapshot isolation (`txn`);
+//! - [`Operation`]: a write with a user-chosen idempotency key;
+//! - [`Watcher`]: a stream of changes ([`feed`]);
+//! - [`bulk`]: export and import, for backup and restore;
+//! - [`once`]: the operation ids that make retried writes idempotent;
+//! - `execute`, `retry`: the retry loop of one operation on one region;
+//! - [`router`]: the route cache, which maps keys to regions and leaders;
+//! - `stores`, `lane`: connections to stores, each with one `BatchCommands` stream;
+//! - `health_check`: detection of unresponsive stores whose connection is still open;
+//! - [`placement`]: the client of placement (TiKV's PD), with leader discovery.
 //!
-//! It speaks TiKV's wire protocol and knows nothing of Raft.
+//! The SDK speaks TiKV's wire protocol and does not depend on the Raft implementation.
 
 mod backoff;
 mod batch;
@@ -89,7 +89,7 @@ pub use single::{Swap, Ttl};
 pub use stream::Scan;
 pub use txn::{KeyVersion, ResolvedTransaction, Transaction, TxnError, TxnLock, TxnResult};
 
-/// The code of the manual is tested with that of the comments.
+/// Runs the code in the manual as doc tests.
 #[cfg(doctest)]
 #[doc = include_str!("../../docs/client.md")]
 struct Manual;

@@ -1,8 +1,8 @@
-//! Which replica to read from: the one that answers soonest, by what it did so far.
+//! Replica selection for follower and stale reads, by observed latency.
 //!
-//! A store's cost is how long its answers have taken lately, times the requests that wait for one.
-//! A store that was not asked yet costs nothing, and now and then the order is by turn alone, so
-//! that one which was slow is found to be quick again.
+//! A store's cost is its recent latency multiplied by its number of requests in flight plus one. An
+//! unmeasured store has cost 0. Some reads use plain round-robin order, so that a slow store is
+//! measured again after it recovers.
 
 use std::{
     collections::BTreeMap,
@@ -16,33 +16,33 @@ use std::{
 use parking_lot::RwLock;
 use quorate_proto::{Peer, StoreId};
 
-/// Of so many reads, one goes by turn.
+/// One in this many reads uses round-robin order.
 const BY_TURN: usize = 16;
-/// The weight of an answer against those before it: one part in so many.
+/// A new sample has a weight of `1 / SMOOTHING` in the moving average.
 const SMOOTHING: u64 = 8;
-/// What a request without an answer counts for.
+/// The minimum latency recorded for a request without a response.
 const FAILED: Duration = Duration::from_secs(1);
 
-/// What is known of all stores.
+/// Ranks replicas by the load of their stores.
 #[derive(Default)]
 pub(crate) struct Nearby(RwLock<BTreeMap<StoreId, Arc<StoreLoad>>>);
 
-/// What is known of one.
+/// The observed load of one store.
 #[derive(Debug, Default)]
 struct StoreLoad {
-    /// Smoothed microseconds of an answer; 0: never asked.
+    /// Moving average of the latency in microseconds, or 0 if unmeasured.
     micros: AtomicU64,
     waiting: AtomicU64,
 }
 
-/// A read under way.
+/// A read in flight whose latency is being measured.
 pub(crate) struct TimedRead {
     load: Arc<StoreLoad>,
     begun: Instant,
 }
 
 impl Nearby {
-    /// A read is sent to `store`.
+    /// Starts timing a read from `store`.
     pub(crate) fn begin(&self, store: StoreId) -> TimedRead {
         let known = self.0.read().get(&store).cloned();
         let load = known.unwrap_or_else(|| Arc::clone(self.0.write().entry(store).or_default()));
@@ -50,7 +50,7 @@ impl Nearby {
         TimedRead { load, begun: Instant::now() }
     }
 
-    /// The peers in the order in which to ask them; `turn` counts the reads.
+    /// Returns the peers in the order in which to try them. `turn` is the round-robin counter.
     pub(crate) fn order(&self, peers: &[Peer], turn: usize) -> Vec<Peer> {
         let loads = self.0.read();
         let cost = |peer: &Peer| loads.get(&peer.store).map_or(0, |load| load.cost());
@@ -66,7 +66,7 @@ impl StoreLoad {
 }
 
 impl TimedRead {
-    /// It was answered, or not.
+    /// Records the latency of the read. `answered` is false if it got no response.
     pub(crate) fn end(self, answered: bool) {
         let took = self.begun.elapsed();
         let took = if answered { took } else { took.max(FAILED) };
@@ -87,7 +87,7 @@ impl Drop for TimedRead {
     }
 }
 
-/// The cheapest first; those of equal cost, and now and then all, by turn.
+/// Sorts peers by cost and breaks ties by round robin. Every `BY_TURN`th read ignores cost.
 fn rank(mut costs: Vec<(Peer, u64)>, turn: usize) -> Vec<Peer> {
     if !costs.is_empty() {
         let first = turn % costs.len();
@@ -137,10 +137,10 @@ mod tests {
         let nearby = Nearby::default();
         let near = |turn| nearby.order(&[peer(1), peer(2)], turn)[0].store.0;
         nearby.begin(StoreId(1)).end(true);
-        assert_eq!(near(0), 2, "one that was never asked comes first");
+        assert_eq!(near(0), 2, "an unmeasured store comes first");
         nearby.begin(StoreId(2)).end(false);
         assert_eq!((near(0), near(1)), (1, 1));
-        // What waits makes the quick one dear: a second's worth of requests.
+        // More than a second's worth of requests in flight makes the fast store the costlier one.
         nearby.0.read()[&StoreId(1)].micros.store(1_000, Ordering::Relaxed);
         let waiting: Vec<TimedRead> = (0..1_500).map(|_| nearby.begin(StoreId(1))).collect();
         assert_eq!(near(0), 2);

@@ -1,8 +1,8 @@
-//! Exactly once: the ids under which raw writes are sent again until they are answered.
+//! Operation ids, the idempotency keys that let raw writes be retried and applied exactly once.
 //!
-//! Regions remember the ids that they have applied (`docs/adr/0046`). Each id also says which earlier ones its
-//! client has done with, so that those can be forgotten. Where the cluster is too old for ids, a write goes
-//! without one, and only once.
+//! Regions deduplicate writes by the ids that they have applied (`docs/adr/0046`). Each id also
+//! acknowledges the client's earlier completed writes, so that regions can discard their records.
+//! If the cluster version is too old for ids, a write is sent without one and at most once.
 
 use std::{
     collections::BTreeSet,
@@ -23,12 +23,13 @@ use quorate_proto::wire::{
     },
 };
 
-/// A write that hangs makes regions remember all later ones. After so many it is given up.
+/// A stuck write forces regions to keep the ids of all later writes. After this many later writes,
+/// it is treated as acknowledged.
 const WINDOW: u64 = 500_000;
-/// How long ids are left out once a store did not know them.
+/// How long writes omit ids after a store has reported that it does not support them.
 const WITHOUT_IDS: Duration = Duration::from_secs(1);
 
-/// Numbers the writes of one client. A plain value.
+/// Assigns sequence numbers to the writes of one client. It does no IO.
 #[derive(Debug)]
 pub struct WriteSession {
     client: Bytes,
@@ -37,13 +38,13 @@ pub struct WriteSession {
 }
 
 impl WriteSession {
-    /// `random` tells it from all other clients.
+    /// Creates a session. `random` must be unique among all clients.
     pub fn new(random: u64) -> Self {
         let client = [&b"c"[..], &random.to_be_bytes()].concat().into();
         Self { client, last: 0, open: BTreeSet::new() }
     }
 
-    /// The id of a write that begins at that time of placement's.
+    /// Returns the id for a new write. `issued_ms` is the current time by placement's clock.
     pub fn begin(&mut self, issued_ms: u64) -> OperationId {
         self.last += 1;
         let sequence = self.last;
@@ -59,34 +60,34 @@ impl WriteSession {
         }
     }
 
-    /// It is answered, or given up.
+    /// Marks a write as completed or abandoned.
     pub fn end(&mut self, id: &OperationId) {
         self.open.remove(&id.sequence);
     }
 }
 
-/// The id of the operation that a user has named so.
+/// Returns the id of the operation with a user-chosen name.
 pub fn named(name: &str, fingerprint: u64) -> OperationId {
     OperationId { client: format!("n{name}").into(), fingerprint, ..OperationId::default() }
 }
 
-/// A write under an id.
+/// Wraps a write request with its operation id.
 pub fn wrap(id: &OperationId, write: Command) -> Command {
     let write = Some(Box::new(Request { cmd: Some(write) }));
     Command::Once(Box::new(OnceRequest { id: Some(id.clone()), write }))
 }
 
-/// Where a client's writes get their ids.
+/// Issues the operation ids of one client.
 pub(crate) struct Tickets {
     session: Mutex<WriteSession>,
     origin: Instant,
-    /// Placement's time at `origin`: the wall clock's, until a region says that it is off.
+    /// Placement's time at `origin`. It is the local wall clock until a region reports clock skew.
     origin_ms: AtomicU64,
-    /// Milliseconds since `origin` until which writes go without ids.
+    /// Writes omit ids until this many milliseconds after `origin`.
     without_until_ms: AtomicU64,
 }
 
-/// The id of a write under way.
+/// The id of a write in flight. Dropping it marks the write as completed.
 pub(crate) struct WriteTicket {
     pub(crate) id: OperationId,
     tickets: Arc<Tickets>,
@@ -107,7 +108,7 @@ impl Tickets {
         self.origin.elapsed().as_millis() as u64
     }
 
-    /// `None` while the cluster is thought to know no ids, unless the operation has a name.
+    /// Issues an id. Returns `None` for an unnamed operation while ids are suspended.
     pub(crate) fn issue(self: &Arc<Self>, name: Option<&OperationId>) -> Option<WriteTicket> {
         let elapsed_ms = self.elapsed_ms();
         let issued_ms = self.origin_ms.load(Relaxed).wrapping_add(elapsed_ms);

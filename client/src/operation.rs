@@ -1,4 +1,4 @@
-//! A write under a name of the user's: exactly once beyond one call, and beyond one process.
+//! Named writes: a user-chosen idempotency key deduplicates a write across calls and processes.
 
 use std::time::{Duration, Instant};
 
@@ -27,46 +27,48 @@ use crate::{
     single::seconds,
 };
 
-/// One write with a name, such as the id of the order that it is for. Made again within 20 minutes, by any
-/// client, it changes nothing and is answered as the first time. A name stands for one write: a region that
-/// knows it for another refuses.
+/// A write with a user-chosen idempotency key, such as an order id. If any client repeats it within
+/// 20 minutes, it changes nothing and returns the original result. A name identifies one write: a
+/// region rejects a different write with a name that it already knows.
 ///
-/// The writes, and their errors, are those of [`Client`].
+/// The write methods and their errors are the same as those of [`Client`].
 #[derive(Clone)]
 pub struct Operation {
     client: Client,
     name: String,
 }
 
-/// How far an [`Operation`] has come.
+/// The progress of an [`Operation`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum OperationStatus {
-    /// No region has it: it has not arrived, was refused or lost with its leader, or is older than 20 minutes.
+    /// No region has a record of the write: it has not arrived, was rejected, was lost in a leader
+    /// change, or is older than 20 minutes.
     Unknown,
-    /// In the log of some replica, and not known to be in those of a majority.
+    /// The write is in some replica's log, but is not known to be on a quorum.
     Pending,
-    /// In the logs of a majority, and not applied yet.
+    /// The write is in the logs of a quorum, but is not applied yet.
     Replicated,
-    /// Applied without a change: a compare-and-swap found another value, or an increment no number.
+    /// The write was applied without effect: a compare-and-swap found another value, or an
+    /// increment found no number.
     Failed,
-    /// Applied.
+    /// The write was applied.
     Committed,
 }
 
 impl Client {
-    /// The write of that name, of 1 to 255 bytes.
+    /// Returns a handle for the write named `name`, which must have 1 to 255 bytes.
     pub fn operation(&self, name: impl Into<String>) -> Operation {
         Operation { client: self.clone(), name: name.into() }
     }
 }
 
 impl Operation {
-    /// [`Client::put`], once.
+    /// Runs [`Client::put`] at most once for this name.
     pub async fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<()> {
         self.client.inner.put(Some(self.name()?), key.into(), value.into(), 0).await
     }
 
-    /// [`Client::put_with_ttl`], once.
+    /// Runs [`Client::put_with_ttl`] at most once for this name.
     pub async fn put_with_ttl(
         &self,
         key: impl Into<Bytes>,
@@ -76,12 +78,12 @@ impl Operation {
         self.client.inner.put(Some(self.name()?), key.into(), value.into(), seconds(ttl)?).await
     }
 
-    /// [`Client::delete`], once.
+    /// Runs [`Client::delete`] at most once for this name.
     pub async fn delete(&self, key: impl Into<Bytes>) -> Result<()> {
         self.client.inner.delete(Some(self.name()?), key.into()).await
     }
 
-    /// [`Client::compare_and_swap`], once.
+    /// Runs [`Client::compare_and_swap`] at most once for this name.
     pub async fn compare_and_swap(
         &self,
         key: impl Into<Bytes>,
@@ -91,7 +93,7 @@ impl Operation {
         self.client.inner.swap(Some(self.name()?), key.into(), expected, value.into(), 0).await
     }
 
-    /// [`Client::compare_and_swap_with_ttl`], once.
+    /// Runs [`Client::compare_and_swap_with_ttl`] at most once for this name.
     pub async fn compare_and_swap_with_ttl(
         &self,
         key: impl Into<Bytes>,
@@ -105,20 +107,21 @@ impl Operation {
             .await
     }
 
-    /// [`Client::increment`], once.
+    /// Runs [`Client::increment`] at most once for this name.
     pub async fn increment(&self, key: impl Into<Bytes>, by: i64) -> Result<i64> {
         self.client.inner.increment(Some(self.name()?), key.into(), by).await
     }
 
-    /// Asks every region. Who knows the key saves that with [`Self::status_at`].
+    /// Returns the status by querying every region. [`Self::status_at`] is cheaper if the key is
+    /// known.
     ///
     /// # Errors
-    /// As [`Client::get`], where none has it and one of them has no leader that answers.
+    /// As [`Client::get`], if no replica has the write and some region has no responsive leader.
     pub async fn status(&self) -> Result<OperationStatus> {
         self.status_in(KeyRange::default()).await
     }
 
-    /// Asks the region of the key that it writes.
+    /// Returns the status by querying only the region of the written key.
     ///
     /// # Errors
     /// As [`Self::status`].
@@ -138,7 +141,7 @@ impl Operation {
         };
         let mut status = self.ask_replicas(&keys, &ask).await?;
         if status == OperationStatus::Unknown {
-            // That it is nowhere, only leaders can say.
+            // Only leaders can confirm that the write does not exist.
             let read = |answer: &StoreResponse| {
                 status = status.max(parse(answer)?);
                 Some(())
@@ -157,7 +160,8 @@ impl Operation {
         Ok(status)
     }
 
-    /// The most that any replica knows. It takes no quorum, and that is when operations are pending.
+    /// Returns the most advanced status on any replica. This needs no quorum, which matters because
+    /// operations stay pending when the quorum is lost.
     async fn ask_replicas(
         &self,
         keys: &KeyRange,
@@ -206,7 +210,7 @@ impl Operation {
         match self.name.len() {
             1..=MAX_OPERATION_NAME_BYTES => Ok(&self.name),
             bytes => Err(Error::InvalidArgument(format!(
-                "an operation id of {bytes} bytes: give it 1 to {MAX_OPERATION_NAME_BYTES}"
+                "the operation id has {bytes} bytes; it must have 1 to {MAX_OPERATION_NAME_BYTES}"
             ))),
         }
     }

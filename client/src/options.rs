@@ -1,43 +1,43 @@
-//! What a caller may choose: deadlines, connections, bounds, and where reads go.
+//! Client options: deadlines, connections, limits and replica selection.
 
 use std::time::Duration;
 
 use crate::client::DEFAULT_DEADLINE;
 
-/// The longest time that is waited for. Adding more to an `Instant` could overflow.
+/// The maximum timeout. Adding a larger duration to an `Instant` could overflow.
 pub(crate) const LONGEST: Duration = Duration::from_secs(365 * 24 * 3_600);
 
-/// How a [`Client`](crate::Client) behaves. Start from [`Default`] and change what matters.
+/// The configuration of a [`Client`](crate::Client). Start from [`Default`].
 ///
 /// A duration of more than a year, such as [`Duration::MAX`], counts as a year.
 #[derive(Clone, Debug)]
 pub struct ClientOptions {
-    /// How long one operation may take in all, with its retries. Default: 10 s.
+    /// Total time allowed for one operation, including retries. Default: 10 s.
     pub deadline: Duration,
-    /// How long one attempt may stay unanswered before it is sent again on a fresh
-    /// route. A write waits longer for each MiB and each attempt before. No attempt ends while a
+    /// Timeout of one read or write attempt, after which the request is retried on a fresh route.
+    /// For a write it grows with each MiB and each earlier timeout. No attempt times out while a
     /// large message is in transit on its connection. Default: 2 s.
     pub read_attempt: Duration,
-    /// Batched streams, and connections, to each store. One is best for a client that shares its
-    /// machine with others; more help only when one stream's CPU core is full. 1 to 64. Default: 1.
+    /// Connections to each store (1 to 64), each with one batched stream. One is best on a shared
+    /// machine; more help only if one stream saturates a CPU core. Default: 1.
     pub connections_per_store: usize,
-    /// Requests sent on one connection and not yet answered; more wait in the queue. Default: 16,384.
+    /// Maximum requests in flight per connection. Further requests are queued. Default: 16,384.
     pub max_in_flight: usize,
-    /// Requests that wait to be sent on one connection; when the queue is full, operations wait
-    /// for room until their deadline. Default: 16,384.
+    /// Maximum queued requests per connection. If the queue is full, operations wait for space
+    /// until their deadline. Default: 16,384.
     pub max_queued: usize,
-    /// Most requests put into one message of a stream. Default: 256.
+    /// Maximum requests per stream message. Default: 256.
     pub batch_requests: usize,
-    /// Parts of one batch operation that run at the same time. Default: 16.
+    /// Maximum concurrent parts of one batch operation. Default: 16.
     pub batch_concurrency: usize,
-    /// Most pairs asked for in one request of a scan, at most 10,240. Default: 1,024.
+    /// Maximum pairs per scan request, up to 10,240. Default: 1,024.
     pub scan_page: u32,
-    /// How long a connection may take to open, after name resolution. Default: 1 s.
+    /// Timeout for opening a connection, excluding name resolution. Default: 1 s.
     pub connect_timeout: Duration,
-    /// How long a connection may be silent before it is probed; a probe not answered for as long
-    /// again closes it, unless the probe is queued behind a large message. Default: 2 s.
+    /// Idle time after which a connection is probed. It is closed if the probe gets no response
+    /// within the same time, unless the probe is queued behind a large message. Default: 2 s.
     pub keepalive: Duration,
-    /// How long a store's address is believed without asking placement again. Default: 60 s.
+    /// How long a store's address is cached. Default: 60 s.
     pub address_ttl: Duration,
 }
 
@@ -73,48 +73,47 @@ impl ClientOptions {
     }
 }
 
-/// Which replica answers a read.
+/// Selects the replica that serves a read.
 ///
-/// Other replicas than the leader, learners included, are chosen by how quickly they have answered
-/// and by what they are busy with.
+/// Followers and learners are ranked by their recent latency and their requests in flight.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ReadFrom {
-    /// The leader, by its lease or a read index. Linearizable.
+    /// The leader, using its lease or ReadIndex. Linearizable.
     #[default]
     Leader,
-    /// Any other replica where there is one, by a read index; the leader where none answers.
+    /// A follower or learner, using ReadIndex. Falls back to the leader if none responds.
     /// Linearizable.
     Follower,
-    /// A learner where there is one, by a read index; the leader where none answers. Linearizable.
-    /// Voters do not feel it: for scans of much.
+    /// A learner, using ReadIndex. Falls back to the leader if none responds. Linearizable. It
+    /// keeps the read load off the voters, so use it for large scans.
     Learner,
-    /// Any replica, without asking another: the answer has everything that was acknowledged that
-    /// long before the read, and perhaps more. Where the replica is older the leader is asked.
-    /// Goes on, within the bound, while a region has lost its quorum.
+    /// Any replica, from its local state (bounded staleness). The result includes at least every
+    /// write acknowledged this long before the read. If the replica is too stale, the leader is
+    /// tried. Within the bound, stale reads also work while a region has lost its quorum.
     Stale(Duration),
 }
 
-/// How one read is done.
+/// The options of one read.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ReadOptions {
-    /// Which replica answers.
+    /// The replica that serves the read.
     pub from: ReadFrom,
-    /// Instead of [`ClientOptions::deadline`].
+    /// Overrides [`ClientOptions::deadline`].
     pub deadline: Option<Duration>,
 }
 
 impl ReadOptions {
-    /// Reads answered by other replicas than the leader.
+    /// Returns options for reads from replicas other than the leader.
     pub fn follower() -> Self {
         Self { from: ReadFrom::Follower, deadline: None }
     }
 
-    /// Reads answered by any replica that is not older than `bound`.
+    /// Returns options for reads from any replica that is at most `bound` stale.
     pub fn stale(bound: Duration) -> Self {
         Self { from: ReadFrom::Stale(bound), deadline: None }
     }
 
-    /// Reads answered by learners.
+    /// Returns options for reads from learners.
     pub fn learner() -> Self {
         Self { from: ReadFrom::Learner, deadline: None }
     }

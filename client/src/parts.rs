@@ -1,5 +1,6 @@
-//! Many keys in one operation: cut by region and into parts of bounded size, which run at the same time,
-//! up to [`crate::ClientOptions::batch_concurrency`]. A part that meets a split is cut anew.
+//! Partitions the keys of a batch by region into parts of bounded size. Up to
+//! [`crate::ClientOptions::batch_concurrency`] parts run concurrently. A part whose region has
+//! split is partitioned again.
 
 use bytes::Bytes;
 use futures::{StreamExt, stream};
@@ -12,12 +13,12 @@ use crate::{
     execute::{Exchange, RegionLookup, RetryState},
 };
 
-/// Most items of one part that writes.
+/// Maximum items per write part.
 pub(crate) const WRITE_ITEMS: usize = 1_024;
-/// Most bytes of one part; far below what a log entry may have.
+/// Maximum bytes per part, far below the size limit of a Raft log entry.
 pub(crate) const PART_BYTES: usize = 512 * 1024;
 
-/// How the items of one operation look, and what is asked about them.
+/// Describes a batch: the key and size of an item, the item limit, and how to build a request.
 pub(crate) struct PartShape<T, M> {
     pub(crate) key: fn(&T) -> &Bytes,
     pub(crate) bytes: fn(&T) -> usize,
@@ -25,16 +26,16 @@ pub(crate) struct PartShape<T, M> {
     pub(crate) make: M,
 }
 
-/// What became of one part.
+/// The items of one part and their result.
 pub(crate) struct BatchPart<T> {
     pub(crate) items: Vec<T>,
     pub(crate) result: Result<StoreResponse>,
-    /// An attempt was not answered: it may have been carried out, whatever `result` says.
+    /// True if an attempt got no response and so may have been applied, regardless of `result`.
     pub(crate) open: bool,
 }
 
 impl Inner {
-    /// Cuts `items`, sorted by key, into parts and runs them.
+    /// Partitions `items`, which must be sorted by key, and runs the parts.
     pub(crate) async fn run_parts<T, M>(
         &self,
         attempt: &RetryState,
@@ -45,7 +46,7 @@ impl Inner {
         T: Sync,
         M: Fn(&[T], kvrpcpb::Context) -> Command + Sync,
     {
-        // One item is one part.
+        // A single item needs no partitioning.
         if items.len() == 1 {
             return self.run_part(attempt.part(), items, shape).await;
         }
@@ -56,7 +57,8 @@ impl Inner {
         done.into_iter().flatten().chain(failed).collect()
     }
 
-    /// The parts as the regions are known now, and what no region is found for.
+    /// Partitions `items` by the cached routes. If a region lookup fails, the remaining items are
+    /// returned as a failed part.
     pub(crate) async fn cut<T, M>(
         &self,
         attempt: &RetryState,
@@ -91,7 +93,7 @@ impl Inner {
         (parts, None)
     }
 
-    /// Runs one part, cut anew wherever its region has changed.
+    /// Runs one part, and partitions it again if its region has changed.
     async fn run_part<T, M>(
         &self,
         mut attempt: RetryState,

@@ -1,4 +1,4 @@
-//! Ranges of keys in Rust's syntax.
+//! Key ranges in Rust's range syntax.
 
 use std::ops::{
     Bound, Range, RangeBounds, RangeFrom, RangeFull, RangeInclusive, RangeTo, RangeToInclusive,
@@ -6,18 +6,18 @@ use std::ops::{
 
 use quorate_proto::KeyRange;
 
-/// `"a".."b"`, `"a"..`, `..=b"z"`, `..`, a pair of [`Bound`]s, [`prefix`] or [`only`].
+/// A key range: `"a".."b"`, `"a"..`, `..=b"z"`, `..`, a pair of [`Bound`]s, [`prefix`] or [`only`].
 pub trait IntoKeyRange {
-    /// The keys that are meant.
+    /// Converts the value to a half-open key range.
     fn into_key_range(self) -> KeyRange;
 }
 
-/// All keys that begin so.
+/// Returns the range of all keys that start with `prefix`.
 pub fn prefix(prefix: impl AsRef<[u8]>) -> KeyRange {
     KeyRange::with_prefix(prefix.as_ref())
 }
 
-/// That key alone.
+/// Returns the range that contains only `key`.
 pub fn only(key: impl AsRef<[u8]>) -> KeyRange {
     KeyRange::inclusive(key.as_ref().to_vec(), key.as_ref())
 }
@@ -60,7 +60,7 @@ fn between<K: AsRef<[u8]>>(start: Bound<&K>, end: Bound<&K>) -> KeyRange {
         Bound::Unbounded => "".into(),
     };
     let end = match end {
-        // `..""` has no key, while an empty end would mean all of them.
+        // `..""` contains no key, but an empty end key would mean unbounded.
         Bound::Excluded(key) if !key.as_ref().is_empty() => only(key).start,
         Bound::Excluded(key) | Bound::Included(key) => only(key).end,
         Bound::Unbounded => "".into(),

@@ -1,4 +1,4 @@
-//! The raw calls as a trait, so that an application's tests need no cluster.
+//! The raw key-value API as a trait, so that application tests need no cluster.
 
 use std::time::Duration;
 
@@ -9,9 +9,9 @@ use crate::{
     Checksum, Client, IntoKeyRange, KvPair, Result, Revision, Scan, Swap, Ttl, WatchEvent, Watcher,
 };
 
-/// The raw calls of [`Client`] and of [`Fake`](crate::Fake). Clones speak to the same data.
+/// The raw key-value API of [`Client`] and [`Fake`](crate::Fake). Clones access the same data.
 pub trait RawKv: Clone + Send + Sync + 'static {
-    /// What [`Self::watch`] gives.
+    /// The stream that [`Self::watch`] returns.
     type Watcher: WatchStream;
 
     /// See [`Client::get`].
@@ -111,7 +111,7 @@ pub trait RawKv: Clone + Send + Sync + 'static {
     fn range(&self, range: impl IntoKeyRange) -> Scan;
 }
 
-/// The watch of a [`RawKv`].
+/// A stream of changes from a [`RawKv`].
 pub trait WatchStream: Stream<Item = Result<WatchEvent>> + Send + Unpin + 'static {
     /// See [`Watcher::revision`].
     fn revision(&self) -> Revision;

@@ -1,49 +1,50 @@
-//! Why a region refused a request, parsed once from the wire, and whether trying again helps.
+//! Parses region errors (`errorpb::Error`) and classifies them for retrying.
 
 use std::time::Duration;
 
 use quorate_proto::{Peer, Region, StoreId, wire::errorpb};
 
-/// A region error, parsed.
+/// A parsed region error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum RegionRefusal {
-    /// Another peer leads; named where it is known.
+    /// The peer is not the leader. Holds the leader, if known.
     NotLeader(Option<Peer>),
-    /// The region was split, merged or its members changed; what is there now.
+    /// The region was split or merged, or its membership changed. Holds the current regions.
     EpochNotMatch(Vec<Region>),
-    /// The cached description is wrong in a way that only placement can mend.
+    /// The cached descriptor is wrong and must be fetched from placement again.
     WrongRegion(&'static str),
-    /// The store is the wrong one: its address belongs to another store by now.
+    /// The store's address now belongs to another store.
     WrongStore,
-    /// Overloaded; come back after this long. With the store's words.
+    /// The store is overloaded. Holds the requested backoff and the store's message.
     Busy(Duration, String),
-    /// The region has lost its quorum: nothing is written until one of these stores is back.
+    /// The region has lost its quorum, and accepts no writes until one of these stores returns.
     NoQuorum {
-        /// In the store's words, which say what to do.
+        /// The store's message, which includes the remedy.
         reason: String,
-        /// Stores that it cannot hear.
+        /// The stores that the reporting store cannot reach.
         silent: Vec<StoreId>,
     },
-    /// Not ready yet: a lease, a merge, an initial state; soon.
+    /// The replica is briefly unavailable, for example awaiting a lease, a merge or initialization.
     NotReady(&'static str),
-    /// The replica is older than a stale read allows: its leader is not.
+    /// The replica is too stale for the read's bound. The leader can serve the read.
     TooOld,
-    /// The command was dropped after it was proposed: it may have been applied.
+    /// The command was dropped after it was proposed, and may have been applied.
     Stale,
-    /// The command, or the answer to it, is larger than allowed.
+    /// The request or its response exceeds the size limit.
     TooLarge(String),
-    /// The write's id does not fit the region's time, which is this.
+    /// The operation id's issue time is too far from the region's clock. Holds the region's time in
+    /// milliseconds.
     OutOfTime(u64),
-    /// The cluster is too old for ids.
+    /// The cluster version does not support operation ids.
     NoOperationIds,
-    /// Never accepted, however often it is sent.
+    /// A permanent error, which a retry cannot fix.
     Hopeless(String),
-    /// An error this client does not know.
+    /// An error that this client does not recognize.
     Unknown(String),
 }
 
 impl RegionRefusal {
-    /// True where the region certainly did not apply the command and never will.
+    /// Returns true if the region certainly did not apply the command and never will.
     pub(crate) fn is_definite(&self) -> bool {
         match self {
             Self::Stale | Self::Unknown(_) => false,
@@ -62,19 +63,21 @@ impl RegionRefusal {
         }
     }
 
-    /// The reason, for the words of an error.
+    /// Returns a description for error messages.
     pub(crate) fn reason(&self) -> String {
         match self {
             Self::NotLeader(Some(peer)) => {
-                format!("not the leader, {} on {} is", peer.id, peer.store)
+                format!("not the leader; the leader is {} on {}", peer.id, peer.store)
             }
             Self::NotLeader(None) => "the region has no leader at the moment".to_owned(),
-            Self::EpochNotMatch(_) => "the region has changed".to_owned(),
+            Self::EpochNotMatch(_) => "the region epoch has changed".to_owned(),
             Self::WrongRegion(why) | Self::NotReady(why) => (*why).to_owned(),
-            Self::TooOld => "the replica is older than the read allows".to_owned(),
-            Self::WrongStore => "another store answers at that address".to_owned(),
-            Self::OutOfTime(_) => "the operation id is too old, or this clock is wrong".to_owned(),
-            Self::NoOperationIds => "the cluster knows no operation ids yet".to_owned(),
+            Self::TooOld => "the replica is too stale for the read".to_owned(),
+            Self::WrongStore => "the address now belongs to another store".to_owned(),
+            Self::OutOfTime(_) => {
+                "the operation id is too old, or the client's clock is wrong".to_owned()
+            }
+            Self::NoOperationIds => "the cluster does not support operation ids yet".to_owned(),
             Self::Busy(_, why) => format!("the store is busy: {why}"),
             Self::Stale => "the command was dropped after it was proposed".to_owned(),
             Self::NoQuorum { reason: why, .. }
@@ -88,7 +91,7 @@ impl RegionRefusal {
 impl From<errorpb::Error> for RegionRefusal {
     fn from(wire: errorpb::Error) -> Self {
         if let Some(not_leader) = wire.not_leader {
-            // A peer that cannot be parsed is a hint that is not there.
+            // Treat an unparsable peer as a missing hint.
             return Self::NotLeader(not_leader.leader.and_then(|peer| Peer::try_from(peer).ok()));
         }
         if let Some(changed) = wire.epoch_not_match {
@@ -107,7 +110,7 @@ impl From<errorpb::Error> for RegionRefusal {
         if wire.store_not_match.is_some() {
             return Self::WrongStore;
         }
-        // Before `server_is_busy`, which says the same to other clients.
+        // Check this before `server_is_busy`, which is also set for the benefit of other clients.
         if let Some(lost) = wire.no_quorum {
             let silent = lost.silent_store_ids.into_iter().map(StoreId).collect();
             return Self::NoQuorum { reason: wire.message, silent };
@@ -119,7 +122,7 @@ impl From<errorpb::Error> for RegionRefusal {
             return Self::Stale;
         }
         if wire.read_index_not_ready.is_some() {
-            return Self::NotReady("the replica cannot read yet");
+            return Self::NotReady("the replica cannot serve reads yet");
         }
         if wire.proposal_in_merging_mode.is_some() {
             return Self::NotReady("the region is being merged");
@@ -134,9 +137,12 @@ impl From<errorpb::Error> for RegionRefusal {
             return Self::NotReady("the leader has just changed");
         }
         if let Some(large) = wire.raft_entry_too_large {
-            // Some stores say it in words of their own, which know more.
+            // Prefer the store's own message, which has more detail.
             return Self::TooLarge(match wire.message.as_str() {
-                "" => format!("{} bytes are too large; ask for less at once", large.entry_size),
+                "" => format!(
+                    "{} bytes exceed the size limit; use smaller requests",
+                    large.entry_size
+                ),
                 words => words.to_owned(),
             });
         }

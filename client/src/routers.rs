@@ -1,9 +1,9 @@
-//! Two maps of one key space.
+//! The two route caches, for raw and for transactional keys.
 //!
-//! Raw requests name keys as they are. Transactional keys lie in the regions in their memcomparable
-//! form, and placement and stores round the borders in what they tell transactional clients
-//! ([`memcomparable`]). So each kind has a cache of its own; that of the other would send it to the wrong
-//! side of a border now and then.
+//! Raw keys are routed unchanged. Transactional keys are routed in their memcomparable encoding,
+//! and placement and stores round the region boundaries that they report to transactional clients
+//! ([`memcomparable`]). A shared cache would therefore sometimes route a key to the wrong side of a
+//! boundary.
 
 use bytes::Bytes;
 use parking_lot::RwLock;
@@ -11,17 +11,17 @@ use quorate_proto::{Region, StoreId, memcomparable};
 
 use crate::router::Router;
 
-/// Which keys a request is about.
+/// The key encoding of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum KeyMode {
-    /// As they are.
+    /// Keys are routed unchanged.
     Raw,
-    /// Plain in requests, memcomparable where regions are looked up.
+    /// Keys are plain in requests and memcomparable in region lookups.
     Transactional,
 }
 
 impl KeyMode {
-    /// Where a key lies in the key space.
+    /// Encodes a key for region lookup.
     pub(crate) fn place(self, key: &Bytes) -> Bytes {
         match self {
             Self::Raw => key.clone(),
@@ -29,7 +29,8 @@ impl KeyMode {
         }
     }
 
-    /// The key at a place; a border that is none as it is.
+    /// Decodes a region boundary to a plain key. A boundary that is not a valid encoding is
+    /// returned unchanged.
     pub(crate) fn plain(self, place: &Bytes) -> Bytes {
         match self {
             Self::Raw => place.clone(),
@@ -39,7 +40,8 @@ impl KeyMode {
         }
     }
 
-    /// A region as these keys see it; none where none of them lies in it.
+    /// Rounds a region's boundaries for this mode. Returns `None` if no key of this mode lies in
+    /// the region.
     pub(crate) fn seen(self, region: Region) -> Option<Region> {
         match self {
             Self::Raw => Some(region),
@@ -50,7 +52,7 @@ impl KeyMode {
         }
     }
 
-    /// The start of a region as placement is asked for it.
+    /// Returns the key with which to look up `region` in placement.
     pub(crate) fn start(self, region: &Region) -> Bytes {
         match self {
             Self::Transactional if region.range.start.is_empty() => self.place(&Bytes::new()),
@@ -59,7 +61,7 @@ impl KeyMode {
     }
 }
 
-/// The caches.
+/// One route cache per key mode.
 #[derive(Default)]
 pub(crate) struct Routers {
     raw: RwLock<Router>,

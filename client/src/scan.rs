@@ -1,9 +1,8 @@
-//! Scans, and the removal of ranges: region after region, page after page.
+//! Scans and range deletion, which proceed region by region and page by page.
 //!
-//! Each page is linearizable; a scan of several pages is no snapshot of one moment. A page that
-//! would be too large is refused by the store and asked for again with a smaller limit; the pages
-//! after it are as long as its pairs allow. A page shorter than its limit means that its region
-//! holds no more.
+//! Each page is linearizable, but a scan of several pages is not a snapshot. If a page would be too
+//! large, the store rejects it and the client retries with a smaller limit. Later limits adapt to
+//! the size of the pairs. A page shorter than its limit marks the end of its region.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use futures::{StreamExt, TryStreamExt, future::BoxFuture, stream};
@@ -19,13 +18,13 @@ use crate::{
     execute::{Exchange, RegionLookup, RetryState},
 };
 
-/// About how many bytes one page should have: others wait behind it.
+/// Target page size. Larger pages delay other responses on the connection.
 pub(crate) const PAGE_BYTES: usize = 1024 * 1024;
-/// How much less is asked for after an answer that was too large, and how much more at most after one
-/// that was small.
+/// The factor by which the page limit shrinks after an oversized response, and the maximum factor
+/// by which it grows after a small one.
 const STEP: u32 = 8;
 
-/// What is scanned.
+/// The parameters of a scan.
 #[derive(Clone)]
 pub(crate) struct ScanRequest {
     pub(crate) start: Bytes,
@@ -36,19 +35,20 @@ pub(crate) struct ScanRequest {
     pub(crate) cf: &'static str,
 }
 
-/// A scan on its way.
+/// The state of a scan in progress.
 pub(crate) struct Paging {
-    /// Its limit is what is still wanted.
+    /// Its `limit` is the number of pairs still wanted.
     scan: ScanRequest,
-    /// Where the next page begins: its first key, or, in reverse, the first key above it. None at the end.
+    /// The first key of the next page, or its exclusive upper bound in a reverse scan. `None` at
+    /// the end.
     cursor: Option<Bytes>,
-    /// Pairs of the next page, at most.
+    /// Maximum pairs in the next page.
     most: u32,
     pub(crate) page_bytes: usize,
 }
 
 impl Client {
-    /// The first `limit` pairs of `[start, end)`, in order. An empty `end` has no bound.
+    /// Returns the first `limit` pairs of `[start, end)` in key order. An empty `end` is unbounded.
     ///
     /// # Errors
     /// As [`Client::get`].
@@ -61,7 +61,7 @@ impl Client {
         self.scan_with(start, end, limit, self.inner.reads).await
     }
 
-    /// As [`Self::scan`], from the replicas that `options` names.
+    /// Like [`Self::scan`], but reads from the replicas that `options` selects.
     ///
     /// # Errors
     /// As [`Client::get`].
@@ -77,7 +77,8 @@ impl Client {
         self.inner.scan("scan", scan, options).await
     }
 
-    /// The last `limit` pairs of `[start, end)`, largest key first. An empty `end` has no bound.
+    /// Returns the last `limit` pairs of `[start, end)` in descending key order. An empty `end` is
+    /// unbounded.
     ///
     /// # Errors
     /// As [`Client::get`].
@@ -90,7 +91,7 @@ impl Client {
         self.reverse_scan_with(start, end, limit, self.inner.reads).await
     }
 
-    /// As [`Self::reverse_scan`], from the replicas that `options` names.
+    /// Like [`Self::reverse_scan`], but reads from the replicas that `options` selects.
     ///
     /// # Errors
     /// As [`Client::get`].
@@ -106,7 +107,7 @@ impl Client {
         self.inner.scan("reverse_scan", scan, options).await
     }
 
-    /// As [`Self::scan`], without the values.
+    /// Like [`Self::scan`], but returns only the keys.
     ///
     /// # Errors
     /// As [`Client::get`].
@@ -122,10 +123,11 @@ impl Client {
         Ok(pairs.into_iter().map(|(key, _)| key).collect())
     }
 
-    /// Several scans at once, each of at most `each_limit` pairs; in the order of `ranges`.
+    /// Scans several ranges concurrently, up to `each_limit` pairs each. Results are in the order
+    /// of `ranges`.
     ///
     /// # Errors
-    /// As [`Client::get`]; all or nothing.
+    /// As [`Client::get`]. There are no partial results.
     pub async fn batch_scan(
         &self,
         ranges: Vec<(Bytes, Bytes)>,
@@ -146,12 +148,13 @@ impl Client {
         stream::iter(scans).buffered(concurrency).try_collect().await
     }
 
-    /// Removes every key of `[start, end)`, region after region; an empty `end` has no bound.
-    /// Atomic within one region, not across several.
+    /// Deletes every key of `[start, end)`, region by region. An empty `end` is unbounded. It is
+    /// atomic within one region, but not across regions.
     ///
     /// # Errors
-    /// As [`Client::put`]. Where some regions were done before one failed: [`Error::Undetermined`],
-    /// which says how far it came; doing it again is harmless unless somebody wrote there since.
+    /// As [`Client::put`]. If a region fails after others succeeded, returns
+    /// [`Error::Undetermined`] with the key that was reached. A retry is harmless unless the range
+    /// has been written to since.
     pub async fn delete_range(&self, start: impl Into<Bytes>, end: impl Into<Bytes>) -> Result<()> {
         let (start, end) = (start.into(), end.into());
         check_range(&start, &end)?;
@@ -176,10 +179,13 @@ impl Client {
                 }
                 Ok(Exchange::Answered(other, _)) => return Err(unexpected(&attempt, &other)),
                 Ok(Exchange::Moved) => {}
-                Ok(Exchange::TooLarge(_)) => unreachable!("only reads have answers that are large"),
+                Ok(Exchange::TooLarge(_)) => unreachable!("only reads have oversized responses"),
                 Err(error) if cursor == start => return Err(error),
                 Err(error) => {
-                    let cause = format!("removed below {}, then: {error}", key::display(&cursor));
+                    let cause = format!(
+                        "deleted the keys below {}, then failed: {error}",
+                        key::display(&cursor)
+                    );
                     return Err(Error::Undetermined { operation: "delete_range", cause });
                 }
             }
@@ -208,7 +214,7 @@ impl Inner {
         Ok(Paging { scan, cursor, most: self.longest_page(), page_bytes: PAGE_BYTES })
     }
 
-    /// Adds the next page, which may be empty, to `found`; false where there is none.
+    /// Appends the next page, which may be empty, to `found`. Returns false at the end of the scan.
     pub(crate) fn turn_page<'a>(
         &'a self,
         attempt: &'a mut RetryState,
@@ -232,7 +238,8 @@ impl Inner {
         self.options.scan_page.clamp(1, limits::MAX_SCAN_LIMIT)
     }
 
-    /// One page, of at most `most` pairs; the next cursor, none at the end of the keys.
+    /// Reads one page of at most `most` pairs. Returns the next cursor, or `None` at the end of the
+    /// key space.
     async fn page(
         &self,
         attempt: &mut RetryState,
@@ -308,14 +315,15 @@ impl Inner {
     }
 }
 
-/// How many pairs make `page_bytes`, judging by a page of so many pairs and bytes.
+/// Estimates how many pairs fill `page_bytes`, from a page that had `pairs` pairs and `bytes`
+/// bytes.
 pub(crate) fn next_page(page_bytes: usize, pairs: usize, bytes: usize) -> u32 {
     let fits = (page_bytes * pairs.max(1)) / bytes.max(1);
     u32::try_from(fits).unwrap_or(u32::MAX)
 }
 
 impl ScanRequest {
-    /// Leaves out `key`, and what comes before it in the scan's direction.
+    /// Advances the scan past `key`, in the scan's direction.
     pub(crate) fn pass(&mut self, key: &Bytes) {
         match self.reverse {
             false => self.start = after(key),
@@ -330,7 +338,8 @@ impl ScanRequest {
         }
     }
 
-    /// The two ends as the wire wants them: a reverse scan starts at its upper end.
+    /// Returns the request's start and end keys, clipped to `region`. A reverse scan starts at its
+    /// upper bound.
     fn clip(&self, cursor: &Bytes, region: &Region) -> (Bytes, Bytes) {
         match self.reverse {
             false => (cursor.clone(), lower_end(&self.end, &region.range.end)),
@@ -342,12 +351,12 @@ impl ScanRequest {
     }
 }
 
-/// The lower of two ends, of which an empty one has no bound.
+/// Returns the lower of two end keys. An empty end key is unbounded.
 pub(crate) fn lower_end(a: &Bytes, b: &Bytes) -> Bytes {
     quorate_proto::region::lower_end(a, b).clone()
 }
 
-/// The smallest key above `key`.
+/// Returns the smallest key greater than `key`.
 pub(crate) fn after(key: &Bytes) -> Bytes {
     let mut next = BytesMut::with_capacity(key.len() + 1);
     next.put_slice(key);
@@ -360,7 +369,7 @@ pub(crate) fn check_range(start: &Bytes, end: &Bytes) -> Result<()> {
     check_end(end)?;
     if !end.is_empty() && start > end {
         return Err(Error::InvalidArgument(format!(
-            "the range starts at {} and ends before that, at {}; exchange the two",
+            "the range's start {} is after its end {}; swap them",
             key::display(start),
             key::display(end)
         )));

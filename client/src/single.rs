@@ -25,27 +25,27 @@ use crate::{
     once,
 };
 
-/// What came of a compare-and-swap.
+/// The result of a compare-and-swap.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[must_use = "nothing may have been written"]
+#[must_use = "the comparison may have failed"]
 pub enum Swap {
-    /// The key had the expected value, and has the new one now.
+    /// The key had the expected value, and now has the new one.
     Swapped,
-    /// It had this instead, and nothing was written.
+    /// The comparison failed, and nothing was written. Holds the current value.
     Found(Option<Bytes>),
 }
 
-/// How long a key has to live.
+/// The remaining time to live (TTL) of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ttl {
-    /// Until it is deleted.
+    /// The key does not expire.
     Forever,
-    /// Whole seconds, rounded up.
+    /// The key expires after this time, rounded up to whole seconds.
     Left(Duration),
 }
 
 impl Client {
-    /// The value of `key`, none where there is none. Linearizable.
+    /// Returns the value of `key`, or `None` if it is absent. Linearizable.
     ///
     /// # Errors
     /// [`Error::Timeout`], [`Error::Unavailable`], [`Error::InvalidArgument`].
@@ -53,7 +53,7 @@ impl Client {
         self.get_with(key, self.inner.reads).await
     }
 
-    /// As [`Self::get`], from the replica that `options` names.
+    /// Like [`Self::get`], but reads from the replica that `options` selects.
     ///
     /// # Errors
     /// As [`Self::get`].
@@ -79,7 +79,7 @@ impl Client {
         }
     }
 
-    /// How long `key` has to live, none where it has no value.
+    /// Returns the remaining TTL of `key`, or `None` if it is absent.
     ///
     /// # Errors
     /// As [`Self::get`].
@@ -104,16 +104,16 @@ impl Client {
         }))
     }
 
-    /// Sets `key` to `value`, for good.
+    /// Sets `key` to `value`, without expiry.
     ///
     /// # Errors
-    /// [`Error::Undetermined`] (see [`Client`]), else as [`Self::get`]; [`Error::Refused`] where
-    /// the store has no room.
+    /// As [`Self::get`], and also [`Error::Undetermined`] (see [`Client`]) and [`Error::Refused`]
+    /// if the store's disk is full.
     pub async fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<()> {
         self.inner.put(None, key.into(), value.into(), 0).await
     }
 
-    /// Sets `key` to `value` for so long, rounded up to whole seconds.
+    /// Sets `key` to `value` with a TTL, which is rounded up to whole seconds.
     ///
     /// # Errors
     /// As [`Self::put`].
@@ -126,7 +126,7 @@ impl Client {
         self.inner.put(None, key.into(), value.into(), seconds(ttl)?).await
     }
 
-    /// Removes `key`, whether it was there or not.
+    /// Deletes `key`. Deleting an absent key succeeds.
     ///
     /// # Errors
     /// As [`Self::put`].
@@ -134,8 +134,8 @@ impl Client {
         self.inner.delete(None, key.into()).await
     }
 
-    /// Sets `key` to `value`, for good, if it has the `expected` value; with `None`, if it has none. Both
-    /// values together may be as long as one.
+    /// Sets `key` to `value`, without expiry, if its current value is `expected`. `None` expects
+    /// the key to be absent. The value size limit applies to both values combined.
     ///
     /// # Errors
     /// As [`Self::put`].
@@ -148,7 +148,7 @@ impl Client {
         self.inner.swap(None, key.into(), expected, value.into(), 0).await
     }
 
-    /// As [`Self::compare_and_swap`], for so long: takes a lease, or renews one.
+    /// Like [`Self::compare_and_swap`], with a TTL. Use it to acquire or renew a lease.
     ///
     /// # Errors
     /// As [`Self::put`].
@@ -162,21 +162,21 @@ impl Client {
         self.inner.swap(None, key.into(), expected, value.into(), seconds(ttl)?).await
     }
 
-    /// Adds to the decimal integer that `key` holds, 0 where it has no value, and returns the sum. Its time
-    /// to live runs on.
+    /// Adds `by` to the decimal integer stored at `key` and returns the sum. An absent key counts
+    /// as 0. The key's expiry is unchanged.
     ///
     /// # Errors
-    /// As [`Self::put`]; [`Error::Refused`] where the value or the sum is no `i64`.
+    /// As [`Self::put`], and [`Error::Refused`] if the value or the sum is not an `i64`.
     pub async fn increment(&self, key: impl Into<Bytes>, by: i64) -> Result<i64> {
         self.inner.increment(None, key.into(), by).await
     }
 }
 
-/// A time to live as the wire has it, where 0 is none.
+/// Rounds a TTL up to whole seconds. Rejects zero, which the protocol uses for no expiry.
 pub(crate) fn seconds(ttl: Duration) -> Result<u64> {
     match ttl.as_secs().saturating_add(u64::from(ttl.subsec_nanos() > 0)) {
         0 => Err(Error::InvalidArgument(
-            "a time to live of zero: give at least a second, or delete the key".to_owned(),
+            "the time to live is zero; use at least one second, or delete the key".to_owned(),
         )),
         seconds => Ok(seconds),
     }
@@ -188,7 +188,7 @@ pub(crate) fn check_swap(key: &[u8], expected: Option<&Bytes>, value: &[u8]) -> 
         ..=MAX_VALUE_BYTES => Ok(()),
         bytes => Err(Error::InvalidArgument(format!(
             "the expected and the new value have {bytes} bytes together, over the limit of \
-             {MAX_VALUE_BYTES}: swap a key that points to the value"
+             {MAX_VALUE_BYTES}; store the value under another key and swap a reference to it"
         ))),
     }
 }
@@ -197,7 +197,7 @@ fn done(answer: &StoreResponse) -> Option<()> {
     matches!(answer, StoreResponse::Done).then_some(())
 }
 
-/// `name` is that of an [`Operation`](crate::Operation).
+/// Single-key writes. `name` is the idempotency key of an [`Operation`](crate::Operation), if any.
 impl Inner {
     pub(crate) async fn put(
         &self,

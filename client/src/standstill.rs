@@ -1,13 +1,14 @@
-//! Stores that stand still: their connections are open, and nobody answers.
+//! Health checks that detect hung stores, whose connections are open but which do not respond.
 //!
-//! For a process that hangs, the system goes on accepting connections and taking in bytes. So a
-//! connection is of use once the store has said a word on it ([`answers`]), and where requests wait
-//! and nothing comes, the store is asked for a word beside them ([`watch`]). One that has none to say
-//! gets no new requests, nor those that wait to be sent: others lead its regions by now, or are about
-//! to. What it was sent before is waited for as long as the connection stands, since it may go on.
+//! The kernel keeps accepting connections and bytes for a hung process. A new connection is
+//! therefore used only after a successful health check ([`answers`]), and the check is repeated
+//! when requests are in flight but no response arrives ([`watch`]). A store that fails it gets no
+//! new or queued requests, because its regions have or will soon have other leaders. Requests
+//! already sent stay pending while the connection is open, because the store may resume.
 //!
-//! On a slow link the health check is queued behind large messages. The store therefore also counts as
-//! alive if any bytes arrive, or if it responds on a new connection while an upload may be in transit.
+//! On a slow link the health check is queued behind large messages. The store therefore also counts
+//! as alive if any bytes arrive, or if it responds on a new connection while an upload may be in
+//! transit.
 
 use std::{
     sync::{Arc, Weak},
@@ -24,21 +25,20 @@ use tracing::info;
 
 use crate::{lane::Lane, stores::StoreDirectory};
 
-/// Between two looks at whether anything has come.
+/// Interval between checks for progress on a lane.
 const LOOK: Duration = Duration::from_millis(250);
-/// How long a word may take, and how often one is asked for: a client that was held up itself hears
-/// the second one.
+/// Timeout and number of attempts of a health check. The second attempt covers the case that the
+/// client itself was paused.
 const WORD: Duration = Duration::from_millis(500);
 const WORDS: usize = 2;
 
-/// True where somebody answers on the connection within that time. Any answer will do, also that
-/// there is no such service.
+/// Returns true if a health check gets any response within the timeout, even `Unimplemented`.
 pub(crate) async fn answers(channel: &Channel, within: Duration) -> bool {
     let mut health = HealthClient::new(channel.clone());
     tokio::time::timeout(within, health.check(HealthCheckRequest::default())).await.is_ok()
 }
 
-/// Looks after one lane until it is closed.
+/// Monitors one lane until it is closed, and retires it if the store hangs.
 pub(crate) async fn watch(
     lane: Weak<Lane>,
     channel: Channel,
@@ -55,7 +55,7 @@ pub(crate) async fn watch(
         before = heard;
         if !lane.takes_requests() {
             if waiting == 0 {
-                lane.close("the store stood still");
+                lane.close("the store was unresponsive");
                 return;
             }
             continue;
@@ -79,9 +79,9 @@ pub(crate) async fn watch(
         if is_alive {
             continue;
         }
-        let why = format!("{store} does not answer, though its connection is open");
-        info!(%store, waiting, "the store stands still: it gets no new requests");
-        // First, so that what comes back from the queue does not dial it again.
+        let why = format!("{store} does not respond, although its connection is open");
+        info!(%store, waiting, "store is unresponsive; sending it no new requests");
+        // Mark the store as down first, so that the retries of queued requests do not reconnect.
         directory.failed(store, &why);
         lane.retire(&why);
     }

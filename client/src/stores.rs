@@ -1,9 +1,9 @@
-//! Stores: where each one listens, and the lanes to it.
+//! Store addresses and the connections (lanes) to each store.
 //!
-//! Addresses come from placement and are believed for a while (`moka`); while placement is away,
-//! the last one that was known is used. A store that cannot be dialled, or has no word to say, is left
-//! alone for a short, growing time, and dialled again behind the callers' backs: requests to it fail at
-//! once instead of queueing behind a dead address.
+//! Addresses come from placement and are cached with a TTL (`moka`). While placement is down, the
+//! last known address is used. If a store is unreachable or unresponsive, the client reconnects in
+//! the background with exponential backoff. Meanwhile, requests to it fail immediately instead of
+//! queueing for a dead address.
 
 use std::{
     collections::BTreeMap,
@@ -29,17 +29,18 @@ use tracing::debug;
 
 use crate::{ClientOptions, PlacementClient, lane::Lane, routers::Routers, standstill::answers};
 
-/// Waits before a store is dialled again after the first failure, and at most.
+/// The initial and the maximum reconnect backoff.
 const REDIAL_FIRST: Duration = Duration::from_millis(20);
 const REDIAL_MOST: Duration = Duration::from_millis(500);
-/// Requests of so many bytes have a lane of their own: small ones do not wait behind them.
+/// Requests of at least this many bytes use a separate lane, so that they do not block small ones.
 const LARGE: usize = 1024 * 1024;
-/// Large requests under way on one lane; the others wait here, where they cost nobody anything.
+/// Maximum large requests in flight per lane. Others wait in the client, where they cost the store
+/// nothing.
 const LARGE_IN_FLIGHT: usize = 4;
-/// Stores whose addresses are remembered.
+/// Capacity of the address cache.
 const MAX_STORES: u64 = 10_000;
 
-/// What the tasks behind the lanes share: addresses, who is down, how to dial.
+/// State shared by all lanes: store addresses, reconnect backoffs and connection options.
 pub(crate) struct StoreDirectory {
     options: ClientOptions,
     placement: PlacementClient,
@@ -52,7 +53,7 @@ pub(crate) struct StoreDirectory {
     resting: Mutex<BTreeMap<StoreId, Rest>>,
 }
 
-/// A store that could not be dialled, or did not answer.
+/// The reconnect backoff of an unreachable or unresponsive store.
 struct Rest {
     failures: u32,
     until: Instant,
@@ -80,7 +81,7 @@ impl StoreDirectory {
         }
     }
 
-    /// Another one, whose lanes ask for that share.
+    /// Creates a separate directory whose lanes request a background quota of `percent`.
     pub(crate) fn in_background(&self, percent: u8, routers: Arc<Routers>) -> Self {
         let (options, placement) = (self.options.clone(), self.placement.clone());
         let plain = Self::new(options, placement, routers, self.runtime.clone());
@@ -95,10 +96,10 @@ impl StoreDirectory {
         &self.runtime
     }
 
-    /// Where `store` listens: HOST:PORT.
+    /// Returns HOST:PORT of `store`.
     ///
     /// # Errors
-    /// In words, where nobody knows.
+    /// Returns a message if the address is unknown or the store was removed.
     pub(crate) async fn address(&self, store: StoreId) -> Result<Arc<str>, String> {
         if let Some(address) = self.fresh.get(&store) {
             return Ok(address);
@@ -123,7 +124,7 @@ impl StoreDirectory {
         }
     }
 
-    /// Opens a connection on which somebody answers.
+    /// Opens a connection to `store` and verifies it with a health check.
     pub(crate) async fn dial(
         &self,
         store: StoreId,
@@ -139,19 +140,19 @@ impl StoreDirectory {
         match answers(&channel, within).await {
             true => Ok((channel, activity)),
             false => {
-                Err(format!("{store} at {address}: connected, and no answer within {within:?}"))
+                Err(format!("{store} at {address}: connected, but no response within {within:?}"))
             }
         }
     }
 
-    /// A stream to `store` is open.
+    /// Records that a stream to `store` was opened, and clears its backoff.
     pub(crate) fn opened(&self, store: StoreId) {
         if self.resting.lock().remove(&store).is_some() {
             self.routers.store_up(store);
         }
     }
 
-    /// A stream to `store` could not be opened, or nobody answers on it: it rests.
+    /// Records that `store` is unreachable or unresponsive, and extends its backoff.
     pub(crate) fn failed(&self, store: StoreId, why: &str) {
         self.fresh.invalidate(&store);
         let now = Instant::now();
@@ -171,13 +172,13 @@ impl StoreDirectory {
         }
     }
 
-    /// Another store answers at the address of `store`: ask placement again.
+    /// Evicts the cached address of `store`, which now belongs to another store.
     pub(crate) fn forget_address(&self, store: StoreId) {
         self.fresh.invalidate(&store);
     }
 
-    /// Why `store` could not be reached last, and whether it is left alone for now. None where it
-    /// answered since.
+    /// Returns the last connection error of `store` and whether its backoff is still running, or
+    /// `None` if it has responded since.
     fn trouble(&self, store: StoreId) -> Option<(Arc<str>, bool)> {
         let resting = self.resting.lock();
         resting.get(&store).map(|rest| (Arc::clone(&rest.why), Instant::now() < rest.until))
@@ -193,16 +194,16 @@ pub(crate) struct StoreLanes {
 /// The lanes to one store.
 struct Lanes {
     slots: Vec<LaneSlot>,
-    /// For what is large.
+    /// The lane for large requests.
     large: LaneSlot,
     next: AtomicUsize,
 }
 
-/// Room for one lane.
+/// Holds one lane, which is replaced after a failure.
 #[derive(Default)]
 struct LaneSlot {
     lane: ArcSwapOption<Lane>,
-    /// One to a store that was in trouble: it takes requests once it is open.
+    /// A reconnect in progress. The lane gets requests only after its stream is open.
     opening: Mutex<Option<Arc<Lane>>>,
 }
 
@@ -215,10 +216,10 @@ impl StoreLanes {
         &self.directory
     }
 
-    /// A lane to `store` for a request of so many bytes, opened where there is none.
+    /// Returns a lane to `store` for a request of `bytes` bytes, and opens one if necessary.
     ///
     /// # Errors
-    /// In words, while the store cannot be reached.
+    /// Returns a message while the store is unreachable.
     pub(crate) fn lane(&self, store: StoreId, bytes: usize) -> Result<Arc<Lane>, Arc<str>> {
         if let Some(lanes) = self.stores.load().get(&store) {
             return lanes.lane(store, bytes, &self.directory);
@@ -240,11 +241,11 @@ impl StoreLanes {
         }
     }
 
-    /// Closes the lanes to `store`: it is not the store it was taken for.
+    /// Closes the lanes to `store`, because its address now belongs to another store.
     pub(crate) fn drop_lanes(&self, store: StoreId) {
         self.directory.forget_address(store);
         if let Some(lanes) = self.stores.load().get(&store) {
-            lanes.close("another store answers at that address");
+            lanes.close("the address now belongs to another store");
         }
     }
 }
@@ -305,7 +306,7 @@ impl LaneSlot {
             (None, Some((_, false)) | None) => Lane::open(store, in_flight, Arc::clone(directory)),
         };
         if let Some((why, _)) = trouble {
-            // Nobody waits for a store that may not be back.
+            // Fail fast while reconnecting, because the store may still be down.
             *opening = Some(lane);
             return Err(why);
         }
@@ -314,14 +315,14 @@ impl LaneSlot {
     }
 }
 
-/// An address without its scheme.
+/// Returns an address without its URL scheme.
 pub(crate) fn bare(address: &str) -> &str {
     let bare = address.strip_prefix("http://").or_else(|| address.strip_prefix("https://"));
     bare.unwrap_or(address).trim_end_matches('/')
 }
 
-/// How every connection of this client is set up: no delay, windows that large answers fit into,
-/// probes that find a dead peer.
+/// Configures a connection with `TCP_NODELAY`, flow-control windows that fit large responses, and
+/// keepalive probes.
 pub(crate) fn endpoint(
     address: &str,
     connect_timeout: Duration,

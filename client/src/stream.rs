@@ -14,32 +14,33 @@ use quorate_proto::KeyRange;
 
 use crate::{Client, IntoKeyRange, KvPair, Result, scan::ScanRequest};
 
-/// The pages of a scan, each read when it is asked for. An error is the last item.
+/// The pages of a scan, each read on demand. The stream ends after an error.
 pub(crate) type ScanPages = BoxStream<'static, Result<Vec<KvPair>>>;
 
-/// The pairs of a range, in the order of their keys: see [`Client::range`].
+/// A stream of the pairs of a range in key order, created by [`Client::range`].
 ///
-/// It holds one page, and asks for the next when that is used up. Each page has a deadline of its
-/// own, so the reader may take its time. The stream ends after an error.
+/// It buffers one page and fetches the next when that is consumed. Each page has its own deadline,
+/// so a slow consumer causes no timeout. The stream ends after an error.
 #[must_use = "nothing is read until the stream is polled"]
 pub struct Scan {
     request: ScanRequest,
     open: Box<dyn Fn(ScanRequest) -> ScanPages + Send>,
     pairs: Option<BoxStream<'static, Result<KvPair>>>,
-    /// The key that was handed out last.
+    /// The last key yielded.
     last: Option<Bytes>,
 }
 
 impl Client {
-    /// The pairs of `range` as a stream: `"a".."m"`, `..`, [`prefix`](crate::prefix). Each page is read
-    /// as [`Client::get`] reads, and fails as that does; all together are no snapshot.
+    /// Streams the pairs of `range`, such as `"a".."m"`, `..` or a [`prefix`](crate::prefix). Each
+    /// page has the consistency and errors of [`Client::get`], but the whole scan is not a
+    /// snapshot.
     pub fn range(&self, range: impl IntoKeyRange) -> Scan {
         let client = self.clone();
         Scan::new(range.into_key_range(), move |scan| {
             let paging = client.inner.paging(scan);
             stream::try_unfold((client.clone(), paging), |(client, paging)| async move {
                 let (mut paging, mut page) = (paging?, Vec::new());
-                // A deadline for each page, and for each region that turns out to be empty.
+                // Each page gets its own deadline, including the empty page of an empty region.
                 let mut attempt = client.inner.read("scan", client.inner.reads);
                 let more = client.inner.turn_page(&mut attempt, &mut paging, &mut page).await?;
                 Ok(more.then(|| (page, (client, Ok(paging)))))
@@ -59,25 +60,26 @@ impl Scan {
         Self { request, open: Box::new(open), pairs: None, last: None }
     }
 
-    /// From the other end of the range. A limit counts from there, whenever it was set.
+    /// Reverses the direction. A limit counts from the new starting end, even if it was set
+    /// earlier.
     pub fn rev(mut self) -> Self {
         self.rest().reverse ^= true;
         self
     }
 
-    /// At most so many pairs. Unlike `take`, it also keeps stores from reading more.
+    /// Limits the number of pairs. Unlike `take`, it also keeps stores from reading more.
     pub fn limit(mut self, pairs: usize) -> Self {
         self.rest().limit = pairs.min(self.request.limit);
         self
     }
 
-    /// Only the keys; stores do not send the values.
+    /// Yields only the keys. Stores do not send the values.
     pub fn keys(mut self) -> impl Stream<Item = Result<Bytes>> + Send + Unpin {
         self.rest().key_only = true;
         self.map_ok(|(key, _)| key)
     }
 
-    /// What is not handed out yet, to be asked for anew.
+    /// Discards the buffered page and returns the request for the pairs not yet yielded.
     fn rest(&mut self) -> &mut ScanRequest {
         self.pairs = None;
         if let Some(last) = self.last.take() {

@@ -1,9 +1,9 @@
-//! The codec of every service here: prost's messages, encoded by way of a plain vector.
+//! The gRPC codec of all services. It encodes prost messages through a scratch vector.
 //!
-//! Straight into tonic's buffer, prost writes byte by byte through `BytesMut::put_slice`, which is
-//! no inlined call; that was a tenth of a client's CPU time. A vector per thread, filled once and
-//! copied once, costs less than that, and the buffer grows in one step instead of by doubling.
-//! Decoding stays prost's own: keys and values are slices of what was received.
+//! When encoding directly into tonic's buffer, prost writes byte by byte through
+//! `BytesMut::put_slice`, which is not inlined and took a tenth of a client's CPU time. Filling a
+//! thread-local vector and copying it once is cheaper, and the buffer grows in one step instead of
+//! by doubling. Decoding is unchanged: keys and values are zero-copy slices of the received data.
 
 use std::{cell::RefCell, marker::PhantomData};
 
@@ -14,14 +14,14 @@ use tonic::{
 };
 use tonic_prost::{ProstCodec, ProstDecoder};
 
-/// Memory that a thread keeps for the next message, in bytes.
+/// Maximum capacity of the scratch vector that a thread keeps between messages.
 const KEPT_BYTES: usize = 256 * 1024;
 
 thread_local! {
     static SCRATCH: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
 }
 
-/// See the module. `Out` is sent, `In` received.
+/// A codec that encodes `Out` messages and decodes `In` messages.
 pub struct Messages<Out, In>(PhantomData<(Out, In)>);
 
 impl<Out, In> Default for Messages<Out, In> {
@@ -59,7 +59,7 @@ impl<Out: Message> Encoder for MessageEncoder<Out> {
     fn encode(&mut self, item: Out, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
         SCRATCH.with_borrow_mut(|scratch| {
             scratch.clear();
-            // A vector grows as it must, so that the length need not be counted first.
+            // The vector grows on demand, so the encoded length need not be computed first.
             item.encode_raw(scratch);
             buffer.reserve(scratch.len());
             buffer.put_slice(scratch);

@@ -1,4 +1,4 @@
-//! A newtype for every number, shown the way an operator reads it: `r7 s2 p19`.
+//! Newtypes for ids and counters, each displayed with a one-letter prefix: `r7 s2 p19`.
 
 use std::fmt;
 
@@ -9,7 +9,7 @@ macro_rules! id {
         pub struct $name(pub u64);
 
         impl $name {
-            /// The bare number.
+            /// Returns the underlying number.
             pub const fn get(self) -> u64 {
                 self.0
             }
@@ -64,7 +64,7 @@ id!(
 );
 
 impl LogIndex {
-    /// The position after this one.
+    /// Returns the next index.
     pub const fn next(self) -> Self {
         Self(self.0 + 1)
     }

@@ -1,18 +1,18 @@
-//! How a person writes a key: UTF-8, with `\xNN` for every byte that cannot be seen.
+//! The text form of keys: UTF-8, with `\xNN` escapes for unprintable bytes.
 
 use thiserror::Error;
 
-/// Why a written key is none.
+/// An invalid escape sequence in the text form of a key.
 #[derive(Debug, Error, PartialEq, Eq)]
 #[error(
     "bad escape at byte {at} of the key: write \\xNN (two hex digits), or \\\\ for a backslash"
 )]
 pub struct InvalidKey {
-    /// Where in the text, in bytes.
+    /// The byte offset of the escape sequence.
     pub at: usize,
 }
 
-/// Shows a key so that [`parse`] reads it back unchanged.
+/// Formats a key so that [`parse`] returns it unchanged.
 pub fn display(key: &[u8]) -> String {
     let mut shown = String::with_capacity(key.len());
     for chunk in key.utf8_chunks() {
@@ -31,8 +31,8 @@ pub fn display(key: &[u8]) -> String {
     shown
 }
 
-/// What a reader of the text, or a program that cuts it into lines, would get wrong: control characters,
-/// further ends of lines, what turns the direction of the text around it, a byte order mark.
+/// Returns true for characters that would mislead a reader or a line-based tool: control
+/// characters, Unicode line separators, bidirectional controls and the byte order mark.
 fn is_hidden(character: char) -> bool {
     character.is_control()
         || matches!(
@@ -50,7 +50,7 @@ fn escape(shown: &mut String, bytes: &[u8]) {
     }
 }
 
-/// Reads a key as a person writes it.
+/// Parses the text form of a key.
 ///
 /// # Errors
 /// A backslash that starts neither `\xNN` nor `\\`.

@@ -7,9 +7,9 @@ pub const DEFAULT_NAME: &str = "DEFAULT";
 /// The largest id. Up to it, a keyspace and its exclusive end begin with `r\x00` or `x\x00`, which
 /// textual keys of API V1 do not. The stores' role check relies on that.
 pub const MAX_ID: u32 = 0xfffe;
-/// The most keyspaces that exist at once, so that a list of them fits into any client's response.
+/// Maximum number of keyspaces, so that a list of them fits in any client's response.
 pub const MAX_KEYSPACES: usize = 10_000;
-/// The longest name, in bytes.
+/// Maximum length of a name, in bytes.
 pub const MAX_NAME_BYTES: usize = 64;
 
 /// Returns the prefixes of a keyspace's raw keys and of its transactional keys, in that order.

@@ -1,12 +1,12 @@
 //! Wire messages of Quorate, and the domain types parsed from them.
 //!
-//! What clients speak ([`wire::pdpb`], [`wire::tikvpb`], [`wire::kvrpcpb`]…) is
-//! wire-compatible with TiKV: names and numbers are theirs, and only what we
-//! serve is defined. What our own processes say to each other
-//! ([`wire::peer`], [`wire::placement`], [`wire::command`]) is ours.
+//! The client protocol ([`wire::pdpb`], [`wire::tikvpb`], [`wire::kvrpcpb`]…) is wire-compatible
+//! with TiKV. It uses TiKV's names and field numbers, and defines only the subset that Quorate
+//! serves. The protocols between servers ([`wire::peer`], [`wire::placement`], [`wire::command`])
+//! are Quorate's own.
 //!
-//! Wire messages are parsed once, at the edge, into the types of [`region`] and
-//! [`ids`]; inside, nothing is an `Option` that "cannot be None".
+//! Wire messages are validated once, on receipt, into the types of [`region`] and [`ids`], so that
+//! other code need not handle missing fields.
 
 pub mod access;
 pub mod checksum;
@@ -26,6 +26,6 @@ pub use ids::{LogIndex, NodeId, PeerId, RegionId, StoreId, Term};
 pub use region::{Epoch, InvalidRegion, KeyRange, Peer, Region, Role};
 pub use timestamp::Tso;
 
-/// How the SDK names itself. Placement gives it exact borders of regions: it has raw and transactional
-/// callers on one connection, and rounds borders itself.
+/// The SDK's user agent. Placement returns exact region boundaries to it, because the SDK sends raw
+/// and transactional lookups on one connection and rounds boundaries itself.
 pub const USER_AGENT: &str = "quorate-client";

@@ -1,14 +1,14 @@
-//! The memcomparable form M(key) of transactional keys, and what region borders mean to it.
+//! The memcomparable encoding M(key) of transactional keys, and the rounding of region boundaries.
 //!
-//! A key is cut into groups of 8 bytes, each followed by a marker: `ff` where more follows, else
-//! `ff` minus the number of zero bytes that fill the last group up, 1 to 8 of them. So the forms sort
-//! as the keys do, and none is the beginning of another one: what is stored behind M(key), such as a
-//! timestamp, lies together, apart from everything behind any other key.
+//! A key is split into groups of 8 bytes, each followed by a marker. The marker is `ff` if another
+//! group follows, and otherwise `ff` minus the number of zero bytes (1 to 8) that pad the last
+//! group. Encodings sort in key order, and none is a prefix of another. All records that append a
+//! suffix to M(key), such as a timestamp, are therefore contiguous.
 //!
-//! TiKV's transactional clients ask placement for M(key) and decode the borders of regions. Raw
-//! clients use their keys as they are, so a border may be any string. [`up`] reconciles the two: a
+//! TiKV's transactional clients look up M(key) in placement and decode the region boundaries. Raw
+//! clients use unencoded keys, so a boundary can be any byte string. [`up`] reconciles the two: a
 //! region `[b1, b2)` holds the raw keys of `[b1, b2)` and the transactional keys of
-//! `[up(b1), up(b2))`, and every key is in one region, whichever way it is asked for.
+//! `[up(b1), up(b2))`, so every key maps to exactly one region under either lookup.
 
 use thiserror::Error;
 
@@ -18,22 +18,22 @@ use crate::region::KeyRange;
 const GROUP: usize = 8;
 /// Bytes of an encoded group.
 const ENCODED: usize = GROUP + 1;
-/// The marker of a group that another one follows.
+/// The marker of every group except the last.
 const MORE: u8 = 0xff;
 
-/// These bytes are the memcomparable form of no key.
+/// The error for bytes that are not a valid memcomparable encoding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error(
     "not the memcomparable form of a key: groups of 8 bytes, each with its marker, are expected"
 )]
 pub struct NotMemcomparable;
 
-/// Length of the form of a key of that many bytes.
+/// Returns the encoded length of a key of `key` bytes.
 pub const fn encoded_len(key: usize) -> usize {
     (key / GROUP + 1) * ENCODED
 }
 
-/// M(key).
+/// Returns the memcomparable encoding of `key`.
 pub fn encode(key: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(encoded_len(key.len()));
     let mut groups = key.chunks_exact(GROUP);
@@ -45,7 +45,7 @@ pub fn encode(key: &[u8]) -> Vec<u8> {
     out
 }
 
-/// The last group, of less than 8 bytes.
+/// Appends the last group, which has fewer than 8 key bytes, with its padding and marker.
 fn put_last(out: &mut Vec<u8>, rest: &[u8]) {
     let padding = GROUP - rest.len();
     out.extend_from_slice(rest);
@@ -53,10 +53,10 @@ fn put_last(out: &mut Vec<u8>, rest: &[u8]) {
     out.push(MORE - padding as u8);
 }
 
-/// The key of a memcomparable form, which must end where `encoded` ends.
+/// Decodes a memcomparable key, which must span all of `encoded`.
 ///
 /// # Errors
-/// It is none.
+/// Fails if the bytes are not a valid encoding.
 pub fn decode(encoded: &[u8]) -> Result<Vec<u8>, NotMemcomparable> {
     let (groups, rest) = encoded.as_chunks::<ENCODED>();
     let (Some((last, before)), []) = (groups.split_last(), rest) else {
@@ -77,13 +77,13 @@ pub fn decode(encoded: &[u8]) -> Result<Vec<u8>, NotMemcomparable> {
     Ok(key)
 }
 
-/// The smallest memcomparable form at or above a border. Empty for an empty border, which stands for
-/// either end of the map.
+/// Rounds a region boundary up to the smallest valid encoding at or above it. An empty boundary,
+/// which stands for either end of the key space, stays empty.
 pub fn up(border: &[u8]) -> Vec<u8> {
     if border.is_empty() {
         return Vec::new();
     }
-    // Whole groups that others follow can stand at the beginning of a form as they are.
+    // Leading groups with a continuation marker are already a valid prefix.
     let (groups, _) = border.as_chunks::<ENCODED>();
     let kept = groups.iter().take_while(|group| group[GROUP] == MORE).count() * ENCODED;
     let mut out = Vec::with_capacity(kept + 2 * ENCODED);
@@ -93,12 +93,13 @@ pub fn up(border: &[u8]) -> Vec<u8> {
     let data = rest.len().min(GROUP);
     group[..data].copy_from_slice(&rest[..data]);
     out.extend_from_slice(&group);
-    // The least marker that the border leaves: its own where nothing is behind it, else one more.
+    // The smallest marker that is not below the boundary: its own marker, plus one if bytes follow
+    // it.
     let least = match rest.get(GROUP) {
         Some(marker) => marker + u8::from(rest.len() > ENCODED),
         None => 0,
     };
-    // The least that the data leaves: as many zeros as there are may be padding.
+    // The smallest valid marker for this group treats all trailing zeros as padding.
     let zeros = group.iter().rev().take_while(|byte| **byte == 0).count() as u8;
     let marker = least.max(MORE - zeros);
     out.push(marker);
@@ -108,11 +109,11 @@ pub fn up(border: &[u8]) -> Vec<u8> {
     out
 }
 
-/// A region's range as transactional clients see it, both borders rounded by [`up`]; `None` where no
-/// transactional key lies in the region.
+/// Returns a region's range for transactional clients, with both boundaries rounded by [`up`].
+/// Returns `None` if the region can contain no transactional key.
 pub fn round(range: &KeyRange) -> Option<KeyRange> {
     let (start, end) = (up(&range.start), up(&range.end));
-    // Nothing lies below M("").
+    // M("") is the smallest encoding.
     let first = if start.is_empty() { encode(&[]) } else { start.clone() };
     (end.is_empty() || first < end).then(|| KeyRange::new(start, end))
 }

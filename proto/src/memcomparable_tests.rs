@@ -1,4 +1,4 @@
-//! Encoding and rounding against what the definition says, on keys that meet at group ends.
+//! Tests of encoding and rounding against their definitions, with keys near group boundaries.
 #![allow(clippy::unwrap_used)]
 
 use proptest::prelude::*;
@@ -14,7 +14,7 @@ fn key() -> impl Strategy<Value = Vec<u8>> {
     prop::collection::vec(byte(), 0..20)
 }
 
-/// Borders as they come: a raw key, a form, or a form that somebody cut, lengthened or changed.
+/// Generates region boundaries: raw keys, encodings, and truncated, extended or altered encodings.
 fn border() -> impl Strategy<Value = Vec<u8>> {
     let mangled =
         (key(), any::<prop::sample::Index>(), byte(), key()).prop_map(|(key, at, byte, behind)| {
@@ -32,8 +32,8 @@ fn border() -> impl Strategy<Value = Vec<u8>> {
     prop_oneof![key(), key().prop_map(|key| encode(&key)), mangled, cut]
 }
 
-/// Keys whose forms may lie right beside a border: what the border says in the place of data, cut and
-/// changed at the end.
+/// Returns keys whose encodings may be adjacent to `border`: its data bytes, truncated or with an
+/// altered end.
 fn near(border: &[u8]) -> Vec<Vec<u8>> {
     let data: Vec<u8> = border
         .chunks(ENCODED)
@@ -95,7 +95,7 @@ fn a_region_between_two_forms_has_no_transactional_key() {
     assert_eq!(rounded(b"abc\0\0\0\0\0\xfab", b"abc\0\0\0\0\0\xfac"), None);
     let all = KeyRange::new(encode(b"abc"), encode(b"abd"));
     assert_eq!(rounded(b"abc", b"abd"), Some(all.clone()));
-    assert_eq!(round(&all), Some(all), "forms are their own borders");
+    assert_eq!(round(&all), Some(all), "rounding leaves valid encodings unchanged");
 }
 
 proptest! {
@@ -104,7 +104,7 @@ proptest! {
         let (one, other) = (encode(&left), encode(&right));
         prop_assert_eq!(one.len(), encoded_len(left.len()));
         prop_assert_eq!(one.cmp(&other), left.cmp(&right));
-        prop_assert!(left == right || !one.starts_with(&other), "nothing lies behind two keys");
+        prop_assert!(left == right || !one.starts_with(&other), "no encoding is a prefix of another");
         prop_assert_eq!(decode(&one).unwrap(), left);
     }
 
@@ -120,11 +120,11 @@ proptest! {
         let rounded = up(&border);
         prop_assert!(rounded >= border);
         prop_assert!(border.is_empty() == rounded.is_empty());
-        prop_assert!(border.is_empty() || decode(&rounded).is_ok(), "{rounded:?} is no form");
+        prop_assert!(border.is_empty() || decode(&rounded).is_ok(), "{rounded:?} is not a valid encoding");
         for key in near(&border).iter().chain(&any) {
             let form = encode(key);
             prop_assert_eq!(form >= border, form >= rounded, "{:?} lies in between", key);
-            // So do all versions of the key.
+            // The same holds for all versions of the key.
             let version = [&form[..], &[0xff; 8]].concat();
             prop_assert_eq!(form >= rounded, version >= rounded);
         }

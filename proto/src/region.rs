@@ -1,4 +1,4 @@
-//! Regions, peers and epochs, parsed once from the wire.
+//! Regions, peers and epochs, validated from their protobuf forms.
 
 use bytes::Bytes;
 use thiserror::Error;
@@ -8,31 +8,31 @@ use crate::key;
 use crate::limits::SENTINEL_START;
 use crate::wire::metapb;
 
-/// What a peer may do in its group.
+/// A peer's role in its Raft group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Role {
     /// Votes and counts in the quorum.
     Voter,
     /// Replicates without a vote.
     Learner,
-    /// Joint configuration: becomes a voter when it is left.
+    /// In a joint configuration: becomes a voter when the group leaves joint consensus.
     IncomingVoter,
-    /// Joint configuration: becomes a learner when it is left.
+    /// In a joint configuration: becomes a learner when the group leaves joint consensus.
     DemotingVoter,
 }
 
 /// One replica of a region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Peer {
-    /// Never reused, not even after removal.
+    /// The peer's id, which is never reused, even after removal.
     pub id: PeerId,
-    /// Where it lives.
+    /// The store that hosts the peer.
     pub store: StoreId,
     /// Its role in the configuration.
     pub role: Role,
 }
 
-/// The version of a region's description. Both parts only grow.
+/// The version of a region descriptor. Neither counter ever decreases.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Epoch {
     /// Counts configuration changes.
@@ -42,29 +42,29 @@ pub struct Epoch {
 }
 
 impl Epoch {
-    /// True where either part is behind `other`'s.
+    /// Returns true if either counter is lower than that of `other`.
     pub fn is_stale_against(self, other: Epoch) -> bool {
         self.conf_ver < other.conf_ver || self.version < other.version
     }
 }
 
-/// A key range: start inclusive, end exclusive, an empty end unbounded.
+/// A half-open key range, `[start, end)`. An empty end is unbounded.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct KeyRange {
-    /// First key.
+    /// The inclusive start.
     pub start: Bytes,
-    /// First key beyond; empty: no bound.
+    /// The exclusive end, or empty for no bound.
     pub end: Bytes,
 }
 
-/// The lower of two ends of ranges, of which an empty one has no bound.
+/// Returns the lower of two end keys. An empty end key is unbounded.
 pub fn lower_end<'a, K: AsRef<[u8]> + ?Sized>(one: &'a K, other: &'a K) -> &'a K {
     let (left, right) = (one.as_ref(), other.as_ref());
     if right.is_empty() || (!left.is_empty() && left <= right) { one } else { other }
 }
 
 impl KeyRange {
-    /// All keys that begin so.
+    /// Returns the range of all keys that start with `prefix`.
     pub fn with_prefix(prefix: &[u8]) -> Self {
         let mut end = prefix.to_vec();
         while end.pop_if(|last| *last == u8::MAX).is_some() {}
@@ -73,49 +73,52 @@ impl KeyRange {
         }
         Self::new(prefix.to_vec(), end)
     }
-    /// From `first` up to and including `last`.
+    /// Returns the range from `first` up to and including `last`.
     pub fn inclusive(first: impl Into<Bytes>, last: &[u8]) -> Self {
         Self::new(first, [last, &[0]].concat())
     }
-    /// A range from its two ends.
+    /// Creates the range `[start, end)`.
     pub fn new(start: impl Into<Bytes>, end: impl Into<Bytes>) -> Self {
         Self { start: start.into(), end: end.into() }
     }
-    /// True where `key` lies inside.
+    /// Returns true if the range contains `key`.
     pub fn contains(&self, key: &[u8]) -> bool {
         key >= self.start.as_ref() && (self.end.is_empty() || key < self.end.as_ref())
     }
-    /// True where `key` is strictly between both ends, so that a split there leaves two parts.
+    /// Returns true if `key` is strictly between the bounds, so that a split there yields two
+    /// ranges.
     pub fn can_split_at(&self, key: &[u8]) -> bool {
         key > self.start.as_ref() && self.contains(key)
     }
-    /// True where the ranges share a key.
+    /// Returns true if the ranges share a key.
     pub fn overlaps(&self, other: &KeyRange) -> bool {
         (self.end.is_empty() || other.start < self.end)
             && (other.end.is_empty() || self.start < other.end)
     }
-    /// The keys that both have, if any.
+    /// Returns the range of keys common to both, if any.
     pub fn intersection(&self, other: &KeyRange) -> Option<KeyRange> {
         let start = (&self.start).max(&other.start).clone();
         let end = lower_end(&self.end, &other.end).clone();
         (end.is_empty() || start < end).then_some(Self { start, end })
     }
-    /// True where every key of `other` lies inside.
+    /// Returns true if the range contains every key of `other`.
     pub fn covers(&self, other: &KeyRange) -> bool {
         other.start >= self.start
             && (self.end.is_empty() || (!other.end.is_empty() && other.end <= self.end))
     }
-    /// Its first key that none of these ranges holds, which are in the order of their keys.
+    /// Returns the first key of this range that `ranges` do not cover. `ranges` must be in key
+    /// order.
     pub fn first_hole<'a>(&self, ranges: impl IntoIterator<Item = &'a KeyRange>) -> Option<Bytes> {
         self.holes(ranges).next().map(|hole| hole.start)
     }
-    /// Its parts that none of these ranges holds; both in the order of their keys. Lazy.
+    /// Lazily yields, in key order, the parts of this range that `ranges` do not cover. `ranges`
+    /// must be in key order.
     pub fn holes<'a>(
         &self,
         ranges: impl IntoIterator<Item = &'a KeyRange>,
     ) -> impl Iterator<Item = KeyRange> {
         let mut ranges = ranges.into_iter();
-        // What lies behind all ranges so far.
+        // The part of `self` after all ranges seen so far.
         let mut rest = self.intersection(self);
         std::iter::from_fn(move || {
             loop {
@@ -139,35 +142,35 @@ impl std::fmt::Display for KeyRange {
     }
 }
 
-/// A region: a key range and who replicates it.
+/// A region descriptor: a key range and its replicas.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Region {
-    /// Its id, unique in the cluster for good.
+    /// The region's id, which is unique in the cluster and never reused.
     pub id: RegionId,
     /// The keys it holds.
     pub range: KeyRange,
-    /// Version of this description.
+    /// The version of this descriptor.
     pub epoch: Epoch,
     /// Its replicas.
     pub peers: Vec<Peer>,
 }
 
 impl Region {
-    /// True for the sentinel: the last region of a cluster, in which nobody's keys stay. It is not moved for
-    /// balance, not merged and not counted.
+    /// Returns true for the sentinel, the cluster's last region, which is kept empty. It is
+    /// excluded from balancing, merging and region counts.
     pub fn is_sentinel(&self) -> bool {
         self.range.end.is_empty() && self.range.start.as_ref() >= SENTINEL_START
     }
-    /// The peer on `store`, if there is one.
+    /// Returns the peer on `store`, if any.
     pub fn peer_on(&self, store: StoreId) -> Option<&Peer> {
         self.peers.iter().find(|peer| peer.store == store)
     }
-    /// The peer with that id, if there is one.
+    /// Returns the peer with this id, if any.
     pub fn peer(&self, id: PeerId) -> Option<&Peer> {
         self.peers.iter().find(|peer| peer.id == id)
     }
-    /// How many vote before and after the joint change that it is in; both are the same where it is
-    /// in none.
+    /// Returns the numbers of voters in the old and the new configuration. They are equal outside
+    /// joint consensus.
     pub fn voters(&self) -> (usize, usize) {
         let count = |passing| {
             let votes = |peer: &&Peer| peer.role == Role::Voter || peer.role == passing;
@@ -177,16 +180,16 @@ impl Region {
     }
 }
 
-/// Why a region from the wire was refused.
+/// The reason that a protobuf region is invalid.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum InvalidRegion {
-    /// Id 0.
+    /// The id is 0.
     #[error("region without an id")]
     NoId,
     /// The epoch is missing.
     #[error("{0} has no epoch")]
     NoEpoch(RegionId),
-    /// Start is not below end.
+    /// The start key is not below the end key.
     #[error("{0} has an empty key range")]
     EmptyRange(RegionId),
     /// A peer without an id or a store, an unknown role, or two peers on one store.

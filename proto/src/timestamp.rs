@@ -1,26 +1,26 @@
-//! A moment of placement's clock as transactions count it.
+//! Transaction timestamps from placement's timestamp oracle (TSO).
 
 use std::fmt;
 
-/// Bits that count within one millisecond.
+/// Width of the logical counter within one millisecond.
 const LOGICAL_BITS: u32 = 18;
 
-/// A timestamp of placement as one number, as it travels and is stored: milliseconds since the Unix
-/// epoch, then 18 bits that count within the millisecond. Each is handed out once.
+/// A timestamp in its wire and storage form: milliseconds since the Unix epoch, followed by an
+/// 18-bit logical counter. Placement allocates each timestamp at most once.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Tso(pub u64);
 
 impl Tso {
-    /// Before all others; on the wire and in records: none.
+    /// The smallest timestamp. In messages and records it means no timestamp.
     pub const ZERO: Self = Self(0);
-    /// Behind all others. Who reads at it wants the newest.
+    /// The largest timestamp. A read at it returns the newest version.
     pub const MAX: Self = Self(u64::MAX);
 
-    /// The first one of a millisecond.
+    /// Returns the first timestamp of a millisecond.
     pub const fn of_ms(physical_ms: u64) -> Self {
         Self(physical_ms << LOGICAL_BITS)
     }
-    /// Milliseconds since the Unix epoch.
+    /// Returns the milliseconds since the Unix epoch.
     pub const fn physical_ms(self) -> u64 {
         self.0 >> LOGICAL_BITS
     }
@@ -32,11 +32,11 @@ impl Tso {
     pub const fn is_max(self) -> bool {
         self.0 == u64::MAX
     }
-    /// The next one; that of [`Tso::MAX`] is itself.
+    /// Returns the next timestamp, saturating at [`Tso::MAX`].
     pub const fn next(self) -> Self {
         Self(self.0.saturating_add(1))
     }
-    /// The one before; that of [`Tso::ZERO`] is itself.
+    /// Returns the previous timestamp, saturating at [`Tso::ZERO`].
     pub const fn prev(self) -> Self {
         Self(self.0.saturating_sub(1))
     }

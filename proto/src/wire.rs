@@ -29,11 +29,11 @@ pub mod keyspacepb {
 pub mod health {
     tonic::include_proto!("grpc.health.v1");
 }
-/// etcd's service, as far as TiKV's clients ask placement for it.
+/// The subset of etcd's service that TiKV's clients call on placement.
 pub mod etcdserverpb {
     tonic::include_proto!("etcdserverpb");
 }
-/// PD's metadata storage, as far as TiKV's clients read it.
+/// The subset of PD's metadata storage that TiKV's clients read.
 pub mod meta_storagepb {
     tonic::include_proto!("meta_storagepb");
 }
@@ -44,15 +44,15 @@ pub mod quorate {
     pub mod access {
         tonic::include_proto!("quorate.access");
     }
-    /// Between our own processes: Raft messages and snapshots.
+    /// Raft messages and snapshots between servers.
     pub mod peer {
         tonic::include_proto!("quorate.peer");
     }
-    /// What we add to TiKV's raw API.
+    /// Quorate's extensions to TiKV's raw API.
     pub mod raw {
         tonic::include_proto!("quorate.raw");
     }
-    /// Records that go into a region as files.
+    /// Bulk ingestion of records as files.
     pub mod ingest {
         tonic::include_proto!("quorate.ingest");
     }
@@ -60,19 +60,19 @@ pub mod quorate {
     pub mod consistency {
         tonic::include_proto!("quorate.consistency");
     }
-    /// Recovery after a lost majority.
+    /// Unsafe recovery after a lost quorum.
     pub mod recovery {
         tonic::include_proto!("quorate.recovery");
     }
-    /// What is in a region's log.
+    /// The commands in a region's Raft log.
     pub mod command {
         tonic::include_proto!("quorate.command");
     }
-    /// Between stores, the command line and placement.
+    /// Placement's services for stores and the CLI.
     pub mod placement {
         tonic::include_proto!("quorate.placement");
     }
-    /// What placement replicates and stores.
+    /// Placement's replicated commands and persistent state.
     pub mod placement_state {
         tonic::include_proto!("quorate.placement_state");
     }

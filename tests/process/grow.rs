@@ -53,7 +53,7 @@ async fn one_placement_member_becomes_three_and_the_first_may_die() {
     for store in &cluster.stores {
         // The store was configured with the first member only.
         eventually("the store learns of the new members", RECOVERY, || async {
-            let learnt = store.log_text().matches("learnt of a placement member").count();
+            let learnt = store.log_text().matches("discovered a placement member").count();
             (learnt >= 2).then_some(()).ok_or_else(|| format!("{learnt} are learnt"))
         })
         .await;

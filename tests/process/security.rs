@@ -107,7 +107,7 @@ fn wrong_certificates_are_refused_before_anything_is_opened() {
         run(&format!("{start} --tls-ca=certs/ca.crt")).refused(1, &["set all three"]);
         for (ca, cert, key, why) in [
             ("ca", "named.crt", "named.key", "lacks the host of the advertised address 127.0.0.1"),
-            ("ca", "admin.crt", "admin.key", "no node's certificate"),
+            ("ca", "admin.crt", "admin.key", "not a node's certificate"),
             ("ca", "node.crt", "admin.key", "is not the key of"),
             ("ca", "node.key", "node.crt", "holds no certificate"),
             ("other/ca", "node.crt", "node.key", "tls.ca does not hold"),

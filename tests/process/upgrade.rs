@@ -59,7 +59,7 @@ async fn a_cluster_rolls_forward_under_load_and_not_back() {
             let some = cluster.quorate(&["config", "get", "stores"]);
             assert!(some.stdout.contains("log.level"), "{some:?}");
             assert_eq!(
-                some.stderr.contains("older program"),
+                some.stderr.contains("older version"),
                 version < OPERATIONS_SINCE,
                 "{some:?}"
             );

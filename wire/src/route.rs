@@ -1,8 +1,9 @@
-//! Route tags: how a store learns which borders placement has shown to a client.
+//! Route tags, which let a store check whether placement gave a client exact or rounded boundaries.
 //!
-//! A lookup does not always reveal whether the client decodes region borders, so placement guesses. If
-//! a wrong guess could go unnoticed, placement records it in the high bits of the region id. Clients
-//! treat the id as opaque and send it with every request, and the store checks it (ADR 0058).
+//! A lookup does not always reveal whether the client decodes region boundaries, so placement
+//! guesses. If a wrong guess could go unnoticed, placement records it in the high bits of the
+//! region id. Clients treat the id as opaque and send it with every request, and the store checks
+//! it (ADR 0058).
 //!
 //! | Bits | Content |
 //! |---|---|
@@ -28,13 +29,13 @@ const ROUNDED: u64 = 0b10;
 /// The guess that a route depends on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RouteTag {
-    /// The borders are rounded. The route is valid only for a client that decodes them.
+    /// The boundaries are rounded. The route is valid only for a client that decodes them.
     Rounded {
         /// The connection that made the lookup, up to [`MAX_CONNECTION`]; 0 if clients share it.
         connection: u32,
     },
-    /// The borders are exact, but would decode to other keys. The route is valid only for a client
-    /// that does not decode them.
+    /// The boundaries are exact, but would decode to other keys. The route is valid only for a
+    /// client that does not decode them.
     Exact,
 }
 

@@ -143,8 +143,8 @@ impl Fake {
         self.write("compare_and_swap", |state| state.swap(pair, expected, ttl)).await
     }
 
-    /// Returns one pair and the remaining scan. Pages of one pair keep tests from treating a scan as
-    /// a snapshot.
+    /// Returns one pair and the remaining scan. Pages of one pair keep tests from treating a scan
+    /// as a snapshot.
     async fn page(self, mut scan: ScanRequest) -> Result<Option<(Vec<KvPair>, ScanRequest)>> {
         let range = checked_range(KeyRange::new(scan.start.clone(), scan.end.clone()))?;
         let Some(left) = scan.limit.checked_sub(1) else { return Ok(None) };

@@ -24,8 +24,8 @@ use quorate_proto::{
 use self::state::FakeState;
 use crate::{Error, Result, Revision, WatchEvent, WatchStream};
 
-/// An in-memory [`RawKv`](crate::RawKv) with a manual clock ([`Fake::advance`]) and fault injection.
-/// Clones share their state. It behaves like one region, so batches are atomic.
+/// An in-memory [`RawKv`](crate::RawKv) with a manual clock ([`Fake::advance`]) and fault
+/// injection. Clones share their state. It behaves like one region, so batches are atomic.
 ///
 /// ```
 /// # futures::executor::block_on(async {

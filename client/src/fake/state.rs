@@ -61,10 +61,10 @@ impl FakeState {
         let refused = |why: &str| Error::Refused { operation: "increment", reason: why.to_owned() };
         let (value, end) = self.pairs.get(&key).cloned().unwrap_or(("0".into(), None));
         let before: i64 = String::from_utf8_lossy(&value).parse().map_err(|_| {
-            refused("the value is no decimal integer of 64 bits: put one, or delete the key")
+            refused("the value is not a 64-bit decimal integer: put one, or delete the key")
         })?;
         let sum = before.checked_add(by);
-        let sum = sum.ok_or_else(|| refused("the sum does not fit into an integer of 64 bits"))?;
+        let sum = sum.ok_or_else(|| refused("the sum overflows a 64-bit integer"))?;
         self.set(key, sum.to_string().into(), end);
         Ok(sum)
     }

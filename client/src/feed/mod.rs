@@ -1,7 +1,8 @@
 //! Watches: the changes of a range of raw keys, as a stream.
 //!
-//! Regions record the changes of keys that are watched, replicated as the data is. A watch reads them with
-//! one long poll for each region ([`Cursors`]), and asks for more only when its reader has taken what came.
+//! Each region records the changes of watched keys and replicates them with its data. A watch reads
+//! them with one long poll per region ([`Cursors`]). It polls again only after the previous events
+//! are consumed, which provides backpressure.
 
 mod cursors;
 
@@ -35,63 +36,69 @@ use crate::{
     Client, Error, IntoKeyRange, ReadOptions, Result, client::unexpected, scan::check_range,
 };
 
-/// Bytes of changes that one watch asks for at a time, over all its regions; of each at least one change.
+/// Maximum bytes of changes that a watch requests at a time, across all its regions. Each poll can
+/// return at least one change.
 const BUFFER_BYTES: usize = 16 << 20;
-/// More than a store holds a poll.
+/// Added to the timeouts of a long poll. It exceeds the time for which a store holds a poll.
 const HELD: Duration = Duration::from_millis(1_500);
 
-/// What has happened to watched keys.
+/// A change to watched keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WatchEvent {
-    /// A key was set: by a put, a compare-and-swap or an increment.
+    /// A key was set by a put, a compare-and-swap or an increment.
     Put {
         /// The key.
         key: Bytes,
         /// Its new value.
         value: Bytes,
     },
-    /// A key was deleted, whether it had a value or not.
+    /// A key was deleted. It may not have had a value.
     Delete {
         /// The key.
         key: Bytes,
     },
-    /// A key whose time to live was over has been collected. Reads stopped showing it earlier.
+    /// An expired key was garbage-collected. Reads stopped returning it earlier, when its TTL
+    /// ended.
     Expire {
         /// The key.
         key: Bytes,
     },
     /// All keys of a range were deleted.
     DeleteRange {
-        /// As far as it is watched, and lies in one region.
+        /// The deleted range, clipped to the watched range and to one region.
         range: KeyRange,
     },
-    /// The watch fell behind what a region keeps (an hour, 64 MiB), and goes on from now: read these keys anew.
+    /// The watch fell behind a region's retained history (one hour, 64 MiB) and continues from the
+    /// present. Re-read the keys of `range`.
     Missed {
-        /// Where changes may have been left out.
+        /// The range in which changes may have been skipped.
         range: KeyRange,
     },
 }
 
-/// A place in a [`Watcher`], with its range. As text it can be stored, and parsed by another process.
+/// The position and range of a [`Watcher`]. It can be stored as text and parsed by another process.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Revision(pub(crate) Bookmark);
 
-/// Every change of a range once: those of one region in the order of its log, and so those of one key, through
-/// splits and merges. Transactions' keys are not watched.
+/// A stream that yields every change of a range exactly once. The changes of one region arrive in
+/// log order, and those of one key stay in order across splits and merges. Transactional keys are
+/// not watched.
 ///
-/// After an error that [`Error::is_retryable`] it goes on, with nothing lost; after any other it ends.
+/// After a retryable error ([`Error::is_retryable`]) the stream continues without loss. After any
+/// other error it ends.
 pub struct Watcher {
     client: Client,
     cluster_id: u64,
     cursors: Cursors,
-    /// Tasks, since a future that a slow reader does not poll would hold what other calls wait for.
+    /// Polls run as tasks. A future that a slow consumer does not poll would hold resources that
+    /// other calls need.
     polls: JoinSet<(Cursor, Result<WatchResponse>)>,
     has_failed: bool,
 }
 
 impl Client {
-    /// All changes of `range` from the return of this call on. To mirror a range, watch it first and then
-    /// read it.
+    /// Watches all changes of `range` that happen after this call returns. To mirror a range, start
+    /// the watch first and then read the range.
     ///
     /// # Errors
     /// As [`Client::get`]; [`Error::Refused`] below `cluster_version` 8.
@@ -103,13 +110,13 @@ impl Client {
             let rest = cursors.positions().next_back().filter(|last| last.revision == 0).cloned();
             let Some(rest) = rest else { return Ok(Watcher::new(self, cursors)) };
             cursors.answered(&rest, self.changes(&rest, 0).await?);
-            // That it has missed the past is no news.
+            // Discard the initial `Missed` event: a new watch does not cover the past.
             cursors.next_event();
         }
     }
 
-    /// Goes on where a watch was, of this process or of another. With a revision of another cluster it
-    /// ends at once, with [`Error::InvalidArgument`].
+    /// Resumes a watch from `revision`, which may come from another process. If the revision
+    /// belongs to another cluster, the stream ends immediately with [`Error::InvalidArgument`].
     pub fn resume_watch(&self, revision: &Revision) -> Watcher {
         let watcher = Watcher::new(self, Cursors::resume(revision.0.cursors.clone()));
         Watcher { cluster_id: revision.0.cluster_id, ..watcher }
@@ -148,7 +155,8 @@ impl Watcher {
         }
     }
 
-    /// The place just behind the last event that was taken. It grows with the number of regions.
+    /// Returns the position just after the last consumed event. Its size grows with the number of
+    /// regions.
     pub fn revision(&self) -> Revision {
         let cursors = self.cursors.positions().cloned().collect();
         Revision(Bookmark { cluster_id: self.cluster_id, cursors })
@@ -172,7 +180,7 @@ impl Stream for Watcher {
         while !self.has_failed {
             if self.cluster_id != self.client.cluster_id() {
                 self.has_failed = true;
-                let words = "the revision is one of another cluster: begin a new watch";
+                let words = "the revision belongs to another cluster; start a new watch";
                 return Poll::Ready(Some(Err(Error::InvalidArgument(words.to_owned()))));
             }
             if let Some(event) = self.cursors.next_event() {
@@ -189,7 +197,7 @@ impl Stream for Watcher {
                     }
                     return Poll::Ready(Some(Err(error)));
                 }
-                // The client's runtime has ended.
+                // The client's runtime has shut down.
                 Some(Err(_)) | None => self.has_failed = true,
             }
         }
@@ -200,7 +208,7 @@ impl Stream for Watcher {
 impl fmt::Display for Revision {
     fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut bytes = self.0.encode_to_vec();
-        // One that was cut short must not pass for that of a smaller range.
+        // The checksum keeps a truncated revision from parsing as that of a smaller range.
         bytes.extend((crc64(&[&bytes]) as u32).to_be_bytes());
         to.write_str(&BASE64.encode(bytes))
     }
@@ -217,7 +225,7 @@ impl FromStr for Revision {
         let bookmark = whole.and_then(|(bytes, _)| Bookmark::decode(bytes).ok());
         bookmark.filter(|it| !it.cursors.is_empty()).map(Self).ok_or_else(|| {
             Error::InvalidArgument(
-                "this is no revision: pass one whole, as a watch has told it".to_owned(),
+                "invalid revision; pass the complete text that a watch reported".to_owned(),
             )
         })
     }

@@ -1,22 +1,20 @@
-//! The queue of one connection: what waits to be sent, and what was sent and waits for its answer.
+//! The request queue of one connection: unsent requests and requests in flight.
 //!
-//! A plain value. Time is an argument; replies are whatever the shell hands in. The one promise
-//! that matters is about writes: [`LaneQueue::close`] and [`LaneQueue::expire`] say of each request
-//! whether it was ever handed to the connection ([`RequestFate`]).
+//! The queue does no IO. Time is an argument, and the reply type is generic. For the safety of
+//! write retries, [`LaneQueue::close`] and [`LaneQueue::expire`] report whether each request was
+//! ever handed to the connection ([`RequestFate`]).
 
 use std::{collections::VecDeque, time::Instant};
 
 use super::table::IdTable;
 
-/// A request on its way.
+/// A queued request.
 pub(crate) struct LaneRequest<C, R> {
-    /// What to send.
     pub(crate) command: C,
-    /// About how many bytes it takes.
+    /// Approximate encoded size.
     pub(crate) bytes: usize,
-    /// When nobody waits for it any more.
     pub(crate) deadline: AttemptDeadline,
-    /// Where the answer goes.
+    /// The destination of the response.
     pub(crate) reply: R,
 }
 
@@ -35,37 +33,37 @@ impl AttemptDeadline {
     }
 }
 
-/// How far a request came that will get no answer.
+/// Whether a request that will get no response was sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RequestFate {
-    /// It was never handed to the connection: certainly not applied.
+    /// Never handed to the connection, so certainly not applied.
     NotSent,
-    /// It was: nobody can say.
+    /// Handed to the connection, so the outcome is unknown.
     Sent,
 }
 
-/// Bounds of a queue.
+/// The limits of a queue.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LaneLimits {
-    /// Requests that wait to be sent.
+    /// Maximum requests waiting to be sent.
     pub(crate) queued: usize,
-    /// Requests sent and not answered.
+    /// Maximum requests awaiting a response.
     pub(crate) in_flight: usize,
-    /// Requests in one message.
+    /// Maximum requests per message.
     pub(crate) requests: usize,
-    /// Bytes in one message; a single request may be larger.
+    /// Maximum bytes per message. A single request may be larger.
     pub(crate) bytes: usize,
 }
 
-/// Why a request was not queued; it comes back.
+/// The reason that a request was not queued, with the rejected request.
 pub(crate) enum NotQueued<C, R> {
-    /// Too many wait already.
+    /// The queue is full.
     Full(LaneRequest<C, R>),
-    /// The connection is gone.
+    /// The connection is closed.
     Closed(LaneRequest<C, R>),
 }
 
-/// See the module.
+/// The unsent and in-flight requests of one connection.
 pub(crate) struct LaneQueue<C, R> {
     bounds: LaneLimits,
     queue: VecDeque<LaneRequest<C, R>>,
@@ -74,13 +72,13 @@ pub(crate) struct LaneQueue<C, R> {
 }
 
 impl<C, R> LaneQueue<C, R> {
-    /// An empty queue.
     pub(crate) fn new(bounds: LaneLimits) -> Self {
         Self { bounds, queue: VecDeque::new(), sent: IdTable::default(), closed: false }
     }
 
-    /// Queues a request. True where the queue was empty, so that the sender has to be woken.
-    #[allow(clippy::result_large_err)] // The refused request goes back whole.
+    /// Queues a request. Returns true if the queue was empty, in which case the sender must be
+    /// woken.
+    #[allow(clippy::result_large_err)] // The error returns the rejected request.
     pub(crate) fn push(&mut self, call: LaneRequest<C, R>) -> Result<bool, NotQueued<C, R>> {
         if self.closed {
             return Err(NotQueued::Closed(call));
@@ -93,8 +91,8 @@ impl<C, R> LaneQueue<C, R> {
         Ok(first)
     }
 
-    /// Moves what fits into one message from the queue to the sent. Requests whose caller is gone
-    /// are dropped unsent.
+    /// Takes the requests for one message and marks them as in flight. Requests whose caller has
+    /// cancelled are dropped unsent.
     pub(crate) fn drain(
         &mut self,
         abandoned: impl Fn(&R) -> bool,
@@ -119,12 +117,13 @@ impl<C, R> LaneQueue<C, R> {
         }
     }
 
-    /// Where the answer with this id goes; none for an answer that nobody waits for.
+    /// Removes the in-flight request `id` and returns its reply handle, or `None` if it is unknown
+    /// or has expired.
     pub(crate) fn answer(&mut self, id: u64) -> Option<R> {
         self.sent.remove(id).map(|(_, reply)| reply)
     }
 
-    /// Takes out every request whose deadline has passed.
+    /// Removes and returns every request whose deadline has passed.
     pub(crate) fn expire(&mut self, now: Instant, is_transferring: bool) -> Vec<(R, RequestFate)> {
         let mut expired = Vec::new();
         if self.queue.iter().any(|call| call.deadline.has_passed(now, is_transferring)) {
@@ -144,37 +143,36 @@ impl<C, R> LaneQueue<C, R> {
         expired
     }
 
-    /// Takes out everything that was sent. `fate` is what the shell knows about it: a server that
-    /// refused the whole stream has seen none of it.
+    /// Removes all in-flight requests and returns their reply handles.
     pub(crate) fn give_up_sent(&mut self) -> Vec<R> {
         self.sent.take_if(|_| true).into_iter().map(|(_, reply)| reply).collect()
     }
 
-    /// Refuses requests from now on and takes out those that were not sent. The others may still be
-    /// answered.
+    /// Stops accepting requests and removes the unsent ones. In-flight requests may still get a
+    /// response.
     pub(crate) fn retire(&mut self) -> Vec<(R, RequestFate)> {
         self.closed = true;
         self.queue.drain(..).map(|call| (call.reply, RequestFate::NotSent)).collect()
     }
 
-    /// Refuses requests from now on and takes out all there are.
+    /// Stops accepting requests and removes all of them.
     pub(crate) fn close(&mut self) -> Vec<(R, RequestFate)> {
         let mut all = self.retire();
         all.extend(self.give_up_sent().into_iter().map(|reply| (reply, RequestFate::Sent)));
         all
     }
 
-    /// Requests in the next message, at most.
+    /// Returns an upper bound on the number of requests in the next message.
     pub(crate) fn next_message(&self) -> usize {
         self.queue.len().min(self.bounds.requests)
     }
 
-    /// Requests sent and not answered.
+    /// Returns the number of requests awaiting a response.
     pub(crate) fn in_flight(&self) -> usize {
         self.sent.len()
     }
 
-    /// True where something waits and may be sent.
+    /// Returns true if a request is queued and the in-flight limit allows sending it.
     pub(crate) fn ready(&self) -> bool {
         !self.queue.is_empty() && self.sent.len() < self.bounds.in_flight
     }

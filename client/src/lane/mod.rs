@@ -1,16 +1,16 @@
-//! One connection to one store: a batched stream, driven by one task.
+//! A lane is one connection to a store, with one `BatchCommands` stream.
 //!
-//! Requests of all callers enter one queue ([`core::LaneQueue`], under a lock held for tens of
-//! nanoseconds). The outgoing half is polled by the connection's own task and puts everything
-//! that waits into one message ([`outbound`]); it never waits for more, it only lets the other
-//! runnable tasks of its thread go first when there are several. The incoming half and the
-//! deadlines are one task ([`drive`]). A request costs no timer of its own: overdue ones are swept
-//! out every [`SWEEP`].
+//! All callers share one queue ([`core::LaneQueue`]), whose lock is held for tens of nanoseconds.
+//! The connection's own task polls the outgoing half ([`outbound`]), which batches all queued
+//! requests into one message. It never delays a message to fill it, except that it yields once to
+//! other runnable tasks if there are several callers. One task ([`drive`]) handles responses and
+//! deadlines. Requests have no timers of their own: expired ones are removed every [`SWEEP`].
 //!
-//! A lane lives as long as its connection. When that breaks, every request in it learns whether
-//! it had been sent ([`Outcome`]), and the next request to that store opens another lane.
+//! A lane lives as long as its connection. When the connection breaks, each request fails with an
+//! [`Outcome`] that states whether it was sent, and the next request to that store opens a new
+//! lane.
 //!
-//! A server without batched streams (`Unimplemented`) is spoken to with unary calls.
+//! If the server does not implement `BatchCommands`, the lane falls back to unary calls.
 
 use std::{
     pin::pin,
@@ -54,60 +54,60 @@ pub(crate) use self::core::AttemptDeadline;
 use self::core::{LaneLimits, LaneRequest, NotQueued, RequestFate};
 use self::transfer::TransferDetector;
 
-/// How often overdue requests are looked for; deadlines are kept to this precision.
+/// Interval between checks for expired requests, and thus the precision of deadlines.
 const SWEEP: Duration = Duration::from_millis(50);
-/// Bytes put into one message before the next request waits for the next message.
+/// Maximum bytes of requests per message. A single request may be larger.
 const MESSAGE_BYTES: usize = 768 * 1024;
-/// Largest message taken from a store: several full answers may share one.
+/// Maximum size of a message from a store, which may hold several maximum-size responses.
 const DECODE_BYTES: usize = 128 * 1024 * 1024;
 
-/// What became of a request.
+/// The result of sending a request.
 #[derive(Debug)]
 pub(crate) enum Outcome {
-    /// The store answered.
+    /// The store responded.
     Answer(StoreResponse),
-    /// Certainly never sent.
+    /// The request was certainly never sent.
     NotSent(Arc<str>),
-    /// Sent, and the connection broke before the answer.
+    /// The request was sent, and the connection broke before the response arrived.
     Lost(Arc<str>),
     /// The deadline passed.
     Expired {
-        /// Whether it had been sent.
+        /// True if the request had been sent.
         sent: bool,
     },
 }
 
 impl Outcome {
-    /// A lane answers all it has taken in; only with its runtime it cannot.
+    /// Returns the outcome for a dropped reply channel, which happens only at runtime shutdown.
     pub(crate) fn runtime_ended() -> Self {
-        Self::Lost(Arc::from("the client's runtime has ended"))
+        Self::Lost(Arc::from("the client's runtime has shut down"))
     }
 }
 
-/// A request that could not be queued at once.
+/// A request that could not be queued immediately.
 pub(crate) enum Held {
-    /// The store takes unary calls only.
+    /// The store supports only unary calls.
     Unary(TikvClient<Channel>, Command, Instant),
-    /// The queue is full, or closed.
+    /// The queue is full or closed.
     Refused(NotQueued<Request, ReplySender>, oneshot::Receiver<Outcome>),
 }
 
 type ReplySender = oneshot::Sender<Outcome>;
 
-/// One connection. See the module.
+/// One batching connection to a store.
 pub(crate) struct Lane {
     queue: Mutex<core::LaneQueue<Request, ReplySender>>,
-    /// The outgoing half, when it waits for work.
+    /// Wakes the outgoing half.
     sender: AtomicWaker,
-    /// Callers that wait for room in a full queue.
+    /// Wakes callers that wait for space in a full queue.
     room: Notify,
-    /// Why it was closed.
+    /// The reason that the lane was closed.
     closed: OnceLock<Arc<str>>,
-    /// Why it takes no new requests; what was sent is waited for.
+    /// The reason that the lane accepts no new requests. In-flight requests still complete.
     retired: OnceLock<Arc<str>>,
-    /// Set where the store has no batched streams.
+    /// Set if the store does not support `BatchCommands`.
     unary: OnceLock<TikvClient<Channel>>,
-    /// Messages that have come.
+    /// Number of messages received.
     heard: AtomicU64,
     /// Byte counters of the connection, once it is open.
     activity: OnceLock<Arc<LinkActivity>>,
@@ -135,8 +135,8 @@ impl Lane {
         }
     }
 
-    /// Opens a connection to `store`, on the current runtime of `directory`, for so many requests at a
-    /// time. Requests may be handed in at once.
+    /// Opens a connection to `store` on the runtime of `directory`, with at most `in_flight`
+    /// requests in flight. Requests can be queued before the connection is established.
     pub(crate) fn open(
         store: StoreId,
         in_flight: usize,
@@ -148,8 +148,8 @@ impl Lane {
         lane
     }
 
-    /// Queues a request of about `bytes` bytes; its outcome comes at `deadline` at the latest.
-    /// What cannot be queued at once is given back for [`Self::send_later`].
+    /// Queues a request of about `bytes` bytes. Its outcome arrives by `deadline`. A request that
+    /// cannot be queued immediately is returned, to be passed to [`Self::send_later`].
     pub(crate) fn send(
         &self,
         command: Command,
@@ -167,7 +167,7 @@ impl Lane {
         }
     }
 
-    /// The slow path of [`Self::send`]: a unary call, or a wait for room in the queue.
+    /// Runs the slow path of [`Self::send`]: makes a unary call, or waits for space in the queue.
     pub(crate) fn send_later(&self, held: Box<Held>) -> BoxFuture<'_, Outcome> {
         Box::pin(async move {
             let (mut refused, outcome) = match *held {
@@ -195,7 +195,7 @@ impl Lane {
         })
     }
 
-    /// Refuses requests from now on, and tells those inside.
+    /// Stops accepting requests and fails all pending ones.
     pub(crate) fn close(&self, reason: &str) {
         let reason = self.closed.get_or_init(|| Arc::from(reason));
         let inside = self.queue.lock().close();
@@ -203,17 +203,17 @@ impl Lane {
         self.sender.wake();
     }
 
-    /// Refuses requests from now on, and gives back those that were not sent: they go elsewhere.
+    /// Stops accepting requests and fails the unsent ones, so that they can be retried elsewhere.
     pub(crate) fn retire(&self, reason: &str) {
         let reason = self.retired.get_or_init(|| Arc::from(reason));
         let queued = self.queue.lock().retire();
         self.tell(queued, reason);
     }
 
-    /// Tells callers that get no answer, and those that wait for room.
+    /// Fails the given requests and wakes the callers that wait for queue space.
     fn tell(&self, callers: Vec<(ReplySender, RequestFate)>, reason: &Arc<str>) {
         for (reply, fate) in callers {
-            // A caller that has gone away misses nothing.
+            // The caller may have cancelled.
             let _ = reply.send(match fate {
                 RequestFate::NotSent => Outcome::NotSent(Arc::clone(reason)),
                 RequestFate::Sent => Outcome::Lost(Arc::clone(reason)),
@@ -222,12 +222,12 @@ impl Lane {
         self.room.notify_waiters();
     }
 
-    /// True once it takes no more requests.
+    /// Returns true if the lane is closed.
     pub(crate) fn is_closed(&self) -> bool {
         self.closed.get().is_some()
     }
 
-    /// Requests that wait for their answer, and how many messages have come so far.
+    /// Returns the number of requests in flight and the number of messages received so far.
     pub(crate) fn pulse(&self) -> (usize, u64) {
         (self.queue.lock().in_flight(), self.heard.load(Ordering::Relaxed))
     }
@@ -237,7 +237,7 @@ impl Lane {
         self.transfer.lock().extend(Instant::now());
     }
 
-    /// True unless it is closed or retired.
+    /// Returns true unless the lane is closed or retired.
     pub(crate) fn takes_requests(&self) -> bool {
         !self.is_closed() && self.retired.get().is_none()
     }
@@ -247,7 +247,7 @@ impl Lane {
         reason.cloned().unwrap_or_else(|| Arc::from("the connection is closed"))
     }
 
-    #[allow(clippy::result_large_err)] // The refused request goes back whole.
+    #[allow(clippy::result_large_err)] // The error returns the rejected request.
     fn push(
         &self,
         call: LaneRequest<Request, ReplySender>,
@@ -259,7 +259,7 @@ impl Lane {
         Ok(())
     }
 
-    /// Hands each answer of one message to its caller.
+    /// Delivers each response in `message` to its caller.
     fn deliver(&self, message: BatchCommandsResponse) {
         self.heard.fetch_add(1, Ordering::Relaxed);
         let mut ready = Vec::with_capacity(message.responses.len());
@@ -297,16 +297,16 @@ impl Lane {
         }
     }
 
-    /// The store has no batched streams: it saw none of what was sent.
+    /// Switches to unary calls. The store rejected the stream, so it executed none of the requests.
     fn fall_back(&self, client: TikvClient<Channel>) {
         let _ = self.unary.set(client);
         let inside = self.queue.lock().close();
         let unsent = inside.into_iter().map(|(reply, _)| (reply, RequestFate::NotSent)).collect();
-        self.tell(unsent, &Arc::from("the store takes unary calls only"));
+        self.tell(unsent, &Arc::from("the store supports only unary calls"));
     }
 }
 
-/// Runs one lane from its first dial to its end.
+/// Connects a lane, then receives responses and expires requests until it closes.
 async fn drive(lane: Arc<Lane>, store: StoreId, directory: Arc<StoreDirectory>) {
     let mut sweep = interval(SWEEP);
     sweep.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -354,7 +354,7 @@ async fn drive(lane: Arc<Lane>, store: StoreId, directory: Arc<StoreDirectory>) 
     lane.close(&reason);
 }
 
-/// Dials; none where the store wants unary calls.
+/// Connects and opens the stream. Returns `None` if the store supports only unary calls.
 async fn open(
     lane: &Arc<Lane>,
     store: StoreId,
@@ -382,7 +382,7 @@ async fn open(
     }
 }
 
-/// A status in one short line.
+/// Formats a gRPC status and its causes as one line.
 pub(crate) fn words(status: &Status) -> String {
     let words = match status.message() {
         "" => status.code().to_string(),

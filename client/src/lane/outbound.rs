@@ -1,4 +1,4 @@
-//! The outgoing half of a lane: turns what waits in the queue into messages.
+//! The outgoing half of a lane, which batches queued requests into messages.
 
 use std::{
     pin::Pin,
@@ -11,12 +11,12 @@ use quorate_proto::wire::tikvpb::BatchCommandsRequest;
 
 use super::Lane;
 
-/// Polled by the connection's own task.
+/// The stream of outgoing messages, polled by the connection's own task.
 pub(super) struct Outbound {
     lane: Arc<Lane>,
-    /// It has already let other tasks go first since the last message.
+    /// True if the stream has already yielded to other tasks since the last message.
     yielded: bool,
-    /// Requests in the last message.
+    /// Number of requests in the last message.
     last: usize,
 }
 
@@ -42,8 +42,8 @@ impl Stream for Outbound {
                 this.yielded = false;
                 return Poll::Pending;
             }
-            // Where several callers are about, those woken by the same answer are about to send
-            // too: let them, once, so that a message carries all of them.
+            // With several callers, those woken by the same response are about to send too. Yield
+            // once, so that one message carries all their requests.
             if !this.yielded && (this.last > 1 || queue.in_flight() > 0) {
                 this.yielded = true;
                 context.waker().wake_by_ref();
@@ -57,7 +57,7 @@ impl Stream for Outbound {
         this.last = request_ids.len();
         this.lane.room.notify_waiters();
         if request_ids.is_empty() {
-            // All were abandoned: look again.
+            // All drained requests were cancelled, so poll again.
             context.waker().wake_by_ref();
             return Poll::Pending;
         }

@@ -1,8 +1,7 @@
-//! A table that names its entries with ids that are not used again soon: the position in the low
-//! 32 bits, the number of times that position was used in the high ones. An answer that comes
-//! twice, or late, finds nothing instead of somebody else's entry.
+//! A generational slot table. An id holds the slot index in its low 32 bits and the slot's
+//! generation in its high 32 bits, so a duplicate or late response cannot match a newer request.
 
-/// See the module.
+/// A table of values addressed by generational ids.
 pub(crate) struct IdTable<T> {
     slots: Vec<TableSlot<T>>,
     free: Vec<u32>,
@@ -20,12 +19,11 @@ impl<T> Default for IdTable<T> {
 }
 
 impl<T> IdTable<T> {
-    /// Entries in it.
     pub(crate) fn len(&self) -> usize {
         self.slots.len() - self.free.len()
     }
 
-    /// Adds an entry; its id is never 0.
+    /// Inserts an entry and returns its id, which is never 0.
     pub(crate) fn insert(&mut self, value: T) -> u64 {
         let at = self.free.pop().unwrap_or_else(|| {
             self.slots.push(TableSlot { uses: 0, value: None });
@@ -37,7 +35,7 @@ impl<T> IdTable<T> {
         (u64::from(slot.uses) << 32) | u64::from(at)
     }
 
-    /// Takes the entry with that id out.
+    /// Removes and returns the entry with this id.
     pub(crate) fn remove(&mut self, id: u64) -> Option<T> {
         let at = id as u32;
         let slot = self.slots.get_mut(at as usize)?;
@@ -49,7 +47,7 @@ impl<T> IdTable<T> {
         Some(value)
     }
 
-    /// Takes every entry out that `chosen` names.
+    /// Removes and returns every entry for which `chosen` returns true.
     pub(crate) fn take_if(&mut self, chosen: impl Fn(&T) -> bool) -> Vec<T> {
         let mut taken = Vec::new();
         for (at, slot) in self.slots.iter_mut().enumerate() {

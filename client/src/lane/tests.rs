@@ -1,5 +1,5 @@
 #![allow(clippy::unwrap_used)]
-//! Golden scripts for the queue and the table.
+//! Tests of the request queue and the id table.
 
 use std::time::{Duration, Instant};
 
@@ -71,7 +71,7 @@ fn an_answer_makes_room_for_the_next() {
     script.drain();
     assert!(!script.lane.ready());
     assert_eq!(script.lane.answer(first[1]), Some("b"));
-    assert_eq!(script.lane.answer(first[1]), None, "an answer counts once");
+    assert_eq!(script.lane.answer(first[1]), None, "a duplicate response is ignored");
     assert!(script.lane.ready());
     assert_eq!(script.drain().0, ["d"]);
 }
@@ -131,7 +131,7 @@ fn a_queue_that_retires_gives_back_what_was_not_sent_and_waits_for_the_rest() {
 }
 
 proptest! {
-    /// Against a map: an id finds its own entry, once, and no other.
+    /// Compares the table with a map: each id finds its own entry exactly once.
     #[test]
     fn the_table_is_a_map_with_fresh_ids(steps in prop::collection::vec((any::<bool>(), 0usize..20), 1..200)) {
         let mut table = IdTable::default();

@@ -1,8 +1,8 @@
 //! Detects large messages in transit on a lane, so that their requests are not sent again.
 //!
-//! On a slow link a large request or response takes longer than one attempt. A retry would only queue
-//! another copy behind the first. While a transfer is in progress, the requests of the lane therefore
-//! wait until the deadline of their operation. Time is an argument.
+//! On a slow link a large request or response takes longer than one attempt. A retry would only
+//! queue another copy behind the first. While a transfer is in progress, the requests of the lane
+//! therefore wait until the deadline of their operation. Time is an argument.
 
 use std::time::{Duration, Instant};
 

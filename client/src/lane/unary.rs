@@ -1,4 +1,4 @@
-//! Unary calls, for stores without batched streams.
+//! Unary calls, for stores that do not support `BatchCommands`.
 
 use std::{
     sync::Arc,
@@ -10,7 +10,7 @@ use tonic::{Code, Request, Status, transport::Channel};
 
 use super::{Command, Outcome, StoreResponse, TikvClient, words};
 
-/// Sends one command as a call of its own.
+/// Sends one command as a unary call.
 pub(super) async fn call(
     mut client: TikvClient<Channel>,
     command: Command,
@@ -20,14 +20,14 @@ pub(super) async fn call(
     if left.is_zero() {
         return Outcome::Expired { sent: false };
     }
-    // The transport's own deadline comes a little later, so that ours decides.
+    // The gRPC deadline is slightly later, so that this timeout fires first.
     let answer = tokio::time::timeout(left, dispatch(&mut client, command, left)).await;
     match answer {
         Ok(Ok(answer)) => Outcome::Answer(answer),
         Ok(Err(status)) => {
             let reason = Arc::from(words(&status));
             match status.code() {
-                // Refused before anything was done.
+                // The server rejected the call without executing it.
                 Code::Unimplemented
                 | Code::InvalidArgument
                 | Code::PermissionDenied

@@ -1,5 +1,4 @@
-//! What stores and operators ask of placement. All of it may be asked again: placement answers a
-//! repeated call as it did the first.
+//! Calls that stores and operators make to placement. They are idempotent, so they can be retried.
 
 use futures::Stream;
 use quorate_proto::{
@@ -11,15 +10,15 @@ use tonic::{Streaming, transport::Channel};
 use super::PlacementClient;
 use crate::{Error, Result};
 
-/// Largest answer taken.
+/// Maximum response size.
 pub(super) const DECODE_BYTES: usize = 32 * 1024 * 1024;
 
 impl PlacementClient {
-    /// A store announces itself.
+    /// Registers a store with placement.
     ///
     /// # Errors
-    /// [`Error::Refused`] in placement's words (another cluster, a store id used twice…);
-    /// [`Error::Unavailable`] where no leader answers within the deadline.
+    /// [`Error::Refused`] with placement's message (wrong cluster, duplicate store id…);
+    /// [`Error::Unavailable`] if no leader responds within the deadline.
     pub async fn join(&self, request: wire::JoinRequest) -> Result<wire::JoinResponse> {
         let call = |channel| {
             let request = request.clone();
@@ -28,10 +27,10 @@ impl PlacementClient {
         self.core.call("join", self.deadline(), call).await
     }
 
-    /// Opens a store's stream: reports up, orders down. **One attempt**, at the leader known now,
-    /// since a stream cannot be sent twice. After a failure, also of the stream later on, the
-    /// leader is looked up by the next call or has been by this one: call again with a new stream
-    /// after a pause of your own.
+    /// Opens a store's heartbeat stream, which sends reports and receives orders. Makes **one
+    /// attempt** at the current leader, because a stream cannot be replayed. If the call or the
+    /// stream fails, back off and call again with a new stream; the leader is rediscovered
+    /// automatically.
     ///
     /// # Errors
     /// As [`Self::join`].
@@ -43,7 +42,8 @@ impl PlacementClient {
         self.core.once("heartbeat", call).await
     }
 
-    /// A store tells what is wrong with its machine. Asked once: it is repeated anyway.
+    /// Reports the health conditions of a store's machine. Not retried, because reports are
+    /// periodic.
     ///
     /// # Errors
     /// As [`Self::join`].
@@ -54,7 +54,8 @@ impl PlacementClient {
         self.core.once("report_conditions", call).await.map(drop)
     }
 
-    /// Reports, for a store, that a connection to placement belongs to a raw API V1 client. Not retried.
+    /// Reports, for a store, that a connection to placement belongs to a raw API V1 client. Not
+    /// retried.
     ///
     /// # Errors
     /// As [`Self::join`].
@@ -65,7 +66,7 @@ impl PlacementClient {
         self.core.once("report_raw_client", call).await.map(drop)
     }
 
-    /// Ids for the children of a split.
+    /// Allocates ids for the new regions of a split.
     ///
     /// # Errors
     /// As [`Self::join`].
@@ -80,8 +81,9 @@ impl PlacementClient {
         self.core.call("ask_split", self.deadline(), call).await
     }
 
-    /// How the transaction that holds a lock waits for the one that wants it; nothing where it does not, as far as
-    /// is known. Asked once: whoever still waits asks again.
+    /// Reports a lock wait and returns the wait-for path from the lock holder to the waiter, which
+    /// is empty if no deadlock is detected. Not retried, because a transaction that still waits
+    /// calls again.
     ///
     /// # Errors
     /// As [`Self::join`].
@@ -91,7 +93,8 @@ impl PlacementClient {
         Ok(self.core.once("detect_deadlock", call).await?.way)
     }
 
-    /// Which transactions wait for a key that another one has locked, as far as they have waited for a moment.
+    /// Lists the transactions that are waiting for another transaction's lock. Very short waits are
+    /// not included.
     ///
     /// # Errors
     /// As [`Self::join`].
@@ -103,7 +106,7 @@ impl PlacementClient {
         Ok(self.core.call("lock_waits", self.deadline(), call).await?.way)
     }
 
-    /// The cluster in one look.
+    /// Returns a summary of the cluster's state.
     ///
     /// # Errors
     /// As [`Self::join`].
@@ -112,7 +115,7 @@ impl PlacementClient {
         self.core.call("status", self.deadline(), call).await
     }
 
-    /// Splits regions at keys, or one in half; the regions that hold the keys afterwards.
+    /// Splits regions at the given keys, or one region in half. Returns the resulting regions.
     ///
     /// # Errors
     /// As [`Self::join`].
@@ -121,7 +124,7 @@ impl PlacementClient {
             let request = request.clone();
             async move { admin(channel).split_region(request).await }
         };
-        // It answers once the split is done.
+        // Placement responds only after the split has finished.
         let patience = self.core.options().deadline;
         let answer =
             self.core.call_patiently("split_region", patience, self.deadline(), call).await?;
@@ -129,11 +132,11 @@ impl PlacementClient {
             answer.regions.into_iter().map(Region::try_from).collect();
         parsed.map_err(|invalid| Error::Refused {
             operation: "split_region",
-            reason: format!("placement sent a region that is invalid: {invalid}"),
+            reason: format!("placement sent an invalid region: {invalid}"),
         })
     }
 
-    /// Asks that the peer of `region` on `to` leads it.
+    /// Requests a transfer of the leadership of `region` to its peer on store `to`.
     ///
     /// # Errors
     /// As [`Self::join`].
@@ -143,14 +146,16 @@ impl PlacementClient {
         self.core.call("transfer_leader", self.deadline(), call).await.map(|_| ())
     }
 
-    /// Asks that another member leads placement; 0: any other. The new leader's id.
+    /// Transfers placement's leadership to `to_member`, or to any other member if that is 0.
+    /// Returns the new leader's id.
     ///
     /// # Errors
     /// As [`Self::join`].
     pub async fn transfer_placement_leader(&self, to_member: u64) -> Result<u64> {
         let request = wire::TransferPlacementLeaderRequest { to_member };
         let call = |channel| async move { admin(channel).transfer_placement_leader(request).await };
-        // The leader waits for the other one to take over: asked twice, it would hand over twice.
+        // The leader responds only after the transfer. An early retry would cause a second
+        // transfer.
         let (operation, patience) = ("transfer_placement_leader", self.core.options().deadline);
         let answer = self.core.call_patiently(operation, patience, self.deadline(), call).await?;
         Ok(answer.leader)

@@ -1,4 +1,4 @@
-//! Settings of one running store or member, asked of that process itself.
+//! Reads and changes the settings of one running store or placement member, by calling it directly.
 
 use quorate_proto::wire::placement::config_client::ConfigClient;
 use quorate_proto::wire::placement::{
@@ -11,11 +11,11 @@ use super::PlacementClient;
 use crate::{Error, Result, lane::words, stores::endpoint};
 
 impl PlacementClient {
-    /// Settings of the process at `address`, each with its origin. One attempt.
+    /// Returns the settings of the process at `address`, each with its origin. Not retried.
     ///
     /// # Errors
-    /// [`Error::InvalidArgument`] or [`Error::Refused`] in the words of the process;
-    /// [`Error::Unavailable`] where it does not answer.
+    /// [`Error::InvalidArgument`] or [`Error::Refused`] with the server's message;
+    /// [`Error::Unavailable`] if it does not respond.
     pub async fn config(
         &self,
         address: &str,
@@ -24,10 +24,10 @@ impl PlacementClient {
         self.config_answer(address, self.config_client(address)?.get(request)).await
     }
 
-    /// Changes settings of the process at `address`, all or none. One attempt; safe to repeat.
+    /// Atomically changes settings of the process at `address`. Not retried, but idempotent.
     ///
     /// # Errors
-    /// As [`Self::config`]. Without an answer the change may have been made.
+    /// As [`Self::config`]. If there is no response, the change may have been applied.
     pub async fn change_config(
         &self,
         address: &str,
@@ -40,7 +40,9 @@ impl PlacementClient {
         let options = self.core.options();
         let endpoint =
             endpoint(address, options.connect_timeout, options.keepalive).map_err(|_| {
-                Error::InvalidArgument(format!("{address} is no address; write HOST:PORT"))
+                Error::InvalidArgument(format!(
+                    "{address} is not a valid address; expected HOST:PORT"
+                ))
             })?;
         Ok(ConfigClient::new(self.dialer().connect_lazy(&endpoint)))
     }
@@ -53,7 +55,7 @@ impl PlacementClient {
         let status = match tokio::time::timeout_at(self.deadline().into(), call).await {
             Ok(Ok(answer)) => return Ok(answer.into_inner().entries),
             Ok(Err(status)) => status,
-            Err(_) => Status::unavailable("no answer in time"),
+            Err(_) => Status::unavailable("no response in time"),
         };
         let refused = |reason: &str| Error::Refused { operation: "config", reason: reason.into() };
         Err(match status.code() {
@@ -63,7 +65,7 @@ impl PlacementClient {
             Code::FailedPrecondition | Code::PermissionDenied | Code::Unauthenticated => {
                 refused(status.message())
             }
-            Code::Unimplemented => refused("it runs an older program, or is still starting"),
+            Code::Unimplemented => refused("the server runs an older version or is still starting"),
             _ => Error::Unavailable { what: address.to_owned(), last: words(&status) },
         })
     }

@@ -1,4 +1,4 @@
-//! Who the members are, and which one leads.
+//! Discovery of placement's members and leader.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -19,9 +19,10 @@ use crate::{
     stores::bare,
 };
 
-/// How long a member may take to say who leads.
+/// Timeout of a `GetMembers` call.
 pub(super) const GREETING: Duration = Duration::from_millis(1_000);
-/// Once the first member has answered a new client, how long the others may take to agree.
+/// On connect, how long to wait after the first response for other members to confirm the cluster
+/// id.
 const AGREEING: Duration = Duration::from_millis(100);
 
 fn address_of(member: &pdpb::Member) -> Option<String> {
@@ -29,7 +30,8 @@ fn address_of(member: &pdpb::Member) -> Option<String> {
 }
 
 impl Core {
-    /// The first contact: waits for a leader, and for the other members to name the same cluster.
+    /// Runs the initial discovery: waits for a leader, and checks that all members report the same
+    /// cluster id.
     pub(super) fn greet(&self, deadline: Instant) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             let mut backoff = Backoff::new(rand::random());
@@ -50,14 +52,14 @@ impl Core {
         })
     }
 
-    /// Asks all members who leads.
+    /// Queries all members for the leader.
     pub(super) fn discover(&self, deadline: Instant) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move { self.ask_all(deadline, Duration::ZERO).await })
     }
 
-    /// Asks all members who leads, and takes the first leader that is not the one believed in so
-    /// far; that one again only if nobody names another. Waits `agreeing` for late answers; zero once
-    /// the client has been greeted: from then on members of other clusters are passed over.
+    /// Queries all members and adopts the first reported leader that differs from the cached one.
+    /// Keeps the cached one only if no member names another. Waits `agreeing` for late responses.
+    /// That is zero after the initial discovery, and members of other clusters are then ignored.
     async fn ask_all(&self, deadline: Instant, agreeing: Duration) -> Result<()> {
         let before = self.leader();
         let is_known = self.cluster_id() != 0;
@@ -96,7 +98,7 @@ impl Core {
                 if !agreeing.is_zero() && !is_known {
                     return Err(error);
                 }
-                // Somebody has moved to where a member was: the others are there all the same.
+                // Another cluster now uses a former member's address. Try the other members.
                 stranger = Some(error);
                 continue;
             }
@@ -113,7 +115,8 @@ impl Core {
                 None => failures.push(format!("{address} knows no leader")),
             }
         }
-        // One alone may have a bad certificate, while the others are only slow.
+        // Fail only if all members reject us: one may have a bad certificate while the others are
+        // slow.
         if rejections == asked
             && !agreeing.is_zero()
             && let Some(reason) = failures.pop()
@@ -127,7 +130,8 @@ impl Core {
                 Ok(())
             }
             (None, None) => match stranger {
-                // None of those that the client was given is of its cluster: a mistake.
+                // None of the configured addresses belongs to this cluster, which is a
+                // configuration error.
                 Some(error) if !agreeing.is_zero() && failures.is_empty() => Err(error),
                 stranger => {
                     failures.extend(stranger.map(|error| error.to_string()));
@@ -137,9 +141,8 @@ impl Core {
         }
     }
 
-    /// Asks the leader who the members are now: some may have joined since, and whoever is known
-    /// today may be gone tomorrow. Looks for another one where it is gone itself. What cannot be
-    /// learnt now is learnt later.
+    /// Refreshes the member list from the leader, because membership changes over time. Rediscovers
+    /// the leader if it is unreachable. Errors are ignored until the next refresh.
     pub(super) async fn learn(&self) {
         let until = Instant::now() + GREETING;
         if let Some(leader) = self.leader()
@@ -159,9 +162,9 @@ impl Core {
         }
         for known in members {
             let is_new = !self.channels.lock().contains_key(known.as_str());
-            // An address that cannot be parsed is of no use; the others are.
+            // Skip addresses that cannot be parsed.
             if is_new && self.channel(&known).is_ok() {
-                info!(address = %known, "learnt of a placement member");
+                info!(address = %known, "discovered a placement member");
             }
         }
     }
@@ -187,24 +190,24 @@ impl Core {
     }
 }
 
-/// True where one side does not accept who the other is.
+/// Returns true if either side rejected the other's identity.
 fn is_rejection(status: &Status) -> bool {
     status.code() == Code::Unauthenticated || is_handshake_failure(status)
 }
 
-/// Asks one member.
+/// Calls `GetMembers` on one member.
 pub(super) fn who_leads(
     channel: Channel,
     deadline: Instant,
 ) -> BoxFuture<'static, Result<pdpb::GetMembersResponse, Status>> {
     Box::pin(async move {
         let mut client = PdClient::new(channel);
-        // Without a header: that is how every client starts.
+        // The header is omitted because a new client does not know the cluster id yet.
         let asked = client.get_members(pdpb::GetMembersRequest { header: None });
         match tokio::time::timeout_at(deadline.into(), asked).await {
             Ok(Ok(answer)) => Ok(answer.into_inner()),
             Ok(Err(status)) => Err(status),
-            Err(_) => Err(Status::deadline_exceeded("no answer in time")),
+            Err(_) => Err(Status::deadline_exceeded("no response in time")),
         }
     })
 }

@@ -1,4 +1,4 @@
-//! What the refusal of a placement member means for the call.
+//! Classifies the errors of placement calls for retrying.
 
 use std::sync::Arc;
 
@@ -6,22 +6,22 @@ use tonic::{Code, Status};
 
 use crate::{Error, lane::words, stores::bare};
 
-/// The metadata by which a member that does not lead names the one that does.
+/// The gRPC metadata key in which a follower names the leader.
 const LEADER_HINT: &str = "quorate-leader";
 
-/// Why an attempt failed, and what to do about it.
+/// The reason that an attempt failed, which determines how to retry.
 pub(super) enum PlacementFailure {
-    /// Another member leads; named.
+    /// Another member is the leader. Holds its address and the error message.
     Elsewhere(Arc<str>, String),
-    /// The leader is not known, or not there: look for it.
+    /// The leader is unknown or unreachable, and must be rediscovered.
     Lost(String),
-    /// The leader is there and not ready: wait.
+    /// The leader is not ready. Retry after a backoff.
     NotReady(String),
-    /// It will not be otherwise.
+    /// A permanent error.
     Final(Error),
 }
 
-/// Decides about the answer of the member at `leader`.
+/// Classifies the error status returned by the member at `leader`.
 pub(super) fn judge(operation: &'static str, leader: &str, status: &Status) -> PlacementFailure {
     let last = format!("{leader}: {}", words(status));
     let hint = status.metadata().get(LEADER_HINT).and_then(|hint| hint.to_str().ok());
@@ -39,7 +39,7 @@ pub(super) fn judge(operation: &'static str, leader: &str, status: &Status) -> P
         }
         Code::Unimplemented => PlacementFailure::Final(Error::Refused {
             operation,
-            reason: format!("{leader} does not know this call; update the placement members"),
+            reason: format!("{leader} does not support this call; upgrade the placement members"),
         }),
         Code::NotFound
         | Code::AlreadyExists

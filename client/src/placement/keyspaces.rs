@@ -14,7 +14,7 @@ use super::PlacementClient;
 use super::calls::DECODE_BYTES;
 use crate::Result;
 
-/// How long one attempt at a change may take: placement waits for the stores to drop grants.
+/// Timeout of one attempt at a change, during which placement waits for the stores to drop grants.
 const CHANGE: Duration = Duration::from_secs(8);
 
 impl PlacementClient {
@@ -40,8 +40,8 @@ impl PlacementClient {
     /// Creates a keyspace, or records a step of its removal. Neither reads nor deletes any key.
     ///
     /// # Errors
-    /// As [`Self::join`]. [`Error::Refused`](crate::Error::Refused) if the name or the id is invalid
-    /// or taken, or below `cluster_version` 11.
+    /// As [`Self::join`]. [`Error::Refused`](crate::Error::Refused) if the name or the id is
+    /// invalid or taken, or below `cluster_version` 11.
     pub async fn change_keyspace(&self, change: &KeyspaceChange) -> Result<KeyspaceChangeResponse> {
         let call =
             |channel| async move { KeyspacesClient::new(channel).change(change.clone()).await };

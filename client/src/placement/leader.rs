@@ -1,4 +1,4 @@
-//! Repeats calls at the leader until it answers.
+//! Sends calls to the placement leader, with redirects and retries.
 
 use std::{
     collections::BTreeMap,
@@ -29,21 +29,21 @@ use crate::{
 #[path = "leader_tests.rs"]
 mod tests;
 
-/// How long one attempt of a call may take; a member may be paused, or cut off.
+/// Timeout of one attempt, because a member may be paused or partitioned.
 const ATTEMPT: Duration = Duration::from_secs(2);
-/// Addresses that are remembered at most.
+/// Maximum number of cached member addresses.
 const MAX_ENDPOINTS: usize = 64;
 
-/// What all clones share.
+/// The connections and leader cache that all clones of a placement client share.
 pub(super) struct Core {
     options: PlacementOptions,
     runtime: Handle,
     pub(super) dialer: Dialer,
     pub(super) channels: Mutex<BTreeMap<Arc<str>, Channel>>,
     leader: Mutex<Option<Arc<str>>>,
-    /// Those that the client was made with.
+    /// The addresses that the client was configured with.
     given: Vec<String>,
-    /// As they were last named by a member.
+    /// The most recently reported member addresses.
     pub(super) members: Mutex<Vec<String>>,
     pub(super) cluster_id: AtomicU64,
 }
@@ -55,7 +55,7 @@ impl Core {
         dialer: Dialer,
     ) -> Result<Self> {
         let runtime = Handle::try_current().map_err(|_| {
-            Error::InvalidArgument("a client has to be connected on a tokio runtime".to_owned())
+            Error::InvalidArgument("a client must be connected on a tokio runtime".to_owned())
         })?;
         let given = endpoints.iter().map(|address| bare(address.trim()).to_owned()).collect();
         let core = Self {
@@ -74,7 +74,7 @@ impl Core {
         Ok(core)
     }
 
-    /// Of which cluster the members are; 0: of that of the first one that answers.
+    /// Sets the expected cluster id. With 0, the id of the first member to respond is adopted.
     pub(super) fn of_cluster(self, cluster_id: u64) -> Self {
         Self { cluster_id: AtomicU64::new(cluster_id), ..self }
     }
@@ -107,7 +107,7 @@ impl Core {
         self.leader.lock().clone()
     }
 
-    /// Repeats `call` at the leader until it answers, is refused for good, or `deadline` passes.
+    /// Retries `call` at the leader until it succeeds, fails permanently, or `deadline` passes.
     pub(super) async fn call<T, F, Answer>(
         &self,
         operation: &'static str,
@@ -121,8 +121,7 @@ impl Core {
         self.call_patiently(operation, ATTEMPT, deadline, call).await
     }
 
-    /// As [`Self::call`], where one attempt may take as long as `patience`: for calls that wait for
-    /// something to happen.
+    /// Like [`Self::call`], with a custom timeout per attempt, for calls that block on the server.
     pub(super) async fn call_patiently<T, F, Answer>(
         &self,
         operation: &'static str,
@@ -147,7 +146,7 @@ impl Core {
                 PlacementFailure::Elsewhere(leader, last) => {
                     self.set_leader(&leader);
                     hops += 1;
-                    // Two members that name each other do not make us spin.
+                    // Back off after every third redirect, in case two members name each other.
                     if hops % 3 != 0 && Instant::now() < deadline {
                         continue;
                     }
@@ -167,7 +166,8 @@ impl Core {
         }
     }
 
-    /// One attempt at the leader. After a failure the leader has been looked up anew.
+    /// Makes one attempt at the leader. After a failure, updates the cached leader for the next
+    /// call.
     pub(super) async fn once<T, F, Answer>(&self, operation: &'static str, call: F) -> Result<T>
     where
         F: FnOnce(Channel) -> Answer,
@@ -189,15 +189,15 @@ impl Core {
             }
             PlacementFailure::NotReady(last) => Err(self.unavailable(last)),
             PlacementFailure::Lost(last) => {
-                // Whether it is found or not, the caller comes back.
+                // The caller retries whether or not discovery succeeds.
                 let _ = self.discover(Instant::now() + ATTEMPT).await;
                 Err(self.unavailable(last))
             }
         }
     }
 
-    /// One call at the leader, which may have been replaced by somebody else at its address: what a
-    /// member of another cluster refuses is not refused.
+    /// Makes one call to the cached leader. Another cluster may have taken over its address, so an
+    /// error from a member of another cluster counts as a lost leader instead of a rejection.
     async fn attempt<T, F, Answer>(
         &self,
         operation: &'static str,
@@ -210,7 +210,7 @@ impl Core {
     {
         let lost = |why: &str| Err(PlacementFailure::Lost(why.to_owned()));
         let Some(leader) = self.leader() else {
-            return lost("placement has no leader that is known");
+            return lost("no known placement leader");
         };
         let channel = match self.channel(&leader) {
             Ok(channel) => channel,
@@ -219,7 +219,7 @@ impl Core {
         let failure = match tokio::time::timeout_at(until.into(), call(channel.clone())).await {
             Ok(Ok(answer)) => return Ok(answer.into_inner()),
             Ok(Err(status)) => judge(operation, &leader, &status),
-            Err(_) => return lost(&format!("{leader}: no answer in time")),
+            Err(_) => return lost(&format!("{leader}: no response in time")),
         };
         if let PlacementFailure::Final(_) | PlacementFailure::NotReady(_) = failure
             && let Ok(members) = who_leads(channel, Instant::now() + GREETING).await
@@ -230,14 +230,14 @@ impl Core {
         Err(failure)
     }
 
-    /// The channel to a member, which connects when it is first used.
+    /// Returns the channel to a member, which connects on first use.
     pub(super) fn channel(&self, address: &str) -> Result<Channel> {
         let mut channels = self.channels.lock();
         if let Some(channel) = channels.get(address) {
             return Ok(channel.clone());
         }
         if channels.len() >= MAX_ENDPOINTS {
-            // Over the years members move: one that left makes room.
+            // Evict the addresses of former members.
             let members = self.members.lock();
             let stays = |known: &Arc<str>| {
                 let is = |other: &String| other.as_str() == known.as_ref();
@@ -247,14 +247,16 @@ impl Core {
         }
         if channels.len() >= MAX_ENDPOINTS {
             return Err(Error::InvalidArgument(format!(
-                "more than {MAX_ENDPOINTS} placement addresses; name the members only"
+                "more than {MAX_ENDPOINTS} placement addresses; list only the placement members"
             )));
         }
         let endpoint = endpoint(address, self.options.connect_timeout, self.options.keepalive)
             .ok()
             .filter(|endpoint| endpoint.uri().port_u16().is_some())
             .ok_or_else(|| {
-                Error::InvalidArgument(format!("{address} is no address; write HOST:PORT"))
+                Error::InvalidArgument(format!(
+                    "{address} is not a valid address; expected HOST:PORT"
+                ))
             })?;
         let _runtime = self.runtime.enter();
         let channel = self.dialer.connect_lazy(&endpoint);
@@ -265,7 +267,7 @@ impl Core {
     pub(super) fn set_leader(&self, leader: &Arc<str>) {
         let mut current = self.leader.lock();
         if current.as_ref() != Some(leader) {
-            debug!(%leader, "placement leader");
+            debug!(%leader, "placement leader changed");
             *current = Some(Arc::clone(leader));
         }
     }

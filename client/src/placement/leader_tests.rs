@@ -1,5 +1,5 @@
 #![allow(clippy::unwrap_used)]
-//! Whom a client remembers over the years.
+//! Tests of the eviction of former members' addresses.
 
 use quorate_proto::wire::pdpb;
 
@@ -26,5 +26,5 @@ async fn members_that_moved_away_make_room_for_those_that_are_there() {
         .err()
         .unwrap()
         .to_string();
-    assert!(refused.contains("name the members only"), "{refused}");
+    assert!(refused.contains("list only the placement members"), "{refused}");
 }

@@ -1,7 +1,7 @@
-//! What people ask of placement beyond a status: why things are as they are, and requests to change
-//! them. A refusal says which rule stands in the way.
+//! Administrative calls to placement: inspection, scheduling and membership changes. The error of a
+//! rejected change names the rule that it violates.
 //!
-//! The calls take and give the messages of the wire as they are: whoever shows them decides how.
+//! The calls take and return protobuf messages, and leave presentation to the caller.
 
 use quorate_proto::{
     RegionId,
@@ -13,17 +13,17 @@ use super::{PlacementClient, calls::DECODE_BYTES};
 use crate::Result;
 
 impl PlacementClient {
-    /// Why a region is as it is: its replicas, what is under way, the last decisions.
+    /// Explains a region's state: its replicas, running operators and recent scheduling decisions.
     ///
     /// # Errors
-    /// As [`Self::join`]; [`Error::Refused`](crate::Error::Refused) where there is no such region.
+    /// As [`Self::join`]; [`Error::Refused`](crate::Error::Refused) if there is no such region.
     pub async fn explain_region(&self, region: RegionId) -> Result<wire::ExplainRegionResponse> {
         let request = wire::ExplainRegionRequest { region_id: region.0 };
         let call = |channel| async move { admin(channel).explain_region(request).await };
         self.core.call("explain_region", self.deadline(), call).await
     }
 
-    /// One page of the regions, filtered and sorted, with their state and traffic.
+    /// Returns one page of regions, filtered and sorted, with their state and traffic.
     ///
     /// # Errors
     /// As [`Self::join`].
@@ -38,8 +38,8 @@ impl PlacementClient {
         self.core.call("list_regions", self.deadline(), call).await
     }
 
-    /// Which keys were read and written in the last complete window of some seconds, where that
-    /// began after `after_ms`.
+    /// Returns the read and write traffic by key for the last complete window of a few seconds, if
+    /// that window began after `after_ms`.
     ///
     /// # Errors
     /// As [`Self::join`].
@@ -49,8 +49,8 @@ impl PlacementClient {
         Ok(self.core.call("traffic", self.deadline(), call).await?.sample)
     }
 
-    /// Operators under way; with `ended` also those that ended lately. `operator`: only that one,
-    /// 0 for all.
+    /// Returns the running operators, and recently ended ones if `ended` is true. `operator`
+    /// selects one by id, and 0 selects all.
     ///
     /// # Errors
     /// As [`Self::join`].
@@ -60,17 +60,17 @@ impl PlacementClient {
         Ok(self.core.call("operators", self.deadline(), call).await?.operators)
     }
 
-    /// Gives an operator up. What it has done already stays done.
+    /// Cancels an operator. Its completed steps are not undone.
     ///
     /// # Errors
-    /// As [`Self::join`]; refused where it has ended, or must be completed.
+    /// As [`Self::join`]. Rejected if the operator has ended or must run to completion.
     pub async fn cancel_operator(&self, operator: u64) -> Result<()> {
         let request = wire::CancelOperatorRequest { operator_id: operator };
         let call = |channel| async move { admin(channel).cancel_operator(request).await };
         self.core.call("cancel_operator", self.deadline(), call).await.map(|_| ())
     }
 
-    /// Checkers and schedulers, and what each did last.
+    /// Returns the checkers and schedulers with their latest activity.
     ///
     /// # Errors
     /// As [`Self::join`].
@@ -80,10 +80,10 @@ impl PlacementClient {
         Ok(self.core.call("schedulers", self.deadline(), call).await?.schedulers)
     }
 
-    /// Pauses a scheduler, or lets it go on.
+    /// Pauses or resumes a scheduler.
     ///
     /// # Errors
-    /// As [`Self::join`]; refused where there is none of that name.
+    /// As [`Self::join`]. Rejected if no scheduler has that name.
     pub async fn set_scheduler(&self, name: &str, paused: bool) -> Result<()> {
         let call = |channel| {
             let request = wire::SetSchedulerRequest { name: name.to_owned(), paused };
@@ -92,7 +92,7 @@ impl PlacementClient {
         self.core.call("set_scheduler", self.deadline(), call).await.map(|_| ())
     }
 
-    /// Lifecycles of replicas and of placement's own members.
+    /// Returns the membership lifecycles of region replicas and of placement members.
     ///
     /// # Errors
     /// As [`Self::join`].
@@ -104,11 +104,11 @@ impl PlacementClient {
         Ok(self.core.call("members", self.deadline(), call).await?.members)
     }
 
-    /// Who would go, or stop to vote, along with what is wanted of a member: voters go in pairs.
-    /// Changes nothing.
+    /// Previews a member change without applying it. Returns the members that would also be removed
+    /// or demoted, because voters leave in pairs to keep their number odd.
     ///
     /// # Errors
-    /// As [`Self::join`]; refused by the rule that stands in the way.
+    /// As [`Self::join`]. Rejected if the change violates a membership rule.
     pub async fn member_partners(&self, request: wire::ChangeMemberRequest) -> Result<Vec<u64>> {
         let call = |channel| {
             let request = wire::ChangeMemberRequest { preview: true, ..request };
@@ -117,29 +117,30 @@ impl PlacementClient {
         Ok(self.core.call("change member", self.deadline(), call).await?.partner_ids)
     }
 
-    /// Steps into a lifecycle; the operator that does what was asked, 0 where none is needed.
+    /// Requests a change to a member's lifecycle. Returns the id of the operator that performs it,
+    /// or 0 if none is needed.
     ///
     /// # Errors
-    /// As [`Self::join`]; refused with the rule that stands in the way.
+    /// As [`Self::join`]. Rejected if the change violates a membership rule.
     pub async fn change_member(&self, request: wire::ChangeMemberRequest) -> Result<u64> {
         let call = |channel| async move { admin(channel).change_member(request).await };
         Ok(self.core.call("change_member", self.deadline(), call).await?.operator_id)
     }
 
-    /// Adds a replica to a region, removes one, or moves one; the operator that does it.
+    /// Adds, removes or moves a replica of a region. Returns the operator's id.
     ///
     /// # Errors
-    /// As [`Self::join`]; refused with the rule that stands in the way.
+    /// As [`Self::join`]. Rejected if the change violates a placement rule.
     pub async fn change_replica(&self, request: wire::ChangeReplicaRequest) -> Result<u64> {
         let call = |channel| async move { admin(channel).change_replica(request).await };
         Ok(self.core.call("change_replica", self.deadline(), call).await?.operator_id)
     }
 
-    /// Has a region merged into a neighbour, or into the one that suits best; the operator that does
-    /// it, and the neighbour.
+    /// Merges a region into the neighbour `into`, or into the most suitable one if that is `None`.
+    /// Returns the ids of the operator and of the target region.
     ///
     /// # Errors
-    /// As [`Self::join`]; refused with the rule that stands in the way.
+    /// As [`Self::join`]. Rejected if the merge violates a placement rule.
     pub async fn merge_region(
         &self,
         source: RegionId,
@@ -152,21 +153,21 @@ impl PlacementClient {
         Ok((begun.operator_id, RegionId(begun.target_id)))
     }
 
-    /// Takes a store out of the cluster, or back in before it has left; how many replicas have to
-    /// go elsewhere.
+    /// Starts removing a store from the cluster, or cancels an unfinished removal. Returns the
+    /// number of replicas that must move.
     ///
     /// # Errors
-    /// As [`Self::join`]; refused where it could never end.
+    /// As [`Self::join`]. Rejected if the removal could never finish.
     pub async fn remove_store(&self, request: wire::RemoveStoreRequest) -> Result<u64> {
         let call = |channel| async move { admin(channel).remove_store(request).await };
         Ok(self.core.call("remove_store", self.deadline(), call).await?.replicas)
     }
 
-    /// Replaces a store that is dead by the one that the request names: how many replicas have to go,
-    /// and which of them do not go to that store, and why.
+    /// Replaces a dead store with the one named in the request. Returns the number of replicas that
+    /// must move, and those that cannot move to the new store, with the reasons.
     ///
     /// # Errors
-    /// As [`Self::remove_store`]; refused while the old store is alive, or the new one is not up.
+    /// As [`Self::remove_store`]. Rejected while the old store is alive or the new one is not up.
     pub async fn replace_store(
         &self,
         request: wire::RemoveStoreRequest,
@@ -175,8 +176,8 @@ impl PlacementClient {
         self.core.call("replace_store", self.deadline(), call).await
     }
 
-    /// What happened: kept events first, then, where that was asked for, new ones as they come. The
-    /// stream ends with the leader that serves it: ask again for what comes `after` the last one.
+    /// Streams the retained events, followed by new ones if requested. The stream ends when the
+    /// leader changes; call again with `after` set to the last event received.
     ///
     /// # Errors
     /// As [`Self::join`].
@@ -185,7 +186,7 @@ impl PlacementClient {
         self.core.call("events", self.deadline(), call).await
     }
 
-    /// The settings of the cluster that can be changed while it runs.
+    /// Returns the cluster settings that can be changed at runtime.
     ///
     /// # Errors
     /// As [`Self::join`].
@@ -195,10 +196,10 @@ impl PlacementClient {
         Ok(self.core.call("settings", self.deadline(), call).await?.settings)
     }
 
-    /// Changes settings, all or none; all settings as they are then.
+    /// Atomically changes cluster settings, and returns all settings after the change.
     ///
     /// # Errors
-    /// As [`Self::join`]; refused where a name is unknown or a value makes no sense.
+    /// As [`Self::join`]. Rejected if a name is unknown or a value is invalid.
     pub async fn change_settings(
         &self,
         changes: Vec<(String, String)>,

@@ -1,10 +1,9 @@
-//! The client of the placement service.
+//! The client of the placement service (TiKV's PD).
 //!
-//! Any member answers who the leader is; everything else is the leader's. The client finds it by
-//! `GetMembers` over all addresses it knows, follows the hint `quorate-leader` that a member sends
-//! with its refusal, and tries again, with pauses, until the call's deadline ([`leader`]). Members
-//! that join later are learnt within [`LEARN_EVERY`].
-//! Timestamps of many callers share one stream ([`tso`]).
+//! Any member can name the leader, and the leader serves all other calls. The client discovers the
+//! leader by sending `GetMembers` to all known addresses, follows the `quorate-leader` hint in a
+//! follower's error, and retries with backoff until the call's deadline ([`leader`]). It discovers
+//! new members within [`LEARN_EVERY`]. Timestamp requests are batched on one stream ([`tso`]).
 
 use std::{
     sync::{Arc, Weak},
@@ -31,18 +30,18 @@ mod tso;
 use leader::Core;
 pub use recovery::RecoveryLink;
 
-/// How often the leader is asked who the members are.
+/// Interval between refreshes of the member list.
 pub const LEARN_EVERY: Duration = Duration::from_secs(3);
 
-/// How a [`PlacementClient`] behaves. A duration of more than a year counts as a year.
+/// The configuration of a [`PlacementClient`]. A duration of more than a year counts as a year.
 #[derive(Clone, Debug)]
 pub struct PlacementOptions {
-    /// How long one call may take in all, with its retries. Default: 10 s.
+    /// Total time allowed for one call, including retries. Default: 10 s.
     pub deadline: Duration,
-    /// How long a connection may take to open. Default: 1 s.
+    /// Timeout for opening a connection. Default: 1 s.
     pub connect_timeout: Duration,
-    /// How long a connection may be silent before it is probed; a probe not answered for as long
-    /// again closes it. Default: 2 s.
+    /// Idle time after which a connection is probed. It is closed if the probe gets no response
+    /// within the same time. Default: 2 s.
     pub keepalive: Duration,
 }
 
@@ -67,38 +66,39 @@ impl PlacementOptions {
     }
 }
 
-/// A region as placement knows it.
+/// A region and its leader, as last reported to placement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RegionInfo {
-    /// Its description.
+    /// The region's descriptor.
     pub region: Region,
-    /// Its last known leader.
+    /// The region's last known leader.
     pub leader: Option<Peer>,
 }
 
-/// A moment, strictly increasing over the cluster's life.
+/// A timestamp from the timestamp oracle (TSO). Timestamps strictly increase over a cluster's
+/// lifetime.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Timestamp {
     /// Milliseconds since the Unix epoch.
     pub physical_ms: u64,
-    /// Counts within one millisecond; below 2¹⁸.
+    /// A counter within one millisecond, below 2¹⁸.
     pub logical: u64,
 }
 
 impl Timestamp {
-    /// As one number, in the same order: `physical_ms << 18 | logical`.
+    /// Returns the order-preserving integer form, `physical_ms << 18 | logical`.
     pub const fn as_u64(self) -> u64 {
         (self.physical_ms << 18) | self.logical
     }
 
-    /// Back from [`Self::as_u64`].
+    /// Parses the integer form that [`Self::as_u64`] returns.
     pub const fn from_u64(number: u64) -> Self {
         Self { physical_ms: number >> 18, logical: number & ((1 << 18) - 1) }
     }
 }
 
-/// See the module. Cheap to clone; all clones share connections. It belongs to the tokio runtime
-/// it was connected on.
+/// A client of the placement service. Cheap to clone; all clones share connections. It must not
+/// outlive the tokio runtime on which it was connected.
 #[derive(Clone)]
 pub struct PlacementClient {
     core: Arc<Core>,
@@ -106,21 +106,22 @@ pub struct PlacementClient {
 }
 
 impl PlacementClient {
-    /// Connects to the members at `endpoints` (HOST:PORT each); one that answers is enough. Keeps
-    /// trying until the deadline, so that a cluster that is just starting is waited for.
+    /// Connects to the members at `endpoints` (HOST:PORT each). One reachable member is enough.
+    /// Retries until the deadline, so it can be called while the cluster is starting.
     ///
     /// # Errors
-    /// [`Error::InvalidArgument`] for no address, or one that is none; [`Error::Unavailable`] where
-    /// nobody answers; [`Error::WrongCluster`] where two answer for different clusters.
+    /// [`Error::InvalidArgument`] if the list is empty or an address is invalid,
+    /// [`Error::Unavailable`] if no member responds, and [`Error::WrongCluster`] if the members
+    /// belong to different clusters.
     pub async fn connect(endpoints: &[String], options: PlacementOptions) -> Result<Self> {
         Self::connect_to(0, endpoints, options).await
     }
 
-    /// [`Self::connect`] for whoever knows the cluster already: members of another one that answer at
-    /// an address that was one of ours are passed over. 0 is any cluster.
+    /// Like [`Self::connect`], for a known cluster id. Members of other clusters that now use one
+    /// of the addresses are ignored. An id of 0 accepts any cluster.
     ///
     /// # Errors
-    /// As [`Self::connect`]; [`Error::WrongCluster`] where only others answer.
+    /// As [`Self::connect`], and [`Error::WrongCluster`] if only members of other clusters respond.
     pub async fn connect_to(
         cluster_id: u64,
         endpoints: &[String],
@@ -129,10 +130,12 @@ impl PlacementClient {
         Self::connect_with(Dialer::default(), cluster_id, endpoints, options).await
     }
 
-    /// [`Self::connect_to`] through a dialer, which a [`Client`](crate::Client) on top uses for the stores.
+    /// Like [`Self::connect_to`], with a dialer. A [`Client`](crate::Client) built on this client
+    /// uses the same dialer for stores.
     ///
     /// # Errors
-    /// As there; [`Error::Refused`], at once, where one side does not accept the other's certificate.
+    /// As [`Self::connect_to`], and [`Error::Refused`] immediately if either side rejects the
+    /// other's certificate.
     pub async fn connect_with(
         dialer: Dialer,
         cluster_id: u64,
@@ -142,7 +145,7 @@ impl PlacementClient {
         let wants_tls = endpoints.iter().find(|address| address.trim().starts_with("https://"));
         if let (Some(address), None) = (wants_tls, dialer.certificates()) {
             return Err(Error::InvalidArgument(format!(
-                "{address} asks for TLS; give an authority as well, or write HOST:PORT"
+                "{address} requires TLS; provide a CA certificate, or use HOST:PORT without a scheme"
             )));
         }
         if endpoints.is_empty() {
@@ -159,41 +162,41 @@ impl PlacementClient {
         Ok(Self { core, tso })
     }
 
-    /// How it reaches the cluster's processes.
+    /// Returns the dialer that connects to the cluster's processes.
     pub fn dialer(&self) -> &Dialer {
         &self.core.dialer
     }
 
-    /// The cluster's id; 0 until the cluster has one.
+    /// Returns the cluster id, which is 0 until the cluster is bootstrapped.
     pub fn cluster_id(&self) -> u64 {
         self.core.cluster_id()
     }
 
-    /// HOST:PORT of every member known: those given, and those learnt from the members.
+    /// Returns HOST:PORT of all known members, both configured and discovered.
     pub fn endpoints(&self) -> Vec<String> {
         self.core.endpoints()
     }
 
-    /// HOST:PORT of the members as one of them named them last, without those that have left since.
-    /// For whoever wants to find placement again after a restart. Empty until one has answered.
+    /// Returns HOST:PORT of the most recently reported members, without former ones. Persist them
+    /// to find placement after a restart. The list is empty until a member has responded.
     pub fn known_members(&self) -> Vec<String> {
         self.core.members()
     }
 
-    /// HOST:PORT of the member that is believed to lead.
+    /// Returns HOST:PORT of the last known leader.
     pub fn leader_address(&self) -> Option<String> {
         self.core.leader().map(|leader| leader.to_string())
     }
 
-    /// A timestamp greater than every one that was returned before this call began, anywhere.
+    /// Returns a timestamp greater than any that any client received before this call began.
     ///
     /// # Errors
-    /// [`Error::Timeout`] where placement gave none within the deadline.
+    /// [`Error::Timeout`] if placement does not allocate one within the deadline.
     pub async fn timestamp(&self) -> Result<Timestamp> {
         self.timestamps(1, self.core.options().deadline).await
     }
 
-    /// The first of so many timestamps in a row, which nobody else gets.
+    /// Allocates `count` consecutive timestamps and returns the first.
     pub(crate) async fn timestamps(&self, count: u8, allowed: Duration) -> Result<Timestamp> {
         self.tso.next(count, allowed).await
     }
@@ -203,7 +206,7 @@ impl PlacementClient {
     }
 }
 
-/// Learns of members that join, for as long as a client is there.
+/// Refreshes the member list periodically, until the client is dropped.
 async fn learn(core: Weak<Core>) {
     loop {
         tokio::time::sleep(LEARN_EVERY).await;

@@ -1,4 +1,4 @@
-//! The calls of a recovery after a lost majority: to placement, and to single processes without it.
+//! Calls for unsafe recovery after a lost quorum, to placement and directly to individual servers.
 
 use std::time::Instant;
 
@@ -13,10 +13,11 @@ use super::{PlacementClient, PlacementOptions, discovery::who_leads};
 use crate::{Dialer, Error, Result, lane::words, stores::endpoint};
 
 impl PlacementClient {
-    /// What placement knows for a recovery without these stores, and so many fresh ids.
+    /// Returns placement's metadata for a recovery from the loss of the stores `lost`, and
+    /// allocates `ids` new ids.
     ///
     /// # Errors
-    /// As [`Self::join`]; refused where one of them is alive.
+    /// As [`Self::join`]. Rejected if one of the lost stores is alive.
     pub async fn prepare_recovery(&self, lost: &[u64], ids: u64) -> Result<wire::PrepareResponse> {
         let call = |channel| {
             let request = wire::PrepareRequest { lost: lost.to_vec(), ids };
@@ -25,7 +26,7 @@ impl PlacementClient {
         self.core.call("recover", self.deadline(), call).await
     }
 
-    /// Puts stores out of the cluster for good.
+    /// Fences stores, which excludes them from the cluster permanently.
     ///
     /// # Errors
     /// As [`Self::prepare_recovery`].
@@ -34,7 +35,7 @@ impl PlacementClient {
         self.core.call("fence", self.deadline(), call).await.map(drop)
     }
 
-    /// Records what was recovered as events.
+    /// Records the recovered ranges in the event log.
     ///
     /// # Errors
     /// As [`Self::join`].
@@ -51,7 +52,7 @@ fn leader(channel: Channel) -> PlacementRecoveryClient<Channel> {
     PlacementRecoveryClient::new(channel).max_decoding_message_size(MAX_RECOVERY_BYTES)
 }
 
-/// One process, reached by its address. Each call is one attempt, and fails with words.
+/// A direct connection to one server. Calls are not retried, and their errors are plain messages.
 #[derive(Clone, Debug)]
 pub struct RecoveryLink {
     channel: Channel,
@@ -59,43 +60,44 @@ pub struct RecoveryLink {
 }
 
 impl RecoveryLink {
-    /// Connects with the first call.
+    /// Creates a link that connects on its first call.
     ///
     /// # Errors
-    /// [`Error::InvalidArgument`] for what is no address.
+    /// [`Error::InvalidArgument`] if the address is invalid.
     pub fn new(dialer: &Dialer, address: &str, options: PlacementOptions) -> Result<Self> {
         let options = options.clamped();
         let endpoint = endpoint(address, options.connect_timeout, options.keepalive)
-            .map_err(|_| Error::InvalidArgument(format!("{address:?} is no HOST:PORT")))?;
+            .map_err(|_| Error::InvalidArgument(format!("{address:?} is not a valid HOST:PORT")))?;
         Ok(Self { channel: dialer.connect_lazy(&endpoint), options })
     }
 
-    /// The cluster of the placement member there, with or without a leader; `None` where none answers.
+    /// Returns the cluster id of the placement member at this address, or `None` if none responds.
+    /// It does not need a placement leader.
     pub async fn member_of(&self) -> Option<u64> {
         let answer = who_leads(self.channel.clone(), Instant::now() + self.options.deadline).await;
         Some(answer.ok()?.header?.cluster_id)
     }
 
-    /// What the store has.
+    /// Returns the store's report of its replicas.
     ///
     /// # Errors
-    /// No store answers.
+    /// Fails if no store responds.
     pub async fn survey(&self) -> Result<wire::StoreSurvey, String> {
         self.answer(self.store().survey(wire::SurveyRequest {})).await
     }
 
-    /// Tells the store whom not to listen to any more.
+    /// Instructs the store to ignore all further messages from the fenced stores.
     ///
     /// # Errors
-    /// It does not answer, or refuses.
+    /// Fails if the store does not respond or rejects the request.
     pub async fn fence(&self, request: &wire::FenceRequest) -> Result<(), String> {
         self.answer(self.store().fence(request.clone())).await.map(drop)
     }
 
-    /// Has the store carry out its order.
+    /// Instructs the store to execute a recovery order.
     ///
     /// # Errors
-    /// It does not answer, or refuses.
+    /// Fails if the store does not respond or rejects the order.
     pub async fn recover(&self, order: &wire::RecoveryOrder) -> Result<(), String> {
         self.answer(self.store().recover(order.clone())).await.map(drop)
     }
@@ -111,10 +113,10 @@ impl RecoveryLink {
         match tokio::time::timeout(self.options.deadline, call).await {
             Ok(Ok(answer)) => Ok(answer.into_inner()),
             Ok(Err(status)) if status.code() == Code::Unimplemented => {
-                Err("it is no store, or runs an older version: then it is not lost, start it with this one".to_owned())
+                Err("not a store, or a store of an older version; if so, it is not lost: restart it with this version".to_owned())
             }
             Ok(Err(status)) => Err(words(&status)),
-            Err(_) => Err("no answer in time".to_owned()),
+            Err(_) => Err("no response in time".to_owned()),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What placement knows of regions and stores.
+//! Queries for region and store metadata, over the PD protocol.
 
 use std::time::{Duration, Instant};
 
@@ -15,16 +15,16 @@ use tonic::{Response, Status, transport::Channel};
 use super::{PlacementClient, RegionInfo, Timestamp};
 use crate::{Error, Result};
 
-/// Regions in one answer.
+/// Maximum regions per response.
 const PAGE: usize = 1_024;
-/// Largest answer taken: a page of regions with long keys.
+/// Maximum response size, enough for a page of regions with long keys.
 const DECODE_BYTES: usize = 32 * 1024 * 1024;
 
 impl PlacementClient {
-    /// The members, and which of them leads.
+    /// Returns placement's members and leader.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] where no leader answers within the deadline.
+    /// [`Error::Unavailable`] if no leader responds within the deadline.
     pub async fn members(&self) -> Result<pdpb::GetMembersResponse> {
         let call = |channel| async move {
             pd(channel).get_members(pdpb::GetMembersRequest { header: None }).await
@@ -32,16 +32,16 @@ impl PlacementClient {
         self.core.call("members", self.deadline(), call).await
     }
 
-    /// The region that holds `key`.
+    /// Returns the region that contains `key`.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] where no leader answers, or the cluster is not bootstrapped, within
-    /// the deadline.
+    /// [`Error::Unavailable`] if no leader responds, or the cluster is not bootstrapped, within the
+    /// deadline.
     pub async fn get_region(&self, key: impl Into<Bytes>) -> Result<RegionInfo> {
         self.region_until(key.into(), self.deadline()).await
     }
 
-    /// The region with that id, none where there is none.
+    /// Returns the region with this id, if it exists.
     ///
     /// # Errors
     /// As [`Self::get_region`].
@@ -64,8 +64,8 @@ impl PlacementClient {
         self.core.call("get_region_by_id", self.deadline(), call).await
     }
 
-    /// The regions that hold the keys of `[start, end)`, in order; an empty `end` has no bound, a
-    /// `limit` of 0 neither. Asked for page by page.
+    /// Returns the regions that overlap `[start, end)` in key order, fetching them in pages. An
+    /// empty `end` is unbounded, and a `limit` of 0 is unlimited.
     ///
     /// # Errors
     /// As [`Self::get_region`].
@@ -92,15 +92,15 @@ impl PlacementClient {
         }
     }
 
-    /// The store with that id.
+    /// Returns the store with this id.
     ///
     /// # Errors
-    /// As [`Self::get_region`]; [`Error::Refused`] where there is no such store.
+    /// As [`Self::get_region`]; [`Error::Refused`] if there is no such store.
     pub async fn get_store(&self, id: StoreId) -> Result<metapb::Store> {
         self.store_until(id, self.deadline()).await
     }
 
-    /// Every store, removed ones too.
+    /// Returns all stores, including removed ones.
     ///
     /// # Errors
     /// As [`Self::get_region`].
@@ -119,8 +119,9 @@ impl PlacementClient {
         self.core.call("get_all_stores", self.deadline(), call).await
     }
 
-    /// Keeps the versions that reads at `at` need, under the name `service`, for `ttl` in whole seconds;
-    /// zero lets go of them. Returns the safe point: where that is above `at`, it was too late.
+    /// Sets the service GC safe point of `service`, which keeps the MVCC versions visible at `at`
+    /// for `ttl` (in whole seconds). A zero `ttl` removes it. Returns the minimum safe point; if
+    /// that is above `at`, those versions may already have been collected.
     ///
     /// # Errors
     /// As [`Self::get_region`].
@@ -155,14 +156,15 @@ impl PlacementClient {
         self.core.call("get_region", deadline, call).await
     }
 
-    /// The region that holds the keys just below `end`; empty: the last region.
+    /// Returns the region that contains the keys just below `end`, or the last region if `end` is
+    /// empty.
     pub(crate) async fn region_below_until(
         &self,
         end: Bytes,
         deadline: Instant,
     ) -> Result<RegionInfo> {
         if end.is_empty() {
-            // Above every key that can be: the last region holds it.
+            // This key is greater than every valid key, so it is in the last region.
             let beyond = Bytes::from(vec![0xff; limits::MAX_KEY_BYTES + 1]);
             return self.region_until(beyond, deadline).await;
         }
@@ -178,7 +180,7 @@ impl PlacementClient {
         self.core.call("get_prev_region", deadline, call).await
     }
 
-    /// One page of [`Self::scan_regions`].
+    /// Returns one page of [`Self::scan_regions`].
     pub(crate) async fn regions_until(
         &self,
         start: Bytes,
@@ -202,7 +204,7 @@ impl PlacementClient {
                     let metas = answer.region_metas.into_iter();
                     metas.zip(leaders).map(|(region, leader)| parse(region, leader)).collect()
                 } else {
-                    let missing = || Status::internal("an entry without a region");
+                    let missing = || Status::internal("a response entry has no region");
                     let parse_one = |entry: pdpb::Region| {
                         parse(entry.region.ok_or_else(missing)?, entry.leader)
                     };
@@ -235,14 +237,14 @@ impl PlacementClient {
 }
 
 impl RegionInfo {
-    /// The region's leader, or an error that says that there is none.
+    /// Returns the region's leader.
     ///
     /// # Errors
-    /// [`Error::Unavailable`].
+    /// [`Error::Unavailable`] if no leader is known.
     pub fn leader(&self) -> Result<Peer> {
         self.leader.ok_or_else(|| Error::Unavailable {
             what: format!("the leader of {}", self.region.id),
-            last: "placement knows none at the moment".to_owned(),
+            last: "no leader is currently known to placement".to_owned(),
         })
     }
 }
@@ -255,7 +257,8 @@ fn error_type(header: Option<&pdpb::ResponseHeader>) -> Option<pdpb::ErrorType> 
     header.and_then(|header| header.error.as_ref()).map(pdpb::Error::r#type)
 }
 
-/// The error of a header as a status, so that there is one way to judge failures.
+/// Converts the error in a response header to a gRPC status, so that all failures are classified
+/// alike.
 fn checked(header: Option<&pdpb::ResponseHeader>) -> Result<(), Status> {
     let message = || {
         let error = header.and_then(|header| header.error.as_ref());
@@ -263,7 +266,7 @@ fn checked(header: Option<&pdpb::ResponseHeader>) -> Result<(), Status> {
     };
     match error_type(header) {
         None | Some(pdpb::ErrorType::Ok) => Ok(()),
-        // All of these pass: the cluster is being bootstrapped, or a leader is changing.
+        // These errors are transient: the cluster is being bootstrapped, or the leader is changing.
         Some(pdpb::ErrorType::NotBootstrapped) => {
             Err(Status::aborted(format!("the cluster is not bootstrapped yet: {}", message())))
         }
@@ -280,7 +283,8 @@ fn checked(header: Option<&pdpb::ResponseHeader>) -> Result<(), Status> {
 
 fn region(answer: pdpb::GetRegionResponse) -> Result<Response<RegionInfo>, Status> {
     checked(answer.header.as_ref())?;
-    let region = answer.region.ok_or_else(|| Status::aborted("placement knows no region there"))?;
+    let region =
+        answer.region.ok_or_else(|| Status::aborted("placement has no region for the key"))?;
     parse(region, answer.leader).map(Response::new)
 }
 
@@ -288,12 +292,12 @@ fn parse(region: metapb::Region, leader: Option<metapb::Peer>) -> Result<RegionI
     let region = Region::try_from(region).map_err(|invalid| {
         Status::aborted(format!("a region from placement is invalid: {invalid}"))
     })?;
-    // A leader with number 0 is one that is not known.
+    // A leader with id 0 means that the leader is unknown.
     let leader = leader.and_then(|peer| Peer::try_from(peer).ok());
     Ok(RegionInfo { region, leader })
 }
 
-/// Shows a region as a person reads it.
+/// Formats the region's id, range and leader.
 impl std::fmt::Display for RegionInfo {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Region { id, range, .. } = &self.region;

@@ -1,4 +1,4 @@
-//! How many failures the cluster tolerates now.
+//! The query for the number of failures that the cluster currently tolerates.
 
 use quorate_proto::wire::placement::resilience_client::ResilienceClient;
 use quorate_proto::wire::placement::{ResilienceRequest, ResilienceResponse};

@@ -1,4 +1,4 @@
-//! Who may do what: for administrators.
+//! Administration of role-based access control.
 
 use std::time::Duration;
 
@@ -9,11 +9,12 @@ use quorate_proto::wire::access::{
 use super::PlacementClient;
 use crate::Result;
 
-/// Placement waits for the stores before it answers a change.
+/// Timeout of one attempt at a role change, during which placement waits for the stores to apply
+/// it.
 const CHANGE: Duration = Duration::from_secs(8);
 
 impl PlacementClient {
-    /// All grants.
+    /// Returns all role grants.
     ///
     /// # Errors
     /// As [`Self::join`].
@@ -22,10 +23,11 @@ impl PlacementClient {
         self.core.call("roles", self.deadline(), call).await
     }
 
-    /// Grants and revokes, all or nothing.
+    /// Atomically grants and revokes roles.
     ///
     /// # Errors
-    /// As [`Self::join`]; refused where no administrator would be left, or TLS is not required.
+    /// As [`Self::join`]. Rejected if no administrator would remain, or if the cluster does not
+    /// require TLS.
     pub async fn change_roles(&self, change: &RoleChange) -> Result<RolesResponse> {
         let call =
             |channel| async move { AccessClient::new(channel).change_roles(change.clone()).await };

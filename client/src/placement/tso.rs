@@ -1,5 +1,5 @@
-//! Timestamps: all callers share one stream. Whoever waits when the last batch was answered is in
-//! the next one, so that any number of callers costs one small message for each round trip.
+//! The timestamp oracle (TSO) client. All callers share one stream. Requests that arrive during a
+//! round trip form the next batch, so any number of callers costs one small message per round trip.
 
 use std::{
     sync::Weak,
@@ -18,17 +18,18 @@ use crate::{
     backoff::{Backoff, BackoffKind},
 };
 
-/// Callers that may wait for a timestamp; more wait for a place.
+/// Capacity of the request queue. Further callers wait for space.
 const WAITING: usize = 65_536;
-/// Callers that are served at once. Their timestamps, a few each, count within one millisecond, which holds 2¹⁸.
+/// Maximum callers per batch. Their timestamps, a few each, must fit in the 2¹⁸ logical values of
+/// one millisecond.
 const BATCH: usize = 10_000;
-/// How long one answer may take.
+/// Timeout of one response.
 const ANSWER: Duration = Duration::from_secs(1);
 
-/// How many timestamps in a row somebody wants, and where the first of them goes.
+/// A request for a number of consecutive timestamps, and the channel that receives the first.
 type TimestampCaller = (u8, oneshot::Sender<Timestamp>);
 
-/// Where callers queue.
+/// The queue of timestamp requests.
 #[derive(Clone)]
 pub(super) struct TimestampQueue {
     callers: mpsc::Sender<TimestampCaller>,
@@ -40,7 +41,7 @@ struct TimestampStream {
 }
 
 impl TimestampQueue {
-    /// Starts the task that serves it; it ends with the last handle.
+    /// Spawns the task that serves the queue. It ends when the last handle is dropped.
     pub(super) fn start(core: Weak<Core>) -> Self {
         let (callers, waiting) = mpsc::channel(WAITING);
         if let Some(runtime) = core.upgrade().map(|core| core.runtime().clone()) {
@@ -49,7 +50,7 @@ impl TimestampQueue {
         Self { callers }
     }
 
-    /// The first of so many timestamps in a row.
+    /// Allocates `count` consecutive timestamps and returns the first.
     pub(super) async fn next(&self, count: u8, allowed: Duration) -> Result<Timestamp> {
         let (caller, timestamp) = oneshot::channel();
         let asked = async {
@@ -61,7 +62,7 @@ impl TimestampQueue {
             Ok(None) | Err(_) => Err(Error::Timeout {
                 operation: "timestamp",
                 after: allowed,
-                last: "placement gave none".to_owned(),
+                last: "placement returned no timestamp".to_owned(),
             }),
         }
     }
@@ -82,7 +83,7 @@ async fn serve(core: Weak<Core>, mut callers: mpsc::Receiver<TimestampCaller>) {
             match batch(&core, &mut stream, count).await {
                 Ok(mut next) => {
                     for (count, caller) in waiting.drain(..) {
-                        // A caller that gave up leaves a gap, which is harmless.
+                        // A caller that has cancelled leaves a gap, which is harmless.
                         let _ = caller.send(next);
                         next.logical += u64::from(count);
                     }
@@ -90,7 +91,7 @@ async fn serve(core: Weak<Core>, mut callers: mpsc::Receiver<TimestampCaller>) {
                     break;
                 }
                 Err(reason) => {
-                    debug!(%reason, "no timestamps");
+                    debug!(%reason, "timestamp request failed");
                     stream = None;
                     drop(core);
                     tokio::time::sleep(backoff.next(BackoffKind::Ordinary, Duration::ZERO)).await;
@@ -100,7 +101,7 @@ async fn serve(core: Weak<Core>, mut callers: mpsc::Receiver<TimestampCaller>) {
     }
 }
 
-/// Asks for `count` timestamps; the first of them.
+/// Requests `count` timestamps and returns the first.
 async fn batch(
     core: &Core,
     stream: &mut Option<TimestampStream>,
@@ -114,13 +115,13 @@ async fn batch(
     open.requests.send(request).await.map_err(|_| "the stream has ended".to_owned())?;
     let answer = tokio::time::timeout(ANSWER, open.answers.message())
         .await
-        .map_err(|_| "no answer in time".to_owned())?
+        .map_err(|_| "no response in time".to_owned())?
         .map_err(|status| status.to_string())?
         .ok_or("placement ended the stream")?;
     if let Some(error) = answer.header.and_then(|header| header.error) {
         return Err(error.message);
     }
-    let last = answer.timestamp.ok_or("an answer without a timestamp")?;
+    let last = answer.timestamp.ok_or("the response has no timestamp")?;
     // `logical` is the last one allocated.
     let (physical, logical) = (u64::try_from(last.physical), u64::try_from(last.logical));
     match (physical, logical) {
@@ -129,13 +130,13 @@ async fn batch(
         {
             Ok(Timestamp { physical_ms, logical: logical + 1 - u64::from(count) })
         }
-        (_, _) => Err("an answer that does not fit its request".to_owned()),
+        (_, _) => Err("the response does not match its request".to_owned()),
     }
 }
 
 async fn open(core: &Core) -> Result<TimestampStream, String> {
     let (requests, outgoing) = mpsc::channel(1);
-    // Some servers answer a stream only after its first message, which comes from here too.
+    // Some servers accept a stream only after its first message, so queue one now.
     let first = pdpb::TsoRequest { header: core.header(), count: 1 };
     requests.send(first).await.map_err(|_| "the stream has ended".to_owned())?;
     let opened = core.once("timestamp", |channel| async move {
@@ -147,6 +148,6 @@ async fn open(core: &Core) -> Result<TimestampStream, String> {
         Ok(Ok(Some(_))) => Ok(TimestampStream { requests, answers }),
         Ok(Ok(None)) => Err("placement ended the stream".to_owned()),
         Ok(Err(status)) => Err(status.to_string()),
-        Err(_) => Err("no answer in time".to_owned()),
+        Err(_) => Err("no response in time".to_owned()),
     }
 }

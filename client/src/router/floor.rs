@@ -1,12 +1,12 @@
-//! The cached regions in order of their start keys, laid out so that a lookup touches little memory.
+//! A cache-friendly sorted map from start keys to routes, with floor lookup.
 //!
-//! A search in a tree of keys follows a pointer, and misses the processor's cache, for nearly every
-//! key that it compares. Here a key is compared by its **head**: sixteen bytes as one number, taken
-//! after a prefix that most start keys have in common. Heads lie side by side in one array; the
-//! keys themselves are looked at only where heads are equal.
+//! A tree search follows a pointer, and misses the CPU cache, for nearly every key comparison. This
+//! map compares abbreviated keys instead. A key's **head** is the 16 bytes after a prefix that most
+//! start keys share, read as an integer. Heads are stored in one contiguous array, and full keys
+//! are compared only if their heads are equal.
 //!
-//! A head is *monotone*: `a <= b` gives `head(a) <= head(b)`, whatever the prefix. So the prefix is
-//! a question of speed alone; it is chosen anew each time the number of regions has doubled.
+//! Heads are *monotone*: `a <= b` implies `head(a) <= head(b)` for any prefix. The prefix therefore
+//! affects only speed. It is recomputed each time the number of regions doubles.
 
 use std::sync::Arc;
 
@@ -15,24 +15,24 @@ use quorate_proto::KeyRange;
 
 use super::Route;
 
-/// Bytes of a key in its head.
+/// Number of key bytes in a head.
 const HEAD: usize = size_of::<u128>();
 
-/// See the module. No two regions have the same start.
+/// Routes sorted by start key. No two regions have the same start key.
 #[derive(Default)]
 pub(super) struct FloorMap {
     prefix: Bytes,
     /// Heads of start keys, ascending.
     starts: Vec<u128>,
-    /// Heads of end keys; the greatest number for a region without an end.
+    /// Heads of end keys, with `u128::MAX` for an unbounded region.
     ends: Vec<u128>,
     routes: Vec<Arc<Route>>,
-    /// The number of regions at which the prefix is chosen anew.
+    /// The number of regions at which the prefix is next recomputed.
     choose_at: usize,
 }
 
 impl FloorMap {
-    /// The region that holds `key`.
+    /// Returns the region that contains `key`.
     pub(super) fn holding(&self, key: &[u8]) -> Option<&Arc<Route>> {
         let head = head(&self.prefix, key);
         let at = self.up_to(key, head).checked_sub(1)?;
@@ -40,22 +40,22 @@ impl FloorMap {
         (head < self.ends[at] || is_below(key, &route.region.range.end)).then_some(route)
     }
 
-    /// The region with the greatest start below `end`; empty: below no bound.
+    /// Returns the region with the greatest start key below `end`. An empty `end` is unbounded.
     pub(super) fn last_below(&self, end: &[u8]) -> Option<&Arc<Route>> {
         self.routes[..self.below(end)].last()
     }
 
-    /// The region that starts exactly there.
+    /// Returns the region that starts exactly at `start`.
     pub(super) fn at(&self, start: &[u8]) -> Option<&Arc<Route>> {
         self.position(start).map(|at| &self.routes[at])
     }
 
-    /// The region that starts exactly there, to be changed; its range must stay as it is.
+    /// Like [`Self::at`], but mutable. The caller must not change the region's range.
     pub(super) fn at_mut(&mut self, start: &[u8]) -> Option<&mut Arc<Route>> {
         self.position(start).map(|at| &mut self.routes[at])
     }
 
-    /// Regions that share keys with `range`, from the last one down.
+    /// Returns the regions that overlap `range`, in descending order.
     pub(super) fn overlapping(&self, range: &KeyRange) -> Vec<Arc<Route>> {
         let before = self.routes[..self.below(&range.end)].iter().rev();
         before.take_while(|route| route.region.range.overlaps(range)).cloned().collect()
@@ -80,7 +80,7 @@ impl FloorMap {
         }
     }
 
-    /// Removes the region that starts exactly there.
+    /// Removes the region that starts exactly at `start`.
     pub(super) fn remove(&mut self, start: &[u8]) {
         if let Some(at) = self.position(start) {
             self.starts.remove(at);
@@ -89,7 +89,6 @@ impl FloorMap {
         }
     }
 
-    /// How many regions there are.
     #[cfg(test)]
     pub(super) fn len(&self) -> usize {
         self.routes.len()
@@ -100,7 +99,7 @@ impl FloorMap {
         (self.routes[at].region.range.start == start).then_some(at)
     }
 
-    /// How many regions start at or below `key`.
+    /// Returns the number of regions that start at or below `key`.
     fn up_to(&self, key: &[u8], head: u128) -> usize {
         let low = self.starts.partition_point(|start| *start < head);
         let equal = self.starts[low..].partition_point(|start| *start == head);
@@ -108,7 +107,7 @@ impl FloorMap {
         low + tied.partition_point(|route| route.region.range.start.as_ref() <= key)
     }
 
-    /// How many regions start below `end`; empty: all.
+    /// Returns the number of regions that start below `end`. An empty `end` is unbounded.
     fn below(&self, end: &[u8]) -> usize {
         if end.is_empty() {
             return self.routes.len();
@@ -118,8 +117,8 @@ impl FloorMap {
             - usize::from(self.routes[..up_to].last().is_some_and(|r| r.region.range.start == end))
     }
 
-    /// Takes the prefix that the middle half of the start keys share: a few keys apart from the
-    /// rest do not matter.
+    /// Picks the common prefix of the middle half of the start keys, so that outliers do not
+    /// shorten it.
     fn choose_prefix(&mut self) {
         let count = self.routes.len();
         self.choose_at = count * 2;
@@ -138,7 +137,7 @@ fn is_below(key: &[u8], end: &[u8]) -> bool {
     end.is_empty() || key < end
 }
 
-/// What stands for a key where keys are compared; see the module.
+/// Returns the order-preserving abbreviation of `key`: its 16 bytes after `prefix`, as an integer.
 fn head(prefix: &[u8], key: &[u8]) -> u128 {
     let Some(rest) = key.strip_prefix(prefix) else {
         return if key < prefix { 0 } else { u128::MAX };

@@ -1,14 +1,14 @@
-//! The router: which region holds a key, and which of its peers to ask.
+//! The route cache, which maps a key to its region and to the peer that should get the request.
 //!
-//! A plain value: no IO, no clock, no randomness. The shell asks [`Router::lookup`], sends the
-//! request, and tells the router what the answer taught it; each correction returns an
-//! [`Advice`] that says what the same request should do next.
+//! It is a state machine without IO, clocks or randomness. The caller looks up a route with
+//! [`Router::lookup`], sends the request, and reports the response to the router. Each reported
+//! error returns an [`Advice`], which determines how to retry the request.
 //!
-//! Invariants: cached ranges never overlap; a description never replaces a newer one of the same
-//! keys; a leader that is known is always one of the region's own peers.
+//! Invariants: cached ranges never overlap; a region descriptor never replaces a newer one for the
+//! same keys; a known leader is always one of the region's peers.
 //!
-//! Absent on purpose: expiry. A description is right until a store says otherwise, which is why
-//! cached traffic goes on while placement is away.
+//! Entries deliberately never expire. A descriptor is used until a store rejects it, so requests to
+//! cached regions keep working while placement is down.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,16 +24,16 @@ mod tests;
 
 use self::floor::FloorMap;
 
-/// Who is believed to lead a region.
+/// The cached leader of a region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RegionLeader {
-    /// A store, placement or the peer itself said so.
+    /// The leader, as reported by a store, by placement or by the peer itself.
     Known(Peer),
-    /// Nobody knows: voters are tried in turn.
+    /// The leader is unknown, so the voters are tried in turn.
     Unknown {
-        /// The voter to try next, as a position among the region's voters.
+        /// The index, among the region's voters, of the one to try next.
         next: usize,
-        /// Voters tried since the leader was last known.
+        /// Number of voters tried since the leader was last known.
         tried: usize,
     },
 }
@@ -41,20 +41,20 @@ pub enum RegionLeader {
 /// A cached region.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Route {
-    /// Its description.
+    /// The region's descriptor.
     pub region: Arc<Region>,
-    /// Who is asked first.
+    /// The peer to try first.
     pub leader: RegionLeader,
 }
 
-/// What the request that brought a correction should do next.
+/// How to retry a request after a routing error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Advice {
-    /// Look the route up again and go at once.
+    /// Look up the route again and retry immediately.
     Now,
-    /// Every voter was tried and none leads: wait a little, then go on.
+    /// Back off before retrying, for example because no voter is the leader.
     Pause,
-    /// The cached description is of no use: ask placement, then go on.
+    /// The cached descriptor is unusable: fetch the region from placement, then retry.
     Ask,
 }
 
@@ -65,7 +65,7 @@ impl Route {
         Self { region, leader }
     }
 
-    /// The peer to ask; none where the region has no voter at all.
+    /// Returns the peer to send the next request to, or `None` if the region has no voter.
     pub fn target(&self) -> Option<Peer> {
         match self.leader {
             RegionLeader::Known(peer) => Some(peer),
@@ -76,7 +76,7 @@ impl Route {
         }
     }
 
-    /// The leader, where it is known.
+    /// Returns the leader, if known.
     pub fn known_leader(&self) -> Option<Peer> {
         match self.leader {
             RegionLeader::Known(peer) => Some(peer),
@@ -91,7 +91,7 @@ impl Route {
         })
     }
 
-    /// Gives up on `failed` as the leader: the voter after it is next.
+    /// Stops treating `failed` as the leader, and selects the next voter.
     fn rotate(&mut self, failed: Peer, down: &BTreeSet<StoreId>) -> Advice {
         let voters: Vec<Peer> = self.voters().copied().collect();
         if voters.is_empty() {
@@ -102,7 +102,7 @@ impl Route {
             RegionLeader::Unknown { tried, .. } => tried,
         } + 1;
         let mut next = voters.iter().position(|peer| peer.id == failed.id).map_or(0, |at| at + 1);
-        // Stores that are known to be down are passed over, once around at most.
+        // Skip stores that are known to be down, for at most one round.
         for _ in 0..voters.len() {
             if !down.contains(&voters[next % voters.len()].store) || tried % voters.len() == 0 {
                 break;
@@ -120,7 +120,7 @@ impl Route {
     }
 }
 
-/// The region cache. See the module.
+/// A cache of region descriptors and their leaders.
 #[derive(Default)]
 pub struct Router {
     by_start: FloorMap,
@@ -129,26 +129,27 @@ pub struct Router {
 }
 
 impl Router {
-    /// The cached region that holds `key`.
+    /// Returns the cached region that contains `key`.
     pub fn lookup(&self, key: &[u8]) -> Option<&Arc<Route>> {
         self.by_start.holding(key)
     }
 
-    /// The cached region that holds the keys just below `end` (empty: the last keys of all).
+    /// Returns the cached region that contains the keys just below `end`. An empty `end` selects
+    /// the last region.
     pub fn lookup_below(&self, end: &[u8]) -> Option<&Arc<Route>> {
         let route = self.by_start.last_below(end)?;
         let last = &route.region.range.end;
         (last.is_empty() || (!end.is_empty() && end <= last.as_ref())).then_some(route)
     }
 
-    /// The cached region of that id.
+    /// Returns the cached region with this id.
     pub fn by_id(&self, id: RegionId) -> Option<&Arc<Route>> {
         self.by_start.at(self.starts.get(&id)?)
     }
 
-    /// Takes in a description, from placement or a store. Older descriptions of the same keys are
-    /// dropped; where a newer one is cached, this one is. A leader that is not named stays what it
-    /// was, for the same region. Returns whether it was taken in.
+    /// Caches a descriptor from placement or a store, and evicts older ones that overlap it. If
+    /// `leader` is `None`, the region keeps its cached leader. Returns false, and changes nothing,
+    /// if a newer descriptor is cached.
     pub fn insert(&mut self, region: Region, leader: Option<PeerId>) -> bool {
         let old = self.by_id(region.id).cloned();
         if old.as_ref().is_some_and(|old| region.epoch.is_stale_against(old.region.epoch)) {
@@ -181,12 +182,12 @@ impl Router {
         true
     }
 
-    /// `from` said that it does not lead, and who does where it knows.
+    /// Handles a `NotLeader` error from `from`. `hint` is the leader that it named, if any.
     pub fn not_leader(&mut self, id: RegionId, from: Peer, hint: Option<Peer>) -> Advice {
         let down = self.down.clone();
         let Some(route) = self.route_mut(id) else { return Advice::Ask };
         if route.target().map(|peer| peer.id) != Some(from.id) {
-            // Another request has already learnt better.
+            // Another request has already updated the route.
             return Advice::Now;
         }
         match hint.filter(|hint| hint.id != from.id) {
@@ -195,9 +196,9 @@ impl Router {
                     route.leader = RegionLeader::Known(leader);
                     Advice::Now
                 }
-                // The hint names a store that is gone: its followers have not noticed yet.
+                // The hint names a store that is down, which its followers have not noticed yet.
                 Some(_) => route.rotate(from, &down),
-                // A leader that this description does not list: the description is old.
+                // The descriptor does not list the leader, so it is stale.
                 None => {
                     self.remove(id);
                     Advice::Ask
@@ -207,7 +208,7 @@ impl Router {
         }
     }
 
-    /// A write or a linearizable read was answered by `by`: it leads.
+    /// Records `by` as the leader, after it has served a write or a linearizable read.
     pub fn answered(&mut self, id: RegionId, by: Peer) {
         if let Some(route) = self.route_mut(id)
             && route.region.peer(by.id).is_some()
@@ -216,8 +217,8 @@ impl Router {
         }
     }
 
-    /// The store refused the epoch of `refused` and sent the regions that now hold those keys.
-    /// `store` is the one that answered: it is asked first for regions that are new here.
+    /// Handles an `EpochNotMatch` error for `refused`. `current` lists the regions that now hold
+    /// its keys. `store` returned the error, and is tried first for newly cached regions.
     pub fn epoch_not_match(
         &mut self,
         refused: &Region,
@@ -234,20 +235,20 @@ impl Router {
             }
         }
         match (self.by_id(refused.id), named) {
-            // Learnt from this answer, or from another one before it.
+            // This response or an earlier one has updated the cache.
             (Some(cached), Some(_)) if cached.region.epoch != refused.epoch => Advice::Now,
-            // The store is behind: it has yet to apply a change that is known here.
+            // The store is lagging: it has not applied a change that is already cached.
             (Some(_), Some(named)) if named.is_stale_against(refused.epoch) => Advice::Pause,
             (Some(_), _) => {
                 self.remove(refused.id);
                 Advice::Ask
             }
-            // Taken over by others, which may be cached by now; a lookup will tell.
+            // Other regions have replaced it, and may already be cached.
             (None, _) => Advice::Now,
         }
     }
 
-    /// The store of `peer` does not answer: another voter may lead by now.
+    /// Handles a failure to reach the store of `peer`. Another voter may have become the leader.
     pub fn unreachable(&mut self, id: RegionId, peer: Peer) -> Advice {
         let down = self.down.clone();
         let Some(route) = self.route_mut(id) else { return Advice::Ask };
@@ -257,8 +258,8 @@ impl Router {
         route.rotate(peer, &down)
     }
 
-    /// The cached description is wrong (no such region there, another peer, another store).
-    /// Forgets it, unless it was replaced in the meantime.
+    /// Evicts a descriptor that a store rejected (region not found, wrong peer or wrong store),
+    /// unless it has been replaced in the meantime.
     pub fn invalidate(&mut self, refused: &Region) -> Advice {
         match self.by_id(refused.id) {
             Some(route) if route.region.epoch == refused.epoch => {
@@ -270,23 +271,22 @@ impl Router {
         }
     }
 
-    /// Leaders on `store` are not believed until it is up again.
+    /// Marks `store` as down. Leader hints that name it are ignored until it is up again.
     pub fn store_down(&mut self, store: StoreId) {
         self.down.insert(store);
     }
 
-    /// `store` answers again.
+    /// Marks `store` as reachable again.
     pub fn store_up(&mut self, store: StoreId) {
         self.down.remove(&store);
     }
 
-    /// How many regions are cached.
     #[cfg(test)]
     pub(crate) fn len(&self) -> usize {
         self.by_start.len()
     }
 
-    /// The voter on `store` is asked next: it is the one that is known to answer.
+    /// Makes the voter on `store` the next target, because that store is known to respond.
     pub(crate) fn ask_first(&mut self, id: RegionId, store: StoreId) {
         let Some(route) = self.route_mut(id) else { return };
         let position = route.voters().position(|peer| peer.store == store);

@@ -1,5 +1,5 @@
 #![allow(clippy::unwrap_used)]
-//! Golden scripts for the router, and the router against a naive model.
+//! Scripted tests of the router, and a comparison with a naive model.
 
 use proptest::prelude::*;
 use quorate_proto::{Epoch, KeyRange};
@@ -66,7 +66,7 @@ fn a_split_is_learnt_from_the_refusal() {
     assert_eq!(router.epoch_not_match(&refused, StoreId(2), children), Advice::Now);
     assert_eq!((found(&router, "b"), found(&router, "n")), (Some(1), Some(7)));
     assert_eq!(target(&router, "b"), 1, "the parent's leader stays");
-    assert_eq!(target(&router, "n"), 2, "the child is asked for where the answer came from");
+    assert_eq!(target(&router, "n"), 2, "the child is first tried on the store that responded");
 }
 
 #[test]
@@ -103,7 +103,7 @@ fn a_merge_evicts_what_it_took_over() {
     let mut router = router(&[(1, "a", "m"), (2, "m", "z")]);
     assert!(router.insert(region(2, "a", "z", 3), None));
     assert_eq!((found(&router, "b"), found(&router, "n")), (Some(2), Some(2)));
-    assert!(!router.insert(region(1, "a", "m", 2), None), "what was merged away stays away");
+    assert!(!router.insert(region(1, "a", "m", 2), None), "a merged region is not cached again");
     assert_eq!(found(&router, "b"), Some(2));
 }
 
@@ -112,7 +112,7 @@ fn a_leader_hint_is_followed_and_a_late_one_is_not() {
     let mut router = router(&[(1, "a", "z")]);
     assert_eq!(router.not_leader(RegionId(1), peer(1), Some(peer(3))), Advice::Now);
     assert_eq!(target(&router, "b"), 3);
-    // Sent before the first answer came, answered after it.
+    // This request was sent before the first response arrived, so its hint is outdated.
     assert_eq!(router.not_leader(RegionId(1), peer(1), Some(peer(2))), Advice::Now);
     assert_eq!(target(&router, "b"), 3);
 }
@@ -186,7 +186,7 @@ fn invalidation_spares_a_newer_description() {
     assert_eq!(found(&router, "b"), None);
 }
 
-/// The model: a list, searched from end to end.
+/// The reference model: a list with linear search.
 #[derive(Default)]
 struct Naive(Vec<Region>);
 
@@ -220,7 +220,7 @@ impl Naive {
     }
 }
 
-/// Keys in the order of the numbers: few short ones, then many that differ only behind a long start.
+/// Maps numbers to keys in the same order: a few short keys, then many with a long common prefix.
 fn spelled(number: u8) -> Bytes {
     match number {
         0..4 => Bytes::from(vec![number; usize::from(number)]),
@@ -268,7 +268,8 @@ proptest! {
         }
     }
 
-    /// Whatever the stores say, the target is a voter of the region and the walk never gets stuck.
+    /// For any sequence of hints, the target is a voter of the region and the rotation never gets
+    /// stuck.
     #[test]
     fn any_voter_is_asked_again_and_again(
         steps in prop::collection::vec((0u64..4, 0u64..5, any::<bool>()), 1..60)

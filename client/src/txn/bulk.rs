@@ -11,16 +11,16 @@ use crate::{
     scan::{PAGE_BYTES, check_range, next_page},
 };
 
-/// More than a mutation takes beside its key and value.
+/// An upper bound on a mutation's encoded size, excluding its key and value.
 const OVERHEAD: usize = 32;
 
-/// A scan at a timestamp, on its way.
+/// The state of a paged snapshot scan.
 pub(crate) struct SnapshotPaging {
     at: Tso,
-    /// None at the end.
+    /// `None` at the end of the scan.
     cursor: Option<Bytes>,
     end: Bytes,
-    /// Pairs of the next page, at most.
+    /// Maximum pairs in the next page.
     most: usize,
     pub(crate) page_bytes: usize,
 }
@@ -46,11 +46,11 @@ impl SnapshotPaging {
 }
 
 impl Client {
-    /// Sets transactional keys, which do not expire. Not atomic: it takes as many transactions as lets each
-    /// commit in one phase where `records` are sorted.
+    /// Writes transactional keys, which do not expire. It is not atomic: the records are split into
+    /// transactions small enough for one-phase commit (1PC), provided that `records` is sorted.
     ///
     /// # Errors
-    /// As [`Client::transaction`]; some of the keys may be set.
+    /// As [`Client::transaction`]. Some of the keys may have been written.
     pub async fn load_transactional(&self, mut records: &[BulkRecord]) -> TxnResult<()> {
         while !records.is_empty() {
             let mut bytes = 0;
@@ -58,7 +58,8 @@ impl Client {
                 bytes += record.size() + OVERHEAD;
                 bytes <= PART_BYTES
             });
-            // Other clients may store the empty key. It goes alone, so that it is nobody's primary.
+            // Other clients may store the empty key. Write it alone, so that it is not another
+            // key's primary.
             let count = if records[0].key.is_empty() { 1 } else { fitting.count().max(1) };
             let (part, rest) = records.split_at(count);
             let put = |txn: Transaction| async move {

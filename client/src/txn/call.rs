@@ -1,4 +1,4 @@
-//! Transactional requests and their answers, one type each, sent as any other request is.
+//! Typed transactional requests and responses, sent through the ordinary retry loop.
 
 use bytes::Bytes;
 use quorate_proto::{
@@ -19,14 +19,15 @@ use crate::{
     execute::{Exchange, OperationKind, RegionLookup, RetryState},
 };
 
-/// A request of one kind.
+/// A transactional request with its response type.
 pub(super) trait TxnCall: Sized {
     type Response;
-    /// As it is sent. What the request's own context says of locks stays.
+    /// Builds the command with the routing fields of `context`. The lock fields of the request's
+    /// own context are kept.
     fn command(self, context: Context) -> Command;
     fn response(wire: Wire) -> Option<Self::Response>;
 
-    /// The answer to it.
+    /// Extracts this request's response, or fails if the response has another type.
     fn answer(attempt: &RetryState, answer: StoreResponse) -> Result<Self::Response> {
         match answer {
             StoreResponse::Transactional(wire) => {
@@ -80,21 +81,22 @@ calls! {
     ResolveLock: ResolveLockRequest -> ResolveLockResponse,
 }
 
-/// What a region had to say.
+/// The result of a transactional request to one region.
 pub(super) enum RegionAnswer<R> {
-    /// The answer, and the end of the region as a plain key; empty for the last one.
+    /// The response, and the region's end as a plain key (empty for the last region).
     Answered(R, Bytes),
-    /// The answer would be too large, in the store's words.
+    /// The response would be too large. Holds the store's message.
     TooLarge(String),
 }
 
 impl Inner {
-    /// An operation of a transaction that begins now.
+    /// Returns the retry state for a transactional request that starts now.
     pub(super) fn transactional(&self, operation: &'static str) -> RetryState {
         RetryState::new(operation, OperationKind::Transactional, self.options.deadline)
     }
 
-    /// Asks the region that holds `key`. `make` sees the region's end as a plain key.
+    /// Sends a request to the region that contains `key`. `make` receives the region's end as a
+    /// plain key.
     pub(super) async fn call<C: TxnCall>(
         &self,
         attempt: &mut RetryState,
@@ -119,7 +121,7 @@ impl Inner {
         }
     }
 
-    /// Asks the region that holds `key` about that key alone.
+    /// Sends a single-key request to the region that contains `key`.
     pub(super) async fn call_one<C: TxnCall + Clone + Sync>(
         &self,
         attempt: &mut RetryState,

@@ -1,13 +1,16 @@
-//! How a transaction commits: a plain value that is told every answer and says what comes next.
+//! The commit protocol, as a state machine without IO: it takes responses and returns the next
+//! step.
 //!
-//! - All keys in one part: **one phase**. The request that brings them commits them.
-//! - A few small keys in several regions: **async commit**. The transaction is committed once all of its
-//!   locks exist; they are made commits behind the caller's back.
-//! - Everything else: **two phases**. First all locks, then the commit of the primary, which decides.
+//! - If all keys fit in one request, it uses **one-phase commit** (1PC): the prewrite commits them.
+//! - For a few small keys in several regions, it uses **async commit**: the transaction is
+//!   committed once all its locks exist, and the locks are resolved in the background.
+//! - Otherwise it uses **two-phase commit** (2PC): it prewrites all keys, then commits the primary,
+//!   which is the commit point.
 //!
-//! In the first two ways a request that is lost may have committed the transaction, in the third only
-//! the last one may. Then the primary is asked what became of it, which ends it if nothing did
-//! ([`CommitStep::Settle`]), so that a failure is a failure for good.
+//! With 1PC and async commit, any prewrite whose response is lost may have committed the
+//! transaction. With 2PC, only the commit of the primary may have. In those cases the client checks
+//! the primary's status, which rolls the transaction back unless it has committed
+//! ([`CommitStep::Settle`]). A reported failure is therefore final.
 
 use std::collections::BTreeSet;
 
@@ -26,9 +29,9 @@ use super::{
 };
 use crate::Error;
 
-/// Most keys of an async commit: the lock of the primary lists them all.
+/// Maximum keys in an async commit. The primary lock lists them all.
 const ASYNC_KEYS: usize = 256;
-/// Most bytes of those keys.
+/// Maximum total bytes of the keys in an async commit.
 const ASYNC_BYTES: usize = 4 * 1024;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,48 +41,48 @@ enum CommitProtocol {
     TwoPhases,
 }
 
-/// What comes next.
+/// The next step of a commit.
 #[derive(Debug)]
 pub(super) enum CommitStep {
-    /// Take a timestamp, commit the primary at it, and tell [`Committer::primary`].
+    /// Get a commit timestamp, commit the primary, and pass the result to [`Committer::primary`].
     CommitPrimary,
-    /// Find out what became of the transaction, and tell [`Committer::settled`].
+    /// Determine the transaction's outcome, and pass it to [`Committer::settled`].
     Settle,
-    /// It is committed.
+    /// The transaction is committed.
     Committed {
         at: Tso,
-        /// Its locks are still there.
+        /// True if its locks remain to be resolved.
         locked: bool,
     },
-    /// It is not, and never will be, unless the error says that nobody knows.
+    /// The transaction will never commit, unless the error is `Undetermined`.
     Failed(TxnError),
 }
 
-/// See the module.
+/// The state machine of one transaction's commit.
 #[derive(Debug)]
 pub(super) struct Committer {
     start: Tso,
     primary: Bytes,
-    /// Keys that were locked before, as of the start.
+    /// Keys that were locked pessimistically, at the start timestamp.
     held: BTreeSet<Bytes>,
     keys: usize,
     way: CommitProtocol,
-    /// The earliest that its locks let it commit at.
+    /// The earliest commit timestamp that its locks allow.
     least: Tso,
     /// See [`Committer::offer`].
     offered: Option<Tso>,
     committed: Option<Tso>,
-    /// A request that may have committed it was lost.
+    /// True if a request that may have committed the transaction got no response.
     open: bool,
-    /// Some of its keys may be locked.
+    /// True if some of its keys may be locked.
     locked: bool,
-    /// Transactions whose locks it has met before.
+    /// Start timestamps of the transactions whose locks it has already encountered.
     met: BTreeSet<u64>,
     failure: Option<TxnError>,
 }
 
 impl Committer {
-    /// Of a transaction whose keys lie in so many parts. The first one decides.
+    /// Creates a committer for mutations that span `parts` requests. The first key is the primary.
     pub(super) fn new(start: Tso, mutations: &[Mutation], parts: usize) -> Self {
         let bytes: usize = mutations.iter().map(|mutation| mutation.key.len()).sum();
         let way = match parts {
@@ -103,32 +106,33 @@ impl Committer {
         }
     }
 
-    /// Of one that has locked these keys before. `primary` is what it named then.
+    /// Records the pessimistic locks that the transaction holds, and the primary that they name.
     pub(super) fn after(self, primary: Bytes, held: BTreeSet<Bytes>) -> Self {
         Self { primary, locked: !held.is_empty(), held, ..self }
     }
 
-    /// True where a store may take a timestamp of the client's.
+    /// Returns true if the store can use a commit timestamp that the client proposes.
     pub(super) fn wants_offer(&self) -> bool {
         self.way == CommitProtocol::OnePhase && self.held.is_empty()
     }
 
-    /// It commits at this timestamp, unless its keys were read later: then the store asks for another.
-    /// Here the question is shared with all that begin; at the store it would be a round trip of its own.
+    /// Proposes a commit timestamp for 1PC. The store fetches another only if the keys were read at
+    /// a later one. The client batches its TSO requests, whereas the store would need an extra
+    /// round trip.
     pub(super) fn offer(&mut self, at: Tso) {
         self.offered = Some(at);
     }
 
-    /// The request that locks some of its keys, in the way the transaction goes.
+    /// Builds the prewrite request for `mutations`, a subset of `all`, under the current protocol.
     pub(super) fn prewrite(&self, mutations: &[Mutation], all: &[Mutation]) -> PrewriteRequest {
         let primary = &self.primary;
-        // The list is kept with the lock of the primary.
+        // Only the primary lock lists the secondaries.
         let lists =
             self.way == CommitProtocol::Async && mutations.iter().any(|one| one.key == *primary);
         let secondaries = all.iter().filter(|one| lists && one.key != *primary);
         let mut mutations = mutations.to_vec();
         for one in mutations.iter_mut().filter(|one| self.held.contains(&one.key)) {
-            // Of a key that is locked, a store only checks what is claimed.
+            // For a pessimistically locked key, the store checks only explicit assertions.
             if one.op() == Op::Insert {
                 one.set_assertion(Assertion::NotExist);
             }
@@ -151,7 +155,7 @@ impl Committer {
             min_commit_ts: self.offered.unwrap_or(self.start.next()).0,
             use_async_commit: self.way == CommitProtocol::Async,
             secondaries: secondaries.map(|one| one.key.clone()).collect(),
-            // Its region may have been split since.
+            // The region may have split since the protocol was chosen.
             try_one_pc: self.way == CommitProtocol::OnePhase && mutations.len() == all.len(),
             assertion_level: level.into(),
             mutations,
@@ -159,15 +163,15 @@ impl Committer {
         }
     }
 
-    /// The answer to a prewrite of so many keys. Returns the locks of others that were in the way: once
-    /// they are gone the same keys have to be prewritten again.
+    /// Handles the result of prewriting `keys` keys. Returns the conflicting locks of other
+    /// transactions. After those are resolved, the same keys must be prewritten again.
     pub(super) fn prewritten(
         &mut self,
         keys: usize,
         open: bool,
         answer: Result<PrewriteResponse, Error>,
     ) -> Vec<LockInfo> {
-        // In two phases it can only have locked.
+        // With 2PC, a lost prewrite can leave locks but cannot commit.
         self.open |= open && self.way != CommitProtocol::TwoPhases;
         self.locked |= open;
         let answer = match answer {
@@ -195,7 +199,7 @@ impl Committer {
                 self.committed = Some(Tso(answer.one_pc_commit_ts));
             }
             CommitProtocol::Async if answer.min_commit_ts > 0 => {}
-            // These locks are for two phases, so the others do not commit the transaction either.
+            // The store fell back to 2PC for these locks, so the whole transaction must use 2PC.
             CommitProtocol::OnePhase | CommitProtocol::Async | CommitProtocol::TwoPhases => {
                 self.way = CommitProtocol::TwoPhases
             }
@@ -203,8 +207,9 @@ impl Committer {
         Vec::new()
     }
 
-    /// These locks were in the way of a round of prewrites. No detector sees such waits, so whoever holds
-    /// keys waits only for older commits; for others once, which ends them if their client is gone.
+    /// Handles the conflicting locks of a round of prewrites. The deadlock detector does not see
+    /// these waits, so a transaction that holds locks keeps waiting only for older committing
+    /// transactions. For any other it waits once, which rolls that one back if its client has died.
     pub(super) fn meet(&mut self, locks: &[LockInfo]) {
         let may_wait_for_us = |lock: &&LockInfo| {
             self.locked
@@ -217,22 +222,22 @@ impl Committer {
         self.met.extend(locks.iter().map(|lock| lock.lock_version));
     }
 
-    /// Gives up. The first reason counts.
+    /// Marks the commit as failed. Only the first reason is kept.
     pub(super) fn fail(&mut self, reason: TxnError) {
         self.failure.get_or_insert(reason);
     }
 
-    /// True once nothing more is to be prewritten.
+    /// Returns true if the commit has failed, so that prewriting must stop.
     pub(super) fn has_failed(&self) -> bool {
         self.failure.is_some()
     }
 
-    /// Whether a transaction that failed may have left locks.
+    /// Returns true if the transaction may have left locks.
     pub(super) fn has_locked(&self) -> bool {
         self.locked
     }
 
-    /// After the last answer to a prewrite.
+    /// Returns the step that follows the last prewrite response.
     pub(super) fn next(&mut self) -> CommitStep {
         if let Some(at) = self.committed {
             return CommitStep::Committed { at, locked: false };
@@ -245,14 +250,14 @@ impl Committer {
             }
             (None, CommitProtocol::Async) => CommitStep::Committed { at: self.least, locked: true },
             (None, CommitProtocol::OnePhase | CommitProtocol::TwoPhases) => {
-                // Repeated prewrites were answered: no lost one matters any more.
+                // All retried prewrites succeeded, so the lost responses no longer matter.
                 self.open = false;
                 CommitStep::CommitPrimary
             }
         }
     }
 
-    /// The answer to the commit of the primary at `at`.
+    /// Handles the result of committing the primary at `at`.
     pub(super) fn primary(
         &mut self,
         at: Tso,
@@ -262,15 +267,16 @@ impl Committer {
         self.open = open && answer.is_err();
         match answer {
             Ok(CommitResponse { error: None, commit_version, .. }) => {
-                // An earlier attempt may have done it, at another time.
+                // An earlier attempt may have committed it at another timestamp.
                 let at = if commit_version > 0 { Tso(commit_version) } else { at };
                 CommitStep::Committed { at, locked: true }
             }
-            // Somebody has read its keys at a later time.
+            // A reader has pushed the lock's `min_commit_ts` past this timestamp.
             Ok(CommitResponse {
                 error: Some(KeyError { commit_ts_expired: Some(_), .. }), ..
             }) => CommitStep::CommitPrimary,
-            // Too old for the store to know: the attempt that was lost may have committed it.
+            // The transaction is too old for the store to check, and the lost attempt may have
+            // committed it.
             Ok(CommitResponse { error: Some(error), .. }) if open && !error.abort.is_empty() => {
                 self.fail(refused("commit", error));
                 CommitStep::Settle
@@ -286,7 +292,7 @@ impl Committer {
         }
     }
 
-    /// What became of it, where that could be found out in time.
+    /// Handles the transaction's outcome, or the failure to determine it in time.
     pub(super) fn settled(&mut self, fate: Result<TxnOutcome, TxnError>) -> CommitStep {
         let cause = match (fate, self.failure.take()) {
             (Ok(TxnOutcome::Committed(at)), _) => {
@@ -300,10 +306,10 @@ impl Committer {
             }
             (Ok(TxnOutcome::RolledBack), Some(reason)) => return CommitStep::Failed(reason),
             (Ok(TxnOutcome::RolledBack), None) => {
-                let reason = "its outcome was lost".to_owned();
+                let reason = "the response to its commit was lost".to_owned();
                 return CommitStep::Failed(TxnError::RolledBack { reason });
             }
-            (Ok(TxnOutcome::Alive { .. }), _) => "its locks are still there".to_owned(),
+            (Ok(TxnOutcome::Alive { .. }), _) => "it still holds its locks".to_owned(),
             (Err(error), _) => error.to_string(),
         };
         let start = crate::Timestamp::from_u64(self.start.0);

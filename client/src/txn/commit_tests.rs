@@ -1,4 +1,4 @@
-//! Commits told as scripts of answers, lost and late ones among them.
+//! Tests of the commit state machine with scripted responses, including lost and late ones.
 
 use bytes::Bytes;
 use quorate_proto::wire::kvrpcpb::{CommitTsExpired, Op, TxnLockNotFound, WriteConflict};
@@ -33,7 +33,7 @@ fn conflict() -> KeyError {
 }
 
 fn silence() -> Error {
-    let last = "no answer".to_owned();
+    let last = "no response".to_owned();
     Error::Timeout { operation: "commit", after: std::time::Duration::from_secs(1), last }
 }
 
@@ -77,7 +77,7 @@ fn a_split_on_the_way_makes_two_phases_of_one() {
     let (all, mut commit) = (puts(3), begun(3, 1));
     let request = commit.prewrite(&all[..2], &all);
     assert!(!request.try_one_pc && !request.use_async_commit);
-    // The first attempt, of all keys, was lost: it may have committed, and its primary will say so.
+    // The first attempt, with all keys, was lost. If it committed, the primary reports that.
     commit.prewritten(2, true, answer(0, 0));
     commit.prewritten(1, false, answer(0, 0));
     assert!(matches!(commit.next(), CommitStep::CommitPrimary));
@@ -94,7 +94,7 @@ fn few_keys_in_several_regions_commit_with_their_locks() {
     assert!(second.secondaries.is_empty() && second.primary_lock == key(0));
     commit.prewritten(2, false, answer(140, 0));
     commit.prewritten(1, false, answer(130, 0));
-    assert_eq!(committed(&commit.next()), Some((140, true)), "the latest of them");
+    assert_eq!(committed(&commit.next()), Some((140, true)), "the largest min_commit_ts");
 }
 
 #[test]
@@ -204,7 +204,7 @@ fn of_two_commits_that_hold_keys_of_each_other_the_older_gives_up() {
         commit.prewritten(1, false, Ok(PrewriteResponse::default()));
         let locks = [LockInfo { lock_version: other, ..LockInfo::default() }];
         commit.meet(&locks);
-        assert!(!commit.has_failed(), "its client may be gone");
+        assert!(!commit.has_failed(), "the other client may have died");
         commit.meet(&locks);
         assert_eq!(commit.has_failed(), gives_up);
     }

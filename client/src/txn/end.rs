@@ -1,4 +1,4 @@
-//! What is done from outside of any transaction: ending those whose time is over, and removing ranges.
+//! Maintenance outside any transaction: resolving abandoned transactions and destroying ranges.
 
 use bytes::Bytes;
 use futures::{StreamExt, future::BoxFuture, stream};
@@ -16,9 +16,9 @@ use crate::{
     scan::{after, check_range, lower_end},
 };
 
-/// Transactions that are ended concurrently, so that their writes share log entries and syncs.
+/// Number of transactions resolved concurrently, so that their writes share log entries and fsyncs.
 const CONCURRENCY: usize = 128;
-/// Locks that are scanned at a time in search of those of one transaction.
+/// Page size when scanning for the locks of one transaction.
 const PAGE: usize = 4_096;
 
 /// The result of [`Client::resolve_transaction`].
@@ -32,11 +32,12 @@ pub struct ResolvedTransaction {
 }
 
 impl Client {
-    /// Removes all versions and locks of the transactional keys in `[start, end)`, region by region. An
-    /// empty `end` has no bound. **No transaction**: only for ranges that nobody uses any more.
+    /// Removes all versions and locks of the transactional keys in `[start, end)`, region by
+    /// region. An empty `end` is unbounded. This is **not transactional**, so use it only on ranges
+    /// that are no longer in use.
     ///
     /// # Errors
-    /// As [`Client::get`]. A part may be gone; it can be called again.
+    /// As [`Client::get`]. Part of the range may have been removed. The call can be repeated.
     pub async fn destroy_txn_range(
         &self,
         start: impl Into<Bytes>,
@@ -65,13 +66,13 @@ impl Client {
         }
     }
 
-    /// Brings the transactions to their end that have these locks, whoever may still be at work on them, and
-    /// releases the locks. For stores, once nobody may read any more what was there before them.
+    /// Resolves the transactions that hold `locks` and releases those locks, even if their clients
+    /// are still alive. Stores call this for locks older than the GC safe point.
     ///
     /// # Errors
-    /// As [`Client::get`]. What is left can be tried again.
+    /// As [`Client::get`]. The call can be repeated for the remaining locks.
     pub async fn end_transactions(&self, locks: Vec<LockInfo>) -> TxnResult<()> {
-        // At the end of time every lock has expired.
+        // At `Tso::MAX`, every lock has expired.
         let ending: Vec<_> =
             by_transaction(locks).map(|locks| self.end_transaction(locks, Tso::MAX)).collect();
         // A failure of one transaction must not hold up the others.
@@ -80,14 +81,14 @@ impl Client {
     }
 
     /// Ends the transaction that holds `lock` and releases all of its locks. Its primary decides: a
-    /// committed transaction is completed, any other is rolled back. With `force`, a transaction whose
-    /// TTL has not expired is ended too, and its client's commit fails.
+    /// committed transaction is completed, any other is rolled back. With `force`, a transaction
+    /// whose TTL has not expired is ended too, and its client's commit fails.
     ///
     /// It scans the locks of all keys.
     ///
     /// # Errors
-    /// [`TxnError::Blocked`](super::TxnError::Blocked) if the transaction is alive and `force` is not set.
-    /// Otherwise as [`Client::get`]; the call can be repeated.
+    /// [`TxnError::Blocked`](super::TxnError::Blocked) if the transaction is alive and `force` is
+    /// not set. Otherwise as [`Client::get`]; the call can be repeated.
     pub async fn resolve_transaction(
         &self,
         lock: &TxnLock,

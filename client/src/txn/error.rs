@@ -1,4 +1,4 @@
-//! Why a transaction did not go on, and what that means for it.
+//! Transaction errors and their conversion from the protocol's `KeyError`.
 
 use std::{error::Error as StdError, sync::Arc};
 
@@ -8,18 +8,18 @@ use thiserror::Error as ThisError;
 
 use crate::{Error, Timestamp};
 
-/// Why a transaction failed. Unless [`TxnError::is_undetermined`] says otherwise, nothing of it is
-/// applied, or ever will be.
+/// The error of a transaction. Unless [`TxnError::is_undetermined`] is true, none of its writes
+/// were or will be applied.
 #[derive(Clone, Debug, ThisError)]
 #[non_exhaustive]
 pub enum TxnError {
-    /// Another transaction has committed a change of the same key since this one began.
+    /// A write conflict: another transaction committed a write to the key after this one began.
     #[error("{} was changed since the transaction began; run it again", display(key))]
     Conflict {
         /// The key.
         key: Bytes,
     },
-    /// Another transaction that has not ended holds the key.
+    /// Another running transaction holds a lock on the key.
     #[error(
         "{} is held by the transaction that began at {}, which has not ended; run this one again, or see \
          `quorate txn locks` and `quorate txn resolve`",
@@ -28,62 +28,65 @@ pub enum TxnError {
     Blocked {
         /// The key.
         key: Bytes,
-        /// The start of the transaction that holds it.
+        /// The start timestamp of the transaction that holds the lock.
         by: Timestamp,
     },
-    /// Another transaction holds the key, and waits for one that this transaction holds.
-    #[error("deadlock: whoever holds {} waits for this transaction; run it again", display(key))]
+    /// Another transaction holds the key's lock, and waits for a lock that this transaction holds.
+    #[error(
+        "deadlock: the holder of the lock on {} is waiting for this transaction; run it again",
+        display(key)
+    )]
     Deadlock {
         /// The key.
         key: Bytes,
     },
-    /// [`Transaction::insert`](crate::Transaction::insert) of a key that has a value.
+    /// [`Transaction::insert`](crate::Transaction::insert) was called for a key that exists.
     #[error("{} has a value already", display(key))]
     AlreadyExists {
         /// The key.
         key: Bytes,
     },
-    /// Others took the transaction for one whose client is gone, and ended it.
-    #[error("rolled back by others: {reason}; run it again")]
+    /// Another client rolled the transaction back, because it appeared to be abandoned.
+    #[error("rolled back by another client: {reason}; run it again")]
     RolledBack {
-        /// In words.
+        /// A description of the cause.
         reason: String,
     },
-    /// The transaction was being committed when the stores fell silent: it is committed as a whole, or
-    /// not at all, and nobody can say which.
+    /// The stores stopped responding during the commit, so the outcome is unknown. The transaction
+    /// is still atomic: all or none of its writes are applied.
     #[error(
-        "nobody can say whether the transaction that began at {} is committed ({cause}); \
-         read what it wrote to find out",
+        "outcome unknown, the transaction that began at {} may have committed ({cause}); \
+         read its keys to find out",
         start.as_u64()
     )]
     Undetermined {
-        /// Where it began.
+        /// The transaction's start timestamp.
         start: Timestamp,
-        /// What was lost.
+        /// The failure, such as a lost connection or a timeout.
         cause: String,
     },
-    /// It was committed or rolled back before.
+    /// The transaction has already been committed or rolled back.
     #[error("the transaction has ended; begin another one")]
     Ended,
-    /// The caller's own reason, from [`TxnError::stop`].
+    /// The application aborted the transaction with [`TxnError::stop`].
     #[error("{0}")]
     Stopped(Arc<dyn StdError + Send + Sync>),
-    /// The cluster did not do what was asked, as with any operation.
+    /// A request to the cluster failed.
     #[error(transparent)]
     Failed(#[from] Error),
 }
 
-/// The result of what a transaction does.
+/// The result of a transactional operation.
 pub type TxnResult<T, E = TxnError> = std::result::Result<T, E>;
 
 impl TxnError {
-    /// For the body of [`Client::transaction`](crate::Client::transaction): ends it without a commit, for
-    /// a reason of the caller's own, in words or as an error.
+    /// Creates an error with which the body of [`Client::transaction`](crate::Client::transaction)
+    /// aborts without committing. `reason` is a message or an error.
     pub fn stop(reason: impl Into<Box<dyn StdError + Send + Sync>>) -> Self {
         Self::Stopped(Arc::from(reason.into()))
     }
 
-    /// True where the transaction may be committed all the same.
+    /// Returns true if the transaction may have committed despite the error.
     pub fn is_undetermined(&self) -> bool {
         match self {
             Self::Undetermined { .. } => true,
@@ -94,12 +97,13 @@ impl TxnError {
             | Self::RolledBack { .. }
             | Self::Ended
             | Self::Stopped(_)
-            // What a commit makes of these is a variant of its own.
+            // A commit with an unknown outcome returns `Undetermined`, never `Failed`.
             | Self::Failed(_) => false,
         }
     }
 
-    /// True where nothing is applied and the same transaction may succeed from its beginning.
+    /// Returns true if nothing was applied and the transaction may succeed if run again from the
+    /// start.
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Conflict { .. }
@@ -115,7 +119,7 @@ impl TxnError {
     }
 }
 
-/// What the refusal of a key means for the transaction that asked. Locks are dealt with before.
+/// Converts a `KeyError` to a transaction error. Callers try to resolve lock conflicts first.
 pub(super) fn refused(operation: &'static str, error: kvrpcpb::KeyError) -> TxnError {
     use kvrpcpb::write_conflict::Reason;
     if let Some(conflict) = error.conflict {
@@ -132,7 +136,7 @@ pub(super) fn refused(operation: &'static str, error: kvrpcpb::KeyError) -> TxnE
     if let Some(exists) = error.already_exist {
         return TxnError::AlreadyExists { key: exists.key };
     }
-    // The only thing that is asserted: a key that was inserted and deleted again was not there.
+    // The only assertion that the SDK sends is that an inserted key did not exist.
     if let Some(failed) = error.assertion_failed {
         return TxnError::AlreadyExists { key: failed.key };
     }
@@ -147,14 +151,14 @@ pub(super) fn refused(operation: &'static str, error: kvrpcpb::KeyError) -> TxnE
     }
     let reason = [error.abort, error.retryable].into_iter().find(|words| !words.is_empty());
     let reason = reason.unwrap_or_else(|| "the store gave no reason".to_owned());
-    // As TiKV says it.
+    // This is TiKV's wording.
     if reason.starts_with("pessimistic lock not found") {
         return TxnError::RolledBack { reason };
     }
     Error::Refused { operation, reason }.into()
 }
 
-/// Who is in the way.
+/// Returns the error for being blocked by `lock`.
 pub(super) fn blocked(lock: &kvrpcpb::LockInfo) -> TxnError {
     TxnError::Blocked { key: lock.key.clone(), by: Timestamp::from_u64(lock.lock_version) }
 }

@@ -1,4 +1,5 @@
-//! Carries out what [`Committer`] decides. What is rare is boxed: every commit would copy its state.
+//! Executes the steps that [`Committer`] returns. Rare paths are boxed to keep the commit future
+//! small.
 
 use std::{
     collections::BTreeSet,
@@ -28,37 +29,38 @@ use crate::{
     parts::{PART_BYTES, PartShape, WRITE_ITEMS},
 };
 
-/// How long locks outlive the last sign of their client. As TiKV's clients have it.
+/// How long locks outlive their client's last heartbeat. TiKV's clients use the same value.
 const LIFE: Duration = Duration::from_secs(3);
-/// How often such a sign is given.
+/// Interval between transaction heartbeats.
 pub(super) const SIGN: Duration = Duration::from_secs(1);
 
 /// A transaction that is being committed.
 pub(super) struct Finish {
     pub(super) client: Client,
     pub(super) beginning: Beginning,
-    /// The key that decides. It is among the mutations.
+    /// The primary key, which is one of the mutations.
     pub(super) primary: Bytes,
-    /// Keys that it has locked before, or has tried to.
+    /// Keys that the transaction has locked pessimistically, or has tried to.
     pub(super) held: BTreeSet<Bytes>,
-    /// At least one, in the order of their keys.
+    /// Not empty, and sorted by key.
     pub(super) mutations: Vec<Mutation>,
-    /// A timestamp of its own that is offered instead of a fresh one.
+    /// A reserved timestamp to propose for 1PC instead of fetching a new one.
     pub(super) offer: Option<Tso>,
 }
 
-/// How it ended, and whether locks are left that have to follow.
+/// The result of a commit, and whether locks remain to be resolved.
 struct CommitEnd {
     result: TxnResult<Tso>,
     locked: bool,
 }
 
-/// Milliseconds from the start of a transaction to the end of its locks, if it began `at`.
+/// Returns the lock TTL in milliseconds, counted from the start of a transaction that began at
+/// `at`.
 pub(super) fn life(at: Instant) -> u64 {
     (at.elapsed() + LIFE).as_millis() as u64
 }
 
-/// Tells the primary of a transaction that its client is there.
+/// Extends the TTL of the transaction's primary lock.
 pub(super) async fn heartbeat(client: &Client, start: Tso, at: Instant, primary: &Bytes) {
     let request = TxnHeartBeatRequest {
         primary_lock: primary.clone(),
@@ -67,9 +69,9 @@ pub(super) async fn heartbeat(client: &Client, start: Tso, at: Instant, primary:
         context: None,
     };
     let mut attempt = client.inner.transactional("heartbeat");
-    // There is no lock yet, or no more. The commit will notice.
+    // The lock may not exist yet, or any more. The commit detects that.
     if let Err(error) = client.inner.call_one(&mut attempt, primary, request).await {
-        debug!(%error, "no heartbeat of a transaction");
+        debug!(%error, "transaction heartbeat failed");
     }
 }
 
@@ -82,14 +84,14 @@ fn bytes(mutation: &Mutation) -> usize {
 }
 
 impl Finish {
-    /// Commits; when.
+    /// Commits the transaction and returns its commit timestamp.
     pub(super) fn run(self) -> BoxFuture<'static, TxnResult<Tso>> {
         Box::pin(async move {
-            // Locks only outlive their first seconds where somebody says that they shall.
+            // Without heartbeats, the locks would expire after a few seconds.
             let ended = tokio::select! {
                 biased;
                 ended = self.steps() => ended,
-                () = self.stay_alive() => unreachable!("it goes on for ever"),
+                () = self.stay_alive() => unreachable!("the heartbeat loop never returns"),
             };
             if ended.locked {
                 self.release(ended.result.as_ref().ok().copied());
@@ -120,7 +122,8 @@ impl Finish {
                     return CommitEnd { result: Ok(at), locked };
                 }
                 CommitStep::Failed(error) => {
-                    // Where nobody knows, the locks may be those of a committed transaction.
+                    // If the outcome is unknown, the transaction may have committed, so do not roll
+                    // back its locks.
                     let locked = commit.has_locked() && !error.is_undetermined();
                     return CommitEnd { result: Err(error), locked };
                 }
@@ -145,10 +148,10 @@ impl Finish {
         commit.primary(at, attempt.open, answer)
     }
 
-    /// Locks all keys, or whatever the first phase comes to.
+    /// Prewrites all keys, resolving conflicting locks, and returns the committer with the results.
     async fn prewrite(&self) -> TxnResult<Committer> {
         let inner = &self.client.inner;
-        // Each lock has a copy of the primary.
+        // Each lock stores a copy of the primary key.
         let most_items = WRITE_ITEMS.min(PART_BYTES / self.primary.len().max(1));
         let mut attempt = self.attempt();
         let shape = PartShape { key, bytes, most_items, make: () };
@@ -212,8 +215,8 @@ impl Finish {
         }
     }
 
-    /// Makes commits of the locks, or removes them, behind the caller's back. Whoever meets one that is
-    /// left does the same.
+    /// Commits the locks at `at`, or rolls them back, in the background. Any lock that remains is
+    /// resolved by the next client that encounters it.
     fn release(self, at: Option<Tso>) {
         let runtime = self.client.inner.stores.directory().runtime().clone();
         runtime.spawn(async move {
@@ -236,7 +239,7 @@ impl Finish {
             let attempt = self.attempt();
             for part in self.client.inner.run_parts(&attempt, self.mutations, &shape).await {
                 if let Err(error) = part.result {
-                    debug!(%error, "locks of a transaction are left");
+                    debug!(%error, "failed to release a transaction's locks");
                 }
             }
         });

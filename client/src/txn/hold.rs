@@ -1,11 +1,13 @@
-//! Locks that a transaction takes ahead of its commit ([`Transaction::get_for_update`]).
+//! Pessimistic locks, which a transaction takes before its commit
+//! ([`Transaction::get_for_update`]).
 //!
-//! Each is as of the transaction's beginning: a key that was changed since is a conflict at once, not at the
-//! end. As long as the transaction has read nothing, though, it may as well begin later. So whoever waits in
-//! line for a key goes on with what the one before has left, and does not fail.
+//! Each lock is taken at the start timestamp, so a key written since then causes a conflict
+//! immediately instead of at commit. However, a transaction that has read nothing yet can move its
+//! start timestamp forward. A transaction that waits for its first lock therefore sees the previous
+//! holder's write instead of failing.
 //!
-//! Locks live for as long as somebody says that they shall: [`TxnShared::stay_alive`] until the commit, then
-//! that does.
+//! Heartbeats keep the locks alive. [`TxnShared::stay_alive`] sends them until the commit takes
+//! over.
 
 use std::{
     collections::BTreeSet,
@@ -29,41 +31,41 @@ use super::{
 };
 use crate::Error;
 
-/// The keys that a transaction has asked for.
+/// The keys that a transaction has locked or tried to lock.
 #[derive(Clone, Debug, Default)]
 pub(super) struct HeldLocks {
-    /// The first one, which decides what becomes of the transaction.
+    /// The first locked key, which is the transaction's primary.
     pub(super) primary: Option<Bytes>,
     pub(super) keys: BTreeSet<Bytes>,
-    /// Somebody says that the transaction lives.
+    /// True once the heartbeat task is running.
     is_alive: bool,
 }
 
-/// When a transaction began.
+/// The start of a transaction.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Beginning {
     pub(super) start: Tso,
-    /// By our own clock, or a little earlier: the life of a lock counts from there.
+    /// The start by the local clock, or slightly earlier. Lock TTLs are measured from it.
     pub(super) at: Instant,
-    /// It has read something, so it cannot begin later any more.
+    /// True once the transaction has read something, after which its start cannot move.
     pub(super) is_fixed: bool,
 }
 
 impl TxnShared {
-    /// Locks a key, and returns its committed value.
+    /// Locks a key and returns its committed value.
     pub(super) fn hold<'a>(
         self: &'a Arc<Self>,
         key: &'a Bytes,
     ) -> BoxFuture<'a, TxnResult<Option<Bytes>>> {
         Box::pin(async move {
-            // One after the other: the first may still move the beginning.
+            // Serialize lock requests, because the first may still move the start timestamp.
             let _turn = self.holding.lock().await;
             let client = &self.client;
             let mut attempt = client.inner.transactional("get_for_update");
             loop {
                 let Beginning { start, at, .. } = *self.beginning.lock();
-                // From here on the commit counts on it, whatever becomes of the request: it fails if the key
-                // was changed. And whoever ends the transaction releases it.
+                // Record the key before sending the request. Whatever the response, the commit then
+                // fails if the key has changed, and ending the transaction releases the lock.
                 let (primary, is_first) = self.with(|pending| {
                     pending.writes.hold(key.clone());
                     pending.held.keys.insert(key.clone());
@@ -94,7 +96,7 @@ impl TxnShared {
                         match was_alive {
                             Ok(true) => {}
                             Ok(false) => self.stay_alive(start, at, primary),
-                            // It has ended meanwhile.
+                            // The transaction ended while the request was in flight.
                             Err(ended) => {
                                 self.let_go(start, [key.clone()]);
                                 return Err(ended);
@@ -121,7 +123,8 @@ impl TxnShared {
         })
     }
 
-    /// Moves the beginning to now. False where the transaction has read something.
+    /// Moves the start to a new timestamp. Returns false if the transaction has already read
+    /// something.
     async fn begin_later(&self) -> TxnResult<bool> {
         let at = Instant::now();
         let start = Tso(self.client.placement().timestamp().await?.as_u64());
@@ -133,7 +136,7 @@ impl TxnShared {
         Ok(moves)
     }
 
-    /// Tells the primary now and then that its client is there, until the transaction ends.
+    /// Spawns a task that sends heartbeats to the primary lock until the transaction ends.
     fn stay_alive(self: &Arc<Self>, start: Tso, at: Instant, primary: Bytes) {
         let transaction: Weak<Self> = Arc::downgrade(self);
         let client = self.client.clone();
@@ -148,8 +151,8 @@ impl TxnShared {
         });
     }
 
-    /// Releases locks behind the caller's back. What is left when that fails, whoever meets it releases once
-    /// its time is over.
+    /// Releases pessimistic locks in the background. If that fails, another client resolves them
+    /// after their TTL expires.
     pub(super) fn let_go(&self, start: Tso, keys: impl IntoIterator<Item = Bytes>) {
         let lock = |key: Bytes| LockInfo {
             primary_lock: key.clone(),
@@ -175,7 +178,7 @@ impl TxnShared {
     }
 }
 
-/// What a store refuses in words, it says of the transaction as a whole.
+/// Converts a store's rejection to `RolledBack`, because it applies to the whole transaction.
 fn over(error: TxnError) -> TxnError {
     match error {
         TxnError::Failed(Error::Refused { reason, .. }) => TxnError::RolledBack { reason },

@@ -1,4 +1,4 @@
-//! What transactions have left, or hold: for people who look for a reason.
+//! Inspection of MVCC versions and locks, for troubleshooting.
 
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::time::Duration;
@@ -16,40 +16,40 @@ use crate::{
     scan::{after, check_range, lower_end},
 };
 
-/// Locks asked for at once.
+/// Maximum locks per scan request.
 const PAGE: usize = 1_024;
 
-/// A value that a key has, or had.
+/// One MVCC version of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct KeyVersion {
-    /// Since when.
+    /// The commit timestamp.
     pub committed: Timestamp,
     /// The value.
     pub value: Bytes,
 }
 
-/// A key that a transaction holds.
+/// A transaction's lock on a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TxnLock {
     /// The key.
     pub key: Bytes,
-    /// What the transaction wants of it: `put`, `delete`, `lock` or `update` (locked ahead of the commit).
+    /// The lock type: `put`, `delete`, `lock`, or `update` for a pessimistic lock.
     pub kind: &'static str,
-    /// The start of the transaction, which names it.
+    /// The start timestamp, which identifies the transaction.
     pub start: Timestamp,
-    /// The key that decides what becomes of the transaction.
+    /// The transaction's primary key.
     pub primary: Bytes,
-    /// How long after its start the transaction is taken for alive.
+    /// The lock's TTL, measured from the start timestamp.
     pub life: Duration,
-    /// Its client has been silent for longer: whoever wants the key ends the transaction.
+    /// True if the TTL has expired, so the next client that needs the key resolves the transaction.
     pub expired: bool,
 }
 
 impl Client {
-    /// The newest `limit` values of a transactional key, the newest first, as far back as versions are
-    /// kept. What lies behind a deletion is not seen: the protocol has no way to ask for it.
+    /// Returns up to `limit` retained versions of a transactional key, newest first. Versions older
+    /// than a deletion are not returned, because the protocol cannot request them.
     ///
     /// # Errors
     /// As [`Client::get`].
@@ -64,13 +64,13 @@ impl Client {
         let mut found = Vec::new();
         let mut at = Tso::MAX;
         while found.len() < limit {
-            // What is locked is not committed, and is shown by `txn_locks`.
+            // Read committed ignores locks, which `txn_locks` shows instead.
             let isolation_level = IsolationLevel::Rc.into();
             let context = Some(TxnContext { isolation_level, ..TxnContext::default() });
             let request = GetRequest { context, key: key.clone(), version: at.0 };
             let answer = self.inner.call_one(&mut attempt, &key, request).await?;
             match answer.error {
-                // What is older has been collected.
+                // Older versions have been garbage-collected.
                 Some(error) if !found.is_empty() && !error.abort.is_empty() => break,
                 Some(error) => return Err(refused("key_versions", *error)),
                 None if answer.not_found => break,
@@ -81,7 +81,7 @@ impl Client {
                 committed: Timestamp::from_u64(committed.0),
                 value: answer.value,
             });
-            // A store that does not say when cannot be asked for what was before.
+            // Without a commit timestamp in the response, the previous version cannot be requested.
             if committed.is_zero() || committed >= at {
                 break;
             }
@@ -90,8 +90,8 @@ impl Client {
         Ok(found)
     }
 
-    /// The first `limit` keys of `[start, end)` that transactions hold at the moment, in order. An empty
-    /// `end` has no bound. Nothing is done about them.
+    /// Returns the first `limit` locks in `[start, end)` in key order, without resolving them. An
+    /// empty `end` is unbounded.
     ///
     /// # Errors
     /// As [`Client::get`].
@@ -105,7 +105,7 @@ impl Client {
         check_range(&start, &end)?;
         let now = Tso(self.placement().timestamp().await?.as_u64());
         let mut locks = self.scan_locks(start, end, limit).await?;
-        // Heartbeats reach the primary alone.
+        // Heartbeats extend only the primary lock, so secondaries take their TTL from it.
         let mut lives = BTreeMap::new();
         for lock in locks.iter_mut().filter(|lock| lock.key != lock.primary_lock) {
             if let Entry::Vacant(life) = lives.entry(lock.lock_version) {

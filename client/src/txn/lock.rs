@@ -1,7 +1,7 @@
-//! What to do about the lock of another transaction. Plain functions.
+//! The rules for resolving another transaction's lock, as pure functions.
 //!
-//! What became of a transaction is decided at its primary: that is asked first. One that commits with
-//! its locks (async commit) is committed once all of them exist, which its secondaries tell.
+//! The primary key determines a transaction's outcome, so it is checked first. An async-commit
+//! transaction is committed once all its locks exist, so its secondaries must be checked too.
 
 use quorate_proto::{
     Tso,
@@ -10,42 +10,43 @@ use quorate_proto::{
 
 use super::error::{TxnError, refused};
 
-/// What became of a transaction.
+/// The status of a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TxnOutcome {
-    /// It committed then.
+    /// Committed at this timestamp.
     Committed(Tso),
-    /// It is rolled back, and stays so.
+    /// Rolled back, which is final.
     RolledBack,
-    /// It is under way.
+    /// Still running.
     Alive {
-        /// It commits later than the caller reads.
+        /// True if its `min_commit_ts` was pushed past the caller's read timestamp.
         pushed: bool,
     },
 }
 
-/// What the answer of a primary means.
+/// The interpretation of a `CheckTxnStatus` response.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum StatusVerdict {
     Known(TxnOutcome),
-    /// Its client is gone, and it may be committed: its secondaries know.
+    /// The async-commit lock has expired, and the secondaries determine whether it committed.
     AskSecondaries(LockInfo),
-    /// Nothing is known of it, and its client is gone: it shall not begin any more.
+    /// The primary has no record and the lock has expired. Write a rollback to block a late
+    /// prewrite.
     Forbid,
 }
 
-/// True where the client of a lock has been silent for too long. At [`Tso::MAX`] every lock has expired.
+/// Returns true if the lock's TTL has expired at `now`. At [`Tso::MAX`], every lock has expired.
 pub(super) fn is_expired(lock: &LockInfo, now: Tso) -> bool {
     now.is_max()
         || Tso(lock.lock_version).physical_ms().saturating_add(lock.lock_ttl) < now.physical_ms()
 }
 
-/// True for a lock that was taken ahead of the commit.
+/// Returns true if the lock is pessimistic.
 pub(super) fn is_pessimistic(lock: &LockInfo) -> bool {
     lock.lock_type() == Op::PessimisticLock
 }
 
-/// Decides by what the primary of the lock `met` answers.
+/// Interprets the `CheckTxnStatus` response from the primary of the lock `met`.
 pub(super) fn judge(
     met: &LockInfo,
     now: Tso,
@@ -54,12 +55,12 @@ pub(super) fn judge(
     if let Some(error) = answer.error {
         let gone = is_expired(met, now);
         if error.txn_not_found.is_some() {
-            // The request that locks the primary may still be on its way.
+            // The request that locks the primary may still be in flight.
             let alive = StatusVerdict::Known(TxnOutcome::Alive { pushed: false });
             return Ok(if gone { StatusVerdict::Forbid } else { alive });
         }
         if error.primary_mismatch.is_some() && is_pessimistic(met) {
-            // The transaction has chosen another primary since: this lock is a leftover.
+            // The transaction has since chosen another primary, so this lock is stale.
             let fate =
                 if gone { TxnOutcome::RolledBack } else { TxnOutcome::Alive { pushed: false } };
             return Ok(StatusVerdict::Known(fate));
@@ -78,8 +79,9 @@ pub(super) fn judge(
     Ok(StatusVerdict::Known(fate))
 }
 
-/// What became of a transaction that commits with its locks, from its primary's lock and what was said
-/// of so many of its secondaries at a time. None: it takes two phases after all, and its primary knows.
+/// Returns the outcome of an async-commit transaction from its primary lock and the responses for
+/// its secondaries, each paired with the number of keys checked. Returns `None` if it fell back to
+/// 2PC, in which case the primary determines the outcome.
 pub(super) fn recover(
     primary: &LockInfo,
     secondaries: &[(usize, CheckSecondaryLocksResponse)],

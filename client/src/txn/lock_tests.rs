@@ -1,11 +1,11 @@
-//! What answers about the transaction of a lock mean.
+//! Tests of the lock resolution rules.
 #![allow(clippy::unwrap_used)]
 
 use quorate_proto::wire::kvrpcpb::{KeyError, PrimaryMismatch, TxnNotFound};
 
 use super::*;
 
-/// A lock of the transaction that began in millisecond 100 and lives for 50.
+/// Returns a lock with a start timestamp of 100 ms and a TTL of 50 ms.
 fn lock(min_commit_ts: u64, use_async_commit: bool) -> LockInfo {
     let lock_version = Tso::of_ms(100).0;
     LockInfo { lock_version, lock_ttl: 50, min_commit_ts, use_async_commit, ..LockInfo::default() }
@@ -78,7 +78,7 @@ fn a_transaction_with_all_its_locks_is_committed_at_the_latest_of_them() {
     assert_eq!(recovered(&[]), committed(5), "the primary is its only key");
     assert_eq!(recovered(&[part(2, &[4, 8], 0), part(1, &[6], 0)]), committed(8));
     assert_eq!(recovered(&[part(2, &[4, 8], 0), part(1, &[], 0)]), Some(TxnOutcome::RolledBack));
-    // Somebody else has released some of them already.
+    // Another client has already resolved some of the locks.
     assert_eq!(recovered(&[part(2, &[4, 8], 0), part(1, &[], 9)]), committed(9));
     assert_eq!(recovered(&[part(2, &[4, 0], 0)]), None, "one of them fell back to two phases");
 }

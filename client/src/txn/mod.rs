@@ -1,15 +1,16 @@
-//! Transactions over any keys of any regions, by TiKV's protocol.
+//! Distributed transactions with snapshot isolation, using TiKV's Percolator protocol.
 //!
-//! A [`Transaction`] reads at the moment of its begin and keeps its writes to itself ([`writes`]).
-//! Its commit locks all their keys and then makes them visible at once ([`commit`] decides, [`finish`]
-//! sends). Whoever meets the lock of another one asks what became of it, and finishes it where its
-//! client is gone ([`lock`] decides, [`resolve`] sends); so nothing depends on clients that live.
-//! A key that many want to change is better locked before it is read ([`hold`]).
+//! A [`Transaction`] reads at its start timestamp and buffers its writes ([`writes`]). Its commit
+//! locks all written keys and then makes the writes visible atomically ([`commit`] is the state
+//! machine, [`finish`] does the IO). A client that encounters another transaction's lock checks
+//! that transaction's status, and resolves it if it is abandoned ([`lock`] has the rules,
+//! [`resolve`] does the IO). Progress therefore does not depend on any client staying alive.
+//! Contended keys can be locked pessimistically ([`hold`]).
 //!
-//! Requests go the way of all others ([`call`]), with one difference: stores tell a repeated one from the
-//! first, so one that was lost is sent again.
+//! Requests use the ordinary retry loop ([`call`]). They are idempotent, so they are always retried
+//! after a lost response.
 //!
-//! Absent on purpose: reads of other replicas than the leader.
+//! Transactions deliberately read only from leaders.
 
 use std::{sync::Arc, time::Instant};
 
@@ -50,23 +51,25 @@ use crate::{
     scan::check_range,
 };
 
-/// A commit whose outcome was lost is asked about for so many deadlines of one operation before it is
-/// called undetermined; a transaction that fails is run again for as long.
+/// The time limit, in multiples of the operation deadline, for determining the outcome of a commit
+/// whose response was lost, and for retrying a failed transaction.
 const PATIENCE: u32 = 3;
-/// A transaction takes so many timestamps behind its start, too. The last one can be offered for its commit,
-/// like any later one: the first would not, since other clients send that without having it.
+/// Number of extra timestamps reserved after the start timestamp. The last can be proposed as the
+/// commit timestamp. `start + 1` cannot, because other clients send that value without owning it.
 const RESERVED: u8 = 2;
-/// Most bytes of keys and values that one transaction may write.
+/// Maximum bytes of keys and values that one transaction may write.
 const MAX_BYTES: usize = 64 * 1024 * 1024;
 
-/// A transaction under snapshot isolation: it sees what was committed before it began and its own writes,
-/// and commits only if nobody else has changed a key that it writes, inserts, deletes or reads for update.
+/// A transaction with snapshot isolation. It sees the data committed before it began, and its own
+/// writes. It commits only if no other transaction has changed a key that it writes, inserts,
+/// deletes or reads for update.
 ///
-/// Cheap to clone; all clones are the same transaction, so several reads may run at once. Its writes stay
-/// with the client until [`Transaction::commit`]; dropped before that, it leaves nothing behind, and its
-/// locks are released.
+/// Cheap to clone; all clones are the same transaction, so reads can run concurrently. Writes are
+/// buffered in the client until [`Transaction::commit`]. Dropping the transaction earlier discards
+/// them and releases its locks.
 ///
-/// Transactional keys and those of [`Client::put`] and its like are apart: neither sees the other.
+/// Transactional keys are separate from raw keys ([`Client::put`] and so on): neither API sees the
+/// other's data.
 #[derive(Clone)]
 pub struct Transaction {
     shared: Arc<TxnShared>,
@@ -76,27 +79,27 @@ struct TxnShared {
     client: Client,
     beginning: Mutex<Beginning>,
     passed: ResolvedLocks,
-    /// Taken by whoever asks for a lock.
+    /// Serializes pessimistic lock requests.
     holding: tokio::sync::Mutex<()>,
-    /// None once it has ended.
+    /// `None` after the transaction has ended.
     open: Mutex<Option<PendingTxn>>,
 }
 
 #[derive(Default)]
 struct PendingTxn {
     writes: WriteBuffer,
-    /// Of all that was ever written, replaced values too.
+    /// Total bytes written, including overwritten values.
     bytes: usize,
     held: HeldLocks,
 }
 
 impl Client {
-    /// Begins a transaction at this moment. [`Client::transaction`] runs one as often as it takes.
+    /// Begins a transaction. Use [`Client::transaction`] for automatic retries.
     ///
     /// # Errors
-    /// [`TxnError::Failed`] where placement gives no timestamp within the deadline.
+    /// [`TxnError::Failed`] if placement returns no timestamp within the deadline.
     pub async fn begin(&self) -> TxnResult<Transaction> {
-        // Taken before the timestamp is: locks may live a little longer, never shorter.
+        // Read the clock first, so that lock TTLs err on the long side.
         let at = Instant::now();
         let start = self.placement().timestamps(1 + RESERVED, self.inner.options.deadline).await?;
         let start = Tso(start.as_u64());
@@ -112,17 +115,18 @@ impl Client {
 }
 
 impl Transaction {
-    /// The moment at which it reads. It also names the transaction, in `quorate txn locks` for one. As long
-    /// as nothing was read, [`Transaction::get_for_update`] may move it on.
+    /// Returns the start timestamp, which is the read snapshot and identifies the transaction, for
+    /// example in `quorate txn locks`. [`Transaction::get_for_update`] may advance it until the
+    /// first read.
     pub fn start(&self) -> Timestamp {
         Timestamp::from_u64(self.shared.beginning.lock().start.0)
     }
 
-    /// The value of `key`, none where there is none.
+    /// Returns the value of `key`, or `None` if it is absent.
     ///
     /// # Errors
-    /// [`TxnError::Blocked`] where another transaction holds the key until the deadline;
-    /// [`TxnError::Failed`] as any read.
+    /// [`TxnError::Blocked`] if another transaction holds the key's lock until the deadline, and
+    /// [`TxnError::Failed`] as for any read.
     pub async fn get(&self, key: impl Into<Bytes>) -> TxnResult<Option<Bytes>> {
         let key = key.into();
         check_key(&key)?;
@@ -132,15 +136,16 @@ impl Transaction {
         self.snapshot().get(&key).await
     }
 
-    /// As [`Self::get`], and locks `key`: until the transaction ends nobody else can change it. Waits for
-    /// whoever has it locked. For keys that many want to change, which costs fewer attempts so, and against
-    /// write skew, where two transactions each read what the other one writes.
+    /// Like [`Self::get`], but also locks `key` pessimistically until the transaction ends, waiting
+    /// for the current holder if necessary. Use it to reduce retries on contended keys, and to
+    /// prevent write skew (two transactions each reading what the other writes).
     ///
-    /// Best called before anything else is read: then waiting for others is no conflict with them.
+    /// Call it before any other read if possible, so that waiting for the lock causes no write
+    /// conflict.
     ///
     /// # Errors
-    /// As [`Self::get`]; [`TxnError::Conflict`] where `key` was changed since the transaction began, and
-    /// [`TxnError::Deadlock`]. Then the transaction cannot commit any more.
+    /// As [`Self::get`]. Also [`TxnError::Conflict`] if `key` was changed after the transaction
+    /// began, and [`TxnError::Deadlock`]; after these, the transaction cannot commit.
     pub async fn get_for_update(&self, key: impl Into<Bytes>) -> TxnResult<Option<Bytes>> {
         let key = key.into();
         check_key(&key)?;
@@ -148,7 +153,7 @@ impl Transaction {
         Ok(self.shared.with(|pending| pending.writes.get(&key))?.unwrap_or(committed))
     }
 
-    /// The first `limit` pairs of `[start, end)`, in order. An empty `end` has no bound.
+    /// Returns the first `limit` pairs of `[start, end)` in key order. An empty `end` is unbounded.
     ///
     /// # Errors
     /// As [`Self::get`].
@@ -172,22 +177,23 @@ impl Transaction {
         Ok(found)
     }
 
-    /// Sets `key` to `value`. Nobody else sees it before the commit.
+    /// Sets `key` to `value`. Other transactions do not see the write before the commit.
     ///
     /// # Errors
-    /// [`TxnError::Failed`] for a key or a value that no store takes, or more than 64 MiB in all;
-    /// [`TxnError::Ended`].
+    /// [`TxnError::Failed`] if the key or value is invalid or the writes exceed 64 MiB in total,
+    /// and [`TxnError::Ended`].
     pub fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> TxnResult<()> {
         let (key, value) = (key.into(), value.into());
         check_pair(&key, &value)?;
         self.write(key.len() + value.len(), |writes| writes.put(key, value))
     }
 
-    /// Sets `key`, which must have no value. Whether it has one is found out by the commit, which then
-    /// fails with [`TxnError::AlreadyExists`].
+    /// Sets `key`, which must not exist. If it does, the commit fails with
+    /// [`TxnError::AlreadyExists`].
     ///
     /// # Errors
-    /// As [`Self::put`]; [`TxnError::AlreadyExists`] where the transaction itself has given it one.
+    /// As [`Self::put`], and [`TxnError::AlreadyExists`] if this transaction has already set the
+    /// key.
     pub fn insert(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> TxnResult<()> {
         let (key, value) = (key.into(), value.into());
         check_pair(&key, &value)?;
@@ -198,7 +204,7 @@ impl Transaction {
         }
     }
 
-    /// Removes `key`, whether it is there or not.
+    /// Deletes `key`. Deleting an absent key succeeds.
     ///
     /// # Errors
     /// As [`Self::put`].
@@ -208,20 +214,22 @@ impl Transaction {
         self.write(key.len(), |writes| writes.delete(key))
     }
 
-    /// Makes all writes visible at once, and durable. Returns when, or the start where it wrote nothing.
+    /// Commits all writes atomically and durably. Returns the commit timestamp, or the start
+    /// timestamp if there were no writes.
     ///
-    /// Where stores fall silent on the way it finds out what became of the transaction, for up to three
-    /// more deadlines ([`ClientOptions::deadline`](crate::ClientOptions::deadline)), before it says that
-    /// nobody knows.
+    /// If responses are lost, it tries to determine the outcome for up to three more deadlines
+    /// ([`ClientOptions::deadline`](crate::ClientOptions::deadline)) before it reports the outcome
+    /// as unknown.
     ///
     /// # Errors
-    /// [`TxnError::Conflict`], [`TxnError::Blocked`], [`TxnError::RolledBack`], [`TxnError::AlreadyExists`],
-    /// [`TxnError::Failed`]: nothing is applied. [`TxnError::Undetermined`]: all or nothing is.
+    /// After [`TxnError::Conflict`], [`TxnError::Blocked`], [`TxnError::RolledBack`],
+    /// [`TxnError::AlreadyExists`] or [`TxnError::Failed`], nothing is applied. After
+    /// [`TxnError::Undetermined`], either all writes or none are applied.
     pub async fn commit(self) -> TxnResult<Timestamp> {
         self.commit_offering(None).await
     }
 
-    /// See [`Finish::offer`].
+    /// Commits, proposing `offer` as the 1PC commit timestamp (see [`Finish::offer`]).
     async fn commit_offering(self, offer: Option<Tso>) -> TxnResult<Timestamp> {
         let pending = self.shared.open.lock().take().ok_or(TxnError::Ended)?;
         let mutations = pending.writes.into_mutations();
@@ -235,10 +243,10 @@ impl Transaction {
         Ok(Timestamp::from_u64(at.0))
     }
 
-    /// Forgets all writes, and releases all locks.
+    /// Discards all writes and releases all locks.
     ///
     /// # Errors
-    /// [`TxnError::Ended`]; it may have been committed.
+    /// [`TxnError::Ended`] if the transaction has already ended, possibly by committing.
     pub fn rollback(self) -> TxnResult<()> {
         let pending = self.shared.open.lock().take().ok_or(TxnError::Ended)?;
         self.shared.let_go(self.shared.beginning.lock().start, pending.held.keys);
@@ -258,7 +266,7 @@ impl Transaction {
                 if pending.bytes + bytes > MAX_BYTES {
                     let limit = MAX_BYTES / 1024 / 1024;
                     return Err(Error::InvalidArgument(format!(
-                        "a transaction writes {limit} MiB at the most; commit a part of it first"
+                        "a transaction can write at most {limit} MiB; split it into smaller ones"
                     )));
                 }
                 pending.bytes += bytes;

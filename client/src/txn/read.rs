@@ -1,4 +1,4 @@
-//! Reads at a timestamp.
+//! MVCC snapshot reads.
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -18,7 +18,7 @@ use crate::{
     scan::{after, lower_end},
 };
 
-/// A moment at which is read.
+/// A read view at one timestamp.
 pub(super) struct TxnSnapshot<'a> {
     pub(super) client: &'a Client,
     pub(super) at: Tso,
@@ -26,7 +26,7 @@ pub(super) struct TxnSnapshot<'a> {
 }
 
 impl TxnSnapshot<'_> {
-    /// The value of a key.
+    /// Returns the value of a key, resolving locks as necessary.
     pub(super) async fn get(&self, key: &Bytes) -> TxnResult<Option<Bytes>> {
         let mut attempt = self.client.inner.transactional("get");
         loop {
@@ -40,7 +40,8 @@ impl TxnSnapshot<'_> {
         }
     }
 
-    /// Pairs of one region from `start` on, and where the next ones begin; none behind the last.
+    /// Returns one page of pairs from the region of `start`, and the start of the next page (`None`
+    /// at the end).
     pub(super) fn page<'a>(
         &'a self,
         start: &'a Bytes,
@@ -90,7 +91,7 @@ impl TxnSnapshot<'_> {
         })
     }
 
-    /// Gets locks out of the way. Other errors are ends.
+    /// Resolves the locks among `errors`. Any other error fails the read.
     async fn pass(
         &self,
         attempt: &mut RetryState,
@@ -103,7 +104,7 @@ impl TxnSnapshot<'_> {
                 None => return Err(refused(attempt.operation, error)),
             }
         }
-        // Boxed: every read would copy its state.
+        // Boxed to keep the future of a read small.
         Box::pin(self.client.clear(attempt, locks, LockResolver::Reader(self.at, self.passed)))
             .await
     }

@@ -1,4 +1,4 @@
-//! Locks of others that are in the way: asks what became of their transactions, and releases them.
+//! Lock resolution: checks the status of conflicting transactions and releases their locks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,24 +30,25 @@ use crate::{
     parts::{PartShape, WRITE_ITEMS},
 };
 
-/// Transactions that a reader remembers to have passed, at the most: each request lists them.
+/// Maximum number of transactions whose locks a reader bypasses. Each request lists them all.
 const MOST_PASSED: usize = 1_024;
 
-/// Transactions whose locks a reader passes, since it knows what became of them.
+/// Transactions whose status a reader knows, so that it can bypass their locks.
 #[derive(Debug, Default)]
 pub(super) struct ResolvedLocks(Mutex<TxnContext>);
 
 impl ResolvedLocks {
-    /// What a read says of locks.
+    /// Returns the request context that lists these transactions.
     pub(super) fn context(&self) -> TxnContext {
         self.0.lock().clone()
     }
 
-    /// Remembers one that a read at `reader` passes. False where it has to wait for it.
+    /// Records a transaction's status for a read at `reader`. Returns false if the read must wait
+    /// for it.
     fn add(&self, start: u64, fate: TxnOutcome, reader: Tso) -> bool {
         let mut context = self.0.lock();
         if context.resolved_locks.len() + context.committed_locks.len() >= MOST_PASSED {
-            // Those that are met again are asked about again.
+            // Reset the lists. A lock that is encountered again is checked again.
             *context = TxnContext::default();
         }
         match fate {
@@ -63,20 +64,21 @@ impl ResolvedLocks {
     }
 }
 
-/// Who meets locks.
+/// The kind of request that encountered a lock.
 #[derive(Clone, Copy)]
 pub(super) enum LockResolver<'a> {
-    /// A read at that time.
+    /// A read at this timestamp.
     Reader(Tso, &'a ResolvedLocks),
-    /// Who wants the keys.
+    /// A prewrite or a pessimistic lock request.
     Writer,
 }
 
 impl Client {
-    /// Gets locks out of the way, or waits a little where one cannot be. Then the caller asks again.
+    /// Resolves `locks`, or backs off if one belongs to a running transaction. The caller then
+    /// retries.
     ///
     /// # Errors
-    /// [`TxnError::Blocked`] where that takes longer than the attempt may.
+    /// [`TxnError::Blocked`] if a lock is still held at the deadline.
     pub(super) fn clear<'a>(
         &'a self,
         attempt: &'a mut RetryState,
@@ -117,7 +119,7 @@ impl Client {
         })
     }
 
-    /// What became of the transaction of a lock. One whose client is gone at `now` is brought to an end.
+    /// Returns the status of the lock's transaction, and resolves it if it has expired at `now`.
     pub(super) async fn fate(
         &self,
         attempt: &mut RetryState,
@@ -127,7 +129,7 @@ impl Client {
     ) -> TxnResult<TxnOutcome> {
         let (mut rollback_if_not_exist, mut force_sync_commit) = (false, false);
         if lock.use_async_commit && lock.key == lock.primary_lock && is_expired(lock, now) {
-            // What the primary would say is known: the others decide.
+            // This is the expired primary of an async commit, so skip straight to the secondaries.
             match self.recover(attempt, lock).await? {
                 Some(fate) => return Ok(fate),
                 None => force_sync_commit = true,
@@ -147,8 +149,9 @@ impl Client {
                 ..CheckTxnStatusRequest::default()
             };
             let answer = self.inner.call_one(attempt, &primary, request).await?;
-            // A faulty client can name a primary whose lock names another key. To end its transaction
-            // anyway, follow the chain; in a cycle, the first key that is reached twice decides.
+            // A faulty client can name a primary whose lock names another key. To end its
+            // transaction anyway, follow the chain; in a cycle, the first key that is reached twice
+            // decides.
             if now.is_max()
                 && !is_pessimistic(lock)
                 && let Some(named) = other_primary(&answer)
@@ -169,8 +172,8 @@ impl Client {
         }
     }
 
-    /// What became of a transaction that commits with its locks, which are released. None: it takes two
-    /// phases after all.
+    /// Determines the outcome of an async-commit transaction and releases its locks. Returns `None`
+    /// if it fell back to 2PC.
     async fn recover(
         &self,
         attempt: &RetryState,
@@ -215,8 +218,8 @@ impl Client {
         Ok(recover(primary, &answers))
     }
 
-    /// Releases locks of one transaction whose fate is known. What is left when that fails, whoever meets
-    /// it next releases.
+    /// Releases the locks of one transaction with a known outcome. If that fails, the next client
+    /// to encounter them releases them.
     pub(super) async fn release(
         &self,
         attempt: &RetryState,
@@ -236,12 +239,13 @@ impl Client {
         };
         for part in self.inner.run_parts(attempt, locks, &shape).await {
             if let Err(error) = part.result {
-                debug!(%error, "locks are left");
+                debug!(%error, "failed to release locks");
             }
         }
     }
 
-    /// What became of a transaction that nobody commits any more, which ends it if nothing did.
+    /// Returns the outcome of this client's abandoned commit, and rolls it back if it has not
+    /// committed.
     pub(super) async fn settle(&self, start: Tso, primary: &Bytes) -> TxnResult<TxnOutcome> {
         let gone = LockInfo {
             primary_lock: primary.clone(),
@@ -254,7 +258,8 @@ impl Client {
         loop {
             let last = match self.fate(&mut attempt, &gone, Tso::ZERO, Tso::MAX).await {
                 Ok(TxnOutcome::RolledBack) => {
-                    // A commit that was collected looks the same. Then its start cannot be read either.
+                    // A garbage-collected commit also looks rolled back. In that case, a read at
+                    // the start timestamp fails.
                     let passed = &ResolvedLocks::default();
                     TxnSnapshot { client: self, at: start, passed }.get(primary).await?;
                     return Ok(TxnOutcome::RolledBack);
@@ -275,7 +280,7 @@ fn other_primary(answer: &CheckTxnStatusResponse) -> Option<Bytes> {
     Some(mismatch.lock_info.as_ref()?.primary_lock.clone())
 }
 
-/// Groups locks that share an outcome: same transaction and primary, the pessimistic ones apart.
+/// Groups locks that share an outcome: by transaction and primary, with pessimistic locks separate.
 pub(super) fn by_transaction(locks: Vec<LockInfo>) -> impl Iterator<Item = Vec<LockInfo>> {
     let mut transactions: BTreeMap<(u64, bool, Bytes), Vec<LockInfo>> = BTreeMap::new();
     for lock in locks {
@@ -295,7 +300,7 @@ fn unlock(locks: &[LockInfo], commit_version: u64, context: Context) -> Command 
             PessimisticRollbackRequest { start_version, for_update_ts, keys, context: None };
         return request.command(context);
     }
-    // Tells the store that the commit was read from the primary, so it accepts any timestamp.
+    // Signals that the commit timestamp came from the primary, so that the store accepts it.
     let committed_locks = Vec::from_iter((commit_version != 0).then_some(start_version));
     let request = ResolveLockRequest {
         context: Some(TxnContext { committed_locks, ..TxnContext::default() }),

@@ -1,4 +1,4 @@
-//! Transactions that are run until they succeed.
+//! The retry loop for whole transactions.
 
 use std::{
     pin::pin,
@@ -15,11 +15,11 @@ use crate::{
 };
 
 impl Client {
-    /// Runs `body` in a transaction and commits it. After a conflict, or another failure that left nothing
-    /// behind and may pass ([`TxnError::is_retryable`]), it begins again from the start, for up to three
-    /// deadlines ([`ClientOptions::deadline`](crate::ClientOptions::deadline)). So `body` may run several
-    /// times, and should do nothing but work with its transaction. The commit takes effect at some moment
-    /// within this call; where `body` only writes, that saves a round trip to placement.
+    /// Runs `body` in a transaction and commits it. After a conflict or another retryable error
+    /// ([`TxnError::is_retryable`]), it runs `body` again in a new transaction, for up to three
+    /// deadlines ([`ClientOptions::deadline`](crate::ClientOptions::deadline)). `body` should
+    /// therefore have no side effects outside its transaction. The commit takes effect at some
+    /// point during this call, which saves a round trip to placement if `body` only writes.
     ///
     /// ```no_run
     /// # async fn example(client: &quorate_client::Client) -> quorate_client::TxnResult<()> {
@@ -39,8 +39,9 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// What `body` returned, or its commit. Where [`TxnError::is_undetermined`] is true the transaction may
-    /// be committed, and was not run again; else nothing of it is applied.
+    /// The error of `body` or of the commit. If [`TxnError::is_undetermined`] is true, the
+    /// transaction may have committed and was not retried. Otherwise none of its writes are
+    /// applied.
     pub async fn transaction<T, F>(&self, body: impl Fn(Transaction) -> F) -> TxnResult<T>
     where
         F: Future<Output = TxnResult<T>>,
@@ -68,13 +69,14 @@ impl Client {
         let transaction = self.begin().await?;
         let reserved = Tso(transaction.start().as_u64() + u64::from(RESERVED));
         let mut body = pin!(body(transaction.clone()));
-        // Whoever waits may do so for another transaction, and would be surprised to commit before that.
+        // A body that suspends may be waiting for another transaction and must commit after it, so
+        // it cannot use the reserved timestamp.
         let (value, offer) = match futures::poll!(&mut body) {
             Poll::Ready(value) => (value?, Some(reserved)),
             Poll::Pending => (body.await?, None),
         };
         match transaction.commit_offering(offer).await {
-            // The body has committed it, or rolled it back, itself.
+            // `Ended` means that the body itself committed or rolled back.
             Ok(_) | Err(TxnError::Ended) => Ok(value),
             Err(error) => Err(error),
         }

@@ -1,4 +1,4 @@
-//! What a transaction has written and nobody else sees yet. A plain value.
+//! The buffer of a transaction's uncommitted writes.
 
 use std::{collections::BTreeMap, ops::Bound};
 
@@ -7,21 +7,21 @@ use quorate_proto::wire::kvrpcpb::{Assertion, Mutation, Op};
 
 use crate::KvPair;
 
-/// What it wants of one key.
+/// The buffered operation on one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum BufferedWrite {
     Put(Bytes),
-    /// There must be no value before.
+    /// A put that requires the key not to exist.
     Insert(Bytes),
     Delete,
-    /// Inserted, and deleted again: there must have been no value all the same.
+    /// Inserted and then deleted. The key must still not exist.
     Absent,
-    /// Nothing, but nobody else may change it either.
+    /// Locked without a write.
     Hold,
 }
 
 impl BufferedWrite {
-    /// What the transaction itself reads; none where that is what is committed.
+    /// Returns the value that the transaction reads, or `None` if it reads the committed value.
     fn seen(&self) -> Option<Option<&Bytes>> {
         match self {
             Self::Put(value) | Self::Insert(value) => Some(Some(value)),
@@ -48,11 +48,11 @@ impl WriteBuffer {
         self.keys.insert(key, write);
     }
 
-    /// False where the transaction itself has given the key a value.
+    /// Buffers an insert. Returns false if the transaction has already set the key.
     pub(super) fn insert(&mut self, key: Bytes, value: Bytes) -> bool {
         let write = match self.keys.get(&key) {
             Some(BufferedWrite::Put(_) | BufferedWrite::Insert(_)) => return false,
-            // Whatever was there, the transaction removes it.
+            // The transaction has deleted any previous value, so no existence check is needed.
             Some(BufferedWrite::Delete) => BufferedWrite::Put(value),
             Some(BufferedWrite::Absent | BufferedWrite::Hold) | None => {
                 BufferedWrite::Insert(value)
@@ -76,13 +76,13 @@ impl WriteBuffer {
         self.keys.entry(key).or_insert(BufferedWrite::Hold);
     }
 
-    /// What the transaction sees of its own; none where it has written nothing there.
+    /// Returns the transaction's own write to `key`, or `None` if it has not written the key.
     pub(super) fn get(&self, key: &Bytes) -> Option<Option<Bytes>> {
         self.keys.get(key)?.seen().map(|value| value.cloned())
     }
 
-    /// What is committed in `[start, end)`, as the transaction sees it with its own writes. An empty
-    /// `end` has no bound.
+    /// Overlays the buffered writes on the committed pairs of `[start, end)`. An empty `end` is
+    /// unbounded.
     pub(super) fn over(&self, committed: Vec<KvPair>, start: &Bytes, end: &Bytes) -> Vec<KvPair> {
         let upper = if end.is_empty() { Bound::Unbounded } else { Bound::Excluded(end) };
         if !end.is_empty() && start >= end {
@@ -103,7 +103,7 @@ impl WriteBuffer {
         pairs.into_iter().collect()
     }
 
-    /// As they are committed, in the order of their keys.
+    /// Converts the writes to mutations in key order.
     pub(super) fn into_mutations(self) -> Vec<Mutation> {
         let mutation = |(key, write)| {
             let (op, value, assertion) = match write {
@@ -141,7 +141,7 @@ mod tests {
         writes
     }
 
-    /// `op key value assertion` of all mutations.
+    /// Formats all mutations as `op key=value assertion`.
     fn committed(steps: &str) -> String {
         let mutations = script(steps).into_mutations();
         let words = mutations.iter().map(|mutation| {

@@ -1,4 +1,4 @@
-//! Refusals, broken connections and lost answers: what is tried again and what is not.
+//! Tests of which requests are retried after region errors, broken connections and lost responses.
 
 use std::time::{Duration, Instant};
 
@@ -50,7 +50,7 @@ async fn an_election_is_waited_for_and_found_soon() {
     world.lead(1, Some(2));
     let late = writer.await.unwrap().unwrap() - elected;
     assert!(late < Duration::from_millis(100), "{late:?} after the election");
-    assert_eq!(world.state().applied, 2, "refusals are no writes");
+    assert_eq!(world.state().applied, 2, "rejected requests are not applied");
 }
 
 #[tokio::test]
@@ -68,9 +68,9 @@ async fn many_operations_wait_for_one_election_together() {
         .collect();
     tokio::time::sleep(Duration::from_millis(400)).await;
     assert_eq!(world.state().applied, 1);
-    // Placement is asked again and again, but by one operation at a time.
+    // Placement is queried repeatedly, but by one operation at a time.
     let asked = world.state().region_questions - asked;
-    assert!((1..200).contains(&asked), "{asked} questions");
+    assert!((1..200).contains(&asked), "{asked} lookups");
     world.lead(1, Some(3));
     for writer in writers {
         writer.await.unwrap().unwrap();
@@ -161,18 +161,18 @@ async fn a_region_that_is_merged_is_waited_for_and_looked_up_again() {
     client.put("z", "1").await.unwrap();
     let merging =
         || error(|e| e.proposal_in_merging_mode = Some(errorpb::ProposalInMergingMode::default()));
-    // Stopped for a while, then gone.
+    // The region is frozen for a while, then merged.
     let leader = client.locate("a").await.unwrap().leader.store;
     world.next(leader.0, (0..6).map(|_| merging()));
     client.put("a", "2").await.unwrap();
-    assert!(world.state().moves[&leader].is_empty(), "all of them were met");
+    assert!(world.state().moves[&leader].is_empty(), "all scripted errors were consumed");
     world.state().merge("m");
     client.put("b", "3").await.unwrap();
     assert_eq!(client.get("a").await.unwrap(), Some(Bytes::from("2")));
     assert_eq!(client.get("z").await.unwrap(), Some(Bytes::from("1")));
     let all = client.locate("a").await.unwrap();
     assert_eq!(all.region.id, client.locate("z").await.unwrap().region.id);
-    // One that stays stopped costs no more than the deadline.
+    // If the region stays frozen, the write fails at its deadline.
     let client = world.client_with(quick(300)).await;
     world.next(all.leader.store.0, (0..10_000).map(|_| merging()));
     let late = client.put("a", "4").await.unwrap_err();
@@ -226,7 +226,7 @@ async fn a_write_that_may_have_been_applied_is_undetermined_and_never_sent_again
         assert!(error.is_undetermined() && !error.is_retryable());
         assert_eq!(world.state().applied, applied, "{error}");
     }
-    // The connection that broke is opened again by the next operation.
+    // The next operation reopens the broken connection.
     client.put("k", "2").await.unwrap();
     assert_eq!(client.get("k").await.unwrap(), Some(Bytes::from("2")));
 }
@@ -266,14 +266,14 @@ async fn after_a_kill_writes_go_on_at_the_next_leader() {
     let client = world.client().await;
     client.put("k", "0").await.unwrap();
     world.kill(1);
-    // Its followers still name it: they have not noticed.
+    // Its followers have not noticed yet, and still name it as the leader.
     let writer = tokio::spawn({
         let client = client.clone();
         async move {
             loop {
                 match client.put("k", "1").await {
                     Ok(()) => return Instant::now(),
-                    // The one that was under way when the connection broke, if any.
+                    // This write was in flight when the connection broke.
                     Err(error) => assert!(error.is_undetermined(), "{error}"),
                 }
             }
@@ -288,7 +288,7 @@ async fn after_a_kill_writes_go_on_at_the_next_leader() {
     let values = client.batch_get(vec![Bytes::from("k")]).await.unwrap();
     assert_eq!(values[0].1, Some(Bytes::from("1")));
     let value = client.get_with("k", ReadOptions::follower()).await.unwrap();
-    assert_eq!(value, Some(Bytes::from("1")), "with one replica gone, another answers");
+    assert_eq!(value, Some(Bytes::from("1")), "with one replica down, another responds");
 }
 
 #[tokio::test]
@@ -365,7 +365,7 @@ async fn placement_that_is_behind_is_waited_for() {
     world.state().split("m");
     world.lead(2, Some(2));
     world.state().placement_is_behind = Some(behind);
-    // The cached description is the old one; the store corrects it.
+    // Placement returns the old descriptor, and the store corrects it.
     let client = world.client().await;
     client.put("z", "1").await.unwrap();
     assert_eq!(client.get("z").await.unwrap(), Some(Bytes::from("1")));

@@ -1,6 +1,6 @@
 // Sizes of messages do not matter here.
 #![allow(clippy::unwrap_used, clippy::large_enum_variant, clippy::result_large_err)]
-//! The client against real gRPC servers on loopback whose answers are scripted.
+//! Tests of the client against real gRPC servers on loopback with scripted responses.
 
 mod durations;
 mod failures;

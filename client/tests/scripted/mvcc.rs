@@ -1,5 +1,5 @@
-//! What a store does about transactions, as small as it can be: every version in memory, one request at a
-//! time. It is written after the protocol, not after the store, so that the two check each other.
+//! A minimal in-memory MVCC store that serves one request at a time. It is written from the
+//! protocol rather than from the real store, so that the two check each other.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,14 +19,14 @@ use quorate_proto::{
 #[derive(Default)]
 pub(crate) struct Mvcc {
     keys: BTreeMap<Bytes, Key>,
-    /// Prewrites are answered as by a store that wants two phases.
+    /// If true, prewrites fall back from 1PC and async commit to 2PC.
     pub(crate) falls_back: bool,
 }
 
 #[derive(Default)]
 struct Key {
     lock: Option<(LockInfo, Bytes)>,
-    /// By commit: start, and the value, none for a deletion. What changes nothing has none of its own.
+    /// The start timestamp, operation and value of each commit, by commit timestamp.
     commits: BTreeMap<u64, (u64, Op, Bytes)>,
     rollbacks: BTreeSet<u64>,
 }
@@ -51,7 +51,7 @@ impl Key {
             .then_some(lock)
     }
 
-    /// At `at`, reading through locks that the client knows to be committed.
+    /// Reads at `at`, including the values of locks that the client knows to be committed.
     fn get(&self, at: u64, context: &TxnContext) -> Result<Option<(u64, Bytes)>, KeyError> {
         let Some(lock) = self.blocks(at, context) else {
             return Ok(self.read(at).map(|(at, value)| (at, value.clone())));
@@ -73,7 +73,8 @@ impl Key {
         }
     }
 
-    /// Whether a transaction may have it: a refusal, or what an earlier request has come to.
+    /// Checks a prewrite for conflicts. For a repeated request, returns the earlier commit
+    /// timestamp or `min_commit_ts`.
     fn check(&self, m: &Mutation, request: &kv::PrewriteRequest) -> Result<Option<u64>, KeyError> {
         let start = request.start_version;
         if let Some(at) = self.own_commit(start) {
@@ -112,7 +113,7 @@ impl Mvcc {
         self.keys.entry(key.clone()).or_default()
     }
 
-    /// Keys that are locked.
+    /// Returns the locked keys.
     pub(crate) fn locked(&self) -> Vec<&Bytes> {
         self.keys.iter().filter(|(_, key)| key.lock.is_some()).map(|(key, _)| key).collect()
     }
@@ -152,7 +153,7 @@ impl Mvcc {
                     assert_eq!(
                         key.own_commit(m.start_version),
                         None,
-                        "rolls back what is committed"
+                        "rollback of a committed transaction"
                     );
                     key.end(m.start_version, 0);
                     key.rollbacks.insert(m.start_version);
@@ -197,7 +198,7 @@ impl Mvcc {
                 Answer::CheckSecondaryLocks(answer.into())
             }
             Command::ResolveLock(m) => {
-                assert!(!m.keys.is_empty(), "would release all of the region");
+                assert!(!m.keys.is_empty(), "would release all locks of the region");
                 m.keys.iter().for_each(|key| self.key(key).end(m.start_version, m.commit_version));
                 Answer::ResolveLock(Box::default())
             }
@@ -246,7 +247,7 @@ impl Mvcc {
         }
     }
 
-    /// One key, and its value is wanted.
+    /// Locks a single key pessimistically and returns its value.
     fn hold(&mut self, m: &kv::PessimisticLockRequest) -> kv::PessimisticLockResponse {
         let key = &m.mutations[0].key;
         let held = self.key(key);
@@ -336,7 +337,7 @@ impl Mvcc {
     }
 }
 
-/// A region as transactional clients are told of it.
+/// Rounds a region's boundaries for transactional clients.
 pub(crate) fn round(region: Region) -> Option<Region> {
     let range = memcomparable::round(&region.range)?;
     Some(Region { range, ..region })
@@ -348,7 +349,7 @@ macro_rules! kinds {
             matches!(command, $(Command::$kind(_))|*)
         }
 
-        /// The context, and the keys that have to be in the region, in their memcomparable form.
+        /// Returns the context, and the memcomparable key range that the region must cover.
         pub(crate) fn shape(command: &Command) -> (kv::Context, KeyRange) {
             let (context, (start, end)) = match command {
                 $(Command::$kind($m) => ($m.context.clone().unwrap(), $keys),)*

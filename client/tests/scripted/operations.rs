@@ -27,13 +27,13 @@ async fn put_get_delete_by_key_range() {
     assert_eq!(client.get("m").await.unwrap(), None);
     client.put("empty", "").await.unwrap();
     assert_eq!(client.get("empty").await.unwrap(), Some(Bytes::new()), "an empty value is a value");
-    assert_eq!(world.state().region_questions, 1, "one question fetches the neighbours too");
+    assert_eq!(world.state().region_questions, 1, "one lookup fetches the neighbours too");
     let route = client.locate("m").await.unwrap();
     assert_eq!((route.region.id.0, route.leader.store.0), (2, 2));
     assert_eq!(route.address, world.stores[&route.leader.store].address.to_string());
 }
 
-// On one thread: how many share a message must not hang on who is scheduled when.
+// Runs on one thread, so that batching does not depend on thread scheduling.
 #[tokio::test]
 async fn concurrent_operations_share_messages() {
     let world = World::new(&[]);
@@ -149,14 +149,14 @@ async fn batches_are_cut_by_region_and_size() {
     let values = client.batch_get(keys.clone()).await.unwrap();
     assert_eq!(values.len(), keys.len());
     for ((key, value), wanted) in values.iter().zip(&keys) {
-        assert_eq!(key, wanted, "in the order asked for");
+        assert_eq!(key, wanted, "in request order");
         assert_eq!(value.as_ref(), world.state().data.get(key));
     }
     client.batch_delete(keys).await.unwrap();
     assert!(world.state().data.is_empty());
 
     client.batch_put(vec![pair("a", "1"), pair("b", "1"), pair("a", "2")]).await.unwrap();
-    assert_eq!(client.get("a").await.unwrap(), Some(Bytes::from("2")), "the last of a key counts");
+    assert_eq!(client.get("a").await.unwrap(), Some(Bytes::from("2")), "a key's last value wins");
     client.batch_put(Vec::new()).await.unwrap();
     assert!(client.batch_get(Vec::new()).await.unwrap().is_empty());
 }

@@ -1,4 +1,4 @@
-//! A placement member that answers from the shared state.
+//! A mock placement member that serves the shared state.
 
 use std::pin::Pin;
 
@@ -48,7 +48,7 @@ impl Member {
         Some(pdpb::ResponseHeader { cluster_id, error: None })
     }
 
-    /// Refuses, with a hint, unless this member leads.
+    /// Returns an error with a leader hint, unless this member is the leader.
     fn lead(&self) -> Result<(), Status> {
         let state = self.state.lock().unwrap();
         if state.member_leads == self.at {

@@ -1,4 +1,4 @@
-//! The placement client: finding the leader and keeping to it.
+//! Tests of the placement client: leader discovery and failover.
 
 use std::{
     sync::Arc,
@@ -75,17 +75,17 @@ async fn a_store_joins_and_reports() {
 #[tokio::test]
 async fn the_leader_is_followed_by_its_hint_and_by_asking_around() {
     let mut world = World::with_members(&[], 3);
-    // Only a follower's address is given: the others are learnt.
+    // Only a follower's address is configured. The others are discovered.
     world.state().member_leads = 2;
     let one = &world.endpoints()[..1];
     let placement = PlacementClient::connect(one, PlacementOptions::default()).await.unwrap();
     assert_eq!(placement.leader_address().unwrap(), world.endpoints()[2]);
     assert_eq!(placement.endpoints().len(), 3);
-    // A transfer: the old leader answers with the hint.
+    // After a transfer, the old leader returns a hint.
     assert_eq!(placement.transfer_placement_leader(2).await.unwrap(), 2);
     placement.status().await.unwrap();
     assert_eq!(placement.leader_address().unwrap(), world.endpoints()[1]);
-    // A kill: nobody is there to hint.
+    // After a kill, there is no hint.
     world.members[1].kill();
     world.state().member_leads = 0;
     let began = Instant::now();
@@ -115,7 +115,7 @@ async fn timestamps_increase_across_callers_and_leaders() {
         let mut many: Vec<_> = many.into_iter().map(Result::unwrap).collect();
         many.sort_unstable();
         many.dedup();
-        assert_eq!(many.len(), 100, "each is given once");
+        assert_eq!(many.len(), 100, "timestamps are unique");
         assert!(many[0] > last && many[0].as_u64() > last.as_u64());
         last = many[99];
         match round {
@@ -141,7 +141,7 @@ async fn a_member_of_another_cluster_is_refused() {
     let error = PlacementClient::connect(&endpoints, quick(2_000)).await.err().unwrap();
     assert!(matches!(error, Error::WrongCluster { .. }), "{error}");
 
-    // Whoever knows the cluster passes strangers over.
+    // A client that knows its cluster id ignores members of other clusters.
     let known = PlacementClient::connect_to(CLUSTER, &endpoints, quick(2_000)).await.unwrap();
     assert_eq!(known.cluster_id(), CLUSTER);
     known.timestamp().await.unwrap();

@@ -44,7 +44,7 @@ impl Proxy {
         Self { address, frozen }
     }
 
-    /// From now on bytes vanish and nothing is closed.
+    /// Starts dropping all bytes without closing any connection.
     pub(crate) fn freeze(&self) {
         self.frozen.store(true, Ordering::SeqCst);
     }
@@ -69,7 +69,7 @@ async fn pump(
     let mut buffer = vec![0; 16 * 1024];
     while let Ok(count) = from.read(&mut buffer).await {
         if ice.load(Ordering::SeqCst) {
-            // Keeps both ends open, swallowing what comes.
+            // Keep both ends open and discard the data.
             if count == 0 {
                 std::future::pending::<()>().await;
             }

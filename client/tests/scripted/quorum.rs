@@ -1,4 +1,4 @@
-//! Regions that have lost their quorum: said once, looked at once more, and given up soon.
+//! Tests of regions that have lost their quorum: the client retries once, then fails quickly.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +10,7 @@ use crate::world::{Move, World};
 /// Far less than the deadline of an operation, which is ten seconds.
 const SOON: Duration = Duration::from_secs(4);
 
-/// What a store says that hears nobody but itself.
+/// Returns the error of a store that cannot reach the stores in `silent`.
 fn lost(silent: &[u64]) -> Move {
     let message = "r1 has lost its quorum: start s2 and s3 again".to_owned();
     let reason = message.clone();
@@ -40,14 +40,14 @@ async fn a_lost_quorum_ends_an_operation_after_one_more_look() {
     assert!(matches!(error, Error::NoQuorum { .. }) && error.is_retryable(), "{error}");
     assert!(!error.is_undetermined(), "nothing was written");
     assert!(error.to_string().contains("start s2 and s3 again"), "{error}");
-    assert!(world.state().region_questions > asked, "placement is asked who leads");
-    assert_eq!(world.state().moves[&StoreId(1)].len(), 6, "two looks and no more");
+    assert!(world.state().region_questions > asked, "placement is queried for the leader");
+    assert_eq!(world.state().moves[&StoreId(1)].len(), 6, "exactly two attempts");
 }
 
 #[tokio::test]
 async fn a_write_does_not_go_to_a_store_that_is_said_to_be_silent() {
-    // Placement still names s2 as the leader, and s2 swallows what it is sent: a write would stay
-    // without an outcome.
+    // Placement still names s2 as the leader, but s2 never responds, so a write sent there would
+    // have an unknown outcome.
     let world = World::new(&[]);
     let client = world.client().await;
     client.put("k", "1").await.unwrap();
@@ -64,7 +64,7 @@ async fn a_store_that_is_cut_off_is_left_for_the_leader() {
     let world = World::new(&[]);
     let client = world.client().await;
     client.put("k", "1").await.unwrap();
-    // It hears nobody, but placement hears s2, which leads.
+    // s1 is partitioned, but placement can reach s2, the new leader.
     world.state().regions[0].leader = Some(StoreId(2));
     world.next(1, (0..8).map(|_| lost(&[3])));
     client.put("k", "2").await.unwrap();
@@ -79,7 +79,8 @@ async fn stale_reads_go_on_without_a_quorum() {
     for store in [2, 3] {
         world.state().ages.insert(StoreId(store), 60_000);
     }
-    // Whoever is asked first, one replica is too old and one has lost its leader: the third serves.
+    // One replica is too stale and one has lost its quorum. In any order, the third serves the
+    // read.
     world.state().ages.remove(&StoreId(3));
     world.next(1, (0..64).map(|_| lost(&[2])));
     for _ in 0..8 {

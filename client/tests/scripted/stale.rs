@@ -1,4 +1,4 @@
-//! Reads that may be old: whom they ask, and what happens where a replica is older than that.
+//! Tests of stale reads: replica selection, and fallback if a replica exceeds the staleness bound.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ async fn get(client: &Client, options: ReadOptions) -> Result<Option<Bytes>, Err
     client.get_with("k", options).await
 }
 
-/// Stale reads that each of the three stores has served.
+/// Returns the number of stale reads that each of the three stores has served.
 fn served(world: &World) -> [usize; 3] {
     let state = world.state();
     [1, 2, 3].map(|store| state.stale_reads.get(&StoreId(store)).copied().unwrap_or(0))
@@ -33,7 +33,7 @@ async fn stale_reads_spread_over_all_replicas_learners_included() {
     let served = served(&world);
     assert_eq!(served.iter().sum::<usize>(), 64);
     assert!(served.iter().all(|count| *count > 0), "{served:?}");
-    assert!(world.state().replica_reads.is_empty(), "nobody asks a leader");
+    assert!(world.state().replica_reads.is_empty(), "no read uses ReadIndex");
     assert_eq!(client.scan_with("", "", 9, ReadOptions::stale(BOUND)).await.unwrap().len(), 1);
     let keys = vec![Bytes::from("k")];
     let values = client.batch_get_with(keys, ReadOptions::stale(BOUND)).await.unwrap();
@@ -55,7 +55,7 @@ async fn where_a_replica_is_too_old_the_leader_is_asked_at_once() {
     let requests = world.state().requests - before;
     assert!((32..=64).contains(&requests), "{requests} requests: two at most for each read");
     assert_eq!(served(&world)[1..], [0, 0]);
-    // With a bound that is wide enough they serve again.
+    // With a wider bound, the followers serve reads again.
     for _ in 0..32 {
         get(&client, ReadOptions::stale(Duration::from_secs(120))).await.unwrap();
     }
@@ -74,13 +74,13 @@ async fn without_a_leader_stale_reads_go_on() {
         let value = get(&client, ReadOptions::stale(BOUND)).await.unwrap();
         assert_eq!(value, Some(Bytes::from("v")), "s3 is fresh enough");
     }
-    // Once nobody is, the error says so in time.
+    // Once no replica is fresh enough, the read times out.
     world.state().ages.insert(StoreId(3), 60_000);
     let options =
         ReadOptions { deadline: Some(Duration::from_millis(600)), ..ReadOptions::stale(BOUND) };
     let error = get(&client, options).await.unwrap_err();
     assert!(matches!(error, Error::Timeout { .. }), "{error}");
-    // Any bound is a bound: a read of no age at all is the leader's to answer.
+    // A bound of zero is enforced too: only the leader could serve this read.
     let none = ReadOptions { deadline: options.deadline, ..ReadOptions::stale(Duration::ZERO) };
     assert!(get(&client, none).await.is_err());
 }

@@ -1,5 +1,4 @@
-//! Stores and members of placement that are not what they were: they stand still behind an open
-//! connection, or somebody else answers at their address.
+//! Tests of servers that hang behind an open connection, or whose address another server has taken.
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,10 +13,10 @@ use crate::{
     world::{CLUSTER, Server, Shared, World},
 };
 
-/// Far more than it should take.
+/// A generous upper bound on the test's duration.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// Nothing but the store's own silence tells: no deadline and no keepalive ends within the test.
+/// Returns options under which only the health check can fail: no timeout expires during the test.
 fn patient() -> ClientOptions {
     let long = Duration::from_secs(600);
     ClientOptions { deadline: long, keepalive: long, read_attempt: long, ..Default::default() }
@@ -32,7 +31,7 @@ async fn writes_that_a_store_which_stands_still_was_not_sent_go_elsewhere() {
     client.put("k", "0").await.unwrap();
     proxy.freeze();
     world.lead(1, Some(2));
-    // The first one is on its way and waits: nobody can say what becomes of it. The others queue.
+    // The first write is in flight with an unknown outcome. The others are queued.
     let mut writes: FuturesUnordered<_> =
         (0..5).map(|number| client.put(format!("k{number}"), "1")).collect();
     let queued = async {
@@ -41,7 +40,7 @@ async fn writes_that_a_store_which_stands_still_was_not_sent_go_elsewhere() {
         }
         client.put("later", "1").await.unwrap();
     };
-    tokio::time::timeout(PATIENCE, queued).await.expect("writes go on elsewhere");
+    tokio::time::timeout(PATIENCE, queued).await.expect("queued writes fail over");
     assert_eq!((writes.len(), world.state().applied), (1, 6));
     assert_eq!(client.locate("k").await.unwrap().leader.store, StoreId(2));
 }
@@ -49,15 +48,15 @@ async fn writes_that_a_store_which_stands_still_was_not_sent_go_elsewhere() {
 #[tokio::test]
 async fn nothing_is_sent_to_a_store_that_has_not_said_a_word() {
     let world = World::new(&[]);
-    // The system accepts connections for a process that never will.
+    // The kernel accepts connections for a listener that never serves them.
     let hung = TcpListener::bind("127.0.0.1:0").await.unwrap();
     world.state().addresses.insert(StoreId(1), hung.local_addr().unwrap().to_string());
     let client = world.client_with(patient()).await;
     let write = tokio::spawn(async move { client.put("k", "1").await });
-    // Its followers still name it until they notice.
+    // Its followers name it as the leader until they notice.
     tokio::time::sleep(Duration::from_millis(100)).await;
     world.lead(1, Some(3));
-    tokio::time::timeout(PATIENCE, write).await.expect("another one leads").unwrap().unwrap();
+    tokio::time::timeout(PATIENCE, write).await.expect("the write fails over").unwrap().unwrap();
     assert_eq!(world.state().applied, 1);
 }
 
@@ -72,7 +71,7 @@ async fn a_member_of_another_cluster_at_an_old_address_is_passed_over() {
     let addresses = world.endpoints();
     world.members.iter_mut().for_each(Server::kill);
     let serve = |at: usize, address: &str, state: &Shared| {
-        // The system frees the port once the member's last task is gone.
+        // The port is freed once the member's last task has ended.
         while std::net::TcpListener::bind(address).is_err() {
             std::thread::sleep(Duration::from_millis(5));
         }
@@ -80,13 +79,13 @@ async fn a_member_of_another_cluster_at_an_old_address_is_passed_over() {
         Server::start_on(address, |listener| placement::serve(at, state, listener))
     };
     let _stranger = serve(0, &addresses[0], &other.state);
-    // Nobody else is there: what the stranger refuses is no refusal of this cluster.
+    // Only the other cluster's member is up, and its rejection does not count for this cluster.
     let join = JoinRequest { store_id: 2, ..Default::default() };
     let error = client.join(join).await.unwrap_err();
     assert!(matches!(error, Error::Unavailable { .. }), "{error}");
     world.state().member_leads = 1;
     let _member = serve(1, &addresses[1], &world.state);
     let stores = client.get_all_stores().await;
-    assert_eq!(stores.unwrap().len(), 3, "the member that is left answers");
+    assert_eq!(stores.unwrap().len(), 3, "the remaining member responds");
     assert_eq!(client.cluster_id(), CLUSTER);
 }

@@ -1,4 +1,4 @@
-//! A store that serves the shared data, checks what a store checks, and obeys the script.
+//! A mock store that serves the shared data, validates requests and injects scripted faults.
 
 use std::{ops::Bound, pin::Pin};
 
@@ -31,7 +31,7 @@ struct Store {
     state: Shared,
 }
 
-/// What comes of one request.
+/// The result of handling one request.
 enum Done {
     Answer(Answer),
     Nothing,
@@ -76,7 +76,7 @@ impl Store {
         }
     }
 
-    /// As a store does: the region, its epoch, the leader, the range.
+    /// Validates the region, epoch, leader and key range, like a real store.
     fn check(&self, state: &mut State, command: &Command) -> Result<(), errorpb::Error> {
         let (context, range) = shape(command);
         let led = state.regions.iter().find(|led| led.region.id.0 == context.region_id);
@@ -131,7 +131,7 @@ impl Store {
     }
 }
 
-/// The context, and the keys that have to be in the region.
+/// Returns the context, and the key range that the region must cover.
 fn shape(command: &Command) -> (kvrpcpb::Context, KeyRange) {
     fn point(key: &Bytes) -> KeyRange {
         let mut end = key.to_vec();
@@ -196,7 +196,8 @@ fn refuse(command: &Command, error: errorpb::Error) -> Answer {
     }
 }
 
-/// As a store does: an answer that clients could not decode is refused, never cut.
+/// Rejects a response that is too large for clients to decode, like a real store. It never
+/// truncates one.
 fn bounded(command: Command, answer: Answer) -> Answer {
     let pairs = match &answer {
         Answer::RawBatchGet(answer) => &answer.pairs,
@@ -207,7 +208,7 @@ fn bounded(command: Command, answer: Answer) -> Answer {
     if bytes <= limits::MAX_ANSWER_BYTES {
         return answer;
     }
-    let message = "the answer is too large: ask for less".to_owned();
+    let message = "the response is too large; use a smaller limit".to_owned();
     let raft_entry_too_large = Some(errorpb::RaftEntryTooLarge::default());
     refuse(&command, errorpb::Error { message, raft_entry_too_large, ..Default::default() })
 }
@@ -293,7 +294,7 @@ fn apply(state: &mut State, command: Command) -> Answer {
     }
 }
 
-/// A unary call by way of the command of the same name.
+/// Implements each unary call with the batch command of the same name.
 macro_rules! unary {
     ($($call:ident: $kind:ident($request:ty) -> $response:ty),* $(,)?) => {
         #[tonic::async_trait]
@@ -302,7 +303,7 @@ macro_rules! unary {
                 match self.unary(Command::$kind(request.into_inner().into()))? {
                     // Some are boxed.
                     Answer::$kind(answer) => Ok(Response::new(*Box::<$response>::from(answer))),
-                    other => panic!("answered with {other:?}"),
+                    other => panic!("unexpected response {other:?}"),
                 }
             })*
 
@@ -341,7 +342,7 @@ async fn pump(
         let mut answer = BatchCommandsResponse::default();
         for (request, id) in message.requests.into_iter().zip(message.request_ids) {
             if let Some(Command::Once(_)) = request.cmd {
-                // As stores do that are older than operation ids.
+                // Respond like a store that predates operation ids.
                 answer.responses.push(Entry { cmd: None });
                 answer.request_ids.push(id);
                 continue;

@@ -1,4 +1,4 @@
-//! Transactions against stores that lose answers, move regions, and keep the locks of clients that are gone.
+//! Tests of transactions with lost responses, region splits and the locks of dead clients.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +11,7 @@ use quorate_proto::wire::{
 
 use crate::world::{Move, World};
 
-/// Regions end at `g` and `p`: these keys are in one each.
+/// One key in each region, given boundaries at `g` and `p`.
 const KEYS: [&str; 3] = ["a", "h", "q"];
 
 fn quick() -> ClientOptions {
@@ -37,7 +37,7 @@ async fn all(client: &Client) -> String {
     pairs.iter().map(word).collect::<Vec<_>>().join(" ")
 }
 
-/// Waits until locks that are released behind the callers' backs are gone.
+/// Waits until the background release of locks has finished.
 async fn unlocked(world: &World) {
     let until = Instant::now() + Duration::from_secs(5);
     while !world.state().mvcc.locked().is_empty() {
@@ -46,7 +46,7 @@ async fn unlocked(world: &World) {
     }
 }
 
-/// Leaves the locks of a client that is gone: on `keys`, of which the first of `all` is the primary.
+/// Leaves a dead client's locks on `keys`. The first key of `all` is the primary.
 fn abandon(world: &World, all: &[&'static str], keys: &[&'static str], with_locks: bool) -> u64 {
     let mut state = world.state();
     state.timestamp += 1;
@@ -160,7 +160,7 @@ async fn a_key_that_is_read_for_update_is_locked_until_the_end() {
     first.put("a", "2").unwrap();
     first.put("h", "2").unwrap();
     assert_eq!(first.get_for_update("a").await.unwrap().as_deref(), Some(&b"2"[..]), "its own");
-    // Who has read nothing waits and goes on with what is there then.
+    // A transaction that has read nothing waits for the lock, then sees the new value.
     let waits = async {
         let seen = second.get_for_update("a").await.unwrap();
         second.put("a", "3").unwrap();
@@ -227,7 +227,7 @@ async fn answers_that_are_lost_change_nothing() {
             let at = txn.commit().await.unwrap();
             unlocked(&world).await;
             let version = &client.key_versions("a", 1).await.unwrap()[0];
-            assert_eq!(version.committed, at, "it is told when it was committed");
+            assert_eq!(version.committed, at, "commit returns the actual commit timestamp");
         }
     }
     assert_eq!(client.key_versions("a", 100).await.unwrap().len(), 7, "each of them once");
@@ -241,7 +241,7 @@ async fn a_region_that_splits_on_the_way_is_followed() {
     world.state().split("g");
     write(&client, &["a", "h"], "2").await;
     unlocked(&world).await;
-    // A border that is the form of no key.
+    // This boundary is not a valid memcomparable encoding.
     world.state().split("h\u{1}");
     assert_eq!(all(&client).await, "a=2 h=2 q=1");
     write(&client, &["h", "h\u{1}", "h\u{2}"], "3").await;
@@ -250,7 +250,7 @@ async fn a_region_that_splits_on_the_way_is_followed() {
 
 #[tokio::test]
 async fn what_a_dead_client_left_is_finished_by_whoever_meets_it() {
-    // Locks of two phases; all that commit by themselves; some of them.
+    // Cases: 2PC locks, all locks of an async commit, and some locks of an async commit.
     let left: [(&[&str], bool, &str); 3] = [
         (&KEYS, false, "a=1 h=1 q=1"),
         (&KEYS, true, "a=left h=left q=left"),
@@ -264,7 +264,7 @@ async fn what_a_dead_client_left_is_finished_by_whoever_meets_it() {
         abandon(&world, &KEYS, locked, with_locks);
         world.state().clock_ms += 3_001;
         assert_eq!(all(&client).await, expected);
-        // Readers pass what they know of; writers have to release it.
+        // Readers can bypass the locks of a resolved transaction, but writers must release them.
         write(&client, &KEYS, "2").await;
         unlocked(&world).await;
         assert_eq!(all(&client).await, "a=2 h=2 q=2");
@@ -307,7 +307,7 @@ async fn only_an_outcome_that_nobody_knows_is_undetermined() {
     let client = world.client_with(quick()).await;
     write(&client, &KEYS, "1").await;
     unlocked(&world).await;
-    // Applied, and then there is nobody left who could say so.
+    // The commit is applied, and then the store stops responding.
     let txn = client.begin().await.unwrap();
     txn.put("a", "2").unwrap();
     world.next(1, [Move::ApplyAndReset]);
@@ -316,7 +316,7 @@ async fn only_an_outcome_that_nobody_knows_is_undetermined() {
     assert!(error.is_undetermined() && !error.is_retryable(), "{error}");
     world.state().moves.clear();
     assert_eq!(read(&client, "a").await.as_deref(), Some(&b"2"[..]));
-    // Never sent.
+    // The commit is never sent.
     let txn = client.begin().await.unwrap();
     txn.put("a", "3").unwrap();
     [1, 2, 3].into_iter().for_each(|store| world.kill(store));

@@ -1,5 +1,5 @@
-//! A cluster in one process that does as it is told: what the servers of [`crate::store`] and
-//! [`crate::placement`] share, and how a test changes it.
+//! An in-process mock cluster: the state that the servers of [`crate::store`] and
+//! [`crate::placement`] share, and the methods with which tests change it.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -16,42 +16,43 @@ use tokio::runtime::{Builder, Runtime};
 
 use crate::{mvcc::Mvcc, placement, store};
 
-/// The cluster id of every world, unless a test says otherwise.
+/// The default cluster id.
 pub(crate) const CLUSTER: u64 = 77;
 
-/// What a store does with the next request instead of serving it.
+/// A fault that a store injects instead of serving its next request.
 pub(crate) enum Move {
-    /// Refuse it.
+    /// Return a region error.
     Refuse(errorpb::Error),
-    /// Never answer it.
+    /// Never respond.
     Swallow,
-    /// Apply it, then break the stream instead of answering.
+    /// Apply the request, then break the stream instead of responding.
     ApplyAndReset,
-    /// Break the stream without applying it.
+    /// Break the stream without applying the request.
     Reset,
-    /// Fail it in words.
+    /// Return an error message.
     Fail(&'static str),
 }
 
-/// A region and who leads it.
+/// A region and its leader.
 pub(crate) struct Led {
     pub(crate) region: Region,
-    /// None while nobody leads.
+    /// `None` while the region has no leader.
     pub(crate) leader: Option<StoreId>,
 }
 
-/// What the servers share.
+/// The state that the servers share.
 #[derive(Default)]
 pub(crate) struct State {
     pub(crate) cluster_id: u64,
     pub(crate) regions: Vec<Led>,
     pub(crate) addresses: BTreeMap<StoreId, String>,
     pub(crate) data: BTreeMap<Bytes, Bytes>,
-    /// Moves by store, used up one by one.
+    /// The pending faults of each store, one per request.
     pub(crate) moves: BTreeMap<StoreId, VecDeque<Move>>,
     /// Requests that each store has served as a replica.
     pub(crate) replica_reads: BTreeMap<StoreId, usize>,
-    /// How old each store's replicas are, in milliseconds, unless they lead; others are up to date.
+    /// The staleness of each store's follower replicas in milliseconds. Unlisted stores are up to
+    /// date.
     pub(crate) ages: BTreeMap<StoreId, u64>,
     /// Stale reads that each store has served.
     pub(crate) stale_reads: BTreeMap<StoreId, usize>,
@@ -60,23 +61,22 @@ pub(crate) struct State {
     /// Requests seen by any store, and the messages they came in.
     pub(crate) requests: usize,
     pub(crate) messages: usize,
-    /// Questions to placement about regions.
+    /// Number of region lookups that placement has received.
     pub(crate) region_questions: usize,
-    /// Stores answer batched streams with Unimplemented.
+    /// If true, stores reject `BatchCommands` with `Unimplemented`.
     pub(crate) unary_only: bool,
-    /// Placement: who leads, by position, and their addresses.
+    /// The addresses of placement's members, and the index of their leader.
     pub(crate) members: Vec<String>,
     pub(crate) member_leads: usize,
     pub(crate) timestamp: u64,
-    /// Milliseconds that placement's clock has gone on.
+    /// Milliseconds by which placement's clock has advanced.
     pub(crate) clock_ms: i64,
-    /// What transactions have left and hold.
+    /// Transactional versions and locks.
     pub(crate) mvcc: Mvcc,
-    /// What placement knows is older than what the stores know.
+    /// If set, the outdated regions that placement returns.
     pub(crate) placement_is_behind: Option<Vec<(Region, Option<StoreId>)>>,
 }
 
-/// The state, shared.
 pub(crate) type Shared = Arc<Mutex<State>>;
 
 /// One server with a runtime of its own, so that killing it breaks its connections at once.
@@ -86,7 +86,7 @@ pub(crate) struct Server {
 }
 
 impl Server {
-    /// Starts what `serve` makes of a listener.
+    /// Runs `serve` on a new loopback listener.
     pub(crate) fn start<F>(serve: impl FnOnce(tokio::net::TcpListener) -> F) -> Self
     where
         F: Future<Output = ()> + Send + 'static,
@@ -132,8 +132,8 @@ pub(crate) struct World {
 }
 
 impl World {
-    /// Three stores, one placement member, and regions cut at `cuts`, each led by s1, s2, s3 in
-    /// turn.
+    /// Starts three stores and one placement member, with regions split at `cuts` and led by s1, s2
+    /// and s3 in turn.
     pub(crate) fn new(cuts: &[&str]) -> Self {
         Self::with_members(cuts, 1)
     }
@@ -179,7 +179,7 @@ impl World {
         self.members.iter().map(|server| server.address.to_string()).collect()
     }
 
-    /// The next requests at `store` meet these moves.
+    /// Queues faults for the next requests to `store`.
     pub(crate) fn next(&self, store: u64, moves: impl IntoIterator<Item = Move>) {
         self.state().moves.entry(StoreId(store)).or_default().extend(moves);
     }
@@ -196,7 +196,7 @@ impl World {
 }
 
 impl State {
-    /// Splits the region that holds `key` there; the new region takes the upper part.
+    /// Splits the region that contains `key` at that key. The new region takes the upper part.
     pub(crate) fn split(&mut self, key: &str) {
         let id = self.regions.iter().map(|led| led.region.id.0).max().unwrap() + 1;
         let parent = self
@@ -213,7 +213,8 @@ impl State {
         self.regions.sort_by(|a, b| a.region.range.start.cmp(&b.region.range.start));
     }
 
-    /// The region before the one that begins at `key` is merged into that, as stores do it.
+    /// Merges the preceding region into the one that starts at `key`, with a real store's epoch
+    /// rules.
     pub(crate) fn merge(&mut self, key: &str) {
         let at = self.regions.iter().position(|led| led.region.range.start == key).unwrap();
         let source = self.regions.remove(at - 1).region;
@@ -223,12 +224,12 @@ impl State {
         target.epoch.version = version + 1;
     }
 
-    /// The last timestamp that was given out, as one number.
+    /// Returns the last allocated timestamp, as an integer.
     pub(crate) fn now(&self) -> u64 {
         (1_000 + self.clock_ms as u64) << 18 | self.timestamp
     }
 
-    /// What placement would answer.
+    /// Returns the regions as placement would report them.
     pub(crate) fn known_regions(&self) -> Vec<(Region, Option<StoreId>)> {
         let now = || self.regions.iter().map(|led| (led.region.clone(), led.leader)).collect();
         self.placement_is_behind.clone().unwrap_or_else(now)

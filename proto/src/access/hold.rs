@@ -1,8 +1,8 @@
-//! Who may hold back garbage collection with a service safe point.
+//! Authorization of service safe points (holds), which delay MVCC garbage collection.
 //!
-//! `write` on all keys allows any hold. `read` on all keys allows what a backup needs: a hold that lapses
-//! unless it is renewed, under a name that includes the caller's. So a reader can neither advance the safe
-//! point nor release the hold of a writer.
+//! The `write` role on all keys allows any hold. The `read` role on all keys allows only what a
+//! backup needs: a hold that expires unless renewed, with the caller's name in its service name. A
+//! reader can therefore neither advance the safe point nor release a writer's hold.
 
 use std::time::Duration;
 
@@ -13,10 +13,11 @@ use crate::wire::pdpb::UpdateServiceGcSafePointRequest;
 pub const BACKUP_SERVICE: &str = "backup ";
 /// How long a backup's hold lasts without renewal.
 pub const BACKUP_HOLD: Duration = Duration::from_secs(20 * 60);
-/// Characters of the caller's name in a service name, which placement limits to 256 bytes.
+/// Maximum characters of the caller's name in a service name, which placement limits to 256 bytes.
 const NAME_CHARS: usize = 48;
 
-/// Checks a request for a hold, and appends the caller's name to the service name if it is a reader.
+/// Checks a request for a hold, and appends the caller's name to the service name if it is a
+/// reader.
 ///
 /// # Errors
 /// The caller lacks the role for this hold.

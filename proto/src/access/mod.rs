@@ -1,5 +1,5 @@
-//! Who may do what. Plain values: placement replicates the [`AccessRules`], and every process asks them
-//! for the [`Permissions`] of whoever is at the other end of a connection
+//! Role-based access control, without IO. Placement replicates the [`AccessRules`], and every
+//! server derives the [`Permissions`] of each connection's peer from them
 //! (`docs/adr/0048-certificate-roles.md`).
 
 mod hold;
@@ -16,21 +16,21 @@ pub use permissions::{AccessDenial, Permissions};
 pub use rules::{AccessRole, AccessRules, MAX_GRANTS, RoleGrant};
 pub use table::{Requirement, audited_as, page_requirement, rpc_requirement};
 
-/// The name of whoever shows no certificate.
+/// The name of a client that presents no certificate.
 pub const ANONYMOUS: &str = "anonymous";
 
-/// Who is at the other end of a connection.
+/// The identity of a connection's peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Principal {
-    /// Anybody, without TLS, where that is allowed.
+    /// A plaintext connection to a server that allows plaintext.
     Plain,
-    /// Anybody, without TLS, where it is required.
+    /// A plaintext connection to a server that requires TLS.
     LacksTls,
-    /// Anybody, without a certificate, where one is required.
+    /// A connection without a client certificate to a server that requires one.
     LacksCertificate,
     /// The names in a client's certificate, or [`ANONYMOUS`].
     Client(Vec<String>),
-    /// A store or a member of placement.
+    /// A store or a placement member.
     Node,
 }
 
@@ -39,7 +39,7 @@ impl fmt::Display for Principal {
         match self {
             Self::Plain | Self::LacksTls => f.write_str("a client without TLS"),
             Self::LacksCertificate => f.write_str("a client without a certificate"),
-            // Quoted: a certificate may hold any text.
+            // Quote the name, because a certificate can contain any text.
             Self::Client(names) => write!(f, "{:?}", names.first().map_or("", String::as_str)),
             Self::Node => f.write_str("a node"),
         }

@@ -1,35 +1,36 @@
-//! What one principal may do under the rules of one moment.
+//! Permission checks for one principal under one revision of the access rules.
 
 use super::{AccessRole, AccessRules, Principal, Requirement, RoleGrant};
 use crate::{KeyRange, key};
 
-/// Bytes of a key that a refusal shows.
+/// Maximum bytes of a key shown in an error.
 const SHOWN_BYTES: usize = 64;
 
-/// Why something is not allowed.
+/// The reason that access is denied.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AccessDenial {
-    /// Nobody knows who asks.
+    /// The caller is not authenticated.
     #[error("{0}")]
     Unauthenticated(&'static str),
-    /// Who lacks which right.
+    /// The caller lacks a permission. The message names both.
     #[error("{FORBIDDEN}{0}")]
     Forbidden(String),
-    /// Asking again helps.
-    #[error("this process has not learnt the roles from placement yet; try again")]
+    /// The server has not received the access rules yet. The request can be retried.
+    #[error("this process has not received the roles from placement yet; try again")]
     Pending,
 }
 
 const FORBIDDEN: &str = "permission denied: ";
 
 impl AccessDenial {
-    /// Whether the error of an answer tells of a missing right: TiKV's answers have only a text for that.
+    /// Returns true if an error message reports a missing permission. TiKV's responses carry such
+    /// errors only as text.
     pub fn is_told_by(words: &str) -> bool {
         words.starts_with(FORBIDDEN)
     }
 }
 
-/// See the module.
+/// The permissions of one principal.
 #[derive(Clone, Debug)]
 pub struct Permissions {
     pub(super) who: Principal,
@@ -38,11 +39,11 @@ pub struct Permissions {
 
 #[derive(Clone, Debug)]
 enum PermissionScope {
-    /// What nodes may.
+    /// Unrestricted access, as for nodes.
     Everything,
-    /// All that clients can be allowed.
+    /// Every permission that a client can have.
     Admin,
-    /// The ranges are in order, with gaps between them.
+    /// The ranges are sorted, and neither overlap nor touch.
     Granted {
         read: Vec<KeyRange>,
         write: Vec<KeyRange>,
@@ -52,7 +53,8 @@ enum PermissionScope {
 }
 
 impl Permissions {
-    /// Without `rules`, the process does not know whether there are any.
+    /// Computes the permissions of `who`. `rules` is `None` if the server has not received them
+    /// yet.
     pub fn new(who: Principal, rules: Option<&AccessRules>) -> Self {
         let unknown = |words| PermissionScope::Nothing(AccessDenial::Unauthenticated(words));
         let reach = match (&who, rules) {
@@ -61,12 +63,12 @@ impl Permissions {
             ),
             (Principal::Plain | Principal::Node, _) => PermissionScope::Everything,
             (Principal::LacksTls, _) => unknown(
-                "this cluster requires TLS: connect with its authority and a certificate \
+                "this cluster requires TLS: connect with its CA and a client certificate \
                  (--tls-ca, --tls-cert, --tls-key)",
             ),
             (Principal::LacksCertificate, _) => unknown(
                 "this cluster requires a client certificate (--tls-cert, --tls-key): \
-                 `quorate cert client` makes one",
+                 create one with `quorate cert client`",
             ),
             (Principal::Client(_), None) => PermissionScope::Nothing(AccessDenial::Pending),
             (Principal::Client(names), Some(rules)) => {
@@ -86,15 +88,15 @@ impl Permissions {
         Self { who, reach }
     }
 
-    /// True where it has a role on all keys.
+    /// Returns true if the principal has `role` on all keys.
     pub fn has(&self, role: AccessRole) -> bool {
         self.covers(role, b"", b"")
     }
 
-    /// Whether a call or a page is allowed.
+    /// Checks the requirement of an RPC or an HTTP page.
     ///
     /// # Errors
-    /// What is missing.
+    /// Returns a denial that names the missing permission.
     pub fn check(&self, requirement: Requirement) -> Result<(), AccessDenial> {
         let (is_met, missing) = match requirement {
             Requirement::Connected => (self.who != Principal::LacksTls, "TLS"),
@@ -119,10 +121,10 @@ impl Permissions {
         if is_met { Ok(()) } else { Err(self.lacks(missing)) }
     }
 
-    /// Whether a key may be read, or written.
+    /// Checks that the principal has `role` on `key`.
     ///
     /// # Errors
-    /// What is missing.
+    /// Returns a denial that names the missing permission.
     pub fn check_key(&self, role: AccessRole, key: &[u8]) -> Result<(), AccessDenial> {
         match self.end_of(role, key) {
             Some(_) => Ok(()),
@@ -130,10 +132,11 @@ impl Permissions {
         }
     }
 
-    /// The same for all keys from `start` up to `end`, which is not among them; empty: no end.
+    /// Checks that the principal has `role` on all keys of `[start, end)`. An empty `end` is
+    /// unbounded.
     ///
     /// # Errors
-    /// What is missing.
+    /// Returns a denial that names the missing permission.
     pub fn check_range(
         &self,
         role: AccessRole,
@@ -151,7 +154,7 @@ impl Permissions {
         )))
     }
 
-    /// What its grants of `read` and `write` cover.
+    /// Returns the key ranges that the principal's `read` and `write` grants cover.
     pub fn readable(&self) -> &[KeyRange] {
         if let PermissionScope::Granted { read, .. } = &self.reach { read } else { &[] }
     }
@@ -168,7 +171,8 @@ impl Permissions {
             .is_some_and(|limit| limit.is_empty() || (!end.is_empty() && end <= limit))
     }
 
-    /// Where the role ends that it has on `key`; empty: nowhere.
+    /// Returns the end of the range around `key` on which the principal has `role`. An empty end is
+    /// unbounded.
     fn end_of(&self, role: AccessRole, key: &[u8]) -> Option<&[u8]> {
         let ranges = match &self.reach {
             PermissionScope::Everything | PermissionScope::Admin => return Some(&[]),
@@ -199,7 +203,7 @@ fn ranges(grants: &[&RoleGrant], role: AccessRole) -> Vec<KeyRange> {
     let mut ranges: Vec<KeyRange> = Vec::new();
     for next in prefixes.into_iter().map(KeyRange::with_prefix) {
         match ranges.last_mut() {
-            // Of two prefixes one holds the other, or they are apart.
+            // The ranges of two prefixes are either nested or disjoint.
             Some(last) if last.contains(&next.start) => {}
             Some(last) if last.end == next.start => last.end = next.end,
             Some(_) | None => ranges.push(next),

@@ -1,4 +1,4 @@
-//! The rules of a cluster. Invariant: there are none, or one of them names an administrator.
+//! A cluster's role grants. Invariant: there are either no grants, or at least one administrator.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -10,26 +10,26 @@ use super::ANONYMOUS;
 use crate::key;
 use crate::wire::access::{RoleBinding, RoleBindings, RoleChange};
 
-/// Grants of a cluster: all of them travel in one message, of 2 MiB at most.
+/// Maximum grants per cluster. All of them are sent in one message of at most 2 MiB.
 pub const MAX_GRANTS: usize = 4_000;
-/// Bytes of a name, and of a prefix.
+/// Maximum bytes of a name or a prefix.
 const MAX_BYTES: usize = 255;
 
-/// What somebody may do.
+/// A set of permissions that can be granted to a name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum AccessRole {
     /// Read and watch keys.
     Read,
-    /// That, and change them.
+    /// Read, watch and write keys.
     Write,
-    /// See status, events, metrics and the console.
+    /// View status, events, metrics and the console.
     Monitor,
-    /// All of those on all keys, and change the cluster.
+    /// All other roles on all keys, and cluster administration.
     Admin,
 }
 
 impl AccessRole {
-    /// As people write it.
+    /// Returns the role's name as written in a grant.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Read => "read",
@@ -66,13 +66,12 @@ impl TryFrom<RoleBinding> for RoleGrant {
             return Err(format!("a prefix has at most {MAX_BYTES} bytes"));
         }
         if matches!(role, Monitor | Admin) && !prefix.is_empty() {
-            return Err(format!(
-                "{} holds for the whole cluster; leave the prefix out",
-                role.name()
-            ));
+            return Err(format!("{} applies to the whole cluster; omit the prefix", role.name()));
         }
         if role == Admin && name == ANONYMOUS {
-            return Err("an administrator needs a certificate; name one".to_owned());
+            return Err(
+                "an administrator needs a certificate; use a name from a certificate".to_owned()
+            );
         }
         Ok(Self { name, role, prefix })
     }
@@ -92,9 +91,9 @@ impl FromStr for RoleGrant {
             .split_once('=')
             .ok_or("write NAME=ROLE or NAME=ROLE:PREFIX, such as shop=write:shop/")?;
         let (role, prefix) = match rest.split_once(':') {
-            // As from a variable that is not set: it must not come to mean all keys.
+            // An empty prefix may come from an unset shell variable, and must not grant all keys.
             Some((_, "")) => {
-                return Err("the prefix is empty; for all keys leave the colon out".to_owned());
+                return Err("the prefix is empty; omit the colon to grant all keys".to_owned());
             }
             Some(both) => both,
             None => (rest, ""),
@@ -111,7 +110,7 @@ impl fmt::Display for RoleGrant {
     }
 }
 
-/// See the module.
+/// The role grants of a cluster, with their revision.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AccessRules {
     revision: u64,
@@ -119,12 +118,13 @@ pub struct AccessRules {
 }
 
 impl AccessRules {
-    /// Grows with each change. It follows the clock, so that it does so after placement was rebuilt, too.
+    /// Returns the revision, which increases with each change. It is based on the clock, so it
+    /// keeps increasing after placement is rebuilt.
     pub fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// True while every client may do everything.
+    /// Returns true if there are no grants, in which case every client has full access.
     pub fn is_empty(&self) -> bool {
         self.grants.is_empty()
     }
@@ -135,10 +135,10 @@ impl AccessRules {
         self.grants.range(first..).take_while(move |grant| grant.name == name)
     }
 
-    /// The rules after a change. Making it twice does no harm.
+    /// Returns the rules after applying `change`. Applying a change twice yields the same grants.
     ///
     /// # Errors
-    /// What stands in the way, and what to do.
+    /// Returns a message with the violated rule and the remedy.
     pub fn changed(&self, change: &RoleChange) -> Result<Self, String> {
         let mut grants = if change.clear { BTreeSet::new() } else { self.grants.clone() };
         for revoked in &change.revoke {
@@ -156,7 +156,7 @@ impl AccessRules {
         if !is_switched_off && grants.iter().all(|grant| grant.role != AccessRole::Admin) {
             let words = match self.is_empty() {
                 true => {
-                    "the first grant refuses all that is not granted, so it has to name an administrator: add NAME=admin"
+                    "the first grant enables access control and denies everything else, so it must include an administrator: add NAME=admin"
                 }
                 false => {
                     "that would remove the last administrator; grant NAME=admin to another one first"

@@ -1,32 +1,32 @@
-//! What each call and each page requires. What is not listed is served to no client, and a test fails
-//! until every call of the `.proto` files is.
+//! The permission that each RPC and HTTP page requires. Anything unlisted is denied to all clients,
+//! and a test checks that every RPC in the `.proto` files is listed.
 
-/// What a caller must have.
+/// The permission that a caller needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Requirement {
-    /// TLS where that is required, and no more: for probes.
+    /// Only TLS, if the server requires it. Used for health probes.
     Connected,
-    /// A certificate as well, where one is required.
+    /// Also a client certificate, if the server requires one.
     Authenticated,
-    /// Some role.
+    /// Any role.
     AnyRole,
     /// `read` on some keys.
     Reader,
     /// `write` on all keys.
     WriteAll,
-    /// The role of that name.
+    /// The `monitor` role.
     Monitor,
-    /// The role of that name.
+    /// The `admin` role.
     Admin,
     /// A node's certificate.
     Node,
 }
 
-/// Of the call at `/SERVICE/METHOD`.
+/// Returns the requirement of the RPC at `/SERVICE/METHOD`, or `None` if it is unlisted.
 pub fn rpc_requirement(path: &str) -> Option<Requirement> {
     use Requirement::{Admin, AnyRole, Authenticated, Connected, Monitor, Node, Reader, WriteAll};
     Some(match path.strip_prefix('/')?.split_once('/')? {
-        // The store goes on to check the keys of each request.
+        // The store also checks the keys of each request.
         (
             "tikvpb.Tikv",
             "RawGet"
@@ -62,7 +62,7 @@ pub fn rpc_requirement(path: &str) -> Option<Requirement> {
         // The store requires `admin` and refuses in the response, because clients retry a status.
         ("tikvpb.Tikv", "SplitRegion") => Authenticated,
         ("grpc.health.v1.Health", "Check" | "Watch") => Connected,
-        // Clients repeat these for long, whatever the answer; they tell nothing of keys.
+        // Clients keep retrying these after any error, and they reveal nothing about keys.
         (
             "pdpb.PD",
             "GetMembers" | "Tso" | "GetMinTS" | "GetStore" | "GetAllStores" | "GetGCState",
@@ -75,11 +75,11 @@ pub fn rpc_requirement(path: &str) -> Option<Requirement> {
         ("etcdserverpb.Cluster", "MemberList") | ("pdpb.PD", "GetGCSafePoint") => Authenticated,
         ("meta_storagepb.MetaStorage", "Get") => Authenticated,
         ("pdpb.PD", "QueryRegion" | "GetOperator") => AnyRole,
-        // It moves regions regardless of whose keys they hold.
+        // It moves regions regardless of who may access their keys.
         ("pdpb.PD", "ScatterRegion") => WriteAll,
-        // They decide which versions everybody can read.
+        // These determine which versions all clients can read.
         ("pdpb.PD", "UpdateGCSafePoint" | "AdvanceTxnSafePoint" | "AdvanceGCSafePoint") => WriteAll,
-        // Placement goes on to check the request with `authorize_hold`.
+        // Placement also checks the request with `authorize_hold`.
         ("pdpb.PD", "UpdateServiceGCSafePoint") => Reader,
         ("quorate.peer.Peer", "Stream" | "Snapshot") => Node,
         ("quorate.placement.Founding", "Compare") => Node,
@@ -122,15 +122,15 @@ pub fn rpc_requirement(path: &str) -> Option<Requirement> {
     })
 }
 
-/// What the audit calls an administrator's call: `SERVICE/METHOD`. `None` for those that their service
-/// records itself, with their arguments.
+/// Returns the audit log name of an administrative RPC, `SERVICE/METHOD`. Returns `None` for
+/// services that audit their own calls, with the arguments.
 pub fn audited_as(path: &str) -> Option<&str> {
     let call = path.rsplit('.').next()?;
     (!matches!(call.split_once('/')?.0, "Placement" | "Admin" | "Access" | "Config" | "Keyspaces"))
         .then_some(call)
 }
 
-/// Of a page.
+/// Returns the requirement of an HTTP page, or `None` if it is unlisted.
 pub fn page_requirement(path: &str) -> Option<Requirement> {
     match path {
         "/ready" => Some(Requirement::Connected),

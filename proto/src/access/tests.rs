@@ -1,4 +1,5 @@
-//! Decisions against a model, the invariant of the rules, and a table without gaps.
+//! Tests of permission checks against a model, the rules' invariant, and the completeness of the
+//! RPC table.
 
 #![allow(clippy::unwrap_used)]
 
@@ -37,7 +38,7 @@ fn every_call_of_the_proto_files_is_classified() {
     }
     assert!(calls.len() > 70, "only {calls:?}");
     calls.retain(|call| rpc_requirement(call).is_none());
-    assert!(calls.is_empty(), "say in proto/src/access/table.rs who may call {calls:?}");
+    assert!(calls.is_empty(), "add {calls:?} to proto/src/access/table.rs");
     assert_eq!(
         (rpc_requirement("/tikvpb.Tikv/Coprocessor"), page_requirement("/debug")),
         (None, None)

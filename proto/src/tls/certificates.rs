@@ -1,5 +1,6 @@
-//! Certificates that follow their files. Contents are compared, not times: a mounted secret changes by
-//! a link. What does not load changes nothing, and connections that stand are left alone.
+//! Hot reloading of certificates. Changes are detected by content rather than modification time,
+//! because a mounted secret is updated by swapping a symlink. Invalid files are not applied, and
+//! open connections are unaffected.
 
 use std::fmt;
 use std::sync::Arc;
@@ -10,14 +11,14 @@ use parking_lot::{Mutex, RwLock};
 use super::load::PemTexts;
 use super::{CertificateError, TlsConfigs, TlsFiles};
 
-/// How often a node reads its files.
+/// Interval at which a node reloads its certificate files.
 pub const RELOAD_EVERY: Duration = Duration::from_secs(1);
 
-/// See the module.
+/// The current TLS configuration, loaded from files that can be reloaded.
 pub struct Certificates {
     files: TlsFiles,
     node_names: Vec<String>,
-    /// Apart from `reading`, so that no handshake waits for a disk.
+    /// Locked separately from `reading`, so that handshakes never wait for disk IO.
     current: RwLock<Arc<TlsConfigs>>,
     reading: Mutex<LastReading>,
 }
@@ -27,22 +28,23 @@ struct LastReading {
     address: Option<String>,
 }
 
-/// What came of reading the files again.
+/// The result of reloading the certificate files.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReloadOutcome {
-    /// They are those in use.
+    /// The files have not changed.
     Unchanged,
-    /// New connections use the new ones.
+    /// New connections use the new certificates.
     Reloaded,
-    /// The old ones stay in use.
+    /// The files are invalid, and the old certificates stay in use.
     Failed(CertificateError),
 }
 
 impl Certificates {
-    /// Those of a node, which has one of `node_names`; with none, those of a client.
+    /// Loads a node's certificates, which must contain one of `node_names`, or a client's if that
+    /// list is empty.
     ///
     /// # Errors
-    /// A file cannot be used.
+    /// Fails if a file is unreadable or invalid.
     pub fn open(files: TlsFiles, node_names: Vec<String>) -> Result<Arc<Self>, CertificateError> {
         let in_use = PemTexts::read(&files)?;
         let current = RwLock::new(Arc::new(in_use.load(&files, &node_names, None)?));
@@ -50,10 +52,11 @@ impl Certificates {
         Ok(Arc::new(Self { files, node_names, current, reading }))
     }
 
-    /// Others dial this node at `HOST:PORT`: this certificate and every later one have to hold the host.
+    /// Sets the node's advertised `HOST:PORT`. The current certificate and all reloaded ones must
+    /// be valid for that host.
     ///
     /// # Errors
-    /// This one does not.
+    /// Fails if the current certificate is not valid for the host.
     pub fn advertise(&self, address: &str) -> Result<(), CertificateError> {
         let mut reading = self.reading.lock();
         reading.in_use.load(&self.files, &self.node_names, Some(address))?;
@@ -61,17 +64,17 @@ impl Certificates {
         Ok(())
     }
 
-    /// For a new connection.
+    /// Returns the configuration for a new connection.
     pub fn current(&self) -> Arc<TlsConfigs> {
         Arc::clone(&self.current.read())
     }
 
-    /// Names that make a certificate a node's; empty for a client.
+    /// Returns the names that identify a node's certificate. Empty for a client.
     pub fn node_names(&self) -> &[String] {
         &self.node_names
     }
 
-    /// Reads the files again. Blocks.
+    /// Reloads the files. Blocks on disk IO.
     pub fn reload(&self) -> ReloadOutcome {
         let mut reading = self.reading.lock();
         let outcome = PemTexts::read(&self.files).and_then(|texts| {
@@ -87,7 +90,7 @@ impl Certificates {
     }
 }
 
-/// Without the key.
+/// Omits the private key.
 impl fmt::Debug for Certificates {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.files.fmt(f)

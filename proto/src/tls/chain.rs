@@ -1,7 +1,7 @@
-//! Which certificate signed which, and when the chain that a peer verifies expires.
+//! Signature checks between certificates, and the expiry of a certificate chain.
 //!
-//! rustls alone decides whether a chain is trusted. It ignores the dates of the authorities in the CA
-//! file, but OpenSSL and Go check them, so they count here.
+//! rustls alone decides whether a chain is trusted. It ignores the dates of the authorities in the
+//! CA file, but OpenSSL and Go check them, so they count here.
 
 use rustls::pki_types::CertificateDer;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
@@ -14,7 +14,8 @@ pub(super) type ParsedCertificate = (CertificateDer<'static>, CertificateInfo);
 /// Maximum number of signatures checked for one chain; the limit of rustls.
 const MAX_SIGNATURES: usize = 100;
 
-/// Returns whether `issuer`'s name and key signed `certificate` with a supported algorithm. Both are DER.
+/// Returns whether `issuer`'s name and key signed `certificate` with a supported algorithm. Both
+/// are DER.
 pub fn is_signed_by(certificate: &[u8], issuer: &[u8]) -> bool {
     let (Ok((_, certificate)), Ok((_, issuer))) =
         (X509Certificate::from_der(certificate), X509Certificate::from_der(issuer))
@@ -29,8 +30,8 @@ pub fn is_signed_by(certificate: &[u8], issuer: &[u8]) -> bool {
         && algorithms.all.iter().any(|it| it.verify_signature(key, signed, &signature.data).is_ok())
 }
 
-/// Returns when the first certificate of `chain` stops being verifiable, in milliseconds since the Unix
-/// epoch: the earliest expiry on its longest-lived path to a root in `authorities`.
+/// Returns when the first certificate of `chain` stops being verifiable, in milliseconds since the
+/// Unix epoch: the earliest expiry on its longest-lived path to a root in `authorities`.
 ///
 /// Certificates that are on no such path do not count. If there is no path, as for a client whose
 /// authority only the servers know, this is the earliest expiry in `chain`; 0 if that is empty.

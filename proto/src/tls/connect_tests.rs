@@ -90,8 +90,8 @@ async fn a_connection_that_accepts_no_data_is_closed() {
     timeout(PATIENCE, writing).await.expect("a write fails");
 }
 
-/// Sends `bytes` to a silent peer and waits for the keepalive timeout. The peer responds to the first
-/// `responses` probes. Returns the number of probes.
+/// Sends `bytes` to a silent peer and waits for the keepalive timeout. The peer responds to the
+/// first `responses` probes. Returns the number of probes.
 async fn probes_until_timeout(bytes: usize, responses: u8) -> u8 {
     let (near, _far) = tokio::io::duplex(bytes + 1);
     let probes = Arc::new(AtomicU8::new(0));

@@ -1,7 +1,8 @@
 //! Plain-language causes for rejected certificates and keys.
 //!
-//! rustls reports most faults as the name of an enum variant or as a list of DER bytes. The functions here
-//! look at the files again to name the cause and the remedy. They never accept what rustls rejects.
+//! rustls reports most faults as the name of an enum variant or as a list of DER bytes. The
+//! functions here look at the files again to name the cause and the remedy. They never accept what
+//! rustls rejects.
 
 use rustls::CertificateError as Rejected;
 use rustls::pki_types::UnixTime;
@@ -181,7 +182,9 @@ pub fn rejection(error: &rustls::Error) -> String {
         return format!("cannot be used: {error}");
     };
     match error {
-        Rejected::UnknownIssuer | Rejected::BadSignature => "is of an unknown authority".to_owned(),
+        Rejected::UnknownIssuer | Rejected::BadSignature => {
+            "is signed by an unknown authority".to_owned()
+        }
         Rejected::ExpiredContext { not_after, .. } => {
             format!("expired on {} (or an intermediate did); renew it", date(*not_after))
         }
@@ -286,7 +289,8 @@ fn unsupported_key(certificate: &X509Certificate<'_>, max_rsa_bits: usize) -> Op
     Some(kind.to_owned())
 }
 
-/// Names the algorithm that signed the certificate if it is a common one that ring does not support.
+/// Names the algorithm that signed the certificate if it is a common one that ring does not
+/// support.
 fn unsupported_signature(certificate: &X509Certificate<'_>) -> Option<&'static str> {
     Some(match certificate.signature_algorithm.algorithm.to_id_string().as_str() {
         "1.2.840.113549.1.1.4" => "MD5",

@@ -1,4 +1,4 @@
-//! The one way to another process, for the SDK, the nodes and the command line.
+//! Outgoing connections, with or without TLS, for the SDK, the servers and the CLI.
 
 use std::error::Error;
 use std::io;
@@ -20,14 +20,15 @@ use super::{
     server_name, tcp,
 };
 
-/// Under each TLS connection: rustls by itself asks the system for 4 KiB at a time.
+/// Read buffer size of each TLS connection. Unbuffered, rustls reads only 4 KiB per system call.
 pub const READ_BUFFER_BYTES: usize = 32 << 10;
 /// Disables hyper's ping timeout, which cannot be switched off.
 const NO_PING_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3_600);
 /// Minimum time for which a peer may accept no data before a monitored connection is closed.
 const MIN_USER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Opens connections: plain ones by default. One with certificates never falls back to those.
+/// Opens connections, in plaintext by default. A dialer with certificates never falls back to
+/// plaintext.
 #[derive(Clone, Debug, Default)]
 pub struct Dialer(Option<Arc<Certificates>>);
 
@@ -38,32 +39,32 @@ impl From<Arc<Certificates>> for Dialer {
 }
 
 impl Dialer {
-    /// Dials with TLS. The files are read now, and again for each new connection.
+    /// Creates a TLS dialer. The files are read now, and again for each new connection.
     ///
     /// # Errors
-    /// A file cannot be used.
+    /// Fails if a file is unreadable or invalid.
     pub fn tls(files: TlsFiles) -> Result<Self, CertificateError> {
         Certificates::open(files, Vec::new()).map(Self::from)
     }
 
-    /// `None` where it dials without TLS.
+    /// Returns the certificates, or `None` for a plaintext dialer.
     pub fn certificates(&self) -> Option<&Certificates> {
         self.0.as_deref()
     }
 
-    /// Connects to `HOST:PORT`, for a call or two. The caller bounds the time.
+    /// Connects to `HOST:PORT` for short-lived use. The caller must apply a timeout.
     ///
     /// # Errors
-    /// Why not, with all causes.
+    /// Returns the error message with all its causes.
     pub async fn dial(&self, address: &str) -> Result<Channel, String> {
         self.connect(&endpoint(address).map_err(|error| error.to_string())?).await
     }
 
-    /// Connects to an [`endpoint`]. Its `connect_timeout` starts after name resolution and covers the
-    /// handshake.
+    /// Connects to an [`endpoint`]. Its `connect_timeout` starts after name resolution and covers
+    /// the handshake.
     ///
     /// # Errors
-    /// Why not, with all causes.
+    /// Returns the error message with all its causes.
     pub async fn connect(&self, endpoint: &Endpoint) -> Result<Channel, String> {
         let (endpoint, opener) = self.opener(endpoint);
         let connector = service_fn(move |uri| opener.clone().open_io(uri));
@@ -71,10 +72,12 @@ impl Dialer {
         connected.map_err(|error| with_causes(error.to_string(), &error))
     }
 
-    /// Connects like [`Self::connect`], with a keepalive that tolerates large messages on slow links.
+    /// Connects like [`Self::connect`], with a keepalive that tolerates large messages on slow
+    /// links.
     ///
-    /// The peer is pinged after `keepalive` without a response. After twice that time the connection
-    /// is closed, unless an upload may still be in transit and the peer responds on a new connection.
+    /// The peer is pinged after `keepalive` without a response. After twice that time the
+    /// connection is closed, unless an upload may still be in transit and the peer responds on a
+    /// new connection.
     ///
     /// # Errors
     /// As for [`Self::connect`].
@@ -109,13 +112,14 @@ impl Dialer {
         }
     }
 
-    /// A channel that connects when it is used. Needs a runtime.
+    /// Returns a channel that connects on first use. Must be called on a tokio runtime.
     pub fn connect_lazy(&self, endpoint: &Endpoint) -> Channel {
         let (endpoint, opener) = self.opener(endpoint);
         endpoint.connect_with_connector_lazy(service_fn(move |uri| opener.clone().open_io(uri)))
     }
 
-    /// Moves the connect timeout from the endpoint to an opener: tonic's would include name resolution.
+    /// Moves the connect timeout from the endpoint to an opener: tonic's would include name
+    /// resolution.
     fn opener(&self, endpoint: &Endpoint) -> (Endpoint, StreamOpener) {
         let timeout = endpoint.get_connect_timeout().unwrap_or(Duration::MAX);
         let endpoint = endpoint.clone().connect_timeout(timeout.saturating_add(RESOLVE_TIMEOUT));
@@ -127,7 +131,7 @@ impl Dialer {
 #[derive(Clone)]
 struct StreamOpener {
     certificates: Option<Arc<Certificates>>,
-    /// For the TCP and TLS handshakes together.
+    /// Timeout of the TCP and TLS handshakes together.
     timeout: Duration,
     user_timeout: Option<Duration>,
 }
@@ -158,16 +162,16 @@ impl StreamOpener {
     }
 }
 
-/// `HOST:PORT`, for a [`Dialer`].
+/// Creates an endpoint for a [`Dialer`] from `HOST:PORT`.
 ///
 /// # Errors
-/// It is no address.
+/// Fails if the address is invalid.
 pub fn endpoint(address: &str) -> Result<Endpoint, transport::Error> {
-    // With `https`, tonic would want to do the handshake itself, from settings that it reads once.
+    // With `https`, tonic would do the handshake itself, with certificates that it never reloads.
     Endpoint::from_shared(format!("http://{address}"))
 }
 
-/// The two sides do not agree: trying again does not help.
+/// A TLS handshake failure that a retry cannot fix.
 #[derive(Debug, thiserror::Error)]
 #[error("TLS handshake failed: {0}")]
 struct HandshakeError(String);
@@ -180,14 +184,14 @@ async fn handshake(
     stream: TcpStream,
 ) -> Result<TlsStream<BufReader<TcpStream>>, DialError> {
     let address = uri.authority().map_or("", |authority| authority.as_str());
-    // A node watches its files all the time.
+    // Nodes reload their files periodically. Clients reload before each handshake.
     let is_node = !own.node_names().is_empty();
     if !is_node {
         let own = Arc::clone(&own);
         if let ReloadOutcome::Failed(error) =
             tokio::task::spawn_blocking(move || own.reload()).await?
         {
-            tracing::warn!(%error, "the old certificate stays in use");
+            tracing::warn!(%error, "certificate reload failed; the old certificate stays in use");
         }
     }
     let connector = TlsConnector::from(Arc::clone(&own.current().client));
@@ -210,7 +214,8 @@ fn explained(error: io::Error) -> DialError {
     let words = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
         Some(rustls::Error::InvalidMessage(_)) => "it does not speak TLS".to_owned(),
         Some(rustls::Error::InvalidCertificate(UnknownIssuer | BadSignature)) => {
-            "its certificate is of an unknown authority; use the ca.crt of that cluster".to_owned()
+            "its certificate is signed by an unknown authority; use the ca.crt of that cluster"
+                .to_owned()
         }
         Some(error @ rustls::Error::InvalidCertificate(_)) => {
             format!("its certificate {}", diagnose::rejection(error))
@@ -221,15 +226,16 @@ fn explained(error: io::Error) -> DialError {
     HandshakeError(words).into()
 }
 
-/// True where a call failed since one side does not accept the other's TLS.
+/// Returns true if a call failed because either side rejected the TLS handshake.
 pub fn is_handshake_failure(error: &(dyn Error + 'static)) -> bool {
-    // In TLS 1.3 the server's verdict arrives with the first read, of whose error h2 keeps only the text.
+    // In TLS 1.3, the server's rejection arrives with the first read, and h2 keeps only that
+    // error's text.
     std::iter::successors(Some(error), |error| (*error).source()).any(|error| {
         error.is::<HandshakeError>() || error.to_string().contains("received fatal alert")
     })
 }
 
-/// What an error says, with its causes, in one line.
+/// Appends the causes of `error` to a message, on one line.
 pub fn with_causes(mut words: String, error: &dyn Error) -> String {
     let mut source = error.source();
     while let Some(cause) = source {

@@ -1,29 +1,30 @@
-//! What a certificate says of itself. Whether that is to be believed is for rustls to decide.
+//! Parsing of X.509 certificates. Verification is left to rustls.
 
 use std::net::IpAddr;
 
 use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate};
 
-/// See the module.
+/// The unverified contents of a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CertificateInfo {
-    /// What roles are bound to: the common name, then alternative names (DNS, URI, e-mail).
+    /// The names that roles can be granted to: the common name, then alternative names (DNS, URI,
+    /// e-mail).
     pub names: Vec<String>,
-    /// Host names and addresses at which it may serve.
+    /// The host names and IP addresses for which the certificate is valid.
     pub hosts: Vec<String>,
-    /// Its distinguished name.
+    /// The subject's distinguished name.
     pub subject: String,
-    /// That of whoever signed it.
+    /// The issuer's distinguished name.
     pub issuer: String,
-    /// As it stands in the certificate.
+    /// The subject's public key, as encoded in the certificate.
     pub public_key: Vec<u8>,
-    /// Milliseconds since the Unix epoch.
+    /// The expiry, in milliseconds since the Unix epoch.
     pub expires_ms: u64,
 }
 
 impl CertificateInfo {
-    /// `None` where the bytes are no certificate in DER.
+    /// Parses a DER certificate. Returns `None` if it is malformed.
     pub fn parse(der: &[u8]) -> Option<Self> {
         let (_, certificate) = X509Certificate::from_der(der).ok()?;
         let common = certificate.subject().iter_common_name().filter_map(|name| name.as_str().ok());
@@ -54,7 +55,7 @@ impl CertificateInfo {
         })
     }
 
-    /// True where it has one of those names.
+    /// Returns true if the certificate has any of these names.
     pub fn is_named(&self, any: &[String]) -> bool {
         self.names.iter().any(|name| any.contains(name))
     }

@@ -1,9 +1,9 @@
-//! Keepalive that tells a slow link from a dead peer.
+//! Keepalive that distinguishes a slow link from a dead peer.
 //!
-//! An HTTP/2 ping is queued behind the data that was sent before it, so hyper's ping timeout closes a
-//! healthy connection in the middle of a large upload. Here hyper still sends the pings, but the timeout
-//! is ours: any received byte resets it. If it expires while sent data may still be in transit, the
-//! connection stays open as long as the peer responds on a second connection.
+//! An HTTP/2 ping is queued behind the data that was sent before it, so hyper's ping timeout closes
+//! a healthy connection in the middle of a large upload. Here hyper still sends the pings, but the
+//! timeout is ours: any received byte resets it. If it expires while sent data may still be in
+//! transit, the connection stays open as long as the peer responds on a second connection.
 
 use std::io;
 use std::pin::Pin;
@@ -28,7 +28,8 @@ pub(super) trait DialedStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> DialedStream for T {}
 
-/// Byte counters of a connection opened by [`Dialer::connect_monitored`](super::Dialer::connect_monitored).
+/// Byte counters of a connection opened by
+/// [`Dialer::connect_monitored`](super::Dialer::connect_monitored).
 #[derive(Debug, Default)]
 pub struct LinkActivity {
     received: AtomicU64,
@@ -65,7 +66,8 @@ pub(super) struct MonitoredStream {
 }
 
 impl MonitoredStream {
-    /// Monitors `stream`, which may be silent for `timeout`. `redial` opens another connection to its peer.
+    /// Monitors `stream`, which may be silent for `timeout`. `redial` opens another connection to
+    /// its peer.
     pub(super) fn new<F, E: 'static>(
         stream: Box<dyn DialedStream>,
         activity: Arc<LinkActivity>,

@@ -1,5 +1,5 @@
-//! From PEM files to rustls's settings. A node tries its certificate as the others will, so that a
-//! wrong one is refused here, in words, and not in their handshakes.
+//! Builds rustls configurations from PEM files. A node verifies its own certificate as its peers
+//! will, so that a bad one fails at load time with a clear message instead of in their handshakes.
 
 use std::fs;
 use std::path::Path;
@@ -17,24 +17,25 @@ use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use super::chain::{ParsedCertificate, chain_expiry};
 use super::{CertificateError, CertificateInfo, TlsFiles, diagnose};
 
-/// Longest file; all public authorities together take a quarter of it.
+/// Maximum file size. A bundle of all public CAs is about a quarter of it.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 const H2: &[u8] = b"h2";
 const HTTP1: &[u8] = b"http/1.1";
 
 type Listed = Vec<ParsedCertificate>;
 
-/// What one reading of the files gave.
+/// The rustls configurations built from one version of the files.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct TlsConfigs {
-    /// For dialling.
+    /// The configuration for outgoing connections.
     pub client: Arc<ClientConfig>,
-    /// Of a node: for gRPC.
+    /// The server configuration for gRPC. Only nodes have one.
     pub grpc: Option<Arc<ServerConfig>>,
-    /// Of a node: for its status pages.
+    /// The server configuration for the status pages. Only nodes have one.
     pub pages: Option<Arc<ServerConfig>>,
-    /// The earliest expiry on the path from its certificate to the root authority; 0 without a certificate.
+    /// The earliest expiry on the path from its certificate to the root authority; 0 without a
+    /// certificate.
     pub expires_ms: u64,
 }
 
@@ -55,14 +56,15 @@ impl PemTexts {
         Ok(Self { ca: read(&files.ca)?, cert, key })
     }
 
-    /// With `node_names` those of a node, which others dial at `address`.
+    /// Builds the configurations. If `node_names` is not empty, they are for a node advertised at
+    /// `address`.
     pub(super) fn load(
         &self,
         files: &TlsFiles,
         node_names: &[String],
         address: Option<&str>,
     ) -> Result<TlsConfigs, CertificateError> {
-        #[allow(deprecated, reason = "it lacks post-quantum key exchange, which the manual says")]
+        #[allow(deprecated, reason = "it lacks post-quantum key exchange, as the manual documents")]
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let authorities = certificates(&files.ca, &self.ca)?;
         let mut roots = RootCertStore::empty();
@@ -113,7 +115,7 @@ impl PemTexts {
         key: &Path,
         provider: &CryptoProvider,
     ) -> Result<CertifiedKey, CertificateError> {
-        // Without the parser's words: they may quote the key.
+        // Drop the parser's error, because it may quote the key.
         let secret = PrivateKeyDer::from_pem_slice(&self.key)
             .map_err(|_| CertificateError::new(key, diagnose::missing_key(&self.key)))?;
         let secret = provider.key_provider.load_private_key(secret).map_err(|_| {
@@ -132,7 +134,7 @@ impl PemTexts {
             Ok(()) => Ok(own),
             Err(rustls::Error::InconsistentKeys(_)) => {
                 let reason = format!(
-                    "is not the key of {}; give the two that were made together",
+                    "is not the key of {}; use a matching certificate and key",
                     cert.display()
                 );
                 Err(CertificateError::new(key, reason))
@@ -168,7 +170,7 @@ impl NodeCertificate<'_> {
         let info = &chain[0].1;
         if !info.is_named(node_names) {
             let reason = format!(
-                "is no node's certificate: it names {:?}, tls.node_names has {node_names:?}; make one \
+                "is not a node's certificate: it names {:?}, tls.node_names has {node_names:?}; make one \
                  with `quorate cert node`, or add its name to tls.node_names",
                 info.names
             );
@@ -179,7 +181,8 @@ impl NodeCertificate<'_> {
             CertificateError::new(path, diagnose::node_fault(&error, chain, authorities, address))
         };
         let (leaf, rest, now) = (&own.cert[0], &own.cert[1..], UnixTime::now());
-        // Whoever lacks a certificate is refused after the handshake, where words can be sent.
+        // Clients without a certificate are rejected after the handshake, when an error message can
+        // be sent.
         let clients =
             WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider));
         let clients = clients.allow_unauthenticated().build().map_err(unusable(path))?;
@@ -201,10 +204,10 @@ impl NodeCertificate<'_> {
     }
 }
 
-/// What a certificate has to hold for `HOST:PORT`.
+/// Returns the server name for which a certificate must be valid at `HOST:PORT`.
 ///
 /// # Errors
-/// No certificate can hold that host.
+/// Fails if the host is neither a DNS name nor an IP address.
 pub fn server_name(address: &str) -> std::io::Result<ServerName<'static>> {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
     ServerName::try_from(host.to_owned()).map_err(|_| {
@@ -212,10 +215,10 @@ pub fn server_name(address: &str) -> std::io::Result<ServerName<'static>> {
     })
 }
 
-/// The certificates in a PEM file: one or more.
+/// Reads the certificates in a PEM file.
 ///
 /// # Errors
-/// It cannot be read, is damaged or holds none.
+/// Fails if the file is unreadable, is damaged or contains no certificate.
 pub fn read_certificates(path: &Path) -> Result<Listed, CertificateError> {
     certificates(path, &read(path)?)
 }
@@ -235,11 +238,11 @@ fn certificates(path: &Path, pem: &[u8]) -> Result<Listed, CertificateError> {
 fn read(path: &Path) -> Result<Vec<u8>, CertificateError> {
     let failed = |error| CertificateError::new(path, format!("cannot be read: {error}"));
     let about = fs::metadata(path).map_err(failed)?;
-    // A pipe could not be read again, and would block.
+    // A pipe could not be reloaded, and reading it could block.
     if !about.is_file() || about.len() > MAX_FILE_BYTES {
         return Err(CertificateError::new(
             path,
-            "is no regular file of at most 1 MiB; name a PEM file",
+            "is not a regular file of at most 1 MiB; name a PEM file",
         ));
     }
     let bytes = fs::read(path).map_err(failed)?;

@@ -1,8 +1,8 @@
-//! TLS for every connection: [`Certificates`] that follow their files, and the one way to dial.
+//! TLS for all connections: reloadable [`Certificates`] and the [`Dialer`].
 //!
-//! No certificate is global: a process may speak to several clusters, each under a name of its own.
-//! Absent on purpose: the system's authorities, a switch that skips verification, and resumed sessions
-//! (they would outlive the certificate that they began with).
+//! Certificates are not global, so one process can connect to several clusters with different
+//! identities. The system trust store, an option to skip verification, and session resumption (a
+//! session could outlive its certificate) are deliberately unsupported.
 
 mod certificates;
 mod chain;
@@ -27,10 +27,10 @@ pub use inspect::CertificateInfo;
 pub use keepalive::LinkActivity;
 pub use load::{TlsConfigs, read_certificates, server_name};
 
-/// The name that makes a certificate a node's, unless `tls.node_names` says otherwise.
+/// The default of `tls.node_names`: the name that identifies a node's certificate.
 pub const NODE_NAME: &str = "quorate-node";
 
-/// PEM files: whom to trust, and who one is.
+/// The paths of PEM files: the trusted CAs, and optionally a certificate and its key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TlsFiles {
     ca: PathBuf,
@@ -38,25 +38,25 @@ pub struct TlsFiles {
 }
 
 impl TlsFiles {
-    /// Trusts the authorities in that file, and shows no certificate.
+    /// Trusts the CAs in the file `ca`, and presents no certificate.
     pub fn new(ca: impl Into<PathBuf>) -> Self {
         Self { ca: ca.into(), identity: None }
     }
 
-    /// Shows that certificate, which intermediate ones may follow in its file.
+    /// Presents the certificate in `cert`, which may be followed by intermediate certificates.
     #[must_use]
     pub fn with_identity(self, cert: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
         Self { identity: Some((cert.into(), key.into())), ..self }
     }
 
-    /// `ca.crt`, `NAME.crt` and `NAME.key` in a folder, as `quorate cert` writes them.
+    /// Uses `ca.crt`, `NAME.crt` and `NAME.key` in a directory, as `quorate cert` writes them.
     pub fn in_folder(folder: impl AsRef<Path>, name: &str) -> Self {
         let file = |name, extension| folder.as_ref().join(format!("{name}.{extension}"));
         Self::new(file("ca", "crt")).with_identity(file(name, "crt"), file(name, "key"))
     }
 }
 
-/// Why a file cannot be used, and what to do.
+/// The reason that a certificate or key file is unusable, with the remedy.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{} {reason}", path.display())]
 pub struct CertificateError {

@@ -1,8 +1,8 @@
 //! Host name resolution that outlives the connection attempt that started it.
 //!
-//! If the first name server is down, the system resolver needs several seconds, which is longer than
-//! most callers wait. A lookup therefore runs on its own thread and its result is kept. Every connection
-//! attempt starts a new lookup, and uses the previous result if the new one is slow.
+//! If the first name server is down, the system resolver needs several seconds, which is longer
+//! than most callers wait. A lookup therefore runs on its own thread and its result is kept. Every
+//! connection attempt starts a new lookup, and uses the previous result if the new one is slow.
 
 use std::collections::BTreeMap;
 use std::io;
