@@ -22,8 +22,8 @@ use crate::{
     ClientOptions, Error, PlacementClient, PlacementOptions, ReadFrom, ReadOptions, Result,
     command::StoreResponse,
     execute::{Exchange, OperationKind, RegionLookup, RetryState},
+    idempotency::Tickets,
     nearby::Nearby,
-    once::Tickets,
     routers::Routers,
     stores::{StoreDirectory, StoreLanes},
 };

@@ -19,7 +19,7 @@ use crate::{
     execute::{MAX_HOPS, RegionLookup, RequestMode, RetryState},
     lane::Outcome,
     refusal::RegionRefusal,
-    router::{Advice, Route},
+    router::{RetryAction, Route},
     routers::KeyMode,
 };
 
@@ -33,12 +33,12 @@ const PREFETCH: usize = 64;
 impl RetryState {
     /// Drops the operation id before the next attempt. Fails if an attempt with that id may have
     /// been applied.
-    fn give_up_id(&mut self) -> Result<Advice> {
+    fn give_up_id(&mut self) -> Result<RetryAction> {
         if self.open {
             return Err(self.undetermined(&self.last));
         }
         self.ticket = None;
-        Ok(Advice::Now)
+        Ok(RetryAction::Now)
     }
 }
 
@@ -93,7 +93,7 @@ impl Inner {
                 // The replica has no leader to send its ReadIndex request to.
                 let _ = hint;
                 attempt.replicas_tried += 1;
-                Advice::Pause
+                RetryAction::Pause
             }
             RegionRefusal::NotLeader(hint) => {
                 // Without a leader, another replica may still be fresh enough.
@@ -105,7 +105,7 @@ impl Inner {
             RegionRefusal::TooOld => {
                 attempt.replicas_tried += 1;
                 let tried = attempt.replicas_tried % (route.region.peers.len() + 1);
-                if tried == 0 { Advice::Pause } else { Advice::Now }
+                if tried == 0 { RetryAction::Pause } else { RetryAction::Now }
             }
             RegionRefusal::EpochNotMatch(current) => {
                 let keys = attempt.keys();
@@ -142,7 +142,7 @@ impl Inner {
             }
             RegionRefusal::NotReady(_) | RegionRefusal::Stale => {
                 attempt.replicas_tried += usize::from(ask != RequestMode::Leader);
-                Advice::Pause
+                RetryAction::Pause
             }
             RegionRefusal::Unknown(_) => {
                 attempt.replicas_tried += usize::from(ask != RequestMode::Leader);
@@ -171,7 +171,7 @@ impl Inner {
             usize::from(attempt.is_stale_read() || ask != RequestMode::Leader);
         if attempt.is_stale_read() && attempt.replicas_tried <= route.region.peers.len() + 1 {
             // Another replica may be fresh enough, so try the remaining ones.
-            return self.follow(attempt, Advice::Now, &route.region).await;
+            return self.follow(attempt, RetryAction::Now, &route.region).await;
         }
         if attempt.without_quorum > 1 {
             return Err(Error::NoQuorum { operation: attempt.operation, reason });
@@ -238,8 +238,8 @@ impl Inner {
         attempt.replicas_tried += 1;
         let advice = if ask != RequestMode::Leader {
             match attempt.replicas_tried % route.region.peers.len().max(1) {
-                0 => Advice::Pause,
-                _ => Advice::Now,
+                0 => RetryAction::Pause,
+                _ => RetryAction::Now,
             }
         } else {
             self.routers.of(attempt.keys()).write().unreachable(route.region.id, peer)
@@ -250,22 +250,22 @@ impl Inner {
     async fn follow(
         &self,
         attempt: &mut RetryState,
-        advice: Advice,
+        advice: RetryAction,
         region: &Region,
     ) -> Result<()> {
         attempt.hops += 1;
         match advice {
-            Advice::Now if attempt.hops < MAX_HOPS => {
+            RetryAction::Now if attempt.hops < MAX_HOPS => {
                 if Instant::now() >= attempt.deadline {
                     Err(attempt.timeout())
                 } else {
                     Ok(())
                 }
             }
-            Advice::Now | Advice::Pause => {
+            RetryAction::Now | RetryAction::Pause => {
                 attempt.pause(BackoffKind::Election, Duration::ZERO).await
             }
-            Advice::Ask => {
+            RetryAction::Ask => {
                 self.refresh(region, attempt.keys(), attempt.deadline).await;
                 attempt.pause(BackoffKind::Election, Duration::ZERO).await
             }

@@ -2,7 +2,7 @@
 //!
 //! A request that was **definitely rejected** or never sent is retried on a corrected route until
 //! the deadline. A **read** is retried after any failure. So is a **write** that has an operation
-//! id ([`once`](crate::once)). A write that never gets a response fails with
+//! id ([`idempotency`](crate::idempotency)). A write that never gets a response fails with
 //! [`Error::Undetermined`], immediately if it has no id. A **transactional** request is retried
 //! like a read, because stores deduplicate it by its start timestamp.
 
@@ -24,8 +24,8 @@ use crate::{
     backoff::{Backoff, BackoffKind},
     client::Inner,
     command::{self, StoreResponse},
+    idempotency::{self, WriteTicket},
     lane::{AttemptDeadline, Outcome},
-    once::{self, WriteTicket},
     options::LONGEST,
     refusal::RegionRefusal,
     router::Route,
@@ -266,7 +266,7 @@ impl Inner {
                 attempt.ticket = self.tickets.issue(attempt.name.as_deref());
             }
             let request = match &attempt.ticket {
-                Some(ticket) => once::wrap(&ticket.id, request),
+                Some(ticket) => idempotency::wrap(&ticket.id, request),
                 None => request,
             };
             let timed = (ask != RequestMode::Leader).then(|| self.nearby.begin(peer.store));
@@ -308,7 +308,10 @@ impl Inner {
                 }
                 Outcome::Answer(answer) => {
                     if ask == RequestMode::Leader && route.known_leader() != Some(peer) {
-                        self.routers.of(attempt.keys()).write().answered(route.region.id, peer);
+                        self.routers
+                            .of(attempt.keys())
+                            .write()
+                            .confirm_leader(route.region.id, peer);
                     }
                     return Ok(Exchange::Answered(answer, route));
                 }

@@ -32,9 +32,9 @@
 //! - [`RawKv`]: the same operations as a trait, which [`Fake`] implements for application tests;
 //! - [`Transaction`]: Percolator transactions with snapshot isolation (`txn`);
 //! - [`Operation`]: a write with a user-chosen idempotency key;
-//! - [`Watcher`]: a stream of changes ([`feed`]);
+//! - [`Watcher`]: a stream of changes ([`watch`]);
 //! - [`bulk`]: export and import, for backup and restore;
-//! - [`once`]: the operation ids that make retried writes idempotent;
+//! - [`idempotency`]: the operation ids that make retried writes idempotent;
 //! - `execute`, `retry`: the retry loop of one operation on one region;
 //! - [`router`]: the route cache, which maps keys to regions and leaders;
 //! - `stores`, `lane`: connections to stores, each with one `BatchCommands` stream;
@@ -53,11 +53,10 @@ mod correct;
 mod error;
 mod execute;
 mod fake;
-pub mod feed;
+pub mod idempotency;
 mod ingest;
 mod lane;
 mod nearby;
-pub mod once;
 mod operation;
 mod options;
 mod parts;
@@ -73,11 +72,11 @@ mod standstill;
 mod stores;
 mod stream;
 mod txn;
+pub mod watch;
 
 pub use client::{Client, KvPair, RegionRoute};
 pub use error::{Error, Result};
 pub use fake::{Fake, FakeWatch};
-pub use feed::{Revision, WatchEvent, Watcher};
 pub use operation::{Operation, OperationStatus};
 pub use options::{ClientOptions, ReadFrom, ReadOptions};
 pub use placement::{PlacementClient, PlacementOptions, RegionInfo, Timestamp};
@@ -88,6 +87,19 @@ pub use raw_kv::{RawKv, WatchStream};
 pub use single::{Swap, Ttl};
 pub use stream::Scan;
 pub use txn::{KeyVersion, ResolvedTransaction, Transaction, TxnError, TxnLock, TxnResult};
+pub use watch::{Revision, WatchEvent, Watcher};
+
+/// The former name of [`watch`].
+#[deprecated(since = "0.1.1", note = "renamed to `watch`")]
+pub mod feed {
+    pub use crate::watch::{Cursors, Revision, WatchEvent, Watcher};
+}
+
+/// The former name of [`idempotency`].
+#[deprecated(since = "0.1.1", note = "renamed to `idempotency`")]
+pub mod once {
+    pub use crate::idempotency::{WriteSession, named, wrap};
+}
 
 /// Runs the code in the manual as doc tests.
 #[cfg(doctest)]

@@ -22,8 +22,9 @@ use crate::{
     client::check_key,
     command::{self, StoreResponse},
     execute::{RegionLookup, RequestMode},
+    idempotency,
     lane::{AttemptDeadline, Outcome},
-    once, only,
+    only,
     single::seconds,
 };
 
@@ -131,7 +132,7 @@ impl Operation {
     }
 
     async fn status_in(&self, keys: KeyRange) -> Result<OperationStatus> {
-        let client = once::named(self.name()?, 0).client;
+        let client = idempotency::named(self.name()?, 0).client;
         let ask = |context| {
             Command::Operation(OperationRequest {
                 context: Some(context),

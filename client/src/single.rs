@@ -22,7 +22,7 @@ use crate::{
     Client, Error, ReadOptions, Result,
     client::{Inner, check_key, check_pair, unexpected},
     command::StoreResponse,
-    once,
+    idempotency,
 };
 
 /// The result of a compare-and-swap.
@@ -279,7 +279,7 @@ impl Inner {
         if let Some(name) = name {
             let mut asked = Vec::new();
             make(None).encode(&mut asked);
-            attempt.name = Some(Box::new(once::named(name, crc64(&[&asked]))));
+            attempt.name = Some(Box::new(idempotency::named(name, crc64(&[&asked]))));
         }
         let answer = self.single(&mut attempt, key.clone(), |context| make(Some(context))).await?;
         read(&answer).ok_or_else(|| unexpected(&attempt, &answer))

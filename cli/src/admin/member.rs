@@ -133,7 +133,7 @@ pub(crate) async fn member(command: MemberCommand) -> CliResult {
         preview: false,
     };
     let placement = change.connection.placement_client().await?;
-    let along = placement.member_partners(request).await?;
+    let along = placement.preview_member_change(request).await?;
     if !along.is_empty() {
         output::note(&go_along(region_id, &change.member, &along));
     }

@@ -67,8 +67,14 @@ impl Fake {
     }
 
     /// Makes the next write fail with [`Error::Undetermined`] after it is applied.
-    pub fn lose_next_answer(&self) {
+    pub fn lose_next_response(&self) {
         self.0.lock().answers_to_lose += 1;
+    }
+
+    /// The former name of [`Self::lose_next_response`].
+    #[deprecated(since = "0.1.1", note = "renamed to `lose_next_response`")]
+    pub fn lose_next_answer(&self) {
+        self.lose_next_response();
     }
 
     /// Discards the change history, so that lagging watchers get [`WatchEvent::Missed`].

@@ -9,7 +9,7 @@ use crate::{RawKv, Ttl};
 async fn a_failure_changes_nothing_and_a_lost_answer_does() {
     let kv = Fake::new();
     let error = Error::NoQuorum { operation: "any", reason: "as told".to_owned() };
-    kv.lose_next_answer();
+    kv.lose_next_response();
     kv.fail_next(error.clone());
     assert_eq!(kv.increment("n", 1).await, Err(error.clone()));
     assert_eq!(kv.get("n").await, Ok(None));

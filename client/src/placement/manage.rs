@@ -109,12 +109,21 @@ impl PlacementClient {
     ///
     /// # Errors
     /// As [`Self::join`]. Rejected if the change violates a membership rule.
-    pub async fn member_partners(&self, request: wire::ChangeMemberRequest) -> Result<Vec<u64>> {
+    pub async fn preview_member_change(
+        &self,
+        request: wire::ChangeMemberRequest,
+    ) -> Result<Vec<u64>> {
         let call = |channel| {
             let request = wire::ChangeMemberRequest { preview: true, ..request };
             async move { admin(channel).change_member(request).await }
         };
         Ok(self.core.call("change member", self.deadline(), call).await?.partner_ids)
+    }
+
+    /// The former name of [`Self::preview_member_change`].
+    #[deprecated(since = "0.1.1", note = "renamed to `preview_member_change`")]
+    pub async fn member_partners(&self, request: wire::ChangeMemberRequest) -> Result<Vec<u64>> {
+        self.preview_member_change(request).await
     }
 
     /// Requests a change to a member's lifecycle. Returns the id of the operator that performs it,

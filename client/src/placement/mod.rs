@@ -3,7 +3,8 @@
 //! Any member can name the leader, and the leader serves all other calls. The client discovers the
 //! leader by sending `GetMembers` to all known addresses, follows the `quorate-leader` hint in a
 //! follower's error, and retries with backoff until the call's deadline ([`leader`]). It discovers
-//! new members within [`LEARN_EVERY`]. Timestamp requests are batched on one stream ([`tso`]).
+//! new members within [`MEMBER_REFRESH_INTERVAL`]. Timestamp requests are batched on one stream
+//! ([`tso`]).
 
 use std::{
     sync::{Arc, Weak},
@@ -31,7 +32,11 @@ use leader::Core;
 pub use recovery::RecoveryLink;
 
 /// Interval between refreshes of the member list.
-pub const LEARN_EVERY: Duration = Duration::from_secs(3);
+pub const MEMBER_REFRESH_INTERVAL: Duration = Duration::from_secs(3);
+
+/// The former name of [`MEMBER_REFRESH_INTERVAL`].
+#[deprecated(since = "0.1.1", note = "renamed to `MEMBER_REFRESH_INTERVAL`")]
+pub const LEARN_EVERY: Duration = MEMBER_REFRESH_INTERVAL;
 
 /// The configuration of a [`PlacementClient`]. A duration of more than a year counts as a year.
 #[derive(Clone, Debug)]
@@ -209,7 +214,7 @@ impl PlacementClient {
 /// Refreshes the member list periodically, until the client is dropped.
 async fn learn(core: Weak<Core>) {
     loop {
-        tokio::time::sleep(LEARN_EVERY).await;
+        tokio::time::sleep(MEMBER_REFRESH_INTERVAL).await;
         let Some(core) = core.upgrade() else { return };
         core.learn().await;
     }

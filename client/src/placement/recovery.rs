@@ -73,9 +73,15 @@ impl RecoveryLink {
 
     /// Returns the cluster id of the placement member at this address, or `None` if none responds.
     /// It does not need a placement leader.
-    pub async fn member_of(&self) -> Option<u64> {
+    pub async fn placement_cluster_id(&self) -> Option<u64> {
         let answer = who_leads(self.channel.clone(), Instant::now() + self.options.deadline).await;
         Some(answer.ok()?.header?.cluster_id)
+    }
+
+    /// The former name of [`Self::placement_cluster_id`].
+    #[deprecated(since = "0.1.1", note = "renamed to `placement_cluster_id`")]
+    pub async fn member_of(&self) -> Option<u64> {
+        self.placement_cluster_id().await
     }
 
     /// Returns the store's report of its replicas.

@@ -2,7 +2,7 @@
 //!
 //! It is a state machine without IO, clocks or randomness. The caller looks up a route with
 //! [`Router::lookup`], sends the request, and reports the response to the router. Each reported
-//! error returns an [`Advice`], which determines how to retry the request.
+//! error returns a [`RetryAction`], which determines how to retry the request.
 //!
 //! Invariants: cached ranges never overlap; a region descriptor never replaces a newer one for the
 //! same keys; a known leader is always one of the region's peers.
@@ -49,7 +49,7 @@ pub struct Route {
 
 /// How to retry a request after a routing error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Advice {
+pub enum RetryAction {
     /// Look up the route again and retry immediately.
     Now,
     /// Back off before retrying, for example because no voter is the leader.
@@ -57,6 +57,10 @@ pub enum Advice {
     /// The cached descriptor is unusable: fetch the region from placement, then retry.
     Ask,
 }
+
+/// The former name of [`RetryAction`].
+#[doc(hidden)]
+pub use self::RetryAction as Advice;
 
 impl Route {
     fn new(region: Arc<Region>, leader: Option<PeerId>) -> Self {
@@ -92,10 +96,10 @@ impl Route {
     }
 
     /// Stops treating `failed` as the leader, and selects the next voter.
-    fn rotate(&mut self, failed: Peer, down: &BTreeSet<StoreId>) -> Advice {
+    fn rotate(&mut self, failed: Peer, down: &BTreeSet<StoreId>) -> RetryAction {
         let voters: Vec<Peer> = self.voters().copied().collect();
         if voters.is_empty() {
-            return Advice::Ask;
+            return RetryAction::Ask;
         }
         let mut tried = match self.leader {
             RegionLeader::Known(_) => 0,
@@ -113,9 +117,9 @@ impl Route {
         self.leader = RegionLeader::Unknown { next: next % voters.len(), tried };
         let rounds = tried / voters.len();
         match (tried % voters.len(), rounds % 4) {
-            (0, 0) => Advice::Ask,
-            (0, _) => Advice::Pause,
-            (_, _) => Advice::Now,
+            (0, 0) => RetryAction::Ask,
+            (0, _) => RetryAction::Pause,
+            (_, _) => RetryAction::Now,
         }
     }
 }
@@ -183,25 +187,25 @@ impl Router {
     }
 
     /// Handles a `NotLeader` error from `from`. `hint` is the leader that it named, if any.
-    pub fn not_leader(&mut self, id: RegionId, from: Peer, hint: Option<Peer>) -> Advice {
+    pub fn not_leader(&mut self, id: RegionId, from: Peer, hint: Option<Peer>) -> RetryAction {
         let down = self.down.clone();
-        let Some(route) = self.route_mut(id) else { return Advice::Ask };
+        let Some(route) = self.route_mut(id) else { return RetryAction::Ask };
         if route.target().map(|peer| peer.id) != Some(from.id) {
             // Another request has already updated the route.
-            return Advice::Now;
+            return RetryAction::Now;
         }
         match hint.filter(|hint| hint.id != from.id) {
             Some(hint) => match route.region.peer(hint.id).copied() {
                 Some(leader) if !down.contains(&leader.store) => {
                     route.leader = RegionLeader::Known(leader);
-                    Advice::Now
+                    RetryAction::Now
                 }
                 // The hint names a store that is down, which its followers have not noticed yet.
                 Some(_) => route.rotate(from, &down),
                 // The descriptor does not list the leader, so it is stale.
                 None => {
                     self.remove(id);
-                    Advice::Ask
+                    RetryAction::Ask
                 }
             },
             None => route.rotate(from, &down),
@@ -209,12 +213,18 @@ impl Router {
     }
 
     /// Records `by` as the leader, after it has served a write or a linearizable read.
-    pub fn answered(&mut self, id: RegionId, by: Peer) {
+    pub fn confirm_leader(&mut self, id: RegionId, by: Peer) {
         if let Some(route) = self.route_mut(id)
             && route.region.peer(by.id).is_some()
         {
             route.leader = RegionLeader::Known(by);
         }
+    }
+
+    /// The former name of [`Self::confirm_leader`].
+    #[deprecated(since = "0.1.1", note = "renamed to `confirm_leader`")]
+    pub fn answered(&mut self, id: RegionId, by: Peer) {
+        self.confirm_leader(id, by);
     }
 
     /// Handles an `EpochNotMatch` error for `refused`. `current` lists the regions that now hold
@@ -224,7 +234,7 @@ impl Router {
         refused: &Region,
         store: StoreId,
         current: Vec<Region>,
-    ) -> Advice {
+    ) -> RetryAction {
         let named =
             current.iter().find(|region| region.id == refused.id).map(|region| region.epoch);
         for region in current {
@@ -236,38 +246,38 @@ impl Router {
         }
         match (self.by_id(refused.id), named) {
             // This response or an earlier one has updated the cache.
-            (Some(cached), Some(_)) if cached.region.epoch != refused.epoch => Advice::Now,
+            (Some(cached), Some(_)) if cached.region.epoch != refused.epoch => RetryAction::Now,
             // The store is lagging: it has not applied a change that is already cached.
-            (Some(_), Some(named)) if named.is_stale_against(refused.epoch) => Advice::Pause,
+            (Some(_), Some(named)) if named.is_stale_against(refused.epoch) => RetryAction::Pause,
             (Some(_), _) => {
                 self.remove(refused.id);
-                Advice::Ask
+                RetryAction::Ask
             }
             // Other regions have replaced it, and may already be cached.
-            (None, _) => Advice::Now,
+            (None, _) => RetryAction::Now,
         }
     }
 
     /// Handles a failure to reach the store of `peer`. Another voter may have become the leader.
-    pub fn unreachable(&mut self, id: RegionId, peer: Peer) -> Advice {
+    pub fn unreachable(&mut self, id: RegionId, peer: Peer) -> RetryAction {
         let down = self.down.clone();
-        let Some(route) = self.route_mut(id) else { return Advice::Ask };
+        let Some(route) = self.route_mut(id) else { return RetryAction::Ask };
         if route.target().map(|target| target.id) != Some(peer.id) {
-            return Advice::Now;
+            return RetryAction::Now;
         }
         route.rotate(peer, &down)
     }
 
     /// Evicts a descriptor that a store rejected (region not found, wrong peer or wrong store),
     /// unless it has been replaced in the meantime.
-    pub fn invalidate(&mut self, refused: &Region) -> Advice {
+    pub fn invalidate(&mut self, refused: &Region) -> RetryAction {
         match self.by_id(refused.id) {
             Some(route) if route.region.epoch == refused.epoch => {
                 self.remove(refused.id);
-                Advice::Ask
+                RetryAction::Ask
             }
-            Some(_) => Advice::Now,
-            None => Advice::Ask,
+            Some(_) => RetryAction::Now,
+            None => RetryAction::Ask,
         }
     }
 

@@ -63,7 +63,7 @@ fn a_split_is_learnt_from_the_refusal() {
     let mut router = router(&[(1, "a", "z")]);
     let refused = region(1, "a", "z", 1);
     let children = vec![region(1, "a", "m", 2), region(7, "m", "z", 2)];
-    assert_eq!(router.epoch_not_match(&refused, StoreId(2), children), Advice::Now);
+    assert_eq!(router.epoch_not_match(&refused, StoreId(2), children), RetryAction::Now);
     assert_eq!((found(&router, "b"), found(&router, "n")), (Some(1), Some(7)));
     assert_eq!(target(&router, "b"), 1, "the parent's leader stays");
     assert_eq!(target(&router, "n"), 2, "the child is first tried on the store that responded");
@@ -75,7 +75,7 @@ fn a_second_request_with_the_old_epoch_goes_on_at_once() {
     let refused = region(1, "a", "z", 1);
     let children = || vec![region(1, "a", "m", 2), region(7, "m", "z", 2)];
     router.epoch_not_match(&refused, StoreId(2), children());
-    assert_eq!(router.epoch_not_match(&refused, StoreId(2), children()), Advice::Now);
+    assert_eq!(router.epoch_not_match(&refused, StoreId(2), children()), RetryAction::Now);
     assert_eq!(router.len(), 2);
 }
 
@@ -85,7 +85,7 @@ fn a_store_that_is_behind_is_waited_for() {
     router.insert(region(1, "a", "m", 5), Some(PeerId(101)));
     let advice =
         router.epoch_not_match(&region(1, "a", "m", 5), StoreId(1), vec![region(1, "a", "z", 4)]);
-    assert_eq!(advice, Advice::Pause);
+    assert_eq!(advice, RetryAction::Pause);
     assert_eq!(found(&router, "b"), Some(1), "the newer description stays");
     assert_eq!(found(&router, "n"), None);
 }
@@ -94,7 +94,7 @@ fn a_store_that_is_behind_is_waited_for() {
 fn a_refusal_without_regions_asks_placement() {
     let mut router = router(&[(1, "a", "z")]);
     let advice = router.epoch_not_match(&region(1, "a", "z", 1), StoreId(1), Vec::new());
-    assert_eq!(advice, Advice::Ask);
+    assert_eq!(advice, RetryAction::Ask);
     assert_eq!(found(&router, "b"), None);
 }
 
@@ -110,10 +110,10 @@ fn a_merge_evicts_what_it_took_over() {
 #[test]
 fn a_leader_hint_is_followed_and_a_late_one_is_not() {
     let mut router = router(&[(1, "a", "z")]);
-    assert_eq!(router.not_leader(RegionId(1), peer(1), Some(peer(3))), Advice::Now);
+    assert_eq!(router.not_leader(RegionId(1), peer(1), Some(peer(3))), RetryAction::Now);
     assert_eq!(target(&router, "b"), 3);
     // This request was sent before the first response arrived, so its hint is outdated.
-    assert_eq!(router.not_leader(RegionId(1), peer(1), Some(peer(2))), Advice::Now);
+    assert_eq!(router.not_leader(RegionId(1), peer(1), Some(peer(2))), RetryAction::Now);
     assert_eq!(target(&router, "b"), 3);
 }
 
@@ -128,10 +128,10 @@ fn without_a_leader_all_voters_are_asked_then_one_waits() {
         advice.push(router.not_leader(RegionId(1), peer, None));
     }
     assert_eq!(asked, [1, 2, 3, 1, 2, 3, 1, 2, 3, 1, 2, 3]);
-    use Advice::{Ask, Now, Pause};
+    use RetryAction::{Ask, Now, Pause};
     let want = [Now, Now, Pause, Now, Now, Pause, Now, Now, Pause, Now, Now, Ask];
     assert_eq!(advice, want);
-    router.answered(RegionId(1), peer(2));
+    router.confirm_leader(RegionId(1), peer(2));
     assert_eq!(target(&router, "b"), 2);
 }
 
@@ -139,22 +139,22 @@ fn without_a_leader_all_voters_are_asked_then_one_waits() {
 fn a_dead_leader_is_passed_over_although_its_followers_name_it() {
     let mut router = router(&[(1, "a", "z")]);
     router.store_down(StoreId(1));
-    assert_eq!(router.unreachable(RegionId(1), peer(1)), Advice::Now);
+    assert_eq!(router.unreachable(RegionId(1), peer(1)), RetryAction::Now);
     assert_eq!(target(&router, "b"), 2);
-    assert_eq!(router.not_leader(RegionId(1), peer(2), Some(peer(1))), Advice::Now);
+    assert_eq!(router.not_leader(RegionId(1), peer(2), Some(peer(1))), RetryAction::Now);
     assert_eq!(target(&router, "b"), 3);
-    assert_eq!(router.not_leader(RegionId(1), peer(3), Some(peer(1))), Advice::Pause);
-    assert_eq!(router.not_leader(RegionId(1), peer(1), None), Advice::Now, "s1 is skipped");
+    assert_eq!(router.not_leader(RegionId(1), peer(3), Some(peer(1))), RetryAction::Pause);
+    assert_eq!(router.not_leader(RegionId(1), peer(1), None), RetryAction::Now, "s1 is skipped");
     router.store_up(StoreId(1));
     assert_eq!(target(&router, "b"), 2);
-    assert_eq!(router.not_leader(RegionId(1), peer(2), Some(peer(1))), Advice::Now);
+    assert_eq!(router.not_leader(RegionId(1), peer(2), Some(peer(1))), RetryAction::Now);
     assert_eq!(target(&router, "b"), 1);
 }
 
 #[test]
 fn a_leader_that_is_no_member_means_an_old_description() {
     let mut router = router(&[(1, "a", "z")]);
-    assert_eq!(router.not_leader(RegionId(1), peer(1), Some(peer(9))), Advice::Ask);
+    assert_eq!(router.not_leader(RegionId(1), peer(1), Some(peer(9))), RetryAction::Ask);
     assert_eq!(found(&router, "b"), None);
 }
 
@@ -180,9 +180,9 @@ fn invalidation_spares_a_newer_description() {
     let mut router = router(&[(1, "a", "z")]);
     let old = region(1, "a", "z", 1);
     router.insert(region(1, "a", "m", 2), None);
-    assert_eq!(router.invalidate(&old), Advice::Now);
+    assert_eq!(router.invalidate(&old), RetryAction::Now);
     assert_eq!(found(&router, "b"), Some(1));
-    assert_eq!(router.invalidate(&region(1, "a", "m", 2)), Advice::Ask);
+    assert_eq!(router.invalidate(&region(1, "a", "m", 2)), RetryAction::Ask);
     assert_eq!(found(&router, "b"), None);
 }
 

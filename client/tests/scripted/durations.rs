@@ -32,7 +32,7 @@ async fn use_every_duration() {
     }
     let options = PlacementOptions { deadline: MAX, connect_timeout: MAX, keepalive: MAX };
     let link = RecoveryLink::new(&Dialer::default(), &world.endpoints()[0], options).unwrap();
-    assert_eq!(link.member_of().await, Some(CLUSTER));
+    assert_eq!(link.placement_cluster_id().await, Some(CLUSTER));
 }
 
 #[tokio::test]

@@ -1,7 +1,7 @@
 //! Tests of TTLs, operation ids and feeds over longer periods than a simulation covers.
 
 use bytes::Bytes;
-use quorate_client::once::{self, WriteSession, named};
+use quorate_client::idempotency::{self, WriteSession, named};
 use quorate_consensus::engine::Cf;
 use quorate_consensus::time::Instant;
 use quorate_proto::limits::KNOWN_VERSION;
@@ -24,7 +24,7 @@ use super::world::{World, child, context, dump, region, stamp};
 const NOW: u64 = 1_800_000_000_000;
 
 fn wrap(id: &OperationId, write: Asked) -> Asked {
-    quorate_wire::map_as_public(write, |write| once::wrap(id, write))
+    quorate_wire::map_as_public(write, |write| idempotency::wrap(id, write))
 }
 
 fn world() -> World {

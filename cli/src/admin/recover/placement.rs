@@ -146,7 +146,8 @@ async fn check_stopped(
     members.extend(&connection.placement);
     members.insert(&args.advertise);
     let answers = members.into_iter().map(|address| async move {
-        (connection.link(address).ok()?.member_of().await? == stores.cluster_id).then_some(address)
+        (connection.link(address).ok()?.placement_cluster_id().await? == stores.cluster_id)
+            .then_some(address)
     });
     match join_all(answers).await.into_iter().flatten().next() {
         // The stores may reach a group that this command cannot.

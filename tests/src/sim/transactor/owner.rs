@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use futures::future::{join_all, try_join, try_join_all};
-use quorate_client::feed::{Cursors, WatchEvent};
-use quorate_client::once::{self, WriteSession};
+use quorate_client::idempotency::{self, WriteSession};
+use quorate_client::watch::{Cursors, WatchEvent};
 use quorate_proto::{KeyRange, Tso};
 use quorate_wire::kvrpcpb::{
     Context, KvPair, RawBatchPutRequest, RawCasRequest, RawDeleteRequest, RawGetRequest,
@@ -73,7 +73,7 @@ impl Owner {
         for keys in [KeyRange::new("k", "k002"), lease, KeyRange::new("k003", "k010")] {
             let mut cursors = Cursors::new(keys.clone());
             while let Some(rest) = { cursors.positions().find(|it| it.revision == 0).cloned() } {
-                cursors.answered(&rest, convert(&owner.poll(&rest).await));
+                cursors.handle_response(&rest, convert(&owner.poll(&rest).await));
                 cursors.next_event();
             }
             watches.push(owner.watch(keys, cursors));
@@ -268,7 +268,7 @@ impl Owner {
             for (cursor, answer) in
                 due.iter().zip(join_all(due.iter().map(|cursor| self.poll(cursor))).await)
             {
-                cursors.answered(cursor, convert(&answer));
+                cursors.handle_response(cursor, convert(&answer));
                 while let Some(event) = cursors.next_event() {
                     let (key, value) = match event {
                         WatchEvent::Put { key, value } => (key, Some(value)),
@@ -312,5 +312,5 @@ fn convert<To: prost::Message + Default>(message: &impl prost::Message) -> To {
 
 /// Wraps a write with an operation id, using the SDK's code.
 fn wrap(id: &OperationId, write: Asked) -> Asked {
-    quorate_wire::map_as_public(write, |write| once::wrap(id, write))
+    quorate_wire::map_as_public(write, |write| idempotency::wrap(id, write))
 }

@@ -109,7 +109,7 @@ impl Client {
         loop {
             let rest = cursors.positions().next_back().filter(|last| last.revision == 0).cloned();
             let Some(rest) = rest else { return Ok(Watcher::new(self, cursors)) };
-            cursors.answered(&rest, self.changes(&rest, 0).await?);
+            cursors.handle_response(&rest, self.changes(&rest, 0).await?);
             // Discard the initial `Missed` event: a new watch does not cover the past.
             cursors.next_event();
         }
@@ -188,7 +188,7 @@ impl Stream for Watcher {
             }
             self.cursors.due().into_iter().for_each(|cursor| self.ask(cursor));
             match ready!(self.polls.poll_join_next(cx)) {
-                Some(Ok((cursor, Ok(answer)))) => self.cursors.answered(&cursor, answer),
+                Some(Ok((cursor, Ok(answer)))) => self.cursors.handle_response(&cursor, answer),
                 Some(Ok((cursor, Err(error)))) => {
                     if error.is_retryable() {
                         self.ask(cursor)

@@ -40,7 +40,7 @@ impl Cursors {
     }
 
     /// Returns the cursors to poll now, each at the region that contains its `feed_start`. A cursor
-    /// is not returned again until it is [`Self::answered`].
+    /// is not returned again before its [`Self::handle_response`] call.
     pub fn due(&mut self) -> Vec<Cursor> {
         let idle = self.idle.iter().map(|start| &self.all[start]);
         let due: Vec<Cursor> = idle.filter(|cursor| !self.is_ahead(cursor)).cloned().collect();
@@ -54,7 +54,7 @@ impl Cursors {
     ///
     /// # Panics
     /// Panics if the previous response still has events.
-    pub fn answered(&mut self, asked: &Cursor, mut answer: WatchResponse) {
+    pub fn handle_response(&mut self, asked: &Cursor, mut answer: WatchResponse) {
         assert!(self.reading.is_none(), "the previous response still has events");
         if self.all.get(&asked.start) == Some(asked) {
             // Stop at a neighbour that waits in the same feed, or the two might never merge.
@@ -73,6 +73,12 @@ impl Cursors {
             self.idle.remove(&asked.start);
             self.reading = Some((asked.start.clone(), answer.changes.into(), answer.next));
         }
+    }
+
+    /// The former name of [`Self::handle_response`].
+    #[deprecated(since = "0.1.1", note = "renamed to `handle_response`")]
+    pub fn answered(&mut self, polled: &Cursor, response: WatchResponse) {
+        self.handle_response(polled, response);
     }
 
     /// Returns the next event of the last response.
