@@ -130,7 +130,8 @@ pub(crate) fn command() -> Command {
         .about("Show every setting that a process would start with")
         .subcommand_required(true)
         .subcommand(
-            shown("placement", "Show placement settings").args(settings::flags::<PlacementConfig>()),
+            shown("placement", "Show placement settings")
+                .args(settings::flags::<PlacementConfig>()),
         )
         .subcommand(shown("store", "Show store settings").args(settings::flags::<StoreConfig>()));
     let config = admin::ConfigCommand::augment_subcommands(Command::new("config"))

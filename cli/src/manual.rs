@@ -22,7 +22,9 @@ pub(crate) fn man(folder: &Path) -> CliResult {
     fs::create_dir_all(folder)
         .and_then(|()| clap_mangen::generate_to(args::command(), folder))
         .map_err(|error| {
-            CliFailure::error(format!("cannot write into {name}: {error}; choose another directory"))
+            CliFailure::error(format!(
+                "cannot write into {name}: {error}; choose another directory"
+            ))
         })?;
     output::note(&format!("pages written; begin with: man {}", folder.join("quorate.1").display()));
     Ok(())

@@ -23,8 +23,8 @@ static ALTERNATE: AtomicBool = AtomicBool::new(false);
 /// so that a signal that arrives before the first poll still leads to cleanup.
 pub(crate) fn signalled(kinds: &[SignalKind]) -> CliResult<impl Future<Output = ()> + use<>> {
     let signals: io::Result<Vec<_>> = kinds.iter().copied().map(signal).collect();
-    let mut signals =
-        signals.map_err(|error| CliFailure::error(format!("cannot install signal handlers: {error}")))?;
+    let mut signals = signals
+        .map_err(|error| CliFailure::error(format!("cannot install signal handlers: {error}")))?;
     Ok(std::future::poll_fn(move |context| {
         let heard = signals.iter_mut().any(|signal| signal.poll_recv(context).is_ready());
         if heard { Poll::Ready(()) } else { Poll::Pending }
@@ -56,7 +56,9 @@ pub(crate) fn has_colours() -> bool {
 
 /// Converts a terminal error into the command's failure.
 pub(crate) fn failure(error: io::Error) -> CliFailure {
-    CliFailure::error(format!("the terminal cannot be used: {error}; set TERM=dumb for plain output"))
+    CliFailure::error(format!(
+        "the terminal cannot be used: {error}; set TERM=dumb for plain output"
+    ))
 }
 
 /// Restores the terminal when dropped.

@@ -24,8 +24,8 @@ use quorate_proto::wire::{
     pdpb::{self, pd_server},
     tikvpb::{
         BatchCommandsRequest, BatchCommandsResponse,
-        batch_commands_request::request::Cmd as Command,
-        batch_commands_response::{Response as Entry, response::Cmd as Answer},
+        batch_commands_request::request::Cmd as RequestCmd,
+        batch_commands_response::{Response as Entry, response::Cmd as ResponseCmd},
         tikv_server,
     },
 };
@@ -160,11 +160,11 @@ impl Echo {
             .into_iter()
             .map(|request| Entry {
                 cmd: request.cmd.map(|command| match command {
-                    Command::RawGet(_) => Answer::RawGet(kvrpcpb::RawGetResponse {
+                    RequestCmd::RawGet(_) => ResponseCmd::RawGet(kvrpcpb::RawGetResponse {
                         value: value.clone(),
                         ..Default::default()
                     }),
-                    _ => Answer::RawPut(kvrpcpb::RawPutResponse::default()),
+                    _ => ResponseCmd::RawPut(kvrpcpb::RawPutResponse::default()),
                 }),
             })
             .collect();

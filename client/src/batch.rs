@@ -7,7 +7,7 @@ use std::{collections::HashMap, time::Duration};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use quorate_proto::wire::{kvrpcpb, tikvpb::batch_commands_request::request::Cmd as Command};
+use quorate_proto::wire::{kvrpcpb, tikvpb::batch_commands_request::request::Cmd as RequestCmd};
 
 use crate::{
     Client, Error, KvPair, ReadOptions, Result,
@@ -54,7 +54,7 @@ impl Client {
             bytes: Bytes::len,
             most_items: READ_ITEMS,
             make: |keys: &[Bytes], context| {
-                Command::RawBatchGet(kvrpcpb::RawBatchGetRequest {
+                RequestCmd::RawBatchGet(kvrpcpb::RawBatchGetRequest {
                     context: Some(context),
                     keys: keys.to_vec(),
                     cf: String::new(),
@@ -118,7 +118,7 @@ impl Client {
                         key: key.clone(),
                         value: value.clone(),
                     };
-                    Command::RawBatchPut(kvrpcpb::RawBatchPutRequest {
+                    RequestCmd::RawBatchPut(kvrpcpb::RawBatchPutRequest {
                         context: Some(context),
                         pairs: pairs.iter().map(pair).collect(),
                         cf: String::new(),
@@ -146,7 +146,7 @@ impl Client {
             bytes: |key: &Bytes| key.len() + 4,
             most_items: WRITE_ITEMS,
             make: |keys: &[Bytes], context| {
-                Command::RawBatchDelete(kvrpcpb::RawBatchDeleteRequest {
+                RequestCmd::RawBatchDelete(kvrpcpb::RawBatchDeleteRequest {
                     context: Some(context),
                     keys: keys.to_vec(),
                     cf: String::new(),
@@ -164,7 +164,7 @@ impl Inner {
         &self,
         operation: &'static str,
         items: Vec<T>,
-        shape: &PartShape<T, impl Fn(&[T], kvrpcpb::Context) -> Command + Sync>,
+        shape: &PartShape<T, impl Fn(&[T], kvrpcpb::Context) -> RequestCmd + Sync>,
     ) -> Result<()> {
         let attempt = self.write(operation);
         let total = items.len();

@@ -5,7 +5,7 @@
 use bytes::{Buf as _, Bytes};
 use quorate_proto::{
     limits::EXPIRY_CF,
-    wire::{kvrpcpb, tikvpb::batch_commands_request::request::Cmd as Command},
+    wire::{kvrpcpb, tikvpb::batch_commands_request::request::Cmd as RequestCmd},
 };
 
 pub use crate::ingest::Ingestion;
@@ -137,7 +137,7 @@ impl Client {
             bytes: BulkRecord::size,
             most_items: WRITE_ITEMS,
             make: |records: &[BulkRecord], context| {
-                Command::RawBatchPut(kvrpcpb::RawBatchPutRequest {
+                RequestCmd::RawBatchPut(kvrpcpb::RawBatchPutRequest {
                     context: Some(context),
                     pairs: records.iter().map(pair).collect(),
                     ttls: records.iter().map(ttl).collect(),

@@ -5,8 +5,8 @@ use quorate_proto::{
     wire::{
         kvrpcpb::{self, Context, RawChecksumRequest},
         tikvpb::{
-            batch_commands_request::request::Cmd as Command,
-            batch_commands_response::response::Cmd as Wire,
+            batch_commands_request::request::Cmd as RequestCmd,
+            batch_commands_response::response::Cmd as ResponseCmd,
         },
     },
 };
@@ -30,14 +30,14 @@ impl Client {
         check_range(&keys.start, &keys.end)?;
         let ask = |KeyRange { start, end }, context| {
             let ranges = vec![kvrpcpb::KeyRange { start_key: start, end_key: end }];
-            Command::RawChecksum(RawChecksumRequest {
+            RequestCmd::RawChecksum(RawChecksumRequest {
                 context: Some(context),
                 algorithm: 0,
                 ranges,
             })
         };
         let read = |answer: &StoreResponse| {
-            let Wire::RawChecksum(part) = answer.other()? else { return None };
+            let ResponseCmd::RawChecksum(part) = answer.other()? else { return None };
             sum += Checksum { crc64: part.checksum, keys: part.total_kvs, bytes: part.total_bytes };
             Some(())
         };
@@ -56,7 +56,7 @@ impl Inner {
         operation: &'static str,
         options: ReadOptions,
         keys: &KeyRange,
-        ask: impl Fn(KeyRange, Context) -> Command + Sync,
+        ask: impl Fn(KeyRange, Context) -> RequestCmd + Sync,
         mut read: impl FnMut(&StoreResponse) -> Option<()>,
     ) -> Result<()> {
         let mut left = keys.clone();

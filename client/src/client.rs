@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use quorate_proto::{
     Peer, Region, RegionId, key,
     limits::{self, OutOfBounds},
-    wire::{kvrpcpb, tikvpb::batch_commands_request::request::Cmd as Command},
+    wire::{kvrpcpb, tikvpb::batch_commands_request::request::Cmd as RequestCmd},
 };
 use tokio::{runtime::Handle, sync::Semaphore};
 
@@ -122,7 +122,7 @@ impl Inner {
         &self,
         attempt: &mut RetryState,
         key: Bytes,
-        make: impl Fn(kvrpcpb::Context) -> Command + Sync,
+        make: impl Fn(kvrpcpb::Context) -> RequestCmd + Sync,
     ) -> Result<StoreResponse> {
         let place = RegionLookup::At(key);
         match self.exchange(attempt, &place, &|_, context| Some(make(context))).await? {

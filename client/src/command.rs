@@ -8,8 +8,8 @@ use quorate_proto::{
     wire::{
         errorpb, kvrpcpb,
         tikvpb::{
-            batch_commands_request::request::Cmd as Command,
-            batch_commands_response::response::Cmd as Wire,
+            batch_commands_request::request::Cmd as RequestCmd,
+            batch_commands_response::response::Cmd as ResponseCmd,
         },
     },
 };
@@ -36,47 +36,47 @@ pub(crate) fn context(route: &Route, peer: Peer, ask: RequestMode) -> kvrpcpb::C
 }
 
 /// Estimates the encoded size of a request in bytes.
-pub(crate) fn size(command: &Command) -> usize {
+pub(crate) fn size(command: &RequestCmd) -> usize {
     /// Context, ids and tags.
     const OVERHEAD: usize = 64;
     OVERHEAD
         + match command {
-            Command::RawGet(m) => m.key.len(),
-            Command::RawBatchGet(m) => m.keys.iter().map(|key| key.len() + 4).sum(),
-            Command::RawPut(m) => m.key.len() + m.value.len(),
-            Command::RawBatchPut(m) => {
+            RequestCmd::RawGet(m) => m.key.len(),
+            RequestCmd::RawBatchGet(m) => m.keys.iter().map(|key| key.len() + 4).sum(),
+            RequestCmd::RawPut(m) => m.key.len() + m.value.len(),
+            RequestCmd::RawBatchPut(m) => {
                 m.pairs.iter().map(|pair| pair.key.len() + pair.value.len() + PAIR_OVERHEAD).sum()
             }
-            Command::RawDelete(m) => m.key.len(),
-            Command::RawBatchDelete(m) => m.keys.iter().map(|key| key.len() + 4).sum(),
-            Command::RawScan(m) => m.start_key.len() + m.end_key.len(),
-            Command::RawDeleteRange(m) => m.start_key.len() + m.end_key.len(),
-            Command::RawBatchScan(m) => {
+            RequestCmd::RawDelete(m) => m.key.len(),
+            RequestCmd::RawBatchDelete(m) => m.keys.iter().map(|key| key.len() + 4).sum(),
+            RequestCmd::RawScan(m) => m.start_key.len() + m.end_key.len(),
+            RequestCmd::RawDeleteRange(m) => m.start_key.len() + m.end_key.len(),
+            RequestCmd::RawBatchScan(m) => {
                 m.ranges.iter().map(|range| range.start_key.len() + range.end_key.len() + 8).sum()
             }
-            Command::Get(m) => m.encoded_len(),
-            Command::Scan(m) => m.encoded_len(),
-            Command::Prewrite(m) => m.encoded_len(),
-            Command::Commit(m) => m.encoded_len(),
-            Command::Cleanup(m) => m.encoded_len(),
-            Command::BatchGet(m) => m.encoded_len(),
-            Command::BatchRollback(m) => m.encoded_len(),
-            Command::ScanLock(m) => m.encoded_len(),
-            Command::ResolveLock(m) => m.encoded_len(),
-            Command::DeleteRange(m) => m.encoded_len(),
-            Command::PessimisticLock(m) => m.encoded_len(),
-            Command::PessimisticRollback(m) => m.encoded_len(),
-            Command::CheckTxnStatus(m) => m.encoded_len(),
-            Command::TxnHeartBeat(m) => m.encoded_len(),
-            Command::CheckSecondaryLocks(m) => m.encoded_len(),
-            Command::RawCas(m) => m.encoded_len(),
-            Command::RawGetKeyTtl(m) => m.encoded_len(),
-            Command::RawChecksum(m) => m.encoded_len(),
-            Command::Increment(m) => m.encoded_len(),
-            Command::Operation(m) => m.encoded_len(),
-            Command::Watch(m) => m.encoded_len(),
-            Command::Once(m) => m.write.as_ref().and_then(|it| it.cmd.as_ref()).map_or(0, size),
-            Command::Empty(_) => 0,
+            RequestCmd::Get(m) => m.encoded_len(),
+            RequestCmd::Scan(m) => m.encoded_len(),
+            RequestCmd::Prewrite(m) => m.encoded_len(),
+            RequestCmd::Commit(m) => m.encoded_len(),
+            RequestCmd::Cleanup(m) => m.encoded_len(),
+            RequestCmd::BatchGet(m) => m.encoded_len(),
+            RequestCmd::BatchRollback(m) => m.encoded_len(),
+            RequestCmd::ScanLock(m) => m.encoded_len(),
+            RequestCmd::ResolveLock(m) => m.encoded_len(),
+            RequestCmd::DeleteRange(m) => m.encoded_len(),
+            RequestCmd::PessimisticLock(m) => m.encoded_len(),
+            RequestCmd::PessimisticRollback(m) => m.encoded_len(),
+            RequestCmd::CheckTxnStatus(m) => m.encoded_len(),
+            RequestCmd::TxnHeartBeat(m) => m.encoded_len(),
+            RequestCmd::CheckSecondaryLocks(m) => m.encoded_len(),
+            RequestCmd::RawCas(m) => m.encoded_len(),
+            RequestCmd::RawGetKeyTtl(m) => m.encoded_len(),
+            RequestCmd::RawChecksum(m) => m.encoded_len(),
+            RequestCmd::Increment(m) => m.encoded_len(),
+            RequestCmd::Operation(m) => m.encoded_len(),
+            RequestCmd::Watch(m) => m.encoded_len(),
+            RequestCmd::Once(m) => m.write.as_ref().and_then(|it| it.cmd.as_ref()).map_or(0, size),
+            RequestCmd::Empty(_) => 0,
         }
 }
 
@@ -90,9 +90,9 @@ pub(crate) enum StoreResponse {
     /// The result of a scan or batch get.
     Pairs(Vec<kvrpcpb::KvPair>),
     /// The complete response to a transactional request.
-    Transactional(Box<Wire>),
+    Transactional(Box<ResponseCmd>),
     /// The complete response to any other raw request.
-    Other(Box<Wire>),
+    Other(Box<ResponseCmd>),
     /// The store does not support the request and has not executed it.
     Nothing,
     /// A region error.
@@ -102,7 +102,7 @@ pub(crate) enum StoreResponse {
 }
 
 impl StoreResponse {
-    pub(crate) fn other(&self) -> Option<&Wire> {
+    pub(crate) fn other(&self) -> Option<&ResponseCmd> {
         if let Self::Other(wire) = self { Some(wire) } else { None }
     }
 
@@ -129,8 +129,8 @@ fn refusal(pairs: &[kvrpcpb::KvPair]) -> String {
         .unwrap_or_default()
 }
 
-impl From<Wire> for StoreResponse {
-    fn from(wire: Wire) -> Self {
+impl From<ResponseCmd> for StoreResponse {
+    fn from(wire: ResponseCmd) -> Self {
         fn parse(
             region_error: Option<Box<errorpb::Error>>,
             words: String,
@@ -145,7 +145,10 @@ impl From<Wire> for StoreResponse {
             }
         }
         /// `region_error` has already been taken out of `wire`.
-        fn transactional(region_error: Option<Box<errorpb::Error>>, wire: Wire) -> StoreResponse {
+        fn transactional(
+            region_error: Option<Box<errorpb::Error>>,
+            wire: ResponseCmd,
+        ) -> StoreResponse {
             match region_error {
                 Some(error) => StoreResponse::Refused(Box::new((*error).into())),
                 None => StoreResponse::Transactional(Box::new(wire)),
@@ -154,60 +157,78 @@ impl From<Wire> for StoreResponse {
         macro_rules! other {
             ($kind:ident, $m:ident) => {
                 parse($m.region_error.take(), $m.error.clone(), || {
-                    Self::Other(Box::new(Wire::$kind($m)))
+                    Self::Other(Box::new(ResponseCmd::$kind($m)))
                 })
             };
         }
         let done = || Self::Done;
         match wire {
-            Wire::RawGet(m) => {
+            ResponseCmd::RawGet(m) => {
                 parse(m.region_error, m.error, || Self::Value((!m.not_found).then_some(m.value)))
             }
-            Wire::RawPut(m) => parse(m.region_error, m.error, done),
-            Wire::RawBatchPut(m) => parse(m.region_error, m.error, done),
-            Wire::RawDelete(m) => parse(m.region_error, m.error, done),
-            Wire::RawBatchDelete(m) => parse(m.region_error, m.error, done),
-            Wire::RawDeleteRange(m) => parse(m.region_error, m.error, done),
-            Wire::RawBatchGet(m) => {
+            ResponseCmd::RawPut(m) => parse(m.region_error, m.error, done),
+            ResponseCmd::RawBatchPut(m) => parse(m.region_error, m.error, done),
+            ResponseCmd::RawDelete(m) => parse(m.region_error, m.error, done),
+            ResponseCmd::RawBatchDelete(m) => parse(m.region_error, m.error, done),
+            ResponseCmd::RawDeleteRange(m) => parse(m.region_error, m.error, done),
+            ResponseCmd::RawBatchGet(m) => {
                 parse(m.region_error, refusal(&m.pairs), || Self::Pairs(m.pairs))
             }
-            Wire::RawScan(m) => parse(m.region_error, refusal(&m.kvs), || Self::Pairs(m.kvs)),
-            Wire::RawBatchScan(m) => parse(m.region_error, refusal(&m.kvs), || Self::Pairs(m.kvs)),
-            Wire::Get(mut m) => transactional(m.region_error.take(), Wire::Get(m)),
-            Wire::Scan(mut m) => transactional(m.region_error.take(), Wire::Scan(m)),
-            Wire::Prewrite(mut m) => transactional(m.region_error.take(), Wire::Prewrite(m)),
-            Wire::Commit(mut m) => transactional(m.region_error.take(), Wire::Commit(m)),
-            Wire::Cleanup(mut m) => transactional(m.region_error.take(), Wire::Cleanup(m)),
-            Wire::BatchGet(mut m) => transactional(m.region_error.take(), Wire::BatchGet(m)),
-            Wire::BatchRollback(mut m) => {
-                transactional(m.region_error.take(), Wire::BatchRollback(m))
+            ResponseCmd::RawScan(m) => {
+                parse(m.region_error, refusal(&m.kvs), || Self::Pairs(m.kvs))
             }
-            Wire::ScanLock(mut m) => transactional(m.region_error.take(), Wire::ScanLock(m)),
-            Wire::ResolveLock(mut m) => transactional(m.region_error.take(), Wire::ResolveLock(m)),
-            Wire::DeleteRange(mut m) => transactional(m.region_error.take(), Wire::DeleteRange(m)),
-            Wire::PessimisticLock(mut m) => {
-                transactional(m.region_error.take(), Wire::PessimisticLock(m))
+            ResponseCmd::RawBatchScan(m) => {
+                parse(m.region_error, refusal(&m.kvs), || Self::Pairs(m.kvs))
             }
-            Wire::PessimisticRollback(mut m) => {
-                transactional(m.region_error.take(), Wire::PessimisticRollback(m))
+            ResponseCmd::Get(mut m) => transactional(m.region_error.take(), ResponseCmd::Get(m)),
+            ResponseCmd::Scan(mut m) => transactional(m.region_error.take(), ResponseCmd::Scan(m)),
+            ResponseCmd::Prewrite(mut m) => {
+                transactional(m.region_error.take(), ResponseCmd::Prewrite(m))
             }
-            Wire::CheckTxnStatus(mut m) => {
-                transactional(m.region_error.take(), Wire::CheckTxnStatus(m))
+            ResponseCmd::Commit(mut m) => {
+                transactional(m.region_error.take(), ResponseCmd::Commit(m))
             }
-            Wire::TxnHeartBeat(mut m) => {
-                transactional(m.region_error.take(), Wire::TxnHeartBeat(m))
+            ResponseCmd::Cleanup(mut m) => {
+                transactional(m.region_error.take(), ResponseCmd::Cleanup(m))
             }
-            Wire::CheckSecondaryLocks(mut m) => {
+            ResponseCmd::BatchGet(mut m) => {
+                transactional(m.region_error.take(), ResponseCmd::BatchGet(m))
+            }
+            ResponseCmd::BatchRollback(mut m) => {
+                transactional(m.region_error.take(), ResponseCmd::BatchRollback(m))
+            }
+            ResponseCmd::ScanLock(mut m) => {
+                transactional(m.region_error.take(), ResponseCmd::ScanLock(m))
+            }
+            ResponseCmd::ResolveLock(mut m) => {
+                transactional(m.region_error.take(), ResponseCmd::ResolveLock(m))
+            }
+            ResponseCmd::DeleteRange(mut m) => {
+                transactional(m.region_error.take(), ResponseCmd::DeleteRange(m))
+            }
+            ResponseCmd::PessimisticLock(mut m) => {
+                transactional(m.region_error.take(), ResponseCmd::PessimisticLock(m))
+            }
+            ResponseCmd::PessimisticRollback(mut m) => {
+                transactional(m.region_error.take(), ResponseCmd::PessimisticRollback(m))
+            }
+            ResponseCmd::CheckTxnStatus(mut m) => {
+                transactional(m.region_error.take(), ResponseCmd::CheckTxnStatus(m))
+            }
+            ResponseCmd::TxnHeartBeat(mut m) => {
+                transactional(m.region_error.take(), ResponseCmd::TxnHeartBeat(m))
+            }
+            ResponseCmd::CheckSecondaryLocks(mut m) => {
                 let region_error = m.region_error.take().filter(|_| m.error.is_none());
-                transactional(region_error, Wire::CheckSecondaryLocks(m))
+                transactional(region_error, ResponseCmd::CheckSecondaryLocks(m))
             }
-            Wire::RawCas(mut m) => other!(RawCas, m),
-            Wire::RawGetKeyTtl(mut m) => other!(RawGetKeyTtl, m),
-            Wire::RawChecksum(mut m) => other!(RawChecksum, m),
-            Wire::Increment(mut m) => other!(Increment, m),
-            Wire::Operation(mut m) => other!(Operation, m),
-            Wire::Watch(mut m) => other!(Watch, m),
-            Wire::Empty(_) => Self::Nothing,
+            ResponseCmd::RawCas(mut m) => other!(RawCas, m),
+            ResponseCmd::RawGetKeyTtl(mut m) => other!(RawGetKeyTtl, m),
+            ResponseCmd::RawChecksum(mut m) => other!(RawChecksum, m),
+            ResponseCmd::Increment(mut m) => other!(Increment, m),
+            ResponseCmd::Operation(mut m) => other!(Operation, m),
+            ResponseCmd::Watch(mut m) => other!(Watch, m),
+            ResponseCmd::Empty(_) => Self::Nothing,
         }
     }
 }

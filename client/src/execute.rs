@@ -16,7 +16,7 @@ use futures::future::BoxFuture;
 use quorate_proto::{
     Peer, Region, Role,
     access::AccessDenial,
-    wire::{kvrpcpb, raw::OperationId, tikvpb::batch_commands_request::request::Cmd as Command},
+    wire::{kvrpcpb, raw::OperationId, tikvpb::batch_commands_request::request::Cmd as RequestCmd},
 };
 
 use crate::{
@@ -204,7 +204,7 @@ impl RetryState {
 }
 
 /// Builds the request for a region, or returns `None` if it does not fit that region.
-type RequestMaker<'a> = dyn Fn(&Region, kvrpcpb::Context) -> Option<Command> + Sync + 'a;
+type RequestMaker<'a> = dyn Fn(&Region, kvrpcpb::Context) -> Option<RequestCmd> + Sync + 'a;
 
 /// The result of a request to one region.
 pub(crate) enum Exchange {

@@ -19,7 +19,7 @@ use quorate_proto::wire::{
     raw::OperationId,
     tikvpb::{
         OnceRequest,
-        batch_commands_request::{Request, request::Cmd as Command},
+        batch_commands_request::{Request, request::Cmd as RequestCmd},
     },
 };
 
@@ -72,9 +72,9 @@ pub fn named(name: &str, fingerprint: u64) -> OperationId {
 }
 
 /// Wraps a write request with its operation id.
-pub fn wrap(id: &OperationId, write: Command) -> Command {
+pub fn wrap(id: &OperationId, write: RequestCmd) -> RequestCmd {
     let write = Some(Box::new(Request { cmd: Some(write) }));
-    Command::Once(Box::new(OnceRequest { id: Some(id.clone()), write }))
+    RequestCmd::Once(Box::new(OnceRequest { id: Some(id.clone()), write }))
 }
 
 /// Issues the operation ids of one client.

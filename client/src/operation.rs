@@ -11,8 +11,8 @@ use quorate_proto::{
         kvrpcpb::Context,
         raw::{OperationRequest, operation_response::Status},
         tikvpb::{
-            batch_commands_request::request::Cmd as Command,
-            batch_commands_response::response::Cmd as Wire,
+            batch_commands_request::request::Cmd as RequestCmd,
+            batch_commands_response::response::Cmd as ResponseCmd,
         },
     },
 };
@@ -134,7 +134,7 @@ impl Operation {
     async fn status_in(&self, keys: KeyRange) -> Result<OperationStatus> {
         let client = idempotency::named(self.name()?, 0).client;
         let ask = |context| {
-            Command::Operation(OperationRequest {
+            RequestCmd::Operation(OperationRequest {
                 context: Some(context),
                 client: client.clone(),
                 sequence: 0,
@@ -166,7 +166,7 @@ impl Operation {
     async fn ask_replicas(
         &self,
         keys: &KeyRange,
-        ask: &impl Fn(Context) -> Command,
+        ask: &impl Fn(Context) -> RequestCmd,
     ) -> Result<OperationStatus> {
         let inner = &self.client.inner;
         let routes = stream::try_unfold(Some(keys.start.clone()), |from| async move {
@@ -218,7 +218,7 @@ impl Operation {
 }
 
 fn parse(answer: &StoreResponse) -> Option<OperationStatus> {
-    let Wire::Operation(answer) = answer.other()? else { return None };
+    let ResponseCmd::Operation(answer) = answer.other()? else { return None };
     Some(match answer.status() {
         Status::Unknown => OperationStatus::Unknown,
         Status::Pending => OperationStatus::Pending,

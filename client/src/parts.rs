@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 use futures::{StreamExt, stream};
-use quorate_proto::wire::{kvrpcpb, tikvpb::batch_commands_request::request::Cmd as Command};
+use quorate_proto::wire::{kvrpcpb, tikvpb::batch_commands_request::request::Cmd as RequestCmd};
 
 use crate::{
     Error, Result,
@@ -44,7 +44,7 @@ impl Inner {
     ) -> Vec<BatchPart<T>>
     where
         T: Sync,
-        M: Fn(&[T], kvrpcpb::Context) -> Command + Sync,
+        M: Fn(&[T], kvrpcpb::Context) -> RequestCmd + Sync,
     {
         // A single item needs no partitioning.
         if items.len() == 1 {
@@ -102,7 +102,7 @@ impl Inner {
     ) -> Vec<BatchPart<T>>
     where
         T: Sync,
-        M: Fn(&[T], kvrpcpb::Context) -> Command + Sync,
+        M: Fn(&[T], kvrpcpb::Context) -> RequestCmd + Sync,
     {
         let keys = attempt.keys();
         let mut waiting = vec![items];

@@ -8,7 +8,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use futures::{StreamExt, TryStreamExt, future::BoxFuture, stream};
 use quorate_proto::{
     Region, key, limits,
-    wire::{kvrpcpb, tikvpb::batch_commands_request::request::Cmd as Command},
+    wire::{kvrpcpb, tikvpb::batch_commands_request::request::Cmd as RequestCmd},
 };
 
 use crate::{
@@ -162,7 +162,7 @@ impl Client {
         let mut cursor = start.clone();
         while end.is_empty() || cursor < end {
             let make = |region: &Region, context| {
-                Some(Command::RawDeleteRange(kvrpcpb::RawDeleteRangeRequest {
+                Some(RequestCmd::RawDeleteRange(kvrpcpb::RawDeleteRangeRequest {
                     context: Some(context),
                     start_key: cursor.clone(),
                     end_key: lower_end(&end, &region.range.end),
@@ -251,7 +251,7 @@ impl Inner {
         let limit = u32::try_from(scan.limit).map_or(*most, |left| left.min(*most));
         let make = |region: &Region, context| {
             let (start_key, end_key) = scan.clip(cursor, region);
-            Some(Command::RawScan(kvrpcpb::RawScanRequest {
+            Some(RequestCmd::RawScan(kvrpcpb::RawScanRequest {
                 context: Some(context),
                 start_key,
                 limit,

@@ -12,8 +12,8 @@ use quorate_proto::{
         },
         raw::IncrementRequest,
         tikvpb::{
-            batch_commands_request::request::Cmd as Command,
-            batch_commands_response::response::Cmd as Wire,
+            batch_commands_request::request::Cmd as RequestCmd,
+            batch_commands_response::response::Cmd as ResponseCmd,
         },
     },
 };
@@ -67,7 +67,7 @@ impl Client {
         let mut attempt = self.inner.read("get", options);
         let make = |context| {
             let key = key.clone();
-            Command::RawGet(kvrpcpb::RawGetRequest {
+            RequestCmd::RawGet(kvrpcpb::RawGetRequest {
                 context: Some(context),
                 key,
                 cf: String::new(),
@@ -88,14 +88,14 @@ impl Client {
         check_key(&key)?;
         let mut attempt = self.inner.read("ttl", self.inner.reads);
         let make = |context| {
-            Command::RawGetKeyTtl(RawGetKeyTtlRequest {
+            RequestCmd::RawGetKeyTtl(RawGetKeyTtlRequest {
                 context: Some(context),
                 key: key.clone(),
                 cf: String::new(),
             })
         };
         let answer = self.inner.single(&mut attempt, key.clone(), make).await?;
-        let Some(Wire::RawGetKeyTtl(found)) = answer.other() else {
+        let Some(ResponseCmd::RawGetKeyTtl(found)) = answer.other() else {
             return Err(unexpected(&attempt, &answer));
         };
         Ok((!found.not_found).then_some(match found.ttl {
@@ -208,7 +208,7 @@ impl Inner {
     ) -> Result<()> {
         check_pair(&key, &value)?;
         let make = |context| {
-            Command::RawPut(RawPutRequest {
+            RequestCmd::RawPut(RawPutRequest {
                 context,
                 key: key.clone(),
                 value: value.clone(),
@@ -222,7 +222,11 @@ impl Inner {
     pub(crate) async fn delete(&self, name: Option<&str>, key: Bytes) -> Result<()> {
         check_key(&key)?;
         let make = |context| {
-            Command::RawDelete(RawDeleteRequest { context, key: key.clone(), ..Default::default() })
+            RequestCmd::RawDelete(RawDeleteRequest {
+                context,
+                key: key.clone(),
+                ..Default::default()
+            })
         };
         self.write_one("delete", name, &key, make, done).await
     }
@@ -237,7 +241,7 @@ impl Inner {
     ) -> Result<Swap> {
         check_swap(&key, expected.as_ref(), &value)?;
         let make = |context| {
-            Command::RawCas(Box::new(RawCasRequest {
+            RequestCmd::RawCas(Box::new(RawCasRequest {
                 context,
                 key: key.clone(),
                 value: value.clone(),
@@ -248,8 +252,8 @@ impl Inner {
             }))
         };
         let read = |answer: &StoreResponse| match answer.other()? {
-            Wire::RawCas(it) if it.succeed => Some(Swap::Swapped),
-            Wire::RawCas(it) => {
+            ResponseCmd::RawCas(it) if it.succeed => Some(Swap::Swapped),
+            ResponseCmd::RawCas(it) => {
                 Some(Swap::Found((!it.previous_not_exist).then(|| it.previous_value.clone())))
             }
             _ => None,
@@ -259,9 +263,10 @@ impl Inner {
 
     pub(crate) async fn increment(&self, name: Option<&str>, key: Bytes, by: i64) -> Result<i64> {
         check_key(&key)?;
-        let make = |context| Command::Increment(IncrementRequest { context, key: key.clone(), by });
+        let make =
+            |context| RequestCmd::Increment(IncrementRequest { context, key: key.clone(), by });
         let read = |answer: &StoreResponse| match answer.other()? {
-            Wire::Increment(it) => Some(it.value),
+            ResponseCmd::Increment(it) => Some(it.value),
             _ => None,
         };
         self.write_one("increment", name, &key, make, read).await
@@ -272,7 +277,7 @@ impl Inner {
         operation: &'static str,
         name: Option<&str>,
         key: &Bytes,
-        make: impl Fn(Option<Context>) -> Command + Sync,
+        make: impl Fn(Option<Context>) -> RequestCmd + Sync,
         read: impl FnOnce(&StoreResponse) -> Option<T>,
     ) -> Result<T> {
         let mut attempt = self.write(operation);

@@ -159,7 +159,11 @@ impl FaultDetector {
 
     /// Records a storage failure that stopped the previous run before it could be reported.
     pub fn had_failed(&mut self, reason: &str) {
-        self.tell(Level::Critical, "disk-failed", format!("restarted after a storage failure: {reason}"));
+        self.tell(
+            Level::Critical,
+            "disk-failed",
+            format!("restarted after a storage failure: {reason}"),
+        );
     }
 
     /// Returns true if the condition is active.
@@ -241,7 +245,9 @@ impl FaultDetector {
                 let needed = self.enough().div_ceil(1 << 20);
                 format!("has a full disk ({free} MiB free, needs {needed})")
             }
-            (ConditionKind::DiskFull, false) => format!("has free disk space again ({free} MiB free)"),
+            (ConditionKind::DiskFull, false) => {
+                format!("has free disk space again ({free} MiB free)")
+            }
             (ConditionKind::DiskStalled, true) => "has a stalled disk".to_owned(),
             (ConditionKind::DiskStalled, false) => "has recovered from a disk stall".to_owned(),
             (ConditionKind::DataDamaged, true) => {

@@ -38,7 +38,8 @@ const UNITS_PER_STREAMED: usize = (8 << 20) / UNIT;
 /// Interval at which a read that waits for memory checks for stalled connections.
 const EVICTION_INTERVAL: Duration = Duration::from_millis(250);
 
-const _: () = assert!(LARGEST * UNIT <= MAX_FRAME_BYTES, "the largest response must fit in a frame");
+const _: () =
+    assert!(LARGEST * UNIT <= MAX_FRAME_BYTES, "the largest response must fit in a frame");
 
 /// Converts bytes to units.
 const fn units(bytes: usize) -> usize {

@@ -66,7 +66,8 @@ impl StoreIdentity {
     ) -> Result<(), StoreError> {
         let told = StoreId(answer.store_id);
         if answer.cluster_id == 0 || answer.store_id == 0 {
-            let reason = "the join response has no cluster or store id; check the placement addresses";
+            let reason =
+                "the join response has no cluster or store id; check the placement addresses";
             return Err(StoreError::Refused(reason.to_owned()));
         }
         if self.cluster_id != 0 && self.cluster_id != answer.cluster_id {
@@ -110,8 +111,7 @@ impl StoreIdentity {
 pub fn first_regions(answer: &JoinResponse) -> Result<Option<Vec<Region>>, StoreError> {
     let regions = answer.initial_regions.iter().cloned().map(Region::try_from);
     let regions = answer.bootstrapped.then(|| regions.collect()).transpose();
-    regions
-        .map_err(|error| StoreError::Refused(format!("invalid bootstrap regions: {error}")))
+    regions.map_err(|error| StoreError::Refused(format!("invalid bootstrap regions: {error}")))
 }
 
 /// Returns a random nonzero id for a data directory or an incarnation. The randomness comes from

@@ -178,8 +178,8 @@ impl IngestService {
         mut parts: mpsc::Receiver<Part>,
     ) -> Result<IngestFiles, Status> {
         let place = Arc::clone(&self.writers).try_acquire_owned();
-        let place =
-            place.map_err(|_| refused(format!("already ingesting {WRITERS} regions; retry later")))?;
+        let place = place
+            .map_err(|_| refused(format!("already ingesting {WRITERS} regions; retry later")))?;
         let until = Instant::now() + CATCHING_UP.0;
         let mut writer = loop {
             match IngestWriter::new(Arc::clone(&self.engine), self.serving.directory(), header) {
@@ -215,8 +215,9 @@ impl Ingest for IngestService {
         let mut chunks = request.into_inner();
         let Part::Header(mut header) = next(&mut chunks).await? else { return Err(broken()) };
         let region = RegionId(header.context.as_ref().map_or(0, |context| context.region_id));
-        let _loading =
-            self.claim(region).ok_or_else(|| refused(format!("{region} is busy with another ingest")))?;
+        let _loading = self
+            .claim(region)
+            .ok_or_else(|| refused(format!("{region} is busy with another ingest")))?;
         for timestamp in [&mut header.start_ts, &mut header.commit_ts] {
             *timestamp = self
                 .cluster

@@ -83,7 +83,11 @@ mod tests {
     async fn a_driver_that_hangs_does_not_hold_up_the_end() {
         let (driver, mut asked) = mpsc::channel(1);
         let time = Duration::from_secs(10);
-        assert_eq!(hand_over(&driver, time).await, None, "the request is queued but gets no response");
+        assert_eq!(
+            hand_over(&driver, time).await,
+            None,
+            "the request is queued but gets no response"
+        );
         assert_eq!(hand_over(&driver, time).await, None, "the driver's queue is full");
         drop(asked.recv().await);
         let answering = async { asked.recv().await.map(|(_, done)| done.send(2)) };

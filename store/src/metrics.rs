@@ -123,11 +123,7 @@ impl StoreMetrics {
                 "Messages sent on batched streams.",
                 &self.batches_out,
             ),
-            (
-                "quorate_store_read_index_total",
-                "Reads that needed a ReadIndex.",
-                &self.read_index,
-            ),
+            ("quorate_store_read_index_total", "Reads that needed a ReadIndex.", &self.read_index),
             (
                 "quorate_store_stale_reads_total",
                 "Stale reads served from the local replica.",
@@ -149,11 +145,7 @@ impl StoreMetrics {
                 &self.background_pauses,
             ),
             ("quorate_store_splits_proposed_total", "Splits proposed.", &self.splits_proposed),
-            (
-                "quorate_store_splits_failed_total",
-                "Splits that failed.",
-                &self.splits_failed,
-            ),
+            ("quorate_store_splits_failed_total", "Splits that failed.", &self.splits_failed),
             ("quorate_store_reports_total", "Reports sent to placement.", &self.reports),
             (
                 "quorate_store_report_streams_lost_total",

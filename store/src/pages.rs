@@ -132,7 +132,9 @@ impl StatusPages for StorePages {
         let state = self.state.read();
         match state.phase {
             StorePhase::Serving => Ok(()),
-            StorePhase::Starting => Err("starting: waiting for a response from placement".to_owned()),
+            StorePhase::Starting => {
+                Err("starting: waiting for a response from placement".to_owned())
+            }
             StorePhase::Waiting { missing_stores } => {
                 Err(format!("the cluster starts once {missing_stores} more stores have joined"))
             }
@@ -149,7 +151,8 @@ impl StatusPages for StorePages {
         }
         drop(state);
         write_engine(page, self.engine.as_ref());
-        let (help, uptime) = ("Seconds since the process started.", self.started.elapsed().as_secs());
+        let (help, uptime) =
+            ("Seconds since the process started.", self.started.elapsed().as_secs());
         page.single("process_uptime_seconds", "gauge", help, uptime);
     }
 }
@@ -234,8 +237,18 @@ fn write_engine(page: &mut Exposition, engine: &dyn Engine) {
             "Bytes of keys and values written.",
             stats.written_bytes,
         ),
-        ("quorate_engine_memtable_bytes", "gauge", "Memory used by memtables.", stats.memtable_bytes),
-        ("quorate_engine_block_cache_bytes", "gauge", "Memory used by the block cache.", stats.block_cache_bytes),
+        (
+            "quorate_engine_memtable_bytes",
+            "gauge",
+            "Memory used by memtables.",
+            stats.memtable_bytes,
+        ),
+        (
+            "quorate_engine_block_cache_bytes",
+            "gauge",
+            "Memory used by the block cache.",
+            stats.block_cache_bytes,
+        ),
         (
             "quorate_engine_table_reader_bytes",
             "gauge",

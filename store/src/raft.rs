@@ -87,7 +87,9 @@ fn write_snapshots(all: &[SnapshotProgress], page: &mut Exposition) {
         }
     }
     let bytes: [(&str, &str, Figure); 2] = [
-        ("quorate_raft_snapshot_progress_bytes", "Bytes of a snapshot transferred so far.", |s| s.bytes),
+        ("quorate_raft_snapshot_progress_bytes", "Bytes of a snapshot transferred so far.", |s| {
+            s.bytes
+        }),
         ("quorate_raft_snapshot_total_bytes", "Estimated size of a snapshot.", |s| s.total_bytes),
     ];
     for (name, help, value) in bytes {

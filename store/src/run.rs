@@ -182,8 +182,9 @@ impl Store {
         self.watch(&service);
         let (healthy, health) = watch::channel(true);
         let limits = ListenerLimits::serving(self.config.limits.connections);
-        let incoming = Incoming::new(listener, limits, &self.joiner.security)
-            .map_err(|error| StoreError::System { what: "accept connections on the listen address", error })?;
+        let incoming = Incoming::new(listener, limits, &self.joiner.security).map_err(|error| {
+            StoreError::System { what: "accept connections on the listen address", error }
+        })?;
         let connections = incoming.open();
         let (stop_accepting, server) = self.serve(&service, incoming, health);
         self.show(&service, connections);

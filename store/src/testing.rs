@@ -27,7 +27,7 @@ use quorate_wire::kvrpcpb;
 use quorate_wire::kvrpcpb::LockInfo;
 use quorate_wire::tikvpb::BatchCommandsRequest;
 use quorate_wire::tikvpb::batch_commands_request::Request;
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use tonic::Status;
 
 use crate::config::StoreLimitsConfig;
@@ -253,7 +253,7 @@ impl TestStore {
 
 impl TestStore {
     /// Returns a stream that receives all these requests in one message, with ids starting at 1.
-    pub(crate) fn stream(&self, asked: Vec<Asked>) -> BatchStream {
+    pub(crate) fn stream(&self, asked: Vec<RequestCmd>) -> BatchStream {
         let request_ids = (1..=asked.len() as u64).collect();
         let requests = asked.into_iter().map(|asked| Request { cmd: Some(asked) }).collect();
         let inbound = stream::iter([Ok(BatchCommandsRequest { requests, request_ids })]);
@@ -265,11 +265,11 @@ impl TestStore {
 /// Sends a request to a [`TestStore`] and unwraps the response of the same kind.
 macro_rules! ask {
     ($store:expr, $kind:ident($request:expr)) => {
-        crate::testing::ask!($store, $kind = Asked::$kind($request))
+        crate::testing::ask!($store, $kind = RequestCmd::$kind($request))
     };
     ($store:expr, $kind:ident = $asked:expr) => {
         match $store.serving.call($asked).await {
-            Response::$kind(answer) => answer,
+            ResponseCmd::$kind(answer) => answer,
             other => panic!("unexpected response type: {other:?}"),
         }
     };
@@ -277,22 +277,22 @@ macro_rules! ask {
 pub(crate) use ask;
 
 /// Returns a raw put for the region [`LEFT`].
-pub(crate) fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Asked {
+pub(crate) fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> RequestCmd {
     let (key, value) = (key.into(), value.into());
     let put = kvrpcpb::RawPutRequest { context: context(LEFT), key, value, ..Default::default() };
-    Asked::RawPut(put)
+    RequestCmd::RawPut(put)
 }
 
 /// Returns a raw get for the region [`LEFT`].
-pub(crate) fn get(key: impl Into<Bytes>) -> Asked {
+pub(crate) fn get(key: impl Into<Bytes>) -> RequestCmd {
     let (context, key) = (context(LEFT), key.into());
-    Asked::RawGet(kvrpcpb::RawGetRequest { context, key, ..Default::default() })
+    RequestCmd::RawGet(kvrpcpb::RawGetRequest { context, key, ..Default::default() })
 }
 
 /// Returns a raw scan for the region [`LEFT`].
-pub(crate) fn scan(start: &'static str, limit: u32) -> Asked {
+pub(crate) fn scan(start: &'static str, limit: u32) -> RequestCmd {
     let (context, start_key) = (context(LEFT), start.into());
-    Asked::RawScan(kvrpcpb::RawScanRequest { context, start_key, limit, ..Default::default() })
+    RequestCmd::RawScan(kvrpcpb::RawScanRequest { context, start_key, limit, ..Default::default() })
 }
 
 /// Returns a region with replicas on stores 1, 2 and 3.

@@ -137,7 +137,10 @@ mod on_linux {
         disk.set_failing(false).unwrap();
         member.start();
         member.ready(PATIENCE);
-        assert!(!member.data.join("FAILURE").exists(), "the failure would be reported at every start");
+        assert!(
+            !member.data.join("FAILURE").exists(),
+            "the failure would be reported at every start"
+        );
         event(cluster, "disk-failed", &["placement-1 is back", "Input/output error"]).await;
     }
 

@@ -71,9 +71,7 @@ async fn the_largest_are_read_back_in_every_way(cluster: &Cluster, client: &Clie
     let read_back = "$Q kv put large --file large && $Q kv get large --raw | cmp - large";
     bash(cluster, read_back).with_code(0);
     std::fs::write(&file, vec![0; MAX_VALUE_BYTES + 1]).unwrap();
-    cluster
-        .quorate(&["kv", "put", "large", "--file", "large"])
-        .refused(1, &["maximum value size"]);
+    cluster.quorate(&["kv", "put", "large", "--file", "large"]).refused(1, &["maximum value size"]);
     client.delete_range("k", "m").await.unwrap();
 }
 

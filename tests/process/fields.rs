@@ -9,8 +9,8 @@ use quorate_tests::process::{Cluster, ClusterShape, eventually};
 use quorate_wire::errorpb;
 use quorate_wire::kvrpcpb::*;
 use quorate_wire::tikvpb::BatchCommandsRequest;
-use quorate_wire::tikvpb::batch_commands_request::{Request, request::Cmd as Asked};
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::batch_commands_request::{Request, request::Cmd as RequestCmd};
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use quorate_wire::tikvpb::tikv_client::TikvClient;
 use tonic::transport::Channel;
 
@@ -39,7 +39,7 @@ impl Replica {
     }
 
     /// Sends a command in a `BatchCommands` stream, as the Go client does.
-    pub(crate) async fn ask(&mut self, asked: Asked) -> Response {
+    pub(crate) async fn ask(&mut self, asked: RequestCmd) -> ResponseCmd {
         let requests = vec![Request { cmd: Some(asked) }];
         let batch =
             futures::stream::iter([BatchCommandsRequest { requests, request_ids: vec![1] }]);
@@ -94,7 +94,7 @@ async fn fields_are_obeyed_and_refusals_are_errors() {
     ] {
         let context = Some(TxnContext { isolation_level, ..at.txn.clone() });
         let get = GetRequest { context, key: "a".into(), version, need_commit_ts: false };
-        let response = format!("{:?}", at.ask(Asked::Get(get.into())).await);
+        let response = format!("{:?}", at.ask(RequestCmd::Get(get.into())).await);
         assert!(response.contains(wanted), "{response}");
     }
     let scan = ScanRequest { context: txn.clone(), version: after, limit: 9, ..Default::default() };
@@ -131,7 +131,7 @@ async fn fields_are_obeyed_and_refusals_are_errors() {
         let range = UnsafeDestroyRangeRequest { context: context.clone(), start_key, end_key };
         let destroyed = at.store.unsafe_destroy_range(range).await.unwrap().into_inner().error;
         let commit = CommitRequest { context, start_version: after, ..Default::default() };
-        let commit = format!("{:?}", at.ask(Asked::Commit(commit.into())).await);
+        let commit = format!("{:?}", at.ask(RequestCmd::Commit(commit.into())).await);
         for response in [put, destroyed, commit] {
             assert_eq!(response.contains("is for cluster"), is_refused, "{response}");
         }
@@ -156,7 +156,7 @@ async fn fields_are_obeyed_and_refusals_are_errors() {
     let check = CheckSecondaryLocksRequest { context: txn, ..Default::default() };
     let checked = at.store.kv_check_secondary_locks(check).await.unwrap();
     is_final(checked.into_inner().region_error, "timestamp");
-    let Response::Flush(flushed) = at.ask(Asked::Flush(UnsupportedRequest {})).await else {
+    let ResponseCmd::Flush(flushed) = at.ask(RequestCmd::Flush(UnsupportedRequest {})).await else {
         panic!("expected a Flush response")
     };
     is_final(flushed.region_error, "pipelined transactions");
@@ -188,9 +188,9 @@ async fn followers_serve_snapshots_and_do_not_pass_for_leaders() {
             let scan = ScanRequest { context: context.clone(), version, ..Default::default() };
             let batch = BatchGetRequest { context, keys, version, need_commit_ts: false };
             for (asked, values) in [
-                (Asked::Get(GetRequest { key: "a".into(), ..get }.into()), 1),
-                (Asked::BatchGet(batch.into()), 2),
-                (Asked::Scan(ScanRequest { limit: 9, ..scan }.into()), 2),
+                (RequestCmd::Get(GetRequest { key: "a".into(), ..get }.into()), 1),
+                (RequestCmd::BatchGet(batch.into()), 2),
+                (RequestCmd::Scan(ScanRequest { limit: 9, ..scan }.into()), 2),
             ] {
                 responses.push((format!("{:?}", at.ask(asked).await), wanted, values));
             }

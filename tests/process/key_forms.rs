@@ -7,8 +7,8 @@ use quorate_tests::process::tikv::Wire;
 use quorate_tests::process::{Cluster, ClusterShape, eventually};
 use quorate_wire::kvrpcpb::*;
 use quorate_wire::pdpb::{GetRegionRequest, GetRegionResponse, GetStoreRequest, GetStoreResponse};
-use quorate_wire::tikvpb::batch_commands_request::{Request, request::Cmd as Asked};
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::batch_commands_request::{Request, request::Cmd as RequestCmd};
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use quorate_wire::tikvpb::{BatchCommandsRequest, tikv_client::TikvClient};
 use tikv_client::{RawClient, TransactionClient};
 
@@ -81,11 +81,11 @@ async fn a_wrong_guess_of_the_key_form_loses_no_keys() {
     let get = RawGetRequest { context, key: "p".into(), ..Default::default() };
     let mut store = TikvClient::connect(format!("http://{address}")).await.unwrap();
     let called = store.raw_get(get.clone()).await.unwrap().into_inner();
-    let requests = vec![Request { cmd: Some(Asked::RawGet(get)) }];
+    let requests = vec![Request { cmd: Some(RequestCmd::RawGet(get)) }];
     let batch = futures::stream::iter([BatchCommandsRequest { requests, request_ids: vec![1] }]);
     let mut stream = store.batch_commands(batch).await.unwrap().into_inner();
     let streamed = stream.message().await.unwrap().unwrap().responses.remove(0).cmd;
-    assert_eq!(streamed, Some(Response::RawGet(called.clone())));
+    assert_eq!(streamed, Some(ResponseCmd::RawGet(called.clone())));
     let current = called.region_error.unwrap().epoch_not_match.unwrap().current_regions;
     assert_eq!(borders(&current), [Vec::new(), quorate_proto::memcomparable::up(&key(600))]);
 }

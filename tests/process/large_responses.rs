@@ -8,8 +8,8 @@ use futures::{StreamExt as _, stream};
 use quorate_client::{Client, Dialer};
 use quorate_proto::limits::{MAX_FRAME_BYTES, MAX_KEY_BYTES};
 use quorate_proto::wire::kvrpcpb::*;
-use quorate_proto::wire::tikvpb::batch_commands_request::{Request, request::Cmd as Asked};
-use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_proto::wire::tikvpb::batch_commands_request::{Request, request::Cmd as RequestCmd};
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use quorate_proto::wire::tikvpb::tikv_client::TikvClient;
 use quorate_proto::wire::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
 use quorate_tests::process::{Cluster, ClusterShape, eventually};
@@ -47,7 +47,7 @@ impl StoreConnection {
     }
 
     /// Sends the requests in one message, with ids from 0, and leaves the stream open.
-    async fn send(&mut self, asked: Vec<Asked>) -> Streaming<BatchCommandsResponse> {
+    async fn send(&mut self, asked: Vec<RequestCmd>) -> Streaming<BatchCommandsResponse> {
         let request_ids = (0..asked.len() as u64).collect();
         let requests = asked.into_iter().map(|cmd| Request { cmd: Some(cmd) }).collect();
         let message = stream::iter([BatchCommandsRequest { requests, request_ids }]);
@@ -55,7 +55,7 @@ impl StoreConnection {
     }
 
     /// Returns the responses in the order of the requests.
-    async fn batch(&mut self, asked: Vec<Asked>) -> Vec<Response> {
+    async fn batch(&mut self, asked: Vec<RequestCmd>) -> Vec<ResponseCmd> {
         let (count, mut responses) = (asked.len(), BTreeMap::new());
         let mut stream = self.send(asked).await;
         while responses.len() < count {
@@ -149,29 +149,29 @@ async fn every_kind_of_large_read_is_served_whole() {
 
     let ranges = vec![KeyRange { start_key: "k".into(), end_key: Bytes::new() }];
     let raw = vec![
-        Asked::RawScan(RawScanRequest {
+        RequestCmd::RawScan(RawScanRequest {
             start_key: "l".into(),
             reverse: true,
             ..store.raw_scan(ROWS as u32 - 1)
         }),
-        Asked::RawBatchScan(RawBatchScanRequest {
+        RequestCmd::RawBatchScan(RawBatchScanRequest {
             context,
             ranges,
             each_limit: 10_240,
             ..Default::default()
         }),
-        Asked::RawBatchGet(RawBatchGetRequest {
+        RequestCmd::RawBatchGet(RawBatchGetRequest {
             context,
             keys: keys.clone(),
             ..Default::default()
         }),
-        Asked::RawGet(RawGetRequest { context, key: keys[1].clone(), ..Default::default() }),
+        RequestCmd::RawGet(RawGetRequest { context, key: keys[1].clone(), ..Default::default() }),
     ];
     let [
-        Response::RawScan(reverse),
-        Response::RawBatchScan(scans),
-        Response::RawBatchGet(got),
-        Response::RawGet(one),
+        ResponseCmd::RawScan(reverse),
+        ResponseCmd::RawBatchScan(scans),
+        ResponseCmd::RawBatchGet(got),
+        ResponseCmd::RawGet(one),
     ] = &store.batch(raw).await[..]
     else {
         panic!("responses of other kinds");
@@ -182,23 +182,23 @@ async fn every_kind_of_large_read_is_served_whole() {
     assert!(one.value == rows[1].value);
 
     let transactional = vec![
-        Asked::Scan(scan.into()),
-        Asked::BatchGet(BatchGetRequest { context: txn.clone(), keys, version }.into()),
-        Asked::ScanLock(
+        RequestCmd::Scan(scan.into()),
+        RequestCmd::BatchGet(BatchGetRequest { context: txn.clone(), keys, version }.into()),
+        RequestCmd::ScanLock(
             ScanLockRequest { context: txn, max_version: version, ..Default::default() }.into(),
         ),
         // Its error quotes the name, which takes five bytes for each of these.
-        Asked::RawGet(RawGetRequest {
+        RequestCmd::RawGet(RawGetRequest {
             context,
             key: "k".into(),
             cf: "\u{1}".repeat(MAX_FRAME_BYTES / 5 + 1),
         }),
     ];
     let [
-        Response::Scan(scanned),
-        Response::BatchGet(got),
-        Response::ScanLock(listed),
-        Response::RawGet(refused),
+        ResponseCmd::Scan(scanned),
+        ResponseCmd::BatchGet(got),
+        ResponseCmd::ScanLock(listed),
+        ResponseCmd::RawGet(refused),
     ] = &store.batch(transactional).await[..]
     else {
         panic!("responses of other kinds");
@@ -227,7 +227,7 @@ async fn clients_that_do_not_read_make_way_for_others() {
     let shape = ClusterShape::small().store_flag("--limits-answer-bytes=16777216");
     let (cluster, sdk, rows) = loaded(shape).await;
     let mut stalled = StoreConnection::open(&cluster, &sdk).await;
-    let mut unread = stalled.send(vec![Asked::RawScan(stalled.raw_scan(10_240)); 20]).await;
+    let mut unread = stalled.send(vec![RequestCmd::RawScan(stalled.raw_scan(10_240)); 20]).await;
     room_in_use(&cluster, |bytes| bytes > 0).await;
 
     let other = StoreConnection::open(&cluster, &sdk).await;

@@ -252,7 +252,10 @@ async fn nobody_at_the_address_of_placement_ends_in_a_sentence() {
     let page = until("the store answers", SOON, || {
         store.page("/ready").map_err(|error| error.to_string())
     });
-    assert_eq!((page.status, page.body.contains("waiting for a response from placement")), (503, true));
+    assert_eq!(
+        (page.status, page.body.contains("waiting for a response from placement")),
+        (503, true)
+    );
     store.terminate();
     assert_eq!(store.ended(SOON).code(), Some(0), "{}", store.log_text());
 }

@@ -213,7 +213,8 @@ fn pinned() -> Vec<(PathBuf, Case)> {
 
 fn read(path: &Path) -> Case {
     let text = std::fs::read_to_string(path).unwrap();
-    Case::parse(&text).unwrap_or_else(|error| panic!("{} is not a valid case: {error}", path.display()))
+    Case::parse(&text)
+        .unwrap_or_else(|error| panic!("{} is not a valid case: {error}", path.display()))
 }
 
 #[test]
@@ -221,7 +222,9 @@ fn what_was_found_stays_fixed() {
     let broken = for_all(&pinned(), |(path, case)| {
         live(case.clone()).err().map(|words| {
             let (name, story) = (path.display(), &case.story);
-            format!("{story}\nRegression: {words}\nreplay it with:\n  QUORATE_CASE={name} {REPLAY}\n")
+            format!(
+                "{story}\nRegression: {words}\nreplay it with:\n  QUORATE_CASE={name} {REPLAY}\n"
+            )
         })
     });
     let broken: Vec<String> = broken.into_iter().flatten().collect();
@@ -245,9 +248,7 @@ fn pinned_cases_show_their_bugs() {
         };
         let Some(seed) = (case.seed..case.seed + most).find(shows) else {
             let name = path.display();
-            return Some(format!(
-                "{name} no longer detects {mutant:?}, in any of {most} seeds"
-            ));
+            return Some(format!("{name} no longer detects {mutant:?}, in any of {most} seeds"));
         };
         println!("{} detects {mutant:?} at seed offset {}", path.display(), seed - case.seed);
         if rewrites && seed != case.seed {

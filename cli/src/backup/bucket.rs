@@ -93,7 +93,9 @@ impl BucketArgs {
         }
         // These values are sent in HTTP headers.
         if !given.concat().bytes().all(|byte| byte.is_ascii_graphic()) {
-            return Err("the credentials or the region contain whitespace or invalid characters".into());
+            return Err(
+                "the credentials or the region contain whitespace or invalid characters".into()
+            );
         }
         match self.endpoint(&variables)? {
             Some(url) => Ok(builder

@@ -109,10 +109,7 @@ pub(super) async fn create(args: &BackupCreateArgs) -> CliResult {
     let released = job.hold(&manifest, Duration::ZERO).await;
     let tidied = job.repository.delete(&job.pending()).await.and(job.repository.sweep(HOLD).await);
     if let Err(failure) = released.and(tidied) {
-        output::note(&format!(
-            "the backup is complete, but its cleanup failed: {}",
-            failure.words
-        ));
+        output::note(&format!("the backup is complete, but its cleanup failed: {}", failure.words));
     }
     let (keys, bytes) = (manifest.sum(|chunk| chunk.keys), manifest.sum(|chunk| chunk.bytes));
     let sentence = format!(
@@ -148,7 +145,9 @@ impl BackupJob<'_> {
                     self.hold(&earlier, Duration::ZERO).await?;
                 } else if earlier.idle_for(now) > HOLD {
                     // A scheduled run must not present an earlier run's data as current.
-                    output::note(&format!("starting over: backup {name} was abandoned too long ago"));
+                    output::note(&format!(
+                        "starting over: backup {name} was abandoned too long ago"
+                    ));
                 } else if self.hold(&earlier, HOLD).await? {
                     output::note(&format!("resuming backup {name}"));
                     return Ok(earlier.resumed(now));

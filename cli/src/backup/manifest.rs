@@ -176,7 +176,8 @@ impl BackupManifest {
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {
-        let line = serde_json::to_string(self).expect("a manifest always serializes to JSON") + "\n";
+        let line =
+            serde_json::to_string(self).expect("a manifest always serializes to JSON") + "\n";
         format!("{line}{}\n", sha256(line.as_bytes())).into()
     }
 

@@ -50,7 +50,9 @@ pub(super) fn compare(args: &CompareArgs) -> CliResult {
 fn read(path: &Path) -> CliResult<Value> {
     let wrong = |why: &dyn std::fmt::Display| {
         let path = path.display();
-        CliFailure::error(format!("{path}: {why}; expected the output of one `quorate bench -o json`"))
+        CliFailure::error(format!(
+            "{path}: {why}; expected the output of one `quorate bench -o json`"
+        ))
     };
     let file = BufReader::new(File::open(path).map_err(|error| wrong(&error))?.take(MAX_BYTES));
     let result: Value = serde_json::from_reader(file).map_err(|error| wrong(&error))?;

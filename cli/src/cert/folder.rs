@@ -121,7 +121,9 @@ impl CertificateFolder<'_> {
         let mut all = read_certificates(&self.cert(AUTHORITY))?.into_iter();
         match all.find(|(_, info)| info.public_key == key.public_key_raw()) {
             Some((der, info)) if info.expires_ms > now_ms() => Ok((der, key)),
-            Some(_) => Err(wrong("belongs to an expired authority; run `quorate cert ca --rotate`")),
+            Some(_) => {
+                Err(wrong("belongs to an expired authority; run `quorate cert ca --rotate`"))
+            }
             None => Err(wrong("belongs to no authority in ca.crt; restore the two together")),
         }
     }

@@ -161,7 +161,9 @@ impl IssueArgs {
 fn replaces(certs: CertificateFolder<'_>, name: &str, asked: bool, flag: &str) -> CliResult {
     let path = certs.cert(name);
     let words = match (path.exists(), asked) {
-        (true, false) => format!("exists already; add {flag}, or choose another directory with --dir"),
+        (true, false) => {
+            format!("exists already; add {flag}, or choose another directory with --dir")
+        }
         (false, true) => format!("does not exist; omit {flag}, or pass its directory with --dir"),
         (true, true) | (false, false) => return Ok(()),
     };

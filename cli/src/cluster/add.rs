@@ -86,7 +86,8 @@ pub(crate) fn share(status: &StatusResponse) -> String {
     let regions = status.regions.saturating_sub(1);
     let share = (regions * u64::from(status.replicas) / stores.max(1)).min(regions);
     match share {
-        0 => "there is too little data to rebalance yet; it gets regions as the data grows".to_owned(),
+        0 => "there is too little data to rebalance yet; it gets regions as the data grows"
+            .to_owned(),
         share => format!(
             "about {share} of {} will move to it, see `quorate operator list`",
             output::plural(regions, "region")

@@ -59,7 +59,10 @@ impl FolderLock {
         })?;
         let Err(error) = lock(&file) else { return Ok(Self { _file: file }) };
         Err(CliFailure::error(if error.kind() == io::ErrorKind::WouldBlock {
-            format!("another `quorate` command is using {}; wait for it to finish", folder.display())
+            format!(
+                "another `quorate` command is using {}; wait for it to finish",
+                folder.display()
+            )
         } else {
             format!("cannot lock {}: {error}", path.display())
         }))
@@ -95,7 +98,9 @@ mod tests {
     fn only_one_holds_it_and_letting_go_frees_it() {
         let folder = tempfile::tempdir().unwrap();
         let first = FolderLock::take(folder.path()).unwrap();
-        assert!(FolderLock::take(folder.path()).unwrap_err().words.contains("wait for it to finish"));
+        assert!(
+            FolderLock::take(folder.path()).unwrap_err().words.contains("wait for it to finish")
+        );
         drop(first);
         FolderLock::take(folder.path()).unwrap();
     }

@@ -106,7 +106,8 @@ impl Launch<'_> {
             return CliFailure::error(format!("{} exited: {words}", member.name()));
         }
         let last: Vec<&str> = last.lines().rev().take(3).collect();
-        let mut words = format!("{} exited; its log ({}) ends with:", member.name(), path.display());
+        let mut words =
+            format!("{} exited; its log ({}) ends with:", member.name(), path.display());
         for line in last.iter().rev() {
             words.push_str("\n  ");
             words.push_str(line);

@@ -76,7 +76,9 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoVerdict> {
         stage.pause().await;
     }
     teller.tell(&stage, watched);
-    stage.screen.say(&format!("every region has a learner on {store} ({name}), which will not be promoted"));
+    stage.screen.say(&format!(
+        "every region has a learner on {store} ({name}), which will not be promoted"
+    ));
 
     let alone = measure(&mut stage, &load, None, "no scans").await?;
     let leaders =
@@ -138,7 +140,9 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoVerdict> {
 fn scans_served(stage: &DemoStage, name: &str) -> CliResult<u64> {
     let member = stage.local.member(name)?;
     let page = probe::page(&quorate_client::Dialer::default(), &member.status_address, "/metrics")
-        .map_err(|error| CliFailure::error(format!("cannot fetch the metrics of {name}: {error}")))?;
+        .map_err(|error| {
+            CliFailure::error(format!("cannot fetch the metrics of {name}: {error}"))
+        })?;
     let wanted = r#"quorate_store_requests_total{kind="raw_scan",outcome="ok"} "#;
     let count = page.body.lines().find_map(|line| line.strip_prefix(wanted)?.trim().parse().ok());
     // The metric is absent before the first scan.

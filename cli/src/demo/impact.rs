@@ -164,8 +164,7 @@ impl Rounds {
             if busy.is_empty() && done(&self.stage.regions().await?) {
                 return Ok(());
             }
-            let row =
-                format!("{what}: {} running", output::plural(busy.len() as u64, "operator"));
+            let row = format!("{what}: {} running", output::plural(busy.len() as u64, "operator"));
             self.stage.screen.rows(vec![row, self.load.line()]);
             self.stage.in_time(what)?;
             self.stage.pause().await;

@@ -61,7 +61,9 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoVerdict> {
         stage.in_time("the records are loaded and regions stop splitting")?;
         stage.pause().await;
     }
-    import.await.map_err(|error| CliFailure::error(format!("the import task failed: {error}")))??;
+    import
+        .await
+        .map_err(|error| CliFailure::error(format!("the import task failed: {error}")))??;
     stage.screen.clear();
     stage.screen.say(&format!("{} records loaded", counted.load(Ordering::Relaxed)));
     for line in lineage.tree(TREE) {

@@ -222,7 +222,8 @@ impl DemoStage {
             }
             tokio::time::sleep(POLL).await;
         }
-        task.await.map_err(|error| CliFailure::error(format!("the import task failed: {error}")))??;
+        task.await
+            .map_err(|error| CliFailure::error(format!("the import task failed: {error}")))??;
         self.screen.clear();
         self.screen.say(&format!("{} records loaded", counted.load(Ordering::Relaxed)));
         Ok(())

@@ -26,7 +26,9 @@ pub(crate) enum BadLine {
     #[error("not UTF-8: save the file as UTF-8, or write other bytes as \\xNN")]
     NotText,
     /// A zero byte next to the TAB, which indicates UTF-16.
-    #[error("UTF-16 without a byte order mark: save the file as UTF-8, or write zero bytes as \\x00")]
+    #[error(
+        "UTF-16 without a byte order mark: save the file as UTF-8, or write zero bytes as \\x00"
+    )]
     Utf16,
     /// Several records in one line.
     #[error("a carriage return between two TABs: end lines with \\n, or write it as \\x0d")]

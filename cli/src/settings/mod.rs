@@ -292,7 +292,8 @@ fn variable(key: &str) -> String {
 
 /// Returns the defaults as a table, which also defines the keys that exist.
 pub(crate) fn defaults<S: Settings>() -> CliResult<Table> {
-    let broken = |error| CliFailure::error(format!("the default settings are not a TOML table: {error}"));
+    let broken =
+        |error| CliFailure::error(format!("the default settings are not a TOML table: {error}"));
     let mut table = Table::try_from(S::default()).map_err(broken)?;
     let log = Table::try_from(LogSettings::default()).map_err(broken)?;
     table.insert("log".to_owned(), Value::Table(log));

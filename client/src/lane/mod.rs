@@ -29,7 +29,7 @@ use quorate_proto::{
     tls::{LinkActivity, with_causes},
     wire::tikvpb::{
         BatchCommandsResponse,
-        batch_commands_request::{Request, request::Cmd as Command},
+        batch_commands_request::{Request, request::Cmd as RequestCmd},
         tikv_client::TikvClient,
     },
 };
@@ -87,7 +87,7 @@ impl Outcome {
 /// A request that could not be queued immediately.
 pub(crate) enum Held {
     /// The store supports only unary calls.
-    Unary(TikvClient<Channel>, Command, Instant),
+    Unary(TikvClient<Channel>, RequestCmd, Instant),
     /// The queue is full or closed.
     Refused(NotQueued<Request, ReplySender>, oneshot::Receiver<Outcome>),
 }
@@ -152,7 +152,7 @@ impl Lane {
     /// cannot be queued immediately is returned, to be passed to [`Self::send_later`].
     pub(crate) fn send(
         &self,
-        command: Command,
+        command: RequestCmd,
         bytes: usize,
         deadline: AttemptDeadline,
     ) -> Result<oneshot::Receiver<Outcome>, Box<Held>> {

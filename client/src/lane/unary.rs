@@ -5,15 +5,15 @@ use std::{
     time::{Duration, Instant},
 };
 
-use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Wire;
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use tonic::{Code, Request, Status, transport::Channel};
 
-use super::{Command, Outcome, StoreResponse, TikvClient, words};
+use super::{Outcome, RequestCmd, StoreResponse, TikvClient, words};
 
 /// Sends one command as a unary call.
 pub(super) async fn call(
     mut client: TikvClient<Channel>,
-    command: Command,
+    command: RequestCmd,
     deadline: Instant,
 ) -> Outcome {
     let left = deadline.saturating_duration_since(Instant::now());
@@ -53,7 +53,7 @@ pub(super) async fn call(
 
 async fn dispatch(
     client: &mut TikvClient<Channel>,
-    command: Command,
+    command: RequestCmd,
     left: Duration,
 ) -> Result<StoreResponse, Status> {
     fn timed<T>(message: T, left: Duration) -> Request<T> {
@@ -62,81 +62,91 @@ async fn dispatch(
         request
     }
     Ok(StoreResponse::from(match command {
-        Command::RawGet(m) => Wire::RawGet(client.raw_get(timed(m, left)).await?.into_inner()),
-        Command::RawBatchGet(m) => {
-            Wire::RawBatchGet(client.raw_batch_get(timed(m, left)).await?.into_inner())
+        RequestCmd::RawGet(m) => {
+            ResponseCmd::RawGet(client.raw_get(timed(m, left)).await?.into_inner())
         }
-        Command::RawPut(m) => Wire::RawPut(client.raw_put(timed(m, left)).await?.into_inner()),
-        Command::RawBatchPut(m) => {
-            Wire::RawBatchPut(client.raw_batch_put(timed(m, left)).await?.into_inner())
+        RequestCmd::RawBatchGet(m) => {
+            ResponseCmd::RawBatchGet(client.raw_batch_get(timed(m, left)).await?.into_inner())
         }
-        Command::RawDelete(m) => {
-            Wire::RawDelete(client.raw_delete(timed(m, left)).await?.into_inner())
+        RequestCmd::RawPut(m) => {
+            ResponseCmd::RawPut(client.raw_put(timed(m, left)).await?.into_inner())
         }
-        Command::RawBatchDelete(m) => {
-            Wire::RawBatchDelete(client.raw_batch_delete(timed(m, left)).await?.into_inner())
+        RequestCmd::RawBatchPut(m) => {
+            ResponseCmd::RawBatchPut(client.raw_batch_put(timed(m, left)).await?.into_inner())
         }
-        Command::RawScan(m) => Wire::RawScan(client.raw_scan(timed(m, left)).await?.into_inner()),
-        Command::RawDeleteRange(m) => {
-            Wire::RawDeleteRange(client.raw_delete_range(timed(m, left)).await?.into_inner())
+        RequestCmd::RawDelete(m) => {
+            ResponseCmd::RawDelete(client.raw_delete(timed(m, left)).await?.into_inner())
         }
-        Command::RawBatchScan(m) => {
-            Wire::RawBatchScan(client.raw_batch_scan(timed(m, left)).await?.into_inner())
+        RequestCmd::RawBatchDelete(m) => {
+            ResponseCmd::RawBatchDelete(client.raw_batch_delete(timed(m, left)).await?.into_inner())
         }
-        Command::Get(m) => Wire::Get(client.kv_get(timed(*m, left)).await?.into_inner().into()),
-        Command::Scan(m) => Wire::Scan(client.kv_scan(timed(*m, left)).await?.into_inner().into()),
-        Command::Prewrite(m) => {
-            Wire::Prewrite(client.kv_prewrite(timed(*m, left)).await?.into_inner().into())
+        RequestCmd::RawScan(m) => {
+            ResponseCmd::RawScan(client.raw_scan(timed(m, left)).await?.into_inner())
         }
-        Command::Commit(m) => {
-            Wire::Commit(client.kv_commit(timed(*m, left)).await?.into_inner().into())
+        RequestCmd::RawDeleteRange(m) => {
+            ResponseCmd::RawDeleteRange(client.raw_delete_range(timed(m, left)).await?.into_inner())
         }
-        Command::Cleanup(m) => {
-            Wire::Cleanup(client.kv_cleanup(timed(*m, left)).await?.into_inner().into())
+        RequestCmd::RawBatchScan(m) => {
+            ResponseCmd::RawBatchScan(client.raw_batch_scan(timed(m, left)).await?.into_inner())
         }
-        Command::BatchGet(m) => {
-            Wire::BatchGet(client.kv_batch_get(timed(*m, left)).await?.into_inner().into())
+        RequestCmd::Get(m) => {
+            ResponseCmd::Get(client.kv_get(timed(*m, left)).await?.into_inner().into())
         }
-        Command::BatchRollback(m) => Wire::BatchRollback(
+        RequestCmd::Scan(m) => {
+            ResponseCmd::Scan(client.kv_scan(timed(*m, left)).await?.into_inner().into())
+        }
+        RequestCmd::Prewrite(m) => {
+            ResponseCmd::Prewrite(client.kv_prewrite(timed(*m, left)).await?.into_inner().into())
+        }
+        RequestCmd::Commit(m) => {
+            ResponseCmd::Commit(client.kv_commit(timed(*m, left)).await?.into_inner().into())
+        }
+        RequestCmd::Cleanup(m) => {
+            ResponseCmd::Cleanup(client.kv_cleanup(timed(*m, left)).await?.into_inner().into())
+        }
+        RequestCmd::BatchGet(m) => {
+            ResponseCmd::BatchGet(client.kv_batch_get(timed(*m, left)).await?.into_inner().into())
+        }
+        RequestCmd::BatchRollback(m) => ResponseCmd::BatchRollback(
             client.kv_batch_rollback(timed(*m, left)).await?.into_inner().into(),
         ),
-        Command::ScanLock(m) => {
-            Wire::ScanLock(client.kv_scan_lock(timed(*m, left)).await?.into_inner().into())
+        RequestCmd::ScanLock(m) => {
+            ResponseCmd::ScanLock(client.kv_scan_lock(timed(*m, left)).await?.into_inner().into())
         }
-        Command::ResolveLock(m) => {
-            Wire::ResolveLock(client.kv_resolve_lock(timed(*m, left)).await?.into_inner().into())
-        }
-        Command::DeleteRange(m) => {
-            Wire::DeleteRange(client.kv_delete_range(timed(*m, left)).await?.into_inner().into())
-        }
-        Command::PessimisticLock(m) => Wire::PessimisticLock(
+        RequestCmd::ResolveLock(m) => ResponseCmd::ResolveLock(
+            client.kv_resolve_lock(timed(*m, left)).await?.into_inner().into(),
+        ),
+        RequestCmd::DeleteRange(m) => ResponseCmd::DeleteRange(
+            client.kv_delete_range(timed(*m, left)).await?.into_inner().into(),
+        ),
+        RequestCmd::PessimisticLock(m) => ResponseCmd::PessimisticLock(
             client.kv_pessimistic_lock(timed(*m, left)).await?.into_inner().into(),
         ),
-        Command::PessimisticRollback(m) => Wire::PessimisticRollback(
+        RequestCmd::PessimisticRollback(m) => ResponseCmd::PessimisticRollback(
             client.kv_pessimistic_rollback(timed(*m, left)).await?.into_inner().into(),
         ),
-        Command::CheckTxnStatus(m) => Wire::CheckTxnStatus(
+        RequestCmd::CheckTxnStatus(m) => ResponseCmd::CheckTxnStatus(
             client.kv_check_txn_status(timed(*m, left)).await?.into_inner().into(),
         ),
-        Command::TxnHeartBeat(m) => {
-            Wire::TxnHeartBeat(client.kv_txn_heart_beat(timed(*m, left)).await?.into_inner().into())
-        }
-        Command::CheckSecondaryLocks(m) => Wire::CheckSecondaryLocks(
+        RequestCmd::TxnHeartBeat(m) => ResponseCmd::TxnHeartBeat(
+            client.kv_txn_heart_beat(timed(*m, left)).await?.into_inner().into(),
+        ),
+        RequestCmd::CheckSecondaryLocks(m) => ResponseCmd::CheckSecondaryLocks(
             client.kv_check_secondary_locks(timed(*m, left)).await?.into_inner().into(),
         ),
-        Command::RawCas(m) => {
-            Wire::RawCas(client.raw_compare_and_swap(timed(*m, left)).await?.into_inner().into())
+        RequestCmd::RawCas(m) => ResponseCmd::RawCas(
+            client.raw_compare_and_swap(timed(*m, left)).await?.into_inner().into(),
+        ),
+        RequestCmd::RawGetKeyTtl(m) => {
+            ResponseCmd::RawGetKeyTtl(client.raw_get_key_ttl(timed(m, left)).await?.into_inner())
         }
-        Command::RawGetKeyTtl(m) => {
-            Wire::RawGetKeyTtl(client.raw_get_key_ttl(timed(m, left)).await?.into_inner())
+        RequestCmd::RawChecksum(m) => {
+            ResponseCmd::RawChecksum(client.raw_checksum(timed(m, left)).await?.into_inner())
         }
-        Command::RawChecksum(m) => {
-            Wire::RawChecksum(client.raw_checksum(timed(m, left)).await?.into_inner())
-        }
-        Command::Empty(_)
-        | Command::Increment(_)
-        | Command::Operation(_)
-        | Command::Watch(_)
-        | Command::Once(_) => return Ok(StoreResponse::Nothing),
+        RequestCmd::Empty(_)
+        | RequestCmd::Increment(_)
+        | RequestCmd::Operation(_)
+        | RequestCmd::Watch(_)
+        | RequestCmd::Once(_) => return Ok(StoreResponse::Nothing),
     }))
 }

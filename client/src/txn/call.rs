@@ -6,8 +6,8 @@ use quorate_proto::{
     wire::{
         kvrpcpb::{self, Context, TxnContext},
         tikvpb::{
-            batch_commands_request::request::Cmd as Command,
-            batch_commands_response::response::Cmd as Wire,
+            batch_commands_request::request::Cmd as RequestCmd,
+            batch_commands_response::response::Cmd as ResponseCmd,
         },
     },
 };
@@ -24,8 +24,8 @@ pub(super) trait TxnCall: Sized {
     type Response;
     /// Builds the command with the routing fields of `context`. The lock fields of the request's
     /// own context are kept.
-    fn command(self, context: Context) -> Command;
-    fn response(wire: Wire) -> Option<Self::Response>;
+    fn command(self, context: Context) -> RequestCmd;
+    fn response(wire: ResponseCmd) -> Option<Self::Response>;
 
     /// Extracts this request's response, or fails if the response has another type.
     fn answer(attempt: &RetryState, answer: StoreResponse) -> Result<Self::Response> {
@@ -53,13 +53,13 @@ macro_rules! calls {
         $(impl TxnCall for kvrpcpb::$request {
             type Response = kvrpcpb::$response;
 
-            fn command(mut self, context: Context) -> Command {
+            fn command(mut self, context: Context) -> RequestCmd {
                 self.context = Some(addressed(self.context.take(), context));
-                Command::$kind(self.into())
+                RequestCmd::$kind(self.into())
             }
 
-            fn response(wire: Wire) -> Option<Self::Response> {
-                if let Wire::$kind(response) = wire { Some(*response) } else { None }
+            fn response(wire: ResponseCmd) -> Option<Self::Response> {
+                if let ResponseCmd::$kind(response) = wire { Some(*response) } else { None }
             }
         })*
     };

@@ -12,7 +12,7 @@ use quorate_proto::{
             CheckSecondaryLocksRequest, CheckTxnStatusRequest, CheckTxnStatusResponse, Context,
             LockInfo, PessimisticRollbackRequest, ResolveLockRequest, TxnContext,
         },
-        tikvpb::batch_commands_request::request::Cmd as Command,
+        tikvpb::batch_commands_request::request::Cmd as RequestCmd,
     },
 };
 use tracing::debug;
@@ -290,7 +290,7 @@ pub(super) fn by_transaction(locks: Vec<LockInfo>) -> impl Iterator<Item = Vec<L
     transactions.into_values()
 }
 
-fn unlock(locks: &[LockInfo], commit_version: u64, context: Context) -> Command {
+fn unlock(locks: &[LockInfo], commit_version: u64, context: Context) -> RequestCmd {
     let keys = locks.iter().map(|lock| lock.key.clone()).collect();
     let start_version = locks[0].lock_version;
     if commit_version == 0 && is_pessimistic(&locks[0]) {

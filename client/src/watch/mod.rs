@@ -24,8 +24,8 @@ use quorate_proto::{
     wire::{
         raw::{Bookmark, Cursor, WatchRequest, WatchResponse},
         tikvpb::{
-            batch_commands_request::request::Cmd as Command,
-            batch_commands_response::response::Cmd as Wire,
+            batch_commands_request::request::Cmd as RequestCmd,
+            batch_commands_response::response::Cmd as ResponseCmd,
         },
     },
 };
@@ -125,7 +125,7 @@ impl Client {
     async fn changes(&self, cursor: &Cursor, limit_bytes: u64) -> Result<WatchResponse> {
         let mut attempt = self.inner.read("watch", ReadOptions::default());
         let make = |context| {
-            Command::Watch(Box::new(WatchRequest {
+            RequestCmd::Watch(Box::new(WatchRequest {
                 context: Some(context),
                 cursor: Some(cursor.clone()),
                 limit_bytes,
@@ -133,7 +133,9 @@ impl Client {
         };
         let answer = self.inner.single(&mut attempt, cursor.feed_start.clone(), make).await?;
         match answer.other() {
-            Some(Wire::Watch(news)) if !news.next.is_empty() => Ok(WatchResponse::clone(news)),
+            Some(ResponseCmd::Watch(news)) if !news.next.is_empty() => {
+                Ok(WatchResponse::clone(news))
+            }
             Some(_) | None => Err(unexpected(&attempt, &answer)),
         }
     }

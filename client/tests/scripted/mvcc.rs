@@ -10,8 +10,8 @@ use quorate_proto::{
         errorpb,
         kvrpcpb::{self as kv, KeyError, LockInfo, Mutation, Op, TxnContext},
         tikvpb::{
-            batch_commands_request::request::Cmd as Command,
-            batch_commands_response::response::Cmd as Answer,
+            batch_commands_request::request::Cmd as RequestCmd,
+            batch_commands_response::response::Cmd as ResponseCmd,
         },
     },
 };
@@ -118,11 +118,11 @@ impl Mvcc {
         self.keys.iter().filter(|(_, key)| key.lock.is_some()).map(|(key, _)| key).collect()
     }
 
-    pub(crate) fn serve(&mut self, command: Command, fresh: u64) -> Answer {
+    pub(crate) fn serve(&mut self, command: RequestCmd, fresh: u64) -> ResponseCmd {
         match command {
-            Command::Get(m) => {
+            RequestCmd::Get(m) => {
                 let context = m.context.unwrap();
-                Answer::Get(Box::new(match self.key(&m.key).get(m.version, &context) {
+                ResponseCmd::Get(Box::new(match self.key(&m.key).get(m.version, &context) {
                     Ok(Some((commit_ts, value))) => {
                         kv::GetResponse { commit_ts, value, ..Default::default() }
                     }
@@ -132,7 +132,7 @@ impl Mvcc {
                     }
                 }))
             }
-            Command::Scan(m) => {
+            RequestCmd::Scan(m) => {
                 let (context, range) = (m.context.unwrap(), KeyRange::new(m.start_key, m.end_key));
                 let inside = self.keys.iter().filter(|(key, _)| range.contains(key));
                 let found = inside.filter_map(|(key, held)| {
@@ -143,11 +143,11 @@ impl Mvcc {
                     Some(kv::KvPair { error: error.map(Box::new), key: key.clone(), value })
                 });
                 let pairs = found.take(m.limit as usize).collect();
-                Answer::Scan(Box::new(kv::ScanResponse { pairs, ..Default::default() }))
+                ResponseCmd::Scan(Box::new(kv::ScanResponse { pairs, ..Default::default() }))
             }
-            Command::Prewrite(m) => Answer::Prewrite(self.prewrite(*m, fresh).into()),
-            Command::Commit(m) => Answer::Commit(self.commit(&m).into()),
-            Command::BatchRollback(m) => {
+            RequestCmd::Prewrite(m) => ResponseCmd::Prewrite(self.prewrite(*m, fresh).into()),
+            RequestCmd::Commit(m) => ResponseCmd::Commit(self.commit(&m).into()),
+            RequestCmd::BatchRollback(m) => {
                 for key in &m.keys {
                     let key = self.key(key);
                     assert_eq!(
@@ -158,26 +158,26 @@ impl Mvcc {
                     key.end(m.start_version, 0);
                     key.rollbacks.insert(m.start_version);
                 }
-                Answer::BatchRollback(Box::default())
+                ResponseCmd::BatchRollback(Box::default())
             }
-            Command::PessimisticLock(m) => Answer::PessimisticLock(self.hold(&m).into()),
-            Command::PessimisticRollback(m) => {
+            RequestCmd::PessimisticLock(m) => ResponseCmd::PessimisticLock(self.hold(&m).into()),
+            RequestCmd::PessimisticRollback(m) => {
                 for key in &m.keys {
                     self.key(key).lock.take_if(|(lock, _)| {
                         lock.lock_version == m.start_version
                             && lock.lock_type() == Op::PessimisticLock
                     });
                 }
-                Answer::PessimisticRollback(Box::default())
+                ResponseCmd::PessimisticRollback(Box::default())
             }
-            Command::TxnHeartBeat(m) => {
+            RequestCmd::TxnHeartBeat(m) => {
                 if let Some((lock, _)) = &mut self.key(&m.primary_lock).lock {
                     lock.lock_ttl = lock.lock_ttl.max(m.advise_lock_ttl);
                 }
-                Answer::TxnHeartBeat(Box::default())
+                ResponseCmd::TxnHeartBeat(Box::default())
             }
-            Command::CheckTxnStatus(m) => Answer::CheckTxnStatus(self.status(&m).into()),
-            Command::CheckSecondaryLocks(m) => {
+            RequestCmd::CheckTxnStatus(m) => ResponseCmd::CheckTxnStatus(self.status(&m).into()),
+            RequestCmd::CheckSecondaryLocks(m) => {
                 let mut answer = kv::CheckSecondaryLocksResponse::default();
                 for key in &m.keys {
                     let key = self.key(key);
@@ -195,19 +195,22 @@ impl Mvcc {
                         }
                     }
                 }
-                Answer::CheckSecondaryLocks(answer.into())
+                ResponseCmd::CheckSecondaryLocks(answer.into())
             }
-            Command::ResolveLock(m) => {
+            RequestCmd::ResolveLock(m) => {
                 assert!(!m.keys.is_empty(), "would release all locks of the region");
                 m.keys.iter().for_each(|key| self.key(key).end(m.start_version, m.commit_version));
-                Answer::ResolveLock(Box::default())
+                ResponseCmd::ResolveLock(Box::default())
             }
-            Command::ScanLock(m) => {
+            RequestCmd::ScanLock(m) => {
                 let range = KeyRange::new(m.start_key, m.end_key);
                 let inside = self.keys.iter().filter(|(key, _)| range.contains(key));
                 let locks = inside.filter_map(|(_, key)| Some(key.lock.as_ref()?.0.clone()));
                 let locks = locks.take(m.limit as usize).collect();
-                Answer::ScanLock(Box::new(kv::ScanLockResponse { locks, ..Default::default() }))
+                ResponseCmd::ScanLock(Box::new(kv::ScanLockResponse {
+                    locks,
+                    ..Default::default()
+                }))
             }
             other => panic!("the client does not send {other:?}"),
         }
@@ -345,14 +348,14 @@ pub(crate) fn round(region: Region) -> Option<Region> {
 
 macro_rules! kinds {
     ($($kind:ident $response:ident |$m:ident| $keys:expr,)*) => {
-        pub(crate) fn is_transactional(command: &Command) -> bool {
-            matches!(command, $(Command::$kind(_))|*)
+        pub(crate) fn is_transactional(command: &RequestCmd) -> bool {
+            matches!(command, $(RequestCmd::$kind(_))|*)
         }
 
         /// Returns the context, and the memcomparable key range that the region must cover.
-        pub(crate) fn shape(command: &Command) -> (kv::Context, KeyRange) {
+        pub(crate) fn shape(command: &RequestCmd) -> (kv::Context, KeyRange) {
             let (context, (start, end)) = match command {
-                $(Command::$kind($m) => ($m.context.clone().unwrap(), $keys),)*
+                $(RequestCmd::$kind($m) => ($m.context.clone().unwrap(), $keys),)*
                 other => panic!("the client does not send {other:?}"),
             };
             let TxnContext { region_id, region_epoch, peer, .. } = context;
@@ -360,11 +363,11 @@ macro_rules! kinds {
             (context, KeyRange::new(start, end))
         }
 
-        pub(crate) fn refuse(command: &Command, error: Option<Box<errorpb::Error>>) -> Answer {
+        pub(crate) fn refuse(command: &RequestCmd, error: Option<Box<errorpb::Error>>) -> ResponseCmd {
             match command {
-                $(Command::$kind(_) => {
+                $(RequestCmd::$kind(_) => {
                     let answer = kv::$response { region_error: error, ..Default::default() };
-                    Answer::$kind(answer.into())
+                    ResponseCmd::$kind(answer.into())
                 })*
                 other => panic!("the client does not send {other:?}"),
             }

@@ -10,8 +10,8 @@ use quorate_proto::{
         errorpb, kvrpcpb,
         tikvpb::{
             BatchCommandsRequest, BatchCommandsResponse,
-            batch_commands_request::request::Cmd as Command,
-            batch_commands_response::{Response as Entry, response::Cmd as Answer},
+            batch_commands_request::request::Cmd as RequestCmd,
+            batch_commands_response::{Response as Entry, response::Cmd as ResponseCmd},
             tikv_server::{Tikv, TikvServer},
         },
     },
@@ -33,7 +33,7 @@ struct Store {
 
 /// The result of handling one request.
 enum Done {
-    Answer(Answer),
+    Answer(ResponseCmd),
     Nothing,
     Reset,
 }
@@ -49,7 +49,7 @@ pub(crate) async fn serve(id: StoreId, state: Shared, listener: TcpListener) {
 }
 
 impl Store {
-    fn handle(&self, command: Command) -> Done {
+    fn handle(&self, command: RequestCmd) -> Done {
         let mut state = self.state.lock().unwrap();
         state.requests += 1;
         let next = state.moves.get_mut(&self.id).and_then(|moves| moves.pop_front());
@@ -64,12 +64,15 @@ impl Store {
             Some(Move::Refuse(error)) => Done::Answer(refuse(&command, error)),
             Some(Move::Fail(words)) => {
                 let error = words.to_owned();
-                Done::Answer(Answer::RawPut(kvrpcpb::RawPutResponse { region_error: None, error }))
+                Done::Answer(ResponseCmd::RawPut(kvrpcpb::RawPutResponse {
+                    region_error: None,
+                    error,
+                }))
             }
         }
     }
 
-    fn serve(&self, state: &mut State, command: Command) -> Answer {
+    fn serve(&self, state: &mut State, command: RequestCmd) -> ResponseCmd {
         match self.check(state, &command) {
             Ok(()) => bounded(command.clone(), apply(state, command)),
             Err(error) => refuse(&command, error),
@@ -77,7 +80,7 @@ impl Store {
     }
 
     /// Validates the region, epoch, leader and key range, like a real store.
-    fn check(&self, state: &mut State, command: &Command) -> Result<(), errorpb::Error> {
+    fn check(&self, state: &mut State, command: &RequestCmd) -> Result<(), errorpb::Error> {
         let (context, range) = shape(command);
         let led = state.regions.iter().find(|led| led.region.id.0 == context.region_id);
         let Some(led) = led else {
@@ -122,7 +125,7 @@ impl Store {
         Ok(())
     }
 
-    fn unary(&self, command: Command) -> Result<Answer, Status> {
+    fn unary(&self, command: RequestCmd) -> Result<ResponseCmd, Status> {
         match self.handle(command) {
             Done::Answer(answer) => Ok(answer),
             Done::Nothing => Err(Status::deadline_exceeded("swallowed")),
@@ -132,7 +135,7 @@ impl Store {
 }
 
 /// Returns the context, and the key range that the region must cover.
-fn shape(command: &Command) -> (kvrpcpb::Context, KeyRange) {
+fn shape(command: &RequestCmd) -> (kvrpcpb::Context, KeyRange) {
     fn point(key: &Bytes) -> KeyRange {
         let mut end = key.to_vec();
         end.push(0);
@@ -143,19 +146,21 @@ fn shape(command: &Command) -> (kvrpcpb::Context, KeyRange) {
         KeyRange::new(keys[0].clone(), point(keys.last().unwrap()).end)
     }
     let (context, range) = match command {
-        Command::RawGet(m) => (m.context, point(&m.key)),
-        Command::RawPut(m) => (m.context, point(&m.key)),
-        Command::RawDelete(m) => (m.context, point(&m.key)),
-        Command::RawBatchGet(m) => (m.context, points(m.keys.clone())),
-        Command::RawBatchPut(m) => {
+        RequestCmd::RawGet(m) => (m.context, point(&m.key)),
+        RequestCmd::RawPut(m) => (m.context, point(&m.key)),
+        RequestCmd::RawDelete(m) => (m.context, point(&m.key)),
+        RequestCmd::RawBatchGet(m) => (m.context, points(m.keys.clone())),
+        RequestCmd::RawBatchPut(m) => {
             (m.context, points(m.pairs.iter().map(|pair| pair.key.clone()).collect()))
         }
-        Command::RawBatchDelete(m) => (m.context, points(m.keys.clone())),
-        Command::RawScan(m) if m.reverse => {
+        RequestCmd::RawBatchDelete(m) => (m.context, points(m.keys.clone())),
+        RequestCmd::RawScan(m) if m.reverse => {
             (m.context, KeyRange::new(m.end_key.clone(), m.start_key.clone()))
         }
-        Command::RawScan(m) => (m.context, KeyRange::new(m.start_key.clone(), m.end_key.clone())),
-        Command::RawDeleteRange(m) => {
+        RequestCmd::RawScan(m) => {
+            (m.context, KeyRange::new(m.start_key.clone(), m.end_key.clone()))
+        }
+        RequestCmd::RawDeleteRange(m) => {
             (m.context, KeyRange::new(m.start_key.clone(), m.end_key.clone()))
         }
         other => return mvcc::shape(other),
@@ -163,45 +168,52 @@ fn shape(command: &Command) -> (kvrpcpb::Context, KeyRange) {
     (context.unwrap(), range)
 }
 
-fn refuse(command: &Command, error: errorpb::Error) -> Answer {
+fn refuse(command: &RequestCmd, error: errorpb::Error) -> ResponseCmd {
     let region_error = Some(Box::new(error));
     match command {
-        Command::RawGet(_) => {
-            Answer::RawGet(kvrpcpb::RawGetResponse { region_error, ..Default::default() })
+        RequestCmd::RawGet(_) => {
+            ResponseCmd::RawGet(kvrpcpb::RawGetResponse { region_error, ..Default::default() })
         }
-        Command::RawPut(_) => {
-            Answer::RawPut(kvrpcpb::RawPutResponse { region_error, ..Default::default() })
+        RequestCmd::RawPut(_) => {
+            ResponseCmd::RawPut(kvrpcpb::RawPutResponse { region_error, ..Default::default() })
         }
-        Command::RawDelete(_) => {
-            Answer::RawDelete(kvrpcpb::RawDeleteResponse { region_error, ..Default::default() })
-        }
-        Command::RawBatchGet(_) => {
-            Answer::RawBatchGet(kvrpcpb::RawBatchGetResponse { region_error, ..Default::default() })
-        }
-        Command::RawBatchPut(_) => {
-            Answer::RawBatchPut(kvrpcpb::RawBatchPutResponse { region_error, ..Default::default() })
-        }
-        Command::RawBatchDelete(_) => Answer::RawBatchDelete(kvrpcpb::RawBatchDeleteResponse {
+        RequestCmd::RawDelete(_) => ResponseCmd::RawDelete(kvrpcpb::RawDeleteResponse {
             region_error,
             ..Default::default()
         }),
-        Command::RawScan(_) => {
-            Answer::RawScan(kvrpcpb::RawScanResponse { region_error, ..Default::default() })
-        }
-        Command::RawDeleteRange(_) => Answer::RawDeleteRange(kvrpcpb::RawDeleteRangeResponse {
+        RequestCmd::RawBatchGet(_) => ResponseCmd::RawBatchGet(kvrpcpb::RawBatchGetResponse {
             region_error,
             ..Default::default()
         }),
+        RequestCmd::RawBatchPut(_) => ResponseCmd::RawBatchPut(kvrpcpb::RawBatchPutResponse {
+            region_error,
+            ..Default::default()
+        }),
+        RequestCmd::RawBatchDelete(_) => {
+            ResponseCmd::RawBatchDelete(kvrpcpb::RawBatchDeleteResponse {
+                region_error,
+                ..Default::default()
+            })
+        }
+        RequestCmd::RawScan(_) => {
+            ResponseCmd::RawScan(kvrpcpb::RawScanResponse { region_error, ..Default::default() })
+        }
+        RequestCmd::RawDeleteRange(_) => {
+            ResponseCmd::RawDeleteRange(kvrpcpb::RawDeleteRangeResponse {
+                region_error,
+                ..Default::default()
+            })
+        }
         other => mvcc::refuse(other, region_error),
     }
 }
 
 /// Rejects a response that is too large for clients to decode, like a real store. It never
 /// truncates one.
-fn bounded(command: Command, answer: Answer) -> Answer {
+fn bounded(command: RequestCmd, answer: ResponseCmd) -> ResponseCmd {
     let pairs = match &answer {
-        Answer::RawBatchGet(answer) => &answer.pairs,
-        Answer::RawScan(answer) => &answer.kvs,
+        ResponseCmd::RawBatchGet(answer) => &answer.pairs,
+        ResponseCmd::RawScan(answer) => &answer.kvs,
         _ => return answer,
     };
     let bytes: usize = pairs.iter().map(|pair| pair.key.len() + pair.value.len()).sum();
@@ -213,7 +225,7 @@ fn bounded(command: Command, answer: Answer) -> Answer {
     refuse(&command, errorpb::Error { message, raft_entry_too_large, ..Default::default() })
 }
 
-fn apply(state: &mut State, command: Command) -> Answer {
+fn apply(state: &mut State, command: RequestCmd) -> ResponseCmd {
     let pair = |(key, value): (&Bytes, &Bytes)| kvrpcpb::KvPair {
         error: None,
         key: key.clone(),
@@ -224,40 +236,40 @@ fn apply(state: &mut State, command: Command) -> Answer {
         (Bound::Included(start.clone()), upper)
     }
     match command {
-        Command::RawGet(m) => {
+        RequestCmd::RawGet(m) => {
             let value = state.data.get(&m.key).cloned();
-            Answer::RawGet(kvrpcpb::RawGetResponse {
+            ResponseCmd::RawGet(kvrpcpb::RawGetResponse {
                 not_found: value.is_none(),
                 value: value.unwrap_or_default(),
                 ..Default::default()
             })
         }
-        Command::RawPut(m) => {
+        RequestCmd::RawPut(m) => {
             state.applied += 1;
             state.data.insert(m.key, m.value);
-            Answer::RawPut(kvrpcpb::RawPutResponse::default())
+            ResponseCmd::RawPut(kvrpcpb::RawPutResponse::default())
         }
-        Command::RawDelete(m) => {
+        RequestCmd::RawDelete(m) => {
             state.applied += 1;
             state.data.remove(&m.key);
-            Answer::RawDelete(kvrpcpb::RawDeleteResponse::default())
+            ResponseCmd::RawDelete(kvrpcpb::RawDeleteResponse::default())
         }
-        Command::RawBatchGet(m) => {
+        RequestCmd::RawBatchGet(m) => {
             let found = m.keys.iter().filter_map(|key| state.data.get_key_value(key)).map(pair);
             let pairs = found.collect();
-            Answer::RawBatchGet(kvrpcpb::RawBatchGetResponse { region_error: None, pairs })
+            ResponseCmd::RawBatchGet(kvrpcpb::RawBatchGetResponse { region_error: None, pairs })
         }
-        Command::RawBatchPut(m) => {
+        RequestCmd::RawBatchPut(m) => {
             state.applied += 1;
             state.data.extend(m.pairs.into_iter().map(|pair| (pair.key, pair.value)));
-            Answer::RawBatchPut(kvrpcpb::RawBatchPutResponse::default())
+            ResponseCmd::RawBatchPut(kvrpcpb::RawBatchPutResponse::default())
         }
-        Command::RawBatchDelete(m) => {
+        RequestCmd::RawBatchDelete(m) => {
             state.applied += 1;
             m.keys.iter().for_each(|key| drop(state.data.remove(key)));
-            Answer::RawBatchDelete(kvrpcpb::RawBatchDeleteResponse::default())
+            ResponseCmd::RawBatchDelete(kvrpcpb::RawBatchDeleteResponse::default())
         }
-        Command::RawScan(m) => {
+        RequestCmd::RawScan(m) => {
             let limit = m.limit as usize;
             let mut kvs: Vec<kvrpcpb::KvPair> = match m.reverse {
                 false => state
@@ -277,13 +289,13 @@ fn apply(state: &mut State, command: Command) -> Answer {
             if m.key_only {
                 kvs.iter_mut().for_each(|pair| pair.value = Bytes::new());
             }
-            Answer::RawScan(kvrpcpb::RawScanResponse { region_error: None, kvs })
+            ResponseCmd::RawScan(kvrpcpb::RawScanResponse { region_error: None, kvs })
         }
-        Command::RawDeleteRange(m) => {
+        RequestCmd::RawDeleteRange(m) => {
             state.applied += 1;
             let range = KeyRange::new(m.start_key, m.end_key);
             state.data.retain(|key, _| !range.contains(key));
-            Answer::RawDeleteRange(kvrpcpb::RawDeleteRangeResponse::default())
+            ResponseCmd::RawDeleteRange(kvrpcpb::RawDeleteRangeResponse::default())
         }
         other => {
             state.applied += 1;
@@ -300,9 +312,9 @@ macro_rules! unary {
         #[tonic::async_trait]
         impl Tikv for Store {
             $(async fn $call(&self, request: Request<$request>) -> Result<Response<$response>, Status> {
-                match self.unary(Command::$kind(request.into_inner().into()))? {
+                match self.unary(RequestCmd::$kind(request.into_inner().into()))? {
                     // Some are boxed.
-                    Answer::$kind(answer) => Ok(Response::new(*Box::<$response>::from(answer))),
+                    ResponseCmd::$kind(answer) => Ok(Response::new(*Box::<$response>::from(answer))),
                     other => panic!("unexpected response {other:?}"),
                 }
             })*
@@ -341,7 +353,7 @@ async fn pump(
         store.state.lock().unwrap().messages += 1;
         let mut answer = BatchCommandsResponse::default();
         for (request, id) in message.requests.into_iter().zip(message.request_ids) {
-            if let Some(Command::Once(_)) = request.cmd {
+            if let Some(RequestCmd::Once(_)) = request.cmd {
                 // Respond like a store that predates operation ids.
                 answer.responses.push(Entry { cmd: None });
                 answer.request_ids.push(id);

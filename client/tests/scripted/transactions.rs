@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quorate_client::{Client, ClientOptions, Error, Transaction, TxnError};
 use quorate_proto::wire::{
     kvrpcpb::{Mutation, Op, PrewriteRequest},
-    tikvpb::batch_commands_request::request::Cmd as Command,
+    tikvpb::batch_commands_request::request::Cmd as RequestCmd,
 };
 
 use crate::world::{Move, World};
@@ -69,7 +69,7 @@ fn abandon(world: &World, all: &[&'static str], keys: &[&'static str], with_lock
     };
     state.timestamp += 1;
     let fresh = state.now();
-    state.mvcc.serve(Command::Prewrite(request.into()), fresh);
+    state.mvcc.serve(RequestCmd::Prewrite(request.into()), fresh);
     start
 }
 

@@ -125,7 +125,10 @@ impl GroupLog {
         let Some(first) = entries.first().map(|entry| entry.index) else { return };
         let old_last = self.last.0;
         let (group, commit) = (self.group, self.hard.commit);
-        assert!(first > commit, "{group}: append at {first} would overwrite committed index {commit}");
+        assert!(
+            first > commit,
+            "{group}: append at {first} would overwrite committed index {commit}"
+        );
         assert!(
             first <= old_last + 1,
             "{group}: gap in the log: last index {old_last}, append at {first}"
@@ -154,7 +157,12 @@ impl GroupLog {
 
     pub(crate) fn set_hard_state(&mut self, hard: HardState, batch: &mut WriteBatch) {
         let (old, group) = (&self.hard, self.group);
-        assert!(hard.term >= old.term, "{group}: term regressed from {} to {}", old.term, hard.term);
+        assert!(
+            hard.term >= old.term,
+            "{group}: term regressed from {} to {}",
+            old.term,
+            hard.term
+        );
         // Two votes in one term elect two leaders.
         let is_free = hard.term > old.term || old.vote == 0;
         assert!(is_free || hard.vote == old.vote, "{group}: a second vote in term {}", old.term);
@@ -239,10 +247,7 @@ impl GroupLog {
         batch: &mut WriteBatch,
     ) {
         let (group, commit) = (self.group, self.hard.commit);
-        assert!(
-            index >= commit,
-            "{group}: snapshot index {index} is below commit index {commit}"
-        );
+        assert!(index >= commit, "{group}: snapshot index {index} is below commit index {commit}");
         let (start, end) = records::entry_bounds(self.group);
         batch.delete_range(Cf::Raft, start, end);
         self.tail = VecDeque::new();

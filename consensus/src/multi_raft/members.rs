@@ -156,7 +156,9 @@ pub enum MembersRefusal {
         behind: u64,
     },
     /// The learner lags in apply, so it could not lead for a while and would serve old data.
-    #[error("{peer} has the log but is {behind} entries behind in applying, too far to be promoted")]
+    #[error(
+        "{peer} has the log but is {behind} entries behind in applying, too far to be promoted"
+    )]
     Applying {
         /// The learner.
         peer: PeerId,

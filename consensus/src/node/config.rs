@@ -71,7 +71,8 @@ impl<C: 'static> ConfigService<C> {
         if meant != Some(self.target.id()) {
             return Err(Status::unavailable("another process is listening at its address"));
         }
-        let fixed = || Status::failed_precondition("its settings are fixed by the embedding program");
+        let fixed =
+            || Status::failed_precondition("its settings are fixed by the embedding program");
         let source = self.source.clone().ok_or_else(fixed)?;
         match tokio::task::spawn_blocking(move || ask(source.as_ref())).await {
             Ok(Ok(entries)) => Ok(Response::new(ConfigResponse { entries })),

@@ -33,7 +33,8 @@ pub struct PeerService<T> {
 
 /// Validates the handshake and returns the caller's node id.
 pub(super) fn check(identity: &NodeIdentity, hello: Option<Hello>) -> Result<NodeId, Status> {
-    let hello = hello.ok_or_else(|| Status::invalid_argument("the first frame must contain a hello"))?;
+    let hello =
+        hello.ok_or_else(|| Status::invalid_argument("the first frame must contain a hello"))?;
     if hello.protocol > PROTOCOL {
         return Err(Status::failed_precondition(format!(
             "peer protocol {} is newer than ours, {PROTOCOL}; upgrade this process first",

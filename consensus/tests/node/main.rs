@@ -97,7 +97,8 @@ async fn leadership_is_handed_over_and_refusals_name_the_leader() {
     let leader = cluster.leader(1).await;
     let next = 1 + leader % 3;
     cluster.hand_over(1, leader, next).await;
-    eventually("the old leader knows", || cluster.view(leader, 1).leader() == Some(PeerId(next))).await;
+    eventually("the old leader knows", || cluster.view(leader, 1).leader() == Some(PeerId(next)))
+        .await;
     let refused = cluster.propose(leader, 1, 1).await.unwrap();
     let Answer::Reply(Reply::Refused(RaftRefusal::NotLeader { leader: Some(named) })) = refused
     else {

@@ -51,7 +51,8 @@ impl KeyspaceRegistry {
         if !(1..=MAX_ID).contains(&id) {
             return Err(format!("a keyspace id must be between 1 and {MAX_ID}"));
         }
-        let wanted = State::try_from(state).map_err(|_| format!("{state} is not a valid keyspace state"))?;
+        let wanted =
+            State::try_from(state).map_err(|_| format!("{state} is not a valid keyspace state"))?;
         let before = self.get(id);
         if let Some(other) = before.filter(|it| it.name != *name) {
             return Err(format!(

@@ -163,7 +163,9 @@ impl CheckHost for MemberCheckHost {
             match ended.await {
                 Some(RaftOutcome::Applied(_)) => Ok(()),
                 Some(RaftOutcome::Refused(refusal)) => Err(refusal.to_string()),
-                Some(RaftOutcome::ReadAt) | None => Err("timed out waiting for the commit".to_owned()),
+                Some(RaftOutcome::ReadAt) | None => {
+                    Err("timed out waiting for the commit".to_owned())
+                }
             }
         })
     }

@@ -269,7 +269,8 @@ pub(crate) fn waiting(engine: &dyn Engine, folder: &Path) -> Result<u64, Placeme
 pub(crate) fn folders(engine: &dyn Engine, folder: &Path) -> Result<Folders, PlacementError> {
     let shown = folder.display().to_string();
     let Some(bytes) = engine.get(Cf::Meta, FOLDERS)? else { return Ok(Folders::new()) };
-    let known: wire::FoundingFolders = decode(&shown, "the list of initial data directories", &bytes)?;
+    let known: wire::FoundingFolders =
+        decode(&shown, "the list of initial data directories", &bytes)?;
     Ok(known.folders.iter().map(|one| (NodeId(one.member_id), one.number)).collect())
 }
 

@@ -68,7 +68,11 @@ pub(crate) async fn settle(
         }
         AddressVerdict::MovesAlone(address) => {
             move_alone(engine, &mut start, &address)?;
-            tracing::info!(from = known, to = address, "address changed; update stores and clients");
+            tracing::info!(
+                from = known,
+                to = address,
+                "address changed; update stores and clients"
+            );
         }
         AddressVerdict::RunsElsewhere => {
             let (member, folder) = (start.me.id.0, config.data.display().to_string());

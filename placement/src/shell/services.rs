@@ -62,7 +62,8 @@ impl Service<Request<Body>> for Door {
         if request.version() == Version::HTTP_2 {
             return Either::Left(self.routes.call(request));
         }
-        let words = "this is quorate's placement gRPC port; the HTTP pages are at the status address\n";
+        let words =
+            "this is quorate's placement gRPC port; the HTTP pages are at the status address\n";
         let refused = text(StatusCode::NOT_FOUND, words.to_owned());
         Either::Right(std::future::ready(Ok(refused)).boxed())
     }

@@ -336,8 +336,9 @@ fn a_dead_member_is_replaced_on_request_and_does_not_come_back() {
     assert_eq!(group.machine.state.may_join_group(&back), Err(MemberRefusal::Left(two)));
     let again = group.machine.state.may_join_group(&joining(4));
     assert_eq!(again, Ok(Some(new)), "an existing member gets its id");
-    group
-        .until("the event is recorded", |group| group.told().contains(&"placement-2 removed".to_owned()));
+    group.until("the event is recorded", |group| {
+        group.told().contains(&"placement-2 removed".to_owned())
+    });
 }
 
 #[test]

@@ -197,7 +197,8 @@ fn every_key_ends_in_one_region_that_can_serve_with_its_newest_data() {
         assert_eq!(plan(&known(), &after).unwrap().orders, [], "seed {seed}");
         for key in (b'a'..=b'z').map(|letter| [letter]) {
             let (had, mut has) = (holders(&before, &key).pop(), holders(&after, &key));
-            let (now, _) = has.pop().unwrap_or_else(|| panic!("seed {seed}: no replica has {key:?}"));
+            let (now, _) =
+                has.pop().unwrap_or_else(|| panic!("seed {seed}: no replica has {key:?}"));
             let Some(range) = planned.ranges.iter().find(|range| range.keys().contains(&key))
             else {
                 kept += 1;

@@ -62,9 +62,15 @@ pub const HELP: &[(&str, &str)] = &[
     ("raft.election_ticks", "ticks without a leader after which the first voter campaigns"),
     ("raft.election_stagger_ticks", "ticks between the election timeouts of successive voters"),
     ("raft.lease_ms", "duration of the leader lease, in milliseconds"),
-    ("raft.vote_promise_ms", "milliseconds after a leader's message during which a peer grants no vote"),
+    (
+        "raft.vote_promise_ms",
+        "milliseconds after a leader's message during which a peer grants no vote",
+    ),
     ("raft.sleep_after_ticks", "idle ticks after which a group becomes quiescent (0: never)"),
-    ("raft.node_silence_ms", "milliseconds of silence after which a store is considered unreachable"),
+    (
+        "raft.node_silence_ms",
+        "milliseconds of silence after which a store is considered unreachable",
+    ),
     ("raft.wakes_per_tick", "maximum number of quiescent groups woken per tick"),
     ("raft.max_append_bytes", "maximum size of an append message, in bytes"),
     ("raft.max_inflight", "maximum number of in-flight append messages per follower"),
@@ -79,7 +85,16 @@ pub const HELP: &[(&str, &str)] = &[
     ("snapshot.sending", "maximum number of concurrent outgoing snapshots"),
     ("snapshot.receiving", "maximum number of concurrent incoming snapshots"),
     ("snapshot.send_mib_per_sec", "total rate limit of outgoing snapshots in MiB/s (0: no limit)"),
-    ("snapshot.receive_mib_per_sec", "total rate limit of incoming snapshots in MiB/s (0: no limit)"),
-    ("snapshot.resume_secs", "seconds until an interrupted transfer is abandoned and its data removed"),
-    ("snapshot.checkpoint_mib", "MiB between fsyncs of an incoming snapshot, from which a transfer can resume"),
+    (
+        "snapshot.receive_mib_per_sec",
+        "total rate limit of incoming snapshots in MiB/s (0: no limit)",
+    ),
+    (
+        "snapshot.resume_secs",
+        "seconds until an interrupted transfer is abandoned and its data removed",
+    ),
+    (
+        "snapshot.checkpoint_mib",
+        "MiB between fsyncs of an incoming snapshot, from which a transfer can resume",
+    ),
 ];

@@ -160,7 +160,8 @@ impl ClusterServices for Placement {
                 None => Box::pin(self.client()).await,
             };
             let timestamp = client.timestamp().await;
-            let timestamp = timestamp.inspect_err(|error| tracing::debug!(%error, "failed to get a timestamp"));
+            let timestamp =
+                timestamp.inspect_err(|error| tracing::debug!(%error, "failed to get a timestamp"));
             Some(Tso(timestamp.ok()?.as_u64()))
         })
     }

@@ -9,8 +9,8 @@ use quorate_proto::StoreId;
 use quorate_proto::limits::MAX_ANSWER_BYTES;
 use quorate_wire::kvrpcpb::RawPutResponse;
 use quorate_wire::tikvpb::batch_commands_request::Request;
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use quorate_wire::tikvpb::{BatchCommandsEmptyRequest, BatchCommandsRequest};
 use tonic::Code;
 
@@ -64,7 +64,7 @@ async fn what_is_not_answered_in_time_is_given_up_on() {
         answers.extend(message.request_ids.into_iter().zip(message.responses));
     }
     answers.sort_by_key(|(id, _)| *id);
-    let (Some(Response::RawPut(write)), Some(Response::RawGet(read))) =
+    let (Some(ResponseCmd::RawPut(write)), Some(ResponseCmd::RawGet(read))) =
         (&answers[0].1.cmd, &answers[1].1.cmd)
     else {
         panic!("{answers:?}")
@@ -124,7 +124,7 @@ async fn a_large_scan_leaves_the_network_thread() {
     let first = client.next().await;
     assert_eq!(first.request_ids, [2], "the small scan completes inline");
     let second = client.next().await;
-    let Some(Response::RawScan(found)) = &second.responses[0].cmd else { panic!() };
+    let Some(ResponseCmd::RawScan(found)) = &second.responses[0].cmd else { panic!() };
     assert_eq!((second.request_ids[0], found.kvs.len()), (1, 2));
 
     // The same without a lease, through ReadIndex.
@@ -133,7 +133,7 @@ async fn a_large_scan_leaves_the_network_thread() {
     assert_eq!(found.kvs.len(), 2);
     client.send(vec![(3, scan("", 10))]).await;
     let third = client.next().await;
-    let Some(Response::RawScan(found)) = &third.responses[0].cmd else { panic!() };
+    let Some(ResponseCmd::RawScan(found)) = &third.responses[0].cmd else { panic!() };
     assert_eq!(found.kvs.len(), 2);
 }
 
@@ -175,7 +175,7 @@ async fn a_client_that_still_sends_is_told_where_to_go_before_its_stream_ends() 
 async fn a_malformed_message_ends_the_stream_and_a_strange_one_does_not() {
     let store = TestStore::new(StoreLimitsConfig::default());
     let mut client = Client::new(&store);
-    let empty = Asked::Empty(BatchCommandsEmptyRequest { test_id: 5, delay_time: 0 });
+    let empty = RequestCmd::Empty(BatchCommandsEmptyRequest { test_id: 5, delay_time: 0 });
     client.send(vec![(1, empty)]).await;
     let unknown =
         BatchCommandsRequest { requests: vec![Request { cmd: None }], request_ids: vec![2] };
@@ -183,7 +183,7 @@ async fn a_malformed_message_ends_the_stream_and_a_strange_one_does_not() {
     let message = client.next().await;
     assert_eq!(message.request_ids, [1, 2]);
     assert!(
-        matches!(&message.responses[0].cmd, Some(Response::Empty(empty)) if empty.test_id == 5)
+        matches!(&message.responses[0].cmd, Some(ResponseCmd::Empty(empty)) if empty.test_id == 5)
     );
     assert_eq!(message.responses[1].cmd, None);
 
@@ -210,5 +210,5 @@ async fn a_call_beyond_the_budget_is_told_to_come_back() {
     assert!(answer.region_error.unwrap().server_is_busy.is_some());
     store.raft.held().into_iter().for_each(|held| store.raft.finish(held));
     let answer = tokio::time::timeout(Duration::from_secs(10), waiting).await.unwrap().unwrap();
-    assert_eq!(answer, Response::RawPut(RawPutResponse::default()));
+    assert_eq!(answer, ResponseCmd::RawPut(RawPutResponse::default()));
 }

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use futures::{FutureExt, StreamExt};
 use quorate_consensus::engine::{RocksEngine, RocksOptions};
 use quorate_wire::kvrpcpb::{KvPair, RawBatchDeleteRequest, RawBatchPutRequest};
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use crate::config::StoreLimitsConfig;
 use crate::testing::{LEFT, TestStore, ask, context, scan};
@@ -40,6 +40,6 @@ async fn a_scan_over_many_deleted_keys_leaves_the_network_thread_and_no_other_do
     assert_eq!(first.request_ids, [2], "only the short scan completes inline");
     let second = stream.next().await.unwrap().unwrap();
     assert_eq!(second.request_ids, [1]);
-    let Some(Response::RawScan(found)) = &second.responses[0].cmd else { panic!() };
+    let Some(ResponseCmd::RawScan(found)) = &second.responses[0].cmd else { panic!() };
     assert_eq!(found.kvs.iter().map(|pair| &*pair.key).collect::<Vec<_>>(), [b"b"]);
 }

@@ -9,8 +9,8 @@ use std::time::Duration;
 use futures::{FutureExt, StreamExt};
 use quorate_consensus::engine::{RocksEngine, RocksOptions};
 use quorate_wire::kvrpcpb::RawBatchGetRequest;
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use crate::config::StoreLimitsConfig;
 use crate::testing::{LEFT, TestStore, ask, context, get as get_key, put};
@@ -22,7 +22,7 @@ fn key(number: usize) -> String {
     format!("a{number:03}")
 }
 
-fn get(number: usize) -> Asked {
+fn get(number: usize) -> RequestCmd {
     get_key(key(number))
 }
 
@@ -48,7 +48,7 @@ async fn a_key_that_is_only_on_disk_holds_up_no_other() {
     let keys = vec![key(1).into(), key(2).into()];
     let batch = RawBatchGetRequest { context: context(LEFT), keys, ..Default::default() };
     store.serving.call(put("b", "fresh")).await;
-    let asked = vec![get(0), Asked::RawBatchGet(batch.clone()), get_key("b"), get(3)];
+    let asked = vec![get(0), RequestCmd::RawBatchGet(batch.clone()), get_key("b"), get(3)];
     let mut answers = store.stream(asked);
     // The first poll returns the value that is in memory; the others may take longer.
     let mut message = answers.next().now_or_never().unwrap().unwrap().unwrap();
@@ -58,11 +58,11 @@ async fn a_key_that_is_only_on_disk_holds_up_no_other() {
     loop {
         for (id, answer) in message.request_ids.into_iter().zip(message.responses) {
             match answer.cmd.unwrap() {
-                Response::RawGet(found) => {
+                ResponseCmd::RawGet(found) => {
                     assert_eq!((found.region_error, found.not_found), (None, false));
                     assert_eq!(found.value.len(), if id == 3 { 5 } else { 5_000 });
                 }
-                Response::RawBatchGet(found) => assert_eq!(found.pairs.len(), 2),
+                ResponseCmd::RawBatchGet(found) => assert_eq!(found.pairs.len(), 2),
                 other => panic!("{other:?}"),
             }
             answered.push(id);
@@ -77,7 +77,7 @@ async fn a_key_that_is_only_on_disk_holds_up_no_other() {
     assert_eq!(answered, [1, 2, 3, 4]);
 
     // Now the values are in the cache.
-    let asked = vec![get(0), Asked::RawBatchGet(batch), get(3)];
+    let asked = vec![get(0), RequestCmd::RawBatchGet(batch), get(3)];
     let all = store.stream(asked).next().now_or_never().unwrap().unwrap().unwrap();
     assert_eq!(all.request_ids, [1, 2, 3]);
     assert_eq!(store.metrics.disk_reads.load(Ordering::Relaxed), 3);
@@ -106,7 +106,7 @@ async fn a_large_value_is_copied_elsewhere_and_makes_no_disk_slow() {
     let mut answers = store.stream(vec![get(0)]);
     assert!(answers.next().now_or_never().is_none(), "a large cached value is not copied inline");
     let message = tokio::time::timeout(PATIENCE, answers.next()).await.unwrap();
-    let Some(Response::RawGet(found)) = &message.unwrap().unwrap().responses[0].cmd else {
+    let Some(ResponseCmd::RawGet(found)) = &message.unwrap().unwrap().responses[0].cmd else {
         panic!()
     };
     assert_eq!((&found.region_error, found.value.len()), (&None, VALUE));
@@ -135,7 +135,7 @@ async fn many_large_values_are_read_in_turn_where_a_client_has_no_room_for_all()
     while answered < ASKED {
         let message = tokio::time::timeout(PATIENCE, answers.next()).await.unwrap();
         for answer in message.unwrap().unwrap().responses {
-            let Some(Response::RawGet(found)) = answer.cmd else { panic!() };
+            let Some(ResponseCmd::RawGet(found)) = answer.cmd else { panic!() };
             assert_eq!((found.region_error, found.value.len()), (None, VALUE));
             answered += 1;
         }

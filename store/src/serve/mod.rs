@@ -45,8 +45,8 @@ use quorate_consensus::node::clock;
 use quorate_consensus::node::listen::LivePermissions;
 use quorate_proto::RegionId;
 use quorate_wire::tikvpb::BatchCommandsEmptyResponse;
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
@@ -206,7 +206,7 @@ impl Serving {
 
     /// Calls [`Self::call_from`] as if from a new connection.
     #[cfg(test)]
-    async fn call(self: &Arc<Self>, asked: Asked) -> Response {
+    async fn call(self: &Arc<Self>, asked: RequestCmd) -> ResponseCmd {
         self.call_from(&self.budget.lines(None), None, asked).await
     }
 
@@ -215,14 +215,14 @@ impl Serving {
         self: &Arc<Self>,
         lines: &AnswerPlaces,
         mut from: Option<&mut LivePermissions>,
-        asked: Asked,
-    ) -> Response {
+        asked: RequestCmd,
+    ) -> ResponseCmd {
         let since = clock::now();
         let revocations = from.as_mut().map_or(0, |from| from.revocations());
         let is_raw_v2 = route::is_raw_v2(&asked);
         let Some((kind, mut progress)) = self.begin(asked, from.as_deref_mut(), since) else {
             // Only batched streams carry empty or unsupported requests.
-            return Response::Empty(BatchCommandsEmptyResponse::default());
+            return ResponseCmd::Empty(BatchCommandsEmptyResponse::default());
         };
         let (mut deadline, mut holds_room) = (None, false);
         let (mut streamed, mut last_region) = (None, RegionId(0));
@@ -237,7 +237,8 @@ impl Serving {
             };
             last_region = region;
             if deadline.is_none() && !self.budget.has_room(usize::MAX) {
-                let busy = RegionError::Busy("too many in-flight requests on this store; retry later");
+                let busy =
+                    RegionError::Busy("too many in-flight requests on this store; retry later");
                 break (Err(busy.into()), None);
             }
             let until = tokio::time::Instant::now() + self.limits.timeout();

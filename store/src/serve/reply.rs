@@ -4,7 +4,7 @@ use bytes::Bytes;
 use quorate_proto::RegionId;
 use quorate_proto::limits::{MAX_FRAME_BYTES, MAX_READ_BYTES, PAIR_OVERHEAD};
 use quorate_wire::kvrpcpb::{KeyError, KvPair, LockInfo};
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use crate::budget::{AnswerPlaces, Budget, Room};
 use crate::core::RegionError;
@@ -87,14 +87,16 @@ pub(super) fn hold(answer: &mut RequestResult, room: Room) {
 }
 
 /// Returns a field of a read's response that stays alive until the response is encoded.
-fn first_bytes(response: &mut Response) -> Option<&mut Bytes> {
+fn first_bytes(response: &mut ResponseCmd) -> Option<&mut Bytes> {
     let pairs = match response {
-        Response::Get(answer) => return Some(&mut answer.value),
-        Response::RawCas(answer) => return Some(&mut answer.previous_value),
-        Response::Watch(answer) => return answer.changes.first_mut().map(|change| &mut change.key),
-        Response::ScanLock(answer) => return answer.locks.first_mut().map(|lock| &mut lock.key),
-        Response::BatchGet(answer) => &mut answer.pairs,
-        Response::Scan(answer) => &mut answer.pairs,
+        ResponseCmd::Get(answer) => return Some(&mut answer.value),
+        ResponseCmd::RawCas(answer) => return Some(&mut answer.previous_value),
+        ResponseCmd::Watch(answer) => {
+            return answer.changes.first_mut().map(|change| &mut change.key);
+        }
+        ResponseCmd::ScanLock(answer) => return answer.locks.first_mut().map(|lock| &mut lock.key),
+        ResponseCmd::BatchGet(answer) => &mut answer.pairs,
+        ResponseCmd::Scan(answer) => &mut answer.pairs,
         _ => return None,
     };
     pairs.first_mut().map(|pair| &mut pair.key)
@@ -130,9 +132,9 @@ fn row_overhead(found: &RequestOutput) -> usize {
     let pairs = match found {
         RequestOutput::Pairs(pairs) => pairs,
         RequestOutput::Wire(response) => match &**response {
-            Response::BatchGet(answer) => &answer.pairs,
-            Response::Scan(answer) => &answer.pairs,
-            Response::ScanLock(answer) => return answer.locks.len() * size_of::<LockInfo>(),
+            ResponseCmd::BatchGet(answer) => &answer.pairs,
+            ResponseCmd::Scan(answer) => &answer.pairs,
+            ResponseCmd::ScanLock(answer) => return answer.locks.len() * size_of::<LockInfo>(),
             _ => return 0,
         },
         RequestOutput::Value(_) | RequestOutput::Done => return 0,
@@ -145,7 +147,11 @@ fn row_overhead(found: &RequestOutput) -> usize {
 /// call, and with a batched stream all other requests on it. Reads stay within the limit by
 /// themselves, and so does the response to every applied write; this catches the rest, such as
 /// errors that quote a request.
-pub(super) fn within_limit(kind: RequestKind, region: RegionId, response: Response) -> Response {
+pub(super) fn within_limit(
+    kind: RequestKind,
+    region: RegionId,
+    response: ResponseCmd,
+) -> ResponseCmd {
     if response.encoded_len() <= MAX_FRAME_BYTES - ENVELOPE_BYTES {
         return response;
     }

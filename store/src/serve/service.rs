@@ -7,8 +7,8 @@ use quorate_proto::access::AccessRole;
 use quorate_proto::limits::BACKGROUND_PERCENT;
 use quorate_wire::kvrpcpb::*;
 use quorate_wire::tikvpb::BatchCommandsRequest;
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use quorate_wire::tikvpb::tikv_server::Tikv;
 use tonic::{Request, Response as Reply, Status, Streaming};
 
@@ -78,9 +78,9 @@ macro_rules! calls {
                 ) -> Result<Reply<$response>, Status> {
                     let lines = self.lines(&request);
                     let from = &mut permissions(&request)?;
-                    let asked = Asked::$kind(request.into_inner());
+                    let asked = RequestCmd::$kind(request.into_inner());
                     match self.serving.call_from(&lines, Some(from), asked).await {
-                        Response::$kind(answer) => Ok(Reply::new(answer)),
+                        ResponseCmd::$kind(answer) => Ok(Reply::new(answer)),
                         // A response always has the same kind as its request.
                         _ => Err(Status::internal(
                             "response type does not match the request; report this as a bug",
@@ -96,9 +96,9 @@ macro_rules! calls {
                 ) -> Result<Reply<$boxed_response>, Status> {
                     let lines = self.lines(&request);
                     let from = &mut permissions(&request)?;
-                    let asked = Asked::$boxed_kind(Box::new(request.into_inner()));
+                    let asked = RequestCmd::$boxed_kind(Box::new(request.into_inner()));
                     match self.serving.call_from(&lines, Some(from), asked).await {
-                        Response::$boxed_kind(answer) => Ok(Reply::new(*answer)),
+                        ResponseCmd::$boxed_kind(answer) => Ok(Reply::new(*answer)),
                         _ => Err(Status::internal(
                             "response type does not match the request; report this as a bug",
                         )),

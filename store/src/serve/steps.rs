@@ -15,7 +15,7 @@ use quorate_consensus::node::listen::LivePermissions;
 use quorate_consensus::time::Instant;
 use quorate_proto::{RegionId, StoreId};
 use quorate_wire::kvrpcpb::ScanRequest;
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 
 use super::token::{RequestToken, WaitOutcome};
 use super::{Serving, reply};
@@ -82,7 +82,7 @@ impl Serving {
     /// Starts a request that arrived at `now`. Returns `None` if it is empty or unsupported.
     pub(super) fn begin(
         &self,
-        asked: Asked,
+        asked: RequestCmd,
         from: Option<&mut LivePermissions>,
         now: Instant,
     ) -> Option<(RequestKind, RequestProgress)> {

@@ -32,9 +32,9 @@ use quorate_consensus::time::Instant;
 use quorate_proto::RegionId;
 use quorate_proto::limits::MAX_ANSWER_BYTES;
 use quorate_wire::tikvpb::batch_commands_request::Request;
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_wire::tikvpb::batch_commands_response::Response as WireResponse;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use quorate_wire::tikvpb::{
     BatchCommandsEmptyRequest, BatchCommandsEmptyResponse, BatchCommandsRequest,
     BatchCommandsResponse,
@@ -83,7 +83,7 @@ pub(crate) struct BatchStream {
     from: Option<LivePermissions>,
     throttle: Option<StreamThrottle>,
     /// Responses that did not fit into the last message. Bounded by the number of slots.
-    spilled: VecDeque<(u64, Option<Response>)>,
+    spilled: VecDeque<(u64, Option<ResponseCmd>)>,
     deadline: Pin<Box<tokio::time::Sleep>>,
     armed: bool,
     /// The idle timer that closes the stream during shutdown.
@@ -191,7 +191,7 @@ impl BatchStream {
     }
 
     /// Adds a response to `out`, or keeps it for the next message if it does not fit.
-    fn put(&mut self, out: &mut OutgoingBatch, request_id: u64, response: Option<Response>) {
+    fn put(&mut self, out: &mut OutgoingBatch, request_id: u64, response: Option<ResponseCmd>) {
         self.spilled.extend(out.push(request_id, response));
     }
 
@@ -238,8 +238,8 @@ impl BatchStream {
         // Keepalives and unsupported commands get a response of their kind, unknown ones an empty
         // one.
         let echo = match &request.cmd {
-            Some(Asked::Empty(BatchCommandsEmptyRequest { test_id, .. })) => {
-                Some(Response::Empty(BatchCommandsEmptyResponse { test_id: *test_id }))
+            Some(RequestCmd::Empty(BatchCommandsEmptyRequest { test_id, .. })) => {
+                Some(ResponseCmd::Empty(BatchCommandsEmptyResponse { test_id: *test_id }))
             }
             Some(asked) => refuse_unsupported(asked),
             None => None,
@@ -400,9 +400,9 @@ impl OutgoingBatch {
     fn push(
         &mut self,
         request_id: u64,
-        response: Option<Response>,
-    ) -> Option<(u64, Option<Response>)> {
-        let bytes = OVERHEAD + response.as_ref().map_or(0, Response::encoded_len);
+        response: Option<ResponseCmd>,
+    ) -> Option<(u64, Option<ResponseCmd>)> {
+        let bytes = OVERHEAD + response.as_ref().map_or(0, ResponseCmd::encoded_len);
         if !self.is_empty() && self.bytes + bytes > MAX_ANSWER_BYTES {
             self.bytes = MAX_ANSWER_BYTES;
             return Some((request_id, response));

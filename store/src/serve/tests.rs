@@ -9,8 +9,8 @@ use quorate_proto::limits::{LARGE_SINCE, MAX_KEY_BYTES, MAX_VALUE_BYTES, SizeLim
 use quorate_proto::{NodeId, PeerId, StoreId};
 use quorate_wire::kvrpcpb::*;
 use quorate_wire::tikvpb::batch_commands_request::Request;
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use quorate_wire::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
 use tonic::Status;
 
@@ -30,7 +30,7 @@ impl Client {
         Self { requests, answers: BatchStream::new(store.serving.clone(), inbound) }
     }
 
-    pub(super) async fn send(&mut self, requests: Vec<(u64, Asked)>) {
+    pub(super) async fn send(&mut self, requests: Vec<(u64, RequestCmd)>) {
         let (request_ids, requests) =
             requests.into_iter().map(|(id, cmd)| (id, Request { cmd: Some(cmd) })).unzip();
         self.requests.send(Ok(BatchCommandsRequest { requests, request_ids })).await.unwrap();
@@ -49,14 +49,14 @@ impl Client {
 
 pub(super) fn value(message: &BatchCommandsResponse, at: usize) -> &RawGetResponse {
     match message.responses[at].cmd.as_ref().unwrap() {
-        Response::RawGet(answer) => answer,
+        ResponseCmd::RawGet(answer) => answer,
         other => panic!("expected a get response: {other:?}"),
     }
 }
 
 pub(super) fn written(message: &BatchCommandsResponse, at: usize) -> &RawPutResponse {
     match message.responses[at].cmd.as_ref().unwrap() {
-        Response::RawPut(answer) => answer,
+        ResponseCmd::RawPut(answer) => answer,
         other => panic!("expected a put response: {other:?}"),
     }
 }
@@ -91,7 +91,7 @@ async fn a_read_without_a_lease_waits_for_its_index_and_nobody_else_does() {
     store.raft.hold();
     let mut right = RawGetRequest { context: context(RIGHT), ..Default::default() };
     right.key = "z".into();
-    client.send(vec![(2, get("a")), (3, Asked::RawGet(right))]).await;
+    client.send(vec![(2, get("a")), (3, RequestCmd::RawGet(right))]).await;
     let message = client.next().await;
     assert_eq!(message.request_ids, [3], "the region with a lease responds immediately");
     assert!(client.poll().is_none());
@@ -136,7 +136,10 @@ async fn every_refusal_says_what_to_do() {
             RaftRefusal::NoGroup => assert_eq!(put.region_not_found.unwrap().region_id, 1),
             RaftRefusal::NoQuorum(_) => {
                 let (busy, lost) = (put.server_is_busy.unwrap(), put.no_quorum.unwrap());
-                assert!(busy.reason.contains("2 of its 3 voters are unreachable (s2, s3)"), "{busy:?}");
+                assert!(
+                    busy.reason.contains("2 of its 3 voters are unreachable (s2, s3)"),
+                    "{busy:?}"
+                );
                 assert_eq!((lost.region_id, lost.silent_store_ids), (1, vec![2, 3]));
                 assert!(busy.backoff_ms >= 500 && get.no_quorum.is_some());
             }
@@ -245,8 +248,8 @@ async fn all_kinds_of_requests_are_served() {
         pairs: vec![pair("a", "1"), pair("b", "2"), pair("c", "3"), pair("d", "4")],
         ..Default::default()
     };
-    let done = store.serving.call(Asked::RawBatchPut(batch_put)).await;
-    assert_eq!(done, Response::RawBatchPut(RawBatchPutResponse::default()));
+    let done = store.serving.call(RequestCmd::RawBatchPut(batch_put)).await;
+    assert_eq!(done, ResponseCmd::RawBatchPut(RawBatchPutResponse::default()));
 
     let batch_get = RawBatchGetRequest {
         context: context(LEFT),
@@ -290,23 +293,23 @@ async fn all_kinds_of_requests_are_served() {
     assert_eq!(keys(&found.kvs), ["a", "c", "d"]);
 
     let delete = RawDeleteRequest { context: context(LEFT), key: key("a"), ..Default::default() };
-    let done = store.serving.call(Asked::RawDelete(delete)).await;
-    assert_eq!(done, Response::RawDelete(RawDeleteResponse::default()));
+    let done = store.serving.call(RequestCmd::RawDelete(delete)).await;
+    assert_eq!(done, ResponseCmd::RawDelete(RawDeleteResponse::default()));
     let batch_delete = RawBatchDeleteRequest {
         context: context(LEFT),
         keys: vec![key("b"), key("gone")],
         ..Default::default()
     };
-    let done = store.serving.call(Asked::RawBatchDelete(batch_delete)).await;
-    assert_eq!(done, Response::RawBatchDelete(RawBatchDeleteResponse::default()));
+    let done = store.serving.call(RequestCmd::RawBatchDelete(batch_delete)).await;
+    assert_eq!(done, ResponseCmd::RawBatchDelete(RawBatchDeleteResponse::default()));
     let delete_range = RawDeleteRangeRequest {
         context: context(LEFT),
         start_key: key("a"),
         end_key: key("d"),
         ..Default::default()
     };
-    let done = store.serving.call(Asked::RawDeleteRange(delete_range)).await;
-    assert_eq!(done, Response::RawDeleteRange(RawDeleteRangeResponse::default()));
+    let done = store.serving.call(RequestCmd::RawDeleteRange(delete_range)).await;
+    assert_eq!(done, ResponseCmd::RawDeleteRange(RawDeleteRangeResponse::default()));
     let scan = RawScanRequest { context: context(LEFT), limit: 10, ..Default::default() };
     let found = ask!(store, RawScan(scan));
     assert_eq!(keys(&found.kvs), ["d"]);

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use quorate_proto::{RegionId, StoreId, memcomparable};
 use quorate_wire::errorpb;
 use quorate_wire::kvrpcpb::*;
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use crate::config::StoreLimitsConfig;
 use crate::testing::{LEFT, RIGHT, TestStore, context};
@@ -22,8 +22,8 @@ fn txn_context(region: RegionId) -> Option<TxnContext> {
 /// Makes a unary call and unwraps the response of the same kind.
 macro_rules! call {
     ($store:expr, $kind:ident $request:expr) => {
-        match $store.serving.call(Asked::$kind(Box::new($request))).await {
-            Response::$kind(answer) => *answer,
+        match $store.serving.call(RequestCmd::$kind(Box::new($request))).await {
+            ResponseCmd::$kind(answer) => *answer,
             other => panic!("{other:?}"),
         }
     };

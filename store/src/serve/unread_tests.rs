@@ -9,8 +9,8 @@ use futures::stream::select_all;
 use futures::{FutureExt, StreamExt};
 use quorate_consensus::node::clock;
 use quorate_wire::kvrpcpb::RawCasRequest;
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use crate::budget::LEAST_ANSWER_BYTES;
 use crate::config::StoreLimitsConfig;
@@ -21,7 +21,7 @@ const VALUE: usize = 512 << 10;
 /// A timeout that no step of these tests should reach.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-fn all() -> Asked {
+fn all() -> RequestCmd {
     scan("", 10)
 }
 
@@ -59,7 +59,7 @@ async fn a_client_that_does_not_read_has_its_part_of_the_room_and_others_go_on()
     while answered < 2 * ASKED {
         let message = tokio::time::timeout(PATIENCE, streams.next()).await.unwrap();
         for answer in message.unwrap().unwrap().responses {
-            let Some(Response::RawScan(found)) = answer.cmd else { panic!() };
+            let Some(ResponseCmd::RawScan(found)) = answer.cmd else { panic!() };
             assert_eq!((found.region_error, found.kvs.len()), (None, 4));
             answered += 1;
         }
@@ -78,7 +78,7 @@ async fn calls_whose_answers_nobody_takes_make_the_store_busy_not_full() {
     let budget = store.serving.budget();
     let (mut taken, mut busy) = (Vec::new(), 0);
     for answer in join_all((0..40).map(|_| store.serving.call(all()))).await {
-        let Response::RawScan(found) = &answer else { panic!() };
+        let ResponseCmd::RawScan(found) = &answer else { panic!() };
         match &found.region_error {
             None => taken.push(answer),
             Some(error) => {
@@ -94,7 +94,7 @@ async fn calls_whose_answers_nobody_takes_make_the_store_busy_not_full() {
     for _ in 0..40 {
         taken.push(store.serving.call(get("a")).await);
     }
-    let Some(Response::RawGet(last)) = taken.last() else { panic!() };
+    let Some(ResponseCmd::RawGet(last)) = taken.last() else { panic!() };
     assert!(last.region_error.as_ref().unwrap().server_is_busy.is_some());
     assert!(budget.answer_bytes() <= LEAST_ANSWER_BYTES);
 
@@ -112,7 +112,9 @@ async fn values_that_failed_swaps_found_take_room_and_a_swap_that_worked_is_neve
     store.serving.time.learn(0, 1 << 40, clock::now());
     let swap = |expected: Vec<u8>| {
         let (context, key, previous_value) = (context(LEFT), "a".into(), expected.into());
-        Asked::RawCas(RawCasRequest { context, key, previous_value, ..Default::default() }.into())
+        RequestCmd::RawCas(
+            RawCasRequest { context, key, previous_value, ..Default::default() }.into(),
+        )
     };
     let mut unread = Vec::new();
     for _ in 0..40 {

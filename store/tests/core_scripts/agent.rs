@@ -159,7 +159,11 @@ fn a_stream_begins_with_everything_and_again_once_it_broke() {
         script.world.local(id).view().set_leader(Term(7), Some(PeerId(id * 10 + 1)));
     }
     assert_eq!(words(&script.step(AgentEvent::Changed(RegionId(1)))), ["report [1]"]);
-    assert_eq!(words(&script.step(AgentEvent::Changed(RegionId(2)))), [""; 0], "reports are batched");
+    assert_eq!(
+        words(&script.step(AgentEvent::Changed(RegionId(2)))),
+        [""; 0],
+        "reports are batched"
+    );
     assert_eq!(words(&script.after(20)), ["report [2]"]);
     assert_eq!(words(&script.answered(10)), ["report []"; 10]);
     assert_eq!(deeds(&script.after(6_000)), ["disconnect", "connect"]);
@@ -244,9 +248,17 @@ fn a_stranger_is_hosted_where_it_belongs_here() {
         let (group, peer) = (RegionId(group), PeerId(peer));
         AgentEvent::Stranger(Stranger { group, peer, from: NodeId(2), from_peer: PeerId(2), asks })
     };
-    assert_eq!(words(&script.step(stranger(7, 71, true))), [""; 0], "a query does not create a replica");
+    assert_eq!(
+        words(&script.step(stranger(7, 71, true))),
+        [""; 0],
+        "a query does not create a replica"
+    );
     assert_eq!(words(&script.step(stranger(7, 71, false))), ["ask for r7"]);
-    assert_eq!(words(&script.step(stranger(7, 71, false))), [""; 0], "the lookup is already in flight");
+    assert_eq!(
+        words(&script.step(stranger(7, 71, false))),
+        [""; 0],
+        "the lookup is already in flight"
+    );
     let mut found =
         |region: Region| words(&script.step(AgentEvent::Region(region.id, Ok(Some(region)))));
     assert_eq!(found(region(7, "a", "c")), [""; 0], "another region covers its range");

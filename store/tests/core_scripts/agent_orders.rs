@@ -195,7 +195,11 @@ fn rules_about_replicas_are_told_to_placement() {
         let answer = script.answer(change(1, step));
         assert!(answer.starts_with("refused: ") && answer.contains(rule), "{answer}");
     }
-    assert_eq!(script.answer(change(1, joint(&[], &[11, 12]))), "r1 to 3", "leadership is transferred first");
+    assert_eq!(
+        script.answer(change(1, joint(&[], &[11, 12]))),
+        "r1 to 3",
+        "leadership is transferred first"
+    );
 
     // Rejections by Raft and unknown outcomes are reported too.
     let ordered = script.order(change(1, add(4, 14)));

@@ -19,7 +19,7 @@ use quorate_store::core::txn::{
 };
 use quorate_wire::kvrpcpb::*;
 use quorate_wire::raw::{Cursor, IncrementRequest, OperationId, OperationRequest, WatchRequest};
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_wire::tikvpb::{OnceRequest, batch_commands_request};
 
 use super::transacting::{NOW, Store, parse};
@@ -63,7 +63,7 @@ fn with<M: Message + Clone>(mut message: M, numbers: &[(u32, u64)]) -> M {
 
 impl Store {
     /// Makes a plausible request about the key `a`, then overwrites some of its numbers.
-    fn request(&self, kind: usize, numbers: &[(u32, u64)]) -> Asked {
+    fn request(&self, kind: usize, numbers: &[(u32, u64)]) -> RequestCmd {
         let (txn, raw) = (Some(self.context()), Some(context(&self.world.region(1))));
         let (key, keys) = (Bytes::from("a"), vec![Bytes::from("a")]);
         let mutations = vec![Mutation { key: key.clone(), value: "1".into(), ..<_>::default() }];
@@ -72,7 +72,7 @@ impl Store {
                 let mut request = $message::default();
                 request.context = $context;
                 $(request.$field = $value;)*
-                Asked::$kind(with(request, numbers).into())
+                RequestCmd::$kind(with(request, numbers).into())
             }};
         }
         match kind {
@@ -107,13 +107,13 @@ impl Store {
                 let cmd = Some(ask!(Increment IncrementRequest raw key: key));
                 let write = batch_commands_request::Request { cmd };
                 let (id, write) = (Some(with(id, numbers)), Some(write.into()));
-                Asked::Once(Box::new(OnceRequest { id, write }))
+                RequestCmd::Once(Box::new(OnceRequest { id, write }))
             }
         }
     }
 
     /// Serves a request as the shell does, with placement's clock at `PRESENT_MS`.
-    fn serve(&mut self, asked: Asked) -> Result<(), RequestFailure> {
+    fn serve(&mut self, asked: RequestCmd) -> Result<(), RequestFailure> {
         let time = PlacementTime::default();
         time.ask(1, NOW);
         time.learn(1, PRESENT_MS, NOW);
@@ -171,9 +171,9 @@ impl Store {
     /// Asks for the status of a transaction as garbage collection does.
     fn collect_lock(&mut self, start: Tso) {
         let numbers = [(3, start.0), (5, u64::MAX)];
-        let Asked::CheckTxnStatus(mut ask) = self.request(7, &numbers) else { unreachable!() };
+        let RequestCmd::CheckTxnStatus(mut ask) = self.request(7, &numbers) else { unreachable!() };
         ask.force_sync_commit = true;
-        self.serve(Asked::CheckTxnStatus(ask)).unwrap();
+        self.serve(RequestCmd::CheckTxnStatus(ask)).unwrap();
     }
 
     fn newest_commit(&self) -> Tso {
@@ -262,8 +262,10 @@ fn locks_that_earlier_releases_accepted_can_be_ended() {
     // A secondary follows a primary that was committed in the future.
     let mut store = Store::new();
     store.finish(*parse(store.request(0, &[])), None).unwrap();
-    let Asked::ResolveLock(mut ask) = store.request(5, &[(3, TOMORROW)]) else { unreachable!() };
+    let RequestCmd::ResolveLock(mut ask) = store.request(5, &[(3, TOMORROW)]) else {
+        unreachable!()
+    };
     ask.context.as_mut().unwrap().committed_locks.push(START);
-    store.serve(Asked::ResolveLock(ask)).unwrap();
+    store.serve(RequestCmd::ResolveLock(ask)).unwrap();
     assert_eq!(store.newest_commit(), Tso(TOMORROW));
 }

@@ -94,7 +94,10 @@ fn a_snapshot_names_what_its_region_took_in<D: Disk>() {
     let installed = world.applier.install(install).unwrap();
     is_replaced(&world, &installed);
     let gone = world.directory().merged_into(RegionId(1)).unwrap();
-    assert!(gone.region.epoch.version >= stopped.epoch.version, "never below the source's last version");
+    assert!(
+        gone.region.epoch.version >= stopped.epoch.version,
+        "never below the source's last version"
+    );
     world = world.restarted();
     assert_eq!(world.directory().merged_into(RegionId(1)).unwrap(), gone);
 }

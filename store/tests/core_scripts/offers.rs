@@ -9,7 +9,7 @@ use quorate_wire::kvrpcpb::{
     BatchGetRequest, GetRequest, Mutation, Op, PessimisticLockRequest, PrewriteRequest,
     ScanRequest, ScanResponse, TxnContext,
 };
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 
 use super::transacting::{NOW, Store, parse, prewritten};
 use super::world::child;
@@ -21,7 +21,7 @@ impl Store {
     /// Returns a store that has fetched the timestamp 20 in its current term.
     fn dated() -> Self {
         let mut store = Self::new();
-        let mut first = parse(Asked::Prewrite(store.offer("first", 15).into()));
+        let mut first = parse(RequestCmd::Prewrite(store.offer("first", 15).into()));
         assert!(matches!(store.open(&mut first, "first"), TxnStep::Stamp), "earlier reads unknown");
         let step = first.dated(&store.all, Some(Tso(20)), 0, &mut store.called);
         assert_eq!(prewritten(store.replicate(&mut first, step)).one_pc_commit_ts, 20);
@@ -41,11 +41,11 @@ impl Store {
     }
 
     /// Runs a request to completion.
-    fn carry_out(&mut self, asked: Asked) -> TxnStep {
+    fn carry_out(&mut self, asked: RequestCmd) -> TxnStep {
         self.carry_out_showing(asked, |_| {})
     }
 
-    fn carry_out_showing(&mut self, asked: Asked, mut see: impl FnMut(&TxnStep)) -> TxnStep {
+    fn carry_out_showing(&mut self, asked: RequestCmd, mut see: impl FnMut(&TxnStep)) -> TxnStep {
         let (mut task, mut step) = (parse(asked), TxnStep::Again);
         loop {
             see(&step);
@@ -60,10 +60,10 @@ impl Store {
     }
 
     fn commit(&mut self, request: PrewriteRequest) -> u64 {
-        prewritten(self.carry_out(Asked::Prewrite(request.into()))).one_pc_commit_ts
+        prewritten(self.carry_out(RequestCmd::Prewrite(request.into()))).one_pc_commit_ts
     }
 
-    fn read(&self, asked: Asked) -> Result<(), ReadError> {
+    fn read(&self, asked: RequestCmd) -> Result<(), ReadError> {
         let Some((_, Ok(ClientRequest::Read(read)))) = ClientRequest::parse(asked) else {
             panic!()
         };
@@ -78,7 +78,7 @@ impl Store {
             version,
             need_commit_ts: false,
         };
-        self.read(Asked::Get(ask.into()))
+        self.read(RequestCmd::Get(ask.into()))
     }
 }
 
@@ -90,7 +90,7 @@ fn an_offer_is_taken_unless_its_key_was_read_that_late() {
         |store, version| {
             let (context, keys) = (Some(store.context()), vec!["b".into(), "a".into()]);
             store
-                .read(Asked::BatchGet(
+                .read(RequestCmd::BatchGet(
                     BatchGetRequest { context, keys, version, need_commit_ts: false }.into(),
                 ))
                 .unwrap();
@@ -98,7 +98,7 @@ fn an_offer_is_taken_unless_its_key_was_read_that_late() {
         |store, version| {
             let context = Some(store.context());
             let ask = ScanRequest { context, version, limit: 9, ..ScanRequest::default() };
-            store.read(Asked::Scan(ask.into())).unwrap();
+            store.read(RequestCmd::Scan(ask.into())).unwrap();
         },
         // These two read that the key does not exist, and write nothing to it.
         |store, start_version| {
@@ -109,7 +109,7 @@ fn an_offer_is_taken_unless_its_key_was_read_that_late() {
         },
         |store, for_update_ts| {
             let op = Op::PessimisticLock.into();
-            store.carry_out(Asked::PessimisticLock(Box::new(PessimisticLockRequest {
+            store.carry_out(RequestCmd::PessimisticLock(Box::new(PessimisticLockRequest {
                 context: Some(store.context()),
                 mutations: vec![Mutation { op, key: "a".into(), ..Mutation::default() }],
                 primary_lock: "a".into(),
@@ -134,7 +134,7 @@ fn an_offer_is_taken_unless_its_key_was_read_that_late() {
 fn other_keys_are_no_obstacle_and_later_readers_wait() {
     let mut store = Store::dated();
     store.get("b", 60).unwrap();
-    let mut write = parse(Asked::Prewrite(store.offer("a", 50).into()));
+    let mut write = parse(RequestCmd::Prewrite(store.offer("a", 50).into()));
     let step = store.advance(&mut write, "write");
     store.get("a", 49).unwrap();
     assert!(matches!(store.get("a", 50), Err(ReadError::Unsettled)));
@@ -160,7 +160,7 @@ fn an_offer_must_be_above_a_timestamp_that_was_fetched_under_this_leadership() {
 fn a_read_of_the_newest_spoils_all_offers_up_to_a_timestamp_that_is_asked_for_later() {
     let mut store = Store::dated();
     store.get("a", u64::MAX).unwrap();
-    let mut early = parse(Asked::Prewrite(store.offer("b", 50).into()));
+    let mut early = parse(RequestCmd::Prewrite(store.offer("b", 50).into()));
     assert!(matches!(store.advance(&mut early, "early"), TxnStep::Stamp));
     store.get("a", u64::MAX).unwrap();
     let step = early.dated(&store.all, Some(Tso(60)), 0, &mut store.called);
@@ -192,18 +192,20 @@ fn what_other_clients_send_is_no_offer() {
 fn a_commit_in_one_phase_takes_one_entry_and_at_most_one_timestamp() {
     for (offered, asked_for) in [(0, 1), (50, 0)] {
         let (mut store, mut entries, mut stamps) = (Store::dated(), 0, 0);
-        let end =
-            store.carry_out_showing(Asked::Prewrite(store.offer("a", offered).into()), |step| {
+        let end = store.carry_out_showing(
+            RequestCmd::Prewrite(store.offer("a", offered).into()),
+            |step| {
                 entries += u8::from(matches!(step, TxnStep::Propose(..)));
                 stamps += u8::from(matches!(step, TxnStep::Stamp));
-            });
+            },
+        );
         assert_ne!(prewritten(end).one_pc_commit_ts, 0);
         assert_eq!((entries, stamps), (1, asked_for), "with {offered} offered");
     }
 }
 
 /// Returns the read barrier that a follower sends to [`Store`] for a read.
-fn barrier(ask: impl FnOnce(Option<TxnContext>) -> Asked) -> Asked {
+fn barrier(ask: impl FnOnce(Option<TxnContext>) -> RequestCmd) -> RequestCmd {
     let follower = Store::new();
     let leader = super::world::peer(1, 2);
     follower.world.local(1).view().set_leader(Term(6), Some(leader.id));
@@ -228,25 +230,25 @@ fn barrier(ask: impl FnOnce(Option<TxnContext>) -> Asked) -> Asked {
 
     // Every test store is store 1.
     barrier.context.as_mut().unwrap().peer = follower.context().peer;
-    Asked::Scan(barrier)
+    RequestCmd::Scan(barrier)
 }
 
 #[test]
 fn a_followers_barrier_raises_later_commits_and_waits_for_earlier_ones() {
-    type Read = fn(Option<TxnContext>) -> Asked;
+    type Read = fn(Option<TxnContext>) -> RequestCmd;
     let reads: [Read; 3] = [
         |context| {
             let key = "a".into();
-            Asked::Get(GetRequest { context, key, version: 500, ..Default::default() }.into())
+            RequestCmd::Get(GetRequest { context, key, version: 500, ..Default::default() }.into())
         },
         |context| {
             let keys = vec!["a".into(), "0".into()];
             let ask = BatchGetRequest { context, keys, version: 500, ..Default::default() };
-            Asked::BatchGet(ask.into())
+            RequestCmd::BatchGet(ask.into())
         },
         |context| {
             let ask = ScanRequest { context, version: 500, limit: 9, ..Default::default() };
-            Asked::Scan(ScanRequest { start_key: "b".into(), reverse: true, ..ask }.into())
+            RequestCmd::Scan(ScanRequest { start_key: "b".into(), reverse: true, ..ask }.into())
         },
     ];
     for read in reads {
@@ -255,7 +257,7 @@ fn a_followers_barrier_raises_later_commits_and_waits_for_earlier_ones() {
         assert_eq!(leader.commit(leader.offer("a", 400)), FRESH);
 
         let mut leader = Store::dated();
-        let mut commit = parse(Asked::Prewrite(leader.offer("a", 400).into()));
+        let mut commit = parse(RequestCmd::Prewrite(leader.offer("a", 400).into()));
         let proposal = leader.advance(&mut commit, "commit");
         assert!(matches!(leader.read(barrier(read)), Err(ReadError::Unsettled)));
         leader.replicate(&mut commit, proposal);

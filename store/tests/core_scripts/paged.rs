@@ -11,7 +11,7 @@ use quorate_store::core::serving::{
 };
 use quorate_store::core::{Effort, RegionError};
 use quorate_wire::kvrpcpb::{Context, KvPair, RawScanRequest, RawScanResponse};
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 
 use super::world::{World, child, context, region, stamp};
 
@@ -33,7 +33,8 @@ fn world() -> World {
 fn scan(world: &World, api_version: u32, reverse: bool) -> (PagedRead, Vec<KvPair>) {
     let context = Some(Context { api_version, ..context(&world.region(1)) });
     let ask = RawScanRequest { context, limit: u32::MAX, reverse, ..Default::default() };
-    let Some((_, Ok(ClientRequest::Read(read)))) = ClientRequest::parse(Asked::RawScan(ask)) else {
+    let Some((_, Ok(ClientRequest::Read(read)))) = ClientRequest::parse(RequestCmd::RawScan(ask))
+    else {
         panic!("not a read");
     };
     let reads = world.reads();

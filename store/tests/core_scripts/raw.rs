@@ -15,15 +15,15 @@ use quorate_wire::kvrpcpb::{
     Context, RawCasRequest, RawDeleteRangeRequest, RawGetRequest, RawPutRequest,
 };
 use quorate_wire::raw::{Cursor, IncrementRequest, OperationId, WatchRequest, WatchResponse};
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::merge::{commit_command, prepare};
 use super::world::{World, child, context, dump, region, stamp};
 
 const NOW: u64 = 1_800_000_000_000;
 
-fn wrap(id: &OperationId, write: Asked) -> Asked {
+fn wrap(id: &OperationId, write: RequestCmd) -> RequestCmd {
     quorate_wire::map_as_public(write, |write| idempotency::wrap(id, write))
 }
 
@@ -31,13 +31,18 @@ fn world() -> World {
     World::new(vec![region(1, "", "")])
 }
 
-fn parse(world: &World, id: u64, ask: impl Fn(Option<Context>) -> Asked) -> ClientRequest {
+fn parse(world: &World, id: u64, ask: impl Fn(Option<Context>) -> RequestCmd) -> ClientRequest {
     world.lead(id);
     world.directory().learn_version(KNOWN_VERSION);
     ClientRequest::parse(ask(Some(context(&world.region(id))))).unwrap().1.unwrap()
 }
 
-fn propose(world: &World, id: u64, time_ms: u64, ask: impl Fn(Option<Context>) -> Asked) -> Bytes {
+fn propose(
+    world: &World,
+    id: u64,
+    time_ms: u64,
+    ask: impl Fn(Option<Context>) -> RequestCmd,
+) -> Bytes {
     let ClientRequest::Write(write) = parse(world, id, ask) else { panic!("no write") };
     write.propose(&world.directory(), time_ms).unwrap().1
 }
@@ -46,14 +51,14 @@ fn write(
     world: &mut World,
     id: u64,
     time_ms: u64,
-    ask: impl Fn(Option<Context>) -> Asked,
+    ask: impl Fn(Option<Context>) -> RequestCmd,
 ) -> ApplyAnswer {
     world.apply(id, propose(world, id, time_ms, ask)).1
 }
 
-fn put(value: Bytes, ttl: u64) -> impl Fn(Option<Context>) -> Asked {
+fn put(value: Bytes, ttl: u64) -> impl Fn(Option<Context>) -> RequestCmd {
     move |context| {
-        Asked::RawPut(RawPutRequest {
+        RequestCmd::RawPut(RawPutRequest {
             context,
             key: "a".into(),
             value: value.clone(),
@@ -63,10 +68,10 @@ fn put(value: Bytes, ttl: u64) -> impl Fn(Option<Context>) -> Asked {
     }
 }
 
-fn swap(from: &'static str, to: &'static str) -> impl Fn(Option<Context>) -> Asked {
+fn swap(from: &'static str, to: &'static str) -> impl Fn(Option<Context>) -> RequestCmd {
     move |context| {
         let (key, previous_value, value) = ("a".into(), from.into(), to.into());
-        Asked::RawCas(Box::new(RawCasRequest {
+        RequestCmd::RawCas(Box::new(RawCasRequest {
             context,
             key,
             previous_value,
@@ -76,8 +81,8 @@ fn swap(from: &'static str, to: &'static str) -> impl Fn(Option<Context>) -> Ask
     }
 }
 
-fn increment(id: &OperationId) -> impl Fn(Option<Context>) -> Asked {
-    |context| wrap(id, Asked::Increment(IncrementRequest { context, key: "a".into(), by: 1 }))
+fn increment(id: &OperationId) -> impl Fn(Option<Context>) -> RequestCmd {
+    |context| wrap(id, RequestCmd::Increment(IncrementRequest { context, key: "a".into(), by: 1 }))
 }
 
 #[test]
@@ -111,7 +116,8 @@ fn a_repeated_id_tells_nothing_of_another_key() {
     assert_eq!(write(&mut world, 1, NOW, failing), found.into());
 
     let others = Cursor { start: "b".into(), end: "c".into(), ..Cursor::default() };
-    let count = |context| Asked::Increment(IncrementRequest { context, key: "b".into(), by: 1 });
+    let count =
+        |context| RequestCmd::Increment(IncrementRequest { context, key: "b".into(), by: 1 });
     for id in [&counted, &swapped] {
         for answer in [
             write(&mut world, 1, NOW, |context| wrap(id, count(context))),
@@ -154,7 +160,7 @@ fn writes_that_had_one_name_in_two_regions_are_both_known_after_their_merge() {
     let count = |key: &'static str, fingerprint| {
         let id = OperationId { issued_ms: NOW, ..named("shared", fingerprint) };
         move |context| {
-            wrap(&id, Asked::Increment(IncrementRequest { context, key: key.into(), by: 1 }))
+            wrap(&id, RequestCmd::Increment(IncrementRequest { context, key: key.into(), by: 1 }))
         }
     };
     let once = || ApplyAnswer::from(WriteOutput::Sum(1));
@@ -190,7 +196,7 @@ fn a_repeated_range_delete_spares_what_it_has_covered() {
         world.put(1, "z", "old");
         let ask =
             |context| RawDeleteRangeRequest { context, end_key: end.into(), ..Default::default() };
-        write(&mut world, 1, NOW, |context| wrap(&id, Asked::RawDeleteRange(ask(context))));
+        write(&mut world, 1, NOW, |context| wrap(&id, RequestCmd::RawDeleteRange(ask(context))));
     }
     assert_eq!(world.keys(), ["a"]);
 }
@@ -198,8 +204,9 @@ fn a_repeated_range_delete_spares_what_it_has_covered() {
 #[test]
 fn a_key_is_called_expired_only_once_the_log_says_so() {
     let get = |world: &World, time_ms| {
-        let ask =
-            |context| Asked::RawGet(RawGetRequest { context, key: "a".into(), cf: String::new() });
+        let ask = |context| {
+            RequestCmd::RawGet(RawGetRequest { context, key: "a".into(), cf: String::new() })
+        };
         let ClientRequest::Read(read) = parse(world, 1, ask) else { panic!("no read") };
         let (mut read, reads) = (read.at(time_ms), world.reads());
         read.indexed();
@@ -224,9 +231,9 @@ fn a_key_is_called_expired_only_once_the_log_says_so() {
     );
 }
 
-fn watch(cursor: &Cursor) -> impl Fn(Option<Context>) -> Asked {
+fn watch(cursor: &Cursor) -> impl Fn(Option<Context>) -> RequestCmd {
     |context| {
-        Asked::Watch(Box::new(WatchRequest {
+        RequestCmd::Watch(Box::new(WatchRequest {
             context,
             cursor: Some(cursor.clone()),
             limit_bytes: 1,
@@ -242,7 +249,7 @@ fn poll(world: &World, revision: u64) -> WatchResponse {
     polls.round(&world.reads(), Instant(0), |(), answer| {
         told = Some(to_wire(RequestKind::Watch, answer))
     });
-    let Some(Response::Watch(answer)) = told else { panic!("it waits") };
+    let Some(ResponseCmd::Watch(answer)) = told else { panic!("it waits") };
     *answer
 }
 
@@ -273,7 +280,7 @@ fn a_compare_and_delete_needs_its_version_and_is_seen_by_watchers() {
         move |context| {
             let (key, previous_value) = ("a".into(), expected.into());
             let ask = RawCasRequest { context, key, previous_value, ..Default::default() };
-            Asked::RawCas(Box::new(RawCasRequest { delete: true, ..ask }))
+            RequestCmd::RawCas(Box::new(RawCasRequest { delete: true, ..ask }))
         }
     };
     let mut world = world();

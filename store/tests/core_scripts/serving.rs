@@ -7,7 +7,7 @@ use quorate_store::core::serving::{
 };
 use quorate_store::core::{AdmittedRead, ApplyAnswer, Effort, ReadPath, RegionError, StaleClock};
 use quorate_wire::kvrpcpb::{Context, RawGetRequest, RawPutRequest};
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 
 use super::world::{World, child, context, region};
 
@@ -26,7 +26,7 @@ fn world() -> (World, ReadPath) {
 
 fn get(context: Context) -> ReadRequest {
     let ask = RawGetRequest { context: Some(context), key: "a".into(), ..Default::default() };
-    match ClientRequest::parse(Asked::RawGet(ask)) {
+    match ClientRequest::parse(RequestCmd::RawGet(ask)) {
         Some((_, Ok(ClientRequest::Read(read)))) => read,
         other => panic!("{other:?}"),
     }
@@ -84,7 +84,7 @@ fn a_write_that_a_split_overtakes_changes_nothing() {
     let (mut world, _) = world();
     let (context, key) = (Some(context(&world.region(1))), "a".into());
     let ask = RawPutRequest { context, key, value: "new".into(), ..Default::default() };
-    let Some((_, Ok(ClientRequest::Write(write)))) = ClientRequest::parse(Asked::RawPut(ask))
+    let Some((_, Ok(ClientRequest::Write(write)))) = ClientRequest::parse(RequestCmd::RawPut(ask))
     else {
         panic!()
     };

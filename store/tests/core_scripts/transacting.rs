@@ -17,8 +17,8 @@ use quorate_wire::kvrpcpb::{
     PessimisticLockResponse, PessimisticRollbackRequest, PrewriteRequest, PrewriteResponse,
     TxnContext,
 };
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::world::{World, child, context, region};
 
@@ -71,13 +71,13 @@ impl Store {
             use_async_commit,
             ..PrewriteRequest::default()
         };
-        parse(Asked::Prewrite(Box::new(ask)))
+        parse(RequestCmd::Prewrite(Box::new(ask)))
     }
 
     /// Returns a task that acquires a pessimistic lock on `a`.
     fn lock(&self, start_version: u64) -> Box<TxnTask> {
         let op = Op::PessimisticLock.into();
-        parse(Asked::PessimisticLock(Box::new(PessimisticLockRequest {
+        parse(RequestCmd::PessimisticLock(Box::new(PessimisticLockRequest {
             context: Some(self.context()),
             mutations: vec![Mutation { op, key: "a".into(), ..Mutation::default() }],
             primary_lock: "a".into(),
@@ -112,14 +112,14 @@ impl Store {
     }
 }
 
-pub(super) fn parse(asked: Asked) -> Box<TxnTask> {
+pub(super) fn parse(asked: RequestCmd) -> Box<TxnTask> {
     match ClientRequest::parse(asked) {
         Some((_, Ok(ClientRequest::Transaction(transaction)))) => transaction,
         other => panic!("{other:?}"),
     }
 }
 
-fn answer(step: TxnStep) -> Response {
+fn answer(step: TxnStep) -> ResponseCmd {
     match step {
         TxnStep::Answer(Ok(RequestOutput::Wire(answer))) => *answer,
         other => panic!("{other:?}"),
@@ -128,14 +128,14 @@ fn answer(step: TxnStep) -> Response {
 
 pub(super) fn prewritten(step: TxnStep) -> PrewriteResponse {
     match answer(step) {
-        Response::Prewrite(answer) => *answer,
+        ResponseCmd::Prewrite(answer) => *answer,
         other => panic!("{other:?}"),
     }
 }
 
 fn locked(step: TxnStep) -> PessimisticLockResponse {
     match answer(step) {
-        Response::PessimisticLock(answer) => *answer,
+        ResponseCmd::PessimisticLock(answer) => *answer,
         other => panic!("{other:?}"),
     }
 }
@@ -205,7 +205,7 @@ fn a_read_waits_for_a_commit_that_gets_its_timestamp() {
     assert!(matches!(store.open(&mut write, "write"), TxnStep::Stamp));
     let look = |store: &Store, version| {
         let context = Some(store.context());
-        let ask = Asked::Get(Box::new(GetRequest {
+        let ask = RequestCmd::Get(Box::new(GetRequest {
             context,
             key: "a".into(),
             version,
@@ -222,7 +222,7 @@ fn a_read_waits_for_a_commit_that_gets_its_timestamp() {
     assert!(matches!(look(&store, 25), Err(ReadError::Unsettled)));
     assert_eq!(prewritten(store.replicate(&mut write, step)).min_commit_ts, 20);
     let Ok(RequestOutput::Wire(answer)) = look(&store, 25) else { panic!() };
-    let Response::Get(answer) = *answer else { panic!() };
+    let ResponseCmd::Get(answer) = *answer else { panic!() };
     assert_eq!(answer.error.unwrap().locked.unwrap().min_commit_ts, 20);
 }
 
@@ -238,7 +238,8 @@ fn a_read_that_waits_for_a_commit_is_called_however_that_ends() {
             version: 25,
             need_commit_ts: false,
         };
-        let Some((_, Ok(ClientRequest::Read(read)))) = ClientRequest::parse(Asked::Get(ask.into()))
+        let Some((_, Ok(ClientRequest::Read(read)))) =
+            ClientRequest::parse(RequestCmd::Get(ask.into()))
         else {
             panic!()
         };
@@ -276,7 +277,8 @@ fn a_read_at_an_index_does_not_outlive_the_memory_locks_of_its_term() {
         version: 25,
         need_commit_ts: false,
     };
-    let Some((_, Ok(ClientRequest::Read(mut read)))) = ClientRequest::parse(Asked::Get(ask.into()))
+    let Some((_, Ok(ClientRequest::Read(mut read)))) =
+        ClientRequest::parse(RequestCmd::Get(ask.into()))
     else {
         panic!()
     };
@@ -312,12 +314,13 @@ fn whoever_waits_for_a_lock_is_called_when_it_goes() {
     store.replicate(&mut other, step);
     assert!(store.called.is_empty(), "a write to another key wakes no waiter");
 
-    let mut release = parse(Asked::PessimisticRollback(Box::new(PessimisticRollbackRequest {
-        context: Some(store.context()),
-        start_version: 10,
-        for_update_ts: 10,
-        keys: vec!["a".into()],
-    })));
+    let mut release =
+        parse(RequestCmd::PessimisticRollback(Box::new(PessimisticRollbackRequest {
+            context: Some(store.context()),
+            start_version: 10,
+            for_update_ts: 10,
+            keys: vec!["a".into()],
+        })));
     let step = store.advance(&mut release, "release");
     store.replicate(&mut release, step);
     assert_eq!(store.called, ["second", "third"], "in order of arrival");
@@ -369,7 +372,7 @@ fn a_transaction_that_commits_with_its_locks_is_ended_for_whoever_asks() {
     let step = write.dated(&store.all, Some(Tso(20)), 0, &mut store.called);
     store.replicate(&mut write, step);
     let ask = |store: &Store, current_ts| {
-        parse(Asked::CheckTxnStatus(Box::new(CheckTxnStatusRequest {
+        parse(RequestCmd::CheckTxnStatus(Box::new(CheckTxnStatusRequest {
             context: Some(store.context()),
             primary_key: "a".into(),
             lock_ts: 10,

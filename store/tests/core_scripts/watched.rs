@@ -11,7 +11,7 @@ use quorate_store::core::journal::{feed, watched};
 use quorate_store::core::serving::ClientRequest;
 use quorate_wire::kvrpcpb::RawPutRequest;
 use quorate_wire::raw::{Cursor, WatchRequest};
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 
 use super::merge::{commit_command, prepare};
 use super::world::{World, child, context, dump, region};
@@ -30,7 +30,7 @@ impl Script {
         Self { world: World::new(vec![region(1, "", "")]), version, time_ms: NOW }
     }
 
-    fn write(&mut self, id: u64, asked: Asked) {
+    fn write(&mut self, id: u64, asked: RequestCmd) {
         self.world.lead(id);
         self.world.directory().learn_version(self.version);
         let Some((_, Ok(ClientRequest::Write(write)))) = ClientRequest::parse(asked) else {
@@ -44,14 +44,17 @@ impl Script {
     fn watch(&mut self, id: u64, KeyRange { start, end }: KeyRange) {
         let cursor = Some(Cursor { start, end, ..Cursor::default() });
         let context = Some(context(&self.world.region(id)));
-        self.write(id, Asked::Watch(Box::new(WatchRequest { context, cursor, limit_bytes: 0 })));
+        self.write(
+            id,
+            RequestCmd::Watch(Box::new(WatchRequest { context, cursor, limit_bytes: 0 })),
+        );
     }
 
     /// Writes the key, and returns true if the change was recorded.
     fn records(&mut self, id: u64, key: impl Into<Bytes>) -> bool {
         let before = self.world.local(id).raw().revision();
         let (key, context) = (key.into(), Some(context(&self.world.region(id))));
-        self.write(id, Asked::RawPut(RawPutRequest { context, key, ..Default::default() }));
+        self.write(id, RequestCmd::RawPut(RawPutRequest { context, key, ..Default::default() }));
         self.world.local(id).raw().revision() > before
     }
 }

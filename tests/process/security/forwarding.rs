@@ -3,8 +3,8 @@
 use futures::StreamExt as _;
 use quorate_proto::wire::kvrpcpb::{Context, RawGetRequest, RawPutRequest, RawScanRequest};
 use quorate_proto::wire::tikvpb::BatchCommandsRequest;
-use quorate_proto::wire::tikvpb::batch_commands_request::{Request, request::Cmd as Asked};
-use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_proto::wire::tikvpb::batch_commands_request::{Request, request::Cmd as RequestCmd};
+use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use quorate_proto::wire::tikvpb::tikv_client::TikvClient;
 use quorate_tests::process::ClusterPermit;
 use tonic::Code;
@@ -96,10 +96,10 @@ async fn a_store_forwards_to_stores_only_and_with_the_callers_role() {
     let (sender, messages) = futures::channel::mpsc::unbounded();
     let mut stream = shop.batch_commands(with(&onward, messages)).await.unwrap().into_inner();
     let mut ask = async |key| {
-        let requests = vec![Request { cmd: Some(Asked::RawGet(get(key))) }];
+        let requests = vec![Request { cmd: Some(RequestCmd::RawGet(get(key))) }];
         sender.unbounded_send(BatchCommandsRequest { requests, request_ids: vec![1] }).unwrap();
         let response = stream.next().await.unwrap().unwrap().responses.remove(0).cmd;
-        let Some(Response::RawGet(response)) = response else { panic!("{response:?}") };
+        let Some(ResponseCmd::RawGet(response)) = response else { panic!("{response:?}") };
         format!("{response:?}")
     };
     assert!(ask("shop/4").await.contains("value: b\"v\""));

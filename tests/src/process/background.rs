@@ -27,7 +27,10 @@ impl BackgroundCommand {
     /// # Errors
     /// If the process is still running.
     pub fn ended(&mut self) -> Result<std::process::ExitStatus, String> {
-        self.0.try_wait().map_err(|error| error.to_string())?.ok_or_else(|| "still running".to_owned())
+        self.0
+            .try_wait()
+            .map_err(|error| error.to_string())?
+            .ok_or_else(|| "still running".to_owned())
     }
 }
 

@@ -77,7 +77,8 @@ impl Cluster {
 
     /// Like [`Cluster::start`], with another binary for all processes.
     pub async fn start_program(shape: ClusterShape, program: &Path) -> Cluster {
-        let permit = tokio::task::spawn_blocking(ClusterPermit::take).await.expect("a cluster permit");
+        let permit =
+            tokio::task::spawn_blocking(ClusterPermit::take).await.expect("a cluster permit");
         let home = tempfile::Builder::new().prefix("quorate-").tempdir().expect("a temp directory");
         let folder = home.path();
         let replicas = if shape.stores < 3 { 1 } else { 3 };

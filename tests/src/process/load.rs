@@ -121,7 +121,11 @@ impl TestLoad {
             let behind = self.writers.silent(since, more).into_iter().map(|place| all[place]);
             let behind: String =
                 behind.filter(|letter| of.contains(letter)).map(char::from).collect();
-            if behind.is_empty() { Ok(()) } else { Err(format!("no progress on prefixes {behind:?}")) }
+            if behind.is_empty() {
+                Ok(())
+            } else {
+                Err(format!("no progress on prefixes {behind:?}"))
+            }
         })
         .await;
     }

@@ -229,7 +229,11 @@ impl TestProcess {
         let last = log.lines().last().unwrap_or_default();
         assert_eq!(status.code(), Some(1), "{} ended with {status}: {log}", self.name);
         for word in words {
-            assert!(last.contains(word), "the last log line of {} lacks {word:?}: {log}", self.name);
+            assert!(
+                last.contains(word),
+                "the last log line of {} lacks {word:?}: {log}",
+                self.name
+            );
         }
         assert!(!log.contains("panicked"), "{} panicked: {log}", self.name);
     }
@@ -240,7 +244,8 @@ impl TestProcess {
     /// On a connection error, a timeout or a malformed response.
     pub fn page(&self, path: &str) -> io::Result<HttpPage> {
         let mut known = self.status_address.to_socket_addrs()?;
-        let address = known.next().ok_or_else(|| io::Error::other("the address does not resolve"))?;
+        let address =
+            known.next().ok_or_else(|| io::Error::other("the address does not resolve"))?;
         let mut stream = TcpStream::connect_timeout(&address, HTTP)?;
         stream.set_read_timeout(Some(HTTP))?;
         stream.set_write_timeout(Some(HTTP))?;

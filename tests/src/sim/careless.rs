@@ -9,17 +9,18 @@ use quorate_proto::wire::placement::StoreOrders;
 use quorate_store::core::command::Commands;
 use quorate_wire::command::{Command, StoredLock, Write, stored_lock};
 use quorate_wire::kvrpcpb::{Action, IsolationLevel, ResolveLockRequest};
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::cx::Cx;
 use super::mutant::Mutant;
 
 /// Mutates a client's request to a store.
-pub(super) fn ask(asked: &mut Asked, cx: &Cx) {
+pub(super) fn ask(asked: &mut RequestCmd, cx: &Cx) {
     match asked {
-        Asked::Once(ask) => {
-            let Some(Asked::Increment(write)) = ask.write.as_ref().and_then(|it| it.cmd.clone())
+        RequestCmd::Once(ask) => {
+            let Some(RequestCmd::Increment(write)) =
+                ask.write.as_ref().and_then(|it| it.cmd.clone())
             else {
                 return;
             };
@@ -31,87 +32,87 @@ pub(super) fn ask(asked: &mut Asked, cx: &Cx) {
             } else if cx.is(Mutant::OperationsKeptByLeader) {
                 only_within(context.peer.unwrap_or_default().store_id);
             } else if cx.is(Mutant::OperationIdIgnored) {
-                *asked = Asked::Increment(write);
+                *asked = RequestCmd::Increment(write);
             }
         }
-        Asked::CheckTxnStatus(ask) if cx.is(Mutant::AsyncCommitRolledBack) => {
+        RequestCmd::CheckTxnStatus(ask) if cx.is(Mutant::AsyncCommitRolledBack) => {
             ask.force_sync_commit = true;
         }
-        Asked::Prewrite(ask) if cx.is(Mutant::SecondaryUnlisted) => {
+        RequestCmd::Prewrite(ask) if cx.is(Mutant::SecondaryUnlisted) => {
             ask.secondaries.pop();
         }
-        Asked::Prewrite(ask) if cx.is(Mutant::PessimisticLockLost) => {
+        RequestCmd::Prewrite(ask) if cx.is(Mutant::PessimisticLockLost) => {
             ask.pessimistic_actions.clear();
         }
-        Asked::Prewrite(ask) if cx.is(Mutant::ConflictUnchecked) => {
+        RequestCmd::Prewrite(ask) if cx.is(Mutant::ConflictUnchecked) => {
             ask.for_update_ts = ask.for_update_ts.max(ask.start_version);
         }
-        Asked::Get(ask) if cx.is(Mutant::NewestPassesLocks) && ask.version == u64::MAX => {
+        RequestCmd::Get(ask) if cx.is(Mutant::NewestPassesLocks) && ask.version == u64::MAX => {
             ask.context.get_or_insert_default().set_isolation_level(IsolationLevel::Rc);
         }
-        Asked::PessimisticLock(ask) if cx.is(Mutant::StaleValueAfterConflict) => {
+        RequestCmd::PessimisticLock(ask) if cx.is(Mutant::StaleValueAfterConflict) => {
             ask.return_values = ask.for_update_ts == ask.start_version;
         }
-        Asked::CheckTxnStatus(ask) if cx.is(Mutant::WrongPrimaryAsked) => {
+        RequestCmd::CheckTxnStatus(ask) if cx.is(Mutant::WrongPrimaryAsked) => {
             ask.verify_is_primary = false;
         }
-        Asked::PessimisticLock(ask) if cx.is(Mutant::LeftLocksStay) => {
+        RequestCmd::PessimisticLock(ask) if cx.is(Mutant::LeftLocksStay) => {
             ask.lock_ttl = u32::MAX.into();
         }
         // Only half of the requests, so that transactions still make progress.
-        Asked::CheckTxnStatus(ask)
+        RequestCmd::CheckTxnStatus(ask)
             if cx.is(Mutant::RegionRolledBack)
                 && ask.resolving_pessimistic_lock
                 && (ask.current_ts >> 18).is_multiple_of(2) =>
         {
             let (context, start_version) = (ask.context.take(), ask.lock_ts);
             let all = ResolveLockRequest { context, start_version, ..Default::default() };
-            *asked = Asked::ResolveLock(Box::new(all));
+            *asked = RequestCmd::ResolveLock(Box::new(all));
         }
         _ => {}
     }
 }
 
 /// Returns the commit timestamp that a prewrite offers, if any.
-pub(super) fn offered(asked: &Asked) -> Option<Tso> {
-    let Asked::Prewrite(ask) = asked else { return None };
+pub(super) fn offered(asked: &RequestCmd) -> Option<Tso> {
+    let RequestCmd::Prewrite(ask) = asked else { return None };
     (ask.max_commit_ts == 0 && ask.min_commit_ts > 0).then_some(Tso(ask.min_commit_ts))
 }
 
 /// Mutates a store's response.
-pub(super) fn answer(mut answer: Response, cx: &Cx) -> Response {
+pub(super) fn answer(mut answer: ResponseCmd, cx: &Cx) -> ResponseCmd {
     match &mut answer {
-        Response::Watch(it)
+        ResponseCmd::Watch(it)
             if cx.is(Mutant::FeedSkipsAtSplit) && it.next.len() > 1 && !it.changes.is_empty() =>
         {
             it.next.iter_mut().for_each(|cursor| cursor.revision += 1);
         }
-        Response::Watch(it) if cx.is(Mutant::FeedResumesEarly) => {
+        ResponseCmd::Watch(it) if cx.is(Mutant::FeedResumesEarly) => {
             it.changes.iter_mut().for_each(|change| change.revision -= 1);
         }
-        Response::Prewrite(it) if cx.is(Mutant::FallbackAnsweredAsAsync) => {
+        ResponseCmd::Prewrite(it) if cx.is(Mutant::FallbackAnsweredAsAsync) => {
             it.min_commit_ts = it.min_commit_ts.max(1);
         }
-        Response::Prewrite(it) if cx.is(Mutant::RollbackTakenForCommit) => {
+        ResponseCmd::Prewrite(it) if cx.is(Mutant::RollbackTakenForCommit) => {
             let conflict = it.errors.first().and_then(|error| error.conflict.as_ref());
             if let Some(own) = conflict.filter(|with| with.conflict_ts == with.start_ts) {
                 it.one_pc_commit_ts = own.start_ts;
                 it.errors.clear();
             }
         }
-        Response::CheckTxnStatus(it) if cx.is(Mutant::AsyncLocksOrphaned) => {
+        ResponseCmd::CheckTxnStatus(it) if cx.is(Mutant::AsyncLocksOrphaned) => {
             it.lock_info.iter_mut().for_each(|lock| lock.use_async_commit = false);
         }
-        Response::CheckTxnStatus(it)
+        ResponseCmd::CheckTxnStatus(it)
             if cx.is(Mutant::UnknownTransactionFails)
                 && it.action() == Action::LockNotExistRollback =>
         {
             it.error.get_or_insert_default().txn_not_found = Some(Default::default());
         }
-        Response::Scan(it) if cx.is(Mutant::ScanSkipsLocks) => {
+        ResponseCmd::Scan(it) if cx.is(Mutant::ScanSkipsLocks) => {
             it.pairs.retain(|pair| pair.error.is_none())
         }
-        Response::BatchGet(it) if cx.is(Mutant::LockedRowsDropped) => {
+        ResponseCmd::BatchGet(it) if cx.is(Mutant::LockedRowsDropped) => {
             it.pairs.retain(|pair| pair.error.is_none())
         }
         _ => {}

@@ -167,7 +167,9 @@ impl Checks {
         let Some((&(_, other), &ahead)) = ahead else { return };
         let here = self.reached.get(&(group, node)).copied().unwrap_or_default();
         if here < ahead {
-            self.fail(|| format!("{node} reads {group} at {here}, and {other} has applied {ahead}"));
+            self.fail(|| {
+                format!("{node} reads {group} at {here}, and {other} has applied {ahead}")
+            });
         }
     }
 
@@ -249,7 +251,9 @@ impl Checks {
         let known = self.snapshots.get(id);
         if known != Some(found) {
             let known = known.cloned();
-            self.fail(|| format!("{node} installed {found:?} from {id}, which was generated as {known:?}"));
+            self.fail(|| {
+                format!("{node} installed {found:?} from {id}, which was generated as {known:?}")
+            });
         }
     }
 

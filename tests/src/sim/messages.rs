@@ -12,8 +12,8 @@ use quorate_proto::wire::recovery::PrepareResponse;
 use quorate_proto::{KeyRange, NodeId, Peer, Region, RegionId, StoreId};
 use quorate_store::core::RegionError;
 use quorate_wire::kvrpcpb::Context;
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::chance::{Concern, LinkLane};
 use super::network::Link;
@@ -136,19 +136,19 @@ pub(crate) enum Body {
     /// A raw request to a store.
     Request(Box<StoreRequest>),
     /// The response to a raw request.
-    Response {
+    ResponseCmd {
         call: u64,
         result: Result<OpOutput, OpFailure>,
     },
     /// A `BatchCommands` request to a store.
-    Asked {
+    RequestCmd {
         call: u64,
-        asked: Box<Asked>,
+        asked: Box<RequestCmd>,
     },
     /// The response to a `BatchCommands` request, or `None` if the store is down.
     Answered {
         call: u64,
-        answer: Option<Box<Response>>,
+        answer: Option<Box<ResponseCmd>>,
     },
     /// A request to placement.
     Ask {

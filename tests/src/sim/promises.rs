@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 /// The guarantees that stores have given so far.
 #[derive(Debug, Default)]
@@ -31,16 +31,18 @@ pub(crate) enum Expected {
 }
 
 impl Promises {
-    pub(crate) fn expect(&self, asked: &Asked) -> Expected {
+    pub(crate) fn expect(&self, asked: &RequestCmd) -> Expected {
         match asked {
-            Asked::Prewrite(ask) => {
+            RequestCmd::Prewrite(ask) => {
                 let mut keys = ask.mutations.iter().map(|it| (ask.start_version, it.key.clone()));
                 match keys.any(|key| self.rolled_back.contains(&key)) {
                     true => Expected::Refusal(ask.start_version),
                     false => Expected::Anything,
                 }
             }
-            Asked::BatchRollback(ask) => Expected::Rollback(ask.start_version, ask.keys.clone()),
+            RequestCmd::BatchRollback(ask) => {
+                Expected::Rollback(ask.start_version, ask.keys.clone())
+            }
             _ => Expected::Anything,
         }
     }
@@ -49,17 +51,23 @@ impl Promises {
     ///
     /// # Errors
     /// If the response contradicts an earlier guarantee.
-    pub(crate) fn answered(&mut self, expected: Expected, answer: &Response) -> Result<(), String> {
+    pub(crate) fn answered(
+        &mut self,
+        expected: Expected,
+        answer: &ResponseCmd,
+    ) -> Result<(), String> {
         match (expected, answer) {
-            (Expected::Refusal(start), Response::Prewrite(answer)) if answer.errors.is_empty() => {
+            (Expected::Refusal(start), ResponseCmd::Prewrite(answer))
+                if answer.errors.is_empty() =>
+            {
                 return Err(format!("{start} is prewritten after its rollback"));
             }
-            (Expected::Rollback(start, keys), Response::BatchRollback(answer))
+            (Expected::Rollback(start, keys), ResponseCmd::BatchRollback(answer))
                 if answer.error.is_none() =>
             {
                 self.rolled_back.extend(keys.into_iter().map(|key| (start, key)));
             }
-            (Expected::LocksAfter(collected), Response::ScanLock(answer)) => {
+            (Expected::LocksAfter(collected), ResponseCmd::ScanLock(answer)) => {
                 if let Some(lock) = answer.locks.iter().find(|lock| lock.lock_version <= collected)
                 {
                     return Err(format!(

@@ -118,7 +118,8 @@ fn check_reads(
         if expected != value {
             let (name, key) = (&transaction.name, show(key));
             let (value, expected) = (show_value(value), show_value(expected));
-            let explanation = format!("{name} read {value} from {key} at {at}, expected {expected}");
+            let explanation =
+                format!("{name} read {value} from {key} at {at}, expected {expected}");
             wrong.push(Violation { kind: ViolationKind::WrongRead, explanation });
         }
     }

@@ -67,7 +67,9 @@ fn settle_one(
             return wrong(ViolationKind::Undecidable, format!("{name} put no value"));
         }
         (Outcome::Committed(told), Some(found)) if found != Some(told) => {
-            let found = found.map_or("its writes are missing".to_owned(), |ts| format!("its writes are at {ts}"));
+            let found = found.map_or("its writes are missing".to_owned(), |ts| {
+                format!("its writes are at {ts}")
+            });
             let words = format!("{name} was reported committed at {told}, but {found}");
             return wrong(ViolationKind::Torn, words);
         }

@@ -57,8 +57,10 @@ pub fn hold(
         }
         if !rewrite {
             let lines = found.lines().zip(wanted.lines());
-            let (is, should) =
-                lines.into_iter().find(|(is, should)| is != should).unwrap_or(("(a different number of rows)", ""));
+            let (is, should) = lines
+                .into_iter()
+                .find(|(is, should)| is != should)
+                .unwrap_or(("(a different number of rows)", ""));
             return Err(format!(
                 "{path}, table {name:?}, has\n  {is}\nbut should have\n  {should}\nRegenerate \
                  it with\n  {REWRITE}=1 {command}"

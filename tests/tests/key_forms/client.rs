@@ -18,8 +18,8 @@ use quorate_proto::wire::metapb::Region;
 use quorate_wire::kvrpcpb::*;
 use quorate_wire::pdpb::GetRegionRequest;
 use quorate_wire::route::RouteTag;
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 
@@ -138,7 +138,7 @@ impl ModelClient {
         let mut keys = Vec::new();
         self.walk(start, end, |client, at| {
             let (route, response) = client.send(cluster, at, false, |route, context| {
-                Asked::RawBatchScan(RawBatchScanRequest {
+                RequestCmd::RawBatchScan(RawBatchScanRequest {
                     context: Some(context),
                     ranges: vec![range(at, lower_end(end, &route.end_key))],
                     each_limit: 1_000,
@@ -161,9 +161,13 @@ impl ModelClient {
         self.walk(start, end, |client, at| {
             let (route, response) = client.send(cluster, at, false, |_, context| {
                 let (context, ranges) = (Some(context), vec![range(at, end)]);
-                Asked::RawChecksum(RawChecksumRequest { context, ranges, ..Default::default() })
+                RequestCmd::RawChecksum(RawChecksumRequest {
+                    context,
+                    ranges,
+                    ..Default::default()
+                })
             })?;
-            let Response::RawChecksum(part) = response else { panic!("{response:?}") };
+            let ResponseCmd::RawChecksum(part) = response else { panic!("{response:?}") };
             sum += Checksum { crc64: part.checksum, keys: part.total_kvs, bytes: part.total_bytes };
             Ok(route.end_key.to_vec())
         })?;
@@ -180,14 +184,14 @@ impl ModelClient {
             let (route, response) = client.send(cluster, at, false, |route, context| {
                 let KeyRange { start_key, end_key } = range(at, lower_end(end, &route.end_key));
                 let context = Some(context);
-                Asked::RawDeleteRange(RawDeleteRangeRequest {
+                RequestCmd::RawDeleteRange(RawDeleteRangeRequest {
                     context,
                     start_key,
                     end_key,
                     ..Default::default()
                 })
             })?;
-            assert_eq!(response, Response::RawDeleteRange(Default::default()));
+            assert_eq!(response, ResponseCmd::RawDeleteRange(Default::default()));
             Ok(route.end_key.to_vec())
         })
     }
@@ -216,8 +220,8 @@ impl ModelClient {
         cluster: &mut ModelCluster,
         key: &[u8],
         below: bool,
-        request: impl Fn(&Region, Context) -> Asked,
-    ) -> Outcome<(Region, Response)> {
+        request: impl Fn(&Region, Context) -> RequestCmd,
+    ) -> Outcome<(Region, ResponseCmd)> {
         for _ in 0..ATTEMPTS {
             let Some(route) = self.locate(cluster, key, below)? else { continue };
             let asked = request(
@@ -234,11 +238,11 @@ impl ModelClient {
             self.hints.raw |= reported == Some(self.hints.connection);
             let mut response = cluster.serve(asked);
             let error = match &mut response {
-                Response::Scan(it) => it.region_error.take(),
-                Response::RawScan(it) => it.region_error.take(),
-                Response::RawBatchScan(it) => it.region_error.take(),
-                Response::RawChecksum(it) => it.region_error.take(),
-                Response::RawDeleteRange(it) => it.region_error.take(),
+                ResponseCmd::Scan(it) => it.region_error.take(),
+                ResponseCmd::RawScan(it) => it.region_error.take(),
+                ResponseCmd::RawBatchScan(it) => it.region_error.take(),
+                ResponseCmd::RawChecksum(it) => it.region_error.take(),
+                ResponseCmd::RawDeleteRange(it) => it.region_error.take(),
                 response => panic!("{response:?}"),
             };
             let Some(error) = error else { return Ok((route, response)) };
@@ -351,10 +355,10 @@ fn scan_request(
     from: &[u8],
     to: &[u8],
     reverse: bool,
-) -> Asked {
+) -> RequestCmd {
     let KeyRange { start_key, end_key } = range(from, to);
     match kind {
-        ClientKind::Transactional => Asked::Scan(Box::new(ScanRequest {
+        ClientKind::Transactional => RequestCmd::Scan(Box::new(ScanRequest {
             context: Some(quorate_wire::transcode(&context).unwrap()),
             start_key,
             end_key,
@@ -363,7 +367,7 @@ fn scan_request(
             version: READ_TS,
             ..Default::default()
         })),
-        ClientKind::RawV1 | ClientKind::RawV2 => Asked::RawScan(RawScanRequest {
+        ClientKind::RawV1 | ClientKind::RawV2 => RequestCmd::RawScan(RawScanRequest {
             context: Some(context),
             start_key,
             end_key,
@@ -374,11 +378,11 @@ fn scan_request(
     }
 }
 
-fn keys_of(response: Response) -> Vec<Key> {
+fn keys_of(response: ResponseCmd) -> Vec<Key> {
     let pairs = match response {
-        Response::Scan(it) => it.pairs,
-        Response::RawScan(it) => it.kvs,
-        Response::RawBatchScan(it) => it.kvs,
+        ResponseCmd::Scan(it) => it.pairs,
+        ResponseCmd::RawScan(it) => it.kvs,
+        ResponseCmd::RawBatchScan(it) => it.kvs,
         response => panic!("{response:?}"),
     };
     assert!(pairs.iter().all(|pair| pair.error.is_none()), "{pairs:?}");

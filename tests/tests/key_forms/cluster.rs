@@ -22,8 +22,8 @@ use quorate_store::core::txn::{
 };
 use quorate_store::core::{Applier, ApplyAnswer, Effort, ReadPath};
 use quorate_wire::command::SplitTo;
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use crate::Key;
 
@@ -114,7 +114,7 @@ impl ModelCluster {
     }
 
     /// Serves a request in the same steps as the store's shell.
-    pub(crate) fn serve(&mut self, asked: Asked) -> Response {
+    pub(crate) fn serve(&mut self, asked: RequestCmd) -> ResponseCmd {
         let is_raw_v2 = route::is_raw_v2(&asked);
         let (kind, request) = ClientRequest::parse(asked).unwrap();
         let directory = Arc::clone(self.applier.directory());

@@ -17,7 +17,9 @@ pub(super) fn write(path: &Path, plan: &RecoveryPlan) -> CliResult {
     let shown = path.display();
     let has_content = fs::metadata(path).is_ok_and(|found| found.len() > 0);
     if has_content && !body(path).is_ok_and(|body| body.is_some()) {
-        return Err(CliFailure::error(format!("{shown} exists and is not a plan: use another path")));
+        return Err(CliFailure::error(format!(
+            "{shown} exists and is not a plan: use another path"
+        )));
     }
     let message = plan.encode_to_vec();
     fs::write(path, [HEADER, &crc64(&[&message]).to_be_bytes(), &message].concat())

@@ -89,7 +89,8 @@ pub(crate) async fn recover(command: RecoverCommand) -> CliResult {
 /// Appends a recovery hint to an error caused by placement having no leader.
 pub(super) fn without_placement(mut failure: CliFailure) -> CliFailure {
     if failure.words.contains("knows no leader") {
-        failure.words += "; if a majority of members is permanently lost, see `quorate recover placement`";
+        failure.words +=
+            "; if a majority of members is permanently lost, see `quorate recover placement`";
     }
     failure
 }

@@ -82,7 +82,8 @@ pub(super) async fn rebuild(args: &RebuildArgs) -> CliResult {
     }
 
     let data = args.data.to_string_lossy();
-    let taken = || CliFailure::error(format!("{data} is not empty: pass a new directory with --data"));
+    let taken =
+        || CliFailure::error(format!("{data} is not empty: pass a new directory with --data"));
     if args.from.as_ref() == Some(&args.data) {
         return Err(taken());
     }

@@ -68,12 +68,15 @@ pub(super) fn advice(plan: &RecoveryPlan, file: &Path) -> String {
             .to_owned();
     }
     let mut words = match plan.ranges.len() {
-        0 => "every region has a majority; replicas of obsolete regions remain to be removed".to_owned(),
+        0 => "every region has a majority; replicas of obsolete regions remain to be removed"
+            .to_owned(),
         count => format!("{} without a majority", plural(count as u64, "range")),
     };
     if !plan.lost.is_empty() {
-        words +=
-            &format!("; {} will be fenced permanently", list(plan.lost.iter().copied().map(StoreId)));
+        words += &format!(
+            "; {} will be fenced permanently",
+            list(plan.lost.iter().copied().map(StoreId))
+        );
     }
     let file = file.to_string_lossy();
     let file = shlex::try_quote(&file).unwrap_or_default();

@@ -50,7 +50,10 @@ impl SurveyedStores {
 
     fn take(&mut self, link: RecoveryLink, survey: StoreSurvey) -> Result<(), String> {
         if ![0, survey.cluster_id].contains(&self.cluster_id) {
-            return Err(format!("it belongs to cluster {}, not {}", survey.cluster_id, self.cluster_id));
+            return Err(format!(
+                "it belongs to cluster {}, not {}",
+                survey.cluster_id, self.cluster_id
+            ));
         }
         self.cluster_id = survey.cluster_id;
         if self.links.insert(StoreId(survey.store_id), link).is_none() {
@@ -92,7 +95,8 @@ impl SurveyedStores {
 
     pub(super) async fn recover(&self, order: &RecoveryOrder) -> CliResult {
         let store = StoreId(order.store_id);
-        let link = self.links.get(&store).ok_or_else(|| broken_off(store, "it was not surveyed"))?;
+        let link =
+            self.links.get(&store).ok_or_else(|| broken_off(store, "it was not surveyed"))?;
         link.recover(order).await.map_err(|why| broken_off(store, &why))
     }
 }

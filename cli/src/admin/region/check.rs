@@ -113,7 +113,9 @@ pub(super) async fn check(RegionCheckArgs { scope, key, common }: RegionCheckArg
                 unavailable += 1;
                 unchecked("unavailable", reason)
             }
-            CheckEnd::Merged => unchecked("merged", "it was merged into a neighbour during the check"),
+            CheckEnd::Merged => {
+                unchecked("merged", "it was merged into a neighbour during the check")
+            }
         });
     }
     output::emit(&table.render(common.shape.format()))?;

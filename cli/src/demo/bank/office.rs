@@ -96,7 +96,9 @@ impl Office {
                 let runtime = tokio::runtime::Builder::new_current_thread()
                     .enable_all()
                     .build()
-                    .map_err(|error| CliFailure::error(format!("cannot start the bank's runtime: {error}")))?;
+                    .map_err(|error| {
+                        CliFailure::error(format!("cannot start the bank's runtime: {error}"))
+                    })?;
                 runtime.block_on(run(work, placement))
             })
             .map_err(|error| CliFailure::error(format!("the bank cannot be started: {error}")))?;
@@ -176,7 +178,9 @@ impl Shared {
         let kind = match error {
             TxnError::Conflict { .. } => "still a conflict after many attempts".to_owned(),
             TxnError::Blocked { .. } => "blocked by a transaction that did not end".to_owned(),
-            TxnError::RolledBack { .. } => "repeatedly rolled back by other transactions".to_owned(),
+            TxnError::RolledBack { .. } => {
+                "repeatedly rolled back by other transactions".to_owned()
+            }
             other => other.to_string(),
         };
         *self.failures.lock().entry(kind).or_default() += 1;

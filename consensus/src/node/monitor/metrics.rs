@@ -32,7 +32,11 @@ impl Monitor {
         for (name, help, value) in [
             ("quorate_disk_capacity_bytes", "Size of the data disk.", space.capacity),
             ("quorate_disk_available_bytes", "Free space on the data disk.", space.available),
-            ("quorate_disk_reserve_bytes", "Free space below which the disk is full.", detector.reserve()),
+            (
+                "quorate_disk_reserve_bytes",
+                "Free space below which the disk is full.",
+                detector.reserve(),
+            ),
             ("process_open_fds", "File descriptors in use.", descriptors.open),
             ("process_max_fds", "Limit on open file descriptors.", descriptors.limit),
         ] {

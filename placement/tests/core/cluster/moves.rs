@@ -97,7 +97,9 @@ fn a_lone_learner_waits_and_is_never_removed() {
     assert!(cluster.events().iter().any(|event| event == stands_by));
     let stuck = cluster.decisions(FIRST);
     assert!(
-        stuck.iter().any(|why| why.starts_with("replica-checker: 4 of 5 voters; no eligible store")),
+        stuck
+            .iter()
+            .any(|why| why.starts_with("replica-checker: 4 of 5 voters; no eligible store")),
         "{stuck:?}"
     );
     let fifth = cluster.join(5);

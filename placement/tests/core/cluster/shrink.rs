@@ -147,11 +147,7 @@ fn what_is_not_merged_says_why() {
         let said = advice(cluster, RegionId(region)).unwrap_or_default();
         assert!(said.contains(words), "{said}");
     };
-    is(
-        &cluster,
-        100,
-        "it is small, but r100 has not yet had the same range and leader for 60 s",
-    );
+    is(&cluster, 100, "it is small, but r100 has not yet had the same range and leader for 60 s");
     is(&cluster, 101, "it is small, but merging with r102 would exceed the size limit");
     assert_eq!(advice(&cluster, RegionId(102)), None);
     cluster.seconds(MINUTE);

@@ -44,7 +44,9 @@ fn a_store_that_is_silent_for_long_is_replaced() {
     cluster.seconds(60);
     cluster.assert_all_on([1, 3, 4]);
     let events = cluster.events();
-    for told in ["s2 has stopped responding and is suspect", "s2 is down, its replicas are being replaced"] {
+    for told in
+        ["s2 has stopped responding and is suspect", "s2 is down, its replicas are being replaced"]
+    {
         assert!(events.iter().any(|event| event == told), "{told} is not among {events:?}");
     }
     // After it returns, the store is up again.
@@ -74,7 +76,9 @@ fn a_store_leaves_leaders_first_and_its_return_is_refused() {
     let back = quorate_placement::core::command::Joining { store: Some(StoreId(1)), ..back };
     let refused = cluster.machine.state.may_join(&back);
     assert_eq!(refused, Err(JoinRefusal::Left { store: StoreId(1) }));
-    assert!(refused.unwrap_err().to_string().contains("start the store with an empty data directory"));
+    assert!(
+        refused.unwrap_err().to_string().contains("start the store with an empty data directory")
+    );
     assert_eq!(remove(&mut cluster, 1, true, false), Err("s1 has left already".to_owned()));
 }
 

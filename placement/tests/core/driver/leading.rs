@@ -125,7 +125,10 @@ fn a_leader_whose_log_stands_still_lets_go_until_it_moves() {
     );
     assert_eq!(members(&bench).leader.unwrap().member_id, 1);
     bench.ask(Timestamps(vec![1])).unwrap();
-    assert!(bench.ask(Heartbeat::new(report(false), 4).unwrap()).is_err(), "its streams were closed");
+    assert!(
+        bench.ask(Heartbeat::new(report(false), 4).unwrap()).is_err(),
+        "its streams were closed"
+    );
 }
 
 #[test]

@@ -247,7 +247,12 @@ fn a_voter_whose_replacement_stands_by_stays_until_it_is_wanted_anew() {
     }
     world.seconds(600);
     assert_eq!(world.state(4), MemberState::StandbyLearner);
-    assert_eq!(world.records.len(), 1, "the leader is no longer being removed: {:?}", world.records);
+    assert_eq!(
+        world.records.len(),
+        1,
+        "the leader is no longer being removed: {:?}",
+        world.records
+    );
     world.member(2).can_lead = true;
     world.seconds(60);
     assert_eq!(world.voters(), [1, 2, 3]);

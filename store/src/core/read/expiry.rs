@@ -8,7 +8,7 @@
 
 use bytes::Bytes;
 use quorate_wire::kvrpcpb::RawGetKeyTtlResponse;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::{AdmittedRead, Effort, Grant, ReadError, ReadPath, RegionError, stale};
 use crate::core::command;
@@ -51,7 +51,7 @@ impl ReadPath {
         pass: &AdmittedRead,
         key: &[u8],
         effort: Effort,
-    ) -> Result<Response, ReadError> {
+    ) -> Result<ResponseCmd, ReadError> {
         let mut answer = RawGetKeyTtlResponse::default();
         match self.get_with_expiry(pass, key, effort)? {
             None => answer.not_found = true,
@@ -60,6 +60,6 @@ impl ReadPath {
                 answer.ttl = (expires_ms - pass.time_ms.max(pass.applied_ms)).div_ceil(1_000)
             }
         }
-        Ok(Response::RawGetKeyTtl(answer))
+        Ok(ResponseCmd::RawGetKeyTtl(answer))
     }
 }

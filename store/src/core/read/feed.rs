@@ -16,7 +16,7 @@ use quorate_proto::limits::PAIR_OVERHEAD;
 use quorate_wire::command::FeedRecord;
 use quorate_wire::kvrpcpb::Context;
 use quorate_wire::raw::{Change, Cursor, WatchResponse, change::Kind};
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::{ReadError, ReadPath};
 use crate::core::journal::feed;
@@ -101,7 +101,7 @@ impl<T> FeedPolls<T> {
             pause_us += PAUSES_US.2;
             answer(
                 token,
-                response.map(|it| Response::Watch(Box::new(it)).into()).map_err(Into::into),
+                response.map(|it| ResponseCmd::Watch(Box::new(it)).into()).map_err(Into::into),
             );
         }
         // Keep the pause short if a watcher is a full page behind, so that it can catch up.

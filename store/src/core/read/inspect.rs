@@ -11,7 +11,7 @@ use quorate_proto::{KeyRange, LogIndex, Term, memcomparable};
 use quorate_wire::command::{ApplyState, RegionState, operation_record::Outcome};
 use quorate_wire::kvrpcpb::RawChecksumResponse;
 use quorate_wire::raw::{OperationId, OperationResponse, operation_response::Status};
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::{AdmittedRead, ReadError, ReadPath, RegionError};
 use crate::core::applier::BATCH_BYTES;
@@ -27,7 +27,7 @@ impl ReadPath {
         pass: &AdmittedRead,
         ranges: &[KeyRange],
         is_v2: bool,
-    ) -> Result<Response, ReadError> {
+    ) -> Result<ResponseCmd, ReadError> {
         if ranges.len() > MAX_BATCH_ITEMS {
             let (region, items, limit) = (pass.region(), ranges.len(), MAX_BATCH_ITEMS);
             return Err(RegionError::TooManyItems { region, items, limit }.into());
@@ -47,7 +47,7 @@ impl ReadPath {
         }
         pass.admitted.local.stats().record_read(sum.keys);
         let Checksum { crc64: checksum, keys: total_kvs, bytes: total_bytes } = sum;
-        Ok(Response::RawChecksum(RawChecksumResponse {
+        Ok(ResponseCmd::RawChecksum(RawChecksumResponse {
             checksum,
             total_kvs,
             total_bytes,
@@ -60,13 +60,16 @@ impl ReadPath {
         &self,
         pass: &AdmittedRead,
         id: &OperationId,
-    ) -> Result<Response, ReadError> {
+    ) -> Result<ResponseCmd, ReadError> {
         let view = pass.admitted.local.view();
         let (committed, term) = (view.committed(), view.term());
         let snapshot = self.engine.snapshot();
         // An entry from an earlier term may be about to be overwritten on this replica.
         let status = status(snapshot.as_ref(), pass, id, |at| at.0 <= committed && at.1 == term)?;
-        Ok(Response::Operation(OperationResponse { status: status.into(), ..Default::default() }))
+        Ok(ResponseCmd::Operation(OperationResponse {
+            status: status.into(),
+            ..Default::default()
+        }))
     }
 }
 

@@ -1,7 +1,7 @@
 //! `ScanLock` as a read, for responses that are too large to be built under the range's latch.
 
 use quorate_proto::{KeyRange, Tso};
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::{AdmittedRead, ReadError, ReadPath};
 use crate::core::error::RegionError;
@@ -32,11 +32,11 @@ impl ReadPath {
         &self,
         pass: &AdmittedRead,
         scan: &LockScan,
-    ) -> Result<Response, ReadError> {
+    ) -> Result<ResponseCmd, ReadError> {
         let (region, limit) = (pass.region(), pass.max_bytes);
         let view = View { reader: &*self.engine.snapshot(), safe_point: Tso::ZERO };
         let locks = txn::collect_locks(&view, scan.max_ts, &scan.clipped(pass), scan.limit, limit)?;
         let locks = locks.ok_or(RegionError::AnswerTooLarge { region, limit })?;
-        Ok(Response::ScanLock(Box::new(scanned_locks(locks))))
+        Ok(ResponseCmd::ScanLock(Box::new(scanned_locks(locks))))
     }
 }

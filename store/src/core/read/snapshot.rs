@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use quorate_consensus::engine::{Cf, Reader};
 use quorate_proto::{RegionId, Tso};
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::collect::{Collector, PairSink};
 use super::{AdmittedRead, Effort, LockScan, RawScan, ReadError, ReadPath, TxnRead};
@@ -104,12 +104,12 @@ impl RegionSnapshot {
         &self,
         read: &TxnRead,
         sink: PageSink<'_>,
-    ) -> Result<Option<Response>, ReadError> {
+    ) -> Result<Option<ResponseCmd>, ReadError> {
         let respond = |rows: Result<Vec<Row>, MvccError>| match read {
             TxnRead::Get(at, _) | TxnRead::BatchGet(at, _) => {
-                Response::BatchGet(batch_got(rows, at.needs_commit_ts).into())
+                ResponseCmd::BatchGet(batch_got(rows, at.needs_commit_ts).into())
             }
-            TxnRead::Scan(..) => Response::Scan(scanned(rows).into()),
+            TxnRead::Scan(..) => ResponseCmd::Scan(scanned(rows).into()),
         };
         let mut pages = RowPages::new(|rows| sink(respond(Ok(rows)).into()));
         let mut visit = |row: Row| pages.push(txn::row_bytes(&row), row);
@@ -142,7 +142,7 @@ impl RegionSnapshot {
         sink: PageSink<'_>,
     ) -> Result<(), ReadError> {
         let mut pages =
-            RowPages::new(|locks| sink(Response::ScanLock(scanned_locks(locks).into()).into()));
+            RowPages::new(|locks| sink(ResponseCmd::ScanLock(scanned_locks(locks).into()).into()));
         let range = scan.clipped(&self.pass);
         let visit = &mut |lock: txn::LockInfo| pages.push(lock.wire_bytes(), lock);
         txn::visit_locks(&self.view(), scan.max_ts, &range, scan.limit, visit)?;

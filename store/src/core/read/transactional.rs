@@ -5,7 +5,7 @@ use quorate_consensus::engine::{Brief, EngineError, Reader};
 use quorate_proto::limits::{OutOfBounds, check_bound};
 use quorate_proto::{RegionId, Term, Tso};
 use quorate_wire::kvrpcpb::ScanRequest;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::{AdmittedRead, Effort, ReadError, ReadPath};
 
@@ -76,7 +76,7 @@ impl ReadPath {
         pass: &AdmittedRead,
         read: &TxnRead,
         effort: Effort,
-    ) -> Result<Response, ReadError> {
+    ) -> Result<ResponseCmd, ReadError> {
         let admitted = &pass.admitted;
         self.announce(pass, read)?;
         let response = match read {
@@ -95,7 +95,7 @@ impl ReadPath {
                     }
                     found => found?,
                 };
-                Response::Get(Box::new(got(found)))
+                ResponseCmd::Get(Box::new(got(found)))
             }
             TxnRead::BatchGet(at, plain) => {
                 let keys: Vec<Key> = plain.iter().map(|key| Key::new(key)).collect();
@@ -120,7 +120,7 @@ impl ReadPath {
                 })?;
                 check_size(pass, !matches!(found, Ok(None)))?;
                 let rows = found.map(Option::unwrap_or_default);
-                Response::BatchGet(Box::new(batch_got(rows, at.needs_commit_ts)))
+                ResponseCmd::BatchGet(Box::new(batch_got(rows, at.needs_commit_ts)))
             }
             TxnRead::Scan(at, ask) => {
                 let scan = scan_of(ask, &admitted.region.range, pass.max_bytes);
@@ -129,7 +129,7 @@ impl ReadPath {
                 let found =
                     self.view(admitted, at, &*snapshot, effort, |view| txn::scan(view, at, &scan))?;
                 check_size(pass, !matches!(found, Ok(None)))?;
-                Response::Scan(Box::new(scanned(found.map(Option::unwrap_or_default))))
+                ResponseCmd::Scan(Box::new(scanned(found.map(Option::unwrap_or_default))))
             }
         };
         admitted.local.stats().record_read(read.items().min(1));

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use quorate_proto::access::AccessRole::{self, Read, Write};
 use quorate_proto::access::{AccessDenial, Permissions, Requirement};
 use quorate_wire::kvrpcpb::{self, Context};
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 
 use super::keyspace::API_V2;
 use super::unsupported::unsupported_command;
@@ -25,7 +25,7 @@ impl ClientRequest {
     /// Authorizes a request against `may` and parses it like [`Self::parse`]. Calls `denied` on a
     /// denial.
     pub fn parse_for(
-        mut asked: Asked,
+        mut asked: RequestCmd,
         may: &Permissions,
         denied: impl FnOnce(AccessDenial),
     ) -> Option<(RequestKind, Result<Self, RequestFailure>)> {
@@ -77,60 +77,64 @@ pub(crate) fn after_revocation(kind: RequestKind, result: RequestResult) -> Requ
 }
 
 /// Checks that a request is allowed. May modify the request to restrict it.
-pub(crate) fn authorize(asked: &mut Asked, may: &Permissions) -> AccessVerdict {
+pub(crate) fn authorize(asked: &mut RequestCmd, may: &Permissions) -> AccessVerdict {
     let [read, write] = [Read, Write].map(|role| NeededRole { may, role, is_encoded: false });
     match asked {
-        Asked::RawGet(ask) => read.raw(ask.context).key(&ask.key),
-        Asked::RawGetKeyTtl(ask) => read.raw(ask.context).key(&ask.key),
-        Asked::RawBatchGet(ask) => read.raw(ask.context).keys(&ask.keys),
-        Asked::RawScan(ask) => {
+        RequestCmd::RawGet(ask) => read.raw(ask.context).key(&ask.key),
+        RequestCmd::RawGetKeyTtl(ask) => read.raw(ask.context).key(&ask.key),
+        RequestCmd::RawBatchGet(ask) => read.raw(ask.context).keys(&ask.keys),
+        RequestCmd::RawScan(ask) => {
             read.raw(ask.context).scan(&ask.start_key, &ask.end_key, ask.reverse)
         }
-        Asked::RawBatchScan(ask) => read.raw(ask.context).scans(&ask.ranges, ask.reverse),
-        Asked::RawChecksum(ask) => read.raw(ask.context).scans(&ask.ranges, false),
-        Asked::Watch(ask) => {
+        RequestCmd::RawBatchScan(ask) => read.raw(ask.context).scans(&ask.ranges, ask.reverse),
+        RequestCmd::RawChecksum(ask) => read.raw(ask.context).scans(&ask.ranges, false),
+        RequestCmd::Watch(ask) => {
             let cursor = ask.cursor.get_or_insert_default();
             read.range(&cursor.start, &cursor.end)
         }
-        Asked::RawPut(ask) => write.raw(ask.context).key(&ask.key),
-        Asked::RawDelete(ask) => write.raw(ask.context).key(&ask.key),
-        Asked::RawCas(ask) => write.raw(ask.context).key(&ask.key),
-        Asked::Increment(ask) => write.raw(ask.context).key(&ask.key),
-        Asked::RawBatchPut(ask) => write.raw(ask.context).keys(ask.pairs.iter().map(|it| &it.key)),
-        Asked::RawBatchDelete(ask) => write.raw(ask.context).keys(&ask.keys),
-        Asked::RawDeleteRange(ask) => write.raw(ask.context).range(&ask.start_key, &ask.end_key),
-        Asked::Once(ask) => {
+        RequestCmd::RawPut(ask) => write.raw(ask.context).key(&ask.key),
+        RequestCmd::RawDelete(ask) => write.raw(ask.context).key(&ask.key),
+        RequestCmd::RawCas(ask) => write.raw(ask.context).key(&ask.key),
+        RequestCmd::Increment(ask) => write.raw(ask.context).key(&ask.key),
+        RequestCmd::RawBatchPut(ask) => {
+            write.raw(ask.context).keys(ask.pairs.iter().map(|it| &it.key))
+        }
+        RequestCmd::RawBatchDelete(ask) => write.raw(ask.context).keys(&ask.keys),
+        RequestCmd::RawDeleteRange(ask) => {
+            write.raw(ask.context).range(&ask.start_key, &ask.end_key)
+        }
+        RequestCmd::Once(ask) => {
             let inner = ask.write.as_mut().and_then(|write| write.cmd.as_mut());
             inner.map_or(Ok(()), |inner| authorize(inner, may))
         }
-        Asked::Get(ask) => read.key(&ask.key),
-        Asked::BatchGet(ask) => read.keys(&ask.keys),
-        Asked::Scan(ask) => read.scan(&ask.start_key, &ask.end_key, ask.reverse),
-        Asked::ScanLock(ask) => read.range(&ask.start_key, &ask.end_key),
-        Asked::Prewrite(ask) => {
+        RequestCmd::Get(ask) => read.key(&ask.key),
+        RequestCmd::BatchGet(ask) => read.keys(&ask.keys),
+        RequestCmd::Scan(ask) => read.scan(&ask.start_key, &ask.end_key, ask.reverse),
+        RequestCmd::ScanLock(ask) => read.range(&ask.start_key, &ask.end_key),
+        RequestCmd::Prewrite(ask) => {
             let keys = ask.mutations.iter().map(|it| &it.key);
             write.keys(keys.chain([&ask.primary_lock]).chain(&ask.secondaries))
         }
-        Asked::PessimisticLock(ask) => {
+        RequestCmd::PessimisticLock(ask) => {
             write.keys(ask.mutations.iter().map(|it| &it.key).chain([&ask.primary_lock]))
         }
-        Asked::Commit(ask) => write.keys(&ask.keys),
-        Asked::BatchRollback(ask) => write.keys(&ask.keys),
-        Asked::TxnHeartBeat(ask) => write.key(&ask.primary_lock),
-        Asked::DeleteRange(ask) => write.range(&ask.start_key, &ask.end_key),
-        Asked::Cleanup(ask) => read.key(&ask.key),
+        RequestCmd::Commit(ask) => write.keys(&ask.keys),
+        RequestCmd::BatchRollback(ask) => write.keys(&ask.keys),
+        RequestCmd::TxnHeartBeat(ask) => write.key(&ask.primary_lock),
+        RequestCmd::DeleteRange(ask) => write.range(&ask.start_key, &ask.end_key),
+        RequestCmd::Cleanup(ask) => read.key(&ask.key),
         // A forced synchronous check could roll back a committed async-commit transaction.
-        Asked::CheckTxnStatus(ask) if ask.force_sync_commit => read.key(&ask.primary_key),
-        Asked::CheckTxnStatus(ask) => {
+        RequestCmd::CheckTxnStatus(ask) if ask.force_sync_commit => read.key(&ask.primary_key),
+        RequestCmd::CheckTxnStatus(ask) => {
             // A secondary presented as the primary would be rolled back on its own.
             ask.verify_is_primary |= read.key(&ask.primary_key).is_err();
             may.check(Requirement::Reader)
         }
-        Asked::CheckSecondaryLocks(_)
-        | Asked::ResolveLock(_)
-        | Asked::PessimisticRollback(_)
-        | Asked::Operation(_) => may.check(Requirement::Reader),
-        Asked::Empty(_) | unsupported_command!() => Ok(()),
+        RequestCmd::CheckSecondaryLocks(_)
+        | RequestCmd::ResolveLock(_)
+        | RequestCmd::PessimisticRollback(_)
+        | RequestCmd::Operation(_) => may.check(Requirement::Reader),
+        RequestCmd::Empty(_) | unsupported_command!() => Ok(()),
     }
 }
 

@@ -12,7 +12,7 @@ use super::*;
 
 macro_rules! ask {
     ($kind:ident $request:ident $($field:ident: $value:expr),*) => {
-        Asked::$kind($request { $($field: $value.into(),)* ..Default::default() }.into())
+        RequestCmd::$kind($request { $($field: $value.into(),)* ..Default::default() }.into())
     };
 }
 
@@ -23,7 +23,7 @@ fn app() -> Permissions {
     Permissions::new(Principal::Client(vec!["app".to_owned()]), Some(&rules))
 }
 
-fn is_allowed(mut asked: Asked) -> bool {
+fn is_allowed(mut asked: RequestCmd) -> bool {
     authorize(&mut asked, &app()).is_ok()
 }
 
@@ -96,5 +96,5 @@ fn nothing_reaches_over_a_border() {
 fn a_foreign_key_is_asked_about_only_as_a_primary() {
     let mut asked = ask!(CheckTxnStatus CheckTxnStatusRequest primary_key: "x");
     authorize(&mut asked, &app()).unwrap();
-    assert!(matches!(asked, Asked::CheckTxnStatus(ask) if ask.verify_is_primary));
+    assert!(matches!(asked, RequestCmd::CheckTxnStatus(ask) if ask.verify_is_primary));
 }

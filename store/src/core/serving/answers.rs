@@ -9,13 +9,13 @@ use quorate_wire::kvrpcpb::{
     RawDeleteResponse, RawGetKeyTtlResponse, RawGetResponse, RawPutResponse, RawScanResponse,
 };
 use quorate_wire::raw::{IncrementResponse, OperationResponse, WatchResponse};
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::{RequestFailure, RequestKind, RequestOutput, RequestResult, transactional};
 use crate::core::{RegionError, WriteOutput};
 
-impl From<Response> for RequestOutput {
-    fn from(response: Response) -> Self {
+impl From<ResponseCmd> for RequestOutput {
+    fn from(response: ResponseCmd) -> Self {
         Self::Wire(Box::new(response))
     }
 }
@@ -27,17 +27,17 @@ impl WriteOutput {
     /// The output is [`WriteOutput::Failed`].
     pub fn result(self) -> RequestResult {
         let response = match self {
-            Self::Compared { swapped, found } => Response::RawCas(Box::new(RawCasResponse {
+            Self::Compared { swapped, found } => ResponseCmd::RawCas(Box::new(RawCasResponse {
                 succeed: swapped,
                 previous_not_exist: found.is_none(),
                 previous_value: found.unwrap_or_default(),
                 ..Default::default()
             })),
             Self::Sum(value) => {
-                Response::Increment(IncrementResponse { value, ..Default::default() })
+                ResponseCmd::Increment(IncrementResponse { value, ..Default::default() })
             }
             Self::Subscribed(next) => {
-                Response::Watch(Box::new(WatchResponse { next, ..Default::default() }))
+                ResponseCmd::Watch(Box::new(WatchResponse { next, ..Default::default() }))
             }
             Self::Failed(words) => return Err(RequestFailure::Invalid(words.to_owned())),
         };
@@ -48,7 +48,7 @@ impl WriteOutput {
 /// Converts a result to its response. A retryable failure travels as `region_error`, an invalid
 /// request as the response's own error, or in its first pair if it has none. If a client ignores
 /// that field, the response also has a [`final_error`].
-pub fn to_wire(kind: RequestKind, answer: RequestResult) -> Response {
+pub fn to_wire(kind: RequestKind, answer: RequestResult) -> ResponseCmd {
     let (mut value, mut not_found, mut pairs) = (Bytes::new(), false, Vec::new());
     let (mut region_error, mut error) = (None, String::new());
     match answer {
@@ -79,28 +79,32 @@ pub fn to_wire(kind: RequestKind, answer: RequestResult) -> Response {
     }
     match kind {
         RequestKind::Get => {
-            Response::RawGet(RawGetResponse { region_error, error, value, not_found })
+            ResponseCmd::RawGet(RawGetResponse { region_error, error, value, not_found })
         }
-        RequestKind::BatchGet => Response::RawBatchGet(RawBatchGetResponse { region_error, pairs }),
-        RequestKind::Scan => Response::RawScan(RawScanResponse { region_error, kvs: pairs }),
+        RequestKind::BatchGet => {
+            ResponseCmd::RawBatchGet(RawBatchGetResponse { region_error, pairs })
+        }
+        RequestKind::Scan => ResponseCmd::RawScan(RawScanResponse { region_error, kvs: pairs }),
         RequestKind::BatchScan => {
-            Response::RawBatchScan(RawBatchScanResponse { region_error, kvs: pairs })
+            ResponseCmd::RawBatchScan(RawBatchScanResponse { region_error, kvs: pairs })
         }
-        RequestKind::Put => Response::RawPut(RawPutResponse { region_error, error }),
-        RequestKind::BatchPut => Response::RawBatchPut(RawBatchPutResponse { region_error, error }),
-        RequestKind::Delete => Response::RawDelete(RawDeleteResponse { region_error, error }),
+        RequestKind::Put => ResponseCmd::RawPut(RawPutResponse { region_error, error }),
+        RequestKind::BatchPut => {
+            ResponseCmd::RawBatchPut(RawBatchPutResponse { region_error, error })
+        }
+        RequestKind::Delete => ResponseCmd::RawDelete(RawDeleteResponse { region_error, error }),
         RequestKind::BatchDelete => {
-            Response::RawBatchDelete(RawBatchDeleteResponse { region_error, error })
+            ResponseCmd::RawBatchDelete(RawBatchDeleteResponse { region_error, error })
         }
         RequestKind::DeleteRange => {
-            Response::RawDeleteRange(RawDeleteRangeResponse { region_error, error })
+            ResponseCmd::RawDeleteRange(RawDeleteRangeResponse { region_error, error })
         }
-        RequestKind::CompareAndSwap => Response::RawCas(Box::new(failed!(RawCasResponse))),
-        RequestKind::Ttl => Response::RawGetKeyTtl(failed!(RawGetKeyTtlResponse)),
-        RequestKind::Checksum => Response::RawChecksum(failed!(RawChecksumResponse)),
-        RequestKind::Increment => Response::Increment(failed!(IncrementResponse)),
-        RequestKind::Operation => Response::Operation(failed!(OperationResponse)),
-        RequestKind::Watch => Response::Watch(Box::new(failed!(WatchResponse))),
+        RequestKind::CompareAndSwap => ResponseCmd::RawCas(Box::new(failed!(RawCasResponse))),
+        RequestKind::Ttl => ResponseCmd::RawGetKeyTtl(failed!(RawGetKeyTtlResponse)),
+        RequestKind::Checksum => ResponseCmd::RawChecksum(failed!(RawChecksumResponse)),
+        RequestKind::Increment => ResponseCmd::Increment(failed!(IncrementResponse)),
+        RequestKind::Operation => ResponseCmd::Operation(failed!(OperationResponse)),
+        RequestKind::Watch => ResponseCmd::Watch(Box::new(failed!(WatchResponse))),
         kind => transactional::refusal(kind, region_error, error),
     }
 }

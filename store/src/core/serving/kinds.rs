@@ -9,7 +9,7 @@ use quorate_proto::limits::{self, MAX_OPERATION_NAME_BYTES, OutOfBounds};
 use quorate_wire::kvrpcpb::{Context, KvPair, RawBatchPutRequest, RawChecksumRequest};
 use quorate_wire::raw::{OperationId, WatchRequest};
 use quorate_wire::tikvpb::OnceRequest;
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 
 use super::unsupported::unsupported_command;
 use super::write::{RawPair, RawWrite};
@@ -82,51 +82,51 @@ kinds! {
 
 impl ClientRequest {
     /// Parses a wire request. Returns `None` for a keepalive or an unsupported command.
-    pub fn parse(asked: Asked) -> Option<(RequestKind, Result<Self, RequestFailure>)> {
+    pub fn parse(asked: RequestCmd) -> Option<(RequestKind, Result<Self, RequestFailure>)> {
         Some(match asked {
-            Asked::RawGet(ask) if ask.key.is_empty() => {
+            RequestCmd::RawGet(ask) if ask.key.is_empty() => {
                 (RequestKind::Get, get_of_empty_key(ask.context, &ask.cf))
             }
-            Asked::RawGet(ask) => {
+            RequestCmd::RawGet(ask) => {
                 (RequestKind::Get, read(ask.context, &ask.cf, What::Get(ask.key)))
             }
-            Asked::RawBatchGet(mut ask) => {
+            RequestCmd::RawBatchGet(mut ask) => {
                 // TiKV accepts the empty key. Here it never has a value.
                 ask.keys.retain(|key| !key.is_empty());
                 (RequestKind::BatchGet, read(ask.context, &ask.cf, What::BatchGet(ask.keys)))
             }
-            Asked::RawScan(ask) if ask.cf == limits::EXPIRY_CF => {
+            RequestCmd::RawScan(ask) if ask.cf == limits::EXPIRY_CF => {
                 (RequestKind::Scan, read(ask.context, "", What::ExpiryScan(RawScan::from(&ask))))
             }
-            Asked::RawScan(ask) => {
+            RequestCmd::RawScan(ask) => {
                 (RequestKind::Scan, read(ask.context, &ask.cf, What::Scan(RawScan::from(&ask))))
             }
-            Asked::RawBatchScan(ask) => (
+            RequestCmd::RawBatchScan(ask) => (
                 RequestKind::BatchScan,
                 read(ask.context, &ask.cf, What::BatchScan(RawScan::batch(&ask))),
             ),
-            Asked::RawPut(ask) => {
+            RequestCmd::RawPut(ask) => {
                 let put = RawWrite::Put(RawPair { key: ask.key, value: ask.value, ttl: ask.ttl });
                 (RequestKind::Put, write(ask.context, &ask.cf, put))
             }
-            Asked::RawBatchPut(ask) => (RequestKind::BatchPut, batch_put(ask)),
-            Asked::RawDelete(ask) => {
+            RequestCmd::RawBatchPut(ask) => (RequestKind::BatchPut, batch_put(ask)),
+            RequestCmd::RawDelete(ask) => {
                 (RequestKind::Delete, write(ask.context, &ask.cf, RawWrite::Delete(ask.key)))
             }
-            Asked::RawBatchDelete(ask) => (
+            RequestCmd::RawBatchDelete(ask) => (
                 RequestKind::BatchDelete,
                 write(ask.context, &ask.cf, RawWrite::BatchDelete(ask.keys)),
             ),
-            Asked::RawDeleteRange(ask) => {
+            RequestCmd::RawDeleteRange(ask) => {
                 let range = RawWrite::DeleteRange(ask.start_key, ask.end_key);
                 (RequestKind::DeleteRange, write(ask.context, &ask.cf, range))
             }
-            Asked::RawCas(ask) if ask.delete => {
+            RequestCmd::RawCas(ask) if ask.delete => {
                 let expected = (!ask.previous_not_exist).then_some(ask.previous_value);
                 let delete = RawWrite::CompareAndDelete(ask.key, expected);
                 (RequestKind::CompareAndSwap, write(ask.context, &ask.cf, delete))
             }
-            Asked::RawCas(ask) => {
+            RequestCmd::RawCas(ask) => {
                 let pair = RawPair { key: ask.key, value: ask.value, ttl: ask.ttl };
                 let swap = RawWrite::CompareAndSwap(
                     pair,
@@ -134,15 +134,15 @@ impl ClientRequest {
                 );
                 (RequestKind::CompareAndSwap, write(ask.context, &ask.cf, swap))
             }
-            Asked::Increment(ask) => (
+            RequestCmd::Increment(ask) => (
                 RequestKind::Increment,
                 write(ask.context, "", RawWrite::Increment(ask.key, ask.by)),
             ),
-            Asked::RawGetKeyTtl(ask) => {
+            RequestCmd::RawGetKeyTtl(ask) => {
                 (RequestKind::Ttl, read(ask.context, &ask.cf, What::Ttl(ask.key)))
             }
-            Asked::RawChecksum(ask) => (RequestKind::Checksum, checksum(ask)),
-            Asked::Operation(ask) => {
+            RequestCmd::RawChecksum(ask) => (RequestKind::Checksum, checksum(ask)),
+            RequestCmd::Operation(ask) => {
                 let id = OperationId {
                     client: ask.client,
                     sequence: ask.sequence,
@@ -150,13 +150,13 @@ impl ClientRequest {
                 };
                 (RequestKind::Operation, read(ask.context, "", What::Operation(id)))
             }
-            Asked::Watch(ask) => (RequestKind::Watch, watch(*ask)),
-            Asked::Once(ask) => {
+            RequestCmd::Watch(ask) => (RequestKind::Watch, watch(*ask)),
+            RequestCmd::Once(ask) => {
                 let OnceRequest { id, write } = *ask;
                 let (kind, write) = Self::parse(write?.cmd?)?;
                 (kind, write.and_then(|write| once(id.unwrap_or_default(), write)))
             }
-            Asked::Empty(_) | unsupported_command!() => return None,
+            RequestCmd::Empty(_) | unsupported_command!() => return None,
             asked => return Some(transactional::parse(asked)),
         })
     }

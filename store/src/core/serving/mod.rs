@@ -42,7 +42,7 @@ use quorate_consensus::time::Instant;
 use quorate_proto::limits::MAX_READ_BYTES;
 use quorate_proto::{KeyRange, RegionId, StoreId, Term, Tso};
 use quorate_wire::kvrpcpb::{Context, KvPair, ScanRequest};
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 pub use self::answers::to_wire;
 use self::follower::FollowerRead;
@@ -126,7 +126,7 @@ pub enum RequestOutput {
     /// Pairs that were found.
     Pairs(Vec<KvPair>),
     /// Any other output, already in wire form.
-    Wire(Box<Response>),
+    Wire(Box<ResponseCmd>),
 }
 
 /// The reason why a request failed.

@@ -11,8 +11,8 @@ use quorate_proto::access::Permissions;
 use quorate_proto::limits::MAX_READ_BYTES;
 use quorate_proto::{KeyRange, memcomparable};
 use quorate_wire::kvrpcpb::KvPair;
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::keyspace::API_V2;
 use super::kinds::What;
@@ -25,12 +25,12 @@ const KEYSPACE_BYTES: usize = 4;
 
 /// Limits an open scan to the readable range that it starts in. Returns all readable ranges of the
 /// original scan, for [`ReadRequest::extend_to`], or an empty vector for any other request.
-pub(super) fn confine(asked: &mut Asked, may: &Permissions) -> Vec<KeyRange> {
+pub(super) fn confine(asked: &mut RequestCmd, may: &Permissions) -> Vec<KeyRange> {
     let (api_version, start, end) = match asked {
-        Asked::RawScan(ask) if !ask.reverse => {
+        RequestCmd::RawScan(ask) if !ask.reverse => {
             (ask.context.map(|it| it.api_version), &ask.start_key, &mut ask.end_key)
         }
-        Asked::Scan(ask) if !ask.reverse => {
+        RequestCmd::Scan(ask) if !ask.reverse => {
             (ask.context.as_ref().map(|it| it.api_version), &ask.start_key, &mut ask.end_key)
         }
         _ => return Vec::new(),
@@ -120,7 +120,7 @@ fn rows_of(output: &mut RequestOutput) -> Option<&mut Vec<KvPair>> {
     match output {
         RequestOutput::Pairs(pairs) => Some(pairs),
         RequestOutput::Wire(response) => match &mut **response {
-            Response::Scan(scanned) if scanned.error.is_none() => Some(&mut scanned.pairs),
+            ResponseCmd::Scan(scanned) if scanned.error.is_none() => Some(&mut scanned.pairs),
             _ => None,
         },
         RequestOutput::Done | RequestOutput::Value(_) => None,

@@ -11,7 +11,7 @@ use prost::Message;
 use quorate_proto::RegionId;
 use quorate_proto::limits::{MAX_ANSWER_BYTES, MAX_BATCH_ITEMS};
 use quorate_wire::kvrpcpb::Context;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::kinds::What;
 use super::{ReadRequest, RequestKind, RequestOutput, RequestResult, keyspace, to_wire};
@@ -161,7 +161,7 @@ impl PagedRead {
     fn pages(
         &self,
         visit: &mut dyn FnMut(ResponsePage) -> Result<(), RegionError>,
-    ) -> Result<Option<Response>, ReadError> {
+    ) -> Result<Option<ResponseCmd>, ReadError> {
         let kind = self.raw_kind();
         let sink: PageSink<'_> = &mut |mut page: RequestOutput| {
             if self.decodes_keys {
@@ -198,21 +198,21 @@ impl PagedRead {
 
 /// A response with some of the rows.
 struct ResponsePage {
-    response: Response,
+    response: ResponseCmd,
     field: u32,
     rows: usize,
     bytes: usize,
 }
 
 impl ResponsePage {
-    fn new(response: Response) -> Self {
+    fn new(response: ResponseCmd) -> Self {
         let (field, rows, bytes) = match &response {
-            Response::Scan(it) => (2, it.pairs.len(), it.encoded_len()),
-            Response::BatchGet(it) => (7, it.pairs.len(), it.encoded_len()),
-            Response::ScanLock(it) => (9, it.locks.len(), it.encoded_len()),
-            Response::RawBatchGet(it) => (14, it.pairs.len(), it.encoded_len()),
-            Response::RawScan(it) => (19, it.kvs.len(), it.encoded_len()),
-            Response::RawBatchScan(it) => (21, it.kvs.len(), it.encoded_len()),
+            ResponseCmd::Scan(it) => (2, it.pairs.len(), it.encoded_len()),
+            ResponseCmd::BatchGet(it) => (7, it.pairs.len(), it.encoded_len()),
+            ResponseCmd::ScanLock(it) => (9, it.locks.len(), it.encoded_len()),
+            ResponseCmd::RawBatchGet(it) => (14, it.pairs.len(), it.encoded_len()),
+            ResponseCmd::RawScan(it) => (19, it.kvs.len(), it.encoded_len()),
+            ResponseCmd::RawBatchScan(it) => (21, it.kvs.len(), it.encoded_len()),
             other => panic!("{other:?} is not a page"),
         };
         Self { response, field, rows, bytes }

@@ -10,8 +10,8 @@ use quorate_proto::{KeyRange, memcomparable};
 use quorate_wire::errorpb;
 use quorate_wire::kvrpcpb::Context;
 use quorate_wire::route::RouteTag;
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::keyspace::API_V2;
 
@@ -33,7 +33,7 @@ pub(in crate::core) fn resolve(context: Context, decodes: bool) -> Context {
 /// Returns the number of the placement connection that was given rounded boundaries although
 /// `asked` is a raw API V1 request. Placement must be told, because some clients take routes only
 /// from there.
-pub fn misjudged_connection(asked: &Asked) -> Option<u32> {
+pub fn misjudged_connection(asked: &RequestCmd) -> Option<u32> {
     let context = raw_context(asked).filter(|context| context.api_version != API_V2)?;
     match RouteTag::detach(context.region_id).1? {
         RouteTag::Rounded { connection } => (connection != 0).then_some(connection),
@@ -42,44 +42,44 @@ pub fn misjudged_connection(asked: &Asked) -> Option<u32> {
 }
 
 /// Returns true for a raw API V2 request. Its response must pass through [`round_raw_error`].
-pub fn is_raw_v2(asked: &Asked) -> bool {
+pub fn is_raw_v2(asked: &RequestCmd) -> bool {
     raw_context(asked).is_some_and(|context| context.api_version == API_V2)
 }
 
 /// Returns the context of a raw request that TiKV's clients send.
-fn raw_context(asked: &Asked) -> Option<&Context> {
+fn raw_context(asked: &RequestCmd) -> Option<&Context> {
     match asked {
-        Asked::RawGet(ask) => ask.context.as_ref(),
-        Asked::RawBatchGet(ask) => ask.context.as_ref(),
-        Asked::RawPut(ask) => ask.context.as_ref(),
-        Asked::RawBatchPut(ask) => ask.context.as_ref(),
-        Asked::RawDelete(ask) => ask.context.as_ref(),
-        Asked::RawBatchDelete(ask) => ask.context.as_ref(),
-        Asked::RawDeleteRange(ask) => ask.context.as_ref(),
-        Asked::RawScan(ask) => ask.context.as_ref(),
-        Asked::RawBatchScan(ask) => ask.context.as_ref(),
-        Asked::RawCas(ask) => ask.context.as_ref(),
-        Asked::RawGetKeyTtl(ask) => ask.context.as_ref(),
-        Asked::RawChecksum(ask) => ask.context.as_ref(),
+        RequestCmd::RawGet(ask) => ask.context.as_ref(),
+        RequestCmd::RawBatchGet(ask) => ask.context.as_ref(),
+        RequestCmd::RawPut(ask) => ask.context.as_ref(),
+        RequestCmd::RawBatchPut(ask) => ask.context.as_ref(),
+        RequestCmd::RawDelete(ask) => ask.context.as_ref(),
+        RequestCmd::RawBatchDelete(ask) => ask.context.as_ref(),
+        RequestCmd::RawDeleteRange(ask) => ask.context.as_ref(),
+        RequestCmd::RawScan(ask) => ask.context.as_ref(),
+        RequestCmd::RawBatchScan(ask) => ask.context.as_ref(),
+        RequestCmd::RawCas(ask) => ask.context.as_ref(),
+        RequestCmd::RawGetKeyTtl(ask) => ask.context.as_ref(),
+        RequestCmd::RawChecksum(ask) => ask.context.as_ref(),
         _ => None,
     }
 }
 
 /// Converts the region error in the response to a raw API V2 request to the client's form.
-pub fn round_raw_error(response: &mut Response) {
+pub fn round_raw_error(response: &mut ResponseCmd) {
     let error = match response {
-        Response::RawGet(it) => &mut it.region_error,
-        Response::RawBatchGet(it) => &mut it.region_error,
-        Response::RawPut(it) => &mut it.region_error,
-        Response::RawBatchPut(it) => &mut it.region_error,
-        Response::RawDelete(it) => &mut it.region_error,
-        Response::RawBatchDelete(it) => &mut it.region_error,
-        Response::RawDeleteRange(it) => &mut it.region_error,
-        Response::RawScan(it) => &mut it.region_error,
-        Response::RawBatchScan(it) => &mut it.region_error,
-        Response::RawCas(it) => &mut it.region_error,
-        Response::RawGetKeyTtl(it) => &mut it.region_error,
-        Response::RawChecksum(it) => &mut it.region_error,
+        ResponseCmd::RawGet(it) => &mut it.region_error,
+        ResponseCmd::RawBatchGet(it) => &mut it.region_error,
+        ResponseCmd::RawPut(it) => &mut it.region_error,
+        ResponseCmd::RawBatchPut(it) => &mut it.region_error,
+        ResponseCmd::RawDelete(it) => &mut it.region_error,
+        ResponseCmd::RawBatchDelete(it) => &mut it.region_error,
+        ResponseCmd::RawDeleteRange(it) => &mut it.region_error,
+        ResponseCmd::RawScan(it) => &mut it.region_error,
+        ResponseCmd::RawBatchScan(it) => &mut it.region_error,
+        ResponseCmd::RawCas(it) => &mut it.region_error,
+        ResponseCmd::RawGetKeyTtl(it) => &mut it.region_error,
+        ResponseCmd::RawChecksum(it) => &mut it.region_error,
         _ => return,
     };
     *error = error.take().map(rounded);

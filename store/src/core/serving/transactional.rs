@@ -8,8 +8,8 @@ use quorate_proto::limits::{MAX_READ_BYTES, check_bound};
 use quorate_proto::{KeyRange, Tso};
 use quorate_wire::errorpb;
 use quorate_wire::kvrpcpb::{IsolationLevel, KeyError, KvPair, TxnContext};
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::follower::FollowerRead;
 use super::kinds::What;
@@ -31,30 +31,30 @@ const PATIENCE: Duration = Duration::from_secs(1);
 ///
 /// # Panics
 /// Panics if the request is not transactional.
-pub(super) fn parse(asked: Asked) -> (RequestKind, Result<ClientRequest, RequestFailure>) {
+pub(super) fn parse(asked: RequestCmd) -> (RequestKind, Result<ClientRequest, RequestFailure>) {
     match asked {
-        Asked::Get(ask) => {
+        RequestCmd::Get(ask) => {
             let context = ask.context.unwrap_or_default();
             let at = read_at(&context, ask.version).with_commit_ts(ask.need_commit_ts);
             (RequestKind::TxnGet, read(&context, TxnRead::Get(at, ask.key)))
         }
-        Asked::BatchGet(ask) => {
+        RequestCmd::BatchGet(ask) => {
             let context = ask.context.unwrap_or_default();
             let at = read_at(&context, ask.version).with_commit_ts(ask.need_commit_ts);
             (RequestKind::TxnBatchGet, read(&context, TxnRead::BatchGet(at, ask.keys)))
         }
-        Asked::Scan(mut ask) => {
+        RequestCmd::Scan(mut ask) => {
             let context = ask.context.take().unwrap_or_default();
             let at = read_at(&context, ask.version);
             (RequestKind::TxnScan, read(&context, TxnRead::Scan(at, ask)))
         }
-        Asked::Prewrite(ask) => {
+        RequestCmd::Prewrite(ask) => {
             // Clone the context, because `prewrite_of` reads its retry flag.
             let context = ask.context.clone();
 
             (RequestKind::Prewrite, write(context, prewrite_of(*ask).map(TxnCommand::Prewrite)))
         }
-        Asked::Commit(ask) => {
+        RequestCmd::Commit(ask) => {
             let ask = *ask;
             let commit = keys_of(ask.start_version, &ask.keys).map(|start_ts| {
                 let commit_ts = Tso(ask.commit_version);
@@ -62,13 +62,13 @@ pub(super) fn parse(asked: Asked) -> (RequestKind, Result<ClientRequest, Request
             });
             (RequestKind::Commit, write(ask.context, commit))
         }
-        Asked::BatchRollback(ask) => {
+        RequestCmd::BatchRollback(ask) => {
             let ask = *ask;
             let rollback = keys_of(ask.start_version, &ask.keys)
                 .map(|start_ts| TxnCommand::BatchRollback { start_ts, keys: ask.keys });
             (RequestKind::BatchRollback, write(ask.context, rollback))
         }
-        Asked::Cleanup(ask) => {
+        RequestCmd::Cleanup(ask) => {
             let ask = *ask;
             let key = std::slice::from_ref(&ask.key);
             let cleanup = keys_of(ask.start_version, key).map(|start_ts| {
@@ -77,7 +77,7 @@ pub(super) fn parse(asked: Asked) -> (RequestKind, Result<ClientRequest, Request
             });
             (RequestKind::Cleanup, write(ask.context, cleanup))
         }
-        Asked::TxnHeartBeat(ask) => {
+        RequestCmd::TxnHeartBeat(ask) => {
             let ask = *ask;
             let key = std::slice::from_ref(&ask.primary_lock);
             let heart_beat = keys_of(ask.start_version, key).and_then(|start_ts| {
@@ -86,20 +86,20 @@ pub(super) fn parse(asked: Asked) -> (RequestKind, Result<ClientRequest, Request
             });
             (RequestKind::HeartBeat, write(ask.context, heart_beat))
         }
-        Asked::CheckTxnStatus(mut ask) => {
+        RequestCmd::CheckTxnStatus(mut ask) => {
             let context = ask.context.take();
             (
                 RequestKind::CheckTxnStatus,
                 patient(context, status_of(*ask).map(TxnCommand::CheckStatus), PATIENCE / 2),
             )
         }
-        Asked::CheckSecondaryLocks(ask) => {
+        RequestCmd::CheckSecondaryLocks(ask) => {
             let ask = *ask;
             let check = keys_of(ask.start_version, &ask.keys)
                 .map(|start_ts| TxnCommand::CheckSecondaries { start_ts, keys: ask.keys });
             (RequestKind::CheckSecondaryLocks, write(ask.context, check))
         }
-        Asked::ScanLock(ask) => {
+        RequestCmd::ScanLock(ask) => {
             let scan = range_of(&ask.start_key, &ask.end_key).map(|range| TxnCommand::ScanLocks {
                 max_ts: Tso(ask.max_version),
                 range,
@@ -108,13 +108,13 @@ pub(super) fn parse(asked: Asked) -> (RequestKind, Result<ClientRequest, Request
             });
             (RequestKind::ScanLock, write(ask.context, scan))
         }
-        Asked::ResolveLock(mut ask) => {
+        RequestCmd::ResolveLock(mut ask) => {
             let context = ask.context.take();
             let resolve =
                 outcomes_of(&ask).map(|outcomes| TxnCommand::Resolve(outcomes, locked(&ask.keys)));
             (RequestKind::ResolveLock, write(context, resolve))
         }
-        Asked::PessimisticLock(mut ask) => {
+        RequestCmd::PessimisticLock(mut ask) => {
             let (context, wait_ms) = (ask.context.take(), ask.wait_timeout);
             let lock = pessimistic_lock_of(*ask).map(TxnCommand::Lock);
             let patience = match u64::try_from(wait_ms) {
@@ -124,7 +124,7 @@ pub(super) fn parse(asked: Asked) -> (RequestKind, Result<ClientRequest, Request
             };
             (RequestKind::PessimisticLock, patient(context, lock, patience))
         }
-        Asked::PessimisticRollback(ask) => {
+        RequestCmd::PessimisticRollback(ask) => {
             let ask = *ask;
             let unlock = keys_of(ask.start_version, &ask.keys).map(|start_ts| TxnCommand::Unlock {
                 start_ts,
@@ -133,31 +133,31 @@ pub(super) fn parse(asked: Asked) -> (RequestKind, Result<ClientRequest, Request
             });
             (RequestKind::PessimisticRollback, write(ask.context, unlock))
         }
-        Asked::DeleteRange(ask) => {
+        RequestCmd::DeleteRange(ask) => {
             let range = match ask.notify_only {
                 true => Err(MvccError::Invalid("DeleteRange with notify_only is not supported")),
                 false => range_of(&ask.start_key, &ask.end_key),
             };
             (RequestKind::KvDeleteRange, write(ask.context, range.map(TxnCommand::DeleteRange)))
         }
-        Asked::RawGet(_)
-        | Asked::RawCas(_)
-        | Asked::RawGetKeyTtl(_)
-        | Asked::RawChecksum(_)
-        | Asked::Increment(_)
-        | Asked::Operation(_)
-        | Asked::Watch(_)
-        | Asked::Once(_)
-        | Asked::RawBatchGet(_)
-        | Asked::RawPut(_)
-        | Asked::RawBatchPut(_)
-        | Asked::RawDelete(_)
-        | Asked::RawBatchDelete(_)
-        | Asked::RawScan(_)
-        | Asked::RawDeleteRange(_)
-        | Asked::RawBatchScan(_)
+        RequestCmd::RawGet(_)
+        | RequestCmd::RawCas(_)
+        | RequestCmd::RawGetKeyTtl(_)
+        | RequestCmd::RawChecksum(_)
+        | RequestCmd::Increment(_)
+        | RequestCmd::Operation(_)
+        | RequestCmd::Watch(_)
+        | RequestCmd::Once(_)
+        | RequestCmd::RawBatchGet(_)
+        | RequestCmd::RawPut(_)
+        | RequestCmd::RawBatchPut(_)
+        | RequestCmd::RawDelete(_)
+        | RequestCmd::RawBatchDelete(_)
+        | RequestCmd::RawScan(_)
+        | RequestCmd::RawDeleteRange(_)
+        | RequestCmd::RawBatchScan(_)
         | unsupported_command!()
-        | Asked::Empty(_) => panic!("{asked:?} is not transactional"),
+        | RequestCmd::Empty(_) => panic!("{asked:?} is not transactional"),
     }
 }
 
@@ -219,7 +219,7 @@ pub(super) fn refusal(
     kind: RequestKind,
     region_error: Option<Box<errorpb::Error>>,
     words: String,
-) -> Response {
+) -> ResponseCmd {
     let region_error = region_error.map(route::rounded);
     let abort = || KeyError { abort: words.clone(), ..KeyError::default() };
     let error = (!words.is_empty()).then(abort);
@@ -237,42 +237,42 @@ pub(super) fn refusal(
         }};
     }
     match kind {
-        RequestKind::TxnGet => Response::Get(answer!(GetResponse error: error.map(Box::new))),
+        RequestKind::TxnGet => ResponseCmd::Get(answer!(GetResponse error: error.map(Box::new))),
         RequestKind::TxnBatchGet => {
-            Response::BatchGet(answer!(BatchGetResponse pairs: pairs.collect(), error: error))
+            ResponseCmd::BatchGet(answer!(BatchGetResponse pairs: pairs.collect(), error: error))
         }
         RequestKind::TxnScan => {
-            Response::Scan(answer!(ScanResponse pairs: pairs.collect(), error: error))
+            ResponseCmd::Scan(answer!(ScanResponse pairs: pairs.collect(), error: error))
         }
         RequestKind::Prewrite => {
-            Response::Prewrite(answer!(PrewriteResponse errors: error.into_iter().collect()))
+            ResponseCmd::Prewrite(answer!(PrewriteResponse errors: error.into_iter().collect()))
         }
-        RequestKind::Commit => Response::Commit(answer!(CommitResponse error: error)),
+        RequestKind::Commit => ResponseCmd::Commit(answer!(CommitResponse error: error)),
         RequestKind::BatchRollback => {
-            Response::BatchRollback(answer!(BatchRollbackResponse error: error))
+            ResponseCmd::BatchRollback(answer!(BatchRollbackResponse error: error))
         }
-        RequestKind::Cleanup => Response::Cleanup(answer!(CleanupResponse error: error)),
+        RequestKind::Cleanup => ResponseCmd::Cleanup(answer!(CleanupResponse error: error)),
         RequestKind::HeartBeat => {
-            Response::TxnHeartBeat(answer!(TxnHeartBeatResponse error: error))
+            ResponseCmd::TxnHeartBeat(answer!(TxnHeartBeatResponse error: error))
         }
         RequestKind::CheckTxnStatus => {
-            Response::CheckTxnStatus(answer!(CheckTxnStatusResponse error: error))
+            ResponseCmd::CheckTxnStatus(answer!(CheckTxnStatusResponse error: error))
         }
         RequestKind::CheckSecondaryLocks => {
-            Response::CheckSecondaryLocks(answer!(CheckSecondaryLocksResponse error: error))
+            ResponseCmd::CheckSecondaryLocks(answer!(CheckSecondaryLocksResponse error: error))
         }
-        RequestKind::ScanLock => Response::ScanLock(answer!(ScanLockResponse error: error)),
+        RequestKind::ScanLock => ResponseCmd::ScanLock(answer!(ScanLockResponse error: error)),
         RequestKind::ResolveLock => {
-            Response::ResolveLock(answer!(ResolveLockResponse error: error))
+            ResponseCmd::ResolveLock(answer!(ResolveLockResponse error: error))
         }
-        RequestKind::PessimisticLock => Response::PessimisticLock(
+        RequestKind::PessimisticLock => ResponseCmd::PessimisticLock(
             answer!(PessimisticLockResponse errors: error.into_iter().collect()),
         ),
-        RequestKind::PessimisticRollback => Response::PessimisticRollback(
+        RequestKind::PessimisticRollback => ResponseCmd::PessimisticRollback(
             answer!(PessimisticRollbackResponse errors: error.into_iter().collect()),
         ),
         RequestKind::KvDeleteRange => {
-            Response::DeleteRange(answer!(DeleteRangeResponse error: words))
+            ResponseCmd::DeleteRange(answer!(DeleteRangeResponse error: words))
         }
         RequestKind::Get
         | RequestKind::CompareAndSwap

@@ -7,7 +7,7 @@
 
 use quorate_proto::Tso;
 use quorate_wire::kvrpcpb::{KeyError, LockInfo};
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::TxnCommand;
 use crate::core::txn::{
@@ -52,7 +52,7 @@ pub(super) fn check_status(
 /// Returns the lock in the response if it is the expired primary lock of an async commit.
 pub(super) fn abandoned<'a>(
     ask: &TxnCommand,
-    answer: &'a Response,
+    answer: &'a ResponseCmd,
     mut now_ms: u64,
 ) -> Option<&'a LockInfo> {
     if let TxnCommand::CheckStatus(ask) = ask {
@@ -61,8 +61,8 @@ pub(super) fn abandoned<'a>(
         now_ms = now_ms.max(ask.current_ts.physical_ms());
     }
     let lock = match answer {
-        Response::CheckTxnStatus(status) => status.lock_info.as_ref()?,
-        Response::Cleanup(cleaned) => match &cleaned.error {
+        ResponseCmd::CheckTxnStatus(status) => status.lock_info.as_ref()?,
+        ResponseCmd::Cleanup(cleaned) => match &cleaned.error {
             Some(KeyError { locked: Some(lock), .. }) => lock,
             Some(_) | None => return None,
         },

@@ -11,7 +11,7 @@ use quorate_wire::kvrpcpb::{
     BatchRollbackResponse, CleanupResponse, DeleteRangeResponse, PessimisticRollbackResponse,
     ResolveLockResponse, ScanLockResponse,
 };
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::abandoned;
 use super::chores::{self, RunningChore};
@@ -121,11 +121,11 @@ fn is_within(key: &Key, ranges: &[KeyRange]) -> bool {
 #[derive(Debug)]
 pub(super) enum Evaluated {
     /// Replicate the batch, unless it is empty, then respond.
-    Done(WriteBatch, Response),
+    Done(WriteBatch, ResponseCmd),
     /// Delete this range, then respond.
-    Delete(KeyRange, Response),
+    Delete(KeyRange, ResponseCmd),
     /// Raise the region's safe point, then respond.
-    Raise(Tso, Response),
+    Raise(Tso, ResponseCmd),
     /// A 1PC or async-commit prewrite needs a timestamp.
     Undated(Undated),
     /// Another transaction holds a lock that the command needs.
@@ -231,13 +231,13 @@ impl TxnCommand {
 
     /// Takes the response for the current page. Returns true if it succeeded and more pages may
     /// follow.
-    pub(super) fn turn_over(&mut self, answer: &Response) -> bool {
+    pub(super) fn turn_over(&mut self, answer: &ResponseCmd) -> bool {
         let (locked, is_done) = match (self, answer) {
             (TxnCommand::Chore(doing), _) => return doing.turn_over(),
-            (TxnCommand::Resolve(_, locked), Response::ResolveLock(answer)) => {
+            (TxnCommand::Resolve(_, locked), ResponseCmd::ResolveLock(answer)) => {
                 (locked, answer.error.is_none())
             }
-            (TxnCommand::Unlock { locked, .. }, Response::PessimisticRollback(answer)) => {
+            (TxnCommand::Unlock { locked, .. }, ResponseCmd::PessimisticRollback(answer)) => {
                 (locked, answer.errors.is_empty())
             }
             _ => return false,
@@ -264,10 +264,10 @@ impl TxnCommand {
                     Ok(Evaluated::Done(writes, response))
                 }
                 Ok(PrewriteStep::NeedsTimestamp(undated)) => Ok(Evaluated::Undated(undated)),
-                Err(failure) => done(Err(failure), prewritten, Response::Prewrite),
+                Err(failure) => done(Err(failure), prewritten, ResponseCmd::Prewrite),
             },
             TxnCommand::Commit { start_ts, keys, commit_ts } => {
-                done(txn::commit(view, *start_ts, keys, *commit_ts), committed, Response::Commit)
+                done(txn::commit(view, *start_ts, keys, *commit_ts), committed, ResponseCmd::Commit)
             }
             TxnCommand::BatchRollback { start_ts, keys } => {
                 let answer = |it: Result<(), MvccError>| {
@@ -275,31 +275,31 @@ impl TxnCommand {
                     BatchRollbackResponse { error, ..Default::default() }
                 };
                 let effect = txn::batch_rollback(view, *start_ts, keys);
-                done(effect, answer, Response::BatchRollback)
+                done(effect, answer, ResponseCmd::BatchRollback)
             }
             TxnCommand::Cleanup { start_ts, key, current_ts } => {
-                done(txn::cleanup(view, *start_ts, key, *current_ts), cleaned, Response::Cleanup)
+                done(txn::cleanup(view, *start_ts, key, *current_ts), cleaned, ResponseCmd::Cleanup)
             }
             TxnCommand::HeartBeat { start_ts, primary, ttl_ms } => {
                 let effect = txn::heart_beat(view, *start_ts, primary, *ttl_ms);
-                done(effect, heart_beaten, Response::TxnHeartBeat)
+                done(effect, heart_beaten, ResponseCmd::TxnHeartBeat)
             }
             TxnCommand::CheckStatus(ask) => {
                 let Some(effect) = abandoned::check_status(view, ask, may_wait) else {
                     return Ok(Evaluated::Awaits(ask.primary.clone()));
                 };
-                done(effect, checked_txn_status, Response::CheckTxnStatus)
+                done(effect, checked_txn_status, ResponseCmd::CheckTxnStatus)
             }
             TxnCommand::CheckSecondaries { start_ts, keys } => {
                 let effect = txn::check_secondary_locks(view, *start_ts, keys);
-                done(effect, checked_secondary_locks, Response::CheckSecondaryLocks)
+                done(effect, checked_secondary_locks, ResponseCmd::CheckSecondaryLocks)
             }
             TxnCommand::ScanLocks { max_ts, range, limit, max_bytes } => {
                 let Some(locks) = txn::collect_locks(view, *max_ts, range, *limit, *max_bytes)?
                 else {
                     return Ok(Evaluated::TooLarge(*max_bytes));
                 };
-                let response = Response::ScanLock(Box::new(scanned_locks(locks)));
+                let response = ResponseCmd::ScanLock(Box::new(scanned_locks(locks)));
                 Ok(Evaluated::Done(WriteBatch::new(), response))
             }
             TxnCommand::Resolve(outcomes, locked) => {
@@ -308,7 +308,7 @@ impl TxnCommand {
                     ResolveLockResponse { error, ..Default::default() }
                 };
                 let effect = txn::resolve_locks(view, outcomes, &locked.released());
-                done(effect, answer, Response::ResolveLock)
+                done(effect, answer, ResponseCmd::ResolveLock)
             }
             TxnCommand::Lock(ask) => {
                 let effect = txn::pessimistic_lock(view, ask);
@@ -318,7 +318,7 @@ impl TxnCommand {
                     let (waiter, holder) = (ask.start_ts, lock.start_ts);
                     return Ok(Evaluated::Locked(Wait { waiter, holder, key: key.clone() }));
                 }
-                done(effect, |it| pessimistic_locked(ask, it), Response::PessimisticLock)
+                done(effect, |it| pessimistic_locked(ask, it), ResponseCmd::PessimisticLock)
             }
             TxnCommand::Unlock { start_ts, for_update_ts, locked } => {
                 let answer = |it: Result<(), MvccError>| {
@@ -327,7 +327,7 @@ impl TxnCommand {
                 };
                 let (keys, up_to) = (locked.released(), *for_update_ts);
                 let effect = txn::pessimistic_rollback(view, *start_ts, &keys, up_to);
-                done(effect, answer, Response::PessimisticRollback)
+                done(effect, answer, ResponseCmd::PessimisticRollback)
             }
             TxnCommand::DeleteRange(range) if txn::is_empty(view.reader, range)? => {
                 Ok(Evaluated::Done(WriteBatch::new(), self.nothing()))
@@ -338,29 +338,31 @@ impl TxnCommand {
     }
 
     /// Returns the deadlock response to a pessimistic lock request; `way` is the rest of the cycle.
-    pub(super) fn deadlock(&self, wait: Wait, way: Vec<Wait>) -> Response {
+    pub(super) fn deadlock(&self, wait: Wait, way: Vec<Wait>) -> ResponseCmd {
         let TxnCommand::Lock(ask) = self else { panic!("{self:?} does not wait for locks") };
         let Wait { waiter, holder, key } = wait;
         let error = MvccError::Deadlock { start_ts: waiter, lock_ts: holder, key, way };
-        Response::PessimisticLock(Box::new(pessimistic_locked(ask, Err(error))))
+        ResponseCmd::PessimisticLock(Box::new(pessimistic_locked(ask, Err(error))))
     }
 
     /// Returns the success response for a command with nothing left to do.
-    pub(super) fn nothing(&self) -> Response {
+    pub(super) fn nothing(&self) -> ResponseCmd {
         match self {
-            TxnCommand::Prewrite(_) => Response::Prewrite(Box::default()),
-            TxnCommand::Commit { .. } => Response::Commit(Box::default()),
-            TxnCommand::BatchRollback { .. } => Response::BatchRollback(Box::default()),
-            TxnCommand::Cleanup { .. } => Response::Cleanup(Box::<CleanupResponse>::default()),
-            TxnCommand::HeartBeat { .. } => Response::TxnHeartBeat(Box::default()),
-            TxnCommand::CheckStatus(_) => Response::CheckTxnStatus(Box::default()),
-            TxnCommand::CheckSecondaries { .. } => Response::CheckSecondaryLocks(Box::default()),
-            TxnCommand::ScanLocks { .. } => Response::ScanLock(Box::<ScanLockResponse>::default()),
-            TxnCommand::Resolve(..) => Response::ResolveLock(Box::default()),
-            TxnCommand::Lock(_) => Response::PessimisticLock(Box::default()),
-            TxnCommand::Unlock { .. } => Response::PessimisticRollback(Box::default()),
+            TxnCommand::Prewrite(_) => ResponseCmd::Prewrite(Box::default()),
+            TxnCommand::Commit { .. } => ResponseCmd::Commit(Box::default()),
+            TxnCommand::BatchRollback { .. } => ResponseCmd::BatchRollback(Box::default()),
+            TxnCommand::Cleanup { .. } => ResponseCmd::Cleanup(Box::<CleanupResponse>::default()),
+            TxnCommand::HeartBeat { .. } => ResponseCmd::TxnHeartBeat(Box::default()),
+            TxnCommand::CheckStatus(_) => ResponseCmd::CheckTxnStatus(Box::default()),
+            TxnCommand::CheckSecondaries { .. } => ResponseCmd::CheckSecondaryLocks(Box::default()),
+            TxnCommand::ScanLocks { .. } => {
+                ResponseCmd::ScanLock(Box::<ScanLockResponse>::default())
+            }
+            TxnCommand::Resolve(..) => ResponseCmd::ResolveLock(Box::default()),
+            TxnCommand::Lock(_) => ResponseCmd::PessimisticLock(Box::default()),
+            TxnCommand::Unlock { .. } => ResponseCmd::PessimisticRollback(Box::default()),
             TxnCommand::DeleteRange(_) => {
-                Response::DeleteRange(Box::<DeleteRangeResponse>::default())
+                ResponseCmd::DeleteRange(Box::<DeleteRangeResponse>::default())
             }
             TxnCommand::Chore(_) => chores::nothing(),
         }
@@ -368,15 +370,15 @@ impl TxnCommand {
 }
 
 /// Returns the writes and the response of a completed prewrite.
-pub(super) fn dated(effect: TxnEffect<txn::Prewritten>) -> (WriteBatch, Response) {
+pub(super) fn dated(effect: TxnEffect<txn::Prewritten>) -> (WriteBatch, ResponseCmd) {
     let TxnEffect { writes, answer } = effect;
-    (writes, Response::Prewrite(Box::new(prewritten(Ok(answer)))))
+    (writes, ResponseCmd::Prewrite(Box::new(prewritten(Ok(answer)))))
 }
 
 fn done<A, R>(
     effect: Result<TxnEffect<A>, TxnFailure>,
     answer: impl FnOnce(Result<A, MvccError>) -> R,
-    wrap: impl FnOnce(Box<R>) -> Response,
+    wrap: impl FnOnce(Box<R>) -> ResponseCmd,
 ) -> Result<Evaluated, EngineError> {
     let (writes, result) = match effect {
         Ok(TxnEffect { writes, answer }) => (writes, Ok(answer)),

@@ -10,7 +10,7 @@
 use quorate_consensus::engine::{EngineError, WriteBatch};
 use quorate_proto::{KeyRange, Tso};
 use quorate_wire::kvrpcpb::LockInfo;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::ask::Evaluated;
 use super::lock_pages::scan_locks;
@@ -69,7 +69,7 @@ impl RunningChore {
             Chore::Open => Ok(Evaluated::Done(WriteBatch::new(), nothing())),
             Chore::Settle(up_to) => {
                 let locks = scan_locks(view, up_to, &self.range, LOCK_BATCH)?;
-                let response = Response::ScanLock(Box::new(scanned_locks(locks)));
+                let response = ResponseCmd::ScanLock(Box::new(scanned_locks(locks)));
                 Ok(match view.safe_point < up_to {
                     true => Evaluated::Raise(up_to, response),
                     false => Evaluated::Done(WriteBatch::new(), response),
@@ -104,15 +104,15 @@ impl RunningChore {
     }
 }
 
-pub(super) fn nothing() -> Response {
-    Response::ScanLock(Box::default())
+pub(super) fn nothing() -> ResponseCmd {
+    ResponseCmd::ScanLock(Box::default())
 }
 
 /// Returns the locks that an internal task found, or `None` if it failed.
 pub(in crate::core) fn found(answer: RequestResult) -> Option<Vec<LockInfo>> {
     match answer {
         Ok(RequestOutput::Wire(response)) => match *response {
-            Response::ScanLock(found) => Some(found.locks),
+            ResponseCmd::ScanLock(found) => Some(found.locks),
             other => panic!("unexpected maintenance result {other:?}"),
         },
         Ok(other) => panic!("unexpected maintenance result {other:?}"),

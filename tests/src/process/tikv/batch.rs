@@ -176,7 +176,8 @@ impl Batches {
             for (id, response) in message.request_ids.into_iter().zip(message.responses) {
                 let answer = response.cmd.unwrap_or_else(|| panic!("empty response to {id}"));
                 let asked = self.sent.remove(&id);
-                let asked = asked.unwrap_or_else(|| panic!("duplicate response to {id}: {answer:?}"));
+                let asked =
+                    asked.unwrap_or_else(|| panic!("duplicate response to {id}: {answer:?}"));
                 assert_eq!(asked, answer.kind(), "the response to {id}");
                 found.insert(id, answer);
             }

@@ -96,7 +96,9 @@ impl Checks {
             let now = number(disk, *group, HARD_STATE)?;
             // In a newer term, another leader may have replaced it.
             let keeps = now > term || (now == term && (last == 0 || has(disk, *group, last)));
-            (!keeps).then(|| format!("{node} lost acknowledged state of {group}: {last} in term {term}"))
+            (!keeps).then(|| {
+                format!("{node} lost acknowledged state of {group}: {last} in term {term}")
+            })
         });
         let states = keys::region_states(disk).unwrap_or_default();
         let mut removed = self.told.removed.range(all);

@@ -159,7 +159,9 @@ impl Checks {
             let voters: Vec<NodeId> = voters.map(|member| member.node).collect();
             let lost = voters.iter().filter(|node| self.lives.lost.contains(node)).count();
             if lost * 2 >= voters.len().max(1) {
-                self.fail(|| format!("{what}: {lost} of the voters {voters:?} are permanently lost"));
+                self.fail(|| {
+                    format!("{what}: {lost} of the voters {voters:?} are permanently lost")
+                });
             }
         }
     }

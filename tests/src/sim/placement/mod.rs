@@ -202,9 +202,9 @@ impl MemberRole {
                 }
                 DriverEffect::End(ending) => {
                     if !host.cx.checks.lives.is_retired(node) {
-                        host.cx
-                            .checks
-                            .fail(|| format!("{node} is still a member, but was ordered to exit: {ending:?}"));
+                        host.cx.checks.fail(|| {
+                            format!("{node} is still a member, but was ordered to exit: {ending:?}")
+                        });
                     }
                     host.end();
                 }

@@ -78,7 +78,8 @@ impl MemberRole {
         let members = &mut group.members;
         if certainty.is_none() {
             if !cx.checks.lives.is_retired(id) {
-                cx.checks.fail(|| format!("{id} is missing from its own configuration: {members:?}"));
+                cx.checks
+                    .fail(|| format!("{id} is missing from its own configuration: {members:?}"));
             }
             cx.ended.push(id);
         }

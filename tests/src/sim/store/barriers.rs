@@ -3,8 +3,8 @@
 use quorate_proto::StoreId;
 use quorate_store::core::serving::{RequestFailure, to_wire};
 use quorate_wire::kvrpcpb::{ScanRequest, ScanResponse};
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::StoreRole;
 use super::reading::PendingRead;
@@ -28,10 +28,10 @@ impl StoreRole {
         read.is_on_follower = true;
         let call = self.token(TokenWaiter::Read(read)).0;
         if host.cx.is(Mutant::FollowerWithoutBarrier) {
-            let cleared = Response::Scan(Box::<ScanResponse>::default());
+            let cleared = ResponseCmd::Scan(Box::<ScanResponse>::default());
             return self.barrier_answered(call, Some(&cleared), host);
         }
-        let body = Body::Asked { call, asked: Box::new(Asked::Scan(barrier)) };
+        let body = Body::Asked { call, asked: Box::new(RequestCmd::Scan(barrier)) };
         host.cx.send(host.node, leader.into(), LinkLane::Services, body);
         self.go_on_after(TIMEOUT, ServingJob::BarrierTimeout(call), host);
     }
@@ -40,12 +40,12 @@ impl StoreRole {
     pub(crate) fn barrier_answered(
         &mut self,
         call: u64,
-        response: Option<&Response>,
+        response: Option<&ResponseCmd>,
         host: &mut Host<'_>,
     ) {
         let Some(TokenWaiter::Read(mut read)) = self.waiting.remove(&call) else { return };
         let response = response.map(|response| match response {
-            Response::Scan(response) => &**response,
+            ResponseCmd::Scan(response) => &**response,
             other => panic!("unexpected response to a read barrier: {other:?}"),
         });
         match read.read.leader_answered(response) {

@@ -65,9 +65,7 @@ impl PendingRead {
             host.cx.checks.fail(|| format!("{node} served a read from {region}, which was merged"));
         }
         if self.looked_at.as_ref().is_none_or(|range| !range.contains(key)) {
-            host.cx
-                .checks
-                .fail(|| format!("{node} read {key:?} outside the range of {region}"));
+            host.cx.checks.fail(|| format!("{node} read {key:?} outside the range of {region}"));
         }
     }
 

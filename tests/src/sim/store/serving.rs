@@ -10,7 +10,7 @@ use quorate_proto::{NodeId, RegionId};
 use quorate_store::core::serving::{self, FirstStep, ReadStep, RequestKind};
 use quorate_store::core::{AdmittedRead, ReadError};
 use quorate_wire::kvrpcpb::{RawDeleteRequest, RawGetRequest, RawPutRequest, RawScanRequest};
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 
 use super::StoreRole;
 use super::reading::PendingRead;
@@ -117,7 +117,7 @@ impl StoreRole {
         &mut self,
         client: NodeId,
         call: u64,
-        asked: Asked,
+        asked: RequestCmd,
         plain: Option<StoreRequest>,
         host: &mut Host<'_>,
     ) {
@@ -263,7 +263,10 @@ impl StoreRole {
             serving::RequestFailure::Region(refused) => OpFailure::Region(refused),
             serving::RequestFailure::Undetermined(_) => OpFailure::Undetermined,
             serving::RequestFailure::Invalid(words) => {
-                return host.cx.checks.fail(|| format!("{node} rejected a request as invalid: {words}"));
+                return host
+                    .cx
+                    .checks
+                    .fail(|| format!("{node} rejected a request as invalid: {words}"));
             }
             serving::RequestFailure::Engine(EngineError::Damaged { .. }) => {
                 OpFailure::Region(quorate_store::core::RegionError::Busy("the data is damaged"))
@@ -313,19 +316,19 @@ impl StoreRole {
 }
 
 /// Converts a raw client's request to its wire form.
-fn wire(request: &StoreRequest) -> Asked {
+fn wire(request: &StoreRequest) -> RequestCmd {
     let context = Some(request.context);
     match request.operation.clone() {
         ClientOp::Get { key } => {
-            Asked::RawGet(RawGetRequest { context, key, ..RawGetRequest::default() })
+            RequestCmd::RawGet(RawGetRequest { context, key, ..RawGetRequest::default() })
         }
         ClientOp::Put { key, value } => {
-            Asked::RawPut(RawPutRequest { context, key, value, ..RawPutRequest::default() })
+            RequestCmd::RawPut(RawPutRequest { context, key, value, ..RawPutRequest::default() })
         }
         ClientOp::Delete { key } => {
-            Asked::RawDelete(RawDeleteRequest { context, key, ..RawDeleteRequest::default() })
+            RequestCmd::RawDelete(RawDeleteRequest { context, key, ..RawDeleteRequest::default() })
         }
-        ClientOp::Scan { start } => Asked::RawScan(RawScanRequest {
+        ClientOp::Scan { start } => RequestCmd::RawScan(RawScanRequest {
             context,
             start_key: start,
             limit: 1_000,

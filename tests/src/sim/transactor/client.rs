@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use quorate_store::core::txn::SHORT_VALUE_BYTES;
 use quorate_wire::kvrpcpb::{BatchGetRequest, GetRequest, KeyError, Mutation, Op, ScanRequest};
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::TransactorPost;
 use super::lists::list;
@@ -165,14 +165,14 @@ impl TransactorClient {
             let asked = self.routes.read(&self.world, key, |_, mut context| {
                 context.resolved_locks.clone_from(&passed);
                 let (key, version) = (key.clone(), work.start);
-                Asked::Get(Box::new(GetRequest {
+                RequestCmd::Get(Box::new(GetRequest {
                     context: Some(context),
                     key,
                     version,
                     need_commit_ts: false,
                 }))
             });
-            let Response::Get(answer) = asked.await? else { return Err(Open) };
+            let ResponseCmd::Get(answer) = asked.await? else { return Err(Open) };
             let Some(error) = answer.error else {
                 let value = (!answer.not_found).then(|| answer.value.to_vec());
                 work.steps.push(Step::Read {
@@ -205,14 +205,14 @@ impl TransactorClient {
                 let (context, version) = (Some(context), work.start);
                 if !scans {
                     let keys = keys.iter().filter(|key| route.has(key)).cloned().collect();
-                    return Asked::BatchGet(Box::new(BatchGetRequest {
+                    return RequestCmd::BatchGet(Box::new(BatchGetRequest {
                         context,
                         keys,
                         version,
                         need_commit_ts: false,
                     }));
                 }
-                Asked::Scan(Box::new(ScanRequest {
+                RequestCmd::Scan(Box::new(ScanRequest {
                     context,
                     start_key: from.clone().into(),
                     end_key: "l".into(),
@@ -222,8 +222,8 @@ impl TransactorClient {
                 }))
             });
             let (pairs, error) = match asked.await? {
-                Response::Scan(answer) => (answer.pairs, answer.error),
-                Response::BatchGet(answer) => (answer.pairs, answer.error),
+                ResponseCmd::Scan(answer) => (answer.pairs, answer.error),
+                ResponseCmd::BatchGet(answer) => (answer.pairs, answer.error),
                 _ => return Err(Open),
             };
             if error.as_ref().is_some_and(is_too_old) {

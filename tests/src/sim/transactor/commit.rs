@@ -5,8 +5,8 @@ use quorate_wire::kvrpcpb::prewrite_request::PessimisticAction;
 use quorate_wire::kvrpcpb::{
     BatchRollbackRequest, CommitRequest, Mutation, PrewriteRequest, PrewriteResponse,
 };
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::client::{RESERVED, TransactorClient, Work};
 use super::lock::NOTE;
@@ -95,9 +95,14 @@ impl TransactorClient {
         let asked = self.routes.call(&self.world, key, |_, context| {
             let (start_version, keys) = (work.start, vec![key.clone()]);
             let context = Some(context);
-            Asked::Commit(Box::new(CommitRequest { context, start_version, keys, commit_version }))
+            RequestCmd::Commit(Box::new(CommitRequest {
+                context,
+                start_version,
+                keys,
+                commit_version,
+            }))
         });
-        let Response::Commit(answer) = asked.await? else { return Err(Open) };
+        let ResponseCmd::Commit(answer) = asked.await? else { return Err(Open) };
         Ok(match answer.error {
             None => Ok(answer.commit_version),
             Some(error) => Err(error.commit_ts_expired.is_some()),
@@ -148,7 +153,7 @@ impl TransactorClient {
             let asked = self.routes.call(&self.world, &part[0].key, |_, context| {
                 let is_primary = part[0].key == all[0].key;
                 let secondaries = all[1..].iter().map(|Mutation { key, .. }| key.clone());
-                Asked::Prewrite(Box::new(PrewriteRequest {
+                RequestCmd::Prewrite(Box::new(PrewriteRequest {
                     context: Some(context),
                     mutations: part.to_vec(),
                     primary_lock: all[0].key.clone(),
@@ -165,7 +170,7 @@ impl TransactorClient {
                     ..PrewriteRequest::default()
                 }))
             });
-            let Response::Prewrite(answer) = asked.await? else { return Err(Open) };
+            let ResponseCmd::Prewrite(answer) = asked.await? else { return Err(Open) };
             let PrewriteResponse { errors, min_commit_ts, one_pc_commit_ts, .. } = *answer;
             match errors.first() {
                 None if one_pc_commit_ts > 0 => {
@@ -189,14 +194,14 @@ impl TransactorClient {
             let asked = self.routes.call(&self.world, key, |_, context| {
                 let (start_version, keys) = (work.start, vec![key.clone()]);
                 let context = Some(context);
-                Asked::BatchRollback(Box::new(BatchRollbackRequest {
+                RequestCmd::BatchRollback(Box::new(BatchRollbackRequest {
                     context,
                     start_version,
                     keys,
                 }))
             });
             match asked.await {
-                Ok(Response::BatchRollback(answer)) if answer.error.is_none() => {}
+                Ok(ResponseCmd::BatchRollback(answer)) if answer.error.is_none() => {}
                 // Another client may have committed it.
                 Ok(_) | Err(Open) => return Outcome::Unknown,
             }

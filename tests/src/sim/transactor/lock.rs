@@ -4,8 +4,8 @@ use bytes::Bytes;
 use quorate_wire::kvrpcpb::{
     Mutation, Op, PessimisticLockRequest, PessimisticRollbackRequest, TxnHeartBeatRequest,
 };
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::client::{TTL_MS, TransactorClient, Work, balance};
 use super::routes::Open;
@@ -38,7 +38,7 @@ impl TransactorClient {
         loop {
             let asked = self.routes.call(&self.world, key, |_, context| {
                 let op = Op::PessimisticLock.into();
-                Asked::PessimisticLock(Box::new(PessimisticLockRequest {
+                RequestCmd::PessimisticLock(Box::new(PessimisticLockRequest {
                     context: Some(context),
                     mutations: vec![Mutation { op, key: key.clone(), ..Mutation::default() }],
                     primary_lock: primary.clone(),
@@ -49,7 +49,7 @@ impl TransactorClient {
                     ..PessimisticLockRequest::default()
                 }))
             });
-            let Response::PessimisticLock(mut answer) = asked.await? else { return Err(Open) };
+            let ResponseCmd::PessimisticLock(mut answer) = asked.await? else { return Err(Open) };
             match answer.errors.pop() {
                 None => {
                     let found = answer.not_founds.first() == Some(&false);
@@ -90,7 +90,7 @@ impl TransactorClient {
         let asked = self.routes.call(&self.world, key, |_, context| {
             let (context, keys) = (Some(context), vec![key.clone()]);
             let ask = PessimisticRollbackRequest { context, start_version, for_update_ts, keys };
-            Asked::PessimisticRollback(Box::new(ask))
+            RequestCmd::PessimisticRollback(Box::new(ask))
         });
         let _ = asked.await;
     }
@@ -100,7 +100,7 @@ impl TransactorClient {
         for _ in 0..4 {
             self.world.sleep(TTL_MS / 2).await;
             let asked = self.routes.call(&self.world, primary, |_, context| {
-                Asked::TxnHeartBeat(Box::new(TxnHeartBeatRequest {
+                RequestCmd::TxnHeartBeat(Box::new(TxnHeartBeatRequest {
                     context: Some(context),
                     primary_lock: primary.clone(),
                     start_version: work.start,

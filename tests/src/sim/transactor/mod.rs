@@ -21,8 +21,8 @@ use std::task::{Context, Poll, Waker};
 
 use quorate_proto::{NodeId, StoreId};
 use quorate_wire::kvrpcpb::LockInfo;
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use rand::rngs::SmallRng;
 
 use self::client::TransactorClient;
@@ -46,14 +46,14 @@ const PATIENCE: u64 = 700 * MS;
 /// An IO request from a client's future to the simulator.
 enum Wish {
     Placement(Box<PdRequest>),
-    Store(StoreId, Box<Asked>),
+    Store(StoreId, Box<RequestCmd>),
     Sleep(u64),
 }
 
 /// The completion of a [`Wish`].
 enum TransactorNews {
     Told(PdReply),
-    Answer(Box<Response>),
+    Answer(Box<ResponseCmd>),
     /// A timeout, or the end of a sleep.
     Nothing,
 }
@@ -251,7 +251,7 @@ impl Transactor {
                         continue;
                     }
                     // A store holds a watch poll for a second.
-                    let times = if matches!(*asked, Asked::Watch(_)) { 3 } else { 1 };
+                    let times = if matches!(*asked, RequestCmd::Watch(_)) { 3 } else { 1 };
                     (store.into(), Body::Asked { call, asked }, times * PATIENCE)
                 }
                 Wish::Sleep(time) => {
@@ -266,7 +266,7 @@ impl Transactor {
 
     /// Sometimes schedules a much later duplicate of a request, which may arrive after commit,
     /// rollback or GC. Returns true if the original is to be dropped.
-    fn hold_back(&mut self, store: StoreId, call: u64, asked: &Asked, cx: &mut Cx) -> bool {
+    fn hold_back(&mut self, store: StoreId, call: u64, asked: &RequestCmd, cx: &mut Cx) -> bool {
         let world = TransactorPost(Rc::clone(&self.post));
         if !cx.net.bad || !world.once_in(5) {
             return false;
@@ -279,7 +279,8 @@ impl Transactor {
             world.below(latest_ms) * MS,
             SimEvent::Transactor { client: self.number, call: copy },
         );
-        matches!(asked, Asked::Prewrite(_) | Asked::Commit(_) | Asked::Once(_)) && world.once_in(3)
+        matches!(asked, RequestCmd::Prewrite(_) | RequestCmd::Commit(_) | RequestCmd::Once(_))
+            && world.once_in(3)
     }
 
     fn hear(&mut self, call: u64, heard: TransactorNews, cx: &mut Cx) {
@@ -316,7 +317,7 @@ impl Transactor {
     }
 
     /// Handles a store's response. `None` means that the store is down.
-    pub(crate) fn answered(&mut self, call: u64, answer: Option<Box<Response>>, cx: &mut Cx) {
+    pub(crate) fn answered(&mut self, call: u64, answer: Option<Box<ResponseCmd>>, cx: &mut Cx) {
         self.hear(call, answer.map_or(TransactorNews::Nothing, TransactorNews::Answer), cx);
     }
 }

@@ -13,8 +13,8 @@ use quorate_wire::kvrpcpb::{
     Context, KvPair, RawBatchPutRequest, RawCasRequest, RawDeleteRequest, RawGetRequest,
 };
 use quorate_wire::raw::{Cursor, IncrementRequest, OperationId, WatchRequest, WatchResponse};
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::TransactorPost;
 use super::routes::Routes;
@@ -87,8 +87,8 @@ impl Owner {
     async fn call(
         &self,
         key: &[u8],
-        make: impl Fn(&KeyRange, Option<Context>) -> Asked,
-    ) -> Response {
+        make: impl Fn(&KeyRange, Option<Context>) -> RequestCmd,
+    ) -> ResponseCmd {
         loop {
             let asked = self.routes.call(&self.world, key, |route, it| {
                 let (region_id, region_epoch, peer) = (it.region_id, it.region_epoch, it.peer);
@@ -113,8 +113,8 @@ impl Owner {
         &self,
         id: &OperationId,
         key: &Bytes,
-        make: impl Fn(&KeyRange, Option<Context>) -> Asked,
-    ) -> Result<Response, String> {
+        make: impl Fn(&KeyRange, Option<Context>) -> RequestCmd,
+    ) -> Result<ResponseCmd, String> {
         let id = || OperationId { issued_ms: self.time_ms.get(), ..id.clone() };
         let send = || self.call(key, |region, context| wrap(&id(), make(region, context)));
         let first = send().await;
@@ -127,9 +127,9 @@ impl Owner {
 
     async fn get(&self, key: &Bytes) -> Option<Bytes> {
         let get = |_: &KeyRange, context| {
-            Asked::RawGet(RawGetRequest { context, key: key.clone(), cf: String::new() })
+            RequestCmd::RawGet(RawGetRequest { context, key: key.clone(), cf: String::new() })
         };
-        let Response::RawGet(found) = self.call(key, get).await else {
+        let ResponseCmd::RawGet(found) = self.call(key, get).await else {
             panic!("expected a RawGet response")
         };
         (!found.not_found).then_some(found.value)
@@ -152,9 +152,9 @@ impl Owner {
             ..Default::default()
         };
         let answer = self.once(id, key, |_, context| {
-            Asked::RawCas(Box::new(RawCasRequest { context, ..ask.clone() }))
+            RequestCmd::RawCas(Box::new(RawCasRequest { context, ..ask.clone() }))
         });
-        Ok(matches!(answer.await?, Response::RawCas(answer) if answer.succeed))
+        Ok(matches!(answer.await?, ResponseCmd::RawCas(answer) if answer.succeed))
     }
 
     fn announce(&self, key: &Bytes, value: Option<i64>) {
@@ -178,7 +178,7 @@ impl Owner {
                 1 => {
                     set(key, None);
                     self.once(&id, key, |_, context| {
-                        Asked::RawDelete(RawDeleteRequest {
+                        RequestCmd::RawDelete(RawDeleteRequest {
                             context,
                             key: key.clone(),
                             ..Default::default()
@@ -207,7 +207,7 @@ impl Owner {
                                 key: key.clone(),
                                 value: text(fresh),
                             });
-                            Asked::RawBatchPut(RawBatchPutRequest {
+                            RequestCmd::RawBatchPut(RawBatchPutRequest {
                                 context,
                                 pairs: pairs.collect(),
                                 ..Default::default()
@@ -226,9 +226,9 @@ impl Owner {
                     let value = before.unwrap_or(0) + 1;
                     set(key, Some(value));
                     let answer = self.once(&id, key, |_, context| {
-                        Asked::Increment(IncrementRequest { context, key: key.clone(), by: 1 })
+                        RequestCmd::Increment(IncrementRequest { context, key: key.clone(), by: 1 })
                     });
-                    let Response::Increment(sum) = answer.await? else {
+                    let ResponseCmd::Increment(sum) = answer.await? else {
                         panic!("expected an Increment response")
                     };
                     expect("an increment", key, sum.value, value)?;
@@ -244,13 +244,13 @@ impl Owner {
     async fn poll(&self, cursor: &Cursor) -> WatchResponse {
         let limit_bytes = if self.world.once_in(4) { 100 } else { 1 << 20 };
         let ask = |_: &KeyRange, context| {
-            Asked::Watch(Box::new(WatchRequest {
+            RequestCmd::Watch(Box::new(WatchRequest {
                 context,
                 cursor: Some(cursor.clone()),
                 limit_bytes,
             }))
         };
-        let Response::Watch(answer) = self.call(&cursor.feed_start, ask).await else {
+        let ResponseCmd::Watch(answer) = self.call(&cursor.feed_start, ask).await else {
             panic!("expected a Watch response")
         };
         *answer
@@ -311,6 +311,6 @@ fn convert<To: prost::Message + Default>(message: &impl prost::Message) -> To {
 }
 
 /// Wraps a write with an operation id, using the SDK's code.
-fn wrap(id: &OperationId, write: Asked) -> Asked {
+fn wrap(id: &OperationId, write: RequestCmd) -> RequestCmd {
     quorate_wire::map_as_public(write, |write| idempotency::wrap(id, write))
 }

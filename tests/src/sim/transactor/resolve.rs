@@ -5,8 +5,8 @@ use quorate_wire::kvrpcpb::{
     Action, CheckSecondaryLocksRequest, CheckTxnStatusRequest, CleanupRequest, LockInfo, Op,
     ResolveLockRequest,
 };
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::client::TransactorClient;
 use super::lock::changes_primary;
@@ -55,7 +55,7 @@ impl TransactorClient {
                 // Resolve either this key or all of the transaction's locks in the region.
                 let keys = if self.world.once_in(2) { vec![lock.key.clone()] } else { Vec::new() };
                 let asked = self.routes.call(&self.world, &lock.key, |_, context| {
-                    Asked::ResolveLock(Box::new(ResolveLockRequest {
+                    RequestCmd::ResolveLock(Box::new(ResolveLockRequest {
                         context: Some(context),
                         start_version,
                         commit_version,
@@ -63,7 +63,7 @@ impl TransactorClient {
                         ..ResolveLockRequest::default()
                     }))
                 });
-                if let Ok(Response::ResolveLock(answer)) = asked.await
+                if let Ok(ResponseCmd::ResolveLock(answer)) = asked.await
                     && let Some(error) = answer.error
                 {
                     self.fail(format!("{start_version} is not resolved: {error:?}"));
@@ -77,14 +77,14 @@ impl TransactorClient {
     /// Resolves a lock with the `Cleanup` RPC, as SurrealDB's client does.
     async fn clean_up(&self, lock: &LockInfo) -> Result<Fate, Open> {
         let asked = self.routes.call(&self.world, &lock.primary_lock, |_, context| {
-            Asked::Cleanup(Box::new(CleanupRequest {
+            RequestCmd::Cleanup(Box::new(CleanupRequest {
                 context: Some(context),
                 key: lock.primary_lock.clone(),
                 start_version: lock.lock_version,
                 current_ts: 0,
             }))
         });
-        let Response::Cleanup(answer) = asked.await? else { return Err(Open) };
+        let ResponseCmd::Cleanup(answer) = asked.await? else { return Err(Open) };
         match answer.error {
             None => Ok(Fate::Ended(answer.commit_version)),
             Some(error) if error.locked.is_some() => Ok(Fate::Alive),
@@ -113,7 +113,7 @@ impl TransactorClient {
         let asks_all = is_last || self.world.once_in(2);
         loop {
             let asked = self.routes.call(&self.world, &lock.primary_lock, |_, context| {
-                Asked::CheckTxnStatus(Box::new(CheckTxnStatusRequest {
+                RequestCmd::CheckTxnStatus(Box::new(CheckTxnStatusRequest {
                     context: Some(context),
                     primary_key: lock.primary_lock.clone(),
                     lock_ts: lock.lock_version,
@@ -125,7 +125,7 @@ impl TransactorClient {
                     verify_is_primary,
                 }))
             });
-            let Response::CheckTxnStatus(status) = asked.await? else { return Err(Open) };
+            let ResponseCmd::CheckTxnStatus(status) = asked.await? else { return Err(Open) };
             if let Some(error) = status.error {
                 if error.primary_mismatch.is_some() && resolving_pessimistic_lock {
                     return Ok(Fate::Leftover);
@@ -158,13 +158,13 @@ impl TransactorClient {
         let (mut commit_ts, mut all_async) = (primary.min_commit_ts, true);
         for key in &primary.secondaries {
             let asked = self.routes.call(&self.world, key, |_, context| {
-                Asked::CheckSecondaryLocks(Box::new(CheckSecondaryLocksRequest {
+                RequestCmd::CheckSecondaryLocks(Box::new(CheckSecondaryLocksRequest {
                     context: Some(context),
                     keys: vec![Bytes::clone(key)],
                     start_version: primary.lock_version,
                 }))
             });
-            let Response::CheckSecondaryLocks(answer) = asked.await? else { return Err(Open) };
+            let ResponseCmd::CheckSecondaryLocks(answer) = asked.await? else { return Err(Open) };
             let Some(lock) = answer.locks.first() else { return Ok(Some(answer.commit_ts)) };
             all_async &= lock.use_async_commit;
             commit_ts = commit_ts.max(lock.min_commit_ts);

@@ -5,8 +5,8 @@ use std::cell::RefCell;
 use quorate_proto::{Peer, Region, memcomparable};
 use quorate_wire::errorpb;
 use quorate_wire::kvrpcpb::TxnContext;
-use quorate_wire::tikvpb::batch_commands_request::request::Cmd as Asked;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::{TransactorNews, TransactorPost, Wish};
 use crate::sim::agenda::MS;
@@ -30,7 +30,11 @@ impl TransactorRoute {
     /// Returns the region's exclusive end as a user key, or empty if it is unbounded.
     pub(super) fn end(&self) -> Vec<u8> {
         let end = memcomparable::up(&self.region.range.end);
-        if end.is_empty() { end } else { memcomparable::decode(&end).expect("a rounded boundary decodes") }
+        if end.is_empty() {
+            end
+        } else {
+            memcomparable::decode(&end).expect("a rounded boundary decodes")
+        }
     }
 }
 
@@ -81,8 +85,8 @@ impl Routes {
         &self,
         world: &TransactorPost,
         plain: &[u8],
-        make: impl Fn(&TransactorRoute, TxnContext) -> Asked,
-    ) -> Result<Response, Open> {
+        make: impl Fn(&TransactorRoute, TxnContext) -> RequestCmd,
+    ) -> Result<ResponseCmd, Open> {
         // Occasionally set `replica_read`, to check that a follower still rejects writes.
         self.send(world, plain, 16, make).await
     }
@@ -92,8 +96,8 @@ impl Routes {
         &self,
         world: &TransactorPost,
         plain: &[u8],
-        make: impl Fn(&TransactorRoute, TxnContext) -> Asked,
-    ) -> Result<Response, Open> {
+        make: impl Fn(&TransactorRoute, TxnContext) -> RequestCmd,
+    ) -> Result<ResponseCmd, Open> {
         self.send(world, plain, 3, make).await
     }
 
@@ -103,8 +107,8 @@ impl Routes {
         world: &TransactorPost,
         plain: &[u8],
         replica_odds: u32,
-        make: impl Fn(&TransactorRoute, TxnContext) -> Asked,
-    ) -> Result<Response, Open> {
+        make: impl Fn(&TransactorRoute, TxnContext) -> RequestCmd,
+    ) -> Result<ResponseCmd, Open> {
         let (until, mut is_retry_request) = (world.now() + PATIENCE, false);
         while world.now() < until {
             let route = self.find(world, plain).await;
@@ -149,27 +153,27 @@ impl Routes {
     }
 }
 
-fn region_error(answer: &mut Response) -> Option<Box<errorpb::Error>> {
+fn region_error(answer: &mut ResponseCmd) -> Option<Box<errorpb::Error>> {
     match answer {
-        Response::Get(answer) => answer.region_error.take(),
-        Response::BatchGet(answer) => answer.region_error.take(),
-        Response::Scan(answer) => answer.region_error.take(),
-        Response::Prewrite(answer) => answer.region_error.take(),
-        Response::Commit(answer) => answer.region_error.take(),
-        Response::BatchRollback(answer) => answer.region_error.take(),
-        Response::CheckTxnStatus(answer) => answer.region_error.take(),
-        Response::CheckSecondaryLocks(answer) => answer.region_error.take(),
-        Response::ResolveLock(answer) => answer.region_error.take(),
-        Response::Cleanup(answer) => answer.region_error.take(),
-        Response::PessimisticLock(answer) => answer.region_error.take(),
-        Response::PessimisticRollback(answer) => answer.region_error.take(),
-        Response::TxnHeartBeat(answer) => answer.region_error.take(),
-        Response::RawGet(answer) => answer.region_error.take(),
-        Response::RawDelete(answer) => answer.region_error.take(),
-        Response::RawBatchPut(answer) => answer.region_error.take(),
-        Response::RawCas(answer) => answer.region_error.take(),
-        Response::Increment(answer) => answer.region_error.take(),
-        Response::Watch(answer) => answer.region_error.take(),
+        ResponseCmd::Get(answer) => answer.region_error.take(),
+        ResponseCmd::BatchGet(answer) => answer.region_error.take(),
+        ResponseCmd::Scan(answer) => answer.region_error.take(),
+        ResponseCmd::Prewrite(answer) => answer.region_error.take(),
+        ResponseCmd::Commit(answer) => answer.region_error.take(),
+        ResponseCmd::BatchRollback(answer) => answer.region_error.take(),
+        ResponseCmd::CheckTxnStatus(answer) => answer.region_error.take(),
+        ResponseCmd::CheckSecondaryLocks(answer) => answer.region_error.take(),
+        ResponseCmd::ResolveLock(answer) => answer.region_error.take(),
+        ResponseCmd::Cleanup(answer) => answer.region_error.take(),
+        ResponseCmd::PessimisticLock(answer) => answer.region_error.take(),
+        ResponseCmd::PessimisticRollback(answer) => answer.region_error.take(),
+        ResponseCmd::TxnHeartBeat(answer) => answer.region_error.take(),
+        ResponseCmd::RawGet(answer) => answer.region_error.take(),
+        ResponseCmd::RawDelete(answer) => answer.region_error.take(),
+        ResponseCmd::RawBatchPut(answer) => answer.region_error.take(),
+        ResponseCmd::RawCas(answer) => answer.region_error.take(),
+        ResponseCmd::Increment(answer) => answer.region_error.take(),
+        ResponseCmd::Watch(answer) => answer.region_error.take(),
         other => panic!("unexpected response {other:?}"),
     }
 }

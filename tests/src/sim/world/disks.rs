@@ -68,6 +68,8 @@ impl World {
         }
         let written = self.clients[0].written + u64::from(!World::is_idle(self));
         self.fill(node, 0);
-        self.until(20_000 * MS, "a put after space is freed", |it| it.clients[0].written == written);
+        self.until(20_000 * MS, "a put after space is freed", |it| {
+            it.clients[0].written == written
+        });
     }
 }

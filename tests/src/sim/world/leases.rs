@@ -38,8 +38,7 @@ impl World {
         for (group, (term, node)) in held {
             let (newer, leader) = leaders[&group];
             if newer > term {
-                let words =
-                    || format!("{node} has a lease on {group}, which {leader} now leads");
+                let words = || format!("{node} has a lease on {group}, which {leader} now leads");
                 self.cx.checks.fail(words);
             }
         }

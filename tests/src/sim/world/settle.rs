@@ -54,7 +54,9 @@ impl World {
         // messages may be sent.
         let mut sent = 0;
         for _ in 0..6 {
-            if !self.until(20_000 * MS, "all regions to become quiescent", |world| world.awake().is_empty()) {
+            if !self.until(20_000 * MS, "all regions to become quiescent", |world| {
+                world.awake().is_empty()
+            }) {
                 let awake = self.awake();
                 let broken = self.cx.checks.broken.take();
                 self.cx.checks.broken = broken.map(|words| format!("{words}: {awake:?}"));
@@ -68,7 +70,9 @@ impl World {
             }
         }
         if sent > 0 {
-            self.cx.checks.fail(|| format!("{sent} messages were sent while all regions were quiescent"));
+            self.cx
+                .checks
+                .fail(|| format!("{sent} messages were sent while all regions were quiescent"));
         }
         // Quiescent regions must wake on demand.
         let starts: Vec<Bytes> =
@@ -156,7 +160,9 @@ impl World {
         for store in wanted.keys() {
             let process = self.processes.get(&NodeId::from(*store))?;
             let here = process.store()?.directory.get(id)?;
-            let Some(here) = here.region() else { return Some(format!("{id} is uninitialized on {store}")) };
+            let Some(here) = here.region() else {
+                return Some(format!("{id} is uninitialized on {store}"));
+            };
             if here.is_sentinel()
                 && count_in(&process.disk, Cf::contents(&here.range.start, b"")) > 0
             {

@@ -99,7 +99,9 @@ impl World {
         self.until(30_000 * MS, "scripted operations to finish", World::is_idle);
         let failed = wanted - self.clients[0].completed;
         if failed > 0 {
-            self.cx.checks.fail(|| format!("{failed} scripted operations failed in a healed cluster"));
+            self.cx
+                .checks
+                .fail(|| format!("{failed} scripted operations failed in a healed cluster"));
         }
     }
 
@@ -137,7 +139,9 @@ impl World {
     ) -> bool {
         let has_come = self.wait(within, holds);
         if !has_come {
-            self.cx.checks.fail(|| format!("timed out after {} ms waiting for {what}", within / MS));
+            self.cx
+                .checks
+                .fail(|| format!("timed out after {} ms waiting for {what}", within / MS));
         }
         has_come
     }

@@ -36,7 +36,8 @@ impl LeaderRequest for Lookup<pdpb::QueryRegionRequest> {
         let (query, form) = (&self.request, self.form);
         let count = query.keys.len() + query.prev_keys.len() + query.ids.len();
         if count > MAX_LOOKUPS {
-            let words = format!("a query may contain at most {MAX_LOOKUPS} keys and ids, not {count}");
+            let words =
+                format!("a query may contain at most {MAX_LOOKUPS} keys and ids, not {count}");
             return Err(PlacementRefusal::new(RefusalKind::InvalidArgument, words));
         }
         if let header @ Some(_) = led.refuse_regions(query.header.as_ref()) {

@@ -2,7 +2,7 @@
 
 use quorate_consensus::view::Lease;
 use quorate_proto::Tso;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::{TxnAdmission, TxnClock, TxnPhase, TxnTask};
 use crate::core::error::RegionError;
@@ -33,7 +33,7 @@ impl TxnTask {
         admission: TxnAdmission,
         place: LatchPlace,
         lease: Option<Lease>,
-        response: Response,
+        response: ResponseCmd,
         time_ms: u64,
     ) -> TxnStep {
         if let Some(lease) = lease {
@@ -162,7 +162,7 @@ impl TxnTask {
         }
     }
 
-    fn answer(&mut self, response: Response) -> TxnStep {
+    fn answer(&mut self, response: ResponseCmd) -> TxnStep {
         if self.ask.turn_over(&response) {
             self.phase = TxnPhase::Arriving;
             return TxnStep::Again;

@@ -12,7 +12,7 @@ use quorate_consensus::view::Lease;
 use quorate_proto::limits::TRANSACTIONS_SINCE;
 use quorate_proto::{KeyRange, Region, RegionId, StoreId, Term, Tso, memcomparable};
 use quorate_wire::kvrpcpb::Context;
-use quorate_wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::abandoned::abandoned;
 use super::ask::{Evaluated, TxnCommand};
@@ -63,9 +63,9 @@ enum TxnPhase {
     /// The request waits for a timestamp.
     Stamping(TxnAdmission, LatchPlace, Publication, Undated),
     /// The response is ready, provided that the lease still holds.
-    Confirming(TxnAdmission, LatchPlace, Lease, Response),
+    Confirming(TxnAdmission, LatchPlace, Lease, ResponseCmd),
     /// The response is ready, provided that the command is applied.
-    Proposed(LatchPlace, Option<Publication>, Response),
+    Proposed(LatchPlace, Option<Publication>, ResponseCmd),
     /// The request is finished, or between two phases.
     Over,
 }
